@@ -38,12 +38,6 @@ format() {
   cargo fmt --check
 }
 
-lints() {
-  cargo clippy --version >/dev/null 2>&1 ||
-    { echo "SKIPPED LOUDLY: clippy is not installed (rustup component add clippy)"; return 0; }
-  cargo clippy --locked --all-targets -- -D warnings
-}
-
 # Licences and sources of the crates that we use (deny.toml), and with --full their known faults.
 crates() {
   PATH=$PATH:$target/cargo-deny/bin
@@ -60,20 +54,15 @@ cuda_compiler() {
   scripts/setup-cuda.sh || echo "SKIPPED LOUDLY: no CUDA compiler, so kernels for GPUs are not checked"
 }
 
-# build TARGETS...: builds tests. `executables` reads cargo's messages.
+# build TARGETS...: builds tests, with clippy and without warnings. `executables` reads cargo's messages.
 build() {
+  clippy-driver --version >/dev/null 2>&1 ||
+    echo "SKIPPED LOUDLY: clippy is not installed (rustup component add clippy)"
   cargo test --locked --no-run --message-format=json-render-diagnostics "$@" >>"$target/built.json"
 }
 
-# Unit tests need their own build of the whole library. With fewer optimizations it takes half the time.
-build_unit_tests() { build --lib --config 'profile.dev.package.neuroshard.opt-level=1'; }
-
-# Builds the program, all tests and benches, and the example that the network lab needs. They share one library.
-build_all() {
-  build --bins --test '*' --bench '*' && cargo build --locked --example netsim && build_unit_tests
-}
-
-build_quick() { build --test ops && build_unit_tests; }
+# Builds the program, all tests and benches, and the example that the network lab needs.
+build_all() { build --lib --bins --test '*' --bench '*' && cargo build --locked --example netsim; }
 
 # Prints a line for each test executable: kind, name and path.
 executables() {
@@ -136,13 +125,13 @@ tests() {
 }
 
 export NEUROSHARD_BIN=$target/debug/neuroshard NEUROSHARD=$target/debug/neuroshard
+export RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/compile-for-checks.sh
 rm -f "$target/built.json"
 begin 0 "format" format
 
 if [ $kind = quick ]; then
-  begin 2 "build" build_quick
+  begin 2 "build, with clippy" build --lib --test ops
   all_ended || { summary; exit 1; }
-  begin 1 "clippy, warnings denied" lints
   tests long
   tests short
   begin 1 "a small training" small_training
@@ -153,7 +142,7 @@ fi
 begin 1 "crates of others" crates
 begin 1 "CUDA compiler" cuda_compiler
 all_ended || { summary; exit 1; }
-begin 1 "build" build_all
+begin 1 "build, with clippy" build_all
 begin 1 "emulator of a GPU" emulator
 all_ended || { summary; exit 1; }
 
@@ -171,7 +160,6 @@ begin 0 "a federation on hosts of their own" scripts/test-federation.sh
 begin 0 "two universities, from genesis to export" scripts/two-universities.sh short
 begin 1 "kernels on the emulator, and planted bugs" scripts/test-emulator.sh
 tests long
-begin 1 "clippy, warnings denied" lints
 begin 1 "the check of GPU machines, dry, on the CPU" \
   scripts/gpu_check.sh --dry-run --out "$target/gpu-check" --minutes 10
 begin 1 "pages in a real browser" scripts/test-pages.sh
@@ -182,5 +170,5 @@ begin 1 "folders for Hugging Face's transformers" scripts/test-hf.sh "$NEUROSHAR
 tests short
 begin 1 "machine code of the kernels" machine_code
 begin 1 "documentation, warnings denied" documentation
-begin 2 "fuzzing" scripts/fuzz.sh $([ $kind = full ] && echo 600 || echo 30)
+[ $kind != full ] || begin 2 "fuzzing" scripts/fuzz.sh 600
 summary

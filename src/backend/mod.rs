@@ -4,7 +4,7 @@
 
 pub mod cpu;
 pub mod cuda;
-pub(crate) mod library_calls;
+pub(crate) mod dynamic_library;
 pub mod tuning;
 
 use std::fmt;

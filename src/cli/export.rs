@@ -69,6 +69,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     let ExportSummary { files, tensors, tensor_bytes } =
         export_checkpoint(&saved.saved, &options, &args.hf)?;
+    let has_tokenizer = args.hf.join(export::TOKENIZER_FILE).exists();
     let of = saved.saved.path().display();
     out.line(format_args!("checkpoint  {of} (step {})", saved.saved.manifest().progress.step))?;
     out.line(format_args!(
@@ -80,12 +81,16 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     out.line(format_args!(
         "tokenizer   {}",
         match &text {
+            _ if !has_tokenizer => "none, as in the imported folder",
+            _ if saved.check_has_tokenizer().is_err() => "that of the imported folder, unchanged",
             TextCodec::Tokenizer(_) => "the checkpoint's, unchanged",
             TextCodec::Synthetic(_) => "of the synthetic language, one word per token",
         }
     ))?;
     out.line(format_args!("folder      {}", args.hf.display()))?;
-    next_commands(out, &[("ask it", transformers_command(&args.hf.to_string_lossy()))])?;
+    if has_tokenizer {
+        next_commands(out, &[("ask it", transformers_command(&args.hf.to_string_lossy()))])?;
+    }
     Ok(CommandStatus::Done)
 }
 

@@ -21,7 +21,13 @@ pub struct Args {
     #[command(flatten)]
     saved: SavedArgs,
     /// The text to continue. Default: starts a new document.
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "TEXT",
+        default_value = "",
+        hide_default_value = true,
+        allow_hyphen_values = true
+    )]
     prompt: String,
     /// Continues each line of this file, all at the same time. `[line 2]` is before the text of the
     /// second line.
@@ -154,7 +160,9 @@ impl Args {
             let (text, place) = (text.to_owned(), format!("{shown}, line {line}"));
             Prompt { text, place, line }
         };
-        let prompts = text.lines().zip(1..).map(prompt).collect::<Vec<_>>();
+        // Editors on Windows begin a file with a byte order mark.
+        let prompts =
+            text.trim_start_matches('\u{feff}').lines().zip(1..).map(prompt).collect::<Vec<_>>();
         match prompts.is_empty() {
             true => {
                 Err(format!("--prompts {shown}: the file is empty; write a prompt a line").into())

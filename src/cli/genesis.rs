@@ -94,7 +94,8 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
                 Ok::<_, Failure>(load_new_genesis(&file, overrides)?)
             };
             // What somebody has set comes last, so it wins.
-            let rounds = args.slowest.setting(&genesis(&args.overrides)?)?;
+            let is_open = !file.sets("outer.inner_steps")?;
+            let rounds = args.slowest.setting(&genesis(&args.overrides)?)?.filter(|_| is_open);
             let overrides: Vec<_> = rounds.into_iter().chain(args.overrides.clone()).collect();
             let mut genesis = genesis(&overrides)?;
             if let (None, Some(dir)) = (genesis.model.vocab, &genesis.data.dir) {

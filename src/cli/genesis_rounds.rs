@@ -11,7 +11,7 @@ use crate::node::usual_update_bytes;
 pub struct SlowestMember {
     /// The bandwidth of the slowest member, in Mbit/s. Together with --tokens-per-s, it decides how long a round is
     /// (outer.inner_steps).
-    #[arg(long, value_name = "MBIT/S", requires = "tokens_per_s", conflicts_with = "config")]
+    #[arg(long, value_name = "MBIT/S", requires = "tokens_per_s")]
     mbit: Option<f64>,
     /// How many tokens the slowest member trains on in a second. `neuroshard plan` on its machine forecasts it.
     #[arg(long, value_name = "TOKENS/S", requires = "mbit")]

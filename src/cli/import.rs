@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
+use super::start::BEGAN_FROM;
 use super::train::{TOKENIZER_FILE, check_vocab};
 use super::{CommandStatus, Failure};
 use crate::checkpoint;
@@ -74,7 +75,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let attachments: Vec<_> = tokenizer.into_iter().chain(kept).collect();
     let kept = attachments.len();
     let hash = write(&folder, &staging, &config, &plan, attachments)?;
-    let config_written = staging.write("config.toml", config.to_toml()?.as_bytes());
+    let text = format!("{BEGAN_FROM}the import of {:?}.\n{}", args.hf, config.to_toml()?);
+    let config_written = staging.write("config.toml", text.as_bytes());
     config_written.and_then(|()| staging.publish()).map_err(export::Error::from)?;
     let types = folder.dtypes().into_iter().map(|(name, count)| format!("{count} of {name}"));
     let (types, positions) = (types.collect::<Vec<_>>().join(", "), folder.model().positions);
@@ -143,7 +145,7 @@ impl Args {
             .map_err(|e| format!("{e} (--no-tokenizer imports the model without it)"))?;
         let words = check_rows(&path, &tokenizer, vocab)?;
         match corpus {
-            Some(corpus) if corpus.tokenizer().hash() != tokenizer.hash() => Err(format!(
+            Some(corpus) if !corpus.tokenizer().is_equivalent(&tokenizer) => Err(format!(
                 "{}: prepared with another tokenizer than the model's; prepare it with \
                  --tokenizer {}",
                 corpus.dir().display(),
@@ -161,9 +163,9 @@ impl Args {
             return Ok(KeptFiles::default());
         }
         let mut kept = folder.kept_files()?;
-        if self.no_tokenizer
-            && let Some((_, bytes)) = folder.tokenizer()?
-        {
+        if self.no_tokenizer {
+            // Without any such file, the model would pass for one of the synthetic language.
+            let bytes = folder.tokenizer()?.map_or_else(Vec::new, |(_, bytes)| bytes);
             kept.files.push(KeptFile { name: export::TOKENIZER_FILE.into(), bytes });
         }
         Ok(kept)

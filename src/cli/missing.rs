@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::Failure;
 use super::next::command_line;
+use super::start::run_of;
 use crate::checkpoint;
 use crate::data;
 use crate::metrics::RunFolder;
@@ -74,4 +75,19 @@ fn runs_in(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let runs = entries.filter(|entry| RunFolder::new(&entry.path()).has_run());
     runs.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+}
+
+/// Why a run cannot be resumed, with the run that was probably meant.
+pub fn no_run(dir: &Path) -> String {
+    let (shown, meant) = (dir.display(), did_you_mean(dir));
+    if let Some(run) = run_of(dir).filter(|_| dir.is_dir()) {
+        return format!(
+            "{shown} is a checkpoint; resume its run {}, or begin a new run there with --from",
+            run.display()
+        );
+    }
+    format!(
+        "there is no run in {shown} to resume{meant}\n  \
+         --resume-or-start begins one where there is none"
+    )
 }

@@ -289,9 +289,7 @@ fn error_text(error: &(dyn Error + 'static)) -> String {
 /// about such errors, if there is one. A part may be text of a file or of another node, which must not control the terminal.
 fn error_lines(error: &(dyn Error + 'static)) -> String {
     let page = troubleshooting::section(error).map_or(String::new(), |at| format!("  see {at}\n"));
-    let controls = |c: char| c.is_control() && !"\n\t".contains(c);
-    let messages =
-        error_chain::messages(error).join("\n  caused by: ").replace(controls, "\u{fffd}");
+    let messages = output::printable(&error_chain::messages(error).join("\n  caused by: "));
     format!("error: {messages}\n{page}")
 }
 

@@ -31,12 +31,12 @@ impl Stdout {
 
     /// Prints a line.
     pub fn line(&mut self, text: impl fmt::Display) -> Result<(), Failure> {
-        let written = self.out.as_mut().map_or(Ok(()), |out| writeln!(out, "{text}"));
-        self.check(written)
+        self.print(&format!("{text}\n"))
     }
 
     /// Prints a part of a line immediately.
     pub fn print(&mut self, text: &str) -> Result<(), Failure> {
+        let text = if self.on_terminal { &printable(text) } else { text };
         let write =
             |out: &mut io::Stdout| out.write_all(text.as_bytes()).and_then(|()| out.flush());
         let written = self.out.as_mut().map_or(Ok(()), write);
@@ -76,6 +76,13 @@ impl Write for Stderr {
 /// Prints to stderr in one piece: other ranks and the launcher write to the same place.
 pub fn print_to_stderr(text: impl fmt::Display) {
     let _ = Stderr.write_all(text.to_string().as_bytes());
+}
+
+/// A text without the characters that control a terminal. It may come from a model, a file or another node.
+pub fn printable(text: &str) -> String {
+    let controls = |c: char| c.is_control() && !"\n\t".contains(c);
+    // Books often end their lines with two characters, and models learn that.
+    text.replace('\r', "").replace(controls, "\u{fffd}")
 }
 
 /// Whether writing failed because the reader of a pipe is gone.

@@ -207,8 +207,8 @@ pub fn check_tokenizer_of(checkpoint: &Path, dataset: &Dataset, dir: &Path) -> R
         .into());
     };
     let ours = Tokenizer::from_json(&checkpoint.join(TOKENIZER_FILE), json)?;
-    match dataset.corpus().map(|corpus| corpus.tokenizer().hash()) {
-        Some(theirs) if theirs == ours.hash() => Ok(()),
+    match dataset.corpus().map(|corpus| corpus.tokenizer()) {
+        Some(theirs) if theirs.is_equivalent(&ours) => Ok(()),
         _ => Err(format!(
             "{shown}: prepared with another tokenizer than the checkpoint's; prepare it with \
              --tokenizer and the tokenizer.json in the checkpoint"

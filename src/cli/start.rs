@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use super::Failure;
 use super::checkpoint::checkpoints_of;
-use super::missing::{did_you_mean, explain};
+use super::missing::{explain, no_run};
 use super::next::command_line;
 use super::planned_growth::{check_growth, check_growth_is_ahead, has_grown};
 use super::train::TOKENIZER_FILE;
@@ -94,6 +94,11 @@ impl StartArgs {
                 "the settings keep this name as text, and it is not UTF-8; choose another one";
             return Err(format!("run.dir: {}: {why}", dir.display()).into());
         }
+        if dir.starts_with("~") {
+            return Err(
+                format!("run.dir: {}: write the whole path, without ~", dir.display()).into()
+            );
+        }
         if dir.is_file() {
             return Err(format!("{} is a file; name a folder for the run", dir.display()).into());
         }
@@ -172,6 +177,16 @@ impl StartArgs {
                 return Err(format!("cannot read {}: {error}", place.display()).into());
             }
         };
+        if let (None, Some(origin)) =
+            (&newest, text.lines().find_map(|l| l.strip_prefix(BEGAN_FROM)))
+        {
+            return Err(format!(
+                "{} has no checkpoint that can be read, and its weights were not random: it began from {origin} Begin \
+                 there again, in a new folder",
+                folder.path().display()
+            )
+            .into());
+        }
         let name = place.display().to_string();
         let mut own = RunConfig::from_text(&name, &text, &[])?;
         own.find_inputs(folder.path());
@@ -258,7 +273,7 @@ impl StartArgs {
             .into());
         }
         let comments = format!(
-            "# Began from {}, step {done}.\n# Its state: {}\n# Its plan:  {}\n",
+            "{BEGAN_FROM}{}, step {done}.\n# Its state: {}\n# Its plan:  {}\n",
             std::path::absolute(&path).unwrap_or_else(|_| path.clone()).display(),
             manifest.state_hash,
             manifest.plan_hash
@@ -267,13 +282,15 @@ impl StartArgs {
     }
 
     /// The command that begins a new run where `run` is, with the settings of this command.
-    fn command_from(&self, run: &Path) -> String {
+    fn command_from(&self, run: &Path, manifest: &Manifest) -> String {
         let (new, name) = (free_name(run), run.display().to_string());
         let mut words = vec!["train".to_owned(), new, "--from".into(), name];
         if let Some(config) = &self.config {
             words.extend(["--config".into(), config.display().to_string()]);
         }
-        for set in &self.overrides {
+        let edited = fs::read_to_string(RunFolder::new(run).config()).unwrap_or_default();
+        let edits = config::changes(&manifest.config, &edited, train::is_part_of_job);
+        for set in edits.iter().chain(&self.overrides) {
             let key = set.split('=').next().unwrap_or_default().trim();
             if !NOT_FROM_PARENT.contains(&key) {
                 words.extend(["--set".into(), set.clone()]);
@@ -300,7 +317,7 @@ impl StartArgs {
             }
             true => format!(
                 "undo the change, or go on as a new run from there:\n  {}",
-                self.command_from(dir)
+                self.command_from(dir, manifest)
             ),
             false => "undo the change, or begin a new run in another folder".to_owned(),
         };
@@ -445,15 +462,8 @@ fn differing_extents(then: &Dims, now: &Dims) -> Result<Vec<String>, Failure> {
     Ok(differing.map(|(key, value)| format!("model.{key} was {value}, is {}", now[key])).collect())
 }
 
-/// Why a run cannot be resumed, with the run that was probably meant.
-fn no_run(dir: &Path) -> String {
-    let (shown, meant) = (dir.display(), did_you_mean(dir));
-    format!(
-        "there is no run in {shown} to resume{meant}\n  \
-         --resume-or-start begins one where there is none"
-    )
-}
-
+/// How the `config.toml` of a run begins whose first weights came from elsewhere.
+pub const BEGAN_FROM: &str = "# Began from ";
 /// Keys whose values a new run does not take from the run that it begins from.
 const NOT_FROM_PARENT: [&str; 2] = ["run.dir", "train.stop_after"];
 /// Keys whose values a new run takes from its preset, if it has one, and not from the other run.

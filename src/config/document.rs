@@ -41,6 +41,20 @@ pub struct Document {
     malformed: Vec<Complaint>,
 }
 
+/// What the run file `new` says differently from `old`, each as `section.key=value`, if `is_wanted` says so for
+/// `section.key`. Nothing if one of them is no TOML.
+pub fn changes(old: &str, new: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<String> {
+    let (Ok(old), Ok(new)) = (Document::parse("", old), Document::parse("", new)) else {
+        return Vec::new();
+    };
+    let change = |(section, key): &(String, String)| {
+        let (name, value) = (format!("{section}.{key}"), new.text(section, key)?);
+        let is_changed = old.text(section, key).as_ref() != Some(&value);
+        (is_changed && is_wanted(&name)).then(|| format!("{name}={value}"))
+    };
+    new.entries.keys().filter_map(change).collect()
+}
+
 impl Document {
     /// Parses the text of the file called `place`.
     pub fn parse(place: &str, text: &str) -> Result<Self, Error> {
@@ -79,6 +93,11 @@ impl Document {
                 why: "write section.key=value, such as train.steps=100".into(),
             });
             return;
+        };
+        // Shells leave a `~` as it is in the middle of such an argument.
+        let text = match (text.strip_prefix("~/"), std::env::var("HOME")) {
+            (Some(rest), Ok(home)) => format!("{home}/{rest}"),
+            _ => text,
         };
         let value = value_of(&text);
         let Some((key, inner)) = key.split_once('.') else {

@@ -30,7 +30,7 @@ impl fmt::Display for Complaint {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file cannot be read.
-    #[error("cannot read the run file {}", .path.display())]
+    #[error("cannot read the settings in {}", .path.display())]
     Read {
         /// The file.
         path: PathBuf,

@@ -16,6 +16,7 @@ mod reference;
 mod scenario;
 mod sections;
 
+pub use document::changes;
 pub use error::{Complaint, Error};
 pub use genesis::load_genesis;
 pub use new_genesis::load_new_genesis;
@@ -215,7 +216,7 @@ fn read(path: &Path) -> Result<String, Error> {
     let failed = |source| Error::Read { path: path.to_owned(), source };
     let size_bytes = std::fs::metadata(path).map_err(failed)?.len();
     if size_bytes > MAX_BYTES {
-        let why = format!("{size_bytes} bytes; a run file has at most {MAX_BYTES}");
+        let why = format!("{size_bytes} bytes; a file with settings has at most {MAX_BYTES}");
         return Err(Error::invalid_file(&path.display().to_string(), why));
     }
     std::fs::read_to_string(path).map_err(failed)

@@ -63,6 +63,11 @@ impl ScenarioFile {
         self
     }
 
+    /// Whether the file has a value for `key`, which is `section.key`.
+    pub fn sets(&self, key: &str) -> Result<bool, Error> {
+        Ok(Document::parse(&self.name, &self.text)?.keys().contains(key))
+    }
+
     /// The settings in this file overlaid by `overrides`, or all complaints at once: those about single
     /// values, and those that `check` finds. Before that, `fit` may change what is not among the keys that are set.
     pub(super) fn load<T: DeserializeOwned>(

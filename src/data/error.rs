@@ -116,7 +116,7 @@ pub enum DataError {
     /// The file contains bytes that are not UTF-8.
     #[error(
         "{} is not UTF-8: invalid byte at offset {offset}; convert it first, for instance with \
-         iconv -t UTF-8",
+         iconv -f WINDOWS-1252 -t UTF-8",
         path.display()
     )]
     InvalidUtf8 {
@@ -132,7 +132,7 @@ pub enum DataError {
         path: PathBuf,
     },
     /// The output folder is not empty.
-    #[error("{} exists and is not an empty folder; choose another --out or remove it", path.display())]
+    #[error("{} exists and is not an empty folder that can be replaced; choose another --out or remove it", path.display())]
     OutputExists {
         /// The folder.
         path: PathBuf,

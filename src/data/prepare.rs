@@ -149,6 +149,7 @@ pub fn prepare(
 ) -> Result<Manifest, DataError> {
     check_options(options)?;
     check_output(out)?;
+    let out = &files::follow_link(out);
     let key = options.sign.as_deref().map(SigningKey::load).transpose()?;
     let load = |path: &Path| match &options.end_token {
         Some(end) => Tokenizer::load_with_end(path, end),

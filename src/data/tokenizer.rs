@@ -158,6 +158,12 @@ impl Tokenizer {
         self.hash
     }
 
+    /// Whether both make the same tokens of every text, even if their files differ in layout or in what is not used.
+    pub fn is_equivalent(&self, other: &Self) -> bool {
+        let used = |tokenizer: &Self| tokenizer.inner.to_string(false).ok();
+        self.hash == other.hash || used(self).is_some_and(|own| Some(own) == used(other))
+    }
+
     /// One more than the largest token.
     pub fn vocab_size(&self) -> usize {
         self.vocab_size

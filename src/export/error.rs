@@ -22,7 +22,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The output folder is not empty.
-    #[error("{} exists and is not an empty folder; use another one, or remove it", .path.display())]
+    #[error("{} exists and is not an empty folder that can be replaced; use another one, or remove it", .path.display())]
     Occupied {
         /// The folder.
         path: PathBuf,

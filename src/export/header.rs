@@ -38,6 +38,13 @@ pub(super) fn read(path: &Path) -> Result<BTreeMap<String, TensorEntry>, Error> 
         return Err(refused(format!("{size_bytes} bytes, not even the length of a header")));
     }
     file.read_exact_at(&mut length, 0).map_err(Error::io("read", path))?;
+    if length == *b"version " {
+        return Err(Error::refused(
+            path,
+            "only a pointer of Git LFS".to_owned(),
+            "run `git lfs pull`",
+        ));
+    }
     let length = u64::from_le_bytes(length);
     if length > MAX_HEADER_BYTES || length > size_bytes - 8 {
         let what = format!("a header of {length} bytes does not fit a file of {size_bytes}");

@@ -119,13 +119,17 @@ fn write_descriptions(staging: &StagedFolder, contents: &Contents<'_>) -> Result
         (TOKENIZER_CONFIG, tokenizer_config(contents.eos_text, model.positions).into_bytes()),
         (GENERATION_CONFIG, generation_config(model.eos_token).into_bytes()),
     ];
+    // An empty file stands for a folder that had no tokenizer.
+    let has_tokenizer = kept::find(kept, TOKENIZER_FILE).is_none_or(|bytes| !bytes.is_empty());
     for (name, bytes) in own {
-        if kept::find(kept, name).is_none() {
+        if has_tokenizer && kept::find(kept, name).is_none() {
             staging.write(name, &bytes)?;
         }
     }
     for file in kept.iter().filter(|file| file.name != CONFIG_FILE) {
-        staging.write(&file.name, &file.bytes)?;
+        if has_tokenizer || file.name != TOKENIZER_FILE {
+            staging.write(&file.name, &file.bytes)?;
+        }
     }
     let config = model.to_json(contents.dtype, kept::find(kept, CONFIG_FILE));
     Ok(staging.write(CONFIG_FILE, config.as_bytes())?)

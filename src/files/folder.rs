@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::{Error, write_new};
@@ -18,6 +19,7 @@ pub struct StagedFolder {
 impl StagedFolder {
     /// An empty folder that is to become `out`, which is not [occupied](is_occupied).
     pub fn create(out: &Path) -> Result<Self, Error> {
+        let out = &follow_link(out);
         let mut name = OsString::from(".");
         name.push(out.file_name().unwrap_or_default());
         name.push(format!(".partial-{}", std::process::id()));
@@ -88,6 +90,16 @@ impl Drop for ScratchFolder {
 pub fn create_folder(path: &Path, mode: u32) -> Result<(), Error> {
     let mut builder = DirBuilder::new();
     builder.recursive(true).mode(mode).create(path).map_err(Error::new("create", path))
+}
+
+/// Where a link points to, if it is the user's own and that exists; else the path itself. A folder cannot be renamed onto a
+/// link. Links of other users could send the files anywhere.
+pub fn follow_link(path: &Path) -> PathBuf {
+    // Without a slash at its end, which would hide the link.
+    let found = fs::symlink_metadata(path.components().as_path());
+    let is_own = found
+        .is_ok_and(|link| link.is_symlink() && link.uid() == rustix::process::geteuid().as_raw());
+    is_own.then(|| fs::canonicalize(path).ok()).flatten().unwrap_or_else(|| path.to_owned())
 }
 
 /// Whether a new folder cannot have this name: there is a file, or a folder that is not empty.

@@ -7,8 +7,9 @@ mod folder;
 mod lock;
 
 pub use folder::{
-    ScratchFolder, StagedFolder, create_folder, is_occupied, list_names, publish_folder,
-    remove_folder, remove_unfinished, replace_folder, retire_folder, sync_folder, unfinished_path,
+    ScratchFolder, StagedFolder, create_folder, follow_link, is_occupied, list_names,
+    publish_folder, remove_folder, remove_unfinished, replace_folder, retire_folder, sync_folder,
+    unfinished_path,
 };
 pub use lock::FolderLock;
 

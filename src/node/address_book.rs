@@ -128,11 +128,16 @@ impl AddressBook {
         self.contacts.get(id).map(|signed| &signed.contact)
     }
 
-    /// The name of a member, or the first digits of its key.
+    /// The name of a member, or the first digits of its key. Who takes the name of a first member has both.
     pub fn name(&self, id: &PeerId) -> String {
-        let first = self.first.get(id).map(|member| member.name.clone());
-        let own = || self.contact(id).map(|contact| contact.name.clone());
-        first.or_else(own).unwrap_or_else(|| short_id(id))
+        match (self.first.get(id), self.contact(id)) {
+            (Some(member), _) => member.name.clone(),
+            (None, Some(Contact { name, .. })) if self.first.values().any(|m| m.name == *name) => {
+                format!("{name:.50}-{}", short_id(id))
+            }
+            (None, Some(contact)) => contact.name.clone(),
+            (None, None) => short_id(id),
+        }
     }
 
     /// Where a member can be reached.
@@ -157,6 +162,18 @@ pub const MAX_SOCKETS: usize = 8;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nobody_gets_the_name_of_a_first_member() {
+        let (dir, key) = (tempfile::tempdir().unwrap(), SigningKey::from_secret(&[1; 32]));
+        let jena = GenesisMember { name: "jena".into(), ..GenesisMember::default() };
+        let genesis = Genesis { members: vec![jena.clone()], ..Genesis::default() };
+        let mut book = AddressBook::open(dir.path().join("contacts"), &genesis).unwrap();
+        let contact = Contact { name: "jena".into(), sockets: Vec::new(), version: 1 };
+        book.merge(vec![SignedContact::new(&key, genesis.hash(), contact)], |_| true).unwrap();
+        assert_eq!(book.name(&jena.key), "jena");
+        assert!(book.name(&key.public_key()).starts_with("jena-"));
+    }
 
     #[test]
     fn only_newer_contacts_with_a_signature_are_taken() {

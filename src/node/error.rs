@@ -65,6 +65,12 @@ pub enum Error {
         /// The key.
         id: PeerId,
     },
+    /// The node has missed the block in which its member went.
+    #[error(
+        "the others say that this member has left or was excluded while its node was away; to come back, \
+         ask for an invitation, and use a new --dir. Keep this folder: its key may own NEURO"
+    )]
+    MembershipEnded,
     /// This program is too old for the next block. L37
     #[error("{0}")]
     OldProgram(Refusal),
@@ -80,7 +86,9 @@ pub enum Error {
     #[error("this folder is from an earlier version, and does not know how its chain began")]
     OldFolder,
     /// Only a running node can send something to the others.
-    #[error("the node does not run; start it first")]
+    #[error(
+        "the node does not run; start it first. Without a node, sign with --sign, and let a member submit it"
+    )]
     NotRunning,
     /// Nothing was decided since the node has started.
     #[error("the node has seen no new block since its start; try again when one has come")]

@@ -334,7 +334,7 @@ impl Reporter {
                 },
                 earned: Amount(ledger.member_money(id).unwrap_or_default().earned()),
                 last_update: member.last_receipt.map(|(exchange, _)| exchange),
-                epsilon: last_epsilon(ledger, id),
+                epsilon: last_epsilon(ledger, id).or_else(|| self.shown_epsilon(id)),
                 route,
                 round_trip: peer.and_then(|peer| peer.round_trip).map(|time| time.as_secs_f64()),
                 reached_us: peer.and_then(|peer| peer.reached_us).map(seconds_since_1970),
@@ -346,6 +346,11 @@ impl Reporter {
         let mut members: Vec<_> = ledger.members().iter().map(member).collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
+    }
+
+    /// The epsilon of a member in the last status. It stays when the ledger forgets the receipt.
+    fn shown_epsilon(&self, id: &PeerId) -> Option<f64> {
+        self.latest.borrow().as_ref()?.members.iter().find(|member| member.id == *id)?.epsilon
     }
 
     fn phase<O: Ordering>(

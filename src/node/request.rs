@@ -48,6 +48,11 @@ pub(super) enum NodeRequest {
         /// The exchange.
         exchange: u64,
     },
+    /// Whether who asks is no member any more, as a `bool`. For everybody.
+    MembershipEnded {
+        /// A block after which it was one. Who is not further than that says no: it may not know the member yet.
+        height: u64,
+    },
 }
 
 impl NodeRequest {

@@ -1,6 +1,7 @@
 //! Runs a node: carries out what its replica wants, over a real network, disk and clock.
 //!
-//! * `start`: opens everything. `key_check`: nobody else uses the key.
+//! * `start`: opens everything.
+//! * `key_check`: nobody else uses the key. `membership_check`: this is still a member. `poll` asks the others for both.
 //! * `effects`: what the replica wants.
 //! * `duties`: begins what takes time, and `done` takes over what became of it.
 //! * `admission`: who the members are. `state_sync`: ledger and weights from other members.
@@ -16,6 +17,8 @@ mod duties;
 mod effects;
 mod key_check;
 mod local_requests;
+mod membership_check;
+mod poll;
 mod shared_states;
 mod start;
 mod state_sync;

@@ -120,7 +120,7 @@ pub struct MemberStatus {
     pub earned: Amount,
     /// The exchange of its last update.
     pub last_update: Option<u64>,
-    /// For a private member: the epsilon in its last receipt, while the ledger keeps that.
+    /// For a private member: the epsilon in its last receipt that this node has seen since it started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epsilon: Option<f64>,
     /// The way of the packets, if it is connected.

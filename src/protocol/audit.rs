@@ -96,7 +96,10 @@ impl AuditFinding {
     /// In words, about the member.
     pub fn words(self) -> String {
         match self {
-            Self::Planted => "its update is right, and its loss has a planted mistake".to_owned(),
+            Self::Planted => {
+                "its update is right; it has tested its auditors with a planted mistake, as all do"
+                    .to_owned()
+            }
             _ => self.offence().map_or("its update is right".to_owned(), Offence::words),
         }
     }

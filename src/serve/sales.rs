@@ -137,9 +137,13 @@ impl Sales {
         }
         let free = book.free(&customer);
         if free < cost {
+            let needed = match free {
+                0 => format!("a thousand tokens cost {}", self.price()),
+                _ => format!("this answer can cost {}", Amount(cost)),
+            };
             let message = format!(
-                "this answer can cost {} NEURO, and {} are left; pay {} with `neuroshard ledger transfer`",
-                Amount(cost),
+                "{needed} NEURO, and {} are left; pay {} with `neuroshard ledger transfer`. A payment counts after \
+                 a few seconds",
                 Amount(free),
                 self.seller
             );

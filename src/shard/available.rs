@@ -3,6 +3,9 @@
 use std::fs;
 use std::path::Path;
 
+use rustix::process::Resource;
+use rustix::process::getrlimit;
+
 use super::config::Config;
 use crate::collective::Communicator;
 use crate::collective::Error;
@@ -34,7 +37,18 @@ pub fn memory_of_ranks(
             (host, left.iter().rev().fold(0, |bytes, &byte| bytes << 8 | u64::from(byte)))
         })
         .collect();
-    Ok(shares(&ranks))
+    let own = address_space_left().filter(|_| device.is_none()).unwrap_or(u64::MAX);
+    let mut limits = vec![[0; 8]; world.size()];
+    world.all_gather(&own.to_le_bytes(), limits.as_flattened_mut())?;
+    let limits = limits.into_iter().map(u64::from_le_bytes);
+    Ok(shares(&ranks).into_iter().zip(limits).map(|(share, limit)| share.min(limit)).collect())
+}
+
+/// Bytes that this process may still map, if it has such a limit (`ulimit -v`), as on many login nodes.
+fn address_space_left() -> Option<u64> {
+    let limit = getrlimit(Resource::As).current?;
+    let used = bytes_in(&fs::read_to_string("/proc/self/status").ok()?, "VmSize:")?;
+    Some(limit.saturating_sub(used))
 }
 
 /// Memory of this host that is free for this process and its control group, in bytes. `None` if the
@@ -63,7 +77,12 @@ fn shares(ranks: &[(&[u8], u64)]) -> Vec<u64> {
 
 /// `MemAvailable` of `/proc/meminfo`, in bytes.
 fn available_in(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
+    bytes_in(meminfo, "MemAvailable:")
+}
+
+/// The size after `label` in a file of `/proc`, in bytes.
+fn bytes_in(text: &str, label: &str) -> Option<u64> {
+    let line = text.lines().find_map(|line| line.strip_prefix(label))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kib.checked_mul(1024)
 }

@@ -17,8 +17,8 @@ use crate::ops::OpError;
 pub enum Error {
     /// A loss or gradient is infinite or not a number.
     #[error(
-        "step {step}: {place}: the first value that is not finite; the checkpoints are intact: \
-         begin a new run from the last one with --from, and a lower optim.lr or optim.clip"
+        "step {step}: {place}: the first value that is not finite; begin a new run with a \
+         lower optim.lr or optim.clip. If this one has checkpoints, they are intact: use --from"
     )]
     NonFinite {
         /// The step that was being computed; the weights are those after the step before it.

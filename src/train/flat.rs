@@ -185,6 +185,27 @@ impl Trainer {
         Ok(())
     }
 
+    /// Gives all trainers the mean of their moments (Local Adam; Cheng and Glasgow 2024, arXiv:2409.13155). They
+    /// must have the same model. The sum is in their order.
+    pub fn average_moments(trainers: &mut [&mut Self]) -> Result<(), Error> {
+        type Moment = fn(&mut State) -> &mut [Bucket<Tensor>];
+        let moments: [Moment; 2] = [|s| &mut s.m, |s| &mut s.v];
+        let elements = trainers.first().map_or(0, |first| first.plan.dims.parameters() as usize);
+        let (count, mut own) = (trainers.len() as f32, vec![0.0; elements]);
+        for moment in moments {
+            let mut mean = vec![0.0; elements];
+            for trainer in trainers.iter_mut() {
+                trainer.has_all_moments()?;
+                read(trainer.kernels.as_ref(), named(moment(&mut trainer.state)), &mut own)?;
+                mean.iter_mut().zip(&own).for_each(|(mean, own)| *mean += own / count);
+            }
+            for trainer in trainers.iter_mut() {
+                write(trainer.kernels.as_ref(), named_mut(moment(&mut trainer.state)), &mean)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Writes a checkpoint of this moment into `checkpoints`; its folder and state hash.
     /// Collective.
     pub fn save(

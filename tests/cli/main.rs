@@ -28,6 +28,7 @@ mod serve;
 mod shell;
 mod simulate;
 mod starts;
+mod surroundings;
 #[path = "../sweep/mod.rs"]
 mod sweep;
 mod tensorboard;

@@ -92,6 +92,10 @@ fn a_model_without_its_tokenizer_does_not_speak_another_language() {
     fs::remove_file(dir.join("hf/tokenizer.json")).unwrap();
     let words = ["hf: no tokenizer.json", "AutoTokenizer", "--no-tokenizer"];
     run_in(dir, &["import", "--hf", "hf", "--out", "new"]).refused(1, &words);
+    run_in(dir, &["import", "--hf", "hf", "--out", "bare", "--no-tokenizer"]).ok();
+    run_in(dir, &["generate", "bare"]).refused(1, &["without its tokenizer"]);
+    run_in(dir, &["export", "bare", "--hf", "again"]).ok();
+    assert!(!dir.join("again/tokenizer.json").exists());
 }
 
 #[test]

@@ -163,6 +163,42 @@ fn changed_weights_are_not_believed(federation: &Federation) {
 }
 
 #[test]
+fn a_node_that_misses_the_end_of_its_membership_stops() {
+    let mut federation = Federation::with(9, 4, 0, KEEPS_LITTLE);
+    federation.start_all();
+    federation.wait_for_exchanges(3, 1);
+    ok(&["ledger", "leave", "--dir", &federation.dir(3)]);
+    federation.nodes[3] = None;
+    let is_gone =
+        |this: &Federation, index| MemberList::read(&this.path(index)).unwrap().members.len() == 3;
+    federation.wait("it has left", |this| (0..3).all(|index| is_gone(this, index)));
+    // After a restart, nodes send no more blocks to a former member.
+    for index in 0..3 {
+        federation.nodes[index] = None;
+        federation.start_node(index);
+    }
+    (0..3).for_each(|index| federation.wait_for_exchanges(index, 1));
+    federation.start_node(3);
+    federation.wait("it hears of it", |this| this.logs().contains("while its node was away"));
+    assert_eq!(federation.nodes[3].take().unwrap().0.wait().unwrap().code(), Some(1));
+    assert_eq!(federation.trainers[3].take().unwrap().0.wait().unwrap().code(), Some(0));
+}
+
+#[test]
+fn a_third_member_with_a_key_from_a_backup_does_not_stop_the_others() {
+    let mut federation = Federation::with(10, 2, 0, KEEPS_LITTLE);
+    federation.start_all();
+    federation.wait_for_exchanges(0, 1);
+    let (invitation, third) = (federation.invite(0), federation.add_folder());
+    fs::remove_file(federation.path(third).join("chain.redb")).unwrap();
+    federation.start_newcomer(third, &invitation);
+    federation.start_trainer(third);
+    federation.wait_until_counted(third);
+    federation.wait_for_exchanges(0, 2);
+    federation.check_agreement();
+}
+
+#[test]
 fn operators_accept_a_newcomer() {
     let sets = ["federation.admission=confirmed"];
     let mut federation = Federation::with(5, 3, 0, &sets);

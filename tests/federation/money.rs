@@ -44,6 +44,8 @@ fn earned_money_is_spent_proved_and_counted_to_the_atom() {
     assert!(log.contains("INSTALL THE NEWEST PROGRAM"), "{log}");
 
     // The key that owns the member is not on the machine of the node.
+    let unknown = ok(&["node", "key", "--dir", &file("unknown")]);
+    refused("owner", &[unknown.trim()], "add --new");
     ledger("owner", &[key]);
     refused("unstake", &["0.001"], "another key owns");
     let shown = ledger("show", &[]);
@@ -53,6 +55,10 @@ fn earned_money_is_spent_proved_and_counted_to_the_atom() {
     ok(&[&["ledger", "unstake"][..], &sign, &["0.001"]].concat());
     ledger("submit", &[&signed]);
     refused("submit", &[&signed], "no longer valid");
+    let sign =
+        ["--dir", &safe, "--at", at, "--sign", &file("typo"), "--to", unknown.trim(), "0.0001"];
+    ok(&[&["ledger", "transfer"][..], &sign].concat());
+    refused("submit", &[&file("typo")], "add --new");
 
     // Everybody can check what a key has, and the whole chain.
     let (proof, chain, genesis) = (file("proof"), file("chain"), federation.genesis());

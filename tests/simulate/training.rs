@@ -83,6 +83,21 @@ fn clusters_learn_and_threads_do_not_show() {
 }
 
 #[test]
+fn averaged_moments_count_from_the_second_round_on_and_only_among_several() {
+    let losses = |sets: &[&str]| {
+        let records = trained(&read(MICRO, &[sets, &["train.steps=20"]].concat()), 1).1;
+        [0, 1].map(|round| records[round].eval_loss.unwrap())
+    };
+    let averaged = "scenario.average_moments=true";
+    let (own, mean) = (losses(&[]), losses(&[averaged]));
+    assert!(
+        own[0] == mean[0] && own[1] != mean[1] && (own[1] - mean[1]).abs() < 0.1,
+        "{own:?} {mean:?}"
+    );
+    assert_eq!(losses(&["clusters.0.count=0"]), losses(&["clusters.0.count=0", averaged]));
+}
+
+#[test]
 fn the_control_is_plain_training_on_the_same_tokens() {
     let control = read(MICRO, &["scenario.control=true"]);
     let (summary, records) = trained(&control, 2);

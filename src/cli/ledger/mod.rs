@@ -33,7 +33,7 @@ pub enum Command {
     /// Takes back money from the stake of a member. It is free some rounds later.
     Unstake(payment::StakeArgs),
     /// Gives a member, with all that it will earn, to another key: one that is not on the node's machine.
-    Owner(payment::KeyArgs),
+    Owner(payment::OwnerArgs),
     /// Gives a member another node, because the key of the old one is lost or stolen.
     ReplaceKey(payment::KeyArgs),
     /// Removes this member from the federation. Its owner gets back what it has earned.

@@ -70,7 +70,17 @@ pub struct StakeArgs {
     member: Option<String>,
 }
 
-/// Arguments of `ledger owner` and `ledger replace-key`.
+/// Arguments of `ledger owner`.
+#[derive(Debug, clap::Args)]
+pub struct OwnerArgs {
+    #[command(flatten)]
+    keys: KeyArgs,
+    /// The owner is a key that the ledger does not know yet. A wrong digit loses the member.
+    #[arg(long)]
+    new: bool,
+}
+
+/// Arguments of `ledger replace-key`, and most of `ledger owner`.
 #[derive(Debug, clap::Args)]
 pub struct KeyArgs {
     #[command(flatten)]
@@ -100,7 +110,7 @@ pub struct ProposeArgs {
     /// An amount to change, such as round_pay=0.002. Can be repeated. Without it, the command prints what others propose.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     changes: Vec<String>,
-    /// Proposes the same as this member.
+    /// Proposes the same amounts as this member.
     #[arg(long, value_name = "MEMBER", conflicts_with = "changes")]
     same_as: Option<String>,
     /// Proposes that the ledger follows this version of the program's rules.
@@ -134,6 +144,9 @@ pub struct SubmitArgs {
     /// The file that was written with --sign.
     #[arg(value_name = "FILE")]
     file: PathBuf,
+    /// The receiver, or the owner, is a key that the ledger does not know yet.
+    #[arg(long)]
+    new: bool,
 }
 
 impl SigningArgs {
@@ -173,17 +186,23 @@ impl SigningArgs {
 pub fn transfer(args: &TransferArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let to = Names::read(&args.signing.dir).find(&args.to)?;
     if args.signing.sign.is_none() && !args.new {
-        let ledger = node::read_ledger(&args.signing.dir)?;
-        let owns = ledger.members().iter().any(|(id, member)| *id == to || member.owner == to);
-        if ledger.account(&to).is_none() && !owns {
-            return Err(format!(
-                "{to} is new to the ledger; check every digit, because money for a wrong key is lost, and add --new"
-            )
-            .into());
-        }
+        check_known(&args.signing.dir, to)?;
     }
     let amount = args.amount;
     args.signing.send(|height| Payload::Transfer { to, amount, height }, out)
+}
+
+/// Checks that the ledger of the node in `dir` knows a key that is to get something.
+fn check_known(dir: &Path, key: PeerId) -> Result<(), Failure> {
+    let ledger = node::read_ledger(dir)?;
+    let owns = ledger.members().iter().any(|(id, member)| *id == key || member.owner == key);
+    if owns || ledger.account(&key).is_some() {
+        return Ok(());
+    }
+    Err(format!(
+        "{key} is new to the ledger; check every digit, because what a wrong key gets is lost, and add --new"
+    )
+    .into())
 }
 
 /// Runs `ledger stake`.
@@ -199,8 +218,12 @@ pub fn unstake(args: &StakeArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
 }
 
 /// Runs `ledger owner`.
-pub fn set_owner(args: &KeyArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+pub fn set_owner(args: &OwnerArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let OwnerArgs { keys: args, new } = args;
     let owner = Names::read(&args.signing.dir).find(&args.other)?;
+    if args.signing.sign.is_none() && !new {
+        check_known(&args.signing.dir, owner)?;
+    }
     let member = args.signing.member(args.member.as_ref())?;
     args.signing.send(|height| Payload::SetOwner { member, owner, height }, out)
 }
@@ -237,7 +260,7 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
     let (ledger, names) = (node::read_ledger(&args.dir)?, Names::read(&args.dir));
     let economy = if let Some(member) = &args.same_as {
         let proposed = ledger.members().get(&names.find(member)?).and_then(|m| m.proposes);
-        proposed.ok_or_else(|| format!("{member} proposes nothing"))?
+        proposed.ok_or_else(|| format!("{member} proposes no other amounts"))?
     } else if args.changes.is_empty() {
         let is_silent = |m: &MemberRecord| m.proposes.is_none() && m.upgrade.is_none();
         if ledger.members().values().all(is_silent) {
@@ -277,8 +300,15 @@ pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     let shown = args.file.display();
     let bytes = fs::read(&args.file).map_err(|error| format!("{shown}: {error}"))?;
     let transaction = bytes.strip_prefix(MAGIC).and_then(|bytes| borsh::from_slice(bytes).ok());
-    let transaction = transaction
+    let transaction: Transaction = transaction
         .ok_or_else(|| format!("{shown} has no transaction that `neuroshard ledger` has signed"))?;
+    // The machine that has signed could not look.
+    if let Payload::Transfer { to: key, .. } | Payload::SetOwner { owner: key, .. } =
+        transaction.payload
+        && !args.new
+    {
+        check_known(&args.dir, key)?;
+    }
     let height = node::submit_transaction(&args.dir, &transaction)?.ok_or_else(|| {
         format!(
             "{shown} is no longer valid: it is in a block already, or another payment with the same --at is; sign again \

@@ -46,20 +46,21 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     for member in &genesis.members {
         check_texts(&genesis, member.key, &args.private_text)?;
     }
-    print_start(&genesis, (honest, args.lie.name()), &dir, out)?;
     let dirs: Vec<PathBuf> = genesis.members.iter().map(|member| dir.join(&member.name)).collect();
+    let caught = NodeStatus::read(&dirs[0]).map_or_else(Vec::new, |status| status.caught);
+    // The node of a member that was excluded refuses to start. That of the first one says so.
+    let is_excluded = |index: usize| {
+        let key = genesis.members[index].key;
+        index > 0 && caught.iter().any(|caught| caught.id == key && caught.offence.excludes())
+    };
+    let present: Vec<usize> = (0..dirs.len()).filter(|&index| !is_excluded(index)).collect();
+    print_start(&genesis, &present, (honest, args.lie.name()), &dir, out)?;
     let mut model = AgreedModel::new(&genesis)?;
     model.read(&dirs[0])?;
     let started = unix_time();
     let mut members = Vec::new();
-    let caught = NodeStatus::read(&dirs[0]).map_or_else(Vec::new, |status| status.caught);
-    for (index, (member, dir)) in genesis.members.iter().zip(&dirs).enumerate() {
-        // The node of a member that was excluded refuses to start. That of the first one says so.
-        if index > 0
-            && caught.iter().any(|caught| caught.id == member.key && caught.offence.excludes())
-        {
-            continue;
-        }
+    for index in present {
+        let (member, dir) = (&genesis.members[index], &dirs[index]);
         node::set_genesis(dir, &genesis)?;
         let texts = args.private_text.iter().filter(|text| text.is_for(member, &genesis));
         let mut choices: Vec<_> = texts.map(PrivateText::argument).collect();
@@ -145,12 +146,13 @@ fn watch(
 
 fn print_start(
     genesis: &Genesis,
+    present: &[usize],
     (honest, lie): (usize, &str),
     dir: &Path,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
-    let names: Vec<&str> = genesis.members.iter().map(|member| member.name.as_str()).collect();
-    let (honest, liars) = names.split_at(honest);
+    let names: Vec<&str> = present.iter().map(|&i| genesis.members[i].name.as_str()).collect();
+    let (honest, liars) = names.split_at(present.partition_point(|&index| index < honest));
     out.line(format_args!(
         "{} members train one model, each with a node and a trainer of its own: {}",
         names.len(),

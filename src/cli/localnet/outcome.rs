@@ -13,6 +13,7 @@ use crate::cli::{CommandStatus, Failure};
 use crate::crypto::Hash;
 use crate::files;
 use crate::node::CaughtStatus;
+use crate::node::NodePhase;
 use crate::node::NodeStatus;
 use crate::protocol::Amount;
 use crate::protocol::Offence;
@@ -23,6 +24,8 @@ use crate::train::StopSignal;
 pub struct Outcome {
     /// Rounds that all members have done.
     rounds: u64,
+    /// Whether the training has no further rounds.
+    is_finished: bool,
     /// The outer state after them, by member.
     states: Vec<Option<Hash>>,
     /// Members that were caught at a lie.
@@ -40,6 +43,7 @@ impl Outcome {
     pub fn find(dirs: &[PathBuf], mut model: AgreedModel) -> Result<Self, Failure> {
         let mut statuses: Vec<_> = dirs.iter().map(|dir| NodeStatus::read(dir)).collect();
         let first = statuses.iter().flatten().next();
+        let is_finished = first.is_some_and(|first| first.phase == NodePhase::Finished);
         let caught = first.map_or_else(Vec::new, |first| first.caught.clone());
         let members = first.iter().flat_map(|first| &first.members);
         let earned = members.map(|member| (member.name.clone(), member.earned)).collect();
@@ -64,7 +68,7 @@ impl Outcome {
         model.read(&dirs[0])?;
         let evaluation = model.evaluate(&StopSignal::new())?;
         let states = statuses.iter().map(state).collect();
-        Ok(Self { rounds, states, caught, refused, earned, model, evaluation })
+        Ok(Self { rounds, is_finished, states, caught, refused, earned, model, evaluation })
     }
 
     /// Prints it, and writes the model as a run into `dir`. `go_on` is the command that trains on. Fails
@@ -141,7 +145,7 @@ impl Outcome {
             let run = run.display().to_string();
             let commands =
                 [("ask the model", command_line(["generate", &run])), ("train on together", go_on)];
-            next_commands(out, &commands)?;
+            next_commands(out, &commands[..if self.is_finished { 1 } else { 2 }])?;
         }
         Ok(if agree { CommandStatus::Done } else { CommandStatus::Failed })
     }

@@ -11,7 +11,7 @@ use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
 
 use super::abi::{Abi, Constants, Handle};
 use super::calls::Calls;
-use crate::backend::library_calls::library_calls;
+use crate::backend::dynamic_library::library_calls;
 use crate::collective::launcher::{self, Launcher};
 
 // All handles are passed as `usize`; see abi.rs.

@@ -1,34 +1,14 @@
 //! libnccl, loaded at run time: the program is built without CUDA, and runs where there is none.
 
 use std::env;
-use std::error::Error as _;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fmt;
 use std::path::PathBuf;
 
 use super::calls::{Calls, Comm, IN_PROGRESS, SUCCESS};
 use super::error::Error;
-
-/// A version: major, minor, patch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Version(pub u32, pub u32, pub u32);
-
-impl Version {
-    /// From NCCL's number, 10000 * major + 100 * minor + patch since 2.9.
-    pub(super) fn from_code(code: c_int) -> Self {
-        let code = u32::try_from(code).unwrap_or(0);
-        match code {
-            0..10_000 => Self(code / 1000, code / 100 % 10, code % 100),
-            _ => Self(code / 10_000, code / 100 % 100, code % 100),
-        }
-    }
-}
-
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.0, self.1, self.2)
-    }
-}
+pub use crate::backend::dynamic_library::Version;
+use crate::backend::dynamic_library::load_first;
 
 /// NCCL, loaded.
 #[derive(Clone)]
@@ -42,21 +22,9 @@ pub struct Library {
 impl Library {
     /// Loads the first libnccl that is there and new enough; nothing of CUDA is initialized.
     pub fn load() -> Result<Self, Error> {
-        let mut tried = Vec::new();
-        for path in candidates(&|name| env::var(name).ok()) {
-            // SAFETY: constructors of NCCL run here, as they would if the program were linked with it.
-            match unsafe { libloading::Library::new(&path) } {
-                Ok(library) => return Self::from_library(library, path),
-                Err(error) => {
-                    // The loader's own words are the cause of the error.
-                    tried.push(error.source().map_or_else(|| error.to_string(), |c| c.to_string()));
-                }
-            }
-        }
-        Err(Error::NotFound { tried: tried.join("; ") })
-    }
-
-    fn from_library(library: libloading::Library, path: String) -> Result<Self, Error> {
+        // SAFETY: programs are usually linked with this library.
+        let loaded = unsafe { load_first(candidates(&|name| env::var(name).ok())) };
+        let (library, path) = loaded.map_err(|tried| Error::NotFound { tried })?;
         let refuse = |why: String| Error::Unusable { path: path.clone(), why };
         // SAFETY: the library has NCCL's name or the user vouched for it; what it lacks of 2.18 is
         // found out here, and signatures have not changed since. It is leaked below.

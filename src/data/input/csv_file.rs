@@ -52,9 +52,11 @@ pub fn read(
     let start = read_start(path, &mut source, START_BYTES)?;
     let (delimiter, index) = find_column(&start, column)
         .map_err(|reason| DataError::Input { path: path.to_path_buf(), reason })?;
+    let has_quoting = delimiter != b'\t' || !has_literal_quotes(&start);
     let left = Rc::new(Cell::new(MAX_ROW_BYTES));
     let source = BoundedReader { source: Cursor::new(start).chain(source), left: left.clone() };
-    let mut reader = ReaderBuilder::new().delimiter(delimiter).from_reader(source);
+    let mut reader =
+        ReaderBuilder::new().delimiter(delimiter).quoting(has_quoting).from_reader(source);
     let mut row = ByteRecord::new();
     loop {
         left.set(MAX_ROW_BYTES);
@@ -95,6 +97,22 @@ pub fn read(
     }
 }
 
+/// Whether quotes are a part of the texts in a TSV file that begins with `start`: each line is a whole row, and some value
+/// has quotes that no writer of quoted values would make. Otherwise a speech that begins in one row would swallow the next.
+fn has_literal_quotes(start: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(start);
+    let whole =
+        if start.len() as u64 >= START_BYTES { text.rfind('\n').unwrap_or(0) } else { text.len() };
+    let lines = || text[..whole].lines().filter(|line| !line.is_empty());
+    let columns = lines().next().map(|line| line.split('\t').count());
+    let is_literal = |value: &str| match value.strip_prefix('"').and_then(|v| v.strip_suffix('"')) {
+        Some(quoted) => quoted.replace("\"\"", "").contains('"'),
+        None => value.contains('"'),
+    };
+    lines().all(|line| Some(line.split('\t').count()) == columns)
+        && lines().flat_map(|line| line.split('\t')).any(is_literal)
+}
+
 /// Fails when a row is so long that a quote must be missing. Otherwise the rest of the file would be
 /// in memory.
 struct BoundedReader<R> {
@@ -118,8 +136,8 @@ impl<R: Read> Read for BoundedReader<R> {
 const DELIMITERS: [u8; 4] = *b",\t;|";
 /// The longest row. It is kept in memory.
 const MAX_ROW_BYTES: u64 = 64 << 20;
-/// Bytes in which the first line ends.
-const START_BYTES: u64 = 64 << 10;
+/// Bytes that show how a table is written.
+const START_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -151,6 +169,13 @@ mod tests {
             assert_eq!(texts, [&format!("a \"b\"{separator}\n\nc"), "d", ""], "{separator:?}");
             assert!(bad.is_empty(), "{bad:?}");
         }
+    }
+
+    #[test]
+    fn speech_in_a_plain_tsv_joins_no_rows() {
+        let (texts, _) = read_all(b"id\ttext\n1\t\"Come\n2\tin,\"\n3\t\"No,\" he said\n");
+        assert_eq!(texts, ["\"Come", "in,\"", "\"No,\" he said"]);
+        assert_eq!(read_all(b"id\ttext\n1\t\"a \"\"b\"\"\"\n").0, ["a \"b\""]);
     }
 
     #[test]

@@ -54,7 +54,10 @@ pub fn detect(path: &Path, read_options: &ReadOptions<'_>) -> Result<Detected, D
             return Ok(detect_contents(&inner, &ending, packed, read_options));
         }
     }
-    if start.starts_with(b"PAR1") || ending.name == "parquet" {
+    // A text may begin with these letters, too.
+    if start.starts_with(b"PAR1") && (ending.name != "txt" || start.contains(&0))
+        || ending.name == "parquet"
+    {
         return Ok(Detected::Data(FileKind::Parquet, Compression::Plain));
     }
     if start.starts_with(&bin::MAGIC) {

@@ -52,6 +52,8 @@ pub(super) struct Membership {
     admitted: BTreeMap<PeerId, Duration>,
     pub looked: Duration,
     pub asked: Duration,
+    /// When a node without connections asks whether it is still a member.
+    pub next_check: Duration,
     /// How many members were asked for contacts.
     pub questions: usize,
     /// Whom this member has invited last, and when.
@@ -77,6 +79,7 @@ impl Membership {
             admitted: BTreeMap::new(),
             looked: Duration::ZERO,
             asked: Duration::ZERO,
+            next_check: Duration::ZERO,
             questions: 0,
             invited: None,
         }
@@ -93,6 +96,7 @@ impl Node {
         self.membership.looked = now;
         self.publish_members()?;
         self.ask_for_contacts();
+        self.check_membership();
         self.invite_newcomers()
     }
 

@@ -39,6 +39,8 @@ pub(super) enum Done {
     SharedState((u64, PeerId), Option<StateFiles>),
     /// Another member has sent what it knows of names and addresses.
     Contacts(Vec<SignedContact>),
+    /// The others say that this is no member any more.
+    MembershipEnded,
 }
 
 impl Node {
@@ -69,6 +71,7 @@ impl Node {
                 Ok(Vec::new())
             }
             Done::ReadUpdate(exchange, read) => self.publish_update(exchange, read?),
+            Done::MembershipEnded => Err(self.end_as_former_member()),
             Done::Ledger(ledger) => self.adopt_ledger(ledger),
             Done::Contacts(contacts) => {
                 self.take_contacts(contacts)?;

@@ -4,17 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio::time::sleep;
 use tokio::time::timeout;
 
+use super::poll::is_confirmed;
 use crate::crypto::PeerId;
 use crate::node::Error;
 use crate::node::address_book::AddressBook;
 use crate::node::network::Network;
 use crate::protocol::Ledger;
-use crate::protocol::Member;
 
 /// Makes sure that no other node with the key of this one is connected to the other members. Members that
 /// do not answer say nothing, and a few liars cannot keep a node away.
@@ -24,20 +23,16 @@ pub(super) async fn check_key_is_free(
     book: &AddressBook,
     own: PeerId,
 ) -> Result<(), Error> {
-    let (quorum, validators) = (ledger.rules().quorum, ledger.validators());
-    let all = validators.iter().fold(0, |sum: u64, member| sum.saturating_add(member.stake));
+    let is_connected = |address| {
+        let network = network.clone();
+        async move {
+            let answer = timeout(ANSWER_TIMEOUT, network.is_connected_to(&address)).await;
+            answer.is_ok_and(|is_connected| is_connected)
+        }
+    };
     let begun = Instant::now();
     loop {
-        let mut asked = JoinSet::new();
-        for &Member { id, stake } in validators.iter().filter(|member| member.id != own) {
-            let (network, address) = (network.clone(), book.address(id));
-            asked.spawn(async move {
-                let answer = timeout(ANSWER_TIMEOUT, network.is_connected_to(&address)).await;
-                if answer.is_ok_and(|is_connected| is_connected) { stake } else { 0 }
-            });
-        }
-        let connected = asked.join_all().await.into_iter().fold(0, u64::saturating_add);
-        if !quorum.includes_honest(connected, all) {
+        if !is_confirmed(ledger, book, own, is_connected).await {
             return Ok(());
         }
         if begun.elapsed() > LONGEST_GOODBYE {

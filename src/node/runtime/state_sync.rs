@@ -71,6 +71,9 @@ impl Node {
                 return Ok(());
             }
             Some(NodeRequest::Contacts) if is_member => Some(encode(&self.membership.book.all())),
+            Some(NodeRequest::MembershipEnded { height }) => {
+                Some(encode(&(!is_member && self.replica.ledger().height() > height)))
+            }
             Some(NodeRequest::Welcome { invitation }) => {
                 Some(encode(&self.welcome(from, invitation)?))
             }

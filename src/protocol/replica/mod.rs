@@ -5,7 +5,7 @@
 //! returns [`ReplicaEffect`]s, which the node must carry out in their order.
 //!
 //! * `chain`: the ledger with the pool of transactions; it builds and checks blocks.
-//! * `statements`: what this member says, and never says twice.
+//! * `statements`: what this member says, and never says twice. `broadcast` tells the others.
 //! * `patience`: how long to wait for updates.
 //! * [`Duty`]: what the ledger waits for from this member.
 //! * `catch_up`: blocks that the other members have decided without this one.
@@ -20,6 +20,7 @@
 )]
 
 mod abstention;
+mod broadcast;
 mod catch_up;
 mod chain;
 mod challenge;
@@ -153,6 +154,8 @@ pub struct Replica<O> {
     pace: Pace,
     ordering: O,
     abstention: Abstention,
+    /// Statements that wait until the member votes again.
+    withheld: Vec<Transaction>,
     chain: Chain,
     /// Whether the ordering works on the next block.
     is_ordering: bool,
@@ -191,6 +194,7 @@ impl<O: Ordering> Replica<O> {
             forwarding: Forwarding::default(),
             challenge: None,
             abstention: Abstention::new(votes_from),
+            withheld: Vec::new(),
             chain: Chain::new(ledger),
             is_ordering: false,
             ordered_height: 0,
@@ -358,46 +362,6 @@ impl<O: Ordering> Replica<O> {
         self.key.public_key()
     }
 
-    /// Says something new: first to the disk, then to the others.
-    fn say(&mut self, now: Duration, new: Vec<Transaction>) -> Outcome {
-        if new.is_empty() {
-            return Ok(Vec::new());
-        }
-        let mut effects: Vec<_> = new.iter().cloned().map(ReplicaEffect::AppendStatement).collect();
-        effects.push(ReplicaEffect::Sync);
-        effects.push(ReplicaEffect::Broadcast(Message::Transactions(new.clone()).encode()));
-        new.into_iter().for_each(|transaction| self.chain.add(transaction, now));
-        effects.extend(self.continue_chain(now)?);
-        Ok(effects)
-    }
-
-    /// Tells the others how far this replica is, and repeats what waits for long.
-    fn announce(&mut self, now: Duration) -> Outcome {
-        let interval = self.pace.announce_interval;
-        let mut effects = vec![ReplicaEffect::SetTimer(ReplicaTimer::Announce, interval)];
-        // At rest, most of what a node does would be to say the same again.
-        let height = self.chain.ledger.height();
-        self.announced = match self.announced {
-            Some((last, times)) if last == height => Some((height, (times + 1) % QUIET_INTERVALS)),
-            _ => Some((height, 0)),
-        };
-        if self.announced == Some((height, 0)) {
-            effects.push(ReplicaEffect::Broadcast(Message::Height(height).encode()));
-        }
-        effects.extend(self.challenge_others());
-        let since = now.saturating_sub(interval * 2);
-        let waiting = self.chain.pool.waiting_since(since, &self.chain.ledger);
-        if !waiting.is_empty() {
-            effects.push(ReplicaEffect::Broadcast(Message::Transactions(waiting).encode()));
-        }
-        if self.patience.is_over(now, &self.chain.ledger, self.catch_up.is_current()) {
-            let late = self.statements.late(&self.chain.ledger);
-            effects.extend(self.say(now, late.into_iter().collect())?);
-        }
-        effects.extend(self.continue_chain(now)?);
-        Ok(effects)
-    }
-
     /// Begins the next block if there is something to say, and it is time.
     fn continue_chain(&mut self, now: Duration) -> Outcome {
         if self.is_ordering || !self.chain.wants_block() {
@@ -494,7 +458,5 @@ impl<O: Ordering> Replica<O> {
     }
 }
 
-/// A height that stays the same is announced again after so many intervals.
-const QUIET_INTERVALS: u32 = 4;
 /// How long a replica waits for more updates before it states which ones it has.
 const HELD_DELAY: Duration = Duration::from_millis(20);

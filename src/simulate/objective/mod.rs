@@ -34,6 +34,11 @@ pub trait Objective {
         Ok(cluster)
     }
 
+    /// Gives these inner trainings the mean of their optimizers' moments, if they have any.
+    fn average_moments(&self, _trainers: &mut [&mut Self::InnerTrainer]) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Trains `steps` inner steps of a cluster. Returns their mean loss.
     fn train(
         &self,

@@ -126,6 +126,10 @@ impl Objective for NeuroLlmObjective {
         Ok(cluster.grow(&resume, &scratch.path().join("cluster"))?)
     }
 
+    fn average_moments(&self, trainers: &mut [&mut Trainer]) -> Result<(), Error> {
+        Ok(Trainer::average_moments(trainers)?)
+    }
+
     fn train(
         &self,
         cluster: &mut Cluster<Trainer>,

@@ -26,6 +26,9 @@ pub(super) fn all(scenario: &Scenario) -> Vec<String> {
 
 fn about(scenario: &Scenario) -> Vec<String> {
     let (about, mut wrong) = (&scenario.scenario, Vec::new());
+    if about.average_moments && about.objective == ObjectiveKind::Toy {
+        wrong.push("scenario.average_moments: needs scenario.objective = \"neurollm\"".into());
+    }
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let named = (1..=MAX_NAME).contains(&about.name.len()) && about.name.chars().all(plain);
     if !named || about.name.starts_with('.') {

@@ -86,6 +86,11 @@ pub struct ScenarioInfo {
     /// compared. Without this, one computation serves all. Does not change results, but costs time
     /// and memory.
     pub replicas: bool,
+    /// Whether honest clusters also average the moments of their inner optimizers after each exchange. This shows what
+    /// could be gained if bytes were free: they are not counted. Real federations do not do it.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(extend("default" = false))]
+    pub average_moments: bool,
     /// Number of exchanges between evaluations; 0: only at the end.
     pub eval_every: u64,
 }
@@ -109,6 +114,7 @@ impl Default for ScenarioInfo {
             objective: ObjectiveKind::default(),
             control: false,
             replicas: false,
+            average_moments: false,
             eval_every: 1,
         }
     }
@@ -199,8 +205,8 @@ impl Scenario {
 }
 
 /// The default is not written, so older scenarios keep their identity.
-fn is_default(growth: &train::GrowthConfig) -> bool {
-    *growth == train::GrowthConfig::default()
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// Results of another version are others. Add 1 for each change of the simulation: the version of the

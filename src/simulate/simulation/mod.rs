@@ -258,6 +258,11 @@ impl<'a, O: Objective> Simulation<'a, O> {
         let closed = self.transmit(&info, &entries);
         let aggregated = self.aggregate_round(&info, &mut entries, &closed)?;
         self.pass_time(&info, &entries, &closed);
+        if self.scenario.scenario.average_moments {
+            let honest = self.peers.iter_mut().filter(|peer| peer.is_active() && peer.is_honest());
+            let trainers = honest.filter_map(|peer| Some(peer.cluster.as_mut()?.inner_mut()));
+            self.objective.average_moments(&mut trainers.collect::<Vec<_>>())?;
+        }
         let mut record = self.record(&info, entries, &closed, &aggregated);
         let [computed, all] = self.count_time(&info, &record);
         record.utilization = part(computed, all);

@@ -3,7 +3,7 @@
 
 use std::ffi::{c_char, c_int, c_void};
 
-use crate::backend::library_calls::library_calls;
+use crate::backend::dynamic_library::library_calls;
 
 /// `cublasLtHandle_t`.
 pub(super) type Handle = *mut c_void;

@@ -1,7 +1,6 @@
 //! Loads libcublasLt at run time. So the program can be built and run without CUDA.
 
 use std::env;
-use std::error::Error as _;
 use std::ffi::CStr;
 use std::ffi::c_int;
 use std::fmt;
@@ -9,23 +8,8 @@ use std::path::PathBuf;
 
 use super::calls::{Calls, SUCCESS};
 use super::error::Error;
-
-/// A version: major, minor, patch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Version(pub usize, pub usize, pub usize);
-
-impl Version {
-    /// Converts cuBLASLt's number: 10000 * major + 100 * minor + patch.
-    fn of(code: usize) -> Self {
-        Self(code / 10_000, code / 100 % 100, code % 100)
-    }
-}
-
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.0, self.1, self.2)
-    }
-}
+pub use crate::backend::dynamic_library::Version;
+use crate::backend::dynamic_library::load_first;
 
 /// The loaded library.
 #[derive(Clone)]
@@ -39,21 +23,9 @@ pub struct Library {
 impl Library {
     /// Loads the first libcublasLt that exists. This does not start CUDA.
     pub fn load() -> Result<Self, Error> {
-        let mut tried = Vec::new();
-        for path in candidates(&|name| env::var(name).ok()) {
-            // SAFETY: the library's constructors run here, as if the program were linked with it.
-            match unsafe { libloading::Library::new(&path) } {
-                Ok(library) => return Self::from_library(library, path),
-                Err(error) => {
-                    // The loader's error text is the source of `error`.
-                    tried.push(error.source().map_or_else(|| error.to_string(), |c| c.to_string()));
-                }
-            }
-        }
-        Err(Error::NotFound { tried: tried.join("; ") })
-    }
-
-    fn from_library(library: libloading::Library, path: String) -> Result<Self, Error> {
+        // SAFETY: programs are usually linked with this library.
+        let loaded = unsafe { load_first(candidates(&|name| env::var(name).ok())) };
+        let (library, path) = loaded.map_err(|tried| Error::NotFound { tried })?;
         let refuse = |why: String| Error::Unusable { path: path.clone(), why };
         // SAFETY: the library has the name of cuBLASLt, or the user chose it. Missing functions are
         // found here, and signatures have not changed since 11.4. The library is never unloaded,
@@ -67,7 +39,7 @@ impl Library {
     /// Uses the given functions.
     pub(super) fn from_calls(calls: Calls, path: String) -> Result<Self, Error> {
         // SAFETY: this can be called at any time, also without a driver.
-        let version = Version::of(unsafe { (calls.get_version)() });
+        let version = Version::from_code(unsafe { (calls.get_version)() });
         if version < OLDEST {
             return Err(Error::TooOld { have: version, want: OLDEST, path });
         }
@@ -151,9 +123,9 @@ mod tests {
 
     #[test]
     fn versions_read_as_the_library_writes_them() {
-        assert_eq!(Version::of(130_002), Version(13, 0, 2));
-        assert_eq!(Version::of(120_805).to_string(), "12.8.5");
-        assert!(Version::of(111_103) < OLDEST);
+        assert_eq!(Version::from_code(130_002), Version(13, 0, 2));
+        assert_eq!(Version::from_code(120_805).to_string(), "12.8.5");
+        assert!(Version::from_code(111_103) < OLDEST);
     }
 
     #[test]

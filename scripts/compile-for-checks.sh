@@ -1,0 +1,19 @@
+#!/usr/bin/env bash
+# Cargo calls this in place of rustc for the project's own code, when scripts/test.sh builds it
+# (RUSTC_WORKSPACE_WRAPPER). It does two things that a profile of cargo cannot:
+#  * Tests and benches are not optimized, but the library that they call is.
+#  * Clippy compiles them, and so sees the library in its unit tests. `cargo clippy` would read all crates again.
+set -euo pipefail
+
+rustc=$1
+shift
+case " $* " in
+  *" --print"* | *" -vV "*) exec "$rustc" "$@" ;;
+  *" --crate-type lib "*) exec "$rustc" "$@" -D warnings ;;
+  # These compute much themselves.
+  *" tests/ops/"* | *" tests/aggregate/"* | *" tests/collective"* | *" tests/model_reference"* | *" tests/lab/"*) level=2 ;;
+  *) level=0 ;;
+esac
+linter=()
+! clippy-driver --version >/dev/null 2>&1 || linter=(clippy-driver)
+exec "${linter[@]}" "$rustc" "$@" -C opt-level=$level -D warnings

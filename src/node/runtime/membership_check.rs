@@ -1,0 +1,41 @@
+//! A node that is down while its membership ends misses the block that says so, and gets no blocks later. So a node
+//! that is connected to nobody asks the others whether that is the reason.
+
+use std::time::Duration;
+
+use super::Node;
+use super::done::Done;
+use super::poll::is_confirmed;
+use crate::node::Error;
+use crate::node::request::NodeRequest;
+
+impl Node {
+    /// Asks the validators from time to time, as long as none is connected.
+    pub(super) fn check_membership(&mut self) {
+        let (now, ledger, id) = (self.now(), self.replica.ledger(), self.replica.id());
+        let is_alone = self.network.connected().is_empty() && ledger.members().contains_key(&id);
+        if !is_alone || now < self.membership.next_check {
+            return;
+        }
+        self.membership.next_check = now + CHECK_INTERVAL;
+        let (network, tell) = (self.network.clone(), self.tell.clone());
+        let request = NodeRequest::MembershipEnded { height: ledger.height() }.encode();
+        let has_ended = is_confirmed(ledger, &self.membership.book, id, move |address| {
+            let (network, request) = (network.clone(), request.clone());
+            async move { network.ask(&address, &request, 1).await.is_ok_and(|answer| answer == [1]) }
+        });
+        tokio::spawn(async move {
+            if has_ended.await {
+                _ = tell.send(Done::MembershipEnded);
+            }
+        });
+    }
+
+    /// Ends the trainer. Returns the error with which the node ends. Nothing is removed, so a later start asks again.
+    pub(super) fn end_as_former_member(&self) -> Error {
+        self.spool.end_membership().err().unwrap_or(Error::MembershipEnded)
+    }
+}
+
+/// Between two questions.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);

@@ -1,0 +1,33 @@
+//! A question to all validators, whose answer is yes or no.
+
+use tokio::task::JoinSet;
+
+use crate::crypto::PeerId;
+use crate::node::address_book::AddressBook;
+use crate::node::network::PeerAddress;
+use crate::protocol::Ledger;
+use crate::protocol::Member;
+
+/// Asks all validators but `own` at once. True if so many say yes that an honest one is among them.
+pub(super) fn is_confirmed<Ask, Answer>(
+    ledger: &Ledger,
+    book: &AddressBook,
+    own: PeerId,
+    ask: Ask,
+) -> impl Future<Output = bool> + use<Ask, Answer>
+where
+    Ask: Fn(PeerAddress) -> Answer,
+    Answer: Future<Output = bool> + Send + 'static,
+{
+    let (quorum, validators) = (ledger.rules().quorum, ledger.validators());
+    let all = validators.iter().fold(0, |sum: u64, member| sum.saturating_add(member.stake));
+    let mut asked = JoinSet::new();
+    for &Member { id, stake } in validators.iter().filter(|member| member.id != own) {
+        let answer = ask(book.address(id));
+        asked.spawn(async move { if answer.await { stake } else { 0 } });
+    }
+    async move {
+        let agreeing = asked.join_all().await.into_iter().fold(0, u64::saturating_add);
+        quorum.includes_honest(agreeing, all)
+    }
+}

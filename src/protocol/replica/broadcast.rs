@@ -1,0 +1,77 @@
+//! What a replica tells all others: its statements, and how far it is.
+
+use std::mem::take;
+use std::time::Duration;
+
+use super::Outcome;
+use super::Replica;
+use super::ReplicaEffect;
+use super::ReplicaTimer;
+use super::message::Message;
+use crate::protocol::MemberStanding;
+use crate::protocol::Transaction;
+use crate::protocol::ordering::Ordering;
+
+impl<O: Ordering> Replica<O> {
+    /// Says something new: first to the disk, then to the others.
+    pub(super) fn say(&mut self, now: Duration, new: Vec<Transaction>) -> Outcome {
+        let new = self.withhold_or_release(new);
+        if new.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut effects: Vec<_> = new.iter().cloned().map(ReplicaEffect::AppendStatement).collect();
+        effects.push(ReplicaEffect::Sync);
+        effects.push(ReplicaEffect::Broadcast(Message::Transactions(new.clone()).encode()));
+        new.into_iter().for_each(|transaction| self.chain.add(transaction, now));
+        effects.extend(self.continue_chain(now)?);
+        Ok(effects)
+    }
+
+    /// Tells the others how far this replica is, and repeats what waits for long.
+    pub(super) fn announce(&mut self, now: Duration) -> Outcome {
+        let interval = self.pace.announce_interval;
+        let mut effects = vec![ReplicaEffect::SetTimer(ReplicaTimer::Announce, interval)];
+        // At rest, most of what a node does would be to say the same again.
+        let height = self.chain.ledger.height();
+        self.announced = match self.announced {
+            Some((last, times)) if last == height => Some((height, (times + 1) % QUIET_INTERVALS)),
+            _ => Some((height, 0)),
+        };
+        if self.announced == Some((height, 0)) {
+            effects.push(ReplicaEffect::Broadcast(Message::Height(height).encode()));
+        }
+        effects.extend(self.challenge_others());
+        let since = now.saturating_sub(interval * 2);
+        let waiting = self.chain.pool.waiting_since(since, &self.chain.ledger);
+        if !waiting.is_empty() {
+            effects.push(ReplicaEffect::Broadcast(Message::Transactions(waiting).encode()));
+        }
+        let is_over = self.patience.is_over(now, &self.chain.ledger, self.catch_up.is_current());
+        let late = is_over.then(|| self.statements.late(&self.chain.ledger)).flatten();
+        effects.extend(self.say(now, late.into_iter().collect())?);
+        effects.extend(self.continue_chain(now)?);
+        Ok(effects)
+    }
+
+    /// What can be said now, of `new` and of what was withheld.
+    ///
+    /// Any statement makes a validator of a member that is invited or away (L15). If it still lets blocks pass, the
+    /// others may then need its vote for those very blocks. So its statements wait.
+    fn withhold_or_release(&mut self, mut new: Vec<Transaction>) -> Vec<Transaction> {
+        let ledger = &self.chain.ledger;
+        self.withheld.retain(|old| {
+            !new.contains(old) && ledger.check(old).err().is_none_or(|refusal| refusal.is_early())
+        });
+        let standing = ledger.members().get(&self.id()).map(|member| member.standing);
+        if matches!(standing, Some(MemberStanding::Invited | MemberStanding::Away))
+            && !self.is_voting()
+        {
+            self.withheld.extend(new.extract_if(.., |said| !said.payload.is_payment()));
+            return new;
+        }
+        take(&mut self.withheld).into_iter().chain(new).collect()
+    }
+}
+
+/// A height that stays the same is announced again after so many intervals.
+const QUIET_INTERVALS: u32 = 4;

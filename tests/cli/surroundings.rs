@@ -1,0 +1,89 @@
+//! What shells, editors, other programs and the rules of a cluster do to the files of a user.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use crate::process::shell;
+use crate::starts::prepare;
+use crate::starts::run_in;
+use crate::starts::train_args;
+
+#[test]
+fn purged_checkpoints_are_not_replaced_by_random_weights() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    run_in(dir, &train_args(&["r"], &["train.steps=1"])).ok();
+    run_in(dir, &["export", "r", "--hf=hf"]).ok();
+    run_in(dir, &["import", "--hf=hf", "--out=imported"]).ok();
+    run_in(dir, &["train", "more", "--from=r", "--set=train.steps=2"]).ok();
+    for (run, origin) in [("imported", "import of \"hf\""), ("more", "r/checkpoints")] {
+        fs::remove_dir_all(dir.join(run).join("checkpoints")).unwrap();
+        run_in(dir, &["train", run, "--resume"]).refused(1, &["were not random", origin]);
+    }
+}
+
+#[test]
+fn advice_keeps_what_was_edited_in_a_run() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, config) = (temp.path(), temp.path().join("r/config.toml"));
+    run_in(dir, &train_args(&["r"], &["train.steps=2"])).ok();
+    let text = fs::read_to_string(&config).unwrap();
+    fs::write(&config, text.replace("\nsteps = 2\n", "\nsteps = 9\n")).unwrap();
+    run_in(dir, &["train", "r", "--resume"]).refused(1, &["--from r --set train.steps=9\n"]);
+    run_in(dir, &["train", "r/checkpoints/00000002", "--resume"]).refused(1, &["its run r,"]);
+}
+
+#[test]
+fn files_of_other_programs_mean_what_they_meant_there() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare(dir, "data", &["one", "two", "three"]);
+    run_in(dir, &train_args(&["r"], &["data.dir=data", "train.steps=1"])).ok();
+    let continued = |prompts: &str| {
+        fs::write(dir.join("prompts"), prompts).unwrap();
+        run_in(dir, &["generate", "r", "--prompts=prompts", "--tokens=3"]).ok().stdout
+    };
+    assert_eq!(continued("\u{feff}one\r\n"), continued("one\n"));
+    run_in(dir, &["generate", "r", "--prompt", "- one", "--tokens=3"]).ok();
+
+    run_in(dir, &["export", "r", "--hf=hf"]).ok();
+    let tokenizer = dir.join("hf/tokenizer.json");
+    fs::write(&tokenizer, fs::read_to_string(&tokenizer).unwrap() + "\n").unwrap();
+    run_in(dir, &["import", "--hf=hf", "--out=saved", "--set=data.dir=data"]).ok();
+    run_in(dir, &["eval", "saved", "--data=data"]).ok();
+    fs::write(dir.join("hf/model.safetensors"), "version https://git-lfs.github.com/spec/v1\n")
+        .unwrap();
+    run_in(dir, &["import", "--hf=hf", "--out=cloned"]).refused(1, &["git lfs pull"]);
+}
+
+#[test]
+fn links_lead_to_the_scratch_space() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    for name in ["data", "hf"] {
+        fs::create_dir_all(dir.join("scratch").join(name)).unwrap();
+        symlink(dir.join("scratch").join(name), dir.join(name)).unwrap();
+    }
+    // The first letters are also those of a Parquet file.
+    fs::write(dir.join("text.txt"), "PAR1 is a receptor. ".repeat(5_000)).unwrap();
+    run_in(dir, &["data", "prepare", "text.txt", "--out=data", "--vocab-size=260"]).ok();
+    run_in(dir, &train_args(&["r"], &["train.steps=1"])).ok();
+    run_in(dir, &["export", "r", "--hf=hf/"]).ok();
+    assert!(
+        ["data", "hf"]
+            .iter()
+            .all(|name| dir.join(format!("scratch/{name}/tokenizer.json")).exists())
+    );
+}
+
+#[test]
+fn a_tilde_is_the_home_and_a_limit_on_addresses_is_one_on_memory() {
+    let shown =
+        shell("HOME=/home/anna \"$PROGRAM\" config show --set run.dir=~/r", &[]).ok().stdout;
+    assert!(shown.contains("\"/home/anna/r\""), "{shown}");
+    let temp = tempfile::tempdir().unwrap();
+    run_in(temp.path(), &["train", "~/r"]).refused(1, &["without ~"]);
+    let script = "ulimit -v 1000000; RAYON_NUM_THREADS=1 \"$PROGRAM\" train \"$1\" --set model.preset=125m \
+                  --set device.kind=cpu --set device.threads=1";
+    shell(script, &[temp.path().to_str().unwrap()]).refused(1, &["memory"]);
+}
