@@ -15,7 +15,7 @@ RUSTC_WORKSPACE_WRAPPER='' RUSTFLAGS="-Cpasses=sancov-module ${counters[*]/#/-Cl
 
 mkdir -p $out/corpus/{block,update,message}
 while read -r name digits; do
-  basenc --base16 --decode <<<"${digits^^}" >"$out/corpus/message/$name"
+  basenc --base16 --decode <<<"${digits^^}" >"$out/corpus/message/$name-$(md5sum <<<"$digits" | head -c 8)"
 done <tests/golden/protocol.txt
 for target in block update message; do
   "$out/$host/debug/$target" $out/corpus/$target -artifact_prefix=$out/$target- -max_total_time="$seconds" \

@@ -101,6 +101,17 @@ fn page(paths: &[PathBuf]) -> String {
     report::render_html(paths, "title").expect("a page")
 }
 
+#[test]
+fn one_evaluation_at_the_end_leaves_the_curve_to_the_training_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    simulation(dir.path(), "s", "mean", ("", 0), 1, &falling(3.0));
+    let (paths, rounds) = ([dir.path().to_owned()], dir.path().join("s/rounds.jsonl"));
+    assert!(page(&paths).contains(">Held-out loss<"));
+    fs::write(&rounds, fs::read_to_string(&rounds).unwrap().replacen("eval_loss", "other", 19))
+        .unwrap();
+    assert!(page(&paths).contains(">Training loss<"));
+}
+
 /// What `report` says about a run of 200 steps: the loss, learning rate and `"key":value,` of each, from the part that is
 /// done. Every 20 steps there is an evaluation with the loss `held_out`.
 fn diagnosis(

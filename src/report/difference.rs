@@ -15,6 +15,10 @@ pub(super) fn flatten(table: &Table) -> FlatSettings {
     for (key, value) in table {
         add(key, value, 0, &mut out);
     }
+    if out.contains_key("optim.betas") {
+        // A complete file names only other optimizers.
+        out.entry("optim.kind".into()).or_insert_with(|| "adamw".into());
+    }
     out
 }
 

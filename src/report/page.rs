@@ -90,6 +90,10 @@ impl Page {
             for cell in row {
                 let (class, words) = (cell.class, escape_html(&cell.words));
                 let _ = match class {
+                    // On a phone, it would be a tall column of a few letters.
+                    "" if cell.words.len() > 24 => {
+                        write!(self.body, "<td class=\"long\">{words}</td>")
+                    }
                     "" => write!(self.body, "<td>{words}</td>"),
                     _ => write!(self.body, "<td class=\"{class}\">{words}</td>"),
                 };
@@ -157,7 +161,7 @@ figcaption{font-weight:600;margin-bottom:4px}.empty{color:var(--muted)}\
 .scroll{overflow-x:auto;margin:.6em 0}table{border-collapse:collapse;font-size:13px}\
 th,td{padding:4px 9px;border:1px solid var(--grid);text-align:left;vertical-align:top}\
 th{background:var(--panel);font-weight:600}td{max-width:32ch;min-width:7ch;overflow-wrap:anywhere}\
-td.n{white-space:nowrap;min-width:0;text-align:right;font-variant-numeric:tabular-nums}\
+td.long{min-width:18ch}td.n{white-space:nowrap;min-width:0;text-align:right;font-variant-numeric:tabular-nums}\
 .warn{border-left:4px solid var(--c4);padding:6px 10px 6px 28px;background:var(--panel);margin:.6em 0;overflow-wrap:anywhere}\
 details{margin:.5em 0}summary{cursor:pointer;overflow-wrap:anywhere}\
 pre{background:var(--panel);border:1px solid var(--grid);border-radius:6px;padding:10px;overflow-x:auto;font-size:12.5px}\

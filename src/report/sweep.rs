@@ -62,7 +62,8 @@ fn summary(groups: &[RunGroup<'_>], keys: &[String], page: &mut Page) {
         row
     };
     let open = if groups.len() <= MAX_OPEN { " open" } else { "" };
-    page.raw(&format!("<details{open}><summary>{} settings</summary>\n", groups.len()));
+    let plural = if groups.len() == 1 { "" } else { "s" };
+    page.raw(&format!("<details{open}><summary>{} setting{plural}</summary>\n", groups.len()));
     page.table(&head, &groups.iter().map(row).collect::<Vec<_>>());
     page.raw("</details>\n");
     if keys.len() > shown.len() {
@@ -176,9 +177,16 @@ fn rule(group: &RunGroup<'_>, keys: &[String]) -> String {
 
 /// Loss over tokens, time and bytes; many groups are divided by their attack.
 fn curves(groups: &[RunGroup<'_>], keys: &[String], page: &mut Page) {
-    page.subheading("Loss");
-    let evaluated = groups.iter().flat_map(|c| &c.runs).flat_map(|run| &run.rounds.exchanges);
-    let y = match evaluated.clone().any(|e| e.eval_loss.is_some()) {
+    // A single held-out loss, at the end, is no curve.
+    let has_curve = |run: &SimulationRun| {
+        let count = |loss: fn(&Exchange) -> Option<f64>| {
+            run.rounds.exchanges.iter().filter_map(loss).count()
+        };
+        count(|e| e.eval_loss) >= count(|e| e.train_loss).clamp(1, 2)
+    };
+    let is_held_out = groups.iter().flat_map(|group| &group.runs).any(|run| has_curve(run));
+    page.subheading(if is_held_out { "Held-out loss" } else { "Training loss" });
+    let y = match is_held_out {
         true => (|e: &Exchange| e.eval_loss) as fn(&Exchange) -> Option<f64>,
         false => |e: &Exchange| e.train_loss,
     };

@@ -32,7 +32,7 @@ pub(super) fn draw(history: &History, area: Rect, buffer: &mut Buffer) {
     let loss = curve("training", history.loss.points(), Color::Cyan);
     let held_out = Curve {
         kind: GraphType::Scatter,
-        ..curve("held out", history.held_out.points(), Color::Yellow)
+        ..curve("held out", history.held_out.points(), Color::Red)
     };
     let words = |x: f64| format_number(x, 3);
     if area.height < 16 {

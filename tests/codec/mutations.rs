@@ -1,6 +1,6 @@
 //! Many mutated messages: with changed bits, truncated, combined, or random.
 //!
-//! cargo-fuzz runs the same checks for longer and guided by coverage: see fuzz/README.md.
+//! libFuzzer runs the same checks for longer and guided by coverage: see fuzz/README.md.
 
 use neuroshard::codec::Codec;
 use neuroshard::codec::Codes;
@@ -57,6 +57,22 @@ fn encoded(codec: &dyn Codec, elements: usize, state: &mut u32) -> Vec<u8> {
 
 fn bytes_of(state: &mut u32) -> [u8; 3] {
     [(); 3].map(|()| (next(state) >> 24) as u8)
+}
+
+#[test]
+fn levels_are_as_far_apart_as_an_encoder_makes_them_and_no_further() {
+    let all_elements = hostile::codec([65, 0, 0]);
+    // Found by libFuzzer.
+    assert!(!hostile::block(all_elements.as_ref(), 7, &[46, 144, 255, 255, 255, 255, 2, 48]));
+    // At and beside each point where a level is rounded the other way.
+    for largest in (0..96).map(|i| 1f32.to_bits() + ((i / 3) << 19) + i % 3 - 1) {
+        for step in 0..3 {
+            let values = [largest, largest - (16 << 23) + step - 1].map(f32::from_bits);
+            let mut bytes = Vec::new();
+            all_elements.encode(&values, &mut Codes::default(), &mut bytes);
+            assert!(hostile::block(all_elements.as_ref(), 2, &bytes), "{values:?}");
+        }
+    }
 }
 
 #[test]

@@ -210,8 +210,8 @@ fn read_levels(last: &mut Option<u16>, bits: &mut BitReader) -> Result<Levels, E
             i32::from(last) + ((step >> 1) as i32 ^ -((step & 1) as i32))
         }
     };
-    // Both are rounded means of magnitudes that differ by less than `BINADES` powers of two.
-    let high = low + bits.rice(HIGH_STEP, 8 * (BINADES + 1))? as i32;
+    // Both are rounded means of magnitudes that differ by at most `BINADES` powers of two.
+    let high = low + bits.rice(HIGH_STEP, 8 * BINADES)? as i32;
     if low < i32::from(MIN_LEVEL) || high > i32::from(MAX_LEVEL) {
         return Err(Error::NotCanonical { what: "a level is out of range" });
     }

@@ -164,7 +164,7 @@ pub(super) fn transport(
 }
 
 /// Version of messages and blobs on the wire.
-const VERSION: u32 = 9;
+const VERSION: u32 = 10;
 /// With less, a late packet would end a connection.
 const MIN_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Streams of each kind that a peer may have open on one connection.

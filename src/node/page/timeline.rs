@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use crate::crypto::PeerId;
 use crate::node::NodeStatus;
 use crate::node::OwnWork;
 use crate::plot::escape_html;
@@ -21,7 +22,8 @@ pub(super) fn figure(status: &NodeStatus) -> String {
         out.push_str("<p class=\"empty\">No round is done yet.</p></figure>\n");
         return out;
     }
-    let height = BARS + GAP + ROW * status.members.len() as f64 + FOOT;
+    let members = rows(status, rounds[0].exchange);
+    let height = BARS + GAP + ROW * members.len() as f64 + FOOT;
     let _ = writeln!(
         out,
         "<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"Seconds that this member \
@@ -58,20 +60,20 @@ pub(super) fn figure(status: &NodeStatus) -> String {
             let y = BARS - computed - waited;
             add_box(y, waited, "c4", &title("waited", own.waited_seconds));
         }
-        for (row, member) in status.members.iter().enumerate() {
-            let refused = done.refused.iter().find(|(id, _)| *id == member.id);
+        for (row, (member, name)) in members.iter().enumerate() {
+            let refused = done.refused.iter().find(|(id, _)| id == member);
             let (class, what) = match refused {
-                _ if done.counted.contains(&member.id) => ("c0", "counted"),
+                _ if done.counted.contains(member) => ("c0", "counted"),
                 Some((_, why)) => ("c1", why.as_str()),
                 None => ("none", "no update"),
             };
             let y = BARS + GAP + ROW * row as f64;
-            add_box(y, 0.7 * ROW, class, &format!("{}: {what}", member.name));
+            add_box(y, 0.7 * ROW, class, &format!("{name}: {what}"));
         }
     }
-    for (row, member) in status.members.iter().enumerate() {
+    for (row, (_, name)) in members.iter().enumerate() {
         let y = BARS + GAP + ROW * row as f64 + 0.7 * ROW;
-        let name: String = member.name.chars().take(9).collect();
+        let name: String = name.chars().take(9).collect();
         text(&mut out, (LEFT - 5.0, y), "end", "", &name);
     }
     let ends = [(rounds.first(), LEFT, "start"), (rounds.last(), WIDTH - RIGHT, "end")];
@@ -95,6 +97,14 @@ pub(super) fn figure(status: &NodeStatus) -> String {
     }
     out.push_str("</ul></figure>\n");
     out
+}
+
+/// The members, and those that were excluded for an exchange from `first` on.
+fn rows(status: &NodeStatus, first: u64) -> Vec<(PeerId, &str)> {
+    let members = status.members.iter().map(|member| (member.id, member.name.as_str()));
+    let gone =
+        status.caught.iter().filter(|caught| caught.offence.excludes() && caught.exchange >= first);
+    members.chain(gone.map(|caught| (caught.id, caught.name.as_str()))).collect()
 }
 
 /// The most rounds in the picture.
