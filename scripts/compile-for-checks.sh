@@ -3,6 +3,7 @@
 # (RUSTC_WORKSPACE_WRAPPER). It does two things that a profile of cargo cannot:
 #  * Tests and benches are not optimized, but the library that they call is.
 #  * Clippy compiles them, and so sees the library in its unit tests. `cargo clippy` would read all crates again.
+#    So no lint may depend on `cfg(not(test))`.
 set -euo pipefail
 
 rustc=$1

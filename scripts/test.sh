@@ -64,6 +64,9 @@ build() {
 # Builds the program, all tests and benches, and the example that the network lab needs.
 build_all() { build --lib --bins --test '*' --bench '*' && cargo build --locked --example netsim; }
 
+# Everything must compile, but only these tests run.
+build_quick() { build_all && rm "$target/built.json" && build --lib --test ops; }
+
 # Prints a line for each test executable: kind, name and path.
 executables() {
   sed -nE '/"profile":\{[^}]*"test":true/s/.*"kind":\["([a-z]+)"\].*"name":"([^"]+)","src_path".*"executable":"([^"]+)".*/\1 \2 \3/p' \
@@ -130,7 +133,7 @@ rm -f "$target/built.json"
 begin 0 "format" format
 
 if [ $kind = quick ]; then
-  begin 2 "build, with clippy" build --lib --test ops
+  begin 2 "build, with clippy" build_quick
   all_ended || { summary; exit 1; }
   tests long
   tests short

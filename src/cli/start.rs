@@ -359,7 +359,8 @@ impl Start {
             Origin::Resumed(Some(manifest)) => (manifest, self.config.run.dir.clone()),
             Origin::Other(path, manifest) => (manifest, run_of(path).unwrap_or(path).to_owned()),
         };
-        let has_tokenizer = manifest.files.iter().any(|file| file.name == TOKENIZER_FILE);
+        // Also one that was only kept at an import.
+        let has_tokenizer = manifest.files.iter().any(|file| file.name.ends_with(TOKENIZER_FILE));
         if self.config.data.dir.is_some() || !has_tokenizer {
             return Ok(());
         }

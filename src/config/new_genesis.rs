@@ -8,7 +8,9 @@ use super::open_settings::MAX_TOKENS;
 use super::open_settings::batch_sequences_near;
 use super::scenario::ScenarioFile;
 use crate::codec::CodecKind;
+use crate::diloco::Settings;
 use crate::node::Genesis;
+use crate::optim::InnerOptimizer;
 use crate::optim::Schedule;
 use crate::optim::best_batch_tokens;
 
@@ -60,7 +62,18 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
         return;
     }
     let is_open = |key: &str| !given.contains(&format!("optim.{key}"));
-    let mut optim = genesis.optim.fitted(genesis.train.extent(&dims), is_open);
+    let mut extent = genesis.train.extent(&dims);
+    let mut optim = genesis.optim.fitted(extent, is_open);
+    if optim.kind == InnerOptimizer::Muon && averages_often(genesis) {
+        // They learn nearly as one trainer with all their tokens. But their steps partly cancel in the mean, and their weight
+        // decay does not (docs/results/2026-12-25-clusters.md).
+        let members = genesis.members.len().clamp(1, MEASURED_MEMBERS);
+        extent.batch_tokens = extent.batch_tokens.saturating_mul(members as u64);
+        optim = genesis.optim.fitted(extent, is_open);
+        if is_open("weight_decay") {
+            optim.weight_decay /= members as f64;
+        }
+    }
     if is_open("min_lr") && optim.schedule == Schedule::Wsd {
         // Clusters that average their weights need some learning rate until the end (docs/results/2026-12-24-muon.md).
         optim.min_lr = optim.lr / 4.0;
@@ -68,6 +81,16 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     genesis.optim = optim;
 }
 
+/// Whether the members average all their weights after a few steps, without outer momentum.
+fn averages_often(genesis: &Genesis) -> bool {
+    let is_short = |outer: Settings| outer.momentum == 0.0 && outer.inner_steps < SHORT_ROUND_STEPS;
+    genesis.codec.kind != CodecKind::TopK && genesis.outer_settings().is_ok_and(is_short)
+}
+
+/// Short rounds have fewer steps.
+const SHORT_ROUND_STEPS: u64 = 30;
+/// Larger federations get the settings of so many members, because no more were tried.
+const MEASURED_MEMBERS: usize = 8;
 /// The rounds of a training whose length nobody has chosen.
 const DEFAULT_ROUNDS: u64 = 1000;
 /// Sparse updates cost 3% of the loss in 400 rounds, and less than 1% in 1,600; those of one bit a weight cost 1%

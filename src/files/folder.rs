@@ -102,11 +102,13 @@ pub fn follow_link(path: &Path) -> PathBuf {
     is_own.then(|| fs::canonicalize(path).ok()).flatten().unwrap_or_else(|| path.to_owned())
 }
 
-/// Whether a new folder cannot have this name: there is a file, or a folder that is not empty.
+/// Whether a new folder cannot have this name: there is a file, a link to nothing, or a folder that is not empty.
 pub fn is_occupied(path: &Path) -> Result<bool, Error> {
     match fs::read_dir(path) {
         Ok(mut entries) => Ok(entries.next().is_some() || path.file_name().is_none()),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(path.file_name().is_none()),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            Ok(path.file_name().is_none() || path.is_symlink())
+        }
         Err(e) if e.kind() == io::ErrorKind::NotADirectory => Ok(true),
         Err(e) => Err(Error::new("read", path)(e)),
     }

@@ -94,6 +94,7 @@ fn a_model_without_its_tokenizer_does_not_speak_another_language() {
     run_in(dir, &["import", "--hf", "hf", "--out", "new"]).refused(1, &words);
     run_in(dir, &["import", "--hf", "hf", "--out", "bare", "--no-tokenizer"]).ok();
     run_in(dir, &["generate", "bare"]).refused(1, &["without its tokenizer"]);
+    run_in(dir, &["train", "more", "--from", "bare"]).refused(1, &["no text to train on"]);
     run_in(dir, &["export", "bare", "--hf", "again"]).ok();
     assert!(!dir.join("again/tokenizer.json").exists());
 }

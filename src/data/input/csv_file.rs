@@ -97,8 +97,8 @@ pub fn read(
     }
 }
 
-/// Whether quotes are a part of the texts in a TSV file that begins with `start`: each line is a whole row, and some value
-/// has quotes that no writer of quoted values would make. Otherwise a speech that begins in one row would swallow the next.
+/// Whether quotes are a part of the texts in a TSV file that begins with `start`: lines are whole rows, and values
+/// have quotes that no writer of quoted values would make. Otherwise a speech that begins in one row would swallow the next.
 fn has_literal_quotes(start: &[u8]) -> bool {
     let text = String::from_utf8_lossy(start);
     let whole =
@@ -109,8 +109,10 @@ fn has_literal_quotes(start: &[u8]) -> bool {
         Some(quoted) => quoted.replace("\"\"", "").contains('"'),
         None => value.contains('"'),
     };
-    lines().all(|line| Some(line.split('\t').count()) == columns)
-        && lines().flat_map(|line| line.split('\t')).any(is_literal)
+    let (rows, others): (Vec<_>, Vec<_>) =
+        lines().partition(|line| Some(line.split('\t').count()) == columns);
+    // A quoted value of several lines looks like one such row, and at least one other line.
+    rows.iter().filter(|row| row.split('\t').any(is_literal)).count() > others.len()
 }
 
 /// Fails when a row is so long that a quote must be missing. Otherwise the rest of the file would be
@@ -175,6 +177,7 @@ mod tests {
     fn speech_in_a_plain_tsv_joins_no_rows() {
         let (texts, _) = read_all(b"id\ttext\n1\t\"Come\n2\tin,\"\n3\t\"No,\" he said\n");
         assert_eq!(texts, ["\"Come", "in,\"", "\"No,\" he said"]);
+        assert_eq!(read_all(b"id\ttext\n1\t\"a\n9\n2\tb\"\n").0, ["\"a", "b\""]);
         assert_eq!(read_all(b"id\ttext\n1\t\"a \"\"b\"\"\"\n").0, ["a \"b\""]);
     }
 

@@ -52,7 +52,7 @@ pub(super) struct Membership {
     admitted: BTreeMap<PeerId, Duration>,
     pub looked: Duration,
     pub asked: Duration,
-    /// When a node without connections asks whether it is still a member.
+    /// When a node with few connections asks whether it is still a member.
     pub next_check: Duration,
     /// How many members were asked for contacts.
     pub questions: usize,

@@ -90,6 +90,11 @@ impl Node {
         if !transaction.verify(self.federation) {
             return Some(SubmitAnswer::Refused(RefusalReason::Signature.to_string()));
         }
+        if self.replica.is_withholding() && !transaction.payload.is_payment() {
+            let why =
+                "this node lets some blocks pass before it says anything; `node status` says more";
+            return Some(SubmitAnswer::Refused(why.into()));
+        }
         // The same payment twice is one payment: the second one needs a later block.
         if self.local.submitted.iter().any(|(other, _)| other == transaction) {
             return Some(SubmitAnswer::Busy);

@@ -1,5 +1,5 @@
 //! A node that is down while its membership ends misses the block that says so, and gets no blocks later. So a node
-//! that is connected to nobody asks the others whether that is the reason.
+//! that is connected to too few asks the others whether that is the reason.
 
 use std::time::Duration;
 
@@ -8,13 +8,18 @@ use super::done::Done;
 use super::poll::is_confirmed;
 use crate::node::Error;
 use crate::node::request::NodeRequest;
+use crate::protocol::Member;
 
 impl Node {
-    /// Asks the validators from time to time, as long as none is connected.
+    /// Asks the validators from time to time, as long as those that are connected could decide nothing.
     pub(super) fn check_membership(&mut self) {
         let (now, ledger, id) = (self.now(), self.replica.ledger(), self.replica.id());
-        let is_alone = self.network.connected().is_empty() && ledger.members().contains_key(&id);
-        if !is_alone || now < self.membership.next_check {
+        let (connected, validators) = (self.network.connected(), ledger.validators());
+        let stake = |sum: u64, member: &Member| sum.saturating_add(member.stake);
+        let here =
+            validators.iter().filter(|m| m.id == id || connected.contains(&m.id)).fold(0, stake);
+        let has_quorum = ledger.rules().quorum.is_reached(here, validators.iter().fold(0, stake));
+        if has_quorum || !ledger.members().contains_key(&id) || now < self.membership.next_check {
             return;
         }
         self.membership.next_check = now + CHECK_INTERVAL;

@@ -53,19 +53,23 @@ impl<O: Ordering> Replica<O> {
         Ok(effects)
     }
 
-    /// What can be said now, of `new` and of what was withheld.
+    /// Whether statements of this member wait, except for payments.
     ///
-    /// Any statement makes a validator of a member that is invited or away (L15). If it still lets blocks pass, the
-    /// others may then need its vote for those very blocks. So its statements wait.
+    /// Any of them makes a validator of a member that is invited or away (L15). If it still lets blocks pass, the
+    /// others may then need its vote for those very blocks.
+    pub fn is_withholding(&self) -> bool {
+        let standing = self.ledger().members().get(&self.id()).map(|member| member.standing);
+        matches!(standing, Some(MemberStanding::Invited | MemberStanding::Away))
+            && !self.is_voting()
+    }
+
+    /// What can be said now, of `new` and of what was withheld.
     fn withhold_or_release(&mut self, mut new: Vec<Transaction>) -> Vec<Transaction> {
         let ledger = &self.chain.ledger;
         self.withheld.retain(|old| {
             !new.contains(old) && ledger.check(old).err().is_none_or(|refusal| refusal.is_early())
         });
-        let standing = ledger.members().get(&self.id()).map(|member| member.standing);
-        if matches!(standing, Some(MemberStanding::Invited | MemberStanding::Away))
-            && !self.is_voting()
-        {
+        if self.is_withholding() {
             self.withheld.extend(new.extract_if(.., |said| !said.payload.is_payment()));
             return new;
         }
