@@ -183,7 +183,7 @@ fn a_sweep_has_its_parts_with_the_right_numbers() {
         "<h2>Simulations</h2>",
         "<h3>Summary</h3>",
         "<h3>Final loss by attack and rule</h3>",
-        "<h3>Loss</h3>",
+        "<h3>Held-out loss</h3>",
         "<h3>Scenarios</h3>",
         "Loss over tokens",
         "Loss over virtual time",
