@@ -13,9 +13,9 @@ says which share of the cores other processes took during each side's measuremen
 
 AMX: where the CPU has it, PyTorch's bf16 products run on it, in eager mode and under torch.compile
 alike: Inductor hands them to oneDNN (with torch 2.15, ONEDNN_VERBOSE=1 shows nothing but
-`brg_matmul:avx10_1_512_amx`, and `brg_matmul:avx512_core_bf16` without it). Our bf16 sums pairs in
-one chain, AMX even and odd elements apart, so its bits are not ours; PyTorch's bf16 is timed with
-AMX and without (ONEDNN_MAX_CPU_ISA), and the last ratio is to its best of all.
+`brg_matmul:avx10_1_512_amx`, and `brg_matmul:avx512_core_bf16` without it). PyTorch's bf16 is timed with
+AMX and without (ONEDNN_MAX_CPU_ISA). Ours uses AMX in the profile `tc` only, which the tables call
+`amx`. The last ratio is that of each side's best.
 """
 
 import argparse
@@ -82,7 +82,11 @@ def our_side(model, dtype, threads, seconds):
         run_dir = pathlib.Path(folder) / "run"
         settings = {"run.dir": run_dir, "model.preset": model, "numerics.profile": dtype, "device.threads": threads,
                     "train.seq_len": t, "train.batch_sequences": b, "train.micro_batch_sequences": b,
-                    "train.eval_every": 0, "train.checkpoint_every": 0, "optim.clip": 1.0}
+                    "train.eval_every": 0, "train.checkpoint_every": 0, "optim.clip": 1.0,
+                    "train.eval_sequences": 1, "optim.kind": "adamw",
+                    "parallel.shards": 1}  # More shards would divide the micro-batch.
+        if dtype == "amx":
+            settings |= {"numerics.profile": "tc", "numerics.tensor_core": "amx"}
         # A first short run tells the speed, from which the number of timed steps follows.
         steps = 6
         for _ in range(2):
@@ -164,7 +168,7 @@ def print_ratios(rows):
     print("|---|---|---:|---:|---|---:|")
     for model in dict.fromkeys(r["model"] for r in rows):
         for what, dtypes, amx in [("f32", ["f32"], True), ("bf16", ["bf16"], True),
-                                  ("bf16, no AMX", ["bf16"], False), ("best", ["f32", "bf16"], True)]:
+                                  ("bf16, no AMX", ["bf16"], False), ("best", ["f32", "bf16", "amx"], True)]:
             ours, peer = best(model, True, dtypes, True), best(model, False, dtypes, amx)
             if ours is None or peer is None:
                 continue
@@ -181,7 +185,7 @@ def main():
     parser.add_argument("--threads", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=12.0, help="of timed steps in one measurement")
-    parser.add_argument("--dtypes", default="f32,bf16", help="PyTorch's bf16 takes minutes a step on CPUs without it")
+    parser.add_argument("--dtypes", default="f32,bf16", help="of PyTorch; its bf16 takes minutes a step on CPUs without it")
     parser.add_argument("--out", default="target/bench_peers.json")
     parser.add_argument("--one", help=argparse.SUPPRESS)
     args = parser.parse_args()
@@ -192,9 +196,9 @@ def main():
     sides = [("ours", d) for d in ("f32", "bf16")]
     sides += [(s, d) for s in ("torch eager", "torch compile") for d in ("f32", "bf16")]
     if amx:
-        sides += [(s + " no-amx", "bf16") for s in ("torch eager", "torch compile")]
+        sides += [(s + " no-amx", "bf16") for s in ("torch eager", "torch compile")] + [("ours", "amx")]
     dtypes = args.dtypes.split(",")
-    sides = [(side, dtype) for side, dtype in sides if dtype in dtypes]
+    sides = [(side, dtype) for side, dtype in sides if dtype in dtypes or side == "ours"]
     rows = []
     for model in args.models.split(","):
         found = {side: [] for side in sides}

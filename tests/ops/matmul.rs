@@ -132,6 +132,40 @@ pub fn assert_products(what: &str, got: &Products, want: &Products) {
     }
 }
 
+/// Only a half is computed if both factors are the same memory.
+#[test]
+fn a_matrix_times_itself_has_the_bits_of_the_product_with_a_copy() {
+    for [n, k] in [[1, 5], [16, 16], [33, 7], [75, 515], [96, 96], [1100, 3]] {
+        let x = paint_wild(n * k, 251, 1e3);
+        let products = |cpu: &Cpu, precision, other: &[f32]| -> Products {
+            let mut outs = [0; 3].map(|_| paint(n * n, 233));
+            let [out, new, added] = outs.each_mut().map(|out| ViewMut::from_slice(out, &[n, n]));
+            let (inp, weight) = (View::from_slice(&x, &[n, k]), View::from_slice(other, &[n, k]));
+            forward(cpu, Forward { out, inp, weight, precision }).unwrap();
+            let (dout, inp) = (View::from_slice(&x, &[k, n]), View::from_slice(other, &[k, n]));
+            for (dweight, start) in
+                [(new, AccumulatorInit::Zero), (added, AccumulatorInit::Existing)]
+            {
+                backward_weight(cpu, BackwardWeight { dweight, dout, inp, precision, start })
+                    .unwrap();
+            }
+            if n == k {
+                // The square of a matrix is not symmetric.
+                let dinp = ViewMut::from_slice(&mut outs[2], &[n, n]);
+                backward_input(cpu, BackwardInput { dinp, dout, weight, precision }).unwrap();
+            }
+            outs
+        };
+        for precision in PRECISIONS {
+            each_cpu(|cpu, name| {
+                let [got, want] =
+                    [&x, &x.clone()].map(|other| products(cpu, precision, other).concat());
+                assert_bits(&format!("{n} x {k}, {precision:?}, {name}"), &got, &want);
+            });
+        }
+    }
+}
+
 #[test]
 fn products_keep_the_contract() {
     for &extents in EXTENTS {

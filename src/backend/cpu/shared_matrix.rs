@@ -22,6 +22,7 @@ impl<'a, E> SharedMatrix<'a, E> {
     }
 
     /// Distance between rows.
+    #[inline]
     pub fn width(&self) -> usize {
         self.width
     }
@@ -36,6 +37,7 @@ impl<'a, E> SharedMatrix<'a, E> {
     /// # Safety
     /// No other thread has any of these columns of the row at the same time.
     #[allow(clippy::mut_from_ref, reason = "disjointness is the contract")]
+    #[inline]
     pub unsafe fn row(&self, row: usize, first: usize, count: usize) -> &mut [E] {
         let start = row * self.width + first;
         assert!(first + count <= self.width && start + count <= self.len, "columns");
@@ -47,6 +49,7 @@ impl<'a, E> SharedMatrix<'a, E> {
     /// The first element of a tile of `rows` by `columns`. Its rows are [`Self::width`] apart.
     ///
     /// The caller may use the tile while no other thread uses any of its elements.
+    #[inline]
     pub fn tile(&self, (row, rows): (usize, usize), (first, columns): (usize, usize)) -> *mut E {
         let start = row * self.width + first;
         let last = (row + rows.max(1) - 1) * self.width + first + columns;

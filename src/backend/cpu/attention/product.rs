@@ -76,6 +76,14 @@ unsafe fn all_rows<V: Lanes, const FLUSH: bool>(p: &Product<'_>, out: &mut [f32]
     let height = if V::LEN == 16 { 8 } else { 4 };
     for lane in (0..p.lanes).step_by(2 * V::LEN) {
         let mut row = 0;
+        // Two FMA units with a latency of five cycles need ten chains. Twelve rows at a time leave a multiple of four.
+        while V::LEN == 8 && row + 12 <= p.rows {
+            for _ in 0..2 {
+                // SAFETY: rows and lanes are within the extents that the caller checked.
+                unsafe { tile::<V, 6, FLUSH>(p, row, lane, out) };
+                row += 6;
+            }
+        }
         while row + height <= p.rows {
             // SAFETY: rows and lanes are within the extents that the caller checked.
             unsafe {

@@ -175,12 +175,12 @@ impl Lanes for Avx2 {
         dst_stride: usize,
     ) {
         unsafe {
-            let x = load_rows::<Self, 8, BF16>(src, src_stride, rows, columns).map(|x| x.0);
+            let x = load_rows::<Self, 8, BF16>(src, src_stride, rows, columns);
             // First pairs, then groups of four, within each half of the register; then the halves.
-            let mut pairs = x;
+            let mut pairs = [x[0].0; 8];
             for i in 0..4 {
-                pairs[2 * i] = _mm256_unpacklo_ps(x[2 * i], x[2 * i + 1]);
-                pairs[2 * i + 1] = _mm256_unpackhi_ps(x[2 * i], x[2 * i + 1]);
+                pairs[2 * i] = _mm256_unpacklo_ps(x[2 * i].0, x[2 * i + 1].0);
+                pairs[2 * i + 1] = _mm256_unpackhi_ps(x[2 * i].0, x[2 * i + 1].0);
             }
             let mut fours = pairs;
             for i in 0..2 {

@@ -172,13 +172,13 @@ impl Lanes for Avx512 {
         dst_stride: usize,
     ) {
         unsafe {
-            let x = load_rows::<Self, 16, BF16>(src, src_stride, rows, columns).map(|x| x.0);
+            let x = load_rows::<Self, 16, BF16>(src, src_stride, rows, columns);
             // First pairs, then groups of four, within each quarter of the register; then quarters
             // and halves.
-            let mut pairs = x;
+            let mut pairs = [x[0].0; 16];
             for i in 0..8 {
-                pairs[2 * i] = _mm512_unpacklo_ps(x[2 * i], x[2 * i + 1]);
-                pairs[2 * i + 1] = _mm512_unpackhi_ps(x[2 * i], x[2 * i + 1]);
+                pairs[2 * i] = _mm512_unpacklo_ps(x[2 * i].0, x[2 * i + 1].0);
+                pairs[2 * i + 1] = _mm512_unpackhi_ps(x[2 * i].0, x[2 * i + 1].0);
             }
             let mut fours = pairs;
             for i in 0..4 {

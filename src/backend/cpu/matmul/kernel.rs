@@ -59,11 +59,16 @@ impl<V: Lanes> Chain for Plain<V> {
         mut b: *const f32,
         acc: &mut [[V; 2]; MR],
     ) {
-        for _ in 0..count {
-            // SAFETY: by the trait's contract and [`tile`]'s.
-            unsafe {
+        // SAFETY: by the trait's contract and [`tile`]'s.
+        unsafe {
+            // With one step a turn, the instructions of the loop itself delay the FMAs.
+            for _ in 0..count / 2 {
                 step::<V, MR, A_ROW, false>(a, b, acc);
-                (a, b) = (a.add(A_K), b.add(2 * V::LEN));
+                step::<V, MR, A_ROW, false>(a.add(A_K), b.add(2 * V::LEN), acc);
+                (a, b) = (a.add(2 * A_K), b.add(4 * V::LEN));
+            }
+            if count % 2 == 1 {
+                step::<V, MR, A_ROW, false>(a, b, acc);
             }
         }
     }

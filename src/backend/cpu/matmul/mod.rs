@@ -18,6 +18,7 @@ mod packed;
 #[cfg(target_arch = "x86_64")]
 pub(super) mod pairs;
 mod product;
+mod symmetric;
 
 use std::sync::Arc;
 

@@ -16,6 +16,9 @@ pub(super) const DEPTH: usize = 256;
 /// How many k ahead to prefetch, if successive k are far apart in memory.
 const AHEAD: usize = 8;
 
+/// Elements of a cache line.
+const LINE: usize = 16;
+
 /// Length of the chains: `k`, or the next even number for bf16.
 pub(super) fn padded(k: usize, precision: Precision) -> usize {
     match precision {
@@ -137,7 +140,8 @@ pub(super) unsafe fn panel<V: Lanes, const BF16: bool>(
         }
         return;
     }
-    for (line, p) in panel.chunks_exact_mut(width).zip(from..stop) {
+    for p in from..stop {
+        let line = &mut panel[(p - from) * width..][..width];
         let source = &data[p * k_stride + first..][..columns];
         if columns < width {
             line.fill(0.0);
@@ -148,6 +152,61 @@ pub(super) unsafe fn panel<V: Lanes, const BF16: bool>(
             V::prefetch(ahead);
             V::prefetch(ahead.wrapping_add(V::LEN));
             copy::<V, BF16>(source, &mut line[..columns]);
+        }
+    }
+}
+
+/// The cache lines that [`panel`] will read next. They are far apart, so the CPU does not foresee them. Prefetched between
+/// the tiles of the panel before, they arrive while it computes.
+pub(super) struct PanelSource {
+    /// The next stretch of contiguous elements.
+    at: *const f32,
+    /// Distance between stretches.
+    stride: usize,
+    /// Elements of a stretch.
+    length: usize,
+    /// Elements of the next stretch that are prefetched.
+    done: usize,
+    /// Stretches that are left.
+    left: usize,
+}
+
+impl PanelSource {
+    /// For these arguments of [`panel`].
+    #[inline(always)]
+    pub fn new(
+        b: RightFactor<'_>,
+        (first, columns): (usize, usize),
+        (from, to): (usize, usize),
+    ) -> Self {
+        let RightFactor::Plain(Operand { data, row_stride, k_stride }) = b else {
+            return Self { at: std::ptr::null(), stride: 0, length: 0, done: 0, left: 0 };
+        };
+        let at = data.as_ptr().wrapping_add(first * row_stride + from * k_stride);
+        let (stride, length, left) = match k_stride {
+            1 => (row_stride, to - from, columns),
+            _ => (k_stride, columns, to - from),
+        };
+        Self { at, stride, length, done: 0, left }
+    }
+
+    /// Prefetches so few lines that the loads of the next tile need not wait for them.
+    ///
+    /// # Safety
+    /// `V`'s instruction set is available.
+    #[inline(always)]
+    pub unsafe fn prefetch_some<V: Lanes>(&mut self) {
+        for _ in 0..V::LEN {
+            if self.left == 0 {
+                return;
+            }
+            // SAFETY: as this function; prefetching is harmless anywhere.
+            unsafe { V::prefetch(self.at.wrapping_add(self.done)) };
+            self.done += LINE;
+            if self.done >= self.length {
+                (self.at, self.done, self.left) =
+                    (self.at.wrapping_add(self.stride), 0, self.left - 1);
+            }
         }
     }
 }

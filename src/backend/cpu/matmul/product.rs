@@ -9,9 +9,11 @@ use super::kernel::Plain;
 use super::kernel::tile;
 use super::pack;
 use super::pack::DEPTH;
+use super::pack::PanelSource;
 use super::packed::Panels;
 #[cfg(target_arch = "x86_64")]
 use super::pairs;
+use super::symmetric;
 use crate::backend::cpu::flush;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
@@ -86,7 +88,7 @@ impl Product<'_> {
         let at_once = (PACKED_ELEMENTS / blocks.count / DEPTH).clamp(1, MAX_ROWS);
         let at_once = at_once.next_multiple_of(height).min(m.next_multiple_of(height));
         let mut packed = Scratch::take(at_once / height * blocks.count * tile);
-        let out = SharedMatrix::new(out, n);
+        let shared = SharedMatrix::new(out, n);
         for row in (0..m).step_by(at_once) {
             let rows = at_once.min(m - row);
             let tiles = rows.div_ceil(height);
@@ -98,8 +100,11 @@ impl Product<'_> {
             (0..grid.tasks()).into_par_iter().with_max_len(1).for_each(|task| {
                 let (panels, tiles) = grid.task(task, panels, tiles);
                 let mut panel = Scratch::take(width * DEPTH);
-                left.multiply(level, panels, tiles, &out, panel.elements());
+                left.multiply(level, panels, tiles, &shared, panel.elements());
             });
+        }
+        if self.is_symmetric() {
+            symmetric::mirror(level, out, n, width);
         }
     }
 
@@ -309,6 +314,7 @@ unsafe fn multiply_flushed<V: Lanes>(task: &Task<'_>, panel: &mut [f32]) {
 pub(super) unsafe fn multiply<C: Chain>(task: &Task<'_>, packed: &mut [f32]) {
     let Task { left, panels, tiles, out } = task;
     let (height, width) = (pack::tile_rows::<C::V>(), 2 * C::V::LEN);
+    let is_symmetric = left.product.is_symmetric();
     for block in 0..left.blocks.count {
         let range = left.blocks.range(block);
         let count = (range.1 - range.0) / C::PER_PACKED;
@@ -317,10 +323,23 @@ pub(super) unsafe fn multiply<C: Chain>(task: &Task<'_>, packed: &mut [f32]) {
         let a = &left.a[block * left.tiles * elements..][..left.tiles * elements];
         for panel in panels.clone() {
             let first = panel * width;
+            let above_diagonal =
+                if is_symmetric { first.saturating_sub(left.row) / height } else { 0 };
+            if above_diagonal >= tiles.end {
+                break;
+            }
             let columns = width.min(out.width() - first);
             // SAFETY: as this function.
             unsafe { C::pack_panel(left.product, (first, columns), range, packed) };
-            for tile in tiles.clone() {
+            let mut next = match panel + 1 < panels.end {
+                true => PanelSource::new(left.product.b, (first + width, width), range),
+                false => PanelSource::new(
+                    left.product.b,
+                    (panels.start * width, width),
+                    left.blocks.range(block + 1),
+                ),
+            };
+            for tile in tiles.start.max(above_diagonal)..tiles.end {
                 let a = &a[tile * elements..][..elements];
                 let rows = height.min(left.rows - tile * height);
                 let at = out.tile((left.row + tile * height, rows), (first, columns));
@@ -328,6 +347,7 @@ pub(super) unsafe fn multiply<C: Chain>(task: &Task<'_>, packed: &mut [f32]) {
                 // SAFETY: the tile and the panel are packed and have `count` elements. The outputs
                 // exist, and no other task has these rows and columns.
                 unsafe {
+                    next.prefetch_some::<C::V>();
                     if left.product.a.k_stride == 1 {
                         rows_by_k::<C>(count, a, packed, out);
                     } else {

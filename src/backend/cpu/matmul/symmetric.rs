@@ -1,0 +1,59 @@
+//! The product of a matrix with its own transpose (SYRK in BLAS), as two of Muon's three products are.
+//!
+//! The factors of an FMA commute, so the chains of the outputs `(i, j)` and `(j, i)` have the same bits. A panel is
+//! computed from the diagonal down, and the rest is copied.
+
+use rayon::prelude::*;
+
+use super::product::Product;
+use super::product::RightFactor;
+use crate::backend::cpu::lanes::Lanes;
+use crate::backend::cpu::level::SimdLevel;
+use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::shared_matrix::SharedMatrix;
+use crate::ops::matmul::AccumulatorInit;
+
+impl Product<'_> {
+    /// Whether both factors are the same memory, read in the same way, and nothing is added to their product.
+    pub(super) fn is_symmetric(&self) -> bool {
+        let (a, RightFactor::Plain(b)) = (self.a, self.b) else { return false };
+        std::ptr::eq(a.data, b.data)
+            && (a.row_stride, a.k_stride) == (b.row_stride, b.k_stride)
+            && self.start == AccumulatorInit::Zero
+    }
+}
+
+/// Completes `out (n, n)`, of which each panel of `width` columns is computed from the row of its first column down.
+pub(super) fn mirror(level: SimdLevel, out: &mut [f32], n: usize, width: usize) {
+    let out = &SharedMatrix::new(out, n);
+    (0..n / width).into_par_iter().for_each(|panel| {
+        let (first, end) = (panel * width, (panel + 1) * width);
+        at_level!(level, mirror_panel(out: &SharedMatrix<'_>, first: usize, end: usize));
+    });
+}
+
+/// Copies the columns `first..end` below the row `end` to the same rows right of the column `end`.
+///
+/// # Safety
+/// `V`'s instruction set is available. No other thread uses these elements.
+#[inline(always)]
+unsafe fn mirror_panel<V: Lanes>(out: &SharedMatrix<'_>, first: usize, end: usize) {
+    let n = out.width();
+    for row in (end..n).step_by(V::LEN) {
+        let rows = V::LEN.min(n - row);
+        for column in (first..end).step_by(V::LEN) {
+            let from = out.tile((row, rows), (column, V::LEN));
+            let to = out.tile((column, V::LEN), (row, rows));
+            // SAFETY: `tile` has checked both, and they are on different sides of the diagonal.
+            unsafe {
+                if rows == V::LEN {
+                    V::transpose::<false>(from, n, (V::LEN, V::LEN), to, n);
+                } else {
+                    for i in 0..rows {
+                        (0..V::LEN).for_each(|j| *to.add(j * n + i) = *from.add(i * n + j));
+                    }
+                }
+            }
+        }
+    }
+}
