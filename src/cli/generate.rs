@@ -26,7 +26,8 @@ pub struct Args {
         value_name = "TEXT",
         default_value = "",
         hide_default_value = true,
-        allow_hyphen_values = true
+        allow_hyphen_values = true,
+        value_parser = parse_prompt
     )]
     prompt: String,
     /// Continues each line of this file, all at the same time. `[line 2]` is before the text of the
@@ -240,6 +241,16 @@ impl<'a> WrittenText<'a> {
         let before = self.continuation.len();
         self.continuation.push_str(&self.stream.push(codec, token)?);
         Ok(&self.continuation[before..])
+    }
+}
+
+/// A prompt may begin with a dash. But `--prompt $EMPTY --greedy` must not continue the text "--greedy".
+fn parse_prompt(text: &str) -> Result<String, &'static str> {
+    let name = text.strip_prefix("--").and_then(|rest| rest.split('=').next());
+    let options = <Args as clap::Args>::augment_args(clap::Command::new("generate"));
+    match name.is_some() && options.get_arguments().any(|option| option.get_long() == name) {
+        true => Err("the text is missing; to continue the name of an option, use --prompts FILE"),
+        false => Ok(text.to_owned()),
     }
 }
 

@@ -37,7 +37,6 @@ use crate::protocol::CaughtMember;
 use crate::protocol::ExchangePhase;
 use crate::protocol::Ledger;
 use crate::protocol::LedgerEvent;
-use crate::protocol::Member;
 use crate::protocol::MemberRecord;
 use crate::protocol::MemberStanding;
 use crate::protocol::MissingPart;
@@ -364,9 +363,6 @@ impl Reporter {
             id == self.member
                 || members.iter().any(|member| member.id == id && member.route.is_some())
         };
-        let stake = |stake: u64, member: &Member| stake.saturating_add(member.stake);
-        let validators = ledger.validators();
-        let here = validators.iter().filter(|member| is_here(member.id)).fold(0, stake);
         let pending = ledger.first_pending();
         if !ledger.members().contains_key(&self.member) {
             return NodePhase::Excluded;
@@ -374,7 +370,7 @@ impl Reporter {
         if next >= self.exchanges_in_all {
             return NodePhase::Finished;
         }
-        if !ledger.rules().quorum.is_reached(here, validators.iter().fold(0, stake)) {
+        if !ledger.is_decided(|id, _| is_here(*id)) {
             return NodePhase::TooFewMembers;
         }
         // One exchange behind is usual: the node has just heard that the others have done it.

@@ -45,6 +45,8 @@ fn files_of_other_programs_mean_what_they_meant_there() {
     };
     assert_eq!(continued("\u{feff}one\r\n"), continued("one\n"));
     run_in(dir, &["generate", "r", "--prompt", "- one", "--tokens=3"]).ok();
+    let forgotten = run_in(dir, &["generate", "r", "--prompt", "--tokens=3"]);
+    assert!(forgotten.stderr.contains("the text is missing"), "{}", forgotten.stderr);
 
     run_in(dir, &["export", "r", "--hf=hf"]).ok();
     let tokenizer = dir.join("hf/tokenizer.json");

@@ -52,7 +52,10 @@ pub fn read(
     let start = read_start(path, &mut source, START_BYTES)?;
     let (delimiter, index) = find_column(&start, column)
         .map_err(|reason| DataError::Input { path: path.to_path_buf(), reason })?;
-    let has_quoting = delimiter != b'\t' || !has_literal_quotes(&start);
+    let (delimiter, has_quoting) = match is_tsv_of_one_column(path, &start) {
+        true => (b'\t', quotes_enclose_lines(&start)),
+        false => (delimiter, delimiter != b'\t' || !has_literal_quotes(&start)),
+    };
     let left = Rc::new(Cell::new(MAX_ROW_BYTES));
     let source = BoundedReader { source: Cursor::new(start).chain(source), left: left.clone() };
     let mut reader =
@@ -95,6 +98,23 @@ pub fn read(
             },
         }
     }
+}
+
+/// If the first line has no separator, only the name of the file says that commas are a part of the texts.
+fn is_tsv_of_one_column(path: &Path, start: &[u8]) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    let mut first_line = start.iter().take_while(|byte| !b"\r\n".contains(byte));
+    name.split('.').skip(1).any(|extension| matches!(extension, "tsv" | "tab"))
+        && !first_line.any(|byte| DELIMITERS.contains(byte))
+}
+
+/// Whether every quote in `start` is doubled, opens a value at the start of a line, or closes one at the end of a line.
+fn quotes_enclose_lines(start: &[u8]) -> bool {
+    let is_edge = |byte: Option<&u8>| byte.is_none_or(|byte| b"\r\n\"".contains(byte));
+    let quotes = (0..start.len()).filter(|&at| start[at] == b'"');
+    quotes.enumerate().all(|(number, at)| {
+        is_edge(if number % 2 == 0 { start[..at].last() } else { start.get(at + 1) })
+    })
 }
 
 /// Whether quotes are a part of the texts in a TSV file that begins with `start`: lines are whole rows, and values
@@ -148,8 +168,12 @@ mod tests {
 
     /// The texts, and the lines that cannot be read.
     fn read_all(bytes: &[u8]) -> (Vec<String>, Vec<u64>) {
+        read_file("x.csv", bytes)
+    }
+
+    fn read_file(name: &str, bytes: &[u8]) -> (Vec<String>, Vec<u64>) {
         let (mut texts, mut bad) = (vec![String::new()], Vec::new());
-        read(Path::new("x.csv"), bytes, "text", &mut |item| {
+        read(Path::new(name), bytes, "text", &mut |item| {
             match item {
                 Ok(Item::Text(text)) => texts.last_mut().unwrap().push_str(&text),
                 Ok(Item::Tokens(_)) => unreachable!(),
@@ -179,6 +203,16 @@ mod tests {
         assert_eq!(texts, ["\"Come", "in,\"", "\"No,\" he said"]);
         assert_eq!(read_all(b"id\ttext\n1\t\"a\n9\n2\tb\"\n").0, ["\"a", "b\""]);
         assert_eq!(read_all(b"id\ttext\n1\t\"a \"\"b\"\"\"\n").0, ["a \"b\""]);
+    }
+
+    #[test]
+    fn a_tsv_of_one_column_keeps_commas_and_speech() {
+        let texts = |bytes| read_file("x.TSV.gz", bytes).0;
+        assert_eq!(
+            texts(b"text\n\"Come\n\"No,\" he said\na, b\n"),
+            ["\"Come", "\"No,\" he said", "a, b"]
+        );
+        assert_eq!(texts(b"text\r\n\"a\n\"\"b\"\"\"\r\nc, d\r\n"), ["a\n\"b\"", "c, d"]);
     }
 
     #[test]

@@ -8,17 +8,13 @@ use super::done::Done;
 use super::poll::is_confirmed;
 use crate::node::Error;
 use crate::node::request::NodeRequest;
-use crate::protocol::Member;
 
 impl Node {
     /// Asks the validators from time to time, as long as those that are connected could decide nothing.
     pub(super) fn check_membership(&mut self) {
         let (now, ledger, id) = (self.now(), self.replica.ledger(), self.replica.id());
-        let (connected, validators) = (self.network.connected(), ledger.validators());
-        let stake = |sum: u64, member: &Member| sum.saturating_add(member.stake);
-        let here =
-            validators.iter().filter(|m| m.id == id || connected.contains(&m.id)).fold(0, stake);
-        let has_quorum = ledger.rules().quorum.is_reached(here, validators.iter().fold(0, stake));
+        let connected = self.network.connected();
+        let has_quorum = ledger.is_decided(|other, _| *other == id || connected.contains(other));
         if has_quorum || !ledger.members().contains_key(&id) || now < self.membership.next_check {
             return;
         }

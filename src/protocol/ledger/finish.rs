@@ -335,13 +335,13 @@ impl Ledger {
     }
 
     /// Whether the validators for which `stated` is true decide.
-    pub(super) fn is_decided(&self, stated: impl Fn(&PeerId, &MemberRecord) -> bool) -> bool {
+    pub fn is_decided(&self, stated: impl Fn(&PeerId, &MemberRecord) -> bool) -> bool {
         let all = self.stake_where(|_, _| true);
         self.rules.quorum.is_reached(self.stake_where(stated), all)
     }
 
     /// Stake of the validators for which `stated` is true.
-    pub(super) fn stake_where(&self, stated: impl Fn(&PeerId, &MemberRecord) -> bool) -> u64 {
+    pub fn stake_where(&self, stated: impl Fn(&PeerId, &MemberRecord) -> bool) -> u64 {
         let members = self.members.iter().filter(|(id, m)| m.is_validator() && stated(id, m));
         members.fold(0, |sum, (_, member)| sum.saturating_add(member.stake))
     }

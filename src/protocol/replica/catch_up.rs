@@ -104,16 +104,12 @@ impl<O: Ordering> Replica<O> {
     /// Compares with the others. More than two thirds of the stake must have said how far they are, `own`
     /// included, and a few liars cannot keep this replica back.
     pub(super) fn is_level(&self, own: Option<PeerId>) -> bool {
-        let (height, heights) = (self.ledger().height(), &self.catch_up.heights);
-        let (quorum, validators) = (self.ledger().rules().quorum, self.ledger().validators());
-        let stake = |is_wanted: &dyn Fn(&PeerId) -> bool| {
-            let wanted = validators.iter().filter(|member| is_wanted(&member.id));
-            wanted.fold(0, |sum: u64, member| sum.saturating_add(member.stake))
-        };
-        let heard = stake(&|id| Some(*id) == own || heights.contains_key(id));
-        let ahead = stake(&|id| heights.get(id).is_some_and(|other| *other > height + 1));
-        let all = stake(&|_| true);
-        quorum.is_reached(heard, all) && !quorum.includes_honest(ahead, all)
+        let (ledger, heights) = (self.ledger(), &self.catch_up.heights);
+        let is_ahead = |id: &PeerId| heights.get(id).is_some_and(|h| *h > ledger.height() + 1);
+        let (ahead, all) =
+            (ledger.stake_where(|id, _| is_ahead(id)), ledger.stake_where(|_, _| true));
+        ledger.is_decided(|id, _| Some(*id) == own || heights.contains_key(id))
+            && !ledger.rules().quorum.includes_honest(ahead, all)
     }
 
     /// Asks a member that has blocks up to `height` for those that are missing here.
