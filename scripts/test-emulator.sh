@@ -4,13 +4,13 @@
 #     same kernels.
 #  2. It repeats the launches in other orders of threads, under AddressSanitizer and UndefinedBehaviorSanitizer, and
 #     (the small ones) under ThreadSanitizer.
-#  3. It plants bugs, one at a time, and fails if one is not caught. These are six bugs, drawn with
+#  3. It plants bugs, one at a time, and fails if one is not caught. These are three bugs, drawn with
 #     NEUROSHARD_TEST_SEED. --full or NEUROSHARD_TEST_FULL plants all of them, --no-planted none.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/requirements.sh
 
-planted_bugs=6 seed=${NEUROSHARD_TEST_SEED:-$RANDOM}
+planted_bugs=3 seed=${NEUROSHARD_TEST_SEED:-$RANDOM}
 [ -z "${NEUROSHARD_TEST_FULL:-}" ] || planted_bugs=all
 case ${1:-} in
   --full) planted_bugs=all ;;

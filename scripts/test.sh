@@ -108,9 +108,7 @@ machine_code() {
   fi
 }
 
-documentation() {
-  cargo test --locked --doc && RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --lib
-}
+documentation() { RUSTDOC=$PWD/scripts/document-for-checks.sh cargo test --locked --doc; }
 
 # The longest tests start first. The short ones fill the gaps.
 LONG=" cli ops ranks checkpoint_ranks spmd model model_reference collective "
@@ -170,8 +168,8 @@ begin 1 "the page of a node in a real browser" scripts/test-node-page.sh
 begin 1 "the guide, block by block" scripts/test-guide.sh
 begin 1 "every documented command" scripts/test-docs.sh
 begin 1 "folders for Hugging Face's transformers" scripts/test-hf.sh "$NEUROSHARD_BIN"
-tests short
 begin 1 "machine code of the kernels" machine_code
 begin 1 "documentation, warnings denied" documentation
+tests short
 [ $kind != full ] || begin 2 "fuzzing" scripts/fuzz.sh 600
 summary

@@ -150,6 +150,11 @@ proptest! {
         let layout = Layout::new([("a", 40)]);
         let mut values = honest(&layout, weights.len(), seed);
         values[who].iter_mut().for_each(|x| *x *= -2.0);
+        // No two groups have the same weight. If mixing makes two points of them, Krum's scores would be equal.
+        let untied = |(i, weight): (usize, &u64)| 256 * weight + (2 << i);
+        let weights: Vec<u64> = weights.iter().enumerate().map(untied).collect();
+        let mut parts: Vec<u64> = parts.iter().map(|part| 256 * part).collect();
+        parts[0] += 2 << who;
         // The weight 1 keeps the unit of both the same.
         let (mut whole, mut split) = (weights.clone(), weights);
         whole[who] = parts.iter().sum();

@@ -153,12 +153,7 @@ fn a_reader_that_goes_away_is_no_failure() {
 
 #[test]
 fn predicted_memory_is_what_is_used() {
-    for sets in [
-        &[][..],
-        &["parallel.shards=1", "model.tied=true"],
-        &["parallel.zero=2"],
-        &["parallel.zero=3", "model.recompute=true"],
-    ] {
+    let used_and_predicted = |sets: &[&str]| {
         let temp = tempfile::tempdir().unwrap();
         let dir = format!("run.dir={}", temp.path().join("run").display());
         let fixed = [&dir, "train.steps=2", "train.eval_sequences=1"];
@@ -167,7 +162,21 @@ fn predicted_memory_is_what_is_used() {
         let line = ran.stdout.lines().find(|l| l.starts_with("peak memory")).unwrap();
         let numbers = line.split(|c: char| !c.is_ascii_digit()).filter(|w| !w.is_empty());
         let numbers: Vec<f64> = numbers.map(|w| w.parse().unwrap()).collect();
-        let (used, predicted) = (numbers[0], numbers[1]);
-        assert!((used / predicted - 1.0).abs() < 0.1, "{sets:?}: {line}");
+        (numbers[0], numbers[1])
+    };
+    // The prediction is for a release build. This one has more code, and the system decides how much of it is resident.
+    let (used, predicted) =
+        used_and_predicted(&["model.layers=1", "model.width=12", "model.ffn=8", "model.vocab=32"]);
+    let more_code = (used - predicted).max(0.0);
+    assert!(more_code < 25.0, "nearly no model: {used} MiB, {predicted} predicted");
+    for sets in [
+        &[][..],
+        &["parallel.shards=1", "model.tied=true"],
+        &["parallel.zero=2"],
+        &["parallel.zero=3", "model.recompute=true"],
+    ] {
+        let (used, predicted) = used_and_predicted(sets);
+        let error = (used - more_code) / predicted - 1.0;
+        assert!(error.abs() < 0.1, "{sets:?}: {used} - {more_code} MiB, {predicted} predicted");
     }
 }
