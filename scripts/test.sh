@@ -4,7 +4,7 @@
 #   scripts/test.sh [quick | --full] [--seed N]
 #
 # Without arguments it runs every check, and a sample of the long sweeps (kills at random times, planted bugs in
-# kernels, fuzzing). Each run draws a new sample; --seed N repeats the sample of an earlier run. `quick` runs
+# kernels, mutated messages). Each run draws a new sample; --seed N repeats the sample of an earlier run. `quick` runs
 # format, clippy, unit tests, operations and one small training. --full runs the whole sweeps.
 # Needs a Rust toolchain and a C compiler, and says what is missing and how to get it. The logs are in
 # target/steps.

@@ -247,7 +247,8 @@ impl<'a> WrittenText<'a> {
 /// A prompt may begin with a dash. But `--prompt $EMPTY --greedy` must not continue the text "--greedy".
 fn parse_prompt(text: &str) -> Result<String, &'static str> {
     let name = text.strip_prefix("--").and_then(|rest| rest.split('=').next());
-    let options = <Args as clap::Args>::augment_args(clap::Command::new("generate"));
+    let mut options = <Args as clap::Args>::augment_args(clap::Command::new("generate"));
+    options.build();
     match name.is_some() && options.get_arguments().any(|option| option.get_long() == name) {
         true => Err("the text is missing; to continue the name of an option, use --prompts FILE"),
         false => Ok(text.to_owned()),

@@ -142,16 +142,15 @@ fn every_root_broadcasts(comm: &Arc<dyn Communicator>) {
 }
 
 fn a_barrier_waits_for_all(comm: &Arc<dyn Communicator>) {
-    // After this barrier, all ranks start to measure at about the same time.
-    comm.barrier().unwrap();
     let pause = Duration::from_millis(50);
     let start = Instant::now();
+    // Every rank has looked at its clock before the pause begins.
+    comm.barrier().unwrap();
     if comm.rank() == 0 {
         std::thread::sleep(pause);
     }
     comm.barrier().unwrap();
-    // The others may have left the first barrier a little later than rank 0.
-    assert!(start.elapsed() > pause / 5, "rank {} did not wait", comm.rank());
+    assert!(start.elapsed() >= pause, "rank {} did not wait", comm.rank());
 }
 
 fn messages_keep_their_order_and_tags(comm: &Arc<dyn Communicator>) {

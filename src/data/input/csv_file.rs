@@ -52,10 +52,8 @@ pub fn read(
     let start = read_start(path, &mut source, START_BYTES)?;
     let (delimiter, index) = find_column(&start, column)
         .map_err(|reason| DataError::Input { path: path.to_path_buf(), reason })?;
-    let (delimiter, has_quoting) = match is_tsv_of_one_column(path, &start) {
-        true => (b'\t', quotes_enclose_lines(&start)),
-        false => (delimiter, delimiter != b'\t' || !has_literal_quotes(&start)),
-    };
+    let delimiter = if is_tsv_of_one_column(path, &start) { b'\t' } else { delimiter };
+    let has_quoting = delimiter != b'\t' || !has_literal_quotes(&start);
     let left = Rc::new(Cell::new(MAX_ROW_BYTES));
     let source = BoundedReader { source: Cursor::new(start).chain(source), left: left.clone() };
     let mut reader =
@@ -108,13 +106,15 @@ fn is_tsv_of_one_column(path: &Path, start: &[u8]) -> bool {
         && !first_line.any(|byte| DELIMITERS.contains(byte))
 }
 
-/// Whether every quote in `start` is doubled, opens a value at the start of a line, or closes one at the end of a line.
-fn quotes_enclose_lines(start: &[u8]) -> bool {
-    let is_edge = |byte: Option<&u8>| byte.is_none_or(|byte| b"\r\n\"".contains(byte));
+/// Whether every quote in `start` is doubled, opens a value at its start, or closes one at its end.
+fn quotes_enclose_values(start: &[u8]) -> bool {
+    let is_edge = |byte: Option<&u8>| byte.is_none_or(|byte| b"\t\r\n\"".contains(byte));
     let quotes = (0..start.len()).filter(|&at| start[at] == b'"');
-    quotes.enumerate().all(|(number, at)| {
-        is_edge(if number % 2 == 0 { start[..at].last() } else { start.get(at + 1) })
-    })
+    let may_be_closed = quotes.clone().count() % 2 == 0 || start.len() as u64 >= START_BYTES;
+    may_be_closed
+        && quotes.enumerate().all(|(number, at)| {
+            is_edge(if number % 2 == 0 { start[..at].last() } else { start.get(at + 1) })
+        })
 }
 
 /// Whether quotes are a part of the texts in a TSV file that begins with `start`: lines are whole rows, and values
@@ -131,7 +131,11 @@ fn has_literal_quotes(start: &[u8]) -> bool {
     };
     let (rows, others): (Vec<_>, Vec<_>) =
         lines().partition(|line| Some(line.split('\t').count()) == columns);
-    // A quoted value of several lines looks like one such row, and at least one other line.
+    // Lines that are no rows continue a quoted value. With one column, every line looks like a row.
+    if (!others.is_empty() || columns == Some(1)) && quotes_enclose_values(start) {
+        return false;
+    }
+    // A few damaged lines do not decide.
     rows.iter().filter(|row| row.split('\t').any(is_literal)).count() > others.len()
 }
 
@@ -201,13 +205,16 @@ mod tests {
     fn speech_in_a_plain_tsv_joins_no_rows() {
         let (texts, _) = read_all(b"id\ttext\n1\t\"Come\n2\tin,\"\n3\t\"No,\" he said\n");
         assert_eq!(texts, ["\"Come", "in,\"", "\"No,\" he said"]);
-        assert_eq!(read_all(b"id\ttext\n1\t\"a\n9\n2\tb\"\n").0, ["\"a", "b\""]);
+        assert_eq!(read_all(b"id\ttext\n1\t\"a\n9\n2\tb\" c\n").0, ["\"a", "b\" c"]);
+        let code = b"id\ttext\n1\t\"{\n\tf(\"\"a\"\")\n}\"\n";
+        assert_eq!(read_all(code).0, ["{\n\tf(\"a\")\n}"]);
         assert_eq!(read_all(b"id\ttext\n1\t\"a \"\"b\"\"\"\n").0, ["a \"b\""]);
     }
 
     #[test]
     fn a_tsv_of_one_column_keeps_commas_and_speech() {
         let texts = |bytes| read_file("x.TSV.gz", bytes).0;
+        assert_eq!(texts(b"text\n\"Come\na\n"), ["\"Come", "a"]);
         assert_eq!(
             texts(b"text\n\"Come\n\"No,\" he said\na, b\n"),
             ["\"Come", "\"No,\" he said", "a, b"]
