@@ -93,7 +93,9 @@ def our_side(model, dtype, threads, seconds):
             command = [BINARY, "train"]
             for key, value in {**settings, "train.steps": steps}.items():
                 command += ["--set", f"{key}={value}"]
-            subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+            done = subprocess.run(command, capture_output=True, text=True)
+            if done.returncode:
+                sys.exit(f"our side failed ({model}, {dtype}):\n{done.stderr}")
             lines = [json.loads(line) for line in open(run_dir / "metrics.jsonl")]
             speeds = [line["tokens_per_s"] for line in lines if line.get("kind", "step") == "step"][3:]
             speed = statistics.median(speeds)

@@ -247,6 +247,22 @@ fn special_values_keep_it() {
     }
 }
 
+/// The CPU's own conversion to bf16 would read them as zero.
+#[test]
+fn subnormal_numbers_that_round_to_a_normal_one_count() {
+    let mut inputs = Inputs::<f32>::new([35, 37, 39], 1.0);
+    let near_normal =
+        |i: usize| f32::from_bits([0x007f_7fff, 0x007f_8000, 0x807f_ffff][i * i % 7 % 3]);
+    inputs.inp.iter_mut().enumerate().for_each(|(i, x)| *x = near_normal(i));
+    inputs.weight.iter_mut().chain(&mut inputs.dout).for_each(|x| *x *= 1e18);
+    inputs.dweight.fill(0.0);
+    let want = inputs.all_naive(Precision::Bf16);
+    assert!([&want[0], &want[2]].iter().all(|product| product.iter().any(|&x| x != 0.0)));
+    each_cpu(|cpu, name| {
+        assert_products(name, &inputs.run(cpu, Precision::Bf16, AccumulatorInit::Existing), &want);
+    });
+}
+
 #[test]
 fn a_weight_gradient_in_two_halves_is_that_of_the_whole() {
     let [n, i, o] = [46, 67, 35];

@@ -91,6 +91,16 @@ impl SimdLevel {
         Self(self.0, true)
     }
 
+    /// Number of lanes of its vectors.
+    pub(super) fn lanes(self) -> usize {
+        /// # Safety
+        /// Always safe: it only returns a constant.
+        unsafe fn of_vector<V: super::lanes::Lanes>() -> usize {
+            V::LEN
+        }
+        self::at_level!(self, of_vector() -> usize)
+    }
+
     /// Whether products of the profile `tc` use AMX.
     pub(super) fn has_amx(self) -> bool {
         self.1

@@ -32,24 +32,25 @@ impl Drop for Scratch {
 }
 
 /// Working memory of this thread, divided into several arrays.
-pub(super) struct ScratchArrays(Scratch);
+#[derive(Default)]
+pub(super) struct ScratchArrays(Option<Scratch>);
 
 impl ScratchArrays {
-    /// Memory for `elements` elements, with undefined values.
-    pub fn new(elements: usize) -> Self {
-        Self(Scratch::take(elements))
-    }
-
-    /// One array for each entry of `sizes`, with that many elements (of undefined value).
+    /// One array for each entry of `sizes`, with that many elements (of undefined value). Each begins a cache line.
     pub fn split<const N: usize>(&mut self, sizes: [usize; N]) -> [&mut [f32]; N] {
-        let mut rest = self.0.elements();
+        let whole = |size: usize| size.next_multiple_of(LINE);
+        let scratch = Scratch::take(sizes.into_iter().map(whole).sum());
+        let mut rest = self.0.insert(scratch).elements();
         sizes.map(|size| {
-            let (array, tail) = std::mem::take(&mut rest).split_at_mut(size);
+            let (array, tail) = std::mem::take(&mut rest).split_at_mut(whole(size));
             rest = tail;
-            array
+            &mut array[..size]
         })
     }
 }
+
+/// Elements of a cache line, and of the widest vector.
+pub(super) const LINE: usize = 16;
 
 thread_local! {
     static KEPT: std::cell::RefCell<Vec<HostBuffer>> = const { std::cell::RefCell::new(Vec::new()) };

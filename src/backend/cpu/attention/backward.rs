@@ -1,14 +1,18 @@
 //! Backward: 32 keys in lanes, probabilities recomputed from `lse`.
 
 use super::LANES;
-use super::heads::copy_rows;
-use super::heads::round;
-use super::heads::to_lanes;
+use super::heads::as_panel;
+use super::heads::to_rows;
+use super::product::Left;
 use super::product::Product;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::math;
+use crate::backend::cpu::matmul::chain::ChainKind;
+use crate::backend::cpu::matmul::pack::Operand;
+use crate::backend::cpu::matmul::pack::PanelLayout;
+use crate::backend::cpu::scratch::LINE;
 use crate::backend::cpu::scratch::ScratchArrays;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::Precision;
@@ -25,216 +29,229 @@ pub(super) struct AttentionParams<'a> {
     pub lse: &'a [f32],
 }
 
-/// One key/value head, dense. `P` is T rounded up to 32, `W` is D rounded up to 32.
+/// How the heads of a group are packed. `W` is D rounded up to 32.
+struct Layout {
+    kind: ChainKind,
+    /// Distance between the rows of a head, whose words go along D.
+    row: usize,
+    /// 32 keys in lanes, with words along D.
+    keys: PanelLayout,
+    /// 32 elements of all keys in lanes, with words along T.
+    elements: PanelLayout,
+    /// All elements of a query head, with words along T.
+    head: PanelLayout,
+}
+
+/// One key/value head, packed.
 struct Keys<'a> {
-    /// `(P, W)`.
+    /// As `Layout::keys`.
     k: &'a [f32],
-    /// `(P / 32, D, 32)`: keys in lanes.
-    k_lanes: &'a [f32],
-    /// `(P / 32, D, 32)`.
-    v_lanes: &'a [f32],
+    /// As `Layout::keys`.
+    v: &'a [f32],
+    /// As `Layout::elements`.
+    k_elements: &'a [f32],
 }
 
-/// One query head, dense.
+/// One query head, packed.
 struct Queries<'a> {
-    /// `(P, D)`.
-    q: &'a [f32],
-    /// `(P, D)`.
-    dout: &'a [f32],
-    /// `(P)`.
+    /// The queries and the gradient of the output, as `Layout::row`.
+    rows: [&'a mut [f32]; 2],
+    /// The same as `Layout::head`.
+    panels: [&'a mut [f32]; 2],
+    /// `(T)`.
     lse: &'a [f32],
-    /// `(P)`.
-    delta: &'a [f32],
+    /// `(T)`.
+    delta: &'a mut [f32],
 }
 
-/// Where a block of 32 keys puts its results.
+/// Where a block of 32 keys puts its results. All are added to.
 struct Gradients<'a> {
-    /// `(P, W)`, added to.
+    /// `(T, W)`.
     dq: &'a mut [f32],
-    /// `(D, 32)` of this block, added to.
+    /// `(D, 32)` of this block.
     dk: &'a mut [f32],
-    /// `(D, 32)` of this block, added to.
+    /// `(D, 32)` of this block.
     dv: &'a mut [f32],
 }
 
-impl AttentionParams<'_> {
+impl<'a> AttentionParams<'a> {
     /// All query heads of one sequence that share `kv_head`, and their gradients.
     pub fn group(&self, sequence: usize, kv_head: usize, dqkv: &SharedMatrix<'_>) {
         let (e, d, t) = (self.extents, self.extents.head_dim, self.extents.seq_len);
-        let (p, w) = (t.next_multiple_of(LANES), d.next_multiple_of(LANES));
-        let row = e.qkv_width();
-        let first_row = sequence * t;
-        let qkv = &self.qkv[first_row * row..][..t * row];
-        let sizes =
-            [p * w, p * d, p * d, p * d, p * d, p * d, p * d, p, p, p * w, LANES * LANES * 2];
-        let mut arrays = ScratchArrays::new(sizes.iter().sum());
-        let [k, k_lanes, v_lanes, q, dout, dk, dv, lse, delta, dq, tile] = arrays.split(sizes);
-        let k_column = (e.heads + kv_head) * d;
-        let v_column = (e.heads + e.kv_heads + kv_head) * d;
-        copy_rows(&qkv[k_column..], row, (t, d), k, w);
-        for block in (0..p).step_by(LANES) {
-            let rows = LANES.min(t - block);
-            let lanes = block * d..(block + LANES) * d;
-            to_lanes(&qkv[block * row + k_column..], row, rows, d, &mut k_lanes[lanes.clone()]);
-            to_lanes(&qkv[block * row + v_column..], row, rows, d, &mut v_lanes[lanes]);
-        }
-        for array in [&mut *k, k_lanes, v_lanes] {
-            round(self.level, self.precision, array);
-        }
-        let keys = Keys { k, k_lanes, v_lanes };
+        let (blocks, w, layout) = (t.div_ceil(LANES), d.next_multiple_of(LANES), self.layout());
+        let mut arrays = ScratchArrays::default();
+        let (keys, elements) = (blocks * layout.keys.stride, w / LANES * layout.elements.stride);
+        let (rows, head, lanes) = (t * layout.row, layout.head.stride, blocks * d * LANES);
+        let [k, v, k_elements, q, dout, q_panel, dout_panel, dk, dv, dq, tiles, delta] = arrays
+            .split([
+                keys,
+                keys,
+                elements,
+                rows,
+                rows,
+                head,
+                head,
+                lanes,
+                lanes,
+                blocks * LANES * w,
+                3 * TILE,
+                t,
+            ]);
+        let (k_head, v_head) = (e.heads + kv_head, e.heads + e.kv_heads + kv_head);
+        self.head(sequence, k_head).pack_panels(layout.kind, k, layout.keys);
+        self.head(sequence, v_head).pack_panels(layout.kind, v, layout.keys);
+        self.head(sequence, k_head).transposed().pack_panels(
+            layout.kind,
+            k_elements,
+            layout.elements,
+        );
+        let keys = Keys { k, v, k_elements };
+        let mut queries =
+            Queries { rows: [q, dout], panels: [q_panel, dout_panel], lse: &[], delta };
+        dk.fill(0.0);
+        dv.fill(0.0);
+        let write = |head: usize, rows: &[f32]| {
+            for (position, row) in rows.chunks_exact(w).take(t).enumerate() {
+                // SAFETY: the columns of these heads belong to this group.
+                let out = unsafe { dqkv.row(sequence * t + position, head * d, d) };
+                out.iter_mut().zip(row).for_each(|(slot, x)| *slot = x + 0.0);
+            }
+        };
         let group = e.heads / e.kv_heads;
-        for (i, head) in (kv_head * group..(kv_head + 1) * group).enumerate() {
-            self.load_queries(sequence, head, (&mut *q, &mut *dout), (&mut *lse, &mut *delta));
-            dq.fill(0.0);
-            let queries = Queries { q, dout, lse, delta };
-            for block in 0..p / LANES {
-                let lanes = block * d * LANES..(block + 1) * d * LANES;
-                let (dk, dv) = (&mut dk[lanes.clone()], &mut dv[lanes]);
-                let gradients = Gradients { dq: &mut *dq, dk, dv };
-                self.block(&keys, &queries, block, i > 0, gradients, tile);
+        for head in kv_head * group..(kv_head + 1) * group {
+            self.load_queries(&layout, (sequence, head), &mut queries);
+            let sums = dk.chunks_exact_mut(d * LANES).zip(dv.chunks_exact_mut(d * LANES));
+            for (block, (dk, dv)) in sums.enumerate() {
+                self.block(&layout, (&keys, block), &queries, Gradients { dq, dk, dv }, tiles);
             }
-            for position in 0..t {
-                // SAFETY: a query head's columns belong to its group.
-                let out = unsafe { dqkv.row(first_row + position, head * d, d) };
-                for (slot, &x) in out.iter_mut().zip(&dq[position * w..]) {
-                    *slot = x + 0.0;
-                }
-            }
+            write(head, dq);
         }
-        for (column, lanes) in [(k_column, &*dk), (v_column, &*dv)] {
-            for position in 0..t {
-                // SAFETY: a key/value head's columns belong to its group.
-                let out = unsafe { dqkv.row(first_row + position, column, d) };
-                let lane = position / LANES * LANES * d + position % LANES;
-                for (slot, &x) in out.iter_mut().zip(lanes[lane..].iter().step_by(LANES)) {
-                    *slot = x + 0.0;
-                }
+        for (head, sums) in [(k_head, dk), (v_head, dv)] {
+            for (lanes, rows) in sums.chunks_exact(d * LANES).zip(dq.chunks_exact_mut(LANES * w)) {
+                let ones = &[1.0; LANES];
+                at_level!(self.level, to_rows(lanes: &[f32], ones: &[f32; LANES], rows: &mut [f32]));
             }
+            write(head, dq);
         }
     }
 
-    fn load_queries(
+    fn layout(&self) -> Layout {
+        let kind = ChainKind::new(self.level, self.precision);
+        let (d, t) = (self.extents.head_dim, self.extents.seq_len);
+        Layout {
+            kind,
+            row: kind.words(d).next_multiple_of(LINE),
+            keys: PanelLayout::new(LANES, kind.words(d)),
+            elements: PanelLayout::new(LANES, kind.words(t)),
+            head: PanelLayout::new(d, kind.words(t)),
+        }
+    }
+
+    /// `(T, D)`: a head of `qkv`. Those of keys and values are counted after those of queries.
+    fn head(&self, sequence: usize, head: usize) -> Operand<'a> {
+        let (e, row) = (self.extents, self.extents.qkv_width());
+        let first = sequence * e.seq_len * row + head * e.head_dim;
+        Operand::lines_by_k(&self.qkv[first..], [e.seq_len, e.head_dim], row)
+    }
+
+    fn load_queries<'b>(
         &self,
-        sequence: usize,
-        head: usize,
-        (q, dout): (&mut [f32], &mut [f32]),
-        (lse, delta): (&mut [f32], &mut [f32]),
-    ) {
+        layout: &Layout,
+        (sequence, head): (usize, usize),
+        to: &mut Queries<'b>,
+    ) where
+        'a: 'b,
+    {
         let (e, d, t) = (self.extents, self.extents.head_dim, self.extents.seq_len);
-        let first_row = sequence * t;
         let width = e.heads * d;
-        copy_rows(&self.qkv[first_row * e.qkv_width() + head * d..], e.qkv_width(), (t, d), q, d);
-        let rows = first_row * width + head * d;
-        copy_rows(&self.dout[rows..], width, (t, d), dout, d);
-        let source = &self.out[rows..];
-        let deltas = &mut delta[..t];
-        let products = &*dout;
-        at_level!(self.level, deltas_of(deltas: &mut [f32], products: &[f32], source: &[f32], width: usize, d: usize));
-        delta[t..].fill(0.0);
-        lse[..t].copy_from_slice(&self.lse[(sequence * e.heads + head) * t..][..t]);
-        lse[t..].fill(0.0);
-        round(self.level, self.precision, q);
-        round(self.level, self.precision, dout);
+        let first = sequence * t * width + head * d;
+        let (dout, out, delta) = (&self.dout[first..], &self.out[first..], &mut *to.delta);
+        let heads = [self.head(sequence, head), Operand::lines_by_k(dout, [t, d], width)];
+        for ((head, rows), panel) in heads.into_iter().zip(&mut to.rows).zip(&mut to.panels) {
+            head.pack_rows(layout.kind, rows, layout.row);
+            head.transposed().pack_panels(layout.kind, panel, layout.head);
+        }
+        at_level!(self.level, deltas_of(delta: &mut [f32], dout: &[f32], out: &[f32], width: usize, d: usize));
+        to.lse = &self.lse[(sequence * e.heads + head) * t..][..t];
     }
 
     /// 32 keys against all queries from them on.
     fn block(
         &self,
-        keys: &Keys<'_>,
+        layout: &Layout,
+        (keys, block): (&Keys<'_>, usize),
         queries: &Queries<'_>,
-        block: usize,
-        add: bool,
-        gradients: Gradients<'_>,
-        tile: &mut [f32],
+        Gradients { dq, dk, dv }: Gradients<'_>,
+        tiles: &mut [f32],
     ) {
-        let (level, precision, d) = (self.level, self.precision, self.extents.head_dim);
-        let (w, p) = (d.next_multiple_of(LANES), queries.lse.len());
-        let (probabilities, ds) = tile.split_at_mut(LANES * LANES);
-        let lanes = block * d * LANES..(block + 1) * d * LANES;
-        let first_key = block * LANES;
-        for first in (first_key..p).step_by(LANES) {
-            let rows = first * d..(first + LANES) * d;
-            let product = |a, b| Product {
-                rows: LANES,
-                lanes: LANES,
-                k: d,
-                a,
-                a_row: d,
-                a_k: 1,
-                b,
-                b_stride: LANES,
-                out_stride: LANES,
-                load: false,
-            };
-            let (q, dout) = (&queries.q[rows.clone()], &queries.dout[rows]);
-            product(q, &keys.k_lanes[lanes.clone()]).run(level, precision, probabilities);
-            product(dout, &keys.v_lanes[lanes.clone()]).run(level, precision, ds);
-            let scale = self.extents.scale();
-            let lse = &queries.lse[first..first + LANES];
-            let delta = &queries.delta[first..first + LANES];
-            let diagonal = first == first_key;
-            let (s, dp) = (&mut *probabilities, &mut *ds);
-            at_level!(level, softmax_backward(s: &mut [f32], dp: &mut [f32], lse: &[f32], delta: &[f32], scale: f32, diagonal: bool));
-            round(level, precision, probabilities);
-            round(level, precision, ds);
-            let product = |a, b| Product {
-                rows: d,
-                lanes: LANES,
-                k: LANES,
-                a,
-                a_row: 1,
-                a_k: d,
-                b,
-                b_stride: LANES,
-                out_stride: LANES,
-                load: add || first > first_key,
-            };
-            product(dout, &*probabilities).run(level, precision, gradients.dv);
-            product(q, &*ds).run(level, precision, gradients.dk);
-            for column in (0..w).step_by(LANES) {
-                let product = Product {
-                    rows: LANES,
-                    lanes: LANES,
-                    k: LANES,
-                    a: ds,
-                    a_row: LANES,
-                    a_k: 1,
-                    b: &keys.k[first_key * w + column..],
-                    b_stride: w,
-                    out_stride: w,
-                    load: true,
-                };
-                product.run(level, precision, &mut gradients.dq[first * w + column..]);
+        let (kind, d, t) = (layout.kind, self.extents.head_dim, self.extents.seq_len);
+        let (w, first_key) = (d.next_multiple_of(LANES), block * LANES);
+        let (s, rest) = tiles.split_at_mut(TILE);
+        let (dp, packed) = rest.split_at_mut(TILE);
+        let (lanes, out_stride) = (LANES, LANES);
+        for first in (first_key..t).step_by(QUERIES) {
+            let rows = QUERIES.min(t - first);
+            let (s, dp) = (&mut s[..rows * LANES], &mut dp[..rows * LANES]);
+            for (a, b, out) in [(&queries.rows[0], keys.k, &mut *s), (&queries.rows[1], keys.v, dp)]
+            {
+                let a = Left::rows(&a[first * layout.row..], layout.row);
+                let b = &b[block * layout.keys.stride..];
+                Product { rows, lanes, k: d, a, b, out_stride, load: false }.run(kind, out);
+            }
+            let (lse, delta) = (&queries.lse[first..][..rows], &queries.delta[first..][..rows]);
+            let (scale, diagonal) = (self.extents.scale(), first == first_key);
+            at_level!(self.level, softmax_backward(s: &mut [f32], dp: &mut [f32], lse: &[f32], delta: &[f32], scale: f32, diagonal: bool));
+            let (p, ds) = (&*s, &*dp);
+            for (a, b, out) in [(&queries.panels[1], p, &mut *dv), (&queries.panels[0], ds, dk)] {
+                let (a, b) =
+                    (Left::panel(&a[kind.words(first) * d..], d), as_panel(kind, b, packed));
+                Product { rows: d, lanes, k: rows, a, b, out_stride, load: true }.run(kind, out);
+            }
+            let k = LANES.min(t - first_key);
+            Operand::lines_by_k(ds, [rows, k], LANES).pack_rows(kind, packed, LANES);
+            for (panel, column) in (0..d).step_by(LANES).enumerate() {
+                let (a, lanes) = (Left::rows(packed, LANES), LANES.min(d - column));
+                let b = &keys.k_elements
+                    [panel * layout.elements.stride + kind.words(first_key) * LANES..];
+                let product = Product { rows, lanes, k, a, b, out_stride: w, load: block > 0 };
+                product.run(kind, &mut dq[first * w + column..]);
             }
         }
     }
 }
 
-/// `delta[t] = chain over d of dout[t][d] * out[t][d]`; eight rows at a time, to hide latency.
+/// `delta[t] = chain over d of dout[t][d] * out[t][d]`, with rows in lanes. The rows of both are `stride` apart.
 ///
 /// # Safety
 /// `V`'s instruction set is available.
 #[inline(always)]
-#[allow(clippy::extra_unused_type_parameters, reason = "names the level to compile for")]
 unsafe fn deltas_of<V: Lanes>(
     delta: &mut [f32],
     dout: &[f32],
     out: &[f32],
-    out_stride: usize,
+    stride: usize,
     d: usize,
 ) {
-    const ROWS: usize = 8;
-    for (block, delta) in delta.chunks_mut(ROWS).enumerate() {
-        let row = |r: usize| block * ROWS + r.min(delta.len() - 1);
-        let x: [&[f32]; ROWS] = std::array::from_fn(|r| &dout[row(r) * d..][..d]);
-        let y: [&[f32]; ROWS] = std::array::from_fn(|r| &out[row(r) * out_stride..][..d]);
-        let mut sums = [0.0f32; ROWS];
-        for i in 0..d {
-            for r in 0..ROWS {
-                sums[r] = x[r][i].mul_add(y[r][i], sums[r]);
+    let len = (delta.len() - 1) * stride + d;
+    assert!(dout.len() >= len && out.len() >= len, "rows");
+    let mut blocks = [[0.0f32; 256]; 2];
+    for (i, delta) in delta.chunks_mut(V::LEN).enumerate() {
+        // SAFETY: the assertion covers these rows and columns; a block holds a square of the widest vector.
+        unsafe {
+            let mut sum = V::splat(0.0);
+            for first in (0..d).step_by(V::LEN) {
+                let extents = (delta.len(), V::LEN.min(d - first));
+                for (block, rows) in blocks.iter_mut().zip([dout, out]) {
+                    let from = rows.as_ptr().add(i * V::LEN * stride + first);
+                    V::transpose(from, stride, extents, block.as_mut_ptr(), V::LEN);
+                }
+                for at in (0..extents.1 * V::LEN).step_by(V::LEN) {
+                    let [x, y] = &blocks;
+                    sum = V::load(x.as_ptr().add(at)).fma(V::load(y.as_ptr().add(at)), sum);
+                }
             }
+            sum.store_first(delta.as_mut_ptr(), delta.len());
         }
-        delta.copy_from_slice(&sums[..delta.len()]);
     }
 }
 
@@ -242,7 +259,7 @@ unsafe fn deltas_of<V: Lanes>(
 /// diagonal block, lanes after the row are masked.
 ///
 /// # Safety
-/// `V`'s instruction set is available; both tiles are 32 rows of 32 lanes.
+/// `V`'s instruction set is available; both tiles have a row of 32 lanes for each `lse`.
 #[inline(always)]
 unsafe fn softmax_backward<V: Lanes>(
     s: &mut [f32],
@@ -255,11 +272,11 @@ unsafe fn softmax_backward<V: Lanes>(
     for (row, (lse, delta)) in lse.iter().zip(delta).enumerate() {
         for lane in (0..LANES).step_by(V::LEN) {
             let offset = row * LANES + lane;
-            // SAFETY: within 32 rows of 32 lanes.
+            // SAFETY: within these rows of 32 lanes.
             unsafe {
                 let (s, dp) = (s.as_mut_ptr().add(offset), dp.as_mut_ptr().add(offset));
                 let mut x = V::load(s).mul(V::splat(scale)).sub(V::splat(*lse));
-                if diagonal {
+                if diagonal && row < LANES {
                     let lanes = V::load(super::forward::LANE.as_ptr().add(lane));
                     let last = V::splat(row as f32);
                     x = V::select_less(last, lanes, V::splat(f32::NEG_INFINITY), x);
@@ -272,3 +289,8 @@ unsafe fn softmax_backward<V: Lanes>(
         }
     }
 }
+
+/// Queries that meet a block of keys at a time. Their tiles fit the L1 cache.
+const QUERIES: usize = 64;
+/// Elements of such a tile, also if it is packed.
+const TILE: usize = PanelLayout::new(LANES, QUERIES).stride;

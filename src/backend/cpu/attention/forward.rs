@@ -4,14 +4,18 @@
 //! queries of several heads with the same keys.
 
 use super::LANES;
-use super::heads::copy_rows;
-use super::heads::copy_to_lanes;
-use super::heads::round;
+use super::heads::as_panel;
+use super::heads::to_rows;
+use super::product::Left;
 use super::product::Product;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::math;
+use crate::backend::cpu::matmul::chain::ChainKind;
+use crate::backend::cpu::matmul::pack::Operand;
+use crate::backend::cpu::matmul::pack::PanelLayout;
+use crate::backend::cpu::scratch::LINE;
 use crate::backend::cpu::scratch::ScratchArrays;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::Precision;
@@ -66,6 +70,17 @@ struct Block {
     heads: usize,
 }
 
+/// The keys and values of a head, packed.
+struct Keys<'a> {
+    kind: ChainKind,
+    /// A row for each key.
+    k: &'a [f32],
+    /// Distance between these rows.
+    k_stride: usize,
+    /// A panel with a line for each element of the values.
+    v: &'a [f32],
+}
+
 /// Running values of 32 queries.
 struct Softmax {
     max: [f32; LANES],
@@ -87,15 +102,27 @@ impl AttentionParams {
     ) {
         let (e, d) = (self.extents, self.extents.head_dim);
         let positions = self.first_position + e.seq_len;
-        let padded = positions.next_multiple_of(LANES);
-        let sizes = [padded * d, padded * d, d * LANES, d * LANES, KEY_TILE * LANES];
-        let mut arrays = ScratchArrays::new(sizes.iter().sum());
-        let [k, v, q, o, s] = arrays.split(sizes);
-        let (stride, precision) = (self.key_stride, self.precision);
-        copy_rows(&keys[kv_head * d..], stride, (positions, d), k, d);
-        copy_rows(&values[kv_head * d..], stride, (positions, d), v, d);
-        round(self.level, precision, k);
-        round(self.level, precision, v);
+        let kind = ChainKind::new(self.level, self.precision);
+        let (k_stride, w) = (kind.words(d).next_multiple_of(LINE), d.next_multiple_of(LANES));
+        let v_layout = PanelLayout::new(d, kind.words(positions));
+        let (q_layout, tile) =
+            (PanelLayout::new(LANES, kind.words(d)), PanelLayout::new(LANES, KEY_TILE).stride);
+        let sizes = [
+            positions * k_stride,
+            v_layout.stride,
+            q_layout.stride,
+            d * LANES,
+            tile,
+            tile,
+            LANES * w,
+        ];
+        let mut arrays = ScratchArrays::default();
+        let [k, v, q, o, s, p, rows] = arrays.split(sizes);
+        let (column, stride) = (kv_head * d, self.key_stride);
+        Operand::lines_by_k(&keys[column..], [positions, d], stride).pack_rows(kind, k, k_stride);
+        Operand::k_by_lines(&values[column..], [positions, d], stride)
+            .pack_panels(kind, v, v_layout);
+        let keys = Keys { kind, k, k_stride, v };
         let group = e.heads / e.kv_heads;
         let (first_head, end) = (kv_head * group, (kv_head + 1) * group);
         let at_once = (LANES / e.seq_len).min(group).max(1);
@@ -103,68 +130,58 @@ impl AttentionParams {
             let heads = at_once.min(end - first_head);
             for first in (0..e.seq_len).step_by(LANES) {
                 let queries = LANES.min(e.seq_len - first);
-                q.fill(0.0);
-                for h in 0..heads {
-                    let source = &qkv[first * e.qkv_width() + (first_head + h) * d..];
-                    copy_to_lanes(source, e.qkv_width(), queries, d, &mut q[h * queries..]);
+                let lanes = || {
+                    (0..heads).flat_map(|h| (0..queries).map(move |t| (first_head + h, first + t)))
+                };
+                for ((head, query), row) in lanes().zip(rows.chunks_exact_mut(w)) {
+                    row[..d].copy_from_slice(&qkv[query * e.qkv_width() + head * d..][..d]);
                 }
-                round(self.level, precision, q);
+                Operand::lines_by_k(rows, [heads * queries, d], w).pack_panels(kind, q, q_layout);
                 let block = Block { first: self.first_position + first, queries, heads };
-                let softmax = self.block(k, v, q, o, s, block);
-                for lane in 0..heads * queries {
-                    let (head, query) = (first_head + lane / queries, first + lane % queries);
-                    let row = sequence * e.seq_len + query;
+                let softmax = &self.block(&keys, q, o, (s, p), block);
+                let lse = at_level!(self.level, finish(o: &[f32], softmax: &Softmax, rows: &mut [f32]) -> [f32; LANES]);
+                for (((head, query), row), lse) in lanes().zip(rows.chunks_exact(w)).zip(lse) {
                     // SAFETY: each head's columns of a row, and each (head, query) of lse, belong
                     // to one group.
-                    let (out, lse) = unsafe {
-                        (
-                            outputs.out.row(row, head * d, d),
-                            outputs.lse.row(sequence, head * e.seq_len + query, 1),
-                        )
-                    };
-                    let inverse = 1.0 / softmax.sum[lane];
-                    for (slot, &x) in out.iter_mut().zip(o[lane..].iter().step_by(LANES)) {
-                        *slot = x * inverse + 0.0;
+                    unsafe {
+                        let out = outputs.out.row(sequence * e.seq_len + query, head * d, d);
+                        out.copy_from_slice(&row[..d]);
+                        outputs.lse.row(sequence, head * e.seq_len + query, 1)[0] = lse;
                     }
-                    lse[0] = softmax.max[lane] + math::log(softmax.sum[lane]);
                 }
             }
         }
     }
 
-    /// The queries in `q` against all their keys; leaves sums in `o`.
+    /// The queries in `q` against all their keys; leaves sums in `o`. `s` and `p` are memory for a tile.
     fn block(
         &self,
-        k: &[f32],
-        v: &[f32],
+        &Keys { kind, k, k_stride, v }: &Keys<'_>,
         q: &[f32],
         o: &mut [f32],
-        s: &mut [f32],
+        (s, p): (&mut [f32], &mut [f32]),
         Block { first, queries, heads }: Block,
     ) -> Softmax {
-        let (level, precision, d) = (self.level, self.precision, self.extents.head_dim);
+        let (level, d) = (self.level, self.extents.head_dim);
         let mut state =
             Softmax { max: [f32::NEG_INFINITY; LANES], sum: [0.0; LANES], alpha: [0.0; LANES] };
         // Half of the lanes are enough for the heads of most models, if there is one query.
         let lanes = (heads * queries).next_multiple_of(LANES / 2);
         let offsets: [f32; LANES] = std::array::from_fn(|lane| (lane % queries) as f32);
         let offsets = &offsets[..lanes];
-        let end = (first + queries).next_multiple_of(2);
+        let end = first + queries;
         for tile in (0..end).step_by(KEY_TILE) {
             let keys = KEY_TILE.min(end - tile);
             let scores = Product {
                 rows: keys,
                 lanes,
                 k: d,
-                a: &k[tile * d..],
-                a_row: d,
-                a_k: 1,
+                a: Left::rows(&k[tile * k_stride..], k_stride),
                 b: q,
-                b_stride: LANES,
                 out_stride: LANES,
                 load: false,
             };
-            scores.run(level, precision, s);
+            scores.run(kind, s);
             let s = &mut s[..keys * LANES];
             let scale = self.extents.scale();
             let diagonal = first as isize - tile as isize;
@@ -174,20 +191,16 @@ impl AttentionParams {
                 let alpha = &state.alpha;
                 at_level!(level, rescale(o: &mut [f32], alpha: &[f32; LANES]));
             }
-            round(level, precision, s);
             let values = Product {
                 rows: d,
                 lanes,
                 k: keys,
-                a: &v[tile * d..],
-                a_row: 1,
-                a_k: d,
-                b: s,
-                b_stride: LANES,
+                a: Left::panel(&v[kind.words(tile) * d..], d),
+                b: as_panel(kind, s, p),
                 out_stride: LANES,
                 load: tile > 0,
             };
-            values.run(level, precision, o);
+            values.run(kind, o);
         }
         state
     }
@@ -239,6 +252,22 @@ unsafe fn softmax_tile<V: Lanes>(
             total.store(softmax.sum.as_mut_ptr().add(lane));
         }
     }
+}
+
+/// Writes the outputs of the sums `o` to `rows`, as [`to_rows`] does. Returns `lse`.
+///
+/// # Safety
+/// `V`'s instruction set is available.
+#[inline(always)]
+unsafe fn finish<V: Lanes>(o: &[f32], softmax: &Softmax, rows: &mut [f32]) -> [f32; LANES] {
+    let (mut inverse, mut lse) = (softmax.sum, softmax.max);
+    for (sum, lse) in inverse.iter_mut().zip(&mut lse) {
+        *lse += math::log(*sum);
+        *sum = 1.0 / *sum;
+    }
+    // SAFETY: by this function's contract.
+    unsafe { to_rows::<V>(o, &inverse, rows) };
+    lse
 }
 
 /// Multiplies every row of 32 lanes by `alpha`.

@@ -1,63 +1,46 @@
-//! Heads copied between packed rows and dense scratch.
+//! Moves heads between their rows and the lanes of products.
 
 use super::LANES;
-use crate::backend::cpu::flush;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
-use crate::ops::Precision;
+use crate::backend::cpu::matmul::chain::ChainKind;
+use crate::backend::cpu::matmul::pack::Operand;
+use crate::backend::cpu::matmul::pack::PanelLayout;
 
-/// Rounds every element as it enters a product.
-pub(super) fn round(level: SimdLevel, precision: Precision, data: &mut [f32]) {
-    if precision == Precision::Bf16 {
-        at_level!(level, round_all(data: &mut [f32]));
+/// The rows `(k, 32)` of `tile` as a right factor. `to` has space for such a panel.
+pub(super) fn as_panel<'a>(kind: ChainKind, tile: &'a [f32], to: &'a mut [f32]) -> &'a [f32] {
+    if let ChainKind::Plain(_) = kind {
+        return tile;
     }
+    let layout = PanelLayout { width: LANES, stride: to.len() };
+    Operand::k_by_lines(tile, [tile.len() / LANES, LANES], LANES).pack_panels(kind, to, layout);
+    to
 }
 
+/// Transposes `lanes (D, 32)` to `rows (32, W)`, where W is D rounded up to 32. Each lane is multiplied by its factor.
+///
+/// Adding zero then removes the sign of a zero, which depends on the masked keys (docs/ARITHMETIC.md, section 7).
+///
 /// # Safety
 /// `V`'s instruction set is available.
 #[inline(always)]
-#[allow(clippy::extra_unused_type_parameters, reason = "names the level to compile for")]
-unsafe fn round_all<V: Lanes>(data: &mut [f32]) {
-    for x in data {
-        *x = flush::bf16(*x);
-    }
-}
-
-/// Copies `rows` rows of width `d`, `stride` apart in `source`, to rows of width `to_stride`;
-/// what lies past them in `to` becomes zero.
-pub(super) fn copy_rows(
-    source: &[f32],
-    stride: usize,
-    (rows, d): (usize, usize),
-    to: &mut [f32],
-    to_stride: usize,
-) {
-    for (r, line) in to.chunks_exact_mut(to_stride).enumerate() {
-        let mut width = 0;
-        if r < rows {
-            line[..d].copy_from_slice(&source[r * stride..][..d]);
-            width = d;
-        }
-        line[width..].fill(0.0);
-    }
-}
-
-/// Transposes up to 32 dense rows of width `d`, `stride` apart, to `d` rows of 32 lanes.
-pub(super) fn to_lanes(source: &[f32], stride: usize, rows: usize, d: usize, to: &mut [f32]) {
-    let to = &mut to[..d * LANES];
-    if rows < LANES {
-        to.fill(0.0);
-    }
-    copy_to_lanes(source, stride, rows.min(LANES), d, to);
-}
-
-/// Copies `rows` dense rows of width `d`, `stride` apart, to the first lanes of `d` rows of 32.
-pub(super) fn copy_to_lanes(source: &[f32], stride: usize, rows: usize, d: usize, to: &mut [f32]) {
-    for r in 0..rows {
-        let line = &source[r * stride..][..d];
-        for (slot, &x) in to[r..].iter_mut().step_by(LANES).zip(line) {
-            *slot = x;
+pub(super) unsafe fn to_rows<V: Lanes>(lanes: &[f32], factors: &[f32; LANES], rows: &mut [f32]) {
+    let d = lanes.len() / LANES;
+    let w = d.next_multiple_of(LANES);
+    assert!(rows.len() >= LANES * w, "rows");
+    let mut block = [0.0f32; 256];
+    for lane in (0..LANES).step_by(V::LEN) {
+        for first in (0..d).step_by(V::LEN) {
+            let count = V::LEN.min(d - first);
+            // SAFETY: whole vectors within rows of 32 lanes and of W elements; `block` holds a square of the widest one.
+            unsafe {
+                let factor = V::load(factors.as_ptr().add(lane));
+                for i in 0..count {
+                    let x = V::load(lanes.as_ptr().add((first + i) * LANES + lane));
+                    x.mul(factor).add(V::splat(0.0)).store(block.as_mut_ptr().add(i * V::LEN));
+                }
+                let to = rows.as_mut_ptr().add(lane * w + first);
+                V::transpose(block.as_ptr(), V::LEN, (V::LEN, V::LEN), to, w);
+            }
         }
     }
 }

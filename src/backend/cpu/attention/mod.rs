@@ -1,8 +1,8 @@
 //! Causal attention on the CPU: products of small tiles, everything else in lanes.
 //!
 //! Forward keeps 32 queries in lanes, backward 32 keys, so every sum of the contract is a chain
-//! that never leaves its lane. Heads are copied to dense scratch first, rounded where the profile
-//! says so; a masked score becomes an exact zero.
+//! that never leaves its lane. Heads are packed first, like the factors of matrix products; a
+//! masked score becomes an exact zero.
 
 mod backward;
 mod decode;

@@ -143,6 +143,13 @@ impl Lanes for Avx2 {
         }
     }
     #[inline(always)]
+    unsafe fn store_pairs(even: Self, odd: Self, dst: *mut u32) {
+        unsafe {
+            let even = _mm256_srli_epi32::<16>(_mm256_castps_si256(even.0));
+            _mm256_storeu_ps(dst.cast(), _mm256_or_ps(_mm256_castsi256_ps(even), odd.0));
+        }
+    }
+    #[inline(always)]
     unsafe fn load_bf16_first(src: *const bf16, count: usize) -> Self {
         unsafe {
             let mut a = [bf16::ZERO; 8];
@@ -167,7 +174,7 @@ impl Lanes for Avx2 {
         }
     }
     #[inline(always)]
-    unsafe fn transpose<const BF16: bool>(
+    unsafe fn transpose(
         src: *const f32,
         src_stride: usize,
         (rows, columns): (usize, usize),
@@ -175,7 +182,7 @@ impl Lanes for Avx2 {
         dst_stride: usize,
     ) {
         unsafe {
-            let x = load_rows::<Self, 8, BF16>(src, src_stride, rows, columns);
+            let x = load_rows::<Self, 8>(src, src_stride, rows, columns);
             // First pairs, then groups of four, within each half of the register; then the halves.
             let mut pairs = [x[0].0; 8];
             for i in 0..4 {
@@ -231,7 +238,7 @@ impl Avx2 {
 /// # Safety
 /// `V`'s instruction set is available; the rows are readable.
 #[inline(always)]
-pub(super) unsafe fn load_rows<V: Lanes, const N: usize, const BF16: bool>(
+pub(super) unsafe fn load_rows<V: Lanes, const N: usize>(
     src: *const f32,
     src_stride: usize,
     rows: usize,
@@ -244,9 +251,6 @@ pub(super) unsafe fn load_rows<V: Lanes, const N: usize, const BF16: bool>(
             if r < rows {
                 let row = src.add(r * src_stride);
                 *x = if columns == V::LEN { V::load(row) } else { V::load_first(row, columns) };
-                if BF16 {
-                    *x = x.bf16();
-                }
             }
         }
         x

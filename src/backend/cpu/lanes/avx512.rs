@@ -136,6 +136,13 @@ impl Lanes for Avx512 {
         }
     }
     #[inline(always)]
+    unsafe fn store_pairs(even: Self, odd: Self, dst: *mut u32) {
+        unsafe {
+            let even = _mm512_srli_epi32::<16>(_mm512_castps_si512(even.0));
+            _mm512_storeu_ps(dst.cast(), _mm512_or_ps(_mm512_castsi512_ps(even), odd.0));
+        }
+    }
+    #[inline(always)]
     unsafe fn load_bf16_first(src: *const bf16, count: usize) -> Self {
         unsafe {
             let x = _mm256_maskz_loadu_epi16(((1u32 << count) - 1) as u16, src.cast());
@@ -164,7 +171,7 @@ impl Lanes for Avx512 {
         }
     }
     #[inline(always)]
-    unsafe fn transpose<const BF16: bool>(
+    unsafe fn transpose(
         src: *const f32,
         src_stride: usize,
         (rows, columns): (usize, usize),
@@ -172,7 +179,7 @@ impl Lanes for Avx512 {
         dst_stride: usize,
     ) {
         unsafe {
-            let x = load_rows::<Self, 16, BF16>(src, src_stride, rows, columns);
+            let x = load_rows::<Self, 16>(src, src_stride, rows, columns);
             // First pairs, then groups of four, within each quarter of the register; then quarters
             // and halves.
             let mut pairs = [x[0].0; 16];

@@ -85,6 +85,8 @@ pub trait Lanes: Copy {
     unsafe fn odd_mask() -> Self;
     /// Loads `LEN` pairs of bf16, widened: the even elements (the lower halves), then the odd ones.
     unsafe fn load_pairs(src: *const u32, odd_mask: Self) -> [Self; 2];
+    /// The opposite of [`Self::load_pairs`]. The lanes of both are bf16 numbers.
+    unsafe fn store_pairs(even: Self, odd: Self, dst: *mut u32);
     /// Loads `count <= LEN` elements from `src` on, widened. The other lanes are zero.
     unsafe fn load_bf16_first(src: *const bf16, count: usize) -> Self;
     /// Writes `LEN` elements, rounded as in [`Self::nearest_bf16`].
@@ -98,9 +100,8 @@ pub trait Lanes: Copy {
     /// Writes the first `count <= LEN` lanes, rounded as in [`Self::nearest_bf16`].
     unsafe fn store_bf16_first(self, dst: *mut bf16, count: usize);
     /// Transposes a block of `rows` rows by `columns` columns (both at most `LEN`). Writes
-    /// `columns` rows of `LEN` elements; elements from `rows` on are zero. With `BF16` the elements
-    /// are rounded.
-    unsafe fn transpose<const BF16: bool>(
+    /// `columns` rows of `LEN` elements; elements from `rows` on are zero.
+    unsafe fn transpose(
         src: *const f32,
         src_stride: usize,
         extents: (usize, usize),

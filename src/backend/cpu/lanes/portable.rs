@@ -167,6 +167,12 @@ impl Lanes for Portable {
         ]
     }
     #[inline(always)]
+    unsafe fn store_pairs(even: Self, odd: Self, dst: *mut u32) {
+        let pairs: [u32; 16] = each_lane!(|i| even.0[i].to_bits() >> 16 | odd.0[i].to_bits());
+        // SAFETY: 16 writable pairs by the trait's contract.
+        unsafe { dst.cast::<[u32; 16]>().write_unaligned(pairs) }
+    }
+    #[inline(always)]
     unsafe fn load_bf16_first(src: *const bf16, count: usize) -> Self {
         let mut a = [bf16::ZERO; 16];
         // SAFETY: `count` readable elements by the trait's contract; 16 in the array.
@@ -188,7 +194,7 @@ impl Lanes for Portable {
         unsafe { std::ptr::copy_nonoverlapping(x.as_ptr(), dst, count) }
     }
     #[inline(always)]
-    unsafe fn transpose<const BF16: bool>(
+    unsafe fn transpose(
         src: *const f32,
         src_stride: usize,
         (rows, columns): (usize, usize),
@@ -200,7 +206,7 @@ impl Lanes for Portable {
                 // SAFETY: rows and columns are those of the trait's contract.
                 unsafe {
                     let x = if r < rows { *src.add(r * src_stride + c) } else { 0.0 };
-                    *dst.add(c * dst_stride + r) = if BF16 { flush::bf16(x) } else { x };
+                    *dst.add(c * dst_stride + r) = x;
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! Matrix products: both operands are packed, then a kernel computes tiles of outputs in registers.
 //!
-//! The rows of the left factor are packed once, for all threads. A task packs one panel of columns
-//! after the other into the L1 cache, and computes tiles of 12 x 32 outputs from it.
+//! `grid` divides the outputs among the threads, `product` a task into blocks for the caches. `pack`, `chain` and `kernel` also
+//! serve attention.
 //!
 //! The bf16 profile uses the same kernel as f32. Packing rounds to bf16 (kept as f32), each chain
 //! takes the odd element of a pair first, and subnormal numbers are flushed to zero. The level
@@ -12,11 +12,16 @@
 //!
 //! A weight may also be packed once, for many products (see `packed`).
 
-mod kernel;
-mod pack;
+pub(super) mod chain;
+mod grid;
+pub(super) mod kernel;
+pub(super) mod pack;
 mod packed;
 #[cfg(target_arch = "x86_64")]
+mod packed_pairs;
+#[cfg(target_arch = "x86_64")]
 pub(super) mod pairs;
+pub(super) mod prefetch;
 mod product;
 mod symmetric;
 
@@ -37,9 +42,10 @@ use crate::ops::matmul::Kernel;
 use crate::ops::matmul::PackedElements;
 use crate::tensor::DType;
 use crate::tensor::Tensor;
+use crate::tensor::View;
+use pack::Operand;
 use packed::Panels;
 use packed::packed_lines;
-use product::Operand;
 use product::Product;
 use product::RightFactor;
 
@@ -48,14 +54,11 @@ impl Kernel for super::Cpu {
         if let Precision::Tc(core) = args.precision {
             return tc::forward(self, core, args);
         }
-        let (inner, outer) = (args.weight.shape()[1], args.weight.shape()[0]);
-        let a = Operand::rows_by_k(host_slice("matmul::forward inp", args.inp)?, inner);
-        let b = host_slice("matmul::forward weight", args.weight)?;
-        let b = RightFactor::Plain(Operand::rows_by_k(b, inner));
+        let a = lines_by_k("matmul::forward inp", args.inp)?;
+        let b = RightFactor::Plain(lines_by_k("matmul::forward weight", args.weight)?);
         let out = host_slice_mut("matmul::forward out", args.out)?;
-        let product =
-            Product { a, b, k: inner, precision: args.precision, start: AccumulatorInit::Zero };
-        self.run(|| product.run(self.level(), out, outer));
+        let product = Product { a, b, precision: args.precision, start: AccumulatorInit::Zero };
+        self.run(|| product.run(self.level(), out));
         Ok(())
     }
 
@@ -106,9 +109,10 @@ impl Kernel for super::Cpu {
             self.run(|| panels.multiply_rows(self.level(), precision, inp, out, outer));
             return Ok(());
         }
-        let (a, b) = (Operand::rows_by_k(inp, inner), RightFactor::Packed(panels));
-        let product = Product { a, b, k: inner, precision, start: AccumulatorInit::Zero };
-        self.run(|| product.run(self.level(), out, outer));
+        let a = Operand::lines_by_k(inp, [out.len() / outer, inner], inner);
+        let b = RightFactor::Packed(panels);
+        let product = Product { a, b, precision, start: AccumulatorInit::Zero };
+        self.run(|| product.run(self.level(), out));
         Ok(())
     }
 
@@ -116,14 +120,12 @@ impl Kernel for super::Cpu {
         if let Precision::Tc(core) = args.precision {
             return tc::backward_input(self, core, args);
         }
-        let (inner, outer) = (args.weight.shape()[1], args.weight.shape()[0]);
-        let a = Operand::rows_by_k(host_slice("matmul::backward_input dout", args.dout)?, outer);
-        let b = host_slice("matmul::backward_input weight", args.weight)?;
-        let b = RightFactor::Plain(Operand::k_by_rows(b, inner));
+        let a = lines_by_k("matmul::backward_input dout", args.dout)?;
+        let b = lines_by_k("matmul::backward_input weight", args.weight)?;
+        let b = RightFactor::Plain(b.transposed());
         let out = host_slice_mut("matmul::backward_input dinp", args.dinp)?;
-        let product =
-            Product { a, b, k: outer, precision: args.precision, start: AccumulatorInit::Zero };
-        self.run(|| product.run(self.level(), out, inner));
+        let product = Product { a, b, precision: args.precision, start: AccumulatorInit::Zero };
+        self.run(|| product.run(self.level(), out));
         Ok(())
     }
 
@@ -131,14 +133,18 @@ impl Kernel for super::Cpu {
         if let Precision::Tc(core) = args.precision {
             return tc::backward_weight(self, core, args);
         }
-        let (inner, outer) = (args.inp.shape()[1], args.dout.shape()[1]);
-        let n = args.inp.shape()[0];
-        let a = Operand::k_by_rows(host_slice("matmul::backward_weight dout", args.dout)?, outer);
-        let b = host_slice("matmul::backward_weight inp", args.inp)?;
-        let b = RightFactor::Plain(Operand::k_by_rows(b, inner));
+        let a = lines_by_k("matmul::backward_weight dout", args.dout)?.transposed();
+        let b =
+            RightFactor::Plain(lines_by_k("matmul::backward_weight inp", args.inp)?.transposed());
         let out = host_slice_mut("matmul::backward_weight dweight", args.dweight)?;
-        let product = Product { a, b, k: n, precision: args.precision, start: args.start };
-        self.run(|| product.run(self.level(), out, inner));
+        let product = Product { a, b, precision: args.precision, start: args.start };
+        self.run(|| product.run(self.level(), out));
         Ok(())
     }
+}
+
+/// A matrix as a factor whose lines are its rows.
+fn lines_by_k<'a>(what: &'static str, matrix: View<'a>) -> Result<Operand<'a>, OpError> {
+    let shape = [matrix.shape()[0], matrix.shape()[1]];
+    Ok(Operand::lines_by_k(host_slice(what, matrix)?, shape, shape[1]))
 }

@@ -1,235 +1,221 @@
-//! Packs the left factor into tiles of rows, and the right factor into panels of columns.
-//!
-//! For the bf16 profile, elements are rounded to bf16 (and kept as f32), and subnormal ones become
-//! zero. If k is odd, a zero completes the last pair.
+//! Packs factors into words, for matrix products and attention. The source is always read in the order of its memory.
 
-use super::product::Operand;
-use super::product::Product;
-use super::product::RightFactor;
+use std::ops::Range;
+
+use super::chain::Chain;
+use super::chain::ChainKind;
+use super::chain::with_chain;
+use super::prefetch::Prefetcher;
 use crate::backend::cpu::lanes::Lanes;
-use crate::ops::Precision;
+use crate::backend::cpu::scratch::LINE;
+use crate::backend::cpu::scratch::Scratch;
 
-/// How many packed elements of k are used at a time. A panel of the right factor and a tile of the
-/// left one then fit the L1 cache.
-pub(super) const DEPTH: usize = 256;
-
-/// How many k ahead to prefetch, if successive k are far apart in memory.
-const AHEAD: usize = 8;
-
-/// Elements of a cache line.
-const LINE: usize = 16;
-
-/// Length of the chains: `k`, or the next even number for bf16.
-pub(super) fn padded(k: usize, precision: Precision) -> usize {
-    match precision {
-        Precision::F32 => k,
-        Precision::Bf16 => k.next_multiple_of(2),
-        Precision::Tc(core) => k.next_multiple_of(core.step()),
-    }
-}
-
-/// Rows in a tile of the left factor.
-pub(super) const fn tile_rows<V: Lanes>() -> usize {
-    if V::LEN == 16 { 12 } else { 6 }
-}
-
-/// Elements of a packed tile: `DEPTH` for each row, and space for the end of the last vector.
-pub(super) const fn tile_elements<V: Lanes>() -> usize {
-    tile_rows::<V>() * DEPTH + 16
-}
-
-/// Packs the rows from `row` to `end`, elements `from..to` of k, as consecutive tiles.
-///
-/// Element `(i, p)` of a tile is at `i * DEPTH + p` if k is contiguous in the source, else at `p *
-/// tile_rows + i`. So both cases copy contiguous elements.
-///
-/// # Safety
-/// `V`'s instruction set is available.
-#[inline(always)]
-pub(super) unsafe fn tiles<V: Lanes, const BF16: bool>(
-    product: &Product<'_>,
-    (row, end): (usize, usize),
-    (from, to): (usize, usize),
-    packed: &mut [f32],
-) {
-    let height = tile_rows::<V>();
-    let stop = to.min(product.k);
-    if product.a.k_stride == 1 {
-        for (i, tile) in packed.chunks_exact_mut(tile_elements::<V>()).enumerate() {
-            for (r, line) in tile.chunks_exact_mut(DEPTH).take(height).enumerate() {
-                let source = row + i * height + r;
-                let line = &mut line[..to - from];
-                let mut length = 0;
-                if source < end {
-                    length = stop - from;
-                    let source = &product.a.data[source * product.a.row_stride + from..][..length];
-                    // SAFETY: as this function.
-                    unsafe { copy::<V, BF16>(source, &mut line[..length]) };
-                }
-                line[length..].fill(0.0);
-            }
-        }
-        return;
-    }
-    for (p, k) in (from..stop).enumerate() {
-        let source = &product.a.data[k * product.a.k_stride..][..end];
-        for (i, tile) in packed.chunks_exact_mut(tile_elements::<V>()).enumerate() {
-            let first = row + i * height;
-            // SAFETY: `end - first` elements can be read. A whole vector fits at every `p` of a
-            // tile, and the next `p` overwrites its end.
-            unsafe {
-                let at = source.as_ptr().add(first.min(end));
-                V::prefetch(at.wrapping_add(AHEAD * product.a.k_stride));
-                let x = if first + V::LEN <= end {
-                    V::load(at)
-                } else {
-                    V::load_first(at, end.saturating_sub(first))
-                };
-                (if BF16 { x.bf16() } else { x }).store(tile.as_mut_ptr().add(p * height));
-            }
-        }
-    }
-    for tile in packed.chunks_exact_mut(tile_elements::<V>()) {
-        tile[(stop - from) * height..(to - from) * height].fill(0.0);
-    }
-}
-
-/// Packs `columns` (at most `2·LEN`) rows of the right factor from `first` on, elements `from..to`
-/// of k, as a panel `(to - from, 2·LEN)`.
-///
-/// # Safety
-/// `V`'s instruction set is available.
-#[inline(always)]
-pub(super) unsafe fn panel<V: Lanes, const BF16: bool>(
-    product: &Product<'_>,
-    (first, columns): (usize, usize),
-    (from, to): (usize, usize),
-    panel: &mut [f32],
-) {
-    let Operand { data, row_stride, k_stride } = match product.b {
-        RightFactor::Plain(b) => b,
-        // SAFETY: as this function.
-        RightFactor::Packed(b) => return unsafe { b.unpack::<V, BF16>(first, (from, to), panel) },
-    };
-    let width = 2 * V::LEN;
-    let stop = to.min(product.k);
-    let panel = &mut panel[..(to - from) * width];
-    panel[(stop - from) * width..].fill(0.0);
-    if k_stride == 1 {
-        let data = &data[first * row_stride..];
-        assert!(data.len() >= (columns - 1) * row_stride + stop, "right factor");
-        for (half, dst) in [(0, 0), (V::LEN.min(columns), V::LEN)] {
-            let rows = V::LEN.min(columns - half);
-            for p in (from..stop).step_by(V::LEN) {
-                let count = V::LEN.min(stop - p);
-                // SAFETY: rows `half..half + rows` and elements `p..p + count` are there by the
-                // assertion; the panel has `count` lines from `p - from` on.
-                unsafe {
-                    let src = data.as_ptr().wrapping_add(half * row_stride + p);
-                    let dst = panel.as_mut_ptr().add((p - from) * width + dst);
-                    for r in 0..rows {
-                        V::prefetch(src.wrapping_add(r * row_stride + 2 * V::LEN));
-                    }
-                    if rows == V::LEN && count == V::LEN {
-                        V::transpose::<BF16>(src, row_stride, (V::LEN, V::LEN), dst, width);
-                    } else {
-                        V::transpose::<BF16>(src, row_stride, (rows, count), dst, width);
-                    }
-                }
-            }
-        }
-        return;
-    }
-    for p in from..stop {
-        let line = &mut panel[(p - from) * width..][..width];
-        let source = &data[p * k_stride + first..][..columns];
-        if columns < width {
-            line.fill(0.0);
-        }
-        // SAFETY: as this function; prefetching is harmless anywhere.
-        unsafe {
-            let ahead = source.as_ptr().wrapping_add(AHEAD * k_stride);
-            V::prefetch(ahead);
-            V::prefetch(ahead.wrapping_add(V::LEN));
-            copy::<V, BF16>(source, &mut line[..columns]);
-        }
-    }
-}
-
-/// The cache lines that [`panel`] will read next. They are far apart, so the CPU does not foresee them. Prefetched between
-/// the tiles of the panel before, they arrive while it computes.
-pub(super) struct PanelSource {
-    /// The next stretch of contiguous elements.
-    at: *const f32,
-    /// Distance between stretches.
+/// A factor: *lines* of k elements. A line of the left factor belongs to a row of outputs, one of the right factor to a
+/// column.
+#[derive(Clone, Copy)]
+pub(in crate::backend::cpu) struct Operand<'a> {
+    /// Begins with the first element of the first line.
+    data: &'a [f32],
+    /// Number of lines.
+    pub lines: usize,
+    /// Elements of a line.
+    pub k: usize,
+    /// Whether it is stored as `(lines, k)`, else as `(k, lines)`.
+    pub k_is_adjacent: bool,
+    /// Distance between the rows in which it is stored.
     stride: usize,
-    /// Elements of a stretch.
-    length: usize,
-    /// Elements of the next stretch that are prefetched.
-    done: usize,
-    /// Stretches that are left.
-    left: usize,
 }
 
-impl PanelSource {
-    /// For these arguments of [`panel`].
-    #[inline(always)]
-    pub fn new(
-        b: RightFactor<'_>,
-        (first, columns): (usize, usize),
-        (from, to): (usize, usize),
-    ) -> Self {
-        let RightFactor::Plain(Operand { data, row_stride, k_stride }) = b else {
-            return Self { at: std::ptr::null(), stride: 0, length: 0, done: 0, left: 0 };
-        };
-        let at = data.as_ptr().wrapping_add(first * row_stride + from * k_stride);
-        let (stride, length, left) = match k_stride {
-            1 => (row_stride, to - from, columns),
-            _ => (k_stride, columns, to - from),
-        };
-        Self { at, stride, length, done: 0, left }
+/// Where panels are in their memory. A panel has some lines side by side: word `p` of its line `i` is at `p * width + i`.
+#[derive(Clone, Copy)]
+pub(in crate::backend::cpu) struct PanelLayout {
+    /// Lines of a panel.
+    pub width: usize,
+    /// Distance between panels.
+    pub stride: usize,
+}
+
+impl PanelLayout {
+    /// Panels of `width` lines with `words` words, one after the other.
+    pub const fn new(width: usize, words: usize) -> Self {
+        // Whole vectors are written, so the last one may need more space.
+        Self { width, stride: (width * words).next_multiple_of(LINE) + LINE }
+    }
+}
+
+impl<'a> Operand<'a> {
+    /// A factor that is stored as `(lines, k)`, with rows that are `stride` apart.
+    pub fn lines_by_k(data: &'a [f32], [lines, k]: [usize; 2], stride: usize) -> Self {
+        assert!(lines * k == 0 || data.len() >= (lines - 1) * stride + k, "size of a factor");
+        Self { data, lines, k, k_is_adjacent: true, stride }
     }
 
-    /// Prefetches so few lines that the loads of the next tile need not wait for them.
-    ///
-    /// # Safety
-    /// `V`'s instruction set is available.
-    #[inline(always)]
-    pub unsafe fn prefetch_some<V: Lanes>(&mut self) {
-        for _ in 0..V::LEN {
-            if self.left == 0 {
-                return;
+    /// A factor that is stored as `(k, lines)`, with rows that are `stride` apart.
+    pub fn k_by_lines(data: &'a [f32], [k, lines]: [usize; 2], stride: usize) -> Self {
+        Self::lines_by_k(data, [k, lines], stride).transposed()
+    }
+
+    /// The same elements, with lines and k exchanged.
+    pub fn transposed(self) -> Self {
+        Self { lines: self.k, k: self.lines, k_is_adjacent: !self.k_is_adjacent, ..self }
+    }
+
+    /// Some elements of some lines. Neither range is empty.
+    pub fn part(self, lines: Range<usize>, k: Range<usize>) -> Self {
+        assert!(lines.end <= self.lines && k.end <= self.k, "part of a factor");
+        let (row, column) =
+            if self.k_is_adjacent { (lines.start, k.start) } else { (k.start, lines.start) };
+        let data = &self.data[row * self.stride + column..];
+        Self { data, lines: lines.len(), k: k.len(), ..self }
+    }
+
+    /// Whether both are the same memory, read in the same way.
+    pub fn is_same(self, other: Self) -> bool {
+        std::ptr::eq(self.data, other.data)
+            && (self.lines, self.k_is_adjacent) == (other.lines, other.k_is_adjacent)
+    }
+
+    /// Prefetches all elements in so many `turns`.
+    pub fn prefetcher(self, turns: usize) -> Prefetcher {
+        let shape = if self.k_is_adjacent { [self.lines, self.k] } else { [self.k, self.lines] };
+        Prefetcher::new(self.data.as_ptr(), shape, self.stride, turns)
+    }
+
+    /// Writes the words of each line to a row of `to`. Rows are `stride` apart, and have space for whole vectors of 16.
+    /// `k_is_adjacent` must hold.
+    pub fn pack_rows(self, kind: ChainKind, to: &mut [f32], stride: usize) {
+        let (from, words) = (self, kind.words(self.k));
+        assert!(self.k_is_adjacent && stride >= words.next_multiple_of(LINE), "packed rows");
+        assert!(to.len() >= self.lines * stride, "packed rows");
+        with_chain!(kind, rows(from: Operand<'_>, to: &mut [f32], stride: usize));
+    }
+
+    /// Writes the lines to panels. Missing lines of the last one are zero. If `k_is_adjacent`, the width must be a multiple
+    /// of the lanes of a vector.
+    pub fn pack_panels(self, kind: ChainKind, to: &mut [f32], layout: PanelLayout) {
+        let (from, words) = (self, kind.words(self.k));
+        assert!(layout.stride >= PanelLayout::new(layout.width, words).stride, "a panel");
+        assert!(to.len() >= self.lines.div_ceil(layout.width) * layout.stride, "panels");
+        if self.k_is_adjacent {
+            with_chain!(kind, transpose(from: Operand<'_>, words: usize, to: &mut [f32], layout: PanelLayout));
+        } else {
+            with_chain!(kind, interleave(from: Operand<'_>, words: usize, to: &mut [f32], layout: PanelLayout));
+        }
+    }
+}
+
+/// # Safety
+/// The requirements of `C`, and what [`Operand::pack_rows`] asserts.
+#[inline(always)]
+unsafe fn rows<C: Chain>(from: Operand<'_>, to: &mut [f32], stride: usize) {
+    let at_once = C::V::LEN * C::PER_WORD;
+    let ahead = (AHEAD / from.k.max(1) + 1) * from.stride;
+    for line in 0..from.lines {
+        // SAFETY: the elements of a line, and whole vectors of its row. The zero that completes a pair is in the last one.
+        unsafe {
+            let mut at = from.data.as_ptr().wrapping_add(line * from.stride);
+            let mut to = to.as_mut_ptr().add(line * stride);
+            for _ in 0..from.k / at_once {
+                for i in 0..C::PER_WORD {
+                    C::V::prefetch(at.wrapping_add(ahead + i * LINE));
+                }
+                C::along_k(at, at_once).store(to);
+                (at, to) = (at.add(at_once), to.add(C::V::LEN));
             }
-            // SAFETY: as this function; prefetching is harmless anywhere.
-            unsafe { V::prefetch(self.at.wrapping_add(self.done)) };
-            self.done += LINE;
-            if self.done >= self.length {
-                (self.at, self.done, self.left) =
-                    (self.at.wrapping_add(self.stride), 0, self.left - 1);
+            if !from.k.is_multiple_of(at_once) {
+                C::along_k(at, from.k % at_once).store(to);
             }
         }
     }
 }
 
-/// Copies a part of a row, rounded if `BF16`.
+/// Panels from `(lines, k)`. Some lines at a time become rows in the L1 cache, and these are transposed.
 ///
 /// # Safety
-/// `V`'s instruction set is available.
+/// The requirements of `C`, and what [`Operand::pack_panels`] asserts.
 #[inline(always)]
-unsafe fn copy<V: Lanes, const BF16: bool>(from: &[f32], to: &mut [f32]) {
-    let count = from.len().min(to.len());
-    let (from, to) = (from.as_ptr(), to.as_mut_ptr());
-    let mut i = 0;
-    // SAFETY: both have `count` elements.
-    unsafe {
-        while i + V::LEN <= count {
-            let x = V::load(from.add(i));
-            (if BF16 { x.bf16() } else { x }).store(to.add(i));
-            i += V::LEN;
-        }
-        if i < count {
-            let x = V::load_first(from.add(i), count - i);
-            (if BF16 { x.bf16() } else { x }).store_first(to.add(i), count - i);
+unsafe fn transpose<C: Chain>(
+    from: Operand<'_>,
+    words: usize,
+    to: &mut [f32],
+    layout: PanelLayout,
+) {
+    let (len, width, stride) = (C::V::LEN, layout.width, words.next_multiple_of(LINE) + LINE);
+    assert!(width.is_multiple_of(len), "whole vectors");
+    let mut scratch = Scratch::take(len * stride);
+    let block = &mut scratch.elements()[..len * stride];
+    for first in (0..from.lines.next_multiple_of(width)).step_by(len) {
+        let lines = len.min(from.lines.saturating_sub(first));
+        // SAFETY: `block` has `len` rows with whole vectors, and the panel has `words` rows with `len` lines from here on.
+        // Vectors of f32 keep all bits when they are only moved.
+        unsafe {
+            if lines > 0 {
+                rows::<C>(from.part(first..first + lines, 0..from.k), block, stride);
+            }
+            let to = to.as_mut_ptr().add(first / width * layout.stride + first % width);
+            for p in (0..words).step_by(len) {
+                let (from, to) = (block.as_ptr().add(p), to.add(p * width));
+                if lines == len && p + len <= words {
+                    C::V::transpose(from, stride, (len, len), to, width);
+                } else {
+                    C::V::transpose(from, stride, (lines, len.min(words - p)), to, width);
+                }
+            }
         }
     }
 }
+
+/// Panels from `(k, lines)`.
+///
+/// # Safety
+/// The requirements of `C`, and what [`Operand::pack_panels`] asserts.
+#[inline(always)]
+unsafe fn interleave<C: Chain>(
+    from: Operand<'_>,
+    words: usize,
+    to: &mut [f32],
+    layout: PanelLayout,
+) {
+    let (len, width) = (C::V::LEN, layout.width);
+    let ahead = (AHEAD / from.lines.max(1) + C::PER_WORD) * from.stride;
+    let (panels, vectors) = (from.lines.div_ceil(width), width.div_ceil(len));
+    // Panels whose vectors have only lines that exist.
+    let whole = (from.lines + width).saturating_sub(vectors * len) / width;
+    for p in 0..words {
+        let k = p * C::PER_WORD;
+        let row = from.data.as_ptr().wrapping_add(k * from.stride);
+        let next = (k + C::PER_WORD <= from.k).then_some(from.stride);
+        let whole = if next.is_some() && vectors <= 2 { whole } else { 0 };
+        // SAFETY: only elements that exist are read. A vector that ends after the width of its panel is overwritten by the
+        // next `p`, and the layout has space for the last one.
+        unsafe {
+            let to = to.as_mut_ptr().add(p * width);
+            for panel in 0..whole {
+                let (at, to) = (row.add(panel * width), to.add(panel * layout.stride));
+                for line in [0, len] {
+                    if line < width {
+                        for i in 0..C::PER_WORD {
+                            C::V::prefetch(at.wrapping_add(line + ahead + i * from.stride));
+                        }
+                        C::across_k(at.add(line), len, Some(from.stride)).store(to.add(line));
+                    }
+                }
+            }
+            // The word after an odd number of elements is zero.
+            let lines = if k < from.k { from.lines } else { 0 };
+            for panel in whole..panels {
+                for line in (0..width).step_by(len) {
+                    let first = panel * width + line;
+                    let x = match lines.saturating_sub(first) {
+                        0 => C::V::splat(0.0),
+                        rest => C::across_k(row.add(first), rest.min(len), next),
+                    };
+                    x.store(to.add(panel * layout.stride + line));
+                }
+            }
+        }
+    }
+}
+
+/// How many elements ahead to prefetch. The CPU does not foresee the next row of a part of a matrix.
+const AHEAD: usize = 768;

@@ -5,9 +5,14 @@
 //! long stretch of memory in order. In the bf16 profile, a word is a pair of elements that are
 //! already rounded: half the bytes. The layout is the same at all levels.
 
+use std::ops::Range;
+
 use rayon::prelude::*;
 
-use super::pack::padded;
+use super::chain::Chain;
+use super::chain::ChainKind;
+use super::chain::with_chain;
+use super::pack::PanelLayout;
 use crate::backend::cpu::flush;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
@@ -32,7 +37,7 @@ pub(super) fn packed_lines([o, i]: [usize; 2], precision: Precision) -> usize {
 
 /// Words in a column of a weight with `i` elements of k.
 pub(super) fn depth(i: usize, precision: Precision) -> usize {
-    padded(i, precision) / per_word(precision)
+    i.div_ceil(per_word(precision))
 }
 
 /// Packs a weight with rows of `i` elements. The words of columns that do not exist stay as they
@@ -72,7 +77,19 @@ impl Panels<'_> {
             return out.fill(0.0);
         }
         let k = inp.len() / (out.len() / n);
-        let padded = padded(k, precision);
+        // One row only waits for the memory, which the loop below keeps busier.
+        #[cfg(target_arch = "x86_64")]
+        if let ChainKind::Pairs(token) = ChainKind::new(level, precision)
+            && out.len() > n
+        {
+            return super::packed_pairs::multiply_rows(
+                token,
+                self,
+                inp,
+                &SharedMatrix::new(out, n),
+            );
+        }
+        let padded = self.depth * per_word(precision);
         let mut scratch = Scratch::take(out.len() / n * padded);
         let rows = &mut scratch.elements()[..out.len() / n * padded];
         for (row, inp) in rows.chunks_exact_mut(padded).zip(inp.chunks_exact(k)) {
@@ -85,51 +102,63 @@ impl Panels<'_> {
             }
         }
         let rows = &Rows { elements: rows, k: padded, out: SharedMatrix::new(out, n) };
-        let some = n.div_ceil(WIDTH).div_ceil(TASKS_PER_THREAD * rayon::current_num_threads());
-        let tasks = self.words.par_chunks(some * self.depth * WIDTH).enumerate();
-        tasks.with_max_len(1).for_each(|(task, words)| {
-            let first = task * some * WIDTH;
-            match precision {
-                Precision::Bf16 => flush::with_ftz(level, || {
-                    at_level!(level, multiply_pairs(rows: &Rows<'_>, words: &[u32], first: usize));
-                }),
-                _ => at_level!(level, multiply_f32(rows: &Rows<'_>, words: &[u32], first: usize)),
-            }
+        self.for_each_task(|words, first| match precision {
+            Precision::Bf16 => flush::with_ftz(level, || {
+                at_level!(level, multiply_pairs(rows: &Rows<'_>, words: &[u32], first: usize));
+            }),
+            _ => at_level!(level, multiply_f32(rows: &Rows<'_>, words: &[u32], first: usize)),
         });
     }
 
-    /// Copies `2·LEN` columns from `first` on, elements `from..to` of k, to a panel for the tiles of
-    /// `kernel`.
-    ///
-    /// # Safety
-    /// `V`'s instruction set is available.
-    #[inline(always)]
-    pub unsafe fn unpack<V: Lanes, const BF16: bool>(
+    /// Divides the panels among the threads. `task` gets the words of some, and their first column.
+    pub fn for_each_task(self, task: impl Fn(&[u32], usize) + Sync) {
+        let panels = self.words.len() / (self.depth * WIDTH);
+        let some = panels.div_ceil(TASKS_PER_THREAD * rayon::current_num_threads());
+        let tasks = self.words.par_chunks(some * self.depth * WIDTH).enumerate();
+        tasks.with_max_len(1).for_each(|(i, words)| task(words, i * some * WIDTH));
+    }
+
+    /// Copies some elements of some columns to panels of `2·LEN` columns. Both ranges begin with such a panel, and with a pair.
+    pub fn unpack(
         self,
-        first: usize,
-        (from, to): (usize, usize),
-        panel: &mut [f32],
+        kind: ChainKind,
+        columns: Range<usize>,
+        k: Range<usize>,
+        to: &mut [f32],
+        layout: PanelLayout,
     ) {
-        let width = 2 * V::LEN;
-        let per_word = if BF16 { 2 } else { 1 };
-        let words = &self.words[first / WIDTH * self.depth * WIDTH..][..self.depth * WIDTH];
-        // SAFETY: by this function's contract.
-        let mask = unsafe { V::odd_mask() };
-        let lines = words[from / per_word * WIDTH..to / per_word * WIDTH].chunks_exact(WIDTH);
-        for (to, line) in panel.chunks_exact_mut(per_word * width).zip(lines) {
-            let line = &line[first % WIDTH..][..width];
-            for half in [0, V::LEN] {
-                // SAFETY: a line has `2·LEN` words from here on, and the panel has one such line for
-                // each element of a word; the rest is this function's contract.
-                unsafe {
-                    let (from, to) = (line.as_ptr().add(half), to.as_mut_ptr().add(half));
-                    if BF16 {
-                        let [even, odd] = V::load_pairs(from, mask);
-                        even.store(to);
-                        odd.store(to.add(width));
-                    } else {
-                        V::load(from.cast()).store(to);
-                    }
+        let per_word = if let ChainKind::Plain(_) = kind { 1 } else { 2 };
+        let lines = k.start / per_word * WIDTH..k.end.div_ceil(per_word) * WIDTH;
+        for (first, panel) in columns.step_by(layout.width).zip(to.chunks_mut(layout.stride)) {
+            let lines = &self.words[first / WIDTH * self.depth * WIDTH..][lines.clone()];
+            with_chain!(kind, unpack(lines: &[u32], first: usize, panel: &mut [f32]));
+        }
+    }
+}
+
+/// Copies `2·LEN` columns of `lines`, from `first` on.
+///
+/// # Safety
+/// The requirements of `C`.
+#[inline(always)]
+unsafe fn unpack<C: Chain>(lines: &[u32], first: usize, panel: &mut [f32]) {
+    let width = 2 * C::V::LEN;
+    // This chain has a word for each element of a pair.
+    let per_line = if C::ODD_FIRST { 2 * width } else { width };
+    // SAFETY: by this function's contract.
+    let mask = unsafe { C::V::odd_mask() };
+    for (to, line) in panel.chunks_exact_mut(per_line).zip(lines.chunks_exact(WIDTH)) {
+        let line = &line[first % WIDTH..][..width];
+        for half in [0, C::V::LEN] {
+            // SAFETY: within `line` and `to`; the rest is this function's contract.
+            unsafe {
+                let (from, to) = (line.as_ptr().add(half), to.as_mut_ptr().add(half));
+                if C::ODD_FIRST {
+                    let [even, odd] = C::V::load_pairs(from, mask);
+                    even.store(to);
+                    odd.store(to.add(width));
+                } else {
+                    C::V::load(from.cast()).store(to);
                 }
             }
         }

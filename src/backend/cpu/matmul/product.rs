@@ -1,50 +1,34 @@
-//! Divides a product into blocks and tasks. Results do not depend on it.
+//! Divides a product into blocks that fit the caches (Goto and van de Geijn 2008). Results do not depend on it.
+//!
+//! A task packs a block of the right factor, which stays in the L2 cache. Then it packs some rows of the left factor after
+//! the other, and multiplies each tile of them by all panels of the block. So outputs are written along their rows.
+
+use std::ops::Range;
 
 use rayon::prelude::*;
 
-use super::kernel::Chain;
-use super::kernel::Flushed;
+use super::chain::Chain;
+use super::chain::ChainKind;
+use super::chain::with_chain;
+use super::grid::Extents;
+use super::grid::Grid;
+use super::grid::part;
+use super::kernel::Factors;
 use super::kernel::Outputs;
-use super::kernel::Plain;
 use super::kernel::tile;
-use super::pack;
-use super::pack::DEPTH;
-use super::pack::PanelSource;
+use super::pack::Operand;
+use super::pack::PanelLayout;
 use super::packed::Panels;
-#[cfg(target_arch = "x86_64")]
-use super::pairs;
+use super::prefetch::Prefetcher;
+use super::prefetch::TURN_WORDS;
 use super::symmetric;
-use crate::backend::cpu::flush;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
-use crate::backend::cpu::scratch::Scratch;
+use crate::backend::cpu::scratch::LINE;
+use crate::backend::cpu::scratch::ScratchArrays;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::Precision;
 use crate::ops::matmul::AccumulatorInit;
-
-/// One operand, as rows (of outputs) by k.
-#[derive(Clone, Copy)]
-pub(super) struct Operand<'a> {
-    /// All elements.
-    pub data: &'a [f32],
-    /// Distance between rows.
-    pub row_stride: usize,
-    /// Distance between successive elements of k.
-    pub k_stride: usize,
-}
-
-impl<'a> Operand<'a> {
-    /// An operand that is stored as `(rows, k)`.
-    pub fn rows_by_k(data: &'a [f32], k: usize) -> Self {
-        Self { data, row_stride: k, k_stride: 1 }
-    }
-
-    /// An operand that is stored as `(k, rows)`.
-    pub fn k_by_rows(data: &'a [f32], rows: usize) -> Self {
-        Self { data, row_stride: 1, k_stride: rows }
-    }
-}
 
 /// The right factor.
 #[derive(Clone, Copy)]
@@ -59,300 +43,160 @@ pub(super) enum RightFactor<'a> {
 pub(super) struct Product<'a> {
     pub a: Operand<'a>,
     pub b: RightFactor<'a>,
-    pub k: usize,
     pub precision: Precision,
     pub start: AccumulatorInit,
 }
 
 impl Product<'_> {
-    /// Computes all of `out`, whose rows have `n` elements, on the current rayon pool.
-    ///
-    /// The left factor is packed once for all threads, some rows at a time. Each task takes a few
-    /// panels of columns, packs one after the other into its L1 cache, and runs the tiles of its
-    /// rows over it.
-    pub fn run(&self, level: SimdLevel, out: &mut [f32], n: usize) {
-        if out.is_empty() {
-            return;
-        }
-        if self.k == 0 {
+    /// Computes all of `out` on the current rayon pool.
+    pub fn run(&self, level: SimdLevel, out: &mut [f32]) {
+        if out.is_empty() || self.a.k == 0 {
             if self.start == AccumulatorInit::Zero {
                 out.fill(0.0);
             }
             return;
         }
-        let m = out.len() / n;
-        let Extents { height, width, tile } = extents(level);
-        let k = pack::padded(self.k, self.precision);
-        let kind = ChainKind::select(self.precision, level);
-        let blocks = Blocks { count: k.div_ceil(DEPTH * kind.per_packed()), k };
-        let at_once = (PACKED_ELEMENTS / blocks.count / DEPTH).clamp(1, MAX_ROWS);
-        let at_once = at_once.next_multiple_of(height).min(m.next_multiple_of(height));
-        let mut packed = Scratch::take(at_once / height * blocks.count * tile);
+        let outputs @ [_, n] = [self.a.lines, out.len() / self.a.lines];
+        let kind = ChainKind::new(level, self.precision);
+        let (tile, is_triangle) = (tile_extents(level.lanes()), self.is_symmetric());
+        let max_columns = BLOCK_WORDS / kind.words(self.a.k).min(MIN_DEPTH);
+        let extents = Extents { outputs, tile, is_triangle };
+        let grid = Grid::new(extents, max_columns, rayon::current_num_threads());
         let shared = SharedMatrix::new(out, n);
-        for row in (0..m).step_by(at_once) {
-            let rows = at_once.min(m - row);
-            let tiles = rows.div_ceil(height);
-            let a = &mut packed.elements()[..tiles * blocks.count * tile];
-            self.pack_rows(level, (row, rows), tiles, blocks, a);
-            let left = Left { product: self, blocks, a, row, rows, tiles };
-            let panels = n.div_ceil(width);
-            let grid = Grid::new(panels, tiles, rayon::current_num_threads());
-            (0..grid.tasks()).into_par_iter().with_max_len(1).for_each(|task| {
-                let (panels, tiles) = grid.task(task, panels, tiles);
-                let mut panel = Scratch::take(width * DEPTH);
-                left.multiply(level, panels, tiles, &shared, panel.elements());
-            });
-        }
-        if self.is_symmetric() {
-            symmetric::mirror(level, out, n, width);
-        }
-    }
-
-    fn pack_rows(
-        &self,
-        level: SimdLevel,
-        (row, rows): (usize, usize),
-        tiles: usize,
-        blocks: Blocks,
-        a: &mut [f32],
-    ) {
-        let product = self;
-        let end = row + rows;
-        let Extents { height, tile, .. } = extents(level);
-        let some = tiles.div_ceil(4 * rayon::current_num_threads()).max(MIN_TILES);
-        a.par_chunks_mut(tiles * tile).enumerate().for_each(|(block, a)| {
-            let range = blocks.range(block);
-            a.par_chunks_mut(some * tile).enumerate().for_each(|(i, a)| {
-                let rows = (row + i * some * height, end);
-                match ChainKind::select(product.precision, level) {
-                    ChainKind::Plain => {
-                        at_level!(level, pack_plain(product: &Product<'_>, rows: (usize, usize), range: (usize, usize), a: &mut [f32]));
-                    }
-                    ChainKind::Flushed => {
-                        at_level!(level, pack_flushed(product: &Product<'_>, rows: (usize, usize), range: (usize, usize), a: &mut [f32]));
-                    }
-                    #[cfg(target_arch = "x86_64")]
-                    ChainKind::Pairs(proof) => pairs::pack(proof, product, rows, range, a),
-                }
-            });
+        (0..grid.tasks()).into_par_iter().with_max_len(1).for_each(|task| {
+            let (rows, columns) = grid.task(task);
+            let blocks = columns.len().div_ceil(max_columns);
+            for block in (0..blocks).filter(|_| !rows.is_empty()) {
+                let columns = part(columns.clone(), tile[1], block, blocks);
+                self.run_task(level, rows.clone(), columns, &shared);
+            }
         });
-    }
-}
-
-/// The order and rounding of a product's chains.
-#[derive(Clone, Copy)]
-enum ChainKind {
-    Plain,
-    Flushed,
-    #[cfg(target_arch = "x86_64")]
-    Pairs(pairs::VdpBf16Token),
-}
-
-impl ChainKind {
-    fn select(precision: Precision, level: SimdLevel) -> Self {
-        match precision {
-            Precision::F32 => Self::Plain,
-            Precision::Tc(_) => unreachable!("tensor-core products have their own kernels"),
-            #[cfg(target_arch = "x86_64")]
-            Precision::Bf16 => {
-                pairs::VdpBf16Token::detect(level).map_or(Self::Flushed, Self::Pairs)
-            }
-            #[cfg(not(target_arch = "x86_64"))]
-            Precision::Bf16 => Self::Flushed,
+        if is_triangle {
+            symmetric::mirror(level, out, n, tile[1]);
         }
     }
 
-    fn per_packed(self) -> usize {
-        match self {
-            Self::Plain | Self::Flushed => 1,
-            #[cfg(target_arch = "x86_64")]
-            Self::Pairs(_) => 2,
-        }
-    }
-}
-
-/// Divides k into blocks of about the same size, at most [`DEPTH`] packed elements each.
-#[derive(Clone, Copy)]
-struct Blocks {
-    count: usize,
-    k: usize,
-}
-
-impl Blocks {
-    fn range(self, block: usize) -> (usize, usize) {
-        let extent = self.k.div_ceil(self.count).next_multiple_of(32);
-        ((block * extent).min(self.k), ((block + 1) * extent).min(self.k))
-    }
-}
-
-/// How the panels and tiles of an output are divided into tasks.
-struct Grid {
-    columns: usize,
-    rows: usize,
-}
-
-impl Grid {
-    fn new(panels: usize, tiles: usize, threads: usize) -> Self {
-        if threads == 1 {
-            return Self { columns: 1, rows: 1 };
-        }
-        // There are several tasks per thread, so that all threads end at about the same time. Rows
-        // are divided only if there are few columns, because each part packs the panels again.
-        let columns = panels.min(TASKS_PER_THREAD * threads);
-        let rows = (2 * threads).div_ceil(columns).min(tiles.div_ceil(MIN_TILES)).max(1);
-        Self { columns, rows }
-    }
-
-    fn tasks(&self) -> usize {
-        self.columns * self.rows
-    }
-
-    fn task(
-        &self,
-        task: usize,
-        panels: usize,
-        tiles: usize,
-    ) -> (std::ops::Range<usize>, std::ops::Range<usize>) {
-        let part = |i: usize, of: usize, all: usize| i * all / of..(i + 1) * all / of;
-        let (column, row) = (task / self.rows, task % self.rows);
-        (part(column, self.columns, panels), part(row, self.rows, tiles))
-    }
-}
-
-/// Packed rows of the left factor.
-struct Left<'a> {
-    product: &'a Product<'a>,
-    blocks: Blocks,
-    /// Ordered by block of k, then by tile.
-    a: &'a [f32],
-    /// The first row.
-    row: usize,
-    /// Number of rows.
-    rows: usize,
-    /// Number of tiles.
-    tiles: usize,
-}
-
-/// The work of one task.
-pub(super) struct Task<'a> {
-    left: &'a Left<'a>,
-    panels: std::ops::Range<usize>,
-    tiles: std::ops::Range<usize>,
-    out: &'a SharedMatrix<'a>,
-}
-
-impl Left<'_> {
-    fn multiply(
+    /// Computes some outputs, one block of k after the other.
+    fn run_task(
         &self,
         level: SimdLevel,
-        panels: std::ops::Range<usize>,
-        tiles: std::ops::Range<usize>,
+        rows: Range<usize>,
+        columns: Range<usize>,
         out: &SharedMatrix<'_>,
-        panel: &mut [f32],
     ) {
-        let task = &Task { left: self, panels, tiles, out };
-        match ChainKind::select(self.product.precision, level) {
-            ChainKind::Plain => {
-                at_level!(level, multiply_plain(task: &Task<'_>, panel: &mut [f32]));
+        let kind = ChainKind::new(level, self.precision);
+        let [height, width] = tile_extents(level.lanes());
+        let depth = (BLOCK_WORDS / columns.len()).clamp(MIN_DEPTH, MAX_DEPTH) / LINE * LINE;
+        let blocks = kind.words(self.a.k).div_ceil(depth);
+        let (tiles, panels) = (PanelLayout::new(height, ROW), PanelLayout::new(width, depth));
+        let sizes = [ROWS / height * tiles.stride, columns.len().div_ceil(width) * panels.stride];
+        let mut arrays = ScratchArrays::default();
+        let [a, b] = arrays.split(sizes);
+        let k_of = |block| part(0..self.a.k, TURN_WORDS * kind.per_word(), block, blocks);
+        let left_of =
+            |first: usize, block| self.a.part(first..rows.end.min(first + ROWS), k_of(block));
+        for block in 0..blocks {
+            let (k, words) = (k_of(block), kind.words(k_of(block).len()));
+            match self.b {
+                RightFactor::Plain(all) => {
+                    all.part(columns.clone(), k.clone()).pack_panels(kind, b, panels);
+                }
+                RightFactor::Packed(all) => all.unpack(kind, columns.clone(), k.clone(), b, panels),
             }
-            ChainKind::Flushed => flush::with_ftz(level, || {
-                at_level!(level, multiply_flushed(task: &Task<'_>, panel: &mut [f32]));
-            }),
-            #[cfg(target_arch = "x86_64")]
-            ChainKind::Pairs(proof) => pairs::multiply(proof, task, panel),
+            for first in rows.clone().step_by(ROWS) {
+                let left = left_of(first, block);
+                if left.k_is_adjacent {
+                    left.pack_rows(kind, a, ROW);
+                    // Missing rows of the last tile: old numbers could be subnormal, and so slow.
+                    a[left.lines * ROW..left.lines.next_multiple_of(height) * ROW].fill(0.0);
+                } else {
+                    left.pack_panels(kind, a, tiles);
+                }
+                let turns = left.lines.div_ceil(height)
+                    * columns.len().div_ceil(width)
+                    * (words / TURN_WORDS);
+                let next = match self.b {
+                    _ if first + ROWS < rows.end => left_of(first + ROWS, block).prefetcher(turns),
+                    RightFactor::Plain(all) if block + 1 < blocks => {
+                        all.part(columns.clone(), k_of(block + 1)).prefetcher(turns)
+                    }
+                    _ => Prefetcher::default(),
+                };
+                let block = &Block {
+                    next,
+                    product: self,
+                    a,
+                    b,
+                    panel_stride: panels.stride,
+                    words,
+                    rows: first..first + left.lines,
+                    columns: columns.clone(),
+                    load: block > 0 || self.start == AccumulatorInit::Existing,
+                };
+                with_chain!(kind, multiply(block: &Block<'_>, out: &SharedMatrix<'_>));
+            }
         }
     }
 }
 
-/// # Safety
-/// `V`'s instruction set is available.
-#[inline(always)]
-unsafe fn pack_plain<V: Lanes>(
-    product: &Product<'_>,
-    rows: (usize, usize),
-    range: (usize, usize),
-    a: &mut [f32],
-) {
-    // SAFETY: by this function's contract.
-    unsafe { Plain::<V>::pack_tiles(product, rows, range, a) }
+/// Packed parts of both factors.
+struct Block<'a> {
+    product: &'a Product<'a>,
+    /// Rows of [`ROW`] words if k is adjacent in the source, else a panel of this depth for each tile.
+    a: &'a [f32],
+    /// A panel for each tile.
+    b: &'a [f32],
+    panel_stride: usize,
+    words: usize,
+    rows: Range<usize>,
+    columns: Range<usize>,
+    /// Whether the chains start from the old outputs, else from 0.
+    load: bool,
+    /// What is packed after this.
+    next: Prefetcher,
 }
 
 /// # Safety
-/// `V`'s instruction set is available.
+/// The requirements of `C`. The block is packed for `C`, and no other task has its outputs.
 #[inline(always)]
-unsafe fn pack_flushed<V: Lanes>(
-    product: &Product<'_>,
-    rows: (usize, usize),
-    range: (usize, usize),
-    a: &mut [f32],
-) {
-    // SAFETY: by this function's contract.
-    unsafe { Flushed::<V>::pack_tiles(product, rows, range, a) }
-}
-
-/// # Safety
-/// `V`'s instruction set is available.
-#[inline(always)]
-unsafe fn multiply_plain<V: Lanes>(task: &Task<'_>, panel: &mut [f32]) {
-    // SAFETY: by this function's contract.
-    unsafe { multiply::<Plain<V>>(task, panel) }
-}
-
-/// # Safety
-/// `V`'s instruction set is available, within `flush::with_ftz`.
-#[inline(always)]
-unsafe fn multiply_flushed<V: Lanes>(task: &Task<'_>, panel: &mut [f32]) {
-    // SAFETY: by this function's contract.
-    unsafe { multiply::<Flushed<V>>(task, panel) }
-}
-
-/// Runs a task: for each block of k, it packs one panel after the other and runs all tiles over it.
-///
-/// # Safety
-/// The requirements of `C`.
-#[inline(always)]
-pub(super) unsafe fn multiply<C: Chain>(task: &Task<'_>, packed: &mut [f32]) {
-    let Task { left, panels, tiles, out } = task;
-    let (height, width) = (pack::tile_rows::<C::V>(), 2 * C::V::LEN);
-    let is_symmetric = left.product.is_symmetric();
-    for block in 0..left.blocks.count {
-        let range = left.blocks.range(block);
-        let count = (range.1 - range.0) / C::PER_PACKED;
-        let load = block > 0 || left.product.start == AccumulatorInit::Existing;
-        let elements = pack::tile_elements::<C::V>();
-        let a = &left.a[block * left.tiles * elements..][..left.tiles * elements];
-        for panel in panels.clone() {
-            let first = panel * width;
-            let above_diagonal =
-                if is_symmetric { first.saturating_sub(left.row) / height } else { 0 };
-            if above_diagonal >= tiles.end {
-                break;
-            }
-            let columns = width.min(out.width() - first);
-            // SAFETY: as this function.
-            unsafe { C::pack_panel(left.product, (first, columns), range, packed) };
-            let mut next = match panel + 1 < panels.end {
-                true => PanelSource::new(left.product.b, (first + width, width), range),
-                false => PanelSource::new(
-                    left.product.b,
-                    (panels.start * width, width),
-                    left.blocks.range(block + 1),
-                ),
+unsafe fn multiply<C: Chain>(block: &Block<'_>, out: &SharedMatrix<'_>) {
+    let [height, width] = const { tile_extents(C::V::LEN) };
+    let Block { product, columns, words, load, .. } = block;
+    let (stride, is_triangle) = (out.width(), product.is_symmetric());
+    let next = &mut { block.next };
+    for (i, row) in block.rows.clone().step_by(height).enumerate() {
+        let rows = height.min(block.rows.end - row);
+        let end = if is_triangle { columns.end.min(row + rows) } else { columns.end };
+        for (panel, first) in (columns.start..end).step_by(width).enumerate() {
+            let count = width.min(columns.end - first);
+            let at = out.tile((row, rows), (first, count));
+            let out = Outputs { at, stride, rows, columns: count, load: *load };
+            let next_tile = match first + width < end {
+                true => at.wrapping_add(width),
+                false => at.wrapping_add(height * stride).wrapping_sub(panel * width),
             };
-            for tile in tiles.start.max(above_diagonal)..tiles.end {
-                let a = &a[tile * elements..][..elements];
-                let rows = height.min(left.rows - tile * height);
-                let at = out.tile((left.row + tile * height, rows), (first, columns));
-                let out = Outputs { at, stride: out.width(), rows, columns, load };
-                // SAFETY: the tile and the panel are packed and have `count` elements. The outputs
-                // exist, and no other task has these rows and columns.
-                unsafe {
-                    next.prefetch_some::<C::V>();
-                    if left.product.a.k_stride == 1 {
-                        rows_by_k::<C>(count, a, packed, out);
-                    } else {
-                        k_by_rows::<C>(count, a, packed, out);
+            let b = block.b[panel * block.panel_stride..].as_ptr();
+            let factors = |a: &[f32], a_row, a_k| Factors {
+                words: *words,
+                a: a.as_ptr(),
+                a_row,
+                a_k,
+                b,
+                b_k: width,
+            };
+            // SAFETY: by this function's contract; a tile with fewer rows is packed like a full one.
+            unsafe {
+                for r in 0..height {
+                    for line in (0..width).step_by(LINE) {
+                        C::V::prefetch(next_tile.wrapping_add(r * stride + line));
                     }
+                }
+                // Each branch has its strides as constants.
+                if product.a.k_is_adjacent {
+                    any_tile::<C>(factors(&block.a[i * height * ROW..], ROW, 1), out, next);
+                } else {
+                    let a = &block.a[i * PanelLayout::new(height, ROW).stride..];
+                    any_tile::<C>(factors(a, 1, height), out, next);
                 }
             }
         }
@@ -360,64 +204,38 @@ pub(super) unsafe fn multiply<C: Chain>(task: &Task<'_>, packed: &mut [f32]) {
 }
 
 /// # Safety
-/// As [`tile`].
+/// As [`tile`], with the rows of [`tile_extents`].
 #[inline(always)]
-unsafe fn rows_by_k<C: Chain>(count: usize, a: &[f32], b: &[f32], out: Outputs) {
-    let (a, b) = (a.as_ptr(), b.as_ptr());
-    // SAFETY: by this function's contract; a tile with fewer rows has the same layout as a full
-    // one.
+unsafe fn any_tile<C: Chain>(factors: Factors, out: Outputs, next: &mut Prefetcher) {
+    // SAFETY: by this function's contract.
     unsafe {
-        match (C::V::LEN, out.rows) {
-            (_, 0..=2) => tile::<C, 2, DEPTH, 1>(count, a, b, out),
-            (16, 3..=4) => tile::<C, 4, DEPTH, 1>(count, a, b, out),
-            (16, _) => tile::<C, 12, DEPTH, 1>(count, a, b, out),
-            _ => tile::<C, 6, DEPTH, 1>(count, a, b, out),
+        if out.rows <= 4 {
+            tile::<C, 4>(factors, out, next);
+        } else if const { C::V::LEN < 16 } {
+            tile::<C, 6>(factors, out, next);
+        } else if out.rows <= 8 {
+            tile::<C, 8>(factors, out, next);
+        } else if (out.rows, out.columns) == (12, 32) {
+            // Nearly all tiles. With constants, no row and no column is checked.
+            tile::<C, 12>(factors, Outputs { rows: 12, columns: 32, ..out }, next);
+        } else {
+            tile::<C, 12>(factors, out, next);
         }
     }
 }
 
-/// # Safety
-/// As [`tile`].
-#[inline(always)]
-unsafe fn k_by_rows<C: Chain>(count: usize, a: &[f32], b: &[f32], out: Outputs) {
-    let (a, b) = (a.as_ptr(), b.as_ptr());
-    // SAFETY: by this function's contract; a tile with fewer rows has the same layout as a full
-    // one.
-    unsafe {
-        match (C::V::LEN, out.rows) {
-            (16, 0..=4) => tile::<C, 4, 1, 12>(count, a, b, out),
-            (16, _) => tile::<C, 12, 1, 12>(count, a, b, out),
-            _ => tile::<C, 6, 1, 6>(count, a, b, out),
-        }
-    }
+/// Rows and columns of the outputs that fit the registers, if these have so many lanes.
+const fn tile_extents(lanes: usize) -> [usize; 2] {
+    [if lanes == 16 { 12 } else { 6 }, 2 * lanes]
 }
 
-/// Sizes that the kernel of a level uses.
-struct Extents {
-    /// Rows of a register tile.
-    height: usize,
-    /// Columns of a register tile.
-    width: usize,
-    /// Elements of a packed tile.
-    tile: usize,
-}
-
-fn extents(level: SimdLevel) -> Extents {
-    /// # Safety
-    /// Always safe: it only returns constants.
-    unsafe fn at_lanes<V: Lanes>() -> Extents {
-        let (height, tile) = (pack::tile_rows::<V>(), pack::tile_elements::<V>());
-        Extents { height, width: 2 * V::LEN, tile }
-    }
-    at_level!(level, at_lanes() -> Extents)
-}
-
-/// Maximum number of packed rows at a time. A block of k of these rows fits the L2 cache.
-const MAX_ROWS: usize = 1032;
-/// Maximum number of packed elements of the left factor at a time (8 MiB).
-const PACKED_ELEMENTS: usize = 2 << 20;
-/// Columns are divided into this many tasks per thread, so that all threads end at about the same
-/// time.
-const TASKS_PER_THREAD: usize = 8;
-/// A part of the rows has at least this many tiles.
-const MIN_TILES: usize = 4;
+/// Words of a block of the right factor (512 KiB).
+const BLOCK_WORDS: usize = 128 << 10;
+/// Words of k in a block. With fewer, loading and storing the outputs takes much of the time.
+const MIN_DEPTH: usize = 128;
+/// With more words, a tile of the left factor leaves the L1 cache.
+const MAX_DEPTH: usize = 256;
+/// Distance between packed rows. A power of two would put all into the same sets of the cache.
+const ROW: usize = MAX_DEPTH + LINE;
+/// Rows of the left factor that are packed at a time.
+const ROWS: usize = 96;

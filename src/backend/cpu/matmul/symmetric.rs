@@ -16,9 +16,7 @@ use crate::ops::matmul::AccumulatorInit;
 impl Product<'_> {
     /// Whether both factors are the same memory, read in the same way, and nothing is added to their product.
     pub(super) fn is_symmetric(&self) -> bool {
-        let (a, RightFactor::Plain(b)) = (self.a, self.b) else { return false };
-        std::ptr::eq(a.data, b.data)
-            && (a.row_stride, a.k_stride) == (b.row_stride, b.k_stride)
+        matches!(self.b, RightFactor::Plain(b) if self.a.is_same(b))
             && self.start == AccumulatorInit::Zero
     }
 }
@@ -47,7 +45,7 @@ unsafe fn mirror_panel<V: Lanes>(out: &SharedMatrix<'_>, first: usize, end: usiz
             // SAFETY: `tile` has checked both, and they are on different sides of the diagonal.
             unsafe {
                 if rows == V::LEN {
-                    V::transpose::<false>(from, n, (V::LEN, V::LEN), to, n);
+                    V::transpose(from, n, (V::LEN, V::LEN), to, n);
                 } else {
                     for i in 0..rows {
                         (0..V::LEN).for_each(|j| *to.add(j * n + i) = *from.add(i * n + j));

@@ -9,7 +9,6 @@ use super::kernel::Left;
 use super::kernel::Right;
 use super::pack::Head;
 use super::pack::LeftMut;
-use super::product::lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::ops::TensorCore;
 
@@ -25,7 +24,7 @@ pub(in crate::backend::cpu) struct Burst {
 impl Burst {
     /// Fills the factors with numbers as large as a model's activations.
     pub fn new(level: SimdLevel, core: TensorCore) -> Self {
-        let width = 2 * lanes(level);
+        let width = 2 * level.lanes();
         let number = |i: usize| bf16::from_f32((i * 7919 % 1021) as f32 / 510.5 - 0.999);
         let numbers: Vec<bf16> = (0..DEPTH * width.max(ROWS)).map(number).collect();
         let of = |rows| Head { data: &numbers, stride: DEPTH, rows, width: DEPTH };
@@ -40,10 +39,10 @@ impl Burst {
     /// Runs all chains from 0. Returns their FLOPs.
     pub fn run(&mut self) -> usize {
         #[cfg(target_arch = "x86_64")]
-        if self.core == TensorCore::Amx && self.level.has_amx() {
+        if self.core == TensorCore::Amx && amx::has_tiles(self.level) {
             return amx::burst(self.level, &self.left.0);
         }
-        let width = 2 * lanes(self.level);
+        let width = 2 * self.level.lanes();
         let (left, right) = (&self.left, &self.right);
         let left = Left { data: &left.0, fields: &left.1, stride: DEPTH, largest: &left.2 };
         let right = Right { data: &right.0, fields: &right.1, largest: right.2 };

@@ -75,7 +75,7 @@ impl Chains<'_> {
             return at_level!(level, run(chains: &Chains<'_>, out: &mut [f32], stride: usize));
         }
         #[cfg(target_arch = "x86_64")]
-        if level.has_amx() {
+        if amx::has_tiles(level) {
             return amx::chains::run(level, chains, out, stride);
         }
         fma_chains::run(level, chains, out, stride);

@@ -7,7 +7,13 @@ use super::lanes::TensorCoreLanes;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
+use crate::ops::TensorCore;
 use crate::ops::attention::KEY_TILE;
+
+/// Whether the kernel for `core` reads exponent fields.
+pub(super) fn needs_fields(core: TensorCore) -> bool {
+    core.fraction_bits().is_some()
+}
 
 /// Writes the fields of one row of a left factor, each twice in a word. Returns the largest.
 ///
@@ -122,15 +128,9 @@ pub(super) unsafe fn transpose<V: Lanes>(
                 }
                 let dst = dst.add(column * dst_stride + row);
                 if height == V::LEN && width == V::LEN {
-                    V::transpose::<false>(
-                        block.as_ptr(),
-                        V::LEN,
-                        (V::LEN, V::LEN),
-                        dst,
-                        dst_stride,
-                    );
+                    V::transpose(block.as_ptr(), V::LEN, (V::LEN, V::LEN), dst, dst_stride);
                 } else {
-                    V::transpose::<false>(block.as_ptr(), V::LEN, (height, width), dst, dst_stride);
+                    V::transpose(block.as_ptr(), V::LEN, (height, width), dst, dst_stride);
                 }
             }
         }

@@ -104,13 +104,13 @@ impl Product<'_> {
             return;
         }
         #[cfg(target_arch = "x86_64")]
-        if self.core == TensorCore::Amx && level.has_amx() {
+        if self.core == TensorCore::Amx && amx::has_tiles(level) {
             return amx::product::run(self, level, out);
         }
         // An empty sum is computed as one group of zeros, which gives +0.
         let blocks = self.k.div_ceil(DEPTH).max(1);
         let at_once = (PACKED_ELEMENTS / (blocks * DEPTH)).clamp(MIN_ROWS, MAX_ROWS).min(m);
-        let width = 2 * lanes(level);
+        let width = 2 * level.lanes();
         let mut scratch = Scratch::take(blocks * at_once * (2 * DEPTH + 1));
         for first in (0..m).step_by(at_once) {
             let count = at_once.min(m - first);
@@ -167,11 +167,6 @@ impl Product<'_> {
         let (count, step) = (self.k.saturating_sub(k).min(DEPTH), self.core.step());
         (count, count.next_multiple_of(step).max(step))
     }
-
-    /// Whether the kernel needs the exponents of the factors.
-    fn has_fields(&self) -> bool {
-        self.core.fraction_bits().is_some()
-    }
 }
 
 impl Rows<'_> {
@@ -183,7 +178,7 @@ impl Rows<'_> {
         rows: std::ops::Range<usize>,
         out: &Output<'_>,
     ) {
-        let width = 2 * lanes(level);
+        let width = 2 * level.lanes();
         let size = width * rows.len();
         let at_once = (MAX_SUMS / size).max(1);
         let mut scratch = Scratch::take(2 * width * DEPTH + at_once.min(panels.len()) * size);
@@ -236,7 +231,7 @@ unsafe fn multiply_block<V: TensorCoreLanes>(
     // SAFETY: as this function.
     let largest = unsafe {
         pack_panel::<V>(product, (index * width, columns), block * DEPTH, panel.data);
-        match product.has_fields() {
+        match pack::needs_fields(product.core) {
             true => pack::panel_fields::<V>(panel.data.as_ptr(), panel.fields.as_mut_ptr(), k),
             false => 0,
         }
@@ -314,7 +309,9 @@ unsafe fn pack_left<V: TensorCoreLanes>(
                 line[count..padded].fill(0.0);
             }
         }
-        for (r, largest) in largest.iter_mut().enumerate().filter(|_| product.has_fields()) {
+        for (r, largest) in
+            largest.iter_mut().enumerate().filter(|_| pack::needs_fields(product.core))
+        {
             let (data, fields) = (data.as_ptr().add(r * DEPTH), fields.as_mut_ptr().add(r * DEPTH));
             *largest = pack::row_fields::<V>(data, fields, padded);
         }
@@ -379,16 +376,6 @@ pub(super) unsafe fn narrow<V: Lanes>(from: &[f32], to: &mut [bf16]) {
 /// The same memory as words.
 pub(super) fn words(elements: &mut [f32]) -> &mut [u32] {
     bytemuck::cast_slice_mut(elements)
-}
-
-/// Number of lanes of a level's vectors.
-pub(super) fn lanes(level: SimdLevel) -> usize {
-    /// # Safety
-    /// Always safe: it only returns a constant.
-    unsafe fn at_lanes<V: Lanes>() -> usize {
-        V::LEN
-    }
-    at_level!(level, at_lanes() -> usize)
 }
 
 /// Products of a chain that are computed at a time. A panel of this depth fits the L1 cache.

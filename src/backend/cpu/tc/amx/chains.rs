@@ -3,31 +3,38 @@
 //! The factors are narrowed to bf16 for each call. That is a small part of the work: a number takes part
 //! in at least 32 products.
 
-use super::tile::TilePair;
-use super::tile::Tiles;
+use super::registers::TilePair;
+use super::tiles::SIDE;
+use super::tiles::Tiles;
+use super::tiles::reorder;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::scratch::Scratch;
 use crate::backend::cpu::tc::fma_chains::one_nan;
 use crate::backend::cpu::tc::kernel::Chains;
+use crate::backend::cpu::tc::product::narrow;
 use crate::backend::cpu::tc::product::words;
 
-/// Writes to `out`. Its rows have `2·LEN` values and are `stride` apart. `level` has AMX.
+/// Writes to `out`. Its rows have `2·LEN` values and are `stride` apart. `level` has tiles.
 pub(in crate::backend::cpu::tc) fn run(
     level: SimdLevel,
     chains: &Chains<'_>,
     out: &mut [f32],
     stride: usize,
 ) {
-    assert!(level.has_amx(), "a level with AMX");
-    at_level!(level, all_rows(chains: &Chains<'_>, out: &mut [f32], stride: usize));
+    at_level!(level, all_rows(level: SimdLevel, chains: &Chains<'_>, out: &mut [f32], stride: usize));
 }
 
 /// # Safety
-/// `V`'s instruction set is available. The CPU has AMX, and the system permits it.
+/// `V`'s instruction set is available.
 #[inline(always)]
-pub(super) unsafe fn all_rows<V: Lanes>(chains: &Chains<'_>, out: &mut [f32], stride: usize) {
+pub(super) unsafe fn all_rows<V: Lanes>(
+    level: SimdLevel,
+    chains: &Chains<'_>,
+    out: &mut [f32],
+    stride: usize,
+) {
     let (rows, width, k) = (chains.left.largest.len(), 2 * V::LEN, chains.k);
     if rows == 0 {
         return;
@@ -37,12 +44,17 @@ pub(super) unsafe fn all_rows<V: Lanes>(chains: &Chains<'_>, out: &mut [f32], st
     let mut scratch = Scratch::take((padded + SIDE) * row_words);
     let (left, rest) = words(scratch.elements()).split_at_mut(padded * row_words);
     let right = &mut rest[..SIDE * row_words];
-    pack_left(chains, left);
-    pack_right(chains, width, right);
+    // SAFETY: by this function's contract.
+    unsafe {
+        pack_left::<V>(chains, left);
+        pack_right::<V>(chains, right);
+    }
+    reorder(level, left, 1);
+    reorder(level, right, SIDE);
     // SAFETY: the offsets are within the packed factors, and `assert_sizes` has checked `out`; the rest
     // is this function's contract.
     unsafe {
-        let mut tiles = Tiles::configure();
+        let mut tiles = Tiles::new(level);
         for row in (0..rows).step_by(SIDE) {
             let left = left.as_ptr().add(row * row_words);
             let (out, count) = (out.as_mut_ptr().add(row * stride), SIDE.min(rows - row));
@@ -111,33 +123,38 @@ unsafe fn square(
 }
 
 /// Narrows the rows of the left factor. Missing rows are zero.
+///
+/// # Safety
+/// `V`'s instruction set is available.
 #[inline(always)]
-fn pack_left(chains: &Chains<'_>, to: &mut [u32]) {
+unsafe fn pack_left<V: Lanes>(chains: &Chains<'_>, to: &mut [u32]) {
     let (left, k) = (chains.left, chains.k);
     let (full, missing) = to.split_at_mut(left.largest.len() * k / 2);
     missing.fill(0);
     for (row, to) in full.chunks_exact_mut(k / 2).enumerate() {
-        let to: &mut [u16] = bytemuck::cast_slice_mut(to);
-        for (to, x) in to.iter_mut().zip(&left.data[row * left.stride..][..k]) {
-            *to = (x.to_bits() >> 16) as u16;
-        }
+        // SAFETY: by this function's contract.
+        unsafe { narrow::<V>(&left.data[row * left.stride..][..k], bytemuck::cast_slice_mut(to)) };
     }
 }
 
 /// Narrows the columns of the right factor and joins pairs of rows. Missing columns are zero.
+///
+/// # Safety
+/// `V`'s instruction set is available.
 #[inline(always)]
-fn pack_right(chains: &Chains<'_>, width: usize, to: &mut [u32]) {
+unsafe fn pack_right<V: Lanes>(chains: &Chains<'_>, to: &mut [u32]) {
+    let width = 2 * V::LEN;
     for (to, lines) in to.chunks_exact_mut(SIDE).zip(chains.right.data.chunks_exact(2 * width)) {
-        let (to, missing) = to.split_at_mut(width);
-        missing.fill(0);
-        let (even, odd) = lines.split_at(width);
-        for ((to, even), odd) in to.iter_mut().zip(even).zip(odd) {
-            *to = even.to_bits() >> 16 | odd.to_bits() & 0xffff_0000;
+        to[width..].fill(0);
+        for half in [0, V::LEN] {
+            // SAFETY: vectors within both lines, and within `to`. (Of a plain loop, the compiler makes gathers.)
+            unsafe {
+                let even = lines.as_ptr().add(half);
+                V::store_pairs(V::load(even), V::load(even.add(width)), to.as_mut_ptr().add(half));
+            }
         }
     }
 }
 
-/// Rows and columns of sums in the tiles.
-const SIDE: usize = 32;
 /// Pairs of k in a tile.
 const PAIRS: usize = 16;

@@ -8,6 +8,7 @@ use half::bf16;
 
 use super::chains;
 use crate::backend::cpu::lanes::Portable;
+use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::tc::kernel::Chains;
 use crate::backend::cpu::tc::kernel::Left;
 use crate::backend::cpu::tc::kernel::Right;
@@ -80,7 +81,9 @@ unsafe fn sums_are_as_defined() -> bool {
     };
     let mut got = [0.5; SIDE * SIDE];
     // SAFETY: by this function's contract. The portable vectors need nothing else.
-    unsafe { chains::all_rows::<Portable>(&chains, &mut got, SIDE) };
+    unsafe {
+        chains::all_rows::<Portable>(SimdLevel::PORTABLE.assume_amx(), &chains, &mut got, SIDE)
+    };
     (0..SIDE).all(|i| {
         let row: Vec<_> = left[i * SIDE..][..SIDE].iter().map(|&x| bf16::from_f32(x)).collect();
         let column: Vec<_> = right[i..].iter().step_by(SIDE).map(|&x| bf16::from_f32(x)).collect();

@@ -1,5 +1,5 @@
 //! Products with the instruction `tdpbf16ps` of AMX, which computes the sums of
-//! docs/ARITHMETIC.md, 16.2. On other CPUs, `fma_chains` computes the same bits.
+//! docs/ARITHMETIC.md, 16.2. CPUs with `vdpbf16ps` emulate it (`tiles`). On all others, `fma_chains` computes the same bits.
 //!
 //! [`product`] multiplies matrices. [`chains`] does it for small blocks in attention.
 
@@ -7,7 +7,9 @@ pub(super) mod chains;
 mod detect;
 mod pack;
 pub(super) mod product;
-mod tile;
+mod registers;
+mod tiles;
 
 pub(in crate::backend::cpu) use detect::detect;
-pub(super) use tile::burst;
+pub(super) use tiles::burst;
+pub(super) use tiles::has_tiles;

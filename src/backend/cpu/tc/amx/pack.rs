@@ -7,7 +7,8 @@
 use half::bf16;
 use rayon::prelude::*;
 
-use super::tile::TilePair;
+use super::registers::TilePair;
+use super::tiles::reorder;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
@@ -53,7 +54,7 @@ impl<'a> Packed<'a> {
         let some = strips.div_ceil(TASKS_PER_THREAD * rayon::current_num_threads());
         words.par_chunks_mut(some * blocks * STRIP_WORDS).enumerate().for_each(|(i, words)| {
             let source = Source { first: source.first + i * some, ..source };
-            at_level!(level, pack(source: Source<'_>, words: &mut [u32]));
+            at_level!(level, pack(level: SimdLevel, source: Source<'_>, words: &mut [u32]));
         });
         Self { words, blocks, strips }
     }
@@ -78,22 +79,22 @@ pub(super) fn blocks(k: usize) -> usize {
 /// # Safety
 /// `V`'s instruction set is available.
 #[inline(always)]
-unsafe fn pack<V: Lanes>(source: Source<'_>, words: &mut [u32]) {
+unsafe fn pack<V: Lanes>(level: SimdLevel, source: Source<'_>, words: &mut [u32]) {
     let blocks = blocks(source.k);
     let strips = words.len() / (blocks * STRIP_WORDS);
-    let mut one = |strip: usize, block: usize| {
+    for i in 0..strips * blocks {
+        // The order of the source in memory.
+        let (strip, block) = match source.operand.k_stride {
+            1 => (i / blocks, i % blocks),
+            _ => (i % strips, i / strips),
+        };
         let words = &mut words[(strip * blocks + block) * STRIP_WORDS..][..STRIP_WORDS];
         for (half, tile) in words.chunks_exact_mut(STRIP_WORDS / 2).enumerate() {
             let line = (source.first + strip) * STRIP_LINES + half * TILE_ROWS;
             // SAFETY: by this function's contract.
             unsafe { pack_tile::<V>(source, line, block * BLOCK, tile) };
         }
-    };
-    // The order of the source in memory.
-    if source.operand.k_stride == 1 {
-        (0..strips).for_each(|strip| (0..blocks).for_each(|block| one(strip, block)));
-    } else {
-        (0..blocks).for_each(|block| (0..strips).for_each(|strip| one(strip, block)));
+        reorder(level, words, if source.side == Side::Left { 1 } else { TILE_ROWS });
     }
 }
 
@@ -115,6 +116,14 @@ unsafe fn pack_tile<V: Lanes>(source: Source<'_>, line: usize, k: usize, tile: &
     let mut block = [0u32; STRIP_WORDS / 2];
     let to = if is_transposed { &mut block[..] } else { &mut *tile };
     let at = line * operand.row_stride + k * operand.k_stride;
+    let (rows, stride) =
+        if k_is_adjacent { (lines, operand.row_stride) } else { (count, operand.k_stride) };
+    for row in 0..rows {
+        // SAFETY: by this function's contract. The CPU does not foresee so many rows at once.
+        unsafe {
+            V::prefetch(operand.data.as_ptr().wrapping_add(at + (row + BLOCK) * stride).cast())
+        };
+    }
     if k_is_adjacent {
         copy_lines(&operand.data[at..], operand.row_stride, (lines, count), to);
     } else {
@@ -128,7 +137,7 @@ unsafe fn pack_tile<V: Lanes>(source: Source<'_>, line: usize, k: usize, tile: &
                 unsafe {
                     let from = block.as_ptr().add(row * TILE_ROWS + column).cast();
                     let to = tile.as_mut_ptr().add(column * TILE_ROWS + row).cast();
-                    V::transpose::<false>(from, TILE_ROWS, (V::LEN, V::LEN), to, TILE_ROWS);
+                    V::transpose(from, TILE_ROWS, (V::LEN, V::LEN), to, TILE_ROWS);
                 }
             }
         }

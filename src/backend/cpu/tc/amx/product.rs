@@ -15,7 +15,7 @@ use super::pack::STRIP_WORDS;
 use super::pack::Side;
 use super::pack::Source;
 use super::pack::blocks;
-use super::tile::Tiles;
+use super::tiles::Tiles;
 use crate::backend::cpu::activation::Activation;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
@@ -28,9 +28,8 @@ use crate::backend::cpu::tc::product::Output;
 use crate::backend::cpu::tc::product::Product;
 use crate::backend::cpu::tc::product::words;
 
-/// Computes all of `out`, which is not empty, on the current rayon pool. `level` has AMX.
+/// Computes all of `out`, which is not empty, on the current rayon pool. `level` has tiles.
 pub(in crate::backend::cpu::tc) fn run(product: &Product<'_>, level: SimdLevel, out: &Output<'_>) {
-    assert!(level.has_amx(), "a level with AMX");
     let (k, (rows, columns)) = (product.k, out.extents());
     let strips = [rows, columns].map(|lines| lines.div_ceil(STRIP_LINES));
     // Each factor has at most so many words packed at a time.
@@ -98,6 +97,7 @@ impl Factors<'_> {
             };
             let factors = self;
             at_level!(level, run_task<E: Activation>(
+                level: SimdLevel,
                 factors: &Factors<'_>,
                 task: &Task,
                 out: &SharedMatrix<'_, E>,
@@ -140,10 +140,10 @@ struct Waiting<E> {
 }
 
 /// # Safety
-/// `V`'s instruction set is available. The CPU has AMX, and the system permits it. No other task has
-/// these rows and columns.
+/// `V`'s instruction set is available. No other task has these rows and columns.
 #[inline(always)]
 unsafe fn run_task<V: Lanes, E: Activation>(
+    level: SimdLevel,
     factors: &Factors<'_>,
     task: &Task,
     out: &SharedMatrix<'_, E>,
@@ -159,7 +159,7 @@ unsafe fn run_task<V: Lanes, E: Activation>(
     // SAFETY: by this function's contract. All strips and blocks are within the factors, and there is a
     // slot for each sum.
     unsafe {
-        let mut tiles = Tiles::configure();
+        let mut tiles = Tiles::new(level);
         for k in 0..task.parts {
             let k = part(k, task.parts, blocks);
             let pieces = k.len().div_ceil(DEPTH);

@@ -21,7 +21,6 @@ use crate::backend::cpu::tc::lanes::TensorCoreLanes;
 use crate::backend::cpu::tc::pack;
 use crate::backend::cpu::tc::pack::Head;
 use crate::backend::cpu::tc::pack::LeftMut;
-use crate::backend::cpu::tc::product::lanes;
 use crate::backend::cpu::tc::product::words;
 use crate::ops::TensorCore;
 use crate::ops::attention::Extents;
@@ -148,14 +147,14 @@ struct TilePosition {
 impl AttentionParams<'_> {
     /// Queries of a tile (Q): a block, or as many as the tensor core sums over.
     fn queries_at_once(&self) -> usize {
-        (2 * lanes(self.level)).max(self.core.step())
+        (2 * self.level.lanes()).max(self.core.step())
     }
 
     /// All query heads of one sequence that share `kv_head`, and their gradients.
     pub fn group(&self, sequence: usize, kv_head: usize, dqkv: &SharedMatrix<'_, bf16>) {
         let (e, d, t, level) =
             (self.extents, self.extents.head_dim, self.extents.seq_len, self.level);
-        let width = 2 * lanes(level);
+        let width = 2 * level.lanes();
         let (p, z) = (t.next_multiple_of(KEY_TILE), d.next_multiple_of(self.core.step()));
         let (blocks, panels) = (p / width, d.div_ceil(width));
         let at_once = self.queries_at_once();
@@ -176,7 +175,7 @@ impl AttentionParams<'_> {
             [d * width, block_ds, 0],         // dq of a tile, block_ds
         ];
         let total: usize = sizes.as_flattened().iter().sum();
-        let mut arrays = ScratchArrays::new(total);
+        let mut arrays = ScratchArrays::default();
         let mut rest = arrays.split([total]);
         let mut rest = std::mem::take(&mut rest[0]);
         let mut next = sizes.into_iter().map(|sizes| {
@@ -247,7 +246,7 @@ impl AttentionParams<'_> {
     fn load(&self, sequence: usize, head: usize, q: Head<'_>, queries: &mut Queries<'_>) {
         let (e, d, t, level) =
             (self.extents, self.extents.head_dim, self.extents.seq_len, self.level);
-        let width = 2 * lanes(level);
+        let width = 2 * level.lanes();
         let (p, z) = (t.next_multiple_of(KEY_TILE), d.next_multiple_of(self.core.step()));
         let row = e.heads * d;
         let start = sequence * t * row + head * d;
@@ -285,7 +284,7 @@ impl AttentionParams<'_> {
         tile: &mut Tile<'_>,
     ) {
         let (core, level, d) = (self.core, self.level, self.extents.head_dim);
-        let width = 2 * lanes(level);
+        let width = 2 * level.lanes();
         let (p, z) = (queries.lse.len(), d.next_multiple_of(core.step()));
         let (panels, at_once) = (d.div_ceil(width), self.queries_at_once());
         let blocks = place.query / width..(place.query + at_once) / width;
@@ -310,6 +309,7 @@ impl AttentionParams<'_> {
             lse: &[f32],
             delta: &[f32],
             place: TilePosition,
+            core: TensorCore,
         ) -> u32);
         let stride = panels * width;
         let sums = [
@@ -377,6 +377,7 @@ unsafe fn softmax_backward<V: TensorCoreLanes>(
     lse: &[f32],
     delta: &[f32],
     place: TilePosition,
+    core: TensorCore,
 ) -> u32 {
     let width = lse.len();
     for lane in (0..width).step_by(V::LEN) {
@@ -407,6 +408,9 @@ unsafe fn softmax_backward<V: TensorCoreLanes>(
                 ds.store(dp);
             }
         }
+    }
+    if !pack::needs_fields(core) {
+        return 0;
     }
     // SAFETY: rows and lines of the tile.
     unsafe {

@@ -15,7 +15,6 @@ use crate::backend::cpu::tc::lanes::TensorCoreLanes;
 use crate::backend::cpu::tc::pack;
 use crate::backend::cpu::tc::pack::Head;
 use crate::backend::cpu::tc::pack::LeftMut;
-use crate::backend::cpu::tc::product::lanes;
 use crate::backend::cpu::tc::product::words;
 use crate::ops::TensorCore;
 use crate::ops::attention::Extents;
@@ -61,7 +60,7 @@ impl AttentionParams {
         (out, lse): (&SharedMatrix<'_, bf16>, &SharedMatrix<'_>),
     ) {
         let (e, d, level) = (self.extents, self.extents.head_dim, self.level);
-        let width = 2 * lanes(level);
+        let width = 2 * level.lanes();
         let positions = keys.rows.next_multiple_of(KEY_TILE);
         let (tiles, k) = (positions / KEY_TILE, d.next_multiple_of(self.core.step()));
         let (rows, columns) = (positions * k, d * positions);
@@ -78,7 +77,7 @@ impl AttentionParams {
             KEY_TILE * width,
             KEY_TILE * width,
         ];
-        let mut arrays = ScratchArrays::new(sizes.iter().sum());
+        let mut arrays = ScratchArrays::default();
         let [key, key_f, key_l, value, value_f, value_l, q, q_f, o, s, s_f] = arrays.split(sizes);
         let (key_f, key_l, value_f, value_l) =
             (words(key_f), words(key_l), words(value_f), words(value_l));
@@ -108,13 +107,14 @@ impl AttentionParams {
                     };
                     Chains { core: self.core, left, right: q, k, load: false }.run(level, s, width);
                     let place = TilePosition { first, tile: at, c: e.log2_scale() };
-                    let (s, s_f, o) = (&mut *s, &mut *s_f, &mut *o);
+                    let (s, s_f, o, core) = (&mut *s, &mut *s_f, &mut *o, self.core);
                     let largest = at_level!(level, softmax_tile(
                         s: &mut [f32],
                         s_f: &mut [u32],
                         o: &mut [f32],
                         softmax: &mut Softmax,
                         place: TilePosition,
+                        core: TensorCore,
                     ) -> u32);
                     let left = Left {
                         data: &value[at..],
@@ -183,6 +183,7 @@ unsafe fn softmax_tile<V: TensorCoreLanes>(
     o: &mut [f32],
     softmax: &mut Softmax,
     place: TilePosition,
+    core: TensorCore,
 ) -> u32 {
     let width = 2 * V::LEN;
     let c = place.c;
@@ -230,6 +231,9 @@ unsafe fn softmax_tile<V: TensorCoreLanes>(
                 }
             }
         }
+    }
+    if !pack::needs_fields(core) {
+        return 0;
     }
     // SAFETY: as this function.
     unsafe { pack::panel_fields::<V>(s.as_ptr(), fields.as_mut_ptr(), KEY_TILE) }

@@ -1,15 +1,13 @@
 //! The tile registers of AMX. Stable Rust has no intrinsics for them, but `asm!` knows them.
 //!
 //! Compilers use no tiles, and Linux keeps them for each thread. So they keep their values between one
-//! `asm!` and the next one, while a [`Tiles`] lives.
+//! `asm!` and the next one, while a [`TileRegisters`] lives.
 
 use std::arch::asm;
 use std::marker::PhantomData;
 
-use crate::backend::cpu::level::SimdLevel;
-
 /// The configured tile registers of this thread. Four of them hold 32 by 32 sums.
-pub(super) struct Tiles(PhantomData<*const ()>);
+pub(super) struct TileRegisters(PhantomData<*const ()>);
 
 /// Two tiles of a factor: rows (or columns) 0 to 15, and 16 to 31.
 #[derive(Clone, Copy)]
@@ -23,7 +21,7 @@ pub(super) struct TilePair {
     pub stride: usize,
 }
 
-impl Tiles {
+impl TileRegisters {
     /// Configures all tiles as 16 rows of 64 bytes.
     ///
     /// # Safety
@@ -122,35 +120,12 @@ impl Tiles {
     }
 }
 
-impl Drop for Tiles {
+impl Drop for TileRegisters {
     fn drop(&mut self) {
         // SAFETY: the tiles are configured.
         unsafe { asm!("tilerelease", options(nostack)) };
     }
 }
-
-/// Multiplies tiles of `numbers` again and again, which stay in the L1 cache. Returns the FLOPs: this is how
-/// fast AMX can be. `level` has AMX.
-pub(in crate::backend::cpu::tc) fn burst(level: SimdLevel, numbers: &[f32]) -> usize {
-    assert!(level.has_amx() && numbers.len() >= 4 * TILE_WORDS, "a level with AMX, and four tiles");
-    let pair = |first: usize| {
-        let first = numbers.as_ptr().cast::<u32>().wrapping_add(first * TILE_WORDS);
-        TilePair { first, second: first.wrapping_add(TILE_WORDS), stride: 64 }
-    };
-    // SAFETY: the assertion.
-    unsafe {
-        let mut tiles = Tiles::configure();
-        tiles.clear();
-        for _ in 0..BURST {
-            tiles.multiply(pair(0), pair(2));
-        }
-    }
-    BURST * 2 * 32 * 32 * 32
-}
-
-const TILE_WORDS: usize = 256;
-/// About a microsecond.
-const BURST: usize = 64;
 
 /// The memory operand of `ldtilecfg`.
 #[repr(C, align(64))]

@@ -1,0 +1,122 @@
+//! Our forward product beside the GEMM library gemmkit: `cargo bench --bench gemm`. One thread; the sides take turns, and
+//! the table has medians. As a test (`cargo test --benches`) it runs once with a tiny shape.
+//!
+//! It does not promise the same order of sums on all machines, so it cannot replace our kernel. It shows what our order costs.
+
+use std::time::Instant;
+
+use gemmkit::GemmScalar;
+use gemmkit::MatMut;
+use gemmkit::MatRef;
+use gemmkit::Parallelism;
+use half::bf16;
+use neuroshard::backend::cpu::Cpu;
+use neuroshard::backend::cpu::SimdLevel;
+use neuroshard::ops::Precision;
+use neuroshard::ops::matmul;
+use neuroshard::rng::Address;
+use neuroshard::rng::Purpose;
+use neuroshard::rng::fill_normal;
+use neuroshard::tensor::View;
+use neuroshard::tensor::ViewMut;
+
+/// `[N, I, O]` of `ffn_in` and `ffn_out` in `nano`, `tiny` and `125m`, for 1,024 tokens.
+const SHAPES: [[usize; 3]; 6] = [
+    [1024, 192, 1024],
+    [1024, 512, 192],
+    [1024, 384, 2048],
+    [1024, 1024, 384],
+    [1024, 768, 4096],
+    [1024, 2048, 768],
+];
+const TURNS: usize = 21;
+
+/// `out (N, O) = inp (N, I) · weight (O, I)ᵀ`.
+#[derive(Clone)]
+struct Product<T> {
+    shape: [usize; 3],
+    inp: Vec<T>,
+    weight: Vec<T>,
+    out: Vec<T>,
+}
+
+impl<T: GemmScalar> Product<T> {
+    fn random(shape: [usize; 3], convert: fn(f32) -> T) -> Self {
+        let normal = |step, len| {
+            let mut values = vec![0.0; len];
+            fill_normal(
+                Address { seed: 1, purpose: Purpose::Test, step, index: 0 },
+                1.0,
+                &mut values,
+            );
+            values.into_iter().map(convert).collect()
+        };
+        let [n, i, o] = shape;
+        Self { shape, inp: normal(0, n * i), weight: normal(1, o * i), out: vec![T::ZERO; n * o] }
+    }
+
+    fn gemmkit(&mut self) {
+        let [n, i, o] = self.shape;
+        let inp = MatRef::from_row_major(&self.inp, n, i);
+        let weight = MatRef::from_col_major(&self.weight, i, o);
+        let out = MatMut::from_row_major(&mut self.out, n, o);
+        gemmkit::gemm(T::ONE, inp, weight, T::ZERO, out, Parallelism::Serial);
+    }
+}
+
+impl Product<f32> {
+    fn ours(&mut self, cpu: &Cpu, precision: Precision) {
+        let [n, i, o] = self.shape;
+        let inp = View::from_slice(&self.inp, &[n, i]);
+        let weight = View::from_slice(&self.weight, &[o, i]);
+        let out = ViewMut::from_slice(&mut self.out, &[n, o]);
+        matmul::forward(cpu, matmul::Forward { out, inp, weight, precision }).unwrap();
+    }
+}
+
+/// The median seconds of each side.
+fn take_turns<const N: usize>(mut sides: [&mut dyn FnMut(); N], turns: usize) -> [f64; N] {
+    let mut seconds = [const { Vec::new() }; N];
+    for _ in 0..turns {
+        for (side, seconds) in sides.iter_mut().zip(&mut seconds) {
+            let start = Instant::now();
+            side();
+            seconds.push(start.elapsed().as_secs_f64());
+        }
+    }
+    seconds.map(|mut all| *all.select_nth_unstable_by(turns / 2, f64::total_cmp).1)
+}
+
+fn print_row(cpu: &Cpu, shape: [usize; 3], turns: usize) {
+    let mut ours = Product::random(shape, |x| x);
+    let (mut peer, mut ours_bf16) = (ours.clone(), ours.clone());
+    let mut peer_bf16 = Product::random(shape, bf16::from_f32);
+    let sides: [&mut dyn FnMut(); 4] = [
+        &mut || ours.ours(cpu, Precision::F32),
+        &mut || peer.gemmkit(),
+        &mut || ours_bf16.ours(cpu, Precision::Bf16),
+        &mut || peer_bf16.gemmkit(),
+    ];
+    let [n, i, o] = shape;
+    let rates =
+        take_turns(sides, turns).map(|s| format!("{:.0}", (2 * n * i * o) as f64 / s / 1e9));
+    let pairs = || ours.out.iter().zip(&peer.out);
+    assert!(pairs().all(|(a, b)| (a - b).abs() < 1e-2), "the sides compute different products");
+    let equal = 100 * pairs().filter(|(a, b)| a.to_bits() == b.to_bits()).count() / (n * o);
+    println!("| {n} x {i} x {o} | {} | {equal}% |", rates.join(" | "));
+}
+
+fn main() {
+    // Cargo passes `--bench` only to benchmarks.
+    let is_bench = std::env::args().any(|arg| arg == "--bench");
+    let (shapes, turns) = if is_bench { (&SHAPES[..], TURNS) } else { (&[[5, 8, 7]][..], 1) };
+    let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
+    println!("GFLOP/s of one thread, {}\n", cpu.level());
+    println!(
+        "| N x I x O | f32: ours | gemmkit | bf16: ours | gemmkit | f32 outputs with equal bits |"
+    );
+    println!("|---|--:|--:|--:|--:|--:|");
+    for &shape in shapes {
+        print_row(&cpu, shape, turns);
+    }
+}

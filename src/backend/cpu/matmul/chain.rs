@@ -1,0 +1,162 @@
+//! The three ways in which a chain of the profiles `f32` and `bf16` is packed and continued.
+//!
+//! Packed factors consist of *words* of 32 bits, which are kept as f32. A word has one element of k, or two.
+
+use std::marker::PhantomData;
+
+#[cfg(target_arch = "x86_64")]
+use super::pairs::VdpBf16Token;
+use crate::backend::cpu::lanes::Lanes;
+use crate::backend::cpu::level::SimdLevel;
+use crate::ops::Precision;
+
+/// How elements become words, and how a chain continues with words.
+///
+/// # Safety
+///
+/// The contract of every method: the instruction sets of `V` and of the implementor are available, and the elements
+/// that it names can be read.
+#[allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
+pub(in crate::backend::cpu) trait Chain {
+    /// The vectors.
+    type V: Lanes;
+    /// Elements of k in a word.
+    const PER_WORD: usize = 1;
+    /// Whether the odd word of each two comes first. Then there is an even number of words.
+    const ODD_FIRST: bool = false;
+    /// Continues the chain in each lane of `acc`.
+    unsafe fn step(a: Self::V, b: Self::V, acc: Self::V) -> Self::V;
+    /// The words of `count <= LEN * PER_WORD` adjacent elements of k, then zeros.
+    unsafe fn along_k(from: *const f32, count: usize) -> Self::V;
+    /// One word for each of `lines <= LEN` adjacent lines, then zeros. If the word has a second element and this exists,
+    /// it is `next` elements further.
+    #[inline(always)]
+    unsafe fn across_k(from: *const f32, lines: usize, next: Option<usize>) -> Self::V {
+        let _ = next;
+        // SAFETY: by the trait's contract.
+        unsafe { Self::along_k(from, lines) }
+    }
+}
+
+/// FMAs of f32 elements, in ascending order of k.
+pub(in crate::backend::cpu) struct Plain<V>(PhantomData<V>);
+
+/// FMAs of elements that are rounded to bf16 and kept as f32. The odd element of each pair comes
+/// first, and subnormal numbers are flushed to zero. Must run within `flush::with_ftz`.
+pub(in crate::backend::cpu) struct Flushed<V>(PhantomData<V>);
+
+#[allow(clippy::missing_safety_doc, reason = "see the trait")]
+impl<V: Lanes> Chain for Plain<V> {
+    type V = V;
+
+    #[inline(always)]
+    unsafe fn step(a: V, b: V, acc: V) -> V {
+        // SAFETY: by the trait's contract.
+        unsafe { a.fma(b, acc) }
+    }
+    #[inline(always)]
+    unsafe fn along_k(from: *const f32, count: usize) -> V {
+        // SAFETY: by the trait's contract.
+        unsafe { if count == V::LEN { V::load(from) } else { V::load_first(from, count) } }
+    }
+}
+
+#[allow(clippy::missing_safety_doc, reason = "see the trait")]
+impl<V: Lanes> Chain for Flushed<V> {
+    type V = V;
+    const ODD_FIRST: bool = true;
+
+    #[inline(always)]
+    unsafe fn step(a: V, b: V, acc: V) -> V {
+        // SAFETY: by the trait's contract.
+        unsafe { a.fma_flushed(b, acc) }
+    }
+    #[inline(always)]
+    unsafe fn along_k(from: *const f32, count: usize) -> V {
+        // SAFETY: by the trait's contract.
+        unsafe { Plain::<V>::along_k(from, count).bf16() }
+    }
+}
+
+/// The [`Chain`] of a precision at a level.
+#[derive(Clone, Copy)]
+pub(in crate::backend::cpu) enum ChainKind {
+    Plain(SimdLevel),
+    Flushed(SimdLevel),
+    #[cfg(target_arch = "x86_64")]
+    Pairs(VdpBf16Token),
+}
+
+impl ChainKind {
+    /// # Panics
+    /// For the profile `tc`.
+    pub fn new(level: SimdLevel, precision: Precision) -> Self {
+        match precision {
+            Precision::F32 => Self::Plain(level),
+            Precision::Tc(_) => unreachable!("tensor-core products have their own kernels"),
+            #[cfg(target_arch = "x86_64")]
+            Precision::Bf16 => {
+                VdpBf16Token::detect(level).map_or(Self::Flushed(level), Self::Pairs)
+            }
+            #[cfg(not(target_arch = "x86_64"))]
+            Precision::Bf16 => Self::Flushed(level),
+        }
+    }
+
+    /// Elements of k in a word.
+    pub fn per_word(self) -> usize {
+        match self {
+            Self::Plain(_) | Self::Flushed(_) => 1,
+            #[cfg(target_arch = "x86_64")]
+            Self::Pairs(_) => 2,
+        }
+    }
+
+    /// Words for `k` elements. In bf16 a zero completes the last pair.
+    pub fn words(self, k: usize) -> usize {
+        match self {
+            Self::Plain(_) => k,
+            _ => k.next_multiple_of(2) / self.per_word(),
+        }
+    }
+}
+
+/// Calls the generic kernel `$f::<C>` with the [`Chain`] of `$kind`, compiled for its level. `$f` is an `unsafe fn` that
+/// requires only what `C` does (and what its own SAFETY section names, which the caller of this macro states).
+macro_rules! with_chain {
+    ($kind:expr, $f:ident($($arg:ident: $ty:ty),* $(,)?)) => {{
+        use $crate::backend::cpu::lanes::Lanes;
+        use $crate::backend::cpu::level::at_level;
+        use $crate::backend::cpu::matmul::chain::{ChainKind, Flushed, Plain};
+
+        #[inline(always)]
+        unsafe fn plain<V: Lanes>($($arg: $ty),*) {
+            // SAFETY: the caller's.
+            unsafe { $f::<Plain<V>>($($arg),*) }
+        }
+
+        #[inline(always)]
+        unsafe fn flushed<V: Lanes>($($arg: $ty),*) {
+            // SAFETY: the caller's.
+            unsafe { $f::<Flushed<V>>($($arg),*) }
+        }
+
+        #[cfg(target_arch = "x86_64")]
+        #[target_feature(enable = "avx2,fma,avx512f,avx512bw,avx512dq,avx512vl,avx512bf16")]
+        unsafe fn pairs($($arg: $ty),*) {
+            // SAFETY: these features are enabled in this function; the rest is the caller's.
+            unsafe { $f::<$crate::backend::cpu::matmul::pairs::Pairs>($($arg),*) }
+        }
+
+        match $kind {
+            ChainKind::Plain(level) => at_level!(level, plain($($arg: $ty),*)),
+            ChainKind::Flushed(level) => $crate::backend::cpu::flush::with_ftz(level, || {
+                at_level!(level, flushed($($arg: $ty),*))
+            }),
+            // SAFETY: the token proves that the features are available.
+            #[cfg(target_arch = "x86_64")]
+            ChainKind::Pairs(_) => unsafe { pairs($($arg),*) },
+        }
+    }};
+}
+pub(in crate::backend::cpu) use with_chain;

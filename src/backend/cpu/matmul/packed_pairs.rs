@@ -1,0 +1,76 @@
+//! A few rows times a packed weight with `vdpbf16ps`, which reads its words as they are.
+//!
+//! A panel comes from memory once, and then serves one tile of rows after the other. All of these prefetch the
+//! next panel, so the memory is busy all the time.
+
+use super::chain::ChainKind;
+use super::kernel::Factors;
+use super::kernel::Outputs;
+use super::kernel::tile;
+use super::pack::Operand;
+use super::packed::Panels;
+use super::packed::WIDTH;
+use super::pairs::Pairs;
+use super::pairs::VdpBf16Token;
+use super::prefetch::Prefetcher;
+use super::prefetch::TURN_WORDS;
+use crate::backend::cpu::scratch::LINE;
+use crate::backend::cpu::scratch::Scratch;
+use crate::backend::cpu::shared_matrix::SharedMatrix;
+
+/// Computes all of `out` on the current rayon pool. `inp` has as many rows, and neither is empty.
+pub(super) fn multiply_rows(
+    token: VdpBf16Token,
+    weight: Panels<'_>,
+    inp: &[f32],
+    out: &SharedMatrix<'_>,
+) {
+    let (k, depth) = (inp.len() / out.rows(), weight.depth);
+    let stride = depth.next_multiple_of(LINE) + LINE;
+    let len = out.rows().next_multiple_of(HEIGHT) * stride;
+    let mut scratch = Scratch::take(len);
+    let rows = &mut scratch.elements()[..len];
+    // The instruction is not slower with subnormal numbers, so missing rows may have any.
+    Operand::lines_by_k(inp, [out.rows(), k], k).pack_rows(ChainKind::Pairs(token), rows, stride);
+    weight.for_each_task(|words, first| {
+        // SAFETY: the token proves that the features are available, and tasks have different columns.
+        unsafe { multiply((rows, stride), words.chunks_exact(depth * WIDTH), first, out) }
+    });
+}
+
+/// # Safety
+/// No other thread has the columns of `panels`, which begin with `first`. `rows` has whole tiles, with a word for each line of
+/// a panel.
+#[target_feature(enable = "avx2,fma,avx512f,avx512bw,avx512dq,avx512vl,avx512bf16")]
+unsafe fn multiply(
+    (rows, a_row): (&[f32], usize),
+    panels: std::slice::ChunksExact<'_, u32>,
+    first: usize,
+    out: &SharedMatrix<'_>,
+) {
+    for (panel, first) in panels.zip((first..).step_by(WIDTH)) {
+        let (b, words) = (panel.as_ptr().cast::<f32>(), panel.len() / WIDTH);
+        let ahead = if out.rows() > HEIGHT { panel.len() } else { AHEAD };
+        let turns = out.rows().div_ceil(HEIGHT) * (words / TURN_WORDS);
+        let next = &mut Prefetcher::new(b.wrapping_add(ahead), [1, panel.len()], 0, turns);
+        for row in (0..out.rows()).step_by(HEIGHT) {
+            let a = rows[row * a_row..].as_ptr();
+            let factors = Factors { words, a, a_row, a_k: 1, b, b_k: WIDTH };
+            let (rows, columns) = (HEIGHT.min(out.rows() - row), WIDTH.min(out.width() - first));
+            let at = out.tile((row, rows), (first, columns));
+            let out = Outputs { at, stride: out.width(), rows, columns, load: false };
+            // SAFETY: by this function's contract.
+            unsafe {
+                match rows {
+                    ..=4 => tile::<Pairs, 4>(factors, out, next),
+                    _ => tile::<Pairs, HEIGHT>(factors, out, next),
+                }
+            }
+        }
+    }
+}
+
+/// Rows of a tile.
+const HEIGHT: usize = 8;
+/// How many words ahead a single tile prefetches.
+const AHEAD: usize = 1024;

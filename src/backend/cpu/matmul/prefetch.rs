@@ -1,0 +1,55 @@
+//! Fetches what is packed next while the kernel computes. Otherwise the memory and the FMA units would wait for each other in turn.
+
+use crate::backend::cpu::scratch::LINE;
+
+/// Prefetches the rows of a part of a matrix into the L2 cache, some lines at a time. The default has no rows.
+#[derive(Clone, Copy, Default)]
+pub(in crate::backend::cpu) struct Prefetcher {
+    /// Address of the present row. It is never read, so it need not be valid.
+    row: usize,
+    /// Bytes between rows.
+    stride: usize,
+    /// Bytes of a row.
+    length: usize,
+    /// Bytes of the present row that are done.
+    done: usize,
+    /// Rows that are left.
+    rows: usize,
+    /// Cache lines in a turn.
+    at_once: usize,
+}
+
+impl Prefetcher {
+    /// For `rows` rows of `length` elements from `first` on, `stride` apart. It is done after so many `turns`.
+    #[inline]
+    pub fn new(first: *const f32, [rows, length]: [usize; 2], stride: usize, turns: usize) -> Self {
+        let at_once = (rows * length.div_ceil(LINE)).div_ceil(turns.max(1)).min(MAX_LINES);
+        let [stride, length] = [stride, length].map(|elements| elements * size_of::<f32>());
+        Self { row: first.addr(), stride, length, done: 0, rows, at_once }
+    }
+
+    /// One turn.
+    #[inline(always)]
+    pub fn advance(&mut self) {
+        for _ in 0..self.at_once {
+            if self.rows == 0 {
+                return;
+            }
+            #[cfg(target_arch = "x86_64")]
+            // SAFETY: part of SSE, which every x86-64 has; prefetching is harmless anywhere.
+            unsafe {
+                use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
+                _mm_prefetch::<_MM_HINT_T1>(std::ptr::without_provenance(self.row + self.done));
+            }
+            self.done += LINE * size_of::<f32>();
+            if self.done >= self.length {
+                (self.row, self.done, self.rows) = (self.row + self.stride, 0, self.rows - 1);
+            }
+        }
+    }
+}
+
+/// Words of k that the kernel computes between two turns.
+pub(super) const TURN_WORDS: usize = 16;
+/// With more lines in a turn, the loads of the kernel wait for them.
+const MAX_LINES: usize = 32;
