@@ -471,4 +471,5 @@ const NOT_FROM_PARENT: [&str; 2] = ["run.dir", "train.stop_after"];
 const OF_PRESET: [&str; 6] =
     ["model.width", "model.layers", "model.heads", "model.kv_heads", "model.head_dim", "model.ffn"];
 /// Keys whose values are good for one optimizer only.
-const OF_OPTIMIZER: [&str; 3] = ["optim.lr", "optim.min_lr", "optim.embedding_lr_factor"];
+const OF_OPTIMIZER: [&str; 4] =
+    ["optim.betas", "optim.lr", "optim.min_lr", "optim.embedding_lr_factor"];

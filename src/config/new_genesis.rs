@@ -10,6 +10,7 @@ use super::scenario::ScenarioFile;
 use crate::codec::CodecKind;
 use crate::diloco::Settings;
 use crate::node::Genesis;
+use crate::optim;
 use crate::optim::InnerOptimizer;
 use crate::optim::Schedule;
 use crate::optim::best_batch_tokens;
@@ -69,7 +70,8 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
         // decay does not (docs/results/2026-12-25-clusters.md).
         let members = genesis.members.len().clamp(1, MEASURED_MEMBERS);
         extent.batch_tokens = extent.batch_tokens.saturating_mul(members as u64);
-        optim = genesis.optim.fitted(extent, is_open);
+        // Each member has moments of its own.
+        optim = optim::Config { betas: optim.betas, ..genesis.optim.fitted(extent, is_open) };
         if is_open("weight_decay") {
             optim.weight_decay /= members as f64;
         }

@@ -117,6 +117,20 @@ mod tests {
     }
 
     #[test]
+    fn second_moments_remember_more_steps_if_these_are_small() {
+        for (sets, beta2) in [
+            (&["train.batch_sequences=16"][..], 0.999),
+            (&["train.batch_sequences=256"], 0.9938),
+            (&["train.batch_sequences=4096"], 0.95),
+            (&["optim.kind=adamw", "train.steps=150"], 0.95),
+            (&["optim.kind=adamw", "train.steps=5000"], 0.99),
+            (&["optim.kind=muon", "optim.betas=[0.9, 0.8]"], 0.8),
+        ] {
+            assert_eq!(new_run(sets).unwrap().optim.betas, [0.9, beta2], "{sets:?}");
+        }
+    }
+
+    #[test]
     fn what_a_run_keeps_means_the_same_in_a_new_run() {
         for kind in ["adamw", "muon"] {
             let first = new_run(&[&format!("optim.kind={kind}"), "train.tokens=2e6"]).unwrap();

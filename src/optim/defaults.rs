@@ -38,6 +38,9 @@ impl Config {
                 fitted.embedding_lr_factor = (kind == InnerOptimizer::AdamW).then_some(4.0);
             }
         }
+        if is_open("betas") {
+            fitted.betas[1] = extent.beta2(kind);
+        }
         if is_open("min_lr") {
             fitted.min_lr = if schedule == Schedule::Wsd { 0.0 } else { fitted.lr / 10.0 };
         }
@@ -53,6 +56,22 @@ impl TrainingExtent {
     /// save.
     fn suits_muon(&self) -> bool {
         self.batch_tokens >= 10 * self.width as u64
+    }
+
+    /// The decay rate with which second moments remember the same number of tokens, whatever the batch (Marek et al. 2025,
+    /// arXiv:2507.07101).
+    ///
+    /// With a short memory, the LM head forgets how large the gradients of a rare token are, and pushes it down with full steps
+    /// until it occurs again. That costs members of a federation most, since each sees only a part of the text
+    /// (docs/results/2026-12-25-rare-tokens.md).
+    fn beta2(&self, kind: InnerOptimizer) -> f64 {
+        let most_steps = match kind {
+            InnerOptimizer::Muon => 1000,
+            // The blocks have second moments too, and must soon forget the large gradients of the first steps.
+            InnerOptimizer::AdamW => (self.steps / 10).min(100),
+        };
+        let steps = (REMEMBERED_TOKENS / self.batch_tokens.max(1)).min(most_steps).max(20);
+        (1e4 - 1e4 / steps as f64).round() / 1e4
     }
 }
 
@@ -77,5 +96,7 @@ fn two_digits(x: f64) -> f64 {
     format!("{x:.1e}").parse().unwrap_or(x)
 }
 
+/// As with the usual decay rate of 0.95, which remembers 20 steps, in large trainings with half a million tokens a step.
+const REMEMBERED_TOKENS: u64 = 20 << 19;
 /// Longer warm-ups bring nothing.
 const MAX_WARMUP: u64 = 1000;

@@ -38,7 +38,9 @@ pub struct Config {
     /// blocks. Default: 2 with `kind = "muon"`; with AdamW 4 if `lr` is not set either, else 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub embedding_lr_factor: Option<f64>,
-    /// Decay rates of AdamW's first and second moments, each below 1.
+    /// Decay rates of AdamW's first and second moments, each below 1. Default: 0.9, and 0.95 to 0.999, the more the fewer
+    /// tokens a step has (docs/MUON.md); `[0.9, 0.95]` for private trainings and in scenario files.
+    #[schemars(extend("default" = null))]
     pub betas: [f64; 2],
     /// Added to the square root of the second moment.
     pub eps: f64,

@@ -78,6 +78,10 @@ fn rounds_are_as_long_as_the_slowest_member_needs() {
         (new(&[]).1, new(&["--set=outer.inner_steps=10", "--set=codec.kind=sign"]).1);
     assert!(long.contains("weight_decay = 0.1\n") && long.contains("\nlr = 0.004\n"), "{long}");
     assert!(short.contains("weight_decay = 0.05\n") && short.contains("\nlr = 0.005\n"), "{short}");
+    // The batch of one member decides, not that of both.
+    let large =
+        ["--set=outer.inner_steps=10", "--set=codec.kind=sign", "--set=train.batch_sequences=256"];
+    assert!(short.contains("0.999") && new(&large).1.contains("0.9938"), "{short}");
     new(&["--mbit=0", "--tokens-per-s=1"]).0.refused(1, &["--mbit 0: use a number above 0"]);
     new(&["--set=train.tokens=0"]).0.refused(1, &["train.tokens"]);
     let private =

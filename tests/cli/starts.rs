@@ -234,6 +234,7 @@ fn a_new_run_with_another_optimizer_chooses_its_learning_rate() {
         run_in(dir, &from).ok();
         let kept = fs::read_to_string(dir.join(&kind).join("config.toml")).unwrap();
         assert_eq!(kept.contains("lr = 0.123\n"), keeps, "{kept}");
+        assert_eq!(kept.contains("0.999"), !keeps, "betas: {kept}");
     }
 }
 

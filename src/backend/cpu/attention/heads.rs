@@ -6,7 +6,7 @@ use crate::backend::cpu::matmul::chain::ChainKind;
 use crate::backend::cpu::matmul::pack::Operand;
 use crate::backend::cpu::matmul::pack::PanelLayout;
 
-/// The rows `(k, 32)` of `tile` as a right factor. `to` has space for such a panel.
+/// The rows `(k, 32)` of `tile` as a right factor. In f32 this is `tile` itself; else they are packed into `to`.
 pub(super) fn as_panel<'a>(kind: ChainKind, tile: &'a [f32], to: &'a mut [f32]) -> &'a [f32] {
     if let ChainKind::Plain(_) = kind {
         return tile;

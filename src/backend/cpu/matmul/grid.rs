@@ -24,14 +24,15 @@ pub(super) struct Grid {
 }
 
 impl Grid {
-    /// The division with which `threads` threads finish first. More than `max_columns` columns do not make a task cheaper.
+    /// The division with which `threads` threads finish first. A task packs its rows again for every `max_columns`
+    /// columns, so dividing wider ones costs nothing.
     pub fn new(extents: Extents, max_columns: usize, threads: usize) -> Self {
         let Extents { outputs, tile, is_triangle } = extents;
         let tiles = [0, 1].map(|i| outputs[i].div_ceil(tile[i]));
         let least_columns = outputs[1].div_ceil(max_columns);
         let with_rows = |rows: usize| {
-            let turns = (rows * least_columns).div_ceil(threads);
-            [rows, (turns * threads / rows).min(tiles[1])]
+            let waves = (rows * least_columns).div_ceil(threads);
+            [rows, (waves * threads / rows).min(tiles[1])]
         };
         let time = |parts: &[usize; 2]| {
             let [rows, columns] = [0, 1].map(|i| tiles[i].div_ceil(parts[i]) * tile[i]);
@@ -59,6 +60,7 @@ impl Grid {
                 part(0..n, width, column, self.parts[1]),
             );
         }
+        // The columns from a part on are a smaller triangle. Its area goes with the square of its side.
         let begin = |part: usize| {
             let rest = (1.0 - part as f64 / self.parts[1] as f64).sqrt();
             let panels = n.div_ceil(width) as f64;

@@ -37,7 +37,7 @@ pub(in crate::backend::cpu) struct Outputs {
     pub load: bool,
 }
 
-/// Continues the chains of a tile of outputs. Meanwhile `next` has its turns.
+/// Continues the chains of a tile of outputs. `next` advances once for every [`TURN_WORDS`] words.
 ///
 /// # Safety
 /// The requirements of `C`. The factors hold `MR` rows and `2·LEN` columns. `out` is valid for its rows and columns.

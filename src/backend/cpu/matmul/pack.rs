@@ -16,12 +16,9 @@ use crate::backend::cpu::scratch::Scratch;
 pub(in crate::backend::cpu) struct Operand<'a> {
     /// Begins with the first element of the first line.
     data: &'a [f32],
-    /// Number of lines.
-    pub lines: usize,
-    /// Elements of a line.
-    pub k: usize,
-    /// Whether it is stored as `(lines, k)`, else as `(k, lines)`.
-    pub k_is_adjacent: bool,
+    lines: usize,
+    k: usize,
+    k_is_adjacent: bool,
     /// Distance between the rows in which it is stored.
     stride: usize,
 }
@@ -55,6 +52,21 @@ impl<'a> Operand<'a> {
         Self::lines_by_k(data, [k, lines], stride).transposed()
     }
 
+    /// Number of lines.
+    pub fn lines(self) -> usize {
+        self.lines
+    }
+
+    /// Elements of a line.
+    pub fn k(self) -> usize {
+        self.k
+    }
+
+    /// Whether it is stored as `(lines, k)`, else as `(k, lines)`.
+    pub fn k_is_adjacent(self) -> bool {
+        self.k_is_adjacent
+    }
+
     /// The same elements, with lines and k exchanged.
     pub fn transposed(self) -> Self {
         Self { lines: self.k, k: self.lines, k_is_adjacent: !self.k_is_adjacent, ..self }
@@ -75,7 +87,7 @@ impl<'a> Operand<'a> {
             && (self.lines, self.k_is_adjacent) == (other.lines, other.k_is_adjacent)
     }
 
-    /// Prefetches all elements in so many `turns`.
+    /// Prefetches its elements during so many calls of [`Prefetcher::advance`].
     pub fn prefetcher(self, turns: usize) -> Prefetcher {
         let shape = if self.k_is_adjacent { [self.lines, self.k] } else { [self.k, self.lines] };
         Prefetcher::new(self.data.as_ptr(), shape, self.stride, turns)
@@ -179,15 +191,15 @@ unsafe fn interleave<C: Chain>(
     let (len, width) = (C::V::LEN, layout.width);
     let ahead = (AHEAD / from.lines.max(1) + C::PER_WORD) * from.stride;
     let (panels, vectors) = (from.lines.div_ceil(width), width.div_ceil(len));
-    // Panels whose vectors have only lines that exist.
+    // Panels whose vectors have only lines that exist. A vector may be wider than its panel.
     let whole = (from.lines + width).saturating_sub(vectors * len) / width;
     for p in 0..words {
         let k = p * C::PER_WORD;
         let row = from.data.as_ptr().wrapping_add(k * from.stride);
         let next = (k + C::PER_WORD <= from.k).then_some(from.stride);
         let whole = if next.is_some() && vectors <= 2 { whole } else { 0 };
-        // SAFETY: only elements that exist are read. A vector that ends after the width of its panel is overwritten by the
-        // next `p`, and the layout has space for the last one.
+        // SAFETY: only elements that exist are read. A vector that ends after the width of its panel is overwritten because
+        // `p` ascends, and the layout has space for the last one.
         unsafe {
             let to = to.as_mut_ptr().add(p * width);
             for panel in 0..whole {

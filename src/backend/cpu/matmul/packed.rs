@@ -118,7 +118,7 @@ impl Panels<'_> {
         tasks.with_max_len(1).for_each(|(i, words)| task(words, i * some * WIDTH));
     }
 
-    /// Copies some elements of some columns to panels of `2·LEN` columns. Both ranges begin with such a panel, and with a pair.
+    /// Copies some elements of some columns to panels of `2·LEN` columns. `columns` begins with such a panel, and `k` with a pair.
     pub fn unpack(
         self,
         kind: ChainKind,

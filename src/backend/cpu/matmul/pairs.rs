@@ -28,7 +28,7 @@ impl VdpBf16Token {
     }
 }
 
-/// The chain. It needs avx512bf16, and must not pack within `flush::with_ftz`.
+/// The chain. It needs avx512bf16. It must not pack within `flush::with_ftz`, where [`narrow`] would not see subnormal numbers.
 pub(in crate::backend::cpu) struct Pairs;
 
 #[allow(clippy::missing_safety_doc, reason = "see the trait")]

@@ -20,7 +20,8 @@ pub(in crate::backend::cpu) struct Prefetcher {
 }
 
 impl Prefetcher {
-    /// For `rows` rows of `length` elements from `first` on, `stride` apart. It is done after so many `turns`.
+    /// For `rows` rows of `length` elements from `first` on, `stride` apart. They are spread over `turns` calls of
+    /// [`Self::advance`]; what does not fit into these is left out.
     #[inline]
     pub fn new(first: *const f32, [rows, length]: [usize; 2], stride: usize, turns: usize) -> Self {
         let at_once = (rows * length.div_ceil(LINE)).div_ceil(turns.max(1)).min(MAX_LINES);
@@ -28,7 +29,7 @@ impl Prefetcher {
         Self { row: first.addr(), stride, length, done: 0, rows, at_once }
     }
 
-    /// One turn.
+    /// Prefetches the next lines: one *turn*.
     #[inline(always)]
     pub fn advance(&mut self) {
         for _ in 0..self.at_once {

@@ -1,7 +1,7 @@
 //! Divides a product into blocks that fit the caches (Goto and van de Geijn 2008). Results do not depend on it.
 //!
-//! A task packs a block of the right factor, which stays in the L2 cache. Then it packs some rows of the left factor after
-//! the other, and multiplies each tile of them by all panels of the block. So outputs are written along their rows.
+//! A task packs a block of the right factor, which stays in the L2 cache. Then it goes down the left factor: it packs some
+//! rows, and multiplies each tile of them by all panels of the block. So outputs are written along their rows.
 
 use std::ops::Range;
 
@@ -50,16 +50,16 @@ pub(super) struct Product<'a> {
 impl Product<'_> {
     /// Computes all of `out` on the current rayon pool.
     pub fn run(&self, level: SimdLevel, out: &mut [f32]) {
-        if out.is_empty() || self.a.k == 0 {
+        if out.is_empty() || self.a.k() == 0 {
             if self.start == AccumulatorInit::Zero {
                 out.fill(0.0);
             }
             return;
         }
-        let outputs @ [_, n] = [self.a.lines, out.len() / self.a.lines];
+        let outputs @ [_, n] = [self.a.lines(), out.len() / self.a.lines()];
         let kind = ChainKind::new(level, self.precision);
         let (tile, is_triangle) = (tile_extents(level.lanes()), self.is_symmetric());
-        let max_columns = BLOCK_WORDS / kind.words(self.a.k).min(MIN_DEPTH);
+        let max_columns = BLOCK_WORDS / kind.words(self.a.k()).min(MIN_DEPTH);
         let extents = Extents { outputs, tile, is_triangle };
         let grid = Grid::new(extents, max_columns, rayon::current_num_threads());
         let shared = SharedMatrix::new(out, n);
@@ -87,12 +87,13 @@ impl Product<'_> {
         let kind = ChainKind::new(level, self.precision);
         let [height, width] = tile_extents(level.lanes());
         let depth = (BLOCK_WORDS / columns.len()).clamp(MIN_DEPTH, MAX_DEPTH) / LINE * LINE;
-        let blocks = kind.words(self.a.k).div_ceil(depth);
+        let depth = depth.min(kind.words(self.a.k()));
+        let blocks = kind.words(self.a.k()).div_ceil(depth);
         let (tiles, panels) = (PanelLayout::new(height, ROW), PanelLayout::new(width, depth));
         let sizes = [ROWS / height * tiles.stride, columns.len().div_ceil(width) * panels.stride];
         let mut arrays = ScratchArrays::default();
         let [a, b] = arrays.split(sizes);
-        let k_of = |block| part(0..self.a.k, TURN_WORDS * kind.per_word(), block, blocks);
+        let k_of = |block| part(0..self.a.k(), TURN_WORDS * kind.per_word(), block, blocks);
         let left_of =
             |first: usize, block| self.a.part(first..rows.end.min(first + ROWS), k_of(block));
         for block in 0..blocks {
@@ -105,14 +106,14 @@ impl Product<'_> {
             }
             for first in rows.clone().step_by(ROWS) {
                 let left = left_of(first, block);
-                if left.k_is_adjacent {
+                if left.k_is_adjacent() {
                     left.pack_rows(kind, a, ROW);
                     // Missing rows of the last tile: old numbers could be subnormal, and so slow.
-                    a[left.lines * ROW..left.lines.next_multiple_of(height) * ROW].fill(0.0);
+                    a[left.lines() * ROW..left.lines().next_multiple_of(height) * ROW].fill(0.0);
                 } else {
                     left.pack_panels(kind, a, tiles);
                 }
-                let turns = left.lines.div_ceil(height)
+                let turns = left.lines().div_ceil(height)
                     * columns.len().div_ceil(width)
                     * (words / TURN_WORDS);
                 let next = match self.b {
@@ -129,7 +130,7 @@ impl Product<'_> {
                     b,
                     panel_stride: panels.stride,
                     words,
-                    rows: first..first + left.lines,
+                    rows: first..first + left.lines(),
                     columns: columns.clone(),
                     load: block > 0 || self.start == AccumulatorInit::Existing,
                 };
@@ -142,7 +143,7 @@ impl Product<'_> {
 /// Packed parts of both factors.
 struct Block<'a> {
     product: &'a Product<'a>,
-    /// Rows of [`ROW`] words if k is adjacent in the source, else a panel of this depth for each tile.
+    /// Rows of [`ROW`] words if k is adjacent in the source, else a panel with space for so many words for each tile.
     a: &'a [f32],
     /// A panel for each tile.
     b: &'a [f32],
@@ -192,7 +193,7 @@ unsafe fn multiply<C: Chain>(block: &Block<'_>, out: &SharedMatrix<'_>) {
                     }
                 }
                 // Each branch has its strides as constants.
-                if product.a.k_is_adjacent {
+                if product.a.k_is_adjacent() {
                     any_tile::<C>(factors(&block.a[i * height * ROW..], ROW, 1), out, next);
                 } else {
                     let a = &block.a[i * PanelLayout::new(height, ROW).stride..];

@@ -137,7 +137,7 @@ unsafe fn pack_left<V: Lanes>(chains: &Chains<'_>, to: &mut [u32]) {
     }
 }
 
-/// Narrows the columns of the right factor and joins pairs of rows. Missing columns are zero.
+/// Narrows the columns of the right factor, which are bf16 numbers, and joins pairs of rows. Missing columns are zero.
 ///
 /// # Safety
 /// `V`'s instruction set is available.

@@ -115,7 +115,8 @@ impl Tiles {
 pub(super) fn reorder(level: SimdLevel, words: &mut [u32], distance: usize) {
     #[target_feature(enable = "avx512f,avx512bw")]
     fn with_vectors(vectors: &mut [__m512i], distance: usize) {
-        if distance == 0 {
+        if distance == 1 {
+            // The bytes 4 5, 0 1, 6 7, 2 3 of every eight.
             let order = _mm512_set4_epi64(
                 0x0b0a_0f0e_0908_0d0c,
                 0x0302_0706_0100_0504,
@@ -124,8 +125,8 @@ pub(super) fn reorder(level: SimdLevel, words: &mut [u32], distance: usize) {
             );
             return vectors.iter_mut().for_each(|x| *x = _mm512_shuffle_epi8(*x, order));
         }
-        for both in vectors.chunks_exact_mut(2 * distance) {
-            let (first, second) = both.split_at_mut(distance);
+        for both in vectors.chunks_exact_mut(2 * distance / 16) {
+            let (first, second) = both.split_at_mut(distance / 16);
             for (x, y) in first.iter_mut().zip(second) {
                 let even = _mm512_mask_blend_epi16(UPPER_HALVES, *y, _mm512_slli_epi32::<16>(*x));
                 let odd = _mm512_mask_blend_epi16(UPPER_HALVES, _mm512_srli_epi32::<16>(*y), *x);
@@ -140,7 +141,7 @@ pub(super) fn reorder(level: SimdLevel, words: &mut [u32], distance: usize) {
             let ([], vectors, []) = words.align_to_mut() else {
                 unreachable!("tiles are whole cache lines")
             };
-            with_vectors(vectors, distance / 16);
+            with_vectors(vectors, distance);
         }
     }
 }
