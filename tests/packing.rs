@@ -1,4 +1,4 @@
-//! What matrix products allocate to pack their left factors, measured, against the class `packed
+//! What matrix products allocate to pack their factors, measured, against the class `packed
 //! operands` of the memory plan.
 
 #![allow(unsafe_code, reason = "an allocator that counts")]
@@ -61,14 +61,18 @@ fn measured(cpu: &Cpu, precision: Precision, products: &[(usize, usize)]) -> usi
         Precision::Tc(_) => Tensor::from_slice(&vec![bf16::ONE; rows * columns], &[rows, columns]),
         _ => Tensor::from_slice(&vec![1.0f32; rows * columns], &[rows, columns]),
     };
-    let run = |rows: usize, k: usize| {
-        let (inp, weight, mut out) = (tensor(rows, k), tensor(8, k), tensor(rows, 8));
+    let run = |rows: usize, k: usize, columns: usize| {
+        let (inp, weight, mut out) = (tensor(rows, k), tensor(columns, k), tensor(rows, columns));
         let (out, inp, weight) = (out.view_mut(), inp.view(), weight.view());
         matmul::forward(cpu, matmul::Forward { out, inp, weight, precision }).unwrap();
         cpu.synchronize().unwrap();
     };
     let before = ALLOCATED.load(Ordering::Relaxed);
-    products.iter().for_each(|&(rows, k)| run(rows, k));
+    products.iter().for_each(|&(rows, k)| run(rows, k, 8));
+    if !matches!(precision, Precision::Tc(_)) {
+        // These profiles pack a block of the right factor. This one fills it.
+        run(12, 512, 2048);
+    }
     ALLOCATED.load(Ordering::Relaxed) - before
 }
 
@@ -89,9 +93,8 @@ fn what_products_pack_is_what_the_plan_says() {
             let got = measured(&cpu, precision, &products(&dims, n, at_once));
             let want = sizes.packing as usize;
             cpus.push(cpu);
-            // Besides a panel of the right factor; the instruction for pairs of bf16 packs half as much,
-            // and levels whose tiles have other extents than AVX-512's round up a little less.
-            let least = if precision == Precision::Bf16 { want / 2 } else { want - want / 32 };
+            // The sizes of panels depend a little on the level.
+            let least = want - want / 32;
             assert!(
                 (least..=want + PANEL_BYTES).contains(&got),
                 "{precision:?}, {n} rows: {got} bytes, {want} planned"

@@ -55,7 +55,7 @@ pub struct ActivationSizes {
     pub gradients: u128,
     /// The logits of some rows at a time.
     pub logits: u128,
-    /// The packed left factor of a matrix product.
+    /// The packed factors of a matrix product.
     pub packing: u128,
 }
 
@@ -83,24 +83,20 @@ impl ActivationSizes {
     }
 }
 
-/// Bytes that the CPU needs to pack a left factor of `rows` by `k`: some rows at a time, in whole
-/// blocks of k. This does not include panels of the right factor (at most 164 KB per thread). A GPU
-/// packs nothing.
+/// Bytes that one thread of the CPU packs, if the left factor is `rows` by `k`. Each further thread needs at most
+/// [`BLOCK_BYTES`]. A GPU packs nothing.
 fn packed_bytes(precision: Precision, rows: u128, k: u128) -> u128 {
-    // Depth of a block, minimum and maximum of rows, rows of a tile, extra words per tile and
-    // block.
-    let (depth, least, most, tile, extra) = match precision {
-        Precision::F32 | Precision::Bf16 => (256, 1, 1032, 12, 16),
-        // The exponent of each element is stored too, and the largest of each row.
-        Precision::Tc(_) => (128, 16, 1024, 1, 129),
-    };
+    let Precision::Tc(_) = precision else { return BLOCK_BYTES };
+    // Some rows at a time, in whole blocks of k. The exponent of each element is stored too, and the largest of each row.
+    let depth = 128;
     let blocks = k.div_ceil(depth).max(1);
-    let at_once = (PACKED_ELEMENTS / (blocks * depth)).clamp(least, most);
-    let at_once = at_once.next_multiple_of(tile).min(rows.next_multiple_of(tile));
-    F32_BYTES * at_once / tile * blocks * (tile * depth + extra)
+    let at_once = (PACKED_ELEMENTS / (blocks * depth)).clamp(16, 1024).min(rows);
+    F32_BYTES * at_once * blocks * (2 * depth + 1)
 }
 
 /// Size of a token, a loss or a scale.
 const F32_BYTES: u128 = 4;
-/// Approximate maximum of elements that are packed at a time.
+/// A block of each factor in the profiles `f32` and `bf16`, at most.
+const BLOCK_BYTES: u128 = 640 << 10;
+/// Approximate maximum of elements that the profile `tc` packs at a time.
 const PACKED_ELEMENTS: u128 = 2 << 20;
