@@ -49,6 +49,8 @@ warmup_steps = 4
 
 /// The state of a run with Muon at its end, in the profile `f32`. It changes only with the arithmetic.
 const MUON: &str = "38dedc6b1f4b1fec47a1928bd79b52958a33804a35112e7c6eb453986410f9e2";
+/// The same with scales and a linear schedule.
+const SCALED_MUON: &str = "dafe9807b2af1574baa41bf8cc9be296913b4a99067659c1766172c9ac036a52";
 
 fn config(dir: &Path, sets: &[&str]) -> RunConfig {
     let mut all: Vec<String> = vec![format!("run.dir={}", dir.display())];
@@ -193,9 +195,54 @@ fn a_run_with_muon_is_always_the_same() {
     let refused = run(&cut, &["numerics.profile=f32", "optim.lr=4e-3"], StartMode::Resume);
     let text = refused.unwrap_err().to_string();
     assert!(text.contains("optim.kind was \"muon\", is not there"), "{text}");
+    let scaled =
+        ["optim.embedding_scale=3", "optim.query_key_lr_factor=1.5", "optim.schedule=linear"];
+    assert_eq!(fresh(&with(&scaled)).to_string(), SCALED_MUON);
     // What the factor of the others does.
     assert_eq!(fresh(&with(&["optim.embedding_lr_factor=2"])), want);
     assert_ne!(fresh(&with(&["optim.embedding_lr_factor=1"])), want);
+}
+
+/// The first step has the same gradients whatever the rates are.
+#[test]
+fn scales_change_their_own_weights_only() {
+    let temp = tempfile::tempdir().unwrap();
+    let after_a_step = |sets: &[&str], name: &str, len: usize| {
+        let dir = tempfile::tempdir_in(temp.path()).unwrap();
+        let common = [
+            "optim.kind=muon",
+            "optim.weight_decay=0",
+            "train.stop_after=1",
+            "optim.embedding_lr_factor=1",
+        ];
+        run(dir.path(), &[&common, sets].concat(), StartMode::New).unwrap();
+        let saved = SavedCheckpoint::open(&dir.path().join("checkpoints/00000001")).unwrap();
+        let mut values = vec![0.0f32; len];
+        saved.read_tensor(TensorGroup::Weights, name, &mut values).unwrap();
+        values
+    };
+    // How far the weights move, as a multiple of the learning rate of the first step, and where they begin.
+    let moved_and_first = |set: &str, name: &str, len: usize| {
+        let first = after_a_step(&[set, "optim.lr=1e-30", "optim.min_lr=0"], name, len);
+        let moved =
+            first.iter().zip(after_a_step(&[set], name, len)).map(|(a, b)| (a - b) / 7.5e-4);
+        (moved.collect::<Vec<f32>>(), first)
+    };
+    let farthest = |moved: &[f32]| moved.iter().fold(0.0, |most: f32, x| most.max(x.abs()));
+    for (name, times) in [("embedding", 4.0), ("lm_head", 1.0)] {
+        let (_, plain) = moved_and_first("optim.embedding_scale=1", name, 64 * 48);
+        let (moved, first) = moved_and_first("optim.embedding_scale=4", name, 64 * 48);
+        assert!(plain.iter().zip(&first).all(|(a, b)| a * times == *b), "{name}");
+        assert!((farthest(&moved) - times).abs() < 0.01, "{name}: {}", farthest(&moved));
+    }
+    // 48 rows of queries, 16 of keys, 16 of values.
+    let [plain, longer] = ["optim.query_key_lr_factor=1", "optim.query_key_lr_factor=2"]
+        .map(|set| moved_and_first(set, "blocks.0.qkv", 80 * 48).0);
+    assert!(farthest(&plain) > 0.1);
+    for (i, (plain, longer)) in plain.iter().zip(longer).enumerate() {
+        let times = if i < 64 * 48 { 2.0 } else { 1.0 };
+        assert!((plain * times - longer).abs() < 1e-4, "element {i}: {plain}, {longer}");
+    }
 }
 
 /// The first step of AdamW moves no weight by more than the learning rate. With the moments of another optimizer, it

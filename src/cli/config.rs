@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
+use super::arithmetic::warn_of_amx;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::config;
@@ -33,7 +34,9 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     match command {
         Command::Reference => out.print(&config::reference())?,
         Command::Show { config, overrides } => {
-            out.print(&RunConfig::load(config.as_deref(), overrides)?.to_toml()?)?;
+            let config = RunConfig::load(config.as_deref(), overrides)?;
+            warn_of_amx(&config)?;
+            out.print(&config.to_toml()?)?;
         }
     }
     Ok(CommandStatus::Done)

@@ -171,7 +171,8 @@ fn missing(
     out.line(there("", format!("costs: {cost}")))
 }
 
-const USES_AMX: &str = "used for numerics.profile = \"tc\" with numerics.tensor_core = \"amx\"";
+const USES_AMX: &str =
+    "new runs use it: numerics.profile = \"tc\" with numerics.tensor_core = \"amx\"";
 const NO_AMX: &str =
     "numerics.tensor_core = \"amx\" works, with the same bits, but slower than on CPUs with AMX";
 const NO_GPU: &str =

@@ -108,7 +108,7 @@ impl Args {
         if let Some(set) = self.overrides.iter().find(own) {
             return Err(format!("--set {set}: the model is that of {}", self.hf.display()).into());
         }
-        let mut config = RunConfig::load(self.config.as_deref(), &self.overrides)?;
+        let mut config = RunConfig::load_for_trained(self.config.as_deref(), &self.overrides)?;
         config.run.dir.clone_from(&self.out);
         // Longer sequences than it knows would make it look worse than it is. Pairs of tokens must fit.
         if !config.given.contains("train.seq_len") && positions >= 2 {
@@ -116,6 +116,7 @@ impl Args {
         }
         let recompute = config.model.recompute;
         config.model = model::Config { recompute, ..model::Config::of_dims(dims) };
+        config.fit_optimizer();
         Ok(config.with_absolute_paths())
     }
 

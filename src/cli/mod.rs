@@ -5,6 +5,7 @@
 
 mod agreed_model;
 mod answer;
+mod arithmetic;
 mod audit;
 mod bench;
 mod checkpoint;

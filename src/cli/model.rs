@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use super::arithmetic::warn_of_amx;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::config::RunConfig;
@@ -36,6 +37,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let preset = args.preset.iter().map(|name| format!("model.preset={name}"));
     let overrides: Vec<String> = preset.chain(args.overrides.iter().cloned()).collect();
     let config = RunConfig::load(args.config.as_deref(), &overrides)?;
+    warn_of_amx(&config)?;
     let dims = config.model.dims().map_err(|complaints| complaints.join("; "))?;
     out.line(format_args!(
         "preset        {}",

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 
+use super::arithmetic::warn_of_amx;
 use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
@@ -92,6 +93,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let overrides: Vec<String> =
         preset.chain(args.overrides.iter().cloned()).chain(micro).collect();
     let mut config = RunConfig::load(args.config.as_deref(), &overrides)?;
+    warn_of_amx(&config)?;
     config.take_vocab_of_data()?;
     args.fit_to_ranks(&mut config);
     let job = job_from_config(&config)?;

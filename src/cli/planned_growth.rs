@@ -7,6 +7,7 @@ use crate::checkpoint::Manifest;
 use crate::config::RunConfig;
 use crate::model::Dims;
 use crate::model::Growth;
+use crate::optim::Schedule;
 use crate::train::GrowthConfig;
 use crate::train::Parent;
 
@@ -43,10 +44,11 @@ pub fn check_growth(
     if config.optim.is_decaying(done, config.train.steps) {
         return Err(format!(
             "{shown}: a model learns little after a growth if the learning rate falls already, as it does \
-             with optim.schedule={} after step {done} of {}; use --set optim.schedule=wsd, and train.steps \
-             that leave some with the full rate",
+             with optim.schedule={} after step {done} of {}; use {}train.steps that leave some with \
+             the full rate",
             config.optim.schedule.name(),
-            config.train.steps
+            config.train.steps,
+            if config.optim.schedule == Schedule::Wsd { "" } else { "--set optim.schedule=wsd, and " }
         )
         .into());
     }

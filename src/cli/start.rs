@@ -19,6 +19,7 @@ use crate::metrics::RunFolder;
 use crate::model;
 use crate::model::Dims;
 use crate::model::Growth;
+use crate::optim::Schedule;
 use crate::train;
 use crate::train::Parent;
 use crate::train::Plan;
@@ -240,12 +241,18 @@ impl StartArgs {
         let has_preset = RunConfig::given_text(file, &self.overrides, "model", "preset")?.is_some();
         let kind = RunConfig::given_text(file, &self.overrides, "optim", "kind")?;
         let has_other_kind = kind.is_some_and(|kind| kind != other.optim.kind.name());
+        let mut leaves_linear = false;
+        for (section, key) in NEED_CONSTANT_RATE {
+            let is_given = RunConfig::given_text(file, &self.overrides, section, key)?.is_some();
+            leaves_linear |= is_given && other.optim.schedule == Schedule::Linear;
+        }
         let takes = |key: &str| {
             if has_other_kind && OF_OPTIMIZER.contains(&key) {
                 return false;
             }
             // A planned growth is about the model and the steps of the other run.
             let is_own = NOT_FROM_PARENT.contains(&key) || key.starts_with("growth.");
+            let is_own = is_own || key == "optim.schedule" && leaves_linear;
             !(is_own || has_preset && OF_PRESET.contains(&key))
         };
         let mut config = RunConfig::load_over((&name, &other), takes, file, &self.overrides)?;
@@ -261,6 +268,7 @@ impl StartArgs {
             config.model.norm_eps = Some(model::shortest_decimal(now.norm_eps));
         }
         if !now.has_shape_of(&dims) {
+            config.fit_to_grown(&now);
             check_growth(from, (&dims, &now), &config, done)?;
         }
         if steps <= done {
@@ -344,6 +352,11 @@ impl Start {
     /// Whether settings that are not given may follow from the data and the ranks.
     pub fn is_new(&self) -> bool {
         !matches!(self.origin, Origin::Resumed(_))
+    }
+
+    /// Whether the run begins now, with random weights.
+    pub fn is_from_scratch(&self) -> bool {
+        matches!(self.origin, Origin::New)
     }
 
     /// Whether the run has done steps already. Then all its settings are fixed.
@@ -470,6 +483,14 @@ const NOT_FROM_PARENT: [&str; 2] = ["run.dir", "train.stop_after"];
 /// Keys whose values a new run takes from its preset, if it has one, and not from the other run.
 const OF_PRESET: [&str; 6] =
     ["model.width", "model.layers", "model.heads", "model.kv_heads", "model.head_dim", "model.ffn"];
+/// Keys with which a new run chooses its schedule anew, if that of the other run is linear.
+const NEED_CONSTANT_RATE: [(&str, &str); 3] =
+    [("growth", "at_step"), ("growth", "when_flat"), ("optim", "decay_steps")];
 /// Keys whose values are good for one optimizer only.
-const OF_OPTIMIZER: [&str; 4] =
-    ["optim.betas", "optim.lr", "optim.min_lr", "optim.embedding_lr_factor"];
+const OF_OPTIMIZER: [&str; 5] = [
+    "optim.betas",
+    "optim.lr",
+    "optim.min_lr",
+    "optim.embedding_lr_factor",
+    "optim.query_key_lr_factor",
+];

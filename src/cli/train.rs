@@ -7,6 +7,7 @@ use std::time::Instant;
 use std::time::SystemTime;
 use std::time::UNIX_EPOCH;
 
+use super::arithmetic::all_prefer_amx;
 use super::federated_jobs::PrivateText;
 use super::grow::grow_in_place;
 use super::lie::Lie;
@@ -18,7 +19,6 @@ use super::saved_model::check_tokenizer_of;
 use super::start::{Start, StartArgs};
 use super::troubleshooting::TOKENIZER;
 use super::{CommandStatus, Failure, device, error_text, federated, ranks, summary};
-use crate::backend;
 use crate::checkpoint::Attachment;
 use crate::collective;
 use crate::config::RunConfig;
@@ -150,9 +150,14 @@ fn train(
     let folder = RunFolder::new(&start.config.run.dir);
     let (device, place) = ranks::bind(rank, &start.config)?;
     let opening = rank.is_rank_zero().then(|| SlowNotice::new("opening the device and the data"));
-    let opened = ranks::agree(rank, open(args, start, &device, rank.world.size()))?;
+    let kernels = ranks::agree(rank, device::open(&device))?;
+    let mut config = start.config.clone();
+    let takes_amx =
+        all_prefer_amx(rank, kernels.as_ref())? && start.is_from_scratch() && config.take_amx();
+    let opened =
+        ranks::agree(rank, open(args, start, config, kernels.as_ref(), rank.world.size()))?;
     drop(opening);
-    let Opened { mut config, kernels, dataset, mut plan } = opened;
+    let Opened { mut config, dataset, mut plan } = opened;
     let (stop_after, grows_at) = (plan.train.stop_after, config.growth.at_step);
     if (1..stop_after).contains(&grows_at) {
         plan.train.stop_after = grows_at;
@@ -164,6 +169,9 @@ fn train(
     let loader = plan.loader(dataset.clone())?;
     let peak = kernels.peak_flops(plan.precision);
     summary::print_start(&plan, &loader, kernels.as_ref(), &config, out)?;
+    if takes_amx {
+        out.line("profile   chosen for CPUs with AMX; for a run that can move to GPUs or change its micro-batch, set numerics.profile=bf16")?;
+    }
     summary::print_parent(&plan, start, out)?;
     if config.parallel.shards != start.config.parallel.shards {
         let (shards, batch_sequences) = (config.parallel.shards, plan.train.batch_sequences);
@@ -284,7 +292,6 @@ pub fn place_in_memory(plan: &Plan, memory: Vec<u64>) -> Result<Placement, Failu
 struct Opened {
     /// With the values that follow from the data and the ranks.
     config: RunConfig,
-    kernels: Arc<dyn Kernels>,
     dataset: Arc<Dataset>,
     plan: Plan,
 }
@@ -292,11 +299,10 @@ struct Opened {
 fn open(
     args: &Args,
     start: &Start,
-    device: &backend::Config,
+    mut config: RunConfig,
+    kernels: &dyn Kernels,
     ranks: usize,
 ) -> Result<Opened, Failure> {
-    let kernels = device::open(device)?;
-    let mut config = start.config.clone();
     if start.is_new() {
         config.take_vocab_of_data()?;
         config.fit_to_ranks(ranks);
@@ -331,7 +337,7 @@ fn open(
     let plan = Plan::new(&config.parts(), dataset.hash()).map_err(|all| all.join("; "))?;
     let plan = start.with_parent(plan);
     args.start.check_resumed(start, &plan)?;
-    Ok(Opened { config, kernels, dataset, plan })
+    Ok(Opened { config, dataset, plan })
 }
 
 /// Copies are less private than epsilon says.

@@ -2,11 +2,14 @@
 //! The run keeps them in its `config.toml`, so later they no longer depend on anything.
 
 use super::RunConfig;
+use crate::backend::DeviceKind;
 use crate::data;
+use crate::ops::TensorCore;
 use crate::privacy;
 use crate::privacy::DpSgd;
 use crate::shard::can_divide_shards;
 use crate::train;
+use crate::train::Profile;
 
 impl RunConfig {
     /// Gives the model the vocabulary of the prepared data.
@@ -40,6 +43,22 @@ impl RunConfig {
         (self.parallel.shards, self.train.batch_sequences) = (data_ranks, batch);
         self.fit_steps();
         self.fit_optimizer();
+        true
+    }
+
+    /// Takes the profile `tc` with the sums of AMX, if no arithmetic is set. Returns whether it does. A private training keeps the
+    /// profile in which it was measured.
+    pub fn take_amx(&mut self) -> bool {
+        if self.given.iter().any(|key| key.starts_with("numerics.")) || self.privacy.is_on() {
+            return false;
+        }
+        self.numerics = train::Numerics { profile: Profile::Tc, tensor_core: TensorCore::Amx };
+        // No GPU has these sums. So the run stays on CPUs also where it goes on beside GPUs.
+        self.device.kind = DeviceKind::Cpu;
+        // The default of this profile is for GPUs, and needs far more memory.
+        if self.train.micro_batch_sequences == 0 {
+            self.train.micro_batch_sequences = train::DEFAULT_MICRO_BATCH;
+        }
         true
     }
 

@@ -38,6 +38,7 @@ use crate::optim;
 use crate::shard;
 use crate::train;
 use document::Document;
+use open_settings::OF_FIRST_WEIGHTS;
 use open_settings::OpenSettings;
 use open_settings::OptimizerDefaults;
 
@@ -80,10 +81,23 @@ impl RunConfig {
     /// The settings of a new run: the run file at `path`, overlaid by `overrides` (`section.key=value`). What neither has
     /// set are the defaults; those of the optimizer suit the training ([`optim::Config::fitted`]).
     pub fn load(path: Option<&Path>, overrides: &[String]) -> Result<Self, Error> {
+        Self::load_with(path, overrides, OptimizerDefaults::Fitted)
+    }
+
+    /// As [`Self::load`], for a run whose first weights are those of a trained model.
+    pub fn load_for_trained(path: Option<&Path>, overrides: &[String]) -> Result<Self, Error> {
+        Self::load_with(path, overrides, OptimizerDefaults::FittedToTrained)
+    }
+
+    fn load_with(
+        path: Option<&Path>,
+        overrides: &[String],
+        defaults: OptimizerDefaults,
+    ) -> Result<Self, Error> {
         let name = path.map_or("the defaults".to_owned(), |path| path.display().to_string());
         let document = load_document(path, overrides)?;
         let given = document.keys();
-        Self::from_document(&name, document, given, OptimizerDefaults::Fitted)
+        Self::from_document(&name, document, given, defaults)
     }
 
     /// The settings in the text of a file called `name`, overlaid by `overrides`, over defaults that do not depend on the
@@ -105,7 +119,7 @@ impl RunConfig {
         let mut document = load_document(path, overrides)?;
         let given = document.keys();
         document.fill_from(Document::parse(name, &other.to_toml()?)?, takes);
-        Self::from_document(name, document, given, OptimizerDefaults::Fitted)
+        Self::from_document(name, document, given, OptimizerDefaults::FittedToTrained)
     }
 
     /// The text that `section.key` has in the run file at `path` or in `overrides`.
@@ -135,8 +149,12 @@ impl RunConfig {
         }
         config.given = given;
         let of_tokens = config.take_tokens(&document).err();
-        if defaults == OptimizerDefaults::Fitted {
-            config.open.optim_keys = Some(document.keys());
+        if defaults != OptimizerDefaults::Plain {
+            let mut keys = document.keys();
+            if defaults == OptimizerDefaults::FittedToTrained {
+                keys.extend(OF_FIRST_WEIGHTS.map(str::to_owned));
+            }
+            config.open.optim_keys = Some(keys);
             config.fit_optimizer();
         }
         config.fit_min_lr();

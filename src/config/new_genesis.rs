@@ -63,11 +63,13 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
         return;
     }
     let is_open = |key: &str| !given.contains(&format!("optim.{key}"));
-    let mut extent = genesis.train.extent(&dims);
+    let grows_to =
+        genesis.model_sizes().ok().and_then(|sizes| sizes.into_iter().skip(1).next_back());
+    let mut extent = genesis.train.extent(&dims, grows_to);
     let mut optim = genesis.optim.fitted(extent, is_open);
     if optim.kind == InnerOptimizer::Muon && averages_often(genesis) {
-        // They learn nearly as one trainer with all their tokens. But their steps partly cancel in the mean, and their weight
-        // decay does not (docs/results/2026-12-25-clusters.md).
+        // They learn nearly as one trainer with all their tokens. But their steps partly cancel in the mean, so the outer
+        // step is longer. Their weight decay does not cancel (docs/results/2026-12-25-clusters.md).
         let members = genesis.members.len().clamp(1, MEASURED_MEMBERS);
         extent.batch_tokens = extent.batch_tokens.saturating_mul(members as u64);
         // Each member has moments of its own.
@@ -75,10 +77,15 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
         if is_open("weight_decay") {
             optim.weight_decay /= members as f64;
         }
+        let is_whole = genesis.outer.fragments == 1 && genesis.outer.overlap_steps == 0;
+        // A complete file has `betas`, and means what it meant before.
+        if genesis.outer.lr.is_none() && is_open("betas") && is_whole && members > 1 {
+            genesis.outer.lr = Some(OUTER_LR[members - 2]);
+        }
     }
-    if is_open("min_lr") && optim.schedule == Schedule::Wsd {
+    if is_open("min_lr") {
         // Clusters that average their weights need some learning rate until the end (docs/results/2026-12-24-muon.md).
-        optim.min_lr = optim.lr / 4.0;
+        optim.min_lr = optim.lr / if optim.schedule == Schedule::Wsd { 4.0 } else { 10.0 };
     }
     genesis.optim = optim;
 }
@@ -93,6 +100,8 @@ fn averages_often(genesis: &Genesis) -> bool {
 const SHORT_ROUND_STEPS: u64 = 30;
 /// Larger federations get the settings of so many members, because no more were tried.
 const MEASURED_MEMBERS: usize = 8;
+/// For two members and more: the fourth root of their number (docs/results/2026-12-25-recipe.md).
+const OUTER_LR: [f64; MEASURED_MEMBERS - 1] = [1.2, 1.3, 1.4, 1.5, 1.6, 1.6, 1.7];
 /// The rounds of a training whose length nobody has chosen.
 const DEFAULT_ROUNDS: u64 = 1000;
 /// Sparse updates cost 3% of the loss in 400 rounds, and less than 1% in 1,600; those of one bit a weight cost 1%

@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 
 use super::RunConfig;
 use super::document::Document;
+use crate::model::Dims;
+use crate::optim::MAX_FOR_QUERY_KEY_FACTOR;
+use crate::optim::Schedule;
 use crate::optim::best_batch_tokens;
 use crate::train;
 use crate::train::MAX_STEPS;
@@ -24,7 +27,13 @@ pub(super) enum OptimizerDefaults {
     Plain,
     /// Those that suit the training.
     Fitted,
+    /// The same for a model that is trained already. It keeps [`OF_FIRST_WEIGHTS`], also where its run has none.
+    FittedToTrained,
 }
+
+/// Keys that suit a model only if it has had them from its random weights on.
+pub(super) const OF_FIRST_WEIGHTS: [&str; 2] =
+    ["optim.embedding_scale", "optim.query_key_lr_factor"];
 
 impl RunConfig {
     /// Takes `train.tokens`, and a batch that suits them if `document` has none. An error says what is wrong.
@@ -68,14 +77,33 @@ impl RunConfig {
         }
     }
 
+    /// Changes what a run has taken from a smaller model, if it does not suit the larger one, `dims`.
+    pub fn fit_to_grown(&mut self, dims: &Dims) {
+        // New layers need a high learning rate for long.
+        if self.optim.schedule == Schedule::Linear && !self.given.contains("optim.schedule") {
+            self.optim.schedule = Schedule::Wsd;
+        }
+        if dims.block_parameters() > MAX_FOR_QUERY_KEY_FACTOR
+            && !self.given.contains("optim.query_key_lr_factor")
+        {
+            self.optim.query_key_lr_factor = None;
+        }
+    }
+
     /// Gives the optimizer settings that suit the training, where none are set. A private training keeps the plain defaults:
     /// docs/PRIVACY.md has measured those.
-    pub(super) fn fit_optimizer(&mut self) {
+    pub fn fit_optimizer(&mut self) {
         if let (Some(keys), Ok(dims), false) =
             (&self.open.optim_keys, self.model.dims(), self.privacy.is_on())
         {
             let is_open = |key: &str| !keys.contains(&format!("optim.{key}"));
-            self.optim = self.optim.fitted(self.train.extent(&dims), is_open);
+            let grown = self
+                .growth
+                .is_planned()
+                .then(|| self.growth.model(&self.model).and_then(|model| model.dims()));
+            // Sizes that cannot be are refused later.
+            let grows_to = grown.map(|grown| grown.unwrap_or(dims));
+            self.optim = self.optim.fitted(self.train.extent(&dims, grows_to), is_open);
         }
     }
 }
@@ -95,7 +123,6 @@ mod tests {
     use super::*;
     use crate::optim;
     use crate::optim::InnerOptimizer;
-    use crate::optim::Schedule;
 
     /// The settings of a new run.
     fn new_run(sets: &[&str]) -> Result<RunConfig, Error> {
@@ -107,13 +134,50 @@ mod tests {
     fn a_new_run_has_an_optimizer_that_suits_it() {
         let lr = |sets: &[&str]| new_run(sets).unwrap().optim.lr;
         let optim = new_run(&[]).unwrap().optim;
-        assert_eq!((optim.kind, optim.schedule), (InnerOptimizer::Muon, Schedule::Wsd));
+        assert_eq!((optim.kind, optim.schedule), (InnerOptimizer::Muon, Schedule::Linear));
         assert!(lr(&["model.preset=125m"]) < optim.lr);
         assert!(lr(&["train.batch_sequences=64"]) > optim.lr);
         assert_eq!(lr(&["optim.lr=0.01"]), 0.01);
         assert_eq!(new_run(&["optim.betas=[0.9, 0.9]"]).unwrap().optim.kind, InnerOptimizer::AdamW);
         // The noise of a private training was measured with the plain defaults.
         assert_eq!(new_run(&["privacy.noise=1"]).unwrap().optim, optim::Config::default());
+    }
+
+    #[test]
+    fn scales_are_for_new_models_that_they_suit() {
+        let scales = |optim: optim::Config| {
+            (optim.embedding_scale, optim.embedding_lr_factor(), optim.query_key_lr_factor)
+        };
+        for (set, want) in [
+            ("model.preset=nano", (Some(7.0), 1.0, Some(2.0))),
+            ("optim.lr=1e-3", (Some(7.0), 1.0, Some(2.0))),
+            ("optim.kind=adamw", (Some(7.0), 4.0, None)),
+            ("model.tied=true", (None, 2.0, Some(2.0))),
+            ("optim.betas=[0.9, 0.95]", (None, 4.0, None)),
+        ] {
+            assert_eq!(scales(new_run(&[set]).unwrap().optim), want, "{set}");
+        }
+        let large = new_run(&["model.preset=125m", "train.tokens=2e9"]).unwrap();
+        assert_eq!(scales(large.optim.clone()), (Some(10.0), 1.0, None));
+        let to_large = new_run(&["growth.at_step=10", "growth.to_layers=200"]).unwrap();
+        assert_eq!(scales(to_large.optim), (Some(7.0), 1.0, None));
+        let mut grown = new_run(&[]).unwrap();
+        grown.fit_to_grown(&large.model.dims().unwrap());
+        assert_eq!(scales(grown.optim), (Some(7.0), 1.0, None));
+        let imported = RunConfig::load_for_trained(None, &[]).unwrap();
+        assert_eq!(scales(imported.optim), (None, 2.0, None));
+        // Also with another optimizer, for which all its settings are chosen anew.
+        let old = RunConfig::from_text("old", "", &[]).unwrap();
+        let takes = |key: &str| !key.starts_with("optim.");
+        let later = RunConfig::load_over(("old", &old), takes, None, &[]).unwrap();
+        assert_eq!(scales(later.optim), (None, 2.0, None));
+    }
+
+    #[test]
+    fn a_model_that_is_to_grow_keeps_its_learning_rate_until_late() {
+        for sets in [&["growth.at_step=100", "growth.to_layers=8"][..], &["optim.decay_steps=9"]] {
+            assert_eq!(new_run(sets).unwrap().optim.schedule, Schedule::Wsd, "{sets:?}");
+        }
     }
 
     #[test]

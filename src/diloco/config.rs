@@ -18,7 +18,7 @@ pub struct Config {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub optimizer: Option<Optimizer>,
     /// Outer learning rate. Default: as published: 1 for sparse updates and for rounds below 30
-    /// inner steps, else 0.4 to 0.8.
+    /// inner steps, else 0.4 to 0.8. For Muon in such short rounds, `genesis new` writes the fourth root of the number of members.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lr: Option<f64>,
     /// Outer momentum, below 1. Default: 0 for `"sgd"`, else 0.9.

@@ -11,6 +11,7 @@ use super::config::Dims;
 use super::head::HeadParams;
 use super::params::BlockParams;
 use super::params::Params;
+use super::params::is_embedding;
 use super::params::is_norm;
 use crate::ops::Kernels;
 use crate::ops::OpError;
@@ -184,7 +185,7 @@ impl Bucket<Tensor> {
     /// Prepares gradients for a new sum. Clears those that are always added to. Those of matrices
     /// stay, because the first product overwrites them (`matmul::AccumulatorInit::Zero`).
     pub fn start_accumulation(&mut self, kernels: &dyn Kernels) -> Result<(), OpError> {
-        self.as_mut().try_map(|name, x| match is_norm(name) || name == "embedding" {
+        self.as_mut().try_map(|name, x| match is_norm(name) || is_embedding(name) {
             true => elementwise::fill(kernels, x.view_mut(), 0.0),
             false => Ok(()),
         })?;

@@ -90,6 +90,8 @@ pub struct BlockMatrix {
     pub rows: Range<usize>,
     /// Number of columns.
     pub columns: usize,
+    /// Whether it makes queries or keys.
+    pub is_query_or_key: bool,
 }
 
 /// A field of [`BlockParams`] that is no norm.
@@ -117,8 +119,9 @@ impl BlockMatrix {
             (MatrixWeight::FfnOut, &[c], f),
         ] {
             let mut end = 0;
-            for rows in matrices {
-                all.push(Self { weight, rows: end..end + rows, columns });
+            for (i, rows) in matrices.iter().enumerate() {
+                let is_query_or_key = weight == MatrixWeight::Qkv && i < 2;
+                all.push(Self { weight, rows: end..end + rows, columns, is_query_or_key });
                 end += rows;
             }
         }
@@ -238,9 +241,25 @@ impl Params<Tensor> {
     pub fn random(kernels: &dyn Kernels, dims: &Dims, seed: u64) -> Result<Self, OpError> {
         Params::shapes(dims).try_map(|name, shape| {
             let count = shape.iter().product();
-            initial_weight(kernels, dims, seed, name, 0..count, &shape)
+            initial_weight(
+                kernels,
+                dims,
+                Initialization { seed, embedding_scale: 1.0 },
+                name,
+                0..count,
+                &shape,
+            )
         })
     }
+}
+
+/// What the initial weights of a model depend on, beside its sizes.
+#[derive(Clone, Copy, Debug)]
+pub struct Initialization {
+    /// Of the random numbers.
+    pub seed: u64,
+    /// The standard deviation of the embedding is multiplied by this.
+    pub embedding_scale: f64,
 }
 
 /// Elements `range` of the initial weight `name`, as a tensor of `shape`.
@@ -251,7 +270,7 @@ impl Params<Tensor> {
 pub fn initial_weight(
     kernels: &dyn Kernels,
     dims: &Dims,
-    seed: u64,
+    Initialization { seed, embedding_scale }: Initialization,
     name: &str,
     range: Range<usize>,
     shape: &[usize],
@@ -267,6 +286,8 @@ pub fn initial_weight(
         let (purpose, index) = (rng::Purpose::Init, range.start as u64);
         let back = name.ends_with("attn_out") || name.ends_with("ffn_out");
         let std = if back { INIT_STD / (2.0 * dims.layers as f64).sqrt() } else { INIT_STD };
+        let is_table = is_embedding(name) || dims.tied && name == "lm_head";
+        let std = if is_table { std * embedding_scale } else { std };
         rng::fill_normal(rng::Address { seed, purpose, step, index }, std, values);
     }
     let mut tensor = kernels.zeros(DType::F32, shape)?;
@@ -298,6 +319,11 @@ pub fn to_compute_dtype(
 /// Whether the weight `name` is the scale of a norm. These have no weight decay.
 pub fn is_norm(name: &str) -> bool {
     name.ends_with("_norm")
+}
+
+/// Whether the weight `name` is the embedding table.
+pub fn is_embedding(name: &str) -> bool {
+    name == "embedding"
 }
 
 /// Whether the weight `name` is a matrix of a transformer block, or several of them.

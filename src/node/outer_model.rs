@@ -92,7 +92,8 @@ impl OuterModel {
                 let (name, shape) = &shapes[tensor];
                 let (own, others) = rest.split_at_mut(shape.iter().product());
                 let range = 0..own.len();
-                let weight = initial_weight(kernels, dims, plan.seed, name, range, shape);
+                let weight =
+                    initial_weight(kernels, dims, plan.initialization(), name, range, shape);
                 let weight = weight.map_err(train::Error::from)?;
                 let to = ViewMut::from_slice(own, shape);
                 elementwise::copy(kernels, to, weight.view()).map_err(train::Error::from)?;

@@ -15,21 +15,41 @@ pub struct TrainingExtent {
     pub batch_tokens: u64,
     /// Optimizer steps of the whole schedule.
     pub steps: u64,
+    /// Whether the LM head is the embedding table.
+    pub is_tied: bool,
+    /// If the model is to grow during the training: `block_parameters` in the end.
+    pub grows_to: Option<u64>,
 }
 
 impl Config {
     /// These settings, but keys of this table for which `is_open` says so have values that suit a new training of this
     /// extent.
     pub fn fitted(&self, extent: TrainingExtent, is_open: impl Fn(&str) -> bool) -> Self {
-        // Every run keeps `betas` in its run file, but no `kind` if it has AdamW. So such a file means the same as before.
-        let kind = match is_open("kind") && is_open("betas") {
+        // Every run keeps `betas` in its run file, but not the keys that came later. So such a file means the same as before.
+        let is_new_and_open = |key| is_open(key) && is_open("betas");
+        let kind = match is_new_and_open("kind") {
             true if extent.suits_muon() => InnerOptimizer::Muon,
-            _ => self.kind,
+            true => InnerOptimizer::AdamW,
+            false => self.kind,
         };
-        let schedule = if is_open("schedule") { Schedule::Wsd } else { self.schedule };
+        // New layers need a high learning rate for long.
+        let schedule =
+            match (is_open("schedule"), extent.grows_to.is_some() || self.decay_steps > 0) {
+                (true, true) => Schedule::Wsd,
+                (true, false) => Schedule::Linear,
+                (false, _) => self.schedule,
+            };
         let mut fitted = Self { kind, schedule, ..self.clone() };
+        if is_new_and_open("embedding_scale") {
+            fitted.embedding_scale = extent.embedding_scale();
+        }
+        if is_new_and_open("query_key_lr_factor") {
+            let largest = extent.grows_to.unwrap_or(extent.block_parameters);
+            let helps = kind == InnerOptimizer::Muon && largest <= MAX_FOR_QUERY_KEY_FACTOR;
+            fitted.query_key_lr_factor = helps.then_some(2.0);
+        }
         if is_open("lr") {
-            let lr = best_lr(extent.block_parameters as f64, extent.batch_tokens as f64);
+            let lr = best_lr(extent.block_parameters as f64, extent.batch_tokens as f64, schedule);
             fitted.lr = two_digits(match kind {
                 InnerOptimizer::Muon => lr,
                 InnerOptimizer::AdamW => lr / 4.0,
@@ -42,10 +62,13 @@ impl Config {
             fitted.betas[1] = extent.beta2(kind);
         }
         if is_open("min_lr") {
-            fitted.min_lr = if schedule == Schedule::Wsd { 0.0 } else { fitted.lr / 10.0 };
+            let ends_at_zero = matches!(schedule, Schedule::Wsd | Schedule::Linear);
+            fitted.min_lr = if ends_at_zero { 0.0 } else { fitted.lr / 10.0 };
         }
         if is_open("warmup_steps") {
-            fitted.warmup_steps = (extent.steps / 10).min(MAX_WARMUP);
+            // Muon's steps have their length from the beginning. AdamW must first learn how large gradients are.
+            let part = if kind == InnerOptimizer::Muon { 50 } else { 10 };
+            fitted.warmup_steps = (extent.steps / part).min(MAX_WARMUP);
         }
         fitted
     }
@@ -56,6 +79,12 @@ impl TrainingExtent {
     /// save.
     fn suits_muon(&self) -> bool {
         self.batch_tokens >= 10 * self.width as u64
+    }
+
+    /// Half of the factor of the first Transformer (Vaswani et al. 2017, section 3.4), and no more than was tried
+    /// (docs/results/2026-12-25-recipe.md). A tied table would make the logits as much larger.
+    fn embedding_scale(&self) -> Option<f64> {
+        (!self.is_tied).then(|| ((self.width as f64).sqrt() / 2.0).round().clamp(1.0, 10.0))
     }
 
     /// The decay rate with which second moments remember the same number of tokens, whatever the batch (Marek et al. 2025,
@@ -84,10 +113,12 @@ pub fn best_batch_tokens(tokens: f64) -> f64 {
 ///
 /// The number of steps hardly matters. From 76 million weights on, the rates are those of the trainings that Li et al. have
 /// published (AdamW; Muon's steps are as long). Below, they are ours (docs/results/2026-12-24-learning-rate.md).
-fn best_lr(block_parameters: f64, batch_tokens: f64) -> f64 {
+fn best_lr(block_parameters: f64, batch_tokens: f64, schedule: Schedule) -> f64 {
     let parameters = block_parameters.max(1.0);
     let of_large = 17.4 * libm::pow(parameters, -0.665);
-    let of_small = 0.0277 * libm::pow(parameters, -0.31);
+    // Ours were found with `wsd`, whose mean rate is higher.
+    let of_small =
+        if schedule == Schedule::Linear { 0.033 } else { 0.0277 } * libm::pow(parameters, -0.31);
     of_large.min(of_small) * libm::pow(batch_tokens.max(1.0), 0.314)
 }
 
@@ -98,5 +129,8 @@ fn two_digits(x: f64) -> f64 {
 
 /// As with the usual decay rate of 0.95, which remembers 20 steps, in large trainings with half a million tokens a step.
 const REMEMBERED_TOKENS: u64 = 20 << 19;
+/// Weights in the blocks of the largest model that was tried with longer steps of queries and keys. In long trainings of large
+/// models, Muon's attention logits can grow too much as it is (Kimi Team 2025, arXiv:2507.20534).
+pub const MAX_FOR_QUERY_KEY_FACTOR: u64 = 10_000_000;
 /// Longer warm-ups bring nothing.
 const MAX_WARMUP: u64 = 1000;

@@ -9,6 +9,7 @@ mod schedule;
 pub use adamw::AdamWStep;
 pub use clip::GradNorm;
 pub use clip::clip_scale;
+pub use defaults::MAX_FOR_QUERY_KEY_FACTOR;
 pub use defaults::TrainingExtent;
 pub use defaults::best_batch_tokens;
 pub use muon::MuonStep;
@@ -20,6 +21,8 @@ pub use schedule::new_layer_factor;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::Serialize;
+
+use crate::model::BlockMatrix;
 
 /// `[optim]`: the optimizer and its learning rate.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -35,9 +38,18 @@ pub struct Config {
     #[schemars(extend("default" = null))]
     pub lr: f64,
     /// The learning rate of embedding, LM head and norms, as a multiple of that of the matrices of the
-    /// blocks. Default: 2 with `kind = "muon"`; with AdamW 4 if `lr` is not set either, else 1.
+    /// blocks. Default: with Muon 1, or 2 if the embedding is not scaled; with AdamW 4 if `lr` is not set either, else 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub embedding_lr_factor: Option<f64>,
+    /// The embedding begins so many times as large as other weights, and its steps are so many times as long. Default: half the
+    /// root of `model.width`, at most 10; none for tied and imported models, private trainings, in scenario files, and where
+    /// `betas` is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub embedding_scale: Option<f64>,
+    /// With Muon, the steps of the matrices of queries and keys are so many times as long as those of the others. Default: 2 for
+    /// new models up to the size of `tiny`; else 1, also in scenario files, and where `betas` is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub query_key_lr_factor: Option<f64>,
     /// Decay rates of AdamW's first and second moments, each below 1. Default: 0.9, and 0.95 to 0.999, the more the fewer
     /// tokens a step has (docs/MUON.md); `[0.9, 0.95]` for private trainings and in scenario files.
     #[schemars(extend("default" = null))]
@@ -48,16 +60,16 @@ pub struct Config {
     pub weight_decay: f64,
     /// Maximum global norm of the gradients. Larger gradients are scaled down. 0: no clipping.
     pub clip: f64,
-    /// How the learning rate changes after the warm-up. Default: `"wsd"`; `"cosine"` for private trainings and in scenario
-    /// files.
+    /// How the learning rate changes after the warm-up. Default: `"linear"`; `"wsd"` if the model is to grow or `decay_steps` is
+    /// set; `"cosine"` for private trainings and in scenario files.
     #[schemars(extend("default" = null))]
     pub schedule: Schedule,
-    /// Number of steps with linear warm-up. Default: a tenth of all steps, at most 1000; 50 for private trainings and in
-    /// scenario files.
+    /// Number of steps with linear warm-up. Default: a fiftieth of all steps with Muon, a tenth with AdamW, at most 1000; 50
+    /// for private trainings and in scenario files.
     #[schemars(extend("default" = null))]
     pub warmup_steps: u64,
-    /// Learning rate at the end of `cosine` and `wsd`; at most `lr`. Default: 0 for `wsd`, a quarter of `lr` in a federation, a
-    /// tenth of it for `cosine`; 6e-5 for private trainings and in scenario files.
+    /// Learning rate at the end of the schedule; at most `lr`. Default: 0, but a tenth of `lr` for `cosine`. In a federation a
+    /// tenth, and a quarter for `wsd`. 6e-5 for private trainings and in scenario files.
     #[schemars(extend("default" = null))]
     pub min_lr: f64,
     /// Number of steps at the end of `wsd` in which the learning rate decreases; 0: a fifth of all
@@ -98,6 +110,8 @@ impl Default for Config {
             kind: InnerOptimizer::AdamW,
             lr: 6e-4,
             embedding_lr_factor: None,
+            embedding_scale: None,
+            query_key_lr_factor: None,
             betas: [0.9, 0.95],
             eps: 1e-8,
             weight_decay: 0.1,
@@ -115,8 +129,22 @@ impl Config {
     pub fn embedding_lr_factor(&self) -> f64 {
         self.embedding_lr_factor.unwrap_or(match self.kind {
             InnerOptimizer::AdamW => 1.0,
+            InnerOptimizer::Muon if self.embedding_scale() != 1.0 => 1.0,
             InnerOptimizer::Muon => 2.0,
         })
+    }
+
+    /// How many times as large as other weights the embedding begins and moves.
+    ///
+    /// The model then learns as if it multiplied its embedding by this, so that the first blocks do not drown out which token it
+    /// has read (Takase et al. 2023, arXiv:2312.16903, "Scaled Embed"). But its weights remain those of a plain Llama.
+    pub fn embedding_scale(&self) -> f64 {
+        self.embedding_scale.unwrap_or(1.0)
+    }
+
+    /// The length of Muon's steps of `matrix`, as a multiple of the usual one.
+    pub fn lr_factor_of(&self, matrix: &BlockMatrix) -> f64 {
+        self.query_key_lr_factor.filter(|_| matrix.is_query_or_key).unwrap_or(1.0)
     }
 
     /// All errors in this table for a run of `steps` steps, each as `key: why`.
@@ -130,11 +158,17 @@ impl Config {
         let positive = |x: f64| x.is_finite() && x > 0.0;
         let not_negative = |x: f64| x.is_finite() && x >= 0.0;
         check(positive(self.lr), format!("optim.lr: {} is not a positive number", self.lr));
-        let factor = self.embedding_lr_factor();
-        check(
-            positive(factor),
-            format!("optim.embedding_lr_factor: {factor} is not a positive number"),
-        );
+        for (key, factor) in [
+            ("embedding_lr_factor", self.embedding_lr_factor),
+            ("embedding_scale", self.embedding_scale),
+            ("query_key_lr_factor", self.query_key_lr_factor),
+        ] {
+            let factor = factor.unwrap_or(1.0);
+            check(
+                positive(factor) && factor <= MAX_FACTOR,
+                format!("optim.{key}: {factor} is not a positive number up to {MAX_FACTOR}"),
+            );
+        }
         check(
             not_negative(self.min_lr) && self.min_lr <= self.lr,
             format!("optim.min_lr: {} is not between 0 and optim.lr = {}", self.min_lr, self.lr),
@@ -152,6 +186,13 @@ impl Config {
             self.decay_steps <= steps,
             format!("optim.decay_steps: {} is more than the {steps} steps", self.decay_steps),
         );
+        check(
+            self.decay_steps == 0 || self.schedule != Schedule::Linear,
+            "optim.decay_steps: a linear schedule falls in all steps; set it to 0, or optim.schedule = \"wsd\"".to_owned(),
+        );
         wrong
     }
 }
+
+/// Larger factors of the learning rate are typing errors.
+const MAX_FACTOR: f64 = 1e6;

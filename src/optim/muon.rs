@@ -149,7 +149,7 @@ impl Orthogonalizer {
 
     /// Replaces `matrix` (f32), which has the norm `norm`, by the nearest orthogonal one, roughly: its singular values
     /// become about 1. Then all elements are multiplied by `0.2 * sqrt(longer side)`, which makes their mean square that
-    /// of AdamW's steps.
+    /// of AdamW's steps, and by `lr_factor`.
     ///
     /// # Panics
     /// If `matrix` has none of the shapes that [`Self::new`] was given.
@@ -158,6 +158,7 @@ impl Orthogonalizer {
         kernels: &dyn Kernels,
         mut matrix: ViewMut<'_>,
         norm: f64,
+        lr_factor: f64,
     ) -> Result<(), OpError> {
         let (precision, shape) = (self.precision, matrix.shape());
         let [rows, columns] = [shape[0], shape[1]];
@@ -174,7 +175,7 @@ impl Orthogonalizer {
         }
         // `compute` reads it once before it is written. An audit compares all that is read.
         elementwise::fill(kernels, factor.factor.f32.view_mut(), 0.0)?;
-        let length = STEP_LENGTH * (rows.max(columns) as f64).sqrt();
+        let length = STEP_LENGTH * (rows.max(columns) as f64).sqrt() * lr_factor;
         for iteration in 0..ITERATIONS {
             // The first iterate is the matrix divided by its norm, and the last one has the length of a step.
             let before = if iteration == 0 { 1.0 / (norm + NORM_EPS) } else { 1.0 };

@@ -16,6 +16,8 @@ pub enum Schedule {
     Cosine,
     /// Constant at `lr`, then linear to `min_lr` (Hu et al. 2024, arXiv:2404.06395, section 4).
     Wsd,
+    /// A straight line from `lr` to `min_lr` (Bergsma et al. 2025, arXiv:2502.15938).
+    Linear,
     /// Always `lr`.
     Constant,
 }
@@ -26,6 +28,7 @@ impl Schedule {
         match self {
             Self::Cosine => "cosine",
             Self::Wsd => "wsd",
+            Self::Linear => "linear",
             Self::Constant => "constant",
         }
     }
@@ -47,7 +50,7 @@ impl Config {
                 let half = 0.5 * (1.0 + libm::cos(std::f64::consts::PI * done));
                 self.min_lr + (self.lr - self.min_lr) * half
             }
-            Schedule::Wsd => {
+            Schedule::Wsd | Schedule::Linear => {
                 let (start, decay) = (self.constant_steps(steps).end, self.steps_of_decay(steps));
                 if step < start || decay == 0 {
                     return self.lr;
@@ -58,25 +61,29 @@ impl Config {
         }
     }
 
-    /// Those of `steps` steps that have the learning rate `lr`, from 0. A cosine has none.
+    /// Those of `steps` steps that have the learning rate `lr`, from 0. A cosine and a line have none.
     pub fn constant_steps(&self, steps: u64) -> Range<u64> {
         let end = match self.schedule {
             Schedule::Constant => steps,
-            Schedule::Cosine => 0,
+            Schedule::Cosine | Schedule::Linear => 0,
             Schedule::Wsd => steps.saturating_sub(self.steps_of_decay(steps)),
         };
         self.warmup_steps..end.max(self.warmup_steps)
     }
 
-    /// Length of the decay of `wsd`.
+    /// Length of the decay of `wsd` or `linear`.
     fn steps_of_decay(&self, steps: u64) -> u64 {
-        if self.decay_steps > 0 { self.decay_steps } else { steps / 5 }
+        match (self.schedule, self.decay_steps) {
+            (Schedule::Linear, _) => steps.saturating_sub(self.warmup_steps),
+            (_, 0) => steps / 5,
+            (_, given) => given,
+        }
     }
 
     /// Whether the learning rate falls after `step` of `steps`, or has fallen before.
     pub fn is_decaying(&self, step: u64, steps: u64) -> bool {
         step >= self.warmup_steps && self.learning_rate(step, steps) < self.lr
-            || self.schedule == Schedule::Cosine
+            || matches!(self.schedule, Schedule::Cosine | Schedule::Linear)
     }
 }
 
@@ -97,7 +104,7 @@ mod tests {
 
     #[test]
     fn warm_up_ends_at_the_peak() {
-        for schedule in [Schedule::Cosine, Schedule::Wsd, Schedule::Constant] {
+        for schedule in [Schedule::Cosine, Schedule::Wsd, Schedule::Linear, Schedule::Constant] {
             assert_eq!(config(schedule).learning_rate(0, 100), 0.1);
             assert_eq!(config(schedule).learning_rate(9, 100), 1.0);
             assert_eq!(config(schedule).learning_rate(10, 100), 1.0);
@@ -110,12 +117,14 @@ mod tests {
         assert!((config(Schedule::Cosine).learning_rate(100, 100) - 0.1).abs() < 1e-12);
         assert_eq!(config(Schedule::Wsd).learning_rate(79, 100), 1.0);
         assert!((config(Schedule::Wsd).learning_rate(90, 100) - 0.55).abs() < 1e-12);
+        assert!((config(Schedule::Linear).learning_rate(40, 100) - 0.7).abs() < 1e-12);
+        assert!((config(Schedule::Linear).learning_rate(100, 100) - 0.1).abs() < 1e-12);
         assert_eq!(config(Schedule::Constant).learning_rate(1_000, 100), 1.0);
     }
 
     #[test]
     fn no_schedule_divides_by_zero() {
-        for schedule in [Schedule::Cosine, Schedule::Wsd, Schedule::Constant] {
+        for schedule in [Schedule::Cosine, Schedule::Wsd, Schedule::Linear, Schedule::Constant] {
             let config = Config { warmup_steps: 0, decay_steps: 0, ..config(schedule) };
             for step in 0..3 {
                 assert!(config.learning_rate(step, 1).is_finite());

@@ -146,7 +146,7 @@ impl<'a> Curve<'a> {
         let is_over = self.setting("train.steps").parse() == Ok(last.step);
         let highest = self.steps.steps.iter().map(|(step, _)| step.lr).fold(0.0, f64::max);
         (is_over && !self.losses.is_empty() && last.lr > 0.5 * highest).then(|| {
-            "The learning rate was still high in the end. With optim.schedule = \"wsd\" it falls in the last steps, and \
+            "The learning rate was still high in the end. With optim.schedule = \"linear\" or \"wsd\" it falls, and \
              the loss with it."
                 .to_owned()
         })

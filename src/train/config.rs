@@ -32,7 +32,9 @@ impl Default for Run {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Numerics {
-    /// What matrix products round to, and how they sum.
+    /// What matrix products round to, and how they sum. If this table is empty and all ranks are CPUs with AMX, `neuroshard train`
+    /// begins a new model with `"tc"` and the tensor core `"amx"`. The variable NEUROSHARD_ARITHMETIC (`amx` or `bf16`) decides that
+    /// for any CPU.
     pub profile: Profile,
     /// Whose tensor-core sums the `tc` profile means. Other profiles do not look at it.
     pub tensor_core: TensorCore,
@@ -125,13 +127,15 @@ pub struct Config {
 }
 
 impl Config {
-    /// What the settings of an optimizer should depend on, for the training of a model `dims`.
-    pub fn extent(&self, dims: &Dims) -> TrainingExtent {
+    /// What the settings of an optimizer should depend on, for the training of a model `dims` that perhaps `grows_to` another one.
+    pub fn extent(&self, dims: &Dims, grows_to: Option<Dims>) -> TrainingExtent {
         TrainingExtent {
             width: dims.width,
             block_parameters: dims.block_parameters(),
             batch_tokens: (self.batch_sequences as u64).saturating_mul(self.seq_len as u64),
             steps: self.steps,
+            is_tied: dims.tied,
+            grows_to: grows_to.map(|dims| dims.block_parameters()),
         }
     }
 

@@ -150,6 +150,9 @@ impl GrowthConfig {
 fn or_wsd(optim: &optim::Config) -> &'static str {
     match optim.schedule {
         Schedule::Wsd => "",
+        Schedule::Linear => {
+            " with optim.schedule = \"wsd\"; a run that has begun goes on so with `train NEW --from RUN`"
+        }
         _ => ", or set optim.schedule = \"wsd\"",
     }
 }

@@ -34,6 +34,7 @@ pub(super) struct MuonMemory {
     orthogonalizer: Orthogonalizer,
     /// The matrices of a block, each with the data rank that makes it orthogonal.
     matrices: Vec<(BlockMatrix, usize)>,
+    config: optim::Config,
     /// What the weights of a block are moved by, whole. Those of norms stay 0.
     directions: Option<Bucket<Tensor>>,
 }
@@ -51,7 +52,7 @@ impl MuonMemory {
         let matrices = shard::matrix_owners(&plan.dims, data_ranks);
         let shapes: Vec<_> = matrices.iter().map(|(matrix, _)| matrix.shape()).collect();
         let orthogonalizer = Orthogonalizer::new(kernels, plan.precision, &shapes)?;
-        Ok(Some(Self { orthogonalizer, matrices, directions: None }))
+        Ok(Some(Self { orthogonalizer, matrices, config: plan.optim.clone(), directions: None }))
     }
 
     /// Memory for the directions of the block with the weights `shapes`.
@@ -90,7 +91,12 @@ impl MuonMemory {
         for ((matrix, _), norm) in mine.into_iter().zip(norms) {
             let view =
                 matrix.weight.select(directions.as_mut()).view_mut().rows(matrix.rows.clone());
-            self.orthogonalizer.orthogonalize(kernels, view, norm)?;
+            self.orthogonalizer.orthogonalize(
+                kernels,
+                view,
+                norm,
+                self.config.lr_factor_of(matrix),
+            )?;
         }
         for (matrix, _) in others {
             let view =

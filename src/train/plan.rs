@@ -131,6 +131,11 @@ impl Plan {
         self
     }
 
+    /// How its weights begin, if it has no parent.
+    pub fn initialization(&self) -> model::Initialization {
+        model::Initialization { seed: self.seed, embedding_scale: self.optim.embedding_scale() }
+    }
+
     /// The training sequences of `dataset`, in the order of this plan.
     pub fn loader(&self, dataset: Arc<Dataset>) -> Result<Loader, DataError> {
         let Config { seq_len, batch_sequences, .. } = self.train;
@@ -260,7 +265,7 @@ const MAX_PARAMETERS: u128 = 1 << 44;
 /// Longer sequences and larger batches are typing errors.
 const MAX_EXTENT: usize = 1 << 20;
 /// Sequences at once where the run file does not say.
-const DEFAULT_MICRO_BATCH: usize = 4;
+pub const DEFAULT_MICRO_BATCH: usize = 4;
 /// In the tc profile as many sequences at once as make this many tokens, if that is more: it is part
 /// of the job there, so it suits the device that such a job is for.
 const TC_MICRO_BATCH_TOKENS: usize = 16_384;

@@ -148,7 +148,9 @@ impl State {
             let range = division.weights(shape.iter().product());
             let held = held_shape(&shape, &range);
             match fill {
-                Fill::Random => initial_weight(kernels, dims, plan.seed, name, range, &held),
+                Fill::Random => {
+                    initial_weight(kernels, dims, plan.initialization(), name, range, &held)
+                }
                 Fill::Zeros => kernels.zeros(DType::F32, &held),
             }
         };

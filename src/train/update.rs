@@ -12,6 +12,7 @@ use super::state::{Rounding, State, slice, slice_mut};
 use crate::model::Bucket;
 use crate::model::Growth;
 use crate::model::is_block_matrix;
+use crate::model::is_embedding;
 use crate::ops::Kernels;
 use crate::optim;
 use crate::optim::AdamWStep;
@@ -39,6 +40,7 @@ struct LayerSteps {
     muon: Option<MuonStep>,
     /// Of the matrices of blocks, if they have AdamW.
     matrices: AdamWStep,
+    embedding: AdamWStep,
     /// Of all other weights.
     others: AdamWStep,
 }
@@ -52,10 +54,12 @@ impl WeightSteps {
         let steps = |updates, lr| {
             let adamw = |lr| AdamWStep::new(config, (updates, lr), grad_scale);
             let muon = || MuonStep::new(config, lr, grad_scale);
+            let others = adamw(lr * config.embedding_lr_factor());
             LayerSteps {
                 muon: (config.kind == InnerOptimizer::Muon).then(muon),
                 matrices: adamw(lr),
-                others: adamw(lr * config.embedding_lr_factor()),
+                embedding: others.scaled(config.embedding_scale()),
+                others,
             }
         };
         let growth = plan.growth.zip(plan.parent);
@@ -77,6 +81,7 @@ impl WeightSteps {
         match (is_block_matrix(name), &steps.muon) {
             (true, Some(_)) => None,
             (true, None) => Some(&steps.matrices),
+            (false, _) if is_embedding(name) => Some(&steps.embedding),
             (false, _) => Some(&steps.others),
         }
     }

@@ -49,6 +49,8 @@ fn each_wrong_value_is_named() {
         ("device.threads=999999", &["device.threads"]),
         ("optim.betas=[0.9,1.5]", &["optim.betas"]),
         ("optim.kind=sgd", &["optim.kind", "adamw", "muon"]),
+        ("optim.embedding_scale=-1", &["optim.embedding_scale", "positive"]),
+        ("optim.query_key_lr_factor=nan", &["optim.query_key_lr_factor", "positive"]),
         ("optim.embedding_lr_factor=0", &["optim.embedding_lr_factor", "positive"]),
         ("optim.schedule=linear", &["optim.schedule", "cosine"]),
         ("data.dir=/nonexistent/books", &["/nonexistent/books", "data prepare"]),

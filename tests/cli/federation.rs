@@ -64,7 +64,7 @@ fn rounds_are_as_long_as_the_slowest_member_needs() {
     // What nobody has set suits what somebody has set.
     for (set, kept) in [
         ("optim.min_lr=1e-3", "min_lr = 0.001\n"),
-        ("optim.lr=1e-5", "min_lr = 0.0000025\n"),
+        ("optim.lr=1e-5", "min_lr = 0.000001"),
         ("train.steps=500", "kind = \"sign\"\n"),
         ("train.steps=500", "momentum = 0.5\n"),
         // Each of the two reads 128 x 256 tokens in a step.
@@ -76,8 +76,12 @@ fn rounds_are_as_long_as_the_slowest_member_needs() {
     }
     let (long, short) =
         (new(&[]).1, new(&["--set=outer.inner_steps=10", "--set=codec.kind=sign"]).1);
-    assert!(long.contains("weight_decay = 0.1\n") && long.contains("\nlr = 0.004\n"), "{long}");
-    assert!(short.contains("weight_decay = 0.05\n") && short.contains("\nlr = 0.005\n"), "{short}");
+    assert!(long.contains("weight_decay = 0.1\n") && long.contains("\nlr = 0.0048\n"), "{long}");
+    assert!(
+        short.contains("weight_decay = 0.05\n") && short.contains("\nlr = 0.0059\n"),
+        "{short}"
+    );
+    assert!(short.contains("\nlr = 1.2\n") && !long.contains("\nlr = 1.2\n"), "{short}");
     // The batch of one member decides, not that of both.
     let large =
         ["--set=outer.inner_steps=10", "--set=codec.kind=sign", "--set=train.batch_sequences=256"];

@@ -139,6 +139,24 @@ fn a_run_grows_when_its_loss_is_flat() {
 }
 
 #[test]
+fn a_model_that_grows_leaves_the_linear_schedule() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    run_in(dir, &train_args(&["r"], &["optim.kind=muon"])).ok();
+    for (run, sets, schedule) in [
+        ("longer", &[][..], "linear"),
+        ("short-decay", &["optim.decay_steps=2"], "wsd"),
+        ("at-once", &["model.layers=2"], "wsd"),
+        ("later", &["growth.at_step=8", "growth.to_layers=2"], "wsd"),
+    ] {
+        with_sets(dir, &["train", run, "--from", "r"], &[sets, &["train.steps=12"]].concat()).ok();
+        let config = std::fs::read_to_string(dir.join(run).join("config.toml")).unwrap();
+        assert!(config.contains(&format!("schedule = \"{schedule}\"")), "{run}: {config}");
+        assert!(config.contains("embedding_scale = 2.0"), "{run}: {config}");
+    }
+}
+
+#[test]
 fn a_growth_that_cannot_be_is_refused_before_anything_is_written() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();

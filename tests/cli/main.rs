@@ -1,5 +1,6 @@
 //! Tests the program as users run it: real processes, signals, full disks, damaged files.
 
+mod arithmetic;
 mod audit;
 mod bad_config;
 mod bad_files;

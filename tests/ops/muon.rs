@@ -129,7 +129,7 @@ fn orthogonalize(kernels: &dyn Kernels, matrix: &Matrix, precision: Precision) -
     let mut x = matrix.x.clone();
     for _ in 0..2 {
         x.clone_from(&matrix.x);
-        memory.orthogonalize(kernels, ViewMut::from_slice(&mut x, &shape), norm).unwrap();
+        memory.orthogonalize(kernels, ViewMut::from_slice(&mut x, &shape), norm, 1.0).unwrap();
     }
     x
 }
