@@ -52,7 +52,7 @@ fn each_wrong_value_is_named() {
         ("optim.embedding_scale=-1", &["optim.embedding_scale", "positive"]),
         ("optim.query_key_lr_factor=nan", &["optim.query_key_lr_factor", "positive"]),
         ("optim.embedding_lr_factor=0", &["optim.embedding_lr_factor", "positive"]),
-        ("optim.schedule=linear", &["optim.schedule", "cosine"]),
+        ("optim.schedule=steps", &["optim.schedule", "cosine"]),
         ("data.dir=/nonexistent/books", &["/nonexistent/books", "data prepare"]),
         ("nonsense", &["nonsense", "section.key=value"]),
         ("a.b.c=1", &["a"]),
