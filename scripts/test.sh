@@ -29,7 +29,7 @@ require_cc
 # The tests read these: the seed of the samples, and whether to run the whole sweeps.
 export NEUROSHARD_TEST_SEED=${seed:-$(od -An -N3 -tu4 /dev/urandom | tr -d ' ')}
 [ $kind != full ] || export NEUROSHARD_TEST_FULL=1
-# Known hashes of runs without a profile hold also on CPUs with AMX.
+# Else new runs would take other sums on CPUs with AMX, and miss the hashes that tests expect.
 export NEUROSHARD_ARITHMETIC=bf16
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 echo "the seed of the samples is $NEUROSHARD_TEST_SEED (--seed $NEUROSHARD_TEST_SEED repeats them)"

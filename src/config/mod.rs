@@ -38,7 +38,7 @@ use crate::optim;
 use crate::shard;
 use crate::train;
 use document::Document;
-use open_settings::OF_FIRST_WEIGHTS;
+use open_settings::FROM_SCRATCH_KEYS;
 use open_settings::OpenSettings;
 use open_settings::OptimizerDefaults;
 
@@ -152,7 +152,7 @@ impl RunConfig {
         if defaults != OptimizerDefaults::Plain {
             let mut keys = document.keys();
             if defaults == OptimizerDefaults::FittedToTrained {
-                keys.extend(OF_FIRST_WEIGHTS.map(str::to_owned));
+                keys.extend(FROM_SCRATCH_KEYS.map(str::to_owned));
             }
             config.open.optim_keys = Some(keys);
             config.fit_optimizer();

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use super::RunConfig;
 use super::document::Document;
 use crate::model::Dims;
-use crate::optim::MAX_FOR_QUERY_KEY_FACTOR;
 use crate::optim::Schedule;
 use crate::optim::best_batch_tokens;
+use crate::optim::suits_query_key_lr_factor;
 use crate::train;
 use crate::train::MAX_STEPS;
 
@@ -27,12 +27,12 @@ pub(super) enum OptimizerDefaults {
     Plain,
     /// Those that suit the training.
     Fitted,
-    /// The same for a model that is trained already. It keeps [`OF_FIRST_WEIGHTS`], also where its run has none.
+    /// The same for a model that is trained already. It keeps [`FROM_SCRATCH_KEYS`], also where its run has none.
     FittedToTrained,
 }
 
 /// Keys that suit a model only if it has had them from its random weights on.
-pub(super) const OF_FIRST_WEIGHTS: [&str; 2] =
+pub(super) const FROM_SCRATCH_KEYS: [&str; 2] =
     ["optim.embedding_scale", "optim.query_key_lr_factor"];
 
 impl RunConfig {
@@ -83,7 +83,7 @@ impl RunConfig {
         if self.optim.schedule == Schedule::Linear && !self.given.contains("optim.schedule") {
             self.optim.schedule = Schedule::Wsd;
         }
-        if dims.block_parameters() > MAX_FOR_QUERY_KEY_FACTOR
+        if !suits_query_key_lr_factor(dims.block_parameters())
             && !self.given.contains("optim.query_key_lr_factor")
         {
             self.optim.query_key_lr_factor = None;

@@ -239,16 +239,10 @@ impl Params<Tensor> {
 
     /// Random initial weights; see [`initial_weight`].
     pub fn random(kernels: &dyn Kernels, dims: &Dims, seed: u64) -> Result<Self, OpError> {
+        let unscaled = Initialization { seed, embedding_scale: 1.0 };
         Params::shapes(dims).try_map(|name, shape| {
             let count = shape.iter().product();
-            initial_weight(
-                kernels,
-                dims,
-                Initialization { seed, embedding_scale: 1.0 },
-                name,
-                0..count,
-                &shape,
-            )
+            initial_weight(kernels, dims, unscaled, name, 0..count, &shape)
         })
     }
 }

@@ -45,7 +45,7 @@ impl Config {
         }
         if is_new_and_open("query_key_lr_factor") {
             let largest = extent.grows_to.unwrap_or(extent.block_parameters);
-            let helps = kind == InnerOptimizer::Muon && largest <= MAX_FOR_QUERY_KEY_FACTOR;
+            let helps = kind == InnerOptimizer::Muon && suits_query_key_lr_factor(largest);
             fitted.query_key_lr_factor = helps.then_some(2.0);
         }
         if is_open("lr") {
@@ -109,6 +109,13 @@ pub fn best_batch_tokens(tokens: f64) -> f64 {
     0.58 * libm::pow(tokens, 0.571)
 }
 
+/// Whether a model with so many weights in its blocks is no larger than `tiny`, the largest that was tried with longer steps of
+/// queries and keys. In long trainings of large models, Muon's attention logits can grow too much even without them (Kimi Team
+/// 2025, arXiv:2507.20534).
+pub fn suits_query_key_lr_factor(block_parameters: u64) -> bool {
+    block_parameters <= 10_000_000
+}
+
 /// A good learning rate for the blocks, with Muon.
 ///
 /// The number of steps hardly matters. From 76 million weights on, the rates are those of the trainings that Li et al. have
@@ -129,8 +136,5 @@ fn two_digits(x: f64) -> f64 {
 
 /// As with the usual decay rate of 0.95, which remembers 20 steps, in large trainings with half a million tokens a step.
 const REMEMBERED_TOKENS: u64 = 20 << 19;
-/// Weights in the blocks of the largest model that was tried with longer steps of queries and keys. In long trainings of large
-/// models, Muon's attention logits can grow too much as it is (Kimi Team 2025, arXiv:2507.20534).
-pub const MAX_FOR_QUERY_KEY_FACTOR: u64 = 10_000_000;
 /// Longer warm-ups bring nothing.
 const MAX_WARMUP: u64 = 1000;

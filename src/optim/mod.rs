@@ -9,9 +9,9 @@ mod schedule;
 pub use adamw::AdamWStep;
 pub use clip::GradNorm;
 pub use clip::clip_scale;
-pub use defaults::MAX_FOR_QUERY_KEY_FACTOR;
 pub use defaults::TrainingExtent;
 pub use defaults::best_batch_tokens;
+pub use defaults::suits_query_key_lr_factor;
 pub use muon::MuonStep;
 pub use muon::Orthogonalizer;
 pub use muon::norms;
@@ -21,8 +21,6 @@ pub use schedule::new_layer_factor;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::Serialize;
-
-use crate::model::BlockMatrix;
 
 /// `[optim]`: the optimizer and its learning rate.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -140,11 +138,6 @@ impl Config {
     /// has read (Takase et al. 2023, arXiv:2312.16903, "Scaled Embed"). But its weights remain those of a plain Llama.
     pub fn embedding_scale(&self) -> f64 {
         self.embedding_scale.unwrap_or(1.0)
-    }
-
-    /// The length of Muon's steps of `matrix`, as a multiple of the usual one.
-    pub fn lr_factor_of(&self, matrix: &BlockMatrix) -> f64 {
-        self.query_key_lr_factor.filter(|_| matrix.is_query_or_key).unwrap_or(1.0)
     }
 
     /// All errors in this table for a run of `steps` steps, each as `key: why`.

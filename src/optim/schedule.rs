@@ -61,7 +61,7 @@ impl Config {
         }
     }
 
-    /// Those of `steps` steps that have the learning rate `lr`, from 0. A cosine and a line have none.
+    /// Those of `steps` steps that have the learning rate `lr`, from 0. `cosine` and `linear` have none.
     pub fn constant_steps(&self, steps: u64) -> Range<u64> {
         let end = match self.schedule {
             Schedule::Constant => steps,

@@ -34,7 +34,8 @@ pub(super) struct MuonMemory {
     orthogonalizer: Orthogonalizer,
     /// The matrices of a block, each with the data rank that makes it orthogonal.
     matrices: Vec<(BlockMatrix, usize)>,
-    config: optim::Config,
+    /// `optim.query_key_lr_factor`.
+    query_key_lr_factor: f64,
     /// What the weights of a block are moved by, whole. Those of norms stay 0.
     directions: Option<Bucket<Tensor>>,
 }
@@ -52,7 +53,8 @@ impl MuonMemory {
         let matrices = shard::matrix_owners(&plan.dims, data_ranks);
         let shapes: Vec<_> = matrices.iter().map(|(matrix, _)| matrix.shape()).collect();
         let orthogonalizer = Orthogonalizer::new(kernels, plan.precision, &shapes)?;
-        Ok(Some(Self { orthogonalizer, matrices, config: plan.optim.clone(), directions: None }))
+        let query_key_lr_factor = plan.optim.query_key_lr_factor.unwrap_or(1.0);
+        Ok(Some(Self { orthogonalizer, matrices, query_key_lr_factor, directions: None }))
     }
 
     /// Memory for the directions of the block with the weights `shapes`.
@@ -91,12 +93,8 @@ impl MuonMemory {
         for ((matrix, _), norm) in mine.into_iter().zip(norms) {
             let view =
                 matrix.weight.select(directions.as_mut()).view_mut().rows(matrix.rows.clone());
-            self.orthogonalizer.orthogonalize(
-                kernels,
-                view,
-                norm,
-                self.config.lr_factor_of(matrix),
-            )?;
+            let lr_factor = if matrix.is_query_or_key { self.query_key_lr_factor } else { 1.0 };
+            self.orthogonalizer.orthogonalize(kernels, view, norm, lr_factor)?;
         }
         for (matrix, _) in others {
             let view =

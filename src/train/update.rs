@@ -40,6 +40,7 @@ struct LayerSteps {
     muon: Option<MuonStep>,
     /// Of the matrices of blocks, if they have AdamW.
     matrices: AdamWStep,
+    /// That of `others`, times `optim.embedding_scale`.
     embedding: AdamWStep,
     /// Of all other weights.
     others: AdamWStep,
