@@ -33,8 +33,11 @@ pub fn level() -> Option<SimdLevel> {
             assert_eq!(libc::sigaction(libc::SIGILL, &raw const action, std::ptr::null_mut()), 0);
         }
     });
+    // Attention uses tiles only with vectors of 16 lanes, as all CPUs with AMX have.
+    let best = SimdLevel::best();
+    let vectors = if best.name() == "avx2" { SimdLevel::PORTABLE } else { best };
     // SAFETY: the handler executes the instructions.
-    Some(unsafe { SimdLevel::best().assume_amx() })
+    Some(unsafe { vectors.assume_amx() })
 }
 
 /// Number of tile products so far.

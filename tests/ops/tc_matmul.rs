@@ -35,8 +35,9 @@ const EXTENTS: &[[usize; 3]] = &[
     [35, 100, 103], // sizes without a common factor
 ];
 
-/// Larger than what is packed at a time. Only some outputs are checked.
-const LARGE: &[[usize; 3]] = &[[1100, 130, 70], [70, 1031, 300], [33, 520, 1201]];
+/// Larger than what is packed at a time. Only some outputs are checked. Long rows of even length are packed in other ways than
+/// those of odd length.
+const LARGE: &[[usize; 3]] = &[[1100, 130, 70], [70, 1031, 300], [33, 520, 1201], [34, 1090, 66]];
 
 impl Inputs<bf16> {
     fn naive(&self, core: TensorCore, start: AccumulatorInit, product: usize, at: usize) -> f32 {

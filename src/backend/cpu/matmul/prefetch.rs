@@ -23,10 +23,21 @@ impl Prefetcher {
     /// For `rows` rows of `length` elements from `first` on, `stride` apart. They are spread over `turns` calls of
     /// [`Self::advance`]; what does not fit into these is left out.
     #[inline]
-    pub fn new(first: *const f32, [rows, length]: [usize; 2], stride: usize, turns: usize) -> Self {
-        let at_once = (rows * length.div_ceil(LINE)).div_ceil(turns.max(1)).min(MAX_LINES);
-        let [stride, length] = [stride, length].map(|elements| elements * size_of::<f32>());
+    pub fn new<E>(
+        first: *const E,
+        [rows, length]: [usize; 2],
+        stride: usize,
+        turns: usize,
+    ) -> Self {
+        let [stride, length] = [stride, length].map(|elements| elements * size_of::<E>());
+        let at_once = (rows * length.div_ceil(LINE_BYTES)).div_ceil(turns.max(1)).min(MAX_LINES);
         Self { row: first.addr(), stride, length, done: 0, rows, at_once }
+    }
+
+    /// Prefetches all that is left.
+    #[inline(always)]
+    pub fn finish(self) {
+        Self { at_once: usize::MAX, ..self }.advance();
     }
 
     /// Prefetches the next lines: one *turn*.
@@ -42,7 +53,7 @@ impl Prefetcher {
                 use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
                 _mm_prefetch::<_MM_HINT_T1>(std::ptr::without_provenance(self.row + self.done));
             }
-            self.done += LINE * size_of::<f32>();
+            self.done += LINE_BYTES;
             if self.done >= self.length {
                 (self.row, self.done, self.rows) = (self.row + self.stride, 0, self.rows - 1);
             }
@@ -52,5 +63,6 @@ impl Prefetcher {
 
 /// Words of k that the kernel computes between two turns.
 pub(super) const TURN_WORDS: usize = 16;
+const LINE_BYTES: usize = LINE * size_of::<f32>();
 /// With more lines in a turn, the loads of the kernel wait for them.
 const MAX_LINES: usize = 32;

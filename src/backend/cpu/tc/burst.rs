@@ -4,6 +4,7 @@ use half::bf16;
 
 #[cfg(target_arch = "x86_64")]
 use super::amx;
+use super::encoding::Encoding;
 use super::kernel::Chains;
 use super::kernel::Left;
 use super::kernel::Right;
@@ -27,7 +28,8 @@ impl Burst {
         let width = 2 * level.lanes();
         let number = |i: usize| bf16::from_f32((i * 7919 % 1021) as f32 / 510.5 - 0.999);
         let numbers: Vec<bf16> = (0..DEPTH * width.max(ROWS)).map(number).collect();
-        let of = |rows| Head { data: &numbers, stride: DEPTH, rows, width: DEPTH };
+        let encoding = Encoding::new(core, level);
+        let of = |rows| Head { data: &numbers, stride: DEPTH, rows, width: DEPTH, encoding };
         let mut left = (vec![0.0; ROWS * DEPTH], vec![0; ROWS * DEPTH], vec![0; ROWS]);
         let (data, fields, largest) = (&mut left.0, &mut left.1, &mut left.2);
         of(ROWS).left(level, LeftMut { data, fields, stride: DEPTH, largest });

@@ -24,6 +24,7 @@ use half::bf16;
 
 #[cfg(target_arch = "x86_64")]
 use super::amx;
+use super::encoding::Encoding;
 use super::fma_chains;
 use super::lanes::TensorCoreLanes;
 use super::sum;
@@ -36,7 +37,7 @@ use crate::ops::TensorCore;
 pub(super) struct Left<'a> {
     /// Element `(row, k)` is at `row * stride + k`.
     pub data: &'a [f32],
-    /// The exponent fields, in the same order.
+    /// The exponent fields, in the same order, or what else the [`Encoding`] says.
     pub fields: &'a [u32],
     /// Distance between rows.
     pub stride: usize,
@@ -50,7 +51,7 @@ pub(super) struct Right<'a> {
     /// `(k, 2·LEN)`, bf16 kept as f32.
     pub data: &'a [f32],
     /// `(k, LEN)`: the fields of columns `j` in the lower halves, and of `j + LEN` in the upper
-    /// ones.
+    /// ones. Or what else the [`Encoding`] says.
     pub fields: &'a [u32],
     /// The largest exponent field of the panel.
     pub largest: u32,
@@ -71,14 +72,14 @@ impl Chains<'_> {
     /// Writes to `out`. Its rows have `2·LEN` values and are `stride` apart.
     pub fn run(&self, level: SimdLevel, out: &mut [f32], stride: usize) {
         let chains = self;
-        if self.core.fraction_bits().is_some() {
-            return at_level!(level, run(chains: &Chains<'_>, out: &mut [f32], stride: usize));
+        match Encoding::new(self.core, level) {
+            Encoding::Exponents => {
+                at_level!(level, run(chains: &Chains<'_>, out: &mut [f32], stride: usize))
+            }
+            #[cfg(target_arch = "x86_64")]
+            Encoding::Tiles(_) => amx::chains::run(level, chains, out, stride),
+            Encoding::Empty => fma_chains::run(level, chains, out, stride),
         }
-        #[cfg(target_arch = "x86_64")]
-        if amx::has_tiles(level) {
-            return amx::chains::run(level, chains, out, stride);
-        }
-        fma_chains::run(level, chains, out, stride);
     }
 
     /// Checks the sizes of the factors, of which there is at least one row, and of the output.

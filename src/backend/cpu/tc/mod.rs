@@ -11,6 +11,7 @@
 pub(super) mod amx;
 pub(super) mod attention;
 mod burst;
+mod encoding;
 mod fma_chains;
 mod kernel;
 mod lanes;

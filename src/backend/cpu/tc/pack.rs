@@ -1,76 +1,13 @@
-//! Packs factors for the kernel: widened to f32, together with their exponent fields.
+//! Packs factors for the kernel: widened to f32, together with their [`Encoding`].
 
 use half::bf16;
 
-use super::kernel::NOT_FINITE;
+use super::encoding::Encoding;
 use super::lanes::TensorCoreLanes;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
-use crate::ops::TensorCore;
 use crate::ops::attention::KEY_TILE;
-
-/// Whether the kernel for `core` reads exponent fields.
-pub(super) fn needs_fields(core: TensorCore) -> bool {
-    core.fraction_bits().is_some()
-}
-
-/// Writes the fields of one row of a left factor, each twice in a word. Returns the largest.
-///
-/// # Safety
-/// `V`'s instruction set is available; both slices have `count` elements, a multiple of 16.
-#[inline(always)]
-pub(super) unsafe fn row_fields<V: TensorCoreLanes>(
-    data: *const f32,
-    fields: *mut u32,
-    count: usize,
-) -> u32 {
-    // SAFETY: whole vectors below `count`.
-    unsafe {
-        let mut largest = V::splat_int(0);
-        for i in (0..count).step_by(V::LEN) {
-            let x = V::load(data.add(i));
-            let pairs = V::pack_fields(x, x);
-            V::store_int(pairs, fields.add(i));
-            largest = V::max_pairs(largest, pairs);
-        }
-        largest_of::<V>(largest)
-    }
-}
-
-/// Writes the fields of a panel `(count, 2·LEN)` of a right factor. Returns the largest.
-///
-/// # Safety
-/// `V`'s instruction set is available; `data` has `count * 2·LEN` elements, `fields` half as many.
-#[inline(always)]
-pub(super) unsafe fn panel_fields<V: TensorCoreLanes>(
-    data: *const f32,
-    fields: *mut u32,
-    count: usize,
-) -> u32 {
-    // SAFETY: lines below `count`.
-    unsafe {
-        let mut largest = V::splat_int(0);
-        for k in 0..count {
-            let line = data.add(k * 2 * V::LEN);
-            let pairs = V::pack_fields(V::load(line), V::load(line.add(V::LEN)));
-            V::store_int(pairs, fields.add(k * V::LEN));
-            largest = V::max_pairs(largest, pairs);
-        }
-        largest_of::<V>(largest)
-    }
-}
-
-/// # Safety
-/// `V`'s instruction set is available.
-#[inline(always)]
-unsafe fn largest_of<V: TensorCoreLanes>(pairs: V::Int) -> u32 {
-    let mut words = [0; 16];
-    // SAFETY: the array holds the widest vector.
-    unsafe { V::store_int(pairs, words.as_mut_ptr()) };
-    let largest = words.iter().fold(0, |m: u32, w| m.max(w >> 16).max(w & 0xffff));
-    if largest == 255 { NOT_FINITE } else { largest }
-}
 
 /// Widens `count` numbers. Elements from `count` to `total` become zero.
 ///
@@ -146,6 +83,8 @@ pub(super) struct Head<'a> {
     pub rows: usize,
     /// Elements of a row (D).
     pub width: usize,
+    /// How it is packed.
+    pub encoding: Encoding,
 }
 
 impl<'a> Head<'a> {
@@ -213,7 +152,7 @@ unsafe fn left<V: TensorCoreLanes>(head: Head<'_>, to: LeftMut<'_>) {
         unsafe {
             let source = head.data.as_ptr().wrapping_add(r * head.stride);
             widen::<V>(source, count, data.as_mut_ptr(), to.stride);
-            *largest = row_fields::<V>(data.as_ptr(), fields.as_mut_ptr(), to.stride);
+            *largest = head.encoding.row::<V>(data.as_ptr(), fields.as_mut_ptr(), to.stride);
         }
     }
 }
@@ -227,7 +166,9 @@ unsafe fn left_transposed<V: TensorCoreLanes>(head: Head<'_>, to: LeftMut<'_>) {
     let pieces = stride / KEY_TILE;
     assert!(to.data.len() >= d * stride && to.fields.len() >= d * stride, "rows");
     assert!(head.rows <= stride && to.largest.len() >= pieces * d, "rows");
-    to.data.fill(0.0);
+    if head.rows < stride {
+        to.data.fill(0.0);
+    }
     // SAFETY: the check covers these rows; rows of whole tiles can be written.
     unsafe {
         let extents = (head.rows, d);
@@ -235,7 +176,7 @@ unsafe fn left_transposed<V: TensorCoreLanes>(head: Head<'_>, to: LeftMut<'_>) {
         for (i, largest) in to.largest[..pieces * d].iter_mut().enumerate() {
             let at = i % d * stride + i / d * KEY_TILE;
             let (data, fields) = (to.data.as_ptr().add(at), to.fields.as_mut_ptr().add(at));
-            *largest = row_fields::<V>(data, fields, KEY_TILE);
+            *largest = head.encoding.row::<V>(data, fields, KEY_TILE);
         }
     }
 }
@@ -252,12 +193,14 @@ unsafe fn panel_transposed<V: TensorCoreLanes>(
     let width = 2 * V::LEN;
     let k = data.len() / width;
     assert!(head.rows <= width && head.width <= k && fields.len() >= k * V::LEN, "panel");
-    data.fill(0.0);
+    if (head.rows, head.width) != (width, k) {
+        data.fill(0.0);
+    }
     // SAFETY: the check covers these rows; rows of whole panels can be written.
     unsafe {
         let extents = (head.rows, head.width);
         transpose::<V>(head.data.as_ptr(), head.stride, extents, data.as_mut_ptr(), width);
-        panel_fields::<V>(data.as_ptr(), fields.as_mut_ptr(), k)
+        head.encoding.panel::<V>(data.as_ptr(), fields.as_mut_ptr(), k)
     }
 }
 
@@ -282,6 +225,6 @@ unsafe fn panel<V: TensorCoreLanes>(
             let source = head.data.as_ptr().wrapping_add(r * head.stride + first);
             widen::<V>(source, count, line.as_mut_ptr(), width);
         }
-        panel_fields::<V>(data.as_ptr(), fields.as_mut_ptr(), k)
+        head.encoding.panel::<V>(data.as_ptr(), fields.as_mut_ptr(), k)
     }
 }

@@ -5,6 +5,7 @@ use rayon::prelude::*;
 
 #[cfg(target_arch = "x86_64")]
 use super::amx;
+use super::encoding::Encoding;
 use super::kernel::Chains;
 use super::kernel::Left;
 use super::kernel::Right;
@@ -150,8 +151,10 @@ impl Product<'_> {
             let parts = parts.zip(largest.par_chunks_mut(some)).enumerate();
             parts.for_each(|(i, ((data, fields), largest))| {
                 let (product, row, k) = (self, first + i * some, block * DEPTH);
+                let encoding = Encoding::new(self.core, level);
                 at_level!(level, pack_left(
                     product: &Product<'_>,
+                    encoding: Encoding,
                     row: usize,
                     k: usize,
                     data: &mut [f32],
@@ -231,10 +234,11 @@ unsafe fn multiply_block<V: TensorCoreLanes>(
     // SAFETY: as this function.
     let largest = unsafe {
         pack_panel::<V>(product, (index * width, columns), block * DEPTH, panel.data);
-        match pack::needs_fields(product.core) {
-            true => pack::panel_fields::<V>(panel.data.as_ptr(), panel.fields.as_mut_ptr(), k),
-            false => 0,
-        }
+        Encoding::new(product.core, level).panel::<V>(
+            panel.data.as_ptr(),
+            panel.fields.as_mut_ptr(),
+            k,
+        )
     };
     let at = (block * count + range.start) * DEPTH;
     let left = Left {
@@ -284,6 +288,7 @@ unsafe fn write<V: Lanes>(
 #[inline(always)]
 unsafe fn pack_left<V: TensorCoreLanes>(
     product: &Product<'_>,
+    encoding: Encoding,
     row: usize,
     k: usize,
     data: &mut [f32],
@@ -309,11 +314,9 @@ unsafe fn pack_left<V: TensorCoreLanes>(
                 line[count..padded].fill(0.0);
             }
         }
-        for (r, largest) in
-            largest.iter_mut().enumerate().filter(|_| pack::needs_fields(product.core))
-        {
+        for (r, largest) in largest.iter_mut().enumerate() {
             let (data, fields) = (data.as_ptr().add(r * DEPTH), fields.as_mut_ptr().add(r * DEPTH));
-            *largest = pack::row_fields::<V>(data, fields, padded);
+            *largest = encoding.row::<V>(data, fields, padded);
         }
     }
 }
@@ -358,7 +361,7 @@ unsafe fn pack_panel<V: Lanes>(
 /// # Safety
 /// `V`'s instruction set is available.
 #[inline(always)]
-pub(super) unsafe fn narrow<V: Lanes>(from: &[f32], to: &mut [bf16]) {
+unsafe fn narrow<V: Lanes>(from: &[f32], to: &mut [bf16]) {
     let count = from.len().min(to.len());
     let (from, to) = (from.as_ptr(), to.as_mut_ptr());
     for i in (0..count).step_by(V::LEN) {

@@ -2,11 +2,11 @@
 
 use half::bf16;
 
+use super::encoding::Encoding;
 use super::kernel::Chains;
 use super::kernel::Left;
 use super::kernel::Right;
 use super::lanes::TensorCoreLanes;
-use super::pack;
 use super::sum;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
@@ -82,7 +82,7 @@ unsafe fn multiply<V: TensorCoreLanes>(
     level: SimdLevel,
     core: TensorCore,
 ) -> Vec<f32> {
-    let (k, width) = (factors.k, 2 * V::LEN);
+    let (k, width, encoding) = (factors.k, 2 * V::LEN, Encoding::new(core, level));
     let a: Vec<f32> = factors.a.iter().map(|x| x.to_f32()).collect();
     let mut a_fields = vec![0; a.len()];
     let mut out = factors.start.clone();
@@ -95,9 +95,9 @@ unsafe fn multiply<V: TensorCoreLanes>(
             let mut rows = [0; ROWS];
             for (row, largest) in rows.iter_mut().enumerate() {
                 let fields = a_fields.as_mut_ptr().add(row * k);
-                *largest = pack::row_fields::<V>(a.as_ptr().add(row * k), fields, k);
+                *largest = encoding.row::<V>(a.as_ptr().add(row * k), fields, k);
             }
-            (rows, pack::panel_fields::<V>(b.as_ptr(), b_fields.as_mut_ptr(), k))
+            (rows, encoding.panel::<V>(b.as_ptr(), b_fields.as_mut_ptr(), k))
         };
         let left = Left { data: &a, fields: &a_fields, stride: k, largest: &largest };
         let right = Right { data: &b, fields: &b_fields, largest: panel };

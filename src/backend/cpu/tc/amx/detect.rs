@@ -72,18 +72,23 @@ unsafe fn sums_are_as_defined() -> bool {
     };
     let (left, right): (Vec<f32>, Vec<f32>) =
         (0..SIDE * SIDE).map(|i| (number(i), number(i + SIDE * SIDE))).unzip();
+    let (mut left_words, mut right_words) = ([0; SIDE * SIDE / 2], [0; SIDE * SIDE / 2]);
+    // SAFETY: by this function's contract. The portable vectors need nothing else.
+    let level = unsafe {
+        let level = SimdLevel::PORTABLE.assume_amx();
+        chains::pack_row::<Portable>(level, left.as_ptr(), left_words.as_mut_ptr(), left.len());
+        chains::pack_panel::<Portable>(level, right.as_ptr(), right_words.as_mut_ptr(), SIDE);
+        level
+    };
     let chains = Chains {
         core: TensorCore::Amx,
-        left: Left { data: &left, fields: &[], stride: SIDE, largest: &[0; SIDE] },
-        right: Right { data: &right, fields: &[], largest: 0 },
+        left: Left { data: &left, fields: &left_words, stride: SIDE / 2, largest: &[0; SIDE] },
+        right: Right { data: &right, fields: &right_words, largest: 0 },
         k: SIDE,
         load: true,
     };
     let mut got = [0.5; SIDE * SIDE];
-    // SAFETY: by this function's contract. The portable vectors need nothing else.
-    unsafe {
-        chains::all_rows::<Portable>(SimdLevel::PORTABLE.assume_amx(), &chains, &mut got, SIDE)
-    };
+    chains::run(level, &chains, &mut got, SIDE);
     (0..SIDE).all(|i| {
         let row: Vec<_> = left[i * SIDE..][..SIDE].iter().map(|&x| bf16::from_f32(x)).collect();
         let column: Vec<_> = right[i..].iter().step_by(SIDE).map(|&x| bf16::from_f32(x)).collect();

@@ -4,14 +4,19 @@
 //! two tiles for each 32 elements of k, one after the other. Missing elements are zero. The words of a
 //! tile are pairs of k: `(row, pair)` for the left factor, and `(pair, column)` for the right one.
 
+use std::ops::Range;
+
 use half::bf16;
 use rayon::prelude::*;
 
 use super::registers::TilePair;
+use super::tiles::SIDE;
 use super::tiles::reorder;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::matmul::prefetch::Prefetcher;
+use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::tc::product::Operand;
 
 /// Which factor a matrix is.
@@ -50,11 +55,16 @@ impl<'a> Packed<'a> {
         let strips = (words.len() / (blocks * STRIP_WORDS))
             .min(source.lines.div_ceil(STRIP_LINES) - source.first);
         let words = &mut words[..strips * blocks * STRIP_WORDS];
-        // Some strips at a time: then each row of a matrix with adjacent lines is read in long pieces.
-        let some = strips.div_ceil(TASKS_PER_THREAD * rayon::current_num_threads());
-        words.par_chunks_mut(some * blocks * STRIP_WORDS).enumerate().for_each(|(i, words)| {
-            let source = Source { first: source.first + i * some, ..source };
-            at_level!(level, pack(level: SimdLevel, source: Source<'_>, words: &mut [u32]));
+        let (stored, to) = (&Stored::new(source, strips), &SharedMatrix::new(words, STRIP_WORDS));
+        let tasks = stored.pieces().min(TASKS_PER_THREAD * rayon::current_num_threads());
+        (0..tasks).into_par_iter().with_max_len(1).for_each(|task| {
+            let pieces = task * stored.pieces() / tasks..(task + 1) * stored.pieces() / tasks;
+            at_level!(level, pack(
+                level: SimdLevel,
+                stored: &Stored<'_>,
+                pieces: Range<usize>,
+                to: &SharedMatrix<'_, u32>,
+            ));
         });
         Self { words, blocks, strips }
     }
@@ -76,104 +86,157 @@ pub(super) fn blocks(k: usize) -> usize {
     k.div_ceil(BLOCK).max(1)
 }
 
-/// # Safety
-/// `V`'s instruction set is available.
-#[inline(always)]
-unsafe fn pack<V: Lanes>(level: SimdLevel, source: Source<'_>, words: &mut [u32]) {
-    let blocks = blocks(source.k);
-    let strips = words.len() / (blocks * STRIP_WORDS);
-    for i in 0..strips * blocks {
-        // The order of the source in memory.
-        let (strip, block) = match source.operand.k_stride {
-            1 => (i / blocks, i % blocks),
-            _ => (i % strips, i / strips),
+/// Some strips of a factor, as they are in memory. Each *square* of 32 by 32 elements becomes two tiles. A *piece* is some
+/// squares side by side.
+struct Stored<'a> {
+    data: &'a [bf16],
+    /// Rows and columns.
+    shape: [usize; 2],
+    stride: usize,
+    /// Squares down and across.
+    squares: [usize; 2],
+    /// Whether a row has elements of k.
+    k_is_adjacent: bool,
+    side: Side,
+}
+
+impl<'a> Stored<'a> {
+    fn new(Source { operand, side, lines, k, first }: Source<'a>, strips: usize) -> Self {
+        let first = first * STRIP_LINES;
+        let lines = (lines - first).min(strips * STRIP_LINES);
+        let k_is_adjacent = operand.k_stride == 1;
+        let (shape, stride, squares) = match k_is_adjacent {
+            true => ([lines, k], operand.row_stride, [strips, blocks(k)]),
+            false => ([k, lines], operand.k_stride, [blocks(k), strips]),
         };
-        let words = &mut words[(strip * blocks + block) * STRIP_WORDS..][..STRIP_WORDS];
-        for (half, tile) in words.chunks_exact_mut(STRIP_WORDS / 2).enumerate() {
-            let line = (source.first + strip) * STRIP_LINES + half * TILE_ROWS;
-            // SAFETY: by this function's contract.
-            unsafe { pack_tile::<V>(source, line, block * BLOCK, tile) };
+        let data = operand.data.get(first * operand.row_stride..).unwrap_or_default();
+        assert!(k == 0 || data.len() >= (shape[0] - 1) * stride + shape[1], "size of a factor");
+        Self { data, shape, stride, squares, k_is_adjacent, side }
+    }
+
+    fn pieces(&self) -> usize {
+        self.squares[0] * self.squares[1].div_ceil(PIECE_SQUARES)
+    }
+
+    /// The row and the columns of the squares of a piece. Pieces are numbered in the order of memory.
+    fn piece(&self, piece: usize) -> (usize, Range<usize>) {
+        let across = self.squares[1].div_ceil(PIECE_SQUARES);
+        let first = piece % across * PIECE_SQUARES;
+        (piece / across, first..self.squares[1].min(first + PIECE_SQUARES))
+    }
+
+    /// The address of a square.
+    #[inline(always)]
+    fn square(&self, row: usize, column: usize) -> *const bf16 {
+        self.data.as_ptr().wrapping_add((row * self.stride + column) * SIDE)
+    }
+
+    /// Copies the elements of a square that exist, and makes the others zero.
+    fn copy_square(&self, row: usize, column: usize, to: &mut [bf16]) {
+        to.fill(bf16::ZERO);
+        let columns = self.shape[1].saturating_sub(column * SIDE).min(SIDE);
+        for (row, to) in (row * SIDE..self.shape[0]).zip(to.chunks_exact_mut(SIDE)) {
+            let first = row * self.stride + column * SIDE;
+            to[..columns].copy_from_slice(&self.data[first..first + columns]);
         }
-        reorder(level, words, if source.side == Side::Left { 1 } else { TILE_ROWS });
     }
 }
 
-/// Packs 16 lines from `line` on, and 32 elements from `k` on.
+/// While it packs a piece, the next one is prefetched along its rows. The CPU does not foresee 32 rows at once.
 ///
 /// # Safety
-/// `V`'s instruction set is available.
+/// `V`'s instruction set is available. No other task has these pieces.
 #[inline(always)]
-unsafe fn pack_tile<V: Lanes>(source: Source<'_>, line: usize, k: usize, tile: &mut [u32]) {
-    let Source { operand, side, lines, .. } = source;
-    let (lines, count) =
-        (lines.saturating_sub(line).min(16), source.k.saturating_sub(k).min(BLOCK));
-    if lines == 0 || count == 0 {
-        tile.fill(0);
-        return;
-    }
-    let k_is_adjacent = operand.k_stride == 1;
-    let is_transposed = k_is_adjacent != (side == Side::Left);
-    let mut block = [0u32; STRIP_WORDS / 2];
-    let to = if is_transposed { &mut block[..] } else { &mut *tile };
-    let at = line * operand.row_stride + k * operand.k_stride;
-    let (rows, stride) =
-        if k_is_adjacent { (lines, operand.row_stride) } else { (count, operand.k_stride) };
-    for row in 0..rows {
-        // SAFETY: by this function's contract. The CPU does not foresee so many rows at once.
-        unsafe {
-            V::prefetch(operand.data.as_ptr().wrapping_add(at + (row + BLOCK) * stride).cast())
-        };
-    }
-    if k_is_adjacent {
-        copy_lines(&operand.data[at..], operand.row_stride, (lines, count), to);
-    } else {
-        join_pairs(&operand.data[at..], operand.k_stride, (lines, count), to);
-    }
-    if is_transposed {
-        for row in (0..TILE_ROWS).step_by(V::LEN) {
-            for column in (0..TILE_ROWS).step_by(V::LEN) {
-                // SAFETY: a square of vectors in both tiles; the rest is this function's contract.
-                // Vectors of f32 keep all bits when they are only moved.
-                unsafe {
-                    let from = block.as_ptr().add(row * TILE_ROWS + column).cast();
-                    let to = tile.as_mut_ptr().add(column * TILE_ROWS + row).cast();
-                    V::transpose(from, TILE_ROWS, (V::LEN, V::LEN), to, TILE_ROWS);
+unsafe fn pack<V: Lanes>(
+    level: SimdLevel,
+    stored: &Stored<'_>,
+    pieces: Range<usize>,
+    to: &SharedMatrix<'_, u32>,
+) {
+    let Stored { shape, stride, squares, k_is_adjacent, side, .. } = *stored;
+    let has_words = stored.data.as_ptr().cast::<u32>().is_aligned() && stride.is_multiple_of(2);
+    let (mut edge, mut pairs) = ([0u32; STRIP_WORDS], [0u32; STRIP_WORDS]);
+    for piece in pieces {
+        let ((row, columns), (next_row, next)) = (stored.piece(piece), stored.piece(piece + 1));
+        let first = stored.square(next_row, next.start);
+        let mut next = Prefetcher::new(first, [SIDE, next.len() * SIDE], stride, columns.len());
+        for column in columns {
+            next.advance();
+            let is_whole = (row + 1) * SIDE <= shape[0] && (column + 1) * SIDE <= shape[1];
+            let (from, stride) = if is_whole && has_words {
+                (stored.square(row, column), stride)
+            } else {
+                stored.copy_square(row, column, bytemuck::cast_slice_mut(&mut edge));
+                (edge.as_ptr().cast(), SIDE)
+            };
+            let at =
+                if k_is_adjacent { row * squares[1] + column } else { column * squares[0] + row };
+            // SAFETY: a whole square, which `Stored::new` has checked, and its two tiles; the rest is this function's contract.
+            unsafe {
+                let tiles = to.row(at, 0, STRIP_WORDS);
+                let (to, pairs) = (tiles.as_mut_ptr(), pairs.as_mut_ptr());
+                match (k_is_adjacent, side) {
+                    (true, Side::Left) => copy::<V>(from.cast(), stride / 2, to),
+                    (true, Side::Right) => transpose::<V>(from.cast(), stride / 2, to),
+                    (false, Side::Right) => join_pairs::<V>(from, stride, to),
+                    (false, Side::Left) => {
+                        join_pairs::<V>(from, stride, pairs);
+                        transpose::<V>(pairs, TILE_ROWS, to);
+                    }
                 }
+                reorder(level, tiles, if side == Side::Left { 1 } else { TILE_ROWS });
             }
         }
     }
 }
 
-/// `(line, pair)`: copies `count` elements of each line. Lines are `stride` apart.
+/// Copies two tiles whose rows are `stride` apart. (Vectors of f32 keep all bits when they are only moved.)
+///
+/// # Safety
+/// `V`'s instruction set is available. 32 rows of 16 words can be read, and two tiles written.
 #[inline(always)]
-fn copy_lines(from: &[bf16], stride: usize, (lines, count): (usize, usize), to: &mut [u32]) {
-    for (line, to) in to.chunks_exact_mut(TILE_ROWS).enumerate() {
-        let to: &mut [bf16] = bytemuck::cast_slice_mut(to);
-        if line < lines && count == BLOCK {
-            to.copy_from_slice(&from[line * stride..][..BLOCK]);
-        } else {
-            let count = if line < lines { count } else { 0 };
-            to[..count].copy_from_slice(&from[(line * stride).min(from.len())..][..count]);
-            to[count..].fill(bf16::ZERO);
+unsafe fn copy<V: Lanes>(from: *const u32, stride: usize, to: *mut u32) {
+    for row in 0..SIDE {
+        for i in (0..TILE_ROWS).step_by(V::LEN) {
+            // SAFETY: by this function's contract.
+            unsafe {
+                V::load(from.add(row * stride + i).cast()).store(to.add(row * TILE_ROWS + i).cast())
+            };
         }
     }
 }
 
-/// `(pair, line)`: joins rows 2q and 2q+1 of `count` rows, which have `lines` elements and are `stride`
-/// apart.
+/// As [`copy`], but each tile is transposed.
+///
+/// # Safety
+/// As [`copy`].
 #[inline(always)]
-fn join_pairs(from: &[bf16], stride: usize, (lines, count): (usize, usize), to: &mut [u32]) {
-    for (pair, to) in to.chunks_exact_mut(TILE_ROWS).enumerate() {
-        let row = |i: usize| if i < count { &from[i * stride..][..lines] } else { &[] };
-        let (even, odd) = (row(2 * pair), row(2 * pair + 1));
-        if lines == TILE_ROWS && odd.len() == TILE_ROWS {
-            for ((to, even), odd) in to.iter_mut().zip(even).zip(odd) {
-                *to = u32::from(even.to_bits()) | u32::from(odd.to_bits()) << 16;
+unsafe fn transpose<V: Lanes>(from: *const u32, stride: usize, to: *mut u32) {
+    for row in (0..SIDE).step_by(V::LEN) {
+        for column in (0..TILE_ROWS).step_by(V::LEN) {
+            let at = (row / TILE_ROWS * TILE_ROWS + column) * TILE_ROWS + row % TILE_ROWS;
+            // SAFETY: by this function's contract.
+            unsafe {
+                let (from, to) = (from.add(row * stride + column).cast(), to.add(at).cast());
+                V::transpose(from, stride, (V::LEN, V::LEN), to, TILE_ROWS);
             }
-        } else {
-            let bits = |x: &[bf16], i: usize| x.get(i).map_or(0, |x| u32::from(x.to_bits()));
-            for (i, to) in to.iter_mut().enumerate() {
-                *to = bits(even, i) | bits(odd, i) << 16;
+        }
+    }
+}
+
+/// Two tiles `(pair, column)`: joins rows 2q and 2q+1 of a square.
+///
+/// # Safety
+/// `V`'s instruction set is available. 32 rows of 32 elements can be read, and two tiles written.
+#[inline(always)]
+unsafe fn join_pairs<V: Lanes>(from: *const bf16, stride: usize, to: *mut u32) {
+    for pair in 0..TILE_ROWS {
+        for column in (0..SIDE).step_by(V::LEN) {
+            let at = (column / TILE_ROWS * TILE_ROWS + pair) * TILE_ROWS + column % TILE_ROWS;
+            // SAFETY: by this function's contract.
+            unsafe {
+                let even = from.add(2 * pair * stride + column);
+                V::store_pairs(V::load_bf16(even), V::load_bf16(even.add(stride)), to.add(at));
             }
         }
     }
@@ -187,5 +250,7 @@ pub(super) const STRIP_WORDS: usize = 512;
 const BLOCK: usize = 32;
 /// Rows of a tile, and words in a row.
 const TILE_ROWS: usize = 16;
+/// With the next one, a piece takes a small part of the L2 cache.
+const PIECE_SQUARES: usize = 32;
 /// So all threads end at about the same time.
 const TASKS_PER_THREAD: usize = 4;

@@ -4,9 +4,6 @@
 //! by: a part of a strip stays in the L1 cache, while all those of the left factor are multiplied by it.
 //! The sums of one block are written to the output while the tiles compute the next one.
 
-use std::arch::x86_64::_MM_HINT_T1;
-use std::arch::x86_64::_mm_prefetch;
-
 use rayon::prelude::*;
 
 use super::pack::Packed;
@@ -20,6 +17,7 @@ use crate::backend::cpu::activation::Activation;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::scratch::Scratch;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::split::fence;
@@ -137,6 +135,8 @@ struct Waiting<E> {
     place: Place<E>,
     add: bool,
     streams: bool,
+    /// Rows that are written.
+    done: usize,
 }
 
 /// # Safety
@@ -167,6 +167,11 @@ unsafe fn run_task<V: Lanes, E: Activation>(
                 for piece in 0..pieces {
                     let piece = part(piece, pieces, k.len());
                     let (from, to) = (k.start + piece.start, k.start + piece.end);
+                    // The next piece of the right factor, a part for each strip of the left one.
+                    let words = piece.len() * STRIP_WORDS;
+                    let next = right.tiles(column, from).first.wrapping_add(words);
+                    let mut next = Prefetcher::new(next, [1, words], 0, rows * piece.len());
+                    let at_once = STRIP_LINES.div_ceil(piece.len());
                     for row in task.rows.clone() {
                         let slot = match (task.parts, pieces) {
                             (1, 1) => row % 2,
@@ -179,65 +184,65 @@ unsafe fn run_task<V: Lanes, E: Activation>(
                         } else {
                             tiles.clear();
                         }
-                        // The next piece of the right factor, a part for each strip of the left one.
-                        let next =
-                            right.tiles(column, from).first.wrapping_add(piece.len() * STRIP_WORDS);
-                        let lines = piece.len() * STRIP_WORDS / LINE_WORDS;
-                        for line in part(row - task.rows.start, rows, lines) {
-                            _mm_prefetch::<_MM_HINT_T1>(
-                                next.wrapping_add(line * LINE_WORDS).cast(),
-                            );
+                        let place = (to == blocks).then(|| factors.output((row, column), out));
+                        if let Some(place) = place.filter(|_| !streams) {
+                            place.prefetch();
                         }
                         for block in from..to {
                             tiles.multiply(left.tiles(row, block), right.tiles(column, block));
-                            if let Some(waiting) = &waiting {
-                                waiting.put::<V>(part(block - from, to - from, STRIP_LINES));
+                            next.advance();
+                            if let Some(waiting) = &mut waiting {
+                                waiting.put::<V>(at_once);
                             }
                         }
                         tiles.store(sums, ROW_BYTES);
-                        waiting = if to == blocks {
-                            let place = factors.output((row, column), out);
-                            Some(Waiting { sums, place, add, streams })
-                        } else {
-                            None
-                        };
+                        waiting = place.map(|place| Waiting { sums, place, add, streams, done: 0 });
                     }
                 }
             }
         }
-        if let Some(waiting) = waiting {
-            waiting.put::<V>(0..STRIP_LINES);
+        if let Some(waiting) = &mut waiting {
+            waiting.put::<V>(STRIP_LINES);
         }
     }
     fence(streams);
 }
 
+impl<E> Place<E> {
+    /// Fetches the cache lines. The CPU does not foresee the next row.
+    #[inline(always)]
+    fn prefetch(&self) {
+        Prefetcher::new(self.to, [self.rows, self.columns], self.stride, 1).finish();
+    }
+}
+
 impl<E: Activation> Waiting<E> {
-    /// Writes some rows.
+    /// Writes the next rows, if there are any.
     ///
     /// # Safety
     /// `V`'s instruction set is available, and no other task has this part of the output.
     #[inline(always)]
-    unsafe fn put<V: Lanes>(&self, rows: std::ops::Range<usize>) {
-        let Place { to, stride, rows: last, columns } = self.place;
-        for row in rows.start..rows.end.min(last) {
+    unsafe fn put<V: Lanes>(&mut self, count: usize) {
+        let Place { to, stride, rows, columns } = self.place;
+        let first = self.done;
+        self.done = rows.min(first + count);
+        for row in first..self.done {
             // SAFETY: rows and columns of the place, with this function's contract.
             unsafe {
                 let (from, to) = (self.sums.add(row * STRIP_LINES), to.add(row * stride));
+                if columns == STRIP_LINES {
+                    for i in (0..STRIP_LINES).step_by(V::LEN) {
+                        let (x, to) = (one_nan(V::load(from.add(i))), to.add(i));
+                        let x = if self.add { E::load::<V>(to).add(x) } else { x };
+                        if self.streams { E::put::<V, true>(x, to) } else { E::store(x, to) }
+                    }
+                    continue;
+                }
                 for i in (0..columns).step_by(V::LEN) {
-                    let (mut x, to) = (one_nan(V::load(from.add(i))), to.add(i));
+                    let (x, to) = (one_nan(V::load(from.add(i))), to.add(i));
                     let count = V::LEN.min(columns - i);
-                    if count < V::LEN {
-                        if self.add {
-                            x = E::load_first::<V>(to, count).add(x);
-                        }
-                        E::store_first(x, to, count);
-                        continue;
-                    }
-                    if self.add {
-                        x = E::load::<V>(to).add(x);
-                    }
-                    if self.streams { E::put::<V, true>(x, to) } else { E::store(x, to) }
+                    let x = if self.add { E::load_first::<V>(to, count).add(x) } else { x };
+                    E::store_first(x, to, count);
                 }
             }
         }
@@ -263,8 +268,6 @@ const SUMS: usize = STRIP_LINES * STRIP_LINES;
 const ROW_BYTES: usize = STRIP_LINES * size_of::<f32>();
 /// Blocks of k of a piece: 32 KiB of the right factor, which stay in the L1 cache.
 const DEPTH: usize = 16;
-/// Words in a cache line.
-const LINE_WORDS: usize = 16;
 /// With more blocks, k is divided into parts of half as many.
 const LONG: usize = 64;
 /// Words of the left factor that stay in the L2 cache (1 MiB).

@@ -4,6 +4,7 @@
 //! if each word has two successive elements of one chain ([`reorder`]). That takes half the instructions of `fma_chains`.
 
 use std::arch::x86_64::*;
+use std::mem::transmute;
 
 use super::registers::TilePair;
 use super::registers::TileRegisters;
@@ -114,7 +115,11 @@ impl Tiles {
 #[inline(always)]
 pub(super) fn reorder(level: SimdLevel, words: &mut [u32], distance: usize) {
     #[target_feature(enable = "avx512f,avx512bw")]
-    fn with_vectors(vectors: &mut [__m512i], distance: usize) {
+    fn with_vectors(vectors: &mut [[u32; 16]], distance: usize) {
+        // SAFETY: both have 64 bytes, and all bits are valid.
+        let load = |x: &[u32; 16]| unsafe { transmute::<[u32; 16], __m512i>(*x) };
+        // SAFETY: the same.
+        let words = |x: __m512i| unsafe { transmute::<__m512i, [u32; 16]>(x) };
         if distance == 1 {
             // The bytes 4 5, 0 1, 6 7, 2 3 of every eight.
             let order = _mm512_set4_epi64(
@@ -123,26 +128,25 @@ pub(super) fn reorder(level: SimdLevel, words: &mut [u32], distance: usize) {
                 0x0b0a_0f0e_0908_0d0c,
                 0x0302_0706_0100_0504,
             );
-            return vectors.iter_mut().for_each(|x| *x = _mm512_shuffle_epi8(*x, order));
+            return vectors
+                .iter_mut()
+                .for_each(|x| *x = words(_mm512_shuffle_epi8(load(x), order)));
         }
         for both in vectors.chunks_exact_mut(2 * distance / 16) {
             let (first, second) = both.split_at_mut(distance / 16);
-            for (x, y) in first.iter_mut().zip(second) {
-                let even = _mm512_mask_blend_epi16(UPPER_HALVES, *y, _mm512_slli_epi32::<16>(*x));
-                let odd = _mm512_mask_blend_epi16(UPPER_HALVES, _mm512_srli_epi32::<16>(*y), *x);
-                (*x, *y) = (even, odd);
+            for (first, second) in first.iter_mut().zip(second) {
+                let (x, y) = (load(first), load(second));
+                let even = _mm512_mask_blend_epi16(UPPER_HALVES, y, _mm512_slli_epi32::<16>(x));
+                let odd = _mm512_mask_blend_epi16(UPPER_HALVES, _mm512_srli_epi32::<16>(y), x);
+                (*first, *second) = (words(even), words(odd));
             }
         }
     }
     if !level.has_amx() {
         assert!(has_tiles(level), "a level with tiles");
-        // SAFETY: the level has AVX-512, and all bits are a vector.
-        unsafe {
-            let ([], vectors, []) = words.align_to_mut() else {
-                unreachable!("tiles are whole cache lines")
-            };
-            with_vectors(vectors, distance);
-        }
+        let (vectors, []) = words.as_chunks_mut() else { unreachable!("rows of tiles") };
+        // SAFETY: the level has AVX-512.
+        unsafe { with_vectors(vectors, distance) };
     }
 }
 

@@ -7,6 +7,7 @@
 use half::bf16;
 
 use super::LANE;
+use super::output::HeadRows;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
@@ -14,11 +15,11 @@ use crate::backend::cpu::math;
 use crate::backend::cpu::math::RowSum;
 use crate::backend::cpu::scratch::ScratchArrays;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
+use crate::backend::cpu::tc::encoding::Encoding;
 use crate::backend::cpu::tc::kernel::Chains;
 use crate::backend::cpu::tc::kernel::Left;
 use crate::backend::cpu::tc::kernel::Right;
 use crate::backend::cpu::tc::lanes::TensorCoreLanes;
-use crate::backend::cpu::tc::pack;
 use crate::backend::cpu::tc::pack::Head;
 use crate::backend::cpu::tc::pack::LeftMut;
 use crate::backend::cpu::tc::product::words;
@@ -174,18 +175,10 @@ impl AttentionParams<'_> {
             [p * d, p * w, p * w],            // dq, dk, dv
             [d * width, block_ds, 0],         // dq of a tile, block_ds
         ];
-        let total: usize = sizes.as_flattened().iter().sum();
         let mut arrays = ScratchArrays::default();
-        let mut rest = arrays.split([total]);
-        let mut rest = std::mem::take(&mut rest[0]);
-        let mut next = sizes.into_iter().map(|sizes| {
-            sizes.map(|size| {
-                let (array, tail) = std::mem::take(&mut rest).split_at_mut(size);
-                rest = tail;
-                array
-            })
-        });
-        let mut three = || next.next().unwrap_or_default();
+        let sizes: [usize; 36] = std::array::from_fn(|i| sizes[i / 3][i % 3]);
+        let mut arrays = arrays.split(sizes).into_iter();
+        let mut three = || std::array::from_fn::<_, 3, _>(|_| arrays.next().unwrap_or_default());
         let mut packed = || {
             let [data, fields, largest] = three();
             Packed::new(data, fields, largest)
@@ -201,7 +194,9 @@ impl AttentionParams<'_> {
         let mut tile = Tile { p: probabilities, ds, ds_panel, block_ds, dq: tile_dq };
         let row = e.qkv_width();
         let qkv = &self.qkv[sequence * t * row..][..t * row];
-        let head = |i: usize| Head { data: &qkv[i * d..], stride: row, rows: t, width: d };
+        let encoding = Encoding::new(self.core, level);
+        let head =
+            |i: usize| Head { data: &qkv[i * d..], stride: row, rows: t, width: d, encoding };
         let (k_head, v_head) = (e.heads + kv_head, e.heads + e.kv_heads + kv_head);
         head(k_head).left(level, keys.k.left_mut(z));
         head(v_head).left(level, keys.v.left_mut(z));
@@ -209,6 +204,10 @@ impl AttentionParams<'_> {
         dk.fill(0.0);
         dv.fill(0.0);
         let scale = e.scale();
+        // SAFETY: the columns of its query heads and of its key/value head belong to this group.
+        let rows_of = |head: usize, first: usize, rows: usize| unsafe {
+            HeadRows::new(dqkv, [sequence * t + first, head * d], [rows, d])
+        };
         let group = e.heads / e.kv_heads;
         for i in kv_head * group..(kv_head + 1) * group {
             self.load(sequence, i, head(i), &mut queries);
@@ -222,24 +221,12 @@ impl AttentionParams<'_> {
                     }
                 }
             }
-            for position in 0..t {
-                let at = position / width * width * d + position % width;
-                let dq = dq[at..].iter().step_by(width);
-                // SAFETY: a query head's columns belong to its group.
-                let to = unsafe { dqkv.row(sequence * t + position, i * d, d) };
-                to.iter_mut().zip(dq).for_each(|(to, x)| *to = bf16::from_f32(x * scale));
+            for (first, dq) in (0..t).step_by(width).zip(dq.chunks_exact(d * width)) {
+                rows_of(i, first, width.min(t - first)).write_transposed(level, dq, &[scale; 32]);
             }
         }
-        for position in 0..t {
-            // SAFETY: a key/value head's columns belong to its group.
-            let (to_k, to_v) = unsafe {
-                let row = sequence * t + position;
-                (dqkv.row(row, k_head * d, d), dqkv.row(row, v_head * d, d))
-            };
-            let (dk, dv) = (&dk[position * w..], &dv[position * w..]);
-            to_k.iter_mut().zip(dk).for_each(|(to, x)| *to = bf16::from_f32(x * scale));
-            to_v.iter_mut().zip(dv).for_each(|(to, x)| *to = bf16::from_f32(*x));
-        }
+        rows_of(k_head, 0, t).write(level, dk, w, scale);
+        rows_of(v_head, 0, t).write(level, dv, w, 1.0);
     }
 
     /// Packs query head `head`, `q`.
@@ -250,7 +237,7 @@ impl AttentionParams<'_> {
         let (p, z) = (t.next_multiple_of(KEY_TILE), d.next_multiple_of(self.core.step()));
         let row = e.heads * d;
         let start = sequence * t * row + head * d;
-        let of = |data| Head { data, stride: row, rows: t, width: d };
+        let of = |data| Head { data, stride: row, ..q };
         let (dout, out) = (of(&self.dout[start..]), of(&self.out[start..]));
         let Queries { lse, delta, .. } = queries;
         for (head, blocks, columns) in [
@@ -303,13 +290,13 @@ impl AttentionParams<'_> {
         }
         let lse = &queries.lse[place.query..][..at_once];
         let delta = &queries.delta[place.query..][..at_once];
-        let this = &mut *tile;
+        let (this, encoding) = (&mut *tile, Encoding::new(core, level));
         let largest = at_level!(level, softmax_backward(
             this: &mut Tile<'_>,
             lse: &[f32],
             delta: &[f32],
             place: TilePosition,
-            core: TensorCore,
+            encoding: Encoding,
         ) -> u32);
         let stride = panels * width;
         let sums = [
@@ -353,12 +340,17 @@ unsafe fn deltas<V: Lanes>(dout: Head<'_>, out: Head<'_>, delta: &mut [f32]) {
         // SAFETY: vectors that end at `d` at the latest.
         unsafe {
             let mut sum: RowSum<V> = RowSum::zero();
-            for (i, at) in (0..d).step_by(V::LEN).enumerate() {
-                let count = V::LEN.min(d - at);
-                let x = V::load_bf16_first(x.as_ptr().add(at), count);
-                let y = V::load_bf16_first(y.as_ptr().add(at), count);
-                let partial = sum.at(i % RowSum::<V>::REGISTERS);
-                *partial = x.fma(y, *partial);
+            for first in (0..d).step_by(RowSum::<V>::PARTIALS) {
+                // With a constant number of turns, the partial sums stay in registers.
+                for i in 0..RowSum::<V>::REGISTERS {
+                    let at = first + i * V::LEN;
+                    if at < d {
+                        let count = V::LEN.min(d - at);
+                        let x = V::load_bf16_first(x.as_ptr().add(at), count);
+                        let y = V::load_bf16_first(y.as_ptr().add(at), count);
+                        *sum.at(i) = x.fma(y, *sum.at(i));
+                    }
+                }
             }
             *delta = sum.total();
         }
@@ -377,7 +369,7 @@ unsafe fn softmax_backward<V: TensorCoreLanes>(
     lse: &[f32],
     delta: &[f32],
     place: TilePosition,
-    core: TensorCore,
+    encoding: Encoding,
 ) -> u32 {
     let width = lse.len();
     for lane in (0..width).step_by(V::LEN) {
@@ -409,18 +401,15 @@ unsafe fn softmax_backward<V: TensorCoreLanes>(
             }
         }
     }
-    if !pack::needs_fields(core) {
-        return 0;
-    }
     // SAFETY: rows and lines of the tile.
     unsafe {
         for packed in [&mut tile.p, &mut tile.ds] {
             for (j, largest) in packed.largest.iter_mut().enumerate() {
                 let (data, fields) = (packed.data.as_ptr(), packed.fields.as_mut_ptr());
                 let at = j * width;
-                *largest = pack::row_fields::<V>(data.add(at), fields.add(at), width);
+                *largest = encoding.row::<V>(data.add(at), fields.add(at), width);
             }
         }
-        pack::panel_fields::<V>(tile.ds.data.as_ptr(), tile.ds_panel.as_mut_ptr(), KEY_TILE)
+        encoding.panel::<V>(tile.ds.data.as_ptr(), tile.ds_panel.as_mut_ptr(), KEY_TILE)
     }
 }

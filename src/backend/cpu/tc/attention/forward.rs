@@ -3,16 +3,17 @@
 use half::bf16;
 
 use super::LANE;
+use super::output::HeadRows;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::math;
 use crate::backend::cpu::scratch::ScratchArrays;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
+use crate::backend::cpu::tc::encoding::Encoding;
 use crate::backend::cpu::tc::kernel::Chains;
 use crate::backend::cpu::tc::kernel::Left;
 use crate::backend::cpu::tc::kernel::Right;
 use crate::backend::cpu::tc::lanes::TensorCoreLanes;
-use crate::backend::cpu::tc::pack;
 use crate::backend::cpu::tc::pack::Head;
 use crate::backend::cpu::tc::pack::LeftMut;
 use crate::backend::cpu::tc::product::words;
@@ -88,7 +89,7 @@ impl AttentionParams {
         let group = e.heads / e.kv_heads;
         for head in kv_head * group..(kv_head + 1) * group {
             let queries =
-                Head { data: &qkv[head * d..], stride: e.qkv_width(), rows: e.seq_len, width: d };
+                Head { data: &qkv[head * d..], stride: e.qkv_width(), rows: e.seq_len, ..keys };
             let mut row = 0;
             while row < e.seq_len {
                 // A block ends with a tile of keys: all its queries see the same tiles.
@@ -107,14 +108,14 @@ impl AttentionParams {
                     };
                     Chains { core: self.core, left, right: q, k, load: false }.run(level, s, width);
                     let place = TilePosition { first, tile: at, c: e.log2_scale() };
-                    let (s, s_f, o, core) = (&mut *s, &mut *s_f, &mut *o, self.core);
+                    let (s, s_f, o, encoding) = (&mut *s, &mut *s_f, &mut *o, keys.encoding);
                     let largest = at_level!(level, softmax_tile(
                         s: &mut [f32],
                         s_f: &mut [u32],
                         o: &mut [f32],
                         softmax: &mut Softmax,
                         place: TilePosition,
-                        core: TensorCore,
+                        encoding: Encoding,
                     ) -> u32);
                     let left = Left {
                         data: &value[at..],
@@ -126,22 +127,17 @@ impl AttentionParams {
                     let load = tile > 0;
                     Chains { core: self.core, left, right, k: KEY_TILE, load }.run(level, o, width);
                 }
-                for lane in 0..count {
-                    let token = sequence * e.seq_len + row + lane;
-                    let sum = softmax.sum(lane);
-                    // SAFETY: each head's columns of a row, and each (head, query) of lse, belong to
-                    // one group.
-                    let (out, lse) = unsafe {
-                        let column = head * e.seq_len + row + lane;
-                        (out.row(token, head * d, d), lse.row(sequence, column, 1))
-                    };
-                    let inverse = 1.0 / sum;
-                    for (to, x) in out.iter_mut().zip(o[lane..].iter().step_by(width)) {
-                        *to = bf16::from_f32(x * inverse);
-                    }
-                    let log2_e = std::f32::consts::LOG2_E;
-                    lse[0] = math::log(sum).mul_add(log2_e, softmax.max_c[lane]);
-                }
+                // SAFETY: each head's columns of a row, and each (head, query) of lse, belong to one group.
+                let (out, lse) = unsafe {
+                    let first = [sequence * e.seq_len + row, head * d];
+                    (
+                        HeadRows::new(out, first, [count, d]),
+                        lse.row(sequence, head * e.seq_len + row, count),
+                    )
+                };
+                let inverses =
+                    at_level!(level, finish(softmax: &Softmax, lse: &mut [f32]) -> [f32; 32]);
+                out.write_transposed(level, o, &inverses);
                 row += count;
             }
         }
@@ -160,6 +156,7 @@ impl Softmax {
     }
 
     /// The sum of a lane's probabilities.
+    #[inline(always)]
     fn sum(&self, lane: usize) -> f32 {
         let mut sums = self.sums.map(|sums| sums[lane]);
         for width in [4, 2, 1] {
@@ -171,8 +168,24 @@ impl Softmax {
     }
 }
 
+/// Writes `lse` of the first lanes, and returns the inverses of their sums. At a level, an FMA is one instruction.
+///
+/// # Safety
+/// Always safe: it uses no vectors.
+#[inline(always)]
+#[allow(clippy::extra_unused_type_parameters, reason = "for `at_level!`")]
+unsafe fn finish<V: TensorCoreLanes>(softmax: &Softmax, lse: &mut [f32]) -> [f32; 32] {
+    let mut inverses = [0.0; 32];
+    for (lane, (lse, inverse)) in lse.iter_mut().zip(&mut inverses).enumerate() {
+        let sum = softmax.sum(lane);
+        *inverse = 1.0 / sum;
+        *lse = math::log(sum).mul_add(std::f32::consts::LOG2_E, softmax.max_c[lane]);
+    }
+    inverses
+}
+
 /// Turns scores `(128, 2·LEN)` into rounded probabilities in place, updates the running values and
-/// scales `o`; writes the probabilities' exponent fields and returns the largest.
+/// scales `o`; encodes the probabilities and returns the largest field.
 ///
 /// # Safety
 /// `V`'s instruction set is available; `s` is a tile, `fields` half as many, `o` whole lines.
@@ -183,7 +196,7 @@ unsafe fn softmax_tile<V: TensorCoreLanes>(
     o: &mut [f32],
     softmax: &mut Softmax,
     place: TilePosition,
-    core: TensorCore,
+    encoding: Encoding,
 ) -> u32 {
     let width = 2 * V::LEN;
     let c = place.c;
@@ -232,9 +245,6 @@ unsafe fn softmax_tile<V: TensorCoreLanes>(
             }
         }
     }
-    if !pack::needs_fields(core) {
-        return 0;
-    }
     // SAFETY: as this function.
-    unsafe { pack::panel_fields::<V>(s.as_ptr(), fields.as_mut_ptr(), KEY_TILE) }
+    unsafe { encoding.panel::<V>(s.as_ptr(), fields.as_mut_ptr(), KEY_TILE) }
 }

@@ -6,9 +6,11 @@
 
 mod backward;
 mod forward;
+mod output;
 
 use rayon::prelude::*;
 
+use super::encoding::Encoding;
 use super::pack::Head;
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::attention::each_group;
@@ -40,6 +42,7 @@ pub fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<(), OpE
                 stride: row,
                 rows: e.seq_len,
                 width: e.head_dim,
+                encoding: Encoding::new(core, cpu.level()),
             };
             let keys = head(e.heads + kv_head);
             let values = head(e.heads + e.kv_heads + kv_head);
@@ -87,6 +90,7 @@ pub fn decode(cpu: &Cpu, core: TensorCore, args: Decode<'_>) -> Result<(), OpErr
                 stride: 2 * e.kv_heads * e.head_dim,
                 rows: first_position + e.seq_len,
                 width: e.head_dim,
+                encoding: Encoding::new(core, cpu.level()),
             };
             let heads = (head(kv_head), head(e.kv_heads + kv_head));
             params.group(qkv, heads, (sequence, kv_head), (&out, &lse));
