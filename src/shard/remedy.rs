@@ -7,6 +7,7 @@ use super::memory::TrainingJob;
 use super::placement::{Placement, PlacementInput};
 use super::table::readable;
 use crate::model::ActivationMode;
+use crate::ops::Precision;
 
 /// The error for a job that does not fit its ranks.
 #[derive(Clone, Debug, PartialEq)]
@@ -122,7 +123,12 @@ fn changes(from: &PlacementInput, to: &PlacementInput) -> Vec<String> {
     }
     let micro = to.job.micro_batch_sequences;
     if micro != from.job.micro_batch_sequences {
-        all.push(format!("train.micro_batch_sequences = {micro}"));
+        // In the profile `tc`, it decides the bits.
+        let when = match to.job.precision {
+            Precision::Tc(_) => " (not for a run that has begun)",
+            _ => "",
+        };
+        all.push(format!("train.micro_batch_sequences = {micro}{when}"));
     }
     all
 }

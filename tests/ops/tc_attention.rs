@@ -299,6 +299,8 @@ fn numbers_that_are_none_show() {
             let what = format!("NaN in head {head}, {name}");
             assert!(results.out[inputs.out_at(0, 140, 0)].iter().any(|x| x.is_nan()), "{what}");
             assert!(results.dqkv.iter().any(|x| x.is_nan()), "{what}");
+            let mut nans = results.out.iter().chain(&results.dqkv).filter(|x| x.is_nan());
+            assert!(nans.all(|x| x.to_bits() == 0x7fff_0000), "{what}: NaN has one value");
         });
     }
 }

@@ -35,6 +35,7 @@ impl Prefetcher {
     }
 
     /// Prefetches all that is left.
+    #[cfg(target_arch = "x86_64")]
     #[inline(always)]
     pub fn finish(self) {
         Self { at_once: usize::MAX, ..self }.advance();

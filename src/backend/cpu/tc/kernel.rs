@@ -32,12 +32,12 @@ use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
 use crate::ops::TensorCore;
 
-/// Rows of a left factor: bf16 numbers kept as f32, and their exponent fields, twice in each word.
+/// Rows of a left factor: bf16 numbers kept as f32, and their [`Encoding`].
 #[derive(Clone, Copy)]
 pub(super) struct Left<'a> {
     /// Element `(row, k)` is at `row * stride + k`.
     pub data: &'a [f32],
-    /// The exponent fields, in the same order, or what else the [`Encoding`] says.
+    /// The exponent fields, in the same order and twice in each word, or what else the [`Encoding`] says.
     pub fields: &'a [u32],
     /// Distance between rows.
     pub stride: usize,
@@ -114,7 +114,7 @@ unsafe fn run<V: TensorCoreLanes>(chains: &Chains<'_>, out: &mut [f32], stride: 
             TensorCore::Ampere => {
                 all_rows::<V, { AMPERE.group() }, { fraction_bits(AMPERE) }>(chains, out, stride);
             }
-            TensorCore::Amx => unreachable!("`fma_chains` computes its sums"),
+            TensorCore::Amx => unreachable!("tiles or FMAs compute its sums"),
         }
     }
 }

@@ -10,7 +10,8 @@ use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::tc::fma_chains::one_nan;
 use crate::backend::cpu::tc::kernel::Chains;
 
-/// Writes to `out`. Its rows have 32 values and are `stride` apart. `level` has tiles.
+/// Writes to `out`. Its rows have 32 values and are `stride` apart. `level` has tiles, and the `fields` of the factors are
+/// from [`pack_row`] and [`pack_panel`] for it.
 pub(in crate::backend::cpu::tc) fn run(
     level: SimdLevel,
     chains: &Chains<'_>,
@@ -35,6 +36,7 @@ unsafe fn all_rows<V: Lanes>(
         return;
     }
     chains.assert_sizes(SIDE, out.len(), stride);
+    assert!(k.is_multiple_of(2 * PAIRS), "whole tiles");
     let last = (rows - 1) * left.stride + k / 2;
     assert!(left.fields.len() >= last && right.fields.len() >= k / 2 * SIDE, "packed factors");
     // SAFETY: the assertions cover all whole squares; the rest is this function's contract.

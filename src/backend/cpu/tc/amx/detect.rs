@@ -29,7 +29,7 @@ pub(in crate::backend::cpu) fn detect() -> Result<(), &'static str> {
             return Err("the system does not permit the tile registers of AMX");
         }
         // SAFETY: the lines above.
-        if !unsafe { sums_are_as_defined() } {
+        if !sums_are_as_defined(unsafe { SimdLevel::PORTABLE.assume_amx() }) {
             return Err("the sums of this CPU's AMX are not those of docs/ARITHMETIC.md, 16.2");
         }
         Ok(())
@@ -60,11 +60,8 @@ fn is_permitted() -> bool {
     false
 }
 
-/// Compares some sums with the definition in integers. A different CPU could round differently.
-///
-/// # Safety
-/// The CPU has AMX and AVX-512, and the system permits it.
-unsafe fn sums_are_as_defined() -> bool {
+/// Compares some sums of the tiles of `level` with the definition in integers. A different CPU could round differently.
+fn sums_are_as_defined(level: SimdLevel) -> bool {
     // bf16 numbers with different exponents, so that every other order or rounding shows.
     let number = |i: usize| {
         let bits = (i as u32 + 1).wrapping_mul(0x9e37_79b9);
@@ -72,17 +69,17 @@ unsafe fn sums_are_as_defined() -> bool {
     };
     let (left, right): (Vec<f32>, Vec<f32>) =
         (0..SIDE * SIDE).map(|i| (number(i), number(i + SIDE * SIDE))).unzip();
-    let (mut left_words, mut right_words) = ([0; SIDE * SIDE / 2], [0; SIDE * SIDE / 2]);
-    // SAFETY: by this function's contract. The portable vectors need nothing else.
-    let level = unsafe {
-        let level = SimdLevel::PORTABLE.assume_amx();
-        chains::pack_row::<Portable>(level, left.as_ptr(), left_words.as_mut_ptr(), left.len());
+    let (mut left_words, mut right_words) = ([0; SIDE * SIDE], [0; SIDE * SIDE / 2]);
+    // SAFETY: whole rows, and a whole panel. The portable vectors need nothing else.
+    unsafe {
+        for (row, words) in left.chunks(SIDE).zip(left_words.chunks_mut(SIDE)) {
+            chains::pack_row::<Portable>(level, row.as_ptr(), words.as_mut_ptr(), SIDE);
+        }
         chains::pack_panel::<Portable>(level, right.as_ptr(), right_words.as_mut_ptr(), SIDE);
-        level
-    };
+    }
     let chains = Chains {
         core: TensorCore::Amx,
-        left: Left { data: &left, fields: &left_words, stride: SIDE / 2, largest: &[0; SIDE] },
+        left: Left { data: &left, fields: &left_words, stride: SIDE, largest: &[0; SIDE] },
         right: Right { data: &right, fields: &right_words, largest: 0 },
         k: SIDE,
         load: true,
@@ -106,3 +103,22 @@ const AMX_TILE: u32 = 1 << 24;
 const SYS_ARCH_PRCTL: i64 = 158;
 const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
 const XFEATURE_XTILEDATA: u64 = 18;
+
+#[cfg(test)]
+mod tests {
+    use super::super::has_tiles;
+    use super::*;
+
+    /// A mistake in the comparison itself would turn AMX off on every CPU, and nothing else would show it.
+    #[test]
+    fn right_tiles_pass_the_comparison() {
+        let mut levels = SimdLevel::available();
+        levels.retain(|&level| has_tiles(level));
+        if levels.is_empty() {
+            eprintln!("SKIPPED: this CPU has neither AMX nor vdpbf16ps");
+        }
+        for level in levels {
+            assert!(sums_are_as_defined(level), "{level}");
+        }
+    }
+}

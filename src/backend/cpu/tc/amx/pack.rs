@@ -142,7 +142,7 @@ impl<'a> Stored<'a> {
     }
 }
 
-/// While it packs a piece, the next one is prefetched along its rows. The CPU does not foresee 32 rows at once.
+/// Packs some pieces. Meanwhile the next one is prefetched along its rows: the CPU does not foresee 32 rows at once.
 ///
 /// # Safety
 /// `V`'s instruction set is available. No other task has these pieces.

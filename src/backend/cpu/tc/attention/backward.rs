@@ -39,7 +39,7 @@ pub(super) struct AttentionParams<'a> {
     pub lse: &'a [f32],
 }
 
-/// Numbers with their exponent fields, and the largest field of each row or panel.
+/// Numbers with their [`Encoding`], and the largest field of each row or panel.
 struct Packed<'a> {
     data: &'a mut [f32],
     fields: &'a mut [u32],
@@ -82,7 +82,7 @@ impl<'a> Packed<'a> {
     }
 }
 
-/// One key/value head. `P` is T rounded up to 128, `Z` is D rounded up to 16.
+/// One key/value head. `P` is T rounded up to 128, `Z` is D rounded up to [`TensorCore::step`].
 struct Keys<'a> {
     /// `(P, Z)`.
     k: Packed<'a>,
@@ -124,7 +124,7 @@ struct Tile<'a> {
     p: Packed<'a>,
     /// `(128, Q)`: their gradients, rounded, by rows.
     ds: Packed<'a>,
-    /// Fields of `ds` as a panel.
+    /// The encoding of `ds` as a panel.
     ds_panel: &'a mut [u32],
     /// `(128, 2·LEN)`: the `ds` of one block, if there are several.
     block_ds: &'a mut [f32],
@@ -357,7 +357,7 @@ unsafe fn deltas<V: Lanes>(dout: Head<'_>, out: Head<'_>, delta: &mut [f32]) {
     }
 }
 
-/// From products to `p` and `ds`, rounded, with their fields; masked pairs become zeros. Returns the
+/// From products to `p` and `ds`, rounded and encoded; masked pairs become zeros. Returns the
 /// largest field of `ds`.
 ///
 /// # Safety

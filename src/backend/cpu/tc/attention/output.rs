@@ -1,4 +1,4 @@
-//! Writes the sums of a head to its columns, rounded to bf16.
+//! Writes the sums of a head to its columns, rounded to bf16. NaN has one value.
 
 use half::bf16;
 
@@ -6,6 +6,7 @@ use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
+use crate::backend::cpu::tc::fma_chains::one_nan;
 
 /// Some rows of the columns of a head. Only the task that computes them has one.
 #[derive(Clone, Copy)]
@@ -50,7 +51,7 @@ impl<'a> HeadRows<'a> {
         unsafe {
             let to = self.matrix.row(self.first[0] + row, self.first[1] + column, from.len());
             let x = V::load_first(from.as_ptr(), from.len()).mul(V::splat(factor));
-            x.store_bf16_first(to.as_mut_ptr(), to.len());
+            one_nan(x).store_bf16_first(to.as_mut_ptr(), to.len());
         }
     }
 }
