@@ -9,6 +9,7 @@ use std::ops::Range;
 use half::bf16;
 use rayon::prelude::*;
 
+use super::product::part;
 use super::registers::TilePair;
 use super::tiles::SIDE;
 use super::tiles::reorder;
@@ -55,13 +56,14 @@ impl<'a> Packed<'a> {
         let strips = (words.len() / (blocks * STRIP_WORDS))
             .min(source.lines.div_ceil(STRIP_LINES) - source.first);
         let words = &mut words[..strips * blocks * STRIP_WORDS];
-        let (stored, to) = (&Stored::new(source, strips), &SharedMatrix::new(words, STRIP_WORDS));
+        let (stored, to) =
+            (&StoredFactor::new(source, strips), &SharedMatrix::new(words, STRIP_WORDS));
         let tasks = stored.pieces().min(TASKS_PER_THREAD * rayon::current_num_threads());
         (0..tasks).into_par_iter().with_max_len(1).for_each(|task| {
-            let pieces = task * stored.pieces() / tasks..(task + 1) * stored.pieces() / tasks;
+            let pieces = part(task, tasks, stored.pieces());
             at_level!(level, pack(
                 level: SimdLevel,
-                stored: &Stored<'_>,
+                stored: &StoredFactor<'_>,
                 pieces: Range<usize>,
                 to: &SharedMatrix<'_, u32>,
             ));
@@ -88,7 +90,7 @@ pub(super) fn blocks(k: usize) -> usize {
 
 /// Some strips of a factor, as they are in memory. Each *square* of 32 by 32 elements becomes two tiles. A *piece* is some
 /// squares side by side.
-struct Stored<'a> {
+struct StoredFactor<'a> {
     data: &'a [bf16],
     /// Rows and columns.
     shape: [usize; 2],
@@ -100,7 +102,7 @@ struct Stored<'a> {
     side: Side,
 }
 
-impl<'a> Stored<'a> {
+impl<'a> StoredFactor<'a> {
     fn new(Source { operand, side, lines, k, first }: Source<'a>, strips: usize) -> Self {
         let first = first * STRIP_LINES;
         let lines = (lines - first).min(strips * STRIP_LINES);
@@ -149,12 +151,13 @@ impl<'a> Stored<'a> {
 #[inline(always)]
 unsafe fn pack<V: Lanes>(
     level: SimdLevel,
-    stored: &Stored<'_>,
+    stored: &StoredFactor<'_>,
     pieces: Range<usize>,
     to: &SharedMatrix<'_, u32>,
 ) {
-    let Stored { shape, stride, squares, k_is_adjacent, side, .. } = *stored;
-    let has_words = stored.data.as_ptr().cast::<u32>().is_aligned() && stride.is_multiple_of(2);
+    let StoredFactor { shape, stride, squares, k_is_adjacent, side, .. } = *stored;
+    let rows_are_aligned =
+        stored.data.as_ptr().cast::<u32>().is_aligned() && stride.is_multiple_of(2);
     let (mut edge, mut pairs) = ([0u32; STRIP_WORDS], [0u32; STRIP_WORDS]);
     for piece in pieces {
         let ((row, columns), (next_row, next)) = (stored.piece(piece), stored.piece(piece + 1));
@@ -163,7 +166,7 @@ unsafe fn pack<V: Lanes>(
         for column in columns {
             next.advance();
             let is_whole = (row + 1) * SIDE <= shape[0] && (column + 1) * SIDE <= shape[1];
-            let (from, stride) = if is_whole && has_words {
+            let (from, stride) = if is_whole && rows_are_aligned {
                 (stored.square(row, column), stride)
             } else {
                 stored.copy_square(row, column, bytemuck::cast_slice_mut(&mut edge));
@@ -171,7 +174,7 @@ unsafe fn pack<V: Lanes>(
             };
             let at =
                 if k_is_adjacent { row * squares[1] + column } else { column * squares[0] + row };
-            // SAFETY: a whole square, which `Stored::new` has checked, and its two tiles; the rest is this function's contract.
+            // SAFETY: a whole square, which `StoredFactor::new` has checked, and its two tiles; the rest is this function's contract.
             unsafe {
                 let tiles = to.row(at, 0, STRIP_WORDS);
                 let (to, pairs) = (tiles.as_mut_ptr(), pairs.as_mut_ptr());

@@ -258,7 +258,7 @@ fn streams<E: Activation>(out: &SharedMatrix<'_, E>) -> bool {
 }
 
 /// Part `i` of `of` parts of `0..all`.
-fn part(i: usize, of: usize, all: usize) -> std::ops::Range<usize> {
+pub(super) fn part(i: usize, of: usize, all: usize) -> std::ops::Range<usize> {
     i * all / of..(i + 1) * all / of
 }
 

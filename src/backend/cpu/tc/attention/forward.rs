@@ -135,8 +135,7 @@ impl AttentionParams {
                         lse.row(sequence, head * e.seq_len + row, count),
                     )
                 };
-                let inverses =
-                    at_level!(level, finish(softmax: &Softmax, lse: &mut [f32]) -> [f32; 32]);
+                let inverses = at_level!(level, lse_and_inverses(softmax: &Softmax, lse: &mut [f32]) -> [f32; 32]);
                 out.write_transposed(level, o, &inverses);
                 row += count;
             }
@@ -168,13 +167,13 @@ impl Softmax {
     }
 }
 
-/// Writes `lse` of the first lanes, and returns the inverses of their sums. At a level, an FMA is one instruction.
+/// Writes `lse` of the first lanes, and returns the inverses of their sums. Outside `at_level!`, each FMA would be a call.
 ///
 /// # Safety
 /// Always safe: it uses no vectors.
 #[inline(always)]
 #[allow(clippy::extra_unused_type_parameters, reason = "for `at_level!`")]
-unsafe fn finish<V: TensorCoreLanes>(softmax: &Softmax, lse: &mut [f32]) -> [f32; 32] {
+unsafe fn lse_and_inverses<V: TensorCoreLanes>(softmax: &Softmax, lse: &mut [f32]) -> [f32; 32] {
     let mut inverses = [0.0; 32];
     for (lane, (lse, inverse)) in lse.iter_mut().zip(&mut inverses).enumerate() {
         let sum = softmax.sum(lane);
