@@ -1,3 +1,0 @@
-//! Tests of the node of a federation.
-
-mod network;
