@@ -12,7 +12,7 @@ case " $* " in
   *" --print"* | *" -vV "*) exec "$rustc" "$@" ;;
   *" --crate-type lib "*) exec "$rustc" "$@" -D warnings ;;
   # These compute much themselves.
-  *" tests/ops/"* | *" tests/aggregate/"* | *" tests/collective"* | *" tests/model_reference"* | *" tests/lab/"*) level=2 ;;
+  *" tests/ops/"* | *" tests/collective/"* | *" tests/lab/"*) level=2 ;;
   *) level=0 ;;
 esac
 linter=()

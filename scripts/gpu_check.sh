@@ -122,12 +122,15 @@ doctor() {
 
 # The kernels against the CPU backend, and ranks against one rank.
 tests() {
-  local found='' bad=0 test
+  local found='' bad=0 test only
   for test in "$here"/bin/tests/*; do
     [ -x "$test" ] || continue
     found=yes
     echo "== $(basename "$test")"
-    (cd "$here" && "$test" --nocapture) || bad=1
+    # The other modules of `ops` do not touch a device or a network, and need the repository.
+    only=()
+    [ "$(basename "$test")" != ops ] || only=(bench:: collective_)
+    (cd "$here" && "$test" --nocapture "${only[@]}") || bad=1
   done
   [ -n "$found" ] || skip "no test executables here (scripts/gpu_pack.sh packs them)"
   return $bad

@@ -11,7 +11,7 @@ require_rust
 require_cc
 tar=${1:-target/neuroshard-gpu-check.tar.gz}
 # The tests that touch a device or carry bytes between ranks, and the harness's own.
-TESTS=(cuda collective collective_nccl collective_socket bench)
+TESTS=(cuda collective ops)
 
 NEUROSHARD_COMMIT=$(git rev-parse HEAD 2>/dev/null || echo unknown)
 git diff --quiet HEAD 2>/dev/null || NEUROSHARD_COMMIT+="-modified"

@@ -17,7 +17,7 @@ declare -A NOT_RUN=(
   [scripts/test.sh]="runs this test"
   [scripts/setup-cuda.sh]="installs a compiler; test.sh runs it"
   [cargo]="builds; test.sh does that"
-  [target/debug/deps/collective_nccl-]="needs GPUs; it is one of the tests"
+  [target/debug/deps/collective-]="needs GPUs; it is one of the tests"
 )
 
 rm bin/neuroshard

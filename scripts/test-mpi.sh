@@ -23,7 +23,7 @@ run() {
   local launcher=$1 ranks=$2 mode=$3; shift 3
   code=0
   timeout -k 5 "$PATIENCE" "$launcher" -n "$ranks" \
-    env NEUROSHARD_TEST_MODE="$mode" "$@" "$binary" >"$output" 2>&1 || code=$?
+    env NEUROSHARD_TEST_MODE="$mode" "$@" "$binary" mpi >"$output" 2>&1 || code=$?
   [ "$code" != 124 ] || fail "$launcher -n $ranks, $mode: it hangs"
 }
 
@@ -31,7 +31,7 @@ run() {
 kill_one() {
   local launcher=$1 started pid="" i
   : >"$output"
-  timeout -k 5 "$PATIENCE" "$launcher" -n 3 env NEUROSHARD_TEST_MODE=wait "$binary" >"$output" 2>&1 &
+  timeout -k 5 "$PATIENCE" "$launcher" -n 3 env NEUROSHARD_TEST_MODE=wait "$binary" mpi >"$output" 2>&1 &
   started=$!
   for i in $(seq 300); do
     pid=$(sed -n 's/^rank 2 has process \([0-9]*\)$/\1/p' "$output")
@@ -165,8 +165,8 @@ linked_door() {
   fi
   printf '\n-- mpirun.openmpi, cargo feature mpi\n'
   export MPICC=mpicc.openmpi
-  binary=$(test_program collective_mpi --features mpi)
-  [ -x "$binary" ] || { cargo test --locked --no-run --test collective_mpi --features mpi; exit 1; }
+  binary=$(test_program collective --features mpi)
+  [ -x "$binary" ] || { cargo test --locked --no-run --test collective --features mpi; exit 1; }
   for ranks in 1 2 3; do
     run mpirun.openmpi "$ranks" cases
     [ "$code" = 0 ] && grep "^all cases ok on $ranks ranks .*linked in" "$output" ||
@@ -178,8 +178,8 @@ linked_door() {
 
 install_mpis
 debug_program
-binary=$(test_program collective_mpi)
-[ -x "$binary" ] || { cargo test --locked --no-run --test collective_mpi; exit 1; }
+binary=$(test_program collective)
+[ -x "$binary" ] || { cargo test --locked --no-run --test collective; exit 1; }
 every_family
 linked_door
 echo

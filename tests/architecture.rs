@@ -1,5 +1,8 @@
 //! The rules of ARCHITECTURE.md that a machine can check.
 
+#[path = "architecture/documents.rs"]
+mod documents;
+
 use std::fs;
 use std::path::Path;
 use std::path::PathBuf;

@@ -2,7 +2,7 @@
 #![no_main]
 
 #[allow(dead_code, reason = "shared with the other target")]
-#[path = "../../tests/codec/hostile.rs"]
+#[path = "../../tests/protocol/codec/hostile.rs"]
 mod hostile;
 
 use libfuzzer_sys::fuzz_target;

@@ -25,12 +25,13 @@ mod prepare;
 mod privacy;
 mod process;
 mod proxy;
+mod report;
 mod serve;
 mod shell;
 mod simulate;
 mod starts;
 mod surroundings;
-#[path = "../sweep/mod.rs"]
+#[path = "../support/sweep.rs"]
 mod sweep;
 mod tensorboard;
 mod warnings;

@@ -3,8 +3,7 @@
 //!
 //! A job of this program ends with exit code 0, or with the code in its argument.
 
-mod cases;
-mod link_cases;
+use crate::{cases, link_cases};
 
 use std::env;
 use std::process;
@@ -16,8 +15,7 @@ use neuroshard::collective::{
     BindPreference, Binding, Link, Oversubscription, StartOptions, bind, new_group,
 };
 
-fn main() {
-    // Ignores arguments of the test harness, such as a filter.
+pub fn main() {
     let mode = env::var("NEUROSHARD_TEST_MODE").unwrap_or_else(|_| "cases".into());
     if mode == "start" {
         return start();

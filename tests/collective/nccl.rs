@@ -4,12 +4,6 @@
 //! the same schedule with the kernels of the emulator, if that was built. `--ranks N` starts N
 //! ranks, if necessary several per GPU. Under mpirun or srun, each process is a rank.
 
-mod cases;
-#[path = "emulated/mod.rs"]
-mod emulated;
-#[path = "cases/on_devices.rs"]
-mod on_devices;
-
 use std::env;
 use std::process::{Command, exit};
 use std::sync::Arc;
@@ -23,15 +17,12 @@ use neuroshard::collective::{
 };
 use neuroshard::ops::Kernels;
 use neuroshard::tensor::DType;
-use on_devices::OnDevices;
 
-fn main() {
-    let arguments: Vec<String> = env::args().skip(1).collect();
-    // Cargo may ask for a list of tests, or pass a filter.
-    if arguments.iter().any(|argument| argument == "--list") {
-        return;
-    }
-    if let [flag, ranks] = &arguments[..]
+use crate::on_devices::OnDevices;
+use crate::{cases, emulated};
+
+pub fn main(arguments: &[String]) {
+    if let [flag, ranks] = arguments
         && flag == "--ranks"
     {
         let ranks: usize = ranks.parse().unwrap_or_else(|_| panic!("--ranks {ranks}"));
@@ -66,6 +57,7 @@ fn start(ranks: usize, gpus: usize) -> i32 {
     let dir = tempfile::tempdir().unwrap();
     let spawn = |rank: usize| {
         let mut command = Command::new(env::current_exe().unwrap());
+        command.arg("nccl");
         command.env("NEUROSHARD_RENDEZVOUS", format!("file://{}/meet", dir.path().display()));
         command.env("NEUROSHARD_RANK", rank.to_string());
         command.env("NEUROSHARD_RANKS", ranks.to_string());

@@ -2,31 +2,23 @@
 //! with ranks that are killed or stopped. Without libtest: this program starts itself as every
 //! rank.
 
-mod cases;
-#[path = "processes/unix_link.rs"]
-mod unix_link;
-
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cases::Case;
 use neuroshard::collective::{Communicator, Error, new_group};
 use rustix::process::{Resource, Rlimit, Signal, getpid, getrlimit, kill_process, setrlimit};
-use unix_link::UnixLink;
 
-fn main() {
-    let arguments: Vec<String> = std::env::args().collect();
-    if let [_, flag, dir, rank, size, case] = &arguments[..]
+use crate::cases::{self, Case};
+use crate::unix_link::UnixLink;
+
+pub fn main(arguments: &[String]) {
+    if let [flag, dir, rank, size, case] = arguments
         && flag == "--rank"
     {
         return be_a_rank(Path::new(dir), rank.parse().unwrap(), size.parse().unwrap(), case);
-    }
-    // Cargo may ask for a list of tests, or pass a filter.
-    if arguments.iter().any(|argument| argument == "--list") {
-        return;
     }
     for size in [2, 3, 4] {
         run(size, "contract", |_| Some(0));
@@ -45,7 +37,12 @@ fn run(size: usize, case: &str, expected: impl Fn(usize) -> Option<i32>) {
     let start = |rank: usize| -> Child {
         let (rank, size) = (rank.to_string(), size.to_string());
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.arg("--rank").arg(dir.path()).args([&rank, &size, case]).spawn().unwrap()
+        command
+            .args(["processes", "--rank"])
+            .arg(dir.path())
+            .args([&rank, &size, case])
+            .spawn()
+            .unwrap()
     };
     let children: Vec<Child> = (0..size).map(start).collect();
     let mut wrong = Vec::new();

@@ -520,7 +520,7 @@ fn writers_that_are_killed_leave_whole_checkpoints() {
     let mut interrupted = 0;
     for kill in 0..12 {
         let mut child = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "write_until_killed", "--ignored"])
+            .args(["--exact", "checkpoint_ranks::write_until_killed", "--ignored"])
             .env("NEUROSHARD_TEST_DIR", dir.path())
             .stdout(std::process::Stdio::null())
             .spawn()

@@ -119,7 +119,7 @@ fn every_flipped_bit_is_found_and_located() {
     flips_are_found(200, 1);
 }
 
-/// Run this by hand: `cargo test --test genesis -- --ignored`.
+/// Run this by hand: `cargo test --test data integrity -- --ignored`.
 #[test]
 #[ignore = "takes minutes; the same with 200 flips runs always"]
 fn ten_thousand_flipped_bits_are_found_and_located() {

@@ -1,7 +1,6 @@
 //! Ranks over sockets: threads of this process, and processes that are killed.
 
-mod cases;
-mod link_cases;
+use crate::{cases, link_cases};
 
 use std::env;
 use std::io::Write;
@@ -248,7 +247,7 @@ fn rank_as_a_process() {
 
 fn spawn(mode: &str, rank: usize, ranks: usize, rendezvous: &str) -> Child {
     Command::new(env::current_exe().unwrap())
-        .args(["--exact", "rank_as_a_process", "--nocapture"])
+        .args(["--exact", "collective_socket::rank_as_a_process", "--nocapture"])
         .env("NEUROSHARD_TEST_MODE", mode)
         .env("NEUROSHARD_RENDEZVOUS", rendezvous)
         .env("NEUROSHARD_RANK", rank.to_string())

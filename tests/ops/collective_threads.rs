@@ -1,10 +1,8 @@
 //! The requirements for communicators, tested on threads.
 
-mod cases;
-
 use std::sync::Arc;
 
-use cases::Case;
+use crate::cases::{self, Case};
 use neuroshard::collective::{
     Communicator, Error, new_group, single_rank, thread_links, thread_ranks,
 };

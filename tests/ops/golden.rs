@@ -1,7 +1,5 @@
 //! Golden files: what others computed, kept. See tests/golden/README.md.
 
-mod reference;
-
 use std::path::Path;
 
 use half::bf16;
@@ -23,10 +21,10 @@ use neuroshard::tensor::Tensor;
 use safetensors::Dtype;
 use safetensors::SafeTensors;
 
-use reference::compare::assert_close;
-use reference::compare::tolerance;
-use reference::neurollm;
-use reference::neurollm::Matrix;
+use crate::reference::compare::assert_close;
+use crate::reference::compare::tolerance;
+use crate::reference::neurollm;
+use crate::reference::neurollm::Matrix;
 
 /// A Llama of Hugging Face's transformers, and what PyTorch made of it in f32.
 struct Llama {
@@ -224,7 +222,7 @@ fn a_folder_of_transformers_gives_its_logits() {
 #[test]
 fn tensor_core_sums_are_the_files() {
     let mut counts = [0; 3];
-    for line in include_str!("golden/tensor_core.txt").lines().filter(|l| !l.starts_with('#')) {
+    for line in include_str!("../golden/tensor_core.txt").lines().filter(|l| !l.starts_with('#')) {
         let [core, c, a, b, want] = line.split(' ').collect::<Vec<_>>()[..] else {
             panic!("{line}")
         };

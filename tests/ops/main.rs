@@ -1,5 +1,8 @@
 //! Tests all operations on all levels and with several numbers of threads. Results must have the
 //! bits of plain scalar code that follows docs/ARITHMETIC.md, and be close to formulas in f64.
+//!
+//! The checks compile this binary with optimization, so it also holds the other tests that compute
+//! much themselves: the whole model against its reference, aggregation, and collectives.
 
 mod adamw;
 #[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
@@ -22,6 +25,21 @@ mod swiglu;
 mod tc_attention;
 mod tc_matmul;
 mod tc_rmsnorm;
+
+mod aggregate;
+mod bench;
+mod collective_socket;
+mod collective_threads;
+mod golden;
+mod model_reference;
+mod packing;
+
+#[path = "../support/communicator_cases.rs"]
+mod cases;
+#[path = "../support/link_cases.rs"]
+mod link_cases;
+#[path = "../reference/mod.rs"]
+mod reference;
 
 use std::sync::OnceLock;
 

@@ -1,7 +1,5 @@
 //! The model against its f64 reference: logits, losses, and every weight's gradient.
 
-mod reference;
-
 use neuroshard::backend::cpu::Cpu;
 use neuroshard::backend::cpu::SimdLevel;
 use neuroshard::model::ActivationMode;
@@ -15,10 +13,10 @@ use neuroshard::ops::TensorCore;
 use neuroshard::rng;
 use neuroshard::tensor::Tensor;
 
-use reference::compare::assert_close;
-use reference::compare::tolerance;
-use reference::neurollm;
-use reference::neurollm::Matrix;
+use crate::reference::compare::assert_close;
+use crate::reference::compare::tolerance;
+use crate::reference::neurollm;
+use crate::reference::neurollm::Matrix;
 
 /// A model's extents, its batch, and why it is here.
 struct Case {

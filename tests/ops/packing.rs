@@ -4,6 +4,8 @@
 #![allow(unsafe_code, reason = "an allocator that counts")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
+use std::env;
+use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use half::bf16;
@@ -17,6 +19,9 @@ use neuroshard::ops::Precision;
 use neuroshard::ops::TensorCore;
 use neuroshard::ops::matmul;
 use neuroshard::tensor::Tensor;
+
+/// Set in the process that runs only this test.
+const ALONE: &str = "NEUROSHARD_TEST_ALONE";
 
 /// Bytes that are allocated now.
 static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
@@ -76,9 +81,17 @@ fn measured(cpu: &Cpu, precision: Precision, products: &[(usize, usize)]) -> usi
     ALLOCATED.load(Ordering::Relaxed) - before
 }
 
-/// One test, so that nothing else allocates meanwhile.
 #[test]
 fn what_products_pack_is_what_the_plan_says() {
+    // The counter is global, so the test runs in a process where nothing else allocates.
+    if env::var_os(ALONE).is_none() {
+        let mut alone = Command::new(env::current_exe().unwrap());
+        alone.args(["--exact", "packing::what_products_pack_is_what_the_plan_says"]);
+        let output = alone.env(ALONE, "1").output().unwrap();
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && report.contains(" 1 passed"), "{report}");
+        return;
+    }
     let nano = model::Config::default().dims().unwrap();
     let small = Dims { width: 24, heads: 3, kv_heads: 1, head_dim: 8, ffn: 32, vocab: 64, ..nano };
     // A thread that ends gives back what it has packed; so none ends before all is measured.

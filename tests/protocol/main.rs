@@ -1,6 +1,7 @@
 //! The state machines of `protocol`: alone, and together in a simulated network.
 
 mod agents;
+mod codec;
 mod data_division;
 mod economy;
 mod federation;
@@ -15,5 +16,5 @@ mod ordering;
 mod private_members;
 mod probation;
 mod replicas;
-#[path = "../sweep/mod.rs"]
+#[path = "../support/sweep.rs"]
 mod sweep;

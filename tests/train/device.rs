@@ -1,13 +1,11 @@
 //! Runs on a device whose memory is not the host's: the same files and hashes as on the CPU.
 
-mod fake_device;
-mod run_metrics;
-
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use fake_device::{FakeDevice, FakeDeviceGroup};
+use crate::fake_device::{FakeDevice, FakeDeviceGroup};
+use crate::run_metrics::metrics;
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::checkpoint;
 use neuroshard::collective;
@@ -24,7 +22,6 @@ use neuroshard::shard;
 use neuroshard::shard::Mesh;
 use neuroshard::train;
 use neuroshard::train::{Error, Plan, RunOutcome, RunSetup, SilentObserver, StartMode, StopSignal};
-use run_metrics::metrics;
 
 /// A model that trains in milliseconds; its tables have several blocks and subtrees of a
 /// hash, so that slices cut them.

@@ -1,7 +1,5 @@
 //! Whole runs on many ranks: the same bits and files as on one, whatever stops them.
 
-mod run_metrics;
-
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -9,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
 
+use crate::run_metrics::metrics;
 use neuroshard::backend;
 use neuroshard::checkpoint;
 use neuroshard::collective;
@@ -22,7 +21,6 @@ use neuroshard::shard::Mesh;
 use neuroshard::train;
 use neuroshard::train::{Error, Plan, RunEnding, RunOutcome};
 use neuroshard::train::{RunSetup, SilentObserver, StartMode, StopSignal};
-use run_metrics::metrics;
 
 /// A model that trains in milliseconds, with no round extents; eight sequences a step.
 const MICRO: &str = r#"

@@ -3,12 +3,8 @@
 //!
 //! Nothing here depends on speed: each test waits until something has happened, up to [`PATIENCE`].
 
-#[path = "federation/joining.rs"]
 mod joining;
-#[path = "federation/money.rs"]
 mod money;
-#[path = "processes/program.rs"]
-mod program;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,13 +13,13 @@ use std::thread::sleep;
 use std::time::Duration;
 use std::time::Instant;
 
+use crate::program::PATIENCE;
+use crate::program::Process;
+use crate::program::ok;
+use crate::program::program;
 use neuroshard::crypto::PeerId;
 use neuroshard::node::NodePhase;
 use neuroshard::node::NodeStatus;
-use program::PATIENCE;
-use program::Process;
-use program::ok;
-use program::program;
 use rustix::process::Signal;
 
 /// A model with some thousand weights, and rounds below a second.

@@ -19,21 +19,21 @@ use neuroshard::protocol::Receipt;
 use neuroshard::protocol::UpdateBlob;
 use rustix::process::Signal;
 
-use crate::ADAMW;
-use crate::MUON;
-use crate::Member;
-use crate::batches;
-use crate::first_model_of;
+use crate::member_trainer::ADAMW;
+use crate::member_trainer::MUON;
+use crate::member_trainer::Member;
+use crate::member_trainer::batches;
+use crate::member_trainer::first_model_of;
+use crate::member_trainer::stop;
 use crate::program::Process;
-use crate::stop;
 
 pub const STEPS: u64 = 4;
 pub const SETS: &[&str] = &[
     "outer.inner_steps=4",
     "codec.kind=int8",
     "federation.audit_percent=9",
-    crate::BY_SPEED,
-    crate::GROWING,
+    crate::member_trainer::BY_SPEED,
+    crate::member_trainer::GROWING,
 ];
 /// The model grows with the result of this exchange.
 const GROWTH: u64 = 1;

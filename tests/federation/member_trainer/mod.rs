@@ -1,12 +1,8 @@
 //! The trainer of a federation's member as real processes, on any number of ranks. The test plays the
 //! node: it reads updates from the spool, and writes there what the exchanges come to.
 
-#[path = "member_trainer/audits.rs"]
 mod audits;
-#[path = "member_trainer/private.rs"]
 mod private;
-#[path = "processes/program.rs"]
-mod program;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,6 +13,10 @@ use std::thread::sleep;
 use std::time::Duration;
 use std::time::Instant;
 
+use crate::program::PATIENCE;
+use crate::program::Process;
+use crate::program::ok;
+use crate::program::program;
 use neuroshard::backend;
 use neuroshard::config::ScenarioFile;
 use neuroshard::config::load_genesis;
@@ -33,10 +33,6 @@ use neuroshard::node::NodeStatus;
 use neuroshard::node::OuterModel;
 use neuroshard::node::Spool;
 use neuroshard::node::UpdateFate;
-use program::PATIENCE;
-use program::Process;
-use program::ok;
-use program::program;
 use rustix::process::Signal;
 
 /// A model with some thousand weights.

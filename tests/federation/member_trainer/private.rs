@@ -7,14 +7,14 @@ use std::path::PathBuf;
 use neuroshard::protocol::AuditFinding;
 use rustix::process::Signal;
 
-use crate::Member;
-use crate::audits;
-use crate::audits::STEPS;
-use crate::audits::copy_files;
-use crate::audits::findings;
-use crate::audits::train_member;
-use crate::ok;
-use crate::stop;
+use crate::member_trainer::Member;
+use crate::member_trainer::audits;
+use crate::member_trainer::audits::STEPS;
+use crate::member_trainer::audits::copy_files;
+use crate::member_trainer::audits::findings;
+use crate::member_trainer::audits::train_member;
+use crate::member_trainer::ok;
+use crate::member_trainer::stop;
 
 /// The text of the federation, and that of its private member.
 struct Texts(tempfile::TempDir);
@@ -154,7 +154,7 @@ fn a_private_member_does_no_round_twice_from_two_states() {
     fs::remove_dir_all(&folder).unwrap();
     let mut command = member.command(&[]);
     command.arg(texts.argument("private"));
-    crate::refused(command, "privacy-secret is lost; copy this file back");
+    crate::member_trainer::refused(command, "privacy-secret is lost; copy this file back");
     fs::create_dir_all(&folder).unwrap();
     fs::write(folder.join("privacy-secret"), [7; 32]).unwrap();
     let _trainer = start(&member);
@@ -167,12 +167,12 @@ fn a_private_member_does_no_round_twice_from_two_states() {
 fn private_members_need_their_text_and_the_same_tokenizer() {
     let (texts, other) = (Texts::new(), Texts::new());
     let member = texts.member(&[]);
-    crate::refused(member.command(&[]), "--private-text anna=FOLDER");
+    crate::member_trainer::refused(member.command(&[]), "--private-text anna=FOLDER");
     other.prepare("own", 3, &["--vocab-size", "270"]);
     let mut command = member.command(&[]);
     command.arg(other.argument("own"));
-    crate::refused(command, "prepare it again with --tokenizer");
+    crate::member_trainer::refused(command, "prepare it again with --tokenizer");
     let mut command = member.command(&[]);
     command.arg("--private-text=berta=x");
-    crate::refused(command, "berta is no private member");
+    crate::member_trainer::refused(command, "berta is no private member");
 }

@@ -82,7 +82,7 @@ fn check_update(codec_name: &str, k: usize, tensors: &str, values: &[f32], expec
 #[test]
 fn another_implementation_makes_the_same_bytes() {
     let mut counts = [0; 2];
-    for line in include_str!("../golden/updates.txt").lines().filter(|l| !l.starts_with('#')) {
+    for line in include_str!("../../golden/updates.txt").lines().filter(|l| !l.starts_with('#')) {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["block", codec, k, values, expected] => {
                 check_block(codec, k.parse().unwrap(), &input(values), expected);
@@ -96,5 +96,8 @@ fn another_implementation_makes_the_same_bytes() {
         }
     }
     assert!(counts[0] > 100 && counts[1] == 4, "{counts:?} lines");
-    assert!(include_str!("../../docs/WIRE.md").contains("04 f0 6a c9 02"), "the example's block");
+    assert!(
+        include_str!("../../../docs/WIRE.md").contains("04 f0 6a c9 02"),
+        "the example's block"
+    );
 }

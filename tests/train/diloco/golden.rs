@@ -3,7 +3,7 @@
 
 use neuroshard::diloco::{Config, Optimizer, OuterState, Settings};
 
-use crate::federation::dense;
+use crate::diloco::federation::dense;
 
 const WEIGHTS: [f32; 6] = [1.0, -0.7, 0.33, 1e-3, 123.456, -5e3];
 const AGGREGATES: [[f32; 6]; 3] = [

@@ -14,8 +14,8 @@ use neuroshard::diloco::{
 };
 use neuroshard::shard::Mesh;
 
-use crate::federation::{Job, averaging};
-use crate::resume::resume;
+use crate::diloco::federation::{Job, averaging};
+use crate::diloco::resume::resume;
 
 /// Trains until the next update. The round before ends with `agreed`.
 fn next_update(

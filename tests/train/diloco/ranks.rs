@@ -18,7 +18,7 @@ use neuroshard::diloco::{
 };
 use neuroshard::shard::Mesh;
 
-use crate::federation::{Federation, Job, averaging};
+use crate::diloco::federation::{Federation, Job, averaging};
 
 const PEERS: u64 = 2;
 const STEPS: u64 = 24;

@@ -7,7 +7,7 @@ use neuroshard::crypto::PeerId;
 use neuroshard::diloco::{Optimizer, Settings};
 use neuroshard::train::{Trainer, weights_layout};
 
-use crate::federation::Job;
+use crate::diloco::federation::Job;
 
 /// A fragment: which elements of the flat vector, and how an update names them.
 struct Piece {

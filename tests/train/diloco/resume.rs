@@ -13,7 +13,7 @@ use neuroshard::diloco::{Cluster, Error, Resume};
 use neuroshard::error_chain;
 use neuroshard::shard::Mesh;
 
-use crate::federation::{Federation, Job, averaging};
+use crate::diloco::federation::{Federation, Job, averaging};
 
 fn streaming() -> diloco::Config {
     diloco::Config {
@@ -78,7 +78,7 @@ fn four_rounds_cut_in_two_are_four_rounds() {
         ] {
             job.codec = match what {
                 "sparse" => sparse.codec().unwrap().into(),
-                _ => crate::federation::dense().into(),
+                _ => crate::diloco::federation::dense().into(),
             };
             let steps = 4 * outer.inner_steps;
             let mut whole = remembering(Federation::new(&job, &outer, 2));

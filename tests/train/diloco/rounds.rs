@@ -13,8 +13,8 @@ use neuroshard::diloco::{
     OuterStepStats, Received, Rejection, RoundResult, UnsentWork, aggregate_round,
 };
 
-use crate::federation::{Federation, Job, averaging, ends};
-use crate::reference;
+use crate::diloco::federation::{Federation, Job, averaging, ends};
+use crate::diloco::reference;
 
 /// Outer weights of all fragments, in the model's order.
 fn outer_weights(cluster: &mut Cluster) -> Vec<f32> {

@@ -5,7 +5,7 @@ use neuroshard::shard;
 use neuroshard::shard::Mesh;
 use neuroshard::train::{Error, Trainer, weights_layout};
 
-use crate::federation::Job;
+use crate::diloco::federation::Job;
 
 #[test]
 fn weights_come_back_as_they_were_written() {

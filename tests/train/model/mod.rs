@@ -1,6 +1,6 @@
 //! The model: gradients against differences of the loss, and the bits that must not change.
 
-mod grown_models;
+mod growth;
 
 use neuroshard::backend::cpu::Cpu;
 use neuroshard::backend::cpu::SimdLevel;

@@ -1,13 +1,13 @@
 //! Runs: the same bits however they are cut up, and nothing lost whatever ends them.
 
 mod private_steps;
-mod run_metrics;
-mod run_receipts;
+mod receipts;
 
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::run_metrics::metrics;
 use neuroshard::backend;
 use neuroshard::checkpoint;
 use neuroshard::checkpoint::{SavedCheckpoint, TensorGroup};
@@ -20,7 +20,6 @@ use neuroshard::shard::Mesh;
 use neuroshard::train;
 use neuroshard::train::{Error, Observer, Parent, Plan, RunEnding, RunOutcome, TrainEvent};
 use neuroshard::train::{RunSetup, SilentObserver, StartMode, StopSignal};
-use run_metrics::metrics;
 
 /// A model that trains in milliseconds, with no round extents.
 const MICRO: &str = r#"

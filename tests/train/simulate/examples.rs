@@ -7,7 +7,7 @@ use neuroshard::config::ScenarioFile;
 use neuroshard::config::load_scenario;
 use neuroshard::simulate::ObjectiveKind;
 
-use crate::toy;
+use crate::simulate::toy;
 
 fn all() -> Vec<PathBuf> {
     let entries = fs::read_dir("docs/scenarios").unwrap();

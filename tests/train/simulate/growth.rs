@@ -6,10 +6,10 @@ use neuroshard::config::ScenarioFile;
 use neuroshard::config::load_scenario;
 use neuroshard::simulate::PeerStatus;
 
-use crate::bytes;
-use crate::read;
-use crate::training::MICRO;
-use crate::training::trained;
+use crate::simulate::bytes;
+use crate::simulate::read;
+use crate::simulate::training::MICRO;
+use crate::simulate::training::trained;
 
 /// Two rounds with three layers, and two with five.
 const GROWS: [&str; 3] = ["optim.schedule=constant", "growth.at_step=20", "growth.to_layers=5"];

@@ -6,10 +6,10 @@ use neuroshard::simulate::{Ending, PeerStatus, Record, Scenario};
 use rayon::ThreadPoolBuilder;
 use rayon::prelude::*;
 
-use crate::bytes;
-use crate::draw;
-use crate::read;
-use crate::toy;
+use crate::simulate::bytes;
+use crate::simulate::draw;
+use crate::simulate::read;
+use crate::simulate::toy;
 
 #[test]
 fn a_thousand_scenarios_keep_what_must_hold() {

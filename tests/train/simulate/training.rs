@@ -8,8 +8,8 @@ use neuroshard::ops::Kernels;
 use neuroshard::simulate::{Record, Scenario, Summary, simulate};
 use neuroshard::train::StopSignal;
 
-use crate::bytes;
-use crate::read;
+use crate::simulate::bytes;
+use crate::simulate::read;
 
 /// A scenario with three honest clusters and a plain mean.
 pub const MICRO: &str = r#"

@@ -3,7 +3,6 @@
 //! Ranks are threads of this process, each with kernels of its own.
 
 mod segments;
-mod sweep;
 
 use std::ops::Range;
 use std::path::Path;

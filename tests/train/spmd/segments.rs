@@ -8,9 +8,9 @@ use neuroshard::checkpoint;
 use neuroshard::crypto::Hash;
 use neuroshard::rng::{Address, Purpose};
 
+use crate::spmd::{Case, batch_of, case, on_mesh};
 use crate::sweep::cases;
 use crate::sweep::seed;
-use crate::{Case, batch_of, case, on_mesh};
 
 /// Steps before and after the stop.
 const HALF: u64 = 10;

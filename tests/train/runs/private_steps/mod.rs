@@ -19,7 +19,7 @@ use neuroshard::train::PrivacySecret;
 use neuroshard::train::PrivateBatch;
 use neuroshard::train::Trainer;
 
-use crate::config;
+use crate::runs::config;
 
 const SECRET: PrivacySecret = PrivacySecret([9; 32]);
 

@@ -18,7 +18,7 @@ use neuroshard::shard::Mesh;
 use neuroshard::train;
 use neuroshard::train::{Plan, Trainer};
 
-use crate::config;
+use crate::runs::config;
 
 /// A job whose first steps are disputed.
 struct Dispute {

@@ -15,7 +15,7 @@ use neuroshard::data::{Batch, Dataset, Loader};
 use neuroshard::shard::Mesh;
 use neuroshard::train::{Plan, Receipts, SegmentReceipt, StartMode, Trainer};
 
-use crate::{config, run};
+use crate::runs::{config, run};
 
 /// A job that computes the segments of a run again.
 struct Auditor {

@@ -1,0 +1,8 @@
+//! Files on disk: datasets and their inputs, checkpoints, and Hugging Face models.
+
+mod checkpoint;
+mod checkpoint_ranks;
+mod datasets;
+mod export;
+mod inputs;
+mod integrity;

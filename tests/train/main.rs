@@ -1,0 +1,17 @@
+//! Training in one process: the model, whole runs, parallelism, DiLoCo and simulations.
+
+mod device;
+mod diloco;
+mod model;
+mod placement;
+mod privacy;
+mod ranks;
+mod runs;
+mod simulate;
+mod spmd;
+mod traffic;
+
+mod fake_device;
+mod run_metrics;
+#[path = "../support/sweep.rs"]
+mod sweep;
