@@ -10,6 +10,7 @@ pub mod nearest;
 pub mod plot;
 pub mod rng;
 pub mod tensor;
+pub mod validation;
 
 pub mod codec;
 pub mod metrics;

@@ -59,13 +59,8 @@ pub struct Solution {
 impl Aggregator {
     /// The rule of `config`, with an empty state.
     pub fn new(config: &Config) -> Result<Self, Error> {
-        match config.complaints() {
-            none if none.is_empty() => {
-                let (config, memory) = (config.clone(), AggregatorState::default());
-                Ok(Self { config, memory, absent: 0 })
-            }
-            complaints => Err(Error::Config { complaints }),
-        }
+        config.validate()?;
+        Ok(Self { config: config.clone(), memory: AggregatorState::default(), absent: 0 })
     }
 
     /// The state, for checkpoints.

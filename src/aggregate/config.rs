@@ -7,6 +7,7 @@ use serde::Serialize;
 use super::Error;
 use super::MAX_PEERS;
 use super::weights::Weights;
+use crate::validation::ValidationErrors;
 
 /// `[aggregate]`: how the updates of all clusters become one. docs/AGGREGATION.md explains it. It
 /// is part of the job: all clusters must have the same table.
@@ -146,29 +147,30 @@ impl Config {
     }
 
     /// The errors in this table that do not depend on the number of peers.
-    pub fn complaints(&self) -> Vec<String> {
+    pub fn validate(&self) -> Result<(), ValidationErrors> {
         let positive = |x: f64| x.is_finite() && x > 0.0;
-        let rules = [
-            (
-                self.bucket_size < 2,
-                "aggregate.bucket_size: 2 or more; for no buckets set mix = \"none\"",
-            ),
-            (!(1..=MAX_ITERATIONS).contains(&self.iterations), "aggregate.iterations: 1 to 10000"),
-            (!positive(self.smoothing), "aggregate.smoothing: a positive number, such as 1e-6"),
-            (self.chosen == Some(0), "aggregate.chosen: 1 or more, or absent for n - f"),
-            (self.tau.is_some_and(|t| !positive(t)), "aggregate.tau: a positive number, or absent"),
-            (
-                !(0.0..1.0).contains(&self.trust_decay),
-                "aggregate.trust_decay: 0 or more, and below 1",
-            ),
-            (!positive(self.trust_temperature), "aggregate.trust_temperature: a positive number"),
-            (
-                self.rule == Rule::TrustWeighted && self.mix == Mix::Buckets,
-                "aggregate.mix: trust_weighted needs single peers, but buckets change every round; \
-                use \"nearest\" or \"none\"",
-            ),
-        ];
-        rules.iter().filter(|(is_wrong, _)| *is_wrong).map(|(_, why)| (*why).to_owned()).collect()
+        let mut errors = ValidationErrors::new();
+        let mut require = |holds, key: &str, reason: &str| {
+            errors.require(holds, format!("aggregate.{key}"), reason)
+        };
+        require(
+            self.bucket_size >= 2,
+            "bucket_size",
+            "2 or more; for no buckets set mix = \"none\"",
+        );
+        require((1..=MAX_ITERATIONS).contains(&self.iterations), "iterations", "1 to 10000");
+        require(positive(self.smoothing), "smoothing", "a positive number, such as 1e-6");
+        require(self.chosen != Some(0), "chosen", "1 or more, or absent for n - f");
+        require(self.tau.is_none_or(positive), "tau", "a positive number, or absent");
+        require((0.0..1.0).contains(&self.trust_decay), "trust_decay", "0 or more, and below 1");
+        require(positive(self.trust_temperature), "trust_temperature", "a positive number");
+        require(
+            self.rule != Rule::TrustWeighted || self.mix != Mix::Buckets,
+            "mix",
+            "trust_weighted needs single peers, but buckets change every round; use \"nearest\" \
+             or \"none\"",
+        );
+        errors.into_result()
     }
 
     /// Checks that the rule can be applied to `n` updates of equal weight.
@@ -366,8 +368,8 @@ mod tests {
     }
 
     #[test]
-    fn all_complaints_come_at_once() {
-        assert_eq!(Config::default().complaints(), Vec::<String>::new());
+    fn all_validation_errors_come_at_once() {
+        assert_eq!(Config::default().validate(), Ok(()));
         let wrong = Config {
             bucket_size: 1,
             iterations: 0,
@@ -380,7 +382,8 @@ mod tests {
             mix: Mix::Buckets,
             ..Config::default()
         };
-        assert_eq!(wrong.complaints().len(), 8, "{:?}", wrong.complaints());
+        let errors = wrong.validate().unwrap_err();
+        assert_eq!(errors.iter().len(), 8, "{errors}");
     }
 
     #[test]

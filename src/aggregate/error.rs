@@ -5,6 +5,7 @@ use thiserror::Error;
 use super::MAX_PEERS;
 use crate::codec;
 use crate::crypto::PeerId;
+use crate::validation::ValidationErrors;
 
 /// Why updates cannot be aggregated.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -86,11 +87,8 @@ pub enum Error {
     #[error("the weights of the updates sum to more than 2^53 units: use a larger unit")]
     WeightSum,
     /// Invalid parameters.
-    #[error("{}", .complaints.join("; "))]
-    Config {
-        /// All errors, each with its key.
-        complaints: Vec<String>,
-    },
+    #[error(transparent)]
+    Config(#[from] ValidationErrors),
     /// An element of the aggregate is too large for f32.
     #[error("element {element} of the aggregate does not fit f32")]
     Overflow {

@@ -43,7 +43,7 @@ impl AgreedWeights {
     pub fn read(dir: &Path, genesis: &Genesis) -> Result<Option<Self>, Failure> {
         let path = dir.join(OUTER_STATE);
         let Some(file) = files::open(&path)? else { return Ok(None) };
-        let format = UpdateFormat::new(genesis).map_err(|complaints| complaints.join("; "))?;
+        let format = UpdateFormat::new(genesis)?;
         let saved = SavedOuter::read(file, genesis.hash(), &format.all_elements())
             .map_err(|error| format!("{}: {}", path.display(), one_line(&error)))?;
         let dims = *format.dims(saved.size);

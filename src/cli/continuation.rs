@@ -25,7 +25,7 @@ use crate::tensor::View;
 /// node has nothing to do. One thread works, for at most half a minute.
 pub fn continue_prompt(dir: &Path, genesis: &Genesis, prompt: &str) -> Result<String, Failure> {
     let begun = Instant::now();
-    let dims = genesis.model.dims().map_err(|complaints| complaints.join("; "))?;
+    let dims = genesis.model.dims()?;
     check_memory(dir)?;
     let dataset = Dataset::open(&genesis.data, dims.vocab).map_err(|error| {
         format!("without the data here, nothing can turn text into tokens ({error})")

@@ -249,9 +249,9 @@ impl Member<'_> {
         let Self { genesis, config, .. } = self;
         let job = jobs.own();
         let has_audits = genesis.audit_percent() > 0;
-        let format = UpdateFormat::new(genesis).map_err(|complaints| complaints.join("; "))?;
+        let format = UpdateFormat::new(genesis)?;
         let codec: Arc<dyn Codec> = genesis.codec.codec()?.into();
-        let settings = genesis.outer_settings().map_err(|complaints| complaints.join("; "))?;
+        let settings = genesis.outer_settings()?;
         let memory = memory_of_ranks(job.plan(), mesh, kernels.as_ref())?;
         let resume = Resume {
             kernels: kernels.clone(),

@@ -42,7 +42,7 @@ impl FederatedJob {
         config: &RunConfig,
         growths: &[u64],
     ) -> Result<Self, Failure> {
-        let dims = genesis.model.dims().map_err(|complaints| complaints.join("; "))?;
+        let dims = genesis.model.dims()?;
         let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);
         if let Some(expected) = genesis.federation.dataset.filter(|hash| *hash != dataset.hash()) {
             return Err(format!(
@@ -53,9 +53,8 @@ impl FederatedJob {
             .into());
         }
         check_vocab(dims.vocab, &dataset)?;
-        let agreed = genesis.plan(dataset.hash()).map_err(|complaints| complaints.join("; "))?;
-        let plans = genesis.plans(&config.parts(), dataset.hash(), growths);
-        let plans = plans.map_err(|all| all.join("; "))?;
+        let agreed = genesis.plan(dataset.hash())?;
+        let plans = genesis.plans(&config.parts(), dataset.hash(), growths)?;
         let plan = &plans[0];
         let differences = plan.differences(&agreed.hashed_settings, agreed.hash);
         if !differences.is_empty() {
@@ -101,8 +100,7 @@ impl FederatedJob {
         let (seq_len, batch) = (config.train.seq_len, config.train.batch_sequences);
         let loader = Loader::new(dataset.clone(), self.plans[0].seed, seq_len, batch)?;
         config.fit_noise(loader.num_train(), 0)?;
-        let plans = genesis.plans(&config.parts(), dataset.hash(), growths);
-        let plans = plans.map_err(|all| all.join("; "))?;
+        let plans = genesis.plans(&config.parts(), dataset.hash(), growths)?;
         Ok(Self { plans, dataset, loader, private: None })
     }
 

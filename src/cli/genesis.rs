@@ -103,7 +103,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
             }
             if genesis.federation.dataset.is_none() {
                 // So a member with other data notices it before it trains.
-                let dims = genesis.model.dims().map_err(|complaints| complaints.join("; "))?;
+                let dims = genesis.model.dims()?;
                 let dataset = Dataset::open(&genesis.data, dims.vocab)?;
                 genesis.federation.dataset = Some(dataset.hash());
             }
@@ -170,7 +170,7 @@ fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
 }
 
 fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
-    let dims = genesis.model.dims().map_err(|complaints| complaints.join("; "))?;
+    let dims = genesis.model.dims()?;
     let outer = &genesis.outer;
     out.line(format_args!("federation  {}", genesis.federation.name))?;
     out.line(format_args!("identity    {}", genesis.hash()))?;
@@ -231,8 +231,8 @@ fn show_update_noise(genesis: &Genesis, parameters: u64, out: &mut Stdout) -> Re
 
 /// The models that the members may have later, and what each needs.
 fn show_growth(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
-    let job = genesis.plan(Hash([0; 32])).map_err(|complaints| complaints.join("; "))?.job();
-    let sizes = genesis.model_sizes().map_err(|complaints| complaints.join("; "))?;
+    let job = genesis.plan(Hash([0; 32]))?.job();
+    let sizes = genesis.model_sizes()?;
     for dims in sizes.iter().skip(1) {
         let job = TrainingJob { dims: *dims, ..job.clone() };
         let memory = RankMemory::predict(&job, &RankPosition::single_rank(dims)).total();

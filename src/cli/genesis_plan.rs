@@ -71,7 +71,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
     if let Some(wrong) = args.mbit.iter().find(|mbit| !(mbit.is_finite() && **mbit > 0.0)) {
         return Err(format!("--mbit {wrong}: use a number above 0").into());
     }
-    let dims = genesis.model.dims().map_err(|complaints| complaints.join("; "))?;
+    let dims = genesis.model.dims()?;
     let codec = genesis.codec.codec()?;
     let fragments = diloco::fragments(&dims, genesis.outer.fragments);
     let elements = fragments.iter().map(|part| part.layout.elements()).max().unwrap_or(0);

@@ -36,7 +36,7 @@ impl SlowestMember {
 
 /// The length of a round, if a member with such a connection and speed shall not wait too much.
 fn inner_steps(genesis: &Genesis, bits_per_s: f64, tokens_per_s: f64) -> Result<u64, Failure> {
-    let dims = genesis.model.dims().map_err(|complaints| complaints.join("; "))?;
+    let dims = genesis.model.dims()?;
     let fragments = diloco::fragments(&dims, genesis.outer.fragments);
     let elements = fragments.iter().map(|part| part.layout.elements()).max().unwrap_or(0);
     let update = usual_update_bytes(genesis.codec.codec()?.as_ref(), elements as u64);

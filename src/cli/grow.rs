@@ -69,7 +69,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (then, now) = (saved_dims(&saved)?, dims(&config)?);
     let dataset = Arc::new(Dataset::open(&config.data, now.vocab)?);
     check_vocab(now.vocab, &dataset)?;
-    let plan = Plan::new(&config.parts(), dataset.hash()).map_err(|all| all.join("; "))?;
+    let plan = Plan::new(&config.parts(), dataset.hash())?;
     let plan = start.with_parent(plan);
     let Some(growth) = plan.growth else {
         let layers = 2 * then.layers;
@@ -132,8 +132,8 @@ pub fn grow_in_place(
     let checkpoints = RunFolder::new(&config.run.dir).checkpoints();
     let path = checkpoint::path_for_step(&checkpoints, config.growth.at_step);
     let saved = SavedCheckpoint::open(&path)?;
-    let larger = config.grown().map_err(|complaints| complaints.join("; "))?;
-    let plan = Plan::new(&larger.parts(), dataset.hash()).map_err(|all| all.join("; "))?;
+    let larger = config.grown()?;
+    let plan = Plan::new(&larger.parts(), dataset.hash())?;
     let parent = Parent::new(saved.manifest(), &plan);
     let (plan, text) = (plan.with_parent(parent), start.config_text(&larger)?);
     train::grow(&saved, &plan, &text, saved.attachments()?, &checkpoints)?;
@@ -144,7 +144,7 @@ pub fn grow_in_place(
 }
 
 fn dims(config: &RunConfig) -> Result<Dims, Failure> {
-    Ok(config.model.dims().map_err(|complaints| complaints.join("; "))?)
+    Ok(config.model.dims()?)
 }
 
 /// Prints sizes before and after.

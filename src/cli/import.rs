@@ -66,7 +66,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let config = args.run_config(&dims, folder.model().positions)?;
     let dataset = Dataset::open(&config.data, dims.vocab)?;
     check_vocab(dims.vocab, &dataset)?;
-    let plan = Plan::new(&config.parts(), dataset.hash()).map_err(|all| all.join("; "))?;
+    let plan = Plan::new(&config.parts(), dataset.hash())?;
     let (tokenizer, words) = args.tokenizer(&folder, &dataset)?;
     let KeptFiles { files, left_out } = args.kept_files(&folder, &dataset)?;
     let tokenizer = tokenizer.map(|bytes| Attachment { name: TOKENIZER_FILE.into(), bytes });

@@ -299,7 +299,7 @@ fn check_speed(
     trainer.step(&batch, 0)?;
     let begun = Instant::now();
     trainer.step(&batch, 0)?;
-    let settings = genesis.outer_settings().map_err(|complaints| complaints.join("; "))?;
+    let settings = genesis.outer_settings()?;
     let own = begun.elapsed().as_secs_f64() * settings.inner_steps as f64;
     let Some(usual) = round_ms.map(|ms| ms as f64 / 1000.0) else {
         return Ok(Check::Good(format!("{own:.1} s for the steps of a round")));

@@ -38,7 +38,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let overrides: Vec<String> = preset.chain(args.overrides.iter().cloned()).collect();
     let config = RunConfig::load(args.config.as_deref(), &overrides)?;
     warn_of_amx(&config)?;
-    let dims = config.model.dims().map_err(|complaints| complaints.join("; "))?;
+    let dims = config.model.dims()?;
     out.line(format_args!(
         "preset        {}",
         config.model.preset.as_deref().unwrap_or(PRESETS[0].name)
@@ -82,7 +82,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 /// The demands of a training with `config` on its ranks. The data does not matter.
 pub fn job_from_config(config: &RunConfig) -> Result<TrainingJob, Failure> {
     let any_data = Hasher::new(Domain::Plan).finish();
-    let plan = Plan::new(&config.parts(), any_data).map_err(|complaints| complaints.join("; "))?;
+    let plan = Plan::new(&config.parts(), any_data)?;
     Ok(plan.job())
 }
 

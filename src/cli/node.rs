@@ -220,12 +220,12 @@ pub fn set_genesis(dir: &Path, genesis: &Genesis) -> Result<(), Failure> {
 
 /// The model before the first exchange.
 pub fn first_model(genesis: &Genesis, threads: usize) -> Result<OuterModel, Failure> {
-    let dims = genesis.model.dims().map_err(|complaints| complaints.join("; "))?;
+    let dims = genesis.model.dims()?;
     let dataset = match genesis.federation.dataset {
         Some(hash) => hash,
         None => Dataset::open(&genesis.data, dims.vocab)?.hash(),
     };
-    let plan = genesis.plan(dataset).map_err(|complaints| complaints.join("; "))?;
+    let plan = genesis.plan(dataset)?;
     let kernels = device::open(&backend::Config { threads, ..backend::Config::cpu() })?;
     Ok(OuterModel::new(genesis, &plan, kernels)?)
 }

@@ -37,8 +37,7 @@ pub fn check_growth(
     done: u64,
 ) -> Result<(), Failure> {
     let shown = from.display();
-    if let Err(complaints) = Growth::new(*then, *now, 0) {
-        let what = complaints.join("; ");
+    if let Err(what) = Growth::new(*then, *now, 0) {
         return Err(format!("{shown}: its model cannot grow to this one: {what}").into());
     }
     if config.optim.is_decaying(done, config.train.steps) {

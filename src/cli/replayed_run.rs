@@ -64,13 +64,13 @@ pub fn open_job(
     receipts: &Receipts,
 ) -> Result<ReplayJob, Failure> {
     let kernels = device::open(device)?;
-    let dims = config.model.dims().map_err(|complaints| complaints.join("; "))?;
+    let dims = config.model.dims()?;
     if let Some(dir) = config.data.dir.as_ref().filter(|dir| !dir.exists()) {
         let dir = dir.display();
         return Err(format!("there is no {dir}; say where the text is: --set data.dir=DIR").into());
     }
     let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);
-    let plan = Plan::new(&config.parts(), dataset.hash()).map_err(|all| all.join("; "))?;
+    let plan = Plan::new(&config.parts(), dataset.hash())?;
     let plan = match Parent::from_settings(&receipts.head.plan) {
         Some(parent) => plan.with_parent(parent),
         None => plan,

@@ -108,7 +108,7 @@ fn plan(preset: &str, batch_sequences: usize, numerics: &Numerics) -> Result<Pla
         privacy: &PrivacyConfig::OFF,
     };
     let any_data = Hasher::new(Domain::Plan).finish();
-    Ok(Plan::new(&sections, any_data).map_err(|complaints| complaints.join("; "))?)
+    Ok(Plan::new(&sections, any_data)?)
 }
 
 /// Models and batches, by FLOPs. The largest one that the device computes in time is measured.

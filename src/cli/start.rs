@@ -201,7 +201,7 @@ impl StartArgs {
             // while it grew.
             let own = match own.growth.is_planned() {
                 false => own,
-                true => own.grown().map_err(|complaints| complaints.join("; "))?,
+                true => own.grown()?,
             };
             let recompute = config.model.recompute;
             config.model = model::Config { recompute, ..own.model };
@@ -260,7 +260,7 @@ impl StartArgs {
         if !has_preset && !config.given.contains("model.head_dim") {
             config.model.head_dim = Some(dims.head_dim);
         }
-        let mut now = config.model.dims().map_err(|complaints| complaints.join("; "))?;
+        let mut now = config.model.dims()?;
         let (done, steps) = (manifest.progress.step, config.train.steps);
         check_growth_is_ahead(&config, done)?;
         if now.width > dims.width && !config.given.contains("model.norm_eps") {

@@ -225,7 +225,7 @@ fn train(
         let grown =
             if rank.is_rank_zero() { grow_in_place(start, &config, &dataset, out) } else { Ok(()) };
         ranks::agree(rank, grown)?;
-        let larger = config.grown().map_err(|complaints| complaints.join("; ").into());
+        let larger = config.grown().map_err(Failure::from);
         let larger = larger.and_then(|config| start.after_growth(config));
         return Ok(PartEnding::Growth(Box::new(ranks::agree(rank, larger)?)));
     }
@@ -307,7 +307,7 @@ fn open(
         config.take_vocab_of_data()?;
         config.fit_to_ranks(ranks);
     }
-    let dims = config.model.dims().map_err(|complaints| complaints.join("; "))?;
+    let dims = config.model.dims()?;
     let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);
     if let (Some(checkpoint), Some(dir)) = (start.other_checkpoint(), &config.data.dir) {
         check_tokenizer_of(checkpoint, &dataset, dir)?;
@@ -334,7 +334,7 @@ fn open(
             warn_of_repeated_text(&dataset, config.train.seq_len)?;
         }
     }
-    let plan = Plan::new(&config.parts(), dataset.hash()).map_err(|all| all.join("; "))?;
+    let plan = Plan::new(&config.parts(), dataset.hash())?;
     let plan = start.with_parent(plan);
     args.start.check_resumed(start, &plan)?;
     Ok(Opened { config, dataset, plan })

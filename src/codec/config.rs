@@ -6,12 +6,12 @@ use serde::Serialize;
 
 use super::CHUNK;
 use super::Codec;
-use super::Error;
 use super::dense::Dense;
 use super::e3m0::E3m0;
 use super::int8::Int8;
 use super::sign::Sign;
 use super::top_k::TopK;
+use crate::validation::ValidationErrors;
 
 /// `[codec]`: how updates are compressed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -65,11 +65,11 @@ impl CodecKind {
 
 impl Config {
     /// Creates the codec. Invalid parameters are an error.
-    pub fn codec(&self) -> Result<Box<dyn Codec>, Error> {
+    pub fn codec(&self) -> Result<Box<dyn Codec>, ValidationErrors> {
         if !(1..=CHUNK).contains(&self.k) {
             let why =
                 format!("{} of every {CHUNK} elements; it must be between 1 and {CHUNK}", self.k);
-            return Err(Error::Config { field: "k", why });
+            return Err(ValidationErrors::single("codec.k", why));
         }
         Ok(match self.kind {
             CodecKind::F32 => Box::new(Dense::<4>),

@@ -77,14 +77,6 @@ pub enum Error {
         /// Index in the flat vector.
         element: usize,
     },
-    /// An invalid parameter of a codec.
-    #[error("codec.{field}: {why}")]
-    Config {
-        /// The key.
-        field: &'static str,
-        /// The error, and what is allowed.
-        why: String,
-    },
     /// Reading or writing failed.
     #[error("the update cannot be {done}: {why}")]
     Io {

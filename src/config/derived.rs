@@ -10,6 +10,7 @@ use crate::privacy::DpSgd;
 use crate::shard::can_divide_shards;
 use crate::train;
 use crate::train::Profile;
+use crate::validation::ValidationErrors;
 
 impl RunConfig {
     /// Gives the model the vocabulary of the prepared data.
@@ -63,7 +64,7 @@ impl RunConfig {
     }
 
     /// The settings of this run after the growth that they plan.
-    pub fn grown(&self) -> Result<Self, Vec<String>> {
+    pub fn grown(&self) -> Result<Self, ValidationErrors> {
         let model = self.growth.model(&self.model)?;
         Ok(Self { model, growth: train::GrowthConfig::default(), ..self.clone() })
     }

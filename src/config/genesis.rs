@@ -34,7 +34,7 @@ pub(super) const GENESIS_SECTIONS: &[Section] = &[
 
 /// The genesis file overlaid by `overrides` (`section.key=value`), or all complaints about it at once.
 pub fn load_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Genesis, Error> {
-    file.load(overrides, GENESIS_SECTIONS, |_, _| {}, Genesis::complaints)
+    file.load(overrides, GENESIS_SECTIONS, |_, _| {}, Genesis::validate)
 }
 
 #[cfg(test)]

@@ -148,7 +148,7 @@ impl RunConfig {
             config.fit_default_batch();
         }
         config.given = given;
-        let of_tokens = config.take_tokens(&document).err();
+        let mut errors = config.take_tokens(&document).err().unwrap_or_default();
         if defaults != OptimizerDefaults::Plain {
             let mut keys = document.keys();
             if defaults == OptimizerDefaults::FittedToTrained {
@@ -160,21 +160,17 @@ impl RunConfig {
         config.fit_min_lr();
         config.fit_guard();
         let (optim, steps) = (&config.optim, config.train.steps);
-        let mut of_growth = config.growth.complaints(&config.model, optim, steps);
+        errors.merge(config.parts().validate());
+        errors.merge(config.growth.validate(&config.model, optim, steps));
         if config.growth.at_step > 0 && config.privacy.is_on() {
-            of_growth
-                .push("growth.at_step: a private training keeps its model; leave it out".into());
+            errors.push("growth.at_step", "a private training keeps its model; leave it out");
         }
         for key in ["emulator", "kind"] {
             if config.device.kind == DeviceKind::Emulator && document.is_from_file("device", key) {
                 complaints.push(document.complaint(&format!("device.{key}"), NO_LIBRARY.into()));
             }
         }
-        let all = of_tokens.into_iter().chain(train::complaints(&config.parts())).chain(of_growth);
-        for complaint in all {
-            let (key, why) = complaint.split_once(": ").unwrap_or(("", &complaint));
-            complaints.push(document.complaint(key, why.to_owned()));
-        }
+        complaints.extend(errors.iter().map(|e| document.complaint(&e.key, e.reason.clone())));
         match complaints.is_empty() {
             true => Ok(config),
             false => Err(Error::Complaints(complaints)),

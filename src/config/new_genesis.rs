@@ -22,7 +22,7 @@ pub fn load_new_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Gen
         fit_outer_loop(genesis, given);
         fit_optimizer(genesis, given);
     };
-    file.load(overrides, GENESIS_SECTIONS, fit, Genesis::complaints)
+    file.load(overrides, GENESIS_SECTIONS, fit, Genesis::validate)
 }
 
 /// Whole rounds in which the first members together read `train.tokens`. If that key stays, it is refused.

@@ -10,6 +10,7 @@ use crate::optim::best_batch_tokens;
 use crate::optim::suits_query_key_lr_factor;
 use crate::train;
 use crate::train::MAX_STEPS;
+use crate::validation::ValidationErrors;
 
 /// What follows from other settings. It follows again when the ranks change the batch.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -37,10 +38,11 @@ pub(super) const FROM_SCRATCH_KEYS: [&str; 2] =
 
 impl RunConfig {
     /// Takes `train.tokens`, and a batch that suits them if `document` has none. An error says what is wrong.
-    pub(super) fn take_tokens(&mut self, document: &Document) -> Result<(), String> {
+    pub(super) fn take_tokens(&mut self, document: &Document) -> Result<(), ValidationErrors> {
+        let invalid = |reason: &str| Err(ValidationErrors::single("train.tokens", reason));
         let Some(tokens) = self.train.tokens.take() else { return Ok(()) };
         if !(1.0..=MAX_TOKENS).contains(&tokens) {
-            return Err(format!("train.tokens: {tokens} is not within 1..={MAX_TOKENS:e}"));
+            return invalid(&format!("{tokens} is not within 1..={MAX_TOKENS:e}"));
         }
         if self.given.contains("train.steps") {
             // The command line lies over the file.
@@ -48,8 +50,7 @@ impl RunConfig {
                 [true, false] => return Ok(()),
                 [false, true] => {}
                 _ => {
-                    let why = "train.steps says how long the training is, too; give one";
-                    return Err(format!("train.tokens: {why}"));
+                    return invalid("train.steps says how long the training is, too; give one");
                 }
             }
         }
@@ -64,7 +65,7 @@ impl RunConfig {
             true => Ok(()),
             false => {
                 self.train.steps = 1;
-                Err(format!("train.tokens: {tokens} are too many for steps of so few tokens"))
+                invalid(&format!("{tokens} are too many for steps of so few tokens"))
             }
         }
     }

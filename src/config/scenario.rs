@@ -18,6 +18,7 @@ use crate::shard;
 use crate::simulate;
 use crate::simulate::Scenario;
 use crate::train;
+use crate::validation::ValidationErrors;
 
 /// The tables of a scenario file.
 pub(super) const SCENARIO_SECTIONS: &[Section] = &[
@@ -75,7 +76,7 @@ impl ScenarioFile {
         overrides: &[String],
         sections: &[Section],
         fit: impl Fn(&mut T, &BTreeSet<String>),
-        check: impl Fn(&T) -> Vec<String>,
+        check: impl Fn(&T) -> Result<(), ValidationErrors>,
     ) -> Result<T, Error> {
         let mut document = Document::parse(&self.name, &self.text)?;
         overrides.iter().for_each(|set| document.set(set));
@@ -84,10 +85,8 @@ impl ScenarioFile {
         let mut settings = T::deserialize(toml::Value::Table(table))
             .map_err(|e| Error::invalid_file(&self.name, e.message().to_owned()))?;
         fit(&mut settings, &document.keys());
-        for complaint in check(&settings) {
-            let (key, why) = complaint.split_once(": ").unwrap_or(("", &complaint));
-            complaints.push(document.complaint(key, why.to_owned()));
-        }
+        let errors = check(&settings).err().unwrap_or_default();
+        complaints.extend(errors.iter().map(|e| document.complaint(&e.key, e.reason.clone())));
         if complaints.is_empty() { Ok(settings) } else { Err(Error::Complaints(complaints)) }
     }
 }
@@ -95,7 +94,7 @@ impl ScenarioFile {
 /// The scenario of a file overlaid by `overrides` (`section.key=value`, `clusters.0.key=value`), or all
 /// complaints about it at once.
 pub fn load_scenario(file: &ScenarioFile, overrides: &[String]) -> Result<Scenario, Error> {
-    file.load(overrides, SCENARIO_SECTIONS, |_, _| {}, Scenario::complaints)
+    file.load(overrides, SCENARIO_SECTIONS, |_, _| {}, Scenario::validate)
 }
 
 #[cfg(test)]

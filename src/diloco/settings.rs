@@ -8,6 +8,7 @@ use crate::codec::CHUNK;
 use crate::codec::Codec;
 use crate::codec::Codes;
 use crate::codec::Support;
+use crate::validation::ValidationErrors;
 
 /// Settings of the outer loop: valid, and everything decided. All clusters of a job must have the
 /// same.
@@ -37,7 +38,7 @@ pub struct Settings {
 
 impl Settings {
     /// The settings of `config` for `peers` clusters that write their updates by `codec`, and a
-    /// model of `layers` blocks; or all that cannot be, each as `key: why`.
+    /// model of `layers` blocks; or all that cannot be.
     ///
     /// What `config` leaves open is as published:
     ///
@@ -56,7 +57,7 @@ impl Settings {
         peers: u64,
         codec: &dyn Codec,
         layers: usize,
-    ) -> Result<Self, Vec<String>> {
+    ) -> Result<Self, ValidationErrors> {
         let published = published(config, peers, is_sparse(codec));
         let optimizer = match (config.optimizer, config.momentum) {
             (Some(optimizer), _) => optimizer,
@@ -81,54 +82,59 @@ impl Settings {
             blend: config.blend,
             correlation: config.correlation,
         };
-        let complaints = settings.complaints(layers);
-        if complaints.is_empty() { Ok(settings) } else { Err(complaints) }
+        settings.validate(layers)?;
+        Ok(settings)
     }
 
-    fn complaints(&self, layers: usize) -> Vec<String> {
-        let mut wrong = Vec::new();
-        let mut check = |holds: bool, complaint: &dyn Fn() -> String| {
-            if !holds {
-                wrong.push(complaint());
-            }
-        };
+    fn validate(&self, layers: usize) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
         let (steps, parts, tau) = (self.inner_steps, self.fragments, self.overlap_steps);
-        check((1..=MAX_INNER_STEPS).contains(&steps), &|| {
-            format!("outer.inner_steps: {steps} is not within 1..={MAX_INNER_STEPS}")
-        });
+        errors.require_within("outer.inner_steps", steps, 1..=MAX_INNER_STEPS);
         let most = layers.max(1).min(steps.clamp(1, MAX_INNER_STEPS) as usize);
-        check((1..=most).contains(&parts), &|| {
+        errors.require(
+            (1..=most).contains(&parts),
+            "outer.fragments",
             format!(
-                "outer.fragments: {parts} is not within 1..={most}: each needs a layer, and an \
+                "{parts} is not within 1..={most}: each needs a layer, and an \
                  inner step of its own"
-            )
-        });
-        check(tau < steps.max(1), &|| {
-            format!("outer.overlap_steps: {tau} is not below outer.inner_steps = {steps}")
-        });
-        check(self.lr.is_finite() && self.lr > 0.0, &|| {
-            format!("outer.lr: {} is not a positive number", self.lr)
-        });
-        check((0.0..1.0).contains(&self.momentum), &|| {
-            format!("outer.momentum: {} is not in [0, 1)", self.momentum)
-        });
-        check(self.optimizer != Optimizer::Sgd || self.momentum == 0.0, &|| {
+            ),
+        );
+        errors.require(
+            tau < steps.max(1),
+            "outer.overlap_steps",
+            format!("{tau} is not below outer.inner_steps = {steps}"),
+        );
+        errors.require_positive("outer.lr", self.lr);
+        errors.require(
+            (0.0..1.0).contains(&self.momentum),
+            "outer.momentum",
+            format!("{} is not in [0, 1)", self.momentum),
+        );
+        errors.require(
+            self.optimizer != Optimizer::Sgd || self.momentum == 0.0,
+            "outer.momentum",
             format!(
-                "outer.momentum: sgd has none, but {} was asked for; take outer.optimizer = \
+                "sgd has none, but {} was asked for; take outer.optimizer = \
                  \"nesterov\" or \"heavy_ball\"",
                 self.momentum
-            )
-        });
-        check((0.0..1.0).contains(&self.blend), &|| {
-            format!("outer.blend: {} is not in [0, 1)", self.blend)
-        });
-        check((0.0..=1.0).contains(&self.residual_decay), &|| {
-            format!("outer.residual_decay: {} is not within 0 and 1", self.residual_decay)
-        });
-        check(self.max_step_norm.is_finite() && self.max_step_norm >= 0.0, &|| {
-            format!("outer.max_step_norm: {} is no number from 0 (no bound) up", self.max_step_norm)
-        });
-        wrong
+            ),
+        );
+        errors.require(
+            (0.0..1.0).contains(&self.blend),
+            "outer.blend",
+            format!("{} is not in [0, 1)", self.blend),
+        );
+        errors.require(
+            (0.0..=1.0).contains(&self.residual_decay),
+            "outer.residual_decay",
+            format!("{} is not within 0 and 1", self.residual_decay),
+        );
+        errors.require(
+            self.max_step_norm.is_finite() && self.max_step_norm >= 0.0,
+            "outer.max_step_norm",
+            format!("{} is no number from 0 (no bound) up", self.max_step_norm),
+        );
+        errors.into_result()
     }
 }
 
@@ -164,7 +170,10 @@ mod tests {
     use super::*;
     use crate::codec;
 
-    fn settings(change: impl FnOnce(&mut Config), peers: u64) -> Result<Settings, Vec<String>> {
+    fn settings(
+        change: impl FnOnce(&mut Config),
+        peers: u64,
+    ) -> Result<Settings, ValidationErrors> {
         let mut config = Config::default();
         change(&mut config);
         let codec = codec::Config { kind: codec::CodecKind::F32, ..Default::default() };
@@ -208,8 +217,8 @@ mod tests {
             4,
         );
         let wrong = wrong.expect_err("all of it is wrong");
-        assert_eq!(wrong.len(), 8, "{wrong:?}");
-        assert!(wrong.iter().all(|w| w.starts_with("outer.")), "{wrong:?}");
+        assert_eq!(wrong.iter().len(), 8, "{wrong:?}");
+        assert!(wrong.iter().all(|w| w.key.starts_with("outer.")), "{wrong:?}");
         let both = |c: &mut Config| (c.optimizer, c.momentum) = (Some(Optimizer::Sgd), Some(0.5));
         assert!(settings(both, 4).is_err());
     }

@@ -110,8 +110,8 @@ impl HfConfig {
             norm_eps: fields.number("rms_norm_eps")?.unwrap_or(DEFAULT_EPS) as f32,
             rope_base: unsupported::rope_base(&value).unwrap_or(DEFAULT_BASE),
         };
-        if let Some(complaint) = dims.complaints().first() {
-            return Err(Error::refused(path, with_hf_names(complaint), NO_SUCH_MODEL));
+        if let Some(error) = dims.validate().err().unwrap_or_default().iter().next() {
+            return Err(Error::refused(path, with_hf_names(&error.to_string()), NO_SUCH_MODEL));
         }
         let positions = fields.optional_extent("max_position_embeddings")?;
         let eos_token = value.get("eos_token_id");

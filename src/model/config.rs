@@ -4,6 +4,8 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::Serialize;
 
+use crate::validation::ValidationErrors;
+
 /// `[model]`: a preset, or single sizes, or a preset with some sizes changed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -115,15 +117,15 @@ impl Config {
         }
     }
 
-    /// The sizes of this configuration, or all errors, each with its key.
-    pub fn dims(&self) -> Result<Dims, Vec<String>> {
+    /// The sizes of this configuration, or all errors.
+    pub fn dims(&self) -> Result<Dims, ValidationErrors> {
         let name = self.preset.as_deref().unwrap_or(PRESETS[0].name);
         let Some(preset) = PRESETS.iter().find(|p| p.name == name) else {
             let names: Vec<_> = PRESETS.iter().map(|p| p.name).collect();
-            return Err(vec![format!(
-                "model.preset: there is no preset `{name}`; choose from {}",
-                names.join(", ")
-            )]);
+            return Err(ValidationErrors::single(
+                "model.preset",
+                format!("there is no preset `{name}`; choose from {}", names.join(", ")),
+            ));
         };
         let [width, layers, heads, kv_heads, head_dim, ffn, vocab] = preset.extents;
         let reshaped = self.width.is_some() || self.heads.is_some();
@@ -145,14 +147,17 @@ impl Config {
             norm_eps: self.norm_eps.unwrap_or(1e-5) as f32,
             rope_base: self.rope_base.unwrap_or(10_000.0),
         };
-        let mut complaints = dims.complaints();
+        let mut errors = dims.validate().err().unwrap_or_default();
         if self.head_dim.is_none() && reshaped && heads > 0 && !width.is_multiple_of(heads) {
-            complaints.push(format!(
-                "model.heads: the width {width} is not a multiple of {heads} heads; change one, or \
+            errors.push(
+                "model.heads",
+                format!(
+                    "the width {width} is not a multiple of {heads} heads; change one, or \
                 set model.head_dim"
-            ));
+                ),
+            );
         }
-        if complaints.is_empty() { Ok(dims) } else { Err(complaints) }
+        errors.into_result().map(|()| dims)
     }
 
     /// Whether backward computes activations again.
@@ -173,9 +178,9 @@ impl Dims {
         Self { norm_eps: other.norm_eps, rope_base: other.rope_base, ..*self } == *other
     }
 
-    /// All errors in these sizes. Empty for a valid model.
-    pub fn complaints(&self) -> Vec<String> {
-        let mut wrong = Vec::new();
+    /// Checks that these sizes describe a valid model.
+    pub fn validate(&self) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
         let extents = [
             ("width", self.width),
             ("layers", self.layers),
@@ -186,29 +191,27 @@ impl Dims {
             ("vocab", self.vocab),
         ];
         for (key, value) in extents {
-            if !(1..=MAX_EXTENT).contains(&value) {
-                wrong.push(format!("model.{key}: {value} is not within 1..={MAX_EXTENT}"));
-            }
+            errors.require_within(format!("model.{key}"), value, 1..=MAX_EXTENT);
         }
         if self.kv_heads > 0 && !self.heads.is_multiple_of(self.kv_heads) {
-            wrong.push(format!(
-                "model.kv_heads: {} does not divide the {} query heads",
-                self.kv_heads, self.heads
-            ));
+            errors.push(
+                "model.kv_heads",
+                format!("{} does not divide the {} query heads", self.kv_heads, self.heads),
+            );
         }
         if !self.head_dim.is_multiple_of(2) {
-            wrong.push(format!(
-                "model.head_dim: {} is odd; the rotary position embedding needs pairs",
-                self.head_dim
-            ));
+            errors.push(
+                "model.head_dim",
+                format!("{} is odd; the rotary position embedding needs pairs", self.head_dim),
+            );
         }
         if !(self.norm_eps.is_finite() && self.norm_eps > 0.0) {
-            wrong.push(format!("model.norm_eps: {} is not a positive number", self.norm_eps));
+            errors.push("model.norm_eps", format!("{} is not a positive number", self.norm_eps));
         }
         if !(self.rope_base.is_finite() && self.rope_base > 1.0) {
-            wrong.push(format!("model.rope_base: {} is not a number above 1", self.rope_base));
+            errors.push("model.rope_base", format!("{} is not a number above 1", self.rope_base));
         }
-        wrong
+        errors.into_result()
     }
 
     /// Width of a packed row of queries, keys and values: `(H + 2K)·D`.

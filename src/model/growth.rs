@@ -20,6 +20,7 @@ use super::params::INIT_STD;
 use super::params::Params;
 use super::params::is_norm;
 use crate::rng;
+use crate::validation::ValidationErrors;
 
 /// From a smaller model to a larger one. A pure function of the old weights, both shapes and the seed.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -39,9 +40,9 @@ pub enum GrownState {
 }
 
 impl Growth {
-    /// The growth of a model `from` to `to`, or all reasons why there is none, each with its key.
-    pub fn new(from: Dims, to: Dims, seed: u64) -> Result<Self, Vec<String>> {
-        let mut wrong = to.complaints();
+    /// The growth of a model `from` to `to`, or all reasons why there is none.
+    pub fn new(from: Dims, to: Dims, seed: u64) -> Result<Self, ValidationErrors> {
+        let mut errors = to.validate().err().unwrap_or_default();
         let sizes = [
             ("width", from.width, to.width),
             ("layers", from.layers, to.layers),
@@ -52,7 +53,10 @@ impl Growth {
         ];
         for (key, then, now) in sizes {
             if now < then {
-                wrong.push(format!("model.{key}: {now} is less than {then}; a model only grows"));
+                errors.push(
+                    format!("model.{key}"),
+                    format!("{now} is less than {then}; a model only grows"),
+                );
             }
         }
         let kept = [
@@ -62,23 +66,29 @@ impl Growth {
         ];
         for (key, then, now) in kept {
             if now != then {
-                wrong.push(format!("model.{key}: it has to be {then} after the growth, not {now}"));
+                errors.push(
+                    format!("model.{key}"),
+                    format!("it has to be {then} after the growth, not {now}"),
+                );
             }
         }
         if to.tied && !from.tied {
-            wrong.push("model.tied: two tables cannot become one".into());
+            errors.push("model.tied", "two tables cannot become one");
         }
-        if wrong.is_empty() && !Heads::new(&from, &to).is_possible(&from, &to) {
-            wrong.push(format!(
-                "model.kv_heads: {} groups of {} query heads cannot hold the {} groups of {}; keep \
+        if errors.is_empty() && !Heads::new(&from, &to).is_possible(&from, &to) {
+            errors.push(
+                "model.kv_heads",
+                format!(
+                    "{} groups of {} query heads cannot hold the {} groups of {}; keep \
                  heads / kv_heads, or take a multiple of kv_heads",
-                to.kv_heads,
-                to.heads / to.kv_heads,
-                from.kv_heads,
-                from.heads / from.kv_heads
-            ));
+                    to.kv_heads,
+                    to.heads / to.kv_heads,
+                    from.kv_heads,
+                    from.heads / from.kv_heads
+                ),
+            );
         }
-        if wrong.is_empty() { Ok(Self { from, to, seed }) } else { Err(wrong) }
+        errors.into_result().map(|()| Self { from, to, seed })
     }
 
     /// The growth after `step` steps of a training, if there is one. Its random numbers differ from those of others.

@@ -13,6 +13,7 @@ use crate::protocol::Refusal;
 use crate::protocol::SnapshotError;
 use crate::protocol::ordering::OrderingError;
 use crate::train;
+use crate::validation::ValidationErrors;
 
 /// The remedy if the folder is lost. At once, the node could contradict votes that it does not remember.
 const NEW_FOLDER: &str = "wait until the others have done some more rounds, then start with a new folder \
@@ -22,11 +23,8 @@ const NEW_FOLDER: &str = "wait until the others have done some more rounds, then
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The genesis file is not valid.
-    #[error("the genesis file is not valid\n  {}", .complaints.join("\n  "))]
-    Genesis {
-        /// Each as `key: why`.
-        complaints: Vec<String>,
-    },
+    #[error("the genesis file is not valid\n  {0:#}")]
+    Genesis(ValidationErrors),
     /// Another process uses the folder.
     #[error("{} is in use: another node runs in this folder", .path.display())]
     InUse {

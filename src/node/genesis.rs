@@ -1,8 +1,8 @@
 //! What a federation agrees on before it begins.
 
-mod complaints;
 mod growth;
 mod private;
+mod validate;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -27,6 +27,7 @@ use crate::protocol::Rules;
 use crate::shard;
 use crate::train;
 use crate::train::Plan;
+use crate::validation::ValidationErrors;
 
 /// The contents of a genesis file. Its hash is the identity of the federation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -229,7 +230,7 @@ impl Genesis {
     }
 
     /// The plan of the inner training on data with this hash, or everything that is wrong.
-    pub fn plan(&self, dataset: Hash) -> Result<Plan, Vec<String>> {
+    pub fn plan(&self, dataset: Hash) -> Result<Plan, ValidationErrors> {
         let run = train::Run { dir: "federation".into(), seed: self.federation.seed };
         Plan::new(&self.parts(&run), dataset)
     }
@@ -258,8 +259,8 @@ impl Genesis {
     }
 
     /// The settings of the outer loop, or everything that is wrong.
-    pub fn outer_settings(&self) -> Result<diloco::Settings, Vec<String>> {
-        let codec = self.codec.codec().map_err(|error| vec![error.to_string()])?;
+    pub fn outer_settings(&self) -> Result<diloco::Settings, ValidationErrors> {
+        let codec = self.codec.codec()?;
         let layers = self.model.dims().map_or(usize::MAX, |dims| dims.layers);
         let members = self.members.len() as u64;
         diloco::Settings::new(&self.outer, members, codec.as_ref(), layers)

@@ -34,6 +34,7 @@ use crate::shard::available_bytes;
 use crate::tensor::ViewMut;
 use crate::train;
 use crate::train::Plan;
+use crate::validation::ValidationErrors;
 
 /// Outer weights, momentum, and the memory of the aggregation rule, by fragment. A copy shares the
 /// fragments that neither changes.
@@ -79,9 +80,8 @@ impl OuterStep {
 impl OuterModel {
     /// The state before the first exchange. The weights are those of a new trainer.
     pub fn new(genesis: &Genesis, plan: &Plan, kernels: Arc<dyn Kernels>) -> Result<Self, Error> {
-        let invalid = |complaints: Vec<String>| Error::Genesis { complaints };
-        let settings = genesis.outer_settings().map_err(invalid)?;
-        let format = UpdateFormat::new(genesis).map_err(invalid)?;
+        let settings = genesis.outer_settings().map_err(Error::Genesis)?;
+        let format = UpdateFormat::new(genesis).map_err(Error::Genesis)?;
         let (kernels, dims) = (kernels.as_ref(), &plan.dims);
         let shapes = Params::shapes(dims).into_named();
         let mut parts = Vec::new();
@@ -122,8 +122,9 @@ impl OuterModel {
         let step = exchange.saturating_add(1).saturating_mul(self.settings.inner_steps);
         let (from, to) = (*self.format.dims(self.size), *self.format.dims(self.size + 1));
         let Some(growth) = Growth::at_step(from, to, self.seed, step) else {
-            let complaints = vec!["federation.max_growths: the model cannot grow".into()];
-            return Err(Error::Genesis { complaints });
+            let errors =
+                ValidationErrors::single("federation.max_growths", "the model cannot grow");
+            return Err(Error::Genesis(errors));
         };
         // Weights and momentum, here and as a file.
         let needed = to.parameters().saturating_mul(16);
@@ -253,7 +254,9 @@ impl OuterModel {
 }
 
 fn new_rule(config: &aggregate::Config) -> Result<Aggregator, Error> {
-    Aggregator::new(config).map_err(|error| Error::Genesis { complaints: vec![error.to_string()] })
+    config.validate().map_err(Error::Genesis)?;
+    Aggregator::new(config)
+        .map_err(|error| Error::Genesis(ValidationErrors::single("aggregate", error)))
 }
 
 /// Whose updates the rule gave next to no weight because they are not like the others. Rules also leave out

@@ -14,6 +14,7 @@ use crate::crypto::Hash;
 use crate::diloco::Fragment;
 use crate::diloco::fragments;
 use crate::model::Dims;
+use crate::validation::ValidationErrors;
 
 /// What updates look like. The size of a model is the number of its growths.
 #[derive(Debug)]
@@ -26,9 +27,9 @@ pub struct UpdateFormat {
 
 impl UpdateFormat {
     /// The format of a federation, or everything that is wrong.
-    pub fn new(genesis: &Genesis) -> Result<Self, Vec<String>> {
+    pub fn new(genesis: &Genesis) -> Result<Self, ValidationErrors> {
         let settings = genesis.outer_settings()?;
-        let codec = genesis.codec.codec().map_err(|error| vec![error.to_string()])?;
+        let codec = genesis.codec.codec()?;
         let with_fragments = |dims: Dims| (dims, fragments(&dims, settings.fragments));
         let sizes = genesis.model_sizes()?.into_iter().map(with_fragments).collect();
         Ok(Self { job: genesis.hash(), codec: codec.into(), sizes })

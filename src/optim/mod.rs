@@ -22,6 +22,8 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::Serialize;
 
+use crate::validation::ValidationErrors;
+
 /// `[optim]`: the optimizer and its learning rate.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -140,50 +142,58 @@ impl Config {
         self.embedding_scale.unwrap_or(1.0)
     }
 
-    /// All errors in this table for a run of `steps` steps, each as `key: why`.
-    pub fn complaints(&self, steps: u64) -> Vec<String> {
-        let mut wrong = Vec::new();
-        let mut check = |holds: bool, complaint: String| {
-            if !holds {
-                wrong.push(complaint);
-            }
-        };
+    /// All errors in this table for a run of `steps` steps.
+    pub fn validate(&self, steps: u64) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
         let positive = |x: f64| x.is_finite() && x > 0.0;
         let not_negative = |x: f64| x.is_finite() && x >= 0.0;
-        check(positive(self.lr), format!("optim.lr: {} is not a positive number", self.lr));
+        errors.require_positive("optim.lr", self.lr);
         for (key, factor) in [
             ("embedding_lr_factor", self.embedding_lr_factor),
             ("embedding_scale", self.embedding_scale),
             ("query_key_lr_factor", self.query_key_lr_factor),
         ] {
             let factor = factor.unwrap_or(1.0);
-            check(
+            errors.require(
                 positive(factor) && factor <= MAX_FACTOR,
-                format!("optim.{key}: {factor} is not a positive number up to {MAX_FACTOR}"),
+                format!("optim.{key}"),
+                format!("{factor} is not a positive number up to {MAX_FACTOR}"),
             );
         }
-        check(
+        errors.require(
             not_negative(self.min_lr) && self.min_lr <= self.lr,
-            format!("optim.min_lr: {} is not between 0 and optim.lr = {}", self.min_lr, self.lr),
+            "optim.min_lr",
+            format!("{} is not between 0 and optim.lr = {}", self.min_lr, self.lr),
         );
         for beta in self.betas {
-            check((0.0..1.0).contains(&beta), format!("optim.betas: {beta} is not in [0, 1)"));
+            errors.require(
+                (0.0..1.0).contains(&beta),
+                "optim.betas",
+                format!("{beta} is not in [0, 1)"),
+            );
         }
-        check(positive(self.eps), format!("optim.eps: {} is not a positive number", self.eps));
-        check(
+        errors.require_positive("optim.eps", self.eps);
+        errors.require(
             not_negative(self.weight_decay),
-            format!("optim.weight_decay: {} is not a number >= 0", self.weight_decay),
+            "optim.weight_decay",
+            format!("{} is not a number >= 0", self.weight_decay),
         );
-        check(not_negative(self.clip), format!("optim.clip: {} is not a number >= 0", self.clip));
-        check(
+        errors.require(
+            not_negative(self.clip),
+            "optim.clip",
+            format!("{} is not a number >= 0", self.clip),
+        );
+        errors.require(
             self.decay_steps <= steps,
-            format!("optim.decay_steps: {} is more than the {steps} steps", self.decay_steps),
+            "optim.decay_steps",
+            format!("{} is more than the {steps} steps", self.decay_steps),
         );
-        check(
+        errors.require(
             self.decay_steps == 0 || self.schedule != Schedule::Linear,
-            "optim.decay_steps: a linear schedule falls in all steps; set it to 0, or optim.schedule = \"wsd\"".to_owned(),
+            "optim.decay_steps",
+            "a linear schedule falls in all steps; set it to 0, or optim.schedule = \"wsd\"",
         );
-        wrong
+        errors.into_result()
     }
 }
 

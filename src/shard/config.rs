@@ -4,6 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::collective::DeviceTransport;
+use crate::validation::ValidationErrors;
 
 /// `[parallel]`: how the ranks divide a training. Only `shards` changes results.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -93,36 +94,42 @@ impl From<Zero> for u8 {
 }
 
 impl Config {
-    /// All errors in this table, each as `key: why`, for a batch of `batch_sequences` sequences and
+    /// All errors in this table, for a batch of `batch_sequences` sequences and
     /// a model of `layers` layers.
-    pub fn complaints(&self, batch_sequences: usize, layers: usize) -> Vec<String> {
-        let mut wrong = Vec::new();
+    pub fn validate(&self, batch_sequences: usize, layers: usize) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
         if self.shards > 0 && !batch_sequences.is_multiple_of(self.shards) {
-            wrong.push(format!(
-                "parallel.shards: {} shards do not divide the batch of {batch_sequences} sequences \
+            errors.push(
+                "parallel.shards",
+                format!(
+                    "{} shards do not divide the batch of {batch_sequences} sequences \
                  (train.batch_sequences); take {}",
-                self.shards,
-                default_shards(batch_sequences)
-            ));
+                    self.shards,
+                    default_shards(batch_sequences)
+                ),
+            );
         }
         if !(1..=layers.max(1)).contains(&self.stages) {
-            wrong.push(format!(
-                "parallel.stages: {} is not within 1..={layers}, the layers of the model",
-                self.stages
-            ));
+            errors.push(
+                "parallel.stages",
+                format!("{} is not within 1..={layers}, the layers of the model", self.stages),
+            );
         }
         let declared = &self.memory_gib;
         if ![0, 1, self.stages].contains(&declared.len()) {
-            wrong.push(format!(
-                "parallel.memory_gib: {} values for {} stages; give one, or one for each stage",
-                declared.len(),
-                self.stages
-            ));
+            errors.push(
+                "parallel.memory_gib",
+                format!(
+                    "{} values for {} stages; give one, or one for each stage",
+                    declared.len(),
+                    self.stages
+                ),
+            );
         }
         if let Some(bad) = declared.iter().find(|gib| !(gib.is_finite() && **gib > 0.0)) {
-            wrong.push(format!("parallel.memory_gib: {bad} is not a size above 0, in GiB"));
+            errors.push("parallel.memory_gib", format!("{bad} is not a size above 0, in GiB"));
         }
-        wrong
+        errors.into_result()
     }
 
     /// The configured memory of each of `ranks` ranks, in bytes. `None` if none is configured.

@@ -7,16 +7,14 @@ use crate::aggregate;
 use crate::data::DataError;
 use crate::diloco;
 use crate::train;
+use crate::validation::ValidationErrors;
 
 /// A failure of the simulation itself, not a simulated failure.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The scenario is not valid.
-    #[error("{}", .complaints.join("; "))]
-    Scenario {
-        /// All errors, each as `key: why`.
-        complaints: Vec<String>,
-    },
+    #[error(transparent)]
+    Scenario(#[from] ValidationErrors),
     /// The outer loop failed.
     #[error(transparent)]
     Outer(#[from] diloco::Error),

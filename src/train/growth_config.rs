@@ -9,6 +9,7 @@ use crate::model::Dims;
 use crate::model::Growth;
 use crate::optim;
 use crate::optim::Schedule;
+use crate::validation::ValidationErrors;
 
 /// `[growth]`: a larger model from some step on. docs/GROWTH.md says what it keeps.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -77,72 +78,76 @@ impl GrowthConfig {
     }
 
     /// The table `[model]` after the growth.
-    pub fn model(&self, model: &model::Config) -> Result<model::Config, Vec<String>> {
+    pub fn model(&self, model: &model::Config) -> Result<model::Config, ValidationErrors> {
         let dims = self.dims(&model.dims()?);
         Ok(model::Config { recompute: model.recompute, ..model::Config::of_dims(&dims) })
     }
 
-    /// All errors in this table for a run of `steps` steps, each as `key: why`.
-    pub fn complaints(
+    /// All errors in this table for a run of `steps` steps.
+    pub fn validate(
         &self,
         model: &model::Config,
         optim: &optim::Config,
         steps: u64,
-    ) -> Vec<String> {
+    ) -> Result<(), ValidationErrors> {
         let extents = [self.to_layers, self.to_ffn, self.to_heads, self.to_kv_heads, self.to_width];
         let is_given = extents.iter().any(Option::is_some);
-        let Ok(dims) = model.dims() else { return Vec::new() };
-        let mut wrong = self.flat_complaints(optim, steps);
-        if !wrong.is_empty() || !self.is_planned() {
-            if is_given && wrong.is_empty() {
-                wrong.push("growth.at_step: say after which step the model grows".to_owned());
+        let Ok(dims) = model.dims() else { return Ok(()) };
+        self.validate_flat(optim, steps)?;
+        let mut errors = ValidationErrors::new();
+        if !self.is_planned() {
+            if is_given {
+                errors.push("growth.at_step", "say after which step the model grows");
             }
-            return wrong;
+            return errors.into_result();
         }
         if !is_given {
             let key = if self.at_step > 0 { "at_step" } else { "when_flat" };
-            wrong.push(format!("growth.{key}: say what grows, such as growth.to_layers"));
+            errors.push(format!("growth.{key}"), "say what grows, such as growth.to_layers");
         }
         if self.at_step >= steps {
-            wrong.push(format!("growth.at_step: there are only {steps} steps"));
+            errors.push("growth.at_step", format!("there are only {steps} steps"));
         } else if self.at_step > 0 && optim.is_decaying(self.at_step, steps) {
-            wrong.push(format!(
-                "growth.at_step: after step {} the learning rate falls already, and new layers would learn \
+            errors.push(
+                "growth.at_step",
+                format!(
+                    "after step {} the learning rate falls already, and new layers would learn \
                  little; grow earlier{}",
-                self.at_step,
-                or_wsd(optim)
-            ));
+                    self.at_step,
+                    or_wsd(optim)
+                ),
+            );
         }
-        if let Err(complaints) = Growth::new(dims, self.dims(&dims), 0) {
-            let complaints = complaints.iter();
-            wrong.extend(complaints.map(|why| why.replacen("model.", "growth.to_", 1)));
+        for error in Growth::new(dims, self.dims(&dims), 0).err().unwrap_or_default().iter() {
+            errors.push(error.key.replacen("model.", "growth.to_", 1), &error.reason);
         }
-        wrong
+        errors.into_result()
     }
 
     /// Errors in `when_flat` and `flat_steps`.
-    fn flat_complaints(&self, optim: &optim::Config, steps: u64) -> Vec<String> {
+    fn validate_flat(&self, optim: &optim::Config, steps: u64) -> Result<(), ValidationErrors> {
         let (part, window) = (self.when_flat, self.flat_steps);
-        let mut wrong = Vec::new();
+        let mut errors = ValidationErrors::new();
         if !(0.0..1.0).contains(&part) {
-            wrong.push(format!(
-                "growth.when_flat: {part} is not a part of the loss, from 0 to below 1"
-            ));
+            errors.push(
+                "growth.when_flat",
+                format!("{part} is not a part of the loss, from 0 to below 1"),
+            );
         }
         if window == 0 {
-            wrong.push("growth.flat_steps: 0 steps have no mean loss; give at least 1".to_owned());
+            errors.push("growth.flat_steps", "0 steps have no mean loss; give at least 1");
         }
         let constant = optim.constant_steps(steps);
         let needed = window.saturating_mul(2);
-        if part > 0.0 && wrong.is_empty() && constant.end - constant.start <= needed {
-            wrong.push(format!(
-                "growth.when_flat: it needs more than {needed} steps (2 growth.flat_steps) with a constant learning \
+        if part > 0.0 && errors.is_empty() && constant.end - constant.start <= needed {
+            errors.push("growth.when_flat", format!(
+                "it needs more than {needed} steps (2 growth.flat_steps) with a constant learning \
                  rate, and there are {}; take fewer growth.flat_steps{}",
                 constant.end - constant.start,
                 or_wsd(optim)
             ));
         }
-        wrong
+        errors.into_result()
     }
 }
 

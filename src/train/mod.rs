@@ -76,7 +76,7 @@ pub use loss_trend::LossTrend;
 pub use memory::resident_bytes;
 pub use observer::{Observer, SilentObserver, TrainEvent};
 pub use parent::Parent;
-pub use plan::{DEFAULT_MICRO_BATCH, MAX_STEPS, Plan, PlanSections, complaints};
+pub use plan::{DEFAULT_MICRO_BATCH, MAX_STEPS, Plan, PlanSections};
 pub use private::PrivateTraining;
 pub use private::UpdateNoise;
 pub use private::{PoissonSampler, PrivacyConfig, PrivacySecret, PrivacyStatement, PrivateBatch};

@@ -20,6 +20,7 @@ use crate::model::Growth;
 use crate::ops::Precision;
 use crate::optim;
 use crate::shard;
+use crate::validation::ValidationErrors;
 
 /// The tables of a run file that decide the training. The fields have the names of the tables.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -76,14 +77,10 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan of a configuration on the data with the given identity, or every complaint,
-    /// each as `key: why`.
-    pub fn new(parts: &PlanSections<'_>, data: Hash) -> Result<Self, Vec<String>> {
-        let complaints = complaints(parts);
-        let dims = match parts.model.dims() {
-            Ok(dims) if complaints.is_empty() => dims,
-            _ => return Err(complaints),
-        };
+    /// The plan of a configuration on the data with the given identity, or all validation errors.
+    pub fn new(parts: &PlanSections<'_>, data: Hash) -> Result<Self, ValidationErrors> {
+        parts.validate()?;
+        let dims = parts.model.dims()?;
         let mut train = parts.train.clone();
         let mut parallel = parts.parallel.clone();
         parallel.shards = parallel.shards(train.batch_sequences);
@@ -103,7 +100,7 @@ impl Plan {
         };
         let resolved = PlanSections { train: &train, parallel: &parallel, ..*parts };
         let hashed_settings = job_settings(&resolved, &dims, data)
-            .map_err(|error| vec![format!("the settings cannot be hashed: {error}")])?;
+            .map_err(|error| ValidationErrors::single("the settings cannot be hashed", error))?;
         Ok(Self {
             optim: parts.optim.clone(),
             dims,
@@ -196,52 +193,45 @@ impl Plan {
     }
 }
 
-/// Everything that cannot be about a configuration, each as `key: why`.
-pub fn complaints(parts: &PlanSections<'_>) -> Vec<String> {
-    let train = parts.train;
-    let mut wrong = Vec::new();
-    let mut check = |holds: bool, complaint: &dyn Fn() -> String| {
-        if !holds {
-            wrong.push(complaint());
-        }
-    };
-    check(train.steps >= 1, &|| "train.steps: 0 steps train nothing; give at least 1".into());
-    check(train.tokens.is_none(), &|| {
-        "train.tokens: give 1 to 1e15 and no train.steps; in scenarios and finished genesis files, give train.steps".into()
-    });
-    check(train.steps < MAX_STEPS, &|| format!("train.steps: at most {MAX_STEPS}"));
-    check((1..=MAX_EXTENT).contains(&train.seq_len), &|| {
-        format!("train.seq_len: {} is not within 1..={MAX_EXTENT}", train.seq_len)
-    });
-    check(parts.numerics.profile != Profile::Bf16 || train.seq_len.is_multiple_of(2), &|| {
-        format!(
-            "train.seq_len: {} is odd; in the bf16 profile pairs of tokens must not straddle \
+impl PlanSections<'_> {
+    /// Checks every setting that a plan depends on.
+    pub fn validate(&self) -> Result<(), ValidationErrors> {
+        let train = self.train;
+        let mut errors = ValidationErrors::new();
+        errors.require(train.steps >= 1, "train.steps", "0 steps train nothing; give at least 1");
+        errors.require(train.tokens.is_none(), "train.tokens", "give 1 to 1e15 and no train.steps; in scenarios and finished genesis files, give train.steps");
+        errors.require(train.steps < MAX_STEPS, "train.steps", format!("at most {MAX_STEPS}"));
+        errors.require_within("train.seq_len", train.seq_len, 1..=MAX_EXTENT);
+        errors.require(
+            self.numerics.profile != Profile::Bf16 || train.seq_len.is_multiple_of(2),
+            "train.seq_len",
+            format!(
+                "{} is odd; in the bf16 profile pairs of tokens must not straddle \
              sequences: take {}, or numerics.profile = \"f32\" or \"tc\"",
-            train.seq_len,
-            train.seq_len + 1
-        )
-    });
-    let batch = train.batch_sequences;
-    check((1..=MAX_EXTENT).contains(&batch), &|| {
-        format!("train.batch_sequences: {batch} is not within 1..={MAX_EXTENT}")
-    });
-    let deviations = train.guard_deviations;
-    check(deviations >= 0.0 && deviations.is_finite(), &|| {
-        format!("train.guard_deviations: {deviations} is no number from 0 (off) up")
-    });
-    check(!parts.run.dir.as_os_str().is_empty(), &|| "run.dir: name a folder".into());
-    let layers = parts.model.dims().map_or(usize::MAX, |dims| dims.layers);
-    wrong.extend(parts.parallel.complaints(batch, layers));
-    match parts.model.dims() {
-        Ok(dims) if parameters(&dims) > MAX_PARAMETERS => {
-            wrong.push(format!("model.width: {} parameters are too many", parameters(&dims)));
+                train.seq_len,
+                train.seq_len.saturating_add(1)
+            ),
+        );
+        let batch = train.batch_sequences;
+        errors.require_within("train.batch_sequences", batch, 1..=MAX_EXTENT);
+        let deviations = train.guard_deviations;
+        errors.require(
+            deviations >= 0.0 && deviations.is_finite(),
+            "train.guard_deviations",
+            format!("{deviations} is no number from 0 (off) up"),
+        );
+        errors.require(!self.run.dir.as_os_str().is_empty(), "run.dir", "name a folder");
+        let layers = self.model.dims().map_or(usize::MAX, |dims| dims.layers);
+        errors.merge(self.parallel.validate(batch, layers));
+        if let Some(dims) = errors.merge(self.model.dims())
+            && parameters(&dims) > MAX_PARAMETERS
+        {
+            errors.push("model.width", format!("{} parameters are too many", parameters(&dims)));
         }
-        Ok(_) => {}
-        Err(complaints) => wrong.extend(complaints),
+        errors.merge(self.optim.validate(train.steps));
+        errors.merge(self.privacy.validate(train));
+        errors.into_result()
     }
-    wrong.extend(parts.optim.complaints(train.steps));
-    wrong.extend(parts.privacy.complaints(train));
-    wrong
 }
 
 /// Weights of a model of any valid extents, roughly; cannot overflow.

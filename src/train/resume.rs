@@ -40,9 +40,7 @@ pub fn saved_dims(saved: &SavedCheckpoint) -> Result<Dims, Error> {
     let mismatch = |what: String| checkpoint::Error::Mismatch { path: saved.path().into(), what };
     let dims: Dims = serde_json::from_value(manifest.model.clone())
         .map_err(|e| mismatch(format!("its model is not one of this program: {e}")))?;
-    if let Some(complaint) = dims.complaints().into_iter().next() {
-        return Err(mismatch(complaint).into());
-    }
+    dims.validate().map_err(|errors| mismatch(errors.to_string()))?;
     // Products are formed only of extents whose product is known to be small.
     let elements = manifest.tensors.iter().filter_map(|t| t.size_bytes()).sum::<u64>() / 4;
     let fits = |factors: &[usize]| {

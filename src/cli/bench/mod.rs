@@ -86,7 +86,7 @@ impl Common {
 
 /// The models with these names, or the model of the run file.
 fn models(names: &[String], config: &RunConfig) -> Result<Vec<(String, model::Dims)>, Failure> {
-    let dims = |config: &model::Config| config.dims().map_err(|all| Failure::from(all.join("; ")));
+    let dims = |config: &model::Config| config.dims().map_err(Failure::from);
     if names.is_empty() {
         let name = config.model.preset.clone().unwrap_or_else(|| "nano".into());
         return Ok(vec![(name, dims(&config.model)?)]);

@@ -10,6 +10,7 @@ use crate::protocol::ModelSize;
 use crate::train::Parent;
 use crate::train::Plan;
 use crate::train::PlanSections;
+use crate::validation::ValidationErrors;
 
 impl Genesis {
     /// How often the model may grow.
@@ -18,10 +19,10 @@ impl Genesis {
     }
 
     /// The extents of the model at the beginning, and after each growth.
-    pub fn model_sizes(&self) -> Result<Vec<Dims>, Vec<String>> {
+    pub fn model_sizes(&self) -> Result<Vec<Dims>, ValidationErrors> {
         let first = self.model.dims()?;
         let sizes = std::iter::successors(Some(first), |dims| Some(dims.next_larger()));
-        // `complaints` says what is wrong with more.
+        // `validate` says what is wrong with more.
         Ok(sizes.take(1 + self.max_growths().min(MAX_MODEL_SIZES as usize)).collect())
     }
 
@@ -37,7 +38,7 @@ impl Genesis {
         sections: &PlanSections<'_>,
         dataset: Hash,
         growths: &[u64],
-    ) -> Result<Vec<Plan>, Vec<String>> {
+    ) -> Result<Vec<Plan>, ValidationErrors> {
         let mut plans = vec![Plan::new(sections, dataset)?];
         for (&exchange, dims) in growths.iter().zip(self.model_sizes()?.iter().skip(1)) {
             let model = model::Config {
@@ -82,17 +83,14 @@ impl Genesis {
         first
     }
 
-    /// Why the model cannot grow, each as `key: why`.
-    pub(super) fn growth_complaints(&self) -> Vec<String> {
+    /// Why the model cannot grow.
+    pub(super) fn validate_growth(&self) -> Result<(), ValidationErrors> {
         if self.max_growths() == 0 {
-            return Vec::new();
+            return Ok(());
         }
-        let mut wrong = Vec::new();
-        let mut check = |holds: bool, complaint: &str| {
-            if !holds {
-                wrong.push(format!("federation.max_growths: {complaint}"));
-            }
-        };
+        let mut errors = ValidationErrors::new();
+        let mut check =
+            |holds, reason: &str| errors.require(holds, "federation.max_growths", reason);
         check(
             (self.max_growths() as u64) < MAX_MODEL_SIZES,
             &format!("at most {} are possible", MAX_MODEL_SIZES - 1),
@@ -116,7 +114,7 @@ impl Genesis {
             self.federation.growth_rounds != Some(0),
             "federation.growth_rounds must be 1 or more",
         );
-        wrong
+        errors.into_result()
     }
 }
 

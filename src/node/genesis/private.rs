@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use super::Genesis;
 use super::GenesisMember;
 use crate::crypto::PeerId;
+use crate::validation::ValidationErrors;
 
 impl Genesis {
     /// The key of the member with this name.
@@ -22,53 +23,63 @@ impl Genesis {
         private.map(|member| (member.key, auditors(member))).collect()
     }
 
-    /// Why private members cannot train, each as `key: why`.
-    pub(super) fn privacy_complaints(&self) -> Vec<String> {
-        let mut wrong = self.privacy.complaints(&self.train.without_losses());
+    /// Why private members cannot train.
+    pub(super) fn validate_privacy(&self) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
+        errors.merge(self.privacy.validate(&self.train.without_losses()));
         for GenesisMember { name, auditors, .. } in self.members.iter().filter(|m| !m.private) {
             if !auditors.is_empty() {
-                wrong.push(format!(
-                    "members.auditors: everybody audits {name}; leave this out, or set private = true for {name}"
-                ));
+                errors.push(
+                    "members.auditors",
+                    format!(
+                        "everybody audits {name}; leave this out, or set private = true for {name}"
+                    ),
+                );
             }
         }
         let private: Vec<_> = self.members.iter().filter(|member| member.private).collect();
         for GenesisMember { name, auditors, .. } in &private {
-            wrong.extend(auditors.iter().filter(|auditor| self.key_of(auditor).is_none()).map(
-                |auditor| format!("members.auditors: {auditor:?}, who audits {name}, is no member"),
-            ));
+            for auditor in auditors.iter().filter(|auditor| self.key_of(auditor).is_none()) {
+                errors.push(
+                    "members.auditors",
+                    format!("{auditor:?}, who audits {name}, is no member"),
+                );
+            }
             if auditors.contains(name) {
-                wrong.push(format!("members.auditors: {name} cannot audit itself; name others"));
+                errors.push("members.auditors", format!("{name} cannot audit itself; name others"));
             }
         }
         if private.iter().any(|member| !member.auditors.is_empty()) && self.audit_percent() == 0 {
-            wrong.push("members.auditors: federation.audit_percent = 0 turns all audits off; leave out one of them".into());
+            errors.push(
+                "members.auditors",
+                "federation.audit_percent = 0 turns all audits off; leave out one of them",
+            );
         }
         let Some(first) = private.first() else {
             if self.privacy.is_on() {
-                wrong.push(
-                    "privacy.epsilon: no member is private, so this protects no text; set private = true for those who \
-                     have text of their own (members.0.private=true: the first one), or leave out [privacy]"
-                        .into(),
-                );
+                errors.push("privacy.epsilon", "no member is private, so this protects no text; set private = true for those who \
+                     have text of their own (members.0.private=true: the first one), or leave out [privacy]");
             }
-            return wrong;
+            return errors.into_result();
         };
         if !self.privacy.is_on() {
-            wrong.push(format!(
-                "members.private: say how well the text of {} is protected, such as privacy.epsilon = 8",
-                first.name
-            ));
+            errors.push(
+                "members.private",
+                format!(
+                    "say how well the text of {} is protected, such as privacy.epsilon = 8",
+                    first.name
+                ),
+            );
         }
         // Otherwise the steps of a round would depend on when the results of others come.
         if self.outer.fragments != 1 || self.outer.overlap_steps != 0 {
-            wrong.push(format!(
-                "members.private: {} can train only where the model is exchanged as a whole at the end of a round; \
+            errors.push("members.private", format!(
+                "{} can train only where the model is exchanged as a whole at the end of a round; \
                  leave out outer.fragments and outer.overlap_steps",
                 first.name
             ));
         }
-        wrong
+        errors.into_result()
     }
 }
 
@@ -89,7 +100,7 @@ mod tests {
     #[test]
     fn auditors_are_part_of_the_identity_and_their_names_are_not() {
         let first = private();
-        assert_eq!(first.complaints(), Vec::<String>::new());
+        assert_eq!(first.validate(), Ok(()));
         let keys = [1, 2].map(|index| first.members[index].key);
         assert_eq!(first.private_members(), [(keys[0], [keys[1]].into())].into());
         let mut renamed = first.clone();
@@ -122,7 +133,7 @@ mod tests {
         for (words, change) in changes {
             let mut wrong = private();
             change(&mut wrong);
-            let complaints = wrong.complaints().join("\n");
+            let complaints = wrong.validate().unwrap_err().to_string();
             assert!(complaints.contains(words), "no {words} in {complaints}");
         }
     }

@@ -45,8 +45,7 @@ impl Node {
     pub(super) async fn start(setup: NodeSetup) -> Result<Self, Error> {
         let NodeSetup { folder, genesis, model, key, listen, pace, name, report, page: _ } = setup;
         let rules = genesis.rules(model.hash(), &model.format().max_update_bytes());
-        let settings =
-            genesis.outer_settings().map_err(|complaints| Error::Genesis { complaints })?;
+        let settings = genesis.outer_settings().map_err(Error::Genesis)?;
         let (store, restored) = Store::load(&database(&folder), Ledger::new(&rules))?;
         let id = key.public_key();
         if !restored.ledger.members().contains_key(&id) {

@@ -2,6 +2,8 @@
 
 use thiserror::Error;
 
+use crate::validation::ValidationErrors;
+
 /// Why the table describes no attack.
 #[derive(Clone, Debug, PartialEq, Error)]
 pub enum Error {
@@ -25,6 +27,15 @@ pub enum Error {
         /// The possible values.
         bounds: &'static str,
     },
+}
+
+impl Error {
+    /// Reports this error as an invalid setting of the table `clusters.{group}`.
+    pub(crate) fn in_group(&self, group: usize) -> ValidationErrors {
+        let text = self.to_string();
+        let (key, reason) = text.split_once(": ").unwrap_or(("attack", &text));
+        ValidationErrors::single(format!("clusters.{group}.{key}"), reason)
+    }
 }
 
 fn reads(allowed: &[&str]) -> String {

@@ -22,6 +22,7 @@ use crate::train::Parent;
 use crate::train::Plan;
 use crate::train::StopSignal;
 use crate::train::Trainer;
+use crate::validation::ValidationErrors;
 
 /// The training of a scenario's clusters, all with the same kernels.
 #[derive(Debug)]
@@ -45,18 +46,17 @@ impl NeuroLlmObjective {
         let run = scenario.run();
         let mut scenario = scenario.clone();
         scenario.train.batch_sequences = scenario.train.batch_sequences.saturating_mul(batches);
-        let wrong = |complaints: Vec<String>| Error::Scenario { complaints };
-        let plan = Plan::new(&scenario.parts(&run), dataset.hash()).map_err(wrong)?;
+        let plan = Plan::new(&scenario.parts(&run), dataset.hash())?;
         if dataset.vocab_size() > plan.dims.vocab {
             let needed = dataset.vocab_size();
-            let why = format!("model.vocab: {}, but the data has {needed} tokens", plan.dims.vocab);
-            return Err(wrong(vec![why]));
+            let why = format!("{}, but the data has {needed} tokens", plan.dims.vocab);
+            return Err(ValidationErrors::single("model.vocab", why).into());
         }
         let mut larger = None;
         if scenario.growth.at_step > 0 {
-            scenario.model = scenario.growth.model(&scenario.model).map_err(wrong)?;
+            scenario.model = scenario.growth.model(&scenario.model)?;
             let parent = Parent::in_training(&plan, scenario.growth.at_step);
-            let grown = Plan::new(&scenario.parts(&run), dataset.hash()).map_err(wrong)?;
+            let grown = Plan::new(&scenario.parts(&run), dataset.hash())?;
             larger = Some(grown.with_parent(parent));
         }
         let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);

@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::network::link;
 use crate::simulate::attack;
+use crate::validation::ValidationErrors;
 
 /// `[[clusters]]`: a group of equal clusters. A file may have any number of these tables.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -117,17 +118,14 @@ impl Faults {
 }
 
 impl ClusterGroup {
-    /// Errors in group `index`, each as `key: why`.
-    pub(super) fn complaints(&self, index: usize) -> Vec<String> {
+    /// Errors in group `index`.
+    pub(super) fn validate(&self, index: usize) -> Result<(), ValidationErrors> {
         let of = format!("clusters.{index}");
         let (up, down) = (self.up_mbit.unwrap_or(1.0), self.down_mbit.unwrap_or(1.0));
         let (delay, loss) = (self.delay_ms.unwrap_or(0.0), self.loss.unwrap_or(0.0));
-        let mut wrong = link(&of, up, down, delay, loss);
-        let mut check = |holds: bool, key: &str, why: String| {
-            if !holds {
-                wrong.push(format!("{of}.{key}: {why}"));
-            }
-        };
+        let mut errors = link(&of, up, down, delay, loss);
+        let mut check =
+            |holds, key: &str, why: String| errors.require(holds, format!("{of}.{key}"), why);
         let stake = self.stake;
         let why = format!("{stake} is not within 1..={MAX_STAKE}");
         check((1..=MAX_STAKE).contains(&stake), "stake", why);
@@ -155,9 +153,9 @@ impl ClusterGroup {
         let why = format!("{slow} is not within 1..=1e6");
         check((1.0..=1e6).contains(&slow), "faults.slow_factor", why);
         if let Some(Err(error)) = self.attack.as_ref().map(attack::Config::check) {
-            wrong.push(format!("{of}.{error}"));
+            errors.merge::<()>(Err(error.in_group(index)));
         }
-        wrong
+        errors.into_result()
     }
 }
 

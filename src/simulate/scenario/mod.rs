@@ -1,9 +1,9 @@
 //! A scenario: which clusters train what, over which network, and with which faults.
 
 mod clusters;
-mod complaints;
 mod network;
 mod toy;
+mod validate;
 
 pub use clusters::ClusterGroup;
 pub use clusters::CrashLoss;
@@ -30,6 +30,7 @@ use crate::model::Dims;
 use crate::optim;
 use crate::shard;
 use crate::train;
+use crate::validation::ValidationErrors;
 
 /// The contents of a scenario file. docs/CONFIG.md has every field; docs/SIMULATE.md is the guide.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -132,9 +133,9 @@ pub struct Member<'a> {
 }
 
 impl Scenario {
-    /// All errors, each as `key: why`.
-    pub fn complaints(&self) -> Vec<String> {
-        complaints::all(self)
+    /// Checks the whole scenario.
+    pub fn validate(&self) -> Result<(), ValidationErrors> {
+        validate::all(self)
     }
 
     /// All clusters, group by group.
@@ -178,7 +179,7 @@ impl Scenario {
     }
 
     /// The model's extents in the inner step `step`, from 0.
-    pub fn dims(&self, step: u64) -> Result<Dims, Vec<String>> {
+    pub fn dims(&self, step: u64) -> Result<Dims, ValidationErrors> {
         let dims = self.model.dims()?;
         let has_grown = self.growth.at_step > 0 && step >= self.growth.at_step;
         Ok(if has_grown { self.growth.dims(&dims) } else { dims })

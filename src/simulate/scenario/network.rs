@@ -5,6 +5,7 @@ use serde::Deserialize;
 use serde::Serialize;
 
 use crate::aggregate::MAX_PEERS;
+use crate::validation::ValidationErrors;
 
 /// `[network]`: how updates travel, and the default connection of a cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -92,61 +93,51 @@ fn is_zero(size: &usize) -> bool {
 }
 
 impl NetworkConfig {
-    /// Errors in the table, each as `key: why`.
-    pub(super) fn complaints(&self) -> Vec<String> {
-        let mut wrong = link("network", self.up_mbit, self.down_mbit, self.delay_ms, self.loss);
+    /// Errors in the table.
+    pub(super) fn validate(&self) -> Result<(), ValidationErrors> {
+        let mut errors = link("network", self.up_mbit, self.down_mbit, self.delay_ms, self.loss);
         if !(1..=MAX_FANOUT).contains(&self.fanout) {
-            wrong.push(format!("network.fanout: {} is not within 1..={MAX_FANOUT}", self.fanout));
+            errors
+                .push("network.fanout", format!("{} is not within 1..={MAX_FANOUT}", self.fanout));
         }
-        if !(64..=MAX_PACKET_BYTES).contains(&self.packet_bytes) {
-            let why = format!("{} is not within 64..={MAX_PACKET_BYTES}", self.packet_bytes);
-            wrong.push(format!("network.packet_bytes: {why}"));
-        }
+        errors.require_within("network.packet_bytes", self.packet_bytes, 64..=MAX_PACKET_BYTES);
         if !(self.scale > 0.0 && self.scale <= 1e9) {
-            wrong.push(format!("network.scale: {} is not above 0 and at most 1e9", self.scale));
+            errors.push("network.scale", format!("{} is not above 0 and at most 1e9", self.scale));
         }
-        if !(0.0..=MAX_MS).contains(&self.settle_ms) {
-            wrong.push(format!("network.settle_ms: {} is not within 0..={MAX_MS}", self.settle_ms));
-        }
-        wrong
+        errors.require_within("network.settle_ms", self.settle_ms, 0.0..=MAX_MS);
+        errors.into_result()
     }
 }
 
 impl RoundConfig {
-    /// Errors in the table, each as `key: why`.
-    pub(super) fn complaints(&self) -> Vec<String> {
-        let mut wrong = Vec::new();
+    /// Errors in the table.
+    pub(super) fn validate(&self) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
         if !(0.0..=MAX_MS / 1e3).contains(&self.deadline_s) {
             let why = format!("{} is not a number of seconds from 0 (none) up", self.deadline_s);
-            wrong.push(format!("round.deadline_s: {why}"));
+            errors.push("round.deadline_s", why);
         }
         if !(self.quorum > 0.0 && self.quorum <= 1.0) {
             let why = format!("{} is not above 0 and at most 1", self.quorum);
-            wrong.push(format!("round.quorum: {why}"));
+            errors.push("round.quorum", why);
         }
         if self.group_size != 0 && !(4..=MAX_PEERS).contains(&self.group_size) {
             let why = format!("{} is neither 0 nor within 4..={MAX_PEERS}", self.group_size);
-            wrong.push(format!("round.group_size: {why}"));
+            errors.push("round.group_size", why);
         }
-        wrong
+        errors.into_result()
     }
 }
 
 /// Errors in a connection. `of` is the table with its keys.
-pub(super) fn link(of: &str, up: f64, down: f64, delay_ms: f64, loss: f64) -> Vec<String> {
-    let mut wrong = Vec::new();
+pub(super) fn link(of: &str, up: f64, down: f64, delay_ms: f64, loss: f64) -> ValidationErrors {
+    let mut errors = ValidationErrors::new();
     for (key, mbit) in [("up_mbit", up), ("down_mbit", down)] {
-        if !(MIN_MBIT..=MAX_MBIT).contains(&mbit) {
-            wrong.push(format!("{of}.{key}: {mbit} is not within {MIN_MBIT}..={MAX_MBIT}"));
-        }
+        errors.require_within(format!("{of}.{key}"), mbit, MIN_MBIT..=MAX_MBIT);
     }
-    if !(0.0..=MAX_MS).contains(&delay_ms) {
-        wrong.push(format!("{of}.delay_ms: {delay_ms} is not within 0..={MAX_MS}"));
-    }
-    if !(0.0..=MAX_LOSS).contains(&loss) {
-        wrong.push(format!("{of}.loss: {loss} is not within 0..={MAX_LOSS}"));
-    }
-    wrong
+    errors.require_within(format!("{of}.delay_ms"), delay_ms, 0.0..=MAX_MS);
+    errors.require_within(format!("{of}.loss"), loss, 0.0..=MAX_LOSS);
+    errors
 }
 
 /// 1 kbit/s. With this minimum, times stay far below the limit of 64-bit nanoseconds.

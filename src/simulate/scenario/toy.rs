@@ -4,6 +4,8 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::Serialize;
 
+use crate::validation::ValidationErrors;
+
 /// `[toy]`: trains a function with few parameters instead of a model, by plain gradient descent. A
 /// run takes seconds instead of hours, and tests the protocol. Needs `scenario.objective = "toy"`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -51,19 +53,24 @@ impl Default for Toy {
 }
 
 impl Toy {
-    /// Errors in the table, each as `key: why`.
-    pub(super) fn complaints(&self) -> Vec<String> {
+    /// Errors in the table.
+    pub(super) fn validate(&self) -> Result<(), ValidationErrors> {
         let rules = [
-            ((1..=1 << 20).contains(&self.parameters), "parameters: 1 to 1048576"),
+            ((1..=1 << 20).contains(&self.parameters), "parameters", "1 to 1048576"),
             (
                 (1..=64.min(self.parameters.max(1))).contains(&self.tensors),
-                "tensors: 1 to 64, and no more than parameters",
+                "tensors",
+                "1 to 64, and no more than parameters",
             ),
-            ((1.0..=1e6).contains(&self.condition), "condition: 1 to 1e6"),
-            ((0.0..=1e6).contains(&self.noise), "noise: 0 to 1e6"),
-            ((0.0..=1e6).contains(&self.spread), "spread: 0 to 1e6"),
-            (self.lr > 0.0 && self.lr <= 1e6, "lr: above 0, and at most 1e6"),
+            ((1.0..=1e6).contains(&self.condition), "condition", "1 to 1e6"),
+            ((0.0..=1e6).contains(&self.noise), "noise", "0 to 1e6"),
+            ((0.0..=1e6).contains(&self.spread), "spread", "0 to 1e6"),
+            (self.lr > 0.0 && self.lr <= 1e6, "lr", "above 0, and at most 1e6"),
         ];
-        rules.iter().filter(|(holds, _)| !holds).map(|(_, why)| format!("toy.{why}")).collect()
+        let mut errors = ValidationErrors::new();
+        for (holds, key, reason) in rules {
+            errors.require(holds, format!("toy.{key}"), reason);
+        }
+        errors.into_result()
     }
 }

@@ -46,9 +46,7 @@ pub fn attacker_groups(
     let mut attackers = Vec::new();
     for (group, config) in scenario.clusters.iter().enumerate() {
         let Some(attack) = &config.attack else { continue };
-        let wrong = |error: crate::simulate::attack::Error| Error::Scenario {
-            complaints: vec![format!("clusters.{group}.{error}")],
-        };
+        let wrong = |error: crate::simulate::attack::Error| error.in_group(group);
         let mut attacks = Vec::new();
         for fragment in fragments {
             attack.check_layout(&fragment.layout).map_err(wrong)?;

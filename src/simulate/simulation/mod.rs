@@ -210,14 +210,12 @@ impl Entry {
 
 impl<'a, O: Objective> Simulation<'a, O> {
     fn new(scenario: &'a Scenario, objective: &'a O) -> Result<Self, Error> {
-        let wrong = |complaints: Vec<String>| Error::Scenario { complaints };
-        let codec = scenario.codec.codec().map_err(|error| wrong(vec![error.to_string()]))?;
+        let codec = scenario.codec.codec()?;
         let peers = peer::peers(scenario);
         let count = scenario.outer.fragments;
         let fragments = objective.inner(0, 0)?.fragments(count);
         let layers = usize::MAX;
-        let settings = Settings::new(&scenario.outer, peers.len() as u64, codec.as_ref(), layers);
-        let settings = settings.map_err(wrong)?;
+        let settings = Settings::new(&scenario.outer, peers.len() as u64, codec.as_ref(), layers)?;
         let rounds = scenario.steps() / settings.inner_steps;
         let aggregator = Aggregator::new(&scenario.aggregate)?;
         Ok(Self {

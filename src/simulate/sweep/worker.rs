@@ -45,8 +45,7 @@ impl Datasets {
         if scenario.scenario.objective == ObjectiveKind::Toy {
             return Ok(None);
         }
-        let wrong = |complaints| Error::Scenario { complaints };
-        let vocab = scenario.model.dims().map_err(wrong)?.vocab;
+        let vocab = scenario.model.dims()?.vocab;
         let mut open = lock(&self.open);
         let mut found = open.iter().filter(|(c, v, _)| *c == scenario.data && *v == vocab);
         if let Some((_, _, dataset)) = found.next() {

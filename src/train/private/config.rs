@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::UpdateNoise;
 use crate::train;
+use crate::validation::ValidationErrors;
 
 /// `[privacy]`: training that does not remember single sequences. docs/PRIVACY.md says what is promised. It is off if
 /// neither `epsilon` nor `noise` is set.
@@ -70,45 +71,47 @@ impl PrivacyConfig {
         self.delta.unwrap_or(0.1 / sequences.max(1) as f64)
     }
 
-    /// All errors in this table, each as `key: why`.
-    pub fn complaints(&self, train: &train::Config) -> Vec<String> {
-        let mut wrong = Vec::new();
-        let mut check = |holds: bool, complaint: &str| {
-            if !holds {
-                wrong.push(format!("privacy.{complaint}"));
-            }
-        };
+    /// All errors in this table.
+    pub fn validate(&self, train: &train::Config) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
+        let mut check =
+            |holds, key: &str, why: &str| errors.require(holds, format!("privacy.{key}"), why);
         let is_positive = |value: Option<f64>| value.is_none_or(|x| x > 0.0 && x.is_finite());
-        check(is_positive(self.epsilon), "epsilon: it must be a number above 0");
-        check(is_positive(self.noise), "noise: it must be a number above 0");
-        check(is_positive(self.clip), "clip: it must be a number above 0");
+        check(is_positive(self.epsilon), "epsilon", "it must be a number above 0");
+        check(is_positive(self.noise), "noise", "it must be a number above 0");
+        check(is_positive(self.clip), "clip", "it must be a number above 0");
         // Their product must be far from the limits of f32.
         let is_usable = |value: Option<f64>| value.is_none_or(|x| (1e-6..=1e6).contains(&x));
-        check(is_usable(self.update_noise), "update_noise: it must be a number from 1e-6 to 1e6");
-        check(is_usable(self.update_clip), "update_clip: it must be a number from 1e-6 to 1e6");
+        check(is_usable(self.update_noise), "update_noise", "it must be a number from 1e-6 to 1e6");
+        check(is_usable(self.update_clip), "update_clip", "it must be a number from 1e-6 to 1e6");
         check(
             self.update_clip.is_none() || self.update_noise.is_some(),
-            "update_clip: it hides nothing by itself; set privacy.update_noise too",
+            "update_clip",
+            "it hides nothing by itself; set privacy.update_noise too",
         );
         check(
             self.delta.is_none_or(|delta| delta > 0.0 && delta < 1.0),
-            "delta: it must be a number between 0 and 1",
+            "delta",
+            "it must be a number between 0 and 1",
         );
         check(
             self.is_on() || self.is_empty(),
-            "epsilon: say how private the training must be, or set privacy.noise",
+            "epsilon",
+            "say how private the training must be, or set privacy.noise",
         );
         if !self.is_on() {
-            return wrong;
+            return errors.into_result();
         }
         check(
             train.guard_deviations == 0.0,
-            "epsilon: the guard against outliers looks at gradients without noise; set train.guard_deviations = 0",
+            "epsilon",
+            "the guard against outliers looks at gradients without noise; set train.guard_deviations = 0",
         );
         check(
             train.receipt_every == 0,
-            "epsilon: who computes a receipt again must know the noise; set train.receipt_every = 0",
+            "epsilon",
+            "who computes a receipt again must know the noise; set train.receipt_every = 0",
         );
-        wrong
+        errors.into_result()
     }
 }

@@ -199,6 +199,9 @@ fn impossible_growths_are_refused_with_their_keys() {
     ];
     for (to, why) in cases {
         let complaints = Growth::new(from, to, 0).unwrap_err();
-        assert!(complaints.iter().any(|complaint| complaint.starts_with(why)), "{complaints:?}");
+        assert!(
+            complaints.iter().any(|complaint| complaint.to_string().starts_with(why)),
+            "{complaints:?}"
+        );
     }
 }

@@ -155,7 +155,7 @@ fn rule(draw: &mut Draw, n: usize) -> aggregate::Config {
             faulty: draw.of(&[None, Some(0), Some(1)]),
             ..aggregate::Config::default()
         };
-        if config.check(n).is_ok() && config.complaints().is_empty() {
+        if config.check(n).is_ok() && config.validate().is_ok() {
             return config;
         }
     }

@@ -29,7 +29,7 @@ fn a_thousand_scenarios_keep_what_must_hold() {
 /// Runs and checks scenario `seed`. Returns how often each kind of event happened.
 fn one(seed: u64) -> BTreeMap<String, u64> {
     let scenario = draw::scenario(seed);
-    assert_eq!(scenario.complaints(), Vec::<String>::new(), "seed {seed}");
+    assert_eq!(scenario.validate(), Ok(()), "seed {seed}");
     let (outcome, records) = toy(&scenario);
     let text = bytes(&records);
     assert!(!text.contains("NaN") && !text.contains("inf"), "seed {seed}");

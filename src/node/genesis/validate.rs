@@ -15,111 +15,119 @@ use crate::protocol::Amount;
 use crate::protocol::Economy;
 use crate::protocol::MAX_STAKE;
 use crate::protocol::WEIGHT_ONE;
+use crate::validation::ValidationErrors;
 
 impl Genesis {
-    /// Everything that is wrong, each as `key: why`.
-    pub fn complaints(&self) -> Vec<String> {
-        let mut wrong = Vec::new();
-        if let Err(complaints) = self.plan(Hash([0; 32])) {
-            wrong.extend(complaints);
-        }
-        if let Err(complaints) = self.outer_settings() {
-            wrong.extend(complaints);
-        }
+    /// Checks the whole genesis file.
+    pub fn validate(&self) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
+        errors.merge(self.plan(Hash([0; 32])));
+        errors.merge(self.outer_settings());
         let (steps, inner) = (self.train.steps, self.outer.inner_steps);
         if inner > 0 && !steps.is_multiple_of(inner) {
             let whole = steps.next_multiple_of(inner);
-            wrong.push(format!(
-                "train.steps: {steps} steps are no whole number of rounds of {inner} (outer.inner_steps); take {whole}"
+            errors.push("train.steps", format!(
+                "{steps} steps are no whole number of rounds of {inner} (outer.inner_steps); take {whole}"
             ));
         }
-        wrong.extend(self.growth_complaints());
-        wrong.extend(self.privacy_complaints());
+        errors.merge(self.validate_growth());
+        errors.merge(self.validate_privacy());
         if self.audit_percent() > 0 && self.outer.fragments > 1 {
-            wrong.push(
-                "federation.audit_percent: audits are not possible yet where the model is exchanged in fragments; \
-                 take 0, or outer.fragments = 1"
-                    .into(),
+            errors.push(
+                "federation.audit_percent",
+                "audits are not possible yet where the model is exchanged in fragments; \
+                 take 0, or outer.fragments = 1",
             );
         }
         if self.audit_percent() > 0 && self.federation.kept_exchanges < LEAST_KEPT {
-            wrong.push(format!(
-                "federation.kept_exchanges: {} is below {LEAST_KEPT}, so nobody could end an audit; take more, or \
+            errors.push(
+                "federation.kept_exchanges",
+                format!(
+                    "{} is below {LEAST_KEPT}, so nobody could end an audit; take more, or \
                  federation.audit_percent = 0",
-                self.federation.kept_exchanges
-            ));
+                    self.federation.kept_exchanges
+                ),
+            );
         }
-        wrong.extend(self.pay_complaint());
-        wrong.extend(self.aggregate.complaints());
+        if let Some(reason) = self.excessive_pay() {
+            errors.push("economy.round_pay", reason);
+        }
+        errors.merge(self.aggregate.validate());
         if self.members.is_empty() {
-            wrong.push("members: a federation needs at least one [[members]] table".into());
-        } else if let Some(complaint) = self.stake_complaint() {
-            wrong.push(complaint);
+            errors.push("members", "a federation needs at least one [[members]] table");
+        } else if let Some(reason) = self.stake_overflow() {
+            errors.push("members.stake", reason);
         } else if let Err(error) =
             self.rules(Hash([0; 32]), &vec![0; 1 + self.max_growths()]).check()
         {
-            wrong.push(format!("federation: {error}"));
+            errors.push("federation", error);
         } else {
-            wrong.extend(self.aggregation_complaint());
+            errors.merge(self.validate_aggregation());
         }
         let most = self.federation.max_members;
         if most as usize > MAX_PEERS {
-            wrong.push(format!(
-                "federation.max_members: {most} is above {MAX_PEERS}, the most updates that are aggregated"
-            ));
+            errors.push(
+                "federation.max_members",
+                format!("{most} is above {MAX_PEERS}, the most updates that are aggregated"),
+            );
         }
         let name = &self.federation.name;
         if !is_plain_name(name) {
-            wrong.push(format!(
-                "federation.name: {name:?} must have 1 to 64 letters, digits, `-`, `_`, `.`"
-            ));
+            errors.push(
+                "federation.name",
+                format!("{name:?} must have 1 to 64 letters, digits, `-`, `_`, `.`"),
+            );
         }
         let mut seen = BTreeSet::new();
         for member in &self.members {
             for text in member.addresses.iter().chain([&member.name]) {
                 if !seen.insert(text) {
-                    wrong.push(format!("members: two of them have {text:?}; each needs its own"));
+                    errors
+                        .push("members", format!("two of them have {text:?}; each needs its own"));
                 }
             }
             if member.key == NO_KEY {
-                wrong.push(format!(
-                    "members.key: {} has none; `neuroshard node key` on its machine prints it",
-                    member.name
-                ));
+                errors.push(
+                    "members.key",
+                    format!(
+                        "{} has none; `neuroshard node key` on its machine prints it",
+                        member.name
+                    ),
+                );
             }
             let is_wrong = |address: &&String| {
                 address.parse::<SocketAddr>().map_or(true, |address| address.ip().is_unspecified())
             };
-            wrong.extend(member.addresses.iter().filter(is_wrong).map(|address| {
-                format!(
-                    "members.addresses: {address:?} of {} is no `address:port` that others can reach",
-                    member.name
-                )
-            }));
+            for address in member.addresses.iter().filter(is_wrong) {
+                errors.push(
+                    "members.addresses",
+                    format!(
+                        "{address:?} of {} is no `address:port` that others can reach",
+                        member.name
+                    ),
+                );
+            }
         }
-        wrong
+        errors.into_result()
     }
 
     /// Whether all stakes together are too large to count with.
-    fn stake_complaint(&self) -> Option<String> {
+    fn stake_overflow(&self) -> Option<String> {
         let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
         let most = (MAX_STAKE - 1) / ATOMS_PER_NEURO;
-        (all > u128::from(most)).then(|| {
-            format!(
-                "members.stake: all members have {all} NEURO together; at most {most} are possible"
-            )
-        })
+        (all > u128::from(most))
+            .then(|| format!("all members have {all} NEURO together; at most {most} are possible"))
     }
 
     /// Whether a member would get less than the file says, so that lies do not pay.
-    fn pay_complaint(&self) -> Option<String> {
+    fn excessive_pay(&self) -> Option<String> {
         let (pay, percent) = (self.economy.round_pay, self.audit_percent());
         let stake =
             self.members.iter().map(|member| member.stake).filter(|stake| *stake > 0).min()?;
         let most = Economy::most_pay(stake.saturating_mul(ATOMS_PER_NEURO), percent);
         (percent > 0 && pay.0 > most).then(|| {
             format!(
-                "economy.round_pay: with a stake of {stake} NEURO and {percent}% audits, a round pays {} at most; take \
+                "with a stake of {stake} NEURO and {percent}% audits, a round pays {} at most; take \
                  less, or larger stakes (members.stake)",
                 Amount(most)
             )
@@ -128,7 +136,7 @@ impl Genesis {
 
     /// Why the aggregation rule cannot work with the updates of all members, or would be of no use. An
     /// update weighs what the stake of its member says.
-    fn aggregation_complaint(&self) -> Option<String> {
+    fn validate_aggregation(&self) -> Result<(), ValidationErrors> {
         let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
         let weight = |stake: u64| (u128::from(stake) * u128::from(WEIGHT_ONE) / all).max(1) as u64;
         let stakes = self.members.iter().map(|member| member.stake).filter(|stake| *stake > 0);
@@ -136,19 +144,24 @@ impl Genesis {
         let (rule, mix, faulty) = (self.aggregate.rule, self.aggregate.mix, self.aggregate.faulty);
         let trusts_all = faulty == Some(0) || (rule, mix) == (Rule::Mean, Mix::None);
         let are_equal = weights.iter().all(|weight| *weight == weights[0]);
-        let largest = self.members.iter().max_by_key(|member| member.stake)?;
+        let Some(largest) = self.members.iter().max_by_key(|member| member.stake) else {
+            return Ok(());
+        };
         // Robust rules follow the majority, and this member alone is one.
         if !trusts_all && !are_equal && u128::from(largest.stake) * 2 >= all {
-            return Some(format!(
-                "members.stake: {} has {}% of the stake, so nobody can outvote it, and the updates \
+            return Err(ValidationErrors::single(
+                "members.stake",
+                format!(
+                    "{} has {}% of the stake, so nobody can outvote it, and the updates \
                  of the others hardly count; give it less than half, or set aggregate.faulty = 0 if \
                  all members trust each other",
-                largest.name,
-                u128::from(largest.stake) * 100 / all
+                    largest.name,
+                    u128::from(largest.stake) * 100 / all
+                ),
             ));
         }
-        let error = self.aggregate.check_weights(&weights).err()?;
-        Some(format!("aggregate.rule: {error}"))
+        let checked = self.aggregate.check_weights(&weights);
+        checked.map_err(|error| ValidationErrors::single("aggregate.rule", error))
     }
 }
 
@@ -167,24 +180,24 @@ mod tests {
     fn pay_that_would_make_lies_worthwhile_is_named() {
         let mut genesis = genesis();
         genesis.economy.round_pay = Amount(ATOMS_PER_NEURO / 100);
-        assert_eq!(genesis.complaints(), Vec::<String>::new());
+        assert_eq!(genesis.validate(), Ok(()));
         genesis.economy.round_pay.0 += 1;
-        let complaints = genesis.complaints().join("\n");
+        let complaints = genesis.validate().unwrap_err().to_string();
         assert!(complaints.contains("a round pays 0.01 at most"), "{complaints}");
         genesis.members.iter_mut().for_each(|member| member.stake = 2);
-        assert_eq!(genesis.complaints(), Vec::<String>::new());
+        assert_eq!(genesis.validate(), Ok(()));
     }
 
     #[test]
     fn every_complaint_comes_at_once() {
-        assert_eq!(genesis().complaints(), Vec::<String>::new());
+        assert_eq!(genesis().validate(), Ok(()));
         let mut wrong = genesis();
         wrong.members[0].key = NO_KEY;
         wrong.members[1].addresses = vec!["example.org".into()];
         wrong.federation.name = String::new();
         wrong.outer.inner_steps = 0;
         wrong.federation.max_members = 257;
-        let complaints = wrong.complaints().join("\n");
+        let complaints = wrong.validate().unwrap_err().to_string();
         for words in [
             "members.key: m1",
             "\"example.org\" of m2",
@@ -206,7 +219,11 @@ mod tests {
                 ..GenesisMember::default()
             };
             let members = stakes.iter().zip(1..).map(member).collect();
-            Genesis { members, aggregate: aggregate.clone(), ..genesis() }.complaints().join("\n")
+            Genesis { members, aggregate: aggregate.clone(), ..genesis() }
+                .validate()
+                .err()
+                .unwrap_or_default()
+                .to_string()
         };
         let faulty = |faulty| aggregate::Config { faulty, ..aggregate::Config::default() };
         let krum = aggregate::Config { rule: Rule::Krum, ..faulty(None) };

@@ -1,0 +1,168 @@
+//! Finds all errors in a scenario at once.
+
+use super::ObjectiveKind;
+use super::Scenario;
+use crate::diloco::Settings;
+use crate::shard;
+use crate::validation::ValidationErrors;
+
+/// All errors.
+pub(super) fn all(scenario: &Scenario) -> Result<(), ValidationErrors> {
+    let mut errors = ValidationErrors::new();
+    errors.merge(about(scenario));
+    errors.merge(scenario.parts(&scenario.run()).validate());
+    let one_rank = shard::Config { shards: scenario.parallel.shards, ..Default::default() };
+    errors.require(
+        scenario.parallel == one_rank,
+        "parallel",
+        "a scenario may only set `shards`; a simulated cluster is always one rank",
+    );
+    errors.merge(scenario.toy.validate());
+    errors.merge(scenario.network.validate());
+    errors.merge(scenario.round.validate());
+    errors.merge(scenario.aggregate.validate());
+    for (index, group) in scenario.clusters.iter().enumerate() {
+        errors.merge(group.validate(index));
+    }
+    errors.merge(outer(scenario));
+    errors.merge(growth(scenario));
+    errors.merge(clusters(scenario));
+    errors.into_result()
+}
+
+fn about(scenario: &Scenario) -> Result<(), ValidationErrors> {
+    let (about, mut errors) = (&scenario.scenario, ValidationErrors::new());
+    if about.average_moments && about.objective == ObjectiveKind::Toy {
+        errors.push("scenario.average_moments", "needs scenario.objective = \"neurollm\"");
+    }
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let named = (1..=MAX_NAME).contains(&about.name.len()) && about.name.chars().all(plain);
+    if !named || about.name.starts_with('.') {
+        errors.push(
+            "scenario.name",
+            format!(
+                "`{}` cannot name a folder; use 1 to {MAX_NAME} letters, digits, - _ .",
+                about.name
+            ),
+        );
+    }
+    if about.seed >= 1 << 63 {
+        errors.push("scenario.seed", format!("{} is not below 2^63", about.seed));
+    }
+    if about.control && about.objective == ObjectiveKind::Toy {
+        errors.push("scenario.control", "needs scenario.objective = \"neurollm\"");
+    }
+    errors.into_result()
+}
+
+fn outer(scenario: &Scenario) -> Result<(), ValidationErrors> {
+    let codec = scenario.codec.codec()?;
+    let layers = match scenario.scenario.objective {
+        ObjectiveKind::Toy => scenario.toy.tensors,
+        ObjectiveKind::NeuroLlm => scenario.model.dims().map_or(usize::MAX, |dims| dims.layers),
+    };
+    let peers = scenario.members().take(MAX_CLUSTERS).count() as u64;
+    let settings = Settings::new(&scenario.outer, peers, codec.as_ref(), layers);
+    let mut errors = settings.err().unwrap_or_default();
+    let (steps, parts) = (scenario.outer.inner_steps, scenario.outer.fragments as u64);
+    let tau = scenario.outer.overlap_steps;
+    let all = scenario.steps();
+    if !scenario.scenario.control && steps > 0 && !all.is_multiple_of(steps) {
+        errors.push(
+            "train.steps",
+            format!(
+                "{all} is not a multiple of outer.inner_steps = {steps}; take {}",
+                all.div_ceil(steps) * steps
+            ),
+        );
+    }
+    // The clock of the simulation needs an exchange to end before the next one starts.
+    if parts > 0 && tau > 0 && tau >= steps / parts {
+        errors.push(
+            "outer.overlap_steps",
+            format!(
+                "{tau} is not below inner_steps / fragments = {}; \
+             simulations need that",
+                steps / parts
+            ),
+        );
+    }
+    errors.into_result()
+}
+
+/// A model grows when all clusters have the same weights, and no update is under way.
+fn growth(scenario: &Scenario) -> Result<(), ValidationErrors> {
+    let (at_step, outer) = (scenario.growth.at_step, &scenario.outer);
+    let mut errors = ValidationErrors::new();
+    errors.merge(scenario.growth.validate(&scenario.model, &scenario.optim, scenario.train.steps));
+    if scenario.growth.when_flat != 0.0 {
+        errors.push("growth.when_flat", "a simulation only has growth.at_step");
+    }
+    if at_step == 0 {
+        return errors.into_result();
+    }
+    if scenario.scenario.objective == ObjectiveKind::Toy {
+        errors.push("growth.at_step", "needs scenario.objective = \"neurollm\"");
+    }
+    if scenario.scenario.control {
+        errors.push("growth.at_step", "needs scenario.control = false");
+    }
+    if outer.inner_steps > 0 && !at_step.is_multiple_of(outer.inner_steps) {
+        errors.push(
+            "growth.at_step",
+            format!(
+                "no round ends after step {at_step}, with outer.inner_steps = {}; take {}",
+                outer.inner_steps,
+                at_step.div_ceil(outer.inner_steps) * outer.inner_steps
+            ),
+        );
+    }
+    let needed = [
+        ("fragments", outer.fragments as f64, 1.0),
+        ("overlap_steps", outer.overlap_steps as f64, 0.0),
+        ("blend", outer.blend, 0.0),
+    ];
+    for (key, value, needed) in needed.into_iter().filter(|(_, value, needed)| value != needed) {
+        errors.push(
+            format!("outer.{key}"),
+            format!("{value}, but a model that grows needs {needed}"),
+        );
+    }
+    errors.into_result()
+}
+
+fn clusters(scenario: &Scenario) -> Result<(), ValidationErrors> {
+    let mut errors = ValidationErrors::new();
+    let count = scenario.clusters.iter().fold(0usize, |n, group| n.saturating_add(group.count));
+    if count == 0 {
+        return Err(ValidationErrors::single(
+            "clusters",
+            "there are none; add [[clusters]] with a count",
+        ));
+    }
+    if count > MAX_CLUSTERS {
+        let reason = format!("{count} are too many; at most {MAX_CLUSTERS}");
+        return Err(ValidationErrors::single("clusters", reason));
+    }
+    let first = scenario.clusters.iter().filter(|group| group.join_round == 0);
+    let first: usize = first.map(|group| group.count).sum();
+    if first == 0 {
+        errors.push("clusters", "round 0 has none; one group needs join_round = 0");
+    }
+    let mut stakes: Vec<u64> = scenario.members().map(|member| member.config.stake).collect();
+    // Which members are in a group is drawn later, but how many is known.
+    if (1..stakes.len()).contains(&scenario.round.group_size) {
+        let groups = stakes.len().div_ceil(scenario.round.group_size);
+        stakes = vec![1; groups.min(stakes.len() / groups)];
+    }
+    if !scenario.scenario.control
+        && let Err(error) = scenario.aggregate.check_weights(&stakes)
+    {
+        errors.push("aggregate.rule", error);
+    }
+    errors.into_result()
+}
+
+const MAX_NAME: usize = 64;
+/// One process cannot hold more, and the addresses of random numbers have no room for more.
+const MAX_CLUSTERS: usize = 1000;
