@@ -25,6 +25,7 @@ use neuroshard::train::Plan;
 use neuroshard::train::PlanSections;
 use neuroshard::train::PrivacyConfig;
 use neuroshard::train::Profile;
+use neuroshard::train::StopReasons;
 use neuroshard::train::Trainer;
 
 /// Preset, sequences, tokens in a sequence: as in docs/results/2026-11-24-pytorch-cpu.md. Each
@@ -75,7 +76,7 @@ impl Training {
     }
 
     fn step(&mut self) {
-        self.trainer.step(&self.batch, 0).unwrap();
+        self.trainer.step(&self.batch, StopReasons::NONE).unwrap();
     }
 }
 

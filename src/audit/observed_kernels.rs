@@ -29,6 +29,7 @@ use crate::tensor::View;
 use crate::tensor::ViewMut;
 use crate::train;
 use crate::train::StepOutcome;
+use crate::train::StopReasons;
 use crate::train::Trainer;
 
 /// Is told of each operation of a step, and says which are computed.
@@ -70,7 +71,7 @@ impl<O: CallObserver> ObservedKernels<O> {
     ) -> Result<StepOutcome, train::Error> {
         self.observer.begin_step(trainer.steps_done() + 1);
         self.is_observed.store(true, Ordering::SeqCst);
-        let outcome = trainer.step(batch, 0);
+        let outcome = trainer.step(batch, StopReasons::NONE);
         self.is_observed.store(false, Ordering::SeqCst);
         outcome
     }

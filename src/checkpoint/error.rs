@@ -119,6 +119,8 @@ pub enum Error {
     },
 }
 
+impl collective::RankError for Error {}
+
 impl Error {
     /// An [`Error::Io`]; for `map_err`.
     pub(super) fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {

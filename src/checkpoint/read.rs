@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use super::digest;
 use super::manifest::{FileEntry, Manifest, TensorEntry};
 use super::{Attachment, Error, NamedShape, TensorGroup, TensorSpec};
-use crate::collective::{Communicator, agree_on_outcome, run_on_rank_zero};
+use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
 use crate::tensor::Shape;
 
 /// A checkpoint on disk whose manifest and file layout have been checked; its tensors not yet.
@@ -73,7 +73,7 @@ impl SavedCheckpoint {
                 Err(error) => Err(error),
             },
         };
-        agree_on_outcome(comm, mine)
+        agree_after_io(comm, mine)
     }
 
     /// The folder.

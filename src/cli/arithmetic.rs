@@ -14,7 +14,7 @@ pub fn all_prefer_amx(rank: &Rank, kernels: &dyn Kernels) -> Result<bool, Failur
     // No GPU has these sums.
     let is_cpu = kernels.memory().is_none();
     let mine = ranks::agree(rank, prefers_amx())? && is_cpu;
-    Ok(train::gather_votes(rank.world.as_ref(), u64::from(!mine))? == 0)
+    Ok(train::all_reduce_or(rank.world.as_ref(), u64::from(!mine))? == 0)
 }
 
 /// For commands that show a run that may be for other machines: says so if it would be another one on this CPU.

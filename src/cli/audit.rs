@@ -32,6 +32,7 @@ use crate::metrics::RunFolder;
 use crate::ops::Kernels;
 use crate::train;
 use crate::train::Receipts;
+use crate::train::StopReasons;
 use crate::train::Trainer;
 
 /// Arguments of `audit`.
@@ -138,7 +139,7 @@ fn audit(
     let run_step = &mut |trainer: &mut Trainer, batch: &Batch| {
         let outcome = match &mut trace {
             Some(trace) => trace.run_step(trainer, batch)?,
-            None => ControlFlow::Continue(trainer.step(batch, 0)?),
+            None => ControlFlow::Continue(trainer.step(batch, StopReasons::NONE)?),
         };
         if outcome.is_continue() {
             false_checkpoint = saved.compare(trainer)?;

@@ -87,7 +87,7 @@ pub fn run(
     let options = collective::StartOptions { run_dir: dir.join(STATE), timeout: START_TIMEOUT };
     ranks::run(args.ranks, &options, out, |rank, out| {
         let world = rank.world.as_ref();
-        if train::gather_votes(world, stop.vote())? != 0 {
+        if !stop.reasons().gather(world)?.is_empty() {
             // The node may never have started, and then there is nothing to read.
             world.barrier().map_err(train::Error::from)?;
             return Ok(CommandStatus::Stopped);
@@ -146,7 +146,7 @@ fn wait_for_node(
         if let Ok(peer) = peer.map_err(cause)?.parse() {
             return Ok(Some(peer));
         }
-        if train::gather_votes(world, stop.vote())? != 0 {
+        if !stop.reasons().gather(world)?.is_empty() {
             return Ok(None);
         }
         if !is_told {
@@ -223,8 +223,7 @@ impl Member<'_> {
                     )?;
                     return Ok(CommandStatus::Done);
                 }
-                MemberEnding::Stopped { votes } => {
-                    let by = train::stop_reasons(votes);
+                MemberEnding::Stopped(by) => {
                     out.line(format_args!("stopped by {by}; the same command goes on from here"))?;
                     return Ok(CommandStatus::Stopped);
                 }

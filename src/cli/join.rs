@@ -31,6 +31,7 @@ use crate::protocol::Amount;
 use crate::shard;
 use crate::shard::RankMemory;
 use crate::shard::RankPosition;
+use crate::train::StopReasons;
 use crate::train::StopSignal;
 
 /// What a newcomer chooses.
@@ -296,9 +297,9 @@ fn check_speed(
 ) -> Result<Check, Failure> {
     let mut trainer = job.trainer(&backend::Config::default())?;
     let batch = job.loader.sequences(0, 0, job.plan().train.batch_sequences)?;
-    trainer.step(&batch, 0)?;
+    trainer.step(&batch, StopReasons::NONE)?;
     let begun = Instant::now();
-    trainer.step(&batch, 0)?;
+    trainer.step(&batch, StopReasons::NONE)?;
     let settings = genesis.outer_settings()?;
     let own = begun.elapsed().as_secs_f64() * settings.inner_steps as f64;
     let Some(usual) = round_ms.map(|ms| ms as f64 / 1000.0) else {

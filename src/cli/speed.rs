@@ -24,6 +24,7 @@ use crate::train::Numerics;
 use crate::train::Plan;
 use crate::train::PlanSections;
 use crate::train::PrivacyConfig;
+use crate::train::StopReasons;
 use crate::train::Trainer;
 
 /// What each of some ranks has if all of them run on this machine.
@@ -83,7 +84,7 @@ fn measure_steps(kernels: &Arc<dyn Kernels>, numerics: &Numerics) -> Result<f64,
     // The first step also touches the memory for the first time.
     for _ in 0..3 {
         let start = Instant::now();
-        trainer.step(&batch, 0)?;
+        trainer.step(&batch, StopReasons::NONE)?;
         kernels.synchronize()?;
         fastest = fastest.min(start.elapsed().as_secs_f64());
     }

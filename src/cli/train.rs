@@ -248,11 +248,11 @@ fn print_result(
     rank: &Rank,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
-    if let train::RunEnding::Stopped { votes } = outcome.ending {
-        let (by, step) = (train::stop_reasons(votes), outcome.trainer.steps_done());
+    if let train::RunEnding::Stopped(by) = outcome.ending {
+        let step = outcome.trainer.steps_done();
         let samples = outcome.trainer.plan().train.sample_every > 0;
         // There is time for it, unlike after a signal.
-        if rank.is_rank_zero() && train::is_time_limit(votes) && samples {
+        if rank.is_rank_zero() && by == train::StopReasons::TIME_LIMIT && samples {
             summary::print_sample(&outcome.trainer, dataset, out)?;
         }
         out.line(format_args!("stopped by {by} after step {step}; continue with --resume"))?;

@@ -1,11 +1,51 @@
-//! A failure of one rank, as all others get to know it.
+//! How ranks agree on a failure.
 //!
-//! A step that each rank takes alone may fail on some of them. The others must know before they go
-//! on, or they wait for a rank that does not come. [`first_failure`] is one collective, with the
-//! communicator's timeout. The functions of outcome.rs are for steps that take long.
+//! An operation that each rank performs alone may fail on some of them. The others must find out
+//! before they continue, or they would wait for a rank that never arrives. [`agree`] is the one
+//! mechanism for this.
 
-use super::{Communicator, Error, host_name};
+use super::{Communicator, Error, host_name, merge_outcomes};
 use crate::error_chain;
+
+/// Returns `mine` if every rank succeeded, and an error on all ranks otherwise. Collective.
+pub fn agree<T, E: RankError>(comm: &dyn Communicator, mine: Result<T, E>) -> Result<T, E> {
+    agree_as(comm, comm.rank(), mine)
+}
+
+/// [`agree`] after disk I/O, which may outlast the communicator's timeout.
+pub fn agree_after_io<T, E: RankError>(
+    comm: &dyn Communicator,
+    mine: Result<T, E>,
+) -> Result<T, E> {
+    merge_outcomes::<_, E>(comm, Ok(()), |(), ()| Ok(()))?;
+    agree(comm, mine)
+}
+
+/// [`agree`] in a subgroup. Errors refer to this rank by its world rank, `name`.
+pub(super) fn agree_as<T, E: RankError>(
+    comm: &dyn Communicator,
+    name: usize,
+    mine: Result<T, E>,
+) -> Result<T, E> {
+    if comm.size() == 1 {
+        return mine;
+    }
+    let failure = mine.as_ref().err().map(|error| RankFailure::from_error(name, error));
+    match (first_failure(comm, failure)?, mine) {
+        (None, mine) => mine,
+        (Some(first), Err(own)) => Err(own.once_agreed(first.rank == name, first)),
+        (Some(first), Ok(_)) => Err(first.into()),
+    }
+}
+
+/// An error type that ranks can [`agree`] on.
+pub trait RankError: std::error::Error + From<Error> + From<RankFailure> {
+    /// What a rank that failed with `self` returns once all ranks know of `first`, the failure of
+    /// the lowest rank. By default every rank returns `first`.
+    fn once_agreed(self, _is_first: bool, first: RankFailure) -> Self {
+        first.into()
+    }
+}
 
 /// Which rank failed, where and why.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -52,12 +52,12 @@ pub use device::{
 };
 pub use device::{DeviceConnection, connect_devices, new_device_group};
 pub use error::Error;
-pub use failure::{RankFailure, first_failure};
+pub use failure::{RankError, RankFailure, agree, agree_after_io, first_failure};
 pub use group::new_group;
 pub use hosts::Hosts;
 pub(crate) use hosts::host_name;
 pub use open_mpi::{open_mpi_kill_timeout, skip_kill_timeout, skip_kill_timeout_at_exit};
-pub use outcome::{Wire, agree_on_outcome, merge_outcomes, run_on_rank_zero};
+pub use outcome::{Wire, merge_outcomes, run_on_rank_zero};
 pub use parts::Partition;
 pub use request::{Completion, Request};
 pub use start::{Job, StartOptions, is_rank_zero, start};

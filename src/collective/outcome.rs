@@ -66,22 +66,6 @@ where
     broadcast(comm, Some(outcome))?.into_result()
 }
 
-/// `mine`, if all ranks have succeeded; else all get the failure of the first that has not.
-pub fn agree_on_outcome<T, E>(comm: &dyn Communicator, mine: Result<T, E>) -> Result<T, E>
-where
-    E: std::error::Error + From<RankFailure> + From<Error>,
-{
-    if comm.size() == 1 {
-        return mine;
-    }
-    let (mine, outcome) = match mine {
-        Ok(mine) => (Some(mine), Ok(())),
-        Err(error) => (None, Err(error)),
-    };
-    merge_outcomes(comm, outcome, |(), ()| Ok(()))?;
-    mine.ok_or_else(|| unexpected(comm.rank()).into())
-}
-
 /// Whether a rank has succeeded, and what it has.
 #[derive(Debug, PartialEq)]
 enum Outcome<T> {

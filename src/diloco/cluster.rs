@@ -24,6 +24,7 @@ use crate::crypto::PeerId;
 use crate::data::Batch;
 use crate::data::Loader;
 use crate::train::StepOutcome;
+use crate::train::StopReasons;
 use crate::train::Trainer;
 
 /// A cluster. It knows no network and no clock: whoever drives it asks what comes [`Self::next_action`],
@@ -175,7 +176,7 @@ impl Cluster {
 
     /// One inner step on `batch`.
     pub fn step(&mut self, batch: &Batch) -> Result<StepOutcome, Error> {
-        Ok(self.trainer.step(batch, 0)?)
+        Ok(self.trainer.step(batch, StopReasons::NONE)?)
     }
 
     /// `steps` inner steps on what is assigned; `each` is told of every one.

@@ -134,6 +134,8 @@ impl Error {
     }
 }
 
+impl collective::RankError for Error {}
+
 impl From<RankFailure> for Error {
     fn from(failure: RankFailure) -> Self {
         Self::Checkpoint(failure.into())

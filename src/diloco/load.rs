@@ -24,7 +24,7 @@ use crate::aggregate::AggregatorState;
 use crate::checkpoint;
 use crate::codec::Codec;
 use crate::codec::Residual;
-use crate::collective::agree_on_outcome;
+use crate::collective::agree_after_io;
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::ops::Kernels;
@@ -84,7 +84,7 @@ impl Cluster {
     /// training; how many have written it does not matter. If one fails, all do.
     pub fn load(path: &Path, resume: &Resume<'_>) -> Result<(Self, Vec<AggregatorState>), Error> {
         let world = resume.mesh.world().as_ref();
-        let (manifest, parts, memories) = agree_on_outcome(world, outer_state(path, resume))?;
+        let (manifest, parts, memories) = agree_after_io(world, outer_state(path, resume))?;
         let layers = resume.layers.clone();
         let inner = checkpoint::path_for_step(&path.join(INNER), manifest.step);
         let (kernels, plan) = (resume.kernels.clone(), resume.plan);
@@ -93,7 +93,7 @@ impl Cluster {
         // The files may each be whole, and of different moments.
         let is_whole = cluster.state_hash()? == manifest.state_hash;
         let whole = if is_whole { Ok(()) } else { Err(other_moment(path)) };
-        agree_on_outcome(world, whole)?;
+        agree_after_io(world, whole)?;
         Ok((cluster, memories))
     }
 }

@@ -33,7 +33,7 @@ use crate::checkpoint::SavedCheckpoint;
 use crate::checkpoint::StateRoots;
 use crate::checkpoint::TensorGroup;
 use crate::codec::Residual;
-use crate::collective::agree_on_outcome;
+use crate::collective::agree_after_io;
 use crate::crypto::Domain;
 use crate::crypto::Hash;
 use crate::crypto::Hasher;
@@ -122,7 +122,7 @@ impl Cluster {
             Ok((manifest.assignment, saved, fragments.into_iter().zip(residuals)))
         };
         // The hash makes sure that all ranks have the same files.
-        let (assignment, saved, parts) = agree_on_outcome(resume.mesh.world().as_ref(), read())?;
+        let (assignment, saved, parts) = agree_after_io(resume.mesh.world().as_ref(), read())?;
         let (kernels, layers) = (resume.kernels.clone(), resume.layers.clone());
         let trainer = Trainer::from_saved(kernels, resume.plan, resume.mesh, layers, &saved)?;
         let part = |(fragment, residual): (Fragment, Residual)| {

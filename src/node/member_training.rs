@@ -28,9 +28,9 @@ use crate::protocol::AuditFinding;
 use crate::protocol::MAX_SEGMENTS;
 use crate::train::PrivateTraining;
 use crate::train::StepOutcome;
+use crate::train::StopReasons;
 use crate::train::StopSignal;
 use crate::train::Timeouts;
-use crate::train::gather_votes;
 
 /// Trains, publishes updates, and goes on from what the exchanges come to.
 pub struct MemberTraining<'a> {
@@ -71,11 +71,8 @@ pub struct MemberTraining<'a> {
 pub enum MemberEnding {
     /// The federation's last step is done.
     Finished,
-    /// Somebody has asked to stop. `votes` are those of all ranks.
-    Stopped {
-        /// Why.
-        votes: u64,
-    },
+    /// A stop was requested.
+    Stopped(StopReasons),
     /// The model has grown. The training goes on with the larger one from the state that is saved.
     Grown,
     /// The member has left the federation, or was excluded.
@@ -126,9 +123,9 @@ impl<'a> MemberTraining<'a> {
         let steps = self.cluster.trainer().plan().train.steps;
         let inner_steps = self.cluster.settings().inner_steps;
         let since_result = WorkCounter::new(self.work.max_batches());
-        let (mut votes, mut assigned, mut left_out) = (0, None, None);
+        let (mut votes, mut assigned, mut left_out) = (StopReasons::NONE, None, None);
         self.publish_again()?;
-        while votes == 0 {
+        while votes.is_empty() {
             let (begun, round) = (Instant::now(), self.cluster.steps_done() / inner_steps);
             let turn = match self.cluster.next_action(steps) {
                 None => break,
@@ -166,9 +163,9 @@ impl<'a> MemberTraining<'a> {
                         let audited;
                         (self, audited) = self.audit(receipt, &order)?;
                         let world = self.cluster.trainer().mesh().world().clone();
-                        votes = gather_votes(world.as_ref(), self.vote())?;
+                        votes = self.vote().gather(world.as_ref())?;
                         // Whoever is asked to stop does the audit again later.
-                        if let Some(audited) = audited.filter(|_| votes == 0) {
+                        if let Some(audited) = audited.filter(|_| votes.is_empty()) {
                             report(&audited);
                         }
                         continue;
@@ -201,9 +198,9 @@ impl<'a> MemberTraining<'a> {
         }
         self.save()?;
         Ok(match votes {
-            0 => MemberEnding::Finished,
-            votes if votes & NO_MEMBER != 0 => MemberEnding::NoMember,
-            votes => MemberEnding::Stopped { votes },
+            StopReasons::NONE => MemberEnding::Finished,
+            votes if votes.contains(StopReasons::MEMBERSHIP_ENDED) => MemberEnding::NoMember,
+            votes => MemberEnding::Stopped(votes),
         })
     }
 
@@ -230,7 +227,7 @@ impl<'a> MemberTraining<'a> {
         if every > 0 && outcome.step.is_multiple_of(every) {
             self.save()?;
         }
-        Ok(Turn::Computed { votes: outcome.votes })
+        Ok(Turn::Computed { votes: outcome.stop })
     }
 
     /// Writes the update of a fragment. The state with it is saved first, because the next audit begins there.
@@ -253,7 +250,7 @@ impl<'a> MemberTraining<'a> {
         if let Some(lie) = self.lie {
             lie.after_update(&self.folder, self.cluster.steps_done())?;
         }
-        Ok(Turn::Computed { votes: 0 })
+        Ok(Turn::Computed { votes: StopReasons::NONE })
     }
 
     /// Publishes the update in flight, if the trainer has ended before it could do that.
@@ -284,7 +281,7 @@ impl<'a> MemberTraining<'a> {
             AdvanceOutcome::Applied { record, .. } | AdvanceOutcome::Skipped { record, .. } => {
                 Ok(Turn::EndedRound(record))
             }
-            _ => Ok(Turn::Computed { votes: 0 }),
+            _ => Ok(Turn::Computed { votes: StopReasons::NONE }),
         }
     }
 
@@ -334,12 +331,12 @@ impl<'a> MemberTraining<'a> {
         thread::sleep(POLL_PERIOD);
         let world = self.cluster.trainer().mesh().world();
         let has_ended = world.rank() == 0 && self.spool.has_membership_ended();
-        let vote = if has_ended { NO_MEMBER } else { self.vote() };
-        Ok(Turn::Waited { votes: gather_votes(world.as_ref(), vote)? })
+        let vote = if has_ended { StopReasons::MEMBERSHIP_ENDED } else { self.vote() };
+        Ok(Turn::Waited { votes: vote.gather(world.as_ref())? })
     }
 
     /// What this rank wants: to stop, or to go on.
-    fn vote(&self) -> u64 {
+    fn vote(&self) -> StopReasons {
         vote_of(&self.timeouts, &self.stop)
     }
 
@@ -352,15 +349,12 @@ impl<'a> MemberTraining<'a> {
     }
 }
 
-/// The vote to stop for good. No signal has this bit.
-const NO_MEMBER: u64 = 1 << 63;
-
 /// What a rank wants: to stop, or to go on.
-pub(super) fn vote_of(timeouts: &Timeouts, stop: &StopSignal) -> u64 {
+pub(super) fn vote_of(timeouts: &Timeouts, stop: &StopSignal) -> StopReasons {
     if timeouts.is_time_up() {
         stop.request_for_time_limit();
     }
-    stop.vote()
+    stop.reasons()
 }
 
 /// The inner steps of this member, or of one that it audits. The two must be the same to the last bit.
@@ -375,7 +369,11 @@ pub(super) struct InnerSteps<'a> {
 
 impl InnerSteps<'_> {
     /// One step on what is assigned. Collective.
-    pub fn step(&self, cluster: &mut Cluster, vote: u64) -> Result<StepOutcome, diloco::Error> {
+    pub fn step(
+        &self,
+        cluster: &mut Cluster,
+        vote: StopReasons,
+    ) -> Result<StepOutcome, diloco::Error> {
         let outcome = match self.private {
             Some(private) => {
                 let outcome = private.step(self.loader, cluster.trainer_mut(), vote)?;
@@ -417,8 +415,8 @@ pub(super) fn steps_before_segment(number: usize, inner_steps: u64) -> u64 {
 
 /// What the training has done. `votes` are those of all ranks to stop.
 enum Turn {
-    Computed { votes: u64 },
-    Waited { votes: u64 },
+    Computed { votes: StopReasons },
+    Waited { votes: StopReasons },
     EndedRound(RoundRecord),
 }
 

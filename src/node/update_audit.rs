@@ -22,7 +22,8 @@ use crate::diloco::StepAssignment;
 use crate::error_chain::one_line;
 use crate::protocol::AuditFinding;
 use crate::train;
-use crate::train::gather_votes;
+use crate::train::StopReasons;
+use crate::train::all_reduce_or;
 
 /// An audit of one update.
 pub(super) struct UpdateAudit<'a> {
@@ -40,7 +41,10 @@ pub(super) struct UpdateAudit<'a> {
 impl UpdateAudit<'_> {
     /// Computes the update, and compares. `None` if `vote` asks to stop, or if this machine cannot compute it.
     /// Collective.
-    pub fn run(&self, vote: &dyn Fn() -> u64) -> Result<Option<AuditFinding>, diloco::Error> {
+    pub fn run(
+        &self,
+        vote: &dyn Fn() -> StopReasons,
+    ) -> Result<Option<AuditFinding>, diloco::Error> {
         let outcome = self.compute(vote);
         let failure = match &outcome {
             Ok(_) => 0,
@@ -52,14 +56,17 @@ impl UpdateAudit<'_> {
             }
         };
         // The state comes from a stranger, and must not end this trainer. All ranks must say the same.
-        match gather_votes(self.job.resumes[0].mesh.world().as_ref(), failure)? {
+        match all_reduce_or(self.job.resumes[0].mesh.world().as_ref(), failure)? {
             0 => outcome,
             all if all & BAD_NUMBERS != 0 => Ok(Some(AuditFinding::Training { right_steps: 0 })),
             _ => Ok(None),
         }
     }
 
-    fn compute(&self, vote: &dyn Fn() -> u64) -> Result<Option<AuditFinding>, diloco::Error> {
+    fn compute(
+        &self,
+        vote: &dyn Fn() -> StopReasons,
+    ) -> Result<Option<AuditFinding>, diloco::Error> {
         let receipt = &self.order.receipt;
         let taken = match receipt.exchange.checked_sub(1) {
             None => None,
@@ -117,7 +124,7 @@ impl UpdateAudit<'_> {
                     }
                     let (loader, private) = (self.job.loader, private.as_ref());
                     let inner = InnerSteps { loader, private, counters: &[&work] };
-                    if inner.step(&mut cluster, vote())?.votes != 0 {
+                    if !inner.step(&mut cluster, vote())?.stop.is_empty() {
                         return Ok(None);
                     }
                 }

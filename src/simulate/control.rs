@@ -18,6 +18,7 @@ use super::simulation;
 use super::simulation::Ending;
 use super::simulation::SimulationOutcome;
 use super::simulation::TimeSpent;
+use crate::train::StopReasons;
 use crate::train::StopSignal;
 use crate::train::Trainer;
 
@@ -85,7 +86,7 @@ impl Running<'_> {
     fn step(&mut self, step: u64) -> Result<f64, Error> {
         let begun = Instant::now();
         let batch = self.job.loader().batch(step)?;
-        let outcome = self.trainer.step(&batch, 0);
+        let outcome = self.trainer.step(&batch, StopReasons::NONE);
         self.spent.inner += begun.elapsed();
         Ok(outcome?.loss)
     }

@@ -1,29 +1,13 @@
-//! Outcomes that all ranks share: a failure of one is a failure of all, told once.
+//! Small collectives that keep the ranks of a job consistent.
 
 use super::Error;
-use crate::collective::{Communicator, RankFailure, first_failure};
+use crate::collective::Communicator;
 
-/// `mine` if every rank succeeded. Otherwise the first rank that failed gets its own error, as
-/// [`Error::ThisRankFailed`], and all others [`Error::OtherRankFailed`]. Collective.
-pub fn agree<T>(comm: &dyn Communicator, mine: Result<T, Error>) -> Result<T, Error> {
-    if comm.size() == 1 {
-        return mine;
-    }
-    let failure = mine.as_ref().err().map(|error| RankFailure::from_error(comm.rank(), error));
-    match (first_failure(comm, failure)?, mine) {
-        (None, mine) => mine,
-        (Some(first), Err(error)) if first.rank == comm.rank() => {
-            Err(Error::ThisRankFailed(Box::new(error)))
-        }
-        (Some(first), _) => Err(Error::OtherRankFailed(first)),
-    }
-}
-
-/// The OR of the votes of all ranks, for times in which no step gathers them. Collective.
-pub fn gather_votes(comm: &dyn Communicator, mine: u64) -> Result<u64, Error> {
+/// The bitwise OR of `mine` over all ranks. Collective.
+pub fn all_reduce_or(comm: &dyn Communicator, mine: u64) -> Result<u64, Error> {
     let mut all = vec![0u64; comm.size()];
     comm.all_gather(&mine.to_ne_bytes(), bytemuck::cast_slice_mut(&mut all))?;
-    Ok(all.into_iter().fold(0, |all, vote| all | vote))
+    Ok(all.into_iter().fold(0, |all, bits| all | bits))
 }
 
 /// Whether `mine` is the same on every rank; if not, [`Error::RanksDiffer`] on all, which names those

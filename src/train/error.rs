@@ -119,7 +119,7 @@ pub enum Error {
     ThisRankFailed(Box<Error>),
     /// Another rank failed, the first of those that did; it tells its error itself.
     #[error(transparent)]
-    OtherRankFailed(RankFailure),
+    OtherRankFailed(#[from] RankFailure),
     /// Ranks of one job differ in what must be the same.
     #[error("{}", differs(what, ranks, *alike))]
     RanksDiffer {
@@ -183,6 +183,12 @@ impl Error {
     ) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { doing, path, source }
+    }
+}
+
+impl collective::RankError for Error {
+    fn once_agreed(self, is_first: bool, first: RankFailure) -> Self {
+        if is_first { Self::ThisRankFailed(Box::new(self)) } else { first.into() }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Loss on held-out sequences.
 
 use super::Error;
-use super::signals::StopSignal;
+use super::signals::{StopReasons, StopSignal};
 use crate::collective::Communicator;
 use crate::data::Batch;
 use crate::data::Loader;
@@ -48,8 +48,8 @@ pub enum EvalOutcome {
     Done(Evaluation),
     /// There are no held-out sequences.
     NoHeldout,
-    /// Somebody asked to stop: the OR of all ranks' votes.
-    Stopped(u64),
+    /// Interrupted by a stop request.
+    Stopped(StopReasons),
 }
 
 /// Mean loss of the first `sequences` held-out sequences (all, if there are fewer). Collective.
@@ -73,11 +73,12 @@ pub fn evaluate(
     for first in (0..sequences).step_by(data_ranks as usize) {
         // In the last turn some ranks have nothing of their own; they must take part all the same.
         let index = (first + mesh.data().rank() as u64).min(sequences - 1);
-        let (batch, vote) = (loader.heldout(index)?, stop.vote());
-        let mine = if vote == 0 { losses(&batch)? } else { vec![0.0; batch.targets.len()] };
-        let (votes, all) = gather(mesh.world().as_ref(), vote, &mine)?;
-        if votes != 0 {
-            return Ok(EvalOutcome::Stopped(votes));
+        let (batch, request) = (loader.heldout(index)?, stop.reasons());
+        let mine =
+            if request.is_empty() { losses(&batch)? } else { vec![0.0; batch.targets.len()] };
+        let (reasons, all) = gather(mesh.world().as_ref(), request, &mine)?;
+        if !reasons.is_empty() {
+            return Ok(EvalOutcome::Stopped(reasons));
         }
         let count = (sequences - first).min(data_ranks) as usize;
         for losses in all.chunks_exact(mine.len()).take(count) {
@@ -88,23 +89,27 @@ pub fn evaluate(
     Ok(EvalOutcome::Done(Evaluation { loss: sum / tokens as f64, tokens, sequences }))
 }
 
-/// The OR of all ranks' votes, and everybody's losses in the order of world ranks, which begins
+/// The stop requests and losses of all ranks, in the order of world ranks, which begins
 /// with the data ranks of the first stage.
-fn gather(world: &dyn Communicator, vote: u64, mine: &[f32]) -> Result<(u64, Vec<f32>), Error> {
+fn gather(
+    world: &dyn Communicator,
+    request: StopReasons,
+    mine: &[f32],
+) -> Result<(StopReasons, Vec<f32>), Error> {
     if world.size() == 1 {
-        return Ok((vote, mine.to_vec()));
+        return Ok((request, mine.to_vec()));
     }
-    let mut message = vote.to_ne_bytes().to_vec();
+    let mut message = request.0.to_ne_bytes().to_vec();
     message.extend_from_slice(bytemuck::cast_slice(mine));
     let mut all = vec![0; message.len() * world.size()];
     world.all_gather(&message, &mut all)?;
-    let (mut votes, mut losses) = (0, Vec::with_capacity(mine.len() * world.size()));
+    let (mut reasons, mut losses) = (0, Vec::with_capacity(mine.len() * world.size()));
     for message in all.chunks_exact(message.len()) {
         let (head, rest) = message.split_at(8);
-        votes |= bytemuck::pod_read_unaligned::<u64>(head);
+        reasons |= bytemuck::pod_read_unaligned::<u64>(head);
         losses.extend(rest.chunks_exact(4).map(bytemuck::pod_read_unaligned::<f32>));
     }
-    Ok((votes, losses))
+    Ok((StopReasons(reasons), losses))
 }
 
 /// [`evaluate`] of a whole model on one rank.

@@ -13,8 +13,8 @@ use std::path::Path;
 use super::Error;
 use super::GrowthConfig;
 use super::Plan;
-use super::agree;
 use crate::collective::Communicator;
+use crate::collective::agree;
 use crate::metrics::MetricsRecord;
 use crate::metrics::read_json_line;
 

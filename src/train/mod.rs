@@ -61,7 +61,7 @@ mod trainer;
 mod update;
 mod weight_gatherer;
 
-pub use agree::{agree, check_equal, gather_votes};
+pub use agree::{all_reduce_or, check_equal};
 pub use attachments::inherit as inherit_attachments;
 pub use config::{Config, Numerics, Profile, Run};
 pub use error::Error;
@@ -84,7 +84,7 @@ pub use receipts::{ReceiptHead, Receipts, SegmentReceipt};
 pub use resume::{expected_weights, saved_dims};
 pub use run::{RunEnding, RunOutcome, run};
 pub use setup::{RunSetup, StartMode};
-pub use signals::{StopSignal, is_time_limit, stop_reasons};
+pub use signals::{StopReasons, StopSignal};
 pub use step::StepOutcome;
 pub use timeouts::Timeouts;
 pub use trainer::Trainer;

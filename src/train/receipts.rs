@@ -13,11 +13,11 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::agree::agree;
 use super::identity::hash_settings;
 use super::observer::{Observer, TrainEvent};
 use super::{Error, Plan, RunSetup, Trainer};
 use crate::checkpoint::{ARITHMETIC, StateRoots};
+use crate::collective::agree;
 use crate::crypto::Domain;
 use crate::crypto::Hash;
 use crate::crypto::Hasher;

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::agree::{agree, check_equal};
+use super::StopReasons;
 use super::attachments;
+use super::check_equal;
 use super::evaluate::{EvalOutcome, Evaluation, evaluate};
 use super::growth;
 use super::guard::GuardDecision;
@@ -24,6 +25,7 @@ use super::{Error, LossTrend, Trainer};
 use crate::checkpoint;
 use crate::checkpoint::SavedCheckpoint;
 use crate::collective::Communicator;
+use crate::collective::agree;
 use crate::crypto::Hash;
 use crate::data::Batch;
 use crate::files::FolderLock;
@@ -36,11 +38,8 @@ use crate::metrics::{RunFolder, StepRecord};
 pub enum RunEnding {
     /// All its steps are done.
     Finished,
-    /// Somebody asked; there is a checkpoint.
-    Stopped {
-        /// Who: the OR of all ranks' votes; [`super::stop_reasons`] puts it in words.
-        votes: u64,
-    },
+    /// A stop was requested, and a checkpoint was written.
+    Stopped(StopReasons),
 }
 
 /// What a run leaves behind.
@@ -66,7 +65,7 @@ pub struct RunOutcome {
 /// and all end alike.
 pub fn run(setup: RunSetup<'_>, observer: &mut dyn Observer) -> Result<RunOutcome, Error> {
     let mut run = RunLoop::start(setup, observer)?;
-    while !run.is_over() && run.votes == 0 {
+    while !run.is_over() && run.stop.is_empty() {
         let advanced = run.advance();
         advanced.map_err(|error| in_step(run.trainer.steps_done(), error))?;
     }
@@ -94,8 +93,8 @@ struct RunLoop<'a, 'o> {
     timeouts: Timeouts,
     /// Rank 0 has it.
     _lock: Option<FolderLock>,
-    /// What all ranks together have asked for.
-    votes: u64,
+    /// The stop requests of all ranks so far.
+    stop: StopReasons,
     last_loss: Option<f64>,
     evaluation: Option<Evaluation>,
 }
@@ -140,7 +139,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
         let receipts = ReceiptWriter::open(&setup, &trainer, observer)?;
         let logged = metrics::last_eval_step(&setup.folder.metrics());
-        let (votes, last_loss, evaluation) = (0, None, None);
+        let (stop, last_loss, evaluation) = (StopReasons::NONE, None, None);
         let mut run = Self {
             setup,
             world,
@@ -155,7 +154,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             saver,
             timeouts,
             _lock: lock,
-            votes,
+            stop,
             last_loss,
             evaluation,
         };
@@ -206,16 +205,16 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let (step, mine) = (self.trainer.steps_done(), self.trainer.sequences());
         let outcome = match &self.private {
             Some(private) => {
-                private.step(self.setup.loader, &mut self.trainer, self.setup.stop.vote())
+                private.step(self.setup.loader, &mut self.trainer, self.setup.stop.reasons())
             }
             None => {
                 let batch = self.setup.loader.sequences(step, mine.start, mine.len())?;
-                self.trainer.step(&batch, self.setup.stop.vote())
+                self.trainer.step(&batch, self.setup.stop.reasons())
             }
         };
         let outcome = outcome.map_err(|error| in_step(step + 1, error))?;
         self.timeouts.record_step(started.elapsed());
-        self.votes |= outcome.votes;
+        self.stop |= outcome.stop;
         let record = self.record(&outcome, started.elapsed());
         if outcome.loss.is_finite() {
             self.last_loss = Some(outcome.loss);
@@ -280,7 +279,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
     fn evaluate_if_due(&mut self) -> Result<(), Error> {
         let (step, train) = (self.trainer.steps_done(), &self.setup.plan.train);
         let is_last = step == train.stop_after || self.is_flat();
-        if !is_last && !is_due(step, train.eval_every) || self.votes != 0 {
+        if !is_last && !is_due(step, train.eval_every) || !self.stop.is_empty() {
             return Ok(());
         }
         self.world.set_timeout(self.timeouts.step_timeout());
@@ -292,8 +291,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let found = match found {
             EvalOutcome::Done(found) => found,
             EvalOutcome::NoHeldout => return Ok(()),
-            EvalOutcome::Stopped(votes) => {
-                self.votes |= votes;
+            EvalOutcome::Stopped(stop) => {
+                self.stop |= stop;
                 return Ok(());
             }
         };
@@ -316,7 +315,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
     /// The caller of a run prints a sample at its end, so none is due then.
     fn sample_if_due(&mut self) {
         let (step, train) = (self.trainer.steps_done(), &self.setup.plan.train);
-        if is_due(step, train.sample_every) && step < train.stop_after && self.votes == 0 {
+        if is_due(step, train.sample_every) && step < train.stop_after && self.stop.is_empty() {
             self.observer.observe(&TrainEvent::SampleDue(&self.trainer));
         }
     }
@@ -359,11 +358,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let (finished, is_flat) = (self.is_over(), self.is_flat());
         let checkpoint = self.saver.finish(&mut self.timeouts, self.observer)?;
         Ok(RunOutcome {
-            ending: if finished {
-                RunEnding::Finished
-            } else {
-                RunEnding::Stopped { votes: self.votes }
-            },
+            ending: if finished { RunEnding::Finished } else { RunEnding::Stopped(self.stop) },
             state_hash: self.trainer.state_hash()?,
             trainer: self.trainer,
             checkpoint,

@@ -6,7 +6,6 @@ use std::thread;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::agree::agree;
 use super::hugging_face::Exporter;
 use super::observer::{Observer, TrainEvent};
 use super::setup::RunSetup;
@@ -14,6 +13,7 @@ use super::timeouts::Timeouts;
 use super::{Error, Trainer};
 use crate::checkpoint::{BackgroundWriter, WrittenCheckpoint};
 use crate::collective::Communicator;
+use crate::collective::agree;
 
 /// The checkpoints of a run. Every rank calls the same methods in the same order.
 pub(super) struct Saver {

@@ -1,11 +1,12 @@
-//! The wish to stop, from a scheduler, a user or a test.
+//! Stop requests from a scheduler, a user or a test.
 //!
-//! SIGTERM, SIGUSR1 (what Slurm sends before it takes a node away), SIGHUP (the terminal is gone)
-//! and SIGINT set a flag; the loops of training and evaluation poll it. A second SIGINT ends the
-//! process at once.
+//! SIGTERM, SIGUSR1 (Slurm's preemption warning), SIGHUP (the terminal closed) and SIGINT set a
+//! flag that the training and evaluation loops poll. A second SIGINT kills the process at once.
 
+use std::fmt;
 use std::fs;
 use std::io;
+use std::ops::{BitOr, BitOrAssign};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicUsize;
@@ -15,6 +16,9 @@ use std::time::Duration;
 use std::time::Instant;
 
 use signal_hook::consts::{SIGCONT, SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGXFSZ};
+
+use super::{Error, all_reduce_or};
+use crate::collective::Communicator;
 
 /// A flag that asks training to write a checkpoint and stop. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -87,32 +91,71 @@ impl StopSignal {
         self.signal.load(Ordering::Relaxed) != 0
     }
 
-    /// What asked, as this rank's vote: a bit of its own for every reason, 0 for nothing. The OR
-    /// of all ranks' votes is what the job does.
-    pub fn vote(&self) -> u64 {
+    /// Why this rank wants to stop; empty if it does not.
+    pub fn reasons(&self) -> StopReasons {
         let signal = self.signal.load(Ordering::Relaxed);
         match signal as i32 {
-            0 => 0,
-            SIGINT => 1 << 1,
-            SIGUSR1 => 1 << 2,
-            _ if signal == TIME => 1 << 3,
-            SIGHUP => 1 << 4,
-            _ if signal == MPIRUN => 1 << 5,
-            _ => 1 << 0,
+            0 => StopReasons::NONE,
+            SIGINT => StopReasons(1 << 1),
+            SIGUSR1 => StopReasons(1 << 2),
+            _ if signal == TIME => StopReasons::TIME_LIMIT,
+            SIGHUP => StopReasons(1 << 4),
+            _ if signal == MPIRUN => StopReasons(1 << 5),
+            _ => StopReasons::REQUESTED,
         }
     }
 }
 
-/// What `votes` say, in words.
-pub fn stop_reasons(votes: u64) -> String {
-    let all = ["SIGTERM", "SIGINT", "SIGUSR1", "the wall clock", "SIGHUP", "mpirun"];
-    let said = all.iter().enumerate().filter(|(bit, _)| votes >> bit & 1 == 1);
-    said.map(|(_, name)| *name).collect::<Vec<_>>().join(" and ")
+/// Why ranks want to stop: a set with one bit per reason. A job acts on the union over its ranks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StopReasons(pub u64);
+
+impl StopReasons {
+    /// No stop request.
+    pub const NONE: Self = Self(0);
+    /// SIGTERM or [`StopSignal::request`].
+    pub const REQUESTED: Self = Self(1);
+    /// `train.wall_clock_s` or the scheduler's time limit.
+    pub const TIME_LIMIT: Self = Self(1 << 3);
+    /// The member that this job trains for has left its federation.
+    pub const MEMBERSHIP_ENDED: Self = Self(1 << 63);
+
+    /// Whether no stop is requested.
+    pub fn is_empty(self) -> bool {
+        self == Self::NONE
+    }
+
+    /// Whether all of `reasons` are in the set.
+    pub fn contains(self, reasons: Self) -> bool {
+        self.0 & reasons.0 == reasons.0
+    }
+
+    /// The union over all ranks, for use between steps (a step gathers it itself). Collective.
+    pub fn gather(self, comm: &dyn Communicator) -> Result<Self, Error> {
+        all_reduce_or(comm, self.0).map(Self)
+    }
 }
 
-/// Whether only the time limit asked.
-pub fn is_time_limit(votes: u64) -> bool {
-    votes == 1 << 3
+impl BitOr for StopReasons {
+    type Output = Self;
+
+    fn bitor(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+}
+
+impl BitOrAssign for StopReasons {
+    fn bitor_assign(&mut self, other: Self) {
+        self.0 |= other.0;
+    }
+}
+
+impl fmt::Display for StopReasons {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let all = ["SIGTERM", "SIGINT", "SIGUSR1", "the wall clock", "SIGHUP", "mpirun"];
+        let set = all.iter().enumerate().filter(|(bit, _)| self.0 >> bit & 1 == 1);
+        f.write_str(&set.map(|(_, name)| *name).collect::<Vec<_>>().join(" and "))
+    }
 }
 
 /// Whether this process was started with SIGHUP ignored.
@@ -141,18 +184,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn votes_of_many_ranks_add_up_to_words() {
+    fn reasons_of_many_ranks_are_united() {
         let (quiet, asked, late) = (StopSignal::new(), StopSignal::new(), StopSignal::new());
         asked.request();
         late.request_for_time_limit();
-        assert_eq!((quiet.vote(), quiet.is_requested()), (0, false));
+        assert_eq!((quiet.reasons(), quiet.is_requested()), (StopReasons::NONE, false));
         assert_eq!(
-            stop_reasons(quiet.vote() | asked.vote() | late.vote()),
+            (quiet.reasons() | asked.reasons() | late.reasons()).to_string(),
             "SIGTERM and the wall clock"
         );
-        assert_eq!(stop_reasons(0b11_0000), "SIGHUP and mpirun");
+        assert_eq!(StopReasons(0b11_0000).to_string(), "SIGHUP and mpirun");
         asked.request_for_time_limit();
-        assert_eq!(stop_reasons(asked.vote()), "SIGTERM");
+        assert_eq!(asked.reasons().to_string(), "SIGTERM");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::StopReasons;
 use super::guard::GuardDecision;
 use super::non_finite::find_non_finite;
 use super::step_reduction::StepTotals;
@@ -12,13 +13,13 @@ use crate::ops;
 use crate::optim;
 
 impl Trainer {
-    /// One optimizer step on the sequences [`Self::sequences`] of its batch. Collective. `vote` is
-    /// told to all ranks. If a loss or gradient is not finite, all ranks fail alike and the weights are
+    /// One optimizer step on the sequences [`Self::sequences`] of its batch. Collective. `stop` is
+    /// sent to all ranks. If a loss or gradient is not finite, all ranks fail alike and the weights are
     /// those of the last good step.
     ///
     /// `batch` may also have k times as many sequences, on all ranks alike. Then the step has the bits of
     /// a plan whose batch is k times as large, with the same shards and micro-batches.
-    pub fn step(&mut self, batch: &Batch, vote: u64) -> Result<StepOutcome, Error> {
+    pub fn step(&mut self, batch: &Batch, stop: StopReasons) -> Result<StepOutcome, Error> {
         let tokens = self.sequences().len() * self.plan.train.seq_len;
         let batches = batch.inputs.len() / tokens;
         let expected = batches.max(1) * tokens;
@@ -26,11 +27,11 @@ impl Trainer {
         let kernels = self.kernels.clone();
         ops::run_in_pool(kernels.as_ref(), || {
             self.fit_to_batches(batches)?;
-            self.step_in_pool(batch, vote)
+            self.step_in_pool(batch, stop)
         })
     }
 
-    fn step_in_pool(&mut self, batch: &Batch, vote: u64) -> Result<StepOutcome, Error> {
+    fn step_in_pool(&mut self, batch: &Batch, stop: StopReasons) -> Result<StepOutcome, Error> {
         let started = Instant::now();
         let Self { state, stage, comm, .. } = self;
         comm.take_waited();
@@ -44,19 +45,19 @@ impl Trainer {
         comm.peers.flush()?;
         stage.gradients.add_tied_head(state, &mut comm.peers)?;
 
-        self.finish_step(batch, vote, started)
+        self.finish_step(batch, stop, started)
     }
 
     /// From the gradient of the whole batch to the new weights.
     pub(super) fn finish_step(
         &mut self,
         batch: &Batch,
-        vote: u64,
+        stop: StopReasons,
         started: Instant,
     ) -> Result<StepOutcome, Error> {
         let (kernels, step) = (self.kernels.clone(), self.done + 1);
         // 3. Loss and gradient norm of the whole batch, the same on all ranks.
-        let StepTotals { votes, loss, norm } = self.reduce_totals(vote)?;
+        let StepTotals { stop, loss, norm } = self.reduce_totals(stop)?;
         if !(loss.is_finite() && norm.0.is_finite()) {
             let place = find_non_finite(self, batch)?;
             return Err(Error::NonFinite { step, place });
@@ -78,15 +79,15 @@ impl Trainer {
 
         self.done = step;
         let (duration, exchange) = (started.elapsed(), self.comm.take_waited());
-        Ok(StepOutcome { step, loss, lr, grad_norm: norm.0, decision, votes, duration, exchange })
+        Ok(StepOutcome { step, loss, lr, grad_norm: norm.0, decision, stop, duration, exchange })
     }
 
     /// Adds the losses and squared gradients of all ranks; the loss is the mean over all tokens.
-    fn reduce_totals(&mut self, vote: u64) -> Result<StepTotals, Error> {
+    fn reduce_totals(&mut self, stop: StopReasons) -> Result<StepTotals, Error> {
         let losses = self.stage.shard_losses()?;
         let block_sums = self.stage.gradients.block_sums(&self.state)?;
         let (world, started) = (self.mesh.world().as_ref(), Instant::now());
-        let totals = self.step_reduction.reduce(world, vote, &losses, &block_sums)?;
+        let totals = self.step_reduction.reduce(world, stop, &losses, &block_sums)?;
         self.comm.buckets.waited += started.elapsed();
         let tokens = self.stage.micro_batches.tokens_per_step;
         Ok(StepTotals { loss: totals.loss / tokens as f64, ..totals })
@@ -106,8 +107,8 @@ pub struct StepOutcome {
     pub grad_norm: f64,
     /// What the guard said.
     pub decision: GuardDecision,
-    /// The OR of all ranks' votes.
-    pub votes: u64,
+    /// The stop requests of all ranks.
+    pub stop: StopReasons,
     /// How long it took.
     pub duration: Duration,
     /// How much of that was spent waiting for other ranks.

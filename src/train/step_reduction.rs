@@ -1,12 +1,13 @@
 //! What all ranks must know of a step before any weight moves: one small all-gather.
 //!
-//! Every rank gives its vote, the losses of its shards, and the sums of squares of the blocks of
+//! Every rank sends its stop request, the losses of its shards, and the sums of squares of the blocks of
 //! gradient that it owns. Then every rank adds all of them in canonical order
 //! (docs/ARITHMETIC.md, sections 11 and 15), so all take the same decisions.
 
 use std::ops::Range;
 
 use super::Error;
+use super::StopReasons;
 use crate::collective::Communicator;
 use crate::model::Bucket;
 use crate::model::Dims;
@@ -32,8 +33,8 @@ pub(super) struct StepReduction {
 /// Sums over all ranks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StepTotals {
-    /// The OR of all votes.
-    pub votes: u64,
+    /// The stop requests of all ranks.
+    pub stop: StopReasons,
     /// Sum of the losses of all tokens.
     pub loss: f64,
     /// Global norm of the gradient.
@@ -66,20 +67,20 @@ impl StepReduction {
     pub fn reduce(
         &self,
         world: &dyn Communicator,
-        vote: u64,
+        stop: StopReasons,
         losses: &[f64],
         sums: &[f32],
     ) -> Result<StepTotals, Error> {
         let most = self.blocks.iter().max().copied().unwrap_or(0);
         let (losses_at, sums_at) = (8, 8 + 8 * self.shards);
         let mut mine = vec![0u8; sums_at + 4 * most];
-        mine[..losses_at].copy_from_slice(&vote.to_le_bytes());
+        mine[..losses_at].copy_from_slice(&stop.0.to_le_bytes());
         put(&mut mine[losses_at..], losses.iter().map(|x| x.to_le_bytes()));
         put(&mut mine[sums_at..], sums.iter().map(|x| x.to_le_bytes()));
         let mut all = vec![0u8; mine.len() * self.blocks.len()];
         world.all_gather(&mine, &mut all)?;
         let messages: Vec<&[u8]> = all.chunks_exact(mine.len()).collect();
-        let votes = messages.iter().fold(0, |votes, m| votes | u64::from_le_bytes(word(m)));
+        let stop = StopReasons(messages.iter().fold(0, |all, m| all | u64::from_le_bytes(word(m))));
         let losses: Vec<f64> = messages[self.last_stage.clone()]
             .iter()
             .flat_map(|m| m[losses_at..sums_at].chunks_exact(8))
@@ -95,7 +96,7 @@ impl StepReduction {
             next[rank] += count;
             &sums[rank][first..first + count]
         });
-        Ok(StepTotals { votes, norm: GradNorm::from_block_sums(in_order), loss: tree_sum(&losses) })
+        Ok(StepTotals { stop, norm: GradNorm::from_block_sums(in_order), loss: tree_sum(&losses) })
     }
 }
 

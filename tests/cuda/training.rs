@@ -11,6 +11,7 @@ use neuroshard::error_chain;
 use neuroshard::ops::Kernels;
 use neuroshard::ops::TensorCore;
 use neuroshard::shard::Mesh;
+use neuroshard::train::StopReasons;
 use neuroshard::train::{Plan, Trainer};
 
 use crate::each_device;
@@ -54,7 +55,7 @@ fn train(kernels: Option<Arc<dyn Kernels>>, sets: &[String], steps: u64) -> Vec<
     let step = |_| {
         let mine = trainer.sequences();
         let batch = loader.sequences(trainer.steps_done(), mine.start, mine.len()).unwrap();
-        let outcome = trainer.step(&batch, 0).unwrap();
+        let outcome = trainer.step(&batch, StopReasons::NONE).unwrap();
         (outcome.loss.to_bits(), trainer.state_hash().unwrap())
     };
     (0..steps).map(step).collect()
@@ -112,7 +113,8 @@ fn the_tensor_cores_of_another_kind_are_refused() {
         let loader = Loader::new(dataset, plan.seed, 18, 2).unwrap();
         let kernels = Arc::new(cuda.clone());
         let mut trainer = Trainer::new(kernels, &plan, &Mesh::single(1), 0..2).unwrap();
-        let refused = trainer.step(&loader.sequences(0, 0, 2).unwrap(), 0).unwrap_err();
+        let refused =
+            trainer.step(&loader.sequences(0, 0, 2).unwrap(), StopReasons::NONE).unwrap_err();
         let told = error_chain::one_line(&refused);
         assert!(told.contains("numerics.tensor_core"), "{device_name}: {told}");
     });

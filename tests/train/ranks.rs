@@ -19,6 +19,7 @@ use neuroshard::metrics::RunFolder;
 use neuroshard::shard;
 use neuroshard::shard::Mesh;
 use neuroshard::train;
+use neuroshard::train::StopReasons;
 use neuroshard::train::{Error, Plan, RunEnding, RunOutcome};
 use neuroshard::train::{RunSetup, SilentObserver, StartMode, StopSignal};
 
@@ -224,7 +225,7 @@ fn a_wish_of_any_rank_stops_all_within_a_step() {
         };
         for outcome in run_with(4, &dir, &[], StartMode::New, ending) {
             let outcome = outcome.unwrap();
-            assert_eq!(outcome.ending, RunEnding::Stopped { votes: 1 });
+            assert_eq!(outcome.ending, RunEnding::Stopped(StopReasons::REQUESTED));
             assert_eq!(outcome.trainer.steps_done(), 1);
         }
         assert_eq!(checkpoint::list_steps(&dir.join("checkpoints")).unwrap(), [1]);
@@ -237,8 +238,8 @@ fn the_wall_clock_of_any_rank_stops_all() {
     let soon = Instant::now() + Duration::from_millis(10);
     let ending = |rank: usize| (StopSignal::new(), (rank == 1).then_some(soon));
     for outcome in run_with(2, temp.path(), &["train.steps=100000"], StartMode::New, ending) {
-        let RunEnding::Stopped { votes } = outcome.unwrap().ending else { panic!("not stopped") };
-        assert_eq!(train::stop_reasons(votes), "the wall clock");
+        let RunEnding::Stopped(by) = outcome.unwrap().ending else { panic!("not stopped") };
+        assert_eq!(by.to_string(), "the wall clock");
     }
     assert_eq!(checkpoint::list_steps(&temp.path().join("checkpoints")).unwrap().len(), 1);
 }
@@ -269,7 +270,7 @@ fn a_failure_of_one_is_told_once() {
                     0 | 1 => Ok(world.rank()),
                     _ => Err(Error::RunExists { path: format!("rank-{}", world.rank()).into() }),
                 };
-                train::agree(world.as_ref(), mine)
+                collective::agree(world.as_ref(), mine)
             })
         });
         ranks.collect::<Vec<_>>().into_iter().map(|r| r.join().unwrap()).collect::<Vec<_>>()

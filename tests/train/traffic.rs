@@ -14,6 +14,7 @@ use neuroshard::shard::Mesh;
 use neuroshard::shard::Placement;
 use neuroshard::shard::PlacementInput;
 use neuroshard::shard::place;
+use neuroshard::train::StopReasons;
 use neuroshard::train::{Plan, Trainer};
 
 /// A link that counts its bytes.
@@ -104,7 +105,7 @@ fn counted(sets: &[&str], ranks: usize) -> Vec<u64> {
         let mut step = || {
             let mine = trainer.sequences();
             let batch = loader.sequences(trainer.steps_done(), mine.start, mine.len()).unwrap();
-            trainer.step(&batch, 0).unwrap();
+            trainer.step(&batch, StopReasons::NONE).unwrap();
             bytes.load(Ordering::Relaxed)
         };
         let first = step();

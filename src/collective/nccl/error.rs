@@ -102,6 +102,9 @@ pub enum Error {
     /// The device failed before NCCL did.
     #[error("{0}")]
     Device(String),
+    /// Another rank failed.
+    #[error(transparent)]
+    OtherRank(#[from] collective::RankFailure),
     /// The ranks could not agree by other means.
     #[error("{0}")]
     Ranks(String),
@@ -112,6 +115,18 @@ impl Error {
     pub fn on_rank(self, rank: usize) -> collective::Error {
         let what = format!("NCCL, on rank {rank}");
         collective::Error::Transport { what, cause: self.to_string() }
+    }
+}
+
+impl From<collective::Error> for Error {
+    fn from(error: collective::Error) -> Self {
+        Self::Ranks(error.to_string())
+    }
+}
+
+impl collective::RankError for Error {
+    fn once_agreed(self, _: bool, _: collective::RankFailure) -> Self {
+        self
     }
 }
 

@@ -29,8 +29,9 @@ use std::time::Duration;
 use communicator::NcclCommunicator;
 use gpu_location::GpuLocation;
 
+use super::Communicator;
 use super::device::{DeviceLink, PeerExchange};
-use super::{Communicator, RankFailure, first_failure};
+use super::failure::agree_as;
 use crate::backend::cuda::device::CudaDevice;
 
 /// The NCCL that would be used here, or why there is none. Needs no GPU.
@@ -56,21 +57,21 @@ fn link_with_loader(
 ) -> Result<Arc<dyn DeviceLink>, Error> {
     let found =
         load().and_then(|library| Ok((locate_gpu(device, name, library.version())?, library)));
-    let (mine, library) = agree(comm, name, found)?;
+    let (mine, library) = agree_as(comm, name, found)?;
     let locations = gpu_location::gather(comm, &mine)?;
     let variable = |name: &str| env::var(name).ok();
-    let max_ctas = agree(comm, name, gpu_location::max_ctas(&locations, &variable))?;
+    let max_ctas = agree_as(comm, name, gpu_location::max_ctas(&locations, &variable))?;
     let id = match comm.rank() {
         0 => NcclCommunicator::new_id(&library),
         _ => Ok(calls::Id([0; 128])),
     };
-    let mut id = agree(comm, name, id)?;
-    comm.broadcast(0, &mut id.0).map_err(|error| Error::Ranks(error.to_string()))?;
+    let mut id = agree_as(comm, name, id)?;
+    comm.broadcast(0, &mut id.0)?;
     let (rank_and_size, timeout) = ((comm.rank(), comm.size()), comm.timeout());
     let started =
         NcclCommunicator::start(&library, device.clone(), id, rank_and_size, max_ctas, timeout);
     // Who failed has aborted its own; the others do so by dropping theirs.
-    let communicator = agree(comm, name, started)?;
+    let communicator = agree_as(comm, name, started)?;
     Ok(Arc::new(Nccl { communicator, rank_and_size, name, version: library.version(), timeout }))
 }
 
@@ -82,17 +83,6 @@ fn locate_gpu(
     let stream = device.stream().ok_or_else(|| Error::NoGpu { device: device.describe() })?;
     let host = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     Ok(GpuLocation { name, host: host.trim().to_owned(), bus_id: stream.bus_id, version })
-}
-
-/// `mine`, if no rank failed; else the failure, of whichever rank. Collective.
-fn agree<T>(comm: &dyn Communicator, name: usize, mine: Result<T, Error>) -> Result<T, Error> {
-    let failure = mine.as_ref().err().map(|error| RankFailure::from_error(name, error));
-    let first = first_failure(comm, failure).map_err(|error| Error::Ranks(error.to_string()))?;
-    match (first, mine) {
-        (None, mine) => mine,
-        (Some(_), Err(error)) => Err(error),
-        (Some(failure), Ok(_)) => Err(Error::Ranks(failure.to_string())),
-    }
 }
 
 /// The ranks' GPUs, by NCCL.

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use super::PrivacySecret;
 use crate::collective::Communicator;
+use crate::collective::agree;
 use crate::crypto::Hash;
 use crate::crypto::random_bytes;
 use crate::files;
 use crate::train::Error;
-use crate::train::agree;
 
 impl PrivacySecret {
     /// Reads the file `path`.

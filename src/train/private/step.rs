@@ -13,6 +13,7 @@ use crate::ops;
 use crate::shard::Mesh;
 use crate::train::Error;
 use crate::train::StepOutcome;
+use crate::train::StopReasons;
 use crate::train::Trainer;
 use crate::train::gradients::MicroBatches;
 use crate::train::schedule::Schedule;
@@ -78,7 +79,7 @@ impl Trainer {
         &mut self,
         batch: &PrivateBatch,
         secret: PrivacySecret,
-        vote: u64,
+        stop: StopReasons,
     ) -> Result<StepOutcome, Error> {
         let kernels = self.kernels.clone();
         ops::run_in_pool(kernels.as_ref(), || {
@@ -121,7 +122,7 @@ impl Trainer {
             let std = privacy.noise.unwrap_or(0.0) * privacy.clip() / average as f64;
             stage.gradients.add_noise(secret, self.done, std, state.layout.is_tied);
             stage.gradients.add_tied_head(state, &mut comm.peers)?;
-            self.finish_step(&batch.tokens, vote, started)
+            self.finish_step(&batch.tokens, stop, started)
         })
     }
 }

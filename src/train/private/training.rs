@@ -12,6 +12,7 @@ use crate::privacy::DpSgd;
 use crate::train::Error;
 use crate::train::Plan;
 use crate::train::StepOutcome;
+use crate::train::StopReasons;
 use crate::train::Trainer;
 
 /// Takes the steps of a private training.
@@ -75,17 +76,17 @@ impl PrivateTraining {
         }
     }
 
-    /// The next step, on sequences of `loader`. `vote` is told to all ranks. Collective.
+    /// The next step, on sequences of `loader`. `stop` is told to all ranks. Collective.
     pub fn step(
         &self,
         loader: &Loader,
         trainer: &mut Trainer,
-        vote: u64,
+        stop: StopReasons,
     ) -> Result<StepOutcome, Error> {
         let source = (loader, trainer.plan().train.seq_len);
         let batch =
             PrivateBatch::read(&self.sampler, trainer.steps_done(), source, trainer.mesh())?;
-        let outcome = trainer.private_step(&batch, self.secret, vote)?;
+        let outcome = trainer.private_step(&batch, self.secret, stop)?;
         // A step without sequences has no loss.
         let loss = if batch.is_empty() { f64::NAN } else { outcome.loss };
         Ok(StepOutcome { loss, ..outcome })

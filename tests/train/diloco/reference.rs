@@ -5,6 +5,7 @@ use neuroshard::codec;
 use neuroshard::codec::{Codes, Layout, Update, UpdateId};
 use neuroshard::crypto::PeerId;
 use neuroshard::diloco::{Optimizer, Settings};
+use neuroshard::train::StopReasons;
 use neuroshard::train::{Trainer, weights_layout};
 
 use crate::diloco::federation::Job;
@@ -30,7 +31,7 @@ pub fn train(job: &Job, settings: &Settings, peers: usize, steps: u64) -> (Vec<f
     for step in 1..=steps {
         for (peer, trainer) in trainers.iter_mut().enumerate() {
             let place = (step - 1) * peers as u64 + peer as u64;
-            trainer.step(&job.loader.batch(place).unwrap(), 0).unwrap();
+            trainer.step(&job.loader.batch(place).unwrap(), StopReasons::NONE).unwrap();
         }
         for (p, piece) in pieces.iter().enumerate() {
             if step >= piece.due && (step - piece.due).is_multiple_of(settings.inner_steps) {

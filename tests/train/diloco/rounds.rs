@@ -12,6 +12,7 @@ use neuroshard::diloco::{
     AdvanceOutcome, Cluster, Error, Exchange, InMemoryExchange, Optimizer, OuterState,
     OuterStepStats, Received, Rejection, RoundResult, UnsentWork, aggregate_round,
 };
+use neuroshard::train::StopReasons;
 
 use crate::diloco::federation::{Federation, Job, averaging, ends};
 use crate::diloco::reference;
@@ -177,7 +178,7 @@ fn alone_with_averaging_it_is_plain_training_to_rounding() {
     for round in 1..=4 {
         alone.run(20, 5 * round);
         for step in 5 * round - 5..5 * round {
-            plain.step(&job.loader.batch(step).unwrap(), 0).unwrap();
+            plain.step(&job.loader.batch(step).unwrap(), StopReasons::NONE).unwrap();
         }
         // The round is exchanged in the turns after its last step.
         while alone.records[0].len() < round as usize {

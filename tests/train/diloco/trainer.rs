@@ -3,6 +3,7 @@
 use neuroshard::collective;
 use neuroshard::shard;
 use neuroshard::shard::Mesh;
+use neuroshard::train::StopReasons;
 use neuroshard::train::{Error, Trainer, weights_layout};
 
 use crate::diloco::federation::Job;
@@ -18,7 +19,7 @@ fn weights_come_back_as_they_were_written() {
         let (mut a, mut b) = (job.trainer(), job.trainer());
         let layout = weights_layout(&job.plan.dims);
         for step in 0..3 {
-            a.step(&job.loader.batch(step).unwrap(), 0).unwrap();
+            a.step(&job.loader.batch(step).unwrap(), StopReasons::NONE).unwrap();
         }
         let mut weights = vec![f32::NAN; layout.elements()];
         a.read_weights(&mut weights).unwrap();
@@ -57,7 +58,7 @@ fn a_snapshot_goes_back_to_the_bit() {
         let mut trainer = job.trainer();
         let train = |trainer: &mut Trainer, steps: std::ops::Range<u64>| {
             for step in steps {
-                trainer.step(&job.loader.batch(step).unwrap(), 0).unwrap();
+                trainer.step(&job.loader.batch(step).unwrap(), StopReasons::NONE).unwrap();
             }
             trainer.state_hash().unwrap()
         };
@@ -91,7 +92,10 @@ fn a_step_on_several_batches_is_that_of_a_larger_batch() {
                 let first = step * batches as u64;
                 let batch = small.loader.sequences_across(first, 0..6 * batches).unwrap();
                 assert_eq!(batch, large.loader.batch(step).unwrap());
-                let (a, b) = (trainer.step(&batch, 0).unwrap(), expected.step(&batch, 0).unwrap());
+                let (a, b) = (
+                    trainer.step(&batch, StopReasons::NONE).unwrap(),
+                    expected.step(&batch, StopReasons::NONE).unwrap(),
+                );
                 assert_eq!((a.loss, a.grad_norm, a.lr), (b.loss, b.grad_norm, b.lr));
             }
             let hashes = [&trainer, &expected].map(|trainer| trainer.replica_hash().unwrap());
@@ -107,7 +111,7 @@ fn steps_that_are_skipped_move_the_schedule_only() {
     let before = trainer.replica_hash().unwrap();
     trainer.skip(7);
     assert_eq!((trainer.steps_done(), trainer.replica_hash().unwrap()), (7, before));
-    let outcome = trainer.step(&job.loader.batch(7).unwrap(), 0).unwrap();
+    let outcome = trainer.step(&job.loader.batch(7).unwrap(), StopReasons::NONE).unwrap();
     assert_eq!((outcome.step, outcome.lr), (8, job.plan.optim.learning_rate(7, 80)));
     // The moments' bias is corrected as in a first step: AdamW's first step is one of the size of
     // the learning rate.

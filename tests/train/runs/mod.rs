@@ -18,6 +18,7 @@ use neuroshard::data::Dataset;
 use neuroshard::metrics::RunFolder;
 use neuroshard::shard::Mesh;
 use neuroshard::train;
+use neuroshard::train::StopReasons;
 use neuroshard::train::{Error, Observer, Parent, Plan, RunEnding, RunOutcome, TrainEvent};
 use neuroshard::train::{RunSetup, SilentObserver, StartMode, StopSignal};
 
@@ -345,7 +346,7 @@ fn asked_to_stop_it_saves_and_goes_on_later() {
         let mut observer = StopAfter { left, stop: stop.clone(), seen: Vec::new() };
         let sets = ["train.checkpoint_every=3"];
         let stopped = run_with(temp.path(), &sets, (StartMode::New, stop), &mut observer).unwrap();
-        assert_eq!(stopped.ending, RunEnding::Stopped { votes: 1 }, "{left}");
+        assert_eq!(stopped.ending, RunEnding::Stopped(StopReasons::REQUESTED), "{left}");
         assert!(stopped.trainer.steps_done() < 8, "{left}: {}", stopped.trainer.steps_done());
         let saved = SavedCheckpoint::open(&stopped.checkpoint.unwrap()).unwrap();
         assert_eq!(saved.verify(single_rank().as_ref()).unwrap(), stopped.state_hash);

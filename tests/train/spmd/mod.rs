@@ -18,6 +18,7 @@ use neuroshard::model;
 use neuroshard::model::{ActivationMode, Activations, Gradients, NeuroLlm, Params};
 use neuroshard::ops::{Precision, norm};
 use neuroshard::shard::{Mesh, even_stages};
+use neuroshard::train::StopReasons;
 use neuroshard::train::{Error, Plan, StepOutcome, Trainer};
 
 /// A model that trains in milliseconds, with no round extents; its tables have several blocks of
@@ -113,10 +114,10 @@ const STEPS: usize = 2;
 /// Trains on the mesh; every rank's word, after checks of what all must say alike.
 fn train(case: &Case) -> Vec<Reported> {
     let reported = on_mesh(case, None, |trainer, mesh, loader| {
-        let vote = 1 << mesh.world().rank();
+        let stop = StopReasons(1 << mesh.world().rank());
         let step = |_| {
             let batch = batch_of(trainer, loader);
-            trainer.step(&batch, vote).unwrap()
+            trainer.step(&batch, stop).unwrap()
         };
         let outcomes: Vec<_> = (0..STEPS).map(step).collect();
         let heldout = trainer.losses(&loader.heldout(2).unwrap()).unwrap();
@@ -127,7 +128,7 @@ fn train(case: &Case) -> Vec<Reported> {
     for rank in &reported {
         assert_eq!(rank.state, reported[0].state, "{case:?}");
         for (mine, theirs) in rank.outcomes.iter().zip(&reported[0].outcomes) {
-            assert_eq!(mine.votes, everybody, "{case:?}");
+            assert_eq!(mine.stop, StopReasons(everybody), "{case:?}");
             let bits = |o: &StepOutcome| (o.step, o.loss.to_bits(), o.grad_norm.to_bits());
             assert_eq!(bits(mine), bits(theirs), "{case:?}");
         }
@@ -325,7 +326,7 @@ fn a_value_that_is_no_number_ends_all_ranks_alike() {
             let hash = |t: &mut Trainer| t.state_hash().unwrap();
             loop {
                 let before = (trainer.steps_done(), hash(trainer));
-                match trainer.step(&batch_of(trainer, loader), 0) {
+                match trainer.step(&batch_of(trainer, loader), StopReasons::NONE) {
                     Ok(_) => assert!(trainer.steps_done() < 8, "it never failed"),
                     Err(Error::NonFinite { step, place }) => {
                         assert_eq!(step, before.0 + 1);

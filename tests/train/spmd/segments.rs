@@ -7,6 +7,7 @@ use std::path::Path;
 use neuroshard::checkpoint;
 use neuroshard::crypto::Hash;
 use neuroshard::rng::{Address, Purpose};
+use neuroshard::train::StopReasons;
 
 use crate::spmd::{Case, batch_of, case, on_mesh};
 use crate::sweep::cases;
@@ -21,7 +22,7 @@ fn segments(case: &Case, from: Option<&Path>, to: Option<&Path>, steps: u64) -> 
     let mut ranks = on_mesh(case, from, |trainer, _, loader| {
         let step = |_| {
             let batch = batch_of(trainer, loader);
-            let loss = trainer.step(&batch, 0).unwrap().loss;
+            let loss = trainer.step(&batch, StopReasons::NONE).unwrap().loss;
             (loss.to_bits(), trainer.state_roots().unwrap().root())
         };
         let segments: Vec<_> = (0..steps).map(step).collect();

@@ -9,6 +9,7 @@ use neuroshard::privacy::least_noise;
 use neuroshard::train::PoissonSampler;
 use neuroshard::train::PrivacySecret;
 use neuroshard::train::PrivateBatch;
+use neuroshard::train::StopReasons;
 
 use super::Job;
 
@@ -33,7 +34,7 @@ fn canary_loss(job: &Job, number: u64, has_canary: bool) -> f64 {
         drawn.retain(|sequence| has_canary || *sequence < SEQUENCES);
         let read = |i: usize| loader.dataset().train_sequence(drawn[i], SEQ_LEN);
         let batch = PrivateBatch::new(drawn.len(), SEQ_LEN, &job.mesh, read).unwrap();
-        trainer.private_step(&batch, secret, 0).unwrap();
+        trainer.private_step(&batch, secret, StopReasons::NONE).unwrap();
     }
     let mut canary = Batch::default();
     canary.push(&loader.dataset().train_sequence(SEQUENCES, SEQ_LEN).unwrap());

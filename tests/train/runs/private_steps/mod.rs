@@ -17,6 +17,7 @@ use neuroshard::train::Plan;
 use neuroshard::train::PoissonSampler;
 use neuroshard::train::PrivacySecret;
 use neuroshard::train::PrivateBatch;
+use neuroshard::train::StopReasons;
 use neuroshard::train::Trainer;
 
 use crate::runs::config;
@@ -86,7 +87,7 @@ fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
             let (mut trainer, loader) = trainer(&sets);
             let mut batch = Batch::default();
             batch.push(&loader.dataset().train_sequence(sequence, 18).unwrap());
-            trainer.step(&batch, 0).unwrap();
+            trainer.step(&batch, StopReasons::NONE).unwrap();
             gradient(&trainer)
         };
         let gradients: Vec<_> = sampler.draw(step).iter().map(explicit).collect();
@@ -104,7 +105,7 @@ fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
         let (mut trainer, loader) = trainer(&[&sets[..], &private].concat());
         let mesh = trainer.mesh().clone();
         let batch = PrivateBatch::read(&sampler, step, (&loader, 18), &mesh).unwrap();
-        let outcome = trainer.private_step(&batch, SECRET, 0).unwrap();
+        let outcome = trainer.private_step(&batch, SECRET, StopReasons::NONE).unwrap();
         let found = gradient(&trainer);
         let error: Vec<_> = found.iter().zip(&expected).map(|(a, b)| a - b).collect();
         assert!(norm(&error) < 1e-4 * norm(&expected), "{tied} {}", norm(&error));
@@ -120,7 +121,7 @@ fn the_noise_is_as_large_as_promised_also_without_sequences() {
     let step = (0..).find(|&step| sampler.draw(step).is_empty()).unwrap();
     let mesh = trainer.mesh().clone();
     let batch = PrivateBatch::read(&sampler, step, (&loader, 18), &mesh).unwrap();
-    let outcome = trainer.private_step(&batch, SECRET, 0).unwrap();
+    let outcome = trainer.private_step(&batch, SECRET, StopReasons::NONE).unwrap();
     let weights = trainer.plan().dims.parameters() as f64;
     let expected = 3.0 * 0.5 / 6.0 * weights.sqrt();
     assert!((outcome.grad_norm / expected - 1.0).abs() < 0.02, "{} {expected}", outcome.grad_norm);

@@ -13,6 +13,7 @@ use neuroshard::audit::SegmentAudit;
 use neuroshard::backend;
 use neuroshard::data::{Batch, Dataset, Loader};
 use neuroshard::shard::Mesh;
+use neuroshard::train::StopReasons;
 use neuroshard::train::{Plan, Receipts, SegmentReceipt, StartMode, Trainer};
 
 use crate::runs::{config, run};
@@ -44,7 +45,7 @@ impl Auditor {
     fn replay(&mut self, receipts: &Receipts, segments: (usize, usize)) -> SegmentAudit {
         let mut audits = {
             let go_on = &mut |trainer: &mut Trainer, batch: &Batch| {
-                trainer.step(batch, 0).map(ControlFlow::Continue)
+                trainer.step(batch, StopReasons::NONE).map(ControlFlow::Continue)
             };
             audit::replay(&mut self.trainer, &self.loader, receipts, segments, go_on).unwrap()
         };
@@ -156,7 +157,7 @@ fn one_false_step_is_found() {
             let step = liar.trainer.steps_done();
             let read = if step == 7 { 6 } else { step };
             let batch = liar.loader.sequences(read, 0, liar.plan.train.batch_sequences).unwrap();
-            segment.loss = liar.trainer.step(&batch, 0).unwrap().loss;
+            segment.loss = liar.trainer.step(&batch, StopReasons::NONE).unwrap().loss;
         }
         segment.state = liar.trainer.state_roots().unwrap();
         *segment = segment.chained(chain);
