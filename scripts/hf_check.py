@@ -56,7 +56,7 @@ else:
 for seed, count in enumerate([1, 2, config.max_position_embeddings]):
     torch.manual_seed(seed)
     tokens = torch.randint(0, config.vocab_size, (1, count))
-    said = json.loads(neuroshard("logits", "--checkpoint", run, "--tokens", ",".join(map(str, tokens[0].tolist()))))
+    said = json.loads(neuroshard("checkpoint", "logits", "--checkpoint", run, "--tokens", ",".join(map(str, tokens[0].tolist()))))
     ours = torch.tensor(said["logits"], dtype=torch.float64)
     with torch.no_grad():
         theirs = model(input_ids=tokens).logits[0].double()

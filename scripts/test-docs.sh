@@ -208,7 +208,7 @@ examples() {
   text=$("$program" "$@" --help)
   awk '/^  (neuroshard|mpirun) / || more {print substr($0, 3); more = /\\$/}' <<<"$text" >examples.sh
   [ ! -s examples.sh ] || run_block "neuroshard $* --help" examples.sh
-  for subcommand in $(awk '/^Commands:/ {on = 1; next} /^$/ {on = 0} on && /^  [a-z]/ {print $1}' <<<"$text"); do
+  for subcommand in $(awk '/^Usage:/ {on = 1} /^(Arguments|Options):/ {on = 0} on && /^  [a-z]/ {print $1}' <<<"$text"); do
     [ "$subcommand" = help ] || examples "$@" "$subcommand"
   done
 }

@@ -193,7 +193,7 @@ purchase() {
     within 10 grep -qs ^serves bern/serve.log && start laptop proxy proxy "${key[bern]}@10.77.0.1:8000" --node member &&
     within 10 grep -qs ^serves laptop/proxy.log && ask 402 &&
     at laptop neuroshard ledger transfer --dir member --to bern 0.001 > laptop/transfer.log && within 10 holds ask 200 &&
-    at laptop neuroshard answer verify answer.json --model sold > laptop/verify.log &&
+    at laptop neuroshard audit completion answer.json --model sold > laptop/verify.log &&
     grep -q "^signed by  ${key[bern]}" laptop/verify.log && stop laptop proxy && stop bern serve
 }
 

@@ -64,7 +64,7 @@ pub struct Args {
     /// steps. Ends with the first one that differs.
     #[arg(long, value_name = "FILE", conflicts_with = "ranks")]
     compare: Option<PathBuf>,
-    /// Writes what the first operation that differs has read to this file. With it, `neuroshard judge` decides who is
+    /// Writes what the first operation that differs has read to this file. With it, `neuroshard audit judge` decides who is
     /// right. If none differs, it is the last operation.
     #[arg(long, value_name = "FILE", requires = "compare")]
     evidence: Option<PathBuf>,

@@ -1,4 +1,4 @@
-//! `neuroshard checkpoint show|hash|verify|diff`.
+//! `neuroshard checkpoint show|hash|verify|diff|logits`.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::missing::explain;
 use super::output::{Stdout, print_to_stderr};
-use super::{CommandStatus, Failure, difference};
+use super::{CommandStatus, Failure, difference, logits};
 use crate::checkpoint;
 use crate::checkpoint::SavedCheckpoint;
 use crate::checkpoint::TensorGroup;
@@ -43,6 +43,8 @@ pub enum Command {
     },
     /// Compares two checkpoints: settings, and every tensor.
     Diff(difference::Args),
+    /// Print logits as JSON, for comparison with other implementations.
+    Logits(logits::Args),
 }
 
 /// Runs the command.
@@ -58,6 +60,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         }
         Command::Verify { dir } => verify(dir, out)?,
         Command::Diff(args) => return difference::run(args, out),
+        Command::Logits(args) => return logits::run(args, out),
     }
     Ok(CommandStatus::Done)
 }

@@ -94,7 +94,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     out.line(format_args!("state hash  {hash}"))?;
     let run = args.out.to_string_lossy();
     let ask = match args.no_tokenizer && dataset.corpus().is_none() {
-        true => vec!["logits", &run, "--tokens", "1,2,3"],
+        true => vec!["checkpoint", "logits", &run, "--tokens", "1,2,3"],
         false => vec!["generate", &run],
     };
     next_commands(out, &[("ask it", command_line(ask))])?;

@@ -1,4 +1,4 @@
-//! `neuroshard judge`: decides which of two machines has computed an operation right.
+//! `neuroshard audit judge`: decides which of two machines has computed an operation right.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ Two machines have computed a step again, and one operation has other results:
   neuroshard audit runs/proved --step 57 --trace one.jsonl
   neuroshard audit runs/proved --step 57 --compare one.jsonl --evidence two.evidence
 Then anybody can say who is right, with the plain Rust kernels, and without computing the rest:
-  neuroshard judge runs/proved one.jsonl two.evidence
+  neuroshard audit judge runs/proved one.jsonl two.evidence
 Exit codes: 0 the trace is right, 1 it is wrong, 2 there is no answer.";
 
 /// Runs the command.

@@ -1,4 +1,4 @@
-//! `neuroshard logits`: prints a checkpoint's logits as JSON.
+//! `neuroshard checkpoint logits`: prints a checkpoint's logits as JSON.
 
 use serde_json::json;
 
@@ -6,7 +6,7 @@ use super::output::Stdout;
 use super::saved_model::{SavedArgs, SavedModel};
 use super::{CommandStatus, Failure};
 
-/// Arguments of `logits`.
+/// Arguments of `checkpoint logits`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]

@@ -1,14 +1,14 @@
 //! The command line: one file per subcommand.
 //!
-//! Results go to stdout, progress and errors to stderr. An error is printed with the chain of its
-//! causes, one line each. The only module that chooses a device.
+//! Flags and printing only: the application logic is in [`crate::job`]. Results go to stdout,
+//! progress and errors to stderr. An error is printed with its causes, one per line.
 
 mod agreed_model;
-mod answer;
 mod arithmetic;
 mod audit;
 mod bench;
 mod checkpoint;
+mod completion;
 mod config;
 mod continuation;
 mod continue_texts;
@@ -26,6 +26,7 @@ mod genesis;
 mod genesis_plan;
 mod genesis_rounds;
 mod grow;
+mod help;
 mod import;
 mod join;
 mod judge;
@@ -66,8 +67,7 @@ mod watch;
 use std::error::Error;
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use rustix::process::Signal;
 use rustix::process::set_parent_process_death_signal;
 
@@ -76,120 +76,146 @@ use crate::error_chain;
 use output::Stdout;
 use warnings::LastLine;
 
-/// Trains a NeuroLLM from random weights, with the same bits on every device.
+/// Decentralized, verifiable LLM training: DiLoCo across clusters, Byzantine-robust aggregation,
+/// and bitwise deterministic steps that anyone can audit by replay.
 #[derive(Debug, Parser)]
-#[command(name = "neuroshard", version, about, after_help = AFTER_HELP)]
+#[command(name = "neuroshard", version, after_help = AFTER_HELP)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Stops when the process that has started this one ends, however it ends.
+    /// Stop when the parent process exits, for whatever reason.
     #[arg(long, global = true, hide = true)]
     with_parent: bool,
 }
 
+/// The top-level commands. `help::GROUPS` puts each under a heading.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Trains a model; without a run file, a small one on generated little stories.
+    /// Train a model; by default a small one on synthetic stories.
     Train(train::Args),
-    /// Runs a whole federation on this machine: members that train one model together, and one that lies.
+    /// Run a local federation, including one Byzantine member.
     Localnet(localnet::Args),
-    /// Runs the node of a federation's member.
+    /// Run a member's node: networking, consensus and aggregation.
     Node(node::Args),
-    /// Makes, checks and shows the file on which a federation agrees before it begins.
+    /// Create, check or show a federation's genesis file.
     #[command(subcommand)]
     Genesis(genesis::Command),
-    /// Shows and moves the money of a federation, and checks its chain.
+    /// Show balances, transfer NEURO and verify the chain.
     #[command(subcommand)]
     Ledger(ledger::Command),
-    /// Makes token shards from text; shows, verifies and proves them.
+    /// Tokenize text into shards; inspect, verify and prove datasets.
     #[command(subcommand)]
     Data(data::Command),
-    /// Trains many clusters in one process over a made-up network, with faults and attackers.
+    /// Simulate DiLoCo clusters with network faults and attackers.
     Simulate(simulate::Args),
-    /// Prints a model's shapes, parameters, FLOPs and memory.
+    /// Print a model's shapes, parameter count, FLOPs and memory.
     Model(model::Args),
-    /// Prints where a training's layers go, what each rank needs and what a step costs.
+    /// Estimate layer placement, memory per rank and cost per step.
     Plan(plan::Args),
-    /// Says how much noise in a training protects a single sequence (differential privacy).
+    /// Compute differential privacy budgets for DP-SGD.
     #[command(subcommand)]
     Privacy(privacy::Command),
-    /// Shows, hashes, verifies or compares checkpoints.
+    /// Inspect, hash, verify or compare checkpoints; print logits.
     #[command(subcommand)]
     Checkpoint(checkpoint::Command),
-    /// Computes a part of a training again, and compares it with the training's receipts.
-    Audit(audit::Args),
-    /// Decides which of two machines has computed an operation of a training right.
-    Judge(judge::Args),
-    /// Shows or checks the receipts of a training, without computing anything again.
-    #[command(subcommand)]
-    Receipt(receipt::Command),
-    /// Measures loss and perplexity of a checkpoint on held-out data.
+    /// Verify a run or a completion by bitwise deterministic replay.
+    Audit(AuditArgs),
+    /// Measure a checkpoint's loss and perplexity on held-out data.
     Eval(eval::Args),
-    /// Continues a text with a checkpoint's model.
+    /// Generate text from a checkpoint.
     Generate(generate::Args),
-    /// Serves a model to programs that know OpenAI's interface, such as chat clients.
+    /// Serve a model over an OpenAI-compatible HTTP API.
     Serve(serve::Args),
-    /// Asks the model that another machine serves, encrypted, as if it were on this one.
+    /// Expose a remote server locally, through an encrypted tunnel.
     Proxy(proxy::Args),
-    /// Computes an answer of `serve` again, and says whether the model has written it.
-    #[command(subcommand)]
-    Answer(answer::Command),
-    /// Prints a checkpoint's logits as JSON, to compare with other tools.
-    Logits(logits::Args),
-    /// Writes a checkpoint's model as a folder for Hugging Face's transformers.
+    /// Export a checkpoint in the Hugging Face format.
     Export(export::Args),
-    /// Makes a run of a Hugging Face folder, to ask or to train on.
+    /// Import a Hugging Face model for inference or further training.
     Import(import::Args),
-    /// Makes a run with a larger model of a trained one, which gives the same answers and learns on.
+    /// Grow a trained model while preserving its function.
     Grow(grow::Args),
-    /// Shows a run as it goes: losses, speed, time to the end. q quits.
+    /// Monitor a run's loss, throughput and remaining time (q quits).
     Watch(watch::Args),
-    /// Shows runs and simulations as one page of HTML.
+    /// Write an HTML report of runs and simulations.
     Report(report::Args),
-    /// Prints what this machine has and how fast it is, and what each missing thing costs.
+    /// Check this machine's hardware, speed and missing dependencies.
     Doctor(doctor::Args),
-    /// Writes and submits jobs for a cluster's scheduler.
+    /// Write and submit jobs for a cluster scheduler.
     #[command(subcommand)]
     Launch(launch::Command),
-    /// Measures the operations on a device, and compares their bits.
+    /// Benchmark kernels and check that devices agree bitwise.
     #[command(subcommand)]
     Bench(bench::Command),
-    /// Prints every setting that there is, or those in force.
+    /// List all settings, or show those in effect.
     #[command(subcommand)]
     Config(config::Command),
-    /// Prints completions of this command line for a shell.
+    /// Print a shell completion script.
     Completions(shell::CompletionsArgs),
-    /// Writes manual pages, one for each command.
+    /// Write a man page for every command.
     Man(shell::ManArgs),
 }
 
-/// How a command ended that did not fail.
+/// `audit RUN`, or one of the subcommands.
+#[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
+struct AuditArgs {
+    #[command(subcommand)]
+    command: Option<AuditCommand>,
+    #[command(flatten)]
+    replay: Option<audit::Args>,
+}
+
+#[derive(Debug, Subcommand)]
+enum AuditCommand {
+    /// Show or verify a run's receipt log, without replaying any step.
+    #[command(subcommand)]
+    Receipts(receipt::Command),
+    /// Settle a dispute between two machines by replaying the one operation where they differ.
+    Judge(judge::Args),
+    /// Replay a completion from `serve` and compare every token.
+    Completion(completion::Args),
+}
+
+impl AuditArgs {
+    fn run(self, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+        exit_with_verdict(match (self.command, self.replay) {
+            (Some(AuditCommand::Receipts(command)), _) => return receipt::run(&command, out),
+            (Some(AuditCommand::Judge(args)), _) => judge::run(&args, out),
+            (Some(AuditCommand::Completion(args)), _) => completion::run(&args, out),
+            (None, Some(args)) => audit::run(&args, out),
+            (None, None) => unreachable!("clap requires RUN unless there is a subcommand"),
+        })
+    }
+}
+
+/// The outcome of a command that returned no error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommandStatus {
-    /// With everything done.
+    /// Success.
     Done,
     /// Stopped by a signal, with a checkpoint to resume from.
     Stopped,
-    /// With a failure that has been told, or with a difference that was found.
+    /// A failure that has already been reported, or a mismatch.
     Failed,
-    /// Without an answer: what the command line names cannot be used. The reason has been told.
+    /// No verdict, because the inputs are unusable. The reason has been reported.
     Unusable,
 }
 
-/// Why a command failed; its sources say more.
+/// Why a command failed; its sources are the causes.
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// Runs the command line of this process.
 pub fn run() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let matches = help::grouped(Cli::command()).try_get_matches();
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
-        Err(refusal) => {
-            // Help and version are refusals too, to clap; they go to stdout with code 0.
-            let _ = refusal.print();
-            if !refusal.use_stderr() {
-                return ExitCode::SUCCESS;
-            }
-            output::print_to_stderr(settings_hint(&refusal));
+        // To clap, --help and --version are errors too; they go to stdout with code 0.
+        Err(error) if !error.use_stderr() => {
+            let _ = error.print();
+            return ExitCode::SUCCESS;
+        }
+        Err(error) => {
+            help::print_usage_error(&error);
             collective::skip_kill_timeout_at_exit();
             return ExitCode::from(USAGE);
         }
@@ -202,8 +228,24 @@ pub fn run() -> ExitCode {
         // Where the system has no such signal, the process stays until somebody stops it.
         _ = set_parent_process_death_signal(Some(Signal::TERM));
     }
-    let out = &mut Stdout::new();
-    let outcome = match cli.command {
+    let code = match dispatch(cli.command, &mut Stdout::new()) {
+        Ok(CommandStatus::Done) => return ExitCode::SUCCESS,
+        Ok(CommandStatus::Stopped) => STOPPED,
+        Ok(CommandStatus::Failed) => FAILED,
+        Ok(CommandStatus::Unusable) => USAGE,
+        // The reader closed the pipe, as `head` does.
+        Err(error) if output::is_broken_pipe(error.as_ref()) => return ExitCode::SUCCESS,
+        Err(error) => {
+            output::print_to_stderr(error_lines(error.as_ref()));
+            FAILED
+        }
+    };
+    collective::skip_kill_timeout_at_exit();
+    ExitCode::from(code)
+}
+
+fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    match command {
         Command::Train(args) => train::run(&args, out),
         Command::Localnet(args) => localnet::run(&args, out),
         Command::Node(args) => node::run(&args, out),
@@ -215,15 +257,11 @@ pub fn run() -> ExitCode {
         Command::Plan(args) => plan::run(&args, out),
         Command::Privacy(command) => privacy::run(&command, out),
         Command::Checkpoint(command) => checkpoint::run(&command, out),
-        Command::Audit(args) => exit_with_answer(audit::run(&args, out)),
-        Command::Judge(args) => exit_with_answer(judge::run(&args, out)),
-        Command::Receipt(command) => receipt::run(&command, out),
+        Command::Audit(args) => args.run(out),
         Command::Eval(args) => eval::run(&args, out),
         Command::Generate(args) => generate::run(&args, out),
         Command::Serve(args) => serve::run(&args, out),
         Command::Proxy(args) => proxy::run(&args, out),
-        Command::Answer(command) => exit_with_answer(answer::run(&command, out)),
-        Command::Logits(args) => logits::run(&args, out),
         Command::Export(args) => export::run(&args, out),
         Command::Import(args) => import::run(&args, out),
         Command::Grow(args) => grow::run(&args, out),
@@ -235,25 +273,11 @@ pub fn run() -> ExitCode {
         Command::Config(command) => config::run(&command, out),
         Command::Completions(args) => shell::completions(&args, out),
         Command::Man(args) => shell::man(&args, out),
-    };
-    let code = match outcome {
-        Ok(CommandStatus::Done) => return ExitCode::SUCCESS,
-        Ok(CommandStatus::Stopped) => STOPPED,
-        Ok(CommandStatus::Failed) => FAILED,
-        Ok(CommandStatus::Unusable) => USAGE,
-        // Whoever reads our output has had enough, as `head` does.
-        Err(error) if output::is_broken_pipe(error.as_ref()) => return ExitCode::SUCCESS,
-        Err(error) => {
-            output::print_to_stderr(error_lines(error.as_ref()));
-            FAILED
-        }
-    };
-    collective::skip_kill_timeout_at_exit();
-    ExitCode::from(code)
+    }
 }
 
-/// For commands where [`FAILED`] is an answer: an error must not look like one.
-fn exit_with_answer(outcome: Result<CommandStatus, Failure>) -> Result<CommandStatus, Failure> {
+/// For commands where [`FAILED`] is a verdict: an error must not look like one.
+fn exit_with_verdict(outcome: Result<CommandStatus, Failure>) -> Result<CommandStatus, Failure> {
     match outcome {
         Err(error) if !output::is_broken_pipe(error.as_ref()) => {
             output::print_to_stderr(error_lines(error.as_ref()));
@@ -263,31 +287,14 @@ fn exit_with_answer(outcome: Result<CommandStatus, Failure>) -> Result<CommandSt
     }
 }
 
-/// How to write a setting that was given as a flag, such as `--steps 100`. Empty if it was none.
-fn settings_hint(refusal: &clap::Error) -> String {
-    let mut words = std::env::args().skip(1);
-    let (cli, name) = (Cli::command(), words.next().unwrap_or_default());
-    let command = cli.find_subcommand(name);
-    if !command.is_some_and(|c| c.get_arguments().any(|arg| arg.get_long() == Some("set"))) {
-        return String::new();
-    }
-    let flag = match (refusal.kind(), refusal.get(ContextKind::InvalidArg)) {
-        (ErrorKind::UnknownArgument, Some(ContextValue::String(flag))) => flag,
-        _ => return String::new(),
-    };
-    let key = flag.trim_start_matches('-').replace('-', "_");
-    let lines = crate::config::settings_named(&key).into_iter();
-    lines.map(|setting| format!("It is a setting of a run: --set {setting}=VALUE\n")).collect()
-}
-
-/// An error and its causes as the words of another error.
+/// An error and its causes as text to embed in another message.
 fn error_text(error: &(dyn Error + 'static)) -> String {
     let text = error_lines(error);
     text.strip_prefix("error: ").unwrap_or(&text).trim_end().to_owned()
 }
 
-/// An error and its causes, one line each. What a message already says is not repeated. Then the page
-/// about such errors, if there is one. A part may be text of a file or of another node, which must not control the terminal.
+/// An error and its causes, one per line and without repetition, then its troubleshooting page, if
+/// any. Control characters are replaced, since a message may quote a file or another node.
 fn error_lines(error: &(dyn Error + 'static)) -> String {
     let page = troubleshooting::section(error).map_or(String::new(), |at| format!("  see {at}\n"));
     let messages = output::printable(&error_chain::messages(error).join("\n  caused by: "));
@@ -328,6 +335,17 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn audit_takes_a_run_or_a_subcommand() {
+        let parse = |line: &str| match Cli::try_parse_from(line.split(' ')).ok()?.command {
+            Command::Audit(args) => Some((args.command.is_some(), args.replay.is_some())),
+            _ => None,
+        };
+        assert_eq!(parse("neuroshard audit runs/a"), Some((false, true)));
+        assert!(matches!(parse("neuroshard audit receipts show runs/a"), Some((true, _))));
+        assert_eq!(parse("neuroshard audit"), None);
     }
 
     #[test]

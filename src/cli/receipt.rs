@@ -1,4 +1,4 @@
-//! `neuroshard receipt show|verify`.
+//! `neuroshard audit receipts show|verify`.
 
 use std::path::Path;
 use std::path::PathBuf;

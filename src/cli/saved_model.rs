@@ -121,7 +121,7 @@ impl SavedModel {
         }
         Err(format!(
             "{path}: imported without its tokenizer, so it cannot read or write text; \
-             `neuroshard logits --tokens` takes tokens"
+             `neuroshard checkpoint logits --tokens` takes tokens"
         )
         .into())
     }

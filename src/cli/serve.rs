@@ -63,7 +63,7 @@ Examples:
   neuroshard serve runs/books
   curl http://127.0.0.1:8000/v1/completions -d '{\"prompt\": \"It was\", \"max_tokens\": 40}'
 
-`neuroshard answer verify` computes a saved answer again. docs/SERVE.md says more.";
+`neuroshard audit completion` computes a saved answer again. docs/SERVE.md says more.";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {

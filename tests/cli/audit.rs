@@ -14,9 +14,9 @@ fn a_stranger_checks_a_training() {
     let args: Vec<&str> = args.iter().map(String::as_str).chain(["--receipts"]).collect();
     neuroshard(&args).ok();
     let run = dir.to_str().unwrap();
-    let shown = neuroshard(&["receipt", "show", run]).ok().stdout;
+    let shown = neuroshard(&["audit", "receipts", "show", run]).ok().stdout;
     assert!(shown.lines().any(|line| line.trim_start().starts_with("25 ")), "{shown}");
-    let verified = neuroshard(&["receipt", "verify", run]).ok().stdout;
+    let verified = neuroshard(&["audit", "receipts", "verify", run]).ok().stdout;
     assert!(verified.contains("whole: 3 segments, steps 1 to 25 of 25"), "{verified}");
     assert_eq!(verified.matches(": the state of the receipts").count(), 3, "{verified}");
     let audited = neuroshard(&["audit", run]).ok().stdout;
@@ -26,7 +26,7 @@ fn a_stranger_checks_a_training() {
     assert_eq!((&audited["equal"], &audited["to"]), (&true.into(), &25.into()), "{audited}");
 
     let chain = receipts_chain(&verified);
-    neuroshard(&["receipt", "verify", run, "--chain", chain]).ok();
+    neuroshard(&["audit", "receipts", "verify", run, "--chain", chain]).ok();
     neuroshard(&["audit", run, "--chain", chain]).ok();
     neuroshard(&["audit", run, "--chain", &"0".repeat(64)])
         .refused(2, &["not the published receipts"]);
@@ -52,14 +52,14 @@ fn a_stranger_checks_a_training() {
     let expected =
         format!("step 12, operation {}: other results of swiglu::backward", value["call"]);
     assert!(ran.stdout.contains(&expected), "{expected}: {}", ran.stdout);
-    let ran = neuroshard(&["judge", run, faulty, evidence]).refused(1, &[]);
+    let ran = neuroshard(&["audit", "judge", run, faulty, evidence]).refused(1, &[]);
     assert!(ran.stdout.contains("WRONG "), "{}", ran.stdout);
-    neuroshard(&["judge", run, trace, evidence]).refused(2, &["about another trace"]);
+    neuroshard(&["audit", "judge", run, trace, evidence]).refused(2, &["about another trace"]);
     neuroshard(&[&step[..], &["--compare", trace, "--evidence", evidence]].concat()).ok();
-    assert!(neuroshard(&["judge", run, trace, evidence]).ok().stdout.contains("RIGHT "));
+    assert!(neuroshard(&["audit", "judge", run, trace, evidence]).ok().stdout.contains("RIGHT "));
     let other = [&step[..], &["--set", "model.recompute=true", "--compare", trace]].concat();
     neuroshard(&other).refused(2, &["--set model.recompute=false; give the same"]);
-    neuroshard(&["judge", run, evidence, trace]).refused(2, &["cannot use"]);
+    neuroshard(&["audit", "judge", run, evidence, trace]).refused(2, &["cannot use"]);
 
     fs::write(faulty, "a letter").unwrap();
     let refused = neuroshard(&[&step[..], &["--trace", faulty]].concat());
@@ -75,7 +75,7 @@ fn a_stranger_checks_a_training() {
     }
 
     // The weights of a checkpoint were changed, or one has no receipt.
-    let (checkpoints, verify) = (dir.join("checkpoints"), ["receipt", "verify", run]);
+    let (checkpoints, verify) = (dir.join("checkpoints"), ["audit", "receipts", "verify", run]);
     let weights = checkpoints.join("00000025/weights.safetensors");
     let whole = fs::read(&weights).unwrap();
     let mut changed = whole.clone();
@@ -131,7 +131,7 @@ fn a_stranger_checks_a_training() {
     neuroshard(&resume).refused(1, &["belongs to another training"]);
     fs::write(other.join("receipts.jsonl"), own).unwrap();
     neuroshard(&resume).ok();
-    neuroshard(&["receipt", "verify", other.to_str().unwrap()]).ok();
+    neuroshard(&["audit", "receipts", "verify", other.to_str().unwrap()]).ok();
     let longer = temp.path().join("longer");
     let from = ["--from", run, "--receipts", "--set", "train.steps=40"];
     neuroshard(&[&["train", longer.to_str().unwrap()], &from[..]].concat()).ok();
@@ -144,13 +144,13 @@ fn a_stranger_checks_a_training() {
     // A checkpoint of another training under the name of this one.
     fs::remove_dir_all(checkpoints.join("00000020")).unwrap();
     fs::rename(checkpoints.join("00000010"), checkpoints.join("00000020")).unwrap();
-    let ran = neuroshard(&["receipt", "verify", run]).refused(1, &[]);
+    let ran = neuroshard(&["audit", "receipts", "verify", run]).refused(1, &[]);
     assert!(ran.stdout.contains("NOT the state of the receipts: weights"), "{}", ran.stdout);
     let ran = neuroshard(&["audit", run, "--step", "21"]).refused(1, &[]);
     assert!(ran.stdout.contains("DIFFERENT  the state after step 20"), "{}", ran.stdout);
 }
 
-/// The chain that `receipt verify` prints.
+/// The chain that `audit receipts verify` prints.
 fn receipts_chain(verified: &str) -> &str {
     verified.lines().find_map(|line| line.strip_prefix("chain  ")).unwrap()
 }

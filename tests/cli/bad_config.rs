@@ -85,10 +85,20 @@ fn broken_toml_is_shown_by_line() {
 
 #[test]
 fn a_command_line_that_makes_no_sense_exits_with_2() {
-    for args in [&["trian"][..], &["train", "--stes", "4"], &["logits"], &["eval"], &[]] {
+    for args in
+        [&["trian"][..], &["train", "--stes", "4"], &["checkpoint", "logits"], &["eval"], &[]]
+    {
         let ran = neuroshard(args);
         assert_eq!(ran.code, Some(2), "{args:?}: {}", ran.stderr);
     }
+}
+
+#[test]
+fn a_former_command_names_its_replacement() {
+    neuroshard(&["judge", "a", "b", "c"]).refused(2, &["neuroshard audit judge"]);
+    neuroshard(&["receipt", "show", "a"]).refused(2, &["neuroshard audit receipts"]);
+    neuroshard(&["answer", "verify", "a"]).refused(2, &["neuroshard audit completion"]);
+    neuroshard(&["logits", "--help"]).refused(2, &["neuroshard checkpoint logits"]);
 }
 
 #[test]

@@ -93,7 +93,8 @@ fn damaged_checkpoints_are_named_and_never_used() {
         neuroshard(&["checkpoint", "verify", dir]).refused(1, &[name]);
         if name != "optimizer.safetensors" {
             neuroshard(&["eval", "--checkpoint", dir]).refused(1, &[name]);
-            neuroshard(&["logits", "--checkpoint", dir, "--tokens", "1"]).refused(1, &[name]);
+            neuroshard(&["checkpoint", "logits", "--checkpoint", dir, "--tokens", "1"])
+                .refused(1, &[name]);
             neuroshard(&["generate", "--checkpoint", dir]).refused(1, &[name]);
         }
         fs::remove_file(&path).unwrap();
@@ -107,7 +108,9 @@ fn damaged_checkpoints_are_named_and_never_used() {
     fs::write(&path, [&u64::MAX.to_le_bytes()[..], &good[8..]].concat()).unwrap();
     neuroshard(&["eval", "--checkpoint", dir]).refused(1, &["weights.safetensors"]);
     fs::write(&path, good).unwrap();
-    neuroshard(&["logits", "--checkpoint", dir, "--tokens", "1,64"]).refused(1, &["64"]);
-    neuroshard(&["logits", "--checkpoint", dir, "--tokens", "one"]).refused(2, &["one"]);
+    neuroshard(&["checkpoint", "logits", "--checkpoint", dir, "--tokens", "1,64"])
+        .refused(1, &["64"]);
+    neuroshard(&["checkpoint", "logits", "--checkpoint", dir, "--tokens", "one"])
+        .refused(2, &["one"]);
     neuroshard(&["eval", "--checkpoint", "/nonexistent"]).refused(1, &["/nonexistent"]);
 }

@@ -86,10 +86,10 @@ fn the_commands_answer(profile: &str) {
         (&device["profile"], &device["decisions"]),
         (&profile.into(), &serde_json::json!([]))
     );
-    let logits = json(&["logits", "--checkpoint", run, "--tokens", "1,2,3"]);
+    let logits = json(&["checkpoint", "logits", "--checkpoint", run, "--tokens", "1,2,3"]);
     let rows = logits["logits"].as_array().unwrap();
     assert_eq!((rows.len(), rows[0].as_array().unwrap().len()), (3, 64));
-    let last = json(&["logits", "--checkpoint", run, "--tokens", "1,2,3", "--last"]);
+    let last = json(&["checkpoint", "logits", "--checkpoint", run, "--tokens", "1,2,3", "--last"]);
     assert_eq!(last["logits"].as_array().unwrap().last(), rows.last());
     let text = |args: &[&str]| {
         let args = [&["generate", "--checkpoint", run, "--tokens", "8"], args].concat();

@@ -19,7 +19,10 @@ fn weights(run: &Path) -> Vec<(String, String)> {
 /// The output of a run's model.
 fn says(run: &Path, prompt: &str) -> (String, String) {
     let run = run.to_str().unwrap();
-    let logits = neuroshard(&["logits", "--checkpoint", run, "--tokens", "5,1,9,2,0"]).ok().stdout;
+    let logits =
+        neuroshard(&["checkpoint", "logits", "--checkpoint", run, "--tokens", "5,1,9,2,0"])
+            .ok()
+            .stdout;
     let text = ["generate", "--checkpoint", run, "--tokens", "9", "--seed", "3"];
     (logits, neuroshard(&[&text[..], &["--prompt", prompt]].concat()).ok().stdout)
 }

@@ -23,7 +23,7 @@ fn a_wrong_folder_is_told_from_a_damaged_one() {
     for command in [
         &["eval"][..],
         &["generate"],
-        &["logits", "--tokens=1"],
+        &["checkpoint", "logits", "--tokens=1"],
         &["checkpoint", "show"],
         &["export", "--hf=hf"],
         &["train", "more", "--from"],

@@ -1,4 +1,4 @@
-//! `serve` and `answer verify`, over real connections.
+//! `serve` and `audit completion`, over real connections.
 
 use std::fs;
 use std::io::BufRead;
@@ -141,8 +141,8 @@ fn answers_are_those_of_generate_and_can_be_verified() {
         let (file, model) = (temp.path().join("answer"), model.to_str().unwrap());
         fs::write(&file, text).unwrap();
         neuroshard(&[
-            "answer",
-            "verify",
+            "audit",
+            "completion",
             file.to_str().unwrap(),
             "--model",
             model,

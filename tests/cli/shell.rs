@@ -86,7 +86,7 @@ fn every_command_has_a_manual_page() {
             ["neuroshard".to_owned()].iter().chain(&command).cloned().collect::<Vec<_>>().join("-");
         check_page(&dir.join(format!("{page}.1")), &page, &help);
         pages.push(format!("{page}.1"));
-        for below in listed(&help, "Commands:") {
+        for below in listed_commands(&help) {
             if below != "help" {
                 commands.push([&command[..], &[below]].concat());
             }
@@ -105,11 +105,11 @@ fn every_command_has_a_manual_page() {
     );
 }
 
-/// The first words of the lines in a section of a help text.
-fn listed(help: &str, section: &str) -> Vec<String> {
-    let lines = help.lines().skip_while(|line| *line != section).skip(1);
+/// The commands in a help text, under all of its headings.
+fn listed_commands(help: &str) -> Vec<String> {
+    let lines = help.lines().skip_while(|line| !line.starts_with("Usage:"));
     let lines = lines
-        .take_while(|line| !line.is_empty())
+        .take_while(|line| !["Arguments:", "Options:"].contains(line))
         .filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     lines.map(|line| line.split_whitespace().next().unwrap().to_owned()).collect()
 }

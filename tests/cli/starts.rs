@@ -244,7 +244,11 @@ fn a_run_is_named_without_a_flag() {
     let dir = temp.path().join("run");
     train(&dir, &["train.steps=2"]).ok();
     let run = dir.to_str().unwrap();
-    for args in [&["eval"][..], &["generate", "--tokens", "2"], &["logits", "--tokens", "1,2"]] {
+    for args in [
+        &["eval"][..],
+        &["generate", "--tokens", "2"],
+        &["checkpoint", "logits", "--tokens", "1,2"],
+    ] {
         let named = neuroshard(&[args, &[run]].concat()).ok();
         let flagged = neuroshard(&[args, &["--checkpoint", run]].concat()).ok();
         assert_eq!(named.stdout, flagged.stdout);

@@ -1,4 +1,4 @@
-//! `neuroshard answer verify`: computes an answer of `neuroshard serve` again.
+//! `neuroshard audit completion`: computes an answer of `neuroshard serve` again.
 
 use std::fs;
 use std::io::Read;
@@ -6,7 +6,6 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use clap::Subcommand;
 use serde_json::json;
 
 use super::checkpoint::find;
@@ -20,17 +19,10 @@ use crate::serve::SavedAnswer;
 use crate::serve::Usage;
 use crate::serve::verify;
 
-/// What to do with an answer.
-#[derive(Debug, Subcommand)]
-pub enum Command {
-    /// Computes an answer again, and compares every token.
-    Verify(VerifyArgs),
-}
-
-/// Arguments of `answer verify`.
+/// Arguments of `audit completion`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
-pub struct VerifyArgs {
+pub struct Args {
     /// The response of the server as JSON, or all events of a stream. `-`: reads stdin.
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -47,12 +39,11 @@ pub struct VerifyArgs {
 const EXAMPLE: &str = "\
 With a server (`neuroshard serve runs/books`) in another terminal:
   curl http://127.0.0.1:8000/v1/completions -d '{\"prompt\": \"It was\"}' >answer.json
-  neuroshard answer verify answer.json --model runs/books
+  neuroshard audit completion answer.json --model runs/books
 Exit codes: 0 equal, 1 the model has not written this, 2 it cannot be checked.";
 
 /// Runs the command.
-pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let Command::Verify(args) = command;
+pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let place = args.file.display();
     let text = read(&args.file).map_err(|error| format!("{place}: {error}"))?;
     let answer = SavedAnswer::parse(&text).map_err(|error| format!("{place}: {error}"))?;
