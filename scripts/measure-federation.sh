@@ -57,7 +57,7 @@ genesis() {
 
 # What happens to connections goes into the log at once, and only once a second into the status.
 start_node() {
-  RUST_LOG=neuroshard::node::network=debug on "$1" \
+  RUST_LOG=neuroshard::p2p=debug on "$1" \
     "$NEUROSHARD" node --dir "$1" --genesis federation.toml --no-page >>"$1.node.log" 2>&1 &
 }
 start_trainer() {

@@ -40,11 +40,15 @@ pub mod train;
 pub mod audit;
 pub mod diloco;
 
+pub mod genesis;
 pub mod launch;
-pub mod node;
+pub mod p2p;
 pub mod report;
+pub mod spool;
 pub mod watch;
 
+pub mod member;
+pub mod node;
 pub mod serve;
 pub mod simulate;
 

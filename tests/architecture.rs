@@ -22,8 +22,8 @@ const LAYERS: &[&[&str]] = &[
     &["shard"],
     &["train"],
     &["audit", "diloco", "gossip"],
-    &["launch", "node", "report", "watch"],
-    &["serve", "simulate"],
+    &["genesis", "launch", "p2p", "report", "spool", "watch"],
+    &["member", "node", "serve", "simulate"],
     &["config"],
     &["cli"],
 ];
@@ -46,15 +46,15 @@ const CFG: &[&str] = &["src/backend/", "src/collective/", "src/lib.rs"];
 const ONLY_IN: &[(&str, &[&str], &str)] = &[
     (
         "with_secret",
-        &["src/crypto/keys.rs", "src/node/network/endpoint.rs"],
+        &["src/crypto/keys.rs", "src/p2p/endpoint.rs"],
         "only the transport needs the secret, to prove who the node is",
     ),
     (
         "tokio::",
-        &["src/node/", "src/http/", "src/serve/"],
+        &["src/node/", "src/p2p/", "src/http/", "src/serve/"],
         "the trainer never starts an asynchronous runtime",
     ),
-    ("iroh::", &["src/node/network/"], "the rest of the node does not depend on the transport"),
+    ("iroh::", &["src/p2p/"], "the rest of the node does not depend on the transport"),
 ];
 
 /// Files that may exceed [`MAX_LINES`], and why.

@@ -26,20 +26,19 @@ use crate::diloco::Cluster;
 use crate::diloco::Exchange;
 use crate::diloco::Resume;
 use crate::diloco::StepAssignment;
+use crate::genesis::Genesis;
+use crate::genesis::UpdateFormat;
+use crate::member::CopyingExchange;
+use crate::member::MemberEnding;
+use crate::member::MemberTraining;
+use crate::member::RoundReport;
+use crate::member::SpoolExchange;
+use crate::member::TrainerFolder;
+use crate::member::TrainingEvent;
+use crate::member::TrainingLie;
+use crate::member::WorkCounter;
 use crate::node::BLOBS;
-use crate::node::CopyingExchange;
-use crate::node::Genesis;
-use crate::node::MemberEnding;
-use crate::node::MemberTraining;
-use crate::node::RoundReport;
 use crate::node::SPOOL;
-use crate::node::Spool;
-use crate::node::SpoolExchange;
-use crate::node::TrainerFolder;
-use crate::node::TrainingEvent;
-use crate::node::TrainingLie;
-use crate::node::UpdateFormat;
-use crate::node::WorkCounter;
 use crate::node::describe_batches;
 use crate::ops::Kernels;
 use crate::protocol::AuditFinding;
@@ -48,6 +47,7 @@ use crate::shard::Mesh;
 use crate::shard::PlacementInput;
 use crate::shard::TrainingJob;
 use crate::simulate::attack::AttackingExchange;
+use crate::spool::Spool;
 use crate::train;
 use crate::train::StopSignal;
 use crate::train::Timeouts;
@@ -426,7 +426,7 @@ mod tests {
     use super::*;
     use crate::diloco::OuterStepStats;
     use crate::diloco::RoundRecord;
-    use crate::node::UpdateWork;
+    use crate::spool::UpdateWork;
 
     #[test]
     fn a_round_without_steps_has_no_loss() {

@@ -10,7 +10,7 @@ use crate::config::RunConfig;
 use crate::data::Dataset;
 use crate::data::Loader;
 use crate::data::Manifest;
-use crate::node::Genesis;
+use crate::genesis::Genesis;
 use crate::shard::Mesh;
 use crate::train;
 use crate::train::Plan;

@@ -11,10 +11,10 @@ use crate::aggregate::MAX_PEERS;
 use crate::config::ScenarioFile;
 use crate::crypto::PeerId;
 use crate::diloco;
-use crate::node::ExchangeForecast;
-use crate::node::GROUP_SIZE;
-use crate::node::GenesisMember;
-use crate::node::usual_update_bytes;
+use crate::genesis::ExchangeForecast;
+use crate::genesis::GROUP_SIZE;
+use crate::genesis::GenesisMember;
+use crate::genesis::usual_update_bytes;
 use crate::plot::format_duration;
 use crate::plot::format_si;
 

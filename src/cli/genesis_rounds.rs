@@ -2,9 +2,9 @@
 
 use super::Failure;
 use crate::diloco;
-use crate::node::ExchangeForecast;
-use crate::node::Genesis;
-use crate::node::usual_update_bytes;
+use crate::genesis::ExchangeForecast;
+use crate::genesis::Genesis;
+use crate::genesis::usual_update_bytes;
 
 /// What the slowest member has.
 #[derive(Clone, Copy, Debug, clap::Args)]

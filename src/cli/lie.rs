@@ -1,6 +1,6 @@
 //! How a member of a federation lies, as its command line says it.
 
-use crate::node::TrainingLie;
+use crate::member::TrainingLie;
 use crate::simulate::attack::AttackKind;
 
 /// A lie, to test a federation.

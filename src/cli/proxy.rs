@@ -9,7 +9,7 @@ use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
 use crate::crypto::SigningKey;
 use crate::http;
-use crate::node::network::PeerAddress;
+use crate::p2p::PeerAddress;
 use crate::serve::Proxy;
 use crate::train::StopSignal;
 

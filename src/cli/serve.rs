@@ -11,7 +11,7 @@ use super::{CommandStatus, Failure, error_text};
 use crate::crypto::SigningKey;
 use crate::http;
 use crate::node;
-use crate::node::network::PeerAddress;
+use crate::p2p::PeerAddress;
 use crate::protocol::Amount;
 use crate::serve::FindPayments;
 use crate::serve::Sales;

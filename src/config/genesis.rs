@@ -7,9 +7,9 @@ use crate::aggregate;
 use crate::codec;
 use crate::data;
 use crate::diloco;
+use crate::genesis;
+use crate::genesis::Genesis;
 use crate::model;
-use crate::node;
-use crate::node::Genesis;
 use crate::optim;
 use crate::protocol::Economy;
 use crate::shard;
@@ -17,7 +17,7 @@ use crate::train;
 
 /// The tables of a genesis file.
 pub(super) const GENESIS_SECTIONS: &[Section] = &[
-    section::<node::FederationConfig>("federation"),
+    section::<genesis::FederationConfig>("federation"),
     section::<model::Config>("model"),
     section::<data::Config>("data"),
     section::<train::Numerics>("numerics"),
@@ -29,7 +29,7 @@ pub(super) const GENESIS_SECTIONS: &[Section] = &[
     section::<codec::Config>("codec"),
     section::<aggregate::Config>("aggregate"),
     section::<Economy>("economy"),
-    list_section::<node::GenesisMember>("members"),
+    list_section::<genesis::GenesisMember>("members"),
 ];
 
 /// The genesis file overlaid by `overrides` (`section.key=value`), or all complaints about it at once.

@@ -9,7 +9,7 @@ use super::open_settings::batch_sequences_near;
 use super::scenario::ScenarioFile;
 use crate::codec::CodecKind;
 use crate::diloco::Settings;
-use crate::node::Genesis;
+use crate::genesis::Genesis;
 use crate::optim;
 use crate::optim::InnerOptimizer;
 use crate::optim::Schedule;

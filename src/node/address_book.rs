@@ -11,9 +11,6 @@ use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
 
 use super::Error;
-use super::Genesis;
-use super::GenesisMember;
-use super::network::PeerAddress;
 use super::status::short_id;
 use crate::crypto::Domain;
 use crate::crypto::Hash;
@@ -21,6 +18,10 @@ use crate::crypto::PeerId;
 use crate::crypto::PeerSignature;
 use crate::crypto::SigningKey;
 use crate::files;
+use crate::genesis::Genesis;
+use crate::genesis::GenesisMember;
+use crate::genesis::is_plain_name;
+use crate::p2p::PeerAddress;
 use crate::protocol::Ledger;
 
 /// What a node says about itself.
@@ -66,12 +67,6 @@ impl SignedContact {
 fn signed(federation: Hash, contact: &Contact) -> Vec<u8> {
     // Writing to memory cannot fail for these types.
     borsh::to_vec(&(federation, contact)).unwrap_or_default()
-}
-
-/// Whether a text can be a name: 1 to 64 letters, digits, `-`, `_`, `.`.
-pub fn is_plain_name(name: &str) -> bool {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c);
-    (1..=64).contains(&name.len()) && name.chars().all(is_plain)
 }
 
 /// The contacts of all members, as a file in the folder of the node.

@@ -4,8 +4,8 @@
 
 use std::collections::VecDeque;
 
-use super::Genesis;
-use super::UpdateWork;
+use crate::genesis::Genesis;
+use crate::spool::UpdateWork;
 
 /// Chooses from the measured times of the last updates.
 #[derive(Debug)]
@@ -76,7 +76,7 @@ const SLACK: f64 = 0.05;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::FederationConfig;
+    use crate::genesis::FederationConfig;
 
     /// The choice of a trainer that needs `batch_ms` for a batch, after some updates.
     fn after(choice: &mut BatchChoice, updates: u64, batch_ms: u64) -> u8 {

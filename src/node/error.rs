@@ -3,15 +3,16 @@
 use std::io;
 use std::path::PathBuf;
 
-use super::network::StartError;
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::diloco;
 use crate::files;
+use crate::p2p::StartError;
 use crate::protocol::Offence;
 use crate::protocol::Refusal;
 use crate::protocol::SnapshotError;
 use crate::protocol::ordering::OrderingError;
+use crate::spool;
 use crate::train;
 use crate::validation::ValidationErrors;
 
@@ -30,29 +31,6 @@ pub enum Error {
     InUse {
         /// The file.
         path: PathBuf,
-    },
-    /// Another trainer uses the spool.
-    #[error(
-        "{} is in use: {owner} is its trainer; stop that one first, or wait for its end",
-        .path.display()
-    )]
-    SpoolInUse {
-        /// The folder.
-        path: PathBuf,
-        /// Which process, and where.
-        owner: String,
-    },
-    /// Other users of the machine could send updates in the name of this member.
-    #[error(
-        "others can change files in {}, and the node would sign what they put there; enter this, and \
-         start it again:\n  chmod {change} {}",
-        .path.display(), .path.display()
-    )]
-    OpenToOthers {
-        /// The folder.
-        path: PathBuf,
-        /// For `chmod`.
-        change: &'static str,
     },
     /// The key is not that of a member.
     #[error(
@@ -153,6 +131,9 @@ pub enum Error {
     /// A file cannot be read or written.
     #[error(transparent)]
     Files(#[from] files::Error),
+    /// The spool cannot be used.
+    #[error(transparent)]
+    Spool(#[from] spool::Error),
     /// The outer loop failed.
     #[error(transparent)]
     Outer(#[from] diloco::Error),
@@ -187,24 +168,6 @@ pub enum Error {
         needed_mib: u64,
         /// Memory that is free.
         free_mib: u64,
-    },
-    /// The trainer of a private member was given another text than before, or one that audits it.
-    #[error(
-        "{}: it belongs to another text or another secret; a private member goes on with the same ones, because nobody \
-         would count what several reveal together, and its auditors need copies of them",
-        .path.display()
-    )]
-    OtherPrivateText {
-        /// The file that says so.
-        path: PathBuf,
-    },
-    /// A file that the trainer needs is damaged.
-    #[error("{} is damaged: {what}", .path.display())]
-    Spool {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        what: &'static str,
     },
 }
 

@@ -1,12 +1,12 @@
-//! What a node asks another one, over [`Network::ask`](super::network::Network::ask).
+//! What a node asks another one, over [`Network::ask`](crate::p2p::Network::ask).
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
 
 use super::address_book::SignedContact;
-use super::network::MAX_REQUEST_BYTES;
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
+use crate::p2p::MAX_REQUEST_BYTES;
 use crate::protocol::Transaction;
 
 /// A question.

@@ -44,8 +44,8 @@ use crate::crypto::PeerId;
 use crate::crypto::SigningKey;
 use crate::error_chain::one_line;
 use crate::http;
-use crate::node::network::PeerAddress;
-use crate::node::network::StreamConnector;
+use crate::p2p::PeerAddress;
+use crate::p2p::StreamConnector;
 use crate::protocol::Amount;
 
 /// What a server says about the model that it serves.

@@ -20,9 +20,9 @@ use super::engine::Engine;
 use crate::crypto::SigningKey;
 use crate::http;
 use crate::http::Limits;
-use crate::node::network::PeerAddress;
-use crate::node::network::SecureStream;
-use crate::node::network::StreamListener;
+use crate::p2p::PeerAddress;
+use crate::p2p::SecureStream;
+use crate::p2p::StreamListener;
 
 /// How a server treats its clients.
 pub struct ServerOptions {

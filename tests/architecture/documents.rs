@@ -104,7 +104,7 @@ fn every_page_can_be_reached_from_the_readme() {
 /// Whoever writes a second implementation connects with the version of the page.
 #[test]
 fn the_version_of_the_network_is_that_of_the_code() {
-    let code = read(Path::new("src/node/network/endpoint.rs"));
+    let code = read(Path::new("src/p2p/endpoint.rs"));
     let version = code.split("const VERSION: u32 = ").nth(1).and_then(|rest| rest.split_once(';'));
     let version = version.expect("the constant has another name").0;
     let page = read(Path::new("docs/protocol/NETWORK.md"));

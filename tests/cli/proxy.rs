@@ -21,7 +21,7 @@ use hyper::body::Incoming;
 use neuroshard::crypto::PeerId;
 use neuroshard::crypto::SigningKey;
 use neuroshard::http;
-use neuroshard::node::network::StreamListener;
+use neuroshard::p2p::StreamListener;
 use neuroshard::serve::CustomerKey;
 use serde_json::Value;
 use serde_json::json;

@@ -13,9 +13,7 @@ use bao_tree::{BlockSize, ChunkNum, ChunkRanges};
 use iroh::endpoint::{Connection, ConnectionError, presets};
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey, TransportAddr};
 use neuroshard::crypto::{Hash, PeerId, SigningKey};
-use neuroshard::node::network::{
-    BlobStore, Config, FetchError, Network, PeerAddress, PeerInfo, SendError,
-};
+use neuroshard::p2p::{BlobStore, Config, FetchError, Network, PeerAddress, PeerInfo, SendError};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;

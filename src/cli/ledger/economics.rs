@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, genesis};
-use crate::node::Economics;
-use crate::node::Genesis;
+use crate::genesis::Economics;
+use crate::genesis::Genesis;
 use crate::protocol::Amount;
 
 /// Arguments of `ledger economics`.

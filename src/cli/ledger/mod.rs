@@ -15,7 +15,7 @@ use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::crypto::PeerId;
 use crate::crypto::SigningKey;
-use crate::node::Genesis;
+use crate::genesis::Genesis;
 use crate::node::MemberList;
 use crate::node::short_id;
 

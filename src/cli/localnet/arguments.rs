@@ -17,8 +17,8 @@ use crate::config::ScenarioFile;
 use crate::crypto::PeerId;
 use crate::data::Manifest;
 use crate::files;
-use crate::node::Genesis;
-use crate::node::GenesisMember;
+use crate::genesis::Genesis;
+use crate::genesis::GenesisMember;
 
 /// Arguments of `localnet`.
 #[derive(Debug, clap::Args)]

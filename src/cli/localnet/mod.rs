@@ -17,7 +17,7 @@ use super::federated_jobs::{PrivateText, check_texts};
 use super::lie::Lie;
 use super::output::Stdout;
 use super::{CommandStatus, Failure, node};
-use crate::node::Genesis;
+use crate::genesis::Genesis;
 use crate::node::NodePhase;
 use crate::node::NodeStatus;
 use crate::node::unix_time;

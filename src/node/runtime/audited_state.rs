@@ -13,9 +13,9 @@ use crate::crypto::PeerId;
 use crate::diloco;
 use crate::error_chain::one_line;
 use crate::files;
-use crate::node::network::BlobStore;
-use crate::node::network::Network;
 use crate::node::request::NodeRequest;
+use crate::p2p::BlobStore;
+use crate::p2p::Network;
 
 /// Where a member has begun, for those who fetch it.
 pub(super) struct WantedState {
@@ -115,9 +115,9 @@ mod tests {
 
     use super::*;
     use crate::crypto::SigningKey;
-    use crate::node::Genesis;
-    use crate::node::network::Config;
-    use crate::node::network::IncomingRequest;
+    use crate::genesis::Genesis;
+    use crate::p2p::Config;
+    use crate::p2p::IncomingRequest;
 
     async fn node(number: u8, folder: &Path, asked: mpsc::Sender<IncomingRequest>) -> Arc<Network> {
         let mut config = Config::new(Hash([7; 32]), "127.0.0.1:0".parse().unwrap());

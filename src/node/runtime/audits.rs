@@ -18,12 +18,12 @@ use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::diloco::own_state_files;
 use crate::error_chain::one_line;
-use crate::node::AuditOrder;
 use crate::node::Error;
-use crate::node::StateBefore;
-use crate::node::UpdateFate;
 use crate::protocol::AuditFinding;
 use crate::protocol::replica::AuditDuty;
+use crate::spool::AuditOrder;
+use crate::spool::StateBefore;
+use crate::spool::UpdateFate;
 
 /// What a node knows about audits.
 #[derive(Debug, Default)]
@@ -247,7 +247,7 @@ impl Node {
     ) -> Result<(), Error> {
         let Some(audit) = self.audits.known.get_mut(&receipt) else {
             self.remove_unused(blobs)?;
-            return self.spool.remove_audit(receipt);
+            return Ok(self.spool.remove_audit(receipt)?);
         };
         audit.blobs.extend(blobs);
         let duty = audit.duty;

@@ -10,14 +10,14 @@ use crate::crypto::PeerId;
 use crate::node::Error;
 use crate::node::OuterSnapshot;
 use crate::node::SignedContact;
-use crate::node::UpdateWork;
-use crate::node::follower::Followed;
-use crate::node::follower::Follower;
+use crate::node::outer::follower::Followed;
+use crate::node::outer::follower::Follower;
 use crate::protocol::Ledger;
 use crate::protocol::UpdateBlob;
 use crate::protocol::replica::Duty;
 use crate::protocol::replica::ReplicaEffect;
 use crate::protocol::replica::UpdateSenders;
+use crate::spool::UpdateWork;
 
 /// Something that took time.
 pub(super) enum Done {

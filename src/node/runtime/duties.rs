@@ -8,7 +8,7 @@ use super::Done;
 use super::Node;
 use crate::crypto::PeerId;
 use crate::error_chain::one_line;
-use crate::node::follower::Follower;
+use crate::node::outer::follower::Follower;
 use crate::protocol::CountedUpdate;
 use crate::protocol::UpdateBlob;
 use crate::protocol::replica::Duty;

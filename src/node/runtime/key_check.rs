@@ -12,7 +12,7 @@ use super::poll::is_confirmed;
 use crate::crypto::PeerId;
 use crate::node::Error;
 use crate::node::address_book::AddressBook;
-use crate::node::network::Network;
+use crate::p2p::Network;
 use crate::protocol::Ledger;
 
 /// Makes sure that no other node with the key of this one is connected to the other members. Members that

@@ -34,7 +34,7 @@ impl Node {
 
     /// Ends the trainer. Returns the error with which the node ends. Nothing is removed, so a later start asks again.
     pub(super) fn end_as_former_member(&self) -> Error {
-        self.spool.end_membership().err().unwrap_or(Error::MembershipEnded)
+        self.spool.end_membership().map_or_else(Error::from, |()| Error::MembershipEnded)
     }
 }
 

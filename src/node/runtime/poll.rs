@@ -4,7 +4,7 @@ use tokio::task::JoinSet;
 
 use crate::crypto::PeerId;
 use crate::node::address_book::AddressBook;
-use crate::node::network::PeerAddress;
+use crate::p2p::PeerAddress;
 use crate::protocol::Ledger;
 use crate::protocol::Member;
 

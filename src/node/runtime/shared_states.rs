@@ -6,8 +6,8 @@ use tokio::sync::oneshot;
 
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
-use crate::node::network::BlobStore;
 use crate::node::request::encode;
+use crate::p2p::BlobStore;
 
 /// Blobs with the files of a state, and their sizes.
 pub(super) type StateFiles = Vec<(Hash, u64)>;

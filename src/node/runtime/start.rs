@@ -24,21 +24,21 @@ use crate::crypto::Hash;
 use crate::crypto::random_bytes;
 use crate::files;
 use crate::node::Error;
-use crate::node::Spool;
 use crate::node::address_book::AddressBook;
 use crate::node::batch_choice::BatchChoice;
-use crate::node::follower::Follower;
-use crate::node::invitation::Invitations;
-use crate::node::network;
-use crate::node::network::BlobStore;
-use crate::node::network::Network;
-use crate::node::reporter::Reporter;
+use crate::node::join::invitation::Invitations;
+use crate::node::outer::follower::Follower;
+use crate::node::status::reporter::Reporter;
 use crate::node::store::Store;
 use crate::node::timers::Timers;
+use crate::p2p;
+use crate::p2p::BlobStore;
+use crate::p2p::Network;
 use crate::protocol::CaughtMember;
 use crate::protocol::Ledger;
 use crate::protocol::ordering::Tendermint;
 use crate::protocol::replica::Replica;
+use crate::spool::Spool;
 
 impl Node {
     /// Opens everything, and tells the replica that it has started.
@@ -66,7 +66,7 @@ impl Node {
         let federation = genesis.hash();
         let path = folder.join(OUTER_STATE);
         let follower = Follower::new(id, model, blobs.clone(), spool.clone(), path)?;
-        let mut config = network::Config::new(federation, listen);
+        let mut config = p2p::Config::new(federation, listen);
         let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
         config.requests = Some(asked);
         let (network, inbox) = Network::start(config, &key, blobs).await?;

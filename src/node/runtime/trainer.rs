@@ -5,11 +5,11 @@ use super::Node;
 use crate::crypto::PeerId;
 use crate::diloco::StepAssignment;
 use crate::node::Error;
-use crate::node::UpdateWork;
 use crate::protocol::DataShare;
 use crate::protocol::UpdateBlob;
 use crate::protocol::replica::ReplicaEffect;
 use crate::protocol::replica::TrainedUpdate;
+use crate::spool::UpdateWork;
 
 impl Node {
     /// Tells the trainer which data it reads, if there is a new exchange.
@@ -56,7 +56,7 @@ impl Node {
     pub(super) fn dismiss_trainer(&self) -> Result<(), Error> {
         match self.is_member() || self.spool.has_membership_ended() {
             true => Ok(()),
-            false => self.spool.end_membership(),
+            false => Ok(self.spool.end_membership()?),
         }
     }
 

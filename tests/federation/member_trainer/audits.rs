@@ -10,13 +10,13 @@ use neuroshard::checkpoint;
 use neuroshard::crypto::Hash;
 use neuroshard::diloco::StepAssignment;
 use neuroshard::diloco::own_state_files;
-use neuroshard::node::AuditOrder;
-use neuroshard::node::StateBefore;
-use neuroshard::node::TrainingLie;
-use neuroshard::node::UpdateWork;
+use neuroshard::member::TrainingLie;
 use neuroshard::protocol::AuditFinding;
 use neuroshard::protocol::Receipt;
 use neuroshard::protocol::UpdateBlob;
+use neuroshard::spool::AuditOrder;
+use neuroshard::spool::StateBefore;
+use neuroshard::spool::UpdateWork;
 use rustix::process::Signal;
 
 use crate::member_trainer::ADAMW;

@@ -27,12 +27,12 @@ use neuroshard::diloco::OuterStepStats;
 use neuroshard::diloco::Received;
 use neuroshard::diloco::Settings;
 use neuroshard::diloco::StepAssignment;
-use neuroshard::node::ExchangeResult;
-use neuroshard::node::Genesis;
+use neuroshard::genesis::Genesis;
 use neuroshard::node::NodeStatus;
 use neuroshard::node::OuterModel;
-use neuroshard::node::Spool;
-use neuroshard::node::UpdateFate;
+use neuroshard::spool::ExchangeResult;
+use neuroshard::spool::Spool;
+use neuroshard::spool::UpdateFate;
 use rustix::process::Signal;
 
 /// A model with some thousand weights.

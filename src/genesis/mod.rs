@@ -1,0 +1,344 @@
+//! What a federation agrees on before it begins.
+
+mod growth;
+mod private;
+mod validate;
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde::Serialize;
+
+use crate::aggregate;
+use crate::checkpoint;
+use crate::codec;
+use crate::crypto::Domain;
+use crate::crypto::Hash;
+use crate::crypto::PeerId;
+use crate::data;
+use crate::diloco;
+use crate::model;
+use crate::optim;
+use crate::protocol;
+use crate::protocol::ATOMS_PER_NEURO;
+use crate::protocol::Economy;
+use crate::protocol::MAX_BATCHES;
+use crate::protocol::Quorum;
+use crate::protocol::Rules;
+use crate::shard;
+use crate::train;
+use crate::train::Plan;
+use crate::validation::ValidationErrors;
+
+/// The contents of a genesis file. Its hash is the identity of the federation.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Genesis {
+    /// Name and rules.
+    pub federation: FederationConfig,
+    /// The model's extents, or a preset.
+    pub model: model::Config,
+    /// The text to train on.
+    pub data: data::Config,
+    /// The arithmetic.
+    pub numerics: train::Numerics,
+    /// How a member's batch is divided. Only `shards` may be set here.
+    pub parallel: shard::Config,
+    /// The length of training, and the batch of one member.
+    pub train: train::Config,
+    /// The inner optimizer.
+    pub optim: optim::Config,
+    /// What private members must keep to.
+    #[serde(skip_serializing_if = "train::PrivacyConfig::is_empty")]
+    pub privacy: train::PrivacyConfig,
+    /// The outer loop.
+    pub outer: diloco::Config,
+    /// The encoding of updates.
+    pub codec: codec::Config,
+    /// The rule that makes one aggregate from all updates.
+    pub aggregate: aggregate::Config,
+    /// What members are paid, at the beginning.
+    pub economy: Economy,
+    /// The first members.
+    pub members: Vec<GenesisMember>,
+}
+
+/// `[federation]`: name and rules.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct FederationConfig {
+    /// The name that pages and logs show: 1 to 64 letters, digits, `-`, `_`, `.`.
+    pub name: String,
+    /// Seed of the first weights and of the order of the data; below 2^63.
+    pub seed: u64,
+    /// Hash of the data, as `neuroshard data show` prints it. Every member checks its own copy.
+    /// Default: the synthetic language, which has no files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>")]
+    pub dataset: Option<Hash>,
+    /// Blocks after an exchange was declared late in which updates still count.
+    pub grace_blocks: u64,
+    /// Blocks after an exchange has closed until it passes without an outer step, if the members do
+    /// not agree on the next weights.
+    pub settle_blocks: u64,
+    /// An exchange makes an outer step only if the members whose updates count have at least this
+    /// share of the stake, in percent.
+    pub min_stake_percent: u8,
+    /// After this many exchanges without a word, a member is away, and no longer needed for
+    /// decisions; 0: never.
+    pub away_exchanges: u64,
+    /// Who may join later.
+    pub admission: Admission,
+    /// The stake that members get when they join later, in NEURO.
+    pub invited_stake: u64,
+    /// The most members, up to 256.
+    pub max_members: u32,
+    /// Rounds whose updates every node keeps. A node that was away for longer fetches the weights
+    /// from others.
+    pub kept_exchanges: u64,
+    /// How many seconds the trainers should compute in a round. A fast member then reads up to 16
+    /// batches of `train.batch_sequences` sequences in every inner step, as many as fit this time.
+    /// Default: all members read one batch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub round_s: Option<u64>,
+    /// How often the model may grow, each time to about a third more (docs/GROWTH.md). It does when members with three
+    /// quarters of the stake have shown that they can train the larger one in the time of a round. Needs `round_s`.
+    /// Default: never.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_growths: Option<u8>,
+    /// So many rounds in a row must show it. Default: 16.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub growth_rounds: Option<u64>,
+    /// So many of 100 updates are computed again by another member, chosen by lot, which costs it a round each time.
+    /// Who has lied is excluded. 0: none. Default: 2, or 0 if outer.fragments is above 1, where audits are not possible
+    /// yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub audit_percent: Option<u8>,
+}
+
+/// Who may join a federation later.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Admission {
+    /// Nobody.
+    Closed,
+    /// Whom a member invites, and operators of other members accept with `neuroshard node accept`.
+    /// Together these members need more than a third of the stake.
+    #[default]
+    Confirmed,
+    /// Whom any member invites: the other nodes accept by themselves. Only for members that trust each
+    /// other, because each of them can bring in as many others as it wants.
+    Automatic,
+    /// Everybody, also without an invitation: who does useful work earns its stake. Until then it decides nothing.
+    /// Invitations work as with `confirmed`.
+    Open,
+}
+
+impl Default for FederationConfig {
+    fn default() -> Self {
+        Self {
+            name: "federation".into(),
+            seed: 1,
+            dataset: None,
+            grace_blocks: 4,
+            settle_blocks: 600,
+            min_stake_percent: 50,
+            away_exchanges: 64,
+            admission: Admission::default(),
+            invited_stake: 1,
+            max_members: 64,
+            kept_exchanges: 32,
+            round_s: None,
+            max_growths: None,
+            growth_rounds: None,
+            audit_percent: None,
+        }
+    }
+}
+
+/// `[[members]]`: a first member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct GenesisMember {
+    /// The name that pages and logs show.
+    pub name: String,
+    /// The public key of its node: 64 hexadecimal digits, as `neuroshard node key` prints them.
+    #[schemars(with = "String")]
+    pub key: PeerId,
+    /// Its stake, in NEURO. All decisions count stake, and the updates of members with more stake weigh more.
+    pub stake: u64,
+    /// Where its node can be reached: `address:port`, several if there are several.
+    pub addresses: Vec<String>,
+    /// Whether it trains on text of its own, which must not leak. `[privacy]` says how well it is protected
+    /// (docs/PRIVACY.md). Default: `false`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub private: bool,
+    /// The names of those members that may have the text of a private member. Only they check its work. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub auditors: Vec<String>,
+}
+
+impl Default for GenesisMember {
+    fn default() -> Self {
+        Self {
+            name: "member".into(),
+            key: NO_KEY,
+            stake: 1,
+            addresses: Vec::new(),
+            private: false,
+            auditors: Vec::new(),
+        }
+    }
+}
+
+/// No signature is valid for it.
+const NO_KEY: PeerId = PeerId([0; 32]);
+
+impl Genesis {
+    /// Identity of the federation: hash of everything in the file but names and addresses, which
+    /// may change.
+    pub fn hash(&self) -> Hash {
+        let mut genesis = self.clone();
+        genesis.federation.name = String::new();
+        genesis.data.dir = None;
+        for member in &mut genesis.members {
+            (member.name, member.addresses) = Default::default();
+            let keys = member.auditors.iter().filter_map(|name| self.key_of(name));
+            member.auditors = keys.map(|key| key.to_string()).collect();
+        }
+        let text = format!("{}\n{}", checkpoint::ARITHMETIC, genesis.to_toml());
+        Hash::digest(Domain::Genesis, text.as_bytes())
+    }
+
+    /// All settings, as the text of a genesis file.
+    pub fn to_toml(&self) -> String {
+        // The tables contain only numbers and strings, so this cannot fail.
+        toml::to_string(self).unwrap_or_default()
+    }
+
+    /// The inner training of a member.
+    pub fn parts<'a>(&'a self, run: &'a train::Run) -> train::PlanSections<'a> {
+        train::PlanSections {
+            run,
+            model: &self.model,
+            data: &self.data,
+            numerics: &self.numerics,
+            parallel: &self.parallel,
+            train: &self.train,
+            optim: &self.optim,
+            privacy: &train::PrivacyConfig::OFF,
+        }
+    }
+
+    /// The plan of the inner training on data with this hash, or everything that is wrong.
+    pub fn plan(&self, dataset: Hash) -> Result<Plan, ValidationErrors> {
+        let run = train::Run { dir: "federation".into(), seed: self.federation.seed };
+        Plan::new(&self.parts(&run), dataset)
+    }
+
+    /// How many rounds the training has.
+    pub fn rounds(&self) -> u64 {
+        self.train.steps / self.outer.inner_steps.max(1)
+    }
+
+    /// Tokens in a batch. A member reads one or more of them in an inner step.
+    pub fn tokens_per_batch(&self) -> u64 {
+        (self.train.batch_sequences as u64).saturating_mul(self.train.seq_len as u64)
+    }
+
+    /// The most batches that a member may read in an inner step.
+    pub fn max_batches(&self) -> u8 {
+        match self.federation.round_s {
+            None | Some(0) => 1,
+            Some(_) => MAX_BATCHES,
+        }
+    }
+
+    /// So many of 100 updates are audited.
+    pub fn audit_percent(&self) -> u8 {
+        self.federation.audit_percent.unwrap_or(if self.outer.fragments == 1 { 2 } else { 0 })
+    }
+
+    /// The settings of the outer loop, or everything that is wrong.
+    pub fn outer_settings(&self) -> Result<diloco::Settings, ValidationErrors> {
+        let codec = self.codec.codec()?;
+        let layers = self.model.dims().map_or(usize::MAX, |dims| dims.layers);
+        let members = self.members.len() as u64;
+        diloco::Settings::new(&self.outer, members, codec.as_ref(), layers)
+    }
+
+    /// The rules of the ledger. `outer_state` is the hash of the first outer state, and `max_update_bytes` the size of
+    /// the largest update: one for each size that the model can have.
+    pub fn rules(&self, outer_state: Hash, max_update_bytes: &[u64]) -> Rules {
+        let FederationConfig { grace_blocks, settle_blocks, min_stake_percent, .. } =
+            self.federation;
+        let FederationConfig { away_exchanges, max_members, kept_exchanges, .. } = self.federation;
+        let is_closed = self.federation.admission == Admission::Closed;
+        let atoms = |stake: u64| stake.saturating_mul(ATOMS_PER_NEURO);
+        let invited_stake = (!is_closed).then_some(atoms(self.federation.invited_stake));
+        let member = |member: &GenesisMember| protocol::Member {
+            id: member.key,
+            stake: atoms(member.stake),
+        };
+        Rules {
+            federation: self.hash(),
+            members: self.members.iter().map(member).collect(),
+            private_members: self.private_members(),
+            outer_state,
+            // Each fragment can have one update in flight, and fast members may be one ahead.
+            open_exchanges: self.outer.fragments as u64 + 1,
+            fragments: self.outer.fragments as u64,
+            max_batches: self.max_batches(),
+            grace_blocks,
+            settle_blocks,
+            max_update_bytes: max_update_bytes.first().copied().unwrap_or(0),
+            growth: self.growth_rules(max_update_bytes),
+            invited_stake,
+            is_open: self.federation.admission == Admission::Open,
+            max_members,
+            kept_exchanges,
+            away_exchanges,
+            min_stake_percent,
+            audit_percent: self.audit_percent(),
+            quorum: Quorum::TwoThirds,
+            round_tokens: self.tokens_per_batch().saturating_mul(self.outer.inner_steps),
+            economy: self.economy,
+        }
+    }
+}
+
+/// Whether a text can be a name: 1 to 64 letters, digits, `-`, `_`, `.`.
+pub fn is_plain_name(name: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c);
+    (1..=64).contains(&name.len()) && name.chars().all(is_plain)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Three members, and defaults.
+    pub(super) fn genesis() -> Genesis {
+        let member = |index: u64| GenesisMember {
+            name: format!("m{index}"),
+            key: PeerId::from_index(index),
+            addresses: vec![format!("127.0.0.1:{}", 4919 + index)],
+            ..GenesisMember::default()
+        };
+        Genesis { members: (1..4).map(member).collect(), ..Genesis::default() }
+    }
+
+    #[test]
+    fn names_and_addresses_may_change_and_nothing_else() {
+        let (first, mut moved, mut other) = (genesis(), genesis(), genesis());
+        moved.members[0].addresses = vec!["10.0.0.1:1".into()];
+        moved.federation.name = "renamed".into();
+        assert_eq!(first.hash(), moved.hash());
+        // Federations from before this key existed keep their identity.
+        assert!(!first.to_toml().contains("round_s"));
+        other.outer.inner_steps += 1;
+        assert_ne!(first.hash(), other.hash());
+        other = genesis();
+        other.members[2].stake = 2;
+        assert_ne!(first.hash(), other.hash());
+    }
+}

@@ -1,0 +1,140 @@
+//! Members that train on text of their own, which must not leak.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use super::Genesis;
+use super::GenesisMember;
+use crate::crypto::PeerId;
+use crate::validation::ValidationErrors;
+
+impl Genesis {
+    /// The key of the member with this name.
+    pub fn key_of(&self, name: &str) -> Option<PeerId> {
+        self.members.iter().find(|member| member.name == name).map(|member| member.key)
+    }
+
+    /// The private members, and who may audit each of them.
+    pub fn private_members(&self) -> BTreeMap<PeerId, BTreeSet<PeerId>> {
+        let auditors = |member: &GenesisMember| {
+            member.auditors.iter().filter_map(|name| self.key_of(name)).collect()
+        };
+        let private = self.members.iter().filter(|member| member.private);
+        private.map(|member| (member.key, auditors(member))).collect()
+    }
+
+    /// Why private members cannot train.
+    pub(super) fn validate_privacy(&self) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
+        errors.merge(self.privacy.validate(&self.train.without_losses()));
+        for GenesisMember { name, auditors, .. } in self.members.iter().filter(|m| !m.private) {
+            if !auditors.is_empty() {
+                errors.push(
+                    "members.auditors",
+                    format!(
+                        "everybody audits {name}; leave this out, or set private = true for {name}"
+                    ),
+                );
+            }
+        }
+        let private: Vec<_> = self.members.iter().filter(|member| member.private).collect();
+        for GenesisMember { name, auditors, .. } in &private {
+            for auditor in auditors.iter().filter(|auditor| self.key_of(auditor).is_none()) {
+                errors.push(
+                    "members.auditors",
+                    format!("{auditor:?}, who audits {name}, is no member"),
+                );
+            }
+            if auditors.contains(name) {
+                errors.push("members.auditors", format!("{name} cannot audit itself; name others"));
+            }
+        }
+        if private.iter().any(|member| !member.auditors.is_empty()) && self.audit_percent() == 0 {
+            errors.push(
+                "members.auditors",
+                "federation.audit_percent = 0 turns all audits off; leave out one of them",
+            );
+        }
+        let Some(first) = private.first() else {
+            if self.privacy.is_on() {
+                errors.push("privacy.epsilon", "no member is private, so this protects no text; set private = true for those who \
+                     have text of their own (members.0.private=true: the first one), or leave out [privacy]");
+            }
+            return errors.into_result();
+        };
+        if !self.privacy.is_on() {
+            errors.push(
+                "members.private",
+                format!(
+                    "say how well the text of {} is protected, such as privacy.epsilon = 8",
+                    first.name
+                ),
+            );
+        }
+        // Otherwise the steps of a round would depend on when the results of others come.
+        if self.outer.fragments != 1 || self.outer.overlap_steps != 0 {
+            errors.push("members.private", format!(
+                "{} can train only where the model is exchanged as a whole at the end of a round; \
+                 leave out outer.fragments and outer.overlap_steps",
+                first.name
+            ));
+        }
+        errors.into_result()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::genesis::Genesis;
+    use crate::genesis::tests::genesis;
+
+    /// The second of three members is private, and the third one audits it.
+    fn private() -> Genesis {
+        let mut genesis = genesis();
+        genesis.privacy.epsilon = Some(8.0);
+        genesis.members[1].private = true;
+        genesis.members[1].auditors = vec!["m3".into()];
+        genesis
+    }
+
+    #[test]
+    fn auditors_are_part_of_the_identity_and_their_names_are_not() {
+        let first = private();
+        assert_eq!(first.validate(), Ok(()));
+        let keys = [1, 2].map(|index| first.members[index].key);
+        assert_eq!(first.private_members(), [(keys[0], [keys[1]].into())].into());
+        let mut renamed = first.clone();
+        renamed.members[2].name = "clinic".into();
+        renamed.members[1].auditors = vec!["clinic".into()];
+        assert_eq!(first.hash(), renamed.hash());
+        renamed.members[1].auditors.clear();
+        assert_ne!(first.hash(), renamed.hash());
+        // Federations from before these keys existed keep their identity.
+        let text = genesis().to_toml();
+        assert!(["priva", "auditors"].iter().all(|key| !text.contains(key)), "{text}");
+    }
+
+    #[test]
+    fn what_private_members_lack_is_named() {
+        type Change = fn(&mut Genesis);
+        let changes: [(&str, Change); 11] = [
+            ("privacy.update_noise: it must be", |g| g.privacy.update_noise = Some(1e300)),
+            ("set privacy.update_noise too", |g| g.privacy.update_clip = Some(1.0)),
+            ("members.private: say how well the text of m2", |g| g.privacy = Default::default()),
+            ("privacy.noise: it must be", |g| g.privacy.noise = Some(0.0)),
+            ("privacy.clip: it must be", |g| g.privacy.clip = Some(0.0)),
+            ("turns all audits off", |g| g.federation.audit_percent = Some(0)),
+            ("no member is private", |g| g.members[1].private = false),
+            ("\"m4\", who audits m2, is no member", |g| g.members[1].auditors.push("m4".into())),
+            ("m2 cannot audit itself", |g| g.members[1].auditors.push("m2".into())),
+            ("everybody audits m2", |g| g.members[1].private = false),
+            ("leave out outer.fragments", |g| g.outer.overlap_steps = 1),
+        ];
+        for (words, change) in changes {
+            let mut wrong = private();
+            change(&mut wrong);
+            let complaints = wrong.validate().unwrap_err().to_string();
+            assert!(complaints.contains(words), "no {words} in {complaints}");
+        }
+    }
+}

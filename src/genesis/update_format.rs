@@ -1,0 +1,96 @@
+//! What the updates of a federation look like, for each size that its model can have.
+
+use std::sync::Arc;
+
+use super::Genesis;
+use crate::codec;
+use crate::codec::Codec;
+use crate::codec::Codes;
+use crate::codec::Layout;
+use crate::codec::Update;
+use crate::codec::UpdateId;
+use crate::crypto::Hash;
+use crate::diloco::Fragment;
+use crate::diloco::fragments;
+use crate::model::Dims;
+use crate::validation::ValidationErrors;
+
+/// What updates look like. The size of a model is the number of its growths.
+#[derive(Debug)]
+pub struct UpdateFormat {
+    pub(crate) job: Hash,
+    pub(crate) codec: Arc<dyn Codec>,
+    /// By size.
+    sizes: Vec<(Dims, Vec<Fragment>)>,
+}
+
+impl UpdateFormat {
+    /// The format of a federation, or everything that is wrong.
+    pub fn new(genesis: &Genesis) -> Result<Self, ValidationErrors> {
+        let settings = genesis.outer_settings()?;
+        let codec = genesis.codec.codec()?;
+        let with_fragments = |dims: Dims| (dims, fragments(&dims, settings.fragments));
+        let sizes = genesis.model_sizes()?.into_iter().map(with_fragments).collect();
+        Ok(Self { job: genesis.hash(), codec: codec.into(), sizes })
+    }
+
+    /// What the updates of an exchange must say they are.
+    pub fn id(&self, exchange: u64) -> UpdateId {
+        let fragments = self.fragments();
+        let (round, fragment) = (exchange / fragments, (exchange % fragments) as u32);
+        UpdateId { job: self.job, round, fragment }
+    }
+
+    /// Number of fragments.
+    pub fn fragments(&self) -> u64 {
+        self.of(0).1.len() as u64
+    }
+
+    /// The extents of the model.
+    pub fn dims(&self, size: usize) -> &Dims {
+        &self.of(size).0
+    }
+
+    pub(crate) fn fragments_of(&self, size: usize) -> &[Fragment] {
+        &self.of(size).1
+    }
+
+    /// Number of weights, by fragment.
+    pub fn elements(&self, size: usize) -> Vec<usize> {
+        self.fragments_of(size).iter().map(|fragment| fragment.layout.elements()).collect()
+    }
+
+    /// The same for each size.
+    pub fn all_elements(&self) -> Vec<Vec<usize>> {
+        (0..self.sizes.len()).map(|size| self.elements(size)).collect()
+    }
+
+    /// The largest update for each size, in bytes.
+    pub fn max_update_bytes(&self) -> Vec<u64> {
+        let bytes = |layout: &Layout| {
+            let blocks = layout.blocks().iter();
+            blocks.map(|block| 4 + self.codec.max_bytes(block.len()) as u64).sum::<u64>()
+        };
+        let largest = |(_, parts): &(Dims, Vec<Fragment>)| {
+            HEADER_BYTES + parts.iter().map(|part| bytes(&part.layout)).max().unwrap_or(0)
+        };
+        self.sizes.iter().map(largest).collect()
+    }
+
+    /// Whether these bytes are an update for the exchange, in which the model has this `size`. All of them are decoded.
+    pub fn check(&self, exchange: u64, size: usize, bytes: &[u8]) -> Result<(), codec::Error> {
+        let parts = self.fragments_of(size);
+        let layout = &parts[(exchange % parts.len() as u64) as usize].layout;
+        let update = Update::parse(bytes, self.codec.as_ref(), layout, &self.id(exchange))?;
+        let mut codes = Codes::default();
+        (0..layout.blocks().len()).try_for_each(|block| update.block(block, &mut codes))
+    }
+
+    /// The last one if there are not so many.
+    fn of(&self, size: usize) -> &(Dims, Vec<Fragment>) {
+        &self.sizes[size.min(self.sizes.len() - 1)]
+    }
+}
+
+/// More than any header of an update.
+const HEADER_BYTES: u64 = 256;

@@ -1,0 +1,254 @@
+//! What is wrong with a genesis file.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use super::Genesis;
+use super::NO_KEY;
+use crate::aggregate::MAX_PEERS;
+use crate::aggregate::Mix;
+use crate::aggregate::Rule;
+use crate::crypto::Hash;
+use crate::genesis::is_plain_name;
+use crate::protocol::ATOMS_PER_NEURO;
+use crate::protocol::Amount;
+use crate::protocol::Economy;
+use crate::protocol::MAX_STAKE;
+use crate::protocol::WEIGHT_ONE;
+use crate::validation::ValidationErrors;
+
+impl Genesis {
+    /// Checks the whole genesis file.
+    pub fn validate(&self) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
+        errors.merge(self.plan(Hash([0; 32])));
+        errors.merge(self.outer_settings());
+        let (steps, inner) = (self.train.steps, self.outer.inner_steps);
+        if inner > 0 && !steps.is_multiple_of(inner) {
+            let whole = steps.next_multiple_of(inner);
+            errors.push("train.steps", format!(
+                "{steps} steps are no whole number of rounds of {inner} (outer.inner_steps); take {whole}"
+            ));
+        }
+        errors.merge(self.validate_growth());
+        errors.merge(self.validate_privacy());
+        if self.audit_percent() > 0 && self.outer.fragments > 1 {
+            errors.push(
+                "federation.audit_percent",
+                "audits are not possible yet where the model is exchanged in fragments; \
+                 take 0, or outer.fragments = 1",
+            );
+        }
+        if self.audit_percent() > 0 && self.federation.kept_exchanges < LEAST_KEPT {
+            errors.push(
+                "federation.kept_exchanges",
+                format!(
+                    "{} is below {LEAST_KEPT}, so nobody could end an audit; take more, or \
+                 federation.audit_percent = 0",
+                    self.federation.kept_exchanges
+                ),
+            );
+        }
+        if let Some(reason) = self.excessive_pay() {
+            errors.push("economy.round_pay", reason);
+        }
+        errors.merge(self.aggregate.validate());
+        if self.members.is_empty() {
+            errors.push("members", "a federation needs at least one [[members]] table");
+        } else if let Some(reason) = self.stake_overflow() {
+            errors.push("members.stake", reason);
+        } else if let Err(error) =
+            self.rules(Hash([0; 32]), &vec![0; 1 + self.max_growths()]).check()
+        {
+            errors.push("federation", error);
+        } else {
+            errors.merge(self.validate_aggregation());
+        }
+        let most = self.federation.max_members;
+        if most as usize > MAX_PEERS {
+            errors.push(
+                "federation.max_members",
+                format!("{most} is above {MAX_PEERS}, the most updates that are aggregated"),
+            );
+        }
+        let name = &self.federation.name;
+        if !is_plain_name(name) {
+            errors.push(
+                "federation.name",
+                format!("{name:?} must have 1 to 64 letters, digits, `-`, `_`, `.`"),
+            );
+        }
+        let mut seen = BTreeSet::new();
+        for member in &self.members {
+            for text in member.addresses.iter().chain([&member.name]) {
+                if !seen.insert(text) {
+                    errors
+                        .push("members", format!("two of them have {text:?}; each needs its own"));
+                }
+            }
+            if member.key == NO_KEY {
+                errors.push(
+                    "members.key",
+                    format!(
+                        "{} has none; `neuroshard node key` on its machine prints it",
+                        member.name
+                    ),
+                );
+            }
+            let is_wrong = |address: &&String| {
+                address.parse::<SocketAddr>().map_or(true, |address| address.ip().is_unspecified())
+            };
+            for address in member.addresses.iter().filter(is_wrong) {
+                errors.push(
+                    "members.addresses",
+                    format!(
+                        "{address:?} of {} is no `address:port` that others can reach",
+                        member.name
+                    ),
+                );
+            }
+        }
+        errors.into_result()
+    }
+
+    /// Whether all stakes together are too large to count with.
+    fn stake_overflow(&self) -> Option<String> {
+        let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
+        let most = (MAX_STAKE - 1) / ATOMS_PER_NEURO;
+        (all > u128::from(most))
+            .then(|| format!("all members have {all} NEURO together; at most {most} are possible"))
+    }
+
+    /// Whether a member would get less than the file says, so that lies do not pay.
+    fn excessive_pay(&self) -> Option<String> {
+        let (pay, percent) = (self.economy.round_pay, self.audit_percent());
+        let stake =
+            self.members.iter().map(|member| member.stake).filter(|stake| *stake > 0).min()?;
+        let most = Economy::most_pay(stake.saturating_mul(ATOMS_PER_NEURO), percent);
+        (percent > 0 && pay.0 > most).then(|| {
+            format!(
+                "with a stake of {stake} NEURO and {percent}% audits, a round pays {} at most; take \
+                 less, or larger stakes (members.stake)",
+                Amount(most)
+            )
+        })
+    }
+
+    /// Why the aggregation rule cannot work with the updates of all members, or would be of no use. An
+    /// update weighs what the stake of its member says.
+    fn validate_aggregation(&self) -> Result<(), ValidationErrors> {
+        let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
+        let weight = |stake: u64| (u128::from(stake) * u128::from(WEIGHT_ONE) / all).max(1) as u64;
+        let stakes = self.members.iter().map(|member| member.stake).filter(|stake| *stake > 0);
+        let weights: Vec<u64> = stakes.map(weight).collect();
+        let (rule, mix, faulty) = (self.aggregate.rule, self.aggregate.mix, self.aggregate.faulty);
+        let trusts_all = faulty == Some(0) || (rule, mix) == (Rule::Mean, Mix::None);
+        let are_equal = weights.iter().all(|weight| *weight == weights[0]);
+        let Some(largest) = self.members.iter().max_by_key(|member| member.stake) else {
+            return Ok(());
+        };
+        // Robust rules follow the majority, and this member alone is one.
+        if !trusts_all && !are_equal && u128::from(largest.stake) * 2 >= all {
+            return Err(ValidationErrors::single(
+                "members.stake",
+                format!(
+                    "{} has {}% of the stake, so nobody can outvote it, and the updates \
+                 of the others hardly count; give it less than half, or set aggregate.faulty = 0 if \
+                 all members trust each other",
+                    largest.name,
+                    u128::from(largest.stake) * 100 / all
+                ),
+            ));
+        }
+        let checked = self.aggregate.check_weights(&weights);
+        checked.map_err(|error| ValidationErrors::single("aggregate.rule", error))
+    }
+}
+
+/// Rounds that an audit may take, with all that comes before and after.
+const LEAST_KEPT: u64 = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::aggregate;
+    use crate::crypto::PeerId;
+    use crate::genesis::GenesisMember;
+    use crate::genesis::tests::genesis;
+
+    #[test]
+    fn pay_that_would_make_lies_worthwhile_is_named() {
+        let mut genesis = genesis();
+        genesis.economy.round_pay = Amount(ATOMS_PER_NEURO / 100);
+        assert_eq!(genesis.validate(), Ok(()));
+        genesis.economy.round_pay.0 += 1;
+        let complaints = genesis.validate().unwrap_err().to_string();
+        assert!(complaints.contains("a round pays 0.01 at most"), "{complaints}");
+        genesis.members.iter_mut().for_each(|member| member.stake = 2);
+        assert_eq!(genesis.validate(), Ok(()));
+    }
+
+    #[test]
+    fn every_complaint_comes_at_once() {
+        assert_eq!(genesis().validate(), Ok(()));
+        let mut wrong = genesis();
+        wrong.members[0].key = NO_KEY;
+        wrong.members[1].addresses = vec!["example.org".into()];
+        wrong.federation.name = String::new();
+        wrong.outer.inner_steps = 0;
+        wrong.federation.max_members = 257;
+        let complaints = wrong.validate().unwrap_err().to_string();
+        for words in [
+            "members.key: m1",
+            "\"example.org\" of m2",
+            "federation.name",
+            "inner_steps",
+            "max_members: 257",
+        ] {
+            assert!(complaints.contains(words), "no {words} in\n{complaints}");
+        }
+    }
+
+    #[test]
+    fn rules_that_cannot_outvote_anybody_are_refused() {
+        let complaints = |stakes: &[u64], aggregate: &aggregate::Config| {
+            let member = |(stake, index): (&u64, u64)| GenesisMember {
+                name: format!("m{index}"),
+                key: PeerId::from_index(index),
+                stake: *stake,
+                ..GenesisMember::default()
+            };
+            let members = stakes.iter().zip(1..).map(member).collect();
+            Genesis { members, aggregate: aggregate.clone(), ..genesis() }
+                .validate()
+                .err()
+                .unwrap_or_default()
+                .to_string()
+        };
+        let faulty = |faulty| aggregate::Config { faulty, ..aggregate::Config::default() };
+        let krum = aggregate::Config { rule: Rule::Krum, ..faulty(None) };
+        for (stakes, aggregate) in [
+            (&[1][..], faulty(None)),
+            (&[1, 1], faulty(None)),
+            (&[2, 1], faulty(Some(0))),
+            (&[2, 1], aggregate::Config::plain_mean()),
+            (&[1, 1, 1, 0], faulty(Some(1))),
+            (&[40, 20, 20, 20], faulty(None)),
+            (&[1 << 30, 1 << 29, (1 << 29) + 1, 1 << 29], faulty(None)),
+            (&[1; 5], krum.clone()),
+        ] {
+            assert_eq!(complaints(stakes, &aggregate), "", "{stakes:?} {aggregate:?}");
+        }
+        for (stakes, aggregate, words) in [
+            (&[2, 1][..], faulty(None), "members.stake: m1 has 66% of the stake"),
+            (&[1, 1, 4, 2], faulty(None), "members.stake: m3 has 50% of the stake"),
+            (&[1, 1], faulty(Some(1)), "there are 2: set aggregate.faulty to 0; or"),
+            (&[1, 1, 1, 0], faulty(Some(2)), "there are 3: set aggregate.faulty to 1 or less"),
+            (&[40, 20, 20, 20], faulty(Some(2)), "leave aggregate.faulty out"),
+            (&[1; 4], krum, "use geometric_median"),
+        ] {
+            let found = complaints(stakes, &aggregate);
+            assert!(found.contains(words), "no {words} in {found}");
+        }
+    }
+}

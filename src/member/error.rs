@@ -1,0 +1,31 @@
+//! Trainer errors.
+
+use std::path::PathBuf;
+
+use crate::files;
+
+/// Why a member's trainer stops.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The trainer of a private member was given another text than before, or one that audits it.
+    #[error(
+        "{}: it belongs to another text or another secret; a private member goes on with the same ones, because nobody \
+         would count what several reveal together, and its auditors need copies of them",
+        .path.display()
+    )]
+    OtherPrivateText {
+        /// The file that says so.
+        path: PathBuf,
+    },
+    /// A file that the trainer needs is damaged.
+    #[error("{} is damaged: {what}", .path.display())]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong.
+        what: &'static str,
+    },
+    /// A file cannot be read or written.
+    #[error(transparent)]
+    Files(#[from] files::Error),
+}

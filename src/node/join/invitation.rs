@@ -1,0 +1,219 @@
+//! Invitations: a text that a member sends to somebody who wants to join, and what the member
+//! remembers about it.
+//!
+//! The text says where the federation is, and what to believe: the identity of the federation, and
+//! who its validators were. It is valid for one node and for some hours. Whoever has the text can use
+//! it, so it should travel like a password.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::path::PathBuf;
+
+use borsh::BorshDeserialize;
+use borsh::BorshSerialize;
+use data_encoding::BASE32_NOPAD;
+
+use crate::crypto::Domain;
+use crate::crypto::Hash;
+use crate::crypto::PeerId;
+use crate::crypto::PeerSignature;
+use crate::crypto::SigningKey;
+use crate::crypto::random_bytes;
+use crate::files;
+use crate::node::Error;
+use crate::node::address_book::MAX_SOCKETS;
+use crate::protocol::Member;
+
+/// What the text of an invitation says.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Invitation {
+    /// Hash of the genesis file.
+    pub federation: Hash,
+    /// Its number, which nobody can guess.
+    pub id: Hash,
+    /// When it expires, in seconds since 1970 by the clock of the member.
+    pub expires: u64,
+    /// Hash of the validators that the invitation names.
+    pub validators: Hash,
+    /// Where the inviting member can be reached.
+    pub sockets: Vec<SocketAddr>,
+}
+
+#[derive(BorshSerialize, BorshDeserialize)]
+struct SignedInvitation {
+    invitation: Invitation,
+    signature: PeerSignature,
+}
+
+/// A text is no invitation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvitationError {
+    /// It has another form.
+    #[error(
+        "this is no invitation: it must begin with `{PREFIX}`; `neuroshard node invite` prints one"
+    )]
+    Other,
+    /// Some characters are missing or wrong.
+    #[error("the invitation is damaged or was changed; copy all of it, or ask for a new one")]
+    Damaged,
+}
+
+impl Invitation {
+    /// The text, signed by the inviting member.
+    pub fn to_text(&self, key: &SigningKey) -> String {
+        let signature = PeerSignature::new(key, Domain::Invitation, &encode(self));
+        let signed = encode(&SignedInvitation { invitation: self.clone(), signature });
+        format!("{PREFIX}{}", BASE32_NOPAD.encode(&signed).to_lowercase())
+    }
+
+    /// Reads a text, which may have spaces and line breaks. Returns also who invites.
+    pub fn from_text(text: &str) -> Result<(Self, PeerId), InvitationError> {
+        let text: String = text.chars().filter(|c| !c.is_whitespace()).take(MAX_CHARS).collect();
+        let digits = text.strip_prefix(PREFIX).ok_or(InvitationError::Other)?.to_uppercase();
+        let bytes = BASE32_NOPAD.decode(digits.as_bytes());
+        let signed =
+            SignedInvitation::try_from_slice(&bytes.map_err(|_| InvitationError::Damaged)?);
+        let SignedInvitation { invitation, signature } =
+            signed.map_err(|_| InvitationError::Damaged)?;
+        let is_valid = invitation.sockets.len() <= MAX_SOCKETS
+            && signature.verify(Domain::Invitation, &encode(&invitation));
+        if is_valid { Ok((invitation, signature.signer)) } else { Err(InvitationError::Damaged) }
+    }
+}
+
+/// The hash of a list of validators.
+pub fn hash_validators(validators: &[Member]) -> Hash {
+    Hash::digest(Domain::Validators, &encode(&validators))
+}
+
+/// What a member remembers about an invitation.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub(crate) struct InvitationRecord {
+    pub expires: u64,
+    pub validators: Vec<Member>,
+    /// Who has used it.
+    pub used_by: Option<PeerId>,
+}
+
+/// The invitations of a member: a file for each in the folder of its node.
+#[derive(Clone, Debug)]
+pub(crate) struct Invitations {
+    dir: PathBuf,
+}
+
+impl Invitations {
+    /// Those of the node in `folder`.
+    pub fn open(folder: &Path) -> Result<Self, Error> {
+        let dir = folder.join("invitations");
+        fs::create_dir_all(&dir).map_err(files::Error::new("create", &dir))?;
+        Ok(Self { dir })
+    }
+
+    /// Makes a new one, which can be used until `expires`. Returns its number.
+    pub fn create(&self, expires: u64, validators: Vec<Member>) -> Result<Hash, Error> {
+        let id = Hash(random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?);
+        self.write(id, &InvitationRecord { expires, validators, used_by: None })?;
+        Ok(id)
+    }
+
+    /// An invitation. `None` if there is none with this number.
+    pub fn find(&self, id: Hash) -> Result<Option<InvitationRecord>, Error> {
+        Ok(files::read(&self.path(id))?.and_then(|bytes| borsh::from_slice(&bytes).ok()))
+    }
+
+    /// Replaces what is known about an invitation.
+    pub fn write(&self, id: Hash, record: &InvitationRecord) -> Result<(), Error> {
+        Ok(files::replace_private(&self.path(id), &encode(record))?)
+    }
+
+    /// Who has used an invitation that is still valid. Removes those that have expired.
+    ///
+    /// An invitation expires when its user `has_joined`. Otherwise a member that leaves would be invited again.
+    pub fn users(
+        &self,
+        now: u64,
+        has_joined: impl Fn(&PeerId) -> bool,
+    ) -> Result<Vec<PeerId>, Error> {
+        let mut users = Vec::new();
+        for name in files::list_names(&self.dir)? {
+            let Ok(id) = name.parse::<Hash>() else { continue };
+            let record = self.find(id)?;
+            if record.as_ref().is_none_or(|record| record.expires + KEPT_SECONDS < now) {
+                // If it stays, it is found again.
+                _ = fs::remove_file(self.path(id));
+            } else if let Some(record) = record.filter(|record| record.expires > now) {
+                match record.used_by.as_ref().is_some_and(&has_joined) {
+                    true => self.write(id, &InvitationRecord { expires: now, ..record })?,
+                    false => users.extend(record.used_by),
+                }
+            }
+        }
+        Ok(users)
+    }
+
+    fn path(&self, id: Hash) -> PathBuf {
+        self.dir.join(id.to_string())
+    }
+}
+
+fn encode(value: &impl BorshSerialize) -> Vec<u8> {
+    // Writing to memory cannot fail for these types.
+    borsh::to_vec(value).unwrap_or_default()
+}
+
+/// The first characters of every invitation. The number is the version.
+const PREFIX: &str = "neuroshard1";
+/// More than any invitation.
+const MAX_CHARS: usize = 2048;
+/// How long a member remembers an invitation that has expired, to say so.
+const KEPT_SECONDS: u64 = 30 * 24 * 3600;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_change_of_the_text_is_noticed() {
+        let key = SigningKey::from_secret(&[3; 32]);
+        let invitation = Invitation {
+            federation: Hash([1; 32]),
+            id: Hash([2; 32]),
+            expires: 1 << 40,
+            validators: hash_validators(&[]),
+            sockets: vec!["10.0.0.1:4919".parse().unwrap(), "[::1]:1".parse().unwrap()],
+        };
+        let text = invitation.to_text(&key);
+        let wrapped = format!(" {}\n{} ", &text[..80], &text[80..]);
+        assert_eq!(Invitation::from_text(&wrapped), Ok((invitation, key.public_key())));
+        for at in PREFIX.len()..text.len() {
+            let mut changed = text.clone().into_bytes();
+            changed[at] = if changed[at] == b'a' { b'b' } else { b'a' };
+            let changed = String::from_utf8(changed).unwrap();
+            assert_eq!(Invitation::from_text(&changed), Err(InvitationError::Damaged), "{at}");
+            assert_eq!(Invitation::from_text(&text[..at]), Err(InvitationError::Damaged));
+        }
+        assert_eq!(Invitation::from_text("hello"), Err(InvitationError::Other));
+    }
+
+    #[test]
+    fn expired_invitations_are_forgotten_later() {
+        let dir = tempfile::tempdir().unwrap();
+        let invitations = Invitations::open(dir.path()).unwrap();
+        let id = invitations.create(100, Vec::new()).unwrap();
+        assert_eq!(invitations.users(50, |_| false).unwrap(), []);
+        let user = PeerId::from_index(1);
+        let record = invitations.find(id).unwrap().unwrap();
+        invitations.write(id, &InvitationRecord { used_by: Some(user), ..record }).unwrap();
+        assert_eq!(
+            (invitations.users(99, |_| false).unwrap(), invitations.users(100, |_| false).unwrap()),
+            (vec![user], vec![])
+        );
+        // It joins, and leaves.
+        assert_eq!(invitations.users(60, |_| true).unwrap(), []);
+        assert_eq!(invitations.users(61, |_| false).unwrap(), []);
+        assert!(invitations.find(id).unwrap().is_some());
+        invitations.users(101 + KEPT_SECONDS, |_| false).unwrap();
+        assert_eq!(invitations.find(id).unwrap(), None);
+    }
+}

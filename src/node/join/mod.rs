@@ -1,0 +1,263 @@
+//! Joining a running federation, with an invitation or, if the federation is open, with its genesis file.
+//!
+//! The newcomer asks a member what the federation is, and then to be admitted. It believes nothing that the
+//! invitation or the genesis file does not name. When it is a member, it fetches the ledger, and
+//! then its node starts as any other and fetches the weights.
+
+pub(super) mod admission;
+pub(super) mod invitation;
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::Duration;
+
+use borsh::BorshDeserialize;
+use tokio::runtime::Runtime;
+
+use super::Error;
+use super::address_book::AddressBook;
+use super::address_book::Contact;
+use super::address_book::MAX_SOCKETS;
+use super::address_book::SignedContact;
+use super::request::NodeRequest;
+use super::runtime::BLOBS;
+use super::runtime::CONTACTS;
+use super::runtime::database;
+use super::runtime::fetch_ledger;
+use super::runtime::new_runtime;
+use super::status::unix_time;
+use super::store::Store;
+use crate::crypto::Hash;
+use crate::crypto::PeerId;
+use crate::crypto::SigningKey;
+use crate::genesis::Genesis;
+use crate::genesis::GenesisMember;
+use crate::p2p;
+use crate::p2p::BlobStore;
+use crate::p2p::Network;
+use crate::p2p::PeerAddress;
+use crate::p2p::RequestError;
+use crate::p2p::StartError;
+use crate::protocol::Ledger;
+use crate::protocol::Payload;
+use crate::protocol::Rules;
+use crate::protocol::Transaction;
+use admission::AdmissionProgress;
+use admission::AdmissionRefusal;
+use admission::Welcome;
+use invitation::Invitation;
+use invitation::hash_validators;
+
+/// What a newcomer knows of a federation before it joins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entrance {
+    /// Hash of the genesis file.
+    pub federation: Hash,
+    invitation: Option<Invitation>,
+    /// Whom it asks, one after the other until somebody answers.
+    members: Vec<PeerAddress>,
+}
+
+impl Entrance {
+    /// With an invitation of this member.
+    pub fn invited(invitation: Invitation, inviting: PeerId) -> Self {
+        let members = vec![PeerAddress { peer: inviting, sockets: invitation.sockets.clone() }];
+        Self { federation: invitation.federation, invitation: Some(invitation), members }
+    }
+
+    /// Without an invitation: the genesis file says where the first members are.
+    pub fn open(genesis: &Genesis) -> Self {
+        let parse = |text: &String| text.parse().ok();
+        let address = |member: &GenesisMember| PeerAddress {
+            peer: member.key,
+            sockets: member.addresses.iter().filter_map(parse).collect(),
+        };
+        let members = genesis.members.iter().map(address).filter(|m| !m.sockets.is_empty());
+        Self { federation: genesis.hash(), invitation: None, members: members.collect() }
+    }
+}
+
+/// A node that is no member yet, and its connection to one that is. Its port is open until it is dropped.
+#[derive(Debug)]
+pub struct Newcomer {
+    folder: PathBuf,
+    key: Arc<SigningKey>,
+    entrance: Entrance,
+    /// Which of the known members has answered last.
+    asked: Cell<usize>,
+    network: Network,
+    runtime: Runtime,
+}
+
+/// Somebody could not join.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinError {
+    /// The port cannot be opened.
+    #[error(transparent)]
+    Network(#[from] StartError),
+    /// No known member answers.
+    #[error(
+        "no member answers at {}: {source}; ask one whether its node runs, and whether its UDP port is open",
+        list(.sockets)
+    )]
+    Unreachable {
+        /// Its addresses.
+        sockets: Vec<SocketAddr>,
+        /// Why.
+        source: RequestError,
+    },
+    /// Nobody can be asked.
+    #[error(
+        "the genesis file has no address of a member; ask one for its `address:port`, and add it there"
+    )]
+    NoAddress,
+    /// The member refuses.
+    #[error(transparent)]
+    Refused(#[from] AdmissionRefusal),
+    /// The answer has something else than the invitation names.
+    #[error("a member has sent {0}; ask for a new invitation, and who runs that node")]
+    Other(&'static str),
+    /// No member has sent a ledger that can be believed.
+    #[error(
+        "this node is a member now, but no other one has sent it a ledger with a valid proof; start it \
+         again with the same command, and if that does not help, ask for a new invitation"
+    )]
+    NoLedger,
+    /// A file cannot be written.
+    #[error(transparent)]
+    Node(#[from] Error),
+}
+
+fn list(sockets: &[SocketAddr]) -> String {
+    sockets.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or ")
+}
+
+impl Newcomer {
+    /// Opens the port.
+    pub fn start(
+        folder: &Path,
+        key: Arc<SigningKey>,
+        entrance: Entrance,
+        listen: SocketAddr,
+    ) -> Result<Self, JoinError> {
+        let blobs = Arc::new(BlobStore::open(&folder.join(BLOBS)).map_err(Error::from)?);
+        let config = p2p::Config::new(entrance.federation, listen);
+        let runtime = new_runtime()?;
+        let (network, _) = runtime.block_on(Network::start(config, &key, blobs))?;
+        let (folder, asked) = (folder.to_owned(), Cell::new(0));
+        Ok(Self { folder, key, entrance, asked, network, runtime })
+    }
+
+    /// Asks what the federation is. Whoever reads the genesis file must compare its hash with the
+    /// invitation.
+    pub fn ask_for_welcome(&self) -> Result<Welcome, JoinError> {
+        let invitation = self.entrance.invitation.as_ref();
+        let request = NodeRequest::Welcome { invitation: invitation.map(|known| known.id) };
+        let welcome: Welcome = self.ask(&request)?;
+        match invitation {
+            // Whoever has the genesis file takes the first members from there.
+            None => Ok(welcome),
+            Some(known) if hash_validators(&welcome.validators) == known.validators => Ok(welcome),
+            Some(_) => Err(JoinError::Other("other validators than the invitation names")),
+        }
+    }
+
+    /// Asks to be admitted under this name. Returns how far that is. `next_block`: what the last answer has said.
+    pub fn ask_for_admission(
+        &self,
+        name: &str,
+        next_block: u64,
+    ) -> Result<AdmissionProgress, JoinError> {
+        let (name, mut sockets) = (name.to_owned(), self.network.address().sockets);
+        sockets.truncate(MAX_SOCKETS);
+        let contact = Contact { name, sockets, version: unix_time() };
+        let federation = self.entrance.federation;
+        let contact = SignedContact::new(&self.key, federation, contact);
+        self.ask(&match &self.entrance.invitation {
+            Some(known) => NodeRequest::Join { invitation: known.id, contact },
+            None => {
+                let payload = Payload::Join { height: next_block };
+                let join = Box::new(Transaction::new(&self.key, federation, payload));
+                NodeRequest::JoinOpenly { join, contact }
+            }
+        })
+    }
+
+    /// Fetches the ledger from the members, and stores it for the node. Then the node can start.
+    pub fn fetch_ledger(
+        &self,
+        genesis: &Genesis,
+        rules: &Rules,
+        welcome: &Welcome,
+    ) -> Result<Ledger, JoinError> {
+        let (mut store, restored) = Store::load(&database(&self.folder), Ledger::new(rules))?;
+        let known = restored.ledger;
+        if known.members().contains_key(&self.key.public_key()) {
+            return Ok(known);
+        }
+        let mut book = AddressBook::open(self.folder.join(CONTACTS), genesis)?;
+        book.merge(welcome.contacts.clone(), |_| true)?;
+        let first = self.entrance.members.get(self.asked.get());
+        let is_first = |id: PeerId| first.is_some_and(|first| first.peer == id);
+        let others = welcome.validators.iter().filter(|member| !is_first(member.id));
+        let others = others.map(|member| book.address(member.id));
+        let members: Vec<_> = first.cloned().into_iter().chain(others).collect();
+        for _ in 0..MAX_LEDGER_TRIES {
+            let fetched = fetch_ledger(&self.network, &members, rules, &welcome.validators);
+            match self.runtime.block_on(fetched) {
+                Some(ledger) if ledger.members().contains_key(&self.key.public_key()) => {
+                    store.adopt(&ledger)?;
+                    return Ok(ledger);
+                }
+                // A member may be a block behind.
+                _ => sleep(PAUSE),
+            }
+        }
+        Err(JoinError::NoLedger)
+    }
+
+    fn ask<T: BorshDeserialize>(&self, request: &NodeRequest) -> Result<T, JoinError> {
+        let (members, mut tries) = (&self.entrance.members, 0);
+        let answer = loop {
+            let Some(member) = members.get(self.asked.get()) else {
+                return Err(JoinError::NoAddress);
+            };
+            let request = request.encode();
+            let answer = self.network.ask(member, &request, MAX_ANSWER_BYTES);
+            match self.runtime.block_on(answer) {
+                Ok(answer) => break answer,
+                Err(source) if tries >= MAX_TRIES.max(members.len()) => {
+                    let sockets = members.iter().flat_map(|m| m.sockets.clone()).collect();
+                    return Err(JoinError::Unreachable { sockets, source });
+                }
+                Err(_) => tries += 1,
+            }
+            self.asked.set((self.asked.get() + 1) % members.len());
+            sleep(PAUSE);
+        };
+        let answer: Result<T, AdmissionRefusal> = borsh::from_slice(&answer)
+            .map_err(|_| JoinError::Other("an answer that this program cannot read"))?;
+        Ok(answer?)
+    }
+}
+
+impl Drop for Newcomer {
+    /// Closes the port, so that the node can open it.
+    fn drop(&mut self) {
+        // The others notice also without a goodbye.
+        _ = self.runtime.block_on(self.network.shutdown());
+    }
+}
+
+/// Between two attempts.
+const PAUSE: Duration = Duration::from_secs(1);
+/// How often a question is repeated.
+const MAX_TRIES: usize = 5;
+/// How often all members are asked for the ledger.
+const MAX_LEDGER_TRIES: u32 = 30;
+/// A genesis file and the contacts of all members.
+const MAX_ANSWER_BYTES: usize = 2 << 20;

@@ -1,0 +1,406 @@
+//! Follows the ledger with the outer model: computes what an exchange comes to, and keeps it when the
+//! members have agreed.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::OuterStep;
+use crate::crypto::Hash;
+use crate::crypto::PeerId;
+use crate::diloco::OuterStepStats;
+use crate::diloco::Received;
+use crate::error_chain::one_line;
+use crate::files;
+use crate::node::Error;
+use crate::node::OuterModel;
+use crate::node::OuterSnapshot;
+use crate::p2p::BlobStore;
+use crate::protocol::CountedUpdate;
+use crate::protocol::ExchangePhase;
+use crate::protocol::ExchangeRecord;
+use crate::protocol::Ledger;
+use crate::protocol::PassReason;
+use crate::spool::ExchangeResult;
+use crate::spool::Spool;
+use crate::spool::UpdateFate;
+
+/// The outer model before the first exchange that is not done here.
+#[derive(Debug)]
+pub(crate) struct Follower {
+    id: PeerId,
+    model: OuterModel,
+    /// Hash of the model, which takes long to compute.
+    hash: Hash,
+    next: u64,
+    /// The model after `next`, from these updates.
+    candidate: Option<Candidate>,
+    blobs: Arc<BlobStore>,
+    spool: Spool,
+    /// Where the model is saved.
+    path: PathBuf,
+    /// Whether the model is known to be what the members agreed on. A saved one may come from another
+    /// member.
+    is_agreed: bool,
+    /// Blobs that the ledger knew once. An update that is new is not one of them yet.
+    known: BTreeSet<Hash>,
+    /// Saved states for other members, the newest last.
+    snapshots: Vec<OuterSnapshot>,
+    /// The exchange at which this node last computed another state than the others.
+    diverged: Option<u64>,
+}
+
+#[derive(Debug)]
+struct Candidate {
+    counted: Vec<CountedUpdate>,
+    model: OuterModel,
+    step: OuterStep,
+    hash: Hash,
+}
+
+/// What a [`Follower`] has done.
+#[derive(Clone, Debug)]
+pub enum Followed {
+    /// The outer state after an exchange has this hash, as this node computes it.
+    Computed {
+        /// The exchange.
+        exchange: u64,
+        /// The hash.
+        hash: Hash,
+    },
+    /// An exchange is done, and its result is in the spool.
+    Done(DoneExchange),
+    /// Updates that count are missing here.
+    Missing {
+        /// The exchange.
+        exchange: u64,
+        /// The updates.
+        updates: Vec<CountedUpdate>,
+    },
+    /// This node cannot go on by itself. It needs the outer state of other members.
+    Behind,
+    /// The node goes on from a state that another member has sent.
+    Adopted {
+        /// The next exchange.
+        exchange: u64,
+    },
+    /// The members have not agreed on this state, which another member has sent.
+    Wrong {
+        /// The state.
+        snapshot: OuterSnapshot,
+    },
+}
+
+/// What an exchange did to the outer state.
+#[derive(Clone, Debug)]
+pub struct DoneExchange {
+    /// The exchange.
+    pub exchange: u64,
+    /// What the outer step did.
+    pub moved: OuterStepStats,
+    /// Hash of the outer state after it.
+    pub hash: Hash,
+    /// Updates that were not valid for the rule, and why.
+    pub rejected: Vec<(PeerId, String)>,
+    /// Why there was no outer step.
+    pub skipped: Option<String>,
+    /// Weights of the model from then on, if it has grown.
+    pub grown_to: Option<u64>,
+}
+
+impl Follower {
+    /// Continues with the saved model, or begins with `model`.
+    pub fn new(
+        id: PeerId,
+        mut model: OuterModel,
+        blobs: Arc<BlobStore>,
+        spool: Spool,
+        path: PathBuf,
+    ) -> Result<Self, Error> {
+        let known = blobs.list().into_iter().map(|(hash, _)| hash).collect();
+        let (mut next, mut snapshots) = (0, Vec::new());
+        match files::open(&path)?.map(|file| model.restore(file)) {
+            None => {}
+            Some(Ok(exchange)) => {
+                // If all members have stopped, these are the only saved states.
+                let (blob, size_bytes) = blobs.add_file(&path)?;
+                snapshots.push(OuterSnapshot { exchange, blob, size_bytes });
+                next = exchange;
+            }
+            Some(Err(why)) => {
+                let (path, why) = (path.display(), one_line(&why));
+                tracing::warn!("{path}: {why}; the node fetches it from other members");
+            }
+        }
+        let (candidate, diverged, is_agreed) = (None, None, next == 0);
+        let follower = Self {
+            id,
+            hash: model.hash(),
+            model,
+            next,
+            candidate,
+            blobs,
+            spool,
+            path,
+            is_agreed,
+            known,
+            snapshots,
+            diverged,
+        };
+        follower.repair_results()?;
+        Ok(follower)
+    }
+
+    /// Writes the last result of each fragment, if it is missing or damaged. Then the trainer goes on
+    /// from there.
+    fn repair_results(&self) -> Result<(), Error> {
+        let fragments = self.model.fragments() as u64;
+        for exchange in self.next.saturating_sub(fragments)..self.next {
+            let outer = self.model.outer(exchange).clone();
+            if self.spool.read_result(exchange, outer.weights().len())?.is_none() {
+                let moved = OuterStepStats::NONE;
+                let result = ExchangeResult { outer, moved, fate: UpdateFate::Unknown };
+                self.spool.write_result(exchange, &result)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Goes on from a fetched state, if the members have agreed on it.
+    pub fn adopt(&mut self, snapshot: OuterSnapshot, ledger: &Ledger) -> Result<Followed, Error> {
+        let bytes = self.blobs.read(snapshot.blob)?.unwrap_or_default();
+        let mut model = self.model.clone();
+        let Some(agreed) = ledger.outer_state_before(snapshot.exchange) else {
+            // It took so long that the ledger has forgotten the exchange.
+            self.blobs.remove(snapshot.blob)?;
+            return Ok(Followed::Behind);
+        };
+        if model.restore_agreed(&bytes, snapshot.exchange, Some(agreed)).is_err() {
+            self.blobs.remove(snapshot.blob)?;
+            return Ok(Followed::Wrong { snapshot });
+        }
+        self.spool.write_growths(&growths_before(ledger, snapshot.exchange))?;
+        files::replace(&self.path, &bytes)?;
+        (self.model, self.hash) = (model, agreed);
+        (self.next, self.is_agreed) = (snapshot.exchange, true);
+        self.candidate = None;
+        self.keep_snapshot(snapshot)?;
+        // What earlier attempts have left. An update among them is fetched again.
+        for partial in self.blobs.list_partial()? {
+            self.blobs.remove(partial)?;
+        }
+        self.repair_results()?;
+        Ok(Followed::Adopted { exchange: snapshot.exchange })
+    }
+
+    /// Keeps a saved state for other members, and removes old ones.
+    fn keep_snapshot(&mut self, snapshot: OuterSnapshot) -> Result<(), Error> {
+        self.snapshots.retain(|old| old.blob != snapshot.blob);
+        self.snapshots.push(snapshot);
+        while self.snapshots.len() > KEPT_SNAPSHOTS {
+            self.blobs.remove(self.snapshots.remove(0).blob)?;
+        }
+        Ok(())
+    }
+
+    /// Saved states that other members can fetch.
+    pub fn snapshots(&self) -> &[OuterSnapshot] {
+        &self.snapshots
+    }
+
+    /// Whether the model is what the members agreed on. `None` if the ledger cannot tell yet.
+    fn is_agreed(&self, ledger: &Ledger) -> Option<bool> {
+        if self.is_agreed {
+            return Some(true);
+        }
+        match ledger.outer_state_before(self.next) {
+            Some(agreed) => Some(agreed == self.hash),
+            None => (self.next <= ledger.first_pending()).then_some(false),
+        }
+    }
+
+    /// The first exchange that is not done here.
+    pub fn next(&self) -> u64 {
+        self.next
+    }
+
+    /// The model before that exchange.
+    pub fn model(&self) -> &OuterModel {
+        &self.model
+    }
+
+    /// Hash of that model.
+    pub fn hash(&self) -> Hash {
+        self.hash
+    }
+
+    /// Whether the ledger makes something possible.
+    pub fn has_work(&self, ledger: &Ledger) -> bool {
+        let Some(record) = ledger.exchanges().get(&self.next) else {
+            return self.next < ledger.first_pending();
+        };
+        match record.phase {
+            ExchangePhase::Open | ExchangePhase::Late { .. } => false,
+            ExchangePhase::Closed { .. } => !self.has_computed(&record.counted),
+            ExchangePhase::Settled { .. } | ExchangePhase::Passed { .. } => true,
+        }
+    }
+
+    /// Does everything that the ledger makes possible.
+    pub fn follow_all(&mut self, ledger: &Ledger) -> Result<Vec<Followed>, Error> {
+        let mut all = Vec::new();
+        while let Some(followed) = self.follow(ledger)? {
+            let must_wait = matches!(followed, Followed::Missing { .. } | Followed::Behind);
+            all.push(followed);
+            if must_wait {
+                break;
+            }
+        }
+        Ok(all)
+    }
+
+    fn has_computed(&self, counted: &[CountedUpdate]) -> bool {
+        self.candidate.as_ref().is_some_and(|candidate| candidate.counted == counted)
+    }
+
+    /// Does the next thing. `None` if there is nothing.
+    fn follow(&mut self, ledger: &Ledger) -> Result<Option<Followed>, Error> {
+        let exchange = self.next;
+        let Some(record) = ledger.exchanges().get(&exchange) else {
+            // Nobody has its updates any more.
+            return Ok((exchange < ledger.first_pending()).then_some(Followed::Behind));
+        };
+        match self.is_agreed(ledger) {
+            Some(true) => self.is_agreed = true,
+            Some(false) => {
+                tracing::warn!("the saved outer state is not the one that the members agreed on");
+                return Ok(Some(Followed::Behind));
+            }
+            None => return Ok(None),
+        }
+        let agreed = match record.phase {
+            ExchangePhase::Open | ExchangePhase::Late { .. } => return Ok(None),
+            ExchangePhase::Passed { reason } => {
+                self.candidate = None;
+                self.model.pass(exchange);
+                let step = OuterStep::none(match reason {
+                    PassReason::TooFewUpdates => "too few members had an update in time".into(),
+                    PassReason::Disagreement => "the members computed different states".into(),
+                    PassReason::Timeout => "the members did not agree in time".into(),
+                });
+                return self.finish(ledger, step).map(Some);
+            }
+            ExchangePhase::Closed { .. } => None,
+            ExchangePhase::Settled { outer_state } => Some(outer_state),
+        };
+        if !self.has_computed(&record.counted) {
+            let grows = ledger.growths().exchanges.contains(&exchange);
+            match self.compute(exchange, record, grows)? {
+                Ok(candidate) => self.candidate = Some(candidate),
+                Err(updates) => return Ok(Some(Followed::Missing { exchange, updates })),
+            }
+            if let (Some(Candidate { hash, .. }), None) = (&self.candidate, agreed) {
+                return Ok(Some(Followed::Computed { exchange, hash: *hash }));
+            }
+        }
+        let Some(agreed) = agreed else { return Ok(None) };
+        let Some(candidate) = self.candidate.take() else { return Ok(None) };
+        if candidate.hash != agreed {
+            let diverged = Error::Diverged { exchange, own: candidate.hash, agreed };
+            // Once, it may have been a flipped bit.
+            if self.diverged.replace(exchange) == Some(exchange) {
+                return Err(diverged);
+            }
+            tracing::warn!("{diverged}; the node fetches the state of the others");
+            return Ok(Some(Followed::Behind));
+        }
+        (self.model, self.hash) = (candidate.model, candidate.hash);
+        self.finish(ledger, candidate.step).map(Some)
+    }
+
+    /// The model after an exchange, or the updates that are missing for it. `grows`: it becomes larger then.
+    fn compute(
+        &self,
+        exchange: u64,
+        record: &ExchangeRecord,
+        grows: bool,
+    ) -> Result<Result<Candidate, Vec<CountedUpdate>>, Error> {
+        let counted = &record.counted;
+        let (mut received, mut missing): (Vec<Received>, _) = (Vec::new(), Vec::new());
+        for update in counted {
+            match self.blobs.read(update.update.hash)? {
+                Some(bytes) => received.push(Received {
+                    peer: update.member,
+                    weight: update.weight,
+                    bytes: bytes.into(),
+                }),
+                None => missing.push(*update),
+            }
+        }
+        if !missing.is_empty() {
+            return Ok(Err(missing));
+        }
+        let mut model = self.model.clone();
+        let step = model.step(exchange, &received, record.absent)?;
+        if grows {
+            model.grow(exchange)?;
+        }
+        let hash = model.hash();
+        Ok(Ok(Candidate { counted: counted.clone(), model, step, hash }))
+    }
+
+    /// Saves the model, and tells the trainer.
+    fn finish(&mut self, ledger: &Ledger, step: OuterStep) -> Result<Followed, Error> {
+        let exchange = self.next;
+        self.next += 1;
+        let record = ledger.exchanges().get(&exchange);
+        let counted = record.map_or(&[][..], |record| &record.counted);
+        let fate = match counted.iter().any(|update| update.member == self.id) {
+            _ if step.skipped.is_some() => UpdateFate::NoStep,
+            true => UpdateFate::Counted,
+            false => UpdateFate::NotCounted,
+        };
+        let outer = self.model.outer(exchange).clone();
+        let result = ExchangeResult { outer, moved: step.moved, fate };
+        self.spool.write_growths(&growths_before(ledger, self.next))?;
+        // In this order: after a crash between the two, the node does the exchange again.
+        self.spool.write_result(exchange, &result)?;
+        let bytes = self.model.to_bytes(self.next);
+        files::replace(&self.path, &bytes)?;
+        // So often that a node can fetch one, and still finds all updates since.
+        if self.next.is_multiple_of((ledger.rules().kept_exchanges / 4).max(1)) {
+            let (blob, size_bytes) = (self.blobs.add_bytes(&bytes)?, bytes.len() as u64);
+            self.keep_snapshot(OuterSnapshot { exchange: self.next, blob, size_bytes })?;
+        }
+        self.forget_old(ledger)?;
+        let rejected = step.rejected.iter().map(|(peer, why)| (*peer, why.to_string()));
+        let outvoted = step.outvoted.iter().map(|peer| (*peer, OUTVOTED.to_owned()));
+        let rejected = rejected.chain(outvoted).collect();
+        let (hash, OuterStep { moved, skipped, .. }) = (self.hash, step);
+        let has_grown = ledger.growths().exchanges.contains(&exchange);
+        let grown_to = has_grown.then(|| self.model.dims().parameters());
+        Ok(Followed::Done(DoneExchange { exchange, moved, hash, rejected, skipped, grown_to }))
+    }
+
+    /// Removes blobs that the ledger has forgotten, and old files of the spool.
+    fn forget_old(&mut self, ledger: &Ledger) -> Result<(), Error> {
+        let updates = ledger.exchanges().values().flat_map(|record| record.updates.values());
+        let needed: BTreeSet<Hash> = updates.map(|update| update.receipt.update.hash).collect();
+        let is_kept = |hash: &Hash| self.snapshots.iter().any(|snapshot| snapshot.blob == *hash);
+        for hash in self.known.difference(&needed).filter(|hash| !is_kept(hash)) {
+            self.blobs.remove(*hash)?;
+        }
+        self.known = needed;
+        Ok(self.spool.forget_before(ledger.exchanges().keys().next().copied().unwrap_or(0))?)
+    }
+}
+
+/// The exchanges before `next` with whose results the model has grown.
+fn growths_before(ledger: &Ledger, next: u64) -> Vec<u64> {
+    ledger.growths().exchanges.iter().copied().filter(|growth| *growth < next).collect()
+}
+
+/// Saved states that a node keeps for others. A fetch may take as long as the next one needs to come.
+const KEPT_SNAPSHOTS: usize = 2;
+/// Why the rule gives an update next to no weight.
+const OUTVOTED: &str = "far from what most members have learnt";

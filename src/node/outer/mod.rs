@@ -1,0 +1,284 @@
+//! The outer state of a federation, as every node computes it from the updates that count.
+
+pub(super) mod file;
+pub(super) mod follower;
+pub(super) mod snapshot;
+
+use std::io::Read;
+use std::sync::Arc;
+
+use super::Error;
+use crate::aggregate;
+use crate::aggregate::Aggregator;
+use crate::aggregate::UpdateStats;
+use crate::crypto::Domain;
+use crate::crypto::Hash;
+use crate::crypto::Hasher;
+use crate::crypto::PeerId;
+use crate::diloco;
+use crate::diloco::Fragment;
+use crate::diloco::OuterState;
+use crate::diloco::OuterStepStats;
+use crate::diloco::Received;
+use crate::diloco::Rejection;
+use crate::diloco::Settings;
+use crate::diloco::aggregate_round;
+use crate::genesis::Genesis;
+use crate::genesis::UpdateFormat;
+use crate::model::Dims;
+use crate::model::Growth;
+use crate::model::Params;
+use crate::model::initial_weight;
+use crate::ops::Kernels;
+use crate::ops::elementwise;
+use crate::shard::available_bytes;
+use crate::tensor::ViewMut;
+use crate::train;
+use crate::train::Plan;
+use crate::validation::ValidationErrors;
+use file::RestoreError;
+use file::SavedOuter;
+
+/// Outer weights, momentum, and the memory of the aggregation rule, by fragment. A copy shares the
+/// fragments that neither changes.
+#[derive(Clone, Debug)]
+pub struct OuterModel {
+    settings: Settings,
+    rule: aggregate::Config,
+    seed: u64,
+    format: Arc<UpdateFormat>,
+    /// How often it has grown.
+    size: usize,
+    parts: Vec<Part>,
+}
+
+#[derive(Clone, Debug)]
+struct Part {
+    fragment: Fragment,
+    outer: Arc<OuterState>,
+    aggregator: Aggregator,
+}
+
+/// What an exchange did to the outer state.
+#[derive(Clone, Debug)]
+pub struct OuterStep {
+    /// Size of the step, or none if there was none.
+    pub moved: OuterStepStats,
+    /// Updates that did not count although they were held, and why.
+    pub rejected: Vec<(PeerId, Rejection)>,
+    /// Updates that the rule gave next to no weight, because they are far from most others.
+    pub outvoted: Vec<PeerId>,
+    /// Why there was no outer step.
+    pub skipped: Option<String>,
+}
+
+impl OuterStep {
+    /// There was no outer step.
+    pub(super) fn none(why: String) -> Self {
+        let (rejected, outvoted) = Default::default();
+        Self { moved: OuterStepStats::NONE, rejected, outvoted, skipped: Some(why) }
+    }
+}
+
+impl OuterModel {
+    /// The state before the first exchange. The weights are those of a new trainer.
+    pub fn new(genesis: &Genesis, plan: &Plan, kernels: Arc<dyn Kernels>) -> Result<Self, Error> {
+        let settings = genesis.outer_settings().map_err(Error::Genesis)?;
+        let format = UpdateFormat::new(genesis).map_err(Error::Genesis)?;
+        let (kernels, dims) = (kernels.as_ref(), &plan.dims);
+        let shapes = Params::shapes(dims).into_named();
+        let mut parts = Vec::new();
+        for fragment in format.fragments_of(0).to_vec() {
+            let mut weights = vec![0.0; fragment.layout.elements()];
+            let mut rest = &mut weights[..];
+            for &tensor in &fragment.tensors {
+                let (name, shape) = &shapes[tensor];
+                let (own, others) = rest.split_at_mut(shape.iter().product());
+                let range = 0..own.len();
+                let weight =
+                    initial_weight(kernels, dims, plan.initialization(), name, range, shape);
+                let weight = weight.map_err(train::Error::from)?;
+                let to = ViewMut::from_slice(own, shape);
+                elementwise::copy(kernels, to, weight.view()).map_err(train::Error::from)?;
+                rest = others;
+            }
+            let aggregator = new_rule(&genesis.aggregate)?;
+            parts.push(Part { fragment, outer: Arc::new(OuterState::new(weights)), aggregator });
+        }
+        let (rule, seed, format) = (genesis.aggregate.clone(), plan.seed, Arc::new(format));
+        Ok(Self { settings, rule, seed, format, size: 0, parts })
+    }
+
+    /// How often the model has grown.
+    pub fn size(&self) -> usize {
+        self.size
+    }
+
+    /// Its extents.
+    pub fn dims(&self) -> &Dims {
+        self.format.dims(self.size)
+    }
+
+    /// The model becomes larger with the result of an exchange. All members compute the same weights. Their rule begins
+    /// anew, because it remembers only what was usual before.
+    pub fn grow(&mut self, exchange: u64) -> Result<(), Error> {
+        let step = exchange.saturating_add(1).saturating_mul(self.settings.inner_steps);
+        let (from, to) = (*self.format.dims(self.size), *self.format.dims(self.size + 1));
+        let Some(growth) = Growth::at_step(from, to, self.seed, step) else {
+            let errors =
+                ValidationErrors::single("federation.max_growths", "the model cannot grow");
+            return Err(Error::Genesis(errors));
+        };
+        // Weights and momentum, here and as a file.
+        let needed = to.parameters().saturating_mul(16);
+        if let Some(free) = available_bytes().filter(|&free| free < needed) {
+            let (parameters, needed_mib, free_mib) = (to.parameters(), needed >> 20, free >> 20);
+            return Err(Error::LittleMemory { parameters, needed_mib, free_mib });
+        }
+        self.size += 1;
+        for (part, fragment) in self.parts.iter_mut().zip(self.format.fragments_of(self.size)) {
+            part.outer = Arc::new(part.outer.grow(&growth));
+            part.fragment = fragment.clone();
+            part.aggregator = new_rule(&self.rule)?;
+        }
+        Ok(())
+    }
+
+    /// Number of fragments.
+    pub fn fragments(&self) -> usize {
+        self.parts.len()
+    }
+
+    /// The outer state of the fragment of an exchange.
+    pub fn outer(&self, exchange: u64) -> &Arc<OuterState> {
+        &self.parts[self.fragment_of(exchange)].outer
+    }
+
+    /// What updates look like.
+    pub fn format(&self) -> &Arc<UpdateFormat> {
+        &self.format
+    }
+
+    /// Takes the outer step of an exchange. All nodes receive the same updates, so all compute the
+    /// same state. If too few are valid for the rule, there is no step. `absent` is the weight of members that
+    /// are missing.
+    pub fn step(
+        &mut self,
+        exchange: u64,
+        updates: &[Received],
+        absent: u64,
+    ) -> Result<OuterStep, Error> {
+        let (id, index) = (self.format.id(exchange), self.fragment_of(exchange));
+        let part = &mut self.parts[index];
+        let with = (self.format.codec.as_ref(), &part.fragment.layout);
+        let outer = Arc::make_mut(&mut part.outer);
+        part.aggregator.set_absent(absent);
+        match aggregate_round(&mut part.aggregator, &id, with, updates) {
+            Ok(aggregated) => {
+                let moved = match outer.step(&self.settings, &aggregated.aggregate) {
+                    Ok(moved) => moved,
+                    // All nodes have the same numbers, so all go on without this step.
+                    Err(error @ diloco::Error::NonFinite { .. }) => {
+                        outer.skip_outer_step();
+                        return Ok(OuterStep::none(error.to_string()));
+                    }
+                    Err(error) => return Err(error.into()),
+                };
+                let outvoted = outvoted(&aggregated.outcome.peers);
+                Ok(OuterStep { moved, rejected: aggregated.rejected, outvoted, skipped: None })
+            }
+            Err(diloco::Error::Aggregate { source, .. }) => {
+                outer.skip_outer_step();
+                Ok(OuterStep::none(source.to_string()))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Ends an exchange without an outer step.
+    pub fn pass(&mut self, exchange: u64) {
+        let index = self.fragment_of(exchange);
+        Arc::make_mut(&mut self.parts[index].outer).skip_outer_step();
+    }
+
+    /// Identity of weights, momentum and the rules' memory. It does not cover the numbers of rounds,
+    /// so an exchange that passes leaves it as it is.
+    pub fn hash(&self) -> Hash {
+        let mut hasher = Hasher::new(Domain::OuterState);
+        for part in &self.parts {
+            hasher.update(part.outer.values_hash().as_bytes());
+            let memory = part.aggregator.state().to_bytes();
+            hasher.update(&(memory.len() as u64).to_le_bytes()).update_rayon(&memory);
+        }
+        hasher.finish()
+    }
+
+    /// The state before exchange `next`, as the bytes of a file.
+    pub fn to_bytes(&self, next: u64) -> Vec<u8> {
+        let parts = self.parts.iter().map(|part| (part.outer.as_ref(), part.aggregator.state()));
+        file::encode(self.format.job, (next, self.size), parts)
+    }
+
+    /// Takes over the state in a file with the bytes of [`Self::to_bytes`]. Returns the next exchange.
+    /// After an error nothing has changed.
+    pub fn restore(&mut self, file: impl Read) -> Result<u64, RestoreError> {
+        let saved = SavedOuter::read(file, self.format.job, &self.format.all_elements())?;
+        self.size = saved.size;
+        let fragments = self.format.fragments_of(self.size);
+        for ((part, fragment), (outer, memory)) in
+            self.parts.iter_mut().zip(fragments).zip(saved.parts)
+        {
+            part.fragment = fragment.clone();
+            part.outer = Arc::new(outer);
+            part.aggregator.set_state(memory);
+        }
+        Ok(saved.next)
+    }
+
+    /// As [`Self::restore`], for bytes that another member has sent: only the state before `exchange`
+    /// with the hash on which the members have agreed.
+    pub fn restore_agreed(
+        &mut self,
+        bytes: &[u8],
+        exchange: u64,
+        agreed: Option<Hash>,
+    ) -> Result<(), RestoreError> {
+        let mut restored = self.clone();
+        if restored.restore(bytes)? != exchange || agreed != Some(restored.hash()) {
+            return Err(RestoreError::NotAgreed);
+        }
+        *self = restored;
+        Ok(())
+    }
+
+    fn fragment_of(&self, exchange: u64) -> usize {
+        (exchange % self.parts.len() as u64) as usize
+    }
+}
+
+fn new_rule(config: &aggregate::Config) -> Result<Aggregator, Error> {
+    config.validate().map_err(Error::Genesis)?;
+    Aggregator::new(config)
+        .map_err(|error| Error::Genesis(ValidationErrors::single("aggregate", error)))
+}
+
+/// Whose updates the rule gave next to no weight because they are not like the others. Rules also leave out
+/// the update that is a little further away than the rest, which is no reason for a complaint.
+fn outvoted(updates: &[UpdateStats]) -> Vec<PeerId> {
+    let median = |number: fn(&UpdateStats) -> f64| {
+        let mut all: Vec<f64> = updates.iter().map(number).collect();
+        all.sort_by(f64::total_cmp);
+        all.get(all.len() / 2).copied().unwrap_or(0.0)
+    };
+    let (distance, norm) = (median(|update| update.distance), median(|update| update.norm));
+    let is_other = |update: &&UpdateStats| {
+        let is_far = update.distance > FAR * distance || update.norm * 10.0 < norm;
+        is_far && update.weight.is_some_and(|weight| weight < LITTLE_WEIGHT * update.share)
+    };
+    updates.iter().filter(is_other).map(|update| update.peer).collect()
+}
+
+/// An update counts as outvoted below this part of its own weight, ...
+const LITTLE_WEIGHT: f64 = 0.25;
+/// ... and if it is this many times as far from the aggregate as usual.
+const FAR: f64 = 2.0;

@@ -1,0 +1,91 @@
+//! Saved outer states that other members can fetch, and which of the offered ones to fetch.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use borsh::BorshDeserialize;
+use borsh::BorshSerialize;
+
+use crate::crypto::Hash;
+use crate::crypto::PeerId;
+
+/// A saved outer state, as a blob. Members that have the same state save the same bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
+pub struct OuterSnapshot {
+    /// It is the state before this exchange.
+    pub exchange: u64,
+    /// Plain BLAKE3 of its bytes.
+    pub blob: Hash,
+    /// How many bytes.
+    pub size_bytes: u64,
+}
+
+/// What a node looks for.
+#[derive(Clone, Debug)]
+pub(crate) struct SnapshotChoice {
+    /// The exchanges from which on the node can go on by itself.
+    pub exchanges: BTreeSet<u64>,
+    /// The largest possible state.
+    pub max_bytes: u64,
+    /// Blobs that were not what the members agreed on.
+    pub wrong: BTreeSet<Hash>,
+}
+
+impl SnapshotChoice {
+    /// Chooses among what members offer, each with its stake. What more stake offers comes first, so a
+    /// few liars cannot keep the node busy; then what is newer. Returns also who has it.
+    pub fn choose(
+        &self,
+        offers: &[(PeerId, u64, Vec<OuterSnapshot>)],
+    ) -> Option<(OuterSnapshot, Vec<PeerId>)> {
+        let mut holders: BTreeMap<OuterSnapshot, (u64, Vec<PeerId>)> = BTreeMap::new();
+        for (member, stake, snapshots) in offers {
+            let snapshots: BTreeSet<_> = snapshots.iter().take(MAX_OFFERS).collect();
+            for &snapshot in snapshots {
+                let (sum, members) = holders.entry(snapshot).or_default();
+                *sum = sum.saturating_add(*stake);
+                members.push(*member);
+            }
+        }
+        let fits = |snapshot: &OuterSnapshot| {
+            self.exchanges.contains(&snapshot.exchange)
+                && snapshot.size_bytes <= self.max_bytes
+                && !self.wrong.contains(&snapshot.blob)
+        };
+        let fitting = holders.into_iter().filter(|(snapshot, _)| fits(snapshot));
+        let best = fitting.max_by_key(|(snapshot, (stake, _))| (*stake, snapshot.exchange));
+        best.map(|(snapshot, (_, members))| (snapshot, members))
+    }
+}
+
+/// More offers of one member are ignored.
+const MAX_OFFERS: usize = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn snapshot(exchange: u64, blob: u8) -> OuterSnapshot {
+        OuterSnapshot { exchange, blob: Hash([blob; 32]), size_bytes: 100 }
+    }
+
+    #[test]
+    fn most_stake_wins_and_then_the_newest() {
+        let [a, b, liar] = [1, 2, 3].map(PeerId::from_index);
+        let (old, new, fake) = (snapshot(8, 1), snapshot(16, 2), snapshot(16, 9));
+        let offers = [(a, 1, vec![old, new]), (b, 1, vec![old, new]), (liar, 1, vec![fake; 9])];
+        let mut choice = SnapshotChoice {
+            exchanges: (4..=20).collect(),
+            max_bytes: 100,
+            wrong: BTreeSet::new(),
+        };
+        assert_eq!(choice.choose(&offers), Some((new, vec![a, b])));
+        choice.exchanges = (4..=15).collect();
+        assert_eq!(choice.choose(&offers), Some((old, vec![a, b])));
+        choice.exchanges = (16..=20).collect();
+        choice.wrong.insert(new.blob);
+        assert_eq!(choice.choose(&offers), Some((fake, vec![liar])));
+        choice.max_bytes = 99;
+        assert_eq!(choice.choose(&offers), None);
+    }
+}

@@ -1,0 +1,248 @@
+//! Runs a node: carries out what its replica wants, over a real network, disk and clock.
+//!
+//! * `start`: opens everything.
+//! * `key_check`: nobody else uses the key. `membership_check`: this is still a member. `poll` asks the others for both.
+//! * `effects`: what the replica wants.
+//! * `duties`: begins what takes time, and `done` takes over what became of it.
+//! * `admission`: who the members are. `state_sync`: ledger and weights from other members.
+//! * `local_requests`: what commands in the folder of the node want.
+//! * `trainer`: what the trainer of the member needs and gives. `audits`: what it needs to check others.
+//! * `audited_state`, `shared_states`: what auditors fetch from each other.
+
+mod admission;
+mod audited_state;
+mod audits;
+mod done;
+mod duties;
+mod effects;
+mod key_check;
+mod local_requests;
+mod membership_check;
+mod poll;
+mod shared_states;
+mod start;
+mod state_sync;
+mod trainer;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
+
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::Error;
+use super::OuterModel;
+use super::PageServer;
+use super::batch_choice::BatchChoice;
+use super::outer::follower::Follower;
+use super::status::reporter::NodeEnd;
+use super::status::reporter::Reporter;
+use super::store::Store;
+use super::timers::Timers;
+use crate::crypto::Hash;
+use crate::crypto::PeerId;
+use crate::crypto::SigningKey;
+use crate::diloco;
+use crate::error_chain::one_line;
+use crate::genesis::Genesis;
+use crate::genesis::UpdateFormat;
+use crate::p2p::IncomingRequest;
+use crate::p2p::Network;
+use crate::protocol::ordering::Tendermint;
+use crate::protocol::replica::Duty;
+use crate::protocol::replica::Pace;
+use crate::protocol::replica::Replica;
+use crate::spool::Spool;
+use admission::Membership;
+pub use admission::accept_newcomer;
+pub use admission::invite;
+use audits::Audits;
+use done::Done;
+use local_requests::LocalRequests;
+use state_sync::StateSync;
+pub(super) use state_sync::fetch_ledger;
+
+/// What a node needs.
+pub struct NodeSetup {
+    /// Its folder, which exists.
+    pub folder: PathBuf,
+    /// The federation.
+    pub genesis: Genesis,
+    /// The model before the first exchange.
+    pub model: OuterModel,
+    /// The key of the member.
+    pub key: Arc<SigningKey>,
+    /// Address and port.
+    pub listen: SocketAddr,
+    /// How fast it works.
+    pub pace: Pace,
+    /// Its page, if it has one.
+    pub page: Option<PageServer>,
+    /// The name that others see. A first member has the one in the genesis file.
+    pub name: Option<String>,
+    /// Takes what an operator should know, a line each.
+    pub report: Report,
+}
+
+/// See [`NodeSetup::report`].
+pub type Report = Arc<dyn Fn(&str) + Send + Sync>;
+
+/// Runs until `stop` is true, with an asynchronous runtime of its own.
+pub fn run(setup: NodeSetup, stop: impl Fn() -> bool) -> Result<(), Error> {
+    let runtime = new_runtime()?;
+    let outcome = runtime.block_on(run_node(setup, stop));
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    outcome
+}
+
+/// Threads for the tasks of a node.
+pub(super) fn new_runtime() -> Result<tokio::runtime::Runtime, Error> {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.worker_threads(2).enable_all().build().map_err(Error::Runtime)
+}
+
+async fn run_node(mut setup: NodeSetup, stop: impl Fn() -> bool) -> Result<(), Error> {
+    let page = setup.page.take();
+    let mut node = Node::start(setup).await?;
+    if let Some(page) = page {
+        node.reporter.set_page(page.address());
+        // Whatever happens to it, the node goes on.
+        tokio::spawn(page.serve(node.reporter.latest()));
+    }
+    let outcome = node.work(&stop).await;
+    let end = match &outcome {
+        Ok(()) => NodeEnd::Stopped,
+        Err(error) => NodeEnd::Failed(one_line(error)),
+    };
+    let state = &node.follower_state;
+    let written = node.reporter.write(&node.replica, state, &node.network, end);
+    // The members notice also without a goodbye.
+    _ = node.network.shutdown().await;
+    // On a full disk both fail, and the first error says more.
+    outcome.and(written)
+}
+
+/// A node that runs.
+struct Node {
+    folder: PathBuf,
+    key: Arc<SigningKey>,
+    federation: Hash,
+    begun: Instant,
+    replica: Replica<Tendermint>,
+    store: Store,
+    network: Arc<Network>,
+    inbox: mpsc::Receiver<(PeerId, Vec<u8>)>,
+    requests: mpsc::Receiver<IncomingRequest>,
+    spool: Spool,
+    timers: Timers,
+    format: Arc<UpdateFormat>,
+    tokens_per_batch: u64,
+    batch_choice: BatchChoice,
+    outer: diloco::Settings,
+    /// What runs beside this task tells what it has done.
+    done: mpsc::UnboundedReceiver<Done>,
+    tell: mpsc::UnboundedSender<Done>,
+    /// Updates that are being fetched.
+    fetching: BTreeSet<Duty>,
+    /// Updates that count and that the follower waits for.
+    missing: BTreeSet<Hash>,
+    /// Not here while it computes.
+    follower: Option<Follower>,
+    follower_state: FollowerState,
+    /// Exchanges for which an update was read from the spool.
+    published: BTreeSet<u64>,
+    is_reading_update: bool,
+    /// The last exchange for which the trainer knows its data.
+    assigned: Option<u64>,
+    /// Whether the trainer knows that it can begin.
+    is_trainer_called: bool,
+    reporter: Reporter,
+    sync: StateSync,
+    membership: Membership,
+    audits: Audits,
+    local: LocalRequests,
+    /// The members have nothing to do with it any more.
+    has_left: bool,
+    report: Report,
+}
+
+/// What is known of the follower while it computes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FollowerState {
+    pub next: u64,
+    pub hash: Hash,
+}
+
+impl Node {
+    /// Time since the start.
+    fn now(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    async fn work(&mut self, stop: &impl Fn() -> bool) -> Result<(), Error> {
+        let mut looked = Duration::ZERO;
+        while !stop() && !self.has_left {
+            let next = self.timers.next().unwrap_or(Duration::MAX);
+            // The spool has no events: files of another host are not announced.
+            let pause = next.saturating_sub(self.now()).min(SPOOL_INTERVAL);
+            let effects = tokio::select! {
+                Some((from, message)) = self.inbox.recv() => {
+                    self.replica.receive(self.begun.elapsed(), from, &message)?
+                }
+                Some(done) = self.done.recv() => self.take_done(done)?,
+                Some(request) = self.requests.recv() => {
+                    self.answer(request)?;
+                    Vec::new()
+                }
+                () = sleep(pause) => Vec::new(),
+            };
+            self.perform(effects)?;
+            self.replica.ledger().check_version().map_err(Error::OldProgram)?;
+            while let Some(timer) = self.timers.take_elapsed(self.now()) {
+                let effects = self.replica.timer(self.now(), timer)?;
+                self.perform(effects)?;
+            }
+            if self.now() >= looked + SPOOL_INTERVAL {
+                looked = self.now();
+                self.find_updates()?;
+                self.update_audits()?;
+                self.reporter.write_if_due(&self.replica, &self.follower_state, &self.network)?;
+                self.update_members()?;
+                self.answer_commands()?;
+            }
+            self.begin_duties();
+            self.dismiss_trainer()?;
+        }
+        Ok(())
+    }
+}
+
+/// The database in the folder of a node.
+pub(super) fn database(folder: &Path) -> PathBuf {
+    folder.join("chain.redb")
+}
+
+/// The member with the key in this folder votes at once: the key is new, or its owner knows that no other node
+/// uses it.
+pub fn vote_at_once(folder: &Path) -> Result<(), Error> {
+    Store::open(&database(folder))?.set_votes_from(0)
+}
+
+/// Names and addresses of the members in the folder of a node.
+pub(super) const CONTACTS: &str = "contacts";
+/// The saved outer state in the folder of a node; see [`OuterModel::restore`].
+pub const OUTER_STATE: &str = "outer-state";
+/// The folder in a node's folder with the blobs that it has.
+pub const BLOBS: &str = "blobs";
+/// The spool in the folder of a node.
+pub const SPOOL: &str = "spool";
+
+/// How long what runs beside the node may take to end.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the node looks into its spool.
+const SPOOL_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,0 +1,385 @@
+//! What a node tells about itself: for `node status`, for its page, and for `localnet`.
+
+pub(super) mod overview;
+pub(super) mod page;
+pub(super) mod reporter;
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use serde::Deserialize;
+use serde::Serialize;
+
+use super::Error;
+use crate::crypto::Hash;
+use crate::crypto::PeerId;
+use crate::files;
+use crate::protocol::Amount;
+use crate::protocol::Offence;
+
+/// The state of a node, as JSON in `status.json`. Times are seconds since 1970.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// When this was written.
+    pub time: u64,
+    /// When the node started.
+    pub started: u64,
+    /// The identity of the federation.
+    pub federation: Hash,
+    /// The member.
+    pub member: PeerId,
+    /// Where its page is.
+    pub page: Option<SocketAddr>,
+    /// The UDP port that other members connect to.
+    pub port: u16,
+    /// What it does.
+    pub phase: NodePhase,
+    /// Why it has ended, if it failed.
+    pub failure: Option<String>,
+    /// Height of the last block.
+    pub height: u64,
+    /// The exchange whose updates the members wait for.
+    pub exchange: u64,
+    /// Who is missing there, and what of it.
+    pub missing: Vec<(PeerId, String)>,
+    /// All members, this one too.
+    pub members: Vec<MemberStatus>,
+    /// Hash of the outer state here.
+    pub outer_state: Hash,
+    /// The first exchange that is not done here.
+    pub next_exchange: u64,
+    /// Who was caught at what, the newest last.
+    #[serde(default)]
+    pub caught: Vec<CaughtStatus>,
+    /// What this member has given so far.
+    pub contribution: OwnContribution,
+    /// The money of this member.
+    #[serde(default)]
+    pub money: MoneyStatus,
+    /// What it was paid since the node started, the newest last.
+    #[serde(default)]
+    pub payments: Vec<PaymentStatus>,
+    /// The last exchanges, the newest last.
+    pub exchanges: Vec<ExchangeStatus>,
+}
+
+/// The money of a member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoneyStatus {
+    /// Its stake.
+    pub stake: Amount,
+    /// The part of the stake that it has earned.
+    pub earned_stake: Amount,
+    /// Earned in the last rounds, and free later.
+    pub escrowed: Amount,
+    /// In the account of its owner.
+    pub balance: Amount,
+}
+
+/// Something that a member was paid for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PaymentStatus {
+    /// The block that says so.
+    pub height: u64,
+    /// How much.
+    pub amount: Amount,
+    /// For what, in words.
+    pub reason: String,
+}
+
+/// What a node does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodePhase {
+    /// So few members are connected that nothing can be decided.
+    TooFewMembers,
+    /// It does exchanges that the others have done before.
+    CatchingUp,
+    /// The files of this member are lost, so it does not vote yet.
+    Abstaining,
+    /// The trainers compute, and updates come in.
+    Training,
+    /// The updates are there. The members compute and compare the next outer state.
+    Settling,
+    /// All rounds of the training are done.
+    Finished,
+    /// The others have excluded this member.
+    Excluded,
+    /// It has ended.
+    Stopped,
+}
+
+/// A member, as this node sees it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct MemberStatus {
+    /// Its key.
+    pub id: PeerId,
+    /// Its name.
+    pub name: String,
+    /// Whether it votes, in words.
+    pub standing: String,
+    /// What it has earned and still has: free, in its stake, or not free yet.
+    #[serde(default)]
+    pub earned: Amount,
+    /// The exchange of its last update.
+    pub last_update: Option<u64>,
+    /// For a private member: the epsilon in its last receipt that this node has seen since it started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epsilon: Option<f64>,
+    /// The way of the packets, if it is connected.
+    pub route: Option<String>,
+    /// Seconds of a packet to the member and back.
+    pub round_trip: Option<f64>,
+    /// When it last opened a connection to this node.
+    pub reached_us: Option<u64>,
+    /// Bytes from the member, since this node started.
+    pub received_bytes: u64,
+    /// Bytes to the member, since this node started.
+    pub sent_bytes: u64,
+    /// Why the last connection failed.
+    pub last_error: Option<String>,
+}
+
+/// A member that was caught.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaughtStatus {
+    /// Its key.
+    pub id: PeerId,
+    /// Its name.
+    pub name: String,
+    /// The exchange of the update that it is about.
+    pub exchange: u64,
+    /// At what.
+    pub offence: Offence,
+    /// Identity of the transaction with the receipt of the update.
+    pub receipt: Hash,
+    /// What it has lost, if this node has seen it.
+    #[serde(default)]
+    pub lost: Amount,
+}
+
+impl CaughtStatus {
+    /// What has become of it, and why, in words.
+    pub fn line(&self) -> String {
+        let Self { exchange, offence, lost, .. } = self;
+        let lost = match lost.0 {
+            0 => String::new(),
+            _ => format!("; it has lost {lost} NEURO"),
+        };
+        let what = match offence.excludes() {
+            true => "excluded",
+            false => "its updates do not count for some time",
+        };
+        format!("{what}: {}, in round {exchange}{lost}", offence.words())
+    }
+}
+
+/// What a member has given in all exchanges together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct OwnContribution {
+    /// Updates that counted.
+    pub updates: u64,
+    /// Tokens that its trainer learnt from for these updates.
+    pub tokens: u64,
+    /// Seconds in which the trainer computed.
+    pub computed_seconds: f64,
+    /// Seconds in which the trainer waited for the other members.
+    pub waited_seconds: f64,
+}
+
+/// An exchange that is done.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ExchangeStatus {
+    /// Its number.
+    pub exchange: u64,
+    /// When it was done here.
+    pub time: u64,
+    /// Seconds from the exchange before to this one.
+    pub seconds: f64,
+    /// Mean training loss of the members that counted, in nats a token.
+    pub loss: Option<f64>,
+    /// Tokens that the members which counted learnt from.
+    pub tokens: u64,
+    /// What the trainer of this member did for it.
+    pub own: Option<OwnWork>,
+    /// Whose updates counted.
+    pub counted: Vec<PeerId>,
+    /// Whose updates did not, and why.
+    pub refused: Vec<(PeerId, String)>,
+    /// Norm of the outer step.
+    pub step_norm: f64,
+    /// Why there was no outer step.
+    pub skipped: Option<String>,
+    /// Hash of the outer state after it.
+    pub outer_state: Hash,
+    /// Weights of the model from then on, if it has grown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grown_to: Option<u64>,
+}
+
+/// What a trainer did for an exchange.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct OwnWork {
+    /// Tokens that it learnt from.
+    pub tokens: u64,
+    /// Batches that it read in an inner step. 0: an older program did not say it.
+    #[serde(default)]
+    pub batches_per_step: u64,
+    /// Mean training loss, in nats a token. `None`: the member is private.
+    pub loss: Option<f64>,
+    /// What its training has revealed about a sequence until now, if the member is private.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epsilon: Option<f64>,
+    /// Seconds in which it computed.
+    pub computed_seconds: f64,
+    /// Seconds in which it waited for the other members.
+    pub waited_seconds: f64,
+}
+
+/// Name of the file in the node's folder.
+const STATUS_FILE: &str = "status.json";
+
+impl NodeStatus {
+    /// Writes the file in the node's folder.
+    pub fn write(&self, folder: &Path) -> Result<(), Error> {
+        let text = serde_json::to_vec_pretty(self).unwrap_or_default();
+        Ok(files::replace(&folder.join(STATUS_FILE), &text)?)
+    }
+
+    /// Reads the file in the node's folder. `None` if the node has not written one yet.
+    pub fn read(folder: &Path) -> Option<Self> {
+        serde_json::from_slice(&std::fs::read(folder.join(STATUS_FILE)).ok()?).ok()
+    }
+
+    /// The name of a member, or the first digits of its key.
+    pub fn name(&self, id: &PeerId) -> String {
+        let member = self.members.iter().find(|member| member.id == *id).map(|m| &m.name);
+        let caught = || self.caught.iter().find(|caught| caught.id == *id).map(|c| &c.name);
+        member.or_else(caught).cloned().unwrap_or_else(|| short_id(id))
+    }
+}
+
+impl ExchangeStatus {
+    /// The exchange in one line. `name` gives the names of members.
+    pub fn line(&self, name: impl Fn(&PeerId) -> String) -> String {
+        let loss = self.loss.map_or("     -".to_owned(), |loss| format!("{loss:.4}"));
+        let mut counted: Vec<_> = self.counted.iter().map(&name).collect();
+        counted.sort();
+        let own = self.own.map_or_else(String::new, |own| {
+            let (computed, waited) = (own.computed_seconds, own.waited_seconds);
+            let batches = describe_batches(own.batches_per_step);
+            format!(" (computed {computed:.1}, waited {waited:.1}{batches})")
+        });
+        let refused = self.refused.iter();
+        let refused = refused.map(|(id, why)| format!("; {} refused: {why}", name(id)));
+        let skipped = self.skipped.as_ref().map(|why| format!("; no step: {why}"));
+        let grown = self
+            .grown_to
+            .map(|weights| format!("\nthe model grows, and has {weights} parameters from now on"));
+        format!(
+            "round {:>4}  loss {loss}  {:>5.1} s{own}  counted {}{}{}{}",
+            self.exchange,
+            self.seconds,
+            counted.join(" "),
+            refused.collect::<String>(),
+            skipped.unwrap_or_default(),
+            grown.unwrap_or_default()
+        )
+    }
+}
+
+/// How many batches a trainer read in an inner step, for the end of a line. Empty if it was one.
+pub fn describe_batches(batches_per_step: u64) -> String {
+    match batches_per_step {
+        0 | 1 => String::new(),
+        batches => format!(", {batches} batches a step"),
+    }
+}
+
+/// The first digits of a key: the name of a member that has none.
+pub fn short_id(id: &PeerId) -> String {
+    id.to_string().chars().take(8).collect()
+}
+
+/// Seconds since 1970. Nothing on which the members agree depends on it.
+pub fn unix_time() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
+}
+
+/// A status for tests: four members after three rounds. One has no connection, and one lies. The names
+/// are hostile.
+#[cfg(test)]
+pub(super) fn example() -> NodeStatus {
+    let id = PeerId::from_index;
+    let member = |index: u64, name: &str, route: Option<&str>| MemberStatus {
+        id: id(index),
+        name: name.into(),
+        standing: "votes".into(),
+        earned: Amount(index * 5_000_000),
+        last_update: Some(if route.is_some() || index == 1 { 2 } else { 0 }),
+        epsilon: (index == 2).then_some(0.75),
+        route: route.map(str::to_owned),
+        round_trip: route.map(|_| 0.01),
+        reached_us: route.map(|_| 1_000_000),
+        received_bytes: 1 << index,
+        sent_bytes: 3 << index,
+        last_error: route.is_none().then(|| "the peer is silent".into()),
+    };
+    let exchange = |exchange: u64| ExchangeStatus {
+        exchange,
+        time: 1_000_000 + exchange,
+        seconds: 2.0,
+        loss: Some(3.0 - exchange as f64),
+        tokens: 9000,
+        own: Some(OwnWork {
+            tokens: 3000,
+            batches_per_step: 2,
+            loss: Some(2.5),
+            epsilon: None,
+            computed_seconds: 1.5,
+            waited_seconds: 0.5,
+        }),
+        counted: vec![id(1), id(2)],
+        refused: vec![(id(3), "it is <b>far</b>".into())],
+        step_norm: 1.0,
+        skipped: None,
+        outer_state: Hash([exchange as u8; 32]),
+        grown_to: None,
+    };
+    NodeStatus {
+        time: 1_000_003,
+        started: 999_990,
+        federation: Hash([7; 32]),
+        member: id(1),
+        page: None,
+        port: 4919,
+        phase: NodePhase::Training,
+        failure: None,
+        height: 12,
+        exchange: 3,
+        missing: vec![(id(4), "its update".into())],
+        members: vec![
+            member(1, "an\"na\n", None),
+            member(2, "<script>alert(1)</script>", Some("10.0.0.2:4919")),
+            member(3, "<!-- sections -->", Some("10.0.0.3:4919")),
+            member(4, "david", None),
+        ],
+        outer_state: Hash([2; 32]),
+        next_exchange: 3,
+        caught: Vec::new(),
+        contribution: OwnContribution {
+            updates: 3,
+            tokens: 9000,
+            computed_seconds: 4.5,
+            waited_seconds: 1.5,
+        },
+        money: MoneyStatus { balance: Amount(5_000_000), ..MoneyStatus::default() },
+        payments: vec![PaymentStatus {
+            height: 11,
+            amount: Amount(1_000_000),
+            reason: "training in round 0".into(),
+        }],
+        exchanges: (0..3).map(exchange).collect(),
+    }
+}

@@ -1,0 +1,164 @@
+//! The page of a node: a small web server for the people who run it.
+//!
+//! It shows what the node says about itself, and changes nothing. It is made so that it cannot hurt the
+//! node: it sees only copies of the status, and `http` bounds the requests. A page of another site cannot
+//! read it or make it work, also if its name was pointed at this machine (DNS rebinding): see `answer`.
+//!
+//! * `answer`: which request gets which answer.
+//! * `content`: the status as HTML. `metrics`: the status for Prometheus.
+//! * `writer`: lets the model continue a text.
+
+mod answer;
+mod content;
+mod metrics;
+mod timeline;
+mod writer;
+
+use std::io;
+use std::net::SocketAddr;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::http;
+use crate::http::Limits;
+use crate::node::NodeStatus;
+use crate::node::StartCommands;
+use answer::Site;
+pub use writer::ContinueText;
+use writer::Writer;
+
+/// The page of a node, at an address of its own.
+pub struct PageServer {
+    listener: TcpListener,
+    address: SocketAddr,
+    commands: StartCommands,
+    continue_text: ContinueText,
+}
+
+impl PageServer {
+    /// Opens the port. Requests are answered when the node runs.
+    pub fn bind(
+        address: SocketAddr,
+        commands: StartCommands,
+        continue_text: ContinueText,
+    ) -> io::Result<Self> {
+        let (listener, address) = http::listen(address)?;
+        Ok(Self { listener, address, commands, continue_text })
+    }
+
+    /// Where the page is.
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Answers requests until the runtime ends.
+    pub(crate) async fn serve(self, status: watch::Receiver<Option<Arc<NodeStatus>>>) {
+        let writer = Writer::new(self.continue_text);
+        let site = Arc::new(Site { status, commands: self.commands, writer });
+        let answer = move |request| {
+            let site = site.clone();
+            async move { site.answer(request).await }
+        };
+        let limits = Limits { connections: MAX_CONNECTIONS, duration: MAX_DURATION };
+        if let Err(error) = http::serve(self.listener, limits, answer).await {
+            tracing::warn!("the node has no page: {error}");
+        }
+    }
+}
+
+/// Requests at the same time. More wait.
+const MAX_CONNECTIONS: usize = 32;
+/// Time for a request and its answer. The model may write for half of it.
+const MAX_DURATION: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::io::Write;
+    use std::net::TcpStream;
+    use std::time::Instant;
+
+    use super::*;
+    use crate::node::status::example;
+
+    /// Sends these bytes. Returns the whole answer.
+    fn ask(address: SocketAddr, bytes: &[u8]) -> String {
+        let mut stream = TcpStream::connect(address).unwrap();
+        // The server may close the connection before it has read everything.
+        _ = stream.write_all(bytes);
+        let mut answer = Vec::new();
+        _ = stream.read_to_end(&mut answer);
+        String::from_utf8_lossy(&answer).into_owned()
+    }
+
+    #[test]
+    fn hostile_requests_get_nothing_and_end_nothing() {
+        let commands = StartCommands { node: "x".into(), trainer: "x".into() };
+        let echo: ContinueText = Arc::new(|prompt| Ok(format!("{prompt}!")));
+        let page = PageServer::bind(([127, 0, 0, 1], 0).into(), commands, echo).unwrap();
+        let (address, (tell, status)) = (page.address(), watch::channel(None));
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = builder.worker_threads(1).enable_all().build().unwrap();
+        runtime.spawn(page.serve(status));
+        let request = |line: &str, head: &str, body: &str| {
+            format!("{line} HTTP/1.1\r\nHost: {address}\r\n{head}\r\n{body}")
+        };
+        let expect = |request: &str, code: &str| {
+            let answer = ask(address, request.as_bytes());
+            assert!(answer.starts_with(&format!("HTTP/1.1 {code} ")), "{request}\n{answer}");
+            answer
+        };
+        expect(&request("GET /", "", ""), "503");
+        tell.send_replace(Some(Arc::new(example())));
+        let html = expect(&request("GET /", "", ""), "200");
+        assert!(html.contains("default-src 'none'") && html.contains("david"));
+
+        // Bytes that are no request, and heads that are too long or not whole.
+        let noise = (0..100_000_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8);
+        let noise: Vec<u8> = noise.collect();
+        let long = request("GET /", &format!("A: {}\r\n", "b".repeat(1 << 20)), "");
+        let many = request("GET /", &"A: b\r\n".repeat(1000), "");
+        let half = &request("GET /", "", "")[..20];
+        for bytes in [&noise, long.as_bytes(), many.as_bytes(), half.as_bytes(), b"\0", b"\r\n\r\n"]
+        {
+            assert!(!ask(address, bytes).contains(" 200 "));
+        }
+
+        // A site whose name points here, and one that sends a form.
+        let rebound = "GET /status.json HTTP/1.1\r\nHost: evil.example\r\n\r\n";
+        assert!(!expect(rebound, "421").contains("david"));
+        let (body, length) = ("Once", "Content-Length: 4\r\n");
+        let foreign = format!("{length}Origin: http://evil.example\r\n");
+        expect(&request("POST /continue", &foreign, body), "403");
+        assert!(expect(&request("POST /continue", length, body), "200").ends_with("Once!"));
+        let (body, length) = ("x".repeat(5000), "Content-Length: 5000\r\n");
+        expect(&request("POST /continue", length, &body), "413");
+        for (line, code) in [
+            ("DELETE /", "405"),
+            ("POST /", "405"),
+            ("OPTIONS /continue", "405"),
+            ("GET /../key", "404"),
+            ("GET /key", "404"),
+        ] {
+            expect(&request(line, "", ""), code);
+        }
+
+        // Whoever says nothing, or only half of it, keeps its place only for some time.
+        let slow = request("POST /continue", "Content-Length: 4\r\n", "On");
+        for said in ["", &slow] {
+            let begun = Instant::now();
+            let waiting = (0..MAX_CONNECTIONS).map(|_| {
+                let mut stream = TcpStream::connect(address).unwrap();
+                stream.write_all(said.as_bytes()).unwrap();
+                stream
+            });
+            let waiting: Vec<_> = waiting.collect();
+            expect(&request("GET /metrics", "", ""), "200");
+            assert!(begun.elapsed() < MAX_DURATION / 2, "{said}");
+            drop(waiting);
+        }
+    }
+}

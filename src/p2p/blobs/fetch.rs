@@ -1,0 +1,257 @@
+//! Fetching a blob from several holders at once.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, sleep};
+
+use super::partial::PartialBlob;
+use super::provide::BlobProvider;
+use super::schedule::Schedule;
+use super::source::fetch_from;
+use super::verified::DecodeFailure;
+use crate::crypto::{Hash, PeerId};
+use crate::files;
+use crate::p2p::{Peer, lock};
+
+/// Who sent what.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FetchReport {
+    /// Right bytes by holder. Bytes that were there before are not counted.
+    pub received_bytes: BTreeMap<PeerId, u64>,
+    /// Holders that sent wrong bytes, and what was wrong. Each has proved its identity to this node,
+    /// but this is no proof for others.
+    pub wrong: BTreeMap<PeerId, String>,
+}
+
+/// A blob was not fetched.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    /// The blob is too large.
+    #[error("a blob of {bytes} bytes is above the limit of {limit}")]
+    TooLarge {
+        /// Its size.
+        bytes: u64,
+        /// The limit for this node.
+        limit: u64,
+    },
+    /// The store failed.
+    #[error(transparent)]
+    Store(#[from] files::Error),
+    /// A range could not be written.
+    #[error("cannot write a fetched range")]
+    Write(#[source] io::Error),
+    /// No holder sends the rest.
+    #[error("{missing_bytes} bytes are missing, and none of the holders sends them")]
+    Unavailable {
+        /// What is missing.
+        missing_bytes: u64,
+        /// Who sent what.
+        report: FetchReport,
+    },
+    /// A task of the fetch has ended without a result, because the node stops.
+    #[error("the node stops")]
+    Stopped,
+}
+
+/// A running fetch.
+#[derive(Debug)]
+pub(super) struct Fetch {
+    pub(super) provider: Arc<BlobProvider>,
+    partial: Arc<PartialBlob>,
+    schedule: Mutex<Schedule>,
+    state: Mutex<State>,
+    /// Told when the blob is complete or cannot be written.
+    ended: Notify,
+}
+
+#[derive(Debug)]
+struct State {
+    report: FetchReport,
+    last_progress: Instant,
+    error: Option<io::Error>,
+}
+
+/// Gets a blob into the store.
+pub(in crate::p2p) async fn fetch(
+    provider: &Arc<BlobProvider>,
+    hash: Hash,
+    size_bytes: u64,
+    holders: Vec<Arc<Peer>>,
+) -> Result<FetchReport, FetchError> {
+    let (store, limit) = (&provider.store, provider.max_blob_bytes);
+    if size_bytes > limit {
+        return Err(FetchError::TooLarge { bytes: size_bytes, limit });
+    }
+    let fetch_lock = store.begin_fetch(hash).await;
+    if store.size_bytes(hash) == Some(size_bytes) {
+        return Ok(FetchReport::default());
+    }
+    // There is nothing to fetch of an empty blob, so there would be nothing to verify.
+    if size_bytes == 0 && hash.0 != *blake3::hash(b"").as_bytes() {
+        return Err(FetchError::Unavailable { missing_bytes: 0, report: FetchReport::default() });
+    }
+    let (partial, missing) = blocking({
+        let store = store.clone();
+        move || {
+            let partial = store.open_partial(hash, size_bytes)?;
+            let missing = partial.missing()?;
+            Ok((Arc::new(partial), missing))
+        }
+    })
+    .await?;
+    let is_complete = missing.is_empty();
+    let fetch = Arc::new(Fetch {
+        provider: provider.clone(),
+        partial: partial.clone(),
+        schedule: Mutex::new(Schedule::new(missing)),
+        state: Mutex::new(State {
+            report: FetchReport::default(),
+            last_progress: Instant::now(),
+            error: None,
+        }),
+        ended: Notify::new(),
+    });
+    if !is_complete {
+        store.set_missing_bytes(hash, fetch.schedule().missing_bytes());
+        fetch.run(holders).await?;
+    }
+    let store = store.clone();
+    blocking(move || {
+        let published = store.publish(&partial);
+        drop(fetch_lock);
+        Ok(published?)
+    })
+    .await?;
+    Ok(fetch.state().report.clone())
+}
+
+impl Fetch {
+    /// Asks the holders until all ranges are there.
+    async fn run(self: &Arc<Self>, holders: Vec<Arc<Peer>>) -> Result<(), FetchError> {
+        let mut spares = self.in_own_order(holders);
+        let mut sources = JoinSet::new();
+        let mut max_sources = MAX_SOURCES;
+        loop {
+            while sources.len() < max_sources
+                && let Some(peer) = spares.pop_front()
+            {
+                sources.spawn(fetch_from(self.clone(), peer));
+            }
+            let is_last = tokio::select! {
+                () = self.ended.notified() => true,
+                ended = sources.join_next() => ended.is_none(),
+                () = sleep(STALL_TIMEOUT) => {
+                    // A few holders that only pretend to send cannot keep the others out.
+                    let stalled = self.state().last_progress.elapsed();
+                    max_sources += if stalled > STALL_TIMEOUT { MAX_SOURCES } else { 0 };
+                    stalled > PATIENCE
+                }
+            };
+            if let Some(error) = self.state().error.take() {
+                return Err(FetchError::Write(error));
+            }
+            if self.schedule().is_complete() {
+                return Ok(());
+            }
+            if is_last {
+                let missing_bytes = self.schedule().missing_bytes();
+                let report = self.state().report.clone();
+                return Err(FetchError::Unavailable { missing_bytes, report });
+            }
+        }
+    }
+
+    /// Another order at every node, so that not all begin with the same holder.
+    fn in_own_order(&self, mut holders: Vec<Arc<Peer>>) -> VecDeque<Arc<Peer>> {
+        let own_id = self.provider.endpoint.id();
+        holders.sort_by_cached_key(|peer| {
+            let mut hasher = blake3::Hasher::new();
+            hasher.update(own_id.as_bytes()).update(&self.hash().0).update(&peer.id.0);
+            *hasher.finalize().as_bytes()
+        });
+        holders.dedup_by_key(|peer| peer.id);
+        holders.into()
+    }
+
+    pub(super) fn hash(&self) -> Hash {
+        self.partial.file.hash
+    }
+
+    pub(super) fn size_bytes(&self) -> u64 {
+        self.partial.file.size_bytes
+    }
+
+    pub(super) fn schedule(&self) -> MutexGuard<'_, Schedule> {
+        lock(&self.schedule)
+    }
+
+    /// Right bytes from this holder.
+    pub(super) fn received_from(&self, peer: &Peer) -> u64 {
+        self.state().report.received_bytes.get(&peer.id).copied().unwrap_or(0)
+    }
+
+    /// Verifies a range and writes it.
+    pub(super) async fn store(
+        &self,
+        peer: &Peer,
+        range: Range<u64>,
+        encoded: Vec<u8>,
+    ) -> Result<(), DecodeFailure> {
+        let (partial, written) = (self.partial.clone(), range.clone());
+        let decoded = spawn_blocking(move || partial.file.decode(&written, &encoded)).await;
+        decoded.map_err(|e| DecodeFailure::Disk(e.into()))??;
+        if self.schedule().finish(&range) {
+            let missing_bytes = self.schedule().missing_bytes();
+            self.provider.store.set_missing_bytes(self.hash(), missing_bytes);
+            let mut state = self.state();
+            *state.report.received_bytes.entry(peer.id).or_default() += range.end - range.start;
+            state.last_progress = Instant::now();
+        }
+        if self.schedule().is_complete() {
+            self.ended.notify_one();
+        }
+        Ok(())
+    }
+
+    /// The holder sends nothing more.
+    pub(super) fn give_back_all(&self, peer: &Peer) {
+        self.schedule().give_back_all(peer.id);
+    }
+
+    /// Remembers who sent wrong bytes.
+    pub(super) fn add_wrong(&self, peer: &Peer, reason: String) {
+        tracing::warn!("peer {} sent wrong bytes of blob {}: {reason}", peer.id, self.hash());
+        peer.set_error(format!("it sent wrong bytes of blob {}: {reason}", self.hash()));
+        self.state().report.wrong.insert(peer.id, reason);
+    }
+
+    /// Ends the fetch, because the disk does not take the bytes.
+    pub(super) fn fail(&self, error: io::Error) {
+        self.state().error = Some(error);
+        self.ended.notify_one();
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, FetchError> + Send + 'static,
+) -> Result<T, FetchError> {
+    spawn_blocking(work).await.map_err(|_| FetchError::Stopped)?
+}
+
+/// Holders that are asked at the same time. Each may bring 8 ranges, which are in memory until they
+/// are verified.
+const MAX_SOURCES: usize = 8;
+/// Without a new range for this time, more holders are asked. On a slow link a range may take as long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A fetch without a new range for this time has failed.
+const PATIENCE: Duration = Duration::from_secs(120);

@@ -1,0 +1,155 @@
+//! Sending ranges of blobs to other members.
+
+use std::num::NonZeroU64;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use borsh::BorshDeserialize;
+use iroh::Endpoint;
+use iroh::endpoint::{Connection, RecvStream, SendStream, VarInt};
+use iroh::protocol::{AcceptError, ProtocolHandler};
+use tokio::sync::Semaphore;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::timeout;
+
+use super::request::{Answer, REQUEST_BYTES, RangeRequest};
+use super::store::BlobStore;
+use super::upload_limit::UploadLimit;
+use crate::crypto::PeerId;
+use crate::p2p::Peer;
+use crate::p2p::endpoint::CloseReason;
+use crate::p2p::members::Members;
+
+/// The node's blobs, and what fetching and sending them share.
+#[derive(Debug)]
+pub(in crate::p2p) struct BlobProvider {
+    pub(in crate::p2p) endpoint: Endpoint,
+    pub(in crate::p2p) protocol: Vec<u8>,
+    pub(in crate::p2p) store: Arc<BlobStore>,
+    pub(super) max_blob_bytes: u64,
+    limit: UploadLimit,
+    /// One permit for each range that is sent. They bound memory.
+    uploads: Semaphore,
+}
+
+impl BlobProvider {
+    /// Provides the blobs of `store`.
+    pub(in crate::p2p) fn new(
+        endpoint: Endpoint,
+        protocol: Vec<u8>,
+        store: Arc<BlobStore>,
+        max_blob_bytes: u64,
+        upload_bytes_per_second: Option<NonZeroU64>,
+    ) -> Self {
+        let limit = UploadLimit::new(upload_bytes_per_second);
+        // Each range must get a part in every second, else its receiver takes the node for dead.
+        let uploads = Semaphore::new(limit.senders(PART_BYTES as u64).min(MAX_UPLOADS));
+        Self { endpoint, protocol, store, max_blob_bytes, limit, uploads }
+    }
+}
+
+/// Takes the connections that other members open.
+#[derive(Debug)]
+pub(in crate::p2p) struct BlobHandler {
+    members: Weak<Members>,
+    provider: Arc<BlobProvider>,
+}
+
+impl BlobHandler {
+    /// A handler for connections of `members`.
+    pub(in crate::p2p) fn new(members: &Arc<Members>, provider: &Arc<BlobProvider>) -> Self {
+        Self { members: Arc::downgrade(members), provider: provider.clone() }
+    }
+}
+
+impl ProtocolHandler for BlobHandler {
+    async fn accept(&self, connection: Connection) -> Result<(), AcceptError> {
+        let id = PeerId(*connection.remote_id().as_bytes());
+        let Some(peer) = self.members.upgrade().and_then(|members| members.find(id)) else {
+            CloseReason::NOT_A_MEMBER.close(&connection);
+            return Ok(());
+        };
+        if !peer.attach_blobs(&connection) {
+            return Ok(());
+        }
+        peer.set_reached_us();
+        let mut answers = JoinSet::new();
+        // QUIC bounds the number of open streams.
+        while let Ok((send, receive)) = connection.accept_bi().await {
+            while answers.try_join_next().is_some() {}
+            answers.spawn(answer(self.provider.clone(), peer.clone(), send, receive));
+        }
+        Ok(())
+    }
+}
+
+async fn answer(
+    provider: Arc<BlobProvider>,
+    peer: Arc<Peer>,
+    mut send: SendStream,
+    mut receive: RecvStream,
+) {
+    let mut request = [0; REQUEST_BYTES];
+    let Ok(Ok(())) = timeout(SEND_TIMEOUT, receive.read_exact(&mut request)).await else { return };
+    let Ok(request) = RangeRequest::try_from_slice(&request) else { return };
+    let refused = match send_range(&provider, &peer, &request, &mut send).await {
+        Ok(()) => return,
+        Err(refused) => refused,
+    };
+    if send.write_all(&[refused as u8]).await.is_ok() {
+        _ = send.finish();
+    }
+}
+
+/// Sends a range, or returns why not. All checks come before the first access to the disk.
+async fn send_range(
+    provider: &BlobProvider,
+    peer: &Peer,
+    request: &RangeRequest,
+    send: &mut SendStream,
+) -> Result<(), Answer> {
+    let hash = request.hash;
+    let range = request.range().ok_or(Answer::Invalid)?;
+    let size_bytes = provider.store.size_bytes(hash).ok_or(Answer::Unknown)?;
+    if size_bytes != request.size_bytes {
+        return Err(Answer::Invalid);
+    }
+    let _peer_permit = peer.uploads.try_acquire().map_err(|_| Answer::Busy)?;
+    let _permit = provider.uploads.try_acquire().map_err(|_| Answer::Busy)?;
+    let store = provider.store.clone();
+    let encoded = spawn_blocking(move || match store.verified(hash)? {
+        Some(blob) => blob.encode(&range),
+        None => Ok(None),
+    });
+    let encoded = match encoded.await {
+        Ok(Ok(Some(encoded))) => encoded,
+        Ok(Ok(None)) => {
+            tracing::error!("blob {hash} is damaged on this node's disk, or was just removed");
+            return Err(Answer::Unknown);
+        }
+        Ok(Err(error)) => {
+            tracing::error!("cannot read blob {hash}: {error}");
+            return Err(Answer::Unknown);
+        }
+        Err(_) => return Err(Answer::Busy),
+    };
+    let first = [Answer::Range as u8];
+    for part in std::iter::once(&first[..]).chain(encoded.chunks(PART_BYTES)) {
+        provider.limit.wait(part.len()).await;
+        if !matches!(timeout(SEND_TIMEOUT, send.write_all(part)).await, Ok(Ok(()))) {
+            // The receiver must not take a short answer for a whole one.
+            _ = send.reset(VarInt::from_u32(0));
+            return Ok(());
+        }
+        peer.add_sent(part.len());
+    }
+    _ = send.finish();
+    Ok(())
+}
+
+/// Ranges that are sent at the same time, to all peers together.
+const MAX_UPLOADS: usize = 64;
+/// Bytes that are sent at once.
+const PART_BYTES: usize = 16 << 10;
+/// A peer that reads nothing for this time gets no more of a range.
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);

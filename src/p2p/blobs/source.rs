@@ -1,0 +1,188 @@
+//! Fetching ranges from one holder.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use iroh::endpoint::Connection;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::fetch::Fetch;
+use super::request::{Answer, RangeRequest};
+use super::schedule::Next;
+use super::verified::{DecodeFailure, encoded_bytes};
+use crate::error_chain::one_line;
+use crate::p2p::Peer;
+use crate::p2p::messages::CONNECT_TIMEOUT;
+use crate::p2p::peer::{RANGES_IN_FLIGHT, is_open};
+
+/// Why a holder sends no more ranges.
+#[derive(Debug)]
+enum End {
+    /// All are there.
+    Complete,
+    /// It did not answer. It may be asked again.
+    Failed(String),
+    /// It does not have the blob.
+    Refused(String),
+    /// It sent bytes that are not the blob's.
+    Wrong(String),
+}
+
+/// Fetches ranges until the blob is complete or the holder is of no use.
+pub(super) async fn fetch_from(fetch: Arc<Fetch>, peer: Arc<Peer>) {
+    let mut failures = 0;
+    while failures < MAX_FAILURES {
+        let before = fetch.received_from(&peer);
+        let end = match connect(&fetch, &peer).await {
+            Ok(connection) => fetch_over(&fetch, &peer, connection).await,
+            Err(error) => End::Failed(error),
+        };
+        fetch.give_back_all(&peer);
+        match end {
+            End::Complete => return,
+            End::Wrong(reason) => return fetch.add_wrong(&peer, reason),
+            End::Refused(reason) => {
+                return peer.set_error(format!("blob {}: refused as {reason}", fetch.hash()));
+            }
+            End::Failed(reason) => {
+                peer.set_error(format!("blob {}: {reason}", fetch.hash()));
+                failures = if fetch.received_from(&peer) > before { 1 } else { failures + 1 };
+                sleep(FIRST_PAUSE * failures).await;
+            }
+        }
+    }
+}
+
+/// The peer's connection for blobs, which all fetches share.
+async fn connect(fetch: &Fetch, peer: &Peer) -> Result<Connection, String> {
+    let mut shared = peer.blob_connection.lock().await;
+    let open = shared.as_ref().and_then(|connection| connection.upgrade()).filter(is_open);
+    if let Some(connection) = open {
+        return Ok(connection);
+    }
+    let provider = &fetch.provider;
+    let dial = provider.endpoint.connect(peer.endpoint_id, &provider.protocol);
+    let connection = timeout(CONNECT_TIMEOUT, dial).await.map_err(|_| "no answer".to_owned())?;
+    let connection = connection.map_err(|e| one_line(&e))?;
+    if !peer.attach_blobs(&connection) {
+        return Err("not a member".to_owned());
+    }
+    *shared = Some(connection.weak_handle());
+    Ok(connection)
+}
+
+async fn fetch_over(fetch: &Arc<Fetch>, peer: &Arc<Peer>, connection: Connection) -> End {
+    let mut workers = JoinSet::new();
+    for _ in 0..RANGES_IN_FLIGHT {
+        workers.spawn(fetch_ranges(fetch.clone(), peer.clone(), connection.clone()));
+    }
+    while let Some(end) = workers.join_next().await {
+        match end {
+            Ok(End::Complete) => {}
+            Ok(end) => return end,
+            Err(error) => return End::Failed(error.to_string()),
+        }
+    }
+    End::Complete
+}
+
+/// Fetches one range after the other.
+async fn fetch_ranges(fetch: Arc<Fetch>, peer: Arc<Peer>, connection: Connection) -> End {
+    let mut pause = FIRST_PAUSE;
+    loop {
+        // Other fetches from this peer may use all.
+        let Ok(permit) = peer.downloads.acquire().await else { return End::Complete };
+        let next = fetch.schedule().next(peer.id, Instant::now());
+        let range = match next {
+            Next::Request(range) => range,
+            Next::Complete => return End::Complete,
+            Next::Wait => {
+                drop(permit);
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+        };
+        match request(&fetch, &peer, &connection, &range).await {
+            Ok(Some(encoded)) => {
+                pause = FIRST_PAUSE;
+                match fetch.store(&peer, range, encoded).await {
+                    Ok(()) => {}
+                    Err(DecodeFailure::Wrong(reason)) => return End::Wrong(reason),
+                    Err(DecodeFailure::Disk(error)) => {
+                        fetch.fail(error);
+                        return End::Complete;
+                    }
+                }
+            }
+            Ok(None) => {
+                fetch.schedule().give_back(&range, peer.id);
+                drop(permit);
+                sleep(pause).await;
+                pause = (pause * 2).min(MAX_PAUSE);
+            }
+            Err(end) => return end,
+        }
+    }
+}
+
+/// The encoded range, or `None` if the holder is busy.
+async fn request(
+    fetch: &Fetch,
+    peer: &Peer,
+    connection: &Connection,
+    range: &Range<u64>,
+) -> Result<Option<Vec<u8>>, End> {
+    let failed = |error: &dyn std::error::Error| End::Failed(one_line(error));
+    let (hash, size_bytes) = (fetch.hash(), fetch.size_bytes());
+    let request = RangeRequest { hash, size_bytes, start: range.start, end: range.end };
+    let opened = timeout(STALL_TIMEOUT, connection.open_bi()).await;
+    let (mut send, mut receive) = opened.map_err(|e| failed(&e))?.map_err(|e| failed(&e))?;
+    send.write_all(&request.encode()).await.map_err(|e| failed(&e))?;
+    send.finish().map_err(|e| failed(&e))?;
+
+    let expected = encoded_bytes(size_bytes, range);
+    let mut answer = None;
+    let mut encoded = Vec::new();
+    // One byte more than expected is enough to know that the answer is wrong.
+    while encoded.len() <= expected {
+        let part = timeout(STALL_TIMEOUT, receive.read_chunk(PART_BYTES)).await;
+        let part = part.map_err(|_| End::Failed("no progress".to_owned()))?;
+        let Some(part) = part.map_err(|e| failed(&e))? else { break };
+        peer.add_received(part.len());
+        let mut part = &part[..];
+        if answer.is_none()
+            && let Some((first, rest)) = part.split_first()
+        {
+            match Answer::from_byte(*first) {
+                Some(Answer::Range) => encoded.reserve_exact(expected),
+                Some(Answer::Busy) => return Ok(None),
+                Some(refused) => return Err(End::Refused(format!("{refused:?}"))),
+                None => return Err(End::Wrong(format!("unknown answer {first}"))),
+            }
+            answer = Some(*first);
+            part = rest;
+        }
+        encoded.extend_from_slice(part);
+    }
+    // A holder that cannot go on resets the stream. Only a wrong one finishes too early or too late.
+    match encoded.len() {
+        _ if answer.is_none() => Err(End::Failed("an empty answer".to_owned())),
+        bytes if bytes == expected => Ok(Some(encoded)),
+        bytes => Err(End::Wrong(format!("{bytes} bytes instead of {expected}"))),
+    }
+}
+
+/// A range that brings no byte for this time goes to another holder.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// A holder that fails so often in a row is not asked any more.
+const MAX_FAILURES: u32 = 3;
+/// Before a holder is asked again.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+/// See [`FIRST_PAUSE`].
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// How often a free worker looks for late ranges.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The most bytes that are taken from a stream at once.
+const PART_BYTES: usize = 64 << 10;

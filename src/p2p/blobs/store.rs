@@ -1,0 +1,267 @@
+//! Blobs in a folder.
+//!
+//! The file of a blob is its hash in hexadecimal. `HASH.tree` beside it has the inner nodes of its hash
+//! tree. Both are written under other names, synced and renamed, so a blob is whole or not there.
+//! `HASH.part` and `HASH.part-tree` are a blob that is being fetched. They stay after a crash.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use bao_tree::io::outboard::PreOrderOutboard;
+use tokio::sync::Notify;
+
+use super::partial::PartialBlob;
+use super::verified::{VerifiedFile, tree_of};
+use crate::crypto::Hash;
+use crate::files::{self, Error};
+use crate::p2p::lock;
+
+/// A folder of blobs. Only one process may use it. Functions wait for the disk, so a task must call
+/// them with `spawn_blocking`.
+#[derive(Debug)]
+pub struct BlobStore {
+    folder: PathBuf,
+    /// Sizes of the whole blobs.
+    sizes: Mutex<BTreeMap<Hash, u64>>,
+    drafts: AtomicU64,
+    /// Blobs that are being fetched, with the number of their missing bytes.
+    fetching: Mutex<BTreeMap<Hash, u64>>,
+    /// Told when a fetch ends.
+    fetched: Notify,
+}
+
+impl BlobStore {
+    /// Opens a folder, or creates it.
+    pub fn open(folder: &Path) -> Result<Self, Error> {
+        fs::create_dir_all(folder).map_err(Error::new("create", folder))?;
+        let mut sizes = BTreeMap::new();
+        for name in files::list_names(folder)? {
+            let path = folder.join(&name);
+            if name.starts_with(DRAFT_PREFIX) {
+                fs::remove_file(&path).map_err(Error::new("remove", &path))?;
+            } else if let Ok(hash) = name.parse::<Hash>() {
+                let size = fs::metadata(&path).map_err(Error::new("read", &path))?.len();
+                let tree = fs::metadata(tree_path(&path)).map(|tree| tree.len());
+                if tree.is_ok_and(|bytes| bytes == tree_of(size).outboard_size()) {
+                    sizes.insert(hash, size);
+                } else {
+                    tracing::warn!(
+                        "{} is ignored: its .tree is missing or damaged",
+                        path.display()
+                    );
+                }
+            }
+        }
+        Ok(Self {
+            folder: folder.to_owned(),
+            sizes: Mutex::new(sizes),
+            drafts: AtomicU64::new(0),
+            fetching: Mutex::default(),
+            fetched: Notify::new(),
+        })
+    }
+
+    /// Adds bytes. Returns their hash.
+    pub fn add_bytes(&self, bytes: &[u8]) -> Result<Hash, Error> {
+        self.add(bytes, bytes.len() as u64)
+    }
+
+    /// Adds a copy of a file. Returns its hash and size.
+    pub fn add_file(&self, path: &Path) -> Result<(Hash, u64), Error> {
+        let file = File::open(path).map_err(Error::new("open", path))?;
+        let size = file.metadata().map_err(Error::new("read", path))?.len();
+        Ok((self.add(file, size)?, size))
+    }
+
+    /// The bytes of a blob. `None` if it is not there.
+    pub fn read(&self, hash: Hash) -> Result<Option<Vec<u8>>, Error> {
+        let Some(path) = self.path(hash) else { return Ok(None) };
+        fs::read(&path).map(Some).map_err(Error::new("read", &path))
+    }
+
+    /// The file of a blob, for readers that do not want all of it in memory. `None` if it is not there.
+    /// It must not be changed.
+    pub fn path(&self, hash: Hash) -> Option<PathBuf> {
+        self.size_bytes(hash).map(|_| self.path_of(hash))
+    }
+
+    /// The size of a blob. `None` if it is not there.
+    pub fn size_bytes(&self, hash: Hash) -> Option<u64> {
+        lock(&self.sizes).get(&hash).copied()
+    }
+
+    /// Removes a blob, or what a cancelled fetch has left of it.
+    pub fn remove(&self, hash: Hash) -> Result<(), Error> {
+        lock(&self.sizes).remove(&hash);
+        let path = self.path_of(hash);
+        let [part, part_tree] = part_paths(&path);
+        // The data first: without them the tree is never used.
+        for path in [&path, &tree_path(&path), &part, &part_tree] {
+            match fs::remove_file(path) {
+                Err(e) if e.kind() != io::ErrorKind::NotFound => {
+                    return Err(Error::new("remove", path)(e));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// All whole blobs with their sizes.
+    pub fn list(&self) -> Vec<(Hash, u64)> {
+        lock(&self.sizes).iter().map(|(hash, size)| (*hash, *size)).collect()
+    }
+
+    /// Blobs that are not whole, because their fetch is running or was cancelled.
+    pub fn list_partial(&self) -> Result<Vec<Hash>, Error> {
+        let names = files::list_names(&self.folder)?;
+        Ok(names.iter().filter_map(|name| name.strip_suffix(".part")?.parse().ok()).collect())
+    }
+
+    /// Bytes of all whole blobs.
+    pub fn total_bytes(&self) -> u64 {
+        lock(&self.sizes).values().sum()
+    }
+
+    /// A whole blob, to send parts of it. `None` if it is not there.
+    pub(super) fn verified(&self, hash: Hash) -> io::Result<Option<VerifiedFile>> {
+        let Some(size_bytes) = self.size_bytes(hash) else { return Ok(None) };
+        let path = self.path_of(hash);
+        let (data, tree) = (File::open(&path)?, File::open(tree_path(&path))?);
+        Ok(Some(VerifiedFile { hash, size_bytes, data, tree }))
+    }
+
+    /// Waits until no other fetch of this blob is running.
+    pub(super) async fn begin_fetch(self: &Arc<Self>, hash: Hash) -> FetchLock {
+        loop {
+            let fetched = self.fetched.notified();
+            if let Entry::Vacant(entry) = lock(&self.fetching).entry(hash) {
+                entry.insert(0);
+                return FetchLock { store: self.clone(), hash };
+            }
+            fetched.await;
+        }
+    }
+
+    /// Bytes that are missing of a blob that is being fetched.
+    pub fn missing_bytes(&self, hash: Hash) -> Option<u64> {
+        lock(&self.fetching).get(&hash).copied()
+    }
+
+    /// Notes how much is missing.
+    pub(super) fn set_missing_bytes(&self, hash: Hash, bytes: u64) {
+        if let Some(missing) = lock(&self.fetching).get_mut(&hash) {
+            *missing = bytes;
+        }
+    }
+
+    /// What is there of a blob.
+    pub(super) fn open_partial(&self, hash: Hash, size_bytes: u64) -> Result<PartialBlob, Error> {
+        let [data, tree] = part_paths(&self.path_of(hash));
+        PartialBlob::open(hash, size_bytes, data, tree)
+    }
+
+    /// Gives a blob that is whole now its name.
+    pub(super) fn publish(&self, blob: &PartialBlob) -> Result<(), Error> {
+        let VerifiedFile { hash, size_bytes, data, tree } = &blob.file;
+        self.publish_files(*hash, *size_bytes, (data, &blob.data_path), (tree, &blob.tree_path))
+    }
+
+    fn add(&self, source: impl Read, size_bytes: u64) -> Result<Hash, Error> {
+        let number = self.drafts.fetch_add(1, Ordering::Relaxed);
+        let data_path = self.folder.join(format!("{DRAFT_PREFIX}{number}"));
+        let tree_path = tree_path(&data_path);
+        let added = self.add_draft(source, size_bytes, &data_path, &tree_path);
+        if added.is_err() {
+            _ = fs::remove_file(&data_path);
+            _ = fs::remove_file(&tree_path);
+        }
+        added
+    }
+
+    fn add_draft(
+        &self,
+        source: impl Read,
+        size_bytes: u64,
+        data_path: &Path,
+        tree_path: &Path,
+    ) -> Result<Hash, Error> {
+        let data = File::create(data_path).map_err(Error::new("create", data_path))?;
+        let tree = File::create(tree_path).map_err(Error::new("create", tree_path))?;
+        let nodes = PreOrderOutboard {
+            root: blake3::Hash::from_bytes([0; 32]),
+            tree: tree_of(size_bytes),
+            data: tree.try_clone().map_err(Error::new("write", tree_path))?,
+        };
+        let copied = Copied { source, copy: &data };
+        let root = bao_tree::io::sync::outboard(copied, nodes.tree, nodes)
+            .map_err(Error::new("write", data_path))?;
+        let hash = Hash(*root.as_bytes());
+        self.publish_files(hash, size_bytes, (&data, data_path), (&tree, tree_path))?;
+        Ok(hash)
+    }
+
+    fn publish_files(
+        &self,
+        hash: Hash,
+        size_bytes: u64,
+        data: (&File, &Path),
+        tree: (&File, &Path),
+    ) -> Result<(), Error> {
+        let path = self.path_of(hash);
+        files::publish_file(tree.0, tree.1, &tree_path(&path))?;
+        files::publish_file(data.0, data.1, &path)?;
+        files::sync_folder(&self.folder)?;
+        lock(&self.sizes).insert(hash, size_bytes);
+        Ok(())
+    }
+
+    fn path_of(&self, hash: Hash) -> PathBuf {
+        self.folder.join(hash.to_string())
+    }
+}
+
+/// The right to write the partial files of a blob.
+#[derive(Debug)]
+pub(super) struct FetchLock {
+    store: Arc<BlobStore>,
+    hash: Hash,
+}
+
+impl Drop for FetchLock {
+    fn drop(&mut self) {
+        lock(&self.store.fetching).remove(&self.hash);
+        self.store.fetched.notify_waiters();
+    }
+}
+
+/// Copies what is read.
+struct Copied<'a, R> {
+    source: R,
+    copy: &'a File,
+}
+
+impl<R: Read> Read for Copied<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.source.read(buffer)?;
+        self.copy.write_all(&buffer[..bytes])?;
+        Ok(bytes)
+    }
+}
+
+fn tree_path(data: &Path) -> PathBuf {
+    data.with_extension("tree")
+}
+
+/// Data and tree of a blob that is not whole.
+fn part_paths(data: &Path) -> [PathBuf; 2] {
+    [data.with_extension("part"), data.with_extension("part-tree")]
+}
+
+/// Files with these names are removed when the store is opened.
+const DRAFT_PREFIX: &str = "adding-";

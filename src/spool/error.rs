@@ -1,0 +1,44 @@
+//! Spool errors.
+
+use std::path::PathBuf;
+
+use crate::files;
+
+/// Why a spool cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// Another trainer uses the spool.
+    #[error(
+        "{} is in use: {owner} is its trainer; stop that one first, or wait for its end",
+        .path.display()
+    )]
+    InUse {
+        /// The folder.
+        path: PathBuf,
+        /// Which process, and where.
+        owner: String,
+    },
+    /// Other users of the machine could send updates in the name of this member.
+    #[error(
+        "others can change files in {}, and the node would sign what they put there; enter this, and \
+         start it again:\n  chmod {change} {}",
+        .path.display(), .path.display()
+    )]
+    OpenToOthers {
+        /// The folder.
+        path: PathBuf,
+        /// For `chmod`.
+        change: &'static str,
+    },
+    /// A file that the trainer needs is damaged.
+    #[error("{} is damaged: {what}", .path.display())]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong.
+        what: &'static str,
+    },
+    /// A file cannot be read or written.
+    #[error(transparent)]
+    Files(#[from] files::Error),
+}

@@ -1,0 +1,419 @@
+//! The folder between a node and its trainer: what each has for the other.
+//!
+//! The trainer writes its updates, and the node writes the outer state after every exchange. Files
+//! are written beside their place, synced and renamed, and never changed. So either side can crash,
+//! end and start at any time. The trainer never sees a key or a socket.
+
+mod audit;
+mod error;
+mod file;
+
+pub use audit::AuditOrder;
+pub use audit::StateBefore;
+pub use error::Error;
+pub use file::ExchangeResult;
+pub use file::UpdateFate;
+pub use file::UpdateWork;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::path;
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::time::Duration;
+use std::time::Instant;
+
+use crate::crypto::PeerId;
+use crate::diloco::StepAssignment;
+use crate::files;
+use crate::files::FolderLock;
+use file::HEADER_ROOM;
+
+/// A spool.
+#[derive(Clone, Debug)]
+pub struct Spool {
+    dir: PathBuf,
+    /// When this side has last changed each folder that it reads.
+    refreshed: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
+}
+
+impl Spool {
+    /// The spool in this folder, which is made if it is missing. Only its owner can look into it.
+    pub fn open(dir: &Path) -> Result<Self, Error> {
+        for part in [UPDATES, RESULTS, AUDITS] {
+            files::create_folder(&dir.join(part), OWNER_ONLY)?;
+        }
+        Ok(Self { dir: dir.to_owned(), refreshed: Arc::default() })
+    }
+
+    /// Checks that nobody else can change the files of the spool, because the node signs what it finds
+    /// there. Who can write to the folder around it could put another spool in its place.
+    pub fn check_permissions(&self) -> Result<(), Error> {
+        let around = self.dir.parent().filter(|around| !around.as_os_str().is_empty());
+        let around = around.unwrap_or(Path::new("."));
+        for (path, forbidden, change) in [(around, 0o022, "go-w"), (&self.dir, 0o077, "go-rwx")] {
+            let found = fs::metadata(path).map_err(files::Error::new("inspect", path))?;
+            if found.mode() & forbidden != 0 {
+                return Err(Error::OpenToOthers { path: path.to_owned(), change });
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the spool for the trainer in this process, until the lock is dropped. One that is just
+    /// ending gets some time for it; `notify` is told who that is.
+    pub fn lock(&self, notify: impl FnOnce(&str)) -> Result<FolderLock, Error> {
+        let taken = FolderLock::take_within(&self.dir, LOCK_TIMEOUT, notify)?;
+        taken.map_err(|owner| Error::InUse { path: self.dir.clone(), owner })
+    }
+
+    /// Tells the trainer whose it is.
+    pub fn write_member(&self, member: PeerId) -> Result<(), Error> {
+        // It may have been a member before.
+        _ = fs::remove_file(self.dir.join(NO_MEMBER));
+        Ok(files::replace(&self.dir.join(MEMBER), member.to_string().as_bytes())?)
+    }
+
+    /// Tells the trainer that no round will come any more. Otherwise its job would keep machines for nothing.
+    pub fn end_membership(&self) -> Result<(), Error> {
+        Ok(files::replace(&self.dir.join(NO_MEMBER), &[])?)
+    }
+
+    /// Whether the member has left the federation, or was excluded.
+    pub fn has_membership_ended(&self) -> bool {
+        self.refresh(&self.dir);
+        self.dir.join(NO_MEMBER).exists()
+    }
+
+    /// Whose trainer this is. `None` if the node has not started yet.
+    pub fn member(&self) -> Option<PeerId> {
+        self.refresh(&self.dir);
+        fs::read_to_string(self.dir.join(MEMBER)).ok()?.parse().ok()
+    }
+
+    /// Tells the node where the trainer keeps its states, which other members may want to audit.
+    pub fn write_trainer_folder(&self, folder: &Path) -> Result<(), Error> {
+        let folder = path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
+        Ok(files::replace(&self.dir.join(TRAINER_FOLDER), folder.as_os_str().as_bytes())?)
+    }
+
+    /// Where the trainer keeps its states. `None` if there was none yet.
+    pub fn trainer_folder(&self) -> Option<PathBuf> {
+        let name = fs::read(self.dir.join(TRAINER_FOLDER)).ok()?;
+        Some(OsString::from_vec(name).into())
+    }
+
+    /// The trainer's update for an exchange. Writing it again changes nothing.
+    pub fn write_update(
+        &self,
+        exchange: u64,
+        work: &UpdateWork,
+        bytes: &[u8],
+    ) -> Result<(), Error> {
+        let path = self.path(UPDATES, exchange);
+        match path.exists() {
+            true => Ok(()),
+            false => Ok(files::replace(&path, &work.to_file(bytes))?),
+        }
+    }
+
+    /// Reads the trainer's update for an exchange, if there is one. It has at most `max_bytes`. A
+    /// damaged one is removed.
+    pub fn read_update(
+        &self,
+        exchange: u64,
+        max_bytes: u64,
+    ) -> Result<Option<(UpdateWork, Vec<u8>)>, Error> {
+        let path = self.path(UPDATES, exchange);
+        let Some(file) = read(&path, max_bytes + HEADER_ROOM)? else { return Ok(None) };
+        Ok(UpdateWork::from_file(&file).or_else(|| discard(&path)))
+    }
+
+    /// The exchanges for which the trainer has an update, ascending.
+    pub fn updates(&self) -> Result<Vec<u64>, Error> {
+        self.refresh(&self.dir.join(UPDATES));
+        numbers(&self.dir.join(UPDATES))
+    }
+
+    /// Writes what an exchange came to.
+    pub fn write_result(&self, exchange: u64, result: &ExchangeResult) -> Result<(), Error> {
+        Ok(files::replace(&self.path(RESULTS, exchange), &result.to_file())?)
+    }
+
+    /// Reads what an exchange came to, if that is known. The fragment has `elements` weights. A damaged
+    /// result is removed.
+    pub fn read_result(
+        &self,
+        exchange: u64,
+        elements: usize,
+    ) -> Result<Option<ExchangeResult>, Error> {
+        let path = self.path(RESULTS, exchange);
+        let Some(file) = read(&path, 4 * elements as u64 + HEADER_ROOM)? else { return Ok(None) };
+        match ExchangeResult::from_file(&file) {
+            Some(result) if result.outer.weights().len() != elements => {
+                Err(Error::Damaged { path, what: "it belongs to another model" })
+            }
+            Some(result) => Ok(Some(result)),
+            None => Ok(discard(&path)),
+        }
+    }
+
+    /// What became of the trainer's own update in an exchange. `None` if the result is not there.
+    pub fn fate(&self, exchange: u64) -> Result<Option<UpdateFate>, Error> {
+        let path = self.path(RESULTS, exchange);
+        let Some(file) = files::open(&path)? else { return Ok(None) };
+        let mut start = Vec::new();
+        let read = file.take(HEADER_ROOM).read_to_end(&mut start);
+        read.map_err(|error| files::Error::new("read", &path)(error))?;
+        Ok(ExchangeResult::fate_in(&start))
+    }
+
+    /// The exchanges whose results are known, ascending.
+    pub fn results(&self) -> Result<Vec<u64>, Error> {
+        self.refresh(&self.dir.join(RESULTS));
+        numbers(&self.dir.join(RESULTS))
+    }
+
+    /// The newest exchange that has ended of a fragment, where the model has so many.
+    pub fn newest(&self, fragment: usize, fragments: usize) -> Result<Option<u64>, Error> {
+        let (fragment, fragments) = (fragment as u64, fragments as u64);
+        let results = self.results()?;
+        Ok(results.into_iter().rev().find(|exchange| exchange % fragments == fragment))
+    }
+
+    /// Tells the trainer which data it reads, by round.
+    pub fn write_assignments(&self, rounds: &BTreeMap<u64, StepAssignment>) -> Result<(), Error> {
+        let text = serde_json::to_vec(rounds).unwrap_or_default();
+        Ok(files::replace(&self.dir.join(ASSIGNMENTS), &text)?)
+    }
+
+    /// Which data the trainer reads in a round, whose first inner step is `since`. `None` if the node
+    /// does not know yet.
+    pub fn assignment(&self, round: u64, since: u64) -> Result<Option<StepAssignment>, Error> {
+        let path = self.dir.join(ASSIGNMENTS);
+        let Some(text) = read(&path, MAX_ASSIGNMENTS_BYTES)? else { return Ok(None) };
+        let Ok(rounds) = serde_json::from_slice::<BTreeMap<u64, StepAssignment>>(&text) else {
+            return Ok(discard(&path));
+        };
+        // The update of a trainer that is far behind does not count, so any data will do.
+        let found = rounds.range(round..).next();
+        Ok(found.map(|(_, &assignment)| StepAssignment { since, ..assignment }))
+    }
+
+    /// Tells the trainer with the results of which exchanges the model has grown.
+    pub fn write_growths(&self, exchanges: &[u64]) -> Result<(), Error> {
+        if self.growths().is_ok_and(|known| known == exchanges) {
+            return Ok(());
+        }
+        let text = serde_json::to_vec(exchanges).unwrap_or_default();
+        Ok(files::replace(&self.dir.join(GROWTHS), &text)?)
+    }
+
+    /// The exchanges with whose results the model has grown, ascending.
+    pub fn growths(&self) -> Result<Vec<u64>, Error> {
+        self.refresh(&self.dir);
+        let path = self.dir.join(GROWTHS);
+        let Some(text) = read(&path, MAX_ASSIGNMENTS_BYTES)? else { return Ok(Vec::new()) };
+        match serde_json::from_slice(&text) {
+            Ok(exchanges) => Ok(exchanges),
+            Err(_) => {
+                Err(Error::Damaged { path, what: "the node writes it again after the next round" })
+            }
+        }
+    }
+
+    /// How often the model has grown when an exchange is over.
+    pub fn size_after(&self, exchange: u64) -> Result<usize, Error> {
+        Ok(self.growths()?.into_iter().filter(|growth| *growth <= exchange).count())
+    }
+
+    /// The same for the newest result.
+    pub fn newest_size(&self) -> Result<usize, Error> {
+        self.results()?.last().map_or(Ok(0), |newest| self.size_after(*newest))
+    }
+
+    /// Removes what belongs to exchanges before this one.
+    pub fn forget_before(&self, exchange: u64) -> Result<(), Error> {
+        for part in [UPDATES, RESULTS] {
+            let old = numbers(&self.dir.join(part))?.into_iter().filter(|&n| n < exchange);
+            for number in old {
+                // Another process may have removed it.
+                let _ = fs::remove_file(self.path(part, number));
+            }
+        }
+        Ok(())
+    }
+
+    /// The folder with what other members' updates are compared with.
+    fn audits(&self) -> PathBuf {
+        self.dir.join(AUDITS)
+    }
+
+    fn path(&self, part: &str, exchange: u64) -> PathBuf {
+        self.dir.join(part).join(format!("{exchange:012}"))
+    }
+
+    /// Changes the folder that is read next. A network file system may show the files of another
+    /// machine up to a minute late, but a reader that changes the folder itself sees them at once.
+    fn refresh(&self, dir: &Path) {
+        let mut last = self.refreshed.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.get(dir).is_some_and(|last| last.elapsed() < REFRESH_INTERVAL) {
+            return;
+        }
+        last.insert(dir.to_owned(), Instant::now());
+        let [one, other] = [".reader-0", ".reader-1"].map(|name| dir.join(name));
+        // The file has one of the two names. On a local disk nothing depends on it.
+        if fs::rename(&one, &other).is_err() && fs::rename(&other, &one).is_err() {
+            _ = File::create(&one);
+        }
+    }
+}
+
+/// The files of a folder whose names are numbers, ascending.
+fn numbers(dir: &Path) -> Result<Vec<u64>, Error> {
+    let names = files::list_names(dir)?;
+    let mut numbers: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
+    numbers.sort_unstable();
+    Ok(numbers)
+}
+
+/// Removes a damaged file, so that it can be written again. An exchange without it ends all the same.
+fn discard<T>(path: &Path) -> Option<T> {
+    tracing::warn!("{} is damaged, and removed", path.display());
+    // If it stays, it is found damaged again.
+    _ = fs::remove_file(path);
+    None
+}
+
+/// Reads a file of at most `max_bytes`. `None` if it does not exist.
+fn read(path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error> {
+    let Some(file) = files::open(path)? else { return Ok(None) };
+    let mut bytes = Vec::new();
+    let read = file.take(max_bytes + 1).read_to_end(&mut bytes);
+    read.map_err(|error| files::Error::new("read", path)(error))?;
+    Ok(match bytes.len() as u64 > max_bytes {
+        true => discard(path),
+        false => Some(bytes),
+    })
+}
+
+/// The folder that the trainer writes.
+const UPDATES: &str = "updates";
+/// The folder that the node writes.
+const RESULTS: &str = "results";
+/// The folder for audits; see `audit`.
+const AUDITS: &str = "audits";
+/// The file with the member's public key.
+const MEMBER: &str = "member";
+/// The file that is there when the membership has ended.
+const NO_MEMBER: &str = "no-member";
+/// The file with the folder where the trainer keeps its states.
+const TRAINER_FOLDER: &str = "trainer-folder";
+/// Permissions of a folder that others cannot look into.
+const OWNER_ONLY: u32 = 0o700;
+/// So often a reader changes the folder that it reads.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
+/// So long a trainer waits for the end of another one, which may be saving its state.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The file with the data of each round.
+const ASSIGNMENTS: &str = "assignments.json";
+/// The file with the growths of the model.
+const GROWTHS: &str = "growths.json";
+/// More than any list of them.
+const MAX_ASSIGNMENTS_BYTES: u64 = 1 << 20;
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+    use crate::diloco::OuterState;
+    use crate::diloco::OuterStepStats;
+
+    fn result(round: u64, weights: Vec<f32>) -> ExchangeResult {
+        let moved = OuterStepStats { aggregate_lag1: Some(-0.25), ..OuterStepStats::NONE };
+        let outer = Arc::new(OuterState::from_parts(round, weights, Vec::new()));
+        ExchangeResult { outer, moved, fate: UpdateFate::Counted }
+    }
+
+    #[test]
+    fn each_side_finds_what_the_other_wrote() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool::open(dir.path()).unwrap();
+        assert_eq!((spool.member(), spool.results().unwrap()), (None, vec![]));
+        let work = UpdateWork { steps: 10, batches: 20, computed_ms: 900, ..UpdateWork::default() };
+        spool.write_update(7, &work, b"update").unwrap();
+        spool.write_update(7, &work, b"another one").unwrap();
+        assert_eq!(spool.updates().unwrap(), [7]);
+        assert_eq!(spool.read_update(7, 6).unwrap(), Some((work, b"update".to_vec())));
+        assert_eq!(spool.read_update(8, 6).unwrap(), None);
+        let written = result(8, vec![1.5, -0.0, f32::MIN_POSITIVE]);
+        spool.write_result(7, &written).unwrap();
+        assert_eq!(spool.read_result(7, 3).unwrap(), Some(written));
+        assert_eq!(spool.results().unwrap(), [7]);
+        spool.forget_before(8).unwrap();
+        assert_eq!((spool.updates().unwrap(), spool.results().unwrap()), (vec![], vec![]));
+    }
+
+    #[test]
+    fn a_late_trainer_reads_the_data_of_a_later_round() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool::open(dir.path()).unwrap();
+        assert_eq!(spool.assignment(0, 0).unwrap(), None);
+        let assignment = |first| StepAssignment { first, batches: 2, ..StepAssignment::new(1, 3) };
+        spool.write_assignments(&[(4, assignment(40)), (5, assignment(50))].into()).unwrap();
+        let first = |round| spool.assignment(round, 7).unwrap().map(|a| (a.first, a.since));
+        assert_eq!([2, 4, 5, 6].map(first), [Some((40, 7)), Some((40, 7)), Some((50, 7)), None]);
+        assert_eq!(spool.assignment(4, 7).unwrap().map(|a| a.batches), Some(2));
+    }
+
+    #[test]
+    fn damaged_files_are_removed_and_foreign_ones_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool::open(dir.path()).unwrap();
+        spool.write_result(1, &result(2, vec![1.0; 4])).unwrap();
+        let path = spool.path(RESULTS, 1);
+        let whole = fs::read(&path).unwrap();
+        for length in 0..whole.len() {
+            fs::write(&path, &whole[..length]).unwrap();
+            assert_eq!(spool.read_result(1, 4).unwrap(), None, "{length} bytes");
+            assert!(!path.exists());
+        }
+        fs::write(&path, &whole).unwrap();
+        assert!(spool.read_result(1, 5).unwrap_err().to_string().contains("another model"));
+        let update = spool.path(UPDATES, 1);
+        // One that is too long, and one that is no update.
+        for max_bytes in [100, 5000] {
+            fs::write(&update, vec![0; 5000]).unwrap();
+            assert_eq!(spool.read_update(1, max_bytes).unwrap(), None);
+            assert!(!update.exists());
+        }
+    }
+
+    #[test]
+    fn a_spool_is_for_one_user_and_one_trainer() {
+        let dir = tempfile::tempdir().unwrap();
+        let (around, inside) = (dir.path().to_owned(), dir.path().join("spool"));
+        let spool = Spool::open(&inside).unwrap();
+        spool.check_permissions().unwrap();
+        for (path, change) in [(around, "go-w"), (inside, "go-rwx")] {
+            let before = fs::metadata(&path).unwrap().permissions();
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o775)).unwrap();
+            let words = spool.check_permissions().unwrap_err().to_string();
+            let command = format!("chmod {change} {}", path.display());
+            assert!(words.contains(&command), "{words}");
+            fs::set_permissions(&path, before).unwrap();
+        }
+        let _first = spool.lock(|_| ()).unwrap();
+        assert!(FolderLock::take(&spool.dir, "another").unwrap().is_err());
+    }
+}
