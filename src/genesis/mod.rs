@@ -1,8 +1,18 @@
 //! What a federation agrees on before it begins.
 
+mod economics;
+mod forecast;
 mod growth;
 mod private;
+mod update_format;
 mod validate;
+
+pub use economics::Cheat;
+pub use economics::Economics;
+pub use forecast::ExchangeForecast;
+pub use forecast::GROUP_SIZE;
+pub use forecast::usual_update_bytes;
+pub use update_format::UpdateFormat;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
