@@ -33,14 +33,14 @@ const TURNS: usize = 21;
 
 /// `out (N, O) = inp (N, I) · weight (O, I)ᵀ`.
 #[derive(Clone)]
-struct Product<T> {
+struct Gemm<T> {
     shape: [usize; 3],
     inp: Vec<T>,
     weight: Vec<T>,
     out: Vec<T>,
 }
 
-impl<T: GemmScalar> Product<T> {
+impl<T: GemmScalar> Gemm<T> {
     fn random(shape: [usize; 3], convert: fn(f32) -> T) -> Self {
         let normal = |step, len| {
             let mut values = vec![0.0; len];
@@ -64,7 +64,7 @@ impl<T: GemmScalar> Product<T> {
     }
 }
 
-impl Product<f32> {
+impl Gemm<f32> {
     fn ours(&mut self, cpu: &Cpu, precision: Precision) {
         let [n, i, o] = self.shape;
         let inp = View::from_slice(&self.inp, &[n, i]);
@@ -88,9 +88,9 @@ fn take_turns<const N: usize>(mut sides: [&mut dyn FnMut(); N], turns: usize) ->
 }
 
 fn print_row(cpu: &Cpu, shape: [usize; 3], turns: usize) {
-    let mut ours = Product::random(shape, |x| x);
+    let mut ours = Gemm::random(shape, |x| x);
     let (mut peer, mut ours_bf16) = (ours.clone(), ours.clone());
-    let mut peer_bf16 = Product::random(shape, bf16::from_f32);
+    let mut peer_bf16 = Gemm::random(shape, bf16::from_f32);
     let sides: [&mut dyn FnMut(); 4] = [
         &mut || ours.ours(cpu, Precision::F32),
         &mut || peer.gemmkit(),

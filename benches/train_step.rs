@@ -17,8 +17,8 @@ use neuroshard::data;
 use neuroshard::data::Batch;
 use neuroshard::model;
 use neuroshard::optim;
-use neuroshard::shard;
-use neuroshard::shard::Mesh;
+use neuroshard::parallel;
+use neuroshard::parallel::Mesh;
 use neuroshard::train;
 use neuroshard::train::Numerics;
 use neuroshard::train::Plan;
@@ -53,7 +53,7 @@ impl Training {
                 model: &model::Config { preset: Some(preset.into()), ..Default::default() },
                 data: &data::Config::default(),
                 numerics: &Numerics { profile, ..Default::default() },
-                parallel: &shard::Config { shards, ..Default::default() },
+                parallel: &parallel::Config { shards, ..Default::default() },
                 train: &train::Config {
                     steps: 1_000_000,
                     seq_len,

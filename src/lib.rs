@@ -33,7 +33,7 @@ pub mod bench;
 pub mod checkpoint;
 pub mod export;
 
-pub mod shard;
+pub mod parallel;
 
 pub mod train;
 

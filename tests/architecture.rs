@@ -19,7 +19,7 @@ const LAYERS: &[&[&str]] = &[
     &["aggregate", "backend", "data", "model", "privacy"],
     &["collective", "optim"],
     &["bench", "checkpoint", "export"],
-    &["shard"],
+    &["parallel"],
     &["train"],
     &["audit", "diloco", "gossip"],
     &["genesis", "launch", "p2p", "report", "spool", "watch"],

@@ -14,7 +14,7 @@ use neuroshard::checkpoint::{
 use neuroshard::collective::Communicator;
 use neuroshard::collective::thread_ranks;
 use neuroshard::crypto::{Domain, Hash};
-use neuroshard::shard::parts_of;
+use neuroshard::parallel::parts_of;
 use neuroshard::tensor::{Shape, View, ViewMut};
 use rayon::prelude::*;
 use rustix::fs::{Advice, fadvise};

@@ -66,7 +66,7 @@ fn run(cases: &[Case]) {
             }
             group.throughput(match case.bound {
                 Bound::Copy => Throughput::Bytes(case.bytes()),
-                Bound::Products(_) => Throughput::Elements(case.flops),
+                Bound::Matmul(_) => Throughput::Elements(case.flops),
             });
             let name = format!("{}/{}/{} {}", case.pass, case.dtype(), case.shape, case.place);
             let id = BenchmarkId::new(name, format!("{}x{}", cpu.level(), cpu.threads()));

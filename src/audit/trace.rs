@@ -15,7 +15,7 @@ use crate::crypto::Domain;
 use crate::crypto::Hash;
 use crate::crypto::Hasher;
 use crate::metrics::{StepLog, read_json_line};
-use crate::shard::Zero;
+use crate::parallel::Zero;
 use crate::train::Plan;
 
 /// What a trace is about. Traces of the same job can be compared.

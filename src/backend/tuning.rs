@@ -38,7 +38,7 @@ pub struct LaunchParam {
 /// What computes the matrix products of the `tc` profile. The bits are always the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Products {
+pub enum GemmProvider {
     /// The kernels of this program.
     Ours,
     /// cuBLASLt, for each shape where one of its algorithms gives the same bits.
@@ -57,12 +57,12 @@ macro_rules! launch_params {
         pub struct Launches {
             $($(#[$doc])* pub $key: usize,)*
             /// What computes the matrix products of the `tc` profile.
-            pub product: Products,
+            pub product: GemmProvider,
         }
 
         impl Default for Launches {
             fn default() -> Self {
-                Self { $($key: $default,)* product: Products::default() }
+                Self { $($key: $default,)* product: GemmProvider::default() }
             }
         }
 
@@ -195,9 +195,9 @@ mod tests {
         let file = |line: &str| {
             Tuning::from_toml(&format!("device = \"x\"\nversion = \"1\"\n[launch]\n{line}\n"))
         };
-        assert_eq!(file("").unwrap().launch.product, Products::Auto);
-        assert_eq!(file("product = \"ours\"").unwrap().launch.product, Products::Ours);
-        assert_eq!(file("product = \"cublaslt\"").unwrap().launch.product, Products::Cublaslt);
+        assert_eq!(file("").unwrap().launch.product, GemmProvider::Auto);
+        assert_eq!(file("product = \"ours\"").unwrap().launch.product, GemmProvider::Ours);
+        assert_eq!(file("product = \"cublaslt\"").unwrap().launch.product, GemmProvider::Cublaslt);
         let wrong = file("product = \"cublas\"").unwrap_err();
         assert!(wrong.contains("cublas"), "{wrong}");
     }

@@ -49,7 +49,7 @@ pub enum Bound {
     /// Memory. The speed is compared with a copy.
     Copy,
     /// Arithmetic. The speed is compared with multiply-adds of this precision.
-    Products(Precision),
+    Matmul(Precision),
 }
 
 /// A tensor of a case.
@@ -205,7 +205,7 @@ impl Case {
 
     /// Marks it as limited by arithmetic.
     pub fn products(self) -> Self {
-        Self { bound: Bound::Products(self.precision), ..self }
+        Self { bound: Bound::Matmul(self.precision), ..self }
     }
 
     /// Sets the part of a model that has this shape.

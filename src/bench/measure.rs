@@ -76,7 +76,7 @@ pub enum CeilingKind {
     /// Copied bytes.
     Copy,
     /// FLOPs with the instruction of the profile of this name.
-    Products(&'static str),
+    Matmul(&'static str),
 }
 
 /// The measurements of one case.
@@ -109,7 +109,7 @@ impl Ceilings {
     pub fn rate(&mut self, kernels: &dyn Kernels, bound: Bound) -> Result<f64, OpError> {
         let kind = match bound {
             Bound::Copy => CeilingKind::Copy,
-            Bound::Products(precision) => CeilingKind::Products(precision.name()),
+            Bound::Matmul(precision) => CeilingKind::Matmul(precision.name()),
         };
         let known = self.measured.entry(kind).or_default();
         if let (0, Some(&rate)) = (self.times, known.last()) {
@@ -118,7 +118,7 @@ impl Ceilings {
         let [out, inp] = &mut self.room;
         let mut once = || match bound {
             Bound::Copy => kernels.measure_copy_bandwidth(out.view_mut(), inp.view()),
-            Bound::Products(precision) => kernels.measure_flops(precision),
+            Bound::Matmul(precision) => kernels.measure_flops(precision),
         };
         let rates = (0..self.times.max(1)).map(|_| once()).collect::<Result<Vec<_>, _>>()?;
         let rate = median(rates);

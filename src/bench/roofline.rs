@@ -107,7 +107,7 @@ impl Axes {
             }
         }
         for (kind, rate) in products {
-            let CeilingKind::Products(name) = kind else { continue };
+            let CeilingKind::Matmul(name) = kind else { continue };
             let from = copy.map_or(self.x.0, |copy| (rate / copy).clamp(self.x.0, self.x.1));
             let (a, b) = ((self.px(from), self.py(*rate)), (LEFT + PLOT_WIDTH, self.py(*rate)));
             line(out, a, b, "#444444", "stroke-width=\"1.6\"");

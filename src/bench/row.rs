@@ -97,7 +97,7 @@ impl BenchRow {
         let (bytes, flops) = (case.bytes(), case.flops);
         let (bound, unit, rate) = match case.bound {
             Bound::Copy => ("copy", 1e9, per_s(bytes)),
-            Bound::Products(_) => ("products", 1e12, per_s(flops)),
+            Bound::Matmul(_) => ("products", 1e12, per_s(flops)),
         };
         Self {
             kind: "kernel",

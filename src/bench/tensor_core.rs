@@ -73,7 +73,7 @@ pub fn compare(
         let result = &mut results[round % CLASSES.len()];
         let (layout, depth) = (round / CLASSES.len(), round / (3 * CLASSES.len()));
         let side = side(outputs);
-        let product = Product {
+        let product = Gemm {
             layout: LAYOUTS[layout % LAYOUTS.len()],
             side,
             depth: DEPTHS[depth % DEPTHS.len()],
@@ -111,7 +111,7 @@ enum Layout {
 }
 
 /// Square products of one shape.
-struct Product {
+struct Gemm {
     layout: Layout,
     /// Rows and columns of the output.
     side: usize,
@@ -119,7 +119,7 @@ struct Product {
     depth: usize,
 }
 
-impl Product {
+impl Gemm {
     /// Both factors. In [`Layout::Weight`] they are `(K, side)`, else as the layout needs them.
     fn inputs(&self, class: InputClass, round: u64) -> [Tensor; 2] {
         let (k, side) = (self.depth, self.side);

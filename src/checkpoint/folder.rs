@@ -53,7 +53,7 @@ pub fn remove_old(checkpoints: &Path, keep: usize) -> Result<(), Error> {
         return Ok(());
     }
     for &step in &steps[..steps.len() - keep] {
-        files::retire_folder(&path_for_step(checkpoints, step))?;
+        files::retire_dir(&path_for_step(checkpoints, step))?;
     }
     Ok(())
 }

@@ -144,7 +144,7 @@ fn finish(
     run_on_rank_zero(comm, || -> Result<(), Error> {
         describe(unfinished, contents, layout, &hashes, hash)?;
         // After this the checkpoint exists.
-        Ok(files::replace_folder(unfinished, &path)?)
+        Ok(files::replace_dir(unfinished, &path)?)
     })?;
     Ok((path, hash))
 }

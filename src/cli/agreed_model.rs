@@ -21,7 +21,7 @@ use crate::model;
 use crate::model::Dims;
 use crate::node::OUTER_STATE;
 use crate::node::SavedOuter;
-use crate::shard::Mesh;
+use crate::parallel::Mesh;
 use crate::train;
 use crate::train::EvalOutcome;
 use crate::train::Evaluation;

@@ -18,7 +18,7 @@ use crate::model::Sampling;
 use crate::node::OUTER_STATE;
 use crate::ops::Kernels;
 use crate::ops::elementwise;
-use crate::shard::available_bytes;
+use crate::parallel::available_bytes;
 use crate::tensor::View;
 
 /// What the model writes after `prompt`. It has the weights that the node in `dir` has saved last, so the

@@ -9,7 +9,7 @@ use crate::model::DecodingRequest;
 use crate::model::PackedModel;
 use crate::model::Sampling;
 use crate::ops::Kernels;
-use crate::shard::available_bytes;
+use crate::parallel::available_bytes;
 
 /// A text to continue.
 #[derive(Clone, Copy, Debug)]

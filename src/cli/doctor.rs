@@ -20,9 +20,9 @@ use crate::collective::mpi;
 use crate::collective::nccl;
 use crate::config::RunConfig;
 use crate::ops::TensorCore;
-use crate::shard;
-use crate::shard::RankMemory;
-use crate::shard::RankPosition;
+use crate::parallel;
+use crate::parallel::RankMemory;
+use crate::parallel::RankPosition;
 
 /// No flags: the command checks everything and changes nothing.
 #[derive(Debug, clap::Args)]
@@ -75,7 +75,7 @@ fn find_device() -> Result<String, Failure> {
     let kernels = device::open(&backend::Config::default())?;
     let free_bytes = match kernels.memory() {
         Some(memory) => memory.free_bytes,
-        None => shard::available_bytes().unwrap_or(u64::MAX),
+        None => parallel::available_bytes().unwrap_or(u64::MAX),
     };
     let job = job_from_config(&RunConfig::load(None, &[])?)?;
     let needed = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims)).total();

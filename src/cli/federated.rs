@@ -41,11 +41,11 @@ use crate::node::BLOBS;
 use crate::node::SPOOL;
 use crate::node::describe_batches;
 use crate::ops::Kernels;
+use crate::parallel;
+use crate::parallel::Mesh;
+use crate::parallel::PlacementInput;
+use crate::parallel::TrainingJob;
 use crate::protocol::AuditFinding;
-use crate::shard;
-use crate::shard::Mesh;
-use crate::shard::PlacementInput;
-use crate::shard::TrainingJob;
 use crate::simulate::attack::AttackingExchange;
 use crate::spool::Spool;
 use crate::train;
@@ -276,7 +276,7 @@ impl Member<'_> {
         let fits = |size: &usize| {
             let job = TrainingJob { dims: *format.dims(*size), ..job.plan().job() };
             let input = PlacementInput::new(job, config.parallel.stages, memory.clone());
-            input.is_ok_and(|input| shard::place(&input).is_ok())
+            input.is_ok_and(|input| parallel::place(&input).is_ok())
         };
         let largest = (size + 1..=genesis.max_growths()).take_while(fits).last().unwrap_or(size);
         // Other members get its states, and should not see paths of this machine.

@@ -11,7 +11,7 @@ use crate::data::Dataset;
 use crate::data::Loader;
 use crate::data::Manifest;
 use crate::genesis::Genesis;
-use crate::shard::Mesh;
+use crate::parallel::Mesh;
 use crate::train;
 use crate::train::Plan;
 use crate::train::PrivateTraining;

@@ -226,7 +226,7 @@ fn make_secret(rank: &Rank, dir: &Path, spool: &Spool) -> Result<(), Failure> {
         )
         .into());
     }
-    files::create_folder(dir, OWNER_ONLY)?;
+    files::create_dir(dir, OWNER_ONLY)?;
     PrivacySecret::read_or_make(&file)?;
     Ok(())
 }

@@ -21,9 +21,9 @@ use crate::data::Manifest;
 use crate::files;
 use crate::genesis::Genesis;
 use crate::genesis::GenesisMember;
-use crate::shard::RankMemory;
-use crate::shard::RankPosition;
-use crate::shard::TrainingJob;
+use crate::parallel::RankMemory;
+use crate::parallel::RankPosition;
+use crate::parallel::TrainingJob;
 
 /// What to do with a genesis file.
 #[derive(Debug, Subcommand)]

@@ -24,14 +24,14 @@ use crate::export;
 use crate::export::HfFolder;
 use crate::export::KeptFile;
 use crate::export::KeptFiles;
-use crate::files::StagedFolder;
+use crate::files::StagedDir;
 use crate::metrics::RunFolder;
 use crate::model;
 use crate::model::Dims;
 use crate::tensor::DType;
 use crate::tensor::Shape;
 use crate::tensor::Tensor;
-use crate::train::OutlierGuard;
+use crate::train::LossSpikeDetector;
 use crate::train::Plan;
 use crate::train::expected_weights;
 
@@ -209,7 +209,7 @@ fn check_rows(path: &Path, tokenizer: &Tokenizer, vocab: usize) -> Result<String
 /// Writes the checkpoint of step 0, with the folder's weights. All moments are zeros.
 fn write(
     folder: &HfFolder,
-    staging: &StagedFolder,
+    staging: &StagedDir,
     config: &RunConfig,
     plan: &Plan,
     attachments: Vec<Attachment>,
@@ -237,7 +237,8 @@ fn write(
             slices.push(TensorSlice { group, name, shape, first: 0, view });
         }
     }
-    let guard = OutlierGuard::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
+    let guard =
+        LossSpikeDetector::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
     let hashed_settings: BTreeMap<String, String> = plan.hashed_settings.clone();
     let contents = Contents {
         progress: Progress { step: 0, next_sequence: 0, seed: plan.seed, guard },

@@ -27,10 +27,10 @@ use crate::node::OuterModel;
 use crate::node::Welcome;
 use crate::node::short_id;
 use crate::node::unix_time;
+use crate::parallel;
+use crate::parallel::RankMemory;
+use crate::parallel::RankPosition;
 use crate::protocol::Amount;
-use crate::shard;
-use crate::shard::RankMemory;
-use crate::shard::RankPosition;
 use crate::train::StopReasons;
 use crate::train::StopSignal;
 
@@ -278,7 +278,7 @@ fn check_disk(
 }
 
 fn check_memory(needed: u64) -> Check {
-    let free = shard::available_bytes().unwrap_or(u64::MAX);
+    let free = parallel::available_bytes().unwrap_or(u64::MAX);
     let what = match free {
         u64::MAX => format!("about {} needed", gib(needed)),
         free => format!("{} free, about {} needed for node and trainer", gib(free), gib(needed)),

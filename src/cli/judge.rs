@@ -18,7 +18,7 @@ use crate::audit::TraceReader;
 use crate::audit::Verdict;
 use crate::backend;
 use crate::metrics::RunFolder;
-use crate::shard::Mesh;
+use crate::parallel::Mesh;
 use crate::train::Trainer;
 
 /// Arguments of `judge`.

@@ -12,7 +12,7 @@ use crate::config::RunConfig;
 use crate::launch;
 use crate::launch::JobArray;
 use crate::launch::SlurmJob;
-use crate::shard;
+use crate::parallel;
 
 /// Schedulers.
 #[derive(Debug, clap::Subcommand)]
@@ -142,7 +142,7 @@ fn check_ranks(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failu
     let mut config = config.clone();
     config.fit_to_ranks(ranks);
     let shards = config.parallel.shards(config.train.batch_sequences);
-    shard::data_ranks_per_stage(ranks, config.parallel.stages, shards).map_err(|why| {
+    parallel::data_parallel_size(ranks, config.parallel.stages, shards).map_err(|why| {
         let (nodes, tasks) = (args.nodes, args.tasks_per_node);
         format!("{place}--nodes {nodes} --tasks-per-node {tasks}: {why}")
     })?;

@@ -8,8 +8,8 @@ use crate::bench::Bound;
 use crate::bench::Ceilings;
 use crate::bench::Effort;
 use crate::ops::Precision;
+use crate::parallel;
 use crate::plot::format_si;
-use crate::shard;
 
 /// The lines about the machine, each with a heading and a text.
 pub fn describe() -> Vec<(&'static str, String)> {
@@ -79,7 +79,7 @@ fn memory() -> Option<String> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: f64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    let left = shard::available_bytes()? as f64;
+    let left = parallel::available_bytes()? as f64;
     let gib = f64::from(1u32 << 30);
     Some(format!("{:.1} GiB, {:.1} GiB left for this process", kib * 1024.0 / gib, left / gib))
 }
@@ -89,7 +89,7 @@ fn speed() -> Option<String> {
     let kernels = backend::select(&backend::Config::cpu()).ok()?;
     let mut ceilings = Ceilings::new(kernels.as_ref(), &Effort::BRIEF).ok()?;
     let copy = ceilings.rate(kernels.as_ref(), Bound::Copy).ok()?;
-    let products = ceilings.rate(kernels.as_ref(), Bound::Products(Precision::F32)).ok()?;
+    let products = ceilings.rate(kernels.as_ref(), Bound::Matmul(Precision::F32)).ok()?;
     Some(format!(
         "{} copied (reads and writes), {} of multiply-adds in f32, measured now",
         format_si(copy, "B/s"),

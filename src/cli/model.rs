@@ -11,9 +11,9 @@ use crate::crypto::Hasher;
 use crate::model::ActivationMode;
 use crate::model::PRESETS;
 use crate::model::Params;
-use crate::shard::RankMemory;
-use crate::shard::RankPosition;
-use crate::shard::TrainingJob;
+use crate::parallel::RankMemory;
+use crate::parallel::RankPosition;
+use crate::parallel::TrainingJob;
 use crate::train::Plan;
 
 /// Arguments of `model`.

@@ -177,7 +177,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 /// The key in a folder, which is made if it is missing.
 pub fn key(dir: &Path) -> Result<SigningKey, Failure> {
     // Others must not be able to replace its files.
-    files::create_folder(dir, 0o755)?;
+    files::create_dir(dir, 0o755)?;
     let path = dir.join(KEY_FILE);
     match path.exists() {
         true => Ok(SigningKey::load(&path)?),

@@ -14,13 +14,13 @@ use super::speed::{RankSpeed, measure_rank_speed, ranks_on_a_device};
 use super::{CommandStatus, Failure, device};
 use crate::config::RunConfig;
 use crate::ops::Kernels;
+use crate::parallel;
+use crate::parallel::FastestPlacement;
+use crate::parallel::MachineSpeeds;
+use crate::parallel::Zero;
+use crate::parallel::find_fastest;
 use crate::plot::format_duration;
 use crate::plot::format_si;
-use crate::shard;
-use crate::shard::FastestPlacement;
-use crate::shard::MachineSpeeds;
-use crate::shard::Zero;
-use crate::shard::find_fastest;
 use crate::train::Numerics;
 
 /// Arguments of `plan`.
@@ -209,7 +209,7 @@ impl Args {
     }
 
     /// The numbers of stages to try.
-    fn stages(&self, config: &shard::Config, layers: usize) -> Result<Vec<usize>, Failure> {
+    fn stages(&self, config: &parallel::Config, layers: usize) -> Result<Vec<usize>, Failure> {
         if !(1..=MOST_RANKS).contains(&self.ranks) {
             return Err(format!("--ranks {}: not within 1..={MOST_RANKS}", self.ranks).into());
         }
@@ -227,7 +227,7 @@ impl Args {
     }
 
     /// The ZeRO levels to try.
-    fn zeros(&self, config: &shard::Config) -> Result<Vec<Zero>, Failure> {
+    fn zeros(&self, config: &parallel::Config) -> Result<Vec<Zero>, Failure> {
         match self.zero.as_deref() {
             None => Ok(vec![config.zero]),
             Some("auto") => Ok(Zero::ALL.to_vec()),
@@ -244,7 +244,7 @@ impl Args {
     /// number of stages.
     fn memory_bytes(
         &self,
-        config: &shard::Config,
+        config: &parallel::Config,
         stages: &[usize],
         kernels: Option<&dyn Kernels>,
     ) -> Result<Vec<u64>, Failure> {
@@ -257,7 +257,7 @@ impl Args {
                 let share = ranks_on_a_device(kernels, ranks) as u64;
                 kernels.memory().map(|memory| memory.free_bytes / share)
             });
-            let of_host = || shard::available_bytes().map(|bytes| bytes / ranks as u64);
+            let of_host = || parallel::available_bytes().map(|bytes| bytes / ranks as u64);
             let left = of_device
                 .or_else(of_host)
                 .ok_or("this system does not report its free memory; use --memory")?;
@@ -302,7 +302,7 @@ fn print(choice: &FastestPlacement, out: &mut Stdout) -> Result<(), Failure> {
         job.batch_sequences,
         job.seq_len,
         job.shards,
-        job.micro_batches(input.data_ranks()),
+        job.micro_batches(input.dp_size()),
         job.micro_batch_sequences,
     ))?;
     let recompute = if job.activation_mode == crate::model::ActivationMode::Recomputed {
@@ -313,7 +313,7 @@ fn print(choice: &FastestPlacement, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!(
         "placement   stages: {}, ranks in each: {}, zero {}, activations {recompute}",
         input.stages,
-        input.data_ranks(),
+        input.dp_size(),
         u8::from(job.zero),
     ))?;
     out.line("")?;
@@ -365,7 +365,7 @@ fn print_forecast(
         _ => format!(
             " + {} exchanging ({} in all, the rest hidden)",
             seconds(forecast.exposed_s),
-            seconds(forecast.exchange_s)
+            seconds(forecast.communication_s)
         ),
     };
     out.line(format_args!(
@@ -402,12 +402,12 @@ fn as_json(choice: &FastestPlacement, machine: &MachineSpeeds) -> serde_json::Va
     json!({
         "ranks": input.memory_bytes.len(),
         "stages": input.stages,
-        "data_ranks": input.data_ranks(),
+        "data_ranks": input.dp_size(),
         "zero": u8::from(job.zero),
         "recompute": job.activation_mode == crate::model::ActivationMode::Recomputed,
         "shards": job.shards,
         "micro_batch_sequences": job.micro_batch_sequences,
-        "micro_batches": job.micro_batches(input.data_ranks()),
+        "micro_batches": job.micro_batches(input.dp_size()),
         "placement": placement,
         "total_bytes": placement.memory.iter().map(|memory| memory.total()).collect::<Vec<_>>(),
         "machine": machine,

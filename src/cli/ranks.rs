@@ -19,8 +19,8 @@ use crate::collective::StartOptions;
 use crate::collective::{BindPreference, Binding, CpuAssignment, Oversubscription};
 use crate::config::RunConfig;
 use crate::ops::Kernels;
-use crate::shard;
-use crate::shard::Mesh;
+use crate::parallel;
+use crate::parallel::Mesh;
 use crate::train;
 
 /// One rank of a job, as a command sees it.
@@ -269,13 +269,13 @@ pub fn bind(rank: &Rank, config: &RunConfig) -> Result<(backend::Config, String)
 /// The ranks as a mesh, and how their devices exchange tensors, in words. Collective.
 pub fn connect_mesh(
     rank: &Rank,
-    parallel: &shard::Config,
+    parallel: &parallel::Config,
     kernels: &dyn Kernels,
 ) -> Result<(Mesh, Option<String>), Failure> {
     let mesh = Mesh::new(rank.world.clone(), parallel.stages, parallel.shards);
     let mesh = agree(rank, mesh.map_err(Failure::from))?;
     let (me, link) = (rank.world.rank(), parallel.device_link);
-    let devices = collective::connect_devices(mesh.data().as_ref(), kernels, link, me);
+    let devices = collective::connect_devices(mesh.dp_group().as_ref(), kernels, link, me);
     let devices = agree(rank, devices.map_err(|e| train::Error::from(e).into()))?;
     Ok((mesh.with_devices(devices.group), devices.description))
 }

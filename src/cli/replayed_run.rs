@@ -12,7 +12,7 @@ use crate::crypto::Hash;
 use crate::data::Dataset;
 use crate::metrics::RunFolder;
 use crate::ops::Kernels;
-use crate::shard;
+use crate::parallel;
 use crate::train::Parent;
 use crate::train::Plan;
 use crate::train::Receipts;
@@ -52,7 +52,7 @@ pub fn replay_config(
     overrides: &[String],
 ) -> Result<RunConfig, Failure> {
     own.device = device;
-    own.parallel = shard::Config { shards: own.parallel.shards, ..Default::default() };
+    own.parallel = parallel::Config { shards: own.parallel.shards, ..Default::default() };
     let name = RunFolder::new(run).config().display().to_string();
     Ok(RunConfig::load_over((&name, &own), |_| true, None, overrides)?)
 }

@@ -12,12 +12,12 @@ use crate::crypto::SigningKey;
 use crate::http;
 use crate::node;
 use crate::p2p::PeerAddress;
+use crate::parallel::available_bytes;
 use crate::protocol::Amount;
 use crate::serve::FindPayments;
 use crate::serve::Sales;
 use crate::serve::Server;
 use crate::serve::ServerOptions;
-use crate::shard::available_bytes;
 use crate::train::StopSignal;
 
 /// Arguments of `serve`.

@@ -16,9 +16,9 @@ use crate::data::Batch;
 use crate::model;
 use crate::ops::Kernels;
 use crate::optim;
-use crate::shard;
-use crate::shard::Mesh;
-use crate::shard::StageCosts;
+use crate::parallel;
+use crate::parallel::Mesh;
+use crate::parallel::StageCosts;
 use crate::train;
 use crate::train::Numerics;
 use crate::train::Plan;
@@ -98,7 +98,7 @@ fn plan(preset: &str, batch_sequences: usize, numerics: &Numerics) -> Result<Pla
         model: &model::Config { preset: Some(preset.to_owned()), ..Default::default() },
         data: &data::Config::default(),
         numerics,
-        parallel: &shard::Config { shards: 1, ..Default::default() },
+        parallel: &parallel::Config { shards: 1, ..Default::default() },
         train: &train::Config {
             seq_len: 256,
             batch_sequences,

@@ -16,8 +16,8 @@ use crate::metrics::RunFolder;
 use crate::model::PackedModel;
 use crate::model::Sampling;
 use crate::ops::Kernels;
-use crate::shard::Mesh;
-use crate::shard::Placement;
+use crate::parallel::Mesh;
+use crate::parallel::Placement;
 use crate::train;
 use crate::train::Plan;
 use crate::train::PrivacyConfig;
@@ -121,9 +121,7 @@ pub fn print_parent(plan: &Plan, start: &Start, out: &mut Stdout) -> Result<(), 
 pub fn print_memory(placement: &Placement, out: &mut Stdout) -> Result<(), Failure> {
     let all: Vec<String> = placement.memory.iter().map(|stage| mib(stage.total())).collect();
     match &all[..] {
-        [one] if placement.data_ranks == 1 => {
-            out.line(format_args!("memory    {one} MiB predicted"))
-        }
+        [one] if placement.dp_size == 1 => out.line(format_args!("memory    {one} MiB predicted")),
         [one] => out.line(format_args!("memory    {one} MiB predicted, on every rank")),
         all => out.line(format_args!("memory    {} MiB predicted, by stage", all.join(", "))),
     }
@@ -136,7 +134,7 @@ pub fn gather_peak_memory(rank: &Rank, placement: &Placement) -> Result<Vec<Stri
     let mut all = vec![0u64; world.size()];
     let bytes = bytemuck::cast_slice_mut(&mut all);
     world.all_gather(&mine.to_ne_bytes(), bytes).map_err(train::Error::from)?;
-    let planned = |rank: usize| placement.memory[rank / placement.data_ranks].total();
+    let planned = |rank: usize| placement.memory[rank / placement.dp_size].total();
     if rank.in_one_process() {
         let planned = (0..world.size()).map(planned).sum::<u64>();
         return Ok(vec![format!("{} MiB ({} predicted)", mib(mine), mib(planned))]);
@@ -162,7 +160,7 @@ pub fn print_ranks(rank: &Rank, mesh: &Mesh, place: &str, out: &mut Stdout) -> R
     out.line(format_args!(
         "ranks     {ranks}: {stages} stage{} x {}, {} shards; {}",
         if stages == 1 { "" } else { "s" },
-        mesh.data().size(),
+        mesh.dp_group().size(),
         mesh.shards(),
         world.describe()
     ))?;

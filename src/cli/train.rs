@@ -31,10 +31,10 @@ use crate::data::RepeatedText;
 use crate::data::TOKENIZER_CONFIG;
 use crate::metrics::RunFolder;
 use crate::ops::Kernels;
-use crate::shard;
-use crate::shard::Mesh;
-use crate::shard::Placement;
-use crate::shard::PlacementInput;
+use crate::parallel;
+use crate::parallel::Mesh;
+use crate::parallel::Placement;
+use crate::parallel::PlacementInput;
 use crate::train;
 use crate::train::LossTrend;
 use crate::train::Plan;
@@ -278,14 +278,14 @@ pub fn memory_of_ranks(
     kernels: &dyn Kernels,
 ) -> Result<Vec<u64>, Failure> {
     let (world, device) = (mesh.world().as_ref(), kernels.memory());
-    let memory = shard::memory_of_ranks(world, &plan.parallel, device.as_ref());
+    let memory = parallel::memory_of_ranks(world, &plan.parallel, device.as_ref());
     Ok(memory.map_err(train::Error::from)?)
 }
 
 /// As [`place_layers`], for ranks with so much memory.
 pub fn place_in_memory(plan: &Plan, memory: Vec<u64>) -> Result<Placement, Failure> {
     let input = PlacementInput::new(plan.job(), plan.parallel.stages, memory)?;
-    Ok(shard::place(&input)?)
+    Ok(parallel::place(&input)?)
 }
 
 /// What a rank opens before it compares its job with the others.

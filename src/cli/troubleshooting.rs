@@ -8,7 +8,7 @@ use crate::checkpoint;
 use crate::collective;
 use crate::data::DataError;
 use crate::ops::OpError;
-use crate::shard::DoesNotFit;
+use crate::parallel::DoesNotFit;
 use crate::train;
 
 /// The section about `error` or one of its causes, if there is one.

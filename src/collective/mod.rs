@@ -48,7 +48,7 @@ pub use channels::thread_links;
 pub use comm_thread::{CommThread, PendingResult};
 pub use device::{
     DeviceCommunicator, DeviceEvent, DeviceLink, DeviceRange, DeviceTransport, PartitionedTensor,
-    PeerExchange,
+    SendRecv,
 };
 pub use device::{DeviceConnection, connect_devices, new_device_group};
 pub use error::Error;

@@ -5,9 +5,9 @@ use super::RunConfig;
 use crate::backend::DeviceKind;
 use crate::data;
 use crate::ops::TensorCore;
+use crate::parallel::can_divide_shards;
 use crate::privacy;
 use crate::privacy::DpSgd;
-use crate::shard::can_divide_shards;
 use crate::train;
 use crate::train::Profile;
 use crate::validation::ValidationErrors;
@@ -29,19 +29,19 @@ impl RunConfig {
         if stages == 0 || !ranks.is_multiple_of(stages) || !is_open("parallel.shards") {
             return false;
         }
-        let data_ranks = ranks / stages;
+        let dp_size = ranks / stages;
         let shards = self.parallel.shards(self.train.batch_sequences);
-        if can_divide_shards(data_ranks, shards) || !(1..=MAX_SHARDS).contains(&data_ranks) {
+        if can_divide_shards(dp_size, shards) || !(1..=MAX_SHARDS).contains(&dp_size) {
             return false;
         }
         let batch = match is_open("train.batch_sequences") {
-            true => self.train.batch_sequences.next_multiple_of(data_ranks),
+            true => self.train.batch_sequences.next_multiple_of(dp_size),
             false => self.train.batch_sequences,
         };
-        if !batch.is_multiple_of(data_ranks) {
+        if !batch.is_multiple_of(dp_size) {
             return false;
         }
-        (self.parallel.shards, self.train.batch_sequences) = (data_ranks, batch);
+        (self.parallel.shards, self.train.batch_sequences) = (dp_size, batch);
         self.fit_steps();
         self.fit_optimizer();
         true

@@ -11,8 +11,8 @@ use crate::genesis;
 use crate::genesis::Genesis;
 use crate::model;
 use crate::optim;
+use crate::parallel;
 use crate::protocol::Economy;
-use crate::shard;
 use crate::train;
 
 /// The tables of a genesis file.
@@ -21,7 +21,7 @@ pub(super) const GENESIS_SECTIONS: &[Section] = &[
     section::<model::Config>("model"),
     section::<data::Config>("data"),
     section::<train::Numerics>("numerics"),
-    section::<shard::Config>("parallel"),
+    section::<parallel::Config>("parallel"),
     section::<train::Config>("train"),
     section::<optim::Config>("optim"),
     section::<train::PrivacyConfig>("privacy"),

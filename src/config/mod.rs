@@ -35,7 +35,7 @@ use crate::data;
 use crate::metrics;
 use crate::model;
 use crate::optim;
-use crate::shard;
+use crate::parallel;
 use crate::train;
 use document::Document;
 use open_settings::FROM_SCRATCH_KEYS;
@@ -57,7 +57,7 @@ pub struct RunConfig {
     /// What to compute on. Never changes results.
     pub device: backend::Config,
     /// How the training is spread over ranks.
-    pub parallel: shard::Config,
+    pub parallel: parallel::Config,
     /// Length and rhythm of training.
     pub train: train::Config,
     /// The optimizer.

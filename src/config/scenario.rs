@@ -14,7 +14,7 @@ use crate::data;
 use crate::diloco;
 use crate::model;
 use crate::optim;
-use crate::shard;
+use crate::parallel;
 use crate::simulate;
 use crate::simulate::Scenario;
 use crate::train;
@@ -26,7 +26,7 @@ pub(super) const SCENARIO_SECTIONS: &[Section] = &[
     section::<model::Config>("model"),
     section::<data::Config>("data"),
     section::<train::Numerics>("numerics"),
-    section::<shard::Config>("parallel"),
+    section::<parallel::Config>("parallel"),
     section::<train::Config>("train"),
     section::<optim::Config>("optim"),
     section::<train::GrowthConfig>("growth"),

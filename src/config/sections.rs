@@ -17,7 +17,7 @@ use crate::metrics;
 use crate::model;
 use crate::nearest::nearest;
 use crate::optim;
-use crate::shard;
+use crate::parallel;
 use crate::train;
 
 /// A table of a file.
@@ -39,7 +39,7 @@ pub const RUN_SECTIONS: &[Section] = &[
     section::<data::Config>("data"),
     section::<train::Numerics>("numerics"),
     section::<backend::Config>("device"),
-    section::<shard::Config>("parallel"),
+    section::<parallel::Config>("parallel"),
     section::<train::Config>("train"),
     section::<optim::Config>("optim"),
     section::<train::GrowthConfig>("growth"),

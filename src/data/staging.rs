@@ -107,7 +107,7 @@ impl Staging {
             let path = self.dir.join(name);
             fs::remove_file(&path).map_err(DataError::write(&path))?;
         }
-        Ok(files::publish_folder(&self.dir, out)?)
+        Ok(files::publish_dir(&self.dir, out)?)
     }
 
     fn append(&self, line: &impl Serialize) -> Result<(), DataError> {

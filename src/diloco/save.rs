@@ -61,7 +61,7 @@ impl Cluster {
             .and_then(|state_hash| {
                 run_on_rank_zero(world, || {
                     self.write(&unfinished, state_hash, rules)?;
-                    Ok(files::replace_folder(&unfinished, &path)?)
+                    Ok(files::replace_dir(&unfinished, &path)?)
                 })
             });
         if published.is_err() && world.rank() == 0 {
@@ -91,7 +91,7 @@ impl Cluster {
             residuals: write_tensors(&folder.join(RESIDUALS), &self.residual_tensors())?,
         };
         files::write_new(&folder.join(MANIFEST), &[manifest.sealed_text().as_bytes()])?;
-        Ok(files::sync_folder(&folder.join(INNER))?)
+        Ok(files::sync_dir(&folder.join(INNER))?)
     }
 
     fn residual_tensors(&self) -> Vec<NamedBytes<'_>> {
@@ -199,6 +199,6 @@ pub(super) fn identity(
 /// Makes the folder that is not whole yet, an old one of its name removed.
 fn make(dir: &Path, unfinished: &Path) -> Result<(), Error> {
     fs::create_dir_all(dir).map_err(Error::io("create", dir))?;
-    files::remove_folder(unfinished)?;
+    files::remove_dir(unfinished)?;
     fs::create_dir(unfinished).map_err(Error::io("create", unfinished))
 }

@@ -15,7 +15,7 @@ use super::shards::{INDEX_FILE, ShardLayout};
 use super::tensors::{HfTensor, Weight, weights};
 use super::tokenizer::{GENERATION_CONFIG, TOKENIZER_FILE, generation_config, tokenizer_config};
 use crate::data::TOKENIZER_CONFIG;
-use crate::files::{self, StagedFolder};
+use crate::files::{self, StagedDir};
 
 /// The number format of the exported weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,11 +59,11 @@ pub type WeightSource<'a> =
     &'a mut dyn FnMut(&Weight, &mut [f32]) -> Result<(), Box<dyn error::Error + Send + Sync>>;
 
 /// A temporary folder that will become `out`, which must be empty or not exist.
-pub fn stage(out: &Path) -> Result<StagedFolder, Error> {
+pub fn stage(out: &Path) -> Result<StagedDir, Error> {
     if files::is_occupied(out)? {
         return Err(Error::Occupied { path: out.to_owned() });
     }
-    Ok(StagedFolder::create(out)?)
+    Ok(StagedDir::create(out)?)
 }
 
 /// Makes the folder `out`, which must be empty or not exist. Calls `fill` once for each weight, so
@@ -112,7 +112,7 @@ pub fn write(
 }
 
 /// Writes everything but the weights. What the original folder says stays.
-fn write_descriptions(staging: &StagedFolder, contents: &Contents<'_>) -> Result<(), Error> {
+fn write_descriptions(staging: &StagedDir, contents: &Contents<'_>) -> Result<(), Error> {
     let (model, kept) = (contents.model, contents.kept);
     let own = [
         (TOKENIZER_FILE, contents.tokenizer.to_vec()),

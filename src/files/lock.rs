@@ -11,11 +11,11 @@ use super::{Error, NO_LINK};
 
 /// The right to change a folder. It ends with this value, or with the process, however that ends.
 #[derive(Debug)]
-pub struct FolderLock {
+pub struct DirLock {
     _file: File,
 }
 
-impl FolderLock {
+impl DirLock {
     /// Takes a folder for `owner`, or gives the owner that has it. File systems that know no locks
     /// let everybody have it.
     pub fn take(dir: &Path, owner: &str) -> Result<Result<Self, String>, Error> {
@@ -77,18 +77,18 @@ mod tests {
     #[test]
     fn one_has_a_folder_until_it_lets_go() {
         let temp = tempfile::tempdir().unwrap();
-        let take = |owner: &str| FolderLock::take(temp.path(), owner).unwrap();
+        let take = |owner: &str| DirLock::take(temp.path(), owner).unwrap();
         let first = take("the first of them").unwrap();
         assert_eq!(take("second").unwrap_err(), "the first of them");
         drop(first);
         let second = take("second").unwrap();
         assert_eq!(take("third").unwrap_err(), "second");
-        assert!(FolderLock::take(&temp.path().join("missing"), "x").is_err());
+        assert!(DirLock::take(&temp.path().join("missing"), "x").is_err());
         let mut notified = String::new();
         let notify = |owner: &str| notified = owner.to_owned();
-        let refused = FolderLock::take_within(temp.path(), Duration::ZERO, notify).unwrap();
+        let refused = DirLock::take_within(temp.path(), Duration::ZERO, notify).unwrap();
         assert_eq!((refused.unwrap_err(), notified), ("second".to_owned(), String::new()));
         drop(second);
-        assert!(FolderLock::take_within(temp.path(), Duration::ZERO, |_| ()).unwrap().is_ok());
+        assert!(DirLock::take_within(temp.path(), Duration::ZERO, |_| ()).unwrap().is_ok());
     }
 }

@@ -3,15 +3,14 @@
 //! Each is written under another name beside its own, synced, and renamed. So a reader finds the old
 //! one or the new one, also after a crash. What a crash leaves has a name that begins with a dot.
 
-mod folder;
+mod dir;
 mod lock;
 
-pub use folder::{
-    ScratchFolder, StagedFolder, create_folder, follow_link, is_occupied, list_names,
-    publish_folder, remove_folder, remove_unfinished, replace_folder, retire_folder, sync_folder,
-    unfinished_path,
+pub use dir::{
+    ScratchDir, StagedDir, create_dir, follow_link, is_occupied, list_names, publish_dir,
+    remove_dir, remove_unfinished, replace_dir, retire_dir, sync_dir, unfinished_path,
 };
-pub use lock::FolderLock;
+pub use lock::DirLock;
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -150,7 +149,7 @@ mod tests {
         symlink(&other, dir.path().join(".lock")).unwrap();
         assert!(replace(&path, b"new").is_err());
         assert!(create_draft(&path).is_err());
-        assert!(FolderLock::take(dir.path(), "me").is_err());
+        assert!(DirLock::take(dir.path(), "me").is_err());
         // Their file, which they can read.
         let mut draft = draft_path(&path).into_os_string();
         draft.push(format!("-{}", std::process::id()));

@@ -28,13 +28,13 @@ use crate::data;
 use crate::diloco;
 use crate::model;
 use crate::optim;
+use crate::parallel;
 use crate::protocol;
 use crate::protocol::ATOMS_PER_NEURO;
 use crate::protocol::Economy;
 use crate::protocol::MAX_BATCHES;
 use crate::protocol::Quorum;
 use crate::protocol::Rules;
-use crate::shard;
 use crate::train;
 use crate::train::Plan;
 use crate::validation::ValidationErrors;
@@ -52,7 +52,7 @@ pub struct Genesis {
     /// The arithmetic.
     pub numerics: train::Numerics,
     /// How a member's batch is divided. Only `shards` may be set here.
-    pub parallel: shard::Config,
+    pub parallel: parallel::Config,
     /// The length of training, and the batch of one member.
     pub train: train::Config,
     /// The inner optimizer.

@@ -61,7 +61,7 @@ impl TrainerFolder {
                 let path = self.state(*old);
                 // Others ask for a state when the next one is there.
                 if !self.has_audits || index >= KEPT_STATES && self.is_old(steps[index - 1]) {
-                    files::retire_folder(&path)?;
+                    files::retire_dir(&path)?;
                 } else if index >= WHOLE_STATES {
                     diloco::keep_own_state_only(cluster.settings(), &path, *old)?;
                 }

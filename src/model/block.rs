@@ -33,7 +33,7 @@ pub fn forward(
     let k = pass.kernels;
     let in_block = |part: &'static str| move || format!("block {layer}, {part}");
     // 1: queries, keys and values, with rotary position embedding.
-    product(pass, &mut acts.qkv, &acts.attn_norm, &weights.qkv).with_context(in_block("qkv"))?;
+    linear(pass, &mut acts.qkv, &acts.attn_norm, &weights.qkv).with_context(in_block("qkv"))?;
     pass.rotate(&mut acts.qkv, rope::Direction::Forward).with_context(in_block("rope"))?;
     // 2: attention.
     let args = attention::Forward {
@@ -45,7 +45,7 @@ pub fn forward(
     };
     attention::forward(k, args).with_context(in_block("attention"))?;
     // 3: from heads back to the width of the model.
-    product(pass, sublayer_out, &acts.heads, &weights.attn_out)
+    linear(pass, sublayer_out, &acts.heads, &weights.attn_out)
         .with_context(in_block("attn_out"))?;
     // 4: add to the residual stream, then normalize.
     let args = rmsnorm::ForwardResidual {
@@ -58,14 +58,14 @@ pub fn forward(
         eps: pass.dims.norm_eps,
     };
     rmsnorm::forward_residual(k, args).with_context(in_block("ffn_norm"))?;
-    // 5: the feed-forward, without its last product.
-    product(pass, &mut acts.ffn_in, &acts.ffn_norm, &weights.ffn_in)
+    // 5: the feed-forward, without its down projection.
+    linear(pass, &mut acts.ffn_in, &acts.ffn_norm, &weights.ffn_in)
         .with_context(in_block("ffn_in"))?;
     let args = swiglu::Forward { out: acts.swiglu.view_mut(), inp: acts.ffn_in.view() };
     swiglu::forward(k, args).with_context(in_block("swiglu"))
 }
 
-/// The last product of a block. Writes to `sublayer_out (N, C)` what the feed-forward adds to the
+/// The down projection of a block. Writes to `sublayer_out (N, C)` what the feed-forward adds to the
 /// residual stream.
 pub fn forward_ffn_out(
     pass: &Pass<'_>,
@@ -74,8 +74,8 @@ pub fn forward_ffn_out(
     acts: &BlockActivations,
     sublayer_out: &mut Tensor,
 ) -> Result<(), ModelError> {
-    // 6: the last product of the feed-forward.
-    product(pass, sublayer_out, &acts.swiglu, &weights.ffn_out)
+    // 6: the down projection of the feed-forward.
+    linear(pass, sublayer_out, &acts.swiglu, &weights.ffn_out)
         .with_context(|| format!("block {layer}, ffn_out"))
 }
 
@@ -96,7 +96,7 @@ pub fn backward(
     let in_block = |part: &'static str| move || format!("block {layer}, {part} backward");
     let BackwardScratch { dnorm, dqkv, dheads, dffn_in, dswiglu } = scratch;
     // 6
-    product_backward(
+    linear_backward(
         pass,
         dswiglu,
         dresidual,
@@ -112,7 +112,7 @@ pub fn backward(
         inp: acts.ffn_in.view(),
     };
     swiglu::backward(k, args).with_context(in_block("swiglu"))?;
-    product_backward(
+    linear_backward(
         pass,
         dnorm,
         dffn_in,
@@ -132,7 +132,7 @@ pub fn backward(
     };
     rmsnorm::backward(k, args).with_context(in_block("ffn_norm"))?;
     // 3
-    product_backward(
+    linear_backward(
         pass,
         dheads,
         dresidual,
@@ -154,7 +154,7 @@ pub fn backward(
     attention::backward(k, args).with_context(in_block("attention"))?;
     // 1
     pass.rotate(dqkv, rope::Direction::Inverse).with_context(in_block("rope"))?;
-    product_backward(pass, dnorm, dqkv, &weights.qkv, &acts.attn_norm, (&mut grads.qkv, start))
+    linear_backward(pass, dnorm, dqkv, &weights.qkv, &acts.attn_norm, (&mut grads.qkv, start))
         .with_context(in_block("qkv"))?;
     // The norm at the start of the block.
     let args = rmsnorm::Backward {
@@ -169,12 +169,7 @@ pub fn backward(
 }
 
 /// `out = inp · weightᵀ`.
-fn product(
-    pass: &Pass<'_>,
-    out: &mut Tensor,
-    inp: &Tensor,
-    weight: &Tensor,
-) -> Result<(), OpError> {
+fn linear(pass: &Pass<'_>, out: &mut Tensor, inp: &Tensor, weight: &Tensor) -> Result<(), OpError> {
     let args = matmul::Forward {
         out: out.view_mut(),
         inp: inp.view(),
@@ -184,8 +179,8 @@ fn product(
     matmul::forward(pass.kernels, args)
 }
 
-/// Gradients of [`product`]. Overwrites `dinp`; `start` says whether `dweight` is added to.
-fn product_backward(
+/// Gradients of [`linear`]. Overwrites `dinp`; `start` says whether `dweight` is added to.
+fn linear_backward(
     pass: &Pass<'_>,
     dinp: &mut Tensor,
     dout: &Tensor,

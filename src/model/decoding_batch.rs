@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use rayon::prelude::*;
 
-use super::DecodingSequence;
+use super::KvCache;
 use super::ModelError;
 use super::NewTokens;
 use super::PackedModel;
@@ -61,7 +61,7 @@ pub struct DecodingBatch<'a> {
 struct GrowingText {
     /// One text, or several with the same prompt until it has been computed.
     requests: Vec<(usize, DecodingRequest)>,
-    sequence: DecodingSequence,
+    sequence: KvCache,
     /// Tokens that the model has not seen yet.
     new: Vec<u32>,
     /// Number of tokens after the prompt.
@@ -172,7 +172,7 @@ impl<'a> DecodingBatch<'a> {
                 last.requests.push((text, request));
                 continue;
             }
-            let sequence = DecodingSequence::new(self.kernels, self.model, request.positions())?;
+            let sequence = KvCache::new(self.kernels, self.model, request.positions())?;
             let (new, requests) = (request.prompt.clone(), vec![(text, request)]);
             self.growing.push(GrowingText { requests, sequence, new, count: 0 });
         }
@@ -196,7 +196,7 @@ impl<'a> DecodingBatch<'a> {
     }
 
     fn size_bytes(&self, request: &DecodingRequest) -> u64 {
-        DecodingSequence::size_bytes(self.model, request.positions())
+        KvCache::size_bytes(self.model, request.positions())
     }
 }
 

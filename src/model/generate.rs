@@ -24,7 +24,7 @@ use crate::tensor::View;
 
 /// A sequence that grows, with its own cache. Sequences of one model may begin and end at any time.
 #[derive(Debug)]
-pub struct DecodingSequence {
+pub struct KvCache {
     /// `(P, 2·K·D)` per block: keys, then values.
     cache: Vec<Tensor>,
     position: usize,
@@ -34,7 +34,7 @@ pub struct DecodingSequence {
 #[derive(Debug)]
 pub struct NewTokens<'a> {
     /// The sequence, which grows.
-    pub sequence: &'a mut DecodingSequence,
+    pub sequence: &'a mut KvCache,
     /// At least one token.
     pub tokens: &'a [u32],
 }
@@ -53,7 +53,7 @@ impl NewTokens<'_> {
 
 /// New tokens that are computed together with those of other sequences.
 struct Piece<'a> {
-    sequence: &'a mut DecodingSequence,
+    sequence: &'a mut KvCache,
     tokens: &'a [u32],
     /// Their rows among those of all sequences.
     rows: Range<usize>,
@@ -61,7 +61,7 @@ struct Piece<'a> {
     wanted: Range<usize>,
 }
 
-impl DecodingSequence {
+impl KvCache {
     /// An empty sequence of `model` with space for `positions` tokens.
     pub fn new(
         kernels: &dyn Kernels,

@@ -1,7 +1,7 @@
 //! Predicts the memory of the parts of a model from its sizes.
 //!
 //! Weights are counted in elements, activations in bytes. The numbers have 128 bits, so that no
-//! sizes in a run file can overflow them. `shard::RankMemory` knows which parts a rank stores.
+//! sizes in a run file can overflow them. `parallel::RankMemory` knows which parts a rank stores.
 
 use super::activations::logit_rows;
 use super::config::Dims;

@@ -35,7 +35,7 @@ pub use config::Preset;
 pub use config::shortest_decimal;
 pub use decoding_batch::DecodingBatch;
 pub use decoding_batch::DecodingRequest;
-pub use generate::DecodingSequence;
+pub use generate::KvCache;
 pub use generate::NewTokens;
 pub use growth::GrownState;
 pub use growth::Growth;

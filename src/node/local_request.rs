@@ -188,7 +188,7 @@ impl Drop for AnswerFile {
 
 fn ask(folder: &Path, request: &LocalRequest) -> Result<AnswerFile, Error> {
     let dir = request_folder(folder);
-    files::create_folder(&dir, 0o700)?;
+    files::create_dir(&dir, 0o700)?;
     let random = random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?;
     let path = dir.join(Hash(random).to_string());
     let bytes = borsh::to_vec(request).unwrap_or_default();

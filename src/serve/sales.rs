@@ -20,7 +20,7 @@ use super::CustomerKey;
 use crate::crypto::PeerId;
 use crate::error_chain::one_line;
 use crate::files;
-use crate::files::FolderLock;
+use crate::files::DirLock;
 use crate::protocol::Amount;
 
 /// Looks for transfers to the seller in the blocks above a height. Returns the last height, and what came from whom, in
@@ -38,7 +38,7 @@ pub struct Sales {
     find_payments: FindPayments,
     book: Mutex<Book>,
     /// Two servers would sell the same money twice.
-    _lock: FolderLock,
+    _lock: DirLock,
 }
 
 /// The accounts of all customers, as in the file.
@@ -78,9 +78,8 @@ impl Sales {
         find_payments: FindPayments,
     ) -> Result<Self, String> {
         let text = |error: files::Error| one_line(&error);
-        files::create_folder(dir, 0o700).map_err(text)?;
-        let (shown, lock) =
-            (dir.display(), FolderLock::take(dir, "neuroshard serve").map_err(text)?);
+        files::create_dir(dir, 0o700).map_err(text)?;
+        let (shown, lock) = (dir.display(), DirLock::take(dir, "neuroshard serve").map_err(text)?);
         let lock =
             lock.map_err(|_| format!("{shown} is in use: another server sells for this node"))?;
         let path = dir.join("customers.json");

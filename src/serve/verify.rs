@@ -16,7 +16,7 @@ use super::Usage;
 use super::answer_text::AnswerText;
 use super::answer_text::FinishReason;
 use crate::model::DecodingRequest;
-use crate::model::DecodingSequence;
+use crate::model::KvCache;
 use crate::model::NewTokens;
 use crate::ops::run_in_pool;
 
@@ -141,7 +141,7 @@ fn choose_again(
     let known = output_tokens.iter().take_while(|&&token| (token as usize) < vocab);
     let tokens = prompt_tokens.iter().chain(known).copied().collect::<Vec<_>>();
     let (before, read) = tokens.split_at(prompt_tokens.len() - 1);
-    let sequence = &mut DecodingSequence::new(kernels, &model.packed, tokens.len())?;
+    let sequence = &mut KvCache::new(kernels, &model.packed, tokens.len())?;
     if !before.is_empty() {
         model.packed.append(kernels, &mut [NewTokens { sequence, tokens: before }])?;
     }

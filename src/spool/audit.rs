@@ -61,7 +61,7 @@ impl Spool {
     /// Asks the trainer for an audit.
     pub fn write_order(&self, receipt: Hash, order: &AuditOrder) -> Result<(), Error> {
         let dir = self.audit(receipt);
-        files::create_folder(&dir, 0o700)?;
+        files::create_dir(&dir, 0o700)?;
         let text = serde_json::to_vec_pretty(order).unwrap_or_default();
         Ok(files::replace(&dir.join(ORDER), &text)?)
     }
@@ -111,7 +111,7 @@ impl Spool {
     /// Removes what belongs to an audit.
     pub fn remove_audit(&self, receipt: Hash) -> Result<(), Error> {
         let dir = self.audit(receipt);
-        if dir.exists() { Ok(files::remove_folder(&dir)?) } else { Ok(()) }
+        if dir.exists() { Ok(files::remove_dir(&dir)?) } else { Ok(()) }
     }
 }
 

@@ -35,7 +35,7 @@ use std::time::Instant;
 use crate::crypto::PeerId;
 use crate::diloco::StepAssignment;
 use crate::files;
-use crate::files::FolderLock;
+use crate::files::DirLock;
 use file::HEADER_ROOM;
 
 /// A spool.
@@ -50,7 +50,7 @@ impl Spool {
     /// The spool in this folder, which is made if it is missing. Only its owner can look into it.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         for part in [UPDATES, RESULTS, AUDITS] {
-            files::create_folder(&dir.join(part), OWNER_ONLY)?;
+            files::create_dir(&dir.join(part), OWNER_ONLY)?;
         }
         Ok(Self { dir: dir.to_owned(), refreshed: Arc::default() })
     }
@@ -71,8 +71,8 @@ impl Spool {
 
     /// Takes the spool for the trainer in this process, until the lock is dropped. One that is just
     /// ending gets some time for it; `notify` is told who that is.
-    pub fn lock(&self, notify: impl FnOnce(&str)) -> Result<FolderLock, Error> {
-        let taken = FolderLock::take_within(&self.dir, LOCK_TIMEOUT, notify)?;
+    pub fn lock(&self, notify: impl FnOnce(&str)) -> Result<DirLock, Error> {
+        let taken = DirLock::take_within(&self.dir, LOCK_TIMEOUT, notify)?;
         taken.map_err(|owner| Error::InUse { path: self.dir.clone(), owner })
     }
 
@@ -414,6 +414,6 @@ mod tests {
             fs::set_permissions(&path, before).unwrap();
         }
         let _first = spool.lock(|_| ()).unwrap();
-        assert!(FolderLock::take(&spool.dir, "another").unwrap().is_err());
+        assert!(DirLock::take(&spool.dir, "another").unwrap().is_err());
     }
 }

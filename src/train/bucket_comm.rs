@@ -20,10 +20,10 @@ use crate::model::Bucket;
 use crate::ops::Kernels;
 use crate::ops::OpError;
 use crate::ops::elementwise;
-use crate::shard::Division;
-use crate::shard::Mesh;
-use crate::shard::Zero;
-use crate::shard::parts_of;
+use crate::parallel::Division;
+use crate::parallel::Mesh;
+use crate::parallel::Zero;
+use crate::parallel::parts_of;
 use crate::tensor::HostBuffer;
 use crate::tensor::Mem;
 use crate::tensor::MemMut;
@@ -58,10 +58,10 @@ pub(super) enum PendingBucket {
 impl BucketComm {
     /// Collective over the data ranks of the stage.
     pub fn new(kernels: Arc<dyn Kernels>, mesh: &Mesh, division: Division) -> Result<Self, Error> {
-        let comm_thread = match mesh.data().size() {
+        let comm_thread = match mesh.dp_group().size() {
             1 => None,
             // All of them: a group of the same ranks, for this thread alone.
-            _ => Some(CommThread::new(mesh.data().split(0)?)?),
+            _ => Some(CommThread::new(mesh.dp_group().split(0)?)?),
         };
         let host_buffer = Arc::new(Mutex::new(HostBuffer::zeroed(0)));
         let devices = mesh.devices().cloned();

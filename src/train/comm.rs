@@ -10,8 +10,8 @@ use super::pipeline_peers::PipelinePeers;
 use super::state::State;
 use super::weight_gatherer::WeightGatherer;
 use crate::ops::Kernels;
-use crate::shard::Division;
-use crate::shard::Mesh;
+use crate::parallel::Division;
+use crate::parallel::Mesh;
 
 /// All communication of this rank's forward, backward and update.
 #[derive(Debug)]

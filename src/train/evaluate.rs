@@ -11,7 +11,7 @@ use crate::model::Activations;
 use crate::model::NeuroLlm;
 use crate::ops::Kernels;
 use crate::ops::elementwise;
-use crate::shard::Mesh;
+use crate::parallel::Mesh;
 use crate::tensor::ViewMut;
 
 /// Result of an evaluation.
@@ -68,11 +68,11 @@ pub fn evaluate(
     if sequences == 0 {
         return Ok(EvalOutcome::NoHeldout);
     }
-    let data_ranks = mesh.data().size() as u64;
+    let dp_size = mesh.dp_group().size() as u64;
     let (mut sum, mut tokens) = (0.0, 0);
-    for first in (0..sequences).step_by(data_ranks as usize) {
+    for first in (0..sequences).step_by(dp_size as usize) {
         // In the last turn some ranks have nothing of their own; they must take part all the same.
-        let index = (first + mesh.data().rank() as u64).min(sequences - 1);
+        let index = (first + mesh.dp_group().rank() as u64).min(sequences - 1);
         let (batch, request) = (loader.heldout(index)?, stop.reasons());
         let mine =
             if request.is_empty() { losses(&batch)? } else { vec![0.0; batch.targets.len()] };
@@ -80,7 +80,7 @@ pub fn evaluate(
         if !reasons.is_empty() {
             return Ok(EvalOutcome::Stopped(reasons));
         }
-        let count = (sequences - first).min(data_ranks) as usize;
+        let count = (sequences - first).min(dp_size) as usize;
         for losses in all.chunks_exact(mine.len()).take(count) {
             sum = losses.iter().fold(sum, |sum, &l| sum + f64::from(l));
             tokens += losses.len() as u64;

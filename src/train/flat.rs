@@ -23,7 +23,7 @@ use crate::model::Params;
 use crate::model::TiedHead;
 use crate::ops::Kernels;
 use crate::ops::elementwise;
-use crate::shard::Zero;
+use crate::parallel::Zero;
 use crate::tensor::Tensor;
 use crate::tensor::View;
 use crate::tensor::ViewMut;
@@ -78,7 +78,7 @@ impl Trainer {
             let to = ViewMut::from_slice(&mut all[part.clone()], &[part.len()]);
             elementwise::copy(kernels, to, tensor.view().reshape(&[part.len()]))?;
             if !division.has_whole_weights() {
-                self.mesh.data().all_gather_parts(all, &division.parts(place.len()))?;
+                self.mesh.dp_group().all_gather_parts(all, &division.parts(place.len()))?;
             }
         }
         if self.stages.len() > 1 {
@@ -87,7 +87,7 @@ impl Trainer {
                 let inside = places.iter().filter(|(number, _)| numbers.contains(number));
                 let places: Vec<_> = inside.map(|(_, place)| place).collect();
                 let (Some(first), Some(last)) = (places.first(), places.last()) else { continue };
-                let from = stage * self.mesh.data().size();
+                let from = stage * self.mesh.dp_group().size();
                 let all = &mut out[first.start..last.end];
                 self.mesh.world().broadcast(from, bytemuck::cast_slice_mut(all))?;
             }

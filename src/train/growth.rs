@@ -5,7 +5,7 @@ use std::path::Path;
 use std::path::PathBuf;
 
 use super::Error;
-use super::OutlierGuard;
+use super::LossSpikeDetector;
 use super::Plan;
 use super::Trainer;
 use super::resume::expected_weights;
@@ -23,7 +23,7 @@ use crate::crypto::Hash;
 use crate::files;
 use crate::model::GrownState;
 use crate::model::Params;
-use crate::shard;
+use crate::parallel;
 use crate::tensor::DType;
 use crate::tensor::Tensor;
 
@@ -65,7 +65,7 @@ impl Trainer {
         self.skip(begins.saturating_sub(self.steps_done()));
         let (kernels, mesh) = (self.kernels.clone(), self.mesh.clone());
         let remove = || {
-            let removed = if mesh.is_rank_zero() { files::remove_folder(scratch) } else { Ok(()) };
+            let removed = if mesh.is_rank_zero() { files::remove_dir(scratch) } else { Ok(()) };
             agree(mesh.world().as_ref(), removed.map_err(|e| checkpoint::Error::from(e).into()))
         };
         remove()?;
@@ -107,7 +107,7 @@ fn write_grown(
     }
     saved.check_tensors(&TensorGroup::ALL, &expected_weights(&from))?;
     let needed = plan.dims.parameters().saturating_mul(BYTES_PER_WEIGHT);
-    if let Some(free) = shard::available_bytes().filter(|&free| free < needed) {
+    if let Some(free) = parallel::available_bytes().filter(|&free| free < needed) {
         return Err(Error::TooLittleMemory { needed, free });
     }
     let mut tensors = Vec::new();
@@ -129,7 +129,8 @@ fn write_grown(
         }
     }
     // The usual gradients of the old model say nothing about those of the new one.
-    let guard = OutlierGuard::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
+    let guard =
+        LossSpikeDetector::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
     let contents = Contents {
         progress: Progress {
             step: parent.step,

@@ -97,7 +97,7 @@ impl Exporter {
         let Some(text) = text else { return Ok(None) };
         let dir = setup.folder.exports();
         for name in files::list_names(&dir)?.iter().filter(|name| name.starts_with('.')) {
-            files::remove_folder(&dir.join(name))?;
+            files::remove_dir(&dir.join(name))?;
         }
         let (dtype, max_file_bytes) = (ExportDtype::F32, export::DEFAULT_FILE_BYTES);
         let options =
@@ -191,7 +191,7 @@ fn remove_old(dir: &Path, keep: usize) -> Result<(), files::Error> {
     names.retain(|name| name.ends_with(SUFFIX) && !name.starts_with('.'));
     names.sort();
     let old = if keep == 0 { 0 } else { names.len().saturating_sub(keep) };
-    names[..old].iter().try_for_each(|name| files::retire_folder(&dir.join(name)))
+    names[..old].iter().try_for_each(|name| files::retire_dir(&dir.join(name)))
 }
 
 /// Ends the names of the folders.

@@ -23,8 +23,8 @@ use crate::ops::elementwise;
 use crate::optim;
 use crate::optim::InnerOptimizer;
 use crate::optim::Orthogonalizer;
-use crate::shard;
-use crate::shard::Zero;
+use crate::parallel;
+use crate::parallel::Zero;
 use crate::tensor::Tensor;
 use crate::tensor::ViewMut;
 
@@ -41,16 +41,16 @@ pub(super) struct MuonMemory {
 }
 
 impl MuonMemory {
-    /// For the blocks of a stage with `data_ranks` ranks. None if their matrices have another optimizer.
+    /// For the blocks of a stage with `dp_size` ranks. None if their matrices have another optimizer.
     pub fn new(
         kernels: &dyn Kernels,
         plan: &Plan,
-        data_ranks: usize,
+        dp_size: usize,
     ) -> Result<Option<Self>, OpError> {
         if plan.optim.kind != InnerOptimizer::Muon {
             return Ok(None);
         }
-        let matrices = shard::matrix_owners(&plan.dims, data_ranks);
+        let matrices = parallel::matrix_owners(&plan.dims, dp_size);
         let shapes: Vec<_> = matrices.iter().map(|(matrix, _)| matrix.shape()).collect();
         let orthogonalizer = Orthogonalizer::new(kernels, plan.precision, &shapes)?;
         let query_key_lr_factor = plan.optim.query_key_lr_factor.unwrap_or(1.0);

@@ -10,7 +10,7 @@ use crate::collective::Request;
 use crate::ops::Kernels;
 use crate::ops::OpError;
 use crate::ops::elementwise;
-use crate::shard::Mesh;
+use crate::parallel::Mesh;
 use crate::tensor::Mem;
 use crate::tensor::MemMut;
 use crate::tensor::Tensor;

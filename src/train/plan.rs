@@ -19,7 +19,7 @@ use crate::model::Dims;
 use crate::model::Growth;
 use crate::ops::Precision;
 use crate::optim;
-use crate::shard;
+use crate::parallel;
 use crate::validation::ValidationErrors;
 
 /// The tables of a run file that decide the training. The fields have the names of the tables.
@@ -34,7 +34,7 @@ pub struct PlanSections<'a> {
     /// `[numerics]`.
     pub numerics: &'a Numerics,
     /// `[parallel]`.
-    pub parallel: &'a shard::Config,
+    pub parallel: &'a parallel::Config,
     /// `[train]`.
     pub train: &'a Config,
     /// `[optim]`.
@@ -49,7 +49,7 @@ pub struct Plan {
     /// `[train]`, with nothing left to default: `micro_batch_sequences` and `stop_after` are set.
     pub train: Config,
     /// `[parallel]`, with `shards` set.
-    pub parallel: shard::Config,
+    pub parallel: parallel::Config,
     /// The optimizer's settings.
     pub optim: optim::Config,
     /// The model's extents.
@@ -158,9 +158,9 @@ impl Plan {
     }
 
     /// What it asks of ranks: for predictions of memory and time.
-    pub fn job(&self) -> shard::TrainingJob {
+    pub fn job(&self) -> parallel::TrainingJob {
         let train = &self.train;
-        shard::TrainingJob {
+        parallel::TrainingJob {
             dims: self.dims,
             batch_sequences: train.batch_sequences,
             micro_batch_sequences: train.micro_batch_sequences,

@@ -24,7 +24,7 @@ use crate::model::Params;
 use crate::model::TiedHead;
 use crate::ops::Kernels;
 use crate::ops::elementwise;
-use crate::shard::Division;
+use crate::parallel::Division;
 use crate::tensor::HostBuffer;
 use crate::tensor::Shape;
 

@@ -11,7 +11,7 @@ use super::attachments;
 use super::check_equal;
 use super::evaluate::{EvalOutcome, Evaluation, evaluate};
 use super::growth;
-use super::guard::GuardDecision;
+use super::loss_spike::SpikeDecision;
 use super::memory::MemoryGauge;
 use super::observer::{Observer, TrainEvent};
 use super::private::{PrivacyStatement, PrivateTraining, open_private};
@@ -28,7 +28,7 @@ use crate::collective::Communicator;
 use crate::collective::agree;
 use crate::crypto::Hash;
 use crate::data::Batch;
-use crate::files::FolderLock;
+use crate::files::DirLock;
 use crate::metrics;
 use crate::metrics::{EvalRecord, EventFile, MetricsRecord, StepLog};
 use crate::metrics::{RunFolder, StepRecord};
@@ -92,7 +92,7 @@ struct RunLoop<'a, 'o> {
     saver: Saver,
     timeouts: Timeouts,
     /// Rank 0 has it.
-    _lock: Option<FolderLock>,
+    _lock: Option<DirLock>,
     /// The stop requests of all ranks so far.
     stop: StopReasons,
     last_loss: Option<f64>,
@@ -222,7 +222,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         if let Some(trend) = &mut self.setup.loss_trend {
             trend.add(outcome.step, outcome.loss);
         }
-        if let GuardDecision::Skip { what, deviations } = outcome.decision {
+        if let SpikeDecision::Skip { what, deviations } = outcome.decision {
             self.observer.observe(&TrainEvent::Skipped { step: outcome.step, what, deviations });
         }
         self.observer.observe(&TrainEvent::Step(&record));
@@ -241,7 +241,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             loss: outcome.loss,
             lr: outcome.lr,
             grad_norm: outcome.grad_norm,
-            skipped: outcome.decision != GuardDecision::Apply,
+            skipped: outcome.decision != SpikeDecision::Apply,
             tokens: plan.tokens(outcome.step),
             step_ms: seconds * 1e3,
             exchange_ms: outcome.exchange.as_secs_f64() * 1e3,
@@ -254,7 +254,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
 
     /// Compares the weights that all data ranks must hold alike.
     fn compare_if_due(&mut self) -> Result<(), Error> {
-        let (step, data) = (self.trainer.steps_done(), self.setup.mesh.data());
+        let (step, data) = (self.trainer.steps_done(), self.setup.mesh.dp_group());
         if data.size() == 1 || !is_due(step, self.setup.plan.parallel.compare_every) {
             return Ok(());
         }
@@ -386,7 +386,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
 fn open_folder(
     setup: &RunSetup<'_>,
     observer: &mut dyn Observer,
-) -> Result<(Option<SavedCheckpoint>, Option<FolderLock>), Error> {
+) -> Result<(Option<SavedCheckpoint>, Option<DirLock>), Error> {
     let (world, folder) = (setup.mesh.world().as_ref(), &setup.folder);
     let checkpoints = folder.checkpoints();
     let anew = setup.start != StartMode::Resume || !folder.has_run();
@@ -428,7 +428,7 @@ fn open_folder(
 }
 
 /// Takes the folder for this process. One that is just ending gets some time for it.
-fn lock(folder: &RunFolder, observer: &mut dyn Observer) -> Result<FolderLock, Error> {
+fn lock(folder: &RunFolder, observer: &mut dyn Observer) -> Result<DirLock, Error> {
     let path = folder.path();
     let notify = |owner: &str| {
         let (path, seconds) = (path.display(), LOCK_TIMEOUT.as_secs());
@@ -436,7 +436,7 @@ fn lock(folder: &RunFolder, observer: &mut dyn Observer) -> Result<FolderLock, E
             "{path} is being trained by {owner}; waiting {seconds} s for its end"
         )));
     };
-    let taken = FolderLock::take_within(path, LOCK_TIMEOUT, notify)?;
+    let taken = DirLock::take_within(path, LOCK_TIMEOUT, notify)?;
     taken.map_err(|owner| Error::RunBusy { path: path.to_owned(), owner })
 }
 
@@ -460,7 +460,7 @@ fn grow(setup: &RunSetup<'_>, saved: &SavedCheckpoint) -> Result<SavedCheckpoint
 }
 
 /// Makes the folder for a new run. Refuses one that holds a run or anything else.
-fn create_folder(folder: &RunFolder, observer: &mut dyn Observer) -> Result<FolderLock, Error> {
+fn create_folder(folder: &RunFolder, observer: &mut dyn Observer) -> Result<DirLock, Error> {
     let path = folder.path();
     let check = || match (folder.has_run(), folder.other_contents()) {
         (true, _) => Err(Error::RunExists { path: path.to_owned() }),

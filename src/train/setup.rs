@@ -13,7 +13,7 @@ use crate::data::Loader;
 use crate::metrics;
 use crate::metrics::RunFolder;
 use crate::ops::Kernels;
-use crate::shard::Mesh;
+use crate::parallel::Mesh;
 
 /// A run on this rank.
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use crate::ops::Kernels;
 use crate::ops::OpError;
 use crate::ops::Precision;
 use crate::ops::elementwise;
-use crate::shard::Division;
+use crate::parallel::Division;
 use crate::tensor::DType;
 use crate::tensor::Tensor;
 use crate::tensor::View;

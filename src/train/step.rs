@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::StopReasons;
-use super::guard::GuardDecision;
+use super::loss_spike::SpikeDecision;
 use super::non_finite::find_non_finite;
 use super::step_reduction::StepTotals;
 use super::update::WeightSteps;
@@ -70,7 +70,7 @@ impl Trainer {
 
         // 5. The optimizer, with the gradient clipped.
         let lr = self.plan.optim.learning_rate(self.done, self.plan.train.steps);
-        if decision == GuardDecision::Apply {
+        if decision == SpikeDecision::Apply {
             let updates = self.done - self.guard.skipped();
             let clip = optim::clip_scale(norm, self.plan.optim.clip);
             let steps = WeightSteps::new(&self.plan, (updates, lr), clip);
@@ -106,7 +106,7 @@ pub struct StepOutcome {
     /// Global norm of the gradient before clipping.
     pub grad_norm: f64,
     /// What the guard said.
-    pub decision: GuardDecision,
+    pub decision: SpikeDecision,
     /// The stop requests of all ranks.
     pub stop: StopReasons,
     /// How long it took.

@@ -13,9 +13,9 @@ use crate::model::Bucket;
 use crate::model::Dims;
 use crate::model::TiedHead;
 use crate::optim::GradNorm;
-use crate::shard::BLOCK_ELEMENTS;
-use crate::shard::parts_of;
-use crate::shard::tree_sum;
+use crate::parallel::BLOCK_ELEMENTS;
+use crate::parallel::parts_of;
+use crate::parallel::tree_sum;
 
 /// Which rank contributes what.
 #[derive(Debug)]
@@ -42,24 +42,24 @@ pub(super) struct StepTotals {
 }
 
 impl StepReduction {
-    /// For stages of the blocks `stages`, each with `data_ranks` ranks of `shards` shards.
-    pub fn new(dims: &Dims, stages: &[Range<usize>], data_ranks: usize, shards: usize) -> Self {
+    /// For stages of the blocks `stages`, each with `dp_size` ranks of `shards` shards.
+    pub fn new(dims: &Dims, stages: &[Range<usize>], dp_size: usize, shards: usize) -> Self {
         let mut order = Vec::new();
-        let mut blocks = vec![0; stages.len() * data_ranks];
+        let mut blocks = vec![0; stages.len() * dp_size];
         for (stage, layers) in stages.iter().enumerate() {
             for bucket in Bucket::shapes(dims, layers.clone(), TiedHead::Shared) {
                 for (_, shape) in bucket.into_named() {
-                    let parts = parts_of(shape.iter().product(), data_ranks);
-                    for rank in 0..data_ranks {
+                    let parts = parts_of(shape.iter().product(), dp_size);
+                    for rank in 0..dp_size {
                         let count = parts.range_of(rank).len().div_ceil(BLOCK_ELEMENTS);
-                        let rank = stage * data_ranks + rank;
+                        let rank = stage * dp_size + rank;
                         order.push((rank, count));
                         blocks[rank] += count;
                     }
                 }
             }
         }
-        let last_stage = (stages.len() - 1) * data_ranks..stages.len() * data_ranks;
+        let last_stage = (stages.len() - 1) * dp_size..stages.len() * dp_size;
         Self { order, blocks, shards, last_stage }
     }
 

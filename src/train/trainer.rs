@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::comm::Comm;
 use super::gradients::MicroBatches;
-use super::guard::OutlierGuard;
 use super::heldout::{ForwardOnly, Inspector};
+use super::loss_spike::LossSpikeDetector;
 use super::model_stage::ModelStage;
 use super::schedule::Schedule;
 use super::state::{Fill, StageLayout, State};
@@ -25,8 +25,8 @@ use crate::model::Params;
 use crate::ops;
 use crate::ops::Kernels;
 use crate::ops::elementwise;
-use crate::shard::Division;
-use crate::shard::Mesh;
+use crate::parallel::Division;
+use crate::parallel::Mesh;
 
 /// Everything that training changes on this rank, and what it needs for that.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub struct Trainer {
     pub(super) stages: Vec<Range<usize>>,
     /// Weights and moments: with the two below, what a checkpoint holds.
     pub(super) state: State,
-    pub(super) guard: OutlierGuard,
+    pub(super) guard: LossSpikeDetector,
     /// Optimizer steps done.
     pub(super) done: u64,
     /// Activations, losses and gradients of a step.
@@ -115,7 +115,8 @@ impl Trainer {
     ) -> Result<Self, Error> {
         let (dims, train, zero) = (&plan.dims, &plan.train, plan.parallel.zero);
         let stages = all_stages(mesh, dims.layers, &layers)?;
-        let division = Division { zero, ranks: mesh.data().size(), rank: mesh.data().rank() };
+        let division =
+            Division { zero, ranks: mesh.dp_group().size(), rank: mesh.dp_group().rank() };
         let micro_batches = MicroBatches::new(plan, mesh, 1);
         let schedule = Schedule::new(zero, mesh.stages());
         let under_way = schedule.micro_batches_under_way(mesh, micro_batches.count);
@@ -130,7 +131,7 @@ impl Trainer {
                 division.ranks,
                 micro_batches.shards(),
             ),
-            guard: OutlierGuard::new(train.guard_deviations, train.guard_after),
+            guard: LossSpikeDetector::new(train.guard_deviations, train.guard_after),
             heldout: None,
             done: 0,
             plan: plan.clone(),
@@ -236,7 +237,7 @@ fn all_stages(mesh: &Mesh, layers: usize, mine: &Range<usize>) -> Result<Vec<Ran
     let note = [mine.start as u64, mine.end as u64];
     let mut all = vec![[0u64; 2]; world.size()];
     world.all_gather(bytemuck::cast_slice(&note), bytemuck::cast_slice_mut(&mut all))?;
-    let reported = all.chunks_exact(mesh.data().size()).map(|ranks| {
+    let reported = all.chunks_exact(mesh.dp_group().size()).map(|ranks| {
         let alike = ranks.iter().all(|r| *r == ranks[0]);
         alike.then_some(ranks[0][0] as usize..ranks[0][1] as usize)
     });

@@ -7,7 +7,7 @@ use neuroshard::backend::cuda::Cuda;
 use neuroshard::backend::cuda::device::{CudaDevice, CudaError, DeviceAddress, Launch, Memory};
 use neuroshard::backend::cuda::emulator::{Emulator, ThreadOrder};
 use neuroshard::collective::{
-    Communicator, DeviceLink, Error, PeerExchange, new_device_group, thread_ranks,
+    Communicator, DeviceLink, Error, SendRecv, new_device_group, thread_ranks,
 };
 use neuroshard::ops::{Kernels, TensorCore};
 
@@ -107,7 +107,7 @@ impl DeviceLink for ByHost {
     fn describe(&self) -> String {
         "threads of one process".into()
     }
-    fn exchange(&self, stream: &dyn CudaDevice, exchange: &PeerExchange<'_>) -> Result<(), Error> {
+    fn exchange(&self, stream: &dyn CudaDevice, exchange: &SendRecv<'_>) -> Result<(), Error> {
         for span in exchange.sends {
             let mut bytes = vec![0; span.bytes];
             stream.read(&mut bytes, span.at).unwrap();

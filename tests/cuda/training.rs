@@ -10,7 +10,7 @@ use neuroshard::data::{Dataset, Loader};
 use neuroshard::error_chain;
 use neuroshard::ops::Kernels;
 use neuroshard::ops::TensorCore;
-use neuroshard::shard::Mesh;
+use neuroshard::parallel::Mesh;
 use neuroshard::train::StopReasons;
 use neuroshard::train::{Plan, Trainer};
 

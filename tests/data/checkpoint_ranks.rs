@@ -17,7 +17,7 @@ use neuroshard::checkpoint::{SavedCheckpoint, TensorSlice, TensorSliceMut, Tenso
 use neuroshard::collective::Communicator;
 use neuroshard::collective::thread_ranks;
 use neuroshard::crypto::{Domain, Hash};
-use neuroshard::shard::parts_of;
+use neuroshard::parallel::parts_of;
 use neuroshard::tensor::{Shape, View, ViewMut};
 
 /// Kernels whose memory is the host's.

@@ -152,7 +152,7 @@ fn the_roofline_has_axes_roofs_and_points() {
     let case = one("matmul", "forward", &[64, 64, 64]);
     let measured = Measured { seconds: vec![1e-5], ceiling: 1e12 };
     let row = BenchRow::new(&case, &measured, &MeasuredOn::new("a <device> & \"more\"".into()));
-    let ceilings = [(CeilingKind::Copy, 50e9), (CeilingKind::Products("f32"), 1e12)];
+    let ceilings = [(CeilingKind::Copy, 50e9), (CeilingKind::Matmul("f32"), 1e12)];
     let picture = roofline_svg(std::slice::from_ref(&row), &ceilings, &row.origin.device);
     for part in ["FLOP per byte", "attained FLOP/s", "copy 50 GB/s", "f32 1 TFLOP/s", "&lt;device"]
     {

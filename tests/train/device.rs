@@ -14,12 +14,12 @@ use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::metrics::RunFolder;
-use neuroshard::model::DecodingSequence;
+use neuroshard::model::KvCache;
 use neuroshard::model::NewTokens;
 use neuroshard::model::PackedModel;
 use neuroshard::ops::Kernels;
-use neuroshard::shard;
-use neuroshard::shard::Mesh;
+use neuroshard::parallel;
+use neuroshard::parallel::Mesh;
 use neuroshard::train;
 use neuroshard::train::{Error, Plan, RunOutcome, RunSetup, SilentObserver, StartMode, StopSignal};
 
@@ -80,10 +80,10 @@ fn run_rank(
     let loader = Loader::new(dataset, plan.seed, seq_len, batch).unwrap();
     let mesh = Mesh::new(world, plan.parallel.stages, plan.parallel.shards).unwrap();
     let kernels = kernels(device);
-    let linked = (device == Device::Linked && mesh.data().size() > 1)
-        .then(|| FakeDeviceGroup::new(mesh.data().as_ref(), kernels.clone()));
+    let linked = (device == Device::Linked && mesh.dp_group().size() > 1)
+        .then(|| FakeDeviceGroup::new(mesh.dp_group().as_ref(), kernels.clone()));
     let mesh = mesh.with_devices(linked.clone().map(|linked| linked as Arc<_>));
-    let layers = shard::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
+    let layers = parallel::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
     let setup = RunSetup {
         plan: &plan,
         kernels,
@@ -219,8 +219,7 @@ fn a_model_on_a_device_gives_the_hosts_logits() {
         let tokens = [7, 199, 0, 3, 50];
         let whole = model.logits(kernels, &tokens).unwrap();
         let model = PackedModel::new(kernels, model).unwrap();
-        let mut sequences =
-            [8, 5].map(|room| DecodingSequence::new(kernels, &model, room).unwrap());
+        let mut sequences = [8, 5].map(|room| KvCache::new(kernels, &model, room).unwrap());
         let [first, second] = &mut sequences;
         let last = model
             .append(

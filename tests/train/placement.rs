@@ -14,19 +14,19 @@ use neuroshard::ops::DeviceMemory;
 use neuroshard::ops::{Precision, TensorCore};
 use neuroshard::optim::InnerOptimizer;
 use neuroshard::optim::Orthogonalizer;
-use neuroshard::shard;
-use neuroshard::shard::Config;
-use neuroshard::shard::Forecast;
-use neuroshard::shard::MachineSpeeds;
-use neuroshard::shard::PlacementInput;
-use neuroshard::shard::RankMemory;
-use neuroshard::shard::RankPosition;
-use neuroshard::shard::StageCosts;
-use neuroshard::shard::TrainingJob;
-use neuroshard::shard::Zero;
-use neuroshard::shard::find_fastest;
-use neuroshard::shard::memory_of_ranks;
-use neuroshard::shard::place;
+use neuroshard::parallel;
+use neuroshard::parallel::Config;
+use neuroshard::parallel::Forecast;
+use neuroshard::parallel::MachineSpeeds;
+use neuroshard::parallel::PlacementInput;
+use neuroshard::parallel::RankMemory;
+use neuroshard::parallel::RankPosition;
+use neuroshard::parallel::StageCosts;
+use neuroshard::parallel::TrainingJob;
+use neuroshard::parallel::Zero;
+use neuroshard::parallel::find_fastest;
+use neuroshard::parallel::memory_of_ranks;
+use neuroshard::parallel::place;
 use neuroshard::tensor::Tensor;
 use proptest::prelude::*;
 
@@ -83,17 +83,17 @@ fn divisions(layers: usize, stages: usize) -> Vec<Vec<usize>> {
 }
 
 fn place_at(input: &PlacementInput, stage: usize, layers: usize) -> RankPosition {
-    RankPosition { stages: input.stages, stage, layers, data_ranks: input.data_ranks() }
+    RankPosition { stages: input.stages, stage, layers, dp_size: input.dp_size() }
 }
 
 /// Time of the slowest stage in the best division that fits, found by trying all.
 fn best_by_trying_all(input: &PlacementInput) -> Option<u128> {
     let costs = StageCosts::from_job(&input.job);
-    let data_ranks = input.data_ranks();
+    let dp_size = input.dp_size();
     let fits = |division: &Vec<usize>| {
         division.iter().enumerate().all(|(stage, &layers)| {
             let need = RankMemory::predict(&input.job, &place_at(input, stage, layers)).total();
-            input.memory_bytes[stage * data_ranks..(stage + 1) * data_ranks]
+            input.memory_bytes[stage * dp_size..(stage + 1) * dp_size]
                 .iter()
                 .all(|&available| need <= available)
         })
@@ -112,17 +112,17 @@ proptest! {
     fn placements_are_whole_fit_and_cannot_be_faster(
         job in jobs(),
         stages in 1usize..=4,
-        data_ranks in prop_oneof![Just(1usize), Just(2), Just(4)],
+        dp_size in prop_oneof![Just(1usize), Just(2), Just(4)],
         scale in 0.3f64..1.6,
         shares in prop::collection::vec(0.5f64..1.5, 16),
     ) {
         prop_assume!(stages <= job.dims.layers);
         // Near the memory for an even division, so that about half of the cases fit.
         let layers = job.dims.layers.div_ceil(stages);
-        let even = RankPosition { stages, stage: 0, layers, data_ranks };
+        let even = RankPosition { stages, stage: 0, layers, dp_size };
         let typical = RankMemory::predict(&job, &even).total() as f64 * scale;
         let memory: Vec<u64> =
-            (0..stages * data_ranks).map(|rank| (typical * shares[rank]) as u64).collect();
+            (0..stages * dp_size).map(|rank| (typical * shares[rank]) as u64).collect();
         let input = PlacementInput::new(job, stages, memory).unwrap();
         let best = best_by_trying_all(&input);
         match place(&input) {
@@ -161,7 +161,7 @@ proptest! {
     fn a_layer_more_never_takes_less_memory(job in jobs(), stages in 1usize..=4) {
         for stage in 0..stages {
             let total = |layers: usize| {
-                let place = RankPosition { stages, stage, layers, data_ranks: 2 };
+                let place = RankPosition { stages, stage, layers, dp_size: 2 };
                 RankMemory::predict(&job, &place).total()
             };
             for layers in 1..6 {
@@ -198,7 +198,7 @@ fn applied(input: &PlacementInput, remedy: &str) -> PlacementInput {
 fn uneven_memory_gives_uneven_stages() {
     let job = TrainingJob { shards: 1, batch_sequences: 4, ..job(dims(9, 64, false)) };
     let need = |stage: usize, layers: usize| {
-        RankMemory::predict(&job, &RankPosition { stages: 3, stage, layers, data_ranks: 1 }).total()
+        RankMemory::predict(&job, &RankPosition { stages: 3, stage, layers, dp_size: 1 }).total()
     };
     let counts = |memory: Vec<u64>| -> Vec<usize> {
         let input = PlacementInput::new(job.clone(), 3, memory).unwrap();
@@ -216,7 +216,7 @@ fn uneven_memory_gives_uneven_stages() {
 #[test]
 fn the_memory_of_a_stage_is_the_least_of_its_ranks() {
     let job = TrainingJob { shards: 2, ..job(dims(4, 64, false)) };
-    let place_of = RankPosition { stages: 2, stage: 1, layers: 1, data_ranks: 2 };
+    let place_of = RankPosition { stages: 2, stage: 1, layers: 1, dp_size: 2 };
     let small = RankMemory::predict(&job, &place_of).total();
     let input = PlacementInput::new(job, 2, vec![u64::MAX, u64::MAX, u64::MAX, small]).unwrap();
     let placement = place(&input).unwrap();
@@ -283,10 +283,10 @@ fn state_is_what_the_model_has() {
         let bytes = 4 * job.dims.parameters();
         let table = 4 * (job.dims.vocab * job.dims.width) as u64;
         let gradients = bytes + if tied { table } else { 0 };
-        let of = |job: &TrainingJob, data_ranks: usize| {
+        let of = |job: &TrainingJob, dp_size: usize| {
             RankMemory::predict(
                 job,
-                &RankPosition { data_ranks, ..RankPosition::single_rank(&job.dims) },
+                &RankPosition { dp_size, ..RankPosition::single_rank(&job.dims) },
             )
         };
         let one = of(&job, 1);
@@ -323,17 +323,17 @@ fn rounded_weights_are_those_that_passes_read() {
     for tied in [false, true] {
         let dims = dims(6, 4096, tied);
         let tc = TrainingJob { precision: Precision::Tc(TensorCore::Hopper), ..job(dims) };
-        let of = |zero: Zero, data_ranks: usize| {
+        let of = |zero: Zero, dp_size: usize| {
             let job = TrainingJob { zero, ..tc.clone() };
             RankMemory::predict(
                 &job,
-                &RankPosition { data_ranks, ..RankPosition::single_rank(&job.dims) },
+                &RankPosition { dp_size, ..RankPosition::single_rank(&job.dims) },
             )
         };
         let norms = (13 * dims.width) as u64;
         let all = 2 * (dims.parameters() - norms) + 4 * norms;
-        for (zero, data_ranks) in [(Zero::Nothing, 1), (Zero::Gradients, 8), (Zero::Weights, 1)] {
-            let memory = of(zero, data_ranks);
+        for (zero, dp_size) in [(Zero::Nothing, 1), (Zero::Gradients, 8), (Zero::Weights, 1)] {
+            let memory = of(zero, dp_size);
             assert_eq!((memory.rounded, memory.gathered), (all, 0), "{zero:?}");
         }
         let divided = of(Zero::Weights, 8);
@@ -401,7 +401,7 @@ fn activations_are_those_that_a_stage_allocates() {
             });
             let layers = layers.len();
             let need =
-                RankMemory::predict(&job, &RankPosition { stages, stage, layers, data_ranks: 1 });
+                RankMemory::predict(&job, &RankPosition { stages, stage, layers, dp_size: 1 });
             let predicted = (need.activations, need.logits, need.scratch);
             assert_eq!(
                 predicted,
@@ -453,9 +453,9 @@ fn ranks_of_a_host_share_what_it_has_left() {
 
 #[test]
 fn micro_batches_under_way_are_those_of_the_schedule() {
-    let slots = |zero: Zero, stages: usize, stage: usize, data_ranks: usize| {
+    let slots = |zero: Zero, stages: usize, stage: usize, dp_size: usize| {
         let job = TrainingJob { zero, ..job(dims(6, 64, false)) };
-        job.micro_batches_in_flight(&RankPosition { stages, stage, layers: 1, data_ranks })
+        job.micro_batches_in_flight(&RankPosition { stages, stage, layers: 1, dp_size })
     };
     assert_eq!(slots(Zero::Moments, 1, 0, 2), 1);
     assert_eq!(slots(Zero::Gradients, 1, 0, 2), 8);
@@ -528,7 +528,7 @@ fn flops_are_those_of_the_model() {
     let tokens = (job.batch_sequences * job.seq_len) as f64;
     let want = tokens * (strict + look_up) as f64 / MACHINE.flops_per_s;
     assert!((one.compute_s / want - 1.0).abs() < 1e-9);
-    assert_eq!((one.bubble.abs() < 1e-9, one.exposed_s, one.exchange_s), (true, 0.0, 0.0));
+    assert_eq!((one.bubble.abs() < 1e-9, one.exposed_s, one.communication_s), (true, 0.0, 0.0));
 }
 
 #[test]
@@ -585,7 +585,7 @@ fn bytes_are_those_of_recursive_halving() {
     assert_eq!(traffic.iter().map(|t| t.reduce_scatter).sum::<u64>(), all / 2);
     // The four ranks of a host first exchange among themselves: 3/4 of the bytes. The rest goes to
     // other hosts.
-    let seconds = forecast(&job, 1, 8, &MACHINE).exchange_s;
+    let seconds = forecast(&job, 1, 8, &MACHINE).communication_s;
     let want = 2.0 * all as f64 * (0.75 / 1e11 + 0.125 / 1e10);
     assert!((seconds / want - 1.0).abs() < 1e-9, "{seconds}, not {want}");
 }
@@ -608,7 +608,7 @@ fn muon_needs_what_it_exchanges_and_multiplies() {
         assert!(with.exposed_s > without.exposed_s, "{zero:?}");
         // A rank that is alone makes all matrices of its blocks orthogonal.
         let [without, with] = forecasts(2);
-        let all = shard::matrix_owners(&adamw.dims, 1);
+        let all = parallel::matrix_owners(&adamw.dims, 1);
         let flops = all.iter().map(|(matrix, _)| Orthogonalizer::flops(matrix.shape()));
         let seconds = 4.0 * flops.sum::<u128>() as f64 / MACHINE.flops_per_s;
         let more = with.step_s - without.step_s;
@@ -623,7 +623,7 @@ fn private_steps_hold_one_gradient_more() {
     let memory = |job: &TrainingJob| {
         RankMemory::predict(
             job,
-            &RankPosition { stages: 1, stage: 0, layers: job.dims.layers, data_ranks: 2 },
+            &RankPosition { stages: 1, stage: 0, layers: job.dims.layers, dp_size: 2 },
         )
     };
     let private = TrainingJob { is_private: true, ..usual.clone() };
@@ -635,7 +635,7 @@ fn the_work_of_muon_is_shared() {
     let dims = preset("1b");
     for ranks in [2, 4, 64] {
         let mut flops = vec![0; ranks];
-        for (matrix, owner) in shard::matrix_owners(&dims, ranks) {
+        for (matrix, owner) in parallel::matrix_owners(&dims, ranks) {
             flops[owner] += Orthogonalizer::flops(matrix.shape());
         }
         let most = *flops.iter().max().unwrap() as f64;

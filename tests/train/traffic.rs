@@ -8,12 +8,12 @@ use neuroshard::backend;
 use neuroshard::collective::{self, Link, Request};
 use neuroshard::config::RunConfig;
 use neuroshard::data::{Dataset, Loader};
-use neuroshard::shard::Forecast;
-use neuroshard::shard::MachineSpeeds;
-use neuroshard::shard::Mesh;
-use neuroshard::shard::Placement;
-use neuroshard::shard::PlacementInput;
-use neuroshard::shard::place;
+use neuroshard::parallel::Forecast;
+use neuroshard::parallel::MachineSpeeds;
+use neuroshard::parallel::Mesh;
+use neuroshard::parallel::Placement;
+use neuroshard::parallel::PlacementInput;
+use neuroshard::parallel::place;
 use neuroshard::train::StopReasons;
 use neuroshard::train::{Plan, Trainer};
 
@@ -135,12 +135,12 @@ fn a_step_sends_what_the_plan_says() {
         let (.., input, placement) = planned(sets, ranks);
         let forecast = Forecast::new(&input, &placement, &MACHINE);
         let counted = counted(sets, ranks);
-        let stages = counted.chunks(placement.data_ranks).zip(&forecast.traffic);
+        let stages = counted.chunks(placement.dp_size).zip(&forecast.traffic);
         for (stage, (counted, said)) in stages.enumerate() {
             // Small tensors are whole blocks, so single ranks differ, but their sum is right.
             let counted = counted.iter().sum::<u64>() as f64;
             let said = said.reduce_scatter + said.all_gather + said.pipeline;
-            let said = (said * placement.data_ranks as u64) as f64;
+            let said = (said * placement.dp_size as u64) as f64;
             // Headers and the small all-gather of losses and norms are added to this.
             let ratio = counted / said;
             assert!((0.999..1.03).contains(&ratio), "{sets:?}, stage {stage}: {counted} of {said}");

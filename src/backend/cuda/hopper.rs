@@ -13,8 +13,8 @@ use super::Cuda;
 use super::buffer::Buffer;
 use super::device::DeviceAddress;
 use super::device::Matrix;
+use super::matmul::Gemm;
 use super::matmul::Layout;
-use super::matmul::Product;
 use crate::ops::OpError;
 use crate::ops::matmul::AccumulatorInit;
 
@@ -39,7 +39,7 @@ impl Cuda {
         &self,
         op: &'static str,
         layout: Layout,
-        product: &Product,
+        product: &Gemm,
     ) -> Result<Option<DeviceAddress>, OpError> {
         match self.passes_probe(op, layout as usize, || self.probe(op, layout))? {
             true => self.tensor_maps(op, &product.operands()),
@@ -127,7 +127,7 @@ impl Cuda {
             Ok(buffer)
         };
         let (a, b) = (operand(m * k, 1)?, operand(n * k, 2)?);
-        let product = |out| Product {
+        let product = |out| Gemm {
             out,
             a: a.address(),
             b: b.address(),

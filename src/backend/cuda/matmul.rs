@@ -20,7 +20,7 @@ impl Kernel for Cuda {
     fn matmul_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
         let t = args.precision.activation_dtype();
         let (n, i, o) = (args.inp.shape()[0], args.inp.shape()[1], args.weight.shape()[0]);
-        let product = Product {
+        let product = Gemm {
             out: self.tensor_address_mut("matmul::forward out", &mut args.out, t)?,
             a: self.tensor_address("matmul::forward inp", args.inp, t)?,
             b: self.tensor_address("matmul::forward weight", args.weight, t)?,
@@ -34,7 +34,7 @@ impl Kernel for Cuda {
     fn matmul_backward_input(&self, mut args: BackwardInput<'_>) -> Result<(), OpError> {
         let t = args.precision.activation_dtype();
         let (n, o, i) = (args.dout.shape()[0], args.dout.shape()[1], args.weight.shape()[1]);
-        let product = Product {
+        let product = Gemm {
             out: self.tensor_address_mut("matmul::backward_input dinp", &mut args.dinp, t)?,
             a: self.tensor_address("matmul::backward_input dout", args.dout, t)?,
             b: self.tensor_address("matmul::backward_input weight", args.weight, t)?,
@@ -48,7 +48,7 @@ impl Kernel for Cuda {
     fn matmul_backward_weight(&self, mut args: BackwardWeight<'_>) -> Result<(), OpError> {
         let t = args.precision.activation_dtype();
         let (n, o, i) = (args.dout.shape()[0], args.dout.shape()[1], args.inp.shape()[1]);
-        let product = Product {
+        let product = Gemm {
             out: self.tensor_address_mut(
                 "matmul::backward_weight dweight",
                 &mut args.dweight,
@@ -87,7 +87,7 @@ impl Layout {
 }
 
 /// `out(M, N) = [out +] A · B`.
-pub(super) struct Product {
+pub(super) struct Gemm {
     pub out: DeviceAddress,
     pub a: DeviceAddress,
     pub b: DeviceAddress,
@@ -97,7 +97,7 @@ pub(super) struct Product {
     pub start: AccumulatorInit,
 }
 
-impl Product {
+impl Gemm {
     fn run(&self, cuda: &Cuda, op: &'static str, precision: Precision) -> Result<(), OpError> {
         let core = match precision {
             Precision::F32 => return self.run_fma(cuda, op, 0),

@@ -53,8 +53,8 @@ pub use elementwise::InPlaceAdd;
 use hopper::Hopper;
 use scratch::Scratch;
 
+use crate::backend::tuning::GemmProvider;
 use crate::backend::tuning::Launches;
-use crate::backend::tuning::Products;
 use crate::ops::DeviceMemory;
 use crate::ops::Kernels;
 use crate::ops::OpError;
@@ -137,7 +137,7 @@ impl Kernels for Cuda {
         let bus_id = self.device.stream()?.bus_id;
         let free_bytes = self.device.memory().ok()?.free_bytes;
         // This runs before the first product, when the workspace of cuBLASLt is not yet allocated.
-        let taken = if self.launches.product == Products::Ours { 0 } else { WORKSPACE_BYTES };
+        let taken = if self.launches.product == GemmProvider::Ours { 0 } else { WORKSPACE_BYTES };
         Some(DeviceMemory { bus_id, free_bytes: free_bytes.saturating_sub(taken as u64) })
     }
 

@@ -146,7 +146,7 @@ fn all(
             CeilingKind::Copy => {
                 out.line(format_args!("ceiling     copy {:.1} GB/s", rate / 1e9))?
             }
-            CeilingKind::Products(name) => {
+            CeilingKind::Matmul(name) => {
                 out.line(format_args!("ceiling     {name} {:.3} TFLOP/s", rate / 1e12))?;
             }
         }

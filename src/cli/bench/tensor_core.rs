@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use crate::backend;
 use crate::backend::DeviceKind;
+use crate::backend::tuning::GemmProvider;
 use crate::backend::tuning::Launches;
-use crate::backend::tuning::Products;
 use crate::bench::tensor_core::compare;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
@@ -37,15 +37,15 @@ pub struct Args {
     /// What computes the products of a GPU: ours, cublaslt (where its bits are right) or auto (the
     /// faster one). Default: the value in device.tuning.
     #[arg(long, value_name = "NAME", value_parser = products)]
-    product: Option<Products>,
+    product: Option<GemmProvider>,
 }
 
 /// Parses a word as in a tuning file.
-fn products(word: &str) -> Result<Products, String> {
+fn products(word: &str) -> Result<GemmProvider, String> {
     match word {
-        "ours" => Ok(Products::Ours),
-        "cublaslt" => Ok(Products::Cublaslt),
-        "auto" => Ok(Products::Auto),
+        "ours" => Ok(GemmProvider::Ours),
+        "cublaslt" => Ok(GemmProvider::Cublaslt),
+        "auto" => Ok(GemmProvider::Auto),
         _ => Err("ours, cublaslt or auto".into()),
     }
 }

@@ -84,7 +84,7 @@ impl Outcome {
         let agree = hash.is_some() && self.states.iter().all(|state| *state == hash);
         let run = dir.join("model");
         if run.exists() {
-            files::remove_folder(&run)?;
+            files::remove_dir(&run)?;
         }
         self.model.write_run(&run)?;
         let text = self.model.sample()?.join("\n    ");

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::{DeviceCommunicator, DeviceLink, PeerExchange, new_device_group};
+use super::{DeviceCommunicator, DeviceLink, SendRecv, new_device_group};
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::device::{
     Arg, CudaDevice, CudaError, DeviceAddress, Event, Launch, Memory,
@@ -75,7 +75,7 @@ impl DeviceLink for FakeLink {
         "threads of one process".into()
     }
 
-    fn exchange(&self, stream: &dyn CudaDevice, exchange: &PeerExchange<'_>) -> Result<(), Error> {
+    fn exchange(&self, stream: &dyn CudaDevice, exchange: &SendRecv<'_>) -> Result<(), Error> {
         if self.loses.load(Ordering::Relaxed) {
             return stream.synchronize().map_err(|error| super::tree::failed(&error));
         }

@@ -88,7 +88,7 @@ pub trait DeviceLink: Debug + Send + Sync {
     /// Adds an exchange to `stream`: sends all of `exchange.sends` to a rank and receives all of
     /// `exchange.receives` from it, at the same time. The i-th send of one rank is the i-th receive
     /// of the other, with the same length. No range is empty.
-    fn exchange(&self, stream: &dyn CudaDevice, exchange: &PeerExchange<'_>) -> Result<(), Error>;
+    fn exchange(&self, stream: &dyn CudaDevice, exchange: &SendRecv<'_>) -> Result<(), Error>;
     /// Returns a failure that happened since the last call and was not yet reported.
     fn check(&self) -> Result<(), Error>;
     /// Ends all running transfers as failed. The stream is free afterwards; the link cannot be used
@@ -98,7 +98,7 @@ pub trait DeviceLink: Debug + Send + Sync {
 
 /// What one rank exchanges with another.
 #[derive(Clone, Copy, Debug)]
-pub struct PeerExchange<'a> {
+pub struct SendRecv<'a> {
     /// The other rank.
     pub peer: usize,
     /// Sent to the other rank.

@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use super::{DeviceLink, DeviceRange, PeerExchange};
+use super::{DeviceLink, DeviceRange, SendRecv};
 use crate::backend::cuda::CommStream;
 use crate::backend::cuda::InPlaceAdd;
 use crate::backend::cuda::device::DeviceAddress;
@@ -52,7 +52,7 @@ pub(super) fn reduce_scatter(
             exchange(
                 link,
                 comm_stream,
-                &PeerExchange { peer: partner, sends: &sends, receives: &receives },
+                &SendRecv { peer: partner, sends: &sends, receives: &receives },
             )?;
             let sums = keep.iter().zip(&receives).map(|(sum, came)| {
                 let (out, inp, count) = (sum.at, came.at, sum.bytes / size_of::<f32>());
@@ -78,7 +78,7 @@ pub(super) fn all_gather(
         exchange(
             link,
             comm_stream,
-            &PeerExchange { peer: partner, sends: &sends, receives: &receives },
+            &SendRecv { peer: partner, sends: &sends, receives: &receives },
         )?;
     }
     Ok(())
@@ -87,7 +87,7 @@ pub(super) fn all_gather(
 fn exchange(
     link: &dyn DeviceLink,
     comm_stream: &CommStream,
-    exchange: &PeerExchange<'_>,
+    exchange: &SendRecv<'_>,
 ) -> Result<(), Error> {
     if exchange.sends.is_empty() && exchange.receives.is_empty() {
         return Ok(());

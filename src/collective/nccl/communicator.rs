@@ -10,7 +10,7 @@ use super::calls::{Comm, Config, IN_PROGRESS, Id, SUCCESS, UINT8};
 use super::error::Error;
 use super::library::{Library, pointer};
 use crate::backend::cuda::device::CudaDevice;
-use crate::collective::device::PeerExchange;
+use crate::collective::device::SendRecv;
 
 /// One rank's end.
 pub(super) struct NcclCommunicator {
@@ -71,7 +71,7 @@ impl NcclCommunicator {
     pub fn exchange(
         &self,
         device: &dyn CudaDevice,
-        exchange: &PeerExchange<'_>,
+        exchange: &SendRecv<'_>,
         timeout: Duration,
     ) -> Result<(), Error> {
         device.bind_thread().map_err(|error| Error::Device(error.to_string()))?;

@@ -30,7 +30,7 @@ use communicator::NcclCommunicator;
 use gpu_location::GpuLocation;
 
 use super::Communicator;
-use super::device::{DeviceLink, PeerExchange};
+use super::device::{DeviceLink, SendRecv};
 use super::failure::agree_as;
 use crate::backend::cuda::device::CudaDevice;
 
@@ -114,7 +114,7 @@ impl DeviceLink for Nccl {
     fn exchange(
         &self,
         stream: &dyn CudaDevice,
-        exchange: &PeerExchange<'_>,
+        exchange: &SendRecv<'_>,
     ) -> Result<(), super::Error> {
         let begun = self.communicator.exchange(stream, exchange, self.timeout);
         begun.map_err(|error| error.on_rank(self.name))

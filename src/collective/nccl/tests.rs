@@ -8,7 +8,7 @@ use super::fake::{BEHAVIOR, Behavior, FakeGpu, calls, was_called};
 use super::library::{Library, Version};
 use super::{Error, link_with_loader};
 use crate::backend::cuda::device::{CudaDevice, DeviceAddress};
-use crate::collective::device::{DeviceLink, DeviceRange, PeerExchange};
+use crate::collective::device::{DeviceLink, DeviceRange, SendRecv};
 use crate::collective::{Communicator, thread_ranks};
 
 fn library() -> Result<Library, Error> {
@@ -58,8 +58,7 @@ fn bytes_go_from_device_to_device() {
             assert_eq!((link.rank(), link.size()), (comm.rank(), 2));
             assert_eq!(link.describe(), "NCCL 2.30.3");
             let (sends, receives) = ([span(0, 1), span(2, 3)], [span(8, 1), span(10, 3)]);
-            let exchange =
-                PeerExchange { peer: 1 - comm.rank(), sends: &sends, receives: &receives };
+            let exchange = SendRecv { peer: 1 - comm.rank(), sends: &sends, receives: &receives };
             link.exchange(gpu.as_ref(), &exchange).unwrap();
             link.check().unwrap();
             let mut bytes = [0; 16];
@@ -85,7 +84,7 @@ fn who_is_never_ready_is_not_waited_for() {
 fn a_refused_send_ends_its_group_and_tells_why() {
     let communicator = alone(Behavior::SendFails).unwrap();
     let gpu = FakeGpu::with_memory(vec![0; 64], "0");
-    let exchange = PeerExchange { peer: 0, sends: &[span(0, 4)], receives: &[] };
+    let exchange = SendRecv { peer: 0, sends: &[span(0, 4)], receives: &[] };
     let error = communicator.exchange(gpu.as_ref(), &exchange, Duration::from_secs(1)).unwrap_err();
     let want = "ncclSend: invalid argument (code 4): net.cc:12 the other end has closed";
     assert_eq!(error.to_string(), want);
@@ -96,7 +95,7 @@ fn a_refused_send_ends_its_group_and_tells_why() {
 fn a_later_failure_shows_and_ends_in_abort() {
     let communicator = alone(Behavior::FailsLater).unwrap();
     let gpu = FakeGpu::with_memory(vec![0; 64], "0");
-    let exchange = PeerExchange { peer: 0, sends: &[span(0, 4)], receives: &[] };
+    let exchange = SendRecv { peer: 0, sends: &[span(0, 4)], receives: &[] };
     let error = communicator.exchange(gpu.as_ref(), &exchange, Duration::from_secs(1)).unwrap_err();
     assert!(error.to_string().contains("remote process exited"), "{error}");
     assert!(communicator.check().is_err());

@@ -129,7 +129,7 @@ impl TrainingLie {
         step: u64,
     ) -> Result<(), diloco::Error> {
         if self == Self::HiddenState {
-            files::remove_folder(&folder.state(step))?;
+            files::remove_dir(&folder.state(step))?;
         }
         Ok(())
     }

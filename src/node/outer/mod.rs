@@ -31,7 +31,7 @@ use crate::model::Params;
 use crate::model::initial_weight;
 use crate::ops::Kernels;
 use crate::ops::elementwise;
-use crate::shard::available_bytes;
+use crate::parallel::available_bytes;
 use crate::tensor::ViewMut;
 use crate::train;
 use crate::train::Plan;

@@ -97,7 +97,7 @@ fn unpack<'a>(
     for ((blob, _), name) in files {
         let path = folder.join(name);
         if let Some(parent) = path.parent() {
-            files::create_folder(parent, 0o700).map_err(|error| one_line(&error))?;
+            files::create_dir(parent, 0o700).map_err(|error| one_line(&error))?;
         }
         let from = blobs.path(*blob).ok_or("a part of it was removed")?;
         fs::copy(&from, &path)

@@ -216,7 +216,7 @@ impl BlobStore {
         let path = self.path_of(hash);
         files::publish_file(tree.0, tree.1, &tree_path(&path))?;
         files::publish_file(data.0, data.1, &path)?;
-        files::sync_folder(&self.folder)?;
+        files::sync_dir(&self.folder)?;
         lock(&self.sizes).insert(hash, size_bytes);
         Ok(())
     }

@@ -8,10 +8,10 @@ use crate::data::Dataset;
 use crate::data::Loader;
 use crate::diloco::Cluster;
 use crate::diloco::Resume;
-use crate::files::ScratchFolder;
+use crate::files::ScratchDir;
 use crate::model::Growth;
 use crate::ops::Kernels;
-use crate::shard::Mesh;
+use crate::parallel::Mesh;
 use crate::simulate::Error;
 use crate::simulate::attack::Training;
 use crate::simulate::attack::flip_targets;
@@ -121,8 +121,7 @@ impl Objective for NeuroLlmObjective {
             job: cluster.update_id(0).job,
             peer: cluster.peer(),
         };
-        let scratch =
-            ScratchFolder::create().map_err(|e| Error::file(e.doing, e.path)(e.source))?;
+        let scratch = ScratchDir::create().map_err(|e| Error::file(e.doing, e.path)(e.source))?;
         Ok(cluster.grow(&resume, &scratch.path().join("cluster"))?)
     }
 

@@ -28,7 +28,7 @@ use crate::diloco;
 use crate::model;
 use crate::model::Dims;
 use crate::optim;
-use crate::shard;
+use crate::parallel;
 use crate::train;
 use crate::validation::ValidationErrors;
 
@@ -45,7 +45,7 @@ pub struct Scenario {
     /// The arithmetic.
     pub numerics: train::Numerics,
     /// How a cluster's batch is divided. Only `shards` may be set here.
-    pub parallel: shard::Config,
+    pub parallel: parallel::Config,
     /// The length of training, and the batch of one cluster.
     pub train: train::Config,
     /// The inner optimizer.

@@ -3,7 +3,7 @@
 use super::ObjectiveKind;
 use super::Scenario;
 use crate::diloco::Settings;
-use crate::shard;
+use crate::parallel;
 use crate::validation::ValidationErrors;
 
 /// All errors.
@@ -11,7 +11,7 @@ pub(super) fn all(scenario: &Scenario) -> Result<(), ValidationErrors> {
     let mut errors = ValidationErrors::new();
     errors.merge(about(scenario));
     errors.merge(scenario.parts(&scenario.run()).validate());
-    let one_rank = shard::Config { shards: scenario.parallel.shards, ..Default::default() };
+    let one_rank = parallel::Config { shards: scenario.parallel.shards, ..Default::default() };
     errors.require(
         scenario.parallel == one_rank,
         "parallel",

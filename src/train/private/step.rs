@@ -10,7 +10,7 @@ use crate::data::Batch;
 use crate::data::DataError;
 use crate::data::Loader;
 use crate::ops;
-use crate::shard::Mesh;
+use crate::parallel::Mesh;
 use crate::train::Error;
 use crate::train::StepOutcome;
 use crate::train::StopReasons;

@@ -17,7 +17,7 @@ use neuroshard::diloco::{
     AdvanceOutcome, Cluster, ClusterSetup, InMemoryExchange, RoundRecord, Settings, StepAssignment,
 };
 use neuroshard::ops::Kernels;
-use neuroshard::shard::Mesh;
+use neuroshard::parallel::Mesh;
 use neuroshard::train::{Plan, Trainer};
 
 /// A model that trains in milliseconds, with no round extents.

@@ -12,7 +12,7 @@ use neuroshard::diloco::{
     Cluster, NextAction, OuterState, OuterStepStats, StepAssignment, keep_own_state_only,
     own_state_files, saved_own_state_hash, verify_own_state,
 };
-use neuroshard::shard::Mesh;
+use neuroshard::parallel::Mesh;
 
 use crate::diloco::federation::{Job, averaging};
 use crate::diloco::resume::resume;

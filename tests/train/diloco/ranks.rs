@@ -16,7 +16,7 @@ use neuroshard::diloco;
 use neuroshard::diloco::{
     AdvanceOutcome, Cluster, Error, Exchange, InMemoryExchange, Resume, Settings,
 };
-use neuroshard::shard::Mesh;
+use neuroshard::parallel::Mesh;
 
 use crate::diloco::federation::{Federation, Job, averaging};
 

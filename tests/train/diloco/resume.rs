@@ -11,7 +11,7 @@ use neuroshard::crypto::PeerId;
 use neuroshard::diloco;
 use neuroshard::diloco::{Cluster, Error, Resume};
 use neuroshard::error_chain;
-use neuroshard::shard::Mesh;
+use neuroshard::parallel::Mesh;
 
 use crate::diloco::federation::{Federation, Job, averaging};
 

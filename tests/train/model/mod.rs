@@ -8,9 +8,9 @@ use neuroshard::model::ActivationMode;
 use neuroshard::model::Activations;
 use neuroshard::model::DecodingBatch;
 use neuroshard::model::DecodingRequest;
-use neuroshard::model::DecodingSequence;
 use neuroshard::model::Dims;
 use neuroshard::model::Gradients;
+use neuroshard::model::KvCache;
 use neuroshard::model::MicroBatch;
 use neuroshard::model::ModelError;
 use neuroshard::model::NeuroLlm;
@@ -197,7 +197,7 @@ fn decodes_as_the_whole(cpu: &Cpu, model: NeuroLlm) {
     let whole = model.logits(cpu, tokens).unwrap();
     let model = PackedModel::new(cpu, model).unwrap();
     for pieces in [vec![1; 40], vec![40], vec![7, 1, 1, 20, 11]] {
-        let mut sequence = DecodingSequence::new(cpu, &model, 64).unwrap();
+        let mut sequence = KvCache::new(cpu, &model, 64).unwrap();
         let mut at = 0;
         for piece in pieces {
             let new = NewTokens { sequence: &mut sequence, tokens: &tokens[at..at + piece] };
@@ -207,7 +207,7 @@ fn decodes_as_the_whole(cpu: &Cpu, model: NeuroLlm) {
             assert_eq!(bits(&logits), bits(want), "after {at} tokens, {precision:?}");
         }
     }
-    let mut sequence = DecodingSequence::new(cpu, &model, 64).unwrap();
+    let mut sequence = KvCache::new(cpu, &model, 64).unwrap();
     for part in [0..3, 3..40] {
         let new = NewTokens { sequence: &mut sequence, tokens: &tokens[part.clone()] };
         let logits = model.append_with_all_logits(cpu, new).unwrap();
@@ -250,7 +250,7 @@ fn texts_of_a_batch_become_what_they_are_alone() {
     assert!(alone.iter().all(|text| text.last() == Some(&None)));
     let steps: &[&[usize]] = &[&[0, 1, 2], &[4], &[], &[3, 5, 6], &[7]];
     assert_eq!(run(steps, None, u64::MAX), alone);
-    let most = DecodingSequence::size_bytes(&model, 700);
+    let most = KvCache::size_bytes(&model, 700);
     assert_eq!(run(steps, None, most), alone);
     let mut left = run(steps, Some(1), u64::MAX);
     assert_eq!(left[1], alone[1][..4]);
@@ -288,11 +288,11 @@ fn come_and_go(cpu: &Cpu, model: &PackedModel, want: &[Vec<f32>]) {
     let mut sequences = Vec::new();
     for turn in 0..18 {
         for text in (sequences.len()..TEXTS).take(3).filter(|_| turn % 2 == 0) {
-            sequences.push(Some(DecodingSequence::new(cpu, model, 20 + 2 * text).unwrap()));
+            sequences.push(Some(KvCache::new(cpu, model, 20 + 2 * text).unwrap()));
         }
         let (mut new, mut ends) = (Vec::new(), Vec::new());
         for (text, slot) in sequences.iter_mut().enumerate() {
-            let at = slot.as_ref().map_or(0, DecodingSequence::position);
+            let at = slot.as_ref().map_or(0, KvCache::position);
             let count = [1, 1, 1, 7, 19][(text * turn) % 5].min(20 + 2 * text - at);
             if count == 0 {
                 *slot = None;
@@ -316,9 +316,9 @@ fn a_duplicate_goes_on_as_the_sequence_itself() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     for precision in [Precision::Bf16, TC] {
         let model = PackedModel::new(&cpu, model(&cpu, &dims(false), precision)).unwrap();
-        let mut first = DecodingSequence::new(&cpu, &model, 9).unwrap();
+        let mut first = KvCache::new(&cpu, &model, 9).unwrap();
         let text = &tokens(0)[..9];
-        let grow = |sequence: &mut DecodingSequence, tokens: &[u32]| {
+        let grow = |sequence: &mut KvCache, tokens: &[u32]| {
             model.append(&cpu, &mut [NewTokens { sequence, tokens }])
         };
         grow(&mut first, &text[..6]).unwrap();
@@ -333,7 +333,7 @@ fn a_duplicate_goes_on_as_the_sequence_itself() {
         ));
         assert!(matches!(grow(&mut second, &[]), Err(ModelError::NoTokens)));
         assert_eq!(second.position(), 9);
-        assert!(DecodingSequence::new(&cpu, &model, 65).is_err());
+        assert!(KvCache::new(&cpu, &model, 65).is_err());
     }
 }
 
@@ -347,8 +347,7 @@ fn long_prompts_are_divided() {
     let want: Vec<_> =
         texts.iter().map(|text: &Vec<u32>| long.logits(&cpu, text).unwrap()).collect();
     let model = PackedModel::new(&cpu, long).unwrap();
-    let mut sequences =
-        texts.each_ref().map(|_| DecodingSequence::new(&cpu, &model, 2500).unwrap());
+    let mut sequences = texts.each_ref().map(|_| KvCache::new(&cpu, &model, 2500).unwrap());
     let new = sequences.iter_mut().zip(&texts);
     let mut new: Vec<_> = new.map(|(sequence, tokens)| NewTokens { sequence, tokens }).collect();
     let logits = model.append(&cpu, &mut new).unwrap();

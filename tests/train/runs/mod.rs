@@ -16,7 +16,7 @@ use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::data::Dataset;
 use neuroshard::metrics::RunFolder;
-use neuroshard::shard::Mesh;
+use neuroshard::parallel::Mesh;
 use neuroshard::train;
 use neuroshard::train::StopReasons;
 use neuroshard::train::{Error, Observer, Parent, Plan, RunEnding, RunOutcome, TrainEvent};

@@ -17,7 +17,7 @@ use neuroshard::data::{Batch, Dataset, Loader};
 use neuroshard::model;
 use neuroshard::model::{ActivationMode, Activations, Gradients, NeuroLlm, Params};
 use neuroshard::ops::{Precision, norm};
-use neuroshard::shard::{Mesh, even_stages};
+use neuroshard::parallel::{Mesh, even_stages};
 use neuroshard::train::StopReasons;
 use neuroshard::train::{Error, Plan, StepOutcome, Trainer};
 
@@ -47,14 +47,14 @@ warmup_steps = 2
 /// A mesh, and settings over the micro configuration.
 #[derive(Clone, Debug)]
 struct Case {
-    data_ranks: usize,
+    dp_size: usize,
     stages: Vec<Range<usize>>,
     sets: Vec<String>,
 }
 
-fn case(data_ranks: usize, stages: usize, sets: &[&str]) -> Case {
+fn case(dp_size: usize, stages: usize, sets: &[&str]) -> Case {
     let sets = sets.iter().map(|s| (*s).to_owned()).collect();
-    Case { data_ranks, stages: even_stages(3, stages), sets }
+    Case { dp_size, stages: even_stages(3, stages), sets }
 }
 
 /// What a rank tells at its end.
@@ -84,7 +84,7 @@ fn on_mesh<R: Send>(
     body: impl Fn(&mut Trainer, &Mesh, &Loader) -> R + Sync,
 ) -> Vec<R> {
     let (config, plan, loader) = plan_of(case);
-    let world = collective::thread_ranks(case.data_ranks * case.stages.len());
+    let world = collective::thread_ranks(case.dp_size * case.stages.len());
     thread::scope(|scope| {
         let start = |comm| {
             scope.spawn(|| {
@@ -133,7 +133,7 @@ fn train(case: &Case) -> Vec<Reported> {
             assert_eq!(bits(mine), bits(theirs), "{case:?}");
         }
     }
-    for stage in reported.chunks(case.data_ranks) {
+    for stage in reported.chunks(case.dp_size) {
         assert!(stage.iter().all(|rank| rank.replica == stage[0].replica), "{case:?}");
     }
     reported
@@ -203,7 +203,7 @@ fn stages_do_not_show() {
         assert_same(&want, &case(ranks, 2, &[profile, head, &zero]));
         let sets = [profile, head].map(str::to_owned).to_vec();
         let stages = [vec![0..2, 2..3], vec![0..1, 1..3]][nth % 2].clone();
-        assert_same(&want, &Case { data_ranks: 2, stages, sets });
+        assert_same(&want, &Case { dp_size: 2, stages, sets });
     }
 }
 

@@ -1,10 +1,10 @@
 //! Backward: 32 keys in lanes, probabilities recomputed from `lse`.
 
 use super::LANES;
+use super::gemm::Gemm;
+use super::gemm::Left;
 use super::heads::as_panel;
 use super::heads::to_rows;
-use super::product::Left;
-use super::product::Product;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
@@ -196,7 +196,7 @@ impl<'a> AttentionParams<'a> {
             {
                 let a = Left::rows(&a[first * layout.row..], layout.row);
                 let b = &b[block * layout.keys.stride..];
-                Product { rows, lanes, k: d, a, b, out_stride, load: false }.run(kind, out);
+                Gemm { rows, lanes, k: d, a, b, out_stride, load: false }.run(kind, out);
             }
             let (lse, delta) = (&queries.lse[first..][..rows], &queries.delta[first..][..rows]);
             let (scale, diagonal) = (self.extents.scale(), first == first_key);
@@ -205,7 +205,7 @@ impl<'a> AttentionParams<'a> {
             for (a, b, out) in [(&queries.panels[1], p, &mut *dv), (&queries.panels[0], ds, dk)] {
                 let (a, b) =
                     (Left::panel(&a[kind.words(first) * d..], d), as_panel(kind, b, packed));
-                Product { rows: d, lanes, k: rows, a, b, out_stride, load: true }.run(kind, out);
+                Gemm { rows: d, lanes, k: rows, a, b, out_stride, load: true }.run(kind, out);
             }
             let k = LANES.min(t - first_key);
             Operand::lines_by_k(ds, [rows, k], LANES).pack_rows(kind, packed, LANES);
@@ -213,7 +213,7 @@ impl<'a> AttentionParams<'a> {
                 let (a, lanes) = (Left::rows(packed, LANES), LANES.min(d - column));
                 let b = &keys.k_elements
                     [panel * layout.elements.stride + kind.words(first_key) * LANES..];
-                let product = Product { rows, lanes, k, a, b, out_stride: w, load: block > 0 };
+                let product = Gemm { rows, lanes, k, a, b, out_stride: w, load: block > 0 };
                 product.run(kind, &mut dq[first * w + column..]);
             }
         }

@@ -4,8 +4,8 @@
 use super::LANES;
 use super::forward::AttentionParams;
 use super::forward::Outputs;
-use super::product::Left;
-use super::product::Product;
+use super::gemm::Gemm;
+use super::gemm::Left;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::math;
@@ -65,7 +65,7 @@ impl AttentionParams {
                 let some = LANES.min(count - first);
                 Operand::lines_by_k(data, [some, d], self.key_stride)
                     .pack_panels(kind, k, k_layout);
-                let scores = Product {
+                let scores = Gemm {
                     rows: group,
                     lanes: some,
                     k: d,
@@ -87,7 +87,7 @@ impl AttentionParams {
                 .pack_panels(kind, v, v_layout);
             Operand::lines_by_k(s, [group, count], KEY_TILE).pack_rows(kind, p, KEY_TILE);
             for lane in (0..d).step_by(LANES) {
-                let sums = Product {
+                let sums = Gemm {
                     rows: group,
                     lanes: LANES.min(d - lane),
                     k: count,

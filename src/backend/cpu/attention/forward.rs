@@ -4,10 +4,10 @@
 //! queries of several heads with the same keys.
 
 use super::LANES;
+use super::gemm::Gemm;
+use super::gemm::Left;
 use super::heads::as_panel;
 use super::heads::to_rows;
-use super::product::Left;
-use super::product::Product;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
@@ -172,7 +172,7 @@ impl AttentionParams {
         let end = first + queries;
         for tile in (0..end).step_by(KEY_TILE) {
             let keys = KEY_TILE.min(end - tile);
-            let scores = Product {
+            let scores = Gemm {
                 rows: keys,
                 lanes,
                 k: d,
@@ -191,7 +191,7 @@ impl AttentionParams {
                 let alpha = &state.alpha;
                 at_level!(level, rescale(o: &mut [f32], alpha: &[f32; LANES]));
             }
-            let values = Product {
+            let values = Gemm {
                 rows: d,
                 lanes,
                 k: keys,

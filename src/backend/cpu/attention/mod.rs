@@ -7,8 +7,8 @@
 mod backward;
 mod decode;
 mod forward;
+mod gemm;
 mod heads;
-mod product;
 
 use half::bf16;
 use rayon::prelude::*;

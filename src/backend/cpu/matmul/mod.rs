@@ -13,6 +13,7 @@
 //! A weight may also be packed once, for many products (see `packed`).
 
 pub(super) mod chain;
+mod gemm;
 mod grid;
 pub(super) mod kernel;
 pub(super) mod pack;
@@ -22,7 +23,6 @@ mod packed_pairs;
 #[cfg(target_arch = "x86_64")]
 pub(super) mod pairs;
 pub(super) mod prefetch;
-mod product;
 mod symmetric;
 
 use std::sync::Arc;
@@ -43,11 +43,11 @@ use crate::ops::matmul::PackedElements;
 use crate::tensor::DType;
 use crate::tensor::Tensor;
 use crate::tensor::View;
+use gemm::Gemm;
+use gemm::RightFactor;
 use pack::Operand;
 use packed::Panels;
 use packed::packed_lines;
-use product::Product;
-use product::RightFactor;
 
 impl Kernel for super::Cpu {
     fn matmul_forward(&self, args: Forward<'_>) -> Result<(), OpError> {
@@ -57,7 +57,7 @@ impl Kernel for super::Cpu {
         let a = lines_by_k("matmul::forward inp", args.inp)?;
         let b = RightFactor::Plain(lines_by_k("matmul::forward weight", args.weight)?);
         let out = host_slice_mut("matmul::forward out", args.out)?;
-        let product = Product { a, b, precision: args.precision, start: AccumulatorInit::Zero };
+        let product = Gemm { a, b, precision: args.precision, start: AccumulatorInit::Zero };
         self.run(|| product.run(self.level(), out));
         Ok(())
     }
@@ -111,7 +111,7 @@ impl Kernel for super::Cpu {
         }
         let a = Operand::lines_by_k(inp, [out.len() / outer, inner], inner);
         let b = RightFactor::Packed(panels);
-        let product = Product { a, b, precision, start: AccumulatorInit::Zero };
+        let product = Gemm { a, b, precision, start: AccumulatorInit::Zero };
         self.run(|| product.run(self.level(), out));
         Ok(())
     }
@@ -124,7 +124,7 @@ impl Kernel for super::Cpu {
         let b = lines_by_k("matmul::backward_input weight", args.weight)?;
         let b = RightFactor::Plain(b.transposed());
         let out = host_slice_mut("matmul::backward_input dinp", args.dinp)?;
-        let product = Product { a, b, precision: args.precision, start: AccumulatorInit::Zero };
+        let product = Gemm { a, b, precision: args.precision, start: AccumulatorInit::Zero };
         self.run(|| product.run(self.level(), out));
         Ok(())
     }
@@ -137,7 +137,7 @@ impl Kernel for super::Cpu {
         let b =
             RightFactor::Plain(lines_by_k("matmul::backward_weight inp", args.inp)?.transposed());
         let out = host_slice_mut("matmul::backward_weight dweight", args.dweight)?;
-        let product = Product { a, b, precision: args.precision, start: args.start };
+        let product = Gemm { a, b, precision: args.precision, start: args.start };
         self.run(|| product.run(self.level(), out));
         Ok(())
     }

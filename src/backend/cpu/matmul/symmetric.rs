@@ -5,15 +5,15 @@
 
 use rayon::prelude::*;
 
-use super::product::Product;
-use super::product::RightFactor;
+use super::gemm::Gemm;
+use super::gemm::RightFactor;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::matmul::AccumulatorInit;
 
-impl Product<'_> {
+impl Gemm<'_> {
     /// Whether both factors are the same memory, read in the same way, and nothing is added to their product.
     pub(super) fn is_symmetric(&self) -> bool {
         matches!(self.b, RightFactor::Plain(b) if self.a.is_same(b))

@@ -13,10 +13,10 @@ pub(super) mod attention;
 mod burst;
 mod encoding;
 mod fma_chains;
+mod gemm;
 mod kernel;
 mod lanes;
 mod pack;
-mod product;
 mod rounded_sum;
 pub mod sum;
 
@@ -34,9 +34,9 @@ use crate::ops::matmul::AccumulatorInit;
 use crate::ops::matmul::BackwardInput;
 use crate::ops::matmul::BackwardWeight;
 use crate::ops::matmul::Forward;
-use product::Operand;
-use product::Output;
-use product::Product;
+use gemm::Gemm;
+use gemm::Operand;
+use gemm::Output;
 
 /// `out = bf(chain from +0)`, with bf16 factors.
 pub(super) fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<(), OpError> {
@@ -44,7 +44,7 @@ pub(super) fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<
     let a = Operand::rows_by_k(host_slice("matmul::forward inp", args.inp)?, inner);
     let b = Operand::rows_by_k(host_slice("matmul::forward weight", args.weight)?, inner);
     let out = Output::bf16(host_slice_mut("matmul::forward out", args.out)?, outer);
-    cpu.run(|| Product { core, a, b, k: inner }.run(cpu.level(), &out));
+    cpu.run(|| Gemm { core, a, b, k: inner }.run(cpu.level(), &out));
     Ok(())
 }
 
@@ -58,7 +58,7 @@ pub(super) fn backward_input(
     let a = Operand::rows_by_k(host_slice("matmul::backward_input dout", args.dout)?, outer);
     let b = Operand::k_by_rows(host_slice("matmul::backward_input weight", args.weight)?, inner);
     let out = Output::bf16(host_slice_mut("matmul::backward_input dinp", args.dinp)?, inner);
-    cpu.run(|| Product { core, a, b, k: outer }.run(cpu.level(), &out));
+    cpu.run(|| Gemm { core, a, b, k: outer }.run(cpu.level(), &out));
     Ok(())
 }
 
@@ -74,6 +74,6 @@ pub(super) fn backward_weight(
     let b = Operand::k_by_rows(host_slice("matmul::backward_weight inp", args.inp)?, inner);
     let dweight = host_slice_mut("matmul::backward_weight dweight", args.dweight)?;
     let out = Output::f32(dweight, inner, args.start == AccumulatorInit::Existing);
-    cpu.run(|| Product { core, a, b, k: n }.run(cpu.level(), &out));
+    cpu.run(|| Gemm { core, a, b, k: n }.run(cpu.level(), &out));
     Ok(())
 }

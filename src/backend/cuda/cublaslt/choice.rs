@@ -12,12 +12,12 @@ use super::library::Library;
 use super::plan::MatmulPlan;
 use super::probe::Probe;
 use super::session::Session;
-use super::shape::ProductShape;
+use super::shape::GemmShape;
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::buffer::Buffer;
 use crate::backend::cuda::device::LibraryCall;
-use crate::backend::cuda::matmul::Product;
-use crate::backend::tuning::Products;
+use crate::backend::cuda::matmul::Gemm;
+use crate::backend::tuning::GemmProvider;
 use crate::ops::OpError;
 
 /// The decisions for one device.
@@ -49,19 +49,19 @@ enum Decision {
 
 impl Decision {
     /// The plan, if it should be used.
-    fn plan(&self, preference: Products) -> Option<&Arc<MatmulPlan>> {
+    fn plan(&self, preference: GemmProvider) -> Option<&Arc<MatmulPlan>> {
         match self {
             Self::Either { plan, took: [ours, theirs] } => match preference {
-                Products::Ours => None,
-                Products::Cublaslt => Some(plan),
-                Products::Auto => (theirs < ours).then_some(plan),
+                GemmProvider::Ours => None,
+                GemmProvider::Cublaslt => Some(plan),
+                GemmProvider::Auto => (theirs < ours).then_some(plan),
             },
             Self::Ours(_) => None,
         }
     }
 
     /// The text for the records.
-    fn describe_choice(&self, preference: Products) -> String {
+    fn describe_choice(&self, preference: GemmProvider) -> String {
         match self {
             Self::Ours(why) => format!("ours ({why})"),
             Self::Either { plan, took: [ours, theirs] } => {
@@ -107,7 +107,7 @@ impl Plans {
     }
 
     /// The decisions so far, one line for each shape.
-    pub fn lines(&self, preference: Products) -> Vec<String> {
+    pub fn lines(&self, preference: GemmProvider) -> Vec<String> {
         let decisions = self.decisions();
         decisions
             .iter()
@@ -122,14 +122,14 @@ impl Cuda {
     pub(in crate::backend::cuda) fn cublaslt_call(
         &self,
         op: &'static str,
-        product: &Product,
+        product: &Gemm,
     ) -> Result<Option<LibraryCall>, OpError> {
         let preference = self.launches.product;
-        if preference == Products::Ours || !product.out.0.is_multiple_of(16) {
+        if preference == GemmProvider::Ours || !product.out.0.is_multiple_of(16) {
             return Ok(None);
         }
         let Some(opened) = self.plans.opened(self) else { return Ok(None) };
-        let shape = ProductShape::from_product(product);
+        let shape = GemmShape::from_gemm(product);
         let mut decisions = self.plans.decisions();
         let name = shape.to_string();
         let decision = match decisions.get(&name) {
@@ -141,7 +141,7 @@ impl Cuda {
                 decision
             }
         };
-        let Product { out, a, b, .. } = *product;
+        let Gemm { out, a, b, .. } = *product;
         let addresses = [out, a, b, opened.workspace.address()];
         Ok(decision.plan(preference).map(|plan| LibraryCall { work: plan.clone(), addresses }))
     }
@@ -150,7 +150,7 @@ impl Cuda {
     fn decide(
         &self,
         op: &'static str,
-        shape: ProductShape,
+        shape: GemmShape,
         opened: &Opened,
     ) -> Result<Decision, OpError> {
         // The library uses the device of the calling thread for its heuristics.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::calls::{self, HeuristicResult, SUCCESS};
 use super::error::Error;
 use super::session::{MatmulDescription, Session};
-use super::shape::ProductShape;
+use super::shape::GemmShape;
 use crate::backend::cuda::device::CudaError;
 use crate::backend::cuda::device::DeviceAddress;
 use crate::backend::cuda::device::LibraryWork;
@@ -29,7 +29,7 @@ impl MatmulPlan {
     /// or on the order in which they finish.
     pub fn candidates(
         session: &Arc<Session>,
-        shape: &ProductShape,
+        shape: &GemmShape,
         workspace_bytes: usize,
     ) -> Result<Vec<Self>, Error> {
         let product = Arc::new(MatmulDescription::new(session.lt(), shape)?);

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use super::numbers::{Factor, Numbers, old_output};
 use super::plan::MatmulPlan;
-use super::shape::ProductShape;
+use super::shape::GemmShape;
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::buffer::Buffer;
 use crate::backend::cuda::device::CudaError;
 use crate::backend::cuda::device::DeviceAddress;
 use crate::backend::cuda::device::LibraryCall;
-use crate::backend::cuda::matmul::Product;
+use crate::backend::cuda::matmul::Gemm;
 use crate::ops::OpError;
 use crate::ops::digest::SUBTREE_BYTES;
 
@@ -20,7 +20,7 @@ use crate::ops::digest::SUBTREE_BYTES;
 pub(super) struct Probe<'a> {
     cuda: &'a Cuda,
     op: &'static str,
-    shape: ProductShape,
+    shape: GemmShape,
     a: Buffer,
     b: Buffer,
     /// The content of `out` before each test, so that results of the previous one are never there.
@@ -42,7 +42,7 @@ impl<'a> Probe<'a> {
     pub fn new(
         cuda: &'a Cuda,
         op: &'static str,
-        shape: ProductShape,
+        shape: GemmShape,
         workspace: DeviceAddress,
     ) -> Result<Option<Self>, OpError> {
         let [m, n, k] = shape.extents;
@@ -63,9 +63,9 @@ impl<'a> Probe<'a> {
     }
 
     /// The product, with the addresses of this memory.
-    fn product(&self) -> Product {
+    fn product(&self) -> Gemm {
         let (out, a, b) = (self.out.address(), self.a.address(), self.b.address());
-        Product {
+        Gemm {
             out,
             a,
             b,
@@ -76,7 +76,7 @@ impl<'a> Probe<'a> {
     }
 
     fn call(&self, plan: &Arc<MatmulPlan>) -> LibraryCall {
-        let Product { out, a, b, .. } = self.product();
+        let Gemm { out, a, b, .. } = self.product();
         LibraryCall { work: plan.clone(), addresses: [out, a, b, self.workspace] }
     }
 

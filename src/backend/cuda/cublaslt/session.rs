@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::calls::{self, Handle, HeuristicResult, Object};
 use super::error::Error;
 use super::library::Library;
-use super::shape::ProductShape;
+use super::shape::GemmShape;
 use crate::backend::cuda::device::CudaDevice;
 
 /// A handle of cuBLASLt.
@@ -145,7 +145,7 @@ pub(super) struct MatmulDescription {
 
 impl MatmulDescription {
     /// Describes the product `shape` to the library `lt`.
-    pub fn new(lt: &Library, shape: &ProductShape) -> Result<Self, Error> {
+    pub fn new(lt: &Library, shape: &GemmShape) -> Result<Self, Error> {
         let operation = OwnedObject::operation(lt)?;
         let [along_a, along_b] = shape.layout.along();
         // A matrix that is contiguous along k has k as its rows. So X must then be transposed, but

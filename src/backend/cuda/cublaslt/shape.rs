@@ -2,14 +2,14 @@
 
 use std::fmt;
 
+use crate::backend::cuda::matmul::Gemm;
 use crate::backend::cuda::matmul::Layout;
-use crate::backend::cuda::matmul::Product;
 use crate::ops::matmul::AccumulatorInit;
 
 /// Everything about a product except its addresses. Inputs are bf16. Outputs are f32 for weight
 /// gradients, else bf16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::backend::cuda) struct ProductShape {
+pub(in crate::backend::cuda) struct GemmShape {
     /// Which operands are contiguous along k.
     pub layout: Layout,
     /// M, N and K.
@@ -18,9 +18,9 @@ pub(in crate::backend::cuda) struct ProductShape {
     pub start: AccumulatorInit,
 }
 
-impl ProductShape {
+impl GemmShape {
     /// The shape of `product`.
-    pub fn from_product(product: &Product) -> Self {
+    pub fn from_gemm(product: &Gemm) -> Self {
         Self { layout: product.layout, extents: product.extents, start: product.start }
     }
 
@@ -35,7 +35,7 @@ impl ProductShape {
     }
 }
 
-impl fmt::Display for ProductShape {
+impl fmt::Display for GemmShape {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let layout = match self.layout {
             Layout::Forward => "forward",

@@ -12,15 +12,15 @@ use super::host_gpu::{HostGpu, STREAM};
 use super::library::{LIBRARY_VARIABLE, Library};
 use super::plan::MatmulPlan;
 use super::session::Session;
-use super::shape::ProductShape;
+use super::shape::GemmShape;
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::SimdLevel;
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::device::CudaDevice;
 use crate::backend::cuda::graphs::GraphDevice;
 use crate::backend::cuda::matmul::Layout;
+use crate::backend::tuning::GemmProvider;
 use crate::backend::tuning::Launches;
-use crate::backend::tuning::Products;
 use crate::ops::Kernels;
 use crate::ops::Precision;
 use crate::ops::TensorCore;
@@ -40,7 +40,7 @@ fn library(kinds: &[Kind]) -> Library {
 }
 
 /// Kernels of `device` with the fake library.
-fn cuda(device: Arc<dyn CudaDevice>, kinds: &[Kind], product: Products) -> Cuda {
+fn cuda(device: Arc<dyn CudaDevice>, kinds: &[Kind], product: GemmProvider) -> Cuda {
     let plans = Arc::new(Plans::given(library(kinds)));
     let cuda = Cuda { plans, ..Cuda::new(device) };
     cuda.with_launches(Launches { product, ..Launches::default() })
@@ -120,7 +120,7 @@ fn right(shape: [usize; 3]) -> Vec<Vec<u32>> {
 #[test]
 fn a_plan_that_gives_our_bits_serves_in_every_layout() {
     for shape in [SHAPE, [24, 128, 8]] {
-        let device = cuda(Arc::new(HostGpu::new()), &[Kind::Exact], Products::Cublaslt);
+        let device = cuda(Arc::new(HostGpu::new()), &[Kind::Exact], GemmProvider::Cublaslt);
         assert_eq!(products(&device, shape), right(shape));
         let lines = device.decisions();
         assert_eq!(lines.len(), 4, "{lines:?}");
@@ -151,7 +151,7 @@ fn plans_that_lie_are_refused_whatever_they_do() {
     ];
     for liar in liars {
         let gpu = Arc::new(HostGpu::new());
-        let device = cuda(gpu.clone(), &[liar], Products::Cublaslt);
+        let device = cuda(gpu.clone(), &[liar], GemmProvider::Cublaslt);
         assert_eq!(products(&device, SHAPE), right(SHAPE), "{liar:?}");
         let lines = device.decisions();
         assert!(lines.iter().all(|line| line.contains(": ours (")), "{liar:?}: {lines:?}");
@@ -176,7 +176,7 @@ fn the_first_right_one_serves_and_the_others_are_not_even_called_if_they_tell() 
         Kind::Shared,
         Kind::Exact,
     ];
-    let device = cuda(Arc::new(HostGpu::new()), &offered, Products::Cublaslt);
+    let device = cuda(Arc::new(HostGpu::new()), &offered, GemmProvider::Cublaslt);
     assert_eq!(products(&device, SHAPE), right(SHAPE));
     let lines = device.decisions();
     assert!(lines.iter().all(|line| line.contains("cublaslt (")), "{lines:?}");
@@ -187,32 +187,32 @@ fn the_first_right_one_serves_and_the_others_are_not_even_called_if_they_tell() 
 
 #[test]
 fn nothing_offered_no_handle_or_no_memory_leaves_the_product_to_us() {
-    let device = cuda(Arc::new(HostGpu::new()), &[], Products::Cublaslt);
+    let device = cuda(Arc::new(HostGpu::new()), &[], GemmProvider::Cublaslt);
     assert_eq!(products(&device, SHAPE), right(SHAPE));
     let lines = device.decisions();
     assert!(lines[0].contains("no algorithm for matmul backward_input 48 x 64 x 40"), "{lines:?}");
-    let device = cuda(Arc::new(HostGpu::new()), &[Kind::Splits], Products::Cublaslt);
+    let device = cuda(Arc::new(HostGpu::new()), &[Kind::Splits], GemmProvider::Cublaslt);
     products(&device, SHAPE);
     assert!(device.decisions()[0].contains("1 split k or reduce"), "{:?}", device.decisions());
     STARTS.set(false);
-    let device = cuda(Arc::new(HostGpu::new()), &[Kind::Exact], Products::Auto);
+    let device = cuda(Arc::new(HostGpu::new()), &[Kind::Exact], GemmProvider::Auto);
     assert_eq!(products(&device, SHAPE), right(SHAPE));
     assert!(called().is_empty() && device.decisions().is_empty());
     STARTS.set(true);
     // There is not even memory for the workspace.
     let gpu = HostGpu::new().with_limits(4 << 20, true);
-    let device = cuda(Arc::new(gpu), &[Kind::Exact], Products::Auto);
+    let device = cuda(Arc::new(gpu), &[Kind::Exact], GemmProvider::Auto);
     assert_eq!(products(&device, SHAPE), right(SHAPE));
     assert!(called().is_empty());
 }
 
 #[test]
 fn who_asks_for_ours_gets_ours_and_rows_of_any_length_are_ours() {
-    let device = cuda(Arc::new(HostGpu::new()), &[Kind::Exact], Products::Ours);
+    let device = cuda(Arc::new(HostGpu::new()), &[Kind::Exact], GemmProvider::Ours);
     assert_eq!(products(&device, SHAPE), right(SHAPE));
     let odd = [7, 9, 5];
     let device =
-        device.with_launches(Launches { product: Products::Cublaslt, ..Launches::default() });
+        device.with_launches(Launches { product: GemmProvider::Cublaslt, ..Launches::default() });
     assert_eq!(products(&device, odd), right(odd));
     assert!(called().is_empty());
     // The faster one is used; both are right.
@@ -230,7 +230,7 @@ fn work_of_the_library_is_part_of_graphs() {
     for captures in [true, false] {
         let gpu = Arc::new(HostGpu::new().with_limits(1 << 30, captures));
         let graphs = Arc::new(GraphDevice::new(gpu.clone()));
-        let device = cuda(graphs, &[Kind::Exact], Products::Cublaslt);
+        let device = cuda(graphs, &[Kind::Exact], GemmProvider::Cublaslt);
         let values: Vec<bf16> = (0..64 * 64).map(|i| bf16::from_f32((i % 31) as f32)).collect();
         let a = put(&device, DType::Bf16, &[64, 64], &View::from_slice(&values, &[64, 64]));
         let mut out: Vec<_> =
@@ -272,8 +272,7 @@ fn the_real_library_tells_its_version_and_takes_our_descriptions() {
     println!("{lt:?}; {LIBRARY_VARIABLE} names another");
     assert!(lt.version().0 >= 12);
     for layout in [Layout::Forward, Layout::BackwardInput, Layout::BackwardWeight] {
-        let shape =
-            ProductShape { layout, extents: [256, 512, 1024], start: AccumulatorInit::Zero };
+        let shape = GemmShape { layout, extents: [256, 512, 1024], start: AccumulatorInit::Zero };
         super::session::MatmulDescription::new(&lt, &shape).unwrap();
     }
     super::session::preferences(&lt, 32 << 20).unwrap();
@@ -290,7 +289,7 @@ fn the_real_library_refuses_a_handle_where_there_is_no_driver() {
         Err(other) => panic!("another error: {other}"),
         // There is a GPU, so the heuristics can be tested too.
         Ok(session) => {
-            let shape = ProductShape {
+            let shape = GemmShape {
                 layout: Layout::Forward,
                 extents: [512; 3],
                 start: AccumulatorInit::Zero,

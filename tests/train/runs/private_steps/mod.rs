@@ -12,7 +12,7 @@ use neuroshard::data::Dataset;
 use neuroshard::data::Loader;
 use neuroshard::model::Params;
 use neuroshard::ops::Kernels;
-use neuroshard::shard::Mesh;
+use neuroshard::parallel::Mesh;
 use neuroshard::train::Plan;
 use neuroshard::train::PoissonSampler;
 use neuroshard::train::PrivacySecret;

@@ -14,7 +14,7 @@ use neuroshard::audit::{TraceReader, TracedKernels, Tracer, Verdict};
 use neuroshard::backend;
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::ops::Kernels;
-use neuroshard::shard::Mesh;
+use neuroshard::parallel::Mesh;
 use neuroshard::train;
 use neuroshard::train::{Plan, Trainer};
 

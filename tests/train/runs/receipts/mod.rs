@@ -12,7 +12,7 @@ use neuroshard::audit::ReplayStart;
 use neuroshard::audit::SegmentAudit;
 use neuroshard::backend;
 use neuroshard::data::{Batch, Dataset, Loader};
-use neuroshard::shard::Mesh;
+use neuroshard::parallel::Mesh;
 use neuroshard::train::StopReasons;
 use neuroshard::train::{Plan, Receipts, SegmentReceipt, StartMode, Trainer};
 

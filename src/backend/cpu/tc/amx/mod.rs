@@ -5,8 +5,8 @@
 
 pub(super) mod chains;
 mod detect;
+pub(super) mod gemm;
 mod pack;
-pub(super) mod product;
 mod registers;
 mod tiles;
 

@@ -9,7 +9,7 @@ use std::ops::Range;
 use half::bf16;
 use rayon::prelude::*;
 
-use super::product::part;
+use super::gemm::part;
 use super::registers::TilePair;
 use super::tiles::SIDE;
 use super::tiles::reorder;
@@ -18,7 +18,7 @@ use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::backend::cpu::tc::product::Operand;
+use crate::backend::cpu::tc::gemm::Operand;
 
 /// Which factor a matrix is.
 #[derive(Clone, Copy, PartialEq)]

@@ -7,6 +7,6 @@ use crate::collective::Partition;
 pub const BLOCK_ELEMENTS: usize = 4096;
 
 /// The parts of a tensor of `len` elements, one per data rank.
-pub fn parts_of(len: usize, data_ranks: usize) -> Partition {
-    Partition::even(len, data_ranks, BLOCK_ELEMENTS)
+pub fn parts_of(len: usize, dp_size: usize) -> Partition {
+    Partition::even(len, dp_size, BLOCK_ELEMENTS)
 }

@@ -13,7 +13,7 @@ struct Average {
 
 /// The guard and what it remembers.
 #[derive(Clone, Debug, PartialEq)]
-pub struct OutlierGuard {
+pub struct LossSpikeDetector {
     deviations: f64,
     trusted_after: u64,
     seen: u64,
@@ -24,7 +24,7 @@ pub struct OutlierGuard {
 
 /// Whether a step's update is applied.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum GuardDecision {
+pub enum SpikeDecision {
     /// It is.
     Apply,
     /// It is left out: the named quantity is so many deviations above its mean.
@@ -36,7 +36,7 @@ pub enum GuardDecision {
     },
 }
 
-impl OutlierGuard {
+impl LossSpikeDetector {
     /// A guard that lets pass what is within `deviations` of the mean (0: everything), and
     /// everything for the first `trusted_after` steps.
     pub fn new(deviations: f64, trusted_after: u64) -> Self {
@@ -45,21 +45,21 @@ impl OutlierGuard {
     }
 
     /// Judges a step, and remembers it if it passes.
-    pub fn judge(&mut self, loss: f64, grad_norm: f64) -> GuardDecision {
+    pub fn judge(&mut self, loss: f64, grad_norm: f64) -> SpikeDecision {
         let observed = [("loss", &self.loss, loss), ("grad_norm", &self.grad_norm, grad_norm)];
         for (what, average, value) in observed {
             let deviations = average.deviations(value);
             let judged = self.deviations > 0.0 && self.seen >= self.trusted_after;
             if judged && deviations > self.deviations {
                 self.skipped += 1;
-                return GuardDecision::Skip { what, deviations };
+                return SpikeDecision::Skip { what, deviations };
             }
         }
         self.seen += 1;
         let weight = (1.0 / self.seen as f64).max(NEWEST);
         self.loss.add(loss, weight);
         self.grad_norm.add(grad_norm, weight);
-        GuardDecision::Apply
+        SpikeDecision::Apply
     }
 
     /// Steps left out so far.
@@ -122,38 +122,38 @@ mod tests {
 
     #[test]
     fn a_spike_is_left_out_and_forgotten() {
-        let mut guard = OutlierGuard::new(6.0, 20);
+        let mut guard = LossSpikeDetector::new(6.0, 20);
         for i in 0..50 {
-            assert_eq!(guard.judge(wave(i), 1.0), GuardDecision::Apply);
+            assert_eq!(guard.judge(wave(i), 1.0), SpikeDecision::Apply);
         }
         let before = guard.clone();
         let spike = guard.judge(9.0, 1.0);
         assert!(
-            matches!(spike, GuardDecision::Skip { what: "loss", deviations } if deviations > 6.0)
+            matches!(spike, SpikeDecision::Skip { what: "loss", deviations } if deviations > 6.0)
         );
-        assert!(matches!(guard.judge(5.0, 3.0), GuardDecision::Skip { what: "grad_norm", .. }));
+        assert!(matches!(guard.judge(5.0, 3.0), SpikeDecision::Skip { what: "grad_norm", .. }));
         assert_eq!((guard.skipped(), guard.loss), (2, before.loss));
-        assert_eq!(guard.judge(5.0, 1.0), GuardDecision::Apply);
+        assert_eq!(guard.judge(5.0, 1.0), SpikeDecision::Apply);
     }
 
     #[test]
     fn off_and_untrusted_guards_let_everything_pass() {
-        let mut off = OutlierGuard::new(0.0, 0);
-        let mut young = OutlierGuard::new(3.0, 100);
+        let mut off = LossSpikeDetector::new(0.0, 0);
+        let mut young = LossSpikeDetector::new(3.0, 100);
         for i in 0..50 {
             let value = if i == 40 { 1e9 } else { 1.0 };
-            assert_eq!(off.judge(value, value), GuardDecision::Apply);
-            assert_eq!(young.judge(value, value), GuardDecision::Apply);
+            assert_eq!(off.judge(value, value), SpikeDecision::Apply);
+            assert_eq!(young.judge(value, value), SpikeDecision::Apply);
         }
     }
 
     #[test]
     fn what_it_remembers_survives() {
-        let mut guard = OutlierGuard::new(6.0, 20);
+        let mut guard = LossSpikeDetector::new(6.0, 20);
         for i in 0..30 {
             guard.judge(wave(i), wave(i * 3));
         }
-        let mut copy = OutlierGuard::new(6.0, 20);
+        let mut copy = LossSpikeDetector::new(6.0, 20);
         assert!(copy.restore(&guard.to_words()));
         assert_eq!(copy, guard);
         assert!(!copy.restore(&[1, 2, 3]));

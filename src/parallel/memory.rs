@@ -51,7 +51,7 @@ pub struct RankPosition {
     /// Number of blocks on this stage.
     pub layers: usize,
     /// Number of ranks that share the stage.
-    pub data_ranks: usize,
+    pub dp_size: usize,
 }
 
 /// Bytes of one rank by class. Where ranks of a stage differ, the largest counts.
@@ -93,7 +93,7 @@ pub struct RankMemory {
 impl RankPosition {
     /// The position of the only rank of a job.
     pub fn single_rank(dims: &Dims) -> Self {
-        Self { stages: 1, stage: 0, layers: dims.layers, data_ranks: 1 }
+        Self { stages: 1, stage: 0, layers: dims.layers, dp_size: 1 }
     }
 
     fn is_first(&self) -> bool {
@@ -107,8 +107,8 @@ impl RankPosition {
 
 impl TrainingJob {
     /// Number of micro-batches that each data rank computes in a step.
-    pub fn micro_batches(&self, data_ranks: usize) -> usize {
-        (self.batch_sequences / (data_ranks * self.micro_batch_sequences).max(1)).max(1)
+    pub fn micro_batches(&self, dp_size: usize) -> usize {
+        (self.batch_sequences / (dp_size * self.micro_batch_sequences).max(1)).max(1)
     }
 
     /// Number of token rows in a micro-batch.
@@ -130,7 +130,7 @@ impl TrainingJob {
 
     /// Number of micro-batches whose activations a rank stores at the same time.
     pub fn micro_batches_in_flight(&self, position: &RankPosition) -> usize {
-        let micro_batches = self.micro_batches(position.data_ranks);
+        let micro_batches = self.micro_batches(position.dp_size);
         if self.activation_mode == ActivationMode::ForwardOnly {
             1
         } else if self.is_breadth_first() {
@@ -293,7 +293,7 @@ impl RankMemory {
 
     /// Adds weights, gradients, moments, and the buffers for their communication.
     fn add_state(&mut self, job: &TrainingJob, position: &RankPosition) {
-        let ranks = position.data_ranks;
+        let ranks = position.dp_size;
         let buckets = |kind: TensorKind| Buckets::new(&job.dims, position, kind);
         let held = |buckets: &Buckets, from: Zero| {
             let divided = job.zero >= from && ranks > 1;

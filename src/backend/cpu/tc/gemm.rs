@@ -69,7 +69,7 @@ impl<'a> Output<'a> {
 }
 
 /// `out(M, N) = a(M, k) · b(N, k)ᵀ`. Each output is one chain.
-pub(super) struct Product<'a> {
+pub(super) struct Gemm<'a> {
     pub core: TensorCore,
     pub a: Operand<'a>,
     pub b: Operand<'a>,
@@ -78,7 +78,7 @@ pub(super) struct Product<'a> {
 
 /// Some packed rows of the left factor.
 struct Rows<'a> {
-    product: &'a Product<'a>,
+    product: &'a Gemm<'a>,
     first: usize,
     count: usize,
     /// `(blocks, count, DEPTH)`.
@@ -97,7 +97,7 @@ struct Panel<'a> {
     fields: &'a mut [u32],
 }
 
-impl Product<'_> {
+impl Gemm<'_> {
     /// Computes all of `out` on the current rayon pool.
     pub fn run(&self, level: SimdLevel, out: &Output<'_>) {
         let (m, n) = out.extents();
@@ -106,7 +106,7 @@ impl Product<'_> {
         }
         #[cfg(target_arch = "x86_64")]
         if self.core == TensorCore::Amx && amx::has_tiles(level) {
-            return amx::product::run(self, level, out);
+            return amx::gemm::run(self, level, out);
         }
         // An empty sum is computed as one group of zeros, which gives +0.
         let blocks = self.k.div_ceil(DEPTH).max(1);
@@ -153,7 +153,7 @@ impl Product<'_> {
                 let (product, row, k) = (self, first + i * some, block * DEPTH);
                 let encoding = Encoding::new(self.core, level);
                 at_level!(level, pack_left(
-                    product: &Product<'_>,
+                    product: &Gemm<'_>,
                     encoding: Encoding,
                     row: usize,
                     k: usize,
@@ -287,7 +287,7 @@ unsafe fn write<V: Lanes>(
 /// `V`'s instruction set is available.
 #[inline(always)]
 unsafe fn pack_left<V: TensorCoreLanes>(
-    product: &Product<'_>,
+    product: &Gemm<'_>,
     encoding: Encoding,
     row: usize,
     k: usize,
@@ -327,7 +327,7 @@ unsafe fn pack_left<V: TensorCoreLanes>(
 /// `V`'s instruction set is available.
 #[inline(always)]
 unsafe fn pack_panel<V: Lanes>(
-    product: &Product<'_>,
+    product: &Gemm<'_>,
     (first, columns): (usize, usize),
     k: usize,
     panel: &mut [f32],

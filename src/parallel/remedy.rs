@@ -41,7 +41,7 @@ impl fmt::Display for DoesNotFit {
 pub(super) fn explain(input: &PlacementInput) -> DoesNotFit {
     let table = input.unbounded().unwrap_or(Placement {
         stages: Vec::new(),
-        data_ranks: input.data_ranks(),
+        dp_size: input.dp_size(),
         memory: Vec::new(),
         available_bytes: Vec::new(),
     });

@@ -7,8 +7,8 @@
 use serde::Serialize;
 
 use super::config::Zero;
-use super::matrices::muon_exchange;
 use super::matrices::muon_flops;
+use super::matrices::muon_traffic;
 use super::memory::{Buckets, RankPosition, TensorKind};
 use super::placement::{Placement, PlacementInput, StageCosts};
 use crate::model::ActivationMode;
@@ -56,7 +56,8 @@ pub struct Forecast {
     /// Seconds of communication between the data ranks that do not overlap with computation.
     pub exposed_s: f64,
     /// Seconds of all communication between the data ranks, on the slowest stage.
-    pub exchange_s: f64,
+    #[serde(rename = "exchange_s")]
+    pub communication_s: f64,
     /// Seconds for the sums over local shards and for the update.
     pub update_s: f64,
     /// Seconds for the step.
@@ -72,7 +73,7 @@ impl Forecast {
             .map(|stage| Stage::new(input, machine, stage, placement.stages[stage].len()))
             .collect();
         let job = &input.job;
-        let micro_batches = job.micro_batches(input.data_ranks()) as f64;
+        let micro_batches = job.micro_batches(input.dp_size()) as f64;
         let times: Vec<f64> = stages.iter().map(Stage::micro_batch_s).collect();
         let all: f64 = times.iter().sum();
         let slowest = times.iter().copied().fold(0.0, f64::max);
@@ -102,7 +103,9 @@ impl Forecast {
             compute_s,
             bubble: 1.0 - busy,
             exposed_s,
-            exchange_s: longest(|stage| stage.reduce_s() + stage.gather_s() + stage.directions_s()),
+            communication_s: longest(|stage| {
+                stage.reduce_s() + stage.gather_s() + stage.directions_s()
+            }),
             update_s,
             step_s,
             tokens_per_s: tokens / step_s,
@@ -156,7 +159,7 @@ impl<'a> Stage<'a> {
             gradients: gradients.elements() as f64,
             gathered: gathered as f64,
             buckets: gradients.len() as f64,
-            directions: 4.0 * muon_exchange(&input.job, &position) as f64,
+            directions: 4.0 * muon_traffic(&input.job, &position) as f64,
         }
     }
 
@@ -165,11 +168,11 @@ impl<'a> Stage<'a> {
     }
 
     fn micro_batches(&self) -> f64 {
-        self.input.job.micro_batches(self.position.data_ranks) as f64
+        self.input.job.micro_batches(self.position.dp_size) as f64
     }
 
     fn traffic(&self) -> StageTraffic {
-        let ranks = self.position.data_ranks as f64;
+        let ranks = self.position.dp_size as f64;
         let others = (ranks - 1.0) / ranks;
         let boundaries = usize::from(self.position.stage > 0)
             + usize::from(self.position.stage + 1 < self.position.stages);
@@ -199,22 +202,22 @@ impl<'a> Stage<'a> {
 
     /// Seconds to sum the gradients of all data ranks. Each level halves what a rank keeps.
     fn reduce_s(&self) -> f64 {
-        self.exchange_s(4.0 * self.gradients)
+        self.communication_s(4.0 * self.gradients)
     }
 
     /// Seconds for all gathers: the same levels backwards.
     fn gather_s(&self) -> f64 {
-        self.exchange_s(self.gathered)
+        self.communication_s(self.gathered)
     }
 
     /// Seconds for Muon's directions, which nothing overlaps with: one gather and one sum.
     fn directions_s(&self) -> f64 {
-        if self.directions > 0.0 { 2.0 * self.exchange_s(self.directions) } else { 0.0 }
+        if self.directions > 0.0 { 2.0 * self.communication_s(self.directions) } else { 0.0 }
     }
 
-    fn exchange_s(&self, mut bytes: f64) -> f64 {
+    fn communication_s(&self, mut bytes: f64) -> f64 {
         let (mut distance, mut seconds) = (1, 0.0);
-        while distance < self.position.data_ranks {
+        while distance < self.position.dp_size {
             bytes /= 2.0;
             let inside = 2 * distance <= self.machine.host_ranks;
             seconds +=
@@ -255,7 +258,7 @@ impl<'a> Stage<'a> {
     /// reads, one write), then AdamW on the elements that the rank owns (four reads, three writes,
     /// and the rounded weights). Then Muon's products.
     fn update_s(&self) -> f64 {
-        let ranks = self.position.data_ranks as f64;
+        let ranks = self.position.dp_size as f64;
         let sums = (self.input.job.shards as f64 / ranks - 1.0).max(0.0);
         let owned = if self.zero() == Zero::Nothing { 1.0 } else { ranks };
         let rounded = match self.input.job.precision.activation_dtype() {

@@ -11,12 +11,12 @@ use super::{Error, write_new};
 
 /// A folder beside the one that it becomes; removed if it does not.
 #[derive(Debug)]
-pub struct StagedFolder {
+pub struct StagedDir {
     dir: PathBuf,
     out: PathBuf,
 }
 
-impl StagedFolder {
+impl StagedDir {
     /// An empty folder that is to become `out`, which is not [occupied](is_occupied).
     pub fn create(out: &Path) -> Result<Self, Error> {
         let out = &follow_link(out);
@@ -40,11 +40,11 @@ impl StagedFolder {
 
     /// Renames the folder to what it was to become.
     pub fn publish(self) -> Result<(), Error> {
-        publish_folder(&self.dir, &self.out)
+        publish_dir(&self.dir, &self.out)
     }
 }
 
-impl Drop for StagedFolder {
+impl Drop for StagedDir {
     fn drop(&mut self) {
         // After a rename there is nothing to remove; else the error that led here is the news.
         let _ = fs::remove_dir_all(&self.dir);
@@ -53,11 +53,11 @@ impl Drop for StagedFolder {
 
 /// An empty folder among the temporary files of the system, which nobody else has. Removed with all that is in it.
 #[derive(Debug)]
-pub struct ScratchFolder {
+pub struct ScratchDir {
     path: PathBuf,
 }
 
-impl ScratchFolder {
+impl ScratchDir {
     /// Makes one.
     pub fn create() -> Result<Self, Error> {
         let (temporary, process) = (std::env::temp_dir(), std::process::id());
@@ -78,7 +78,7 @@ impl ScratchFolder {
     }
 }
 
-impl Drop for ScratchFolder {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         // The system removes what cannot be removed now.
         let _ = fs::remove_dir_all(&self.path);
@@ -87,7 +87,7 @@ impl Drop for ScratchFolder {
 
 /// Makes a folder, and those above it, with these permissions, less what the user forbids to all new
 /// files. One that is there stays as it is.
-pub fn create_folder(path: &Path, mode: u32) -> Result<(), Error> {
+pub fn create_dir(path: &Path, mode: u32) -> Result<(), Error> {
     let mut builder = DirBuilder::new();
     builder.recursive(true).mode(mode).create(path).map_err(Error::new("create", path))
 }
@@ -115,38 +115,38 @@ pub fn is_occupied(path: &Path) -> Result<bool, Error> {
 }
 
 /// Gives a folder whose files are on the disk its name. That may have an empty folder.
-pub fn publish_folder(unfinished: &Path, path: &Path) -> Result<(), Error> {
-    sync_folder(unfinished)?;
+pub fn publish_dir(unfinished: &Path, path: &Path) -> Result<(), Error> {
+    sync_dir(unfinished)?;
     fs::rename(unfinished, path).map_err(Error::new("make", path))?;
-    sync_folder(parent(path))
+    sync_dir(parent(path))
 }
 
-/// As [`publish_folder`], but a folder of that name is removed, once the new one is there.
-pub fn replace_folder(unfinished: &Path, path: &Path) -> Result<(), Error> {
+/// As [`publish_dir`], but a folder of that name is removed, once the new one is there.
+pub fn replace_dir(unfinished: &Path, path: &Path) -> Result<(), Error> {
     if !path.exists() {
-        return publish_folder(unfinished, path);
+        return publish_dir(unfinished, path);
     }
     let replaced = set_aside(path)?;
-    publish_folder(unfinished, path)?;
-    remove_folder(&replaced)
+    publish_dir(unfinished, path)?;
+    remove_dir(&replaced)
 }
 
 /// Removes a folder. If that is cut short, no part of it has its name.
-pub fn retire_folder(path: &Path) -> Result<(), Error> {
-    remove_folder(&set_aside(path)?)
+pub fn retire_dir(path: &Path) -> Result<(), Error> {
+    remove_dir(&set_aside(path)?)
 }
 
 /// Takes a folder's name from it; where it is now.
 fn set_aside(path: &Path) -> Result<PathBuf, Error> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let replaced = unfinished_path(parent(path), &format!("replaced-{name}"));
-    remove_folder(&replaced)?;
+    remove_dir(&replaced)?;
     fs::rename(path, &replaced).map_err(Error::new("rename", path))?;
     Ok(replaced)
 }
 
 /// Removes a folder that may not exist.
-pub fn remove_folder(path: &Path) -> Result<(), Error> {
+pub fn remove_dir(path: &Path) -> Result<(), Error> {
     match fs::remove_dir_all(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::new("remove", path)(e)),
         _ => Ok(()),
@@ -154,7 +154,7 @@ pub fn remove_folder(path: &Path) -> Result<(), Error> {
 }
 
 /// Waits until the disk has the entries of a folder.
-pub fn sync_folder(path: &Path) -> Result<(), Error> {
+pub fn sync_dir(path: &Path) -> Result<(), Error> {
     File::open(path).and_then(|f| f.sync_all()).map_err(Error::new("sync", path))
 }
 
@@ -167,7 +167,7 @@ pub fn unfinished_path(dir: &Path, name: &str) -> PathBuf {
 pub fn remove_unfinished(dir: &Path, prefix: &str) -> Result<(), Error> {
     let prefix = format!("{UNFINISHED}{prefix}");
     let names = list_names(dir)?;
-    names.iter().filter(|n| n.starts_with(&prefix)).try_for_each(|n| remove_folder(&dir.join(n)))
+    names.iter().filter(|n| n.starts_with(&prefix)).try_for_each(|n| remove_dir(&dir.join(n)))
 }
 
 /// Names of what is in a folder that may not exist.
@@ -202,7 +202,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let out = temp.path().join("model");
         assert!(!is_occupied(&out).unwrap());
-        let staged = StagedFolder::create(&out).unwrap();
+        let staged = StagedDir::create(&out).unwrap();
         staged.write("a", b"b").unwrap();
         assert!(staged.write("a", b"c").is_err());
         drop(staged);
@@ -210,7 +210,7 @@ mod tests {
 
         fs::create_dir(&out).unwrap();
         assert!(!is_occupied(&out).unwrap());
-        let staged = StagedFolder::create(&out).unwrap();
+        let staged = StagedDir::create(&out).unwrap();
         staged.write("a", b"b").unwrap();
         staged.publish().unwrap();
         assert_eq!(fs::read(out.join("a")).unwrap(), b"b");
@@ -220,14 +220,14 @@ mod tests {
             assert!(is_occupied(occupied).unwrap(), "{}", occupied.display());
         }
         // It does not replace what came there meanwhile.
-        let staged = StagedFolder::create(&out).unwrap();
+        let staged = StagedDir::create(&out).unwrap();
         assert!(staged.publish().is_err());
         assert_eq!(fs::read(out.join("a")).unwrap(), b"b");
     }
 
     #[test]
     fn scratch_folders_differ_and_do_not_stay() {
-        let all = [0; 3].map(|_| ScratchFolder::create().unwrap());
+        let all = [0; 3].map(|_| ScratchDir::create().unwrap());
         let paths = all.each_ref().map(|folder| folder.path().to_owned());
         assert!(paths[0] != paths[1] && paths[1] != paths[2] && paths.iter().all(|p| p.is_dir()));
         fs::write(paths[1].join("a"), b"b").unwrap();
@@ -244,7 +244,7 @@ mod tests {
             fs::create_dir(&unfinished).unwrap();
             fs::write(unfinished.join("a"), text).unwrap();
             fs::create_dir_all(unfinished_path(dir, "replaced-7/left")).unwrap();
-            replace_folder(&unfinished, &path).unwrap();
+            replace_dir(&unfinished, &path).unwrap();
             assert_eq!(fs::read_to_string(path.join("a")).unwrap(), text);
         }
         assert_eq!(list_names(dir).unwrap(), ["7"]);
@@ -254,7 +254,7 @@ mod tests {
         remove_unfinished(dir, "7").unwrap();
         assert_eq!(list_names(dir).unwrap().len(), 2);
         remove_unfinished(dir, "").unwrap();
-        retire_folder(&path).unwrap();
+        retire_dir(&path).unwrap();
         assert!(list_names(dir).unwrap().is_empty());
         assert!(list_names(&path).unwrap().is_empty());
     }

@@ -11,13 +11,13 @@ use crate::optim::InnerOptimizer;
 use crate::optim::Orthogonalizer;
 
 /// The matrices of a block, each with the data rank that makes it orthogonal. The same for every block.
-pub fn matrix_owners(dims: &Dims, data_ranks: usize) -> Vec<(BlockMatrix, usize)> {
+pub fn matrix_owners(dims: &Dims, dp_size: usize) -> Vec<(BlockMatrix, usize)> {
     let mut matrices = BlockMatrix::all(dims);
     // The largest one first, each to the rank that has the least to do.
     matrices.sort_by_key(|matrix| Reverse(Orthogonalizer::flops(matrix.shape())));
-    let mut flops = vec![0; data_ranks];
+    let mut flops = vec![0; dp_size];
     let with_owner = |matrix: BlockMatrix| {
-        let owner = (0..data_ranks).min_by_key(|&rank| flops[rank]).unwrap_or(0);
+        let owner = (0..dp_size).min_by_key(|&rank| flops[rank]).unwrap_or(0);
         flops[owner] += Orthogonalizer::flops(matrix.shape());
         (matrix, owner)
     };
@@ -29,15 +29,15 @@ pub(super) fn muon_flops(job: &TrainingJob, position: &RankPosition) -> u128 {
     if job.optimizer != InnerOptimizer::Muon {
         return 0;
     }
-    let mut flops = vec![0; position.data_ranks];
-    for (matrix, owner) in matrix_owners(&job.dims, position.data_ranks) {
+    let mut flops = vec![0; position.dp_size];
+    for (matrix, owner) in matrix_owners(&job.dims, position.dp_size) {
         flops[owner] += Orthogonalizer::flops(matrix.shape());
     }
     position.layers as u128 * flops.into_iter().max().unwrap_or(0)
 }
 
 /// Elements of the directions that the ranks of a stage exchange in a step. 0 without Muon.
-pub(super) fn muon_exchange(job: &TrainingJob, position: &RankPosition) -> u128 {
+pub(super) fn muon_traffic(job: &TrainingJob, position: &RankPosition) -> u128 {
     match job.optimizer {
         InnerOptimizer::AdamW => 0,
         InnerOptimizer::Muon => position.layers as u128 * block_elements(&job.dims),

@@ -22,12 +22,12 @@ use crate::backend::cpu::scratch::Scratch;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::split::fence;
 use crate::backend::cpu::tc::fma_chains::one_nan;
-use crate::backend::cpu::tc::product::Output;
-use crate::backend::cpu::tc::product::Product;
-use crate::backend::cpu::tc::product::words;
+use crate::backend::cpu::tc::gemm::Gemm;
+use crate::backend::cpu::tc::gemm::Output;
+use crate::backend::cpu::tc::gemm::words;
 
 /// Computes all of `out`, which is not empty, on the current rayon pool. `level` has tiles.
-pub(in crate::backend::cpu::tc) fn run(product: &Product<'_>, level: SimdLevel, out: &Output<'_>) {
+pub(in crate::backend::cpu::tc) fn run(product: &Gemm<'_>, level: SimdLevel, out: &Output<'_>) {
     let (k, (rows, columns)) = (product.k, out.extents());
     let strips = [rows, columns].map(|lines| lines.div_ceil(STRIP_LINES));
     // Each factor has at most so many words packed at a time.

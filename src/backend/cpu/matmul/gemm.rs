@@ -40,14 +40,14 @@ pub(super) enum RightFactor<'a> {
 }
 
 /// `out(M, N) = start + a(M, k) · b(N, k)ᵀ`.
-pub(super) struct Product<'a> {
+pub(super) struct Gemm<'a> {
     pub a: Operand<'a>,
     pub b: RightFactor<'a>,
     pub precision: Precision,
     pub start: AccumulatorInit,
 }
 
-impl Product<'_> {
+impl Gemm<'_> {
     /// Computes all of `out` on the current rayon pool.
     pub fn run(&self, level: SimdLevel, out: &mut [f32]) {
         if out.is_empty() || self.a.k() == 0 {
@@ -142,7 +142,7 @@ impl Product<'_> {
 
 /// Packed parts of both factors.
 struct Block<'a> {
-    product: &'a Product<'a>,
+    product: &'a Gemm<'a>,
     /// Rows of [`ROW`] words if k is adjacent in the source, else a panel with space for so many words for each tile.
     a: &'a [f32],
     /// A panel for each tile.

@@ -11,7 +11,6 @@
 
 mod available;
 mod config;
-mod division;
 mod forecast;
 mod matrices;
 mod memory;
@@ -23,17 +22,18 @@ mod search;
 mod stages;
 mod table;
 mod tree;
+mod zero;
 
 pub use available::{available_bytes, memory_of_ranks};
 pub use config::{Config, DEFAULT_SHARDS, Zero, default_shards};
-pub use division::Division;
 pub use forecast::{Forecast, MachineSpeeds, StageTraffic};
 pub use matrices::matrix_owners;
 pub use memory::{RankMemory, RankPosition, TrainingJob};
-pub use mesh::{Mesh, can_divide_shards, data_ranks_per_stage};
+pub use mesh::{Mesh, can_divide_shards, data_parallel_size};
 pub use placement::{Placement, PlacementInput, StageCosts, place};
 pub use plan::{BLOCK_ELEMENTS, parts_of};
 pub use remedy::DoesNotFit;
 pub use search::{FastestPlacement, SearchError, find_fastest};
 pub use stages::even_stages;
 pub use tree::{TreeSum, tree_sum, tree_values};
+pub use zero::Division;

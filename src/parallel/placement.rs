@@ -36,7 +36,8 @@ pub struct Placement {
     /// The range of blocks of each stage.
     pub stages: Vec<Range<usize>>,
     /// Number of ranks that share a stage.
-    pub data_ranks: usize,
+    #[serde(rename = "data_ranks")]
+    pub dp_size: usize,
     /// What a rank of each stage needs.
     pub memory: Vec<RankMemory>,
     /// The smallest memory among the ranks of each stage, in bytes.
@@ -47,13 +48,13 @@ impl Placement {
     /// How many batches of `job` a step can have at once on these ranks, from 1 to `most`. Only where
     /// ranks keep activations for all micro-batches, the memory is a limit.
     pub fn fitting_batches(&self, job: &TrainingJob, most: usize) -> usize {
-        let (stages, data_ranks) = (self.stages.len(), self.data_ranks);
+        let (stages, dp_size) = (self.stages.len(), self.dp_size);
         let fits = |batches: &usize| {
             let batch_sequences = job.batch_sequences.saturating_mul(*batches);
             let job = TrainingJob { batch_sequences, ..job.clone() };
             let mut each_stage = self.stages.iter().zip(&self.available_bytes).enumerate();
             each_stage.all(|(stage, (layers, available))| {
-                let position = RankPosition { stages, stage, layers: layers.len(), data_ranks };
+                let position = RankPosition { stages, stage, layers: layers.len(), dp_size };
                 RankMemory::predict(&job, &position).total() <= *available
             })
         };
@@ -81,11 +82,11 @@ impl PlacementInput {
                 "{ranks} ranks cannot form {stages} stages; take a multiple of {stages}"
             ));
         }
-        let (data_ranks, shards) = (ranks / stages, job.shards);
-        if !can_divide_shards(data_ranks, shards) {
+        let (dp_size, shards) = (ranks / stages, job.shards);
+        if !can_divide_shards(dp_size, shards) {
             let each = if stages > 1 { " in each stage" } else { "" };
             return Err(format!(
-                "{data_ranks} ranks{each} do not divide the {shards} shards of the batch \
+                "{dp_size} ranks{each} do not divide the {shards} shards of the batch \
                  (parallel.shards)"
             ));
         }
@@ -93,18 +94,18 @@ impl PlacementInput {
     }
 
     /// Number of ranks that share a stage.
-    pub fn data_ranks(&self) -> usize {
+    pub fn dp_size(&self) -> usize {
         self.memory_bytes.len() / self.stages
     }
 
     /// The position of the ranks of `stage` if it has `layers` blocks.
     pub(super) fn position_of(&self, stage: usize, layers: usize) -> RankPosition {
-        RankPosition { stages: self.stages, stage, layers, data_ranks: self.data_ranks() }
+        RankPosition { stages: self.stages, stage, layers, dp_size: self.dp_size() }
     }
 
     /// The smallest memory among the ranks of each stage.
     pub(super) fn available(&self) -> Vec<u64> {
-        let stages = self.memory_bytes.chunks(self.data_ranks());
+        let stages = self.memory_bytes.chunks(self.dp_size());
         stages.map(|ranks| ranks.iter().copied().min().unwrap_or(0)).collect()
     }
 
@@ -150,7 +151,7 @@ impl PlacementInput {
         Placement {
             stages: stages.collect(),
             memory: memory.collect(),
-            data_ranks: self.data_ranks(),
+            dp_size: self.dp_size(),
             available_bytes,
         }
     }

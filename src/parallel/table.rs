@@ -13,10 +13,10 @@ impl Placement {
     }
 
     fn header(&self, stage: usize) -> [String; 2] {
-        let first_rank = stage * self.data_ranks;
+        let first_rank = stage * self.dp_size;
         let layers = &self.stages[stage];
         [
-            span(first_rank, first_rank + self.data_ranks - 1),
+            span(first_rank, first_rank + self.dp_size - 1),
             span(layers.start, layers.end.saturating_sub(1)),
         ]
     }

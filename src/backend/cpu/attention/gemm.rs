@@ -31,7 +31,7 @@ impl<'a> Left<'a> {
 }
 
 /// One product of a tile.
-pub(super) struct Product<'a> {
+pub(super) struct Gemm<'a> {
     /// Rows of the output.
     pub rows: usize,
     /// Lanes that are needed; the others may be undefined.
@@ -47,7 +47,7 @@ pub(super) struct Product<'a> {
     pub load: bool,
 }
 
-impl Product<'_> {
+impl Gemm<'_> {
     /// Computes it. The factors are packed for `kind`.
     pub fn run(&self, kind: ChainKind, out: &mut [f32]) {
         if self.rows == 0 || self.k == 0 {
@@ -58,15 +58,15 @@ impl Product<'_> {
         assert!(a.len() > last * row_stride + (words - 1) * k_stride, "left factor");
         assert!(self.b.len() >= words * LANES && self.lanes <= LANES, "right factor");
         assert!(out.len() >= last * self.out_stride + LANES, "output");
-        with_chain!(kind, all_rows(product: &Product<'_>, words: usize, out: &mut [f32]));
+        with_chain!(kind, all_rows(product: &Gemm<'_>, words: usize, out: &mut [f32]));
     }
 }
 
 /// # Safety
-/// The requirements of `C`; extents as `Product::run` checks.
+/// The requirements of `C`; extents as `Gemm::run` checks.
 #[inline(always)]
-unsafe fn all_rows<C: Chain>(product: &Product<'_>, words: usize, out: &mut [f32]) {
-    let Product { a, out_stride: stride, load, .. } = *product;
+unsafe fn all_rows<C: Chain>(product: &Gemm<'_>, words: usize, out: &mut [f32]) {
+    let Gemm { a, out_stride: stride, load, .. } = *product;
     let columns = 2 * C::V::LEN;
     for lane in (0..product.lanes).step_by(columns) {
         let mut row = 0;
