@@ -9,7 +9,7 @@ use neuroshard::crypto::Hash;
 use neuroshard::crypto::SigningKey;
 use neuroshard::protocol::ATOMS_PER_NEURO;
 use neuroshard::protocol::Amount;
-use neuroshard::protocol::AuditLots;
+use neuroshard::protocol::AuditSampler;
 use neuroshard::protocol::Block;
 use neuroshard::protocol::Economy;
 use neuroshard::protocol::GrowthRules;
@@ -73,7 +73,7 @@ fn rich(keys: &[SigningKey]) -> Ledger {
                 states: Vec::new(),
                 state: Some(Hash([1; 32])),
                 is_fresh: true,
-                audit_secret: AuditLots::commitment(&Hash([1; 32])),
+                audit_secret: AuditSampler::commitment(&Hash([1; 32])),
             })
         };
         let receipts = keys.iter().map(receipt).collect::<Vec<_>>();

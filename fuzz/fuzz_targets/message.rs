@@ -11,7 +11,7 @@ use std::cell::RefCell;
 
 use libfuzzer_sys::fuzz_target;
 use neuroshard::protocol::CertifiedLedger;
-use neuroshard::protocol::ordering::Tendermint;
+use neuroshard::protocol::consensus::Tendermint;
 use neuroshard::protocol::replica::Replica;
 
 thread_local! {

@@ -15,7 +15,7 @@ pub struct Economics {
     /// Rounds until pay is free.
     pub held_rounds: u64,
     /// Rounds until somebody is caught who lies in every round.
-    pub rounds_until_caught: f64,
+    pub rounds_to_detection: f64,
     /// Part of a liar's earned money that goes to those who find it.
     reward: f64,
 }
@@ -40,20 +40,20 @@ impl Economics {
             audit_percent,
             least_stake: Economy::least_stake(round_pay, audit_percent)?,
             held_rounds: genesis.federation.kept_exchanges,
-            rounds_until_caught: 100.0 / f64::from(audit_percent),
+            rounds_to_detection: 100.0 / f64::from(audit_percent),
             reward: f64::from(genesis.economy.reward_percent) / 100.0,
         })
     }
 
     /// What a member with the least stake loses when it is excluded, in rounds of pay.
     fn all(&self) -> f64 {
-        2.0 * self.rounds_until_caught + self.held_rounds as f64
+        2.0 * self.rounds_to_detection + self.held_rounds as f64
     }
 
     /// Each way to cheat, for a member with the least earned stake.
     pub fn cheats(&self) -> Vec<Cheat> {
-        let (all, audited) = (self.all(), 1.0 / self.rounds_until_caught);
-        let suspended = 2.0 * self.rounds_until_caught;
+        let (all, audited) = (self.all(), 1.0 / self.rounds_to_detection);
+        let suspended = 2.0 * self.rounds_to_detection;
         let cheat = |name, gain, loss| Cheat { name, gain, loss };
         vec![
             cheat("an update without the work", 1.0, audited * all),
@@ -70,8 +70,8 @@ impl Economics {
 
     /// The most that a new member gets away with on average that lies from the beginning and leaves in time: `k` rounds
     /// of pay with the probability that none of `k` audits falls on it.
-    pub fn most_of_new_liar(&self) -> f64 {
-        self.rounds_until_caught / std::f64::consts::E
+    pub fn max_gain_of_new_attacker(&self) -> f64 {
+        self.rounds_to_detection / std::f64::consts::E
     }
 }
 

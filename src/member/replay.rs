@@ -181,7 +181,7 @@ impl UpdateAudit<'_> {
         } else if receipt.state != Some(state) {
             AuditFinding::Training { right_steps }
         } else if is_whole && loss == done.loss_micronats.saturating_add(1) {
-            AuditFinding::Planted
+            AuditFinding::ForcedError
         } else if is_whole && loss == done.loss_micronats {
             AuditFinding::Equal
         } else {

@@ -11,7 +11,7 @@ use crate::p2p::StartError;
 use crate::protocol::Offence;
 use crate::protocol::Refusal;
 use crate::protocol::SnapshotError;
-use crate::protocol::ordering::OrderingError;
+use crate::protocol::consensus::ConsensusError;
 use crate::spool;
 use crate::train;
 use crate::validation::ValidationErrors;
@@ -52,7 +52,7 @@ pub enum Error {
     OldProgram(Refusal),
     /// The other members have caught this one at a lie.
     #[error("the others have excluded this member: {}, in round {exchange}", .offence.words())]
-    Excluded {
+    Ejected {
         /// At what.
         offence: Offence,
         /// The exchange.
@@ -127,7 +127,7 @@ pub enum Error {
     Block(#[from] Refusal),
     /// The node must not vote any more.
     #[error(transparent)]
-    Ordering(#[from] OrderingError),
+    Consensus(#[from] ConsensusError),
     /// A file cannot be read or written.
     #[error(transparent)]
     Files(#[from] files::Error),

@@ -22,9 +22,9 @@ impl Timers {
         self.due.remove(&timer);
     }
 
-    /// Forgets all timers of the ordering.
-    pub fn cancel_ordering(&mut self) {
-        self.due.retain(|timer, _| !matches!(timer, ReplicaTimer::Ordering(_)));
+    /// Forgets all timers of the consensus engine.
+    pub fn cancel_consensus(&mut self) {
+        self.due.retain(|timer, _| !matches!(timer, ReplicaTimer::Consensus(_)));
     }
 
     /// When the next timer elapses.

@@ -39,8 +39,9 @@ pub enum AuditFinding {
     Work,
     /// Nobody has the state with which the steps began.
     NoState,
-    /// All is right, but the loss is one millionth of a nat too high: a planted mistake, see [`AuditLots::plants`].
-    Planted,
+    /// All is right, but the loss is one millionth of a nat too high: a planted mistake, see [`AuditSampler::forces_error`].
+    #[serde(rename = "planted")]
+    ForcedError,
 }
 
 /// What a member was caught at.
@@ -80,7 +81,7 @@ impl AuditFinding {
     /// The offence, if the member is guilty of one.
     pub fn offence(self) -> Option<Offence> {
         match self {
-            Self::Equal | Self::Planted => None,
+            Self::Equal | Self::ForcedError => None,
             Self::Training { right_steps } => Some(Offence::Training { right_steps }),
             Self::Update => Some(Offence::Update),
             Self::Work => Some(Offence::Work),
@@ -90,13 +91,13 @@ impl AuditFinding {
 
     /// Whether it says that the member has lied.
     pub fn is_accusation(self) -> bool {
-        self.offence().is_some_and(Offence::excludes)
+        self.offence().is_some_and(Offence::is_slashable)
     }
 
     /// In words, about the member.
     pub fn words(self) -> String {
         match self {
-            Self::Planted => {
+            Self::ForcedError => {
                 "its update is right; it has tested its auditors with a planted mistake, as all do"
                     .to_owned()
             }
@@ -108,7 +109,7 @@ impl AuditFinding {
 impl Offence {
     /// Whether it is a proven lie. Then its member is excluded. The others can also come from a fault of a machine, so
     /// that the updates of the member do not count for some time.
-    pub fn excludes(self) -> bool {
+    pub fn is_slashable(self) -> bool {
         !matches!(self, Self::FalseAccusation | Self::NoState)
     }
 
@@ -150,7 +151,7 @@ impl Offence {
 /// know them before, and the member cannot choose them. When it has audited an update, it shows the secret, and all see
 /// that it was its turn. The same key gives the same secrets again.
 #[derive(Clone, Debug)]
-pub struct AuditLots(Hash);
+pub struct AuditSampler(Hash);
 
 /// What a lot depends on, beside the secret of the auditor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,12 +174,12 @@ impl AuditChance {
         let about = [&self.exchange.to_le_bytes(), &self.member.0[..], &self.outer_state.0];
         let [a, b, c, d, e, f, g, h, ..] =
             Hash::digest(Domain::AuditLot, &[&secret.0[..], &about.concat()].concat()).0;
-        let lot = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
-        u128::from(lot) * 100 * u128::from(self.auditors) < u128::from(self.percent) << 64
+        let draw = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
+        u128::from(draw) * 100 * u128::from(self.auditors) < u128::from(self.percent) << 64
     }
 }
 
-impl AuditLots {
+impl AuditSampler {
     /// The lots of the member with this key in a federation.
     pub fn new(key: &SigningKey, federation: Hash) -> Self {
         Self(key.derive(Domain::AuditLot, federation.as_bytes()))
@@ -197,7 +198,7 @@ impl AuditLots {
 
     /// Whether the receipt of this member for an exchange has a planted mistake: a loss that is one millionth of a nat
     /// too high. An auditor that says "all is right" without computing does not know it.
-    pub fn plants(&self, exchange: u64) -> bool {
+    pub fn forces_error(&self, exchange: u64) -> bool {
         let secret = [&self.0.0[..], &exchange.to_le_bytes()].concat();
         // Every second one, so that guessing does not help.
         Hash::digest(Domain::PlantedMistake, &secret).0[0] % 2 == 1
@@ -208,9 +209,9 @@ impl AuditLots {
 mod tests {
     use super::*;
 
-    fn lots(seed: u32) -> AuditLots {
+    fn sampler(seed: u32) -> AuditSampler {
         let secret = Hash::digest(Domain::Bench, &seed.to_le_bytes()).0;
-        AuditLots::new(&SigningKey::from_secret(&secret), Hash([1; 32]))
+        AuditSampler::new(&SigningKey::from_secret(&secret), Hash([1; 32]))
     }
 
     fn chance(member: u64, exchange: u64, percent: u8, auditors: u64) -> AuditChance {
@@ -221,21 +222,21 @@ mod tests {
 
     /// The table in docs/TRUST.md.
     #[test]
-    fn liars_are_caught_as_often_as_documented() {
-        let lots = [1, 2, 3].map(lots);
+    fn attackers_are_convicted_as_often_as_documented() {
+        let sampler = [1, 2, 3].map(sampler);
         for (percent, rounds, expected) in
             [(2, 10, 0.18), (2, 50, 0.64), (2, 150, 0.95), (10, 10, 0.65)]
         {
-            let is_caught = |liar: &u64| {
+            let is_convicted = |offender: &u64| {
                 (0..rounds).any(|round| {
-                    let chance = chance(*liar, round, percent, 3);
-                    lots.iter().any(|auditor| chance.is_drawn(&auditor.secret(round)))
+                    let chance = chance(*offender, round, percent, 3);
+                    sampler.iter().any(|auditor| chance.is_drawn(&auditor.secret(round)))
                 })
             };
-            let (liars, caught) = (4000, (0..4000).filter(is_caught).count());
+            let (attackers, convicted) = (4000, (0..4000).filter(is_convicted).count());
             let (found, deviation) = (
-                caught as f64 / f64::from(liars),
-                (expected * (1.0 - expected) / f64::from(liars)).sqrt(),
+                convicted as f64 / f64::from(attackers),
+                (expected * (1.0 - expected) / f64::from(attackers)).sqrt(),
             );
             assert!(
                 (found - expected).abs() < 4.0 * deviation + 0.005,
@@ -245,8 +246,8 @@ mod tests {
     }
 
     #[test]
-    fn lots_are_as_frequent_as_they_should_be() {
-        let members = [1, 2, 3].map(lots);
+    fn samples_are_as_frequent_as_they_should_be() {
+        let members = [1, 2, 3].map(sampler);
         let drawn = |percent| {
             let by = |member: u64| {
                 let chance = chance(member, 7, percent, 3);
@@ -258,7 +259,7 @@ mod tests {
         // 400 on average, with a deviation of 20.
         assert!((320..480).contains(&drawn(10)), "{}", drawn(10));
         assert!(chance(5, 7, 100, 1).is_drawn(&members[0].secret(7)));
-        let planted = (0..1000).filter(|exchange| members[0].plants(*exchange)).count();
-        assert!((430..570).contains(&planted), "{planted}");
+        let forced = (0..1000).filter(|exchange| members[0].forces_error(*exchange)).count();
+        assert!((430..570).contains(&forced), "{forced}");
     }
 }

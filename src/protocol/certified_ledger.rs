@@ -16,9 +16,9 @@ use super::Member;
 use super::Refusal;
 use super::Rules;
 use super::SnapshotError;
-use super::ordering::CertificateError;
-use super::ordering::signers;
-use super::ordering::verify_certificate;
+use super::consensus::CertificateError;
+use super::consensus::signers;
+use super::consensus::verify_certificate;
 
 /// A ledger, and the decided block that follows it and proves it.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -10,17 +10,17 @@ use thiserror::Error;
 
 use super::AccountProof;
 use super::Block;
-use super::CaughtMember;
+use super::Conviction;
 use super::Ledger;
 use super::LedgerHead;
 use super::Member;
 use super::MemberRecord;
 use super::Quorum;
-use super::ledger::root_of_caught;
+use super::consensus::CertificateError;
+use super::consensus::signers;
+use super::consensus::verify_certificate;
+use super::ledger::root_of_convictions;
 use super::ledger::root_of_members;
-use super::ordering::CertificateError;
-use super::ordering::signers;
-use super::ordering::verify_certificate;
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
 
@@ -32,7 +32,7 @@ pub struct LightProof {
     /// Who has decided it.
     certificate: Vec<u8>,
     members: Vec<(PeerId, MemberRecord)>,
-    caught: Vec<CaughtMember>,
+    convictions: Vec<Conviction>,
     key: PeerId,
     account: AccountProof,
 }
@@ -49,7 +49,7 @@ pub struct ProvedRecord {
     /// what it is as a member,
     pub member: Option<MemberRecord>,
     /// and at what it was caught.
-    pub caught: Vec<CaughtMember>,
+    pub convictions: Vec<Conviction>,
     /// Who decides now. With these, later proofs can be checked when the first members have gone.
     pub validators: Vec<Member>,
 }
@@ -80,8 +80,8 @@ impl LightProof {
     /// Proves what `ledger` says about a key. `block` is the decided block after it.
     pub fn new(ledger: &Ledger, block: Block, certificate: Vec<u8>, key: PeerId) -> Self {
         let members = ledger.members().iter().map(|(id, member)| (*id, member.clone())).collect();
-        let caught = ledger.caught().to_vec();
-        Self { block, certificate, members, caught, key, account: ledger.prove_account(&key) }
+        let convictions = ledger.convictions().to_vec();
+        Self { block, certificate, members, convictions, key, account: ledger.prove_account(&key) }
     }
 
     /// Checks everything. `trusted`: the members in the genesis file, or the validators of an earlier proof.
@@ -95,7 +95,7 @@ impl LightProof {
         let balance = self.account.balance(self.block.ledger, &key);
         let balance = balance.ok_or(LightProofError::Inconsistent)?;
         let is_whole = head.members == root_of_members(&self.members)
-            && head.caught == root_of_caught(&self.caught)
+            && head.convictions == root_of_convictions(&self.convictions)
             && head.height.checked_add(1) == Some(self.block.height);
         if !is_whole {
             return Err(LightProofError::Inconsistent);
@@ -120,7 +120,7 @@ impl LightProof {
             key,
             balance,
             member: member.map(|(_, member)| member.clone()),
-            caught: self.caught.iter().filter(|caught| caught.member == key).copied().collect(),
+            convictions: self.convictions.iter().filter(|it| it.member == key).copied().collect(),
             validators,
         })
     }

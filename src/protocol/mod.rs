@@ -8,7 +8,7 @@
 //! * `ledger`: the state that all members share. It applies blocks, and only counts: whether an
 //!   update can be had, how long to wait, what the next weights are, members state, and it holds
 //!   when more than two thirds of the stake have stated it.
-//! * [`ordering`]: how the members agree on the next block, also when up to a third of the stake lies
+//! * [`consensus`]: how the members agree on the next block, also when up to a third of the stake lies
 //!   or is away.
 //!
 //! * [`CertifiedLedger`]: the ledger with its proof, for a node that has not followed all blocks.
@@ -19,10 +19,10 @@
 mod audit;
 mod block;
 mod certified_ledger;
+pub mod consensus;
 mod economy;
 mod ledger;
 mod light_proof;
-pub mod ordering;
 mod quorum;
 pub mod replica;
 mod rules;
@@ -30,7 +30,7 @@ mod transaction;
 
 pub use audit::AuditChance;
 pub use audit::AuditFinding;
-pub use audit::AuditLots;
+pub use audit::AuditSampler;
 pub use audit::Offence;
 pub use block::Block;
 pub use block::MAX_BLOCK_BYTES;
@@ -45,7 +45,7 @@ pub use economy::MAX_REWARD_PERCENT;
 pub use economy::MAX_SUPPLY;
 pub use ledger::Account;
 pub use ledger::AccountProof;
-pub use ledger::CaughtMember;
+pub use ledger::Conviction;
 pub use ledger::CountedUpdate;
 pub use ledger::DataShare;
 pub use ledger::ExchangePhase;
@@ -55,7 +55,7 @@ pub use ledger::LedgerEvent;
 pub use ledger::LedgerHead;
 pub use ledger::LedgerProof;
 pub use ledger::MAX_SNAPSHOT_BYTES;
-pub use ledger::MemberMoney;
+pub use ledger::MemberFunds;
 pub use ledger::MemberRecord;
 pub use ledger::MemberStanding;
 pub use ledger::MissingPart;

@@ -67,7 +67,7 @@ pub struct Receipt {
     pub state: Option<Hash>,
     /// Whether the steps began with the agreed weights alone: without moments, and without a residual.
     pub is_fresh: bool,
-    /// Hash of the secret from which the member's next audits follow; see [`AuditLots`](super::AuditLots).
+    /// Hash of the secret from which the member's next audits follow; see [`AuditSampler`](super::AuditSampler).
     pub audit_secret: Hash,
 }
 

@@ -74,9 +74,9 @@ impl Game {
 
     /// What somebody finds who computes the update of `about` again.
     fn truth(&self, exchange: u64, about: usize) -> AuditFinding {
-        match (self.agents[about], self.f.lots(about).plants(exchange)) {
+        match (self.agents[about], self.f.lots(about).forces_error(exchange)) {
             (Agent::Lazy, _) => AuditFinding::Update,
-            (_, true) => AuditFinding::Planted,
+            (_, true) => AuditFinding::ForcedError,
             (_, false) => AuditFinding::Equal,
         }
     }
@@ -146,8 +146,8 @@ impl Game {
         let says = |&member: &usize| {
             let record = self.f.ledger.exchanges().get(&exchange)?;
             let (&receipt, update) = record.update_from(&self.f.id(member))?;
-            let truth = match self.f.lots(member).plants(exchange) {
-                true => AuditFinding::Planted,
+            let truth = match self.f.lots(member).forces_error(exchange) {
+                true => AuditFinding::ForcedError,
                 false => AuditFinding::Equal,
             };
             let is_wrong = |found: &AuditFinding| !found.is_accusation() && *found != truth;
@@ -182,7 +182,7 @@ impl Game {
     /// counts too.
     fn profit(&self, member: usize) -> f64 {
         let id = self.f.id(member);
-        let money = self.f.ledger.member_money(&id).map(|money| money.earned());
+        let money = self.f.ledger.member_funds(&id).map(|money| money.earned());
         let money = money.unwrap_or_else(|| self.f.balance(member));
         (money as f64 - (self.worked[member] * COST) as f64) / ROUND_PAY as f64
     }

@@ -8,7 +8,7 @@ use neuroshard::crypto::SigningKey;
 use neuroshard::protocol::ATOMS_PER_NEURO;
 use neuroshard::protocol::Amount;
 use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::AuditLots;
+use neuroshard::protocol::AuditSampler;
 use neuroshard::protocol::Economy;
 use neuroshard::protocol::GrowthRules;
 use neuroshard::protocol::Ledger;
@@ -131,13 +131,13 @@ impl Federation {
             states: Vec::new(),
             state: Some(hash(variant)),
             is_fresh,
-            audit_secret: AuditLots::commitment(&self.lots(member).secret(exchange)),
+            audit_secret: AuditSampler::commitment(&self.lots(member).secret(exchange)),
         };
         self.sign(member, Payload::Receipt(receipt))
     }
 
-    pub fn lots(&self, member: usize) -> AuditLots {
-        AuditLots::new(&self.keys[member], GENESIS)
+    pub fn lots(&self, member: usize) -> AuditSampler {
+        AuditSampler::new(&self.keys[member], GENESIS)
     }
 
     /// States that the member has all updates of an exchange.

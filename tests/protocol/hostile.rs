@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard::protocol::CertifiedLedger;
-use neuroshard::protocol::ordering::Tendermint;
+use neuroshard::protocol::consensus::Tendermint;
 use neuroshard::protocol::replica::Pace;
 use neuroshard::protocol::replica::Replica;
 use neuroshard::protocol::replica::ReplicaEffect;
@@ -19,9 +19,9 @@ pub fn replica(member: usize) -> Replica<Tendermint> {
     let mut federation = Federation::new(&rules(4));
     federation.block((0..4).map(|m| federation.receipt(m, 0, m as u64)).collect());
     let (key, ledger) = (Arc::new(key(member)), federation.ledger);
-    let ordering = Tendermint::new(key.clone(), GENESIS, ledger.rules().quorum);
+    let consensus = Tendermint::new(key.clone(), GENESIS, ledger.rules().quorum);
     let pace = Pace::default();
-    let mut replica = Replica::new(key, ordering, ledger, Vec::new(), Some(0), pace);
+    let mut replica = Replica::new(key, consensus, ledger, Vec::new(), Some(0), pace);
     replica.start(Duration::ZERO, &[]).expect("it can begin");
     replica
 }

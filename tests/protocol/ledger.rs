@@ -59,7 +59,7 @@ fn transaction(f: &Federation, (member, what, ahead, number): Action) -> Transac
             f.sign(member, Payload::Upgrade { upgrade: RulesUpgrade { version: 2, block }, height })
         }
         _ => {
-            let finding = [AuditFinding::Equal, AuditFinding::Update, AuditFinding::Planted];
+            let finding = [AuditFinding::Equal, AuditFinding::Update, AuditFinding::ForcedError];
             f.audited(member, near, what as usize % 2, finding[number as usize])
         }
     }

@@ -2,7 +2,7 @@
 
 use neuroshard::protocol::AuditFinding;
 use neuroshard::protocol::Block;
-use neuroshard::protocol::CaughtMember;
+use neuroshard::protocol::Conviction;
 use neuroshard::protocol::ExchangePhase;
 use neuroshard::protocol::Ledger;
 use neuroshard::protocol::LedgerEvent;
@@ -226,10 +226,10 @@ fn who_lies_about_an_update_is_excluded_and_who_confirms_it_too() {
     assert!(is_disputed(&f));
     let events = f.block(vec![f.audited(4, 0, 6, AuditFinding::Training { right_steps: 20 })]);
     let caught =
-        |member, offence| CaughtMember { member: f.id(member), exchange: 0, receipt, offence };
+        |member, offence| Conviction { member: f.id(member), exchange: 0, receipt, offence };
     let all = [caught(6, Offence::Update), caught(5, Offence::FalseAudit)];
-    assert_eq!(events, all.map(LedgerEvent::Caught));
-    assert_eq!((f.ledger.caught(), f.ledger.members().len()), (&all[..], 5));
+    assert_eq!(events, all.map(LedgerEvent::Convicted));
+    assert_eq!((f.ledger.convictions(), f.ledger.members().len()), (&all[..], 5));
     let height = f.ledger.height() + 1;
     let invitation = f.sign(0, Payload::Invite { member: f.id(6), height });
     assert!(refusal(&f, &invitation).contains("was excluded"));
@@ -245,7 +245,7 @@ fn four_members_exclude_only_one() {
     f.block(vec![accuse(&f, 1, 2), accuse(&f, 0, 3)]);
     // Both have three of four votes in the same block.
     let events = f.block(vec![accuse(&f, 3, 2), accuse(&f, 2, 3)]);
-    assert!(matches!(events[..], [LedgerEvent::Caught(_)]), "{events:?}");
+    assert!(matches!(events[..], [LedgerEvent::Convicted(_)]), "{events:?}");
     assert_eq!(f.ledger.members().len(), 3);
 }
 
@@ -269,7 +269,10 @@ fn trainers_that_run_decide_about_an_update() {
     // Two of eight may both lie.
     assert!(f.block(vec![accuse(&f, 0, 3), accuse(&f, 1, 3)]).is_empty());
     let events = f.block(vec![accuse(&f, 2, 3)]);
-    assert!(matches!(&events[..], [LedgerEvent::Caught(c)] if c.member == f.id(3)), "{events:?}");
+    assert!(
+        matches!(&events[..], [LedgerEvent::Convicted(c)] if c.member == f.id(3)),
+        "{events:?}"
+    );
     // The others train no more. Nobody is excluded by two alone.
     f.block(vec![accuse(&f, 0, 2), accuse(&f, 1, 2)]);
     assert_eq!(f.ledger.members().len(), 7);
@@ -305,7 +308,7 @@ fn a_false_accusation_and_a_hidden_state_cost_many_rounds() {
         // 20 of 100 updates are audited.
         assert_eq!(f.ledger.members()[&f.id(m)].counts_from, 10);
         let (member, receipt) = (f.id(m), receipt(f, about));
-        [LedgerEvent::Caught(CaughtMember { member, exchange: 0, receipt, offence })]
+        [LedgerEvent::Convicted(Conviction { member, exchange: 0, receipt, offence })]
     };
     assert_eq!(events, caught(&f, 6, 0, Offence::FalseAccusation));
     assert!(refusal(&f, &f.audited(6, 0, 1, AuditFinding::Update)).contains("suspended"));
@@ -336,10 +339,9 @@ fn an_auditor_that_sleeps_is_caught_by_a_planted_mistake() {
         assert!(f.ledger.exchanges()[&0].updates.values().any(|update| update.is_disputed()));
         f.block(vec![f.audited(1, 0, 0, truth)]);
         let events = f.block(vec![f.audited(3, 0, 0, truth)]);
-        let is_false_audit = |c: &CaughtMember| {
-            (c.member, c.exchange, c.offence) == (f.id(2), 0, Offence::FalseAudit)
-        };
-        assert!(matches!(&events[..], [LedgerEvent::Caught(caught)] if is_false_audit(caught)));
+        let is_false_audit =
+            |c: &Conviction| (c.member, c.exchange, c.offence) == (f.id(2), 0, Offence::FalseAudit);
+        assert!(matches!(&events[..], [LedgerEvent::Convicted(caught)] if is_false_audit(caught)));
         assert_eq!(f.ledger.members().len(), 3);
     }
 }

@@ -2,6 +2,7 @@
 
 mod agents;
 mod codec;
+mod consensus;
 mod data_division;
 mod economy;
 mod federation;
@@ -12,7 +13,6 @@ mod ledger;
 mod ledger_steps;
 mod mutations;
 mod network;
-mod ordering;
 mod private_members;
 mod probation;
 mod replicas;

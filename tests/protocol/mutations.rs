@@ -9,7 +9,7 @@ use neuroshard::protocol::LightProof;
 use neuroshard::protocol::Payload;
 use neuroshard::protocol::Supply;
 use neuroshard::protocol::Transaction;
-use neuroshard::protocol::ordering::vote_of;
+use neuroshard::protocol::consensus::vote_of;
 use neuroshard::rng::Address;
 use neuroshard::rng::Purpose;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use neuroshard::crypto::PeerId;
 use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::CaughtMember;
+use neuroshard::protocol::Conviction;
 use neuroshard::protocol::LedgerEvent;
 use neuroshard::protocol::Offence;
 use neuroshard::protocol::Payload;
@@ -48,7 +48,7 @@ fn only_its_auditors_audit_a_private_member_and_decide_alone() {
     f.block(vec![f.audited(0, 0, 3, AuditFinding::Equal), f.audited(3, 0, 1, AuditFinding::Equal)]);
     f.exchange(&ALL);
     let events = f.block(vec![f.audited(0, 1, 3, AuditFinding::Update)]);
-    let [LedgerEvent::Caught(CaughtMember { member, offence, .. })] = events[..] else {
+    let [LedgerEvent::Convicted(Conviction { member, offence, .. })] = events[..] else {
         panic!("{events:?}");
     };
     assert_eq!((member, offence), (f.id(3), Offence::Update));
@@ -103,6 +103,6 @@ fn two_auditors_must_agree_before_a_private_member_is_excluded() {
     assert_eq!(f.block(vec![f.audited(0, 0, 3, AuditFinding::Update)]), []);
     let events = f.block(vec![f.audited(1, 0, 3, AuditFinding::Update)]);
     assert!(
-        matches!(events[..], [LedgerEvent::Caught(CaughtMember { member, .. })] if member == f.id(3))
+        matches!(events[..], [LedgerEvent::Convicted(Conviction { member, .. })] if member == f.id(3))
     );
 }

@@ -121,7 +121,7 @@ fn nobody_gains_by_being_several_newcomers() {
     }
     // Two exchanges later, the ledger has paid for all of them.
     (0..2).for_each(|_| f.exchange(&(0..9).collect::<Vec<_>>()));
-    let earned = both.map(|m| f.ledger.member_money(&f.id(m)).unwrap().escrowed);
+    let earned = both.map(|m| f.ledger.member_funds(&f.id(m)).unwrap().escrowed);
     assert_eq!(earned, proved.map(|proved| proved * 1000));
 }
 

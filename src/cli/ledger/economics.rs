@@ -26,13 +26,13 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.line("nothing is paid, because nothing is audited (federation.audit_percent = 0)")?;
         return Ok(CommandStatus::Done);
     };
-    let Economics { round_pay, least_stake, held_rounds, rounds_until_caught, .. } = economics;
+    let Economics { round_pay, least_stake, held_rounds, rounds_to_detection, .. } = economics;
     out.line(format_args!("a round pays             {} NEURO", Amount(round_pay)))?;
     out.line(format_args!(
         "an update is audited     in {} of 100 rounds",
         economics.audit_percent
     ))?;
-    out.line(format_args!("a liar is found after    {rounds_until_caught:.0} rounds on average"))?;
+    out.line(format_args!("a liar is found after    {rounds_to_detection:.0} rounds on average"))?;
     out.line(format_args!("pay is free after        {held_rounds} rounds"))?;
     out.line(format_args!(
         "earned stake comes first {} NEURO, {:.0} rounds of pay",
@@ -49,8 +49,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     out.line(format_args!(
         "\nWho lies from its first round on has no earned stake to lose yet. At best it leaves after {:.0} rounds\nwith the pay of {:.1} \
          rounds on average, about a third of what honest work brings in that time. Then it needs a new invitation.",
-        rounds_until_caught,
-        economics.most_of_new_liar()
+        rounds_to_detection,
+        economics.max_gain_of_new_attacker()
     ))?;
     Ok(CommandStatus::Done)
 }

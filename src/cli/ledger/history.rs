@@ -22,7 +22,7 @@ use crate::protocol::Block;
 use crate::protocol::Ledger;
 use crate::protocol::LedgerEvent;
 use crate::protocol::Payload;
-use crate::protocol::ordering::verify_certificate;
+use crate::protocol::consensus::verify_certificate;
 
 /// Arguments of `ledger history`.
 #[derive(Debug, clap::Args)]

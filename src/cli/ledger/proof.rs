@@ -67,11 +67,11 @@ pub fn check(args: &ProofCheckArgs, out: &mut Stdout) -> Result<CommandStatus, F
             out.line(format_args!("last update round {exchange}, receipt {receipt}"))?;
         }
     }
-    for caught in &proved.caught {
+    for conviction in &proved.convictions {
         out.line(format_args!(
             "was caught  in round {}: {}",
-            caught.exchange,
-            caught.offence.words()
+            conviction.exchange,
+            conviction.offence.words()
         ))?;
     }
     Ok(CommandStatus::Done)

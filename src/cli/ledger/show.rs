@@ -74,7 +74,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         "member", "stake", "of it earned", "not free yet"
     ))?;
     for id in ledger.members().keys() {
-        let money = ledger.member_money(id).unwrap_or_default();
+        let money = ledger.member_funds(id).unwrap_or_default();
         out.line(format_args!(
             "{:16} {:>16} {:>16} {:>16}",
             names.of(id),
@@ -121,7 +121,7 @@ fn at(ledger: &Ledger) -> String {
 fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
     let (supply, amount) = (ledger.supply(), |atoms| Amount(atoms).to_string());
     let members = ledger.members().iter().map(|(id, member)| {
-        let money = ledger.member_money(id).unwrap_or_default();
+        let money = ledger.member_funds(id).unwrap_or_default();
         json!({
             "key": id, "name": names.of(id), "owner": member.owner, "stake": amount(money.stake),
             "earned_stake": amount(money.own_stake), "escrowed": amount(money.escrowed),

@@ -49,11 +49,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let dirs: Vec<PathBuf> = genesis.members.iter().map(|member| dir.join(&member.name)).collect();
     let caught = NodeStatus::read(&dirs[0]).map_or_else(Vec::new, |status| status.caught);
     // The node of a member that was excluded refuses to start. That of the first one says so.
-    let is_excluded = |index: usize| {
+    let is_ejected = |index: usize| {
         let key = genesis.members[index].key;
-        index > 0 && caught.iter().any(|caught| caught.id == key && caught.offence.excludes())
+        index > 0 && caught.iter().any(|caught| caught.id == key && caught.offence.is_slashable())
     };
-    let present: Vec<usize> = (0..dirs.len()).filter(|&index| !is_excluded(index)).collect();
+    let present: Vec<usize> = (0..dirs.len()).filter(|&index| !is_ejected(index)).collect();
     print_start(&genesis, &present, (honest, args.lie.name()), &dir, out)?;
     let mut model = AgreedModel::new(&genesis)?;
     model.read(&dirs[0])?;
@@ -130,7 +130,7 @@ fn watch(
         caught = caught.max(status.caught.len());
         let is_over = |member: &Member| {
             let phase = NodeStatus::read(&member.dir).map(|status| status.phase);
-            matches!(phase, Some(NodePhase::Finished | NodePhase::Excluded))
+            matches!(phase, Some(NodePhase::Finished | NodePhase::Ejected))
         };
         if status.phase == NodePhase::Finished && members.iter().all(is_over) {
             break;

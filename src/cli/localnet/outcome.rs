@@ -12,7 +12,7 @@ use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::crypto::Hash;
 use crate::files;
-use crate::node::CaughtStatus;
+use crate::node::ConvictionStatus;
 use crate::node::NodePhase;
 use crate::node::NodeStatus;
 use crate::protocol::Amount;
@@ -29,7 +29,7 @@ pub struct Outcome {
     /// The outer state after them, by member.
     states: Vec<Option<Hash>>,
     /// Members that were caught at a lie.
-    caught: Vec<CaughtStatus>,
+    caught: Vec<ConvictionStatus>,
     /// How often the updates of a member were refused.
     refused: BTreeMap<String, u64>,
     /// What each member has earned.
@@ -48,10 +48,10 @@ impl Outcome {
         let members = first.iter().flat_map(|first| &first.members);
         let earned = members.map(|member| (member.name.clone(), member.earned)).collect();
         // Who was excluded knows nothing of later rounds.
-        let is_excluded = |status: &NodeStatus| {
-            caught.iter().any(|caught| caught.id == status.member && caught.offence.excludes())
+        let is_ejected = |status: &NodeStatus| {
+            caught.iter().any(|caught| caught.id == status.member && caught.offence.is_slashable())
         };
-        statuses.retain(|status| !status.as_ref().is_some_and(is_excluded));
+        statuses.retain(|status| !status.as_ref().is_some_and(is_ejected));
         // One may have stopped in the middle of a round that the others have ended.
         let done = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_exchange));
         let rounds = done.min().unwrap_or(0);

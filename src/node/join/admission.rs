@@ -76,7 +76,7 @@ pub enum AdmissionRefusal {
     InvitationNeeded,
     /// The node was a member, and has lied.
     #[error("this node was excluded from the federation, because it has lied")]
-    Excluded,
+    Ejected,
     /// There is no room.
     #[error("the federation has {members} members, its maximum; try again when one has left")]
     Full {

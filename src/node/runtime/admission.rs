@@ -325,7 +325,7 @@ impl Node {
                 Ok(AdmissionProgress::Joining { next_block })
             }
             RefusalReason::InvitationNeeded => Err(AdmissionRefusal::InvitationNeeded),
-            RefusalReason::Excluded(_) => Err(AdmissionRefusal::Excluded),
+            RefusalReason::Ejected(_) => Err(AdmissionRefusal::Ejected),
             reason => Ok(AdmissionProgress::Postponed { reason: reason.to_string() }),
         })
     }

@@ -2,7 +2,7 @@
 
 use super::Node;
 use crate::node::Error;
-use crate::protocol::CaughtMember;
+use crate::protocol::Conviction;
 use crate::protocol::LedgerEvent;
 use crate::protocol::MemberStanding;
 use crate::protocol::RulesUpgrade;
@@ -33,7 +33,7 @@ impl Node {
                 }
                 ReplicaEffect::SetTimer(timer, after) => self.timers.set(timer, now + after),
                 ReplicaEffect::CancelTimer(timer) => self.timers.cancel(timer),
-                ReplicaEffect::CancelOrderingTimers => self.timers.cancel_ordering(),
+                ReplicaEffect::CancelConsensusTimers => self.timers.cancel_consensus(),
                 ReplicaEffect::AppendLog(entry) => self.store.append_log(entry),
                 ReplicaEffect::AppendStatement(said) => self.store.append_statement(said),
                 ReplicaEffect::Sync => self.store.sync()?,
@@ -90,12 +90,12 @@ impl Node {
             LedgerEvent::OuterStateDiffers { exchange, member } => {
                 tracing::warn!("{member} has another outer state after exchange {exchange}");
             }
-            LedgerEvent::Caught(CaughtMember { member, exchange, offence, .. }) => {
+            LedgerEvent::Convicted(Conviction { member, exchange, offence, .. }) => {
                 let name = match *member == self.replica.id() {
                     true => "THIS MEMBER".to_owned(),
                     false => self.membership.book.name(member),
                 };
-                let what = match offence.excludes() {
+                let what = match offence.is_slashable() {
                     true => "is excluded",
                     false => "is suspended",
                 };
@@ -127,7 +127,7 @@ impl Node {
                 ));
             }
             LedgerEvent::Paid { .. } | LedgerEvent::Burnt { .. } => {
-                self.reporter.note_money(self.replica.ledger().height(), event);
+                self.reporter.note_payment(self.replica.ledger().height(), event);
             }
             _ => tracing::debug!("{event:?}"),
         }

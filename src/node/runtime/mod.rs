@@ -53,7 +53,7 @@ use crate::genesis::Genesis;
 use crate::genesis::UpdateFormat;
 use crate::p2p::IncomingRequest;
 use crate::p2p::Network;
-use crate::protocol::ordering::Tendermint;
+use crate::protocol::consensus::Tendermint;
 use crate::protocol::replica::Duty;
 use crate::protocol::replica::Pace;
 use crate::protocol::replica::Replica;

@@ -34,9 +34,9 @@ use crate::node::timers::Timers;
 use crate::p2p;
 use crate::p2p::BlobStore;
 use crate::p2p::Network;
-use crate::protocol::CaughtMember;
+use crate::protocol::Conviction;
 use crate::protocol::Ledger;
-use crate::protocol::ordering::Tendermint;
+use crate::protocol::consensus::Tendermint;
 use crate::protocol::replica::Replica;
 use crate::spool::Spool;
 
@@ -49,11 +49,10 @@ impl Node {
         let (store, restored) = Store::load(&database(&folder), Ledger::new(&rules))?;
         let id = key.public_key();
         if !restored.ledger.members().contains_key(&id) {
-            let caught = restored.ledger.caught().iter().rev().find(|caught| caught.member == id);
+            let caught =
+                restored.ledger.convictions().iter().rev().find(|caught| caught.member == id);
             return Err(match caught {
-                Some(&CaughtMember { offence, exchange, .. }) => {
-                    Error::Excluded { offence, exchange }
-                }
+                Some(&Conviction { offence, exchange, .. }) => Error::Ejected { offence, exchange },
                 None => Error::NotMember { id },
             });
         }
@@ -79,13 +78,13 @@ impl Node {
         }
         let name = name.unwrap_or_else(|| book.name(&id));
         let membership = Membership::new(book, Invitations::open(&folder)?, &genesis, name);
-        let ordering = Tendermint::new(key.clone(), federation, rules.quorum);
+        let consensus = Tendermint::new(key.clone(), federation, rules.quorum);
         if restored.votes_from.is_none() {
             report(FILES_LOST);
         }
         let mut replica = Replica::new(
             key.clone(),
-            ordering,
+            consensus,
             restored.ledger,
             restored.statements,
             restored.votes_from,

@@ -51,12 +51,12 @@ pub struct NodeStatus {
     pub next_exchange: u64,
     /// Who was caught at what, the newest last.
     #[serde(default)]
-    pub caught: Vec<CaughtStatus>,
+    pub caught: Vec<ConvictionStatus>,
     /// What this member has given so far.
     pub contribution: OwnContribution,
     /// The money of this member.
     #[serde(default)]
-    pub money: MoneyStatus,
+    pub money: FundsStatus,
     /// What it was paid since the node started, the newest last.
     #[serde(default)]
     pub payments: Vec<PaymentStatus>,
@@ -66,7 +66,7 @@ pub struct NodeStatus {
 
 /// The money of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MoneyStatus {
+pub struct FundsStatus {
     /// Its stake.
     pub stake: Amount,
     /// The part of the stake that it has earned.
@@ -105,7 +105,8 @@ pub enum NodePhase {
     /// All rounds of the training are done.
     Finished,
     /// The others have excluded this member.
-    Excluded,
+    #[serde(rename = "excluded")]
+    Ejected,
     /// It has ended.
     Stopped,
 }
@@ -143,7 +144,7 @@ pub struct MemberStatus {
 
 /// A member that was caught.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CaughtStatus {
+pub struct ConvictionStatus {
     /// Its key.
     pub id: PeerId,
     /// Its name.
@@ -159,7 +160,7 @@ pub struct CaughtStatus {
     pub lost: Amount,
 }
 
-impl CaughtStatus {
+impl ConvictionStatus {
     /// What has become of it, and why, in words.
     pub fn line(&self) -> String {
         let Self { exchange, offence, lost, .. } = self;
@@ -167,7 +168,7 @@ impl CaughtStatus {
             0 => String::new(),
             _ => format!("; it has lost {lost} NEURO"),
         };
-        let what = match offence.excludes() {
+        let what = match offence.is_slashable() {
             true => "excluded",
             false => "its updates do not count for some time",
         };
@@ -374,7 +375,7 @@ pub(super) fn example() -> NodeStatus {
             computed_seconds: 4.5,
             waited_seconds: 1.5,
         },
-        money: MoneyStatus { balance: Amount(5_000_000), ..MoneyStatus::default() },
+        money: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },
         payments: vec![PaymentStatus {
             height: 11,
             amount: Amount(1_000_000),

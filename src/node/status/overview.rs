@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use crate::node::ExchangeStatus;
+use crate::node::FundsStatus;
 use crate::node::MemberStatus;
-use crate::node::MoneyStatus;
 use crate::node::NodePhase;
 use crate::node::NodeStatus;
 use crate::node::PaymentStatus;
@@ -86,7 +86,12 @@ impl NodeStatus {
             Topic { title: "What this member gives", facts: self.own_part(commands, now) },
             Topic {
                 title: "Members",
-                facts: self.members.iter().map(|m| self.member(m)).chain(self.caught()).collect(),
+                facts: self
+                    .members
+                    .iter()
+                    .map(|m| self.member(m))
+                    .chain(self.conviction_facts())
+                    .collect(),
             },
             Topic { title: "Can the others reach this node?", facts: vec![self.reachability()] },
         ]
@@ -146,7 +151,7 @@ impl NodeStatus {
                 "phase",
                 "all rounds of the training are done; `neuroshard node model` writes the model as a run",
             ),
-            NodePhase::Excluded => {
+            NodePhase::Ejected => {
                 let own = self.caught.iter().rev().find(|caught| caught.id == self.member);
                 let why = own.map_or_else(String::new, |own| {
                     format!(": {}, in round {}", own.offence.words(), own.exchange)
@@ -221,7 +226,7 @@ impl NodeStatus {
 
     /// What this member has, and what it was paid for last.
     fn earnings(&self) -> Vec<Fact> {
-        let MoneyStatus { stake, earned_stake, escrowed, balance } = self.money;
+        let FundsStatus { stake, earned_stake, escrowed, balance } = self.money;
         // Without audits, nothing is proved, and nothing is paid.
         if earned_stake.0 == 0 && escrowed.0 == 0 && balance.0 == 0 {
             return Vec::new();
@@ -305,7 +310,7 @@ impl NodeStatus {
         }
     }
 
-    fn caught(&self) -> impl Iterator<Item = Fact> {
+    fn conviction_facts(&self) -> impl Iterator<Item = Fact> {
         self.caught.iter().map(|caught| {
             let receipt = caught.receipt.to_string();
             let value = format!("{} (receipt {})", caught.line(), &receipt[..16]);

@@ -17,11 +17,11 @@ use super::unix_time;
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::genesis::Genesis;
-use crate::node::CaughtStatus;
+use crate::node::ConvictionStatus;
 use crate::node::Error;
 use crate::node::ExchangeStatus;
+use crate::node::FundsStatus;
 use crate::node::MemberStatus;
-use crate::node::MoneyStatus;
 use crate::node::NodePhase;
 use crate::node::NodeStatus;
 use crate::node::OwnContribution;
@@ -32,14 +32,14 @@ use crate::node::runtime::FollowerState;
 use crate::p2p::Network;
 use crate::p2p::PeerInfo;
 use crate::protocol::Amount;
-use crate::protocol::CaughtMember;
+use crate::protocol::Conviction;
 use crate::protocol::ExchangePhase;
 use crate::protocol::Ledger;
 use crate::protocol::LedgerEvent;
 use crate::protocol::MemberRecord;
 use crate::protocol::MemberStanding;
 use crate::protocol::MissingPart;
-use crate::protocol::ordering::Ordering;
+use crate::protocol::consensus::Consensus;
 use crate::protocol::replica::Replica;
 use crate::spool::UpdateWork;
 
@@ -200,7 +200,7 @@ impl Reporter {
     }
 
     /// Takes notice of a payment, or of money that somebody has lost. `height`: the block that says so.
-    pub fn note_money(&mut self, height: u64, event: &LedgerEvent) {
+    pub fn note_payment(&mut self, height: u64, event: &LedgerEvent) {
         match event {
             LedgerEvent::Paid { member, reason, amount, .. } if *member == self.member => {
                 let reason = reason.words();
@@ -229,7 +229,7 @@ impl Reporter {
     }
 
     /// Writes the status, if the last one is old.
-    pub fn write_if_due<O: Ordering>(
+    pub fn write_if_due<O: Consensus>(
         &mut self,
         replica: &Replica<O>,
         state: &FollowerState,
@@ -242,7 +242,7 @@ impl Reporter {
     }
 
     /// Writes the status.
-    pub fn write<O: Ordering>(
+    pub fn write<O: Consensus>(
         &mut self,
         replica: &Replica<O>,
         state: &FollowerState,
@@ -265,7 +265,7 @@ impl Reporter {
             NodeEnd::Failed(why) => (NodePhase::Stopped, Some(why)),
         };
         let port = network.address().sockets.first().map_or(0, SocketAddr::port);
-        let money = ledger.member_money(&self.member).unwrap_or_default();
+        let money = ledger.member_funds(&self.member).unwrap_or_default();
         let status = NodeStatus {
             time: unix_time(),
             started: self.started,
@@ -281,9 +281,9 @@ impl Reporter {
             members,
             outer_state: state.hash,
             next_exchange: state.next,
-            caught: ledger.caught().iter().map(|caught| self.caught(caught)).collect(),
+            caught: ledger.convictions().iter().map(|caught| self.conviction(caught)).collect(),
             contribution: self.contribution,
-            money: MoneyStatus {
+            money: FundsStatus {
                 stake: Amount(money.stake),
                 earned_stake: Amount(money.own_stake),
                 escrowed: Amount(money.escrowed),
@@ -297,11 +297,11 @@ impl Reporter {
         written
     }
 
-    fn caught(&self, caught: &CaughtMember) -> CaughtStatus {
-        let CaughtMember { member: id, exchange, offence, receipt } = *caught;
+    fn conviction(&self, caught: &Conviction) -> ConvictionStatus {
+        let Conviction { member: id, exchange, offence, receipt } = *caught;
         let name = self.names.get(&id).cloned().unwrap_or_else(|| short_id(&id));
         let lost = Amount(self.burnt.get(&id).copied().unwrap_or(0));
-        CaughtStatus { id, name, exchange, offence, receipt, lost }
+        ConvictionStatus { id, name, exchange, offence, receipt, lost }
     }
 
     fn members(&self, ledger: &Ledger, peers: &BTreeMap<PeerId, PeerInfo>) -> Vec<MemberStatus> {
@@ -331,7 +331,7 @@ impl Reporter {
                     MemberStanding::Validator => "votes".into(),
                     MemberStanding::Away => "is away".into(),
                 },
-                earned: Amount(ledger.member_money(id).unwrap_or_default().earned()),
+                earned: Amount(ledger.member_funds(id).unwrap_or_default().earned()),
                 last_update: member.last_receipt.map(|(exchange, _)| exchange),
                 epsilon: last_epsilon(ledger, id).or_else(|| self.shown_epsilon(id)),
                 route,
@@ -352,7 +352,7 @@ impl Reporter {
         self.latest.borrow().as_ref()?.members.iter().find(|member| member.id == *id)?.epsilon
     }
 
-    fn phase<O: Ordering>(
+    fn phase<O: Consensus>(
         &self,
         replica: &Replica<O>,
         members: &[MemberStatus],
@@ -365,7 +365,7 @@ impl Reporter {
         };
         let pending = ledger.first_pending();
         if !ledger.members().contains_key(&self.member) {
-            return NodePhase::Excluded;
+            return NodePhase::Ejected;
         }
         if next >= self.exchanges_in_all {
             return NodePhase::Finished;

@@ -39,7 +39,7 @@ pub struct Supply {
 
 /// The money that a member stands for, in atoms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MemberMoney {
+pub struct MemberFunds {
     /// Its stake.
     pub stake: u64,
     /// The part of the stake that it has earned or paid for.
@@ -50,7 +50,7 @@ pub struct MemberMoney {
     pub balance: u64,
 }
 
-impl MemberMoney {
+impl MemberFunds {
     /// Everything that it would have if it left now.
     pub fn earned(&self) -> u64 {
         self.own_stake.saturating_add(self.escrowed).saturating_add(self.balance)
@@ -59,12 +59,12 @@ impl MemberMoney {
 
 impl Ledger {
     /// The money that a member stands for. `None` if it is none.
-    pub fn member_money(&self, id: &PeerId) -> Option<MemberMoney> {
+    pub fn member_funds(&self, id: &PeerId) -> Option<MemberFunds> {
         let member = self.members.get(id)?;
         let earned = self.exchanges.values().filter_map(|exchange| exchange.pay.get(id));
         let unlocking = member.unlocking.map_or(0, |unlocking| unlocking.amount);
         let escrowed = unlocking.saturating_add(member.first_earnings());
-        Some(MemberMoney {
+        Some(MemberFunds {
             stake: member.stake,
             own_stake: member.own_stake(),
             escrowed: earned.fold(escrowed, |sum, pay| sum.saturating_add(*pay)),

@@ -14,14 +14,14 @@ use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::protocol::AuditChance;
 use crate::protocol::AuditFinding;
-use crate::protocol::AuditLots;
+use crate::protocol::AuditSampler;
 use crate::protocol::Offence;
 use crate::protocol::Quorum;
 use crate::protocol::Receipt;
 
 /// A member that was caught.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct CaughtMember {
+pub struct Conviction {
     /// Who it was.
     pub member: PeerId,
     /// The exchange of the update that it is about, its own or another one's.
@@ -37,7 +37,7 @@ pub struct CaughtMember {
 enum Verdict {
     /// Its member is guilty.
     Guilty(Offence),
-    /// [`AuditFinding::Equal`] or [`AuditFinding::Planted`] is right.
+    /// [`AuditFinding::Equal`] or [`AuditFinding::ForcedError`] is right.
     Right(AuditFinding),
 }
 
@@ -117,7 +117,7 @@ impl Ledger {
                 Err(RefusalReason::OwnUpdate)
             }
             _ if update.findings.contains_key(id) => Err(RefusalReason::Repeated),
-            AuditFinding::Equal | AuditFinding::Planted => Ok(()),
+            AuditFinding::Equal | AuditFinding::ForcedError => Ok(()),
             // An accusation makes all members work.
             _ if !update.is_disputed() && !self.may_accuse(id) => Err(RefusalReason::Accusations),
             _ => Ok(()),
@@ -152,7 +152,7 @@ impl Ledger {
         let member = update.member;
         let chance = AuditChance { exchange, member, outer_state, percent, auditors };
         let secret = secret(number);
-        let is_drawn = AuditLots::commitment(&secret) == commitment && chance.is_drawn(&secret);
+        let is_drawn = AuditSampler::commitment(&secret) == commitment && chance.is_drawn(&secret);
         is_drawn.then_some(secret)
     }
 
@@ -202,10 +202,10 @@ impl Ledger {
             let others = findings.into_iter().filter(|(id, _)| guilty.is_none() || *id != member);
             let others =
                 others.filter_map(|(id, finding)| Some((id, verdict.contradicts(finding)?)));
-            let caught: Vec<_> = guilty.into_iter().chain(others).collect();
-            for (member, offence) in caught {
-                let caught = CaughtMember { member, exchange, receipt, offence };
-                self.punish(caught, &finders, events);
+            let offenders: Vec<_> = guilty.into_iter().chain(others).collect();
+            for (member, offence) in offenders {
+                let conviction = Conviction { member, exchange, receipt, offence };
+                self.punish(conviction, &finders, events);
             }
         }
     }
@@ -225,8 +225,8 @@ impl Ledger {
                     Verdict::Guilty(self.usual_offence(&update.findings))
                 } else if holds(&|finding| finding == AuditFinding::Equal) {
                     Verdict::Right(AuditFinding::Equal)
-                } else if holds(&|finding| finding == AuditFinding::Planted) {
-                    Verdict::Right(AuditFinding::Planted)
+                } else if holds(&|finding| finding == AuditFinding::ForcedError) {
+                    Verdict::Right(AuditFinding::ForcedError)
                 } else if holds(&|finding| finding == AuditFinding::NoState) {
                     Verdict::Guilty(Offence::NoState)
                 } else {
@@ -258,7 +258,7 @@ impl Ledger {
         let mut stakes: BTreeMap<Offence, u64> = BTreeMap::new();
         for (id, finding) in findings {
             let stake = self.members.get(id).map_or(0, |member| member.stake);
-            if let Some(offence) = finding.offence().filter(|offence| offence.excludes()) {
+            if let Some(offence) = finding.offence().filter(|offence| offence.is_slashable()) {
                 let sum = stakes.entry(offence).or_default();
                 *sum = sum.saturating_add(stake);
             }
@@ -274,27 +274,32 @@ impl Ledger {
     }
 
     /// Excludes a member, or suspends it. `finders` have found out what it did.
-    fn punish(&mut self, caught: CaughtMember, finders: &[PeerId], events: &mut Vec<LedgerEvent>) {
-        if self.members.get(&caught.member).is_some_and(MemberRecord::is_newcomer) {
+    fn punish(
+        &mut self,
+        conviction: Conviction,
+        finders: &[PeerId],
+        events: &mut Vec<LedgerEvent>,
+    ) {
+        if self.members.get(&conviction.member).is_some_and(MemberRecord::is_newcomer) {
             self.close_to_newcomers();
         }
-        let excluded = match caught.offence.excludes() {
-            true => match self.exclude_member(&caught.member) {
+        let ejected = match conviction.offence.is_slashable() {
+            true => match self.eject_member(&conviction.member) {
                 Some(record) => Some(record),
                 None => return,
             },
             false => {
-                self.suspend(&caught.member);
+                self.suspend(&conviction.member);
                 None
             }
         };
-        if self.caught.len() == KEPT_CAUGHT {
-            self.caught.remove(0);
+        if self.convictions.len() == KEPT_CONVICTIONS {
+            self.convictions.remove(0);
         }
-        self.caught.push(caught);
-        events.push(LedgerEvent::Caught(caught));
-        if let Some(record) = excluded {
-            self.confiscate(caught.member, &record, finders, events);
+        self.convictions.push(conviction);
+        events.push(LedgerEvent::Convicted(conviction));
+        if let Some(record) = ejected {
+            self.confiscate(conviction.member, &record, finders, events);
         }
     }
 
@@ -317,6 +322,6 @@ impl Ledger {
 }
 
 /// Who was caught before these is forgotten, and may be invited again.
-const KEPT_CAUGHT: usize = 256;
+const KEPT_CONVICTIONS: usize = 256;
 /// Each suspension lasts twice as long as the one before, but this ends somewhere.
 const MOST_DOUBLINGS: u32 = 32;

@@ -1,6 +1,6 @@
 //! What happened in a block.
 
-use super::CaughtMember;
+use super::Conviction;
 use super::MemberStanding;
 use super::PassReason;
 use super::PayReason;
@@ -66,7 +66,7 @@ pub enum LedgerEvent {
         member: PeerId,
     },
     /// A member was caught. L22, L23
-    Caught(CaughtMember),
+    Convicted(Conviction),
     /// A member was invited, came back or went away.
     StandingChanged {
         /// The member.

@@ -186,7 +186,7 @@ impl UpdateRecord {
     /// the members have not decided about that. Then all of them audit it. L22
     pub fn is_disputed(&self) -> bool {
         let says = |finding| self.findings.values().any(|found| *found == finding);
-        let differ = says(AuditFinding::Equal) && says(AuditFinding::Planted);
+        let differ = says(AuditFinding::Equal) && says(AuditFinding::ForcedError);
         let accuses = |finding: &AuditFinding| finding.offence().is_some();
         !self.is_judged && (differ || self.findings.values().any(accuses))
     }

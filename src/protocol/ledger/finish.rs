@@ -85,7 +85,7 @@ impl Ledger {
     }
 
     /// Removes a member with all that it has stated. Nobody is removed who is the last validator.
-    pub(super) fn exclude_member(&mut self, id: &PeerId) -> Option<MemberRecord> {
+    pub(super) fn eject_member(&mut self, id: &PeerId) -> Option<MemberRecord> {
         let others = self.stake_where(|other, _| other != id);
         if others > 0 { self.forget_member(id) } else { None }
     }

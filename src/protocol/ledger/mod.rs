@@ -41,9 +41,9 @@ use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
 
 pub use account::Account;
-pub use account::MemberMoney;
+pub use account::MemberFunds;
 pub use account::Supply;
-pub use audit::CaughtMember;
+pub use audit::Conviction;
 pub use data_division::DataShare;
 pub use event::LedgerEvent;
 pub use exchange::CountedUpdate;
@@ -62,7 +62,7 @@ pub use refusal::RefusalReason;
 pub use root::AccountProof;
 pub use root::LedgerHead;
 pub use root::LedgerProof;
-pub(super) use root::root_of_caught;
+pub(super) use root::root_of_convictions;
 pub(super) use root::root_of_members;
 pub use snapshot::MAX_SNAPSHOT_BYTES;
 pub use snapshot::SnapshotError;
@@ -104,8 +104,8 @@ pub struct Ledger {
     members: BTreeMap<PeerId, MemberRecord>,
     /// Those that are kept, pending or open.
     exchanges: BTreeMap<u64, ExchangeRecord>,
-    /// Who was caught at what, the newest last. L22, L23
-    caught: Vec<CaughtMember>,
+    /// Convictions of fraud, newest last. L22, L23
+    convictions: Vec<Conviction>,
     /// What is paid at the moment. L30
     economy: Economy,
     newcomer_limit: NewcomerLimit,
@@ -136,7 +136,7 @@ impl Ledger {
             done_height: 0,
             members: members.collect(),
             exchanges: BTreeMap::new(),
-            caught: Vec::new(),
+            convictions: Vec::new(),
             economy: rules.economy,
             newcomer_limit: NewcomerLimit::default(),
             growths: ModelGrowths::default(),
@@ -205,18 +205,18 @@ impl Ledger {
 
     /// The next block, with those of the transactions that it accepts. [`Ledger::check`] must have
     /// accepted their signatures.
-    pub fn next_block<'a>(&self, pool: impl IntoIterator<Item = &'a Transaction>) -> Block {
+    pub fn next_block<'a>(&self, mempool: impl IntoIterator<Item = &'a Transaction>) -> Block {
         let mut block = Block {
             height: self.height.saturating_add(1),
             parent: self.last_block,
             ledger: self.root(),
             transactions: Vec::new(),
         };
-        let mut pool: Vec<_> = pool.into_iter().collect();
-        pool.sort_by_key(|transaction| order_in_block(&transaction.payload));
+        let mut mempool: Vec<_> = mempool.into_iter().collect();
+        mempool.sort_by_key(|transaction| order_in_block(&transaction.payload));
         let (mut next, mut bytes) = (self.clone(), encode(&block).len());
         next.begin_version(&mut Vec::new());
-        for transaction in pool {
+        for transaction in mempool {
             let size = encode(transaction).len();
             let full = block.transactions.len() == MAX_TRANSACTIONS;
             if full || bytes + size > MAX_BLOCK_BYTES || next.examine(transaction).is_err() {
@@ -313,9 +313,9 @@ impl Ledger {
         &self.economy
     }
 
-    /// Who was caught at what, the newest last. L22, L23
-    pub fn caught(&self) -> &[CaughtMember] {
-        &self.caught
+    /// Convictions of fraud, newest last. L22, L23
+    pub fn convictions(&self) -> &[Conviction] {
+        &self.convictions
     }
 
     /// L1

@@ -40,7 +40,7 @@ pub enum PayReason {
     /// It has found out a liar.
     Reward {
         /// The liar.
-        liar: PeerId,
+        offender: PeerId,
     },
 }
 
@@ -52,8 +52,8 @@ impl PayReason {
             Self::Vote { exchange } => format!("its vote about round {exchange}"),
             Self::Data { exchange } => format!("sending updates of round {exchange}"),
             Self::Audit { exchange } => format!("an audit of round {exchange}"),
-            Self::Reward { liar } => {
-                format!("finding the liar {}", &liar.to_string()[..8])
+            Self::Reward { offender } => {
+                format!("finding the liar {}", &offender.to_string()[..8])
             }
         }
     }
@@ -203,12 +203,13 @@ impl Ledger {
     /// those who have found the lie. Its granted stake goes to nobody: else two friends could make money of it. L29
     pub(super) fn confiscate(
         &mut self,
-        liar: PeerId,
+        offender: PeerId,
         record: &MemberRecord,
         finders: &[PeerId],
         events: &mut Vec<LedgerEvent>,
     ) {
-        let held = self.exchanges.values_mut().filter_map(|exchange| exchange.pay.remove(&liar));
+        let held =
+            self.exchanges.values_mut().filter_map(|exchange| exchange.pay.remove(&offender));
         let unlocking = record.unlocking.map_or(0, |unlocking| unlocking.amount);
         let own = record.own_stake().saturating_add(record.first_earnings());
         let own = held.fold(own, u64::saturating_add).saturating_add(unlocking);
@@ -224,11 +225,11 @@ impl Ledger {
             let part = reward * u128::from(stake) / all.max(1);
             let part = u64::try_from(part).unwrap_or(0).min(rest);
             rest -= part;
-            self.pay(id, owner, PayReason::Reward { liar }, part, events);
+            self.pay(id, owner, PayReason::Reward { offender }, part, events);
         }
         self.burn(rest);
         if rest > 0 {
-            events.push(LedgerEvent::Burnt { member: liar, amount: rest });
+            events.push(LedgerEvent::Burnt { member: offender, amount: rest });
         }
     }
 }

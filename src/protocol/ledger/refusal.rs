@@ -218,7 +218,7 @@ pub enum RefusalReason {
     OldState,
     /// The node was a member, and has lied.
     #[error("{0} was excluded, because it has lied")]
-    Excluded(PeerId),
+    Ejected(PeerId),
     /// The exchange passed without an outer step, so it has no state.
     #[error("exchange {exchange} passed without an outer step")]
     PassedExchange {

@@ -9,7 +9,7 @@ use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
 
 use super::Account;
-use super::CaughtMember;
+use super::Conviction;
 use super::ExchangeRecord;
 use super::Ledger;
 use super::MemberRecord;
@@ -46,8 +46,8 @@ pub struct LedgerHead {
     pub members: (u64, Option<Hash>),
     /// Number of known exchanges, and the Merkle root of their records.
     pub exchanges: (u64, Option<Hash>),
-    /// Hash of the list of those that were caught.
-    pub caught: Hash,
+    /// Hash of the list of convictions.
+    pub convictions: Hash,
     /// What is paid at the moment.
     pub economy: Economy,
     /// When the next newcomer may join.
@@ -102,7 +102,7 @@ impl Ledger {
             done_height: self.done_height,
             members: (self.members.len() as u64, merkle::root(&leaves(&self.members))),
             exchanges: (self.exchanges.len() as u64, merkle::root(&leaves(&self.exchanges))),
-            caught: root_of_caught(&self.caught),
+            convictions: root_of_convictions(&self.convictions),
             economy: self.economy,
             newcomer_limit: self.newcomer_limit,
             growths: self.growths.clone(),
@@ -192,7 +192,7 @@ pub fn root_of_members(members: &[(PeerId, MemberRecord)]) -> (u64, Option<Hash>
     (leaves.len() as u64, merkle::root(&leaves))
 }
 
-/// What [`LedgerHead::caught`] is for this list.
-pub fn root_of_caught(caught: &[CaughtMember]) -> Hash {
-    Hash::digest(Domain::Ledger, &encode(&caught))
+/// What [`LedgerHead::convictions`] is for this list.
+pub fn root_of_convictions(convictions: &[Conviction]) -> Hash {
+    Hash::digest(Domain::Ledger, &encode(&convictions))
 }

@@ -2,7 +2,7 @@
 //!
 //! Nothing is decided here. So the order of transactions matters only where one refers to another.
 
-use super::CaughtMember;
+use super::Conviction;
 use super::ExchangePhase;
 use super::ExchangeRecord;
 use super::Ledger;
@@ -359,9 +359,9 @@ impl Ledger {
 
     /// Whether a node with this key may become a member.
     pub(super) fn examine_newcomer(&self, key: &PeerId) -> Result<(), RefusalReason> {
-        let is_excluded = |c: &CaughtMember| c.member == *key && c.offence.excludes();
-        if self.caught.iter().any(is_excluded) {
-            return Err(RefusalReason::Excluded(*key));
+        let is_ejected = |c: &Conviction| c.member == *key && c.offence.is_slashable();
+        if self.convictions.iter().any(is_ejected) {
+            return Err(RefusalReason::Ejected(*key));
         }
         match self.members.contains_key(key) {
             true => Err(RefusalReason::AlreadyMember(*key)),

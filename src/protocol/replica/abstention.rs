@@ -7,8 +7,8 @@
 //! this one and the next three pass.
 
 use crate::crypto::PeerId;
-use crate::protocol::ordering::OrderingError;
-use crate::protocol::ordering::signers;
+use crate::protocol::consensus::ConsensusError;
+use crate::protocol::consensus::signers;
 
 /// From which height on a member votes.
 #[derive(Debug)]
@@ -39,12 +39,17 @@ impl Abstention {
 
     /// Fails if the last of the blocks that pass has a vote of this member: only another node with the same key
     /// can have signed it.
-    pub fn check(&self, height: u64, certificate: &[u8], own: PeerId) -> Result<(), OrderingError> {
+    pub fn check(
+        &self,
+        height: u64,
+        certificate: &[u8],
+        own: PeerId,
+    ) -> Result<(), ConsensusError> {
         if self.votes_from != Some(height.saturating_add(1)) {
             return Ok(());
         }
         match signers(certificate) {
-            Ok(signers) if signers.contains(&own) => Err(OrderingError::KeyInUse { height }),
+            Ok(signers) if signers.contains(&own) => Err(ConsensusError::KeyInUse { height }),
             _ => Ok(()),
         }
     }

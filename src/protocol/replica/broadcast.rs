@@ -10,9 +10,9 @@ use super::ReplicaTimer;
 use super::message::Message;
 use crate::protocol::MemberStanding;
 use crate::protocol::Transaction;
-use crate::protocol::ordering::Ordering;
+use crate::protocol::consensus::Consensus;
 
-impl<O: Ordering> Replica<O> {
+impl<O: Consensus> Replica<O> {
     /// Says something new: first to the disk, then to the others.
     pub(super) fn say(&mut self, now: Duration, new: Vec<Transaction>) -> Outcome {
         let new = self.withhold_or_release(new);
@@ -42,11 +42,12 @@ impl<O: Ordering> Replica<O> {
         }
         effects.extend(self.challenge_others());
         let since = now.saturating_sub(interval * 2);
-        let waiting = self.chain.pool.waiting_since(since, &self.chain.ledger);
+        let waiting = self.chain.mempool.waiting_since(since, &self.chain.ledger);
         if !waiting.is_empty() {
             effects.push(ReplicaEffect::Broadcast(Message::Transactions(waiting).encode()));
         }
-        let is_over = self.patience.is_over(now, &self.chain.ledger, self.catch_up.is_current());
+        let is_over =
+            self.round_timeout.is_over(now, &self.chain.ledger, self.catch_up.is_current());
         let late = is_over.then(|| self.statements.late(&self.chain.ledger)).flatten();
         effects.extend(self.say(now, late.into_iter().collect())?);
         effects.extend(self.continue_chain(now)?);

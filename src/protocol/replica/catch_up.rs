@@ -12,7 +12,7 @@ use super::ReplicaEffect;
 use super::message::Message;
 use crate::crypto::PeerId;
 use crate::protocol::Block;
-use crate::protocol::ordering::Ordering;
+use crate::protocol::consensus::Consensus;
 use crate::protocol::transaction::encode;
 
 /// What was asked for.
@@ -67,7 +67,7 @@ const MAX_EARLY_BYTES: usize = 16 << 20;
 /// A member gets blocks no more often. Reading them takes much longer than asking for them.
 const ANSWER_INTERVAL: Duration = Duration::from_millis(10);
 
-impl<O: Ordering> Replica<O> {
+impl<O: Consensus> Replica<O> {
     /// How many more blocks than this replica others have. At least one honest member says so.
     pub fn blocks_behind(&self) -> u64 {
         let (quorum, validators) = (self.ledger().rules().quorum, self.ledger().validators());
@@ -183,12 +183,12 @@ impl<O: Ordering> Replica<O> {
         loop {
             let next = self.ledger().height().saturating_add(1);
             let Some((block, certificate)) = self.catch_up.take_early(next) else { break };
-            if !self.is_ordering {
+            if !self.is_deciding {
                 effects.extend(self.start_height(now, &[])?);
             }
             // The validators may have decided while the height started.
             if self.ledger().height() < next {
-                let taken = self.ordering.receive_decided(block, &certificate, &mut self.chain)?;
+                let taken = self.consensus.receive_decided(block, &certificate, &mut self.chain)?;
                 effects.extend(self.follow(now, taken)?);
             }
             if self.ledger().height() >= next {

@@ -2,36 +2,36 @@
 
 use std::time::Duration;
 
-use super::pool::Pool;
+use super::mempool::Mempool;
 use crate::crypto::PeerId;
 use crate::protocol::Block;
 use crate::protocol::Ledger;
 use crate::protocol::LedgerEvent;
 use crate::protocol::Refusal;
 use crate::protocol::Transaction;
-use crate::protocol::ordering::Application;
+use crate::protocol::consensus::Application;
 
 /// The state after the last block, and what waits for the next one.
 pub(super) struct Chain {
     pub ledger: Ledger,
     /// The ledger before the last block, if this replica has applied that block.
     pub previous: Option<Ledger>,
-    pub pool: Pool,
+    pub mempool: Mempool,
 }
 
 impl Chain {
     pub fn new(ledger: Ledger) -> Self {
-        Self { ledger, previous: None, pool: Pool::default() }
+        Self { ledger, previous: None, mempool: Mempool::default() }
     }
 
     /// Puts a transaction into the pool, if the next block or a later one may have it.
     pub fn add(&mut self, transaction: Transaction, now: Duration) {
         let id = transaction.id();
-        if self.pool.contains(&id) {
+        if self.mempool.contains(&id) {
             return;
         }
         match self.ledger.check(&transaction) {
-            Ok(()) => self.pool.insert(id, transaction, now),
+            Ok(()) => self.mempool.insert(id, transaction, now),
             // The ledger has not verified the signature of a transaction that is too early. What strangers may say does
             // not wait for its time: they could fill the pool with it.
             Err(refusal)
@@ -40,7 +40,7 @@ impl Chain {
                     && !transaction.payload.is_payment()
                     && transaction.verify(self.ledger.rules().federation) =>
             {
-                self.pool.insert(id, transaction, now);
+                self.mempool.insert(id, transaction, now);
             }
             Err(_) => {}
         }
@@ -50,19 +50,19 @@ impl Chain {
     pub fn apply(&mut self, block: &Block) -> Result<Vec<LedgerEvent>, Refusal> {
         let (ledger, events) = self.ledger.apply(block)?;
         self.previous = Some(std::mem::replace(&mut self.ledger, ledger));
-        self.pool.keep_acceptable(&self.ledger);
+        self.mempool.keep_acceptable(&self.ledger);
         Ok(events)
     }
 
     /// Goes on from a later ledger.
     pub fn adopt(&mut self, ledger: Ledger) {
         (self.ledger, self.previous) = (ledger, None);
-        self.pool.keep_acceptable(&self.ledger);
+        self.mempool.keep_acceptable(&self.ledger);
     }
 
     /// Whether the members have something to decide.
     pub fn wants_block(&self) -> bool {
-        self.ledger.needs_blocks() || self.pool.has_acceptable(&self.ledger)
+        self.ledger.needs_blocks() || self.mempool.has_acceptable(&self.ledger)
     }
 
     /// Whether a member votes about the next block.
@@ -73,7 +73,7 @@ impl Chain {
 
 impl Application for Chain {
     fn build(&mut self) -> Block {
-        self.ledger.next_block(self.pool.transactions())
+        self.ledger.next_block(self.mempool.transactions())
     }
 
     fn check(&self, block: &Block) -> bool {

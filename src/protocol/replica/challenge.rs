@@ -11,10 +11,10 @@ use crate::crypto::Domain;
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::crypto::PeerSignature;
-use crate::protocol::ordering::Ordering;
+use crate::protocol::consensus::Consensus;
 use crate::protocol::transaction::encode;
 
-impl<O: Ordering> Replica<O> {
+impl<O: Consensus> Replica<O> {
     /// Sets the random bytes of this start. Nobody may know them before. Without them, this replica hears only how far
     /// the members are that it has a connection to.
     pub fn set_challenge(&mut self, challenge: Hash) {

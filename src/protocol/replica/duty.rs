@@ -6,7 +6,7 @@ use crate::crypto::PeerId;
 use crate::protocol::ExchangePhase;
 use crate::protocol::Transaction;
 use crate::protocol::UpdateBlob;
-use crate::protocol::ordering::Ordering;
+use crate::protocol::consensus::Consensus;
 
 /// Something that only the node can do, because it needs bytes or tensors. Duties follow from the
 /// ledger alone, so a node that starts again finds them again.
@@ -44,7 +44,7 @@ pub struct AuditDuty {
     pub is_disputed: bool,
 }
 
-impl<O: Ordering> Replica<O> {
+impl<O: Consensus> Replica<O> {
     /// The updates that this member must compute again, by lot or because somebody disputes them. They follow from
     /// the ledger and the key, so a node that starts again finds them again.
     pub fn audits(&self) -> Vec<AuditDuty> {
@@ -77,13 +77,13 @@ impl<O: Ordering> Replica<O> {
 
     /// Shows that it is this member's turn to audit the update with this receipt, if it is.
     pub(super) fn drawn_secret(&self, exchange: u64, receipt: &Hash) -> Option<Hash> {
-        let secret = |number| self.statements.lots.secret(number);
+        let secret = |number| self.statements.sampler.secret(number);
         self.ledger().drawn_secret(&self.id(), exchange, receipt, secret)
     }
 
     /// Whether the pool has room for a transaction.
     pub fn has_room(&self, transaction: &Transaction) -> bool {
-        self.chain.pool.has_room(transaction)
+        self.chain.mempool.has_room(transaction)
     }
 
     /// What the ledger waits for from this member. Empty if it is no validator.

@@ -12,8 +12,8 @@ use super::Replica;
 use super::ReplicaEffect;
 use super::message::Message;
 use crate::crypto::PeerId;
-use crate::protocol::ordering::Ordering;
-use crate::protocol::ordering::vote_of;
+use crate::protocol::consensus::Consensus;
+use crate::protocol::consensus::vote_of;
 
 /// Who passes messages on.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(super) struct Forwarding {
     turn: usize,
 }
 
-impl<O: Ordering> Replica<O> {
+impl<O: Consensus> Replica<O> {
     /// Wraps a message of [`ReplicaEffect::Broadcast`] for validators without a connection to this node. Returns what
     /// to send to whom. `connected` are the members with a connection.
     pub fn forward(
@@ -68,7 +68,7 @@ impl<O: Ordering> Replica<O> {
         match Message::decode(message) {
             // It does not matter who brings them.
             Some(Message::Transactions(_)) => true,
-            Some(Message::Ordering { height, message }) => {
+            Some(Message::Consensus { height, message }) => {
                 vote_of(&message).is_some_and(|signed| {
                     // The receiver will believe that the member which delivers it is as far.
                     height <= ledger.height().saturating_add(MAX_HEIGHTS_AHEAD)

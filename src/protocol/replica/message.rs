@@ -3,7 +3,7 @@
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
 
-use super::pool::MAX_OF_MEMBER;
+use super::mempool::MAX_OF_MEMBER;
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::crypto::PeerSignature;
@@ -18,8 +18,8 @@ pub const MAX_MESSAGE_BYTES: usize = 2 * MAX_BLOCK_BYTES;
 /// A message.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) enum Message {
-    /// A message of the ordering.
-    Ordering {
+    /// A message of the consensus engine.
+    Consensus {
         /// Height of the block that it is about.
         height: u64,
         /// The message.

@@ -1,4 +1,4 @@
-//! A node's copy of the chain: the ledger, the transactions that wait, and the ordering of blocks.
+//! A node's copy of the chain: the ledger, the transactions that wait, and the consensus engine of blocks.
 //!
 //! A [`Replica`] is a pure state machine like all of `protocol`. The node gives it messages, elapsed
 //! timers and what its trainer has done, each with the time since the node started. The replica
@@ -23,9 +23,9 @@ mod chain;
 mod challenge;
 mod duty;
 mod forwarding;
+mod mempool;
 mod message;
-mod patience;
-mod pool;
+mod round_timeout;
 mod statements;
 
 use std::sync::Arc;
@@ -37,9 +37,9 @@ use super::Ledger;
 use super::LedgerEvent;
 use super::Payload;
 use super::Transaction;
-use super::ordering;
-use super::ordering::Ordering;
-use super::ordering::OrderingError;
+use super::consensus;
+use super::consensus::Consensus;
+use super::consensus::ConsensusError;
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::crypto::SigningKey;
@@ -53,7 +53,7 @@ pub use forwarding::separated_message;
 pub use message::MAX_MESSAGE_BYTES;
 use message::Message;
 pub use message::decided_message;
-use patience::Patience;
+use round_timeout::RoundTimeout;
 use statements::Statements;
 pub use statements::TrainedUpdate;
 pub use statements::UpdateSenders;
@@ -102,8 +102,8 @@ pub enum ReplicaEffect {
     SetTimer(ReplicaTimer, Duration),
     /// Forget a timer.
     CancelTimer(ReplicaTimer),
-    /// Forget all timers of the ordering.
-    CancelOrderingTimers,
+    /// Forget all timers of the consensus engine.
+    CancelConsensusTimers,
     /// Append an entry to the log of the current height.
     AppendLog(Vec<u8>),
     /// Append a statement of this member to its file.
@@ -128,15 +128,15 @@ pub enum ReplicaEffect {
     VoteFrom(u64),
     /// A block has changed the ledger.
     Happened(LedgerEvent),
-    /// A validator has signed two contradicting votes; see [`ordering::convict`].
+    /// A validator has signed two contradicting votes; see [`consensus::convict`].
     Evidence(Vec<u8>),
 }
 
 /// A timer of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReplicaTimer {
-    /// Of the ordering.
-    Ordering(ordering::Timer),
+    /// Of the consensus engine.
+    Consensus(consensus::Timer),
     /// The next block may begin.
     NextBlock,
     /// Time to tell the others how far this replica is.
@@ -149,36 +149,36 @@ pub enum ReplicaTimer {
 pub struct Replica<O> {
     key: Arc<SigningKey>,
     pace: Pace,
-    ordering: O,
+    consensus: O,
     abstention: Abstention,
     /// Statements that wait until the member votes again.
     withheld: Vec<Transaction>,
     chain: Chain,
-    /// Whether the ordering works on the next block.
-    is_ordering: bool,
-    /// Height of the last block that the ordering has worked on.
+    /// Whether the consensus engine works on the next block.
+    is_deciding: bool,
+    /// Height of the last block that the consensus engine has worked on.
     ordered_height: u64,
     /// When the last block was decided.
     decided_at: Duration,
     /// The height at the last announcement, and how many intervals it was the same since it was sent.
     announced: Option<(u64, u32)>,
     statements: Statements,
-    patience: Patience,
+    round_timeout: RoundTimeout,
     catch_up: CatchUp,
     forwarding: Forwarding,
     challenge: Option<Hash>,
 }
 
-type Outcome = Result<Vec<ReplicaEffect>, OrderingError>;
+type Outcome = Result<Vec<ReplicaEffect>, ConsensusError>;
 
-impl<O: Ordering> Replica<O> {
+impl<O: Consensus> Replica<O> {
     /// The replica of the member with this key. `ledger` is the state after the last stored block,
     /// and `statements` are those that were appended to the member's file. `votes_from` is the last
     /// height of [`ReplicaEffect::VoteFrom`], 0 for a key that has never signed anything, and `None` if the
     /// files of the member are lost.
     pub fn new(
         key: Arc<SigningKey>,
-        ordering: O,
+        consensus: O,
         ledger: Ledger,
         statements: Vec<Transaction>,
         votes_from: Option<u64>,
@@ -186,20 +186,20 @@ impl<O: Ordering> Replica<O> {
     ) -> Self {
         Self {
             statements: Statements::new(key.clone(), ledger.rules().federation, statements),
-            patience: Patience::new(pace.first_wait),
+            round_timeout: RoundTimeout::new(pace.first_wait),
             catch_up: CatchUp::default(),
             forwarding: Forwarding::default(),
             challenge: None,
             abstention: Abstention::new(votes_from),
             withheld: Vec::new(),
             chain: Chain::new(ledger),
-            is_ordering: false,
+            is_deciding: false,
             ordered_height: 0,
             decided_at: Duration::ZERO,
             announced: None,
             key,
             pace,
-            ordering,
+            consensus,
         }
     }
 
@@ -222,7 +222,9 @@ impl<O: Ordering> Replica<O> {
     pub fn receive(&mut self, now: Duration, from: PeerId, message: &[u8]) -> Outcome {
         let Some(message) = Message::decode(message) else { return Ok(Vec::new()) };
         match message {
-            Message::Ordering { height, message } => self.receive_vote(now, from, height, &message),
+            Message::Consensus { height, message } => {
+                self.receive_vote(now, from, height, &message)
+            }
             Message::Transactions(transactions) => {
                 transactions.into_iter().for_each(|transaction| self.chain.add(transaction, now));
                 self.continue_chain(now)
@@ -253,8 +255,8 @@ impl<O: Ordering> Replica<O> {
     /// A timer has elapsed.
     pub fn timer(&mut self, now: Duration, timer: ReplicaTimer) -> Outcome {
         match timer {
-            ReplicaTimer::Ordering(timer) => {
-                let effects = self.ordering.timer(timer, &mut self.chain)?;
+            ReplicaTimer::Consensus(timer) => {
+                let effects = self.consensus.timer(timer, &mut self.chain)?;
                 self.follow(now, effects)
             }
             ReplicaTimer::NextBlock => self.continue_chain(now),
@@ -311,7 +313,7 @@ impl<O: Ordering> Replica<O> {
     /// Contradicts auditors of this member's updates that cannot have computed them.
     pub fn contest_findings(&mut self, now: Duration) -> Outcome {
         let mut contested = self.statements.contest(&self.chain.ledger);
-        contested.retain(|transaction| !self.chain.pool.contains(&transaction.id()));
+        contested.retain(|transaction| !self.chain.mempool.contains(&transaction.id()));
         self.say(now, contested)
     }
 
@@ -330,9 +332,9 @@ impl<O: Ordering> Replica<O> {
         self.chain.adopt(ledger);
         self.decided_at = now;
         self.check_current();
-        self.patience.observe(now, &self.chain.ledger, self.catch_up.is_current());
-        let mut effects = vec![ReplicaEffect::CancelOrderingTimers];
-        // At once, so that the ordering does not decide about a block that is over.
+        self.round_timeout.observe(now, &self.chain.ledger, self.catch_up.is_current());
+        let mut effects = vec![ReplicaEffect::CancelConsensusTimers];
+        // At once, so that the consensus engine does not decide about a block that is over.
         effects.extend(self.start_height(now, &[])?);
         Ok(effects)
     }
@@ -361,7 +363,7 @@ impl<O: Ordering> Replica<O> {
 
     /// Begins the next block if there is something to say, and it is time.
     fn continue_chain(&mut self, now: Duration) -> Outcome {
-        if self.is_ordering || !self.chain.wants_block() {
+        if self.is_deciding || !self.chain.wants_block() {
             return Ok(Vec::new());
         }
         let due = self.decided_at + self.pace.block_interval;
@@ -376,19 +378,19 @@ impl<O: Ordering> Replica<O> {
         if self.chain.ledger.check_version().is_err() {
             return Ok(Vec::new());
         }
-        self.is_ordering = true;
+        self.is_deciding = true;
         let ledger = &self.chain.ledger;
         let (height, validators) = (ledger.height().saturating_add(1), ledger.validators());
         self.ordered_height = height;
         let begins = self.abstention.begin(height, self.is_level(None));
-        self.ordering.set_voting(self.abstention.votes(height));
-        let effects = self.ordering.start_height(height, &validators, log, &mut self.chain)?;
+        self.consensus.set_voting(self.abstention.votes(height));
+        let effects = self.consensus.start_height(height, &validators, log, &mut self.chain)?;
         let mut all: Vec<_> = begins.map(ReplicaEffect::VoteFrom).into_iter().collect();
         all.extend(self.follow(now, effects)?);
         Ok(all)
     }
 
-    /// Takes a message of the ordering, which belongs to a block with this height.
+    /// Takes a message of the consensus engine, which belongs to a block with this height.
     fn receive_vote(
         &mut self,
         now: Duration,
@@ -396,11 +398,11 @@ impl<O: Ordering> Replica<O> {
         height: u64,
         message: &[u8],
     ) -> Outcome {
-        let effects = self.ordering.receive(from, message, &mut self.chain)?;
+        let effects = self.consensus.receive(from, message, &mut self.chain)?;
         let mut effects = self.follow(now, effects)?;
         let next = self.chain.ledger.height().saturating_add(1);
-        if height == next && !self.is_ordering && self.chain.is_validator(&from) {
-            // Others have something to say that has not arrived here. The ordering has kept the
+        if height == next && !self.is_deciding && self.chain.is_validator(&from) {
+            // Others have something to say that has not arrived here. The consensus engine has kept the
             // message.
             effects.extend(self.start_height(now, &[])?);
         } else if height > next {
@@ -409,27 +411,27 @@ impl<O: Ordering> Replica<O> {
         Ok(effects)
     }
 
-    /// Turns the effects of the ordering into those of the replica.
-    fn follow(&mut self, now: Duration, effects: Vec<ordering::Effect>) -> Outcome {
+    /// Turns the effects of the consensus engine into those of the replica.
+    fn follow(&mut self, now: Duration, effects: Vec<consensus::Effect>) -> Outcome {
         let mut all = Vec::with_capacity(effects.len());
         for effect in effects {
-            // After a decision, the ordering still helps others with that block.
+            // After a decision, the consensus engine still helps others with that block.
             let height = self.ordered_height;
-            let wrap = |message| Message::Ordering { height, message }.encode();
+            let wrap = |message| Message::Consensus { height, message }.encode();
             all.push(match effect {
-                ordering::Effect::Broadcast(message) => ReplicaEffect::Broadcast(wrap(message)),
-                ordering::Effect::Send(to, message) => ReplicaEffect::Send(to, wrap(message)),
-                ordering::Effect::SetTimer(timer, after) => {
-                    ReplicaEffect::SetTimer(ReplicaTimer::Ordering(timer), after)
+                consensus::Effect::Broadcast(message) => ReplicaEffect::Broadcast(wrap(message)),
+                consensus::Effect::Send(to, message) => ReplicaEffect::Send(to, wrap(message)),
+                consensus::Effect::SetTimer(timer, after) => {
+                    ReplicaEffect::SetTimer(ReplicaTimer::Consensus(timer), after)
                 }
-                ordering::Effect::CancelTimer(timer) => {
-                    ReplicaEffect::CancelTimer(ReplicaTimer::Ordering(timer))
+                consensus::Effect::CancelTimer(timer) => {
+                    ReplicaEffect::CancelTimer(ReplicaTimer::Consensus(timer))
                 }
-                ordering::Effect::CancelAllTimers => ReplicaEffect::CancelOrderingTimers,
-                ordering::Effect::Append(entry) => ReplicaEffect::AppendLog(entry),
-                ordering::Effect::Sync => ReplicaEffect::Sync,
-                ordering::Effect::Evidence(evidence) => ReplicaEffect::Evidence(evidence),
-                ordering::Effect::Decided { block, certificate } => {
+                consensus::Effect::CancelAllTimers => ReplicaEffect::CancelConsensusTimers,
+                consensus::Effect::Append(entry) => ReplicaEffect::AppendLog(entry),
+                consensus::Effect::Sync => ReplicaEffect::Sync,
+                consensus::Effect::Evidence(evidence) => ReplicaEffect::Evidence(evidence),
+                consensus::Effect::Decided { block, certificate } => {
                     all.extend(self.decide(now, block, certificate)?);
                     continue;
                 }
@@ -442,12 +444,12 @@ impl<O: Ordering> Replica<O> {
     fn decide(&mut self, now: Duration, block: Block, certificate: Vec<u8>) -> Outcome {
         let height = block.height;
         self.abstention.check(height, &certificate, self.id())?;
-        let refused = |_| OrderingError::DecisionRefused { height };
+        let refused = |_| ConsensusError::DecisionRefused { height };
         let events = self.chain.apply(&block).map_err(refused)?;
-        self.is_ordering = false;
+        self.is_deciding = false;
         self.decided_at = now;
         self.check_current();
-        self.patience.observe(now, &self.chain.ledger, self.catch_up.is_current());
+        self.round_timeout.observe(now, &self.chain.ledger, self.catch_up.is_current());
         let mut effects = vec![ReplicaEffect::Store { block, certificate }];
         effects.extend(events.into_iter().map(ReplicaEffect::Happened));
         effects.push(ReplicaEffect::SetTimer(ReplicaTimer::NextBlock, self.pace.block_interval));

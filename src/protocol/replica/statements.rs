@@ -8,7 +8,7 @@ use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::crypto::SigningKey;
 use crate::protocol::AuditFinding;
-use crate::protocol::AuditLots;
+use crate::protocol::AuditSampler;
 use crate::protocol::Ledger;
 use crate::protocol::Payload;
 use crate::protocol::Receipt;
@@ -50,7 +50,7 @@ pub(super) struct Statements {
     key: Arc<SigningKey>,
     federation: Hash,
     /// Which updates this member audits, and which of its receipts have a planted mistake.
-    pub lots: AuditLots,
+    pub sampler: AuditSampler,
     receipts: BTreeMap<u64, Transaction>,
     outer_states: BTreeMap<u64, Transaction>,
     /// Updates that the member has, by exchange, and those of them that it has not stated yet.
@@ -66,8 +66,9 @@ impl Statements {
     pub fn new(key: Arc<SigningKey>, federation: Hash, said: Vec<Transaction>) -> Self {
         let (receipts, outer_states) = Default::default();
         let (held, unstated) = Default::default();
-        let lots = AuditLots::new(&key, federation);
-        let mut statements = Self { key, federation, lots, receipts, outer_states, held, unstated };
+        let sampler = AuditSampler::new(&key, federation);
+        let mut statements =
+            Self { key, federation, sampler, receipts, outer_states, held, unstated };
         let own = statements.key.public_key();
         for transaction in said.into_iter().filter(|transaction| transaction.member() == own) {
             statements.remember(transaction);
@@ -94,21 +95,21 @@ impl Statements {
         if known.is_some_and(|(number, _)| number >= exchange) {
             return None;
         }
-        let plants = ledger.rules().audit_percent > 0 && self.lots.plants(exchange);
+        let forces_error = ledger.rules().audit_percent > 0 && self.sampler.forces_error(exchange);
         let receipt = Receipt {
             exchange,
             previous: self.last_receipt(known, ledger),
             update,
             steps,
             tokens,
-            loss_micronats: loss_micronats.saturating_add(u64::from(plants)),
+            loss_micronats: loss_micronats.saturating_add(u64::from(forces_error)),
             epsilon_millionths,
             requested_batches,
             largest_size,
             states,
             state,
             is_fresh,
-            audit_secret: AuditLots::commitment(&self.lots.secret(exchange)),
+            audit_secret: AuditSampler::commitment(&self.sampler.secret(exchange)),
         };
         Some(self.sign(Payload::Receipt(receipt)))
     }
@@ -121,13 +122,13 @@ impl Statements {
         for (&exchange, record) in ledger.exchanges() {
             let Some((&receipt, update)) = record.update_from(&own) else { continue };
             // Another key may have planted a mistake, before this one has replaced it.
-            let secret = self.lots.secret(exchange);
-            if update.receipt.audit_secret != AuditLots::commitment(&secret) {
+            let secret = self.sampler.secret(exchange);
+            if update.receipt.audit_secret != AuditSampler::commitment(&secret) {
                 continue;
             }
-            let (finding, wrong) = match self.lots.plants(exchange) {
-                true => (AuditFinding::Planted, AuditFinding::Equal),
-                false => (AuditFinding::Equal, AuditFinding::Planted),
+            let (finding, wrong) = match self.sampler.forces_error(exchange) {
+                true => (AuditFinding::ForcedError, AuditFinding::Equal),
+                false => (AuditFinding::Equal, AuditFinding::ForcedError),
             };
             if update.findings.values().any(|found| *found == wrong) {
                 let payload = Payload::Audited { exchange, receipt, finding, secret: None };

@@ -271,7 +271,7 @@ fn a_member_that_trains_less_than_it_says_is_excluded_and_the_others_go_on() {
     federation.check_agreement();
     // Its own node says so too, and does not come back.
     federation.wait("the liar knows", |this| {
-        status(this, 3).is_some_and(|status| status.phase == NodePhase::Excluded)
+        status(this, 3).is_some_and(|status| status.phase == NodePhase::Ejected)
     });
     federation.nodes[3] = None;
     let (dir, genesis) = (federation.dir(3), federation.genesis());

@@ -212,7 +212,7 @@ fn a_state_with_another_part_is_no_state() {
     let newer = published[1].state.iter_mut().find(is_residual).unwrap().1.clone();
     published[0].state.iter_mut().find(is_residual).unwrap().1 = newer;
     let found = audit((member, published), 2);
-    assert_eq!(found, [AuditFinding::Equal, AuditFinding::NoState, AuditFinding::Planted]);
+    assert_eq!(found, [AuditFinding::Equal, AuditFinding::NoState, AuditFinding::ForcedError]);
 }
 
 #[test]

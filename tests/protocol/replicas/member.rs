@@ -17,8 +17,8 @@ use neuroshard::protocol::Payload;
 use neuroshard::protocol::Rules;
 use neuroshard::protocol::Transaction;
 use neuroshard::protocol::UpdateBlob;
-use neuroshard::protocol::ordering::OrderingError;
-use neuroshard::protocol::ordering::Tendermint;
+use neuroshard::protocol::consensus::ConsensusError;
+use neuroshard::protocol::consensus::Tendermint;
 use neuroshard::protocol::replica::AuditDuty;
 use neuroshard::protocol::replica::Duty;
 use neuroshard::protocol::replica::Pace;
@@ -154,7 +154,7 @@ impl Member {
     fn finding(&self, duty: &AuditDuty) -> Option<AuditFinding> {
         let update = self.ledger()?.exchanges().get(&duty.exchange)?.updates.get(&duty.receipt)?;
         let is_planted = update.receipt.loss_micronats > LOSS;
-        Some(if is_planted { AuditFinding::Planted } else { AuditFinding::Equal })
+        Some(if is_planted { AuditFinding::ForcedError } else { AuditFinding::Equal })
     }
 
     /// Accepts somebody as a member.
@@ -169,7 +169,7 @@ impl Member {
 
     fn with(
         &mut self,
-        body: impl FnOnce(&mut Replica<Tendermint>) -> Result<Vec<ReplicaEffect>, OrderingError>,
+        body: impl FnOnce(&mut Replica<Tendermint>) -> Result<Vec<ReplicaEffect>, ConsensusError>,
     ) -> Vec<MemberEffect> {
         let replica = self.replica.as_mut().expect("it runs");
         let effects = body(replica).unwrap_or_else(|error| panic!("a member stopped: {error}"));
@@ -238,10 +238,10 @@ impl Machine for Member {
         for (block, _) in &self.disk.chain {
             ledger = ledger.apply(block).expect("it was decided").0;
         }
-        let ordering = Tendermint::new(self.key.clone(), self.rules.federation, self.rules.quorum);
+        let consensus = Tendermint::new(self.key.clone(), self.rules.federation, self.rules.quorum);
         let said = self.disk.statements.clone();
         let (key, votes_from) = (self.key.clone(), self.disk.votes_from);
-        let mut replica = Replica::new(key, ordering, ledger, said, votes_from, PACE);
+        let mut replica = Replica::new(key, consensus, ledger, said, votes_from, PACE);
         replica.set_challenge(Hash::digest(Domain::Scenario, &random.to_le_bytes()));
         self.replica = Some(replica);
         let log = self.disk.log.clone();
@@ -332,10 +332,11 @@ impl Machine for Member {
                 self.timers.remove(&timer);
                 vec![Request::CancelTimer(MemberTimer::Replica(timer))]
             }
-            ReplicaEffect::CancelOrderingTimers => {
-                let of_ordering = |timer: &ReplicaTimer| matches!(timer, ReplicaTimer::Ordering(_));
-                let timers: Vec<_> = self.timers.iter().copied().filter(of_ordering).collect();
-                self.timers.retain(|timer| !of_ordering(timer));
+            ReplicaEffect::CancelConsensusTimers => {
+                let of_consensus =
+                    |timer: &ReplicaTimer| matches!(timer, ReplicaTimer::Consensus(_));
+                let timers: Vec<_> = self.timers.iter().copied().filter(of_consensus).collect();
+                self.timers.retain(|timer| !of_consensus(timer));
                 timers.into_iter().map(|t| Request::CancelTimer(MemberTimer::Replica(t))).collect()
             }
             ReplicaEffect::AppendLog(entry) => {

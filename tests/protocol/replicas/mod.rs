@@ -1,4 +1,4 @@
-//! Whole members in a simulated network: ledger, ordering, statements and catching up together.
+//! Whole members in a simulated network: ledger, consensus, statements and catching up together.
 
 mod attacks;
 mod forwarding;
@@ -161,7 +161,7 @@ fn a_stranger_joins_and_earns_its_stake() {
     let ledger = network.machines[0].ledger().unwrap();
     // Twenty rounds of pay, each for an audited update.
     assert_eq!(ledger.members()[&stranger].stake, ATOMS_PER_NEURO / 50);
-    assert!(ledger.first_pending() > 22 && ledger.caught().is_empty());
+    assert!(ledger.first_pending() > 22 && ledger.convictions().is_empty());
     let next = ledger.first_open() + 3;
     assert!(run_to(&mut network, next, 60 * SECOND));
     let last = &network.machines[0].ledger().unwrap().exchanges()[&(next - 1)];

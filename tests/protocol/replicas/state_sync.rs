@@ -12,7 +12,7 @@ use neuroshard::protocol::CertifiedLedger;
 use neuroshard::protocol::CertifiedLedgerError;
 use neuroshard::protocol::Ledger;
 use neuroshard::protocol::LightProof;
-use neuroshard::protocol::ordering::Tendermint;
+use neuroshard::protocol::consensus::Tendermint;
 use neuroshard::protocol::replica::Replica;
 use neuroshard::protocol::replica::ReplicaEffect;
 use neuroshard::protocol::replica::ReplicaTimer;
@@ -107,8 +107,8 @@ fn a_reader_with_the_genesis_file_alone_believes_a_proof_that_known_members_have
 
 pub fn replica(index: u8, ledger: Ledger) -> Replica<Tendermint> {
     let key = Arc::new(SigningKey::from_secret(&[index + 1; 32]));
-    let ordering = Tendermint::new(key.clone(), FEDERATION, ledger.rules().quorum);
-    let mut replica = Replica::new(key, ordering, ledger, Vec::new(), Some(0), PACE);
+    let consensus = Tendermint::new(key.clone(), FEDERATION, ledger.rules().quorum);
+    let mut replica = Replica::new(key, consensus, ledger, Vec::new(), Some(0), PACE);
     replica.start(Duration::ZERO, &[]).unwrap();
     replica
 }

@@ -102,8 +102,10 @@ pub(super) fn figure(status: &NodeStatus) -> String {
 /// The members, and those that were excluded for an exchange from `first` on.
 fn rows(status: &NodeStatus, first: u64) -> Vec<(PeerId, &str)> {
     let members = status.members.iter().map(|member| (member.id, member.name.as_str()));
-    let gone =
-        status.caught.iter().filter(|caught| caught.offence.excludes() && caught.exchange >= first);
+    let gone = status
+        .caught
+        .iter()
+        .filter(|caught| caught.offence.is_slashable() && caught.exchange >= first);
     members.chain(gone.map(|caught| (caught.id, caught.name.as_str()))).collect()
 }
 

@@ -27,7 +27,7 @@ const MAX_JOINS: usize = 16;
 
 /// Transactions with valid signatures, by identity.
 #[derive(Default)]
-pub(super) struct Pool {
+pub(super) struct Mempool {
     waiting: BTreeMap<Hash, Waiting>,
     /// How many are from each signer: statements of members, and payments of accounts.
     statements: BTreeMap<PeerId, usize>,
@@ -42,7 +42,7 @@ struct Waiting {
     since: Duration,
 }
 
-impl Pool {
+impl Mempool {
     pub fn contains(&self, id: &Hash) -> bool {
         self.waiting.contains_key(id)
     }
@@ -132,13 +132,13 @@ mod tests {
                 Payload::Transfer { to: PeerId([2; 32]), amount: Amount(amount), height: 1 };
             sign(payload)
         };
-        let mut pool = Pool::default();
+        let mut mempool = Mempool::default();
         for amount in 0..10 {
             let payment = pay(amount);
-            assert_eq!(pool.has_room(&payment), amount < MAX_OF_ACCOUNT as u64);
-            pool.insert(payment.id(), payment, Duration::ZERO);
+            assert_eq!(mempool.has_room(&payment), amount < MAX_OF_ACCOUNT as u64);
+            mempool.insert(payment.id(), payment, Duration::ZERO);
         }
-        assert_eq!(pool.transactions().count(), MAX_OF_ACCOUNT);
-        assert!(pool.has_room(&sign(Payload::Late { exchange: 0 })));
+        assert_eq!(mempool.transactions().count(), MAX_OF_ACCOUNT);
+        assert!(mempool.has_room(&sign(Payload::Late { exchange: 0 })));
     }
 }

@@ -6,7 +6,7 @@ use crate::protocol::Ledger;
 use crate::protocol::MissingPart;
 
 /// Measures how long exchanges take. Clocks of other members do not matter.
-pub(super) struct Patience {
+pub(super) struct RoundTimeout {
     first_wait: Duration,
     /// The first open exchange, and since when it is the first.
     exchange: u64,
@@ -19,7 +19,7 @@ pub(super) struct Patience {
     is_whole: bool,
 }
 
-impl Patience {
+impl RoundTimeout {
     pub fn new(first_wait: Duration) -> Self {
         let (since, most_at, usual) = (Duration::ZERO, None, None);
         Self { first_wait, exchange: 0, since, most_at, usual, is_whole: true }
@@ -122,16 +122,17 @@ mod tests {
             economy: Economy::default(),
         });
         let seconds = Duration::from_secs;
-        let mut patience = Patience::new(seconds(60));
+        let mut round_timeout = RoundTimeout::new(seconds(60));
         // It ends after a second, though nobody was ready.
         for (exchange, limit) in [(0, 2), (1, 4), (2, 8)] {
-            (patience.exchange, patience.since, patience.is_whole) = (exchange, seconds(9), true);
-            patience.measure(seconds(10));
-            assert_eq!(patience.usual, Some(seconds(limit)));
+            (round_timeout.exchange, round_timeout.since, round_timeout.is_whole) =
+                (exchange, seconds(9), true);
+            round_timeout.measure(seconds(10));
+            assert_eq!(round_timeout.usual, Some(seconds(limit)));
         }
         // What it learns when it follows the others later is no measure.
-        (patience.exchange, patience.is_whole) = (7, false);
-        patience.observe(seconds(10), &ledger, true);
-        assert_eq!((patience.usual, patience.is_whole), (Some(seconds(8)), true));
+        (round_timeout.exchange, round_timeout.is_whole) = (7, false);
+        round_timeout.observe(seconds(10), &ledger, true);
+        assert_eq!((round_timeout.usual, round_timeout.is_whole), (Some(seconds(8)), true));
     }
 }

@@ -1,8 +1,9 @@
 //! Validators agree on blocks, whatever happens to them.
 
 mod attacks;
+mod fault_injection;
 mod simulation;
-mod storms;
+mod solo;
 mod validator;
 
 use std::time::Duration;
@@ -10,15 +11,14 @@ use std::time::Duration;
 use neuroshard::crypto::Hash;
 use neuroshard::protocol::Block;
 use neuroshard::protocol::Quorum;
-use neuroshard::protocol::ordering::Application;
-use neuroshard::protocol::ordering::Effect;
-use neuroshard::protocol::ordering::Ordering;
-use neuroshard::protocol::ordering::OrderingError;
-use neuroshard::protocol::ordering::Solo;
-use neuroshard::protocol::ordering::Tendermint;
-use neuroshard::protocol::ordering::VoteStep;
-use neuroshard::protocol::ordering::verify_certificate;
-use neuroshard::protocol::ordering::vote_of;
+use neuroshard::protocol::consensus::Application;
+use neuroshard::protocol::consensus::Consensus;
+use neuroshard::protocol::consensus::ConsensusError;
+use neuroshard::protocol::consensus::Effect;
+use neuroshard::protocol::consensus::Tendermint;
+use neuroshard::protocol::consensus::VoteStep;
+use neuroshard::protocol::consensus::verify_certificate;
+use neuroshard::protocol::consensus::vote_of;
 use simulation::check;
 use simulation::equal_stake;
 use simulation::federation;
@@ -27,6 +27,7 @@ use simulation::key;
 use simulation::lengths;
 use simulation::members;
 use simulation::run_to;
+use solo::Solo;
 use validator::Behaviour;
 use validator::FEDERATION;
 use validator::Schedule;
@@ -125,11 +126,11 @@ impl Application for AnyBlock {
 #[test]
 fn one_validator_decides_at_once() {
     let alone = members(&[5]);
-    let solo: Box<dyn Ordering> = Box::new(Solo::new(key(0), FEDERATION));
+    let solo: Box<dyn Consensus> = Box::new(Solo::new(key(0), FEDERATION));
     let tendermint = Box::new(Tendermint::new(key(0), FEDERATION, Quorum::TwoThirds));
-    for mut ordering in [solo, tendermint] {
+    for mut consensus in [solo, tendermint] {
         for height in 1..4 {
-            let effects = ordering.start_height(height, &alone, &[], &mut AnyBlock(height));
+            let effects = consensus.start_height(height, &alone, &[], &mut AnyBlock(height));
             let effects = effects.unwrap();
             let Some(Effect::Decided { block, certificate }) = effects.last() else {
                 panic!("{effects:?}")
@@ -137,10 +138,10 @@ fn one_validator_decides_at_once() {
             assert_eq!(block.height, height);
             verify_certificate(FEDERATION, Quorum::TwoThirds, block, certificate, &alone).unwrap();
         }
-        let again = ordering.start_height(3, &alone, &[], &mut AnyBlock(3));
-        assert_eq!(again, Err(OrderingError::Height { height: 3, last: 3 }));
-        let nobody = ordering.start_height(4, &[], &[], &mut AnyBlock(4));
-        assert_eq!(nobody, Err(OrderingError::Validators { height: 4 }));
+        let again = consensus.start_height(3, &alone, &[], &mut AnyBlock(3));
+        assert_eq!(again, Err(ConsensusError::Height { height: 3, last: 3 }));
+        let nobody = consensus.start_height(4, &[], &[], &mut AnyBlock(4));
+        assert_eq!(nobody, Err(ConsensusError::Validators { height: 4 }));
     }
 }
 
@@ -188,11 +189,11 @@ fn validator_sets_and_logs_are_checked() {
             &mut AnyBlock(1),
         )
     };
-    let refused = Err(OrderingError::Validators { height: 1 });
+    let refused = Err(ConsensusError::Validators { height: 1 });
     assert_eq!(start(&members(&[0, 0]), &[]), refused);
     assert_eq!(start(&members(&[1 << 61, 1 << 61]), &[]), refused);
     assert_eq!(start(&members(&[u64::MAX, 2]), &[]), refused);
     assert_eq!(start(&[members(&[1]), members(&[1])].concat(), &[]), refused);
     let damaged = start(&members(&[1, 1]), &[vec![9, 9]]);
-    assert_eq!(damaged, Err(OrderingError::Log { height: 1, index: 0 }));
+    assert_eq!(damaged, Err(ConsensusError::Log { height: 1, index: 0 }));
 }

@@ -9,8 +9,8 @@ use neuroshard::crypto::Hash;
 use neuroshard::crypto::PeerId;
 use neuroshard::crypto::SigningKey;
 use neuroshard::protocol::Member;
-use neuroshard::protocol::ordering::convict;
-use neuroshard::protocol::ordering::verify_certificate;
+use neuroshard::protocol::consensus::convict;
+use neuroshard::protocol::consensus::verify_certificate;
 
 use super::validator::Behaviour;
 use super::validator::FEDERATION;

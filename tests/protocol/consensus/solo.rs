@@ -1,22 +1,20 @@
-//! Agreement of a single validator with itself.
+//! The simplest consensus engine, for one validator: a reference for `Tendermint`.
 
 use std::sync::Arc;
 
-use super::Application;
-use super::Effect;
-use super::Ordering;
-use super::OrderingError;
-use super::SignedVote;
-use super::Timer;
-use super::Vote;
-use super::VoteStep;
-use super::certificate::BlockCertificate;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::SigningKey;
-use crate::protocol::Block;
-use crate::protocol::Member;
-use crate::protocol::transaction::encode;
+use neuroshard::crypto::Hash;
+use neuroshard::crypto::PeerId;
+use neuroshard::crypto::SigningKey;
+use neuroshard::protocol::Block;
+use neuroshard::protocol::Member;
+use neuroshard::protocol::consensus::Application;
+use neuroshard::protocol::consensus::Consensus;
+use neuroshard::protocol::consensus::ConsensusError;
+use neuroshard::protocol::consensus::Effect;
+use neuroshard::protocol::consensus::SignedVote;
+use neuroshard::protocol::consensus::Timer;
+use neuroshard::protocol::consensus::Vote;
+use neuroshard::protocol::consensus::VoteStep;
 
 /// The only validator of a federation. Every block is decided when its height begins.
 pub struct Solo {
@@ -32,22 +30,22 @@ impl Solo {
     }
 }
 
-impl Ordering for Solo {
+impl Consensus for Solo {
     fn start_height(
         &mut self,
         height: u64,
         validators: &[Member],
         _log: &[Vec<u8>],
         application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError> {
+    ) -> Result<Vec<Effect>, ConsensusError> {
         if height <= self.height {
-            return Err(OrderingError::Height { height, last: self.height });
+            return Err(ConsensusError::Height { height, last: self.height });
         }
         let mut voters = validators.iter().filter(|validator| validator.stake > 0);
         if voters.next().map(|validator| validator.id) != Some(self.key.public_key())
             || voters.next().is_some()
         {
-            return Err(OrderingError::Validators { height });
+            return Err(ConsensusError::Validators { height });
         }
         self.height = height;
         let block = application.build();
@@ -55,8 +53,8 @@ impl Ordering for Solo {
         // another block in its place.
         let vote = Vote { height, round: 0, step: VoteStep::Precommit, block: Some(block.id()) };
         let signed = SignedVote::new(&self.key, self.federation, vote);
-        let certificate =
-            encode(&BlockCertificate { round: 0, signatures: vec![signed.signature] });
+        // The stored format of a certificate: the consensus round, and the signatures.
+        let certificate = borsh::to_vec(&(0u32, vec![signed.signature])).unwrap();
         Ok(vec![Effect::Decided { block, certificate }])
     }
 
@@ -68,7 +66,7 @@ impl Ordering for Solo {
         _from: PeerId,
         _message: &[u8],
         _application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError> {
+    ) -> Result<Vec<Effect>, ConsensusError> {
         Ok(Vec::new())
     }
 
@@ -76,7 +74,7 @@ impl Ordering for Solo {
         &mut self,
         _timer: Timer,
         _application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError> {
+    ) -> Result<Vec<Effect>, ConsensusError> {
         Ok(Vec::new())
     }
 
@@ -85,7 +83,7 @@ impl Ordering for Solo {
         _block: Block,
         _certificate: &[u8],
         _application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError> {
+    ) -> Result<Vec<Effect>, ConsensusError> {
         Ok(Vec::new())
     }
 }

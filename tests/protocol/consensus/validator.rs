@@ -1,4 +1,4 @@
-//! A validator as the network drives it: an `Ordering`, a disk, and the exchange of decided blocks.
+//! A validator as the network drives it: a `Consensus`, a disk, and the exchange of decided blocks.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -13,14 +13,14 @@ use neuroshard::crypto::SigningKey;
 use neuroshard::protocol::Block;
 use neuroshard::protocol::Member;
 use neuroshard::protocol::Quorum;
-use neuroshard::protocol::ordering::Application;
-use neuroshard::protocol::ordering::Effect;
-use neuroshard::protocol::ordering::Ordering;
-use neuroshard::protocol::ordering::OrderingError;
-use neuroshard::protocol::ordering::Tendermint;
-use neuroshard::protocol::ordering::Timer;
-use neuroshard::protocol::ordering::VoteStep;
-use neuroshard::protocol::ordering::vote_of;
+use neuroshard::protocol::consensus::Application;
+use neuroshard::protocol::consensus::Consensus;
+use neuroshard::protocol::consensus::ConsensusError;
+use neuroshard::protocol::consensus::Effect;
+use neuroshard::protocol::consensus::Tendermint;
+use neuroshard::protocol::consensus::Timer;
+use neuroshard::protocol::consensus::VoteStep;
+use neuroshard::protocol::consensus::vote_of;
 
 use crate::network::Machine;
 use crate::network::Random;
@@ -51,7 +51,7 @@ pub struct Validator {
     behaviour: Behaviour,
     schedule: Arc<Schedule>,
     pub disk: Disk,
-    ordering: Tendermint,
+    consensus: Tendermint,
     application: Blocks,
     timers: BTreeSet<Timer>,
     /// The current height was decided without this validator: there may be more blocks.
@@ -106,7 +106,7 @@ impl Application for Blocks {
 /// What validators send to each other.
 #[derive(BorshSerialize, BorshDeserialize)]
 enum Packet {
-    Ordering(Vec<u8>),
+    Consensus(Vec<u8>),
     /// "I have so many blocks."
     Length(u64),
     /// "Give me the block of this height."
@@ -116,20 +116,20 @@ enum Packet {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ValidatorTimer {
-    Ordering(Timer),
+    Consensus(Timer),
     NextHeight,
     Announce,
 }
 
 pub enum ValidatorEffect {
-    Ordering(Effect),
+    Consensus(Effect),
     Network(Request<ValidatorTimer>),
 }
 
 impl Validator {
     pub fn new(key: Arc<SigningKey>, behaviour: Behaviour, schedule: Arc<Schedule>) -> Self {
         Self {
-            ordering: Tendermint::new(key.clone(), FEDERATION, Quorum::TwoThirds),
+            consensus: Tendermint::new(key.clone(), FEDERATION, Quorum::TwoThirds),
             quorum: Quorum::TwoThirds,
             key,
             behaviour,
@@ -158,19 +158,19 @@ impl Validator {
         self.application.builds_invalid = self.behaviour == Behaviour::InvalidBlocks;
         let members = self.members(height).to_vec();
         let log = &self.disk.log;
-        let effects = self.ordering.start_height(height, &members, log, &mut self.application);
+        let effects = self.consensus.start_height(height, &members, log, &mut self.application);
         self.effects(effects)
     }
 
-    fn effects(&mut self, effects: Result<Vec<Effect>, OrderingError>) -> Vec<ValidatorEffect> {
+    fn effects(&mut self, effects: Result<Vec<Effect>, ConsensusError>) -> Vec<ValidatorEffect> {
         match effects {
-            Ok(effects) => effects.into_iter().map(ValidatorEffect::Ordering).collect(),
+            Ok(effects) => effects.into_iter().map(ValidatorEffect::Consensus).collect(),
             // The log of a twin contradicts itself if it has seen votes of the other. A liar does
             // not care.
             Err(_) if !self.is_honest() => {
                 self.disk.log.clear();
                 self.disk.synced = 0;
-                self.ordering = Tendermint::new(self.key.clone(), FEDERATION, self.quorum);
+                self.consensus = Tendermint::new(self.key.clone(), FEDERATION, self.quorum);
                 self.start_height()
             }
             Err(error) => panic!("an honest validator stopped: {error}"),
@@ -204,7 +204,7 @@ impl Machine for Validator {
     type Effect = ValidatorEffect;
 
     fn start(&mut self, _: Duration, random: u64) -> Vec<ValidatorEffect> {
-        self.ordering = Tendermint::new(self.key.clone(), FEDERATION, self.quorum);
+        self.consensus = Tendermint::new(self.key.clone(), FEDERATION, self.quorum);
         self.application = Blocks { random: Some(Random::new(random)), ..Blocks::default() };
         let mut effects = self.start_height();
         let announce = Request::SetTimer(ValidatorTimer::Announce, BLOCK_PACE);
@@ -217,9 +217,9 @@ impl Machine for Validator {
         let height = self.disk.chain.len() as u64 + 1;
         let application = &mut self.application;
         let effects = match Packet::try_from_slice(message) {
-            Ok(Packet::Ordering(message)) => self.ordering.receive(from, &message, application),
+            Ok(Packet::Consensus(message)) => self.consensus.receive(from, &message, application),
             Ok(Packet::Decided(block, certificate)) => {
-                let effects = self.ordering.receive_decided(block, &certificate, application);
+                let effects = self.consensus.receive_decided(block, &certificate, application);
                 let mut effects = self.effects(effects);
                 if !effects.is_empty() {
                     self.is_behind = true;
@@ -239,9 +239,9 @@ impl Machine for Validator {
 
     fn timer(&mut self, _: Duration, timer: ValidatorTimer) -> Vec<ValidatorEffect> {
         match timer {
-            ValidatorTimer::Ordering(timer) => {
+            ValidatorTimer::Consensus(timer) => {
                 self.timers.remove(&timer);
-                let effects = self.ordering.timer(timer, &mut self.application);
+                let effects = self.consensus.timer(timer, &mut self.application);
                 self.effects(effects)
             }
             ValidatorTimer::NextHeight => self.start_height(),
@@ -256,27 +256,27 @@ impl Machine for Validator {
     fn perform(&mut self, effect: ValidatorEffect) -> Vec<Request<ValidatorTimer>> {
         let effect = match effect {
             ValidatorEffect::Network(request) => return vec![request],
-            ValidatorEffect::Ordering(effect) => effect,
+            ValidatorEffect::Consensus(effect) => effect,
         };
         match effect {
             Effect::Broadcast(message) => {
                 self.note(&message);
-                vec![Request::Broadcast(packet(&Packet::Ordering(message)))]
+                vec![Request::Broadcast(packet(&Packet::Consensus(message)))]
             }
             Effect::Send(peer, message) => {
-                vec![Request::Send(peer, packet(&Packet::Ordering(message)))]
+                vec![Request::Send(peer, packet(&Packet::Consensus(message)))]
             }
             Effect::SetTimer(timer, after) => {
                 self.timers.insert(timer);
-                vec![Request::SetTimer(ValidatorTimer::Ordering(timer), after)]
+                vec![Request::SetTimer(ValidatorTimer::Consensus(timer), after)]
             }
             Effect::CancelTimer(timer) => {
                 self.timers.remove(&timer);
-                vec![Request::CancelTimer(ValidatorTimer::Ordering(timer))]
+                vec![Request::CancelTimer(ValidatorTimer::Consensus(timer))]
             }
             Effect::CancelAllTimers => {
                 let timers = std::mem::take(&mut self.timers).into_iter();
-                timers.map(|t| Request::CancelTimer(ValidatorTimer::Ordering(t))).collect()
+                timers.map(|t| Request::CancelTimer(ValidatorTimer::Consensus(t))).collect()
             }
             Effect::Append(entry) => {
                 self.disk.log.push(entry);

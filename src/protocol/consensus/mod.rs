@@ -1,8 +1,8 @@
 //! How the validators agree on the next block, also while up to a third of the stake lies or is away.
 //!
-//! An [`Ordering`] is a pure state machine: no clock, no socket, no file. The node gives it messages
+//! A [`Consensus`] is a pure state machine: no clock, no socket, no file. The node gives it messages
 //! and elapsed timers, and carries out the [`Effect`]s that it returns. [`Tendermint`] drives an
-//! existing consensus engine; [`Solo`] is for a single validator. `docs/protocol/ORDERING.md` has
+//! existing consensus engine. `docs/protocol/ORDERING.md` has
 //! the rules that a node must keep.
 
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::unreachable)]
@@ -15,7 +15,6 @@ mod host;
 mod log;
 mod message;
 mod proposal;
-mod solo;
 mod tendermint;
 mod vote;
 
@@ -35,7 +34,6 @@ pub use certificate::verify_certificate;
 pub use evidence::convict;
 pub use message::MAX_MESSAGE_BYTES;
 pub use message::vote_of;
-pub use solo::Solo;
 pub use tendermint::Tendermint;
 pub use vote::SignedVote;
 pub use vote::Vote;
@@ -46,7 +44,7 @@ pub use vote::VoteStep;
 /// Every call returns what the node must do, in this order. After an error the node must stop, and
 /// must carry out nothing of that call. It must keep the log: without it, the node could sign a
 /// second vote where it has already signed one, and lose its stake.
-pub trait Ordering {
+pub trait Consensus {
     /// Begins a height, which must be above the last one. `validators` are those of this height.
     /// After a crash, `log` is what was appended for this height and has survived.
     fn start_height(
@@ -55,7 +53,7 @@ pub trait Ordering {
         validators: &[Member],
         log: &[Vec<u8>],
         application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError>;
+    ) -> Result<Vec<Effect>, ConsensusError>;
 
     /// Whether this validator votes from now on. Without its log it must not at first, because it does not
     /// know what it has signed.
@@ -68,14 +66,14 @@ pub trait Ordering {
         from: PeerId,
         message: &[u8],
         application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError>;
+    ) -> Result<Vec<Effect>, ConsensusError>;
 
     /// A timer has elapsed.
     fn timer(
         &mut self,
         timer: Timer,
         application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError>;
+    ) -> Result<Vec<Effect>, ConsensusError>;
 
     /// Takes a decided block of the current height that another node has sent, and its certificate.
     /// If they are not valid, nothing happens.
@@ -84,7 +82,7 @@ pub trait Ordering {
         block: Block,
         certificate: &[u8],
         application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError>;
+    ) -> Result<Vec<Effect>, ConsensusError>;
 }
 
 /// The content of the blocks.
@@ -104,7 +102,7 @@ pub enum Effect {
     Broadcast(Vec<u8>),
     /// Send a message to one validator.
     Send(PeerId, Vec<u8>),
-    /// Call [`Ordering::timer`] after this time. A timer that is set again starts again.
+    /// Call [`Consensus::timer`] after this time. A timer that is set again starts again.
     SetTimer(Timer, Duration),
     /// Forget a timer.
     CancelTimer(Timer),
@@ -150,7 +148,7 @@ enum TimerKind {
 
 /// Why a node must stop. Its log must be kept.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum OrderingError {
+pub enum ConsensusError {
     /// The node started a height a second time, or went back.
     #[error("height {height} cannot start after height {last}")]
     Height {

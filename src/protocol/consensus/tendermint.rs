@@ -20,9 +20,9 @@ use core_types::ValueOrigin;
 use core_types::VoteExtensionPolicy;
 
 use super::Application;
+use super::Consensus;
+use super::ConsensusError;
 use super::Effect;
-use super::Ordering;
-use super::OrderingError;
 use super::Timer;
 use super::certificate::encode_certificate;
 use super::context::Context;
@@ -46,7 +46,7 @@ use crate::protocol::Quorum;
 pub struct Tendermint {
     /// `None` before the first height.
     engine: Option<State<Context>>,
-    /// See [`Ordering::set_voting`].
+    /// See [`Consensus::set_voting`].
     votes: bool,
     host: Host,
     early: EarlyMessages,
@@ -73,7 +73,7 @@ impl Tendermint {
     }
 
     /// Feeds the log of a height to the engine.
-    fn replay(&mut self, entries: Vec<LogEntry>) -> Result<(), OrderingError> {
+    fn replay(&mut self, entries: Vec<LogEntry>) -> Result<(), ConsensusError> {
         let inputs: Vec<_> = entries.into_iter().map(LogEntry::into_input).collect();
         if let Some(engine) = &mut self.engine {
             engine.index_wal_entries(inputs.iter());
@@ -96,7 +96,7 @@ impl Tendermint {
         from: PeerId,
         message: Message,
         application: &mut dyn Application,
-    ) -> Result<(), OrderingError> {
+    ) -> Result<(), ConsensusError> {
         // A certificate with more signatures than validators only costs time.
         let validators = self.host.validators.as_ref().map_or(0, |v| v.members().len());
         if self.progress == Progress::Fetched || message.signature_count() > validators {
@@ -128,7 +128,7 @@ impl Tendermint {
     }
 
     /// Gives the engine one input.
-    fn step(&mut self, input: Input<Context>) -> Result<(), OrderingError> {
+    fn step(&mut self, input: Input<Context>) -> Result<(), ConsensusError> {
         let Self { engine: Some(engine), host, .. } = self else { return Ok(()) };
         // The engine would only log an error of the host and go on. So the host returns none.
         let result: Result<(), core_consensus::Error<Context>> = process!(
@@ -142,11 +142,11 @@ impl Tendermint {
             Ok(()) => "it asked for something that this program does not know".into(),
             Err(error) => error.to_string(),
         };
-        Err(OrderingError::Engine { height: host.height, reason })
+        Err(ConsensusError::Engine { height: host.height, reason })
     }
 
     /// Does what the engine asked the application for, until it asks for nothing more.
-    fn finish(&mut self, application: &mut dyn Application) -> Result<(), OrderingError> {
+    fn finish(&mut self, application: &mut dyn Application) -> Result<(), ConsensusError> {
         while self.host.decided.is_none() {
             if let Some(proposal) = self.host.unchecked.pop_front() {
                 self.check(proposal, application)?;
@@ -160,7 +160,7 @@ impl Tendermint {
         let decision = self.engine.as_ref().and_then(State::decided_value);
         let (Some((_, value)), Some(certificate)) = (decision, &self.host.decided) else {
             let reason = "it decided without a block".into();
-            return Err(OrderingError::Engine { height: self.host.height, reason });
+            return Err(ConsensusError::Engine { height: self.host.height, reason });
         };
         let certificate = encode_certificate(certificate);
         let block = value.block().clone();
@@ -173,7 +173,7 @@ impl Tendermint {
         &mut self,
         proposal: SignedEngineProposal,
         application: &dyn Application,
-    ) -> Result<(), OrderingError> {
+    ) -> Result<(), ConsensusError> {
         let proposal = proposal.message;
         let id = core_types::Value::id(&proposal.value);
         let known = |engine: &State<Context>| {
@@ -200,7 +200,7 @@ impl Tendermint {
         &mut self,
         round: core_types::Round,
         application: &mut dyn Application,
-    ) -> Result<(), OrderingError> {
+    ) -> Result<(), ConsensusError> {
         let height = Height(self.host.height);
         let id = self.host.id;
         // After a crash, the proposal may already be in the log.
@@ -220,24 +220,24 @@ impl Tendermint {
     }
 }
 
-impl Ordering for Tendermint {
+impl Consensus for Tendermint {
     fn start_height(
         &mut self,
         height: u64,
         validators: &[Member],
         log: &[Vec<u8>],
         application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError> {
+    ) -> Result<Vec<Effect>, ConsensusError> {
         let last = self.host.height;
         if height <= last {
-            return Err(OrderingError::Height { height, last });
+            return Err(ConsensusError::Height { height, last });
         }
         let validators =
-            ValidatorSet::new(validators).ok_or(OrderingError::Validators { height })?;
+            ValidatorSet::new(validators).ok_or(ConsensusError::Validators { height })?;
         let mut entries = Vec::with_capacity(log.len());
         let mut signed = BTreeSet::new();
         for (index, bytes) in log.iter().enumerate() {
-            let entry = LogEntry::decode(bytes).ok_or(OrderingError::Log { height, index })?;
+            let entry = LogEntry::decode(bytes).ok_or(ConsensusError::Log { height, index })?;
             if entry.height() == height {
                 if entry.is_signed_by(self.host.id) {
                     signed.insert(bytes.clone());
@@ -281,7 +281,7 @@ impl Ordering for Tendermint {
         from: PeerId,
         message: &[u8],
         application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError> {
+    ) -> Result<Vec<Effect>, ConsensusError> {
         let Some(decoded) = Message::decode(message) else { return Ok(Vec::new()) };
         // This validator knows its own votes. A second one with its signature, for example from
         // another node with the same key, would make the log contradict itself.
@@ -302,7 +302,7 @@ impl Ordering for Tendermint {
         &mut self,
         timer: Timer,
         application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError> {
+    ) -> Result<Vec<Effect>, ConsensusError> {
         if timer.height == self.host.height && self.progress == Progress::Deciding {
             self.step(Input::TimeoutElapsed(timer.timeout()))?;
             self.finish(application)?;
@@ -315,7 +315,7 @@ impl Ordering for Tendermint {
         block: Block,
         certificate: &[u8],
         application: &mut dyn Application,
-    ) -> Result<Vec<Effect>, OrderingError> {
+    ) -> Result<Vec<Effect>, ConsensusError> {
         let height = self.host.height;
         let Some(validators) = &self.host.validators else { return Ok(Vec::new()) };
         if self.progress != Progress::Deciding || block.height != height {
@@ -327,7 +327,7 @@ impl Ordering for Tendermint {
             return Ok(Vec::new());
         }
         if !application.check(&block) {
-            return Err(OrderingError::DecisionRefused { height });
+            return Err(ConsensusError::DecisionRefused { height });
         }
         self.progress = Progress::Fetched;
         let certificate = certificate.to_vec();
