@@ -54,4 +54,6 @@ pub mod simulate;
 
 pub mod config;
 
+pub mod job;
+
 pub mod cli;

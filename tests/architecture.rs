@@ -25,11 +25,12 @@ const LAYERS: &[&[&str]] = &[
     &["genesis", "launch", "p2p", "report", "spool", "watch"],
     &["member", "node", "serve", "simulate"],
     &["config"],
+    &["job"],
     &["cli"],
 ];
 
 /// Modules that few may import, and who.
-const ONLY_FROM: &[(&str, &[&str])] = &[("backend", &["collective", "cli"])];
+const ONLY_FROM: &[(&str, &[&str])] = &[("backend", &["collective", "job", "cli"])];
 
 /// Modules that import little, and what.
 const ONLY_IMPORTS: &[(&str, &[&str])] = &[("protocol", &["crypto", "rng"]), ("ops", &["tensor"])];

@@ -9,11 +9,9 @@ use serde_json::json;
 
 use super::output::Stdout;
 use super::progress::SlowNotice;
-use super::ranks::Rank;
 use super::receipt::{before, file_of};
 use super::replayed_run::{ReplayJob, open_job, read_run, replay_config};
 use super::trace::{Trace, print_difference};
-use super::train::{START_TIMEOUT, place_layers};
 use super::{CommandStatus, Failure, device, ranks};
 use crate::audit;
 use crate::audit::Evidence;
@@ -24,10 +22,10 @@ use crate::audit::SegmentAudit;
 use crate::audit::TraceHead;
 use crate::audit::TraceReader;
 use crate::backend;
-use crate::collective;
 use crate::config::RunConfig;
 use crate::crypto::Hash;
 use crate::data::Batch;
+use crate::job::{Rank, place_layers};
 use crate::metrics::RunFolder;
 use crate::ops::Kernels;
 use crate::train;
@@ -95,10 +93,9 @@ struct Choice {
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     // Ranks meet in a folder that all see. The audited one may belong to somebody else.
-    let options = collective::StartOptions { run_dir: PathBuf::from("."), timeout: START_TIMEOUT };
     // All ranks must choose the same segment. Those of this process do by this number.
     let random = RandomState::new().hash_one(std::process::id());
-    ranks::run(args.ranks, &options, out, |rank, out| {
+    ranks::run(args.ranks, ".".as_ref(), out, |rank, out| {
         let mut random = random.to_le_bytes();
         rank.world.broadcast(0, &mut random).map_err(train::Error::from)?;
         audit(args, rank, u64::from_le_bytes(random), out)
@@ -112,11 +109,11 @@ fn audit(
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let (receipts, choice, config) = ranks::agree(rank, open(args, random))?;
-    let (device, _) = ranks::bind(rank, &config)?;
+    let device = rank.open_device(&config)?;
     let ReplayJob { kernels, dataset, plan } =
-        ranks::agree(rank, open_job(&config, &device, &receipts))?;
-    let (mesh, _) = ranks::connect_mesh(rank, &plan.parallel, kernels.as_ref())?;
-    let placement = ranks::agree(rank, place_layers(&plan, &mesh, kernels.as_ref()))?;
+        ranks::agree(rank, open_job(&config, device.kernels.clone(), &receipts))?;
+    let mesh = rank.connect_mesh(&plan, &device)?.mesh;
+    let placement = rank.agree(place_layers(&plan, &mesh, kernels.as_ref()))?;
     let (layers, loader) = (placement.stages[mesh.stage()].clone(), plan.loader(dataset)?);
     if !args.json {
         print_choice(args, &receipts, &choice, kernels.as_ref(), out)?;

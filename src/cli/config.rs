@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
-use super::arithmetic::warn_of_amx;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::config;
 use crate::config::RunConfig;
+use crate::job::warn_of_amx;
 
 /// What to print about configurations.
 #[derive(Debug, Subcommand)]

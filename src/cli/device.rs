@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::Failure;
 use crate::backend;
+use crate::job;
 use crate::ops::Kernels;
 
 /// The device flags of commands without a run file.
@@ -30,12 +31,9 @@ impl DeviceArgs {
     }
 }
 
-/// Opens the device that `config` names. Hashing uses the same number of threads.
+/// Opens the device that `config` names.
 pub fn open(config: &backend::Config) -> Result<Arc<dyn Kernels>, Failure> {
-    let kernels = backend::select(config)?;
-    // A second call in one process fails, which is no problem: tests do this.
-    let _ = rayon::ThreadPoolBuilder::new().num_threads(config.threads).build_global();
-    Ok(kernels)
+    Ok(job::open_device(config)?)
 }
 
 /// The peak memory of this process. `None` if the system does not report it.

@@ -11,11 +11,8 @@ use super::federated_jobs::FederatedJobs;
 use super::lie::Lie;
 use super::node::{KEY_FILE, genesis_of, has_genesis};
 use super::output::{Stdout, print_to_stderr};
-use super::ranks::Rank;
-use super::train::{
-    Args, START_TIMEOUT, check_same_job, deadline, memory_of_ranks, place_in_memory,
-};
-use super::{CommandStatus, Failure, device, error_text, ranks, summary};
+use super::train::Args;
+use super::{CommandStatus, Failure, error_text, ranks, summary};
 use crate::aggregate::Aggregator;
 use crate::codec::Codec;
 use crate::collective;
@@ -28,6 +25,7 @@ use crate::diloco::Resume;
 use crate::diloco::StepAssignment;
 use crate::genesis::Genesis;
 use crate::genesis::UpdateFormat;
+use crate::job::{Rank, deadline, memory_of_ranks, place_in_memory};
 use crate::member::CopyingExchange;
 use crate::member::MemberEnding;
 use crate::member::MemberTraining;
@@ -84,8 +82,7 @@ pub fn run(
     wait_for_first_start(dir, stop, out)?;
     // Also a rank with an error must meet the others.
     let member = Member::open(dir, args).map_err(|error| error_text(error.as_ref()));
-    let options = collective::StartOptions { run_dir: dir.join(STATE), timeout: START_TIMEOUT };
-    ranks::run(args.ranks, &options, out, |rank, out| {
+    ranks::run(args.ranks, &dir.join(STATE), out, |rank, out| {
         let world = rank.world.as_ref();
         if !stop.reasons().gather(world)?.is_empty() {
             // The node may never have started, and then there is nothing to read.
@@ -169,8 +166,8 @@ impl Member<'_> {
         out: &mut Stdout,
     ) -> Result<CommandStatus, Failure> {
         let Self { genesis, config, .. } = self;
-        let (device, place) = ranks::bind(rank, config)?;
-        let kernels = ranks::agree(rank, device::open(&device))?;
+        let device = rank.open_device(config)?;
+        let kernels = device.kernels.clone();
         let written =
             if rank.is_rank_zero() { spool.write_trainer_folder(&config.run.dir) } else { Ok(()) };
         ranks::agree(rank, written.map_err(Failure::from))?;
@@ -187,16 +184,13 @@ impl Member<'_> {
             }
             let job = jobs.own();
             ranks::agree(rank, jobs.check_device(kernels.as_ref()))?;
-            ranks::agree(rank, check_same_job(rank, config, &job.dataset, job.plan()))?;
+            rank.check_same_job(config, &job.dataset, job.plan())?;
             let mesh = match &connected {
                 Some(mesh) => Mesh::clone(mesh),
                 None => {
-                    let parallel = &job.plan().parallel;
-                    let (mesh, link) = ranks::connect_mesh(rank, parallel, kernels.as_ref())?;
-                    summary::print_ranks(rank, &mesh, &place, out)?;
-                    if let Some(words) = link {
-                        out.line(format_args!("gradients {words}"))?;
-                    }
+                    let ranks = rank.connect_mesh(job.plan(), &device)?;
+                    summary::print_ranks(&ranks, out)?;
+                    let mesh = ranks.mesh;
                     connected = Some(mesh.clone());
                     mesh
                 }

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::train::check_vocab;
 use super::{Failure, device};
 use crate::backend;
 use crate::config::RunConfig;
@@ -11,6 +10,7 @@ use crate::data::Dataset;
 use crate::data::Loader;
 use crate::data::Manifest;
 use crate::genesis::Genesis;
+use crate::job::check_vocab;
 use crate::parallel::Mesh;
 use crate::train;
 use crate::train::Plan;

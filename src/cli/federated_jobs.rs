@@ -5,8 +5,6 @@ use std::path::Path;
 use std::path::PathBuf;
 
 use super::federated_job::FederatedJob;
-use super::ranks::Rank;
-use super::train::place_in_memory;
 use super::{Failure, ranks};
 use crate::config::RunConfig;
 use crate::crypto::PeerId;
@@ -14,6 +12,7 @@ use crate::diloco::Resume;
 use crate::files;
 use crate::genesis::Genesis;
 use crate::genesis::GenesisMember;
+use crate::job::{Rank, place_in_memory};
 use crate::member::BegunRounds;
 use crate::member::MemberJob;
 use crate::member::MemberJobs;
@@ -152,7 +151,8 @@ impl FederatedJobs {
             let mut resumes = Vec::new();
             for plan in &job.plans {
                 let placement = place_in_memory(plan, memory.to_vec());
-                let placement = placement.map_err(|error| explain_growth(job, &error).into());
+                let placement =
+                    placement.map_err(|error| explain_growth(job, &error.into()).into());
                 let placement = ranks::agree(rank, placement)?;
                 let layers = placement.stages[resume.mesh.stage()].clone();
                 resumes.push(Resume { plan, layers, ..resume.clone() });

@@ -9,13 +9,14 @@ use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::start::{Start, StartArgs, free_name, newest_checkpoint};
-use super::train::{attachments, check_vocab};
 use super::{CommandStatus, Failure};
 use crate::checkpoint;
 use crate::checkpoint::SavedCheckpoint;
 use crate::config::RunConfig;
 use crate::data::Dataset;
 use crate::export;
+use crate::job::plan_for;
+use crate::job::{attachments, check_vocab};
 use crate::metrics::RunFolder;
 use crate::model::Dims;
 use crate::parallel::RankMemory;
@@ -23,7 +24,6 @@ use crate::parallel::RankPosition;
 use crate::parallel::TrainingJob;
 use crate::train;
 use crate::train::Parent;
-use crate::train::Plan;
 use crate::train::saved_dims;
 
 /// Arguments of `grow`.
@@ -69,7 +69,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (then, now) = (saved_dims(&saved)?, dims(&config)?);
     let dataset = Arc::new(Dataset::open(&config.data, now.vocab)?);
     check_vocab(now.vocab, &dataset)?;
-    let plan = Plan::new(&config.parts(), dataset.hash())?;
+    let plan = plan_for(&config, &dataset)?;
     let plan = start.with_parent(plan);
     let Some(growth) = plan.growth else {
         let layers = 2 * then.layers;
@@ -133,7 +133,7 @@ pub fn grow_in_place(
     let path = checkpoint::path_for_step(&checkpoints, config.growth.at_step);
     let saved = SavedCheckpoint::open(&path)?;
     let larger = config.grown()?;
-    let plan = Plan::new(&larger.parts(), dataset.hash())?;
+    let plan = plan_for(&larger, &dataset)?;
     let parent = Parent::new(saved.manifest(), &plan);
     let (plan, text) = (plan.with_parent(parent), start.config_text(&larger)?);
     train::grow(&saved, &plan, &text, saved.attachments()?, &checkpoints)?;

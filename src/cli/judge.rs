@@ -57,7 +57,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let evidence = Evidence::read(&args.evidence)?;
     let portable = backend::Config { level: "portable".to_owned(), ..backend::Config::cpu() };
     let config = replay_config(&args.run, own, portable, &args.overrides)?;
-    let ReplayJob { kernels, dataset, plan } = open_job(&config, &config.device, &receipts)?;
+    let ReplayJob { kernels, dataset, plan } =
+        open_job(&config, super::device::open(&config.device)?, &receipts)?;
     let checkpoints = RunFolder::new(&args.run).checkpoints();
     let starts = ReplayStart::of_segments(&receipts, &checkpoints)?.into_iter().flatten();
     let start = starts.into_iter().find(|start| receipts.before(start.segment).0 == evidence.from);

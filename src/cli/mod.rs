@@ -4,7 +4,6 @@
 //! progress and errors to stderr. An error is printed with its causes, one per line.
 
 mod agreed_model;
-mod arithmetic;
 mod audit;
 mod bench;
 mod checkpoint;

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use super::arithmetic::warn_of_amx;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::config::RunConfig;
 use crate::crypto::Domain;
 use crate::crypto::Hasher;
+use crate::job::warn_of_amx;
 use crate::model::ActivationMode;
 use crate::model::PRESETS;
 use crate::model::Params;

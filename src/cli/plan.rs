@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use serde_json::json;
 
-use super::arithmetic::warn_of_amx;
 use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::speed::{RankSpeed, measure_rank_speed, ranks_on_a_device};
 use super::{CommandStatus, Failure, device};
 use crate::config::RunConfig;
+use crate::job::warn_of_amx;
 use crate::ops::Kernels;
 use crate::parallel;
 use crate::parallel::FastestPlacement;

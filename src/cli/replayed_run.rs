@@ -4,12 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::Failure;
 use super::receipt::{file_of, read};
-use super::{Failure, device};
 use crate::backend;
 use crate::config::RunConfig;
 use crate::crypto::Hash;
 use crate::data::Dataset;
+use crate::job::plan_for;
 use crate::metrics::RunFolder;
 use crate::ops::Kernels;
 use crate::parallel;
@@ -60,17 +61,16 @@ pub fn replay_config(
 /// Opens the device and the data, and checks that the settings are those of the receipts.
 pub fn open_job(
     config: &RunConfig,
-    device: &backend::Config,
+    kernels: Arc<dyn Kernels>,
     receipts: &Receipts,
 ) -> Result<ReplayJob, Failure> {
-    let kernels = device::open(device)?;
     let dims = config.model.dims()?;
     if let Some(dir) = config.data.dir.as_ref().filter(|dir| !dir.exists()) {
         let dir = dir.display();
         return Err(format!("there is no {dir}; say where the text is: --set data.dir=DIR").into());
     }
     let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);
-    let plan = Plan::new(&config.parts(), dataset.hash())?;
+    let plan = plan_for(config, &dataset)?;
     let plan = match Parent::from_settings(&receipts.head.plan) {
         Some(parent) => plan.with_parent(parent),
         None => plan,

@@ -5,18 +5,17 @@ use std::sync::Arc;
 use super::continue_texts::{GenerateOptions, TextStart, continue_text};
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
-use super::ranks::Rank;
 use super::start::{Start, free_name};
 use super::{Failure, device};
 use crate::backend;
 use crate::config::RunConfig;
 use crate::data::Dataset;
 use crate::data::Loader;
+use crate::job::{Rank, RankMesh};
 use crate::metrics::RunFolder;
 use crate::model::PackedModel;
 use crate::model::Sampling;
 use crate::ops::Kernels;
-use crate::parallel::Mesh;
 use crate::parallel::Placement;
 use crate::train;
 use crate::train::Plan;
@@ -150,33 +149,24 @@ fn mib(bytes: u64) -> String {
     format!("{:.0}", bytes as f64 / f64::from(1 << 20))
 }
 
-/// Prints how the ranks divide the training, and where they run. Collective.
-pub fn print_ranks(rank: &Rank, mesh: &Mesh, place: &str, out: &mut Stdout) -> Result<(), Failure> {
-    let world = rank.world.as_ref();
-    if world.size() == 1 {
-        return Ok(());
+/// Prints how the ranks divide the work, and where they run.
+pub fn print_ranks(ranks: &RankMesh, out: &mut Stdout) -> Result<(), Failure> {
+    let RankMesh { mesh, link, bindings } = ranks;
+    let (count, stages) = (bindings.len(), mesh.stages());
+    if count > 1 {
+        out.line(format_args!(
+            "ranks     {count}: {stages} stage{} x {}, {} shards; {}",
+            if stages == 1 { "" } else { "s" },
+            mesh.dp_group().size(),
+            mesh.shards(),
+            mesh.world().describe()
+        ))?;
+        bindings.iter().take(MAX_LISTED).try_for_each(|line| out.line(format_args!("  {line}")))?;
     }
-    let (ranks, stages) = (world.size(), mesh.stages());
-    out.line(format_args!(
-        "ranks     {ranks}: {stages} stage{} x {}, {} shards; {}",
-        if stages == 1 { "" } else { "s" },
-        mesh.dp_group().size(),
-        mesh.shards(),
-        world.describe()
-    ))?;
-    let mut mine = vec![b' '; PLACE_BYTES];
-    let len = place.len().min(PLACE_BYTES);
-    mine[..len].copy_from_slice(&place.as_bytes()[..len]);
-    let mut all = vec![0; PLACE_BYTES * ranks];
-    world.all_gather(&mine, &mut all).map_err(train::Error::from)?;
-    for place in all.chunks_exact(PLACE_BYTES).take(MAX_PLACES) {
-        let place = String::from_utf8_lossy(place);
-        out.line(format_args!("  {}", place.trim_end()))?;
+    if count > MAX_LISTED {
+        out.line(format_args!("  … and {} more", count - MAX_LISTED))?;
     }
-    if ranks > MAX_PLACES {
-        out.line(format_args!("  … and {} more", ranks - MAX_PLACES))?;
-    }
-    Ok(())
+    link.as_ref().map_or(Ok(()), |link| out.line(format_args!("gradients {link}")))
 }
 
 /// Prints the final loss, a sample of text, and where the files are.
@@ -274,10 +264,8 @@ pub fn sample_lines(trainer: &Trainer, dataset: &Dataset) -> Result<Vec<String>,
     Ok(wrapped(&dataset.decode(&tokens)?))
 }
 
-/// Bytes for the description of one rank's place.
-const PLACE_BYTES: usize = 96;
 /// At most this many ranks are listed.
-const MAX_PLACES: usize = 64;
+const MAX_LISTED: usize = 64;
 
 /// The lines of a text, cut into lines of at most 76 characters.
 fn wrapped(text: &str) -> Vec<String> {

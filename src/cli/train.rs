@@ -2,39 +2,27 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 use std::time::Instant;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
 
-use super::arithmetic::all_prefer_amx;
 use super::federated_jobs::PrivateText;
 use super::grow::grow_in_place;
 use super::lie::Lie;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::progress::{ProgressPrinter, SlowNotice};
-use super::ranks::Rank;
 use super::saved_model::check_tokenizer_of;
 use super::start::{Start, StartArgs};
-use super::troubleshooting::TOKENIZER;
-use super::{CommandStatus, Failure, device, error_text, federated, ranks, summary};
-use crate::checkpoint::Attachment;
+use super::{CommandStatus, Failure, error_text, federated, ranks, summary};
 use crate::collective;
 use crate::config::RunConfig;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::hash_file;
 use crate::data::Dataset;
 use crate::data::PASSAGE;
 use crate::data::RepeatedText;
-use crate::data::TOKENIZER_CONFIG;
+use crate::job::{
+    Rank, all_prefer_amx, attachments, check_vocab, deadline, place_layers, plan_for,
+};
 use crate::metrics::RunFolder;
 use crate::ops::Kernels;
-use crate::parallel;
-use crate::parallel::Mesh;
-use crate::parallel::Placement;
-use crate::parallel::PlacementInput;
 use crate::train;
 use crate::train::LossTrend;
 use crate::train::Plan;
@@ -87,9 +75,6 @@ Examples:
 Ctrl-C, SIGTERM or a closed terminal writes a checkpoint and ends the run with code 85. A second
 Ctrl-C ends it at once. `nohup neuroshard train ...` goes on without its terminal.";
 
-/// Name of the tokenizer file in a checkpoint.
-pub const TOKENIZER_FILE: &str = "tokenizer.json";
-
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let stop = StopSignal::with_signal_handlers()?;
@@ -118,9 +103,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         Ok(start)
     });
     let dir = args.start.run_dir().unwrap_or_else(|_| PathBuf::from("."));
-    let options = collective::StartOptions { run_dir: dir, timeout: START_TIMEOUT };
     let start = start.map_err(|error| error_text(error.as_ref()));
-    ranks::run(args.ranks, &options, out, |rank, out| {
+    ranks::run(args.ranks, &dir, out, |rank, out| {
         let mut start = ranks::agree(rank, start.clone().map_err(Failure::from))?;
         loop {
             match train(args, &start, rank, (&stop, begun), out)? {
@@ -148,9 +132,9 @@ fn train(
     out: &mut Stdout,
 ) -> Result<PartEnding, Failure> {
     let folder = RunFolder::new(&start.config.run.dir);
-    let (device, place) = ranks::bind(rank, &start.config)?;
     let opening = rank.is_rank_zero().then(|| SlowNotice::new("opening the device and the data"));
-    let kernels = ranks::agree(rank, device::open(&device))?;
+    let device = rank.open_device(&start.config)?;
+    let kernels = &device.kernels;
     let mut config = start.config.clone();
     let takes_amx =
         all_prefer_amx(rank, kernels.as_ref())? && start.is_from_scratch() && config.take_amx();
@@ -162,9 +146,10 @@ fn train(
     if (1..stop_after).contains(&grows_at) {
         plan.train.stop_after = grows_at;
     }
-    ranks::agree(rank, check_same_job(rank, &config, &dataset, &plan))?;
-    let (mesh, link) = ranks::connect_mesh(rank, &plan.parallel, kernels.as_ref())?;
-    let placement = ranks::agree(rank, place_layers(&plan, &mesh, kernels.as_ref()))?;
+    rank.check_same_job(&config, &dataset, &plan)?;
+    let connected = rank.connect_mesh(&plan, &device)?;
+    let mesh = connected.mesh.clone();
+    let placement = rank.agree(place_layers(&plan, &mesh, kernels.as_ref()))?;
     let layers = placement.stages[mesh.stage()].clone();
     let loader = plan.loader(dataset.clone())?;
     let peak = kernels.peak_flops(plan.precision);
@@ -180,10 +165,7 @@ fn train(
         ))?;
     }
     summary::print_memory(&placement, out)?;
-    summary::print_ranks(rank, &mesh, &place, out)?;
-    if let Some(words) = link {
-        out.line(format_args!("gradients {words}"))?;
-    }
+    summary::print_ranks(&connected, out)?;
     let setup = RunSetup {
         plan: &plan,
         kernels: kernels.clone(),
@@ -266,28 +248,6 @@ fn print_result(
     Ok(CommandStatus::Done)
 }
 
-/// Places the layers by the memory of all ranks. If they do not fit, the error has the table.
-pub fn place_layers(plan: &Plan, mesh: &Mesh, kernels: &dyn Kernels) -> Result<Placement, Failure> {
-    place_in_memory(plan, memory_of_ranks(plan, mesh, kernels)?)
-}
-
-/// What each rank may use, in bytes. Collective.
-pub fn memory_of_ranks(
-    plan: &Plan,
-    mesh: &Mesh,
-    kernels: &dyn Kernels,
-) -> Result<Vec<u64>, Failure> {
-    let (world, device) = (mesh.world().as_ref(), kernels.memory());
-    let memory = parallel::memory_of_ranks(world, &plan.parallel, device.as_ref());
-    Ok(memory.map_err(train::Error::from)?)
-}
-
-/// As [`place_layers`], for ranks with so much memory.
-pub fn place_in_memory(plan: &Plan, memory: Vec<u64>) -> Result<Placement, Failure> {
-    let input = PlacementInput::new(plan.job(), plan.parallel.stages, memory)?;
-    Ok(parallel::place(&input)?)
-}
-
 /// What a rank opens before it compares its job with the others.
 struct Opened {
     /// With the values that follow from the data and the ranks.
@@ -334,7 +294,7 @@ fn open(
             warn_of_repeated_text(&dataset, config.train.seq_len)?;
         }
     }
-    let plan = Plan::new(&config.parts(), dataset.hash())?;
+    let plan = plan_for(&config, &dataset)?;
     let plan = start.with_parent(plan);
     args.start.check_resumed(start, &plan)?;
     Ok(Opened { config, dataset, plan })
@@ -352,69 +312,5 @@ fn warn_of_repeated_text(dataset: &Dataset, seq_len: usize) -> Result<(), Failur
     Ok(())
 }
 
-/// Checks that all ranks run the same program on the same data with the same settings.
-pub fn check_same_job(
-    rank: &Rank,
-    config: &RunConfig,
-    data: &Dataset,
-    plan: &Plan,
-) -> Result<(), Failure> {
-    let world = rank.world.as_ref();
-    if world.size() == 1 {
-        return Ok(());
-    }
-    let program = std::env::current_exe()
-        .and_then(|path| hash_file(Domain::Program, &path))
-        .unwrap_or_else(|_| Hash::digest(Domain::Program, env!("CARGO_PKG_VERSION").as_bytes()));
-    train::check_equal(world, "another neuroshard program", program.as_bytes())?;
-    train::check_equal(
-        world,
-        "other data (another [data] dir or its contents)",
-        data.hash().as_bytes(),
-    )?;
-    train::check_equal(world, "another plan (other settings)", plan.hash.as_bytes())?;
-    // The device may differ between hosts, but not the other settings.
-    let shared = RunConfig { device: Default::default(), ..config.clone() };
-    let shared = Hash::digest(Domain::Plan, shared.to_toml()?.as_bytes());
-    Ok(train::check_equal(world, "other settings", shared.as_bytes())?)
-}
-
-/// When the run must have ended, because of its own time limit or the scheduler's.
-pub fn deadline(wall_clock_s: u64, begun: Instant) -> Option<Instant> {
-    let own = (wall_clock_s > 0).then(|| begun + Duration::from_secs(wall_clock_s));
-    let end = std::env::var("SLURM_JOB_END_TIME").ok().and_then(|text| text.parse().ok());
-    let left = end.and_then(|end: u64| {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
-        Some(Duration::from_secs(end).saturating_sub(now))
-    });
-    let slurm = left.map(|left| Instant::now() + left);
-    own.into_iter().chain(slurm).min()
-}
-
-/// Checks that the model has a row for every token of the data.
-pub fn check_vocab(vocab: usize, dataset: &Dataset) -> Result<(), Failure> {
-    if vocab >= dataset.text_vocab_size() {
-        return Ok(());
-    }
-    let needed = dataset.vocab_size();
-    let place = dataset.corpus().map_or_else(String::new, |c| format!(" of {}", c.dir().display()));
-    Err(format!(
-        "model.vocab: {vocab}, but the tokenizer{place} has {needed} tokens; \
-         use --set model.vocab={needed} or more; see {TOKENIZER}"
-    )
-    .into())
-}
-
-/// The checkpoint contains the tokenizer, so that it can generate text alone.
-pub fn attachments(dataset: &Dataset) -> Vec<Attachment> {
-    let Some(corpus) = dataset.corpus() else { return Vec::new() };
-    let tokenizer = corpus.tokenizer();
-    let settings = tokenizer.settings_json().map(|bytes| (TOKENIZER_CONFIG, bytes));
-    let files = [(TOKENIZER_FILE, tokenizer.json().to_vec())].into_iter().chain(settings);
-    files.map(|(name, bytes)| Attachment { name: name.into(), bytes }).collect()
-}
-
 /// Steps of a segment if only receipts are asked for.
 const RECEIPT_EVERY: u64 = 10;
-/// How long the ranks of a job may take to connect.
-pub const START_TIMEOUT: Duration = Duration::from_secs(120);

@@ -7,6 +7,7 @@ use crate::backend;
 use crate::checkpoint;
 use crate::collective;
 use crate::data::DataError;
+use crate::job;
 use crate::ops::OpError;
 use crate::parallel::DoesNotFit;
 use crate::train;
@@ -18,6 +19,17 @@ pub fn section(error: &(dyn Error + 'static)) -> Option<&'static str> {
 
 /// The section about `error` alone.
 fn section_of_one(error: &(dyn Error + 'static)) -> Option<&'static str> {
+    // A transparent variant hides its content from the chain of sources.
+    match error.downcast_ref() {
+        Some(job::Error::VocabTooSmall { .. }) => return Some(TOKENIZER),
+        Some(job::Error::OutOfMemory(_)) => return Some(MEMORY),
+        Some(job::Error::Device(error)) => return section_of_one(error),
+        Some(job::Error::Data(error)) => return section_of_one(error),
+        Some(job::Error::Checkpoint(error)) => return section_of_one(error),
+        Some(job::Error::Train(error)) => return section_of_one(error),
+        Some(job::Error::Shared(error)) => return section_of_one(&**error),
+        _ => {}
+    }
     if let Some(error) = error.downcast_ref::<train::Error>() {
         return match error {
             train::Error::NonFinite { .. } => Some(NAN),
@@ -67,7 +79,7 @@ const RANKS: &str = "docs/TROUBLESHOOTING.md#ranks";
 const RESUME: &str = "docs/TROUBLESHOOTING.md#resume";
 const START: &str = "docs/TROUBLESHOOTING.md#start";
 /// Also about vocabularies that do not fit.
-pub const TOKENIZER: &str = "docs/TROUBLESHOOTING.md#tokenizer";
+const TOKENIZER: &str = "docs/TROUBLESHOOTING.md#tokenizer";
 
 #[cfg(test)]
 mod tests {

@@ -9,7 +9,7 @@ use std::ops::Range;
 use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
 
 use super::topology::{CpuTopology, Cpus, format_list};
-use super::{Error, Job};
+use super::{ConnectedRanks, Error};
 
 /// What a rank asks for. Only `threads` may differ between ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub struct CpuAssignment {
 
 /// Binds this process, including its running threads. Collective. Call it before compute threads
 /// start. If one host has too many threads, all ranks of the job get an error.
-pub fn bind(job: &Job, preference: &BindPreference) -> Result<CpuAssignment, Error> {
+pub fn bind(job: &ConnectedRanks, preference: &BindPreference) -> Result<CpuAssignment, Error> {
     let rank = job.world.rank();
     let cpus = allowed_cpus();
     let mine = CpuRequest { quota: quota(cpus.len()), cpus, threads: preference.threads };
@@ -400,7 +400,10 @@ mod tests {
                 move || {
                     let hosts = Hosts::gather(link.as_ref(), Duration::from_secs(60))?;
                     let world = new_group(link, hosts.host_ids().to_vec())?;
-                    bind(&Job { world, transport: "channels".into(), hosts }, &preference)
+                    bind(
+                        &ConnectedRanks { world, transport: "channels".into(), hosts },
+                        &preference,
+                    )
                 }
             };
             let ranks: Vec<_> = links.into_iter().map(|link| scope.spawn(rank(link))).collect();

@@ -60,7 +60,7 @@ pub use open_mpi::{open_mpi_kill_timeout, skip_kill_timeout, skip_kill_timeout_a
 pub use outcome::{Wire, merge_outcomes, run_on_rank_zero};
 pub use parts::Partition;
 pub use request::{Completion, Request};
-pub use start::{Job, StartOptions, is_rank_zero, start};
+pub use start::{ConnectedRanks, StartOptions, is_rank_zero, start};
 pub use threads::{single_rank, thread_ranks};
 
 use std::fmt::Debug;

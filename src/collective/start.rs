@@ -37,7 +37,7 @@ pub struct StartOptions {
 
 /// A job whose ranks are connected. It ends when `world`, and all groups split from it, are
 /// dropped.
-pub struct Job {
+pub struct ConnectedRanks {
     /// All ranks.
     pub world: Arc<dyn Communicator>,
     /// How the ranks are connected, for logs.
@@ -48,7 +48,7 @@ pub struct Job {
 
 /// Connects the ranks. Collective. Usually all ranks get the same error. Rank 0 gets it first,
 /// because launchers end a job when its first process fails: so the error is printed once.
-pub fn start(start: &StartOptions) -> Result<Job, Error> {
+pub fn start(start: &StartOptions) -> Result<ConnectedRanks, Error> {
     connect_ranks(start).inspect_err(|_| {
         if !is_rank_zero() {
             thread::sleep(DELAY_AFTER_RANK_ZERO);
@@ -56,11 +56,11 @@ pub fn start(start: &StartOptions) -> Result<Job, Error> {
     })
 }
 
-fn connect_ranks(start: &StartOptions) -> Result<Job, Error> {
+fn connect_ranks(start: &StartOptions) -> Result<ConnectedRanks, Error> {
     let link: Arc<dyn Link> = match choose(&variable, &start.run_dir)? {
         Choice::Single => {
             let (world, transport, hosts) = (single_rank(), "one rank".into(), Hosts::single());
-            return Ok(Job { world, transport, hosts });
+            return Ok(ConnectedRanks { world, transport, hosts });
         }
         Choice::Mpi => Mpi::start()?,
         Choice::Socket(rendezvous) => {
@@ -72,7 +72,7 @@ fn connect_ranks(start: &StartOptions) -> Result<Job, Error> {
     let hosts = Hosts::gather(link.as_ref(), start.timeout)?;
     let transport = link.describe();
     let world = new_group(link, hosts.host_ids().to_vec())?;
-    Ok(Job { world, transport, hosts })
+    Ok(ConnectedRanks { world, transport, hosts })
 }
 
 /// Whether this process is rank 0 of its job, or the only process. Rank 0 prints what all ranks
@@ -161,9 +161,9 @@ fn variable(name: &str) -> Option<String> {
     env::var(name).ok()
 }
 
-impl fmt::Debug for Job {
+impl fmt::Debug for ConnectedRanks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Job({:?}, {}, {:?})", self.world, self.transport, self.hosts)
+        write!(f, "ConnectedRanks({:?}, {}, {:?})", self.world, self.transport, self.hosts)
     }
 }
 

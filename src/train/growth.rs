@@ -66,7 +66,7 @@ impl Trainer {
         let (kernels, mesh) = (self.kernels.clone(), self.mesh.clone());
         let remove = || {
             let removed = if mesh.is_rank_zero() { files::remove_dir(scratch) } else { Ok(()) };
-            agree(mesh.world().as_ref(), removed.map_err(|e| checkpoint::Error::from(e).into()))
+            agree(mesh.world().as_ref(), removed.map_err(|e| Error::Checkpoint(e.into())))
         };
         remove()?;
         let (before, _) = self.write_checkpoint(&scratch.join("before"), "", &[])?;

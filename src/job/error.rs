@@ -1,0 +1,128 @@
+//! The errors of a job, and which rank should report one.
+
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::backend;
+use crate::checkpoint;
+use crate::collective;
+use crate::collective::RankFailure;
+use crate::config;
+use crate::data::DataError;
+use crate::files;
+use crate::parallel::DoesNotFit;
+use crate::train;
+use crate::validation::ValidationErrors;
+
+/// Why a job could not be opened, trained or audited. Messages name the file, setting or rank at
+/// fault, and the remedy.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The config file or an override cannot be read, or is invalid on its own.
+    #[error(transparent)]
+    Config(#[from] config::Error),
+    /// Settings do not fit the dataset, the ranks or the run that they continue.
+    #[error(transparent)]
+    InvalidSettings(#[from] ValidationErrors),
+    /// The model has fewer embedding rows than the dataset's tokenizer has tokens.
+    #[error(
+        "model.vocab: {vocab}, but the tokenizer{} has {needed} tokens; use --set \
+         model.vocab={needed} or more",
+        .data.as_ref().map_or(String::new(), |dir| format!(" of {}", dir.display()))
+    )]
+    VocabTooSmall {
+        /// The model's vocabulary size.
+        vocab: usize,
+        /// The tokenizer's vocabulary size.
+        needed: usize,
+        /// The dataset's directory; `None` for synthetic data.
+        data: Option<PathBuf>,
+    },
+    /// The device is not available.
+    #[error(transparent)]
+    Device(#[from] backend::Unavailable),
+    /// The dataset cannot be read.
+    #[error(transparent)]
+    Data(#[from] DataError),
+    /// A checkpoint cannot be read.
+    #[error(transparent)]
+    Checkpoint(#[from] checkpoint::Error),
+    /// A file cannot be read or written.
+    #[error(transparent)]
+    File(#[from] files::Error),
+    /// The model does not fit in the memory of the ranks.
+    #[error(transparent)]
+    OutOfMemory(#[from] Box<DoesNotFit>),
+    /// Training, or communication between ranks, failed.
+    #[error(transparent)]
+    Train(#[from] train::Error),
+    /// With several ranks: this rank's own failure, which the other ranks know of.
+    #[error(transparent)]
+    Shared(#[from] Arc<Error>),
+}
+
+impl Error {
+    /// An [`Error::InvalidSettings`] for one setting.
+    pub(crate) fn invalid(key: &str, reason: impl Display) -> Self {
+        ValidationErrors::single(key, reason).into()
+    }
+
+    /// Whose failure this is.
+    pub(crate) fn blame(&self) -> Blame {
+        match self {
+            Self::Shared(_) | Self::Train(train::Error::ThisRankFailed(_)) => Blame::Shared,
+            Self::Train(train::Error::OtherRankFailed(_)) => Blame::OtherRank,
+            Self::Train(train::Error::Exchange { .. } | train::Error::Collective(_)) => {
+                Blame::Communication
+            }
+            _ => Blame::ThisRank,
+        }
+    }
+
+    /// The ranks that the message names.
+    pub(crate) fn ranks(&self) -> Vec<usize> {
+        match self {
+            Self::Shared(error) => error.ranks(),
+            Self::Train(
+                train::Error::Exchange { source, .. }
+                | train::Error::Collective(source)
+                | train::Error::Checkpoint(checkpoint::Error::Collective(source)),
+            ) => source.ranks(),
+            Self::Train(train::Error::RanksDiffer { ranks, .. }) => ranks.clone(),
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// Whose failure an error is, ordered from the most informative report to the least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Blame {
+    /// This rank's, and all other ranks know.
+    Shared,
+    /// This rank's.
+    ThisRank,
+    /// Another rank did not respond.
+    Communication,
+    /// Another rank's, which reports it.
+    OtherRank,
+}
+
+impl From<collective::Error> for Error {
+    fn from(error: collective::Error) -> Self {
+        Self::Train(error.into())
+    }
+}
+
+impl From<RankFailure> for Error {
+    fn from(failure: RankFailure) -> Self {
+        Self::Train(failure.into())
+    }
+}
+
+impl collective::RankError for Error {
+    fn once_agreed(self, is_first: bool, first: RankFailure) -> Self {
+        if is_first { Arc::new(self).into() } else { first.into() }
+    }
+}

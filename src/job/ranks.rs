@@ -1,0 +1,196 @@
+//! The ranks of a job: how they connect, share a host's cores and GPUs, and form a mesh.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Error, open_device};
+use crate::backend;
+use crate::collective;
+use crate::collective::{BindPreference, Binding, CpuAssignment, Oversubscription};
+use crate::collective::{Communicator, ConnectedRanks, StartOptions};
+use crate::config::RunConfig;
+use crate::crypto::{Domain, Hash, hash_file};
+use crate::data::Dataset;
+use crate::ops::Kernels;
+use crate::parallel::Mesh;
+use crate::train;
+use crate::train::Plan;
+
+/// One rank of a job. The default is a job with a single rank.
+///
+/// All ranks must make the same calls in the same order. Results are bitwise identical for any
+/// number of ranks.
+#[derive(Clone, Debug)]
+pub struct Rank {
+    /// All ranks.
+    pub(crate) world: Arc<dyn Communicator>,
+    /// `None` if all ranks are threads of this process.
+    processes: Option<Arc<ConnectedRanks>>,
+}
+
+/// The device of a rank.
+#[derive(Debug)]
+pub(crate) struct RankDevice {
+    pub kernels: Arc<dyn Kernels>,
+    /// The rank's share of its host, for logs.
+    pub binding: String,
+}
+
+/// The ranks, arranged in pipeline stages and data-parallel groups.
+#[derive(Debug)]
+pub(crate) struct RankMesh {
+    pub mesh: Mesh,
+    /// How gradients travel between GPUs, for logs.
+    pub link: Option<String>,
+    /// The [`RankDevice::binding`] of every rank.
+    pub bindings: Vec<String>,
+}
+
+impl Default for Rank {
+    fn default() -> Self {
+        Self { world: collective::single_rank(), processes: None }
+    }
+}
+
+impl Rank {
+    /// Connects this process to the others that `mpirun` or `srun` started; without a launcher, it
+    /// is the only rank. `dir` is a directory that all ranks see, for the rendezvous.
+    ///
+    /// # Errors
+    /// If the ranks do not connect within two minutes, or no transport is available.
+    pub fn connect(dir: &Path) -> Result<Self, Error> {
+        let options = StartOptions { run_dir: dir.to_owned(), timeout: CONNECT_TIMEOUT };
+        let ranks = collective::start(&options)?;
+        Ok(Self { world: ranks.world.clone(), processes: Some(Arc::new(ranks)) })
+    }
+
+    /// Creates `count` ranks in this process. Each needs its own thread.
+    ///
+    /// # Errors
+    /// If `count` is not within 1..=64.
+    pub fn threads(count: usize) -> Result<Vec<Self>, Error> {
+        if !(1..=MAX_THREAD_RANKS).contains(&count) {
+            let reason = format!("{count} is not within 1..={MAX_THREAD_RANKS}");
+            return Err(Error::invalid("--ranks", reason));
+        }
+        let worlds = collective::thread_ranks(count).into_iter();
+        Ok(worlds.map(|world| Self { world, processes: None }).collect())
+    }
+
+    /// Whether this is rank 0, which writes the job's logs and receipts.
+    pub fn is_rank_zero(&self) -> bool {
+        self.world.rank() == 0
+    }
+
+    /// Whether all ranks are threads of this process.
+    pub(crate) fn in_one_process(&self) -> bool {
+        self.processes.is_none()
+    }
+
+    /// The host name of `rank`, if ranks are processes.
+    pub(crate) fn host(&self, rank: usize) -> Option<&str> {
+        let processes = self.processes.as_ref().filter(|_| rank < self.world.size())?;
+        Some(processes.hosts.name(rank))
+    }
+
+    /// [`collective::agree`] among all ranks.
+    pub(crate) fn agree<T>(&self, mine: Result<T, impl Into<Error>>) -> Result<T, Error> {
+        collective::agree(self.world.as_ref(), mine.map_err(Into::into))
+    }
+
+    /// Opens this rank's share of the host's cores or GPUs. More threads than cores are rejected
+    /// unless `parallel.oversubscribe` is set. Collective.
+    pub(crate) fn open_device(&self, config: &RunConfig) -> Result<RankDevice, Error> {
+        let (parallel, threads) = (&config.parallel, config.device.threads);
+        let (cpus, local, ranks) = match &self.processes {
+            None => (self.share_cores(config)?, self.world.rank(), self.world.size()),
+            Some(all) => {
+                let binding = if parallel.bind { Binding::Bind } else { Binding::Leave };
+                let oversubscription = if parallel.oversubscribe {
+                    Oversubscription::Allow
+                } else {
+                    Oversubscription::Refuse
+                };
+                let preference = BindPreference { threads, binding, oversubscription };
+                let cpus = collective::bind(all, &preference)?;
+                (cpus, all.hosts.local_rank(), all.hosts.local_ranks().len())
+            }
+        };
+        let threads = if threads == 0 { cpus.threads } else { threads };
+        // The ranks of a host take its GPUs in order, unless the config names one.
+        let device = config.device.resolve(ranks);
+        let index = Some(device.index.unwrap_or(local));
+        let kernels = self.agree(open_device(&backend::Config { threads, index, ..device }))?;
+        Ok(RankDevice { kernels, binding: cpus.line })
+    }
+
+    /// The share of a rank that is a thread: cores are counted, but not pinned.
+    fn share_cores(&self, config: &RunConfig) -> Result<CpuAssignment, Error> {
+        let (me, ranks) = (self.world.rank(), self.world.size());
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads = match config.device.threads {
+            0 => (cores / ranks).max(1),
+            threads => threads,
+        };
+        if threads * ranks > cores && ranks > 1 && !config.parallel.oversubscribe {
+            let reason = format!(
+                "{ranks} ranks of {threads} threads on {cores} cores; start fewer, lower \
+                 device.threads, or allow it with --set parallel.oversubscribe=true"
+            );
+            return Err(Error::invalid("--ranks", reason));
+        }
+        let plural = if threads == 1 { "" } else { "s" };
+        let line = format!("rank {me}: {threads} thread{plural} of one process");
+        Ok(CpuAssignment { line, threads })
+    }
+
+    /// Checks that all ranks run the same program with the same data and settings. Collective.
+    pub(crate) fn check_same_job(
+        &self,
+        config: &RunConfig,
+        data: &Dataset,
+        plan: &Plan,
+    ) -> Result<(), Error> {
+        let world = self.world.as_ref();
+        if world.size() == 1 {
+            return Ok(());
+        }
+        let version = || Hash::digest(Domain::Program, env!("CARGO_PKG_VERSION").as_bytes());
+        let program = std::env::current_exe().and_then(|path| hash_file(Domain::Program, &path));
+        // The device may differ between hosts, but no other setting may.
+        let shared = RunConfig { device: Default::default(), ..config.clone() };
+        let shared = self.agree(shared.to_toml())?;
+        let hashes = [
+            ("another neuroshard program", program.unwrap_or_else(|_| version())),
+            ("other data (another [data] dir or its contents)", data.hash()),
+            ("another plan (other settings)", plan.hash),
+            ("other settings", Hash::digest(Domain::Plan, shared.as_bytes())),
+        ];
+        let check = |(what, hash): (_, Hash)| train::check_equal(world, what, hash.as_bytes());
+        self.agree(hashes.into_iter().try_for_each(check))
+    }
+
+    /// Arranges the ranks as `plan` says, and connects their devices. Collective.
+    pub(crate) fn connect_mesh(&self, plan: &Plan, device: &RankDevice) -> Result<RankMesh, Error> {
+        let (parallel, me) = (&plan.parallel, self.world.rank());
+        let mesh = self.agree(Mesh::new(self.world.clone(), parallel.stages, parallel.shards))?;
+        let (group, kernels) = (mesh.dp_group().as_ref(), device.kernels.as_ref());
+        let devices =
+            self.agree(collective::connect_devices(group, kernels, parallel.device_link, me))?;
+        let mut mine = device.binding.clone().into_bytes();
+        mine.resize(BINDING_BYTES, b' ');
+        let mut all = vec![0; BINDING_BYTES * self.world.size()];
+        self.world.all_gather(&mine, &mut all)?;
+        let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();
+        let bindings = all.chunks_exact(BINDING_BYTES).map(text).collect();
+        Ok(RankMesh { mesh: mesh.with_devices(devices.group), link: devices.description, bindings })
+    }
+}
+
+/// How long the ranks of a job may take to connect.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
+/// More ranks than this in one process are taken for a typo.
+const MAX_THREAD_RANKS: usize = 64;
+/// The length to which a rank's [`RankDevice::binding`] is padded or truncated.
+const BINDING_BYTES: usize = 96;

@@ -1,0 +1,64 @@
+//! Setup steps that every kind of job shares: plan, checks, placement and deadline.
+
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use super::{Error, TOKENIZER_FILE};
+use crate::checkpoint::Attachment;
+use crate::config::RunConfig;
+use crate::data::{Dataset, TOKENIZER_CONFIG};
+use crate::ops::Kernels;
+use crate::parallel;
+use crate::parallel::{Mesh, Placement, PlacementInput};
+use crate::train::Plan;
+
+/// The plan of a run with `config` on `dataset`.
+pub fn plan_for(config: &RunConfig, dataset: &Dataset) -> Result<Plan, Error> {
+    Ok(Plan::new(&config.parts(), dataset.hash())?)
+}
+
+/// Checks that the model has an embedding row for every token of the dataset.
+pub fn check_vocab(vocab: usize, dataset: &Dataset) -> Result<(), Error> {
+    if vocab >= dataset.text_vocab_size() {
+        return Ok(());
+    }
+    let data = dataset.corpus().map(|corpus| corpus.dir().to_owned());
+    Err(Error::VocabTooSmall { vocab, needed: dataset.vocab_size(), data })
+}
+
+/// The tokenizer files that make a checkpoint self-contained for inference.
+pub fn attachments(dataset: &Dataset) -> Vec<Attachment> {
+    let Some(corpus) = dataset.corpus() else { return Vec::new() };
+    let tokenizer = corpus.tokenizer();
+    let settings = tokenizer.settings_json().map(|bytes| (TOKENIZER_CONFIG, bytes));
+    let files = [(TOKENIZER_FILE, tokenizer.json().to_vec())].into_iter().chain(settings);
+    files.map(|(name, bytes)| Attachment { name: name.into(), bytes }).collect()
+}
+
+/// Assigns layers to pipeline stages according to the memory of all ranks. Collective.
+pub fn place_layers(plan: &Plan, mesh: &Mesh, kernels: &dyn Kernels) -> Result<Placement, Error> {
+    place_in_memory(plan, memory_of_ranks(plan, mesh, kernels)?)
+}
+
+/// The memory that each rank may use, in bytes. Collective.
+pub fn memory_of_ranks(plan: &Plan, mesh: &Mesh, kernels: &dyn Kernels) -> Result<Vec<u64>, Error> {
+    Ok(parallel::memory_of_ranks(mesh.world().as_ref(), &plan.parallel, kernels.memory().as_ref())?)
+}
+
+/// [`place_layers`] for ranks with `memory` bytes each.
+pub fn place_in_memory(plan: &Plan, memory: Vec<u64>) -> Result<Placement, Error> {
+    let input = PlacementInput::new(plan.job(), plan.parallel.stages, memory);
+    let input = input.map_err(|reason| Error::invalid("parallel.stages", reason))?;
+    Ok(parallel::place(&input).map_err(Box::new)?)
+}
+
+/// When a run that `started` then must have ended, by its own time limit or by Slurm's.
+pub fn deadline(wall_clock_s: u64, started: Instant) -> Option<Instant> {
+    let own = (wall_clock_s > 0).then(|| started + Duration::from_secs(wall_clock_s));
+    let end = std::env::var("SLURM_JOB_END_TIME").ok().and_then(|text| text.parse().ok());
+    let left = end.and_then(|end: u64| {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
+        Some(Duration::from_secs(end).saturating_sub(now))
+    });
+    let slurm = left.map(|left| Instant::now() + left);
+    own.into_iter().chain(slurm).min()
+}
