@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# Many runs that differ in some settings: a job array, one task for each line of a file.
+# A hyperparameter sweep as a job array, with one task per line of a file.
 #
 #     sbatch --array=1-3%2 slurm/array-sweep.sbatch sweep.txt --config run.toml
 #
-# 1-3: the lines to run; %2: at most two at a time. sweep.txt has settings with blanks between:
+# 1-3: the lines to run; %2: at most two at a time. sweep.txt has space-separated settings:
 #
 #     optim.lr=1e-3 train.steps=2000
 #     optim.lr=3e-4 train.steps=2000
 #     optim.lr=1e-4 train.steps=2000
 #
-# Line 2 is kept in runs/sweep-ARRAYJOBID/2, or RUN_DIR/2. Preempted tasks are requeued one by one.
+# Line 2 writes to runs/sweep-ARRAYJOBID/2, or RUN_DIR/2. Preempted tasks are requeued one by one.
 
-# ---- What each task asks Slurm for: see train.sbatch, line by line.
+# ---- Resources per task; train.sbatch explains each line.
 
 #SBATCH --job-name=sweep
 #SBATCH --nodes=1
@@ -26,9 +26,9 @@
 #SBATCH --output=%x-%A-%a.out
 #SBATCH --open-mode=append
 
-# ---- What runs: train.sbatch, which takes its line of the file.
+# ---- What runs: train.sbatch, with this task's line of the file.
 
-# ADAPT where jobs are not submitted from NeuroShard's folder: where its scripts are.
+# ADAPT if you submit from outside the NeuroShard directory: the path to its scripts.
 SCRIPTS=${SCRIPTS:-slurm}
 export SWEEP=${1:?the file with the settings, one run on each line}
 shift

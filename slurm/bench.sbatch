@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# How a model scales on this cluster: the same job on 1, 2, 4 ... ranks, tokens/s of each, and
-# whether all ended with the same bits.
+# Strong-scaling benchmark: runs the same job on 1, 2, 4 ... ranks, reports tokens/s for each, and
+# checks that the final states are bitwise identical.
 #
 #     sbatch --nodes=4 slurm/bench.sbatch --set model.preset=tiny
 #
-# The table is in bench-JOBID.out. Arguments go to every `neuroshard train`.
+# The table is written to bench-JOBID.out. Arguments go to every `neuroshard train`.
 
-# ---- What the job asks Slurm for: see train.sbatch, line by line.
+# ---- Resources; train.sbatch explains each line.
 
 #SBATCH --job-name=bench
 #SBATCH --nodes=2
@@ -15,7 +15,7 @@
 ##SBATCH --gpus-per-node=2
 ##SBATCH --partition=gpu
 ##SBATCH --account=project
-# Numbers from a host that others use as well are worth little: ADAPT, take one # away.
+# ADAPT: timings on a shared host are unreliable, so remove one # to get whole hosts.
 ##SBATCH --exclusive
 #SBATCH --time=00:30:00
 #SBATCH --output=%x-%j.out
@@ -23,12 +23,12 @@
 # ---- Settings, from the environment of `sbatch`.
 
 NEUROSHARD=${NEUROSHARD:-target/release/neuroshard}
-# Optimizer steps of each run; the speed is the median over the second half.
+# Optimizer steps per run; the speed is the median over the second half.
 STEPS=${STEPS:-20}
-# `pmix`, `pmi2`, or `none` for ranks that meet without MPI. Empty: pmix where this Slurm has it and
-# an MPI library is there, else none.
+# `pmix`, `pmi2`, or `none` to rendezvous without MPI. Empty: pmix if Slurm supports it and an MPI
+# library is installed, otherwise none.
 MPI=${MPI:-}
-# Settings over those below, with blanks between.
+# Space-separated settings that override those below.
 SETS=${SETS:-}
 
 # ---- What runs.

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# A long run as a chain of short jobs, for clusters that forbid requeueing.
+# A long run as a series of dependent jobs, for clusters that forbid requeueing.
 #
 #     sbatch slurm/resume.sbatch --config run.toml
 #     LINKS=20 sbatch --nodes=4 slurm/resume.sbatch --config run.toml
 #
-# Each job puts its successor into the queue before it starts; the successor waits until this job
-# has ended, and runs only if it did not finish: after the time limit, a preemption, the death of a
-# host. It continues from the last checkpoint. When the run is finished Slurm drops the successor,
-# and when it failed for good this script does.
+# Each job submits its successor before it starts training. The successor waits for this job to end
+# and runs only if it did not finish (time limit, preemption or host failure), resuming from the
+# last checkpoint. Slurm drops the successor when the run finishes; this script cancels it when the
+# run fails permanently.
 
-# ---- What each job asks Slurm for: see train.sbatch, line by line.
+# ---- Resources per job; train.sbatch explains each line.
 
 #SBATCH --job-name=chain
 #SBATCH --nodes=2
@@ -24,21 +24,21 @@
 #SBATCH --output=%x-%j.out
 #SBATCH --open-mode=append
 
-# ---- Settings, from the environment; those of train.sbatch besides.
+# ---- Settings, from the environment, in addition to those of train.sbatch.
 
-# ADAPT where jobs are not submitted from NeuroShard's folder: where its scripts are.
+# ADAPT if you submit from outside the NeuroShard directory: the path to its scripts.
 SCRIPTS=${SCRIPTS:-slurm}
-# Jobs of the chain, this one included. A bound, in case a run never ends.
+# Maximum number of jobs, including this one, in case a run never finishes.
 export LINKS=${LINKS:-10}
-# The run's folder: the same for all jobs of the chain.
+# The run directory, shared by all the jobs.
 export RUN_DIR=${RUN_DIR:-runs/$SLURM_JOB_NAME-$SLURM_JOB_ID}
 
 # ---- What runs.
 
 successor=
 if [ "$LINKS" -gt 1 ]; then
-  # $0 is Slurm's copy of this script. Of the options on the first `sbatch` line those that are
-  # named here travel on.
+  # $0 is Slurm's copy of this script. Only the options listed here carry over from the first
+  # `sbatch` command line.
   successor=$(LINKS=$((LINKS - 1)) sbatch --parsable --dependency="afternotok:$SLURM_JOB_ID" \
     --kill-on-invalid-dep=yes --job-name="$SLURM_JOB_NAME" --partition="$SLURM_JOB_PARTITION" \
     --nodes="$SLURM_JOB_NUM_NODES" --ntasks-per-node="$SLURM_NTASKS_PER_NODE" \
@@ -46,7 +46,7 @@ if [ "$LINKS" -gt 1 ]; then
   echo "successor: job $successor, if this one does not finish"
 fi
 
-# train.sbatch exits with 85 after a checkpoint. Its process takes the signals: they are handed on.
+# train.sbatch exits with 85 after a checkpoint. Signals are forwarded to it.
 ON_STOP=exit bash "$SCRIPTS/train.sbatch" "$@" &
 train=$!
 trap 'kill -USR1 "$train"' USR1
@@ -54,7 +54,7 @@ trap 'kill -TERM "$train"' TERM
 while :; do
   wait "$train"
   code=$?
-  # Above 128 a signal has interrupted `wait`, or has ended train.sbatch.
+  # A code above 128 means that a signal interrupted `wait` or killed train.sbatch.
   [ $code -gt 128 ] && kill -0 "$train" 2> /dev/null || break
 done
 if [ $code != 85 ] && [ $code -le 128 ] && [ -n "$successor" ]; then

@@ -1,62 +1,62 @@
 #!/usr/bin/env bash
-# Trains under Slurm, through preemptions and time limits, to the run's end.
+# Trains a run to completion under Slurm, across preemptions and time limits.
 #
 #     sbatch slurm/train.sbatch --config run.toml
 #     sbatch --nodes=8 --partition=gpu slurm/train.sbatch --set model.preset=125m --set train.steps=20000
 #
-# Everything behind the script's name goes to `neuroshard train`. Works as it is, from the folder
-# where NeuroShard was built; to adapt it to a cluster, read the lines marked ADAPT.
-# `neuroshard launch slurm` writes a script like this one for a config. docs/CLUSTERS.md is the guide.
+# All arguments are passed to `neuroshard train`. The script works as is from the directory where
+# NeuroShard was built; lines marked ADAPT are site-specific.
+# `neuroshard launch slurm` generates a script like this for a config. See docs/CLUSTERS.md.
 
-# ---- What the job asks Slurm for. An option of the `sbatch` command line wins over these lines.
+# ---- Resources. Options on the `sbatch` command line override these lines.
 
-# The name in `squeue`, and the start of the names of the job's files.
+# The name in `squeue`, and the prefix of the job's files.
 #SBATCH --job-name=neuroshard
 # Hosts.
 #SBATCH --nodes=2
-# Ranks on each host: one for each GPU, or on CPUs one for each NUMA node (`lscpu | grep NUMA`).
-# A new run takes its shards from their number, unless the config has `parallel.shards`.
+# Ranks per host: one per GPU, or on CPUs one per NUMA node (`lscpu | grep NUMA`).
+# A new run derives its batch shards from the rank count unless the config sets `parallel.shards`.
 #SBATCH --ntasks-per-node=2
-# Threads of a rank: ADAPT to cores of a host / ranks on it.
+# Threads per rank: ADAPT to cores per host / ranks per host.
 #SBATCH --cpus-per-task=1
-# ADAPT, and take one # away: graphics cards of each host, queue, account.
+# ADAPT, and remove one #: GPUs per host, partition, account.
 ##SBATCH --gpus-per-node=2
 ##SBATCH --partition=gpu
 ##SBATCH --account=project
-# Hours:minutes:seconds. A run may take many such jobs: each continues where the last one stopped.
+# Hours:minutes:seconds. A run may span many jobs, each resuming where the last one stopped.
 #SBATCH --time=01:00:00
-# 120 s before that time Slurm sends SIGUSR1 to this script (B: = to the script alone). Writing a
-# checkpoint must fit into them; Slurm may be up to 60 s early.
+# Slurm sends SIGUSR1 120 s before the limit (B: = to this script only), which must be enough to
+# write a checkpoint. The signal may come up to 60 s early.
 #SBATCH --signal=B:USR1@120
-# Slurm may put the job back into its queue: after a preemption, after the death of a host.
+# Allow Slurm to requeue the job after a preemption or a host failure.
 #SBATCH --requeue
-# This script's words go here, NAME-JOBID.out; a job that starts again adds to its file.
+# This script's output goes to NAME-JOBID.out; a restarted job appends to it.
 #SBATCH --output=%x-%j.out
 #SBATCH --open-mode=append
 
-# ---- Settings, from the environment of `sbatch`; the defaults serve.
+# ---- Settings, from the environment of `sbatch`; the defaults usually work.
 
-# The program. ADAPT: its path on the shared file system, if not built here.
+# The binary. ADAPT: its path on the shared file system, if not built here.
 NEUROSHARD=${NEUROSHARD:-target/release/neuroshard}
-# The run file; none: a small model on a synthetic language. The same as `--config FILE`.
+# The config file, as with `--config FILE`. Empty: a small model on a synthetic language.
 CONFIG=${CONFIG:-}
-# Settings over the run file, with blanks between: SETS="train.steps=1000 model.preset=tiny".
+# Space-separated config overrides: SETS="train.steps=1000 model.preset=tiny".
 SETS=${SETS:-}
-# The run's folder, on the shared file system. Empty: what the run file says; without a run file
-# runs/NAME-JOBID.
+# The run directory, on the shared file system. Empty: taken from the config file, or
+# runs/NAME-JOBID without one.
 RUN_DIR=${RUN_DIR:-}
-# A file with the settings of one run on each line, for job arrays: array-sweep.sbatch.
+# For job arrays, a file with one run's settings per line: see array-sweep.sbatch.
 SWEEP=${SWEEP:-}
-# ADAPT: environment modules to load, with blanks between: MODULES="openmpi/4.1".
+# ADAPT: space-separated environment modules to load: MODULES="openmpi/4.1".
 MODULES=${MODULES:-}
-# ADAPT: a container image to run the ranks in, by Apptainer: CONTAINER=neuroshard.sif.
+# ADAPT: an Apptainer image to run the ranks in: CONTAINER=neuroshard.sif.
 CONTAINER=${CONTAINER:-}
-# What starts the ranks: `pmix` or `pmi2` (srun, with the MPI library found at run time; Open MPI
-# speaks pmix, MPICH and its kin pmi2), `plain` (srun, without any MPI: ranks find each other by
-# what Slurm tells them), or `mpirun`. Empty: pmix where this Slurm has it and an MPI library is
-# there, else plain.
+# The launcher: `pmix` or `pmi2` (srun, with the MPI library found at run time; Open MPI uses pmix,
+# MPICH and its derivatives pmi2), `plain` (srun without MPI: the ranks rendezvous using Slurm's
+# environment), or `mpirun`. Empty: pmix if Slurm supports it and an MPI library is installed,
+# otherwise plain.
 LAUNCH=${LAUNCH:-}
-# What a run that stopped with a checkpoint does: `requeue` this job, or `exit` with code 85.
+# What to do when the run stops with a checkpoint: `requeue` this job, or `exit` with code 85.
 ON_STOP=${ON_STOP:-requeue}
 
 # ---- What runs.
@@ -75,12 +75,12 @@ done
 # Open MPI's mpirun kills ranks one second after SIGTERM. This gives them time for a checkpoint.
 export OMPI_MCA_odls_base_sigkill_timeout=60 PRTE_MCA_odls_base_sigkill_timeout=60
 
-# The command of every rank.
+# The command that every rank runs.
 command=("$NEUROSHARD" train)
 given=" $* "
 [ -z "$CONFIG" ] || command+=(--config "$CONFIG")
 command+=(--set "device.threads=${SLURM_CPUS_PER_TASK:-1}")
-# The trainer of a federation's member has its folder and its state in that of its node.
+# A federation member's trainer keeps its run directory and state in its node's directory.
 if [ -z "$RUN_DIR" ] && [ -z "$CONFIG" ] && [[ $given != *" --config"* && $given != *" --node "* ]]; then
   RUN_DIR=runs/$SLURM_JOB_NAME-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}
 fi
@@ -95,8 +95,8 @@ fi
 [ -z "$RUN_DIR" ] || command+=(--set "run.dir=$RUN_DIR")
 for set in ${sets[@]+"${sets[@]}"}; do command+=(--set "$set"); done
 command+=("$@")
-# A job that was requeued continues its run, from the beginning if it never wrote a checkpoint.
-# So does one whose folder holds checkpoints already.
+# A requeued job resumes its run, or starts over if it never wrote a checkpoint. A job whose
+# directory already holds checkpoints resumes too.
 if [[ $given != *" --resume"* && $given != *" --node "* ]]; then
   if [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ] || compgen -G "${RUN_DIR:-none}/checkpoints/*" > /dev/null; then
     command+=(--resume-or-start)
@@ -104,13 +104,13 @@ if [[ $given != *" --resume"* && $given != *" --node "* ]]; then
 fi
 [ -z "$CONTAINER" ] || command=(apptainer exec --bind "$PWD" "$CONTAINER" "${command[@]}")
 
-# How they are started.
+# The launcher.
 if [ -z "$LAUNCH" ]; then
   LAUNCH=plain
   if srun --mpi=list 2>&1 | grep -w pmix > /dev/null && command -v mpirun > /dev/null; then LAUNCH=pmix; fi
 fi
-# --wait: when a rank has ended the others have 30 s to end by themselves, with their own words
-# about why. Ending them at once (--kill-on-bad-exit=1) would hit a checkpoint under way.
+# --wait: once a rank exits, the others get 30 s to exit and report their own errors. Killing them
+# at once (--kill-on-bad-exit=1) could interrupt a checkpoint.
 start=(srun --kill-on-bad-exit=0 --wait=30 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
 case $LAUNCH in
   pmix | pmi2) start+=("--mpi=$LAUNCH") ;;
@@ -119,10 +119,10 @@ case $LAUNCH in
   *) say "LAUNCH=$LAUNCH is none of pmix, pmi2, plain, mpirun"; exit 2 ;;
 esac
 
-# The number of the first task of an array stands for the whole array, so tasks have names.
+# The job ID of an array's first task refers to the whole array, so tasks are named ARRAY_TASK.
 job=$SLURM_JOB_ID
 [ -z "${SLURM_ARRAY_JOB_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
-# The ranks' words, of all restarts.
+# The ranks' output, across all restarts.
 log=$SLURM_JOB_NAME-$job.ranks.log
 say "job $job, start $((${SLURM_RESTART_COUNT:-0} + 1)): $SLURM_NTASKS ranks on" \
   "$SLURM_JOB_NODELIST; output in $log"
@@ -132,7 +132,7 @@ before=$(wc -l < "$log")
 "${start[@]}" "${command[@]}" >> "$log" 2>&1 &
 ranks=$!
 
-# SIGUSR1 comes before the time limit, SIGTERM with a preemption. Either is handed on as SIGUSR1,
+# SIGUSR1 comes before the time limit, SIGTERM with a preemption. Both are passed on as SIGUSR1,
 # which srun and mpirun forward to the ranks (SIGTERM would make mpirun kill them): they agree on
 # a step, write a checkpoint, and exit with code 85.
 signals=0
@@ -147,14 +147,14 @@ while :; do
   seen=$signals
   wait "$ranks"
   code=$?
-  # A signal interrupts `wait`, whose answer then says nothing about the ranks.
+  # A signal interrupts `wait`, whose status then says nothing about the ranks.
   [ "$seen" = "$signals" ] && break
 done
 
-# ---- How it ended.
+# ---- Exit handling.
 
-# Slurm requeues a preempted job, and one whose host died, by itself; a job that its user cancelled
-# must not come back. In all these cases it is no longer the script's, and srun's code says nothing.
+# Slurm itself requeues a job after a preemption or a host failure, and a cancelled job must not
+# come back. In all these cases the script has no say, and srun's exit code is meaningless.
 state=$(scontrol -o show job "$job" | grep -o 'JobState=[A-Z_]*')
 if [ "$state" != JobState=RUNNING ]; then
   say "ended by Slurm ($state), ranks' code $code"
@@ -165,7 +165,7 @@ if [ $code = 0 ]; then
   exit 0
 fi
 if [ $code != 85 ]; then
-  # First NeuroShard's own words: MPI may have had more to say after them.
+  # NeuroShard's own errors first: MPI may have printed more after them.
   say "FAILED with code $code; errors in $log, and its last lines:"
   tail -n "+$((before + 1))" "$log" | grep -A 2 '^error' | head -n 20
   echo "..."

@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# The trainer of a federation's member, as a job on any number of hosts. It needs no network: its node may
-# run on another machine with the same file system.
+# Runs a federation member's trainer on any number of hosts. It needs no network access: its node
+# can run on another machine that shares the file system.
 #
 #     sbatch slurm/trainer.sbatch /shared/member
 #     sbatch --nodes=4 --ntasks-per-node=2 slurm/trainer.sbatch /shared/member --set parallel.zero=2
 #
-# The first argument is the folder of the node. All others go to `neuroshard train`. When its time is over,
-# the job saves its state, goes back into the queue, and continues. docs/FEDERATION.md is the guide.
+# The first argument is the node's directory; the rest go to `neuroshard train`. At the time limit,
+# the job saves its state, is requeued and resumes. See docs/FEDERATION.md.
 
-# ---- What the job asks Slurm for: see train.sbatch, line by line.
+# ---- Resources; train.sbatch explains each line.
 
 #SBATCH --job-name=trainer
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=1
-# ADAPT: the cores of a host / ranks on it.
+# ADAPT: cores per host / ranks per host.
 #SBATCH --cpus-per-task=8
 ##SBATCH --gpus-per-node=1
 ##SBATCH --partition=gpu
@@ -26,7 +26,7 @@
 
 # ---- What runs: train.sbatch, for this node.
 
-# ADAPT where jobs are not submitted from NeuroShard's folder: where its scripts are.
+# ADAPT if you submit from outside the NeuroShard directory: the path to its scripts.
 SCRIPTS=${SCRIPTS:-slurm}
 node=${1:?the folder of the node}
 shift
