@@ -61,12 +61,11 @@ fn batches<S: FileBacked>(slices: Vec<Block<S>>) -> Vec<Vec<Block<S>>> {
         let mut rest = Some(span);
         while let Some(span) = rest.take() {
             let room = BATCH_BYTES - first % BATCH_BYTES;
-            let (span, next) = match span.len() > room {
-                true => {
-                    let (span, next) = span.split_at(room);
-                    (span, Some(next))
-                }
-                false => (span, None),
+            let (span, next) = if span.len() > room {
+                let (span, next) = span.split_at(room);
+                (span, Some(next))
+            } else {
+                (span, None)
             };
             let len = span.len();
             batch.push(Block { tensor, total, first, span });

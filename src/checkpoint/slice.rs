@@ -131,7 +131,7 @@ pub(super) fn hash_slices(
         let (mut values, middle) = (vec![[0; 32]; inside.len() / SUBTREE], part(inside));
         let (offset, len) = (middle.first as u64 * 4, digest::SUBTREE_BYTES as u64);
         let inp = middle.view;
-        let args = digest::Subtrees { values: &mut values, inp, key: tree.key(), offset };
+        let args = digest::Subtrees { values: &mut values, inp, key: tree.0.key(), offset };
         digest::subtrees(kernels, args)?;
         let offsets = (offset..).step_by(digest::SUBTREE_BYTES);
         let piece = |(value, offset)| HashPiece { tensor, offset, len, value };

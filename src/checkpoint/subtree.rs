@@ -1,19 +1,17 @@
-//! BLAKE3 of bytes that are spread over ranks, or over a file: hashes of subtrees, merged.
+//! Distributed BLAKE3: ranks hash subtrees of a tensor, which are then merged.
 //!
-//! BLAKE3 is a binary tree over chunks of 1 KiB (BLAKE3 paper, section 2.1). A rank that holds a
-//! range of a tensor hashes the maximal subtrees inside it, of which there are O(log n); merged
-//! with those of the other ranks they give the hash of the whole tensor, which does not show how
-//! it was cut.
+//! A rank that holds a range of a tensor hashes the O(log n) maximal subtrees of the [`ByteTree`]
+//! inside it. Merged with those of the other ranks, they give the hash of the whole tensor,
+//! independent of how it was partitioned.
 
 use std::io;
 use std::ops::Range;
 
-use blake3::hazmat::{ChainingValue, ContextKey, HasherExt, Mode};
-use blake3::hazmat::{hash_derive_key_context, left_subtree_len};
-use blake3::hazmat::{merge_subtrees_non_root, merge_subtrees_root};
+use blake3::hazmat::left_subtree_len;
 use rayon::prelude::*;
 
 use super::span::Span;
+use crate::crypto::ByteTree;
 use crate::crypto::Domain;
 use crate::crypto::Hash;
 
@@ -50,23 +48,16 @@ pub(super) enum Duplicates {
 
 /// BLAKE3 in the domain of checkpoint data.
 #[derive(Debug)]
-pub(super) struct Tree {
-    key: ContextKey,
-}
+pub(super) struct Tree(pub ByteTree);
 
 impl Tree {
-    /// The tree.
     pub fn new() -> Self {
-        Self { key: hash_derive_key_context(Domain::CheckpointData.context()) }
+        Self(ByteTree::new(Domain::CheckpointData))
     }
 
     /// The hash of a whole span, on all threads of the current pool.
     pub fn root<S: Span>(&self, span: S) -> io::Result<Hash> {
-        if span.len() <= S::PIECE_BYTES {
-            return Ok(Hash(*self.leaf(0, span, blake3::Hasher::finalize)?.as_bytes()));
-        }
-        let (a, b) = self.halves(0, span)?;
-        Ok(Hash(*merge_subtrees_root(&a, &b, self.mode()).as_bytes()))
+        self.subtree(0, span, true).map(Hash)
     }
 
     /// The pieces of a span that begins at byte `first` of the `total` bytes of tensor `tensor`.
@@ -82,8 +73,7 @@ impl Tree {
             let value = self.root(span)?.0;
             return Ok(vec![HashPiece { tensor, offset: 0, len: total, value }]);
         }
-        let mut ranges = Vec::new();
-        cover(0..total, &(first..first + span.len()), &mut ranges);
+        let ranges = ByteTree::cover(total, &(first..first + span.len()), true);
         let mut parts = Vec::with_capacity(ranges.len());
         let mut rest = span;
         for range in ranges {
@@ -93,7 +83,7 @@ impl Tree {
         }
         let piece = |(offset, part): (u64, S)| {
             let len = part.len();
-            Ok(HashPiece { tensor, offset, len, value: self.subtree(offset, part)? })
+            Ok(HashPiece { tensor, offset, len, value: self.subtree(offset, part, false)? })
         };
         parts.into_par_iter().map(piece).collect()
     }
@@ -151,68 +141,27 @@ impl Tree {
         match (&left[..], &right[..]) {
             ([a], [b]) if exactly(a, &(node.start..middle)) && exactly(b, &(middle..node.end)) => {
                 let len = node.end - node.start;
-                let value = match len == total {
-                    true => *merge_subtrees_root(&a.value, &b.value, self.mode()).as_bytes(),
-                    false => merge_subtrees_non_root(&a.value, &b.value, self.mode()),
-                };
+                let value = self.0.parent(&a.value, &b.value, len == total);
                 Some(vec![HashPiece { tensor: a.tensor, offset: node.start, len, value }])
             }
             _ => Some([left, right].concat()),
         }
     }
 
-    /// The key of the context.
-    pub fn key(&self) -> &ContextKey {
-        &self.key
-    }
-
-    fn mode(&self) -> Mode<'_> {
-        Mode::DeriveKeyMaterial(&self.key)
-    }
-
-    /// Chaining value of the subtree over `span`, which begins at byte `offset`.
-    fn subtree<S: Span>(&self, offset: u64, span: S) -> io::Result<ChainingValue> {
+    /// The chaining value of the subtree over `span` at byte `offset`; for the root, the hash. Loads
+    /// at most [`Span::PIECE_BYTES`] at a time on each thread.
+    fn subtree<S: Span>(&self, offset: u64, span: S, is_root: bool) -> io::Result<[u8; 32]> {
         if span.len() <= S::PIECE_BYTES {
-            return self.leaf(offset, span, |hasher| hasher.finalize_non_root());
+            return span.visit(|bytes| self.0.leaf(offset, bytes, is_root));
         }
-        let (a, b) = self.halves(offset, span)?;
-        Ok(merge_subtrees_non_root(&a, &b, self.mode()))
-    }
-
-    /// Chaining values of the two children of the subtree over `span`.
-    fn halves<S: Span>(&self, offset: u64, span: S) -> io::Result<(ChainingValue, ChainingValue)> {
         let left_len = left_subtree_len(span.len());
         let (left, right) = span.split_at(left_len);
-        let (a, b) =
-            rayon::join(|| self.subtree(offset, left), || self.subtree(offset + left_len, right));
-        Ok((a?, b?))
+        let (a, b) = rayon::join(
+            || self.subtree(offset, left, false),
+            || self.subtree(offset + left_len, right, false),
+        );
+        Ok(self.0.parent(&a?, &b?, is_root))
     }
-
-    /// Brings at most [`Span::PIECE_BYTES`] into memory and hashes them.
-    fn leaf<S: Span, R>(
-        &self,
-        offset: u64,
-        span: S,
-        finish: impl FnOnce(&blake3::Hasher) -> R,
-    ) -> io::Result<R> {
-        let mut hasher = blake3::Hasher::new_from_context_key(&self.key);
-        hasher.set_input_offset(offset);
-        span.visit(|bytes| finish(hasher.update(bytes)))
-    }
-}
-
-/// The maximal subtrees of the node over the bytes `node` that lie in `wanted`, ascending.
-fn cover(node: Range<u64>, wanted: &Range<u64>, found: &mut Vec<Range<u64>>) {
-    if wanted.end <= node.start || node.end <= wanted.start {
-        return;
-    }
-    if wanted.start <= node.start && node.end <= wanted.end {
-        found.push(node);
-        return;
-    }
-    let middle = node.start + left_subtree_len(node.end - node.start);
-    cover(node.start..middle, wanted, found);
-    cover(middle..node.end, wanted, found);
 }
 
 #[cfg(test)]

@@ -1,11 +1,10 @@
-//! BLAKE3's own tree over a long string of bytes. With it, parts of the string can be verified
-//! alone.
+//! BLAKE3's Merkle tree, exposed so that parts of a byte string can be hashed and verified alone.
 //!
-//! A hash in a [`Domain`] is the root of a binary tree over chunks of 1 KiB (BLAKE3 paper, section
-//! 2.1). The values of the subtrees over groups of [`GROUP_BYTES`] show which group changed. A
-//! [`slice`](ByteTree::prove) of chunks can be verified with the root and the values beside its
-//! path. Hashing group by group is as fast as hashing everything at once, because a group fills the
-//! widest vectors.
+//! A hash in a [`Domain`] is the root of a binary tree over 1 KiB chunks (BLAKE3 paper, section
+//! 2.1). The chaining values of groups of [`GROUP_BYTES`] locate a corrupted group, and a
+//! [slice](ByteTree::prove) of chunks is verified against the root with the siblings on its path.
+//! Hashing group by group is as fast as hashing all at once, because a group fills the widest SIMD
+//! vectors. Checkpoints use the same tree to hash tensors that are partitioned over ranks.
 
 use std::ops::Range;
 
@@ -32,6 +31,11 @@ impl ByteTree {
     /// The tree of `domain`.
     pub fn new(domain: Domain) -> Self {
         Self { key: hash_derive_key_context(domain.context()) }
+    }
+
+    /// The BLAKE3 context key of the domain.
+    pub fn key(&self) -> &ContextKey {
+        &self.key
     }
 
     /// Number of groups in a string of `len` bytes. The empty string has one.
@@ -63,16 +67,7 @@ impl ByteTree {
 
     /// The hash of a string, from the values of its groups. `None` if there are no values.
     pub fn root(&self, values: &[[u8; 32]]) -> Option<Hash> {
-        let value = match values {
-            [] => return None,
-            [only] => *only,
-            _ => {
-                let (left, right) = values.split_at(left_groups(values.len()));
-                let (a, b) = rayon::join(|| self.merged(left), || self.merged(right));
-                *merge_subtrees_root(&a, &b, self.mode()).as_bytes()
-            }
-        };
-        Some(Hash(value))
+        (!values.is_empty()).then(|| Hash(self.merged(values, true)))
     }
 
     /// The range of bytes of the chunks that contain the bytes `part` of a string of `len` bytes.
@@ -85,21 +80,30 @@ impl ByteTree {
     /// The values beside the path of the chunks `slice` (from [`Self::slice_range`]), in the order
     /// that [`Self::slice_root`] expects. `values` are those of the groups of `bytes`.
     pub fn prove(&self, bytes: &[u8], values: &[[u8; 32]], slice: &Range<u64>) -> Vec<[u8; 32]> {
-        let mut siblings = Vec::new();
-        let len = bytes.len() as u64;
-        walk(0..len, slice, &mut |node, within| {
-            if !within {
-                siblings.push(self.node(bytes, values, &node));
-            }
-        });
-        siblings
+        let siblings = Self::cover(bytes.len() as u64, slice, false);
+        siblings.iter().map(|node| self.node(bytes, values, node)).collect()
     }
 
     /// The number of values beside the path of `slice` in a string of `len` bytes.
     pub fn sibling_count(len: u64, slice: &Range<u64>) -> usize {
-        let mut count = 0;
-        walk(0..len, slice, &mut |_, within| count += usize::from(!within));
-        count
+        Self::cover(len, slice, false).len()
+    }
+
+    /// The maximal subtrees `within` a slice of a string of `len` bytes, or else those outside it,
+    /// from left to right.
+    pub fn cover(len: u64, slice: &Range<u64>, within: bool) -> Vec<Range<u64>> {
+        let (mut found, mut pending) = (Vec::new(), Vec::new());
+        pending.push(0..len);
+        while let Some(node) = pending.pop() {
+            let is_outside = node.end <= slice.start || slice.end <= node.start;
+            if !is_outside && (node.start < slice.start || slice.end < node.end) {
+                let middle = node.start + left_subtree_len(node.end - node.start);
+                pending.extend([middle..node.end, node.start..middle]);
+            } else if is_outside != within {
+                found.push(node);
+            }
+        }
+        found
     }
 
     /// The hash of a string of `len` bytes that has `data` at `slice`, a range of whole chunks.
@@ -149,10 +153,7 @@ impl ByteTree {
         let root = node.start == 0 && node.end == len;
         let left = self.rebuild(node.start..middle, len, slice, data, siblings)?;
         let right = self.rebuild(middle..node.end, len, slice, data, siblings)?;
-        Some(match root {
-            true => *merge_subtrees_root(&left, &right, self.mode()).as_bytes(),
-            false => merge_subtrees_non_root(&left, &right, self.mode()),
-        })
+        Some(self.parent(&left, &right, root))
     }
 
     /// The value of a node of the tree over `bytes`. The node must not be the root.
@@ -162,54 +163,47 @@ impl ByteTree {
             return self.subtree(node.start, part, bytes.len() as u64);
         }
         let groups = node.start / GROUP_BYTES..node.end.div_ceil(GROUP_BYTES);
-        self.merged(&values[groups.start as usize..groups.end as usize])
+        self.merged(&values[groups.start as usize..groups.end as usize], false)
     }
 
     /// The value of the subtree over `part`, at `offset` in a string of `len` bytes. For the whole
     /// string, this is its hash.
     fn subtree(&self, offset: u64, part: &[u8], len: u64) -> [u8; 32] {
+        self.leaf(offset, part, part.len() as u64 == len)
+    }
+
+    /// The chaining value of the subtree over `part` at byte `offset`; for the root, the hash.
+    pub fn leaf(&self, offset: u64, part: &[u8], is_root: bool) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_from_context_key(&self.key);
-        if part.len() as u64 == len {
+        if is_root {
             return *hasher.update(part).finalize().as_bytes();
         }
         hasher.set_input_offset(offset).update(part).finalize_non_root()
     }
 
-    fn merged(&self, values: &[ChainingValue]) -> ChainingValue {
+    /// The chaining value of the parent of two subtrees; for the root, the hash.
+    pub fn parent(&self, left: &ChainingValue, right: &ChainingValue, is_root: bool) -> [u8; 32] {
+        let mode = Mode::DeriveKeyMaterial(&self.key);
+        if is_root {
+            return *merge_subtrees_root(left, right, mode).as_bytes();
+        }
+        merge_subtrees_non_root(left, right, mode)
+    }
+
+    fn merged(&self, values: &[ChainingValue], is_root: bool) -> [u8; 32] {
         if let [only] = values {
             return *only;
         }
-        let (left, right) = values.split_at(left_groups(values.len()));
-        let (a, b) = match values.len() > PARALLEL_GROUPS {
-            true => rayon::join(|| self.merged(left), || self.merged(right)),
-            false => (self.merged(left), self.merged(right)),
+        // The left subtree has the largest power of two below the number of groups.
+        let (left, right) = values.split_at(values.len().next_power_of_two() / 2);
+        let (left, right) = (|| self.merged(left, false), || self.merged(right, false));
+        let (a, b) = if values.len() > PARALLEL_GROUPS {
+            rayon::join(left, right)
+        } else {
+            (left(), right())
         };
-        merge_subtrees_non_root(&a, &b, self.mode())
+        self.parent(&a, &b, is_root)
     }
-
-    fn mode(&self) -> Mode<'_> {
-        Mode::DeriveKeyMaterial(&self.key)
-    }
-}
-
-/// Calls `visit` with the largest subtrees beside the slice (false) and within it (true), from left
-/// to right.
-fn walk(node: Range<u64>, slice: &Range<u64>, visit: &mut impl FnMut(Range<u64>, bool)) {
-    if node.end <= slice.start || slice.end <= node.start {
-        return visit(node, false);
-    }
-    if slice.start <= node.start && node.end <= slice.end {
-        return visit(node, true);
-    }
-    let middle = node.start + left_subtree_len(node.end - node.start);
-    walk(node.start..middle, slice, visit);
-    walk(middle..node.end, slice, visit);
-}
-
-/// Number of groups in the left subtree of `groups` groups, at least two: the largest power of two
-/// below.
-fn left_groups(groups: usize) -> usize {
-    groups.next_power_of_two() / 2
 }
 
 /// For fewer groups, the work is too small for another thread.
