@@ -7,7 +7,7 @@ pub mod cuda;
 pub(crate) mod dynamic_library;
 pub mod tuning;
 
-use std::fmt;
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -88,37 +88,32 @@ impl Config {
             return self.clone();
         }
         let needed = ranks.max(self.index.map_or(1, |index| index + 1));
-        let gpus = match self.level.as_str() {
-            "auto" => check_gpus(needed),
-            level => Err(format!("device.level = \"{level}\" is a CPU's")),
+        let why = match self.level.as_str() {
+            "auto" => match usable_gpus() {
+                Ok(gpus) if gpus >= needed => {
+                    return Self { kind: DeviceKind::Cuda, ..self.clone() };
+                }
+                Ok(gpus) => format!("{gpus} GPUs for {needed} ranks on this host"),
+                Err(error) => error.to_string(),
+            },
+            level => format!("device.level = \"{level}\" is a CPU instruction set"),
         };
-        let kind = match gpus {
-            Ok(()) => DeviceKind::Cuda,
-            Err(why) => {
-                tracing::info!("device.kind = \"auto\" is the CPU: {why}");
-                DeviceKind::Cpu
-            }
-        };
-        Self { kind, ..self.clone() }
+        tracing::info!("device.kind = \"auto\" is the CPU: {why}");
+        Self { kind: DeviceKind::Cpu, ..self.clone() }
     }
 }
 
-/// Whether this program can compute on so many GPUs of this host, or why not.
-fn check_gpus(needed: usize) -> Result<(), String> {
+/// The number of GPUs on this host that this build can use. Those before Ampere have no bf16.
+fn usable_gpus() -> Result<usize, CudaError> {
     if cuda::embedded::FATBINS.is_empty() {
-        return Err(CudaError::BuiltWithoutKernels.to_string());
+        return Err(CudaError::BuiltWithoutKernels);
     }
-    let (_, gpus) = detect_gpus().map_err(|error| error.to_string())?;
-    // Older ones have no bf16.
-    let usable = gpus.iter().filter(|gpu| gpu.capability.0 >= 8).count();
-    match usable >= needed {
-        true => Ok(()),
-        false => Err(format!("{usable} GPUs for {needed} ranks on this host")),
-    }
+    Ok(detect_gpus()?.1.iter().filter(|gpu| gpu.capability.0 >= 8).count())
 }
 
 /// The device is not available.
 #[derive(Debug, thiserror::Error)]
+#[error("{key}: {reason}")]
 pub struct Unavailable {
     /// The configuration key that requested it.
     pub key: &'static str,
@@ -126,9 +121,9 @@ pub struct Unavailable {
     pub reason: String,
 }
 
-impl fmt::Display for Unavailable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.key, self.reason)
+impl Unavailable {
+    fn new(key: &'static str, reason: impl Display) -> Self {
+        Self { key, reason: reason.to_string() }
     }
 }
 
@@ -136,13 +131,17 @@ impl fmt::Display for Unavailable {
 pub fn select(config: &Config) -> Result<Arc<dyn Kernels>, Unavailable> {
     let config = &config.resolve(1);
     if config.kind == DeviceKind::Cpu {
-        return match &config.tuning {
-            None => Ok(Arc::new(open_cpu(config)?)),
-            Some(_) => {
-                let reason = "a CPU has no launch parameters; leave it out".into();
-                Err(Unavailable { key: "device.tuning", reason })
-            }
-        };
+        if config.tuning.is_some() {
+            return Err(Unavailable::new(
+                "device.tuning",
+                "a CPU has no launch parameters; leave it out",
+            ));
+        }
+        let level = cpu::SimdLevel::by_name(&config.level)
+            .map_err(|e| Unavailable::new("device.level", e))?;
+        let cpu = cpu::Cpu::new(level, config.threads)
+            .map_err(|e| Unavailable::new("device.threads", e))?;
+        return Ok(Arc::new(cpu));
     }
     let device = open_gpu(config)?;
     let Some(tuning) = load_tuning(config)? else { return Ok(Arc::new(device)) };
@@ -160,8 +159,11 @@ pub fn select(config: &Config) -> Result<Arc<dyn Kernels>, Unavailable> {
 
 /// Loads the tuning file of `config`.
 pub fn load_tuning(config: &Config) -> Result<Option<Tuning>, Unavailable> {
-    let loaded = config.tuning.as_deref().map(Tuning::load).transpose();
-    loaded.map_err(|reason| Unavailable { key: "device.tuning", reason })
+    let Some(path) = &config.tuning else { return Ok(None) };
+    Tuning::load(path).map(Some).map_err(|error| {
+        let remedy = "`neuroshard bench kernels --sweep` writes one";
+        Unavailable::new("device.tuning", format!("{}: {error}; {remedy}", path.display()))
+    })
 }
 
 /// Creates the kernels of one device with other launch parameters.
@@ -181,26 +183,18 @@ pub fn open_tunable(config: &Config) -> Result<Option<KernelFactory>, Unavailabl
 fn open_gpu(config: &Config) -> Result<cuda::Cuda, Unavailable> {
     match config.kind {
         DeviceKind::Cpu | DeviceKind::Auto => {
-            Err(Unavailable { key: "device.kind", reason: "cpu is not a GPU; use cuda".into() })
+            Err(Unavailable::new("device.kind", "cpu is not a GPU; use cuda"))
         }
         DeviceKind::Cuda => {
             let gpu = Gpu::open(config.index.unwrap_or(0))
-                .map_err(|e| Unavailable { key: "device.kind", reason: e.to_string() })?;
+                .map_err(|e| Unavailable::new("device.kind", e))?;
             Ok(cuda::Cuda::new(Arc::new(GraphDevice::new(Arc::new(gpu)))))
         }
         DeviceKind::Emulator => {
             let path = config.emulator.clone().unwrap_or_else(Emulator::default_path);
             let emulator = Emulator::open(&path, TensorCore::default(), ThreadOrder::default())
-                .map_err(|e| Unavailable { key: "device.emulator", reason: e.to_string() })?;
+                .map_err(|e| Unavailable::new("device.emulator", e))?;
             Ok(cuda::Cuda::new(Arc::new(emulator)))
         }
     }
-}
-
-/// Opens the CPU of this host.
-fn open_cpu(config: &Config) -> Result<cpu::Cpu, Unavailable> {
-    let level = cpu::SimdLevel::by_name(&config.level)
-        .map_err(|reason| Unavailable { key: "device.level", reason })?;
-    cpu::Cpu::new(level, config.threads)
-        .map_err(|reason| Unavailable { key: "device.threads", reason })
 }

@@ -110,36 +110,47 @@ launch_params! {
     embedding_blocks: "embedding", 256 of [64, 128, 256, 512, 1024];
 }
 
+/// Why a tuning file is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum TuningError {
+    /// It cannot be read.
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    /// It has this many bytes.
+    #[error("{0} bytes; the maximum is {MAX_BYTES}")]
+    TooLarge(u64),
+    /// It is not valid TOML, or has unknown keys.
+    #[error("{}", .0.message().replace('\n', "; "))]
+    Syntax(toml::de::Error),
+    /// A parameter has an unsupported value.
+    #[error("launch.{} = {} is not one of {:?}", .0.key, .1, .0.values)]
+    Value(LaunchParam, usize),
+}
+
 impl Tuning {
     /// Reads the file at `path`. Unknown keys and invalid values are errors.
-    pub fn load(path: &Path) -> Result<Self, String> {
-        let failed = |why: String| format!("{}: {why}; {REMEDY}", path.display());
-        let size_bytes = fs::metadata(path).map_err(|e| failed(e.to_string()))?.len();
-        if size_bytes > MAX_BYTES {
-            return Err(failed(format!("{size_bytes} bytes; the maximum is {MAX_BYTES}")));
+    pub fn load(path: &Path) -> Result<Self, TuningError> {
+        match fs::metadata(path)?.len() {
+            size_bytes if size_bytes > MAX_BYTES => Err(TuningError::TooLarge(size_bytes)),
+            _ => Self::from_toml(&fs::read_to_string(path)?),
         }
-        let text = fs::read_to_string(path).map_err(|e| failed(e.to_string()))?;
-        Self::from_toml(&text).map_err(failed)
     }
 
     /// Parses the text of a file.
-    pub fn from_toml(text: &str) -> Result<Self, String> {
-        let tuning: Self = toml::from_str(text).map_err(|e| e.message().replace('\n', "; "))?;
+    pub fn from_toml(text: &str) -> Result<Self, TuningError> {
+        let tuning: Self = toml::from_str(text).map_err(TuningError::Syntax)?;
         for param in LAUNCH_PARAMS {
             let value = tuning.launch.get(param.key).unwrap_or_default();
             if !param.values.contains(&value) {
-                return Err(format!(
-                    "launch.{} = {value} is not one of {:?}",
-                    param.key, param.values
-                ));
+                return Err(TuningError::Value(*param, value));
             }
         }
         Ok(tuning)
     }
 
     /// The text of a file.
-    pub fn to_toml(&self) -> Result<String, String> {
-        toml::to_string(self).map_err(|e| e.to_string())
+    pub fn to_toml(&self) -> Result<String, toml::ser::Error> {
+        toml::to_string(self)
     }
 
     /// A hash of everything, for the records of a run.
@@ -163,7 +174,6 @@ fn name(device: &str) -> &str {
 
 /// Larger files cannot be tuning files.
 const MAX_BYTES: u64 = 1 << 16;
-const REMEDY: &str = "`neuroshard bench kernels --sweep` writes one";
 
 #[cfg(test)]
 mod tests {
@@ -185,9 +195,9 @@ mod tests {
     fn unknown_keys_and_impossible_values_are_refused() {
         let text = tuning().to_toml().unwrap();
         let wrong = Tuning::from_toml(&text.replace("rope_threads", "rope_thread")).unwrap_err();
-        assert!(wrong.contains("rope_thread"), "{wrong}");
+        assert!(wrong.to_string().contains("rope_thread"), "{wrong}");
         let wrong = Tuning::from_toml(&text.replace("= 512", "= 500")).unwrap_err();
-        assert!(wrong.contains("launch.rope_threads = 500"), "{wrong}");
+        assert!(wrong.to_string().contains("launch.rope_threads = 500"), "{wrong}");
     }
 
     #[test]
@@ -199,7 +209,7 @@ mod tests {
         assert_eq!(file("product = \"ours\"").unwrap().launch.product, GemmProvider::Ours);
         assert_eq!(file("product = \"cublaslt\"").unwrap().launch.product, GemmProvider::Cublaslt);
         let wrong = file("product = \"cublas\"").unwrap_err();
-        assert!(wrong.contains("cublas"), "{wrong}");
+        assert!(wrong.to_string().contains("cublas"), "{wrong}");
     }
 
     #[test]

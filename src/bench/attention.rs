@@ -42,7 +42,7 @@ fn forward_case(shape: [usize; 5], precision: Precision) -> Case {
         let (out, lse, qkv) = (out.view_mut(), lse.view_mut(), qkv.view());
         forward(k, Forward { out, lse, qkv, extents: e, precision })
     });
-    case.flops(forward_flops(shape)).products()
+    case.flops(forward_flops(shape)).compute_bound()
 }
 
 fn backward_case(shape: [usize; 5], precision: Precision) -> Case {
@@ -62,5 +62,5 @@ fn backward_case(shape: [usize; 5], precision: Precision) -> Case {
         let (out, lse, qkv) = (out.view_mut(), lse.view_mut(), qkv.view());
         forward(k, Forward { out, lse, qkv, extents: e, precision })
     });
-    case.flops(forward_flops(shape) * 5 / 2).products()
+    case.flops(forward_flops(shape) * 5 / 2).compute_bound()
 }

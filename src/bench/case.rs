@@ -204,7 +204,7 @@ impl Case {
     }
 
     /// Marks it as limited by arithmetic.
-    pub fn products(self) -> Self {
+    pub fn compute_bound(self) -> Self {
         Self { bound: Bound::Matmul(self.precision), ..self }
     }
 

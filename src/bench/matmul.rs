@@ -41,7 +41,7 @@ fn forward_case(shape: [usize; 3], precision: Precision) -> Case {
         let (out, inp, weight) = (out.view_mut(), inp.view(), weight.view());
         forward(k, Forward { out, inp, weight, precision })
     });
-    case.flops(flops(shape)).products()
+    case.flops(flops(shape)).compute_bound()
 }
 
 fn backward_input_case(shape: [usize; 3], precision: Precision) -> Case {
@@ -52,7 +52,7 @@ fn backward_input_case(shape: [usize; 3], precision: Precision) -> Case {
         let (dinp, dout, weight) = (dinp.view_mut(), dout.view(), weight.view());
         backward_input(k, BackwardInput { dinp, dout, weight, precision })
     });
-    case.flops(flops(shape)).products()
+    case.flops(flops(shape)).compute_bound()
 }
 
 fn backward_weight_case(shape: [usize; 3], precision: Precision) -> Case {
@@ -66,5 +66,5 @@ fn backward_weight_case(shape: [usize; 3], precision: Precision) -> Case {
             BackwardWeight { dweight, dout, inp, precision, start: AccumulatorInit::Zero },
         )
     });
-    case.flops(flops(shape)).products()
+    case.flops(flops(shape)).compute_bound()
 }

@@ -35,4 +35,4 @@ pub use case::{Bound, Case, CaseTensor, Fill, Prepared, Traffic};
 pub use measure::{CeilingKind, Ceilings, Effort, Measured, measure};
 pub use roofline::roofline_svg;
 pub use row::{BenchRow, Failed, MeasuredOn};
-pub use selection::{OPERATIONS, Selection};
+pub use selection::{OPERATIONS, Selection, SelectionError};

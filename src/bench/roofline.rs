@@ -15,8 +15,9 @@ pub fn roofline_svg(rows: &[BenchRow], ceilings: &[(CeilingKind, f64)], title: &
     let points: Vec<_> = rows.iter().filter(|row| row.flops > 0 && row.bytes > 0).collect();
     let axes = Axes::around(&points, ceilings);
     let mut out = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" width=\"{WIDTH}\" \
-         height=\"{HEIGHT}\" font-family=\"Helvetica, Arial, sans-serif\" font-size=\"12\">\n\
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" \
+         width=\"{WIDTH}\" height=\"{HEIGHT}\" \
+         font-family=\"Helvetica, Arial, sans-serif\" font-size=\"12\">\n\
          <rect width=\"{WIDTH}\" height=\"{HEIGHT}\" fill=\"#ffffff\"/>\n"
     );
     text(&mut out, (LEFT, 24.0), "start", "font-size=\"15\" fill=\"#222222\"", title);
@@ -41,14 +42,13 @@ struct Axes {
 impl Axes {
     fn around(points: &[&BenchRow], ceilings: &[(CeilingKind, f64)]) -> Self {
         let rates = points.iter().map(|row| 1e12 * row.tflop_per_s);
-        let products =
-            ceilings.iter().filter(|(kind, _)| *kind != CeilingKind::Copy).map(|(_, r)| *r);
-        let y = decades(rates.chain(products), (1e9, 1e12));
+        let peaks = ceilings.iter().filter(|(kind, _)| *kind != CeilingKind::Copy).map(|(_, r)| *r);
+        let y = decades(rates.chain(peaks), (1e9, 1e12));
         let copy =
             ceilings.iter().find(|(kind, _)| *kind == CeilingKind::Copy).map(|(_, rate)| *rate);
         // Extend the range so that a part of the horizontal limits is visible.
-        let products = ceilings.iter().filter(|(kind, _)| *kind != CeilingKind::Copy);
-        let ridges = products.filter_map(|(_, rate)| copy.map(|copy| 4.0 * rate / copy));
+        let peaks = ceilings.iter().filter(|(kind, _)| *kind != CeilingKind::Copy);
+        let ridges = peaks.filter_map(|(_, rate)| copy.map(|copy| 4.0 * rate / copy));
         let x = decades(points.iter().map(|row| intensity(row)).chain(ridges), (0.1, 100.0));
         Self { x, y }
     }
@@ -90,8 +90,8 @@ impl Axes {
     fn roofs(&self, out: &mut String, ceilings: &[(CeilingKind, f64)]) {
         let copy =
             ceilings.iter().find(|(kind, _)| *kind == CeilingKind::Copy).map(|(_, rate)| *rate);
-        let products = ceilings.iter().filter(|(kind, _)| *kind != CeilingKind::Copy);
-        let highest = products.clone().map(|(_, rate)| *rate).fold(f64::NAN, f64::max);
+        let peaks = ceilings.iter().filter(|(kind, _)| *kind != CeilingKind::Copy);
+        let highest = peaks.clone().map(|(_, rate)| *rate).fold(f64::NAN, f64::max);
         if let Some(copy) = copy {
             let top = if highest.is_nan() { self.y.1 } else { highest };
             // From the left edge of the chart to the highest limit or the right edge.
@@ -106,7 +106,7 @@ impl Axes {
                 text(out, at, "start", "fill=\"#444444\"", &name);
             }
         }
-        for (kind, rate) in products {
+        for (kind, rate) in peaks {
             let CeilingKind::Matmul(name) = kind else { continue };
             let from = copy.map_or(self.x.0, |copy| (rate / copy).clamp(self.x.0, self.x.1));
             let (a, b) = ((self.px(from), self.py(*rate)), (LEFT + PLOT_WIDTH, self.py(*rate)));

@@ -43,6 +43,21 @@ pub const OPERATIONS: [Operation; 11] = [
     ("digest", "N", digest::cases),
 ];
 
+/// Why a selection has no cases.
+#[derive(Debug, thiserror::Error)]
+pub enum SelectionError {
+    /// No operation has this name.
+    #[error("there is no operation `{0}`; choose from {names}", names = operation_names())]
+    UnknownOperation(String),
+    /// The shapes match none of the operations.
+    #[error("no operation has such a shape; choose from {}", operation_names())]
+    NoCases,
+}
+
+fn operation_names() -> String {
+    OPERATIONS.map(|(name, extents, _)| format!("{name} ({extents})")).join(", ")
+}
+
 impl Selection {
     /// Small irregular shapes. No size is a multiple of a tile or a warp, or equal to another size.
     pub fn ragged(precisions: Vec<Precision>) -> Self {
@@ -66,21 +81,16 @@ impl Selection {
     }
 
     /// All selected cases. It is an error if an operation does not exist, or if there are no cases.
-    pub fn cases(&self) -> Result<Vec<Case>, String> {
-        let names =
-            || OPERATIONS.map(|(name, extents, _)| format!("{name} ({extents})")).join(", ");
+    pub fn cases(&self) -> Result<Vec<Case>, SelectionError> {
         for op in &self.ops {
             if !OPERATIONS.iter().any(|(name, ..)| name == op) {
-                return Err(format!("there is no operation `{op}`; choose from {}", names()));
+                return Err(SelectionError::UnknownOperation(op.clone()));
             }
         }
         let chosen = |name: &str| self.ops.is_empty() || self.ops.iter().any(|op| op == name);
         let operations = OPERATIONS.iter().filter(|(name, ..)| chosen(name));
         let cases: Vec<Case> = operations.flat_map(|(.., cases)| cases(self)).collect();
-        match cases.is_empty() {
-            true => Err(format!("no operation has such a shape; choose from {}", names())),
-            false => Ok(cases),
-        }
+        if cases.is_empty() { Err(SelectionError::NoCases) } else { Ok(cases) }
     }
 
     /// The shapes of an operation: those given by the user, else those of `model_extents` for each

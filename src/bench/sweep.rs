@@ -40,7 +40,8 @@ pub enum SweepError {
 /// Measures `values` of a parameter on `cases`. `kernels_of` creates the kernels with a value.
 pub fn sweep(
     cases: &[&Case],
-    (values, default): (&[usize], usize),
+    values: &[usize],
+    default: usize,
     kernels_of: &dyn Fn(usize) -> Arc<dyn Kernels>,
     effort: &Effort,
 ) -> Result<SweepResult, SweepError> {

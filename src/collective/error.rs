@@ -7,7 +7,10 @@ use std::time::Duration;
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     /// Some ranks did not answer in time.
-    #[error("rank {} silent for {:.1} s: it hangs, or the network to it is cut", list(.ranks), .waited.as_secs_f64())]
+    #[error(
+        "rank {} silent for {:.1} s: it hangs, or the network to it is cut",
+        list(.ranks), .waited.as_secs_f64()
+    )]
     Silent {
         /// These ranks.
         ranks: Vec<usize>,
@@ -78,6 +81,7 @@ impl Error {
     }
 }
 
-fn list(ranks: &[usize]) -> String {
+/// `1, 2, 5`.
+pub(super) fn list(ranks: &[usize]) -> String {
     ranks.iter().map(usize::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -94,8 +94,11 @@ enum Choice {
 fn choose(environment: Environment<'_>, run_dir: &Path) -> Result<Choice, Error> {
     let process = launcher::launched_process(environment);
     if let Some(text) = environment("NEUROSHARD_RENDEZVOUS") {
-        let meeting = Endpoint::parse(&text)
-            .map_err(|why| Error::Start { what: format!("NEUROSHARD_RENDEZVOUS={why}") })?;
+        let meeting = Endpoint::parse(&text).ok_or_else(|| Error::Start {
+            what: format!(
+                "NEUROSHARD_RENDEZVOUS={text}: neither tcp://host:port nor file:///absolute/path"
+            ),
+        })?;
         let (rank, ranks) = rank_of_ranks(environment, process)?;
         return Ok(meet_at(environment, meeting, rank, ranks));
     }

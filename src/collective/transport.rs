@@ -76,7 +76,7 @@ impl GroupTransport {
                 let across = GroupLink::new(world, column, number, tags.across, context, 1);
                 (Route::Hierarchical(host, across), None)
             }
-            Err(why) => (Route::Link, Some(why)),
+            Err(why) => (Route::Link, Some(why.to_string())),
         };
         Ok(Self { group_link, route, warning })
     }
@@ -223,6 +223,15 @@ fn ranks_sharing_memory(hosts: &[u64]) -> usize {
     (0..usize::BITS - 1).map(|bits| 1 << bits).take_while(fits).last().unwrap_or(1)
 }
 
+/// Why the ranks fall back to the link.
+#[derive(Debug, thiserror::Error)]
+enum NoSharedMemory {
+    #[error("rank {0}: {1}")]
+    Io(usize, std::io::Error),
+    #[error("rank {0} cannot map the shared memory of its host; see its own warning")]
+    OtherRank(usize),
+}
+
 /// The shared memory of this host, or why there is none. All ranks agree on this, because the tree
 /// must be the same everywhere.
 fn share_memory(
@@ -231,7 +240,7 @@ fn share_memory(
     hosts: &[u64],
     members: &[usize],
     local: usize,
-) -> Result<Result<Option<SharedMemoryGroup>, String>, Error> {
+) -> Result<Result<Option<SharedMemoryGroup>, NoSharedMemory>, Error> {
     let rank = group_link.rank();
     // Every message contains this digest. So the ranks check that they know the same hosts.
     let layout = hosts.iter().map(|host| 0..*host as usize);
@@ -249,7 +258,7 @@ fn share_memory(
         None => Offer { ready: 1, ..Offer::zeroed() },
     };
     let offers = exchange_offers(group_link, &call, offer)?;
-    let failed = |error: std::io::Error| format!("rank {}: {error}", members[rank]);
+    let failed = |error| NoSharedMemory::Io(members[rank], error);
     let mut file_guard = None;
     let joined = match created {
         Some(Ok((host, _, held))) => {
@@ -257,7 +266,7 @@ fn share_memory(
             Ok(host)
         }
         Some(Err(error)) => Err(failed(error)),
-        None if offers[first].ready == 0 => Err(format!("rank {} has none", members[first])),
+        None if offers[first].ready == 0 => Err(NoSharedMemory::OtherRank(members[first])),
         None => {
             SharedMemoryGroup::join(world.clone(), ranks(), rank - first, offers[first].address)
                 .map_err(failed)
@@ -269,12 +278,7 @@ fn share_memory(
     drop(file_guard);
     match answers.iter().position(|answer| answer.ready == 0) {
         None => Ok(joined.map(Some)),
-        Some(other) => Ok(Err(joined.err().unwrap_or_else(|| {
-            format!(
-                "rank {} cannot map the shared memory of its host; see its own warning",
-                members[other]
-            )
-        }))),
+        Some(other) => Ok(Err(joined.err().unwrap_or(NoSharedMemory::OtherRank(members[other])))),
     }
 }
 

@@ -24,4 +24,5 @@ pub use merkle_map::MerkleMap;
 pub use peer::PeerId;
 pub use signature::PeerSignature;
 pub use signature::Signature;
+pub use signature::SignatureParseError;
 pub use signature::SignatureScheme;

@@ -95,10 +95,15 @@ fn is_usual(scheme: &SignatureScheme) -> bool {
 #[serde(into = "String", try_from = "String")]
 pub struct Signature(pub [u8; 64]);
 
-impl FromStr for Signature {
-    type Err = String;
+/// The text is not a signature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a signature is 128 hexadecimal digits")]
+pub struct SignatureParseError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Signature {
+    type Err = SignatureParseError;
+
+    fn from_str(text: &str) -> Result<Self, SignatureParseError> {
         let half = |range: std::ops::Range<usize>| {
             text.get(range).and_then(|digits| digits.parse::<Hash>().ok())
         };
@@ -109,15 +114,15 @@ impl FromStr for Signature {
                 bytes[32..].copy_from_slice(&b.0);
                 Ok(Self(bytes))
             }
-            _ => Err("a signature is 128 hexadecimal digits".into()),
+            _ => Err(SignatureParseError),
         }
     }
 }
 
 impl TryFrom<String> for Signature {
-    type Error = String;
+    type Error = SignatureParseError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, SignatureParseError> {
         text.parse()
     }
 }

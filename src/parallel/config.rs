@@ -73,17 +73,16 @@ impl Zero {
     pub const ALL: [Self; 4] = [Self::Nothing, Self::Moments, Self::Gradients, Self::Weights];
 }
 
-impl TryFrom<u8> for Zero {
-    type Error = String;
+/// A number that is not a ZeRO stage.
+#[derive(Debug, thiserror::Error)]
+#[error("{0} is not one of 0, 1, 2, 3")]
+pub struct InvalidZero(u8);
 
-    fn try_from(level: u8) -> Result<Self, String> {
-        match level {
-            0 => Ok(Self::Nothing),
-            1 => Ok(Self::Moments),
-            2 => Ok(Self::Gradients),
-            3 => Ok(Self::Weights),
-            _ => Err(format!("{level} is not one of 0, 1, 2, 3")),
-        }
+impl TryFrom<u8> for Zero {
+    type Error = InvalidZero;
+
+    fn try_from(level: u8) -> Result<Self, InvalidZero> {
+        Self::ALL.get(usize::from(level)).copied().ok_or(InvalidZero(level))
     }
 }
 

@@ -23,8 +23,8 @@ impl Mesh {
     /// numbers do not match.
     pub fn new(world: Arc<dyn Communicator>, stages: usize, shards: usize) -> Result<Self, Error> {
         let ranks = world.size();
-        let dp_size =
-            data_parallel_size(ranks, stages, shards).map_err(|what| Error::Group { what })?;
+        let dp_size = data_parallel_size(ranks, stages, shards)
+            .map_err(|e| Error::Group { what: e.to_string() })?;
         let dp_group =
             if stages == 1 { world.clone() } else { world.split(world.rank() / dp_size)? };
         Ok(Self { world, dp_group, stages, shards, devices: None })
@@ -89,28 +89,46 @@ impl Mesh {
     }
 }
 
-/// Number of data ranks per stage if `ranks` ranks train in `stages` stages a batch of `shards`
-/// shards. An error says why this is not possible.
-pub fn data_parallel_size(ranks: usize, stages: usize, shards: usize) -> Result<usize, String> {
+/// Why the ranks cannot form a mesh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MeshError {
+    /// The number of pipeline stages, and the smaller number of layers.
+    #[error("{0} stages are not within 1..={1}, the model's layers")]
+    Stages(usize, usize),
+    /// The number of ranks, and a number of pipeline stages that does not divide it.
+    #[error("{0} ranks cannot form {1} stages (parallel.stages); start a multiple of {1} ranks")]
+    Ranks(usize, usize),
+    /// The data-parallel ranks cannot split the batch shards.
+    #[error(
+        "{dp_size} ranks{} do not divide the {shards} shards of the batch (parallel.shards); \
+         start {fitting} rank{}, or begin a new run with {dp_size} shards and a multiple of \
+         {dp_size} as train.batch_sequences",
+        if *.stages > 1 { " in each stage" } else { "" },
+        if *.fitting == 1 { "" } else { "s" }
+    )]
+    Shards {
+        /// Ranks per pipeline stage.
+        dp_size: usize,
+        /// Pipeline stages.
+        stages: usize,
+        /// Batch shards.
+        shards: usize,
+        /// The largest smaller world size that works.
+        fitting: usize,
+    },
+}
+
+/// The data-parallel size of `ranks` ranks in `stages` pipeline stages with `shards` batch shards.
+pub fn data_parallel_size(ranks: usize, stages: usize, shards: usize) -> Result<usize, MeshError> {
     if stages == 0 || ranks == 0 || !ranks.is_multiple_of(stages) {
-        return Err(format!(
-            "{ranks} ranks cannot form {stages} stages (parallel.stages); \
-             start a multiple of {stages} ranks"
-        ));
+        return Err(MeshError::Ranks(ranks, stages));
     }
     let dp_size = ranks / stages;
     if can_divide_shards(dp_size, shards) {
         return Ok(dp_size);
     }
     let fitting = (1..dp_size).rev().find(|&fewer| can_divide_shards(fewer, shards));
-    let start = fitting.unwrap_or(1) * stages;
-    Err(format!(
-        "{dp_size} ranks{} do not divide the {shards} shards of the batch \
-         (parallel.shards); start {start} rank{}, or begin a new run with {dp_size} shards and a \
-         multiple of {dp_size} as train.batch_sequences",
-        if stages > 1 { " in each stage" } else { "" },
-        if start == 1 { "" } else { "s" },
-    ))
+    Err(MeshError::Shards { dp_size, stages, shards, fitting: fitting.unwrap_or(1) * stages })
 }
 
 /// Whether `dp_size` ranks can divide `shards` shards. Each must have a complete subtree of the

@@ -29,7 +29,7 @@ pub use config::{Config, DEFAULT_SHARDS, Zero, default_shards};
 pub use forecast::{Forecast, MachineSpeeds, StageTraffic};
 pub use matrices::matrix_owners;
 pub use memory::{RankMemory, RankPosition, TrainingJob};
-pub use mesh::{Mesh, can_divide_shards, data_parallel_size};
+pub use mesh::{Mesh, MeshError, can_divide_shards, data_parallel_size};
 pub use placement::{Placement, PlacementInput, StageCosts, place};
 pub use plan::{BLOCK_ELEMENTS, parts_of};
 pub use remedy::DoesNotFit;

@@ -14,7 +14,8 @@ use std::ops::Range;
 use serde::Serialize;
 
 use super::memory::{RankMemory, RankPosition, TrainingJob};
-use super::mesh::can_divide_shards;
+use super::mesh::MeshError;
+use super::mesh::data_parallel_size;
 use super::remedy::{self, DoesNotFit};
 use crate::model::ActivationMode;
 use crate::model::WeightSizes;
@@ -71,25 +72,11 @@ pub fn place(input: &PlacementInput) -> Result<Placement, DoesNotFit> {
 impl PlacementInput {
     /// A job for ranks with `memory_bytes` each, in `stages` stages. An error if the numbers do not
     /// match.
-    pub fn new(job: TrainingJob, stages: usize, memory_bytes: Vec<u64>) -> Result<Self, String> {
-        let ranks = memory_bytes.len();
-        let layers = job.dims.layers;
-        if !(1..=layers).contains(&stages) {
-            return Err(format!("{stages} stages are not within 1..={layers}, the model's layers"));
+    pub fn new(job: TrainingJob, stages: usize, memory_bytes: Vec<u64>) -> Result<Self, MeshError> {
+        if !(1..=job.dims.layers).contains(&stages) {
+            return Err(MeshError::Stages(stages, job.dims.layers));
         }
-        if ranks == 0 || !ranks.is_multiple_of(stages) {
-            return Err(format!(
-                "{ranks} ranks cannot form {stages} stages; take a multiple of {stages}"
-            ));
-        }
-        let (dp_size, shards) = (ranks / stages, job.shards);
-        if !can_divide_shards(dp_size, shards) {
-            let each = if stages > 1 { " in each stage" } else { "" };
-            return Err(format!(
-                "{dp_size} ranks{each} do not divide the {shards} shards of the batch \
-                 (parallel.shards)"
-            ));
-        }
+        data_parallel_size(memory_bytes.len(), stages, job.shards)?;
         Ok(Self { job, stages, memory_bytes })
     }
 

@@ -3,6 +3,7 @@
 use super::config::Zero;
 use super::forecast::{Forecast, MachineSpeeds};
 use super::memory::TrainingJob;
+use super::mesh::MeshError;
 use super::placement::{Placement, PlacementInput, place};
 use super::remedy::DoesNotFit;
 
@@ -10,8 +11,8 @@ use super::remedy::DoesNotFit;
 #[derive(Debug, thiserror::Error)]
 pub enum SearchError {
     /// No number of stages matches the ranks. Contains the reason for the first one.
-    #[error("{0}")]
-    Invalid(String),
+    #[error(transparent)]
+    Invalid(MeshError),
     /// No placement fits the memory.
     #[error(transparent)]
     DoesNotFit(Box<DoesNotFit>),
@@ -66,7 +67,7 @@ pub fn find_fastest(
             Ok(_) => unreachable!("it did not fit"),
         },
         (None, None) => {
-            Err(SearchError::Invalid(invalid.unwrap_or_else(|| "no stages to try".into())))
+            Err(SearchError::Invalid(invalid.unwrap_or(MeshError::Stages(0, job.dims.layers))))
         }
     }
 }

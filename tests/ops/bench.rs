@@ -93,9 +93,9 @@ fn bytes_and_flops_follow_the_conventions() {
 #[test]
 fn unknown_operations_and_shapes_are_refused() {
     let named = Selection { ops: vec!["matmull".into()], ..nano(2) };
-    assert!(named.cases().unwrap_err().contains("matmul (NxIxO)"));
+    assert!(named.cases().unwrap_err().to_string().contains("matmul (NxIxO)"));
     let shaped = Selection { shapes: vec![vec![1; 4]], ..nano(2) };
-    assert!(shaped.cases().unwrap_err().contains("no operation has such a shape"));
+    assert!(shaped.cases().unwrap_err().to_string().contains("no operation has such a shape"));
 }
 
 #[test]
@@ -175,11 +175,11 @@ fn of_threads(threads: usize) -> Arc<dyn Kernels> {
 #[test]
 fn a_sweep_chooses_among_equals_and_finds_others() {
     let case = one("swiglu", "forward", &[7, 40]);
-    let choice = sweep(&[&case], (&[1, 2], 1), &of_threads, &Effort::QUICK).unwrap();
+    let choice = sweep(&[&case], &[1, 2], 1, &of_threads, &Effort::QUICK).unwrap();
     assert_eq!(choice.times.iter().map(|(value, _)| *value).collect::<Vec<_>>(), [1, 2]);
     assert!([1, 2].contains(&choice.value));
     let case = planted(|kernels| if kernels.describe().contains("2 threads") { 0.5 } else { 0.25 });
-    let found = sweep(&[&case], (&[1, 2], 1), &of_threads, &Effort::QUICK);
+    let found = sweep(&[&case], &[1, 2], 1, &of_threads, &Effort::QUICK);
     assert!(matches!(found, Err(SweepError::Unequal { value: 2, default: 1, .. })), "{found:?}");
 }
 

@@ -271,7 +271,7 @@ fn sizes_that_cannot_be_are_refused() {
         (2, 32, "16 ranks in each stage do not divide the 8 shards"),
     ] {
         let refused = PlacementInput::new(job(preset("nano")), stages, vec![1 << 40; ranks]);
-        let why = refused.unwrap_err();
+        let why = refused.unwrap_err().to_string();
         assert!(why.contains(word), "{why}");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::CpuError;
 #[cfg(target_arch = "x86_64")]
 use super::tc::amx;
 #[cfg(target_arch = "x86_64")]
@@ -107,23 +108,21 @@ impl SimdLevel {
     }
 
     /// The level called `name` in a run file; `auto` is the fastest one.
-    pub fn by_name(name: &str) -> Result<Self, String> {
-        let available = Self::available();
+    pub fn by_name(name: &str) -> Result<Self, CpuError> {
         if name == "auto" {
             return Ok(Self::best());
         }
-        if let Some(level) = available.iter().find(|l| l.name() == name) {
-            return Ok(*level);
-        }
-        if let (AMX, Err(why)) = (name, Self::detect_amx()) {
-            return Err(format!("there is no `{name}`: {why}; `auto` takes the best"));
-        }
-        let have: Vec<_> = available.iter().map(|l| l.name()).collect();
-        let have = have.join(", ");
-        if NAMES.contains(&name) {
-            return Err(format!("this CPU has no `{name}`; it has {have}; `auto` takes the best"));
-        }
-        Err(format!("no level is called `{name}`; this CPU has {have}; `auto` takes the best"))
+        let level = Self::available().into_iter().find(|level| level.name() == name);
+        level.ok_or_else(|| match (name, Self::detect_amx()) {
+            (AMX, Err(why)) => CpuError::NoAmx(why),
+            _ if NAMES.contains(&name) => CpuError::UnsupportedLevel(name.into()),
+            _ => CpuError::UnknownLevel(name.into()),
+        })
+    }
+
+    /// The names of [`Self::available`], as a list.
+    pub fn available_names() -> String {
+        Self::available().iter().map(|level| level.name()).collect::<Vec<_>>().join(", ")
     }
 
     /// Its name in a run file.

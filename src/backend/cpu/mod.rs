@@ -53,17 +53,43 @@ pub struct Cpu {
     pool: Arc<rayon::ThreadPool>,
 }
 
+/// Why the CPU backend cannot be set up as configured.
+#[derive(Debug, thiserror::Error)]
+pub enum CpuError {
+    /// AMX is unavailable, for this reason.
+    #[error("there is no `amx`: {0}; `auto` takes the best")]
+    NoAmx(&'static str),
+    /// This CPU lacks the instruction set.
+    #[error(
+        "this CPU has no `{0}`; it has {all}; `auto` takes the best",
+        all = SimdLevel::available_names()
+    )]
+    UnsupportedLevel(String),
+    /// No instruction set has this name.
+    #[error(
+        "no level is called `{0}`; this CPU has {all}; `auto` takes the best",
+        all = SimdLevel::available_names()
+    )]
+    UnknownLevel(String),
+    /// The thread count is implausible.
+    #[error("{0} threads are too many; the maximum is {MAX_THREADS}")]
+    TooManyThreads(usize),
+    /// The thread pool could not be started.
+    #[error("cannot start {0} threads: {1}")]
+    Spawn(usize, rayon::ThreadPoolBuildError),
+}
+
 impl Cpu {
     /// Starts `threads` threads; 0 means one per available core.
-    pub fn new(level: SimdLevel, threads: usize) -> Result<Self, String> {
+    pub fn new(level: SimdLevel, threads: usize) -> Result<Self, CpuError> {
         if threads > MAX_THREADS {
-            return Err(format!("{threads} threads are too many; the maximum is {MAX_THREADS}"));
+            return Err(CpuError::TooManyThreads(threads));
         }
         let pool = rayon::ThreadPoolBuilder::new()
             .num_threads(threads)
             .thread_name(|i| format!("kernel-{i}"))
             .build()
-            .map_err(|e| format!("cannot start {threads} threads: {e}"))?;
+            .map_err(|e| CpuError::Spawn(threads, e))?;
         Ok(Self { level, pool: Arc::new(pool) })
     }
 

@@ -22,6 +22,7 @@ use super::device::CudaError;
 use super::device::DeviceAddress;
 use super::device::Launch;
 use super::device::Memory;
+use crate::backend::dynamic_library::library_calls;
 use crate::ops::TensorCore;
 
 /// The emulated device.
@@ -65,7 +66,16 @@ impl Emulator {
         })?;
         // SAFETY: the library's initializers only fill its own table of kernels.
         let library = unsafe { Library::new(&file) }.map_err(|e| refused(e.to_string()))?;
-        let calls = Calls::find(&library).map_err(refused)?;
+        // SAFETY: the types are those of library.cc, whose version is checked before any other call.
+        let calls = unsafe { Calls::find(&library) }
+            .map_err(|e| refused(format!("{e}; build it again")))?;
+        // SAFETY: the function takes no arguments and returns a constant.
+        let version = unsafe { (calls.version)() };
+        if version != VERSION {
+            return Err(refused(format!(
+                "version {version}, but {VERSION} is needed; build it again"
+            )));
+        }
         // Never unload it: `calls` point into it, and other threads may run its code.
         std::mem::forget(library);
         let emulator = Self { calls, path: path.to_owned(), core, order };
@@ -226,37 +236,15 @@ struct LaunchRequest {
     kinds: *const c_char,
 }
 
-/// The functions of the library; see `emulator/library.cc`.
-#[derive(Clone, Copy, Debug)]
-struct Calls {
-    alloc: unsafe extern "C" fn(u64) -> u64,
-    free: unsafe extern "C" fn(u64),
-    record: unsafe extern "C" fn(*const c_char, *mut c_char, u64) -> i32,
-    transfer: unsafe extern "C" fn(u32, u64, u64, u64, *mut c_char, u64) -> i32,
-    launch: unsafe extern "C" fn(*const LaunchRequest, *mut c_char, u64) -> i32,
-}
-
-impl Calls {
-    fn find(library: &Library) -> Result<Self, String> {
-        let missing = |e: libloading::Error| format!("{e}; build it again");
-        // SAFETY: the types are those of library.cc. Its version is checked before any other call.
-        unsafe {
-            let version = library
-                .get::<unsafe extern "C" fn() -> u32>(b"neuroshard_emulator_version\0")
-                .map_err(missing)?;
-            let version = version();
-            if version != VERSION {
-                return Err(format!("version {version}, but {VERSION} is needed; build it again"));
-            }
-            Ok(Self {
-                alloc: *library.get(b"neuroshard_emulator_alloc\0").map_err(missing)?,
-                free: *library.get(b"neuroshard_emulator_free\0").map_err(missing)?,
-                record: *library.get(b"neuroshard_emulator_record\0").map_err(missing)?,
-                transfer: *library.get(b"neuroshard_emulator_transfer\0").map_err(missing)?,
-                launch: *library.get(b"neuroshard_emulator_launch\0").map_err(missing)?,
-            })
-        }
-    }
+// See `emulator/library.cc`.
+library_calls! {
+    struct Calls in Library;
+    version = "neuroshard_emulator_version": fn() -> u32;
+    alloc = "neuroshard_emulator_alloc": fn(u64) -> u64;
+    free = "neuroshard_emulator_free": fn(u64);
+    record = "neuroshard_emulator_record": fn(*const c_char, *mut c_char, u64) -> i32;
+    transfer = "neuroshard_emulator_transfer": fn(u32, u64, u64, u64, *mut c_char, u64) -> i32;
+    launch = "neuroshard_emulator_launch": fn(*const LaunchRequest, *mut c_char, u64) -> i32;
 }
 
 /// Space for a message of the library.

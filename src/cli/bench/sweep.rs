@@ -42,7 +42,7 @@ pub fn run(
         let own: Vec<&Case> = cases.iter().filter(|case| case.op == param.op).collect();
         let Some(default) = launch.get(param.key).filter(|_| !own.is_empty()) else { continue };
         let kernels_of = |value| kernels_of(launch.with_value(param.key, value));
-        let choice = sweep(&own, (param.values, default), &kernels_of, effort)?;
+        let choice = sweep(&own, param.values, default, &kernels_of, effort)?;
         let times: Vec<_> =
             choice.times.iter().map(|(value, time)| format!("{value}: {time:.3}")).collect();
         out.line(format_args!(

@@ -13,6 +13,7 @@ use std::ptr;
 use libloading::os::unix::Library;
 
 use super::library::Api;
+use crate::backend::dynamic_library::MissingSymbol;
 
 /// A handle of MPI: a communicator, a type, an operation, a request.
 pub type Handle = usize;
@@ -64,8 +65,8 @@ impl Abi {
     }
 
     /// Its constants. `Err` names a symbol that is missing in the library.
-    pub fn constants(self, library: &Library) -> Result<Constants, String> {
-        let address = |name| symbol(library, name).ok_or_else(|| format!("it lacks `{name}`"));
+    pub fn constants(self, library: &Library) -> Result<Constants, MissingSymbol> {
+        let address = |name| symbol(library, name).ok_or(MissingSymbol(name));
         Ok(match self {
             Self::OpenMpi => Constants {
                 world: address("ompi_mpi_comm_world")?,

@@ -2,22 +2,24 @@
 
 use std::ffi::c_int;
 
+use super::error::MpiError;
+
 /// An MPI library that this thread has initialized. No other thread uses it. Errors contain the
 /// library's own text.
 pub trait Calls: Sized {
     /// A transfer that is running.
     type Pending;
 
-    /// Loads the library, or takes the linked one, and initializes it. `Err` says what to do.
-    fn start() -> Result<Self, String>;
+    /// Loads the library, or takes the linked one, and initializes it.
+    fn start() -> Result<Self, MpiError>;
     /// Its name, for logs: `Open MPI 4.1.4 (libmpi.so.40)`.
     fn describe(&self) -> String;
     /// This process' rank in the world.
-    fn rank(&self) -> Result<usize, String>;
+    fn rank(&self) -> Result<usize, MpiError>;
     /// Number of processes in the world.
-    fn size(&self) -> Result<usize, String>;
+    fn size(&self) -> Result<usize, MpiError>;
     /// The largest allowed tag.
-    fn largest_tag(&self) -> Result<c_int, String>;
+    fn largest_tag(&self) -> Result<c_int, MpiError>;
     /// Starts to send `len` bytes from `at` to rank `to`.
     ///
     /// # Safety
@@ -28,7 +30,7 @@ pub trait Calls: Sized {
         len: c_int,
         to: c_int,
         tag: c_int,
-    ) -> Result<Self::Pending, String>;
+    ) -> Result<Self::Pending, MpiError>;
     /// Starts to receive up to `len` bytes to `at` from rank `from`.
     ///
     /// # Safety
@@ -39,14 +41,14 @@ pub trait Calls: Sized {
         len: c_int,
         from: c_int,
         tag: c_int,
-    ) -> Result<Self::Pending, String>;
+    ) -> Result<Self::Pending, MpiError>;
     /// Lets the library make progress. Returns the number of received bytes when the transfer has
     /// ended (any number for a send). Must not be called again after that.
-    fn test(&self, pending: &mut Self::Pending) -> Result<Option<usize>, String>;
+    fn test(&self, pending: &mut Self::Pending) -> Result<Option<usize>, MpiError>;
     /// In place: the sum over the world in the library's own order. At most 2^31 - 1 elements.
-    fn all_reduce(&self, data: &mut [f32]) -> Result<(), String>;
+    fn all_reduce(&self, data: &mut [f32]) -> Result<(), MpiError>;
     /// Ends MPI in this process. All ranks must call it.
-    fn finalize(&self) -> Result<(), String>;
+    fn finalize(&self) -> Result<(), MpiError>;
     /// A function that ends all ranks with an exit code. Other threads may call it when the owner
     /// thread does not answer any more.
     fn aborter(&self) -> Box<dyn Fn(c_int) + Send + Sync>;

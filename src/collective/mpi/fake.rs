@@ -10,6 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use super::calls::Calls;
+use super::error::MpiError;
 use super::owner::{Message, MpiCommand, Owner};
 use crate::collective::{Error, Request};
 
@@ -42,23 +43,23 @@ enum Pending {
 impl Calls for Fake {
     type Pending = Pending;
 
-    fn start() -> Result<Self, String> {
-        Err("made by the tests only".into())
+    fn start() -> Result<Self, MpiError> {
+        Err(MpiError::AlreadyStarted)
     }
 
     fn describe(&self) -> String {
         "fake".into()
     }
 
-    fn rank(&self) -> Result<usize, String> {
+    fn rank(&self) -> Result<usize, MpiError> {
         Ok(self.rank)
     }
 
-    fn size(&self) -> Result<usize, String> {
+    fn size(&self) -> Result<usize, MpiError> {
         Ok(2)
     }
 
-    fn largest_tag(&self) -> Result<c_int, String> {
+    fn largest_tag(&self) -> Result<c_int, MpiError> {
         Ok(c_int::MAX)
     }
 
@@ -68,9 +69,9 @@ impl Calls for Fake {
         len: c_int,
         to: c_int,
         tag: c_int,
-    ) -> Result<Pending, String> {
+    ) -> Result<Pending, MpiError> {
         if let (Some(words), true) = (&self.broken, tag > 0) {
-            return Err(words.clone());
+            return Err(MpiError::Code(77, words.clone()));
         }
         // SAFETY: the caller has `len` bytes there.
         let bytes = unsafe { slice::from_raw_parts(at, len as usize) }.to_vec();
@@ -85,7 +86,7 @@ impl Calls for Fake {
         len: c_int,
         from: c_int,
         tag: c_int,
-    ) -> Result<Pending, String> {
+    ) -> Result<Pending, MpiError> {
         let key = (from as usize, self.rank, tag);
         let mut world = self.world.lock().unwrap();
         let next = world.received.entry(key).or_default();
@@ -93,7 +94,7 @@ impl Calls for Fake {
         Ok(Pending::Receive { key, index: *next - 1, at, room: len as usize })
     }
 
-    fn test(&self, pending: &mut Pending) -> Result<Option<usize>, String> {
+    fn test(&self, pending: &mut Pending) -> Result<Option<usize>, MpiError> {
         let Pending::Receive { key, index, at, room } = pending else { return Ok(Some(0)) };
         let mut world = self.world.lock().unwrap();
         let Some(slot) = world.sent.get_mut(key).and_then(|sent| sent.get_mut(*index)) else {
@@ -107,11 +108,11 @@ impl Calls for Fake {
         Ok(Some(len))
     }
 
-    fn all_reduce(&self, _: &mut [f32]) -> Result<(), String> {
-        Err("there is no sum".into())
+    fn all_reduce(&self, _: &mut [f32]) -> Result<(), MpiError> {
+        Err(MpiError::Code(1, "there is no sum".into()))
     }
 
-    fn finalize(&self) -> Result<(), String> {
+    fn finalize(&self) -> Result<(), MpiError> {
         self.world.lock().unwrap().finalized.push(self.rank);
         Ok(())
     }
@@ -207,7 +208,7 @@ fn lengths_that_differ_are_errors() {
 #[test]
 fn the_librarys_words_come_back_and_the_owner_goes_on() {
     let world = Arc::default();
-    let (a, b) = (Rank::start(&world, 0, Some("no route (code 77)")), Rank::start(&world, 1, None));
+    let (a, b) = (Rank::start(&world, 0, Some("no route")), Rank::start(&world, 1, None));
     let error = a.send(1, &[1; 20]).wait(LONG).unwrap_err().to_string();
     assert_eq!(error, "sending to rank 1 (20 bytes, message 4): no route (code 77)");
     let receive = a.receive(1, 2);

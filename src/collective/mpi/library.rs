@@ -3,7 +3,7 @@
 
 use std::env;
 use std::error::Error;
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{c_char, c_int, c_void};
 use std::path::Path;
 use std::ptr;
 
@@ -11,6 +11,9 @@ use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
 
 use super::abi::{Abi, Constants, Handle};
 use super::calls::Calls;
+use super::error::MpiError;
+use super::error::read_text;
+use crate::backend::dynamic_library::MissingSymbol;
 use crate::backend::dynamic_library::library_calls;
 use crate::collective::launcher::{self, Launcher};
 
@@ -55,6 +58,23 @@ impl Api {
 #[repr(C, align(16))]
 pub(super) struct Status([u64; 16]);
 
+/// Why no MPI library could be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error(
+        "no MPI library could be loaded. Load the module or install the package of the MPI \
+         whose launcher started this job (Debian: libopenmpi3 or libmpich12), or set \
+         {LIBRARY_VARIABLE} to its libmpi.so. To run without MPI, set NEUROSHARD_RENDEZVOUS or \
+         start with srun --mpi=none (the ranks then connect over TCP). Tried:\n  {}",
+        .0.join("\n  ")
+    )]
+    NotFound(Vec<String>),
+    #[error("{0} cannot be used: {1}; set {LIBRARY_VARIABLE} to another libmpi.so")]
+    Unusable(String, MissingSymbol),
+    #[error("{0} cannot be used: its ABI is unknown ({1}); set {LIBRARY_VARIABLE} to another")]
+    UnknownAbi(String, String),
+}
+
 /// An MPI library loaded and initialized.
 pub struct Loaded {
     api: Api,
@@ -64,44 +84,35 @@ pub struct Loaded {
 
 impl Loaded {
     /// The name of the library that [`Calls::start`] would use. Does not start MPI.
-    pub fn probe() -> Result<String, String> {
-        Self::load().map(|loaded| loaded.description)
+    pub fn probe() -> Result<String, MpiError> {
+        Ok(Self::load()?.description)
     }
 
     /// Loads the first library that exists. Does not initialize it.
-    fn load() -> Result<Self, String> {
+    fn load() -> Result<Self, LoadError> {
         let mut tried = Vec::new();
         for name in candidates() {
             // SAFETY: constructors of an MPI library run here, as they would if the program were
             // linked with it. GLOBAL, because Open MPI's plug-ins look for its symbols.
             match unsafe { Library::open(Some(&name), RTLD_NOW | RTLD_GLOBAL) } {
                 Ok(library) => return Self::from_library(library, &name),
-                Err(error) => {
-                    // The loader's own message is the cause of the error.
-                    let cause = error.source().map_or_else(|| error.to_string(), |c| c.to_string());
-                    tried.push(format!("  {cause}"));
-                }
+                // The loader's own message is the cause of the error.
+                Err(error) => tried.push(error.source().unwrap_or(&error).to_string()),
             }
         }
-        Err(format!(
-            "no MPI library could be loaded. Load the module or install the package of the MPI \
-             whose launcher started this job (Debian: libopenmpi3 or libmpich12), or set \
-             {LIBRARY_VARIABLE} to its libmpi.so. To run without MPI, set NEUROSHARD_RENDEZVOUS or \
-             start with srun --mpi=none (the ranks then connect over TCP). Tried:\n{}",
-            tried.join("\n")
-        ))
+        Err(LoadError::NotFound(tried))
     }
 
-    fn from_library(library: Library, name: &str) -> Result<Self, String> {
-        let refuse = |why: String| {
-            format!("{name} cannot be used: {why}; set {LIBRARY_VARIABLE} to another libmpi.so")
-        };
+    fn from_library(library: Library, name: &str) -> Result<Self, LoadError> {
+        let refuse = |missing| LoadError::Unusable(name.into(), missing);
         // SAFETY: the library has one of MPI's names, or the user named it; it is never unloaded,
         // because `library` is leaked below.
         let api = unsafe { Api::find(&library) }.map_err(refuse)?;
-        let version = api.version();
+        // SAFETY: allowed before MPI_Init; the buffer exceeds every MPI_MAX_LIBRARY_VERSION_STRING.
+        let version = read_text(|text, len| unsafe { (api.version_text)(text, len) });
+        let version = version.unwrap_or_else(|| "an unnamed MPI".into());
         let Some(abi) = Abi::detect(&library, &version) else {
-            return Err(refuse(format!("its ABI is unknown ({})", short(&version))));
+            return Err(LoadError::UnknownAbi(name.into(), short(&version)));
         };
         let constants = abi.constants(&library).map_err(refuse)?;
         // An MPI library must not be unloaded, even after Finalize.
@@ -111,24 +122,18 @@ impl Loaded {
         Ok(Self { api, constants, description })
     }
 
-    fn check(&self, rc: c_int) -> Result<(), String> {
-        if rc == 0 { Ok(()) } else { Err(self.words(rc)) }
-    }
-
-    /// The library's text for a return code.
-    fn words(&self, rc: c_int) -> String {
-        let (mut text, mut len) = ([0 as c_char; TEXT_BYTES], 0);
+    fn check(&self, rc: c_int) -> Result<(), MpiError> {
         // SAFETY: the buffer is larger than every MPI_MAX_ERROR_STRING (256 to 1024).
-        let known = unsafe { (self.api.error_string)(rc, text.as_mut_ptr(), &mut len) } == 0;
-        if known { format!("{} (code {rc})", c_text(&text)) } else { format!("MPI error {rc}") }
+        let describe = |text, len| unsafe { (self.api.error_string)(rc, text, len) };
+        if rc == 0 { Ok(()) } else { Err(MpiError::from_code(rc, describe)) }
     }
 
-    fn initialize(&self) -> Result<(), String> {
+    fn initialize(&self) -> Result<(), MpiError> {
         let mut already = 0;
         // SAFETY: allowed at any time; the result is in scope.
         self.check(unsafe { (self.api.initialized)(&mut already) })?;
         if already != 0 {
-            return Err("MPI was already started in this process; it can start only once".into());
+            return Err(MpiError::AlreadyStarted);
         }
         let (want, mut level) = (self.constants.funneled, 0);
         // SAFETY: MPI accepts null for both arguments of main; no other thread uses MPI.
@@ -142,8 +147,7 @@ impl Loaded {
         })?;
         if level < want {
             let _ = Calls::finalize(self);
-            let library = &self.description;
-            return Err(format!("{library} does not support MPI_THREAD_FUNNELED (level {level})"));
+            return Err(MpiError::ThreadLevel(self.description.clone(), level));
         }
         Ok(())
     }
@@ -152,9 +156,9 @@ impl Loaded {
 impl Calls for Loaded {
     type Pending = Handle;
 
-    fn start() -> Result<Self, String> {
+    fn start() -> Result<Self, MpiError> {
         let loaded = Self::load()?;
-        loaded.initialize().map_err(|why| format!("MPI_Init_thread: {why}"))?;
+        loaded.initialize().map_err(|error| MpiError::Init(error.into()))?;
         Ok(loaded)
     }
 
@@ -162,27 +166,27 @@ impl Calls for Loaded {
         self.description.clone()
     }
 
-    fn rank(&self) -> Result<usize, String> {
+    fn rank(&self) -> Result<usize, MpiError> {
         let mut rank = 0;
         // SAFETY: MPI is initialized (so for all calls below), the result is in scope.
         self.check(unsafe { (self.api.comm_rank)(self.constants.world, &mut rank) })?;
-        usize::try_from(rank).map_err(|_| format!("the library says rank {rank}"))
+        usize::try_from(rank).map_err(|_| MpiError::Negative(rank))
     }
 
-    fn size(&self) -> Result<usize, String> {
+    fn size(&self) -> Result<usize, MpiError> {
         let mut size = 0;
         // SAFETY: as in `rank`.
         self.check(unsafe { (self.api.comm_size)(self.constants.world, &mut size) })?;
-        usize::try_from(size).map_err(|_| format!("the library says {size} ranks"))
+        usize::try_from(size).map_err(|_| MpiError::Negative(size))
     }
 
-    fn largest_tag(&self) -> Result<c_int, String> {
+    fn largest_tag(&self) -> Result<c_int, MpiError> {
         let (mut value, mut found) = (ptr::null(), 0);
         let (world, key) = (self.constants.world, self.constants.tag_bound_key);
         // SAFETY: the value of this attribute is a pointer to an int, which lives as long as MPI.
         self.check(unsafe { (self.api.comm_get_attr)(world, key, &mut value, &mut found) })?;
         if found == 0 || value.is_null() {
-            return Err("the library does not report its largest tag".into());
+            return Err(MpiError::NoTagBound);
         }
         // SAFETY: found and not null; see above.
         Ok(unsafe { *value })
@@ -194,7 +198,7 @@ impl Calls for Loaded {
         len: c_int,
         to: c_int,
         tag: c_int,
-    ) -> Result<Handle, String> {
+    ) -> Result<Handle, MpiError> {
         let (Constants { byte, world, .. }, mut request) = (self.constants, 0);
         // SAFETY: the caller keeps the bytes in place until the end of the request.
         self.check(unsafe {
@@ -209,7 +213,7 @@ impl Calls for Loaded {
         len: c_int,
         from: c_int,
         tag: c_int,
-    ) -> Result<Handle, String> {
+    ) -> Result<Handle, MpiError> {
         let (Constants { byte, world, .. }, mut request) = (self.constants, 0);
         // SAFETY: the caller keeps the bytes in place, untouched, until the end of the request.
         self.check(unsafe {
@@ -218,7 +222,7 @@ impl Calls for Loaded {
         Ok(request)
     }
 
-    fn test(&self, pending: &mut Handle) -> Result<Option<usize>, String> {
+    fn test(&self, pending: &mut Handle) -> Result<Option<usize>, MpiError> {
         let (mut ended, mut status) = (0, Status([0; 16]));
         // SAFETY: a request of this library that has not ended; the status is larger than any ABI's.
         self.check(unsafe { (self.api.test)(pending, &mut ended, &mut status) })?;
@@ -232,15 +236,15 @@ impl Calls for Loaded {
         Ok(Some(usize::try_from(count).unwrap_or(0)))
     }
 
-    fn all_reduce(&self, data: &mut [f32]) -> Result<(), String> {
-        let len = c_int::try_from(data.len()).map_err(|_| "more than 2^31 - 1 elements")?;
+    fn all_reduce(&self, data: &mut [f32]) -> Result<(), MpiError> {
+        let len = c_int::try_from(data.len()).map_err(|_| MpiError::TooLong)?;
         let Constants { in_place, float, sum, world, .. } = self.constants;
         let at = data.as_mut_ptr().cast();
         // SAFETY: `len` floats lie there, borrowed for the time of this blocking call.
         self.check(unsafe { (self.api.all_reduce)(in_place, at, len, float, sum, world) })
     }
 
-    fn finalize(&self) -> Result<(), String> {
+    fn finalize(&self) -> Result<(), MpiError> {
         // SAFETY: the owner makes no call after this one.
         self.check(unsafe { (self.api.finalize)() })
     }
@@ -250,16 +254,6 @@ impl Calls for Loaded {
         // SAFETY: MPI is initialized. From another thread than the owner it is the last resort of a
         // process that is about to end; the libraries tried allow it.
         Box::new(move |code| _ = unsafe { abort(world, code) })
-    }
-}
-
-impl Api {
-    /// The library's name and version, in several lines.
-    fn version(&self) -> String {
-        let (mut text, mut len) = ([0 as c_char; TEXT_BYTES], 0);
-        // SAFETY: allowed before MPI_Init; the buffer has every ABI's MPI_MAX_LIBRARY_VERSION_STRING.
-        let rc = unsafe { (self.version_text)(text.as_mut_ptr(), &mut len) };
-        if rc == 0 { c_text(&text) } else { "an MPI without a name".into() }
     }
 }
 
@@ -285,15 +279,5 @@ fn short(version: &str) -> String {
     words.join(" ")
 }
 
-/// The text up to its terminating zero.
-fn c_text(buffer: &[c_char; TEXT_BYTES]) -> String {
-    // SAFETY: same size and alignment; every bit pattern is a u8.
-    let bytes: &[u8; TEXT_BYTES] = unsafe { &*ptr::from_ref(buffer).cast() };
-    let text = CStr::from_bytes_until_nul(bytes).unwrap_or_default();
-    text.to_string_lossy().trim().to_owned()
-}
-
-/// More than any ABI's longest text (MPICH's version: 8192).
-const TEXT_BYTES: usize = 8192 + 1;
 /// Names the libmpi.so to use.
 const LIBRARY_VARIABLE: &str = "NEUROSHARD_MPI_LIB";

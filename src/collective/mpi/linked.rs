@@ -3,13 +3,15 @@
 //!
 //! Uses only the crate's foreign functions, because its safe layer drops return codes.
 
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{c_int, c_void};
 use std::mem::MaybeUninit;
 use std::ptr;
 
 use ::mpi::ffi;
 
 use super::calls::Calls;
+use super::error::MpiError;
+use super::error::read_text;
 
 /// The MPI that the program was built with, initialized.
 pub struct Linked;
@@ -17,34 +19,28 @@ pub struct Linked;
 impl Linked {
     /// The name of the linked library. Does not start MPI: MPI_Get_library_version may be called
     /// before MPI_Init.
-    pub fn probe() -> Result<String, String> {
+    pub fn probe() -> Result<String, MpiError> {
         Ok(Self.describe())
     }
 
-    fn check(rc: c_int) -> Result<(), String> {
+    fn check(rc: c_int) -> Result<(), MpiError> {
         if rc == 0 {
             return Ok(());
         }
-        let (mut text, mut len) = ([0 as c_char; TEXT_BYTES], 0);
         // SAFETY: the buffer is larger than every MPI_MAX_ERROR_STRING.
-        let known = unsafe { ffi::MPI_Error_string(rc, text.as_mut_ptr(), &mut len) } == 0;
-        Err(if known {
-            format!("{} (code {rc})", c_text(&text))
-        } else {
-            format!("MPI error {rc}")
-        })
+        Err(MpiError::from_code(rc, |text, len| unsafe { ffi::MPI_Error_string(rc, text, len) }))
     }
 }
 
 impl Calls for Linked {
     type Pending = ffi::MPI_Request;
 
-    fn start() -> Result<Self, String> {
+    fn start() -> Result<Self, MpiError> {
         let mut already = 0;
         // SAFETY: allowed at any time; the result is in scope.
         Self::check(unsafe { ffi::MPI_Initialized(&mut already) })?;
         if already != 0 {
-            return Err("MPI was already started in this process; it can start only once".into());
+            return Err(MpiError::AlreadyStarted);
         }
         let mut level = 0;
         // SAFETY: MPI accepts null for both arguments of main; no other thread uses MPI.
@@ -52,7 +48,7 @@ impl Calls for Linked {
             let want = ffi::RSMPI_THREAD_FUNNELED;
             (ffi::MPI_Init_thread(ptr::null_mut(), ptr::null_mut(), want, &mut level), want)
         };
-        Self::check(rc).map_err(|why| format!("MPI_Init_thread: {why}"))?;
+        Self::check(rc).map_err(|error| MpiError::Init(error.into()))?;
         // MPI returns errors as codes instead of ending the process.
         // SAFETY: MPI is initialized (so for all calls below); the handles are its constants.
         Self::check(unsafe {
@@ -60,42 +56,39 @@ impl Calls for Linked {
         })?;
         if level < want {
             let _ = Self.finalize();
-            return Err(format!(
-                "the linked MPI does not support MPI_THREAD_FUNNELED (level {level})"
-            ));
+            return Err(MpiError::ThreadLevel("the linked MPI".into(), level));
         }
         Ok(Self)
     }
 
     fn describe(&self) -> String {
-        let (mut text, mut len) = ([0 as c_char; TEXT_BYTES], 0);
-        // SAFETY: the buffer has every MPI_MAX_LIBRARY_VERSION_STRING.
-        let rc = unsafe { ffi::MPI_Get_library_version(text.as_mut_ptr(), &mut len) };
-        let text = if rc == 0 { c_text(&text) } else { "MPI".into() };
+        // SAFETY: the buffer is larger than every MPI_MAX_LIBRARY_VERSION_STRING.
+        let text = read_text(|text, len| unsafe { ffi::MPI_Get_library_version(text, len) });
+        let text = text.unwrap_or_else(|| "MPI".into());
         format!("{} (linked in)", text.split([',', '\n']).next().unwrap_or_default())
     }
 
-    fn rank(&self) -> Result<usize, String> {
+    fn rank(&self) -> Result<usize, MpiError> {
         let mut rank = 0;
         // SAFETY: the result is in scope.
         Self::check(unsafe { ffi::MPI_Comm_rank(ffi::RSMPI_COMM_WORLD, &mut rank) })?;
-        usize::try_from(rank).map_err(|_| format!("the library says rank {rank}"))
+        usize::try_from(rank).map_err(|_| MpiError::Negative(rank))
     }
 
-    fn size(&self) -> Result<usize, String> {
+    fn size(&self) -> Result<usize, MpiError> {
         let mut size = 0;
         // SAFETY: the result is in scope.
         Self::check(unsafe { ffi::MPI_Comm_size(ffi::RSMPI_COMM_WORLD, &mut size) })?;
-        usize::try_from(size).map_err(|_| format!("the library says {size} ranks"))
+        usize::try_from(size).map_err(|_| MpiError::Negative(size))
     }
 
-    fn largest_tag(&self) -> Result<c_int, String> {
+    fn largest_tag(&self) -> Result<c_int, MpiError> {
         let (mut value, mut found) = (ptr::null::<c_int>(), 0);
         let (key, at) = (ffi::MPI_TAG_UB as c_int, ptr::from_mut(&mut value).cast::<c_void>());
         // SAFETY: the value of this attribute is a pointer to an int, which lives as long as MPI.
         Self::check(unsafe { ffi::MPI_Comm_get_attr(ffi::RSMPI_COMM_WORLD, key, at, &mut found) })?;
         if found == 0 || value.is_null() {
-            return Err("the library does not report its largest tag".into());
+            return Err(MpiError::NoTagBound);
         }
         // SAFETY: found and not null; see above.
         Ok(unsafe { *value })
@@ -107,7 +100,7 @@ impl Calls for Linked {
         len: c_int,
         to: c_int,
         tag: c_int,
-    ) -> Result<Self::Pending, String> {
+    ) -> Result<Self::Pending, MpiError> {
         let mut request = MaybeUninit::uninit();
         // SAFETY: the caller keeps the bytes in place until the end of the request.
         Self::check(unsafe {
@@ -124,7 +117,7 @@ impl Calls for Linked {
         len: c_int,
         from: c_int,
         tag: c_int,
-    ) -> Result<Self::Pending, String> {
+    ) -> Result<Self::Pending, MpiError> {
         let mut request = MaybeUninit::uninit();
         // SAFETY: the caller keeps the bytes in place, untouched, until the end of the request.
         Self::check(unsafe {
@@ -135,7 +128,7 @@ impl Calls for Linked {
         Ok(unsafe { request.assume_init() })
     }
 
-    fn test(&self, pending: &mut Self::Pending) -> Result<Option<usize>, String> {
+    fn test(&self, pending: &mut Self::Pending) -> Result<Option<usize>, MpiError> {
         let (mut ended, mut status) = (0, MaybeUninit::<ffi::MPI_Status>::zeroed());
         // SAFETY: a request that has not ended; the status is in scope.
         Self::check(unsafe { ffi::MPI_Test(pending, &mut ended, status.as_mut_ptr()) })?;
@@ -150,8 +143,8 @@ impl Calls for Linked {
         Ok(Some(usize::try_from(count).unwrap_or(0)))
     }
 
-    fn all_reduce(&self, data: &mut [f32]) -> Result<(), String> {
-        let len = c_int::try_from(data.len()).map_err(|_| "more than 2^31 - 1 elements")?;
+    fn all_reduce(&self, data: &mut [f32]) -> Result<(), MpiError> {
+        let len = c_int::try_from(data.len()).map_err(|_| MpiError::TooLong)?;
         let mine = data.to_vec();
         // MPI_IN_PLACE is a macro that the crate does not have, so the data is copied.
         // SAFETY: `len` floats lie in both places for the time of this blocking call.
@@ -162,7 +155,7 @@ impl Calls for Linked {
         })
     }
 
-    fn finalize(&self) -> Result<(), String> {
+    fn finalize(&self) -> Result<(), MpiError> {
         // SAFETY: the owner makes no call after this one.
         Self::check(unsafe { ffi::MPI_Finalize() })
     }
@@ -173,14 +166,3 @@ impl Calls for Linked {
         Box::new(|code| _ = unsafe { ffi::MPI_Abort(ffi::RSMPI_COMM_WORLD, code) })
     }
 }
-
-/// The text up to its terminating zero.
-fn c_text(buffer: &[c_char; TEXT_BYTES]) -> String {
-    // SAFETY: same size and alignment; every bit pattern is a u8.
-    let bytes: &[u8; TEXT_BYTES] = unsafe { &*ptr::from_ref(buffer).cast() };
-    let text = CStr::from_bytes_until_nul(bytes).unwrap_or_default();
-    text.to_string_lossy().trim().to_owned()
-}
-
-/// More than any MPI's longest text (MPICH's version: 8192).
-const TEXT_BYTES: usize = 8192 + 1;

@@ -13,6 +13,7 @@
 #[cfg(not(feature = "mpi"))]
 mod abi;
 mod calls;
+mod error;
 #[cfg(test)]
 mod fake;
 #[cfg(not(feature = "mpi"))]
@@ -43,7 +44,7 @@ use linked::Linked as Library;
 
 /// The MPI library that a job would use here: name, version, file and family. Does not start MPI.
 pub fn probe() -> Result<String, Error> {
-    Library::probe().map_err(|what| Error::Start { what })
+    Library::probe().map_err(start_error)
 }
 
 /// One rank's view of the world of an MPI job. MPI ends when the last handle is dropped. A process
@@ -82,10 +83,10 @@ impl Mpi {
         let owner = thread::Builder::new()
             .name("mpi".into())
             .spawn(body)
-            .map_err(|e| Error::Start { what: format!("cannot start the thread for MPI: {e}") })?;
-        let world = world.recv().unwrap_or_else(|_| {
-            Err(Error::Start { what: "the thread for MPI ended before MPI had started".into() })
-        })?;
+            .map_err(|e| start_error(format!("cannot start the MPI thread: {e}")))?;
+        let world = world
+            .recv()
+            .unwrap_or_else(|_| Err(start_error("the MPI thread exited during startup")))?;
         let World { rank, size, description, aborter } = world;
         let owner_id = owner.thread().id();
         let (jobs, owner) = (Some(jobs), Mutex::new(Some(owner)));
@@ -194,20 +195,15 @@ impl fmt::Debug for Mpi {
 
 /// On the owner thread: starts MPI and checks its world.
 fn bring_up() -> Result<(World, Owner<Library>), Error> {
-    let start_error = |what| Error::Start { what };
     let calls = Library::start().map_err(start_error)?;
-    let ask = |what: &str, answer: Result<usize, String>| {
-        answer.map_err(|why| Error::Start { what: format!("{what}: {why}") })
-    };
-    let rank = ask("MPI_Comm_rank", calls.rank())?;
-    let size = ask("MPI_Comm_size", calls.size())?;
+    let rank = calls.rank().map_err(|e| start_error(format!("MPI_Comm_rank: {e}")))?;
+    let size = calls.size().map_err(|e| start_error(format!("MPI_Comm_size: {e}")))?;
     let description = calls.describe();
     let aborter = calls.aborter();
-    let refused = check_size(&description, size).and_then(|()| check_tags(&calls));
-    if let Err(what) = refused {
+    if let Err(error) = check_size(&description, size).and_then(|()| check_tags(&calls)) {
         // Every rank of the job gets the same result, and ends its MPI here.
         let _ = calls.finalize();
-        return Err(start_error(what));
+        return Err(error);
     }
     let owner = Owner::new(calls, rank, size, PIECE_BYTES)?;
     Ok((World { rank, size, description, aborter }, owner))
@@ -222,28 +218,34 @@ fn run(owner: Owner<Library>, jobs: &Receiver<MpiCommand>) {
 
 /// If the launcher belongs to another MPI family, MPI starts as many jobs with one rank each, and
 /// reports success. Only the size shows this.
-fn check_size(library: &str, size: usize) -> Result<(), String> {
+fn check_size(library: &str, size: usize) -> Result<(), Error> {
     match launcher::launched_process(&|name| env::var(name).ok()) {
-        Some(place) if place.size != size => Err(format!(
-            "{library} sees {size} rank{}, but the launcher started {} ({}={}): this library does not \
-             belong to this launcher. Start with the mpirun of that library (under Slurm: another \
-             srun --mpi=…), or set NEUROSHARD_MPI_LIB to the launcher's libmpi.so",
+        Some(place) if place.size != size => Err(start_error(format!(
+            "{library} sees {size} rank{}, but the launcher started {} ({}={}): this library does \
+             not belong to this launcher. Start with the mpirun of that library (under Slurm: \
+             another srun --mpi=…), or set NEUROSHARD_MPI_LIB to the launcher's libmpi.so",
             if size == 1 { "" } else { "s" },
             place.size,
             place.variable,
             place.size
-        )),
+        ))),
         _ => Ok(()),
     }
 }
 
-fn check_tags(calls: &Library) -> Result<(), String> {
-    let largest = calls.largest_tag()?;
+fn check_tags(calls: &Library) -> Result<(), Error> {
+    let largest = calls.largest_tag().map_err(start_error)?;
     if i64::from(largest) <= i64::from(LARGEST_TAG) {
         let library = calls.describe();
-        return Err(format!("{library}: tags reach only {largest}, not {LARGEST_TAG}"));
+        return Err(start_error(format!(
+            "{library}: tags reach only {largest}, not {LARGEST_TAG}"
+        )));
     }
     Ok(())
+}
+
+fn start_error(what: impl ToString) -> Error {
+    Error::Start { what: what.to_string() }
 }
 
 /// The largest tag of a message. Goodbyes use one more tag.

@@ -107,12 +107,8 @@ impl<C: Calls> Owner<C> {
                 Transfer::receive(calls, peer, tag + 1, len, piece, Some(completion))
             }
             MpiCommand::AllReduce(mut data, end) => {
-                let result = calls.all_reduce(&mut data);
-                let _ = end.send(
-                    result
-                        .map(|()| data)
-                        .map_err(|cause| Error::Transport { what: "MPI_Allreduce".into(), cause }),
-                );
+                let result = calls.all_reduce(&mut data).map_err(|e| e.during("MPI_Allreduce"));
+                let _ = end.send(result.map(|()| data));
                 return;
             }
             MpiCommand::Abort(code) => return (calls.aborter())(code),
@@ -182,9 +178,7 @@ impl<C: Calls> Owner<C> {
             std::mem::forget(self);
             return Ok(());
         }
-        self.calls
-            .finalize()
-            .map_err(|cause| Error::Transport { what: "MPI_Finalize".into(), cause })
+        self.calls.finalize().map_err(|error| error.during("MPI_Finalize"))
     }
 }
 

@@ -4,6 +4,7 @@ use std::ffi::c_int;
 use std::ops::Range;
 
 use super::calls::Calls;
+use super::error::MpiError;
 use crate::collective::{Completion, Error};
 
 /// A send or receive that was started.
@@ -132,9 +133,9 @@ impl<C: Calls> Transfer<C> {
 
     /// A piece failed, for example because the message is longer than expected. Reports this to the
     /// completion. MPI can still be used.
-    fn failed_piece(mut self, cause: String) -> Option<Self> {
+    fn failed_piece(mut self, cause: MpiError) -> Option<Self> {
         self.pieces.pop();
-        let error = Error::Transport { what: self.what(), cause };
+        let error = cause.during(self.what());
         self.fail(error);
         (!self.pieces.is_empty()).then_some(self)
     }
@@ -156,10 +157,10 @@ impl<C: Calls> Transfer<C> {
         Error::OutOfStep { rank: self.peer, what }
     }
 
-    fn broken(mut self, cause: String) -> Error {
-        let what = self.what();
-        self.fail(Error::Transport { what: what.clone(), cause: cause.clone() });
-        Error::Transport { what, cause }
+    fn broken(mut self, cause: MpiError) -> Error {
+        let error = cause.during(self.what());
+        self.fail(error.clone());
+        error
     }
 
     fn what(&self) -> String {

@@ -1,38 +1,16 @@
 //! Why NCCL cannot be had, or failed.
 
 use super::library::{LIBRARY_VARIABLE, Version};
+use crate::backend::dynamic_library::LoadError;
 use crate::collective;
+use crate::collective::error::list;
 
 /// A failure of NCCL.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
-    /// No library.
-    #[error(
-        "NCCL was not found: install it (pip install nvidia-nccl-cu13, or the package libnccl2) and \
-         set {LIBRARY_VARIABLE} to its libnccl.so.2. Tried: {tried}"
-    )]
-    NotFound {
-        /// The loader's words about each.
-        tried: String,
-    },
-    /// A library that is none of NCCL's.
-    #[error("{path} cannot be used as NCCL: {why}; set {LIBRARY_VARIABLE} to another libnccl.so.2")]
-    Unusable {
-        /// Which.
-        path: String,
-        /// Why not.
-        why: String,
-    },
-    /// A version that does not do.
-    #[error("{path} is NCCL {have}, and {want} or newer is needed; set {LIBRARY_VARIABLE} to one")]
-    TooOld {
-        /// Its version.
-        have: Version,
-        /// The version needed.
-        want: Version,
-        /// Which.
-        path: String,
-    },
+    /// The library is missing or unusable.
+    #[error(transparent)]
+    Load(#[from] LoadError),
     /// Ranks have different ones.
     #[error(
         "rank {rank} has NCCL {theirs}, the first has {first}; give all ranks the same \
@@ -128,8 +106,4 @@ impl collective::RankError for Error {
     fn once_agreed(self, _: bool, _: collective::RankFailure) -> Self {
         self
     }
-}
-
-fn list(ranks: &[usize]) -> String {
-    ranks.iter().map(usize::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -1,14 +1,13 @@
 //! libnccl, loaded at run time: the program is built without CUDA, and runs where there is none.
 
-use std::env;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fmt;
-use std::path::PathBuf;
 
 use super::calls::{Calls, Comm, IN_PROGRESS, SUCCESS};
 use super::error::Error;
+use crate::backend::dynamic_library::LibrarySpec;
+use crate::backend::dynamic_library::LoadError;
 pub use crate::backend::dynamic_library::Version;
-use crate::backend::dynamic_library::load_first;
 
 /// NCCL, loaded.
 #[derive(Clone)]
@@ -22,15 +21,9 @@ pub struct Library {
 impl Library {
     /// Loads the first libnccl that is there and new enough; nothing of CUDA is initialized.
     pub fn load() -> Result<Self, Error> {
-        // SAFETY: programs are usually linked with this library.
-        let loaded = unsafe { load_first(candidates(&|name| env::var(name).ok())) };
-        let (library, path) = loaded.map_err(|tried| Error::NotFound { tried })?;
-        let refuse = |why: String| Error::Unusable { path: path.clone(), why };
-        // SAFETY: the library has NCCL's name or the user vouched for it; what it lacks of 2.18 is
-        // found out here, and signatures have not changed since. It is leaked below.
-        let calls = unsafe { Calls::find(&library) }.map_err(refuse)?;
-        // NCCL has threads and GPU memory of its own, which do not survive its code.
-        std::mem::forget(library);
+        // SAFETY: programs are usually linked with this library. It has the expected name or the
+        // user chose it, and signatures have not changed since 2.18.
+        let (calls, path) = unsafe { SPEC.load(Calls::find) }?;
         Self::from_calls(calls, path)
     }
 
@@ -41,8 +34,8 @@ impl Library {
         let rc = unsafe { (calls.get_version)(&mut code) };
         let library = Self { calls, version: Version::from_code(code), path };
         library.check("ncclGetVersion", std::ptr::null_mut(), rc)?;
-        if library.version < OLDEST {
-            return Err(Error::TooOld { have: library.version, want: OLDEST, path: library.path });
+        if library.version < SPEC.oldest {
+            return Err(LoadError::TooOld(&SPEC, library.path, library.version).into());
         }
         Ok(library)
     }
@@ -93,41 +86,24 @@ fn text(at: *const c_char) -> String {
     unsafe { CStr::from_ptr(at) }.to_string_lossy().into_owned()
 }
 
-/// Names to try: the one the user gives alone, else what the loader knows, then where Python keeps it.
-fn candidates(environment: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
-    let given = |name| environment(name).filter(|value| !value.is_empty());
-    if let Some(path) = given(LIBRARY_VARIABLE) {
-        let path = PathBuf::from(path);
-        let file = if path.is_dir() { path.join(NAME) } else { path };
-        return vec![file.to_string_lossy().into_owned()];
-    }
-    let mut names = vec![NAME.to_owned()];
-    let homes = ["NCCL_HOME", "CONDA_PREFIX"].into_iter().filter_map(given);
-    names.extend(homes.map(|home| format!("{home}/lib/{NAME}")));
-    // `pip install nvidia-nccl-cu13`, which PyTorch's wheels bring too.
-    if let Some(home) = given("VIRTUAL_ENV") {
-        let pythons = std::fs::read_dir(format!("{home}/lib")).into_iter().flatten().flatten();
-        let mut found: Vec<_> = pythons
-            .map(|python| python.path().join("site-packages/nvidia/nccl/lib").join(NAME))
-            .filter(|path| path.exists())
-            .map(|path| path.to_string_lossy().into_owned())
-            .collect();
-        found.sort();
-        names.append(&mut found);
-    }
-    names
-}
-
 /// The address of a pointer that NCCL takes as a handle.
 pub(super) fn pointer(address: u64) -> *mut c_void {
     std::ptr::with_exposed_provenance_mut(address as usize)
 }
 
-/// Names a libnccl.so.2 or its folder, past all guessing.
+/// Environment variable with the path of libnccl.so.2 or of its directory.
 pub const LIBRARY_VARIABLE: &str = "NEUROSHARD_NCCL";
 const NAME: &str = "libnccl.so.2";
-/// The first with calls that do not wait for the GPU in all that is used here, and `Config` as it is.
-const OLDEST: Version = Version(2, 18, 0);
+pub(super) static SPEC: LibrarySpec = LibrarySpec {
+    name: "NCCL",
+    variable: LIBRARY_VARIABLE,
+    files: &[NAME],
+    prefixes: &[("NCCL_HOME", "lib"), ("CONDA_PREFIX", "lib")],
+    wheels: &["nccl"],
+    install: "pip install nvidia-nccl-cu13, or the package libnccl2",
+    // The first version in which all calls used here are non-blocking and `Config` has this layout.
+    oldest: Version(2, 18, 0),
+};
 
 #[cfg(test)]
 mod tests {
@@ -147,9 +123,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().to_string_lossy().into_owned();
         let named = |name: &str| (name == LIBRARY_VARIABLE).then(|| folder.clone());
-        assert_eq!(candidates(&named), [format!("{folder}/{NAME}")]);
+        assert_eq!(SPEC.candidates(&named), [format!("{folder}/{NAME}")]);
         let file = |name: &str| (name == LIBRARY_VARIABLE).then(|| "/opt/nccl.so".to_owned());
-        assert_eq!(candidates(&file), ["/opt/nccl.so"]);
+        assert_eq!(SPEC.candidates(&file), ["/opt/nccl.so"]);
     }
 
     #[test]
@@ -161,7 +137,7 @@ mod tests {
         let home = dir.path().to_string_lossy().into_owned();
         let environment = |name: &str| (name == "VIRTUAL_ENV").then(|| home.clone());
         let want = lib.join(NAME).to_string_lossy().into_owned();
-        assert_eq!(candidates(&environment), [NAME.to_owned(), want]);
-        assert_eq!(candidates(&|_| None), [NAME]);
+        assert_eq!(SPEC.candidates(&environment), [NAME.to_owned(), want]);
+        assert_eq!(SPEC.candidates(&|_| None), [NAME]);
     }
 }

@@ -8,6 +8,7 @@ use super::fake::{BEHAVIOR, Behavior, FakeGpu, calls, was_called};
 use super::library::{Library, Version};
 use super::{Error, link_with_loader};
 use crate::backend::cuda::device::{CudaDevice, DeviceAddress};
+use crate::backend::dynamic_library::LoadError;
 use crate::collective::device::{DeviceLink, DeviceRange, SendRecv};
 use crate::collective::{Communicator, thread_ranks};
 
@@ -120,7 +121,10 @@ fn what_one_rank_lacks_all_are_told() {
                 let gpu = FakeGpu::with_memory(vec![0; 16], &comm.rank().to_string());
                 let load = || match comm.rank() {
                     0 => library(),
-                    _ => Err(Error::NotFound { tried: "nothing".into() }),
+                    _ => {
+                        Err(LoadError::NotFound(&super::library::SPEC, vec!["nothing".into()])
+                            .into())
+                    }
                 };
                 let error =
                     link_with_loader(comm.as_ref(), &gpu, 10 + comm.rank(), load).unwrap_err();
@@ -152,7 +156,7 @@ fn an_old_library_is_refused() {
     }
     let calls = super::calls::Calls { get_version: old, ..calls() };
     let error = Library::from_calls(calls, "libnccl.so.2".into()).unwrap_err();
-    assert!(matches!(error, Error::TooOld { have: Version(2, 17, 1), .. }), "{error}");
+    assert!(matches!(error, Error::Load(LoadError::TooOld(_, _, Version(2, 17, 1)))), "{error}");
 }
 
 /// Where there is a real NCCL its functions are found, and say what they do.

@@ -53,18 +53,13 @@ pub struct RendezvousFile {
 
 impl Endpoint {
     /// Parses `tcp://host:port` or `file:///path`.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Option<Self> {
         if let Some(address) = text.strip_prefix("tcp://") {
             let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-            if port.is_some_and(|port| port > 0) {
-                return Ok(Self::Address(address.to_owned()));
-            }
-        } else if let Some(path) = text.strip_prefix("file://")
-            && path.starts_with('/')
-        {
-            return Ok(Self::File(path.into()));
+            return port.filter(|&port| port > 0).map(|_| Self::Address(address.to_owned()));
         }
-        Err(format!("{text}: neither tcp://host:port nor file:///absolute/path"))
+        let path = text.strip_prefix("file://").filter(|path| path.starts_with('/'))?;
+        Some(Self::File(path.into()))
     }
 }
 
@@ -210,10 +205,10 @@ mod tests {
     #[test]
     fn places_are_parsed() {
         let tcp = Endpoint::Address("n1:4000".into());
-        assert_eq!(Endpoint::parse("tcp://n1:4000"), Ok(tcp));
-        assert_eq!(Endpoint::parse("file:///a/b"), Ok(Endpoint::File("/a/b".into())));
+        assert_eq!(Endpoint::parse("tcp://n1:4000"), Some(tcp));
+        assert_eq!(Endpoint::parse("file:///a/b"), Some(Endpoint::File("/a/b".into())));
         for wrong in ["", "n1:4000", "tcp://n1", "tcp://n1:0", "tcp://n1:x", "file://a/b", "/a"] {
-            assert!(Endpoint::parse(wrong).is_err(), "{wrong}");
+            assert!(Endpoint::parse(wrong).is_none(), "{wrong}");
         }
     }
 

@@ -44,8 +44,8 @@ library_calls! {
         fn(Object, c_int, *const c_void, usize) -> c_int;
     preference_destroy = "cublasLtMatmulPreferenceDestroy": fn(Object) -> c_int;
     heuristic = "cublasLtMatmulAlgoGetHeuristic":
-        fn(Handle, Object, Object, Object, Object, Object, Object, c_int, *mut HeuristicResult, *mut c_int)
-            -> c_int;
+        fn(Handle, Object, Object, Object, Object, Object, Object, c_int, *mut HeuristicResult,
+            *mut c_int) -> c_int;
     config_get = "cublasLtMatmulAlgoConfigGetAttribute":
         fn(*const Algorithm, c_int, *mut c_void, usize, *mut usize) -> c_int;
     matmul = "cublasLtMatmul":
