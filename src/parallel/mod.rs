@@ -36,4 +36,4 @@ pub use remedy::DoesNotFit;
 pub use search::{FastestPlacement, SearchError, find_fastest};
 pub use stages::even_stages;
 pub use tree::{TreeSum, tree_sum, tree_values};
-pub use zero::Division;
+pub use zero::ZeroLayout;

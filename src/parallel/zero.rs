@@ -8,7 +8,7 @@ use crate::collective::Partition;
 
 /// How the data ranks of a stage divide every tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Division {
+pub struct ZeroLayout {
     /// What they divide.
     pub zero: Zero,
     /// Number of data ranks.
@@ -17,7 +17,7 @@ pub struct Division {
     pub rank: usize,
 }
 
-impl Division {
+impl ZeroLayout {
     /// The parts of a tensor of `len` elements.
     pub fn parts(&self, len: usize) -> Partition {
         parts_of(len, self.ranks)

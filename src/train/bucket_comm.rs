@@ -20,9 +20,9 @@ use crate::model::Bucket;
 use crate::ops::Kernels;
 use crate::ops::OpError;
 use crate::ops::elementwise;
-use crate::parallel::Division;
 use crate::parallel::Mesh;
 use crate::parallel::Zero;
+use crate::parallel::ZeroLayout;
 use crate::parallel::parts_of;
 use crate::tensor::HostBuffer;
 use crate::tensor::Mem;
@@ -41,7 +41,7 @@ pub(super) struct BucketComm {
     devices: Option<Arc<dyn DeviceCommunicator>>,
     /// Where the thread copies a device's tensors to.
     host_buffer: Arc<Mutex<HostBuffer>>,
-    division: Division,
+    division: ZeroLayout,
     /// Time spent waiting for others.
     pub waited: Duration,
 }
@@ -57,7 +57,11 @@ pub(super) enum PendingBucket {
 
 impl BucketComm {
     /// Collective over the data ranks of the stage.
-    pub fn new(kernels: Arc<dyn Kernels>, mesh: &Mesh, division: Division) -> Result<Self, Error> {
+    pub fn new(
+        kernels: Arc<dyn Kernels>,
+        mesh: &Mesh,
+        division: ZeroLayout,
+    ) -> Result<Self, Error> {
         let comm_thread = match mesh.dp_group().size() {
             1 => None,
             // All of them: a group of the same ranks, for this thread alone.

@@ -10,8 +10,8 @@ use super::pipeline_peers::PipelinePeers;
 use super::state::State;
 use super::weight_gatherer::WeightGatherer;
 use crate::ops::Kernels;
-use crate::parallel::Division;
 use crate::parallel::Mesh;
+use crate::parallel::ZeroLayout;
 
 /// All communication of this rank's forward, backward and update.
 #[derive(Debug)]
@@ -25,7 +25,11 @@ pub(super) struct Comm {
 
 impl Comm {
     /// Collective over the data ranks of the stage.
-    pub fn new(kernels: Arc<dyn Kernels>, mesh: &Mesh, division: Division) -> Result<Self, Error> {
+    pub fn new(
+        kernels: Arc<dyn Kernels>,
+        mesh: &Mesh,
+        division: ZeroLayout,
+    ) -> Result<Self, Error> {
         Ok(Self {
             buckets: BucketComm::new(kernels.clone(), mesh, division)?,
             peers: PipelinePeers::new(kernels, mesh.clone(), FIRST_TIMEOUT),

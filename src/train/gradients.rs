@@ -16,10 +16,10 @@ use crate::ops::Kernels;
 use crate::ops::elementwise;
 use crate::ops::matmul::AccumulatorInit;
 use crate::ops::norm;
-use crate::parallel::Division;
 use crate::parallel::Mesh;
 use crate::parallel::TreeSum;
 use crate::parallel::Zero;
+use crate::parallel::ZeroLayout;
 use crate::parallel::tree_values;
 use crate::tensor::DType;
 use crate::tensor::Tensor;
@@ -29,7 +29,7 @@ use crate::tensor::ViewMut;
 #[derive(Debug)]
 pub(super) struct GradAccumulator {
     pub(super) kernels: Arc<dyn Kernels>,
-    pub(super) division: Division,
+    pub(super) division: ZeroLayout,
     /// May change between steps, but not the number of shards.
     pub micro_batches: MicroBatches,
     pub(super) shapes: Vec<Bucket<Vec<usize>>>,
@@ -306,7 +306,7 @@ impl GradAccumulator {
 /// Copies what this rank owns of the sum `whole`.
 fn copy_slices(
     kernels: &dyn Kernels,
-    division: &Division,
+    division: &ZeroLayout,
     whole: &Bucket<Tensor>,
     slices: &mut Bucket<Tensor>,
 ) -> Result<(), Error> {
@@ -323,7 +323,7 @@ fn copy_slices(
 /// updates.
 fn updated_elements<'a>(
     bucket: &'a mut Option<Bucket<Tensor>>,
-    division: &Division,
+    division: &ZeroLayout,
     len: usize,
 ) -> ViewMut<'a> {
     match bucket {

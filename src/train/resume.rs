@@ -24,7 +24,7 @@ use crate::model::Params;
 use crate::model::TiedHead;
 use crate::ops::Kernels;
 use crate::ops::elementwise;
-use crate::parallel::Division;
+use crate::parallel::ZeroLayout;
 use crate::tensor::HostBuffer;
 use crate::tensor::Shape;
 
@@ -227,7 +227,7 @@ impl State {
 }
 
 /// The elements that a rank holds of a tensor of `len` elements.
-fn held(division: &Division, group: TensorGroup, len: usize) -> Range<usize> {
+fn held(division: &ZeroLayout, group: TensorGroup, len: usize) -> Range<usize> {
     match group {
         TensorGroup::Weights => division.weights(len),
         TensorGroup::FirstMoments | TensorGroup::SecondMoments => division.updated(len),

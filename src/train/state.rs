@@ -14,7 +14,7 @@ use crate::ops::Kernels;
 use crate::ops::OpError;
 use crate::ops::Precision;
 use crate::ops::elementwise;
-use crate::parallel::Division;
+use crate::parallel::ZeroLayout;
 use crate::tensor::DType;
 use crate::tensor::Tensor;
 use crate::tensor::View;
@@ -55,7 +55,7 @@ pub(super) struct State {
     /// Which bucket is what.
     pub layout: StageLayout,
     /// Who has what.
-    pub division: Division,
+    pub division: ZeroLayout,
 }
 
 /// With what weights begin.
@@ -138,7 +138,7 @@ impl State {
         kernels: &dyn Kernels,
         plan: &Plan,
         layout: StageLayout,
-        division: Division,
+        division: ZeroLayout,
         fill: Fill,
     ) -> Result<Self, Error> {
         let dims = &plan.dims;

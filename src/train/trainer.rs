@@ -25,8 +25,8 @@ use crate::model::Params;
 use crate::ops;
 use crate::ops::Kernels;
 use crate::ops::elementwise;
-use crate::parallel::Division;
 use crate::parallel::Mesh;
+use crate::parallel::ZeroLayout;
 
 /// Everything that training changes on this rank, and what it needs for that.
 #[derive(Debug)]
@@ -116,7 +116,7 @@ impl Trainer {
         let (dims, train, zero) = (&plan.dims, &plan.train, plan.parallel.zero);
         let stages = all_stages(mesh, dims.layers, &layers)?;
         let division =
-            Division { zero, ranks: mesh.dp_group().size(), rank: mesh.dp_group().rank() };
+            ZeroLayout { zero, ranks: mesh.dp_group().size(), rank: mesh.dp_group().rank() };
         let micro_batches = MicroBatches::new(plan, mesh, 1);
         let schedule = Schedule::new(zero, mesh.stages());
         let under_way = schedule.micro_batches_under_way(mesh, micro_batches.count);

@@ -18,8 +18,8 @@ use crate::optim;
 use crate::optim::AdamWStep;
 use crate::optim::InnerOptimizer;
 use crate::optim::MuonStep;
-use crate::parallel::Division;
 use crate::parallel::Zero;
+use crate::parallel::ZeroLayout;
 use crate::tensor::DType;
 use crate::tensor::Tensor;
 use crate::tensor::View;
@@ -112,7 +112,7 @@ pub(super) struct WeightSlice<'a> {
 impl<'a> WeightSlice<'a> {
     /// Those of a bucket. If passes read rounded weights, and the rank has whole ones, these are `copies`.
     pub fn from_bucket(
-        division: &Division,
+        division: &ZeroLayout,
         (weights, copies): (&'a mut Bucket<Tensor>, Option<&'a mut Bucket<Tensor>>),
         (m, v): (&'a mut Bucket<Tensor>, &'a mut Bucket<Tensor>),
         grads: &'a Option<Bucket<Tensor>>,
