@@ -78,7 +78,7 @@ pub(super) struct GroupLink {
 
 /// One step of an exchange.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ExchangeStep {
+pub(super) struct SendRecvStep {
     /// Index of the rank to which this rank sends.
     pub to: usize,
     /// Index of the rank from which this rank receives.
@@ -126,12 +126,13 @@ impl GroupLink {
 
     /// Sends the byte ranges `out` of `data`, and receives the ranges `into`. The two do not
     /// overlap. Each is one stream of bytes.
-    pub fn exchange(
+    pub fn send_recv(
         &self,
         call: &Call,
-        exchange: ExchangeStep,
+        exchange: SendRecvStep,
         data: &mut [u8],
-        (out, into): (&[Range<usize>], &[Range<usize>]),
+        out: &[Range<usize>],
+        into: &[Range<usize>],
         mode: ReceiveMode,
     ) -> Result<(), Error> {
         let mut sending = Sending::start(self, call, exchange, data, out);
@@ -166,7 +167,7 @@ impl GroupLink {
 
     /// Sends all of `data`.
     pub fn send_to(&self, call: &Call, to: usize, data: &[u8]) -> Result<(), Error> {
-        let exchange = ExchangeStep { to, from: to, depth: 0, contributors: 1, expected: 1 };
+        let exchange = SendRecvStep { to, from: to, depth: 0, contributors: 1, expected: 1 };
         let whole = 0..data.len();
         let mut sending = Sending::start(self, call, exchange, data, &[whole]);
         sending.finish(data, self.timeout(0))
@@ -273,7 +274,7 @@ impl<'a> Sending<'a> {
     fn start(
         group_link: &'a GroupLink,
         call: &Call,
-        exchange: ExchangeStep,
+        exchange: SendRecvStep,
         data: &[u8],
         out: &[Range<usize>],
     ) -> Self {

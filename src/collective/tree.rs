@@ -9,7 +9,7 @@
 use std::ops::Range;
 
 use super::call::Call;
-use super::group_link::{ExchangeStep, GroupLink, ReceiveMode};
+use super::group_link::{GroupLink, ReceiveMode, SendRecvStep};
 use super::{Error, sum};
 
 /// How many ranks have contributed to a sum.
@@ -37,19 +37,15 @@ pub(super) fn reduce_scatter(
     let mut count = contributors.each;
     for level in 0..size.ilog2() {
         let partner = rank ^ (1 << level);
-        let having = |of: usize| -> Vec<Range<usize>> {
-            let parts = (0..size).filter(|part| low_bits(part ^ of, level + 1) == 0);
-            parts.map(|part| ranges[part].clone()).collect()
-        };
-        let (give, keep) = (having(partner), having(rank));
-        let exchange = ExchangeStep {
+        let (give, keep) = (parts_at(ranges, level, partner), parts_at(ranges, level, rank));
+        let exchange = SendRecvStep {
             to: partner,
             from: partner,
             depth: level,
             contributors: count,
             expected: count,
         };
-        group_link.exchange(call, exchange, data, (&give, &keep), ReceiveMode::Add)?;
+        group_link.send_recv(call, exchange, data, &give, &keep, ReceiveMode::Add)?;
         count *= 2;
     }
     check(contributors.all, count)
@@ -68,17 +64,20 @@ pub(super) fn all_gather(
     }
     for level in (0..size.ilog2()).rev() {
         let partner = rank ^ (1 << level);
-        let within = |of: usize| -> Vec<Range<usize>> {
-            let have = (0..size).filter(|part| low_bits(part ^ of, level + 1) == 0);
-            have.map(|part| ranges[part].clone()).collect()
-        };
+
         let depth = size.ilog2() - 1 - level;
         let exchange =
-            ExchangeStep { to: partner, from: partner, depth, contributors: 1, expected: 1 };
-        let ranges = (&within(rank)[..], &within(partner)[..]);
-        group_link.exchange(call, exchange, bytes, ranges, ReceiveMode::Copy)?;
+            SendRecvStep { to: partner, from: partner, depth, contributors: 1, expected: 1 };
+        let (out, into) = (parts_at(ranges, level, rank), parts_at(ranges, level, partner));
+        group_link.send_recv(call, exchange, bytes, &out, &into, ReceiveMode::Copy)?;
     }
     Ok(())
+}
+
+/// The parts that `rank` holds after `level` of recursive halving.
+fn parts_at(ranges: &[Range<usize>], level: u32, rank: usize) -> Vec<Range<usize>> {
+    let parts = (0..ranges.len()).filter(|part| low_bits(part ^ rank, level + 1) == 0);
+    parts.map(|part| ranges[part].clone()).collect()
 }
 
 /// Copies `bytes` of rank `root` to all ranks along a binomial tree.
@@ -114,8 +113,8 @@ pub(super) fn barrier(group_link: &GroupLink, call: &Call) -> Result<(), Error> 
     let mut step = 1;
     while step < size {
         let (to, from) = ((rank + step) % size, (rank + size - step) % size);
-        let exchange = ExchangeStep { to, from, depth: step.ilog2(), contributors: 1, expected: 1 };
-        group_link.exchange(call, exchange, &mut [], (&[], &[]), ReceiveMode::Copy)?;
+        let exchange = SendRecvStep { to, from, depth: step.ilog2(), contributors: 1, expected: 1 };
+        group_link.send_recv(call, exchange, &mut [], &[], &[], ReceiveMode::Copy)?;
         step *= 2;
     }
     Ok(())
@@ -133,9 +132,9 @@ fn gather_by_ring(
     for step in 0..size - 1 {
         let mine = (rank + size - step) % size;
         let next = (mine + size - 1) % size;
-        let exchange = ExchangeStep { to, from, depth: step as u32, contributors: 1, expected: 1 };
-        let ranges = (&ranges[mine..=mine], &ranges[next..=next]);
-        group_link.exchange(call, exchange, bytes, ranges, ReceiveMode::Copy)?;
+        let exchange = SendRecvStep { to, from, depth: step as u32, contributors: 1, expected: 1 };
+        let (out, into) = (&ranges[mine..=mine], &ranges[next..=next]);
+        group_link.send_recv(call, exchange, bytes, out, into, ReceiveMode::Copy)?;
     }
     Ok(())
 }
@@ -160,11 +159,11 @@ fn reduce_by_gathering(
         let place = terms.len();
         terms.extend_from_slice(bytemuck::cast_slice(&data[ranges[to].clone()]));
         let (each, depth) = (contributors.each, step as u32 - 1);
-        let exchange = ExchangeStep { to, from, depth, contributors: each, expected: each };
+        let exchange = SendRecvStep { to, from, depth, contributors: each, expected: each };
         let out = place * 4..terms.len() * 4;
         let into = from * len * 4..(from + 1) * len * 4;
         let bytes = bytemuck::cast_slice_mut(&mut terms);
-        group_link.exchange(call, exchange, bytes, (&[out], &[into]), ReceiveMode::Copy)?;
+        group_link.send_recv(call, exchange, bytes, &[out], &[into], ReceiveMode::Copy)?;
         terms.truncate(place);
     }
     let slices: Vec<&[f32]> = (0..size).map(|r| &terms[r * len..][..len]).collect();

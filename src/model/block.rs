@@ -79,6 +79,15 @@ pub fn forward_ffn_out(
         .with_context(|| format!("block {layer}, ffn_out"))
 }
 
+/// What the forward pass of a block saves for its backward pass.
+pub struct Saved<'a> {
+    /// The residual stream before the block.
+    pub input: &'a Tensor,
+    /// The residual stream between attention and the feed-forward network.
+    pub residual_mid: &'a Tensor,
+    pub acts: &'a BlockActivations,
+}
+
 /// Gradients of one block. `dresidual (N, C)` is first the gradient of the block's output, and
 /// becomes that of its input. `start` says whether gradients of matrices are overwritten or added
 /// to. Gradients of norms are always added to.
@@ -86,61 +95,30 @@ pub fn backward(
     pass: &Pass<'_>,
     layer: usize,
     weights: &BlockParams<Tensor>,
-    (input, residual_mid): (&Tensor, &Tensor),
-    acts: &BlockActivations,
-    (grads, start): (&mut BlockParams<Tensor>, AccumulatorInit),
+    Saved { input, residual_mid, acts }: Saved<'_>,
+    grads: &mut BlockParams<Tensor>,
+    start: AccumulatorInit,
     dresidual: &mut Tensor,
     scratch: &mut BackwardScratch,
 ) -> Result<(), ModelError> {
     let k = pass.kernels;
     let in_block = |part: &'static str| move || format!("block {layer}, {part} backward");
     let BackwardScratch { dnorm, dqkv, dheads, dffn_in, dswiglu } = scratch;
+    let linear = |part, dinp: &mut Tensor, dout: &Tensor, weight, inp, dweight: &mut Tensor| {
+        linear_backward(pass, dinp, dout, weight, inp, dweight, start).with_context(in_block(part))
+    };
     // 6
-    linear_backward(
-        pass,
-        dswiglu,
-        dresidual,
-        &weights.ffn_out,
-        &acts.swiglu,
-        (&mut grads.ffn_out, start),
-    )
-    .with_context(in_block("ffn_out"))?;
+    linear("ffn_out", dswiglu, dresidual, &weights.ffn_out, &acts.swiglu, &mut grads.ffn_out)?;
     // 5
-    let args = swiglu::Backward {
-        dinp: dffn_in.view_mut(),
-        dout: dswiglu.view(),
-        inp: acts.ffn_in.view(),
-    };
-    swiglu::backward(k, args).with_context(in_block("swiglu"))?;
-    linear_backward(
-        pass,
-        dnorm,
-        dffn_in,
-        &weights.ffn_in,
-        &acts.ffn_norm,
-        (&mut grads.ffn_in, start),
-    )
-    .with_context(in_block("ffn_in"))?;
+    let (dinp, dout, inp) = (dffn_in.view_mut(), dswiglu.view(), acts.ffn_in.view());
+    swiglu::backward(k, swiglu::Backward { dinp, dout, inp }).with_context(in_block("swiglu"))?;
+    linear("ffn_in", dnorm, dffn_in, &weights.ffn_in, &acts.ffn_norm, &mut grads.ffn_in)?;
     // 4
-    let args = rmsnorm::Backward {
-        dinp: dresidual.view_mut(),
-        dweight: grads.ffn_norm.view_mut(),
-        dout: dnorm.view(),
-        inp: residual_mid.view(),
-        weight: weights.ffn_norm.view(),
-        rstd: acts.ffn_rstd.view(),
-    };
-    rmsnorm::backward(k, args).with_context(in_block("ffn_norm"))?;
+    let (weight, dweight) = (&weights.ffn_norm, &mut grads.ffn_norm);
+    norm_backward(pass, dresidual, dnorm, weight, residual_mid, &acts.ffn_rstd, dweight)
+        .with_context(in_block("ffn_norm"))?;
     // 3
-    linear_backward(
-        pass,
-        dheads,
-        dresidual,
-        &weights.attn_out,
-        &acts.heads,
-        (&mut grads.attn_out, start),
-    )
-    .with_context(in_block("attn_out"))?;
+    linear("attn_out", dheads, dresidual, &weights.attn_out, &acts.heads, &mut grads.attn_out)?;
     // 2
     let args = attention::Backward {
         dqkv: dqkv.view_mut(),
@@ -154,18 +132,26 @@ pub fn backward(
     attention::backward(k, args).with_context(in_block("attention"))?;
     // 1
     pass.rotate(dqkv, rope::Direction::Inverse).with_context(in_block("rope"))?;
-    linear_backward(pass, dnorm, dqkv, &weights.qkv, &acts.attn_norm, (&mut grads.qkv, start))
-        .with_context(in_block("qkv"))?;
+    linear("qkv", dnorm, dqkv, &weights.qkv, &acts.attn_norm, &mut grads.qkv)?;
     // The norm at the start of the block.
-    let args = rmsnorm::Backward {
-        dinp: dresidual.view_mut(),
-        dweight: grads.attn_norm.view_mut(),
-        dout: dnorm.view(),
-        inp: input.view(),
-        weight: weights.attn_norm.view(),
-        rstd: acts.attn_rstd.view(),
-    };
-    rmsnorm::backward(k, args).with_context(in_block("attn_norm"))
+    let (weight, dweight) = (&weights.attn_norm, &mut grads.attn_norm);
+    norm_backward(pass, dresidual, dnorm, weight, input, &acts.attn_rstd, dweight)
+        .with_context(in_block("attn_norm"))
+}
+
+/// Gradients of RMSNorm, accumulated into `dinp` and `dweight`.
+fn norm_backward(
+    pass: &Pass<'_>,
+    dinp: &mut Tensor,
+    dout: &Tensor,
+    weight: &Tensor,
+    inp: &Tensor,
+    rstd: &Tensor,
+    dweight: &mut Tensor,
+) -> Result<(), OpError> {
+    let (dinp, dweight) = (dinp.view_mut(), dweight.view_mut());
+    let [dout, weight, inp, rstd] = [dout, weight, inp, rstd].map(Tensor::view);
+    rmsnorm::backward(pass.kernels, rmsnorm::Backward { dinp, dweight, dout, inp, weight, rstd })
 }
 
 /// `out = inp · weightᵀ`.
@@ -186,7 +172,8 @@ fn linear_backward(
     dout: &Tensor,
     weight: &Tensor,
     inp: &Tensor,
-    (dweight, start): (&mut Tensor, AccumulatorInit),
+    dweight: &mut Tensor,
+    start: AccumulatorInit,
 ) -> Result<(), OpError> {
     let precision = pass.precision;
     let (dinp, weight) = (dinp.view_mut(), weight.view());

@@ -54,11 +54,11 @@ pub struct DecodingBatch<'a> {
     /// Memory for the keys and values of all texts.
     cache_bytes: u64,
     waiting: VecDeque<(usize, DecodingRequest)>,
-    growing: Vec<GrowingText>,
+    active: Vec<ActiveSequence>,
 }
 
 /// A text that grows.
-struct GrowingText {
+struct ActiveSequence {
     /// One text, or several with the same prompt until it has been computed.
     requests: Vec<(usize, DecodingRequest)>,
     sequence: KvCache,
@@ -76,8 +76,8 @@ impl<'a> DecodingBatch<'a> {
         stop_tokens: &'a [u32],
         cache_bytes: u64,
     ) -> Self {
-        let (waiting, growing) = (VecDeque::new(), Vec::new());
-        Self { kernels, model, stop_tokens, cache_bytes, waiting, growing }
+        let (waiting, active) = (VecDeque::new(), Vec::new());
+        Self { kernels, model, stop_tokens, cache_bytes, waiting, active }
     }
 
     /// Adds a text, which begins when there is space. Texts begin in the order in which they were added.
@@ -94,47 +94,47 @@ impl<'a> DecodingBatch<'a> {
     /// Ends all texts for which `keep` is false.
     pub fn retain(&mut self, keep: impl Fn(usize) -> bool) {
         self.waiting.retain(|(text, _)| keep(*text));
-        for growing in &mut self.growing {
-            growing.requests.retain(|(text, _)| keep(*text));
+        for active in &mut self.active {
+            active.requests.retain(|(text, _)| keep(*text));
         }
-        self.growing.retain(|growing| !growing.requests.is_empty());
+        self.active.retain(|active| !active.requests.is_empty());
     }
 
     /// Whether there is no text.
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.growing.is_empty()
+        self.waiting.is_empty() && self.active.is_empty()
     }
 
     /// Computes the next tokens. Returns the token of each text that has a new one, and `None` for each
     /// text that has ended. After an error, the batch cannot go on.
     pub fn step(&mut self) -> Result<Vec<(usize, Option<u32>)>, ModelError> {
-        self.begin_texts()?;
-        let mut growing = std::mem::take(&mut self.growing);
-        let (mut new, mut room) = (Vec::with_capacity(growing.len()), MAX_NEW_TOKENS);
-        for GrowingText { sequence, new: tokens, .. } in &mut growing {
+        self.admit_requests()?;
+        let mut active = std::mem::take(&mut self.active);
+        let (mut new, mut room) = (Vec::with_capacity(active.len()), MAX_NEW_TOKENS);
+        for ActiveSequence { sequence, new: tokens, .. } in &mut active {
             let count = tokens.len().min(room.max(1));
             room = room.saturating_sub(count);
             new.push(NewTokens { sequence, tokens: &tokens[..count] });
         }
         let seen = new.iter().map(|new| new.tokens.len()).collect::<Vec<_>>();
         let logits = self.model.append(self.kernels, &mut new)?;
-        let mut texts = Vec::with_capacity(growing.len());
+        let mut texts = Vec::with_capacity(active.len());
         let logits = logits.chunks_exact(self.model.vocab());
-        for ((mut text, seen), logits) in growing.into_iter().zip(seen).zip(logits) {
+        for ((mut text, seen), logits) in active.into_iter().zip(seen).zip(logits) {
             text.new.drain(..seen);
             if !text.new.is_empty() {
-                self.growing.push(text);
+                self.active.push(text);
                 continue;
             }
             // Texts with the same prompt part here.
             while text.requests.len() > 1 {
                 let (requests, new) = (text.requests.pop().into_iter().collect(), Vec::new());
                 let sequence = text.sequence.duplicate(self.kernels)?;
-                texts.push((GrowingText { requests, sequence, new, count: 0 }, logits));
+                texts.push((ActiveSequence { requests, sequence, new, count: 0 }, logits));
             }
             texts.push((text, logits));
         }
-        let choose = |(text, logits): &(GrowingText, &[f32])| {
+        let choose = |(text, logits): &(ActiveSequence, &[f32])| {
             text.requests.first().map(|(_, request)| request.choose(logits, text.count))
         };
         let tokens = run_in_pool(self.kernels, || {
@@ -150,37 +150,42 @@ impl<'a> DecodingBatch<'a> {
     }
 
     /// Begins texts while there is space.
-    fn begin_texts(&mut self) -> Result<(), ModelError> {
-        let begun = self.growing.iter().flat_map(|text| &text.requests);
+    fn admit_requests(&mut self) -> Result<(), ModelError> {
+        let begun = self.active.iter().flat_map(|text| &text.requests);
         let (mut count, mut used_bytes) = (0, 0);
         for (_, request) in begun {
             (count, used_bytes) = (count + 1, used_bytes + self.size_bytes(request));
         }
         while let Some((text, request)) = self.waiting.pop_front() {
             used_bytes += self.size_bytes(&request);
-            if count == MAX_AT_ONCE || used_bytes > self.cache_bytes {
+            if count == MAX_BATCH_SIZE || used_bytes > self.cache_bytes {
                 self.waiting.push_front((text, request));
                 break;
             }
             count += 1;
-            let is_twin = |last: &&mut GrowingText| {
+            let is_twin = |last: &&mut ActiveSequence| {
                 let (_, twin) = &last.requests[0];
                 last.sequence.position() == 0
                     && (&twin.prompt, twin.max_tokens) == (&request.prompt, request.max_tokens)
             };
-            if let Some(last) = self.growing.last_mut().filter(is_twin) {
+            if let Some(last) = self.active.last_mut().filter(is_twin) {
                 last.requests.push((text, request));
                 continue;
             }
             let sequence = KvCache::new(self.kernels, self.model, request.positions())?;
             let (new, requests) = (request.prompt.clone(), vec![(text, request)]);
-            self.growing.push(GrowingText { requests, sequence, new, count: 0 });
+            self.active.push(ActiveSequence { requests, sequence, new, count: 0 });
         }
         Ok(())
     }
 
     /// Adds a token to `text`, which grows on if it has not ended.
-    fn grow(&mut self, mut text: GrowingText, token: u32, chosen: &mut Vec<(usize, Option<u32>)>) {
+    fn grow(
+        &mut self,
+        mut text: ActiveSequence,
+        token: u32,
+        chosen: &mut Vec<(usize, Option<u32>)>,
+    ) {
         let Some((number, request)) = text.requests.first() else { return };
         let stops = self.stop_tokens.contains(&token);
         if !stops {
@@ -191,7 +196,7 @@ impl<'a> DecodingBatch<'a> {
             chosen.push((*number, None));
         } else {
             text.new = vec![token];
-            self.growing.push(text);
+            self.active.push(text);
         }
     }
 
@@ -201,6 +206,6 @@ impl<'a> DecodingBatch<'a> {
 }
 
 /// With more texts the products are not faster.
-const MAX_AT_ONCE: usize = 32;
+const MAX_BATCH_SIZE: usize = 32;
 /// The most tokens in a step. With more, a long prompt would keep the other texts waiting.
 const MAX_NEW_TOKENS: usize = 256;

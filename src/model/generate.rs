@@ -43,11 +43,10 @@ impl NewTokens<'_> {
     /// Checks that there are some, and that the sequence has space for them.
     fn check(&self) -> Result<(), ModelError> {
         let (tokens, room) = (self.sequence.position + self.tokens.len(), self.sequence.room());
-        match () {
-            () if self.tokens.is_empty() => Err(ModelError::NoTokens),
-            () if tokens > room => Err(ModelError::TooLong { tokens, room }),
-            () => Ok(()),
+        if self.tokens.is_empty() {
+            return Err(ModelError::NoTokens);
         }
+        if tokens > room { Err(ModelError::TooLong { tokens, room }) } else { Ok(()) }
     }
 }
 

@@ -95,7 +95,8 @@ impl Pass<'_> {
         scale: f32,
         acts: &mut MicroBatchActivations,
         scratch: &mut Scratch,
-        (grads, start): (HeadParams<&mut Tensor>, AccumulatorInit),
+        grads: HeadParams<&mut Tensor>,
+        start: AccumulatorInit,
     ) -> Result<(), ModelError> {
         let (kernels, precision) = (self.kernels, self.precision);
         let Scratch { sublayer_out, head, backward, .. } = scratch;

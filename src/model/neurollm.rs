@@ -109,16 +109,10 @@ impl NeuroLlm {
         };
         let dhead = HeadParams { final_norm: &mut params.final_norm, lm_head };
         let weights = HeadParams { final_norm: &self.params.final_norm, lm_head: self.head() };
-        pass.head_forward_backward(
-            weights,
-            scale,
-            micro_batch,
-            scratch,
-            (dhead, AccumulatorInit::Existing),
-        )?;
+        let start = AccumulatorInit::Existing;
+        pass.head_forward_backward(weights, scale, micro_batch, scratch, dhead, start)?;
         for (layer, weights) in self.params.blocks.iter().enumerate().rev() {
-            let grads = (&mut params.blocks[layer], AccumulatorInit::Existing);
-            pass.backward(layer, weights, micro_batch, scratch, grads)?;
+            pass.backward(layer, weights, micro_batch, scratch, &mut params.blocks[layer], start)?;
         }
         pass.embed_backward(micro_batch, &mut params.embedding)
     }

@@ -213,7 +213,8 @@ impl Pass<'_> {
         weights: &BlockParams<Tensor>,
         acts: &mut MicroBatchActivations,
         scratch: &mut Scratch,
-        grads: (&mut BlockParams<Tensor>, AccumulatorInit),
+        grads: &mut BlockParams<Tensor>,
+        start: AccumulatorInit,
     ) -> Result<(), ModelError> {
         let at = layer - acts.first_layer;
         let Scratch { sublayer_out, residual_mid, blocks, backward, .. } = scratch;
@@ -232,7 +233,8 @@ impl Pass<'_> {
             self.attn_norm(layer, weights, input, block_acts)?;
             block::forward(self, layer, weights, input, block_acts, mid, sublayer_out)?;
         }
-        block::backward(self, layer, weights, (input, mid), block_acts, grads, dresidual, backward)
+        let saved = block::Saved { input, residual_mid: mid, acts: block_acts };
+        block::backward(self, layer, weights, saved, grads, start, dresidual, backward)
     }
 
     /// Adds the gradient of the embedding table to `dtable (V, C)`. The last stream is the input.

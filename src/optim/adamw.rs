@@ -18,7 +18,7 @@ pub struct AdamWStep {
 
 impl AdamWStep {
     /// Step `step` (from 0) with the learning rate `lr`. Gradients are multiplied by `grad_scale`.
-    pub fn new(config: &Config, (step, lr): (u64, f64), grad_scale: f32) -> Self {
+    pub fn new(config: &Config, step: u64, lr: f64, grad_scale: f32) -> Self {
         let [beta1, beta2] = config.betas;
         let t = (step + 1) as f64;
         let bias1 = 1.0 - libm::pow(beta1, t);

@@ -184,12 +184,12 @@ impl Orthogonalizer {
             let factor = factor.compute(kernels, precision, inp, (before, after))?;
             if rows > columns {
                 let out = to.reborrow();
-                let product = matmul::Forward { out, inp, weight: factor, precision };
-                matmul::forward(kernels, product)?;
+                let args = matmul::Forward { out, inp, weight: factor, precision };
+                matmul::forward(kernels, args)?;
             } else {
                 let dinp = to.reborrow();
-                let product = matmul::BackwardInput { dinp, dout: factor, weight: inp, precision };
-                matmul::backward_input(kernels, product)?;
+                let args = matmul::BackwardInput { dinp, dout: factor, weight: inp, precision };
+                matmul::backward_input(kernels, args)?;
             }
             std::mem::swap(&mut from, &mut to);
         }
@@ -245,8 +245,8 @@ impl Factor {
         let [a, b, c] = COEFFICIENTS;
         if x.shape()[0] > x.shape()[1] {
             let (dweight, start) = (self.gram.f32.view_mut(), AccumulatorInit::Zero);
-            let product = matmul::BackwardWeight { dweight, dout: x, inp: x, precision, start };
-            matmul::backward_weight(kernels, product)?;
+            let args = matmul::BackwardWeight { dweight, dout: x, inp: x, precision, start };
+            matmul::backward_weight(kernels, args)?;
         } else {
             self.gram.multiply(kernels, precision, x)?;
         }

@@ -162,14 +162,14 @@ impl ModelStage {
         let Bucket::Head { final_norm, lm_head: Some(lm_head) } = bucket else {
             unreachable!("a tied head has a gradient of its own")
         };
-        let grads = (HeadParams { final_norm, lm_head }, start);
+        let grads = HeadParams { final_norm, lm_head };
         let acts = activations_of(&mut self.activations, micro);
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
         let weights = state.head_weights();
         // Every gradient is that of the mean over the tokens of the whole step; in private training, over those of
         // its own sequence.
         let scale = (1.0 / self.micro_batches.tokens_per_gradient as f64) as f32;
-        pass.head_forward_backward(weights, scale, acts, &mut self.scratch, grads)?;
+        pass.head_forward_backward(weights, scale, acts, &mut self.scratch, grads, start)?;
         let Some(losses) = &mut self.losses else { unreachable!("the head is here") };
         let rows = micro * acts.rows()..(micro + 1) * acts.rows();
         let losses = losses.view_mut().rows(rows);
@@ -185,11 +185,11 @@ impl ModelStage {
         }
         let b = state.layout.block(layer);
         let (bucket, start) = self.gradients.current(b)?;
-        let grads = (bucket.block_mut(), start);
+        let grads = bucket.block_mut();
         let acts = activations_of(&mut self.activations, micro);
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
         let weights = state.compute_weights(b).block();
-        Ok(pass.backward(layer, weights, acts, &mut self.scratch, grads)?)
+        Ok(pass.backward(layer, weights, acts, &mut self.scratch, grads, start)?)
     }
 
     /// Embedding, backward.

@@ -53,7 +53,7 @@ impl WeightSteps {
     pub fn new(plan: &Plan, (updates, lr): (u64, f64), grad_scale: f32) -> Self {
         let config = &plan.optim;
         let steps = |updates, lr| {
-            let adamw = |lr| AdamWStep::new(config, (updates, lr), grad_scale);
+            let adamw = |lr| AdamWStep::new(config, updates, lr, grad_scale);
             let muon = || MuonStep::new(config, lr, grad_scale);
             let others = adamw(lr * config.embedding_lr_factor());
             LayerSteps {
