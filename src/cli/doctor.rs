@@ -1,5 +1,5 @@
-//! `neuroshard doctor`: checks what this machine offers: processor, GPUs, libraries. For each
-//! missing part, it says what does not work.
+//! `neuroshard doctor`: checks the CPU, GPUs and libraries of this machine, and reports the
+//! consequence of each missing component.
 
 use std::fmt;
 
@@ -28,7 +28,7 @@ use crate::parallel::RankPosition;
 #[derive(Debug, clap::Args)]
 pub struct Args {}
 
-/// Prints whether this machine can train, then one line for each part. A missing part is not an error.
+/// Prints whether this machine can train, then a line per component. None is an error if missing.
 pub fn run(_: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let verdict = find_device();
     match &verdict {
@@ -37,26 +37,26 @@ pub fn run(_: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     out.line("")?;
     for (what, words) in machine::describe() {
-        out.line(there(what, words))?;
+        out.line(row(what, words))?;
     }
     match SimdLevel::detect_amx() {
-        Ok(()) => out.line(there("AMX", USES_AMX))?,
+        Ok(()) => out.line(row("AMX", USES_AMX))?,
         Err(why) => missing(out, "AMX", why, NO_AMX)?,
     }
     driver(out)?;
     kernels(out)?;
     cublaslt(out)?;
     match nccl::probe() {
-        Ok(nccl) => out.line(there("NCCL", format!("{} ({})", nccl.version(), nccl.path())))?,
+        Ok(nccl) => out.line(row("NCCL", format!("{} ({})", nccl.version(), nccl.path())))?,
         Err(error) => missing(out, "NCCL", error, NO_NCCL)?,
     }
     match mpi::probe() {
-        Ok(words) => out.line(there("MPI", words))?,
+        Ok(words) => out.line(row("MPI", words))?,
         Err(error) => missing(out, "MPI", one_line(&error.to_string()), NO_MPI)?,
     }
     let path = Emulator::default_path();
     match Emulator::open(&path, TensorCore::default(), ThreadOrder::default()) {
-        Ok(_) => out.line(there("emulator", path.display()))?,
+        Ok(_) => out.line(row("emulator", path.display()))?,
         Err(error) => missing(out, "emulator", error, NO_EMULATOR)?,
     }
     if verdict.is_ok() {
@@ -104,20 +104,20 @@ fn driver(out: &mut Stdout) -> Result<(), Failure> {
         Err(error @ CudaError::NoDevice { .. }) => return missing(out, "GPU", error, NO_GPU),
         Err(error) => return missing(out, "driver", error, NO_GPU),
     };
-    out.line(there("driver", format!("CUDA {}.{}", version / 1000, version % 1000 / 10)))?;
+    out.line(row("driver", format!("CUDA {}.{}", version / 1000, version % 1000 / 10)))?;
     for (index, gpu) in gpus.iter().enumerate() {
         let (major, minor) = gpu.capability;
         let gib = gpu.memory_bytes as f64 / f64::from(1 << 30);
         let bf16 = if major < 8 { "; too old: no bf16 tensor cores" } else { "" };
         let text = format!(
-            "{}, compute capability {major}.{minor}, {gib:.1} GiB, {} multiprocessors, clocks up to \
-             {} and {} (memory) MHz{bf16}",
+            "{}, compute capability {major}.{minor}, {gib:.1} GiB, {} SMs, clocks up to \
+             {} MHz (core) and {} MHz (memory){bf16}",
             gpu.name,
             gpu.multiprocessors,
             gpu.clock_khz / 1000,
             gpu.memory_clock_khz / 1000
         );
-        out.line(there(&format!("GPU {index}"), text))?;
+        out.line(row(&format!("GPU {index}"), text))?;
     }
     if gpus.is_empty() { missing(out, "GPU", "none found", NO_GPU) } else { Ok(()) }
 }
@@ -132,7 +132,7 @@ fn kernels(out: &mut Stdout) -> Result<(), Failure> {
         embedded::ARCHITECTURES.join(", "),
         embedded::COMPILER
     );
-    out.line(there("kernels", text))
+    out.line(row("kernels", text))
 }
 
 /// Prints whether the library is there and can plan products on the first GPU.
@@ -141,13 +141,13 @@ fn cublaslt(out: &mut Stdout) -> Result<(), Failure> {
         Ok(library) => library,
         Err(error) => return missing(out, "cuBLASLt", error, NO_CUBLASLT),
     };
-    out.line(there("cuBLASLt", format!("{} ({})", library.version(), library.path())))?;
+    out.line(row("cuBLASLt", format!("{} ({})", library.version(), library.path())))?;
     let gpu = match Gpu::open(0) {
         Ok(gpu) => gpu,
         Err(error) => return missing(out, "plans", error, NO_CUBLASLT),
     };
     match cublaslt::Session::open(library, &gpu) {
-        Ok(_) => out.line(there("plans", PLANS)),
+        Ok(_) => out.line(row("plans", PLANS)),
         Err(error) => missing(out, "plans", error, NO_CUBLASLT),
     }
 }
@@ -157,7 +157,7 @@ fn one_line(text: &str) -> String {
     text.lines().map(str::trim).collect::<Vec<_>>().join("; ").replace(":; ", ": ")
 }
 
-fn there(what: &str, text: impl fmt::Display) -> String {
+fn row(what: &str, text: impl fmt::Display) -> String {
     format!("{what:<10} {text}")
 }
 
@@ -167,21 +167,19 @@ fn missing(
     why: impl fmt::Display,
     cost: &str,
 ) -> Result<(), Failure> {
-    out.line(there(what, format!("missing: {why}")))?;
-    out.line(there("", format!("costs: {cost}")))
+    out.line(row(what, format!("missing: {why}")))?;
+    out.line(row("", format!("costs: {cost}")))
 }
 
 const USES_AMX: &str =
     "new runs use it: numerics.profile = \"tc\" with numerics.tensor_core = \"amx\"";
-const NO_AMX: &str =
-    "numerics.tensor_core = \"amx\" works, with the same bits, but slower than on CPUs with AMX";
+const NO_AMX: &str = "numerics.tensor_core = \"amx\" is emulated: bitwise identical, but slower";
 const NO_GPU: &str =
-    "device.kind = \"cuda\" does not work; the CPU computes the same bits, but slower";
-const NO_KERNELS: &str = "device.kind = \"cuda\" does not work in this program, with any GPU";
-const NO_CUBLASLT: &str = "only speed: this program's own kernels compute all matrix products";
-const PLANS: &str =
-    "cuBLASLt may compute products of the tc profile; each shape is tested before its first use";
-const NO_NCCL: &str = "ranks exchange data through host memory, not from GPU to GPU";
+    "device.kind = \"cuda\" does not work; the CPU is bitwise identical, but slower";
+const NO_KERNELS: &str = "device.kind = \"cuda\" does not work in this build, with any GPU";
+const NO_CUBLASLT: &str = "only speed: the built-in kernels compute all matmuls";
+const PLANS: &str = "cuBLASLt may run matmuls of the tc profile; each shape is verified first";
+const NO_NCCL: &str = "ranks communicate through host memory, not from GPU to GPU";
 const NO_MPI: &str = "ranks of mpirun and srun --mpi=pmix cannot connect; use sockets instead: \
                       srun --mpi=none, NEUROSHARD_RENDEZVOUS, or --ranks N on one machine";
-const NO_EMULATOR: &str = "kernels of GPUs cannot be checked without a GPU";
+const NO_EMULATOR: &str = "CUDA kernels cannot be tested without a GPU";

@@ -1,4 +1,4 @@
-//! `neuroshard model`: the size and cost of a model.
+//! `neuroshard model`: parameter count, FLOPs and memory of a model.
 
 use std::path::PathBuf;
 
@@ -16,27 +16,32 @@ use crate::parallel::RankPosition;
 use crate::parallel::TrainingJob;
 use crate::train::Plan;
 
-/// Arguments of `model`.
+/// Arguments of `model`, which `plan` shares.
 #[derive(Debug, clap::Args)]
+#[group(skip)]
 pub struct Args {
-    /// Uses this preset, such as tiny or 7b, instead of model.preset. docs/CONFIG.md lists the
-    /// presets.
+    /// Use this preset, such as tiny or 7b, instead of model.preset (listed in docs/CONFIG.md).
     #[arg(long, value_name = "NAME")]
     preset: Option<String>,
-    /// A run file.
+    /// Read settings from this config file.
     #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Overrides a value of the run file, such as model.layers=12 or train.seq_len=1024. Can be
-    /// repeated.
+    pub config: Option<PathBuf>,
+    /// Override a setting, such as model.layers=12 or parallel.shards=64. Can be repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
 }
 
+impl Args {
+    /// `--preset` and `--set`, as overrides.
+    pub fn overrides(&self) -> Vec<String> {
+        let preset = self.preset.iter().map(|name| format!("model.preset={name}"));
+        preset.chain(self.overrides.iter().cloned()).collect()
+    }
+}
+
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let preset = args.preset.iter().map(|name| format!("model.preset={name}"));
-    let overrides: Vec<String> = preset.chain(args.overrides.iter().cloned()).collect();
-    let config = RunConfig::load(args.config.as_deref(), &overrides)?;
+    let config = RunConfig::load(args.config.as_deref(), &args.overrides())?;
     warn_of_amx(&config)?;
     let dims = config.model.dims()?;
     out.line(format_args!(
@@ -49,37 +54,35 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     out.line("")?;
     out.line(format_args!("parameters    {}", dims.parameters()))?;
-    out.line(format_args!("  in products {}", dims.matmul_parameters()))?;
+    out.line(format_args!("  in matmuls  {}", dims.matmul_parameters()))?;
     let seq_len = config.train.seq_len;
     out.line("")?;
-    out.line(format_args!("FLOPs per token of training, sequences of {seq_len}:"))?;
+    out.line(format_args!("FLOPs per token of training, at sequence length {seq_len}:"))?;
     let (strict, full) = (dims.flops_per_token_strict(seq_len), dims.flops_per_token_full(seq_len));
     out.line(format_args!(
-        "  {strict:>16}  6 N + 6 L H D T: causal attention counted once (mfu uses this)"
+        "  {strict:>16}  6 N + 6 L H D T: causal attention counted once (used for MFU)"
     ))?;
     out.line(format_args!("  {full:>16}  6 N + 12 L H D T: attention as if not causal (nanoGPT)"))?;
-    out.line("  N: weights in matrix products, LM head included; forward and backward")?;
+    out.line("  N: weights in matmuls, LM head included; forward and backward")?;
     let job = job_from_config(&config)?;
     let kept =
         if job.activation_mode == ActivationMode::Recomputed { "recomputed" } else { "stored" };
     out.line("")?;
     out.line(format_args!(
-        "memory of training on one rank, micro-batches of {} x {seq_len} in {} shards, activations \
-         {kept}, profile {}:",
+        "training memory on one rank, micro-batches of {} x {seq_len} in {} batch shards, \
+         activations {kept}, profile {}:",
         job.micro_batch_sequences,
         job.shards,
         job.precision.name()
     ))?;
     out.print(&RankMemory::predict(&job, &RankPosition::single_rank(&dims)).to_string())?;
     out.line("")?;
-    out.line(format_args!(
-        "memory of generating text of {seq_len} tokens, at most (where all but one are the prompt):"
-    ))?;
+    out.line(format_args!("peak inference memory for {seq_len} tokens (prefill of all but one):"))?;
     out.print(&RankMemory::predict_generation(&dims, job.precision, seq_len).to_string())?;
     Ok(CommandStatus::Done)
 }
 
-/// The demands of a training with `config` on its ranks. The data does not matter.
+/// The resource requirements of a run with `config`, which do not depend on its dataset.
 pub fn job_from_config(config: &RunConfig) -> Result<TrainingJob, Failure> {
     let any_data = Hasher::new(Domain::Plan).finish();
     let plan = Plan::new(&config.parts(), any_data)?;

@@ -1,7 +1,6 @@
-//! `neuroshard plan`: places the layers, and predicts the memory of each rank and the time of a
-//! step. It trains nothing.
+//! `neuroshard plan`: assigns layers to pipeline stages and forecasts memory per rank and step
+//! time, without training.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde_json::json;
@@ -9,7 +8,7 @@ use serde_json::json;
 use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
-use super::speed::{RankSpeed, measure_rank_speed, ranks_on_a_device};
+use super::speed::{measure_rank_speed, ranks_on_a_device};
 use super::{CommandStatus, Failure, device};
 use crate::config::RunConfig;
 use crate::job::warn_of_amx;
@@ -27,31 +26,23 @@ use crate::train::Numerics;
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
-    /// Uses this preset, such as tiny or 7b, instead of model.preset. docs/CONFIG.md lists the
-    /// presets.
-    #[arg(long, value_name = "NAME")]
-    preset: Option<String>,
-    /// A run file.
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Overrides a value of the run file, such as parallel.shards=64. Can be repeated.
-    #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
-    overrides: Vec<String>,
-    /// Number of ranks in the job.
+    #[command(flatten)]
+    model: super::model::Args,
+    /// Number of ranks in the job (world size).
     #[arg(long, value_name = "N", default_value_t = 1)]
     ranks: usize,
-    /// Memory that a rank may use, such as 24GiB or 141GB: one value for all, one per stage, or one
-    /// per rank. Default: all ranks run on this machine, with its free memory (or
-    /// parallel.memory_gib) and its speed, which is measured in about a second.
+    /// Memory per rank, such as 24GiB or 141GB: one value for all, one per pipeline stage, or one
+    /// per rank. Default: plan for this machine, with its free memory (or parallel.memory_gib) and
+    /// its throughput, which takes about a second to measure.
     #[arg(long, value_name = "SIZE[,SIZE...]")]
     memory: Option<String>,
-    /// Number of stages (ranges of layers), or `auto` for the fastest. Default: parallel.stages.
+    /// Number of pipeline stages, or `auto` for the fastest. Default: parallel.stages.
     #[arg(long, value_name = "auto|N")]
     stages: Option<String>,
-    /// ZeRO level, or `auto` for the fastest. Default: parallel.zero.
+    /// ZeRO stage, or `auto` for the fastest. Default: parallel.zero.
     #[arg(long, value_name = "auto|0..3")]
     zero: Option<String>,
-    /// Sequences in a micro-batch, instead of train.micro_batch_sequences.
+    /// Micro-batch size in sequences. Default: train.micro_batch_sequences.
     #[arg(long, value_name = "SEQUENCES")]
     micro_batch: Option<usize>,
     /// Bandwidth between ranks on different hosts, in GB/s.
@@ -64,17 +55,17 @@ pub struct Args {
     /// Number of ranks on a host. Default: all, or 8 with --memory.
     #[arg(long, value_name = "RANKS")]
     host_ranks: Option<usize>,
-    /// Time until the first byte of a message arrives, in microseconds.
+    /// Message latency, in microseconds.
     #[arg(long, value_name = "US", default_value_t = 10.0)]
     latency: f64,
-    /// Speed of a rank in complete training steps, in TFLOP/s. Default: measured, or 500 with
+    /// End-to-end training throughput per rank, in TFLOP/s. Default: measured, or 500 with
     /// --memory.
     #[arg(long, value_name = "TFLOP/S")]
     flops: Option<f64>,
-    /// Bandwidth of a rank's own memory, in GB/s. Default: measured, or 4000 with --memory.
+    /// Memory bandwidth per rank, in GB/s. Default: measured, or 4000 with --memory.
     #[arg(long, value_name = "GB/S")]
     memory_bandwidth: Option<f64>,
-    /// Prints JSON.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
 }
@@ -83,16 +74,14 @@ const EXAMPLE: &str = "\
 Examples:
   neuroshard plan --preset tiny
   neuroshard plan --preset 7b --ranks 64 --memory 141GB --stages auto --zero auto
-The first one is about this machine, the second one about a cluster of large GPUs. No training is
-started. docs/SCALING.md has the formulas, and predictions made by them.";
+The first plans for this machine, the second for a GPU cluster. Neither starts a run.
+docs/SCALING.md has the formulas and example forecasts.";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let preset = args.preset.iter().map(|name| format!("model.preset={name}"));
-    let micro = args.micro_batch.map(|n| format!("train.micro_batch_sequences={n}"));
-    let overrides: Vec<String> =
-        preset.chain(args.overrides.iter().cloned()).chain(micro).collect();
-    let mut config = RunConfig::load(args.config.as_deref(), &overrides)?;
+    let mut overrides = args.model.overrides();
+    overrides.extend(args.micro_batch.map(|n| format!("train.micro_batch_sequences={n}")));
+    let mut config = RunConfig::load(args.model.config.as_deref(), &overrides)?;
     warn_of_amx(&config)?;
     config.take_vocab_of_data()?;
     args.fit_to_ranks(&mut config);
@@ -108,7 +97,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let machine = args.machine(kernels.as_ref(), &config.numerics)?;
     let choice = find_fastest(&job, &memory_bytes, &stages, &zeros, &machine);
     let choice = choice.map_err(|error| match kernels {
-        Some(_) => format!("{error}\nThis is about this machine; for another one, use --memory"),
+        Some(_) => format!("{error}\nThis plan is for this machine; for another, use --memory"),
         None => error.to_string(),
     })?;
     if args.json {
@@ -127,8 +116,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 impl Args {
-    /// Takes the shards that a new run takes on so many ranks. With `--stages auto`, every division
-    /// into stages must be possible.
+    /// Chooses the batch shards of a new run on this many ranks. With `--stages auto`, every number
+    /// of stages must remain possible.
     fn fit_to_ranks(&self, config: &mut RunConfig) {
         let stages = match self.stages.as_deref() {
             None => config.parallel.stages,
@@ -161,45 +150,43 @@ impl Args {
         Ok(())
     }
 
-    /// The speeds of each rank: given, measured on `kernels`, or those of a large GPU if these are
-    /// missing.
+    /// Per-rank speeds: from the flags, else measured on `kernels`, else those of a GPU cluster.
     fn machine(
         &self,
         kernels: Option<&Arc<dyn Kernels>>,
         numerics: &Numerics,
     ) -> Result<MachineSpeeds, Failure> {
-        let measured = match (self.flops, self.memory_bandwidth, kernels) {
-            (Some(_), Some(_), _) | (_, _, None) => None,
-            (_, _, Some(kernels)) => Some(measure_rank_speed(kernels, numerics, self.ranks)?),
-        };
-        let or_measured = |flag: Option<f64>, unit: f64, of: fn(&RankSpeed) -> f64, large_gpu| {
-            flag.map(|value| value * unit).or(measured.as_ref().map(of)).unwrap_or(large_gpu)
-        };
-        let memory_bytes_per_s =
-            or_measured(self.memory_bandwidth, 1e9, |rank| rank.memory_bytes_per_s, 4e12);
+        let mut machine = MachineSpeeds::GPU_CLUSTER;
+        if let Some(kernels) = kernels
+            && (self.flops.is_none() || self.memory_bandwidth.is_none())
+        {
+            let measured = measure_rank_speed(kernels, numerics, self.ranks)?;
+            machine.flops_per_s = measured.flops_per_s;
+            machine.memory_bytes_per_s = measured.memory_bytes_per_s;
+        }
+        let flag_or = |flag: Option<f64>, unit: f64, default| flag.map_or(default, |x| x * unit);
+        machine.flops_per_s = flag_or(self.flops, 1e12, machine.flops_per_s);
+        machine.memory_bytes_per_s =
+            flag_or(self.memory_bandwidth, 1e9, machine.memory_bytes_per_s);
+        if kernels.is_some() {
+            machine = machine.on_one_host(self.ranks);
+        }
         Ok(MachineSpeeds {
-            flops_per_s: or_measured(self.flops, 1e12, |rank| rank.flops_per_s, 5e14),
-            memory_bytes_per_s,
             network_bytes_per_s: self.bandwidth * 1e9,
-            host_bytes_per_s: match (self.host_bandwidth, kernels) {
-                (Some(given), _) => given * 1e9,
-                // What one rank writes, another one reads.
-                (None, Some(_)) => memory_bytes_per_s / 2.0,
-                (None, None) => 3.6e11,
-            },
+            host_bytes_per_s: flag_or(self.host_bandwidth, 1e9, machine.host_bytes_per_s),
             latency_s: self.latency * 1e-6,
-            host_ranks: self.host_ranks.unwrap_or(if kernels.is_some() { self.ranks } else { 8 }),
+            host_ranks: self.host_ranks.unwrap_or(machine.host_ranks),
+            ..machine
         })
     }
 
     /// The command that trains what was planned, on this machine.
     fn train_command(&self) -> String {
         let mut words = vec!["train".to_owned()];
-        if let Some(config) = &self.config {
+        if let Some(config) = &self.model.config {
             words.extend(["--config".to_owned(), config.display().to_string()]);
         }
-        let preset = self.preset.iter().map(|name| format!("model.preset={name}"));
-        for set in preset.chain(self.overrides.iter().cloned()) {
+        for set in self.model.overrides() {
             words.extend(["--set".to_owned(), set]);
         }
         if self.ranks > 1 {
@@ -263,7 +250,12 @@ impl Args {
                 .ok_or("this system does not report its free memory; use --memory")?;
             return Ok(vec![left; ranks]);
         };
-        let sizes = list.split(',').map(parse_size).collect::<Result<Vec<u64>, _>>()?;
+        let sizes = list.split(',').map(|text| {
+            parse_size(text).ok_or_else(|| {
+                format!("--memory {text}: use a size such as 24GiB, 141GB or 512MiB")
+            })
+        });
+        let sizes = sizes.collect::<Result<Vec<u64>, _>>()?;
         match (sizes.len(), stages) {
             (1, _) => Ok(vec![sizes[0]; ranks]),
             (n, _) if n == ranks => Ok(sizes),
@@ -281,23 +273,20 @@ impl Args {
 }
 
 /// A size such as `24GiB`, `141GB` or `512MiB`, in bytes.
-fn parse_size(text: &str) -> Result<u64, String> {
-    let refused = || format!("--memory {text}: use a size such as 24GiB, 141GB or 512MiB");
-    let text_trimmed = text.trim();
-    let digits = text_trimmed.find(|c: char| !(c.is_ascii_digit() || c == '.'));
-    let (number, unit) = text_trimmed.split_at(digits.ok_or_else(refused)?);
-    let scale = UNITS.iter().find(|(name, _)| *name == unit.trim()).ok_or_else(refused)?.1;
-    let number: f64 = number.parse().map_err(|_| refused())?;
-    let bytes = number * scale;
-    if bytes >= 1.0 && bytes < u64::MAX as f64 { Ok(bytes as u64) } else { Err(refused()) }
+fn parse_size(text: &str) -> Option<u64> {
+    let text = text.trim();
+    let (number, unit) = text.split_at(text.find(|c: char| !(c.is_ascii_digit() || c == '.'))?);
+    let (_, scale) = UNITS.iter().find(|(name, _)| *name == unit.trim())?;
+    let bytes = number.parse::<f64>().ok()? * scale;
+    (bytes >= 1.0 && bytes < u64::MAX as f64).then_some(bytes as u64)
 }
 
 fn print(choice: &FastestPlacement, out: &mut Stdout) -> Result<(), Failure> {
     let FastestPlacement { input, placement, forecast } = choice;
     let job = &input.job;
     out.line(format_args!(
-        "job         {:.2} M parameters, steps of {} x {} tokens in {} shards, {} micro-batches of \
-         {} a rank",
+        "job         {:.2} M parameters, steps of {} x {} tokens in {} batch shards, {} \
+         micro-batches of {} per rank",
         job.dims.parameters() as f64 / 1e6,
         job.batch_sequences,
         job.seq_len,
@@ -311,7 +300,7 @@ fn print(choice: &FastestPlacement, out: &mut Stdout) -> Result<(), Failure> {
         "stored"
     };
     out.line(format_args!(
-        "placement   stages: {}, ranks in each: {}, zero {}, activations {recompute}",
+        "placement   pipeline stages {}, data-parallel size {}, ZeRO-{}, activations {recompute}",
         input.stages,
         input.dp_size(),
         u8::from(job.zero),
@@ -347,39 +336,39 @@ fn print_forecast(
 ) -> Result<(), Failure> {
     let FastestPlacement { input, forecast, .. } = choice;
     out.line(format_args!(
-        "speeds      {} in training, {} of memory a rank",
+        "speeds      {} in training and {} memory bandwidth per rank",
         format_si(machine.flops_per_s, "FLOP/s"),
         format_si(machine.memory_bytes_per_s, "B/s")
     ))?;
     if input.memory_bytes.len() > 1 {
         out.line(format_args!(
-            "            {} between hosts, {} among the {} ranks of a host, {} us",
+            "            {} between hosts, {} among the {} ranks of a host, latency {} us",
             format_si(machine.network_bytes_per_s, "B/s"),
             format_si(machine.host_bytes_per_s, "B/s"),
             machine.host_ranks,
             machine.latency_s * 1e6
         ))?;
     }
-    let exchange = match input.memory_bytes.len() {
+    let communication = match input.memory_bytes.len() {
         1 => String::new(),
         _ => format!(
-            " + {} exchanging ({} in all, the rest hidden)",
+            " + {} exposed communication (of {})",
             seconds(forecast.exposed_s),
             seconds(forecast.communication_s)
         ),
     };
     out.line(format_args!(
-        "step        {} = {} computing{exchange} + {} updating",
+        "step        {} = {} compute{communication} + {} optimizer",
         seconds(forecast.step_s),
         seconds(forecast.compute_s),
         seconds(forecast.update_s)
     ))?;
     if input.stages > 1 {
         let bubble = 100.0 * forecast.bubble;
-        out.line(format_args!("bubble      {bubble:.1}% of the computing time"))?;
+        out.line(format_args!("bubble      {bubble:.1}% of compute time"))?;
     }
     out.line(format_args!(
-        "speed       {:.0} tokens/s, {:.0} a rank",
+        "speed       {:.0} tokens/s, {:.0} per rank",
         forecast.tokens_per_s,
         forecast.tokens_per_s / input.memory_bytes.len() as f64
     ))?;
@@ -415,7 +404,7 @@ fn as_json(choice: &FastestPlacement, machine: &MachineSpeeds) -> serde_json::Va
     })
 }
 
-/// A larger number must be a typing error.
+/// Anything larger is a typo.
 const MOST_RANKS: usize = 1 << 20;
 
 const UNITS: [(&str, f64); 9] = [
@@ -436,12 +425,12 @@ mod tests {
 
     #[test]
     fn sizes_have_units() {
-        assert_eq!(parse_size("24GiB"), Ok(24 << 30));
-        assert_eq!(parse_size(" 1.5 MiB "), Ok(3 << 19));
-        assert_eq!(parse_size("141GB"), Ok(141_000_000_000));
+        assert_eq!(parse_size("24GiB"), Some(24 << 30));
+        assert_eq!(parse_size(" 1.5 MiB "), Some(3 << 19));
+        assert_eq!(parse_size("141GB"), Some(141_000_000_000));
         for text in ["", "24", "GiB", "24gb", "-1GiB", "1e99GiB", "0GiB", "1.2.3GB", "99999999TiB"]
         {
-            assert!(parse_size(text).unwrap_err().contains("24GiB"), "{text}");
+            assert_eq!(parse_size(text), None, "{text}");
         }
     }
 }

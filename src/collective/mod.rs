@@ -62,6 +62,7 @@ pub use parts::Partition;
 pub use request::{Completion, Request};
 pub use start::{ConnectedRanks, StartOptions, is_rank_zero, start};
 pub use threads::{single_rank, thread_ranks};
+pub(crate) use topology::{format_list, numa_nodes};
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -8,6 +8,16 @@ use std::path::Path;
 /// Logical processors by their numbers, ascending.
 pub type Cpus = Vec<usize>;
 
+/// The NUMA nodes of this host with their processors. Empty without /sys.
+pub fn numa_nodes() -> Vec<(usize, Cpus)> {
+    let cpus = |node| (node, read_list(&format!("node/node{node}/cpulist")).unwrap_or_default());
+    read_list("node/online").unwrap_or_default().into_iter().map(cpus).collect()
+}
+
+fn read_list(path: &str) -> Option<Vec<usize>> {
+    parse_list(fs::read_to_string(Path::new("/sys/devices/system").join(path)).ok()?.trim())
+}
+
 /// Which processors are close to each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CpuTopology {
@@ -19,17 +29,8 @@ impl CpuTopology {
     /// The topology of this host, limited to `allowed`. Without /sys: one node, and each processor
     /// is a core.
     pub fn detect(allowed: &[usize]) -> Self {
-        let system = Path::new("/sys/devices/system");
-        let read = |path: &str| {
-            fs::read_to_string(system.join(path)).ok().and_then(|text| parse_list(text.trim()))
-        };
-        let mut nodes = Vec::new();
-        for node in read("node/online").unwrap_or_default() {
-            nodes.push((node, read(&format!("node/node{node}/cpulist")).unwrap_or_default()));
-        }
-        let siblings =
-            |cpu| read(&format!("cpu/cpu{cpu}/topology/thread_siblings_list")).unwrap_or(vec![cpu]);
-        Self::new(allowed, &nodes, siblings)
+        let siblings = |cpu| read_list(&format!("cpu/cpu{cpu}/topology/thread_siblings_list"));
+        Self::new(allowed, &numa_nodes(), |cpu| siblings(cpu).unwrap_or(vec![cpu]))
     }
 
     /// From a list of nodes with their processors, and a function from a processor to all

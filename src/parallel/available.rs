@@ -64,6 +64,11 @@ pub fn available_bytes() -> Option<u64> {
     Some(of_groups.fold(of_host, u64::min))
 }
 
+/// Physical memory of this host, in bytes.
+pub fn total_bytes() -> Option<u64> {
+    bytes_in(&fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")
+}
+
 /// Divides the free memory of each host equally among its ranks. Each rank is given as its host and
 /// the free bytes that it saw; the smallest value of a host counts.
 fn shares(ranks: &[(&[u8], u64)]) -> Vec<u64> {

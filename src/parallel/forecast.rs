@@ -31,6 +31,23 @@ pub struct MachineSpeeds {
     pub host_ranks: usize,
 }
 
+impl MachineSpeeds {
+    /// Hosts with eight large GPUs each.
+    pub const GPU_CLUSTER: Self = Self {
+        flops_per_s: 5e14,
+        memory_bytes_per_s: 4e12,
+        network_bytes_per_s: 4.5e10,
+        host_bytes_per_s: 3.6e11,
+        latency_s: 1e-5,
+        host_ranks: 8,
+    };
+
+    /// The same ranks on one host, where a transfer is one write and one read of its memory.
+    pub fn on_one_host(self, host_ranks: usize) -> Self {
+        Self { host_bytes_per_s: self.memory_bytes_per_s / 2.0, host_ranks, ..self }
+    }
+}
+
 /// Bytes that a rank of one stage sends in one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct StageTraffic {

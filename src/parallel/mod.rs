@@ -24,7 +24,7 @@ mod table;
 mod tree;
 mod zero;
 
-pub use available::{available_bytes, memory_of_ranks};
+pub use available::{available_bytes, memory_of_ranks, total_bytes};
 pub use config::{Config, DEFAULT_SHARDS, Zero, default_shards};
 pub use forecast::{Forecast, MachineSpeeds, StageTraffic};
 pub use matrices::matrix_owners;

@@ -1,9 +1,6 @@
-//! `neuroshard bench equal`: checks that operations always give the same bits, also those of the
-//! CPU.
+//! `neuroshard bench equal`: checks that kernels are bitwise deterministic and match the CPU.
 
-use super::{Common, Selection, shapes};
-use crate::backend;
-use crate::backend::DeviceKind;
+use super::{Common, Selection, open_reference, shapes};
 use crate::bench::equal::BitComparison;
 use crate::bench::equal::check;
 use crate::cli::output::Stdout;
@@ -17,24 +14,22 @@ pub struct Args {
     /// Number of runs of each operation at each shape.
     #[arg(long, value_name = "N", default_value_t = 10)]
     runs: u64,
-    /// Uses these shapes instead of the built-in awkward ones, in the format of bench kernels.
+    /// Use these shapes instead of the built-in ragged ones, in the format of `bench kernels`.
     #[arg(long, value_name = "SHAPES", value_delimiter = ',')]
     shape: Vec<String>,
 }
 
 /// Runs the command. It fails at the end if bits differed or an operation failed.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let config = args.common.load()?;
+    let config = args.common.settings.load()?;
     let mut selection = Selection::ragged(args.common.precisions(&config)?);
     selection.ops = args.common.op.clone();
     if !args.shape.is_empty() {
         selection.shapes = shapes(&args.shape)?;
     }
     let cases = selection.cases()?;
-    let kernels = args.common.open(&config)?;
-    // A CPU is compared with its canonical level, any other device with the CPU's best level.
-    let level = if config.device.kind == DeviceKind::Cpu { "portable" } else { "auto" };
-    let other = device::open(&backend::Config { level: level.into(), ..backend::Config::cpu() })?;
+    let kernels = device::open(&config.device)?;
+    let other = open_reference(&config.device)?;
     let (name, than) = (kernels.describe(), other.describe());
     out.line(format_args!("{} runs of each case on {name}, and one on {than}", args.runs))?;
     let mut wrong = 0;
@@ -45,10 +40,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         match verdict {
             Ok(BitComparison::Equal(_)) => out.line(format_args!("equal       {case:?}"))?,
             Ok(BitComparison::Nondeterministic { run }) => {
-                out.line(format_args!("UNSTEADY    {case:?}: run {run} differs from the first"))?;
+                out.line(format_args!("VARIES      {case:?}: run {run} differs from the first"))?;
             }
             Ok(BitComparison::Differs) => {
-                out.line(format_args!("DIFFERS     {case:?}: not the bits of {than}"))?;
+                out.line(format_args!("DIFFERS     {case:?}: from {than}"))?;
             }
             Err(why) => out.line(format_args!("FAILED      {case:?}: {why}"))?,
         }

@@ -1,4 +1,4 @@
-//! `neuroshard bench`: measures operations, and checks their bits.
+//! `neuroshard bench`: benchmarks the kernels and checks that they are bitwise deterministic.
 
 mod equal;
 mod kernels;
@@ -9,7 +9,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::output::Stdout;
-use super::{CommandStatus, Failure, device};
+use super::{CommandStatus, Failure};
+use crate::backend;
 use crate::bench::Selection;
 use crate::config::RunConfig;
 use crate::model;
@@ -21,12 +22,11 @@ use crate::train::Profile;
 /// What to measure or compare.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Measures the speed of every operation and compares it with the limits of the device.
+    /// Benchmark every kernel against the measured roofline of the device.
     Kernels(kernels::Args),
-    /// Runs operations many times at awkward shapes, and compares their bits with each other and
-    /// with the CPU's.
+    /// Check that kernels are bitwise deterministic and match the CPU, on ragged shapes.
     Equal(equal::Args),
-    /// Compares random tensor-core products with the model of docs/ARITHMETIC.md, bit by bit.
+    /// Check random tensor-core matmuls bitwise against the model in docs/ARITHMETIC.md.
     TensorCore(tensor_core::Args),
 }
 
@@ -39,35 +39,46 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     }
 }
 
-/// The common flags.
+/// The flags that select the device.
 #[derive(Clone, Debug, clap::Args)]
-struct Common {
-    /// A run file. Only [device], [numerics] and [model] are used.
+struct Settings {
+    /// Read [device], [numerics] and [model] from this config file.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Overrides a value of the run file, such as device.kind=cuda or device.threads=1. Can be
-    /// repeated.
+    /// Override a setting, such as device.kind=cuda or numerics.tensor_core=ampere. Can be repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    /// Operations, such as rmsnorm,matmul. Default: all.
-    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
-    op: Vec<String>,
-    /// Profiles: f32, bf16, tc. Row operations are the same in bf16 and f32.
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', default_values = ["f32", "bf16", "tc"])]
-    dtype: Vec<String>,
 }
 
-impl Common {
+impl Settings {
     fn load(&self) -> Result<RunConfig, Failure> {
         let mut config = RunConfig::load(self.config.as_deref(), &self.overrides)?;
         config.device = config.device.resolve(1);
         Ok(config)
     }
+}
 
-    fn open(&self, config: &RunConfig) -> Result<Arc<dyn Kernels>, Failure> {
-        device::open(&config.device)
-    }
+/// Opens the reference for a device: the portable kernels for a CPU, the fastest CPU kernels else.
+fn open_reference(config: &backend::Config) -> Result<Arc<dyn Kernels>, Failure> {
+    let level = if config.kind == backend::DeviceKind::Cpu { "portable" } else { "auto" };
+    Ok(backend::select(&backend::Config { level: level.into(), ..backend::Config::cpu() })?)
+}
 
+/// The flags that select the cases.
+#[derive(Clone, Debug, clap::Args)]
+struct Common {
+    #[command(flatten)]
+    settings: Settings,
+    /// Operations, such as rmsnorm,matmul. Default: all.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    op: Vec<String>,
+    /// Numerics profiles: f32, bf16, tc. Row-wise operations are identical in bf16 and f32.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    #[arg(default_values = ["f32", "bf16", "tc"])]
+    dtype: Vec<String>,
+}
+
+impl Common {
     /// The chosen profiles, with the tensor core that the run file names.
     fn precisions(&self, config: &RunConfig) -> Result<Vec<Precision>, Failure> {
         let precision = |name: &String| {

@@ -1,5 +1,4 @@
-//! `neuroshard bench kernels --sweep`: finds the fastest launch parameters and writes them to a
-//! file.
+//! `neuroshard bench kernels --sweep`: autotunes launch parameters and writes a tuning file.
 
 use std::path::Path;
 
