@@ -1,6 +1,6 @@
-//! The devices that run operations. Only this module and a few others may use `unsafe`.
+//! The CPU and CUDA backends, which implement the operations of `ops`.
 //!
-//! The command line calls [`select`] once. All other modules get a `&dyn Kernels`.
+//! A job calls [`select`] once; all other modules get a `&dyn Kernels`.
 
 pub mod cpu;
 pub mod cuda;
@@ -27,28 +27,26 @@ use cuda::emulator::Emulator;
 use cuda::emulator::ThreadOrder;
 use cuda::graphs::GraphDevice;
 
-/// `[device]`: the device that computes, and its settings. They change the speed, never the
-/// results.
+/// `[device]`: the compute device. These settings affect speed, never results.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// The kind of device. `auto`: a GPU for each rank if this host has them, else the CPU.
+    /// Device type. `auto`: one GPU per rank if this host has enough, otherwise the CPU.
     pub kind: DeviceKind,
     /// Instruction set for kind `cpu`: `auto` (the fastest available), `portable`, `avx2`, `avx512`,
     /// `avx512bf16` or `amx`.
     pub level: String,
     /// Threads per rank. 0: one per available core.
     pub threads: usize,
-    /// The GPU for kind `cuda`, counted from 0 among those that CUDA_VISIBLE_DEVICES allows.
-    /// Default: the rank's number on its host.
+    /// GPU index for kind `cuda`, from 0 within CUDA_VISIBLE_DEVICES. Default: the local rank.
     pub index: Option<usize>,
-    /// The library for kind `emulator`; scripts/build-emulator.sh builds it. It is code, so run files cannot ask for it,
-    /// only `--set`. Default: what the variable NEUROSHARD_EMULATOR names, else
-    /// `target/emulator/libneuroshard_emulator.so`.
+    /// The shared library for kind `emulator`, built by scripts/build-emulator.sh. It is executable
+    /// code, so only `--set` can name it, not a config file. Default: the variable
+    /// NEUROSHARD_EMULATOR, else `target/emulator/libneuroshard_emulator.so`.
     #[schemars(extend("format" = "path"))]
     pub emulator: Option<PathBuf>,
-    /// A file of launch parameters for kinds `cuda` and `emulator`. `neuroshard bench kernels
-    /// --sweep` writes it. Default: the built-in ones.
+    /// A tuning file with launch parameters for kinds `cuda` and `emulator`, written by `neuroshard
+    /// bench kernels --sweep`. Default: the built-in parameters.
     #[schemars(extend("format" = "path"))]
     pub tuning: Option<PathBuf>,
 }
@@ -81,8 +79,8 @@ impl Config {
         Self { kind: DeviceKind::Cpu, ..Self::default() }
     }
 
-    /// These settings with the device that `auto` stands for, if each of the `ranks` on this host gets
-    /// its own. Naming an instruction set means the CPU.
+    /// Resolves `auto`, given that each of the `ranks` on this host needs its own GPU. An explicit
+    /// instruction set implies the CPU.
     pub fn resolve(&self, ranks: usize) -> Self {
         if self.kind != DeviceKind::Auto {
             return self.clone();

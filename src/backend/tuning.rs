@@ -1,4 +1,4 @@
-//! Launch parameters, and files that store them. They change the speed, never the bits.
+//! Kernel launch parameters and their tuning files. They affect speed, never results.
 //!
 //! `neuroshard bench kernels --sweep` measures which are fastest on a GPU and writes such a file.
 //! `device.tuning` names the file to use.
@@ -35,7 +35,7 @@ pub struct LaunchParam {
     pub values: &'static [usize],
 }
 
-/// What computes the matrix products of the `tc` profile. The bits are always the same.
+/// What computes the matmuls of the `tc` profile. Results are always bitwise identical.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum GemmProvider {
@@ -56,7 +56,7 @@ macro_rules! launch_params {
         #[serde(deny_unknown_fields, default)]
         pub struct Launches {
             $($(#[$doc])* pub $key: usize,)*
-            /// What computes the matrix products of the `tc` profile.
+            /// What computes the matmuls of the `tc` profile.
             pub product: GemmProvider,
         }
 

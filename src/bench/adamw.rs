@@ -1,5 +1,5 @@
 //! AdamW over all tensors of a model. It reads four arrays and writes three, and also writes the
-//! bf16 copy that products read.
+//! bf16 copy that matmuls read.
 
 use super::Case;
 use super::Fill;

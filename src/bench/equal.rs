@@ -1,4 +1,4 @@
-//! Tests whether an operation gives the same bits every time, and on another device.
+//! Checks that an operation is bitwise deterministic, across runs and across devices.
 
 use super::Case;
 use crate::crypto::Hash;

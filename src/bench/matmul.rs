@@ -1,4 +1,4 @@
-//! Matrix products in their three layouts, at the shapes of a model's layers.
+//! Matmuls in their three layouts, at the shapes of a model's layers.
 
 use super::Case;
 use super::Selection;

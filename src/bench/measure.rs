@@ -1,4 +1,4 @@
-//! Measures the time of a case with cold caches, and compares it with the limit of the device.
+//! Times a case with cold caches and compares it with the device's roofline.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,10 +1,10 @@
-//! Measures the speed of operations on a device, and compares it with the limits of the device.
+//! Kernel benchmarks against the measured roofline of a device.
 //!
 //! A [`Case`] is one call of an operation with one shape: its tensors, and the number of bytes and
 //! FLOPs that it needs. [`measure()`] measures its time with cold caches. Just before, it measures
 //! the limit of the device: its fastest copy, or its multiply-adds in registers. [`equal`] tests
 //! whether the bits are the same every time and on another device. [`sweep`] finds the fastest
-//! launch parameters. [`tensor_core`] tests whether products follow docs/ARITHMETIC.md 16.2.
+//! launch parameters. [`tensor_core`] tests whether matmuls follow docs/ARITHMETIC.md 16.2.
 //! `neuroshard bench` and the benchmarks in benches/ops use these functions.
 //!
 //! How we count. Bytes: every input is read once, every output is written once. FLOPs: a

@@ -1,4 +1,4 @@
-//! Finds the fastest value of a launch parameter, and checks that all values give the same bits.
+//! Autotunes a launch parameter, and checks that all its values give bitwise identical results.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub struct SweepResult {
 #[derive(Debug, thiserror::Error)]
 pub enum SweepError {
     /// A value changed the bits. This is a bug of the kernel.
-    #[error("{case}: {value} gives other bits than {default}; this is a bug of the kernel")]
+    #[error("{case}: the results with {value} and {default} differ; this is a bug in the kernel")]
     Unequal {
         /// The case.
         case: String,

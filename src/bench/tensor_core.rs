@@ -1,4 +1,4 @@
-//! Compares random products on a device with the definition in docs/ARITHMETIC.md, section 16.2,
+//! Compares random matmuls on a device with the definition in docs/ARITHMETIC.md, section 16.2,
 //! bit by bit.
 //!
 //! Most are weight gradients, because these keep the f32 sums without rounding. Some use the two
@@ -89,8 +89,8 @@ pub fn compare(
                     let (row, column, depth) = (i / side, i % side, product.depth);
                     let layout = product.layout;
                     format!(
-                        "round {round}, {layout:?}, K = {depth}, output ({row}, {column}): {a:02x?} \
-                         and by the model {b:02x?}, least significant byte first"
+                        "round {round}, {layout:?}, K = {depth}, output ({row}, {column}): {a:02x?}, \
+                     the model has {b:02x?}, least significant byte first"
                     )
                 });
             }
@@ -102,7 +102,7 @@ pub fn compare(
     Ok(results)
 }
 
-/// A layout of matrix products.
+/// A layout of matmuls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Layout {
     Weight,
@@ -110,7 +110,7 @@ enum Layout {
     Input,
 }
 
-/// Square products of one shape.
+/// Square matmuls of one shape.
 struct Gemm {
     layout: Layout,
     /// Rows and columns of the output.
@@ -230,7 +230,7 @@ fn side(outputs: u64) -> usize {
     if outputs < 1 << 20 { 40 } else { 512 }
 }
 
-/// Half of the products are not rounded.
+/// Half of the matmuls are not rounded.
 const LAYOUTS: [Layout; 4] = [Layout::Weight, Layout::Forward, Layout::Weight, Layout::Input];
 /// Whole groups, parts of a group, and chains of several groups.
 const DEPTHS: [usize; 7] = [16, 32, 8, 64, 24, 200, 128];

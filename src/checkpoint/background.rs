@@ -1,4 +1,4 @@
-//! Checkpoints written beside training, which stops only while its state is copied in memory.
+//! Asynchronous checkpointing: training pauses only while its state is copied to host memory.
 
 use std::fmt;
 use std::path::Path;
@@ -39,7 +39,7 @@ pub struct BackgroundWriter {
 pub struct WrittenCheckpoint {
     /// Optimizer steps done.
     pub step: u64,
-    /// Its folder.
+    /// Its directory.
     pub path: PathBuf,
     /// Hash of the state.
     pub hash: Hash,

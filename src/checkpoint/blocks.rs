@@ -1,4 +1,4 @@
-//! Reading in the order of the file, with the disk a batch ahead of the hashing.
+//! Reads tensors in file order, prefetching one batch ahead of the hashing.
 
 use std::fs::File;
 use std::num::NonZeroU64;

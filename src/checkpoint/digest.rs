@@ -2,10 +2,10 @@
 //!
 //! The state hash covers, in this order and nothing else (integers little-endian, strings with
 //! their length as u64 before them): the arithmetic version (u32), step, seed,
-//! next sequence (u64 each), the guard's words (count, then u64 each), the number of tensors (u64),
+//! next sequence (u64 each), the spike detector's words (count, then u64 each), the number of tensors (u64),
 //! and per tensor in canonical order: group (u8), name, rank (u64), extents (u64), BLAKE3 of its
 //! bytes. Random numbers are addressed by (seed, purpose, step, index), so seed and step are their
-//! whole state. Threads, level, micro-batch and folder names do not enter.
+//! whole state. Threads, level, micro-batch and directory names do not enter.
 
 use std::fs::File;
 use std::io;
@@ -32,7 +32,7 @@ pub struct Progress {
     pub next_sequence: u64,
     /// Seed of every random number. With the step, their whole state.
     pub seed: u64,
-    /// State of the outlier guard, as 64-bit words.
+    /// State of the loss-spike detector, as 64-bit words.
     pub guard: Vec<u64>,
 }
 

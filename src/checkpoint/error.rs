@@ -1,4 +1,4 @@
-//! What can be wrong with a checkpoint, and what to do about it.
+//! Checkpoint errors, each with its remedy.
 
 use std::io;
 use std::path::Path;
@@ -15,7 +15,7 @@ pub enum Error {
     /// A copy from or to the device failed.
     #[error("cannot copy the state between a device and its host")]
     Device(#[from] OpError),
-    /// The operating system refused.
+    /// The operating system rejected.
     #[error("cannot {doing} {}{}", .path.display(), remedy(.source))]
     Io {
         /// What was being done.
@@ -26,14 +26,14 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
-    /// A folder is no checkpoint.
+    /// A directory is no checkpoint.
     #[error(
-        "{} is not a checkpoint: it has no manifest.json; name a folder such as \
+        "{} is not a checkpoint: it has no manifest.json; name a directory such as \
          runs/NAME/checkpoints/00000100",
         .path.display()
     )]
     NotACheckpoint {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
     },
     /// The manifest cannot be understood.
@@ -59,7 +59,10 @@ pub enum Error {
         newest: u64,
     },
     /// A file has another length than the manifest says.
-    #[error("{}: {got} bytes, should be {want}: truncated or overwritten; {DAMAGED}", .path.display())]
+    #[error(
+        "{}: {got} bytes, should be {want}: truncated or overwritten; {DAMAGED}",
+        .path.display()
+    )]
     WrongSize {
         /// The file.
         path: PathBuf,
@@ -79,7 +82,7 @@ pub enum Error {
     /// The checkpoint is of another model.
     #[error(
         "{}: checkpoint of another model: {what}; use the configuration it was made with \
-         (config.toml in the run folder)",
+         (config.toml in the run directory)",
         .path.display()
     )]
     Mismatch {
@@ -88,23 +91,23 @@ pub enum Error {
         /// The first difference.
         what: String,
     },
-    /// A folder that rank 0 has is not there, or another one is.
+    /// A directory that rank 0 has is not there, or another one is.
     #[error(
         "{}: not what rank 0 sees there: run.dir is not on a file system that all ranks share",
         .path.display()
     )]
     NotShared {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
     },
     /// A rank failed, and so all give up.
     #[error(transparent)]
     RankFailed(#[from] RankFailure),
     /// The ranks lost each other.
-    #[error("the ranks lost each other over a checkpoint; earlier checkpoints are untouched")]
+    #[error("communication failed during a checkpoint; earlier checkpoints are untouched")]
     Collective(#[from] collective::Error),
     /// The slices of a tensor do not make up the tensor.
-    #[error("tensor {name}: {why}: a bug of this program")]
+    #[error("tensor {name}: {why}: this is a bug")]
     InvalidSlices {
         /// The tensor.
         name: String,
@@ -137,7 +140,8 @@ impl From<files::Error> for Error {
 }
 
 /// What to do about damage.
-const DAMAGED: &str = "restore the folder from a copy, or remove it and resume from the one before";
+const DAMAGED: &str =
+    "restore the directory from a backup, or remove it and resume from the one before";
 
 /// What to do about an error of the system.
 fn remedy(source: &io::Error) -> &'static str {

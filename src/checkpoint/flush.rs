@@ -1,4 +1,4 @@
-//! Sends what is written to the disk while more is written, instead of all at the end.
+//! Starts writeback while a checkpoint is still being written, so the final `fsync` is short.
 
 use std::fs::File;
 use std::io;

@@ -1,4 +1,4 @@
-//! The folder of a run's checkpoints: names, the latest, retention.
+//! The checkpoint directory of a run: naming, finding the latest, and retention.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ pub fn path_for_step(checkpoints: &Path, step: u64) -> PathBuf {
     checkpoints.join(format!("{step:08}"))
 }
 
-/// Steps of the checkpoints in `checkpoints`, whole or not, ascending. No folder: none.
+/// Steps of the checkpoints in `checkpoints`, whole or not, ascending. No directory: none.
 pub fn list_steps(checkpoints: &Path) -> Result<Vec<u64>, Error> {
     let mut steps: Vec<u64> =
         files::list_names(checkpoints)?.iter().filter_map(|n| step_of(n)).collect();

@@ -1,4 +1,4 @@
-//! Where every tensor lies in the two files: a matter of the table alone, never of the ranks.
+//! The offset of every tensor in the two files. It depends on the tensor table, not on the ranks.
 
 use super::{Error, TensorGroup, TensorSpec};
 

@@ -42,7 +42,7 @@ pub struct Manifest {
     pub model: serde_json::Value,
     /// The run's configuration as TOML.
     pub config: String,
-    /// Every other file of the folder.
+    /// Every other file of the directory.
     pub files: Vec<FileEntry>,
     /// Every tensor, in canonical order: weights, first moments, second moments.
     pub tensors: Vec<TensorEntry>,
@@ -52,7 +52,7 @@ pub struct Manifest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FileEntry {
-    /// Name within the folder.
+    /// Name within the directory.
     pub name: String,
     /// Its length.
     pub size_bytes: u64,

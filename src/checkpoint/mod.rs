@@ -1,12 +1,12 @@
-//! A run on disk: folders that are whole or not there at all.
+//! Distributed checkpoints, written atomically.
 //!
 //! `checkpoints/00000100/` holds `manifest.json`, `weights.safetensors` (Hugging Face names),
-//! `optimizer.safetensors` (both moments) and attachments such as the tokenizer. A folder is written
-//! under a temporary name, synced, and renamed; every byte of it is covered by a BLAKE3 hash.
-//! Nothing read is trusted: sizes, offsets and shapes are bounded before memory is taken.
+//! `optimizer.safetensors` (both moments) and attachments such as the tokenizer. The directory is
+//! written under a temporary name, synced and renamed, and BLAKE3 hashes cover every byte. Input is
+//! untrusted: sizes, offsets and shapes are bounded before memory is allocated.
 //!
-//! All ranks of a job write and read together, each its slices of the tensors; the bytes on disk do
-//! not depend on who wrote them, so any number of ranks continues from any other's.
+//! All ranks write and read together, each its own slices. The bytes on disk do not depend on who
+//! wrote them, so a run can resume with any number of ranks (resharding).
 
 mod background;
 mod blocks;

@@ -1,4 +1,4 @@
-//! Reading a checkpoint that may be damaged, foreign or hostile.
+//! Opens a checkpoint as untrusted input: it may be corrupt, foreign or malicious.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -25,7 +25,7 @@ pub struct SavedCheckpoint {
 }
 
 impl SavedCheckpoint {
-    /// Opens the checkpoint in folder `path`: checks the manifest's seal, and that every file has
+    /// Opens the checkpoint in directory `path`: checks the manifest's seal, and that every file has
     /// the length, the header and the tensors that the manifest says.
     pub fn open(path: &Path) -> Result<Self, Error> {
         Self::open_groups(path, &TensorGroup::ALL)
@@ -56,7 +56,7 @@ impl SavedCheckpoint {
         Ok(saved)
     }
 
-    /// Opens the checkpoint in folder `path` on all ranks, and makes sure that it is the same one.
+    /// Opens the checkpoint in directory `path` on all ranks, and makes sure that it is the same one.
     /// Collective: all succeed, or all get the error of the first rank that does not.
     pub fn open_on_all_ranks(path: &Path, comm: &dyn Communicator) -> Result<Self, Error> {
         let mut opened = None;
@@ -76,7 +76,7 @@ impl SavedCheckpoint {
         agree_after_io(comm, mine)
     }
 
-    /// The folder.
+    /// The directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -238,7 +238,7 @@ pub(super) fn header(
     file.read_exact_at(&mut length, 0).map_err(Error::io("read", path))?;
     let length = u64::from_le_bytes(length);
     if length > MAX_HEADER_BYTES.min(size_bytes - 8) {
-        return Err(malformed(format!("a header of {length} bytes cannot be")));
+        return Err(malformed(format!("a header of {length} bytes is impossible")));
     }
     let mut text = vec![0; length as usize];
     file.read_exact_at(&mut text, 8).map_err(Error::io("read", path))?;

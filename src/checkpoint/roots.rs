@@ -1,5 +1,5 @@
-//! The hashes of a training state that receipts have: one for each part, so that a difference can be
-//! named, and so that the weights can be compared alone.
+//! The state roots in receipts: one hash per part of the training state, so that a mismatch can be
+//! located and the weights can be compared alone.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! From slices on many ranks to one hash per tensor.
+//! Combines the tensor slices of all ranks into one hash per tensor.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -190,7 +190,7 @@ pub(super) fn hashes(
     for piece in merged {
         let row = &table[piece.tensor as usize];
         if piece.len != row.shape.len() as u64 * 4 {
-            let why = "the ranks have it only in part";
+            let why = "the ranks hold only a part of it";
             return Err(Error::InvalidSlices { name: row.name.clone(), why });
         }
         hashes[piece.tensor as usize] = Some(Hash(piece.value));

@@ -1,4 +1,4 @@
-//! Runs of bytes that can be cut and brought into memory: where hashing meets reading and writing.
+//! Splittable byte ranges in memory or in a file, which fuse hashing with reading and writing.
 //!
 //! Reading, writing and hashing go over the bytes once, piece by piece, while a piece is in cache.
 

@@ -1,4 +1,4 @@
-//! Pieces of hashes as ranks send them to each other.
+//! Serialization of subtree hashes between ranks.
 
 use super::subtree::HashPiece;
 use crate::collective::Wire;

@@ -46,13 +46,13 @@ pub struct Contents<'a> {
 /// A small file that travels with a checkpoint.
 #[derive(Clone, Debug)]
 pub struct Attachment {
-    /// Name within the folder.
+    /// Name within the directory.
     pub name: String,
     /// What it holds.
     pub bytes: Vec<u8>,
 }
 
-/// Writes a checkpoint into `checkpoints`, as a folder named after its step. Collective: every
+/// Writes a checkpoint into `checkpoints`, as a directory named after its step. Collective: every
 /// rank writes its slices; the bytes on disk do not depend on who wrote what.
 ///
 /// A checkpoint of that step that is already there is replaced, and only once the new one is
@@ -90,12 +90,12 @@ pub(super) fn write_after(
     written
 }
 
-/// Makes the temporary folder with both files at their full length, and returns its name.
+/// Makes the temporary directory with both files at their full length, and returns its name.
 fn begin(checkpoints: &Path, step: u64, layout: &CheckpointLayout) -> Result<String, Error> {
     fs::create_dir_all(checkpoints).map_err(Error::io("create", checkpoints))?;
     files::remove_unfinished(checkpoints, &format!("{step:08}"))?;
     // A name that was never used before: no other host can have an answer about it in its caches,
-    // nor a folder of that name that is not this one.
+    // nor a directory of that name that is not this one.
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let dir = files::unfinished_path(checkpoints, &format!("{step:08}-{:x}", now.as_nanos()));
     let made = fs::create_dir(&dir)
@@ -126,7 +126,7 @@ fn reserve(dir: &Path, layout: &FileLayout) -> Result<(), Error> {
     file.sync_all().map_err(Error::io("sync", &path))
 }
 
-/// Fills the files, by all ranks, and makes the folder a checkpoint.
+/// Fills the files, by all ranks, and makes the directory a checkpoint.
 fn finish(
     before: Result<(), Error>,
     checkpoints: &Path,

@@ -135,7 +135,7 @@ fn kernels(out: &mut Stdout) -> Result<(), Failure> {
     out.line(row("kernels", text))
 }
 
-/// Prints whether the library is there and can plan products on the first GPU.
+/// Prints whether the library is there and can plan matmuls on the first GPU.
 fn cublaslt(out: &mut Stdout) -> Result<(), Failure> {
     let library = match cublaslt::Library::load() {
         Ok(library) => library,

@@ -1,4 +1,4 @@
-//! Binds the ranks of one host to cores of their own, and reports which cores.
+//! CPU affinity: pins the ranks of a host to disjoint cores, and reports the assignment.
 //!
 //! If the launcher has already bound its ranks (`mpirun --bind-to core`, `srun --cpu-bind`),
 //! nothing changes. It has bound them if their CPU masks differ.
@@ -132,7 +132,7 @@ fn check(host: &str, ranks: &[usize], requests: &[&CpuRequest]) -> Result<(), Er
     if cores == 0 {
         return Ok(());
     }
-    let remedy = "take fewer ranks per host or fewer threads (device.threads), or set \
+    let remedy = "use fewer ranks per host or fewer threads (device.threads), or set \
                   parallel.oversubscribe=true";
     let refuse =
         |what: String| Err(Error::Group { what: format!("host {host}: {what}; {remedy}") });

@@ -1,8 +1,8 @@
-//! Communication beside computation: a thread that runs jobs on a communicator, in order.
+//! Overlaps communication with computation: a thread that runs collectives in submission order.
 //!
-//! Neither MPI nor sockets progress by themselves. A bucket of gradients is handed to this thread as
-//! soon as backward has finished it, and comes back when its sum is there; meanwhile backward goes
-//! on. Every rank must submit the same jobs in the same order.
+//! Neither MPI nor sockets make progress on their own. Each gradient bucket is handed to this
+//! thread as soon as it is complete, and is reduced while the backward pass continues. Every rank
+//! must submit the same jobs in the same order.
 
 use std::fmt;
 use std::sync::Arc;

@@ -33,7 +33,7 @@ pub enum Error {
         what: String,
     },
     /// The number of contributors to a sum is not the number of ranks.
-    #[error("a sum over {want} ranks has {got} contributors; the result is refused")]
+    #[error("a sum over {want} ranks has {got} contributors; the result is rejected")]
     Contributors {
         /// Number of ranks in the group.
         want: usize,

@@ -1,4 +1,4 @@
-//! A group of ranks over a link. Ranks of one host use shared memory.
+//! A process group over a [`Link`]. Ranks on the same host use shared memory.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! Messages that arrived before their receive, and receives whose messages have not arrived.
+//! Message matching: the queues of unexpected messages and of posted receives.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};

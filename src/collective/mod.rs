@@ -1,4 +1,4 @@
-//! Communication between the ranks of one cluster, and the order of sums.
+//! Deterministic collectives (all-reduce, reduce-scatter, all-gather) between a cluster's ranks.
 //!
 //! A [`Link`] carries bytes between two ranks: MPI, sockets, or channels between threads. A
 //! [`Communicator`] builds collectives on it. Sums follow the fixed binary tree of

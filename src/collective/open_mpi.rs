@@ -1,4 +1,4 @@
-//! How Open MPI's `mpirun` ends a job, so that nothing of a run gets lost.
+//! Works with the kill timeout of Open MPI's `mpirun`, so that a stopped run can save its state.
 //!
 //! It sends SIGCONT, SIGTERM and SIGKILL to the ranks, and waits for its kill timeout between them.
 //! This is one second unless its user sets it. A run needs more if writing its checkpoint takes longer.

@@ -70,7 +70,7 @@ where
 #[derive(Debug, PartialEq)]
 enum Outcome<T> {
     Done(T),
-    /// A rank failed by itself.
+    /// A rank failed on its own.
     Failed(RankFailure),
     /// A rank can no longer talk to some other.
     Lost(RankFailure),

@@ -1,4 +1,4 @@
-//! Which rank owns which elements.
+//! Partitions of a buffer: which rank owns which elements.
 
 use std::ops::Range;
 

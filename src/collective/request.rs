@@ -1,4 +1,4 @@
-//! A transfer that is running.
+//! The handle of a non-blocking send or receive.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, sync_channel};
 use std::time::Duration;

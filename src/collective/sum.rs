@@ -1,4 +1,4 @@
-//! Elementwise sums in the order of the fixed tree.
+//! Elementwise reductions in the order of the fixed tree.
 //!
 //! The tree over `[0, n)` splits at the largest power of two below n. For powers of two this is
 //! `(0 + 1) + (2 + 3) …`. IEEE addition is commutative, so the order of the two operands does not

@@ -1,4 +1,4 @@
-//! The cores of a host, as the kernel describes them, and how ranks divide them.
+//! The CPU and NUMA topology of a host, and how ranks share it.
 
 use std::collections::BTreeMap;
 use std::fs;

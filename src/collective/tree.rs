@@ -1,4 +1,4 @@
-//! Collectives over a link, in the order of the fixed tree.
+//! Collectives over a link, with the summation order of the fixed reduction tree.
 //!
 //! Sums of n = 2^k ranks use recursive halving. At level l, a rank still has some parts. It keeps
 //! those whose index agrees with its own rank in bit l, sends the others to the rank that differs

@@ -1,5 +1,4 @@
-//! BLAKE3 with a different domain for each use. So the hash of one kind of data is never valid for
-//! another.
+//! Domain-separated BLAKE3: a hash of one kind of data is never valid for another.
 //!
 //! A domain is a context string of BLAKE3's key derivation mode (BLAKE3 paper, section 2.3).
 
@@ -45,7 +44,7 @@ pub enum Domain {
     MerkleLeaf,
     /// A node of a Merkle tree.
     MerkleNode,
-    /// Inputs and filters of a prepared folder.
+    /// Inputs and filters of a prepared directory.
     Provenance,
     /// The whole contents of a manifest: the root of a dataset.
     DatasetRoot,
@@ -73,11 +72,11 @@ pub enum Domain {
     Validators,
     /// How many blocks a node has, for one that asks.
     Height,
-    /// Step, seed, position in the data and guard of a training.
+    /// Step, seed, position in the data and guard of a run.
     Progress,
     /// The roots of all parts of a training state.
     StateRoots,
-    /// A segment of a training, after all segments before it.
+    /// A segment of a run, after all segments before it.
     SegmentReceipt,
     /// Which updates a member audits.
     AuditLot,

@@ -101,7 +101,7 @@ impl SigningKey {
     }
 
     /// Passes the secret to `use_secret`. Only for the transport of a node, which proves with it who
-    /// the node is; tests/architecture.rs refuses other callers.
+    /// the node is; tests/architecture.rs rejects other callers.
     pub(crate) fn with_secret<T>(&self, use_secret: impl FnOnce(&[u8; 32]) -> T) -> T {
         use_secret(self.0.as_bytes())
     }

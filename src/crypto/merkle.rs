@@ -1,4 +1,4 @@
-//! Merkle trees over short records, and proofs that a record is one of them.
+//! Merkle trees over short records, with inclusion proofs.
 //!
 //! The tree has the shape of RFC 6962 and BLAKE3: of `n > 1` leaves, the left subtree has the
 //! largest power of two below `n`. A leaf is the hash of its record in [`Domain::MerkleLeaf`]. A

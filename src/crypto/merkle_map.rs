@@ -1,4 +1,4 @@
-//! A map whose hash covers everything in it, and that proves one value, or that there is none.
+//! An authenticated map (a Merkle radix tree) with inclusion and exclusion proofs.
 //!
 //! It is a binary radix tree over the bits of the keys (Morrison 1968, "PATRICIA"): a branch names the first
 //! bit in which the keys below it differ. So its shape follows from the keys alone, whatever came first.

@@ -59,7 +59,7 @@ impl PeerSignature {
         Self { scheme: SignatureScheme::Ed25519, signer, signature }
     }
 
-    /// Whether the signer signed `payload` in `domain`. The check is strict: it refuses weak keys
+    /// Whether the signer signed `payload` in `domain`. The check is strict: it rejects weak keys
     /// and a second form of the same signature.
     pub fn verify(&self, domain: Domain, payload: &[u8]) -> bool {
         self.covers(Hash::digest(domain, payload).as_bytes())

@@ -1,4 +1,4 @@
-//! Folders that are whole or not there.
+//! Atomic creation, replacement and removal of directories.
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File};
@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Error, write_new};
 
-/// A folder beside the one that it becomes; removed if it does not.
+/// A directory beside the one that it becomes; removed if it does not.
 #[derive(Debug)]
 pub struct StagedDir {
     dir: PathBuf,
@@ -17,7 +17,7 @@ pub struct StagedDir {
 }
 
 impl StagedDir {
-    /// An empty folder that is to become `out`, which is not [occupied](is_occupied).
+    /// An empty directory that is to become `out`, which is not [occupied](is_occupied).
     pub fn create(out: &Path) -> Result<Self, Error> {
         let out = &follow_link(out);
         let mut name = OsString::from(".");
@@ -28,17 +28,17 @@ impl StagedDir {
         Ok(Self { dir, out: out.to_owned() })
     }
 
-    /// The folder, as long as it is not published.
+    /// The directory, as long as it is not published.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Writes a whole file of the folder and waits until the disk has it.
+    /// Writes a whole file of the directory and waits until the disk has it.
     pub fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
         write_new(&self.dir.join(name), &[bytes])
     }
 
-    /// Renames the folder to what it was to become.
+    /// Renames the directory to what it was to become.
     pub fn publish(self) -> Result<(), Error> {
         publish_dir(&self.dir, &self.out)
     }
@@ -51,7 +51,7 @@ impl Drop for StagedDir {
     }
 }
 
-/// An empty folder among the temporary files of the system, which nobody else has. Removed with all that is in it.
+/// An empty directory among the temporary files of the system, which nobody else has. Removed with all that is in it.
 #[derive(Debug)]
 pub struct ScratchDir {
     path: PathBuf,
@@ -85,14 +85,14 @@ impl Drop for ScratchDir {
     }
 }
 
-/// Makes a folder, and those above it, with these permissions, less what the user forbids to all new
+/// Makes a directory, and those above it, with these permissions, less what the user forbids to all new
 /// files. One that is there stays as it is.
 pub fn create_dir(path: &Path, mode: u32) -> Result<(), Error> {
     let mut builder = DirBuilder::new();
     builder.recursive(true).mode(mode).create(path).map_err(Error::new("create", path))
 }
 
-/// Where a link points to, if it is the user's own and that exists; else the path itself. A folder cannot be renamed onto a
+/// Where a link points to, if it is the user's own and that exists; else the path itself. A directory cannot be renamed onto a
 /// link. Links of other users could send the files anywhere.
 pub fn follow_link(path: &Path) -> PathBuf {
     // Without a slash at its end, which would hide the link.
@@ -102,7 +102,7 @@ pub fn follow_link(path: &Path) -> PathBuf {
     is_own.then(|| fs::canonicalize(path).ok()).flatten().unwrap_or_else(|| path.to_owned())
 }
 
-/// Whether a new folder cannot have this name: there is a file, a link to nothing, or a folder that is not empty.
+/// Whether a new directory cannot have this name: there is a file, a link to nothing, or a directory that is not empty.
 pub fn is_occupied(path: &Path) -> Result<bool, Error> {
     match fs::read_dir(path) {
         Ok(mut entries) => Ok(entries.next().is_some() || path.file_name().is_none()),
@@ -114,14 +114,14 @@ pub fn is_occupied(path: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Gives a folder whose files are on the disk its name. That may have an empty folder.
+/// Gives a directory whose files are on the disk its name. That may have an empty directory.
 pub fn publish_dir(unfinished: &Path, path: &Path) -> Result<(), Error> {
     sync_dir(unfinished)?;
     fs::rename(unfinished, path).map_err(Error::new("make", path))?;
     sync_dir(parent(path))
 }
 
-/// As [`publish_dir`], but a folder of that name is removed, once the new one is there.
+/// As [`publish_dir`], but a directory of that name is removed, once the new one is there.
 pub fn replace_dir(unfinished: &Path, path: &Path) -> Result<(), Error> {
     if !path.exists() {
         return publish_dir(unfinished, path);
@@ -131,12 +131,12 @@ pub fn replace_dir(unfinished: &Path, path: &Path) -> Result<(), Error> {
     remove_dir(&replaced)
 }
 
-/// Removes a folder. If that is cut short, no part of it has its name.
+/// Removes a directory. If that is cut short, no part of it has its name.
 pub fn retire_dir(path: &Path) -> Result<(), Error> {
     remove_dir(&set_aside(path)?)
 }
 
-/// Takes a folder's name from it; where it is now.
+/// Takes a directory's name from it; where it is now.
 fn set_aside(path: &Path) -> Result<PathBuf, Error> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let replaced = unfinished_path(parent(path), &format!("replaced-{name}"));
@@ -145,7 +145,7 @@ fn set_aside(path: &Path) -> Result<PathBuf, Error> {
     Ok(replaced)
 }
 
-/// Removes a folder that may not exist.
+/// Removes a directory that may not exist.
 pub fn remove_dir(path: &Path) -> Result<(), Error> {
     match fs::remove_dir_all(path) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::new("remove", path)(e)),
@@ -153,24 +153,24 @@ pub fn remove_dir(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Waits until the disk has the entries of a folder.
+/// Waits until the disk has the entries of a directory.
 pub fn sync_dir(path: &Path) -> Result<(), Error> {
     File::open(path).and_then(|f| f.sync_all()).map_err(Error::new("sync", path))
 }
 
-/// A folder in `dir` that is not whole; [`remove_unfinished`] finds it after a crash.
+/// A directory in `dir` that is not whole; [`remove_unfinished`] finds it after a crash.
 pub fn unfinished_path(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{UNFINISHED}{name}"))
 }
 
-/// Removes the folders [`unfinished_path`] whose `name` begins with `prefix`.
+/// Removes the directories [`unfinished_path`] whose `name` begins with `prefix`.
 pub fn remove_unfinished(dir: &Path, prefix: &str) -> Result<(), Error> {
     let prefix = format!("{UNFINISHED}{prefix}");
     let names = list_names(dir)?;
     names.iter().filter(|n| n.starts_with(&prefix)).try_for_each(|n| remove_dir(&dir.join(n)))
 }
 
-/// Names of what is in a folder that may not exist.
+/// Names of what is in a directory that may not exist.
 pub fn list_names(dir: &Path) -> Result<Vec<String>, Error> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -190,7 +190,7 @@ fn parent(path: &Path) -> &Path {
     }
 }
 
-/// Begins the name of a folder that is not whole yet, or no longer.
+/// Begins the name of a directory that is not whole yet, or no longer.
 const UNFINISHED: &str = ".unfinished-";
 
 #[cfg(test)]

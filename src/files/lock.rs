@@ -1,4 +1,4 @@
-//! A folder that one process at a time may change.
+//! An advisory lock that gives one process at a time the right to modify a directory.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Write};
@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use super::{Error, NO_LINK};
 
-/// The right to change a folder. It ends with this value, or with the process, however that ends.
+/// The right to change a directory. It ends with this value, or with the process, however that ends.
 #[derive(Debug)]
 pub struct DirLock {
     _file: File,
 }
 
 impl DirLock {
-    /// Takes a folder for `owner`, or gives the owner that has it. File systems that know no locks
+    /// Takes a directory for `owner`, or gives the owner that has it. File systems that know no locks
     /// let everybody have it.
     pub fn take(dir: &Path, owner: &str) -> Result<Result<Self, String>, Error> {
         let path = dir.join(FILE);
@@ -34,7 +34,7 @@ impl DirLock {
         Ok(Ok(Self { _file: file }))
     }
 
-    /// Takes a folder for this process. Another one that has it may just be ending: it gets `timeout`
+    /// Takes a directory for this process. Another one that has it may just be ending: it gets `timeout`
     /// for that, and `notify` is told which one it is. If it stays, its name is returned.
     pub fn take_within(
         dir: &Path,

@@ -1,7 +1,7 @@
-//! Files and folders that are there whole or not at all.
+//! Atomic, crash-safe writes of files and directories.
 //!
-//! Each is written under another name beside its own, synced, and renamed. So a reader finds the old
-//! one or the new one, also after a crash. What a crash leaves has a name that begins with a dot.
+//! Each is written under a temporary name in the same directory, synced and renamed, so a reader
+//! sees the old or the new version, even after a crash. Leftovers have names that start with a dot.
 
 mod dir;
 mod lock;
@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
-/// The operating system refused.
+/// The operating system rejected.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {doing} {}", .path.display())]
 pub struct Error {
@@ -96,7 +96,8 @@ pub fn replace_private(path: &Path, bytes: &[u8]) -> Result<(), Error> {
 fn open_draft(options: &OpenOptions, draft: &Path, path: &Path) -> Result<File, Error> {
     // A device such as /dev/null must not become a file.
     if fs::metadata(path).is_ok_and(|old| !old.is_file()) {
-        let why = io::Error::new(io::ErrorKind::InvalidInput, "it is there, and no regular file");
+        let why =
+            io::Error::new(io::ErrorKind::InvalidInput, "it exists and is not a regular file");
         return Err(Error::new("write", path)(why));
     }
     options.open(draft).map_err(Error::new("write", path))
@@ -128,7 +129,7 @@ pub fn draft_path(path: &Path) -> PathBuf {
     path.with_file_name(name)
 }
 
-/// In a folder that others can write to, somebody could make a link with the name of a draft or a lock, so that this program
+/// In a directory that others can write to, somebody could make a link with the name of a draft or a lock, so that this program
 /// overwrites another file.
 const NO_LINK: i32 = OFlags::NOFOLLOW.bits().cast_signed();
 
@@ -178,7 +179,7 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"mine");
         write_new(&dir.path().join("b"), &[b"in ", b"parts"]).unwrap();
         assert_eq!(fs::read(dir.path().join("b")).unwrap(), b"in parts");
-        // Where a folder is in the way.
+        // Where a directory is in the way.
         fs::create_dir_all(dir.path().join("c/d")).unwrap();
         assert!(replace(&dir.path().join("c"), b"").is_err());
         // Nor is a device replaced.

@@ -1,4 +1,4 @@
-//! The activations that forward stores for backward, in forward order. They are allocated once.
+//! The activations that the forward pass saves for the backward pass, allocated once.
 //!
 //! They have the type of activations ([`Precision::activations`]). Only the values that norms,
 //! attention and the loss store per row are f32.
@@ -229,7 +229,7 @@ impl Activations {
 }
 
 /// How many rows of logits are computed at a time. Few rows limit the memory, many rows make
-/// products fast. In most profiles the results do not depend on it, because a weight gradient is
+/// matmuls fast. In most profiles the results do not depend on it, because a weight gradient is
 /// one chain over all rows. The tc profile adds one sum per call, so there the number is defined in
 /// docs/ARITHMETIC.md.
 pub fn logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
@@ -280,7 +280,7 @@ impl BackwardScratch {
 
 /// Maximum number of logits at a time (32 MiB).
 const LOGIT_ELEMENTS: usize = 8 << 20;
-/// With fewer rows, products are slow.
+/// With fewer rows, matmuls are slow.
 const MIN_LOGIT_ROWS: usize = 256;
 /// Maximum number of rows of logits in one call of the tc profile (docs/ARITHMETIC.md, section
 /// 16.4).

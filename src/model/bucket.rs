@@ -1,5 +1,4 @@
-//! Divides the model's weights into buckets. The weights of a bucket are computed, exchanged and
-//! updated together.
+//! Groups the weights into buckets: the units of computation, communication and optimizer updates.
 //!
 //! There is a bucket for the embedding (in the first stage), one for each block, and one for final
 //! norm and LM head (in the last stage). All buckets in order give the canonical order of
@@ -183,7 +182,7 @@ impl Bucket<Tensor> {
     }
 
     /// Prepares gradients for a new sum. Clears those that are always added to. Those of matrices
-    /// stay, because the first product overwrites them (`matmul::AccumulatorInit::Zero`).
+    /// stay, because the first matmul overwrites them (`matmul::AccumulatorInit::Zero`).
     pub fn start_accumulation(&mut self, kernels: &dyn Kernels) -> Result<(), OpError> {
         self.as_mut().try_map(|name, x| match is_norm(name) || is_embedding(name) {
             true => elementwise::fill(kernels, x.view_mut(), 0.0),

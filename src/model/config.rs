@@ -1,4 +1,4 @@
-//! The model's sizes: presets, and the table `[model]` of a run file.
+//! The model's sizes: presets, and the table `[model]` of a config file.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::validation::ValidationErrors;
 
-/// `[model]`: a preset, or single sizes, or a preset with some sizes changed.
+/// `[model]`: the architecture, as a preset, explicit sizes, or a preset with overrides.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
@@ -22,30 +22,32 @@ pub struct Config {
     /// Number of query heads (H). Default: the preset's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub heads: Option<usize>,
-    /// Number of key/value heads (K), a divisor of `heads`. Default: the preset's.
+    /// Number of key/value heads (K) for grouped-query attention, a divisor of `heads`. Default:
+    /// the preset's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kv_heads: Option<usize>,
-    /// Width of a head (D), even. Default: the preset's, or `width / heads` if one of these is set.
+    /// Head dimension (D), even. Default: the preset's, or `width / heads` if either is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub head_dim: Option<usize>,
     /// Feed-forward width (F). Default: the preset's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ffn: Option<usize>,
-    /// Vocabulary size (V) in tokens. With prepared data it must be at least that of the tokenizer.
-    /// Default: that of the prepared data, or the preset's without such data.
+    /// Vocabulary size (V), at least that of the dataset's tokenizer. Default: the dataset's, or
+    /// the preset's if there is no prepared dataset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vocab: Option<usize>,
-    /// Whether the LM head uses the embedding table. This saves V x C weights. Default: `false`.
+    /// Tie the LM head to the embedding, which saves V x C parameters. Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tied: Option<bool>,
-    /// Whether backward computes the activations of each block again instead of storing them. This
-    /// needs less memory, but about a third more time. The bits are the same. Default: `false`.
+    /// Activation checkpointing: recompute each block in the backward pass instead of storing its
+    /// activations. Saves memory for about a third more time; results are bitwise identical.
+    /// Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recompute: Option<bool>,
     /// Added to the mean square in RMSNorm. Default: `1e-5`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub norm_eps: Option<f64>,
-    /// Base of the rotary angles, above 1. Default: `10000`.
+    /// RoPE base (theta), above 1. Default: `10000`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rope_base: Option<f64>,
 }
@@ -66,7 +68,7 @@ pub struct Dims {
     pub head_dim: usize,
     /// Feed-forward width (F).
     pub ffn: usize,
-    /// Whether the LM head uses the embedding table.
+    /// Vocabulary size (V).
     pub vocab: usize,
     /// Whether the LM head is the embedding table.
     pub tied: bool,
@@ -160,7 +162,7 @@ impl Config {
         errors.into_result().map(|()| dims)
     }
 
-    /// Whether backward computes activations again.
+    /// Whether activation checkpointing is on.
     pub fn recompute(&self) -> bool {
         self.recompute.unwrap_or(false)
     }
@@ -231,7 +233,7 @@ impl Dims {
         layers * (qkv * c + c * heads + 3 * f * c)
     }
 
-    /// Number of weights in matrix products: all except the embedding and the norms.
+    /// Number of weights in matmuls: all except the embedding and the norms.
     pub fn matmul_parameters(&self) -> u64 {
         self.block_parameters() + (self.vocab * self.width) as u64
     }
@@ -258,5 +260,5 @@ impl Dims {
     }
 }
 
-/// Larger sizes are typing errors. With this limit, the products below never overflow 64 bits.
+/// Larger sizes are typos. With this limit, the products below never overflow 64 bits.
 const MAX_EXTENT: usize = 1 << 20;

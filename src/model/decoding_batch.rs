@@ -1,7 +1,8 @@
-//! Continues many texts at once. Each becomes what it would be alone, whenever the others begin and end.
+//! Continuous batching (Yu et al. 2022, Orca). A completion is bitwise independent of what else is
+//! in the batch and of when other requests arrive or finish.
 //!
-//! All texts grow by a token at a time, so that each weight is read once for all (continuous batching, Yu
-//! et al. 2022, Orca). Long prompts are computed in parts, and the other texts grow on meanwhile.
+//! Every sequence is decoded one token per step, so each weight is read once for the whole batch.
+//! Long prompts are prefilled in chunks, interleaved with the decoding of the others.
 
 use std::collections::VecDeque;
 
@@ -18,7 +19,7 @@ use crate::ops::run_in_pool;
 use crate::rng::Address;
 use crate::rng::Purpose;
 
-/// A text to continue.
+/// A prompt to complete.
 #[derive(Clone, Debug)]
 pub struct DecodingRequest {
     /// At least one token.
@@ -45,21 +46,21 @@ impl DecodingRequest {
     }
 }
 
-/// The texts that grow now, and those that wait. A text has a number that the caller chooses.
+/// The active and the waiting requests, each identified by a number that the caller chooses.
 pub struct DecodingBatch<'a> {
     kernels: &'a dyn Kernels,
     model: &'a PackedModel,
     /// The tokens that end a text. They are not part of it.
     stop_tokens: &'a [u32],
-    /// Memory for the keys and values of all texts.
+    /// The memory budget for all KV caches.
     cache_bytes: u64,
     waiting: VecDeque<(usize, DecodingRequest)>,
     active: Vec<ActiveSequence>,
 }
 
-/// A text that grows.
+/// A sequence that is being prefilled or decoded.
 struct ActiveSequence {
-    /// One text, or several with the same prompt until it has been computed.
+    /// One request, or several that share a prompt until its prefill is done.
     requests: Vec<(usize, DecodingRequest)>,
     sequence: KvCache,
     /// Tokens that the model has not seen yet.
@@ -69,7 +70,7 @@ struct ActiveSequence {
 }
 
 impl<'a> DecodingBatch<'a> {
-    /// Without texts. They may need `cache_bytes` of memory, and end before a token of `stop_tokens`.
+    /// An empty batch whose KV caches may use `cache_bytes`. Completions end before a stop token.
     pub fn new(
         kernels: &'a dyn Kernels,
         model: &'a PackedModel,
@@ -80,7 +81,7 @@ impl<'a> DecodingBatch<'a> {
         Self { kernels, model, stop_tokens, cache_bytes, waiting, active }
     }
 
-    /// Adds a text, which begins when there is space. Texts begin in the order in which they were added.
+    /// Queues a request. Requests are admitted in order, as memory allows.
     pub fn add(&mut self, text: usize, request: DecodingRequest) -> Result<(), ModelError> {
         let needed_bytes = self.size_bytes(&request);
         if needed_bytes > self.cache_bytes {
@@ -91,7 +92,7 @@ impl<'a> DecodingBatch<'a> {
         Ok(())
     }
 
-    /// Ends all texts for which `keep` is false.
+    /// Cancels the requests for which `keep` is false.
     pub fn retain(&mut self, keep: impl Fn(usize) -> bool) {
         self.waiting.retain(|(text, _)| keep(*text));
         for active in &mut self.active {
@@ -100,13 +101,13 @@ impl<'a> DecodingBatch<'a> {
         self.active.retain(|active| !active.requests.is_empty());
     }
 
-    /// Whether there is no text.
+    /// Whether there are no requests.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.active.is_empty()
     }
 
-    /// Computes the next tokens. Returns the token of each text that has a new one, and `None` for each
-    /// text that has ended. After an error, the batch cannot go on.
+    /// Runs one decoding step. Returns the new token of each request that has one, and `None` for
+    /// each that has finished. The batch is unusable after an error.
     pub fn step(&mut self) -> Result<Vec<(usize, Option<u32>)>, ModelError> {
         self.admit_requests()?;
         let mut active = std::mem::take(&mut self.active);
@@ -126,7 +127,7 @@ impl<'a> DecodingBatch<'a> {
                 self.active.push(text);
                 continue;
             }
-            // Texts with the same prompt part here.
+            // Requests with a shared prompt diverge here.
             while text.requests.len() > 1 {
                 let (requests, new) = (text.requests.pop().into_iter().collect(), Vec::new());
                 let sequence = text.sequence.duplicate(self.kernels)?;
@@ -149,7 +150,7 @@ impl<'a> DecodingBatch<'a> {
         Ok(chosen)
     }
 
-    /// Begins texts while there is space.
+    /// Admits waiting requests while there is room.
     fn admit_requests(&mut self) -> Result<(), ModelError> {
         let begun = self.active.iter().flat_map(|text| &text.requests);
         let (mut count, mut used_bytes) = (0, 0);
@@ -179,7 +180,7 @@ impl<'a> DecodingBatch<'a> {
         Ok(())
     }
 
-    /// Adds a token to `text`, which grows on if it has not ended.
+    /// Appends a token to `text`, which stays active unless it has finished.
     fn grow(
         &mut self,
         mut text: ActiveSequence,
@@ -205,7 +206,7 @@ impl<'a> DecodingBatch<'a> {
     }
 }
 
-/// With more texts the products are not faster.
+/// Larger batches do not make the matmuls faster.
 const MAX_BATCH_SIZE: usize = 32;
-/// The most tokens in a step. With more, a long prompt would keep the other texts waiting.
+/// The token budget of a step, so that a long prefill does not stall the other requests.
 const MAX_NEW_TOKENS: usize = 256;

@@ -1,5 +1,5 @@
-//! Generates text with caches of keys and values, for many sequences at once. The bits are those of
-//! the forward pass, whatever else is generated at the same time.
+//! Batched inference with a KV cache. The logits are bitwise identical to those of the training
+//! forward pass, whatever else is in the batch.
 
 use std::ops::Range;
 
@@ -22,7 +22,7 @@ use crate::tensor::DType;
 use crate::tensor::Tensor;
 use crate::tensor::View;
 
-/// A sequence that grows, with its own cache. Sequences of one model may begin and end at any time.
+/// The KV cache of one sequence.
 #[derive(Debug)]
 pub struct KvCache {
     /// `(P, 2·K·D)` per block: keys, then values.
@@ -33,7 +33,7 @@ pub struct KvCache {
 /// New tokens of a sequence, for [`PackedModel::append`].
 #[derive(Debug)]
 pub struct NewTokens<'a> {
-    /// The sequence, which grows.
+    /// The cache to append them to.
     pub sequence: &'a mut KvCache,
     /// At least one token.
     pub tokens: &'a [u32],
@@ -61,7 +61,7 @@ struct Piece<'a> {
 }
 
 impl KvCache {
-    /// An empty sequence of `model` with space for `positions` tokens.
+    /// An empty cache for `model` with room for `positions` tokens.
     pub fn new(
         kernels: &dyn Kernels,
         model: &PackedModel,
@@ -86,8 +86,7 @@ impl KvCache {
         layer * model.context.dims().layers as u64
     }
 
-    /// A second sequence with the same tokens and the same space. So several texts can continue one
-    /// prompt, which is computed once.
+    /// A copy with the same capacity, so that several completions can share one prefill.
     pub fn duplicate(&self, kernels: &dyn Kernels) -> Result<Self, ModelError> {
         let copy = |cache: &Tensor| {
             let mut copy = kernels.zeros(cache.dtype(), &cache.shape())?;
@@ -105,7 +104,7 @@ impl KvCache {
         self.position
     }
 
-    /// The most tokens that it can have.
+    /// The capacity in tokens.
     fn room(&self) -> usize {
         self.cache.first().map_or(usize::MAX, |cache| cache.shape()[0])
     }
@@ -115,7 +114,7 @@ impl PackedModel {
     /// Appends the new tokens to their sequences. Returns the logits `(S, V)` after the last token of
     /// each sequence, in the order of `new`.
     ///
-    /// The products read each weight once for all sequences. After an error of the device, a sequence
+    /// The matmuls read each weight once for all sequences. After an error of the device, a sequence
     /// may have a part of its new tokens.
     pub fn append(
         &self,

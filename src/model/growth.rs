@@ -1,8 +1,8 @@
-//! Makes a larger model of a trained one. The larger one gives the same answers, and learns on from there.
+//! Function-preserving growth: expands a trained model into a larger one with the same outputs.
 //!
-//! New parts begin with nothing to say: the weights with which they write into the residual stream are zero (Chen et
-//! al. 2016, Net2Net, arXiv:1511.05641; Wang et al. 2024, LEMON, arXiv:2310.07999). All others are not zero, so that
-//! the zeros have gradients.
+//! New parts start as no-ops: their projections into the residual stream are zero (Chen et al.
+//! 2016, Net2Net, arXiv:1511.05641; Wang et al. 2024, LEMON, arXiv:2310.07999). All their other
+//! weights are non-zero, so that the zeros receive gradients.
 //!
 //! | what grows | how |
 //! |---|---|
@@ -91,7 +91,7 @@ impl Growth {
         errors.into_result().map(|()| Self { from, to, seed })
     }
 
-    /// The growth after `step` steps of a training, if there is one. Its random numbers differ from those of others.
+    /// The growth after `step` steps of a run, if there is one. Its random numbers differ from those of others.
     pub fn at_step(from: Dims, to: Dims, seed: u64, step: u64) -> Option<Self> {
         let purpose = rng::Purpose::Growth;
         // No tensor has this step, so these bits are not among the new weights.

@@ -1,4 +1,4 @@
-//! The end of the model: final norm, LM head and loss. Logits are computed for some rows at a time.
+//! The output head: final norm, LM head and loss. Logits are computed in chunks of rows.
 
 use std::ops::Range;
 

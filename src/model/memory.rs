@@ -1,7 +1,7 @@
 //! Predicts the memory of the parts of a model from its sizes.
 //!
 //! Weights are counted in elements, activations in bytes. The numbers have 128 bits, so that no
-//! sizes in a run file can overflow them. `parallel::RankMemory` knows which parts a rank stores.
+//! sizes in a config file can overflow them. `parallel::RankMemory` knows which parts a rank stores.
 
 use super::activations::logit_rows;
 use super::config::Dims;
@@ -55,7 +55,7 @@ pub struct ActivationSizes {
     pub gradients: u128,
     /// The logits of some rows at a time.
     pub logits: u128,
-    /// The packed factors of a matrix product.
+    /// The packed operands of a matmul.
     pub packing: u128,
 }
 
@@ -69,7 +69,7 @@ impl ActivationSizes {
         let rows = usize::try_from(n).unwrap_or(usize::MAX);
         let at_once = logit_rows(dims, precision, rows) as u128;
         let each = precision.activation_dtype().size_bytes() as u128;
-        // The left factors of all products, as rows by k. Each is packed, some rows at a time.
+        // The left operands of all matmuls, as rows by k. Each is packed, some rows at a time.
         let products = [(at_once, v), (v, at_once), (n, 2 * f), (2 * f, n), (n, w), (w, n)];
         let packed = products.iter().map(|&(rows, k)| packed_bytes(precision, rows, k)).max();
         Self {
@@ -98,5 +98,5 @@ fn packed_bytes(precision: Precision, rows: u128, k: u128) -> u128 {
 const F32_BYTES: u128 = 4;
 /// A block of each factor in the profiles `f32` and `bf16`, at most.
 const BLOCK_BYTES: u128 = 640 << 10;
-/// Approximate maximum of elements that the profile `tc` packs at a time.
+/// Approximate maximum of elements that the `tc` profile packs at a time.
 const PACKED_ELEMENTS: u128 = 2 << 20;

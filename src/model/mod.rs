@@ -1,5 +1,4 @@
-//! NeuroLLM: a decoder-only transformer of the Llama family, with forward and backward written by
-//! hand.
+//! NeuroLLM: a Llama-style decoder-only transformer with hand-written forward and backward passes.
 //!
 //! `B` sequences · `T` tokens in a sequence · `N = B·T` rows · `C` model width · `H` query heads ·
 //! `K` key/value heads · `D` head width · `F` feed-forward width · `V` vocabulary · `L` layers.
@@ -85,8 +84,9 @@ pub enum ModelError {
     },
     /// The cache of a sequence does not fit.
     #[error(
-        "too little memory: {tokens} tokens need {} MB for keys and values, and {} MB are free; ask for fewer \
-         tokens", needed_bytes.div_ceil(1 << 20), free_bytes >> 20
+        "too little memory: {tokens} tokens need {} MB of KV cache, and {} MB are free; \
+         ask for fewer tokens",
+        needed_bytes.div_ceil(1 << 20), free_bytes >> 20
     )]
     TooLittleMemory {
         /// Number of tokens, with the prompt.

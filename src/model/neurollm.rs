@@ -20,7 +20,7 @@ use crate::tensor::Tensor;
 #[derive(Debug)]
 pub struct NeuroLlm {
     context: ModelContext,
-    /// The weights, in the types that products need.
+    /// The weights, in the types that matmuls need.
     pub params: Params<Tensor>,
 }
 
@@ -30,7 +30,7 @@ pub struct Gradients {
     /// One per weight.
     pub params: Params<Tensor>,
     /// `(V, C)`: the gradient of a tied LM head. It is separate until [`Gradients::add_tied_head`].
-    /// Otherwise the order of sums would depend on the micro-batches.
+    /// Otherwise the summation order would depend on the micro-batches.
     tied_head: Option<Tensor>,
 }
 
@@ -45,7 +45,7 @@ pub struct MicroBatch<'a> {
 
 impl NeuroLlm {
     /// A model with the given f32 weights, for sequences of at most `positions` tokens. In the tc
-    /// profile, weights for products are stored as bf16.
+    /// profile, weights for matmuls are stored as bf16.
     pub fn new(
         kernels: &dyn Kernels,
         dims: Dims,
@@ -66,7 +66,7 @@ impl NeuroLlm {
         self.context.dims()
     }
 
-    /// The profile of matrix products.
+    /// The profile of matmuls.
     pub fn precision(&self) -> Precision {
         self.context.precision()
     }

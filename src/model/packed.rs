@@ -1,4 +1,4 @@
-//! The model for generating text: its weights are packed once.
+//! The inference model, whose weights are packed once.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::ops::matmul;
 use crate::ops::matmul::PackedWeight;
 use crate::tensor::Tensor;
 
-/// A model whose weights are packed for products of few rows. Any number of sequences can use it.
+/// A model whose weights are packed for matmuls of few rows. Any number of sequences can use it.
 #[derive(Debug)]
 pub struct PackedModel {
     pub(super) context: ModelContext,

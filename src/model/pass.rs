@@ -2,7 +2,7 @@
 //!
 //! The caller provides the weights of a part. It may have all weights, those of a stage, or only
 //! one block at a time. The bits do not depend on how the model is divided. Some operations are
-//! fused within a range of blocks (residual and norm), and give the same bits as the separate ones.
+//! fused within a range of blocks (residual and norm), and are bitwise identical to the separate ones.
 
 use std::ops::Range;
 
@@ -42,7 +42,7 @@ pub struct Pass<'a> {
     pub kernels: &'a dyn Kernels,
     /// The sizes of the model.
     pub dims: &'a Dims,
-    /// The profile of matrix products.
+    /// The profile of matmuls.
     pub precision: Precision,
     /// `(P, D/2)`: cosines by position.
     pub cos: &'a Tensor,
@@ -78,7 +78,7 @@ impl ModelContext {
         &self.dims
     }
 
-    /// The profile of matrix products.
+    /// The profile of matmuls.
     pub fn precision(&self) -> Precision {
         self.precision
     }

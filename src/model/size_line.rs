@@ -1,4 +1,4 @@
-//! Which model comes after which: a line of sizes without end, on which each is a growth of the one before.
+//! An unbounded sequence of model sizes, each of which can be grown from the previous one.
 
 use super::config::Dims;
 use super::growth::Growth;
@@ -29,7 +29,7 @@ impl Dims {
 
 /// Fewer layers learn little, however wide they are.
 const MIN_LAYERS: usize = 4;
-/// Products are fastest with whole tiles.
+/// Matmuls are fastest with whole tiles.
 const FFN_MULTIPLE: usize = 64;
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! Causal attention with grouped queries, in tiles, with online softmax (Dao et al. 2022,
-//! arXiv:2205.14135, algorithm 1). There is no `T x T` buffer.
+//! Causal grouped-query attention with FlashAttention-style tiling and online softmax (Dao et al.
+//! 2022, arXiv:2205.14135, algorithm 1). The `T x T` scores are never materialized.
 //!
 //! Rows of `qkv` are `[H query heads | K key heads | K value heads]`, and each head has `D`
 //! elements. Groups of `G = H / K` consecutive query heads share one key/value head.
 //!
 //! For the query at position `t` of one head, the keys `0..=t` are used in tiles of [`KEY_TILE`],
-//! ascending. `dot` and `acc` are matrix products as in [`Precision`]. Other sums are chains of
+//! ascending. `dot` and `acc` are matmuls as in [`Precision`]. Other sums are chains of
 //! additions.
 //!
 //! ```text

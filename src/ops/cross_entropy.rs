@@ -1,4 +1,4 @@
-//! Softmax and cross-entropy in one operation: losses, and gradients that overwrite the logits.
+//! Fused softmax cross-entropy: computes the losses and overwrites the logits with their gradients.
 //!
 //! ```text
 //! m = max_v logits[v]      e[v] = exp(logits[v] - m)      sum = rowsum_v(e[v])

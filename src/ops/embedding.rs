@@ -1,4 +1,4 @@
-//! Copies the rows of a table for some tokens. Backward adds gradients to these rows.
+//! Embedding lookup (a gather of rows). The backward pass is a scatter-add.
 //!
 //! In backward, each element of the table is a chain of additions over the positions of its token,
 //! in ascending order, beginning with the old value.

@@ -1,8 +1,8 @@
-//! Matrix products in the three layouts of forward and backward.
+//! Matmuls in the three layouts of forward and backward.
 //!
 //! Each output is one chain over ascending k, from 0 or from the old value (see [`Precision`]).
 //! Threads and tiles divide the outputs, never k. So a weight gradient that is summed over several
-//! micro-batches has the same bits as that of the whole batch. In [`Precision::Bf16`], pairs are
+//! micro-batches is bitwise identical to that of the whole batch. In [`Precision::Bf16`], pairs are
 //! counted from k = 0. If k is odd, the last element is paired with a zero.
 
 use std::ops::Range;
@@ -26,7 +26,7 @@ pub struct Forward<'a> {
     pub precision: Precision,
 }
 
-/// A weight that a device has packed once, for many products of few rows. See [`pack`].
+/// A weight that a device has packed once, for many matmuls of few rows. See [`pack`].
 #[derive(Debug)]
 pub struct PackedWeight {
     elements: PackedElements,
@@ -139,7 +139,7 @@ impl PackedWeight {
         self.shape
     }
 
-    /// Rounding and order of its products.
+    /// Rounding and order of its matmuls.
     pub fn precision(&self) -> Precision {
         self.precision
     }

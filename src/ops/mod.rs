@@ -1,8 +1,8 @@
 //! Defines the operations. The module `backend` implements them.
 //!
-//! Each operation has one file with its formula, source, shapes, and the order of all sums. Callers
+//! Each operation has one file with its formula, source, shapes, and the summation order. Callers
 //! use the checked functions (`rmsnorm::forward`, …). Backends implement the trait `Kernel` of each
-//! operation. `docs/ARITHMETIC.md` defines every result to the bit.
+//! operation. `docs/ARITHMETIC.md` defines every result bitwise.
 //!
 //! `run_in_pool` runs many operations on the threads of the kernels. A training step uses it,
 //! because waking a thread for each operation took a tenth of a step of the preset `nano`.
@@ -130,7 +130,7 @@ pub struct DeviceMemory {
     pub free_bytes: u64,
 }
 
-/// The profile of matrix products: how inputs are rounded, and the order of sums.
+/// The profile of matmuls: how inputs are rounded, and the summation order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Precision {
     /// f32 inputs. Each output is one chain of FMAs over ascending k.
@@ -189,7 +189,7 @@ pub enum TensorCore {
 }
 
 impl TensorCore {
-    /// The name in a run file.
+    /// The name in a config file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Hopper => "hopper",

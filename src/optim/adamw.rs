@@ -36,14 +36,14 @@ impl AdamWStep {
         Self { scalars, decay: (1.0 - lr * config.weight_decay) as f32 }
     }
 
-    /// This step for a weight that is `scale` times as large: it moves as many times as far, and decays by the same part.
+    /// This step with its step size multiplied by `scale`. The weight decay is unchanged.
     pub fn scaled(mut self, scale: f64) -> Self {
         self.scalars.step_size = (f64::from(self.scalars.step_size) * scale) as f32;
         self
     }
 
     /// Some elements of the weight `name`, for [`Self::apply`]. All views have the same elements.
-    /// If there is a `copy` (bf16), it gets the new weights for products.
+    /// If there is a `copy` (bf16), it gets the new weights for matmuls.
     pub fn tensors<'a>(
         &self,
         name: &str,

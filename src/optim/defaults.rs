@@ -1,4 +1,4 @@
-//! The settings of a new training whose user has not chosen any: they follow from the sizes of the model and the batch.
+//! Default hyperparameters of a new run, derived from the model and batch sizes.
 
 use super::Config;
 use super::InnerOptimizer;
@@ -17,15 +17,15 @@ pub struct TrainingExtent {
     pub steps: u64,
     /// Whether the LM head is the embedding table.
     pub is_tied: bool,
-    /// If the model is to grow during the training: `block_parameters` in the end.
+    /// If the model is to grow during the run: `block_parameters` in the end.
     pub grows_to: Option<u64>,
 }
 
 impl Config {
-    /// These settings, but keys of this table for which `is_open` says so have values that suit a new training of this
+    /// These settings, but keys of this table for which `is_open` says so have values that suit a new run of this
     /// extent.
     pub fn fitted(&self, extent: TrainingExtent, is_open: impl Fn(&str) -> bool) -> Self {
-        // Every run keeps `betas` in its run file, but not the keys that came later. So such a file means the same as before.
+        // Every run keeps `betas` in its config file, but not the keys that came later. So such a file means the same as before.
         let is_new_and_open = |key| is_open(key) && is_open("betas");
         let kind = match is_new_and_open("kind") {
             true if extent.suits_muon() => InnerOptimizer::Muon,
@@ -75,7 +75,7 @@ impl Config {
 }
 
 impl TrainingExtent {
-    /// Whether a step has so many tokens that Muon's products, whose number does not depend on them, take less time than they
+    /// Whether a step has so many tokens that Muon's matmuls, whose number does not depend on them, take less time than they
     /// save.
     fn suits_muon(&self) -> bool {
         self.batch_tokens >= 10 * self.width as u64
@@ -104,7 +104,7 @@ impl TrainingExtent {
     }
 }
 
-/// A good number of tokens in a step, if the training has `tokens` in all (Li et al. 2025, arXiv:2503.04715, eq. 1).
+/// A good number of tokens in a step, if the run has `tokens` in all (Li et al. 2025, arXiv:2503.04715, eq. 1).
 pub fn best_batch_tokens(tokens: f64) -> f64 {
     0.58 * libm::pow(tokens, 0.571)
 }

@@ -1,4 +1,4 @@
-//! The inner optimizers AdamW and Muon, their learning rate, and gradient clipping.
+//! The inner optimizers (AdamW, Muon), learning-rate schedules and gradient clipping.
 
 mod adamw;
 mod clip;
@@ -28,69 +28,69 @@ use crate::validation::ValidationErrors;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// What moves the matrices of the transformer blocks. All other weights have AdamW. Default: `"muon"` if a step has ten
-    /// times as many tokens as `model.width`, or more; `"adamw"` for smaller steps and private trainings, in scenario files, and
-    /// where `betas` is set.
+    /// The optimizer for the matrices of the transformer blocks; all other weights use AdamW.
+    /// Default: `"muon"` if a step has at least ten times `model.width` tokens; `"adamw"` for
+    /// smaller steps, private runs, scenario files, and if `betas` is set.
     #[serde(skip_serializing_if = "InnerOptimizer::is_adamw")]
     pub kind: InnerOptimizer,
-    /// The highest learning rate. Default: follows from model and batch (docs/MUON.md); 6e-4 for private trainings and in
-    /// scenario files.
+    /// Peak learning rate. Default: derived from the model and batch size (docs/MUON.md); 6e-4 for
+    /// private runs and in scenario files.
     #[schemars(extend("default" = null))]
     pub lr: f64,
-    /// The learning rate of embedding, LM head and norms, as a multiple of that of the matrices of the
-    /// blocks. Default: with Muon 1, or 2 if the embedding is not scaled; with AdamW 4 if `lr` is not set either, else 1.
+    /// Learning-rate multiplier for the embedding, LM head and norms. Default: with Muon 1, or 2 if
+    /// the embedding is not scaled; with AdamW 4 if `lr` is not set either, else 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub embedding_lr_factor: Option<f64>,
-    /// The embedding begins so many times as large as other weights, and its steps are so many times as long. Default: half the
-    /// root of `model.width`, at most 10; none for tied and imported models, private trainings, in scenario files, and where
+    /// Multiplier for the embedding's initialization and step size. Default: `sqrt(model.width) /
+    /// 2`, at most 10; none for tied and imported models, private runs, scenario files, and if
     /// `betas` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub embedding_scale: Option<f64>,
-    /// With Muon, the steps of the matrices of queries and keys are so many times as long as those of the others. Default: 2 for
-    /// new models up to the size of `tiny`; else 1, also in scenario files, and where `betas` is set.
+    /// With Muon, the learning-rate multiplier for the query and key projections. Default: 2 for
+    /// new models up to the size of `tiny`; 1 otherwise, in scenario files, and if `betas` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub query_key_lr_factor: Option<f64>,
-    /// Decay rates of AdamW's first and second moments, each below 1. Default: 0.9, and 0.95 to 0.999, the more the fewer
-    /// tokens a step has (docs/MUON.md); `[0.9, 0.95]` for private trainings and in scenario files.
+    /// Decay rates of AdamW's first and second moments, each below 1. Default: 0.9, and 0.95 to
+    /// 0.999, higher for smaller batches (docs/MUON.md); `[0.9, 0.95]` for private runs and in
+    /// scenario files.
     #[schemars(extend("default" = null))]
     pub betas: [f64; 2],
     /// Added to the square root of the second moment.
     pub eps: f64,
-    /// Weight decay, multiplied by the learning rate (decoupled). Norm weights do not decay.
+    /// Decoupled weight decay, multiplied by the learning rate. Norm weights do not decay.
     pub weight_decay: f64,
-    /// Maximum global norm of the gradients. Larger gradients are scaled down. 0: no clipping.
+    /// Gradient clipping: the maximum global norm. 0: no clipping.
     pub clip: f64,
-    /// How the learning rate changes after the warm-up. Default: `"linear"`; `"wsd"` if the model is to grow or `decay_steps` is
-    /// set; `"cosine"` for private trainings and in scenario files.
+    /// Learning-rate schedule after warm-up. Default: `"linear"`; `"wsd"` if the model will grow or
+    /// `decay_steps` is set; `"cosine"` for private runs and in scenario files.
     #[schemars(extend("default" = null))]
     pub schedule: Schedule,
-    /// Number of steps with linear warm-up. Default: a fiftieth of all steps with Muon, a tenth with AdamW, at most 1000; 50
-    /// for private trainings and in scenario files.
+    /// Steps of linear warm-up. Default: 2% of all steps with Muon, 10% with AdamW, at most 1000;
+    /// 50 for private runs and in scenario files.
     #[schemars(extend("default" = null))]
     pub warmup_steps: u64,
     /// Learning rate at the end of the schedule; at most `lr`. Default: 0, but a tenth of `lr` for `cosine`. In a federation a
     /// tenth, and a quarter for `wsd`. 6e-5 for private trainings and in scenario files.
     #[schemars(extend("default" = null))]
     pub min_lr: f64,
-    /// Number of steps at the end of `wsd` in which the learning rate decreases; 0: a fifth of all
-    /// steps.
+    /// Length of the decay phase of `wsd`, in steps; 0: a fifth of all steps.
     pub decay_steps: u64,
 }
 
-/// What moves the matrices of the transformer blocks.
+/// The optimizer for the matrices of the transformer blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum InnerOptimizer {
     /// Loshchilov and Hutter 2019, arXiv:1711.05101.
     #[default]
     AdamW,
-    /// Momentum that is made orthogonal (Jordan et al. 2024), with steps as long as those of AdamW (Liu et
+    /// Orthogonalized momentum (Jordan et al. 2024), scaled to match AdamW's update size (Liu et
     /// al. 2025, arXiv:2502.16982). A good `lr` is about 4e-3 for small models.
     Muon,
 }
 
 impl InnerOptimizer {
-    /// Its name in a run file.
+    /// Its name in a config file.
     pub fn name(self) -> &'static str {
         match self {
             Self::AdamW => "adamw",
@@ -98,7 +98,7 @@ impl InnerOptimizer {
         }
     }
 
-    /// Whether it is the default. Then the key stays out of files, as in those of the time before it.
+    /// The default is not serialized, so files match those written before this key existed.
     fn is_adamw(&self) -> bool {
         *self == Self::AdamW
     }
@@ -125,7 +125,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The learning rate of embedding, LM head and norms, as a multiple of that of the matrices of the blocks.
+    /// The learning-rate multiplier for the embedding, LM head and norms.
     pub fn embedding_lr_factor(&self) -> f64 {
         self.embedding_lr_factor.unwrap_or(match self.kind {
             InnerOptimizer::AdamW => 1.0,
@@ -134,10 +134,11 @@ impl Config {
         })
     }
 
-    /// How many times as large as other weights the embedding begins and moves.
+    /// The multiplier for the embedding's initialization and step size.
     ///
-    /// The model then learns as if it multiplied its embedding by this, so that the first blocks do not drown out which token it
-    /// has read (Takase et al. 2023, arXiv:2312.16903, "Scaled Embed"). But its weights remain those of a plain Llama.
+    /// This is equivalent to scaling the embedding's output, which keeps the first blocks from
+    /// drowning out the token identity (Takase et al. 2023, arXiv:2312.16903, "Scaled Embed"), but
+    /// the weights remain those of a plain Llama.
     pub fn embedding_scale(&self) -> f64 {
         self.embedding_scale.unwrap_or(1.0)
     }
@@ -191,11 +192,12 @@ impl Config {
         errors.require(
             self.decay_steps == 0 || self.schedule != Schedule::Linear,
             "optim.decay_steps",
-            "a linear schedule falls in all steps; set it to 0, or optim.schedule = \"wsd\"",
+            "a linear schedule decays over all steps; set it to 0, or \
+             optim.schedule = \"wsd\"",
         );
         errors.into_result()
     }
 }
 
-/// Larger factors of the learning rate are typing errors.
+/// Larger factors of the learning rate are typos.
 const MAX_FACTOR: f64 = 1e6;

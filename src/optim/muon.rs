@@ -1,7 +1,7 @@
-//! Muon (Jordan et al. 2024, <https://kellerjordan.github.io/posts/muon>): the momentum of a matrix is made
-//! orthogonal before it moves the weights, so that all directions count alike.
+//! Muon (Jordan et al. 2024, <https://kellerjordan.github.io/posts/muon>): the momentum of a weight
+//! matrix is orthogonalized by Newton-Schulz iteration before it is applied.
 //!
-//! docs/ARITHMETIC.md, section 11.1, has the formulas. Matrix products do nearly all of the work. What is left are
+//! docs/ARITHMETIC.md, section 11.1, has the formulas. Matmuls do nearly all of the work. What is left are
 //! sums like `fma(a, x, b * y)`. AdamW's operation computes these if its denominator is 1, so Muon runs on every
 //! device.
 
@@ -49,7 +49,7 @@ impl MuonStep {
         adamw::Tensors { param: direction, m, v, grad, copy: None, decay }
     }
 
-    /// Adds gradients to their momentum. Then each direction is the mean of both, as Nesterov's momentum has it.
+    /// Updates the momentum, then blends it into each direction (Nesterov momentum).
     pub fn update_momentum(
         &self,
         kernels: &dyn Kernels,
@@ -65,7 +65,7 @@ impl MuonStep {
     }
 
     /// Some elements of a weight, for [`Self::update_weights`]. `v` does not change, and `grad`
-    /// decides only about the sign of zeros. If there is a `copy` (bf16), it gets the new weights for products.
+    /// decides only about the sign of zeros. If there is a `copy` (bf16), it gets the new weights for matmuls.
     pub fn weight_tensors<'a>(
         &self,
         param: ViewMut<'a>,
@@ -86,11 +86,11 @@ impl MuonStep {
     }
 }
 
-/// Memory to make matrices orthogonal, one after the other.
+/// Scratch memory for orthogonalizing matrices one at a time.
 #[derive(Debug)]
 pub struct Orthogonalizer {
     precision: Precision,
-    /// Elements of the present iterate and of the next one, as products read them.
+    /// Elements of the present iterate and of the next one, as matmuls read them.
     iterates: [Tensor; 2],
     /// For each extent, once.
     factors: Vec<Factor>,
@@ -99,7 +99,7 @@ pub struct Orthogonalizer {
 /// What an iterate is multiplied by, and memory to compute it.
 #[derive(Debug)]
 struct Factor {
-    /// The product of an iterate with itself.
+    /// The Gram matrix of an iterate.
     gram: Square,
     factor: Square,
     /// The identity, and zeros.
@@ -110,12 +110,12 @@ struct Factor {
 #[derive(Debug)]
 struct Square {
     f32: Tensor,
-    /// The same, if products read bf16.
+    /// The same, if matmuls read bf16.
     rounded: Option<Tensor>,
 }
 
 impl Orthogonalizer {
-    /// For matrices of `shapes`, in a training of `precision`.
+    /// For matrices of `shapes`, in a run of `precision`.
     pub fn new(
         kernels: &dyn Kernels,
         precision: Precision,
@@ -141,7 +141,7 @@ impl Orthogonalizer {
         2 * each * largest.unwrap_or(0) + factors.sum::<u128>()
     }
 
-    /// FLOPs of the products for one matrix.
+    /// FLOPs of the matmuls for one matrix.
     pub fn flops([rows, columns]: [usize; 2]) -> u128 {
         let (short, long) = (rows.min(columns) as u128, rows.max(columns) as u128);
         ITERATIONS as u128 * 2 * short * short * (2 * long + short)
@@ -270,7 +270,7 @@ impl Square {
         Ok(Self { f32: zeros(DType::F32)?, rounded })
     }
 
-    /// As products read it.
+    /// As matmuls read it.
     fn operand(&self) -> View<'_> {
         self.rounded.as_ref().unwrap_or(&self.f32).view()
     }

@@ -8,22 +8,22 @@ use serde::Serialize;
 
 use super::Config;
 
-/// How the learning rate changes after the warm-up.
+/// The learning-rate schedule after warm-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Schedule {
-    /// Half a cosine from `lr` to `min_lr` (Loshchilov and Hutter 2017, arXiv:1608.03983, eq. 5).
+    /// Cosine decay from `lr` to `min_lr` (Loshchilov and Hutter 2017, arXiv:1608.03983, eq. 5).
     Cosine,
-    /// Constant at `lr`, then linear to `min_lr` (Hu et al. 2024, arXiv:2404.06395, section 4).
+    /// Warmup-stable-decay: `lr`, then linear to `min_lr` (Hu et al. 2024, arXiv:2404.06395).
     Wsd,
-    /// A straight line from `lr` to `min_lr` (Bergsma et al. 2025, arXiv:2502.15938).
+    /// Linear decay from `lr` to `min_lr` (Bergsma et al. 2025, arXiv:2502.15938).
     Linear,
     /// Always `lr`.
     Constant,
 }
 
 impl Schedule {
-    /// Its name in a run file.
+    /// Its name in a config file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Cosine => "cosine",

@@ -1,4 +1,4 @@
-//! The memory that ranks may use: set in the run file, or free on their host.
+//! The memory that ranks may use: set in the config file, or free on their host.
 
 use std::fs;
 use std::path::Path;
@@ -92,7 +92,7 @@ fn bytes_in(text: &str, label: &str) -> Option<u64> {
     kib.checked_mul(1024)
 }
 
-/// The folders of the memory control groups in `/proc/self/cgroup`, also of all parent groups, with
+/// The directories of the memory control groups in `/proc/self/cgroup`, also of all parent groups, with
 /// the names of the files for limit, use and statistics. Version 2 has lines `0::/path`, version 1
 /// `9:memory:/path`.
 fn folders_in(groups: &str) -> Vec<(String, [&'static str; 2])> {

@@ -1,4 +1,4 @@
-//! The `[parallel]` table of a run file.
+//! The `[parallel]` table of a config file.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -6,34 +6,32 @@ use serde::{Deserialize, Serialize};
 use crate::collective::DeviceTransport;
 use crate::validation::ValidationErrors;
 
-/// `[parallel]`: how the ranks divide a training. Only `shards` changes results.
+/// `[parallel]`: data parallelism, ZeRO and pipeline parallelism. Only `shards` affects results.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Logical shards S of the batch, a divisor of `train.batch_sequences`. The order of sums
-    /// depends on S, and so do the bits of the result. At most S ranks can share a stage: S, half of
-    /// S, a quarter, and so on while these are whole numbers, or one. 0: the largest power of two up
-    /// to 8 that divides the batch, or as many as a new run has ranks in a stage if these are not
-    /// a divisor of it.
+    /// Number of batch shards S, a divisor of `train.batch_sequences`. S fixes the summation order
+    /// of gradients, and so the exact result. The data-parallel size must be 1 or S divided by a
+    /// power of two. 0: the largest power of two up to 8 that divides the batch; or, for a new run
+    /// whose data-parallel size does not divide that, this size.
     pub shards: usize,
-    /// Number of pipeline stages, 1 to the number of layers. A stage is a contiguous range of
+    /// Number of pipeline stages, from 1 to the number of layers. Each is a contiguous range of
     /// layers with its own ranks.
     pub stages: usize,
-    /// What the ranks of a stage divide among them (ZeRO): 0 nothing, 1 the moments, 2 also the
-    /// gradients, 3 also the weights. The more they divide, the less memory a rank needs. 2 and 3
-    /// need `stages = 1` (docs/SCALING.md).
+    /// ZeRO stage, that is, what the data-parallel ranks partition: 0 nothing, 1 the optimizer
+    /// state, 2 also the gradients, 3 also the weights (like FSDP). Higher stages need less memory
+    /// per rank. 2 and 3 require `stages = 1` (docs/SCALING.md).
     pub zero: Zero,
-    /// Memory that a rank may use, in GiB: one value for all, or one for the ranks of each stage.
-    /// Stages get as many layers as fit their memory. Empty: the ranks of a host share its free
-    /// memory.
+    /// Memory per rank, in GiB: one value for all, or one per pipeline stage. Stages get as many
+    /// layers as fit. Empty: the ranks of a host share its free memory.
     pub memory_gib: Vec<f64>,
-    /// Number of steps between comparisons of the replicas' weights by hash; 0: never.
+    /// Steps between checks that all replicas have the same weights (by hash); 0: never.
     pub compare_every: u64,
     /// Whether a host may run more threads than it has cores.
     pub oversubscribe: bool,
-    /// Whether ranks that share a host bind to cores of their own.
+    /// Whether to pin the ranks of a host to disjoint cores.
     pub bind: bool,
-    /// How ranks on GPUs exchange gradients and weights.
+    /// The transport for gradients and weights between GPUs.
     pub device_link: DeviceTransport,
 }
 
@@ -52,7 +50,7 @@ impl Default for Config {
     }
 }
 
-/// What the data ranks of a stage divide among them (ZeRO stages 0 to 3).
+/// The ZeRO stage, 0 to 3: what the data-parallel ranks partition.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]

@@ -14,7 +14,7 @@ use super::placement::{Placement, PlacementInput, StageCosts};
 use crate::model::ActivationMode;
 use crate::tensor::DType;
 
-/// Speeds of the machines on which a training runs.
+/// Speeds of the machines that execute a run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct MachineSpeeds {
     /// FLOP/s that a rank reaches in complete training steps.
@@ -70,9 +70,9 @@ pub struct Forecast {
     pub compute_s: f64,
     /// The fraction of this time in which ranks wait for other stages.
     pub bubble: f64,
-    /// Seconds of communication between the data ranks that do not overlap with computation.
+    /// Seconds of communication between the data-parallel ranks that do not overlap with computation.
     pub exposed_s: f64,
-    /// Seconds of all communication between the data ranks, on the slowest stage.
+    /// Seconds of all communication between the data-parallel ranks, on the slowest stage.
     #[serde(rename = "exchange_s")]
     pub communication_s: f64,
     /// Seconds for the sums over local shards and for the update.
@@ -139,7 +139,7 @@ struct Stage<'a> {
     weights: f64,
     /// Number of elements in their gradients.
     gradients: f64,
-    /// Bytes that all data ranks gather in a step: summed gradients, or weights. With zero 3, the
+    /// Bytes that all data-parallel ranks gather in a step: summed gradients, or weights. With zero 3, the
     /// weights of the blocks are gathered twice.
     gathered: f64,
     /// Number of buckets, which are exchanged one by one.
@@ -217,7 +217,7 @@ impl<'a> Stage<'a> {
         flops as f64 * self.input.job.rows() as f64 / self.machine.flops_per_s
     }
 
-    /// Seconds to sum the gradients of all data ranks. Each level halves what a rank keeps.
+    /// Seconds to sum the gradients of all data-parallel ranks. Each level halves what a rank keeps.
     fn reduce_s(&self) -> f64 {
         self.communication_s(4.0 * self.gradients)
     }
@@ -273,7 +273,7 @@ impl<'a> Stage<'a> {
 
     /// Seconds for reading and writing all gradients or moments once: the sums of local shards (two
     /// reads, one write), then AdamW on the elements that the rank owns (four reads, three writes,
-    /// and the rounded weights). Then Muon's products.
+    /// and the rounded weights). Then Muon's matmuls.
     fn update_s(&self) -> f64 {
         let ranks = self.position.dp_size as f64;
         let sums = (self.input.job.shards as f64 / ranks - 1.0).max(0.0);

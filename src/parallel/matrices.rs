@@ -1,4 +1,4 @@
-//! Muon among the data ranks of a stage: who makes which matrices orthogonal, and what that takes.
+//! Distributed Muon: which data-parallel rank orthogonalizes which matrix, and at what cost.
 
 use std::cmp::Reverse;
 
@@ -10,7 +10,7 @@ use crate::model::WeightSizes;
 use crate::optim::InnerOptimizer;
 use crate::optim::Orthogonalizer;
 
-/// The matrices of a block, each with the data rank that makes it orthogonal. The same for every block.
+/// The matrices of a block, each with the data-parallel rank that makes it orthogonal. The same for every block.
 pub fn matrix_owners(dims: &Dims, dp_size: usize) -> Vec<(BlockMatrix, usize)> {
     let mut matrices = BlockMatrix::all(dims);
     // The largest one first, each to the rank that has the least to do.

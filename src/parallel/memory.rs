@@ -1,4 +1,4 @@
-//! Predicts the memory of one rank by class, only from the job and the position of the rank.
+//! Predicts a rank's memory by category, from the job and the rank's position in the mesh.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ use crate::ops::Precision;
 use crate::optim::InnerOptimizer;
 use crate::tensor::DType;
 
-/// What determines the memory of a training, for any number of ranks.
+/// What determines the memory of a run, for any number of ranks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TrainingJob {
     /// The extents of the model.
@@ -28,7 +28,7 @@ pub struct TrainingJob {
     pub seq_len: usize,
     /// Logical shards S of the batch.
     pub shards: usize,
-    /// What the data ranks of a stage divide among them.
+    /// What the data-parallel ranks of a stage divide among them.
     pub zero: Zero,
     /// Whether activations are stored or recomputed. [`ActivationMode::ForwardOnly`] is for a model
     /// that only evaluates.
@@ -78,7 +78,7 @@ pub struct RankMemory {
     pub scratch: u64,
     /// Logits, for some rows at a time.
     pub logits: u64,
-    /// Packed operands of matrix products.
+    /// Packed operands of matmuls.
     pub packing: u64,
     /// Sums and layer boundaries that are being sent or received.
     pub communication: u64,
@@ -106,7 +106,7 @@ impl RankPosition {
 }
 
 impl TrainingJob {
-    /// Number of micro-batches that each data rank computes in a step.
+    /// Number of micro-batches that each data-parallel rank computes in a step.
     pub fn micro_batches(&self, dp_size: usize) -> usize {
         (self.batch_sequences / (dp_size * self.micro_batch_sequences).max(1)).max(1)
     }
@@ -355,7 +355,7 @@ impl RankMemory {
             ("weights (bf16)", self.rounded),
             ("gathered weights", self.gathered),
             ("gradients (f32)", self.gradients),
-            ("tree of sums", self.tree),
+            ("partial gradients", self.tree),
             ("moments (2 x f32)", self.moments),
             ("muon", self.muon),
             ("activations", self.activations),

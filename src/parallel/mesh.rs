@@ -1,4 +1,4 @@
-//! The ranks of a job as a mesh of stages and data ranks.
+//! The device mesh: pipeline stages by data-parallel ranks.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use crate::collective::Communicator;
 use crate::collective::DeviceCommunicator;
 use crate::collective::Error;
 
-/// The position of this rank. World rank = `stage * dp_size + dp_rank`. So the data ranks of a
+/// The position of this rank. World rank = `stage * dp_size + dp_rank`. So the data-parallel ranks of a
 /// stage, which communicate most, have consecutive numbers and usually share a host.
 #[derive(Clone, Debug)]
 pub struct Mesh {
@@ -67,7 +67,7 @@ impl Mesh {
         self.world.rank() / self.dp_group.size()
     }
 
-    /// World rank of the rank in stage `stage` that has this rank's data rank.
+    /// World rank of the rank in stage `stage` that has this rank's data-parallel rank.
     pub fn counterpart(&self, stage: usize) -> usize {
         stage * self.dp_group.size() + self.dp_group.rank()
     }

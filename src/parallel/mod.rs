@@ -1,13 +1,13 @@
-//! How ranks divide one training: who computes which shards and layers, and who owns what.
+//! Data parallelism, ZeRO and pipeline parallelism: what each rank computes and stores.
 //!
-//! The ranks form a mesh of `stages` x data ranks. A *stage* is a contiguous range of layers. The
-//! data ranks of a stage divide the S logical shards of the batch and own parts of the stage's
-//! state (ZeRO; Rajbhandari et al. 2020, arXiv:1910.02054). None of this changes a result: the
-//! order of every sum depends only on the S shards (docs/ARITHMETIC.md, section 15).
+//! The ranks form a mesh of pipeline stages by data-parallel ranks. A stage is a contiguous range
+//! of layers. Its ranks split the S batch shards and partition the stage's state (ZeRO stages 1 to
+//! 3, the last of which corresponds to FSDP; Rajbhandari et al. 2020, arXiv:1910.02054). None of
+//! this affects results: the summation order depends only on S (docs/ARITHMETIC.md, section 15).
 //!
-//! The memory of a rank depends only on the job and the rank's position. So before any large
-//! allocation, the program can place the layers and refuse a job that does not fit. `neuroshard
-//! plan` calls the same functions for machines that do not exist yet (docs/SCALING.md).
+//! A rank's memory depends only on the job and its position, so layers are placed, or the job is
+//! rejected, before any large allocation. `neuroshard plan` runs the same functions for
+//! hypothetical machines (docs/SCALING.md).
 
 mod available;
 mod config;

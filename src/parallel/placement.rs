@@ -1,4 +1,4 @@
-//! Decides which layers go to which stage: the fastest division that fits the memory of every rank.
+//! Assigns layers to pipeline stages: the fastest split that fits the memory of every rank.
 //!
 //! A stage has a contiguous range of blocks. The first stage also has the embedding, the last one
 //! the final norm and the LM head. A pipeline is as fast as its slowest stage, so we take a
@@ -23,7 +23,7 @@ use crate::model::WeightSizes;
 /// A job and its ranks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlacementInput {
-    /// The training.
+    /// The run.
     pub job: TrainingJob,
     /// Number of stages. It divides the number of ranks.
     pub stages: usize,
@@ -187,7 +187,7 @@ impl StageCosts {
     pub fn from_job(job: &TrainingJob) -> Self {
         let dims = &job.dims;
         let sizes = WeightSizes::new(dims);
-        // Norms are not matrix products; everything else in a block is.
+        // Norms are not matmuls; everything else in a block is.
         let products: u128 = sizes.block.iter().sum::<u128>() - 2 * dims.width as u128;
         let attention = dims.heads_width() as u128 * job.seq_len as u128;
         let forward = 2 * (products + attention);

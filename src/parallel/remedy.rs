@@ -1,4 +1,4 @@
-//! Finds changes that make a job fit. Every proposed change has been tried.
+//! Suggests settings under which a job fits in memory. Every suggestion has been checked.
 
 use std::fmt;
 
@@ -25,7 +25,7 @@ impl std::error::Error for DoesNotFit {}
 
 impl fmt::Display for DoesNotFit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "the training does not fit the memory of its ranks")?;
+        writeln!(f, "the run does not fit in the memory of its ranks")?;
         write!(f, "{}", self.table)?;
         for (nth, remedy) in self.remedies.iter().enumerate() {
             writeln!(f, "{} {remedy}", if nth == 0 { "it would fit with" } else { "or with" })?;
@@ -123,7 +123,7 @@ fn changes(from: &PlacementInput, to: &PlacementInput) -> Vec<String> {
     }
     let micro = to.job.micro_batch_sequences;
     if micro != from.job.micro_batch_sequences {
-        // In the profile `tc`, it decides the bits.
+        // In the `tc` profile, it decides the bits.
         let when = match to.job.precision {
             Precision::Tc(_) => " (not for a run that has begun)",
             _ => "",

@@ -1,4 +1,4 @@
-//! Finds the fastest placement among all numbers of stages and zero levels that fit.
+//! Searches pipeline depths and ZeRO stages for the fastest placement that fits.
 
 use super::config::Zero;
 use super::forecast::{Forecast, MachineSpeeds};

@@ -58,7 +58,7 @@ impl fmt::Display for Placement {
             line(f, "available", &|stage| readable(self.available_bytes[stage]))?;
             let short = self.shortfall_bytes();
             if short.iter().any(|&bytes| bytes > 0) {
-                line(f, "too much by", &|stage| match short[stage] {
+                line(f, "short by", &|stage| match short[stage] {
                     0 => "fits".to_owned(),
                     bytes => readable(bytes),
                 })?;

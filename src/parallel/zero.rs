@@ -1,4 +1,4 @@
-//! Which parts of its stage's tensors a rank stores, and which it owns.
+//! ZeRO partitioning: which elements of its stage's tensors a rank stores and which it owns.
 
 use std::ops::Range;
 
@@ -6,14 +6,14 @@ use super::config::Zero;
 use super::plan::parts_of;
 use crate::collective::Partition;
 
-/// How the data ranks of a stage divide every tensor.
+/// How the data-parallel ranks of a pipeline stage partition every tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ZeroLayout {
-    /// What they divide.
+    /// The ZeRO stage.
     pub zero: Zero,
-    /// Number of data ranks.
+    /// Number of data-parallel ranks.
     pub ranks: usize,
-    /// This data rank.
+    /// This data-parallel rank.
     pub rank: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Random numbers that are a pure function of (seed, purpose, step, index). There is no state.
+//! Counter-based random numbers: a stateless function of (seed, purpose, step, index).
 //!
 //! So anyone can compute any number again, in any order and on any machine. The generator uses
 //! integer arithmetic. The distributions use only exact floating-point operations or software.

@@ -50,7 +50,7 @@ fn a_plan_names_every_class_and_cost() {
         "layers",
         "weights (f32)",
         "gradients (f32)",
-        "tree of sums",
+        "partial gradients",
         "moments",
         "activations",
         "communication",
@@ -72,7 +72,7 @@ fn a_plan_names_every_class_and_cost() {
 #[test]
 fn what_does_not_fit_is_refused_with_the_table() {
     let ran = neuroshard(&["plan", "--preset", "70b", "--ranks", "8", "--memory", "24GiB"]);
-    let words = ["does not fit", "too much by", "moments (2 x f32)", "every rank needs"];
+    let words = ["does not fit", "short by", "moments (2 x f32)", "every rank needs"];
     ran.refused(1, &words);
     let ran = neuroshard(&["plan", "--preset", "7b", "--ranks", "8", "--memory", "40GiB"]);
     ran.refused(1, &["it would fit with", "parallel."]);

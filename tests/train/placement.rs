@@ -233,8 +233,7 @@ fn what_does_not_fit_is_refused_with_a_table_and_what_would_help() {
     };
     let alone = refuse(&job, 1, 8 << 30);
     let text = alone.to_string();
-    for word in ["moments (2 x f32)", "too much by", "ranks", "parallel.stages", "every rank needs"]
-    {
+    for word in ["moments (2 x f32)", "short by", "ranks", "parallel.stages", "every rank needs"] {
         assert!(text.contains(word), "no {word} in {text}");
     }
     assert!(alone.table.memory[0].total() > 8 << 30);

@@ -1,4 +1,4 @@
-//! Measures how fast memory can be copied, with arrays larger than the caches.
+//! Measures memory bandwidth by copying arrays larger than the caches.
 
 use std::fs;
 use std::time::Instant;

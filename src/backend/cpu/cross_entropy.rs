@@ -1,7 +1,7 @@
 //! Softmax and cross-entropy. A row is read once from memory, then it stays in the L2 cache.
 //!
 //! In f32 the exponentials overwrite the logits until their sum is known. bf16 is too coarse for
-//! this, so there the exponentials are computed again.
+//! this, so there the exponentials are recomputed.
 
 use half::bf16;
 

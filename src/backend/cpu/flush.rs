@@ -1,4 +1,4 @@
-//! Flushes subnormal numbers to zero. Products of the bf16 profile and of AMX need this.
+//! Flushes subnormal numbers to zero. Matmuls of the bf16 profile and of AMX need this.
 //!
 //! `vdpbf16ps` and `tdpbf16ps` read subnormal inputs as zero and flush subnormal results. Levels
 //! without these instructions use FMAs with the bits FTZ and DAZ of the MXCSR register. The portable

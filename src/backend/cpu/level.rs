@@ -1,4 +1,4 @@
-//! Instruction sets, detected once. The only file that asks what the CPU can do.
+//! Run-time detection of the SIMD level. No other file queries CPU features.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use super::tc::amx;
 #[cfg(target_arch = "x86_64")]
 use crate::ops::Precision;
 
-/// An instruction set this machine has: a value is proof of that. The flag tells whether `tc` products
+/// An instruction set this machine has: a value is proof of that. The flag tells whether `tc` matmuls
 /// also use the tiles of AMX.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SimdLevel(pub(super) Isa, bool);
@@ -51,7 +51,7 @@ impl SimdLevel {
         levels
     }
 
-    /// The fastest of [`Self::available`]: the last one, but `avx512bf16` only where its products
+    /// The fastest of [`Self::available`]: the last one, but `avx512bf16` only where its matmuls
     /// are faster than those of `avx512`: measured, since some CPUs run as many `vdpbf16ps` a cycle
     /// as FMAs (Zen 4) and some a quarter (Sapphire Rapids). Takes about a millisecond there. With AMX,
     /// it uses both.
@@ -75,7 +75,7 @@ impl SimdLevel {
         best
     }
 
-    /// Whether products of the profile `tc` can use AMX. An error says what is missing.
+    /// Whether matmuls of the `tc` profile can use AMX. An error says what is missing.
     pub fn detect_amx() -> Result<(), &'static str> {
         #[cfg(target_arch = "x86_64")]
         return if std::is_x86_feature_detected!("avx512f") { amx::detect() } else { Err(NO_AMX) };
@@ -102,12 +102,12 @@ impl SimdLevel {
         self::at_level!(self, of_vector() -> usize)
     }
 
-    /// Whether products of the profile `tc` use AMX.
+    /// Whether matmuls of the `tc` profile use AMX.
     pub(super) fn has_amx(self) -> bool {
         self.1
     }
 
-    /// The level called `name` in a run file; `auto` is the fastest one.
+    /// The level called `name` in a config file; `auto` is the fastest one.
     pub fn by_name(name: &str) -> Result<Self, CpuError> {
         if name == "auto" {
             return Ok(Self::best());
@@ -125,7 +125,7 @@ impl SimdLevel {
         Self::available().iter().map(|level| level.name()).collect::<Vec<_>>().join(", ")
     }
 
-    /// Its name in a run file.
+    /// Its name in a config file.
     pub fn name(self) -> &'static str {
         if self.1 {
             return AMX;

@@ -1,6 +1,6 @@
 //! The exponential, the logarithm and the row sum of `docs/ARITHMETIC.md`, which has the formulas.
 //!
-//! Every level runs the same operations in the same order, so results are equal to the bit. The
+//! Every level runs the same operations in the same order, so results are bitwise identical. The
 //! largest error against f64 is 1 ulp (see `tests/ops`).
 
 use super::lanes::Lanes;

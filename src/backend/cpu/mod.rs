@@ -1,11 +1,11 @@
-//! The host backend: one generic body per operation, compiled once per instruction set.
+//! The CPU backend: one generic body per operation, compiled once per instruction set.
 //!
 //! Bodies are generic over [`lanes::Lanes`] and `#[inline(always)]`; `level::at_level!` wraps each
 //! in a shell per instruction set. rayon splits independent outputs; no sum is ever split.
 //!
 //! A `SimdLevel` can only be made by detection. So a value proves that the CPU has the
 //! instructions. Elementwise results do not depend on the number of lanes. A row sum always has
-//! 128 partial sums (256 in the profile `tc`), as docs/ARITHMETIC.md says. Row operations are
+//! 128 partial sums (256 in the `tc` profile), as docs/ARITHMETIC.md says. Row operations are
 //! also generic over the type of the activations: f32, or bf16 that is widened when it is loaded
 //! and rounded when it is stored. So one body serves the profiles `f32`, `bf16` and `tc`.
 
@@ -151,5 +151,5 @@ impl Kernels for Cpu {
     }
 }
 
-/// More threads than any host has. A larger number is a typing error.
+/// More threads than any host has. A larger number is a typo.
 const MAX_THREADS: usize = 4096;

@@ -1,4 +1,4 @@
-//! What one thread multiplies and adds at most: independent chains in registers, timed.
+//! Measures the peak FLOP/s of one thread with independent FMA chains in registers.
 
 use std::hint::black_box;
 use std::time::Duration;

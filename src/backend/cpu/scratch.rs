@@ -1,4 +1,4 @@
-//! Working memory of kernels. Its content is not kept between kernels, only its capacity.
+//! Reusable scratch memory. Only its capacity persists between kernels.
 
 use crate::tensor::HostBuffer;
 

@@ -1,4 +1,4 @@
-//! Measures the peak speed of a device, with chains of multiply-adds in registers.
+//! Measures the peak FLOP/s of a device with multiply-add chains in registers.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ const BLOCKS: usize = 1056;
 const THREADS: usize = 128;
 /// `CHAINS` of kernels/ceiling.cu.
 const CHAINS: usize = 8;
-/// FLOPs of one m16n8k16 product.
+/// FLOPs of one m16n8k16 matmul.
 const MMA_FLOPS: usize = 2 * 16 * 8 * 16;
 /// Two bf16 numbers with the value 0.25.
 const TWO_QUARTERS: u32 = 0x3e80_3e80;

@@ -1,4 +1,4 @@
-//! A second stream of a device. Ranks exchange data on it during the computation.
+//! The communication stream of a device, which overlaps collectives with the compute stream.
 //!
 //! It works with addresses of tensors that belong to the computing stream. An event says when
 //! their content is ready.
@@ -39,7 +39,7 @@ impl CommStream {
     /// DeviceAddress of a tensor that belongs to the computing stream.
     pub fn tensor_address(&self, mut view: ViewMut<'_>) -> Result<DeviceAddress, OpError> {
         let dtype = view.dtype();
-        self.compute.tensor_address_mut("an exchange between ranks", &mut view, dtype)
+        self.compute.tensor_address_mut("communication between ranks", &mut view, dtype)
     }
 
     /// Runs all `sums` in one launch, on the second stream.

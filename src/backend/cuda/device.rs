@@ -353,7 +353,7 @@ pub enum CudaError {
     /// No embedded module has this kernel.
     #[error("there is no kernel {0}; the kernels and their launchers have different versions")]
     NoKernel(String),
-    /// The driver refused a launch.
+    /// The driver rejected a launch.
     #[error("kernel {kernel}: {cause}")]
     Launch {
         /// The kernel.

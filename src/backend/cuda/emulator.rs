@@ -60,7 +60,7 @@ impl Emulator {
         if core == TensorCore::Amx {
             return Err(refused("no GPU has the tensor core of `amx`".into()));
         }
-        // For a name without a slash, dlopen would search the system's folders.
+        // For a name without a slash, dlopen would search the system's directories.
         let file = path.canonicalize().map_err(|e| {
             refused(format!("{e}; build it with scripts/build-emulator.sh, or set device.emulator"))
         })?;

@@ -2,15 +2,15 @@
 //!
 //! Launches, copies and clears are recorded first. When somebody waits for a result (a read, a
 //! write, `synchronize`), the batch runs. When the same batch comes a second time, it becomes a
-//! graph, and then needs only one call. The steps of a training repeat the same work, so from the
+//! graph, and then needs only one call. The steps of a run repeat the same work, so from the
 //! third step on they run as graphs. Other work runs as usual. Callers see no difference, and no
 //! result changes.
 //!
-//! A product of cuBLASLt is a call of a library, not a launch of one of our kernels. A batch stores
+//! A matmul of cuBLASLt is a call of a library, not a launch of one of our kernels. A batch stores
 //! it as a `LibraryCall` (the plan and four addresses) and compares it like other work. When the
 //! batch becomes a graph, the library is called while the stream is captured, so its kernels are in
 //! the graph too. The library loads and allocates nothing at that time, because the plan has
-//! already run in its test, and the batch has run once. If CUDA refuses the capture, this batch
+//! already run in its test, and the batch has run once. If CUDA rejects the capture, this batch
 //! runs without a graph.
 
 use std::collections::HashMap;

@@ -1,4 +1,4 @@
-//! Uses the kernels with Hopper's warp groups (kernels/*_wgmma.cu), after a test on this device.
+//! Uses the kernels with Hopper's warpgroups (kernels/*_wgmma.cu), after a test on this device.
 //!
 //! Before the first use of such a kernel, it and the version with mma.sync compute the same inputs,
 //! with numbers of many sizes. If one bit differs, the version with mma.sync stays in use, and
@@ -34,7 +34,7 @@ struct Maps {
 }
 
 impl Cuda {
-    /// Tensor maps for `product`, if the kernel with warp groups should be used.
+    /// Tensor maps for `product`, if the kernel with warpgroups should be used.
     pub(super) fn wgmma_maps(
         &self,
         op: &'static str,
@@ -66,7 +66,7 @@ impl Cuda {
         let passed = probe()?;
         if passed == Some(false) {
             tracing::warn!(
-                "{op}: warp groups of {} give other bits than mma.sync and are not used",
+                "{op}: wgmma on {} differs from mma.sync, and is not used",
                 self.device.describe()
             );
         }
@@ -166,10 +166,10 @@ pub(super) fn numbers(count: usize, sizes: Range<u32>, seed: u32) -> Vec<u8> {
     (0..count).flat_map(|_| number().to_le_bytes()).collect()
 }
 
-/// Number of kernels with warp groups: three layouts of products, and attention's forward and
+/// Number of kernels with warpgroups: three layouts of matmuls, and attention's forward and
 /// backward pass with heads of 64 and of 128.
 const KERNELS: usize = 7;
 /// Size of a pair of maps, in bytes.
 const PAIR_BYTES: usize = 2 * 128;
-/// Maximum number of stored pairs: more than the products of the largest models.
+/// Maximum number of stored pairs: more than the matmuls of the largest models.
 const MAX_MAPS: usize = 8192;

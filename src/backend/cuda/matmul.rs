@@ -1,5 +1,5 @@
-//! Matrix products. `f32` and `bf16` use plain FMAs, `tc` uses tensor cores: with cuBLASLt
-//! (`cublaslt`) or Hopper's warp groups (`hopper`) if they passed their tests on this device, else
+//! Matmuls. `f32` and `bf16` use plain FMAs, `tc` uses tensor cores: with cuBLASLt
+//! (`cublaslt`) or Hopper's warpgroups (`hopper`) if they passed their tests on this device, else
 //! with mma.sync.
 
 use super::Cuda;
@@ -117,7 +117,7 @@ impl Gemm {
         }
     }
 
-    /// Uses our best kernel for tensor cores. The product must not be empty, and all rows must
+    /// Uses our best kernel for tensor cores. The matmul must not be empty, and all rows must
     /// consist of whole runs of 16 bytes.
     pub fn run_own_kernel(&self, cuda: &Cuda, op: &'static str) -> Result<(), OpError> {
         match cuda.wgmma_maps(op, self.layout, self)? {
@@ -153,7 +153,7 @@ impl Gemm {
         self.finish(call.pointer(self.out).pointer(self.a).pointer(self.b))
     }
 
-    /// Uses tensor cores with Hopper's warp groups. `maps` are the tensor maps of
+    /// Uses tensor cores with Hopper's warpgroups. `maps` are the tensor maps of
     /// [`Self::operands`].
     pub fn run_wgmma(
         &self,
@@ -174,7 +174,7 @@ impl Gemm {
     }
 
     /// The kernels for this layout: `f32`, `bf16`, `tc`, `tc` for rows of any length, `tc` with
-    /// warp groups.
+    /// warpgroups.
     fn names(&self) -> [&'static str; 5] {
         match self.layout {
             Layout::Forward => [

@@ -12,8 +12,8 @@
 //! The host waits for the device once a step, for the losses and the gradient norm. The outlier
 //! guard and gradient clipping compute in f64 on the host.
 //!
-//! Kernels for Hopper (`hopper`) and products of cuBLASLt (`cublaslt`) are used only after a test
-//! on the device itself: they must give the same bits as our `mma.sync` kernels. docs/KERNELS.md
+//! Kernels for Hopper (`hopper`) and matmuls of cuBLASLt (`cublaslt`) are used only after a test
+//! on the device itself: they must be bitwise identical to our `mma.sync` kernels. docs/KERNELS.md
 //! is the guide. **Nothing here has run on a GPU yet.**
 
 mod adamw;
@@ -114,8 +114,8 @@ impl Cuda {
             return Ok(());
         }
         let why = format!(
-            "the tensor cores of {} sum in another way; use numerics.tensor_core = \"{name}\" \
-            (another job, with other bits), or device.kind = \"cpu\"",
+            "the tensor cores of {} accumulate differently; use numerics.tensor_core = \"{name}\" \
+            (which changes the results), or device.kind = \"cpu\"",
             self.device.describe()
         );
         Err(OpError::Extent { what, why })
@@ -136,7 +136,7 @@ impl Kernels for Cuda {
         // If the driver does not report the memory, a later allocation fails instead.
         let bus_id = self.device.stream()?.bus_id;
         let free_bytes = self.device.memory().ok()?.free_bytes;
-        // This runs before the first product, when the workspace of cuBLASLt is not yet allocated.
+        // This runs before the first matmul, when the workspace of cuBLASLt is not yet allocated.
         let taken = if self.launches.product == GemmProvider::Ours { 0 } else { WORKSPACE_BYTES };
         Some(DeviceMemory { bus_id, free_bytes: free_bytes.saturating_sub(taken as u64) })
     }

@@ -79,7 +79,7 @@ struct Common {
 }
 
 impl Common {
-    /// The chosen profiles, with the tensor core that the run file names.
+    /// The chosen profiles, with the tensor core that the config file names.
     fn precisions(&self, config: &RunConfig) -> Result<Vec<Precision>, Failure> {
         let precision = |name: &String| {
             let profiles = [Profile::F32, Profile::Bf16, Profile::Tc];
@@ -95,7 +95,7 @@ impl Common {
     }
 }
 
-/// The models with these names, or the model of the run file.
+/// The models with these names, or the model of the config file.
 fn models(names: &[String], config: &RunConfig) -> Result<Vec<(String, model::Dims)>, Failure> {
     let dims = |config: &model::Config| config.dims().map_err(Failure::from);
     if names.is_empty() {
@@ -126,5 +126,5 @@ fn shapes(texts: &[String]) -> Result<Vec<Vec<usize>>, Failure> {
     texts.iter().map(shape).collect()
 }
 
-/// Larger shapes must be typing errors.
+/// Larger shapes must be typos.
 const MAX_ELEMENTS: usize = 1 << 50;

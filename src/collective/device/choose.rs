@@ -1,4 +1,4 @@
-//! Chooses how the ranks' devices exchange tensors: directly, or through host memory.
+//! Chooses the transport for device tensors: GPU to GPU, or staged through host memory.
 
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ pub fn connect_devices(
         (_, DeviceTransport::Host) => Some("parallel.device_link = \"host\"".to_owned()),
         (None, _) => Some(format!("rank {name} computes on {}", kernels.describe())),
         _ if !comm.size().is_power_of_two() => {
-            Some(format!("{} ranks in a stage are no power of two", comm.size()))
+            Some(format!("{} ranks in a stage are not a power of two", comm.size()))
         }
         _ => None,
     };

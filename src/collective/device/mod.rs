@@ -1,4 +1,4 @@
-//! Collectives on tensors in the memory of devices, in the order of the fixed tree.
+//! Collectives on device tensors, with the summation order of the fixed reduction tree.
 //!
 //! A [`DeviceLink`] (NCCL) only carries bytes from device to device. [`new_device_group`] makes
 //! sums with it. It adds with the backend's own kernel, in the order of docs/ARITHMETIC.md, section

@@ -141,7 +141,7 @@ fn aligned_ranges(spans: &[DeviceRange]) -> (Vec<Range<usize>>, usize) {
 
 /// Converts an error of the device.
 pub(super) fn failed(error: &dyn std::error::Error) -> Error {
-    Error::Transport { what: "an exchange on the device".into(), cause: error.to_string() }
+    Error::Transport { what: "a transfer on the device".into(), cause: error.to_string() }
 }
 
 fn refused(error: OpError) -> Error {

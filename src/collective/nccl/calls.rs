@@ -42,7 +42,7 @@ impl Config {
         }
     }
 
-    /// What stands in it of calls that wait, and of blocks; for the stand-in of the tests.
+    /// What stands in it of calls that wait, and of blocks; for the fake of the tests.
     #[cfg(test)]
     pub fn fields(&self) -> (usize, c_uint, c_int, c_int) {
         (self.size, self.magic, self.blocking, self.max_ctas)

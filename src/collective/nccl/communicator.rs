@@ -1,5 +1,5 @@
-//! An NCCL communicator: no call waits without a bound, it ends by Finalize, and by Abort only after
-//! a failure.
+//! A non-blocking NCCL communicator. Every wait has a timeout; it is finalized on success and
+//! aborted only after a failure.
 
 use std::ffi::c_int;
 use std::fmt;
@@ -194,7 +194,7 @@ impl fmt::Debug for NcclCommunicator {
     }
 }
 
-/// Between two looks at what goes on in the background.
+/// Between two looks at what continues in the background.
 const SHORTEST_PAUSE: Duration = Duration::from_micros(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(1);
 /// Who is still busy when others leave may be dead.

@@ -1,4 +1,4 @@
-//! Why NCCL cannot be had, or failed.
+//! NCCL errors.
 
 use super::library::{LIBRARY_VARIABLE, Version};
 use crate::backend::dynamic_library::LoadError;
@@ -25,7 +25,7 @@ pub enum Error {
         first: Version,
     },
     /// The device is none of CUDA's.
-    #[error("{device} is no GPU that NCCL can reach; use parallel.device_link = \"host\"")]
+    #[error("{device} is not a GPU that NCCL can reach; use parallel.device_link = \"host\"")]
     NoGpu {
         /// What it is.
         device: String,
@@ -33,7 +33,7 @@ pub enum Error {
     /// Several ranks on one GPU, as this NCCL cannot.
     #[error(
         "ranks {} share GPU {bus_id}, and NCCL {have} cannot do that; start one rank for each GPU, \
-         or take NCCL 2.30 or newer ({LIBRARY_VARIABLE}), or parallel.device_link = \"host\"",
+         or use NCCL 2.30 or newer ({LIBRARY_VARIABLE}), or parallel.device_link = \"host\"",
         list(.ranks)
     )]
     SharedGpu {
@@ -46,8 +46,8 @@ pub enum Error {
     },
     /// Several ranks on one GPU, as this environment does not allow.
     #[error(
-        "ranks {} share GPU {bus_id}: start every rank with {setting} in its environment (and, where ranks \
-         are processes, under NVIDIA's MPS), or take parallel.device_link = \"host\"",
+        "ranks {} share GPU {bus_id}: start every rank with {setting} in its environment (and, if \
+         ranks are processes, under NVIDIA's MPS), or set parallel.device_link = \"host\"",
         list(.ranks)
     )]
     SharedGpuSetting {
@@ -66,9 +66,9 @@ pub enum Error {
         /// NCCL's words.
         cause: String,
     },
-    /// A call that goes on in the background did not end.
+    /// A call that continues in the background did not end.
     #[error(
-        "{call} did not end within {seconds:.1} s: a rank did not come, or hangs; NCCL_DEBUG=INFO \
+        "{call} did not end within {seconds:.1} s: a rank is missing or hangs; NCCL_DEBUG=INFO \
          shows where"
     )]
     TimedOut {

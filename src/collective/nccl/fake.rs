@@ -1,4 +1,4 @@
-//! A stand-in for NCCL and for GPUs, for tests: the same C functions, in this process.
+//! A fake NCCL and fake GPUs for tests, with the same C functions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -15,7 +15,7 @@ pub enum Behavior {
     Normal,
     /// They are never ready.
     NeverReady,
-    /// A send is refused.
+    /// A send is rejected.
     SendFails,
     /// What an exchange began fails in the background.
     FailsLater,
@@ -49,7 +49,7 @@ struct Member {
     group: usize,
     rank: c_int,
     behavior: Behavior,
-    /// Looks until what goes on in the background has ended.
+    /// Looks until what continues in the background has ended.
     looks: usize,
     failed: bool,
     /// Sender, device, place and length.

@@ -1,8 +1,8 @@
-//! Which rank is on which GPU, as all ranks must see it before NCCL is asked for anything.
+//! Checks which rank is on which GPU before NCCL is initialized.
 //!
-//! NCCL refuses two ranks on one GPU before 2.30, and since then wants to be told that it is meant
-//! (NCCL's documentation of environment variables, `NCCL_MULTI_RANK_GPU_ENABLE`): the ranks' kernels
-//! must all fit on the GPU at the same time, so each may have few blocks.
+//! Before 2.30, NCCL rejects two ranks on one GPU; since then it requires an explicit opt-in
+//! (`NCCL_MULTI_RANK_GPU_ENABLE`). The kernels of all ranks must be resident at once, so each is
+//! limited to a few blocks.
 
 use super::error::Error;
 use super::library::Version;
@@ -32,8 +32,9 @@ impl GpuLocation {
 
     /// What [`Self::record`] made.
     pub fn parse(record: &[u8]) -> Result<Self, Error> {
-        let wrong =
-            || Error::Ranks("a rank's location cannot be read; all run the same program?".into());
+        let wrong = || {
+            Error::Ranks("a rank's location cannot be read; do all run the same program?".into())
+        };
         let text = std::str::from_utf8(record).map_err(|_| wrong())?;
         let lines: Vec<&str> = text.split('\n').collect();
         let [name, host, bus_id, a, b, c, _] = lines[..] else { return Err(wrong()) };

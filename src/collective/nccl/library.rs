@@ -1,4 +1,4 @@
-//! libnccl, loaded at run time: the program is built without CUDA, and runs where there is none.
+//! Loads libnccl at run time, so the program builds and runs without CUDA.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fmt;
@@ -50,7 +50,7 @@ impl Library {
         &self.path
     }
 
-    /// `Ok` for success and for a call that goes on in the background.
+    /// `Ok` for success and for a call that continues in the background.
     pub(super) fn check(&self, call: &'static str, comm: Comm, rc: c_int) -> Result<(), Error> {
         if rc == SUCCESS || rc == IN_PROGRESS {
             return Ok(());

@@ -1,11 +1,10 @@
-//! NCCL between the GPUs of several ranks: it carries bytes, and never sums.
+//! NCCL as a point-to-point transport between GPUs. It never reduces.
 //!
-//! The library is found and loaded at run time. Ranks that have met by other means (MPI, sockets,
-//! threads) tell each other the group's id there, so NCCL needs no rendezvous of its own. No call
-//! waits without a bound; a communicator ends by Finalize and Destroy, and by Abort only after a
-//! failure. NCCL's own sums are not used: their order is NCCL's affair (docs/ARITHMETIC.md, section 15).
+//! The library is loaded at run time. The ranks share its unique id over their host communicator
+//! (MPI, sockets, threads), so NCCL needs no rendezvous of its own. NCCL's reductions are not used,
+//! because their summation order is unspecified (docs/ARITHMETIC.md, section 15).
 //!
-//! **It has not run on a GPU yet.** Without a GPU, the tests use a stand-in with NCCL's C
+//! **It has not run on a GPU yet.** Without a GPU, the tests use a fake with NCCL's C
 //! functions. With the real library (2.30.3, no driver) we have seen: loading, the version, a
 //! group id, and the refusal to start.
 

@@ -1,4 +1,4 @@
-//! The wrapper against a stand-in with the same C functions.
+//! The wrapper against a fake with the same C functions.
 
 use std::sync::Arc;
 use std::time::Duration;

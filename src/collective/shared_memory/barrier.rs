@@ -1,4 +1,4 @@
-//! A barrier for the ranks of one host. It notices ranks that ended, hang or make another call.
+//! A shared-memory barrier that detects ranks that exited, hang or entered a different collective.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

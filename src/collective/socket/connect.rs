@@ -1,4 +1,4 @@
-//! From a rendezvous to one connection between every two ranks.
+//! Builds a full mesh of TCP connections from a rendezvous.
 //!
 //! Rank 0 listens. The others connect to it and send the addresses at which they listen. When all
 //! ranks have connected, rank 0 sends the table of addresses to everybody. Then every rank connects
@@ -67,7 +67,7 @@ impl JoiningRank {
         Hello { token: self.token, rank: self.rank, ranks: self.ranks, addresses }
     }
 
-    /// Why a caller is refused. `None` if it belongs to this job and its rank is still missing.
+    /// Why a caller is rejected. `None` if it belongs to this job and its rank is still missing.
     fn refuse(&self, hello: &Hello, connections: &[Option<(TcpStream, String)>]) -> Option<String> {
         if hello.token != self.token {
             return Some("it belongs to another job (its token differs)".into());
@@ -83,7 +83,7 @@ impl JoiningRank {
         }
     }
 
-    /// Waits for all higher ranks and reads their hellos. A refused caller gets the reason, and the
+    /// Waits for all higher ranks and reads their hellos. A rejected caller gets the reason, and the
     /// wait continues.
     fn gather(
         &self,
@@ -104,7 +104,7 @@ impl JoiningRank {
             };
             let hello: Hello = hello;
             if let Some(why) = self.refuse(&hello, &callers) {
-                refused.push(format!("{ip} was refused: {why}"));
+                refused.push(format!("{ip} was rejected: {why}"));
                 let _ = Reply::Refused(why).send(&mut stream);
                 continue;
             }
@@ -126,7 +126,7 @@ impl JoiningRank {
         let mut what =
             format!("{} did not connect within {:.1} s", ranks(&missing), timeout.as_secs_f64());
         if let Some(last) = refused.last() {
-            what += &format!("; {} callers were refused, the last: {last}", refused.len());
+            what += &format!("; {} callers were rejected, the last: {last}", refused.len());
         }
         for (stream, _) in callers.into_iter().flatten() {
             let mut stream = stream;

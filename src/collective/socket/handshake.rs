@@ -32,7 +32,7 @@ pub enum Reply {
     /// The caller belongs to this job. Contains rank 0's table of addresses, one line per rank, or
     /// is empty.
     Welcome(String),
-    /// The caller is refused, with the reason.
+    /// The caller is rejected, with the reason.
     Refused(String),
 }
 

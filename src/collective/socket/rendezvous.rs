@@ -104,7 +104,7 @@ impl Rendezvous {
         let text = serde_json::to_string_pretty(&contents).map_err(|e| fail(e.to_string()))?;
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent)
-                .map_err(|e| fail(format!("cannot create its folder: {e}")))?;
+                .map_err(|e| fail(format!("cannot create its directory: {e}")))?;
         }
         let written = files::replace_private(path, text.as_bytes());
         written.map_err(|e| fail(format!("cannot be written: {}", e.source)))
@@ -113,7 +113,7 @@ impl Rendezvous {
     /// Reads what rank 0 has written, if the file exists.
     pub fn look(&self, path: &Path) -> Result<Option<(Token, RendezvousFile)>, Error> {
         let fail = |why: String| Error::File { path: path.to_owned(), why };
-        // Reading the folder makes a network file system notice new files immediately.
+        // Reading the directory makes a network file system notice new files immediately.
         if let Some(parent) = path.parent() {
             let _ = fs::read_dir(parent).map(Iterator::count);
         }
@@ -136,8 +136,8 @@ impl Rendezvous {
         let (theirs, ours) = (name(&contents.job), name(&self.job));
         let host = &contents.host;
         let why = format!(
-            "it belongs to job {theirs} (rank 0 on {host}), not to this job {ours}; if that job has \
-             ended, remove the file, else choose another with NEUROSHARD_RENDEZVOUS"
+            "it belongs to job {theirs} (rank 0 on {host}), not to this job {ours}; if that \
+                     job has ended, remove the file, else choose another with NEUROSHARD_RENDEZVOUS"
         );
         Err(Error::File { path: path.to_owned(), why })
     }
@@ -161,16 +161,16 @@ fn read(path: &Path) -> Result<Option<RendezvousFile>, Error> {
     let mut text = String::new();
     file.take(MAX_BYTES).read_to_string(&mut text).map_err(|e| fail(format!("unreadable: {e}")))?;
     let version = serde_json::from_str::<serde_json::Value>(&text)
-        .map_err(|e| fail(format!("it is no rendezvous file ({e}); {REMOVE}")))?;
+        .map_err(|e| fail(format!("it is not a rendezvous file ({e}); {REMOVE}")))?;
     match version.get("version").and_then(serde_json::Value::as_u64) {
         Some(version) if version == u64::from(VERSION) => {}
         Some(version) => {
             return Err(fail(format!("its version is {version}, not {VERSION}; {REMOVE}")));
         }
-        None => return Err(fail(format!("it is no rendezvous file; {REMOVE}"))),
+        None => return Err(fail(format!("it is not a rendezvous file; {REMOVE}"))),
     }
     let contents = serde_json::from_str(&text);
-    contents.map(Some).map_err(|e| fail(format!("it is no rendezvous file ({e}); {REMOVE}")))
+    contents.map(Some).map_err(|e| fail(format!("it is not a rendezvous file ({e}); {REMOVE}")))
 }
 
 fn parse_token(text: &str) -> Option<Token> {
@@ -258,10 +258,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("meet");
         let cases = [
-            ("", "no rendezvous file"),
-            ("[1]", "no rendezvous file"),
+            ("", "not a rendezvous file"),
+            ("[1]", "not a rendezvous file"),
             ("{\"version\": 9}", "its version is 9, not 1"),
-            ("{\"version\": 1, \"job\": \"1\"}", "no rendezvous file"),
+            ("{\"version\": 1, \"job\": \"1\"}", "not a rendezvous file"),
         ];
         for (text, want) in cases {
             fs::write(&path, text).unwrap();

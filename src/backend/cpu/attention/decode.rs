@@ -1,5 +1,5 @@
-//! One query and many keys, as in the generation of text. The query's heads are rows, and the lanes
-//! are keys, then elements of values. So no lane is idle. The sums have the order of `forward`.
+//! Decoding: one query against the KV cache. Query heads are rows; SIMD lanes hold keys, then value
+//! elements, so none is idle. The summation order is that of `forward`.
 
 use super::LANES;
 use super::forward::AttentionParams;

@@ -1,6 +1,6 @@
 //! Forward: 32 queries in lanes, keys in tiles, online softmax.
 //!
-//! The lanes are queries of one head. If there are few, as in the generation of text, they are the
+//! The lanes are queries of one head. If there are few, as in inference, they are the
 //! queries of several heads with the same keys.
 
 use super::LANES;

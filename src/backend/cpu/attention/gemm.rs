@@ -10,7 +10,7 @@ use crate::backend::cpu::matmul::kernel::Outputs;
 use crate::backend::cpu::matmul::kernel::tile;
 use crate::backend::cpu::matmul::prefetch::Prefetcher;
 
-/// A packed left factor: word `p` of a row is at `row * row_stride + p * k_stride`.
+/// A packed left operand: word `p` of a row is at `row * row_stride + p * k_stride`.
 #[derive(Clone, Copy)]
 pub(super) struct Left<'a> {
     words: &'a [f32],
@@ -30,7 +30,7 @@ impl<'a> Left<'a> {
     }
 }
 
-/// One product of a tile.
+/// One matmul of a tile.
 pub(super) struct Gemm<'a> {
     /// Rows of the output.
     pub rows: usize,
@@ -39,7 +39,7 @@ pub(super) struct Gemm<'a> {
     /// Elements of k.
     pub k: usize,
     pub a: Left<'a>,
-    /// The right factor: a panel of 32 lanes.
+    /// The right operand: a panel of 32 lanes.
     pub b: &'a [f32],
     /// Distance between the output's rows.
     pub out_stride: usize,
@@ -48,7 +48,7 @@ pub(super) struct Gemm<'a> {
 }
 
 impl Gemm<'_> {
-    /// Computes it. The factors are packed for `kind`.
+    /// Computes it. The operands are packed for `kind`.
     pub fn run(&self, kind: ChainKind, out: &mut [f32]) {
         if self.rows == 0 || self.k == 0 {
             return;

@@ -1,4 +1,4 @@
-//! Moves heads between their rows and the lanes of products.
+//! Transposes heads between row-major order and the lane layout of the GEMMs.
 
 use super::LANES;
 use crate::backend::cpu::lanes::Lanes;

@@ -1,7 +1,7 @@
-//! Causal attention on the CPU: products of small tiles, everything else in lanes.
+//! Causal attention on the CPU with FlashAttention-style tiling: small GEMMs and a SIMD softmax.
 //!
 //! Forward keeps 32 queries in lanes, backward 32 keys, so every sum of the contract is a chain
-//! that never leaves its lane. Heads are packed first, like the factors of matrix products; a
+//! that never leaves its lane. Heads are packed first, like the operands of matmuls; a
 //! masked score becomes an exact zero.
 
 mod backward;

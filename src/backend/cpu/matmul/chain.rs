@@ -1,6 +1,6 @@
 //! The three ways in which a chain of the profiles `f32` and `bf16` is packed and continued.
 //!
-//! Packed factors consist of *words* of 32 bits, which are kept as f32. A word has one element of k, or two.
+//! Packed operands consist of *words* of 32 bits, which are kept as f32. A word has one element of k, or two.
 
 use std::marker::PhantomData;
 
@@ -89,7 +89,7 @@ pub(in crate::backend::cpu) enum ChainKind {
 
 impl ChainKind {
     /// # Panics
-    /// For the profile `tc`.
+    /// For the `tc` profile.
     pub fn new(level: SimdLevel, precision: Precision) -> Self {
         match precision {
             Precision::F32 => Self::Plain(level),

@@ -1,6 +1,6 @@
-//! Divides a product into blocks that fit the caches (Goto and van de Geijn 2008). Results do not depend on it.
+//! Cache blocking for GEMM (Goto and van de Geijn 2008). It does not affect results.
 //!
-//! A task packs a block of the right factor, which stays in the L2 cache. Then it goes down the left factor: it packs some
+//! A task packs a block of the right operand, which stays in the L2 cache. Then it goes down the left operand: it packs some
 //! rows, and multiplies each tile of them by all panels of the block. So outputs are written along their rows.
 
 use std::ops::Range;
@@ -30,7 +30,7 @@ use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::Precision;
 use crate::ops::matmul::AccumulatorInit;
 
-/// The right factor.
+/// The right operand.
 #[derive(Clone, Copy)]
 pub(super) enum RightFactor<'a> {
     /// As the caller stores it.
@@ -140,7 +140,7 @@ impl Gemm<'_> {
     }
 }
 
-/// Packed parts of both factors.
+/// Packed parts of both operands.
 struct Block<'a> {
     product: &'a Gemm<'a>,
     /// Rows of [`ROW`] words if k is adjacent in the source, else a panel with space for so many words for each tile.
@@ -230,13 +230,13 @@ const fn tile_extents(lanes: usize) -> [usize; 2] {
     [if lanes == 16 { 12 } else { 6 }, 2 * lanes]
 }
 
-/// Words of a block of the right factor (512 KiB).
+/// Words of a block of the right operand (512 KiB).
 const BLOCK_WORDS: usize = 128 << 10;
 /// Words of k in a block. With fewer, loading and storing the outputs takes much of the time.
 const MIN_DEPTH: usize = 128;
-/// With more words, a tile of the left factor leaves the L1 cache.
+/// With more words, a tile of the left operand leaves the L1 cache.
 const MAX_DEPTH: usize = 256;
 /// Distance between packed rows. A power of two would put all into the same sets of the cache.
 const ROW: usize = MAX_DEPTH + LINE;
-/// Rows of the left factor that are packed at a time.
+/// Rows of the left operand that are packed at a time.
 const ROWS: usize = 96;

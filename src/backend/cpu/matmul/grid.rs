@@ -1,11 +1,11 @@
-//! Divides the outputs of a product into tasks. Results do not depend on it.
+//! Splits the output of a GEMM into tasks. This does not affect results.
 //!
-//! Each task packs its parts of both factors by itself, so threads never wait for each other. Fewer and squarer tasks pack
+//! Each task packs its parts of both operands on its own, so threads never wait for each other. Fewer and squarer tasks pack
 //! less.
 
 use std::ops::Range;
 
-/// The outputs of a product, and the tile of its kernel.
+/// The outputs of a matmul, and the tile of its kernel.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extents {
     /// Rows and columns.

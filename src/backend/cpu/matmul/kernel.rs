@@ -1,22 +1,22 @@
-//! The inner kernel: a tile of `MR x 2` vectors of outputs in registers, one chain each.
+//! The GEMM micro-kernel: a register tile of `MR x 2` output vectors, one FMA chain each.
 
 use super::chain::Chain;
 use super::prefetch::Prefetcher;
 use super::prefetch::TURN_WORDS;
 use crate::backend::cpu::lanes::Lanes;
 
-/// The packed factors of a tile.
+/// The packed operands of a tile.
 #[derive(Clone, Copy)]
 pub(in crate::backend::cpu) struct Factors {
     /// Words in a chain.
     pub words: usize,
-    /// The left factor: word `p` of row `i` is at `a + i * a_row + p * a_k`.
+    /// The left operand: word `p` of row `i` is at `a + i * a_row + p * a_k`.
     pub a: *const f32,
     /// See `a`.
     pub a_row: usize,
     /// See `a`.
     pub a_k: usize,
-    /// The right factor: word `p` of `2·LEN` columns is at `b + p * b_k`.
+    /// The right operand: word `p` of `2·LEN` columns is at `b + p * b_k`.
     pub b: *const f32,
     /// See `b`.
     pub b_k: usize,
@@ -40,7 +40,7 @@ pub(in crate::backend::cpu) struct Outputs {
 /// Continues the chains of a tile of outputs. `next` advances once for every [`TURN_WORDS`] words.
 ///
 /// # Safety
-/// The requirements of `C`. The factors hold `MR` rows and `2·LEN` columns. `out` is valid for its rows and columns.
+/// The requirements of `C`. The operands hold `MR` rows and `2·LEN` columns. `out` is valid for its rows and columns.
 #[inline(always)]
 pub(in crate::backend::cpu) unsafe fn tile<C: Chain, const MR: usize>(
     mut factors: Factors,

@@ -1,16 +1,16 @@
-//! Matrix products: both operands are packed, then a kernel computes tiles of outputs in registers.
+//! GEMM: both operands are packed, then a micro-kernel computes output tiles in registers.
 //!
-//! `grid` divides the outputs among the threads, `product` a task into blocks for the caches. `pack`, `chain` and `kernel` also
-//! serve attention.
+//! `grid` splits the output among threads, and `gemm` splits a task into cache blocks. Attention
+//! also uses `pack`, `chain` and `kernel`.
 //!
 //! The bf16 profile uses the same kernel as f32. Packing rounds to bf16 (kept as f32), each chain
 //! takes the odd element of a pair first, and subnormal numbers are flushed to zero. The level
 //! `avx512bf16` packs pairs of bf16 instead, and `vdpbf16ps` continues a chain by two elements at
-//! once (see `pairs`). The bits are the same. On some CPUs this is twice as fast as FMAs, on others
-//! half as fast, so the level `auto` measures both. The module `tc` has the products of the `tc`
+//! once (see `pairs`). Results are bitwise identical. On some CPUs this is twice as fast as FMAs, on others
+//! half as fast, so the level `auto` measures both. The module `tc` has the matmuls of the `tc`
 //! profile.
 //!
-//! A weight may also be packed once, for many products (see `packed`).
+//! A weight may also be packed once, for many matmuls (see `packed`).
 
 pub(super) mod chain;
 mod gemm;
@@ -143,7 +143,7 @@ impl Kernel for super::Cpu {
     }
 }
 
-/// A matrix as a factor whose lines are its rows.
+/// A matrix as an operand whose lines are its rows.
 fn lines_by_k<'a>(what: &'static str, matrix: View<'a>) -> Result<Operand<'a>, OpError> {
     let shape = [matrix.shape()[0], matrix.shape()[1]];
     Ok(Operand::lines_by_k(host_slice(what, matrix)?, shape, shape[1]))

@@ -1,4 +1,4 @@
-//! Packs factors into words, for matrix products and attention. The source is always read in the order of its memory.
+//! Packs operands into words, for matmuls and attention. The source is always read in the order of its memory.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::scratch::LINE;
 use crate::backend::cpu::scratch::Scratch;
 
-/// A factor: *lines* of k elements. A line of the left factor belongs to a row of outputs, one of the right factor to a
+/// An operand: *lines* of k elements. A line of the left operand belongs to a row of outputs, one of the right operand to a
 /// column.
 #[derive(Clone, Copy)]
 pub(in crate::backend::cpu) struct Operand<'a> {
@@ -41,13 +41,13 @@ impl PanelLayout {
 }
 
 impl<'a> Operand<'a> {
-    /// A factor that is stored as `(lines, k)`, with rows that are `stride` apart.
+    /// An operand that is stored as `(lines, k)`, with rows that are `stride` apart.
     pub fn lines_by_k(data: &'a [f32], [lines, k]: [usize; 2], stride: usize) -> Self {
         assert!(lines * k == 0 || data.len() >= (lines - 1) * stride + k, "size of a factor");
         Self { data, lines, k, k_is_adjacent: true, stride }
     }
 
-    /// A factor that is stored as `(k, lines)`, with rows that are `stride` apart.
+    /// An operand that is stored as `(k, lines)`, with rows that are `stride` apart.
     pub fn k_by_lines(data: &'a [f32], [k, lines]: [usize; 2], stride: usize) -> Self {
         Self::lines_by_k(data, [k, lines], stride).transposed()
     }

@@ -1,7 +1,7 @@
-//! Weights that are packed once, for many products: the generation of text.
+//! Weights that are packed once and reused by many matmuls, for inference.
 //!
-//! A product with few rows reads every weight once, so the memory limits it. A panel has 32 columns
-//! of the right factor (rows of the weight) side by side, and k ascends. So each thread reads one
+//! A matmul with few rows reads every weight once, so the memory limits it. A panel has 32 columns
+//! of the right operand (rows of the weight) side by side, and k ascends. So each thread reads one
 //! long stretch of memory in order. In the bf16 profile, a word is a pair of elements that are
 //! already rounded: half the bytes. The layout is the same at all levels.
 
@@ -176,7 +176,7 @@ fn pair(x: &[f32]) -> u32 {
     flush::bf16(x[0]).to_bits() >> 16 | odd
 }
 
-/// A few rows of the left factor, and their outputs.
+/// A few rows of the left operand, and their outputs.
 struct Rows<'a> {
     /// All elements, rounded.
     elements: &'a [f32],
@@ -320,7 +320,7 @@ unsafe fn elements<V: Lanes, const MR: usize>(rows: [*const f32; MR], k: usize) 
 pub(super) const WIDTH: usize = 32;
 /// Lines that are packed at a time.
 const LINES: usize = 16;
-/// With more rows, the left factor leaves the caches, and blocks of k pay off.
+/// With more rows, the left operand leaves the caches, and blocks of k pay off.
 pub(super) const MAX_ROWS: usize = 64;
 /// Words in a cache line.
 const LINE_WORDS: usize = 16;

@@ -1,4 +1,4 @@
-//! Fetches what is packed next while the kernel computes. Otherwise the memory and the FMA units would wait for each other in turn.
+//! Prefetches the next block to pack while the micro-kernel runs, overlapping loads with FMAs.
 
 use crate::backend::cpu::scratch::LINE;
 

@@ -1,6 +1,6 @@
-//! The product of a matrix with its own transpose (SYRK in BLAS), as two of Muon's three products are.
+//! A matrix times its own transpose (SYRK in BLAS), as in two of Muon's three matmuls.
 //!
-//! The factors of an FMA commute, so the chains of the outputs `(i, j)` and `(j, i)` have the same bits. A panel is
+//! The operands of an FMA commute, so the chains of the outputs `(i, j)` and `(j, i)` are bitwise identical. A panel is
 //! computed from the diagonal down, and the rest is copied.
 
 use rayon::prelude::*;
@@ -14,7 +14,7 @@ use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::matmul::AccumulatorInit;
 
 impl Gemm<'_> {
-    /// Whether both factors are the same memory, read in the same way, and nothing is added to their product.
+    /// Whether both operands are the same memory, read in the same way, and nothing is added to their product.
     pub(super) fn is_symmetric(&self) -> bool {
         matches!(self.b, RightFactor::Plain(b) if self.a.is_same(b))
             && self.start == AccumulatorInit::Zero

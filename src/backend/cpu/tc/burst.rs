@@ -1,4 +1,4 @@
-//! Only the inner loop of products, to measure its speed.
+//! The GEMM micro-kernel in isolation, to measure its peak throughput.
 
 use half::bf16;
 

@@ -1,4 +1,4 @@
-//! What a kernel needs of a factor besides its numbers as f32. Whoever produces the numbers writes it too, once.
+//! Per-operand metadata that the kernel needs besides the f32 values, written once by the producer.
 
 #[cfg(target_arch = "x86_64")]
 use super::amx;

@@ -1,4 +1,4 @@
-//! Divides matrix products into blocks and tasks. Results do not depend on it.
+//! Cache blocking and task partitioning for GEMM. They do not affect results.
 
 use half::bf16;
 use rayon::prelude::*;
@@ -76,7 +76,7 @@ pub(super) struct Gemm<'a> {
     pub k: usize,
 }
 
-/// Some packed rows of the left factor.
+/// Some packed rows of the left operand.
 struct Rows<'a> {
     product: &'a Gemm<'a>,
     first: usize,
@@ -281,7 +281,7 @@ unsafe fn write<V: Lanes>(
     }
 }
 
-/// Packs a block of k of some rows of the left factor from `row` on.
+/// Packs a block of k of some rows of the left operand from `row` on.
 ///
 /// # Safety
 /// `V`'s instruction set is available.
@@ -321,7 +321,7 @@ unsafe fn pack_left<V: TensorCoreLanes>(
     }
 }
 
-/// Packs a block of k of `columns` columns of the right factor.
+/// Packs a block of k of `columns` columns of the right operand.
 ///
 /// # Safety
 /// `V`'s instruction set is available.
@@ -387,7 +387,7 @@ const DEPTH: usize = 128;
 const MAX_ROWS: usize = 1024;
 /// A part of the rows has at least this many rows, if there are so many.
 const MIN_ROWS: usize = 16;
-/// Maximum number of packed elements of the left factor at a time (16 MiB with their fields).
+/// Maximum number of packed elements of the left operand at a time (16 MiB with their fields).
 const PACKED_ELEMENTS: usize = 2 << 20;
 /// Maximum number of sums that a task keeps between blocks of k (4 MiB), unless one panel has more.
 const MAX_SUMS: usize = 1 << 20;

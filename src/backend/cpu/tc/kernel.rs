@@ -273,7 +273,7 @@ unsafe fn group<V: TensorCoreLanes, const G: usize, const F: u32, const MR: usiz
     }
 }
 
-/// `after`, but with `lanes` (those that exist) computed again in integers, from `before` and one
+/// `after`, but with `lanes` (those that exist) recomputed in integers, from `before` and one
 /// group of products.
 ///
 /// # Safety

@@ -208,7 +208,7 @@ mod x86 {
             unsafe {
                 let sum = _mm256_add_epi32(products, c);
                 // Round to nearest, then correct by one step if this went away from zero. A sum
-                // that rounds to 2^31 becomes negative and is computed again.
+                // that rounds to 2^31 becomes negative and is recomputed.
                 let near = _mm256_cvtepi32_ps(sum);
                 let back = _mm256_abs_epi32(_mm256_cvttps_epi32(near));
                 let away = _mm256_cmpgt_epi32(back, _mm256_abs_epi32(sum));

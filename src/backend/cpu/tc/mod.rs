@@ -1,8 +1,8 @@
-//! The `tc` profile: matrix products and attention with the sums of tensor cores
+//! The `tc` profile: matmuls and attention with the sums of tensor cores
 //! (docs/ARITHMETIC.md, section 16).
 //!
 //! [`sum`] is the definition in integers. The kernels compute the same bits for 8 or 16 outputs at
-//! a time. For the tensor cores of GPUs, factors are packed together with their exponents. The
+//! a time. For the tensor cores of GPUs, operands are packed together with their exponents. The
 //! largest exponent of a group of products gives the unit of each output. Products are scaled by
 //! it, truncated to integers, and added. The sums of AMX are its instruction (`amx`), or FMAs
 //! (`fma_chains`).
@@ -38,7 +38,7 @@ use gemm::Gemm;
 use gemm::Operand;
 use gemm::Output;
 
-/// `out = bf(chain from +0)`, with bf16 factors.
+/// `out = bf(chain from +0)`, with bf16 operands.
 pub(super) fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<(), OpError> {
     let (inner, outer) = (args.weight.shape()[1], args.weight.shape()[0]);
     let a = Operand::rows_by_k(host_slice("matmul::forward inp", args.inp)?, inner);
@@ -48,7 +48,7 @@ pub(super) fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<
     Ok(())
 }
 
-/// `dinp = bf(chain from +0)`, with bf16 factors.
+/// `dinp = bf(chain from +0)`, with bf16 operands.
 pub(super) fn backward_input(
     cpu: &Cpu,
     core: TensorCore,
@@ -62,7 +62,7 @@ pub(super) fn backward_input(
     Ok(())
 }
 
-/// `dweight = chain from +0`, or `dweight + (chain from +0)`, in f32, with bf16 factors.
+/// `dweight = chain from +0`, or `dweight + (chain from +0)`, in f32, with bf16 operands.
 pub(super) fn backward_weight(
     cpu: &Cpu,
     core: TensorCore,

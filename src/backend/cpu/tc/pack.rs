@@ -1,4 +1,4 @@
-//! Packs factors for the kernel: widened to f32, together with their [`Encoding`].
+//! Packs operands for the kernel: widened to f32, together with their [`Encoding`].
 
 use half::bf16;
 
@@ -100,13 +100,13 @@ impl<'a> Head<'a> {
         assert!(self.rows == 0 || self.data.len() >= last, "rows of a head");
     }
 
-    /// Packs the rows as a left factor `(rows, to_stride)`. Missing rows are zero.
+    /// Packs the rows as a left operand `(rows, to_stride)`. Missing rows are zero.
     pub fn left(self, level: SimdLevel, to: LeftMut<'_>) {
         let head = self;
         at_level!(level, left(head: Head<'_>, to: LeftMut<'_>));
     }
 
-    /// Packs the transposed rows as a left factor `(D, to_stride)`. `largest` is `(pieces, D)`: one
+    /// Packs the transposed rows as a left operand `(D, to_stride)`. `largest` is `(pieces, D)`: one
     /// value for each piece of [`KEY_TILE`] elements.
     pub fn left_transposed(self, level: SimdLevel, to: LeftMut<'_>) {
         let head = self;
@@ -132,7 +132,7 @@ impl<'a> Head<'a> {
     }
 }
 
-/// Output of a packed left factor.
+/// Output of a packed left operand.
 pub(super) struct LeftMut<'a> {
     pub data: &'a mut [f32],
     pub fields: &'a mut [u32],

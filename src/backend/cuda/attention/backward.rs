@@ -46,7 +46,7 @@ impl Cuda {
         self.backward_at(&at, maps)
     }
 
-    /// If there are `maps` (of qkv and dout), the kernels with warp groups run.
+    /// If there are `maps` (of qkv and dout), the kernels with warpgroups run.
     fn backward_at(&self, at: &Places, maps: Option<DeviceAddress>) -> Result<(), OpError> {
         let rows = at.e.rows() * at.e.heads;
         let deltas = ["attention_delta_tc_32", "attention_delta_tc_64", "attention_delta_tc_128"];
@@ -77,7 +77,7 @@ impl Cuda {
         inputs(self.kernel(OP, queries).grid(grid).block([128, 1, 1]).shared(tiles))
     }
 
-    /// The kernels with warp groups, for Hopper.
+    /// The kernels with warpgroups, for Hopper.
     fn gradients_by_warp_groups(
         &self,
         at: &Places,
@@ -100,7 +100,7 @@ impl Cuda {
         Ok(())
     }
 
-    /// The tensor maps of qkv and dout, if the kernels with warp groups should run.
+    /// The tensor maps of qkv and dout, if the kernels with warpgroups should run.
     fn backward_maps(&self, at: &Places) -> Result<Option<DeviceAddress>, OpError> {
         let nth = match at.e.head_dim {
             64 => 5,
@@ -117,7 +117,7 @@ impl Cuda {
         }
     }
 
-    /// Whether both versions give the same bits, for heads as wide as those of `e`.
+    /// Whether both versions are bitwise identical, for heads as wide as those of `e`.
     fn probe_backward(&self, e: Extents) -> Result<Option<bool>, OpError> {
         let failed = |error| self.op_error(OP, error);
         // An incomplete tile, more than two tiles of keys, and stages that are used again.

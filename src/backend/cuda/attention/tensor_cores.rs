@@ -43,7 +43,7 @@ impl Cuda {
         extents(call, e).f32(e.log2_scale()).launch()
     }
 
-    /// The kernel with warp groups, for Hopper. `map` is the tensor map of qkv.
+    /// The kernel with warpgroups, for Hopper. `map` is the tensor map of qkv.
     fn forward_by_warp_groups(
         &self,
         e: Extents,
@@ -62,7 +62,7 @@ impl Cuda {
         extents(call, e).f32(e.log2_scale()).launch()
     }
 
-    /// The tensor map of qkv, if the kernel with warp groups should run.
+    /// The tensor map of qkv, if the kernel with warpgroups should run.
     fn forward_map(
         &self,
         e: Extents,
@@ -83,7 +83,7 @@ impl Cuda {
         }
     }
 
-    /// Whether both forward kernels give the same bits, for heads as wide as those of `e`.
+    /// Whether both forward kernels are bitwise identical, for heads as wide as those of `e`.
     fn probe_forward(&self, op: &'static str, e: Extents) -> Result<Option<bool>, OpError> {
         let failed = |error| self.op_error(op, error);
         let e = Extents { sequences: 2, seq_len: 330, heads: 3, kv_heads: 1, ..e };

@@ -21,7 +21,7 @@ pub(super) struct Algorithm(pub [u64; 8]);
 pub(super) struct HeuristicResult {
     pub algorithm: Algorithm,
     pub workspace_bytes: usize,
-    /// Success if the algorithm supports the product.
+    /// Success if the algorithm supports the matmul.
     pub state: c_int,
     /// Number of blocks divided by number of multiprocessors.
     pub waves: f32,

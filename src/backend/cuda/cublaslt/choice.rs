@@ -1,4 +1,4 @@
-//! Decides once for each shape whether cuBLASLt or our kernel computes a product, and records why.
+//! Decides once for each shape whether cuBLASLt or our kernel computes a matmul, and records why.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::ops::OpError;
 pub(in crate::backend::cuda) struct Plans {
     /// A given library, so that none is searched.
     given: Option<Library>,
-    /// Opened for the first product. `None` if cuBLASLt is not available.
+    /// Opened for the first matmul. `None` if cuBLASLt is not available.
     opened: OnceLock<Option<Opened>>,
     /// By the text of the shape, so that the records are sorted.
     decisions: Mutex<BTreeMap<String, Decision>>,
@@ -84,7 +84,7 @@ impl Plans {
         let opened = self.opened.get_or_init(|| match self.open(cuda) {
             Ok(opened) => Some(opened),
             Err(error) => {
-                tracing::info!("products of the tc profile use our own kernels: {error}");
+                tracing::info!("matmuls of the tc profile use the built-in kernels: {error}");
                 None
             }
         });

@@ -1,4 +1,4 @@
-//! Why cuBLASLt is not available, or cannot compute a product.
+//! Why cuBLASLt is not available, or cannot compute a matmul.
 
 use crate::backend::cuda::device::CudaError;
 use crate::backend::dynamic_library::LoadError;
@@ -18,9 +18,9 @@ pub enum Error {
     /// The library has no algorithm that is allowed here.
     #[error("no algorithm for {product}: {refused} split k or reduce between blocks")]
     NoAlgorithm {
-        /// The product.
+        /// The matmul.
         product: String,
-        /// Number of algorithms with another order of sums.
+        /// Number of algorithms with another summation order.
         refused: usize,
     },
     /// A call failed.

@@ -332,7 +332,7 @@ unsafe extern "C" fn matmul(
     SUCCESS
 }
 
-/// A matrix as a factor of a product. Its columns are contiguous, unless it is transposed.
+/// A matrix as an operand of a matmul. Its columns are contiguous, unless it is transposed.
 struct Columns {
     at: *mut c_void,
     kind: c_int,

@@ -1,4 +1,4 @@
-//! Uses cuBLASLt for products of the `tc` profile, after a test of its results.
+//! Uses cuBLASLt for matmuls of the `tc` profile, after a test of its results.
 //!
 //! docs/ARITHMETIC.md (16.4) needs only that each output is one chain over ascending k. A library
 //! may compute exactly this, but we test it. For each shape, the library's heuristics return some

@@ -1,12 +1,11 @@
-//! Inputs for testing plans. Another order of sums, or another rounding, gives other bits with
-//! them.
+//! Test inputs for plans, chosen so that any other summation order or rounding changes the result.
 
 use crate::backend::cuda::device::Matrix;
 
-/// A kind of numbers, used for both factors.
+/// A kind of numbers, used for both operands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Numbers {
-    /// Their sizes differ by up to 2^24, as in a training.
+    /// Their sizes differ by up to 2^24, as in a run.
     Near,
     /// All sizes whose sums are finite, including subnormal numbers.
     Wide,
@@ -18,7 +17,7 @@ pub(super) enum Numbers {
     CancelAtLast,
 }
 
-/// One of the two factors of a product.
+/// One of the two operands of a matmul.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Factor {
     /// The first.

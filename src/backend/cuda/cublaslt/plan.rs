@@ -1,4 +1,4 @@
-//! A plan: one algorithm of cuBLASLt for one product.
+//! A plan: one algorithm of cuBLASLt for one matmul.
 
 use std::ffi::c_void;
 use std::fmt;
@@ -13,12 +13,12 @@ use crate::backend::cuda::device::DeviceAddress;
 use crate::backend::cuda::device::LibraryWork;
 use crate::ops::matmul::AccumulatorInit;
 
-/// An algorithm for a product. Its addresses are those of out, A, B and the workspace.
+/// An algorithm for a matmul. Its addresses are those of out, A, B and the workspace.
 pub struct MatmulPlan {
     session: Arc<Session>,
     product: Arc<MatmulDescription>,
     found: HeuristicResult,
-    /// The factor of the old output: 0 or 1.
+    /// The factor (beta) of the old output: 0 or 1.
     beta: f32,
     words: String,
 }

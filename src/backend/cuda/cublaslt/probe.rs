@@ -16,7 +16,7 @@ use crate::backend::cuda::matmul::Gemm;
 use crate::ops::OpError;
 use crate::ops::digest::SUBTREE_BYTES;
 
-/// Memory for a product of these sizes.
+/// Memory for a matmul of these sizes.
 pub(super) struct Probe<'a> {
     cuda: &'a Cuda,
     op: &'static str,
@@ -62,7 +62,7 @@ impl<'a> Probe<'a> {
         Ok(Some(Self { cuda, op, shape, a, b, before, out, workspace }))
     }
 
-    /// The product, with the addresses of this memory.
+    /// The matmul, with the addresses of this memory.
     fn product(&self) -> Gemm {
         let (out, a, b) = (self.out.address(), self.a.address(), self.b.address());
         Gemm {
@@ -104,7 +104,7 @@ impl<'a> Probe<'a> {
         Ok(ProbeResult { plan: left.into_iter().next(), refused })
     }
 
-    /// Writes new factors, and the old content of `out`.
+    /// Writes new operands, and the old content of `out`.
     fn fill(&self, numbers: Numbers) -> Result<(), OpError> {
         let [a, b] = self.product().operands();
         let [along_a, along_b] = self.shape.layout.along();

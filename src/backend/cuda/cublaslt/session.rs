@@ -1,4 +1,4 @@
-//! cuBLASLt on one device: a handle, and descriptions of products.
+//! cuBLASLt on one device: a handle, and descriptions of matmuls.
 
 use std::ffi::c_int;
 use std::ffi::c_void;
@@ -134,8 +134,8 @@ pub(super) fn preferences(lt: &Library, workspace_bytes: usize) -> Result<OwnedO
     Ok(preference)
 }
 
-/// Describes a product to cuBLASLt, which stores matrices by columns. There `out` has N rows and M
-/// columns, and is `op(B) · op(A)`. So its first factor X is our B, and its second factor Y is our
+/// Describes a matmul to cuBLASLt, which stores matrices by columns. There `out` has N rows and M
+/// columns, and is `op(B) · op(A)`. So its first operand X is our B, and its second operand Y is our
 /// A.
 pub(super) struct MatmulDescription {
     operation: OwnedObject,
@@ -144,7 +144,7 @@ pub(super) struct MatmulDescription {
 }
 
 impl MatmulDescription {
-    /// Describes the product `shape` to the library `lt`.
+    /// Describes the matmul `shape` to the library `lt`.
     pub fn new(lt: &Library, shape: &GemmShape) -> Result<Self, Error> {
         let operation = OwnedObject::operation(lt)?;
         let [along_a, along_b] = shape.layout.along();

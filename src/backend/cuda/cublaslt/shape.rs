@@ -1,4 +1,4 @@
-//! The shape of a product. Each plan belongs to one shape.
+//! The shape of a matmul. Each plan belongs to one shape.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use crate::backend::cuda::matmul::Gemm;
 use crate::backend::cuda::matmul::Layout;
 use crate::ops::matmul::AccumulatorInit;
 
-/// Everything about a product except its addresses. Inputs are bf16. Outputs are f32 for weight
+/// Everything about a matmul except its addresses. Inputs are bf16. Outputs are f32 for weight
 /// gradients, else bf16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::backend::cuda) struct GemmShape {

@@ -51,7 +51,7 @@ fn called() -> Vec<Kind> {
     CALLED.with_borrow(|called| called.iter().map(|(kind, _)| *kind).collect())
 }
 
-/// Bits of all products for these numbers of rows, inputs and outputs: forward, input gradient, and
+/// Bits of all matmuls for these numbers of rows, inputs and outputs: forward, input gradient, and
 /// weight gradient (overwritten and added to).
 fn products(kernels: &dyn Kernels, [n, i, o]: [usize; 3]) -> Vec<Vec<u32>> {
     let precision = Precision::Tc(TensorCore::Hopper);

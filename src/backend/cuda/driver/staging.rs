@@ -1,5 +1,4 @@
-//! Copies between host and device through two pinned buffers. While one is transferred, the other
-//! is filled.
+//! Double-buffered copies between host and device through pinned memory.
 
 use std::ffi::c_void;
 

@@ -1,5 +1,4 @@
-//! Tensor maps: they describe matrices to the tensor memory accelerator (CUDA driver API, tensor
-//! map).
+//! Tensor maps, which describe matrices to Hopper's tensor memory accelerator (TMA).
 
 use std::ffi::c_void;
 

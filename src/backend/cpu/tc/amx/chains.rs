@@ -1,4 +1,4 @@
-//! Chains over small factors, as attention has them. Rows and panels are packed by whoever produces them.
+//! Chains over small operands, as attention has them. Rows and panels are packed by whoever produces them.
 
 use super::registers::TilePair;
 use super::tiles::SIDE;
@@ -10,7 +10,7 @@ use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::tc::fma_chains::one_nan;
 use crate::backend::cpu::tc::kernel::Chains;
 
-/// Writes to `out`. Its rows have 32 values and are `stride` apart. `level` has tiles, and the `fields` of the factors are
+/// Writes to `out`. Its rows have 32 values and are `stride` apart. `level` has tiles, and the `fields` of the operands are
 /// from [`pack_row`] and [`pack_panel`] for it.
 pub(in crate::backend::cpu::tc) fn run(
     level: SimdLevel,
@@ -72,7 +72,7 @@ unsafe fn all_rows<V: Lanes>(
 /// Computes 32 by 32 chains. The rows of `out` are `stride` elements apart.
 ///
 /// # Safety
-/// `left` has 32 packed rows, `row_words` apart, and the right factor is whole. `out` has 32 rows of 32 elements.
+/// `left` has 32 packed rows, `row_words` apart, and the right operand is whole. `out` has 32 rows of 32 elements.
 #[inline(always)]
 unsafe fn square(
     tiles: &mut Tiles,
@@ -109,7 +109,7 @@ unsafe fn square(
     }
 }
 
-/// Narrows a row of a left factor.
+/// Narrows a row of a left operand.
 ///
 /// # Safety
 /// `V`'s instruction set is available. `from` has `k` bf16 numbers, a multiple of 32, and `to` space for half as many words.
@@ -129,7 +129,7 @@ pub(in crate::backend::cpu::tc) unsafe fn pack_row<V: Lanes>(
     }
 }
 
-/// Narrows a panel `(k, 32)` of a right factor, and joins pairs of rows.
+/// Narrows a panel `(k, 32)` of a right operand, and joins pairs of rows.
 ///
 /// # Safety
 /// `V`'s instruction set is available. `from` has bf16 numbers, `k` is a multiple of 32, and `to` has space for half as many

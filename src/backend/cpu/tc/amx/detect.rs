@@ -1,4 +1,4 @@
-//! Whether the products of `tdpbf16ps` can be used, and are the defined ones.
+//! Checks that AMX is usable and that `tdpbf16ps` computes the specified results.
 
 use std::arch::asm;
 use std::arch::x86_64::__cpuid_count;
@@ -30,7 +30,7 @@ pub(in crate::backend::cpu) fn detect() -> Result<(), &'static str> {
         }
         // SAFETY: the lines above.
         if !sums_are_as_defined(unsafe { SimdLevel::PORTABLE.assume_amx() }) {
-            return Err("the sums of this CPU's AMX are not those of docs/ARITHMETIC.md, 16.2");
+            return Err("this CPU's AMX does not accumulate as in docs/ARITHMETIC.md, 16.2");
         }
         Ok(())
     })

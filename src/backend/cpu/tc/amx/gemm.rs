@@ -1,7 +1,7 @@
-//! Divides matrix products into blocks that fit the caches, and into tasks.
+//! Cache blocking and task partitioning for GEMM on AMX.
 //!
-//! A task has some strips of the left factor, which stay in the L2 cache. Strips of the right factor pass
-//! by: a part of a strip stays in the L1 cache, while all those of the left factor are multiplied by it.
+//! A task has some strips of the left operand, which stay in the L2 cache. Strips of the right operand pass
+//! by: a part of a strip stays in the L1 cache, while all those of the left operand are multiplied by it.
 //! The sums of one block are written to the output while the tiles compute the next one.
 
 use rayon::prelude::*;
@@ -30,7 +30,7 @@ use crate::backend::cpu::tc::gemm::words;
 pub(in crate::backend::cpu::tc) fn run(product: &Gemm<'_>, level: SimdLevel, out: &Output<'_>) {
     let (k, (rows, columns)) = (product.k, out.extents());
     let strips = [rows, columns].map(|lines| lines.div_ceil(STRIP_LINES));
-    // Each factor has at most so many words packed at a time.
+    // Each operand has at most so many words packed at a time.
     let strip_words = blocks(k) * STRIP_WORDS;
     let [left_words, right_words] =
         strips.map(|strips| strips.min((MAX_WORDS / strip_words).max(1)) * strip_words);
@@ -56,7 +56,7 @@ pub(in crate::backend::cpu::tc) fn run(product: &Gemm<'_>, level: SimdLevel, out
     }
 }
 
-/// Packed strips of both factors.
+/// Packed strips of both operands.
 struct Factors<'a> {
     left: Packed<'a>,
     right: Packed<'a>,
@@ -64,7 +64,7 @@ struct Factors<'a> {
     first: (usize, usize),
 }
 
-/// Strips of both factors, and parts of k.
+/// Strips of both operands, and parts of k.
 struct Task {
     rows: std::ops::Range<usize>,
     columns: std::ops::Range<usize>,
@@ -156,7 +156,7 @@ unsafe fn run_task<V: Lanes, E: Activation>(
     let slots = scratch.elements().as_mut_ptr();
     let streams = !add && streams(out);
     let mut waiting: Option<Waiting<E>> = None;
-    // SAFETY: by this function's contract. All strips and blocks are within the factors, and there is a
+    // SAFETY: by this function's contract. All strips and blocks are within the operands, and there is a
     // slot for each sum.
     unsafe {
         let mut tiles = Tiles::new(level);
@@ -167,7 +167,7 @@ unsafe fn run_task<V: Lanes, E: Activation>(
                 for piece in 0..pieces {
                     let piece = part(piece, pieces, k.len());
                     let (from, to) = (k.start + piece.start, k.start + piece.end);
-                    // The next piece of the right factor, a part for each strip of the left one.
+                    // The next piece of the right operand, a part for each strip of the left one.
                     let words = piece.len() * STRIP_WORDS;
                     let next = right.tiles(column, from).first.wrapping_add(words);
                     let mut next = Prefetcher::new(next, [1, words], 0, rows * piece.len());
@@ -249,7 +249,7 @@ impl<E: Activation> Waiting<E> {
     }
 }
 
-/// Whether stores to `out` should bypass the caches: a large output would evict the factors.
+/// Whether stores to `out` should bypass the caches: a large output would evict the operands.
 fn streams<E: Activation>(out: &SharedMatrix<'_, E>) -> bool {
     let row_bytes = out.width() * size_of::<E>();
     let aligned = out.tile((0, 0), (0, 0)).addr().is_multiple_of(64);
@@ -266,13 +266,13 @@ pub(super) fn part(i: usize, of: usize, all: usize) -> std::ops::Range<usize> {
 const SUMS: usize = STRIP_LINES * STRIP_LINES;
 /// Bytes of a row of them.
 const ROW_BYTES: usize = STRIP_LINES * size_of::<f32>();
-/// Blocks of k of a piece: 32 KiB of the right factor, which stay in the L1 cache.
+/// Blocks of k of a piece: 32 KiB of the right operand, which stay in the L1 cache.
 const DEPTH: usize = 16;
 /// With more blocks, k is divided into parts of half as many.
 const LONG: usize = 64;
-/// Words of the left factor that stay in the L2 cache (1 MiB).
+/// Words of the left operand that stay in the L2 cache (1 MiB).
 const KEPT_WORDS: usize = 1 << 18;
-/// Maximum number of words of a packed factor (8 MiB), unless one strip has more.
+/// Maximum number of words of a packed operand (8 MiB), unless one strip has more.
 const MAX_WORDS: usize = 1 << 21;
 /// Maximum number of blocks of sums that a task keeps between parts of k (4 MiB).
 const MAX_SUMS: usize = 1 << 10;

@@ -1,7 +1,7 @@
-//! Products with the instruction `tdpbf16ps` of AMX, which computes the sums of
+//! Matmuls with the instruction `tdpbf16ps` of AMX, which computes the sums of
 //! docs/ARITHMETIC.md, 16.2. CPUs with `vdpbf16ps` emulate it (`tiles`). On all others, `fma_chains` computes the same bits.
 //!
-//! [`product`] multiplies matrices. [`chains`] does it for small blocks in attention.
+//! [`gemm`] multiplies matrices; [`chains`] multiplies the small blocks of attention.
 
 pub(super) mod chains;
 mod detect;

@@ -1,8 +1,8 @@
-//! Factors as tiles.
+//! Packs operands into AMX tiles.
 //!
-//! A packed factor has strips of 32 rows (of the left factor) or columns (of the right one). A strip has
+//! A packed operand has strips of 32 rows (of the left operand) or columns (of the right one). A strip has
 //! two tiles for each 32 elements of k, one after the other. Missing elements are zero. The words of a
-//! tile are pairs of k: `(row, pair)` for the left factor, and `(pair, column)` for the right one.
+//! tile are pairs of k: `(row, pair)` for the left operand, and `(pair, column)` for the right one.
 
 use std::ops::Range;
 
@@ -20,7 +20,7 @@ use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::tc::gemm::Operand;
 
-/// Which factor a matrix is.
+/// Which operand a matrix is.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Side {
     Left,
@@ -37,7 +37,7 @@ pub(super) struct Packed<'a> {
     pub strips: usize,
 }
 
-/// A factor, and which strips of it to pack.
+/// An operand, and which strips of it to pack.
 #[derive(Clone, Copy)]
 pub(super) struct Source<'a> {
     pub operand: Operand<'a>,
@@ -88,7 +88,7 @@ pub(super) fn blocks(k: usize) -> usize {
     k.div_ceil(BLOCK).max(1)
 }
 
-/// Some strips of a factor, as they are in memory. Each *square* of 32 by 32 elements becomes two tiles. A *piece* is some
+/// Some strips of an operand, as they are in memory. Each *square* of 32 by 32 elements becomes two tiles. A *piece* is some
 /// squares side by side.
 struct StoredFactor<'a> {
     data: &'a [bf16],

@@ -9,11 +9,11 @@ use std::marker::PhantomData;
 /// The configured tile registers of this thread. Four of them hold 32 by 32 sums.
 pub(super) struct TileRegisters(PhantomData<*const ()>);
 
-/// Two tiles of a factor: rows (or columns) 0 to 15, and 16 to 31.
+/// Two tiles of an operand: rows (or columns) 0 to 15, and 16 to 31.
 #[derive(Clone, Copy)]
 pub(super) struct TilePair {
-    /// The first tile: 16 rows of 64 bytes. For a left factor a row has 32 elements of k. For a right
-    /// factor it has two elements of k of each of 16 columns.
+    /// The first tile: 16 rows of 64 bytes. For a left operand a row has 32 elements of k. For a right
+    /// operand it has two elements of k of each of 16 columns.
     pub first: *const u32,
     /// The second tile.
     pub second: *const u32,
@@ -70,10 +70,10 @@ impl TileRegisters {
 
     /// Adds 32 products to each sum.
     ///
-    /// The left factor passes by the first cache, so that it does not evict the right one.
+    /// The left operand passes by the first cache, so that it does not evict the right one.
     ///
     /// # Safety
-    /// The tiles of both factors can be read.
+    /// The tiles of both operands can be read.
     #[inline(always)]
     pub unsafe fn multiply(&mut self, left: TilePair, right: TilePair) {
         // SAFETY: the tiles are configured; the rest is this function's contract.

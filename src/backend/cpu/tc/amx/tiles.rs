@@ -75,7 +75,7 @@ impl Tiles {
     /// Adds 32 products to each sum.
     ///
     /// # Safety
-    /// The tiles of both factors can be read.
+    /// The tiles of both operands can be read.
     #[inline(always)]
     pub unsafe fn multiply(&mut self, left: TilePair, right: TilePair) {
         // SAFETY: by this function's contract; `new` has checked the level.
@@ -150,10 +150,10 @@ pub(super) fn reorder(level: SimdLevel, words: &mut [u32], distance: usize) {
     }
 }
 
-/// What `tdpbf16ps` does to the four tiles of `sums`, with factors that are reordered.
+/// What `tdpbf16ps` does to the four tiles of `sums`, with operands that are reordered.
 ///
 /// # Safety
-/// Within `flush::with_ftz`; the tiles of both factors can be read.
+/// Within `flush::with_ftz`; the tiles of both operands can be read.
 #[inline(never)]
 #[target_feature(enable = "avx2,fma,avx512f,avx512bw,avx512dq,avx512vl,avx512bf16")]
 unsafe fn emulate(sums: &mut [[Avx512; 2]; SIDE], left: TilePair, right: TilePair) {
