@@ -114,9 +114,10 @@ impl Aggregator {
     ) -> Result<Gram, Error> {
         let inputs = sorted_by_peer(inputs)?;
         self.config.weigh(&each_weight(&inputs), self.absent)?;
-        let pairs = match self.config.rule.is_coordinate_wise() && self.config.mix != Mix::Nearest {
-            true => Pairs::Squares,
-            false => Pairs::All,
+        let pairs = if self.config.rule.is_coordinate_wise() && self.config.mix != Mix::Nearest {
+            Pairs::Squares
+        } else {
+            Pairs::All
         };
         let memory = (&self.memory, layout);
         Gram::from_blocks(layout, &self.vectors(&memory, &inputs), blocks, pairs)
@@ -296,7 +297,11 @@ impl Solution {
             share.distance = squared.sqrt();
         }
         let is_counted = matches!(self.how, CombineMethod::PerCoordinate(_));
-        AggregationStats { peers, faulty: self.faulty, votes: is_counted.then_some(stats.votes) }
+        AggregationStats {
+            peers,
+            faulty: self.faulty,
+            support: is_counted.then_some(stats.support),
+        }
     }
 }
 

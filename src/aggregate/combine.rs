@@ -5,12 +5,12 @@ use std::ops::Range;
 use rayon::prelude::*;
 
 use super::Contribution;
-use super::VoteCounts;
+use super::SupportCounts;
 use super::block::Block;
 use super::block::BlockError;
+use super::coordinate::CoordinateBuffers;
 use super::coordinate::CoordinateRule;
-use super::coordinate::VoteBuffers;
-use super::coordinate::for_each_vote;
+use super::coordinate::for_each_value;
 use super::exact_sum::power_of_two;
 use crate::codec::CHUNK;
 use crate::codec::Chunk;
@@ -31,7 +31,7 @@ pub(super) enum CombineMethod {
 /// Statistics over some blocks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CombineStats {
-    pub votes: VoteCounts,
+    pub support: SupportCounts,
     /// Squared distances of the updates to the aggregate; only for rules for single elements.
     pub squared: Vec<f64>,
     /// Index in these blocks of the first element that is too large.
@@ -54,7 +54,7 @@ pub(super) fn combine(
         rest = remaining;
     }
     assert!(rest.is_empty(), "elements of the blocks");
-    let scratch = || (Block::new(vectors.len()), vec![0.0; CHUNK], VoteBuffers::default());
+    let scratch = || (Block::new(vectors.len()), vec![0.0; CHUNK], CoordinateBuffers::default());
     let done = parts.into_par_iter().map_init(scratch, |(block, sums, buffers), (index, out)| {
         let needed = |i: usize| match how {
             CombineMethod::WeightedSum(weights) => weights[i] != 0.0,
@@ -81,7 +81,7 @@ pub(super) fn combine(
 fn whole(blocks: impl Iterator<Item = (CombineStats, usize)>) -> CombineStats {
     let (mut whole, mut first) = (CombineStats::default(), 0);
     for (stats, elements) in blocks {
-        whole.votes.add(stats.votes);
+        whole.support.add(stats.support);
         whole.overflow = whole.overflow.or(stats.overflow.map(|at| first + at));
         whole.squared.resize(stats.squared.len().max(whole.squared.len()), 0.0);
         whole.squared.iter_mut().zip(stats.squared).for_each(|(sum, s)| *sum += s);
@@ -98,7 +98,7 @@ fn weighted(block: &Block, weights: &[f64], sums: &mut [f64], out: &mut [f32]) -
         sums.fill(0.0);
         for (i, chunk) in chunks {
             let scale = weights[*i] * power_of_two(chunk.exponent);
-            for_each_vote(chunk, |place, value| sums[place] += scale * f64::from(value));
+            for_each_value(chunk, |place, value| sums[place] += scale * f64::from(value));
         }
         out.iter_mut().zip(sums).for_each(|(x, s)| *x = *s as f32);
     });
@@ -108,7 +108,7 @@ fn weighted(block: &Block, weights: &[f64], sums: &mut [f64], out: &mut [f32]) -
 fn by_coordinate(
     block: &Block,
     rule: &CoordinateRule,
-    buffers: &mut VoteBuffers,
+    buffers: &mut CoordinateBuffers,
     index: usize,
     out: &mut [f32],
 ) -> Result<CombineStats, BlockError> {
@@ -118,7 +118,7 @@ fn by_coordinate(
     block.for_each_chunk(out.len(), |range, chunks| {
         let out = &mut out[range];
         match rule.chunk(buffers, chunks, out) {
-            Ok(votes) => stats.votes.add(votes),
+            Ok(support) => stats.support.add(support),
             Err((vector, what)) => {
                 fault = BlockError::first(
                     fault.take(),
@@ -140,7 +140,7 @@ fn squared_distance(chunk: &Chunk<'_>, out: &[f32], length: f64) -> f64 {
     let scale = power_of_two(chunk.exponent);
     let is_dense = chunk.support == Support::Dense;
     let mut sum = if is_dense { 0.0 } else { length };
-    for_each_vote(chunk, |place, value| {
+    for_each_value(chunk, |place, value| {
         let (x, y) = (scale * f64::from(value), f64::from(out[place]));
         sum += (x - y) * (x - y) - if is_dense { 0.0 } else { y * y };
     });

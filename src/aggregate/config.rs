@@ -194,7 +194,7 @@ impl Config {
             peers => return Err(Error::TooMany { peers }),
         }
         let spare = if matches!(self.rule, Rule::Krum | Rule::MultiKrum) { 3 } else { 1 };
-        let weights = Weights::new(weights, self.faulty, (absent, spare))?;
+        let weights = Weights::new(weights, self.faulty, absent, spare)?;
         if self.mix == Mix::Buckets && !weights.are_equal() {
             return Err(Error::UnequalBuckets);
         }

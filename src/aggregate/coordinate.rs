@@ -52,18 +52,18 @@ pub(super) struct CoordinateRule {
 
 /// How many elements had votes, and how many had enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct VoteCounts {
+pub struct SupportCounts {
     /// Elements with at least one vote.
-    pub voted: u64,
+    pub supported: u64,
     /// Elements with at least 2f + 1 voters.
     pub counted: u64,
 }
 
 /// Buffers of one thread.
 #[derive(Default)]
-pub(super) struct VoteBuffers {
+pub(super) struct CoordinateBuffers {
     /// For each element: the weight of its voters, and the last one.
-    voters: Vec<f64>,
+    support: Vec<f64>,
     last: Vec<u32>,
     /// For each element: its row in `sums` plus 1, or 0 if it has too few voters.
     rows: Vec<u32>,
@@ -92,10 +92,10 @@ impl CoordinateRule {
     /// cannot use.
     pub fn chunk(
         &self,
-        buffers: &mut VoteBuffers,
+        buffers: &mut CoordinateBuffers,
         chunks: &[(usize, Chunk<'_>)],
         out: &mut [f32],
-    ) -> Result<VoteCounts, (usize, BlockErrorKind)> {
+    ) -> Result<SupportCounts, (usize, BlockErrorKind)> {
         let sparse = chunks.iter().find(|(_, chunk)| chunk.support != Support::Dense);
         match sparse {
             None => Ok(self.dense(buffers, chunks, out)),
@@ -107,10 +107,10 @@ impl CoordinateRule {
     /// Every point votes for every element. A sorting network sorts many elements at once.
     fn dense(
         &self,
-        buffers: &mut VoteBuffers,
+        buffers: &mut CoordinateBuffers,
         chunks: &[(usize, Chunk<'_>)],
         out: &mut [f32],
-    ) -> VoteCounts {
+    ) -> SupportCounts {
         let points = self.groups.len();
         let all = out.len() as u64;
         buffers.tile.resize(points * TILE, 0.0);
@@ -122,18 +122,19 @@ impl CoordinateRule {
             let weights = &mut buffers.tile_weights;
             weights.clear();
             weights.extend(self.weights.each().iter().flat_map(|weight| [*weight; TILE]));
-            match self.weights.are_equal() {
-                true => self.network.sort(&mut buffers.tile),
-                false => self.network.sort_with(&mut buffers.tile, weights),
+            if self.weights.are_equal() {
+                self.network.sort(&mut buffers.tile)
+            } else {
+                self.network.sort_with(&mut buffers.tile, weights)
             }
             let mut means = [Middle::new(self.kept(self.weights.total())); TILE];
             for (row, weights) in buffers.tile.chunks(TILE).zip(weights.chunks(TILE)) {
-                let votes = means.iter_mut().zip(row.iter().zip(weights));
-                votes.for_each(|(mean, (x, weight))| mean.add(*x, *weight));
+                let values = means.iter_mut().zip(row.iter().zip(weights));
+                values.for_each(|(mean, (x, weight))| mean.add(*x, *weight));
             }
             out.iter_mut().zip(means).for_each(|(x, mean)| *x = mean.mean() as f32);
         }
-        VoteCounts { voted: all, counted: all }
+        SupportCounts { supported: all, counted: all }
     }
 
     fn mean_of(
@@ -160,12 +161,12 @@ impl CoordinateRule {
     /// contains it.
     fn sparse(
         &self,
-        buffers: &mut VoteBuffers,
+        buffers: &mut CoordinateBuffers,
         chunks: &[(usize, Chunk<'_>)],
         out: &mut [f32],
-    ) -> VoteCounts {
-        let votes = self.register(buffers, chunks, out.len());
-        self.collect(buffers, chunks, votes.counted as usize);
+    ) -> SupportCounts {
+        let counts = self.register(buffers, chunks, out.len());
+        self.collect(buffers, chunks, counts.counted as usize);
         let points = self.groups.len();
         let (mut column, total) = (Vec::with_capacity(points), self.weights.total());
         for (x, &row) in out.iter_mut().zip(&buffers.rows) {
@@ -175,53 +176,53 @@ impl CoordinateRule {
             }
             let row = (row as usize - 1) * points..row as usize * points;
             column.clear();
-            let votes = buffers.sums[row.clone()].iter().zip(&buffers.shares[row]);
-            let votes = votes.zip(self.weights.each()).filter(|((_, share), _)| **share > 0.0);
-            column.extend(votes.map(|((sum, share), weight)| (sum / share, *weight)));
+            let values = buffers.sums[row.clone()].iter().zip(&buffers.shares[row]);
+            let values = values.zip(self.weights.each()).filter(|((_, share), _)| **share > 0.0);
+            column.extend(values.map(|((sum, share), weight)| (sum / share, *weight)));
             column.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.total_cmp(&b.1)));
-            let voters = column.iter().fold(0.0, |sum, (_, weight)| sum + weight);
-            let mut mean = Middle::new(self.kept(voters));
-            column.iter().for_each(|(vote, weight)| mean.add(*vote, *weight));
-            *x = (mean.mean() * (voters / total)) as f32;
+            let support = column.iter().fold(0.0, |sum, (_, weight)| sum + weight);
+            let mut mean = Middle::new(self.kept(support));
+            column.iter().for_each(|(value, weight)| mean.add(*value, *weight));
+            *x = (mean.mean() * (support / total)) as f32;
         }
-        votes
+        counts
     }
 
     /// Weighs the voters of every element. Elements with enough voters get a row in `sums`.
     fn register(
         &self,
-        buffers: &mut VoteBuffers,
+        buffers: &mut CoordinateBuffers,
         chunks: &[(usize, Chunk<'_>)],
         elements: usize,
-    ) -> VoteCounts {
-        buffers.voters.clear();
-        buffers.voters.resize(elements, 0.0);
+    ) -> SupportCounts {
+        buffers.support.clear();
+        buffers.support.resize(elements, 0.0);
         buffers.last.clear();
         buffers.last.resize(elements, 0);
         for (point, group) in self.groups.iter().enumerate() {
             let (point, weight) = (point as u32 + 1, self.weights.weight(point));
             for &(i, _) in group {
-                for_each_vote(&chunks[i].1, |place, _| {
+                for_each_value(&chunks[i].1, |place, _| {
                     if buffers.last[place] != point {
                         buffers.last[place] = point;
-                        buffers.voters[place] += weight;
+                        buffers.support[place] += weight;
                     }
                 });
             }
         }
-        let mut votes = VoteCounts::default();
+        let mut counts = SupportCounts::default();
         let needed = 2.0 * self.weights.faulty() + 1.0;
         buffers.rows.clear();
-        buffers.rows.extend(buffers.voters.iter().map(|&n| {
-            votes.voted += u64::from(n > 0.0);
+        buffers.rows.extend(buffers.support.iter().map(|&n| {
+            counts.supported += u64::from(n > 0.0);
             let has_enough = n >= needed;
-            votes.counted += u64::from(has_enough);
-            if has_enough { votes.counted as u32 } else { 0 }
+            counts.counted += u64::from(has_enough);
+            if has_enough { counts.counted as u32 } else { 0 }
         }));
-        votes
+        counts
     }
 
-    fn collect(&self, buffers: &mut VoteBuffers, chunks: &[(usize, Chunk<'_>)], rows: usize) {
+    fn collect(&self, buffers: &mut CoordinateBuffers, chunks: &[(usize, Chunk<'_>)], rows: usize) {
         let points = self.groups.len();
         buffers.sums.clear();
         buffers.sums.resize(rows * points, 0.0);
@@ -230,7 +231,7 @@ impl CoordinateRule {
         for (point, group) in self.groups.iter().enumerate() {
             for &(i, share) in group {
                 let scale = share * self.factors[i] * power_of_two(chunks[i].1.exponent);
-                for_each_vote(&chunks[i].1, |place, value| {
+                for_each_value(&chunks[i].1, |place, value| {
                     if let Some(row) = buffers.rows[place].checked_sub(1) {
                         let at = row as usize * points + point;
                         buffers.sums[at] += scale * f64::from(value);
@@ -243,11 +244,11 @@ impl CoordinateRule {
 
     /// The part of `votes` sorted votes that is averaged, in halves of a vote. The median is the vote
     /// in the middle, or half of each of the two there.
-    fn kept(&self, votes: f64) -> Range<f64> {
+    fn kept(&self, total: f64) -> Range<f64> {
         match self.middle {
-            CoordinateMean::Median => votes - 1.0..votes + 1.0,
+            CoordinateMean::Median => total - 1.0..total + 1.0,
             CoordinateMean::Trimmed => {
-                2.0 * self.weights.faulty()..2.0 * (votes - self.weights.faulty())
+                2.0 * self.weights.faulty()..2.0 * (total - self.weights.faulty())
             }
         }
     }
@@ -281,19 +282,19 @@ impl Middle {
     }
 }
 
-impl VoteCounts {
+impl SupportCounts {
     pub(super) fn add(&mut self, other: Self) {
-        self.voted += other.voted;
+        self.supported += other.supported;
         self.counted += other.counted;
     }
 }
 
 /// Calls `vote` with the index and the code of every element that the chunk contains.
-pub(super) fn for_each_vote(chunk: &Chunk<'_>, mut vote: impl FnMut(usize, i32)) {
+pub(super) fn for_each_value(chunk: &Chunk<'_>, mut visit: impl FnMut(usize, i32)) {
     match chunk.support {
-        Support::Dense => chunk.values.iter().enumerate().for_each(|(p, &v)| vote(p, v)),
+        Support::Dense => chunk.values.iter().enumerate().for_each(|(p, &v)| visit(p, v)),
         Support::Sparse(places) => {
-            places.iter().zip(chunk.values).for_each(|(&p, &v)| vote(usize::from(p), v));
+            places.iter().zip(chunk.values).for_each(|(&p, &v)| visit(usize::from(p), v));
         }
     }
 }

@@ -120,9 +120,10 @@ impl ExactSum {
         }
         let (last, others) = sum.digits.split_last().unwrap_or((&0, &[]));
         let carried = others.iter().all(|&d| (0..1 << 32).contains(&d));
-        match carried && i32::try_from(*last).is_ok() {
-            true => Ok(sum),
-            false => Err(Error::Bytes { what: "digits of a sum are out of range" }),
+        if carried && i32::try_from(*last).is_ok() {
+            Ok(sum)
+        } else {
+            Err(Error::Bytes { what: "digits of a sum are out of range" })
         }
     }
 

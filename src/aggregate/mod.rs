@@ -34,7 +34,7 @@ pub use config::Clip;
 pub use config::Config;
 pub use config::Mix;
 pub use config::Rule;
-pub use coordinate::VoteCounts;
+pub use coordinate::SupportCounts;
 pub use error::Error;
 pub use exact_sum::ExactSum;
 pub use gram::Gram;
@@ -80,7 +80,7 @@ pub struct AggregationStats {
     /// The part of the weight of all updates that attackers may have (f / n).
     pub faulty: f64,
     /// For rules for single elements: how many elements had votes, and how many had enough.
-    pub votes: Option<VoteCounts>,
+    pub support: Option<SupportCounts>,
 }
 
 /// Statistics of one update.

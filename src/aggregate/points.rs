@@ -133,7 +133,7 @@ mod tests {
     fn clipping_is_to_the_norm_it_names() {
         let norms = [1.0, 8.0, 2.0, 4.0, 0.0];
         let clip_factors = |clip, norms: &[f64], f| {
-            let weights = Weights::new(&vec![1; norms.len()], Some(f), (0, 1)).expect("weights");
+            let weights = Weights::new(&vec![1; norms.len()], Some(f), 0, 1).expect("weights");
             super::clip_factors(clip, norms, &weights)
         };
         assert_eq!(clip_factors(Clip::None, &norms, 1), [1.0; 5]);

@@ -112,9 +112,10 @@ impl Products {
         // For one pair, a step in a list costs about 16 times as much as a dot product. But a list
         // has only entries / union of the vectors, while a dot product includes all. This counts
         // squared, for both vectors of a pair.
-        match 6 * entries >= chunks.len() * union as usize {
-            true => self.rows(chunks, union as usize),
-            false => self.lists(chunks, elements),
+        if 6 * entries >= chunks.len() * union as usize {
+            self.rows(chunks, union as usize)
+        } else {
+            self.lists(chunks, elements)
         }
     }
 
@@ -169,9 +170,10 @@ impl Products {
         }
         for (k, (i, _)) in chunks.iter().enumerate() {
             for (l, (j, _)) in chunks[..=k].iter().enumerate() {
-                self.sums[i * self.n + j] = match is_narrow && length > 1 {
-                    true => i64::from(dot_narrow(&self.narrow[row(k)], &self.narrow[row(l)])),
-                    false => dot(&self.wide[row(k)], &self.wide[row(l)]),
+                self.sums[i * self.n + j] = if is_narrow && length > 1 {
+                    i64::from(dot_narrow(&self.narrow[row(k)], &self.narrow[row(l)]))
+                } else {
+                    dot(&self.wide[row(k)], &self.wide[row(l)])
                 };
             }
         }

@@ -101,12 +101,11 @@ impl Space {
     /// difference of two huge numbers (a factor of 10^-30, a distance of 10^30).
     pub fn squared_of_scaled(&self, (i, a): (usize, f64), (j, b): (usize, f64)) -> f64 {
         let apart = self.squared[i * self.vectors + j];
-        let squared = match a.max(b) <= 2.0 * a.min(b) {
-            true => a * b * apart + (a - b) * (a * self.squares[i] - b * self.squares[j]),
-            false => {
-                let both = self.products[i * self.vectors + j];
-                a * a * self.squares[i] + b * b * self.squares[j] - 2.0 * a * b * both
-            }
+        let squared = if a.max(b) <= 2.0 * a.min(b) {
+            a * b * apart + (a - b) * (a * self.squares[i] - b * self.squares[j])
+        } else {
+            let both = self.products[i * self.vectors + j];
+            a * a * self.squares[i] + b * b * self.squares[j] - 2.0 * a * b * both
         };
         squared.max(0.0)
     }

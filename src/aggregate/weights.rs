@@ -24,11 +24,7 @@ impl Weights {
     /// without a number, less than a third of all. `absent` is the weight of updates that have not come. These may
     /// all be honest, so attackers may have more of the others, but at most as much as leaves `spare` more for
     /// the honest.
-    pub fn new(
-        each: &[u64],
-        faulty: Option<usize>,
-        (absent, spare): (u64, u8),
-    ) -> Result<Self, Error> {
+    pub fn new(each: &[u64], faulty: Option<usize>, absent: u64, spare: u8) -> Result<Self, Error> {
         let divisor = each.iter().copied().fold(0, greatest_common_divisor).max(1);
         let total: u128 = each.iter().map(|weight| u128::from(weight / divisor)).sum();
         if total > MAX_TOTAL {
@@ -155,11 +151,11 @@ mod tests {
     use super::*;
 
     fn weights(each: &[u64], faulty: Option<usize>) -> Weights {
-        Weights::new(each, faulty, (0, 1)).expect("weights")
+        Weights::new(each, faulty, 0, 1).expect("weights")
     }
 
     #[test]
-    fn a_third_of_the_weight_may_lie_or_the_heaviest() {
+    fn a_third_of_the_weight_may_be_byzantine_or_the_heaviest() {
         for (n, f) in [(1, 0.0), (3, 0.0), (4, 1.0), (7, 2.0), (8, 2.0), (16, 5.0), (64, 21.0)] {
             let equal = weights(&vec![1 << 30; n], None);
             assert!(equal.are_equal());
@@ -184,7 +180,7 @@ mod tests {
             (4, 0, 3, 1.0),
             (64, 2, 1, 21.0),
         ] {
-            let weights = Weights::new(&vec![9; n], None, (9 * absent, spare)).expect("weights");
+            let weights = Weights::new(&vec![9; n], None, 9 * absent, spare).expect("weights");
             assert_eq!(weights.faulty(), f, "{n} of {}", n as u64 + absent);
         }
     }
@@ -194,7 +190,7 @@ mod tests {
         assert_eq!(weights(&[u64::MAX; 256], None).total(), 256.0);
         assert_eq!(weights(&[(1 << 53) - 1, 1], None).total(), (1u64 << 53) as f64);
         for each in [[1 << 53, 1], [u64::MAX, u64::MAX - 1]] {
-            assert_eq!(Weights::new(&each, None, (0, 1)), Err(Error::WeightSum));
+            assert_eq!(Weights::new(&each, None, 0, 1), Err(Error::WeightSum));
         }
     }
 

@@ -33,13 +33,13 @@ pub struct Args {
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
     /// Number of hosts.
-    #[arg(long, value_name = "N", value_parser = count)]
+    #[arg(long, value_name = "N", value_parser = count())]
     nodes: usize,
     /// Number of ranks on each host. Use one for each GPU; without GPUs, one for each NUMA node.
-    #[arg(long, value_name = "K", default_value = "1", value_parser = count)]
+    #[arg(long, value_name = "K", default_value = "1", value_parser = count())]
     tasks_per_node: usize,
     /// Number of cores, and so of threads, for each rank.
-    #[arg(long, value_name = "C", default_value = "1", value_parser = count)]
+    #[arg(long, value_name = "C", default_value = "1", value_parser = count())]
     cpus_per_task: usize,
     /// Number of GPUs on each host. The run then uses them, or fails.
     #[arg(long, value_name = "G", default_value_t = 0)]
@@ -172,12 +172,9 @@ fn job_array(args: &Args, file: &Path) -> Result<JobArray, Failure> {
     Ok(JobArray { file: file.to_owned(), lines: 1..=lines })
 }
 
-/// Parses a number from 1 up.
-fn count(text: &str) -> Result<usize, String> {
-    match text.parse() {
-        Ok(number @ 1..=MAX_COUNT) => Ok(number),
-        _ => Err(format!("a number from 1 to {MAX_COUNT}")),
-    }
+/// Parses a node, task or GPU count.
+fn count() -> clap::builder::RangedU64ValueParser<usize> {
+    (1..=MAX_COUNT).into()
 }
 
 const EXAMPLE: &str = "\
@@ -187,4 +184,4 @@ Example:
 docs/CLUSTERS.md is the guide.";
 
 /// No cluster has more hosts, or more ranks on a host.
-const MAX_COUNT: usize = 100_000;
+const MAX_COUNT: u64 = 100_000;

@@ -103,7 +103,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let stop = StopSignal::with_signal_handlers()?;
     let shared_out = Mutex::new(out);
     let watch = |event: SweepEvent<'_>| print_event(&points, event, &shared_out);
-    match sweep(&points, &workers, (&folder, args.resume), &stop, &watch) {
+    match sweep(&points, &workers, &folder, args.resume, &stop, &watch) {
         Ok(summaries) => {
             let out = shared_out.into_inner().unwrap_or_else(PoisonError::into_inner);
             finish(&points, &summaries, &folder, out)
@@ -123,9 +123,10 @@ impl Args {
         let file = ScenarioFile::read(&self.scenario)?;
         let axes: Vec<_> =
             self.grids.iter().map(|text| GridAxis::parse(text)).collect::<Result<_, _>>()?;
-        let seeds: Vec<Option<u64>> = match self.seeds.is_empty() {
-            true => vec![None],
-            false => self.seeds.iter().copied().map(Some).collect(),
+        let seeds: Vec<Option<u64>> = if self.seeds.is_empty() {
+            vec![None]
+        } else {
+            self.seeds.iter().copied().map(Some).collect()
         };
         let (mut points, mut wrong) = (Vec::new(), Vec::new());
         for labels in expand(&axes, MOST_POINTS / seeds.len().max(1))? {
@@ -143,12 +144,10 @@ impl Args {
                 }
             }
         }
-        match wrong.is_empty() {
-            true => Ok(points),
-            false => {
-                Err(format!("some points of the grid are not valid\n  {}", wrong.join("\n  "))
-                    .into())
-            }
+        if wrong.is_empty() {
+            Ok(points)
+        } else {
+            Err(format!("some points of the grid are not valid\n  {}", wrong.join("\n  ")).into())
         }
     }
 
@@ -214,9 +213,10 @@ fn line(point: &Point, summary: &Summary, how: &str) -> String {
 }
 
 fn name(point: &Point) -> String {
-    match point.labels.is_empty() {
-        true => point.scenario.scenario.name.clone(),
-        false => point.labels.join(" "),
+    if point.labels.is_empty() {
+        point.scenario.scenario.name.clone()
+    } else {
+        point.labels.join(" ")
     }
 }
 

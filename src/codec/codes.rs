@@ -107,9 +107,10 @@ impl Codes {
             Chunk {
                 elements: span.elements,
                 exponent: span.exponent,
-                support: match span.is_dense {
-                    true => Support::Dense,
-                    false => Support::Sparse(&self.positions[places]),
+                support: if span.is_dense {
+                    Support::Dense
+                } else {
+                    Support::Sparse(&self.positions[places])
                 },
                 values: &self.values[values],
             }

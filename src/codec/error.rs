@@ -101,8 +101,9 @@ pub(super) fn expect_length(bytes: &[u8], expected: usize) -> Result<(), Error> 
 /// Reads the exponent of a chunk from its byte.
 pub(super) fn read_exponent(byte: u8) -> Result<i32, Error> {
     let exponent = i32::from(byte as i8);
-    match (MIN_EXPONENT..=MAX_EXPONENT).contains(&exponent) {
-        true => Ok(exponent),
-        false => Err(Error::NotCanonical { what: "an exponent is out of range" }),
+    if (MIN_EXPONENT..=MAX_EXPONENT).contains(&exponent) {
+        Ok(exponent)
+    } else {
+        Err(Error::NotCanonical { what: "an exponent is out of range" })
     }
 }

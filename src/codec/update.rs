@@ -136,9 +136,10 @@ pub(super) fn check_length(
     elements: usize,
 ) -> Result<usize, Error> {
     let length = u32::from_le_bytes(length) as usize;
-    match length <= codec.max_bytes(elements) {
-        true => Ok(length),
-        false => Err(Error::NotCanonical { what: "a block is too long" }),
+    if length <= codec.max_bytes(elements) {
+        Ok(length)
+    } else {
+        Err(Error::NotCanonical { what: "a block is too long" })
     }
 }
 

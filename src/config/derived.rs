@@ -34,9 +34,10 @@ impl RunConfig {
         if can_divide_shards(dp_size, shards) || !(1..=MAX_SHARDS).contains(&dp_size) {
             return false;
         }
-        let batch = match is_open("train.batch_sequences") {
-            true => self.train.batch_sequences.next_multiple_of(dp_size),
-            false => self.train.batch_sequences,
+        let batch = if is_open("train.batch_sequences") {
+            self.train.batch_sequences.next_multiple_of(dp_size)
+        } else {
+            self.train.batch_sequences
         };
         if !batch.is_multiple_of(dp_size) {
             return false;
@@ -80,35 +81,38 @@ impl RunConfig {
 
     /// Takes the noise that a private training needs, if the data have so many sequences, and so many steps were done in
     /// public before. An error if it is impossible, or if the given noise is too small for the given epsilon.
-    pub fn fit_noise(&mut self, sequences: u64, public_steps: u64) -> Result<(), String> {
+    pub fn fit_noise(&mut self, sequences: u64, public_steps: u64) -> Result<(), ValidationErrors> {
         let batch = self.train.batch_sequences as u64;
         let steps = self.train.steps.saturating_sub(public_steps);
         if !self.privacy.is_on() {
             return Ok(());
         }
         if batch > sequences {
-            return Err(format!(
-                "train.batch_sequences: {batch} sequences in a step, but the data have {sequences}; a private training \
+            let reason = format!(
+                "{batch} sequences in a step, but the data have {sequences}; a private training \
                  needs far more than that"
-            ));
+            );
+            return Err(ValidationErrors::single("train.batch_sequences", reason));
         }
         let (rate, delta) = (batch as f64 / sequences as f64, self.privacy.delta(sequences));
-        let wrong = |error: privacy::Error| format!("privacy: {error}");
+        let wrong = |error: privacy::Error| ValidationErrors::single("privacy", error);
         if let Some(target) = self.privacy.epsilon {
             let least = || privacy::least_noise(rate, steps, target, delta).map_err(wrong);
             let noise = self.privacy.noise.map_or_else(least, Ok)?;
             if noise == 0.0 {
-                return Err(format!(
-                    "privacy.delta: {delta} allows that a sequence is revealed as a whole; take less than 1 / {sequences}"
-                ));
+                let reason = format!(
+                    "{delta} allows that a sequence is revealed as a whole; take less than 1 / {sequences}"
+                );
+                return Err(ValidationErrors::single("privacy.delta", reason));
             }
             let training = DpSgd::new(rate, noise, steps).map_err(wrong)?;
             if privacy::epsilon(&training, delta).map_err(wrong)?.epsilon > target {
-                return Err(format!(
-                    "privacy.noise: {noise} is too little for an epsilon of {target} in {steps} steps; take at least \
+                let reason = format!(
+                    "{noise} is too little for an epsilon of {target} in {steps} steps; take at least \
                      {:.6}, or leave it out",
                     least()?
-                ));
+                );
+                return Err(ValidationErrors::single("privacy.noise", reason));
             }
             self.privacy.noise = Some(noise);
         }

@@ -8,7 +8,7 @@ use serde::de::IntoDeserializer;
 use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
 
-use super::{Complaint, Error};
+use super::{Diagnostic, Error};
 
 /// Where a value came from.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ pub struct Document {
     place: String,
     entries: BTreeMap<(String, String), Entry>,
     /// `--set` arguments of no such form.
-    malformed: Vec<Complaint>,
+    malformed: Vec<Diagnostic>,
 }
 
 /// What the run file `new` says differently from `old`, each as `section.key=value`, if `is_wanted` says so for
@@ -86,7 +86,7 @@ impl Document {
             nonempty.then(|| (section.to_owned(), key.to_owned(), text.trim().to_owned()))
         });
         let Some((section, key, text)) = parts else {
-            self.malformed.push(Complaint {
+            self.malformed.push(Diagnostic {
                 place: "--set".into(),
                 line: None,
                 key: argument.to_owned(),
@@ -151,12 +151,12 @@ impl Document {
     }
 
     /// Arguments of `--set` that could not be read.
-    pub fn malformed(&self) -> &[Complaint] {
+    pub fn malformed(&self) -> &[Diagnostic] {
         &self.malformed
     }
 
     /// A complaint about `section.key`, with the place where it was set, if it was.
-    pub fn complaint(&self, key: &str, why: String) -> Complaint {
+    pub fn diagnostic(&self, key: &str, why: String) -> Diagnostic {
         let (section, name) = split(key).unwrap_or((key, ""));
         let entry = self.entries.get(&(section.to_owned(), name.to_owned()));
         let (place, line) = match entry.map(|e| &e.origin) {
@@ -165,7 +165,7 @@ impl Document {
             Some(ValueOrigin::OtherRun(place)) => (place.clone(), None),
             None => (self.place.clone(), None),
         };
-        Complaint { place, line, key: key.to_owned(), why }
+        Diagnostic { place, line, key: key.to_owned(), why }
     }
 }
 

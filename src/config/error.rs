@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 /// One thing that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Complaint {
+pub struct Diagnostic {
     /// The file, or `--set`.
     pub place: String,
     /// Line in the file, from 1; none for `--set` and for defaults.
@@ -17,7 +17,7 @@ pub struct Complaint {
     pub why: String,
 }
 
-impl fmt::Display for Complaint {
+impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.line {
             Some(line) => write!(f, "{}:{line}: {}: {}", self.place, self.key, self.why),
@@ -57,7 +57,7 @@ pub enum Error {
     },
     /// All that is wrong, at once.
     #[error("{}", listed(.0))]
-    Complaints(Vec<Complaint>),
+    Invalid(Vec<Diagnostic>),
 }
 
 impl Error {
@@ -68,8 +68,8 @@ impl Error {
 }
 
 /// One complaint a line.
-fn listed(complaints: &[Complaint]) -> String {
-    let lines: Vec<_> = complaints.iter().map(Complaint::to_string).collect();
+fn listed(diagnostics: &[Diagnostic]) -> String {
+    let lines: Vec<_> = diagnostics.iter().map(Diagnostic::to_string).collect();
     match lines.len() {
         1 => lines.concat(),
         n => format!("{n} complaints about the configuration\n  {}", lines.join("\n  ")),

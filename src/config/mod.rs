@@ -17,7 +17,7 @@ mod scenario;
 mod sections;
 
 pub use document::changes;
-pub use error::{Complaint, Error};
+pub use error::{Diagnostic, Error};
 pub use genesis::load_genesis;
 pub use new_genesis::load_new_genesis;
 pub use reference::reference;
@@ -139,8 +139,8 @@ impl RunConfig {
         given: BTreeSet<String>,
         defaults: OptimizerDefaults,
     ) -> Result<Self, Error> {
-        let mut complaints = Vec::new();
-        let table = sections::validate(&document, sections::RUN_SECTIONS, &mut complaints);
+        let mut diagnostics = Vec::new();
+        let table = sections::validate(&document, sections::RUN_SECTIONS, &mut diagnostics);
         // Every entry was tried alone; whatever is left wrong concerns the whole.
         let mut config = Self::deserialize(toml::Value::Table(table))
             .map_err(|e| Error::invalid_file(name, e.message().to_owned()))?;
@@ -167,14 +167,11 @@ impl RunConfig {
         }
         for key in ["emulator", "kind"] {
             if config.device.kind == DeviceKind::Emulator && document.is_from_file("device", key) {
-                complaints.push(document.complaint(&format!("device.{key}"), NO_LIBRARY.into()));
+                diagnostics.push(document.diagnostic(&format!("device.{key}"), NO_LIBRARY.into()));
             }
         }
-        complaints.extend(errors.iter().map(|e| document.complaint(&e.key, e.reason.clone())));
-        match complaints.is_empty() {
-            true => Ok(config),
-            false => Err(Error::Complaints(complaints)),
-        }
+        diagnostics.extend(errors.iter().map(|e| document.diagnostic(&e.key, e.reason.clone())));
+        if diagnostics.is_empty() { Ok(config) } else { Err(Error::Invalid(diagnostics)) }
     }
 
     /// All settings, as the text of a run file, which names no library.

@@ -61,12 +61,11 @@ impl RunConfig {
         }
         self.open.tokens = Some(tokens);
         self.fit_steps();
-        match self.train.steps < MAX_STEPS {
-            true => Ok(()),
-            false => {
-                self.train.steps = 1;
-                invalid(&format!("{tokens} are too many for steps of so few tokens"))
-            }
+        if self.train.steps < MAX_STEPS {
+            Ok(())
+        } else {
+            self.train.steps = 1;
+            invalid(&format!("{tokens} are too many for steps of so few tokens"))
         }
     }
 

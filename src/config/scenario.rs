@@ -80,14 +80,14 @@ impl ScenarioFile {
     ) -> Result<T, Error> {
         let mut document = Document::parse(&self.name, &self.text)?;
         overrides.iter().for_each(|set| document.set(set));
-        let mut complaints = Vec::new();
-        let table = validate(&document, sections, &mut complaints);
+        let mut diagnostics = Vec::new();
+        let table = validate(&document, sections, &mut diagnostics);
         let mut settings = T::deserialize(toml::Value::Table(table))
             .map_err(|e| Error::invalid_file(&self.name, e.message().to_owned()))?;
         fit(&mut settings, &document.keys());
         let errors = check(&settings).err().unwrap_or_default();
-        complaints.extend(errors.iter().map(|e| document.complaint(&e.key, e.reason.clone())));
-        if complaints.is_empty() { Ok(settings) } else { Err(Error::Complaints(complaints)) }
+        diagnostics.extend(errors.iter().map(|e| document.diagnostic(&e.key, e.reason.clone())));
+        if diagnostics.is_empty() { Ok(settings) } else { Err(Error::Invalid(diagnostics)) }
     }
 }
 

@@ -8,7 +8,7 @@ use schemars::generate::SchemaSettings;
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
-use super::Complaint;
+use super::Diagnostic;
 use super::document::{Document, Entry, ValueOrigin, first_line};
 use super::fields::field_names;
 use crate::backend;
@@ -27,7 +27,7 @@ pub struct Section {
     is_list: bool,
     fields: fn() -> &'static [&'static str],
     /// Whether the module that owns the section takes this value for this key.
-    probe: fn(&str, &Value) -> Result<(), String>,
+    probe: fn(&str, &Value) -> Result<(), toml::de::Error>,
     /// Documentation, type and default of every key.
     schema: fn() -> Schema,
 }
@@ -67,9 +67,9 @@ pub const fn list_section<T: DeserializeOwned + JsonSchema>(name: &'static str) 
 pub fn validate(
     document: &Document,
     sections: &[Section],
-    complaints: &mut Vec<Complaint>,
+    diagnostics: &mut Vec<Diagnostic>,
 ) -> Table {
-    complaints.extend_from_slice(document.malformed());
+    diagnostics.extend_from_slice(document.malformed());
     let (mut table, mut lists) = (Table::new(), BTreeMap::new());
     for (name, key, entry) in document.entries() {
         let (plain, place) = match name.split_once('.') {
@@ -88,11 +88,16 @@ pub fn validate(
             None => Err(unknown_section(sections, name, key)),
             Some(_) if key.is_empty() && entry.value.is_table() => continue,
             Some(_) if key.is_empty() => Err(format!("is a table: write [{name}] on a line")),
-            Some(section) => accept(sections, section, key, entry),
+            Some(section) if !section.keys().contains(&key) => {
+                Err(unknown_key(sections, section, key))
+            }
+            Some(section) => {
+                accept(section, key, entry).map_err(|e| with_nearest(first_line(e.message())))
+            }
         };
         let path = if key.is_empty() { name.to_owned() } else { format!("{name}.{key}") };
         match (outcome, keys) {
-            (Err(why), _) => complaints.push(document.complaint(&path, why)),
+            (Err(why), _) => diagnostics.push(document.diagnostic(&path, why)),
             (Ok(value), Value::Table(keys)) => drop(keys.insert(key.to_owned(), value)),
             (Ok(_), _) => {}
         }
@@ -104,7 +109,7 @@ pub fn validate(
         }
         if let Some((gap, (place, _))) = list.iter().enumerate().find(|(i, (at, _))| i != *at) {
             let why = format!("there are only {gap}: the next is {name}.{gap}");
-            complaints.push(document.complaint(&format!("{name}.{place}"), why));
+            diagnostics.push(document.diagnostic(&format!("{name}.{place}"), why));
         }
         table.insert(name.to_owned(), Value::Array(list.into_values().collect()));
     }
@@ -112,19 +117,8 @@ pub fn validate(
 }
 
 /// The value as the section takes it, or why it does not.
-fn accept(
-    sections: &[Section],
-    section: &Section,
-    key: &str,
-    entry: &Entry,
-) -> Result<Value, String> {
-    if !(section.fields)().contains(&key) {
-        return Err(unknown_key(sections, section, key));
-    }
-    let refused = match (section.probe)(key, &entry.value) {
-        Ok(()) => return Ok(entry.value.clone()),
-        Err(why) => why,
-    };
+fn accept(section: &Section, key: &str, entry: &Entry) -> Result<Value, toml::de::Error> {
+    let Err(error) = (section.probe)(key, &entry.value) else { return Ok(entry.value.clone()) };
     // What reads as TOML of another type may be meant as text: `--set run.dir=2026`.
     if let ValueOrigin::Set(text) = &entry.origin {
         let text = Value::String(text.clone());
@@ -132,7 +126,7 @@ fn accept(
             return Ok(text);
         }
     }
-    Err(refused)
+    Err(error)
 }
 
 /// The type as JSON Schema, every part in its place.
@@ -142,10 +136,9 @@ fn schema_of<T: JsonSchema>() -> Schema {
 }
 
 /// Tries one value alone; all sections have defaults for the rest.
-fn probe<T: DeserializeOwned>(key: &str, value: &Value) -> Result<(), String> {
+fn probe<T: DeserializeOwned>(key: &str, value: &Value) -> Result<(), toml::de::Error> {
     let table = Table::from_iter([(key.to_owned(), value.clone())]);
-    let taken = T::deserialize(Value::Table(table)).map(|_| ());
-    taken.map_err(|e| with_nearest(first_line(e.message())))
+    T::deserialize(Value::Table(table)).map(drop)
 }
 
 /// An unknown word with the known one that it was probably meant to be: the parser's message has all

@@ -11,6 +11,7 @@ use tokenizers::Tokenizer;
 
 use super::DataError;
 use super::shard::read_bounded;
+use super::tokenizer::Unusable;
 
 /// A file of settings beside a `tokenizer.json`: its name and its bytes.
 pub(super) type SettingsFile = (&'static str, Vec<u8>);
@@ -28,10 +29,10 @@ pub(super) fn read_settings(tokenizer: &Path) -> Result<Vec<SettingsFile>, DataE
 }
 
 /// The token that ends a document. The error says what to do if none is known.
-pub(super) fn find(tokenizer: &Tokenizer, settings: &[SettingsFile]) -> Result<u32, String> {
+pub(super) fn find(tokenizer: &Tokenizer, settings: &[SettingsFile]) -> Result<u32, Unusable> {
     for (name, bytes) in settings {
-        let value: Value = serde_json::from_slice(bytes)
-            .map_err(|e| format!("{name} beside it is not valid JSON: {e}; restore it"))?;
+        let value: Value =
+            serde_json::from_slice(bytes).map_err(|e| Unusable::Settings(name, e))?;
         if let Some(token) = named_in(tokenizer, &value) {
             return Ok(token);
         }
@@ -40,12 +41,7 @@ pub(super) fn find(tokenizer: &Tokenizer, settings: &[SettingsFile]) -> Result<u
         let mut special: Vec<_> =
             tokenizer.get_added_tokens_decoder().into_iter().filter(|(_, t)| t.special).collect();
         special.sort_by_key(|(id, _)| *id);
-        let names: Vec<_> =
-            special.iter().take(MAX_SHOWN).map(|(_, token)| token.content.as_str()).collect();
-        format!(
-            "no token is known for the end of a document; name it with data prepare --end-token TEXT, or as \
-             eos_token in a {TOKENIZER_CONFIG} beside the file. Its special tokens: {names:?}"
-        )
+        Unusable::NoEndToken(special.into_iter().take(MAX_SHOWN).map(|(_, t)| t.content).collect())
     })
 }
 

@@ -146,18 +146,23 @@ pub enum MaxBadRecords {
     PerMillion(u64),
 }
 
+/// An invalid [`MaxBadRecords`] limit.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected a count, or a percentage from 0% to 100%")]
+pub struct InvalidLimit;
+
 impl FromStr for MaxBadRecords {
-    type Err = String;
+    type Err = InvalidLimit;
 
     /// A number, or a share such as `0.5%`.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidLimit> {
         let share = text.strip_suffix('%').map(|share| share.trim().parse::<f64>());
         match (share, text.parse()) {
             (Some(Ok(share)), _) if (0.0..=100.0).contains(&share) => {
                 Ok(Self::PerMillion((share * 1e4).round() as u64))
             }
             (None, Ok(count)) => Ok(Self::Count(count)),
-            _ => Err("give a number, or a share from 0% to 100%".into()),
+            _ => Err(InvalidLimit),
         }
     }
 }

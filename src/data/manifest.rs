@@ -93,7 +93,7 @@ impl Manifest {
             return Err(fail(format!("version {} is unknown to this program", version.version)));
         }
         let manifest: Self = serde_json::from_slice(&bytes).map_err(|e| fail(e.to_string()))?;
-        manifest.check().map_err(fail)?;
+        manifest.check().map_err(|e| fail(e.to_string()))?;
         Ok(manifest)
     }
 
@@ -182,76 +182,94 @@ impl Manifest {
         hasher.finish()
     }
 
-    fn check(&self) -> Result<(), String> {
-        if !(1..=MAX_VOCAB).contains(&self.vocab_size) {
-            return Err(format!("vocab_size = {}: must be 1 to {MAX_VOCAB}", self.vocab_size));
+    /// Returns the first inconsistency between the manifest's fields.
+    fn check(&self) -> Result<(), InvalidField> {
+        let Self { vocab_size, tokens, .. } = *self;
+        let count = self.shards.len();
+        within("vocab_size", vocab_size as u64, MAX_VOCAB as u64)?;
+        expect("token_bytes", self.token_bytes, token_bytes(vocab_size))?;
+        within("number of shards", count as u64, MAX_SHARDS as u64)?;
+        for (i, shard) in self.shards.iter().enumerate() {
+            expect(&format!("shards[{i}].file"), &shard.file, &shard_name(i))?;
+            within(&format!("shards[{i}].tokens"), shard.tokens, MAX_TOKENS)?;
         }
-        if self.token_bytes != token_bytes(self.vocab_size) {
-            return Err(format!("token_bytes = {} does not fit vocab_size", self.token_bytes));
-        }
-        if self.shards.is_empty() || self.shards.len() > MAX_SHARDS {
-            return Err(format!("{} shards: must be 1 to {MAX_SHARDS}", self.shards.len()));
-        }
-        let mut sum = 0u64;
-        for (i, ShardEntry { file, tokens, .. }) in self.shards.iter().enumerate() {
-            if *file != shard_name(i) {
-                return Err(format!("shards[{i}].file = {file:?}: must be {:?}", shard_name(i)));
-            }
-            if *tokens == 0 || *tokens > MAX_TOKENS {
-                return Err(format!("shards[{i}].tokens = {tokens}: must be 1 to {MAX_TOKENS}"));
-            }
-            // At most 2^20 terms, each at most 2^40.
-            sum += tokens;
-        }
-        if sum != self.tokens {
-            return Err(format!("tokens = {}, but the shards have {sum}", self.tokens));
-        }
-        Split::new(self.split, self.tokens).map(drop).map_err(|e| e.to_string())?;
-        match self.version {
-            1 => self.check_version_1(),
-            _ => self.check_version_2(),
-        }
+        // At most 2^20 terms, each at most 2^40.
+        expect("tokens", tokens, self.shards.iter().map(|shard| shard.tokens).sum())?;
+        self.split().map_err(InvalidField::Split)?;
+        if self.version == 1 { self.check_version_1() } else { self.check_version_2() }
     }
 
-    fn check_version_1(&self) -> Result<(), String> {
+    fn check_version_1(&self) -> Result<(), InvalidField> {
         let newer = self.inputs.iter().any(|i| i.origin.is_some());
         if newer || self.root.is_some() || self.filters.is_some() || self.signed.is_some() {
-            return Err("version = 1, with fields of version 2".into());
+            return Err(InvalidField::NewerFields);
         }
-        if self.documents != self.inputs.len() as u64 {
-            return Err(format!("documents = {}, inputs: {}", self.documents, self.inputs.len()));
-        }
-        Ok(())
+        expect("documents", self.documents, self.inputs.len() as u64)
     }
 
-    fn check_version_2(&self) -> Result<(), String> {
-        let Some(filters) = &self.filters else { return Err("filters: missing".into()) };
+    fn check_version_2(&self) -> Result<(), InvalidField> {
+        let missing = |field: &str| InvalidField::Missing(field.into());
+        let filters = self.filters.as_ref().ok_or_else(|| missing("filters"))?;
         if filters.len() > MAX_FILTERS {
-            return Err(format!("{} filters: must be at most {MAX_FILTERS}", filters.len()));
+            return Err(InvalidField::Filters(filters.len()));
         }
         let mut sum = 0u64;
         for (i, input) in self.inputs.iter().enumerate() {
-            let Some(origin) = &input.origin else {
-                return Err(format!("inputs[{i}].origin: missing"));
-            };
+            let origin =
+                input.origin.as_ref().ok_or_else(|| missing(&format!("inputs[{i}].origin")))?;
             sum = sum.saturating_add(origin.documents);
         }
-        if sum != self.documents {
-            return Err(format!("documents = {}, but the inputs have {sum}", self.documents));
+        expect("documents", self.documents, sum)?;
+        let root = self.root.ok_or_else(|| missing("root"))?;
+        if self.compute_root() != Some(root) {
+            return Err(InvalidField::Root(root));
         }
-        match self.root {
-            None => Err("root: missing".into()),
-            Some(root) if self.compute_root() != Some(root) => Err(format!(
-                "root = {root} is not the root of the other fields: one of them, or it, was changed"
-            )),
-            Some(root) => match &self.signed {
-                Some(signed) if !signed.verify(Domain::SignedDataset, root.as_bytes()) => {
-                    Err(format!("signed: {} did not sign this root", signed.signer))
-                }
-                _ => Ok(()),
-            },
+        match &self.signed {
+            Some(signed) if !signed.verify(Domain::SignedDataset, root.as_bytes()) => {
+                Err(InvalidField::Signature(signed.signer))
+            }
+            _ => Ok(()),
         }
     }
+}
+
+/// A field that is out of range or contradicts the others.
+#[derive(Debug, thiserror::Error)]
+enum InvalidField {
+    #[error("{field} = {value}: must be {expected}")]
+    Value { field: String, value: String, expected: String },
+    #[error("{0}: missing")]
+    Missing(String),
+    #[error("{0} filters: must be at most {MAX_FILTERS}")]
+    Filters(usize),
+    #[error(transparent)]
+    Split(DataError),
+    #[error("version = 1, with fields of version 2")]
+    NewerFields,
+    #[error("root = {0} is not the root of the other fields: one of them, or it, was changed")]
+    Root(Hash),
+    #[error("signed: {0} did not sign this root")]
+    Signature(PeerId),
+}
+
+fn expect<T: PartialEq + std::fmt::Debug>(
+    field: &str,
+    value: T,
+    expected: T,
+) -> Result<(), InvalidField> {
+    if value == expected {
+        return Ok(());
+    }
+    let (value, expected) = (format!("{value:?}"), format!("{expected:?}"));
+    Err(InvalidField::Value { field: field.into(), value, expected })
+}
+
+fn within(field: &str, value: u64, most: u64) -> Result<(), InvalidField> {
+    if (1..=most).contains(&value) {
+        return Ok(());
+    }
+    let (value, expected) = (value.to_string(), format!("1 to {most}"));
+    Err(InvalidField::Value { field: field.into(), value, expected })
 }
 
 /// Bytes per token for a vocabulary of `vocab_size`.

@@ -151,80 +151,65 @@ pub fn prepare(
     check_output(out)?;
     let out = &files::follow_link(out);
     let key = options.sign.as_deref().map(SigningKey::load).transpose()?;
-    let load = |path: &Path| match &options.end_token {
-        Some(end) => Tokenizer::load_with_end(path, end),
-        None => Tokenizer::load(path),
-    };
-    let given = options.tokenizer.as_deref().map(load).transpose()?;
+    let given = given_tokenizer(options)?;
     let tokens = given.as_ref().map(|t| (t.end_of_text(), t.vocab_size()));
     let read_options = ReadOptions { field: &options.field, column: &options.column, tokens };
     let found = find_inputs(inputs, &read_options)?;
     let Described { inputs, found, filters, entries, left_out } =
         describe(found, read_options, options, progress)?;
     let total_bytes = found.iter().map(|f| f.text_bytes).sum();
-    let at = |stage: PrepareStage| {
-        move |done_bytes| {
-            progress(PrepareProgress { stage: stage.clone(), done_bytes, total_bytes });
-        }
-    };
+    let report = |stage, done_bytes| progress(PrepareProgress { stage, done_bytes, total_bytes });
     if left_out != LeftOut::default() {
-        at(PrepareStage::LeftOut(left_out))(0);
+        report(PrepareStage::LeftOut(left_out), 0);
     }
 
     let preparation = preparation(options, given.as_ref(), &filters, &entries);
     let (staging, previous) = Staging::open(out, preparation)?;
-    let (head, finished) = match previous {
-        PreviousWork::Resumable(head, finished) => (Some(head), finished),
-        PreviousWork::Nothing => (None, Vec::new()),
-        PreviousWork::Outdated => {
-            at(PrepareStage::Restarted)(0);
-            (None, Vec::new())
-        }
-    };
-    let path = staging.dir().join(Manifest::TOKENIZER_FILE);
-    let tokenizer = match (head, given) {
-        (Some(head), _) => Tokenizer::load(&path)?.expect_hash(&path, head.tokenizer)?,
-        (None, given) => {
-            let train = || {
-                train_tokenizer(
-                    out,
-                    &inputs,
-                    &found,
-                    read_options,
-                    options,
-                    &at(PrepareStage::TrainTokenizer),
-                    &|| at(PrepareStage::MergePairs)(0),
-                )
-            };
-            let tokenizer = given.map_or_else(train, Ok)?;
-            files::replace(&path, tokenizer.json())?;
-            if let Some(settings) = tokenizer.settings_json() {
-                files::replace(&path.with_file_name(TOKENIZER_CONFIG), &settings)?;
-            }
-            staging.begin_journal(&JournalHeader { preparation, tokenizer: tokenizer.hash() })?;
-            tokenizer
-        }
-    };
-    if head.is_some() {
-        let kept: u64 = finished.iter().map(|f| f.shard.tokens).sum();
-        at(PrepareStage::Resumed)(kept * u64::from(token_bytes(tokenizer.vocab_size())));
+    if matches!(previous, PreviousWork::Outdated) {
+        report(PrepareStage::Restarted, 0);
     }
+    let path = staging.dir().join(Manifest::TOKENIZER_FILE);
+    let (tokenizer, finished) = if let PreviousWork::Resumable(head, finished) = previous {
+        let tokenizer = Tokenizer::load(&path)?.expect_hash(&path, head.tokenizer)?;
+        let kept: u64 = finished.iter().map(|f| f.shard.tokens).sum();
+        report(PrepareStage::Resumed, kept * u64::from(token_bytes(tokenizer.vocab_size())));
+        (tokenizer, finished)
+    } else {
+        let train = || train_tokenizer(out, &inputs, &found, read_options, options, &report);
+        let tokenizer = given.map_or_else(train, Ok)?;
+        save_tokenizer(&tokenizer, &path)?;
+        staging.begin_journal(&JournalHeader { preparation, tokenizer: tokenizer.hash() })?;
+        (tokenizer, Vec::new())
+    };
     let job = EncodeJob {
         inputs: &inputs,
         found: &found,
         read_options,
         tokenizer: &tokenizer,
         shard_tokens: options.shard_tokens,
-        progress: &at(PrepareStage::Encode),
+        progress: &|done_bytes| report(PrepareStage::Encode, done_bytes),
     };
     let shards = encode(job, &staging, finished)?;
     let manifest = manifest(options, &tokenizer, shards, filters, entries, key.as_ref())?;
     let path = staging.dir().join(Manifest::FILE);
-    let json = manifest.to_json();
-    let json = json.map_err(|e| DataError::Write { path: path.clone(), source: e.into() })?;
+    let json = manifest.to_json().map_err(|e| DataError::write(&path)(e.into()))?;
     files::replace(&path, &json)?;
     staging.publish(out)?;
     Ok(manifest)
+}
+
+fn given_tokenizer(options: &Options) -> Result<Option<Tokenizer>, DataError> {
+    let load = |path: &Path| match &options.end_token {
+        Some(end) => Tokenizer::load_with_end(path, end),
+        None => Tokenizer::load(path),
+    };
+    options.tokenizer.as_deref().map(load).transpose()
+}
+
+fn save_tokenizer(tokenizer: &Tokenizer, path: &Path) -> Result<(), files::Error> {
+    files::replace(path, tokenizer.json())?;
+    let Some(settings) = tokenizer.settings_json() else { return Ok(()) };
+    files::replace(&path.with_file_name(TOKENIZER_CONFIG), &settings)
 }
 
 fn manifest(
@@ -389,8 +374,7 @@ fn train_tokenizer(
     found: &[ScannedInput],
     read_options: ReadOptions<'_>,
     options: &Options,
-    progress: &(dyn Fn(u64) + Sync),
-    on_merging: &dyn Fn(),
+    report: &(dyn Fn(PrepareStage, u64) + Sync),
 ) -> Result<Tokenizer, DataError> {
     let total_bytes: u64 = found.iter().map(|f| f.text_bytes).sum();
     let stride = total_bytes.div_ceil(TRAIN_BYTES).max(1);
@@ -400,18 +384,19 @@ fn train_tokenizer(
             let (mut count, mut done_bytes) = (0u64, 0);
             read_kept_documents(inputs, found, read_options, &mut |item| {
                 done_bytes += item.bytes();
-                progress(done_bytes);
+                report(PrepareStage::TrainTokenizer, done_bytes);
                 let Item::Text(piece) = item else { return Ok(()) };
                 count += 1;
-                match (count - 1).is_multiple_of(stride) {
-                    true => send.send(piece).map_err(|_| DataError::Stopped),
-                    false => Ok(()),
+                if (count - 1).is_multiple_of(stride) {
+                    send.send(piece).map_err(|_| DataError::Stopped)
+                } else {
+                    Ok(())
                 }
             })
         });
         let path = out.join(Manifest::TOKENIZER_FILE);
         let long_parts_one_in = total_bytes.min(TRAIN_BYTES).div_ceil(LONG_WORDS_BYTES);
-        let pieces = receive.into_iter();
+        let (pieces, on_merging) = (receive.into_iter(), || report(PrepareStage::MergePairs, 0));
         let tokenizer =
             Tokenizer::train(&path, options.vocab_size, pieces, long_parts_one_in, on_merging);
         match reader.join() {

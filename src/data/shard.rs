@@ -73,7 +73,7 @@ impl Shard {
         // another name and then renamed, and this program never opens one for writing afterwards.
         // The user must ensure that no other program does.
         let map = unsafe { Mmap::map(&file) }.map_err(DataError::read(path))?;
-        let header = ShardHeader::parse(&map).map_err(|reason| fail(0..header_bytes, reason))?;
+        let header = ShardHeader::parse(&map).map_err(|e| fail(0..header_bytes, e.to_string()))?;
         if !agrees(&header) {
             return Err(fail(0..header_bytes, "its header is not what the manifest says".into()));
         }
@@ -164,10 +164,7 @@ impl Shard {
         let whole = self.tree.root(&values) == Some(self.header.hash);
         if self.header.version < 2 {
             let payload = self.in_file(0..self.payload().len() as u64);
-            return match whole {
-                true => Ok(()),
-                false => Err(self.fail(Some(payload), CHANGED.into())),
-            };
+            return if whole { Ok(()) } else { Err(self.fail(Some(payload), CHANGED.into())) };
         }
         let differing = self.values().iter().zip(&values).position(|(a, b)| a != b);
         match differing {

@@ -15,6 +15,21 @@ pub(super) struct ShardHeader {
     pub hash: Hash,
 }
 
+/// An invalid header.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum HeaderError {
+    #[error("truncated")]
+    Truncated,
+    #[error("not a token shard")]
+    Magic,
+    #[error("version {0} is unknown to this program")]
+    Version(u32),
+    #[error("changed: tokens of {0} bytes")]
+    TokenBytes(u32),
+    #[error("changed: the end of the header is not zero")]
+    Padding,
+}
+
 impl ShardHeader {
     /// Size of the header.
     pub const BYTES: usize = 64;
@@ -23,27 +38,25 @@ impl ShardHeader {
     /// The version that this program writes.
     pub const VERSION: u32 = 2;
 
-    /// Parses the header of a file. The error says what is wrong.
-    pub fn parse(file: &[u8]) -> Result<Self, String> {
-        let Some((header, _)) = file.split_first_chunk::<{ Self::BYTES }>() else {
-            return Err("truncated".into());
-        };
+    /// Parses the header of a file.
+    pub fn parse(file: &[u8]) -> Result<Self, HeaderError> {
+        let header = file.first_chunk::<{ Self::BYTES }>().ok_or(HeaderError::Truncated)?;
         let word = |at: usize| {
             u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
         };
         if header[..8] != *MAGIC {
-            return Err("not a token shard".into());
+            return Err(HeaderError::Magic);
         }
         let version = word(8);
         if !(1..=Self::VERSION).contains(&version) {
-            return Err(format!("version {version} is unknown to this program"));
+            return Err(HeaderError::Version(version));
         }
         let token_bytes = word(12);
         if token_bytes != 2 && token_bytes != 4 {
-            return Err(format!("changed: tokens of {token_bytes} bytes"));
+            return Err(HeaderError::TokenBytes(token_bytes));
         }
         if header[56..] != [0; 8] {
-            return Err("changed: the end of the header is not zero".into());
+            return Err(HeaderError::Padding);
         }
         let tokens = u64::from(word(20)) << 32 | u64::from(word(16));
         let mut hash = Hash([0; 32]);

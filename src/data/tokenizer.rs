@@ -58,7 +58,7 @@ impl Tokenizer {
     /// Reads a `tokenizer.json` whose token `end` ends a document.
     pub fn load_with_end(path: &Path, end: &str) -> Result<Self, DataError> {
         Self::build(path, read_bounded(path, MAX_FILE_BYTES)?, |inner| {
-            inner.token_to_id(end).ok_or_else(|| format!("has no token {end:?} (--end-token)"))
+            inner.token_to_id(end).ok_or_else(|| Unusable::NoSuchToken(end.into()))
         })
     }
 
@@ -72,42 +72,38 @@ impl Tokenizer {
     fn build(
         path: &Path,
         json: Vec<u8>,
-        find_end: impl FnOnce(&tokenizers::Tokenizer) -> Result<u32, String>,
+        find_end: impl FnOnce(&tokenizers::Tokenizer) -> Result<u32, Unusable>,
     ) -> Result<Self, DataError> {
-        let fail = |reason: String| DataError::Tokenizer { path: path.to_path_buf(), reason };
+        let fail = |e: Unusable| DataError::Tokenizer { path: path.into(), reason: e.to_string() };
         check_json(&json).map_err(fail)?;
-        let mut inner = tokenizers::Tokenizer::from_bytes(&json)
-            .map_err(|e| fail(format!("not a tokenizer.json: {e}")))?;
+        let mut inner =
+            tokenizers::Tokenizer::from_bytes(&json).map_err(|e| fail(Unusable::Parse(e)))?;
         check_model(inner.get_model()).map_err(fail)?;
-        inner.with_truncation(None).map_err(|e| fail(e.to_string()))?;
+        inner.with_truncation(None).map_err(|e| fail(Unusable::Parse(e)))?;
         inner.with_padding(None::<PaddingParams>);
         inner.with_post_processor(None::<PostProcessorWrapper>);
         inner.set_encode_special_tokens(true);
         let end_of_text = find_end(&inner).map_err(fail)?;
         let largest = inner.get_vocab(true).into_values().max().unwrap_or(0);
         if largest >= MAX_VOCAB as u32 {
-            return Err(fail(format!("token {largest}: at most {MAX_VOCAB} are supported")));
+            return Err(fail(Unusable::TooLarge(largest)));
         }
         let hash = Hash::digest(Domain::Tokenizer, &json);
         let tokenizer = Self { inner, json, hash, vocab_size: largest as usize + 1, end_of_text };
-        let expected = tokenizer.normalized(PROBE).map_err(fail)?;
+        let expected = tokenizer.normalized(PROBE).map_err(|e| fail(Unusable::Parse(e)))?;
         match tokenizer.encode(PROBE).and_then(|tokens| tokenizer.decode(&tokens)) {
             Ok(back) if back == expected => Ok(tokenizer),
-            _ => Err(fail(
-                "does not decode every text to the same text: it changes letters or spaces (see its \
-                 normalizer, and add_prefix_space), or lacks bytes; a byte-level BPE is needed"
-                    .into(),
-            )),
+            _ => Err(fail(Unusable::Lossy)),
         }
     }
 
     /// What a text becomes by the Unicode normalization of the tokenizer, such as NFC in Qwen's. It
     /// means the same. Other normalizers are no excuse.
-    fn normalized(&self, text: &str) -> Result<String, String> {
+    fn normalized(&self, text: &str) -> tokenizers::Result<String> {
         let mut text = NormalizedString::from(text);
         let normalizer = self.inner.get_normalizer();
         if let Some(normalizer) = normalizer.filter(|normalizer| is_unicode_form(normalizer)) {
-            normalizer.normalize(&mut text).map_err(|e| e.to_string())?;
+            normalizer.normalize(&mut text)?;
         }
         Ok(text.get().to_owned())
     }
@@ -302,11 +298,40 @@ const MAX_FILE_BYTES: u64 = 256 << 20;
 /// without white space, where a word is a run of letters between two punctuation marks.
 const MAX_TRAINED_WORD_BYTES: usize = 2048;
 
+/// Why a `tokenizer.json` cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Unusable {
+    #[error("not a tokenizer.json: {0}")]
+    Parse(tokenizers::Error),
+    #[error("is {0}; only byte-level BPE is supported (as GPT-2's, Llama 3's and Qwen's)")]
+    Model(&'static str),
+    #[error("has dropout, so texts have no fixed tokens; set it null")]
+    Dropout,
+    #[error("has a Precompiled normalizer; a byte-level BPE is needed")]
+    Precompiled,
+    #[error("token {0}: at most {MAX_VOCAB} are supported")]
+    TooLarge(u32),
+    #[error(
+        "does not decode every text to the same text: it changes letters or spaces (see its \
+         normalizer, and add_prefix_space), or lacks bytes; a byte-level BPE is needed"
+    )]
+    Lossy,
+    #[error("has no token {0:?} (--end-token)")]
+    NoSuchToken(String),
+    #[error(
+        "no token is known for the end of a document; name it with data prepare --end-token TEXT, \
+         or as eos_token in a tokenizer_config.json beside the file. Its special tokens: {0:?}"
+    )]
+    NoEndToken(Vec<String>),
+    #[error("{0} beside it is not valid JSON: {1}; restore it")]
+    Settings(&'static str, serde_json::Error),
+}
+
 /// Checks that a model is a byte-level BPE, as far as its type says.
-fn check_model(model: &ModelWrapper) -> Result<(), String> {
+fn check_model(model: &ModelWrapper) -> Result<(), Unusable> {
     let other = match model {
         ModelWrapper::BPE(bpe) if bpe.dropout.is_some_and(|p| p != 0.0) => {
-            return Err("has dropout, so texts have no fixed tokens; set it null".into());
+            return Err(Unusable::Dropout);
         }
         ModelWrapper::BPE(bpe) if bpe.byte_fallback => {
             "SentencePiece BPE (as Llama 2's and Gemma's)"
@@ -316,7 +341,7 @@ fn check_model(model: &ModelWrapper) -> Result<(), String> {
         ModelWrapper::WordLevel(_) => "WordLevel",
         ModelWrapper::Unigram(_) => "Unigram (as T5's)",
     };
-    Err(format!("is {other}; only byte-level BPE is supported (as GPT-2's, Llama 3's and Qwen's)"))
+    Err(Unusable::Model(other))
 }
 
 /// Whether a normalizer only chooses between equal forms of Unicode.
@@ -333,13 +358,12 @@ fn is_unicode_form(normalizer: &NormalizerWrapper) -> bool {
 
 /// Refuses files that would make the crate panic: invalid JSON, and tables of a `Precompiled`
 /// normalizer, which no byte-level tokenizer has.
-fn check_json(json: &[u8]) -> Result<(), String> {
-    let whole: Value =
-        serde_json::from_slice(json).map_err(|e| format!("not a tokenizer.json: {e}"))?;
+fn check_json(json: &[u8]) -> Result<(), Unusable> {
+    let whole: Value = serde_json::from_slice(json).map_err(|e| Unusable::Parse(e.into()))?;
     let mut parts = vec![&whole["normalizer"]];
     while let Some(part) = parts.pop() {
         if part["type"] == "Precompiled" || part.get("precompiled_charsmap").is_some() {
-            return Err("has a Precompiled normalizer; a byte-level BPE is needed".into());
+            return Err(Unusable::Precompiled);
         }
         parts.extend(part["normalizers"].as_array().into_iter().flatten());
     }

@@ -135,9 +135,10 @@ fn label(x: f64, step: f64, largest: f64) -> String {
         let prefix = format_si(unit, "").trim_start_matches(['1', ' ']).to_owned();
         return format!("{digits} {prefix}").trim_end().to_owned();
     }
-    match largest < 1e-3 || x.abs() < 1e-3 {
-        true => format!("{x:.1e}").replace(".0e", "e"),
-        false => trim_zeros(format!("{x:.*}", decimals(step.min(x.abs())))),
+    if largest < 1e-3 || x.abs() < 1e-3 {
+        format!("{x:.1e}").replace(".0e", "e")
+    } else {
+        trim_zeros(format!("{x:.*}", decimals(step.min(x.abs()))))
     }
 }
 

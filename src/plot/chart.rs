@@ -139,9 +139,10 @@ impl Chart {
         let count = if self.max_points == 0 { 400 } else { self.max_points };
         let all = self.series.iter().flat_map(|s| s.points.iter().map(|p| p[0]));
         let x = AxisRange::from_values(self.x.scale, all);
-        let of = |series: &Series| match series.points.is_sorted_by(|a, b| a[0] <= b[0]) {
-            true => buckets(&series.points, &x, count),
-            false => {
+        let of = |series: &Series| {
+            if series.points.is_sorted_by(|a, b| a[0] <= b[0]) {
+                buckets(&series.points, &x, count)
+            } else {
                 let mut points = series.points.clone();
                 points.retain(|p| !p[0].is_nan());
                 points.sort_by(|a, b| a[0].total_cmp(&b[0]));

@@ -22,13 +22,12 @@ pub fn format_number(x: f64, digits: usize) -> String {
     }
     let power = x.abs().log10().floor() as i32;
     let behind = digits as i32 - 1 - power;
-    match (-4..=6).contains(&power) {
-        true => trim_zeros(format!("{x:.*}", behind.max(0) as usize)),
-        false => {
-            let text = format!("{x:.*e}", digits.saturating_sub(1));
-            let (digits, power) = text.split_once('e').unwrap_or((&text, "0"));
-            format!("{}e{power}", trim_zeros(digits.to_owned()))
-        }
+    if (-4..=6).contains(&power) {
+        trim_zeros(format!("{x:.*}", behind.max(0) as usize))
+    } else {
+        let text = format!("{x:.*e}", digits.saturating_sub(1));
+        let (digits, power) = text.split_once('e').unwrap_or((&text, "0"));
+        format!("{}e{power}", trim_zeros(digits.to_owned()))
     }
 }
 

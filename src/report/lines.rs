@@ -48,12 +48,12 @@ impl<T: DeserializeOwned + Send> JsonLines<T> {
     /// Adds the lines of `text`, of which the first has number `line`; the number of the line after it.
     fn parse(&mut self, text: &[u8], line: usize) -> usize {
         let lines: Vec<&[u8]> = text.split(|b| *b == b'\n').collect();
-        let parsed: Vec<Option<Result<T, String>>> = lines
+        let parsed: Vec<Option<serde_json::Result<T>>> = lines
             .par_iter()
             .with_min_len(256)
             .map(|line| match line.trim_ascii() {
                 [] => None,
-                line => Some(serde_json::from_slice(line).map_err(|e| e.to_string())),
+                line => Some(serde_json::from_slice(line)),
             })
             .collect();
         for (i, row) in parsed.into_iter().enumerate() {
@@ -62,7 +62,7 @@ impl<T: DeserializeOwned + Send> JsonLines<T> {
                 Some(Ok(row)) => self.rows.push(row),
                 Some(Err(why)) => {
                     self.unreadable += 1;
-                    self.first_unreadable.get_or_insert((line + i, why));
+                    self.first_unreadable.get_or_insert((line + i, why.to_string()));
                 }
             }
         }
@@ -70,7 +70,7 @@ impl<T: DeserializeOwned + Send> JsonLines<T> {
     }
 
     /// What to say about lines that could not be read.
-    pub fn complaint(&self, file: &str) -> Option<String> {
+    pub fn warning(&self, file: &str) -> Option<String> {
         let (line, why) = self.first_unreadable.as_ref()?;
         Some(format!(
             "{file}: {} lines cannot be read; the first is line {line}: {why}",
@@ -105,7 +105,7 @@ mod tests {
         assert_eq!(lines.rows, [Row { x: 1 }, Row { x: 2 }, Row { x: 3 }]);
         assert_eq!((lines.unreadable, lines.first_unreadable.as_ref().unwrap().0), (2, 4));
         std::fs::write(&path, "").unwrap();
-        assert!(JsonLines::<Row>::read(&path).unwrap().complaint("a").is_none());
+        assert!(JsonLines::<Row>::read(&path).unwrap().warning("a").is_none());
     }
 
     #[test]

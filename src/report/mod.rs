@@ -45,9 +45,10 @@ pub fn render_html(paths: &[PathBuf], title: &str) -> Result<String, Error> {
 /// A picture (SVG) of the losses of all trainings in `paths`, called `title`.
 pub fn render_loss_svg(paths: &[PathBuf], title: &str) -> Result<String, Error> {
     let (trained, _) = read_runs(paths)?;
-    match trained.is_empty() {
-        true => Err(Error::NoTraining),
-        false => Ok(training::loss_chart(&trained, title).svg()),
+    if trained.is_empty() {
+        Err(Error::NoTraining)
+    } else {
+        Ok(training::loss_chart(&trained, title).svg())
     }
 }
 

@@ -55,7 +55,7 @@ pub(super) struct Rounds {
     /// Exchanges without an outer step.
     pub skipped: usize,
     /// What could not be read.
-    pub complaints: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl Rounds {
@@ -63,7 +63,7 @@ impl Rounds {
     pub fn read(path: &Path) -> Result<Self, Error> {
         let lines = JsonLines::<RoundLine>::read(path)?;
         let mut all = Self::default();
-        all.complaints.extend(lines.complaint("rounds.jsonl"));
+        all.warnings.extend(lines.warning("rounds.jsonl"));
         let mut so_far = Exchange::default();
         for line in &lines.rows {
             so_far.tokens = line.tokens.unwrap_or(so_far.tokens);
@@ -85,7 +85,7 @@ impl Rounds {
     /// Says which columns no line has.
     fn missing(&mut self, rows: &[RoundLine]) {
         if rows.is_empty() {
-            self.complaints.push("rounds.jsonl: has no exchange".to_owned());
+            self.warnings.push("rounds.jsonl: has no exchange".to_owned());
             return;
         }
         let has = |of: fn(&RoundLine) -> bool| rows.iter().any(of);
@@ -97,7 +97,7 @@ impl Rounds {
             ("utilization", has(|l| l.utilization.is_some())),
         ] {
             if !is_there {
-                self.complaints.push(format!("rounds.jsonl: no line has {name}"));
+                self.warnings.push(format!("rounds.jsonl: no line has {name}"));
             }
         }
     }
@@ -135,8 +135,8 @@ mod tests {
         assert_eq!(rounds.exchanges[1].bytes, 12.0);
         assert_eq!(rounds.utilization(), Some(0.625));
         assert_eq!((rounds.rejected, rounds.skipped), (2.0, 1));
-        assert!(rounds.complaints.is_empty());
+        assert!(rounds.warnings.is_empty());
         std::fs::write(&path, "{}\n").unwrap();
-        assert_eq!(Rounds::read(&path).unwrap().complaints.len(), 5);
+        assert_eq!(Rounds::read(&path).unwrap().warnings.len(), 5);
     }
 }

@@ -27,30 +27,30 @@ pub(super) struct SimulationRun {
     /// What `summary.json` says.
     pub summary: serde_json::Map<String, Value>,
     /// What is missing or cannot be read.
-    pub complaints: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl SimulationRun {
     /// Reads what is in the folder, which the page calls `name`.
     pub fn read(path: &Path, name: String) -> Result<Self, Error> {
         let rounds = Rounds::read(&path.join("rounds.jsonl"))?;
-        let mut complaints = rounds.complaints.clone();
+        let mut warnings = rounds.warnings.clone();
         let text = fs::read_to_string(path.join("scenario.toml"));
         let table = text.as_ref().map_err(ToString::to_string);
         let table = table.and_then(|t| t.parse::<Table>().map_err(|e| e.message().to_owned()));
         let table = table.unwrap_or_else(|why| {
-            complaints.push(format!("scenario.toml: {why}"));
+            warnings.push(format!("scenario.toml: {why}"));
             Table::new()
         });
         let summary = fs::read(path.join("summary.json")).map_err(|e| e.to_string());
         let summary = summary.and_then(|t| serde_json::from_slice(&t).map_err(|e| e.to_string()));
         let summary = summary.unwrap_or_else(|why: String| {
-            complaints.push(format!("summary.json: {why} (the run may not be finished)"));
+            warnings.push(format!("summary.json: {why} (the run may not be finished)"));
             serde_json::Map::new()
         });
-        complaints.iter_mut().for_each(|why| *why = format!("{name}: {why}"));
+        warnings.iter_mut().for_each(|why| *why = format!("{name}: {why}"));
         let (settings, peers) = settings(&table);
-        Ok(Self { name, rounds, text: text.ok(), settings, peers, summary, complaints })
+        Ok(Self { name, rounds, text: text.ok(), settings, peers, summary, warnings })
     }
 
     /// Held-out loss at the end (training loss where none was measured): infinite where the run
@@ -167,7 +167,7 @@ mod tests {
         write(&(row("4.5") + &row("4.0")));
         let run = SimulationRun::read(dir.path(), "run".into()).unwrap();
         assert_eq!((run.final_loss(), run.hash()), (Some(4.0), None));
-        let all = run.complaints.join("\n");
+        let all = run.warnings.join("\n");
         for word in ["scenario.toml", "summary.json", "tokens", "bytes_up", "utilization"] {
             assert!(all.contains(word), "{word}: {all}");
         }

@@ -16,7 +16,7 @@ pub(super) struct Steps {
     /// Evaluations, with tokens trained on and seconds before each.
     pub evals: Vec<(EvalRecord, f64, f64)>,
     /// What could not be read.
-    pub complaints: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl Steps {
@@ -24,7 +24,7 @@ impl Steps {
     pub fn read(path: &Path) -> Result<Self, Error> {
         let lines = JsonLines::<MetricsRecord>::read(path)?;
         let mut all = Self::default();
-        all.complaints.extend(lines.complaint("metrics.jsonl"));
+        all.warnings.extend(lines.warning("metrics.jsonl"));
         let (mut tokens, mut seconds) = (0, 0.0);
         for line in lines.rows {
             match line {
@@ -41,7 +41,7 @@ impl Steps {
             }
         }
         if all.steps.is_empty() {
-            all.complaints.push("metrics.jsonl: has no step".to_owned());
+            all.warnings.push("metrics.jsonl: has no step".to_owned());
         }
         Ok(all)
     }
@@ -93,6 +93,6 @@ mod tests {
         assert!(last[0] == 2.0 && last[1].is_nan());
         assert_eq!((steps.evals[0].1, steps.evals[0].2), (10.0, 0.5));
         assert!(steps.over_tokens(|l| l.lr).is_empty());
-        assert_eq!(steps.complaints.len(), 1);
+        assert_eq!(steps.warnings.len(), 1);
     }
 }

@@ -30,8 +30,8 @@ use crate::plot::format_si;
 /// Writes the part of all simulations.
 pub(super) fn show(runs: &[SimulationRun], page: &mut Page) {
     page.heading(if runs.len() == 1 { "Simulation" } else { "Simulations" });
-    let complaints: Vec<String> = runs.iter().flat_map(|run| run.complaints.clone()).collect();
-    page.warnings(&complaints);
+    let warnings: Vec<String> = runs.iter().flat_map(|run| run.warnings.clone()).collect();
+    page.warnings(&warnings);
     let (groups, keys) = group_runs(runs);
     maps(&groups, &keys, page);
     summary(&groups, &keys, page);
@@ -186,13 +186,15 @@ fn curves(groups: &[RunGroup<'_>], keys: &[String], page: &mut Page) {
     };
     let is_held_out = groups.iter().flat_map(|group| &group.runs).any(|run| has_curve(run));
     page.subheading(if is_held_out { "Held-out loss" } else { "Training loss" });
-    let y = match is_held_out {
-        true => (|e: &Exchange| e.eval_loss) as fn(&Exchange) -> Option<f64>,
-        false => |e: &Exchange| e.train_loss,
+    let y = if is_held_out {
+        (|e: &Exchange| e.eval_loss) as fn(&Exchange) -> Option<f64>
+    } else {
+        |e: &Exchange| e.train_loss
     };
-    let by: Option<&String> = match groups.len() <= MAX_LINES {
-        true => None,
-        false => keys.iter().find(|key| *key == ATTACK).or(keys.first()),
+    let by: Option<&String> = if groups.len() <= MAX_LINES {
+        None
+    } else {
+        keys.iter().find(|key| *key == ATTACK).or(keys.first())
     };
     let mut parts: Vec<(String, Vec<&RunGroup<'_>>)> = Vec::new();
     for group in groups {

@@ -34,7 +34,7 @@ pub(super) struct TrainingRun {
     text: Option<String>,
     /// The settings in it.
     pub settings: FlatSettings,
-    complaints: Vec<String>,
+    warnings: Vec<String>,
 }
 
 impl TrainingRun {
@@ -42,20 +42,20 @@ impl TrainingRun {
     pub fn read(path: &Path, name: String) -> Result<Self, Error> {
         let folder = RunFolder::new(path);
         let steps = Steps::read(&folder.metrics())?;
-        let mut complaints: Vec<String> =
-            steps.complaints.iter().map(|why| format!("{name}: {why}")).collect();
+        let mut warnings: Vec<String> =
+            steps.warnings.iter().map(|why| format!("{name}: {why}")).collect();
         let text = fs::read_to_string(folder.config());
         let table = text.as_ref().map_err(ToString::to_string);
         let table = table.and_then(|t| t.parse::<Table>().map_err(|e| e.message().to_owned()));
         let settings = match table {
             Ok(table) => difference::flatten(&table),
             Err(why) => {
-                complaints.push(format!("{name}: config.toml: {why}"));
+                warnings.push(format!("{name}: config.toml: {why}"));
                 FlatSettings::new()
             }
         };
         let device = device(&folder);
-        Ok(Self { name, steps, device, text: text.ok(), settings, complaints })
+        Ok(Self { name, steps, device, text: text.ok(), settings, warnings })
     }
 
     /// What looks wrong, each with the name of the run.
@@ -77,70 +77,14 @@ type Column = fn(&StepRecord) -> f64;
 /// Writes the part of all runs.
 pub(super) fn show(runs: &[TrainingRun], page: &mut Page) {
     page.heading(if runs.len() == 1 { "Training" } else { "Training runs" });
-    let complaints: Vec<String> = runs.iter().flat_map(|r| r.complaints.clone()).collect();
-    page.warnings(&complaints);
+    let warnings: Vec<String> = runs.iter().flat_map(|r| r.warnings.clone()).collect();
+    page.warnings(&warnings);
     let settings: Vec<&FlatSettings> = runs.iter().map(|run| &run.settings).collect();
     let mut varying = difference::varying(&settings);
     varying.retain(|key| key != "run.dir");
     run_table::show(runs, &varying, page);
     page.warnings(&runs.iter().flat_map(TrainingRun::diagnosis).collect::<Vec<_>>());
-    let lines = runs.len() * 9;
-    let max_points = (40_000 / lines.max(1)).clamp(60, 400);
-    let chart = |title: &str, x: &str, y: &str, scale, series: Vec<Series>| Chart {
-        title: title.to_owned(),
-        x: Axis::new(x, Scale::Linear),
-        y: Axis::new(y, scale),
-        series,
-        horizontal_lines: Vec::new(),
-        max_points,
-    };
-    let over_tokens = |of: Column| series(runs, |run| run.steps.over_tokens(of));
-    let mut figures = vec![
-        chart(
-            "Training loss over tokens",
-            "tokens",
-            "loss (nats)",
-            Scale::LogIfPositive,
-            over_tokens(|l| l.loss),
-        ),
-        chart(
-            "Training loss over time",
-            "seconds of training",
-            "loss (nats)",
-            Scale::LogIfPositive,
-            series(runs, |run| run.steps.over_time(|l| l.loss)),
-        ),
-        chart(
-            "Held-out loss over tokens",
-            "tokens",
-            "loss (nats)",
-            Scale::LogIfPositive,
-            evaluations(runs),
-        ),
-        chart("Learning rate", "tokens", "learning rate", Scale::Linear, over_tokens(|l| l.lr)),
-        chart(
-            "Norm of the gradient",
-            "tokens",
-            "norm before clipping",
-            Scale::Auto,
-            over_tokens(|l| l.grad_norm),
-        ),
-        chart("Speed", "tokens", "tokens a second", Scale::Linear, over_tokens(|l| l.tokens_per_s)),
-        chart(
-            "Model FLOP utilization",
-            "tokens",
-            "% of the device's peak",
-            Scale::Linear,
-            over_tokens(|l| l.mfu.map_or(f64::NAN, |part| 100.0 * part)),
-        ),
-        Chart {
-            y: Axis::new("memory", Scale::Linear).with_unit("B"),
-            ..chart("Memory", "tokens", "", Scale::Linear, over_tokens(memory_bytes))
-        },
-    ];
-    // What no run has logged is not shown.
-    figures.retain(|chart| chart.series.iter().any(|s| !s.points.is_empty()));
-    let figures: Vec<String> = figures.par_iter().map(Chart::figure).collect();
+    let figures: Vec<String> = charts(runs).par_iter().map(Chart::figure).collect();
     page.figures(&figures);
     page.subheading("Settings");
     for run in runs.iter().take(MAX_TEXTS) {
@@ -151,6 +95,40 @@ pub(super) fn show(runs: &[TrainingRun], page: &mut Page) {
             );
         }
     }
+}
+
+/// Returns a chart for every metric that at least one run has logged.
+fn charts(runs: &[TrainingRun]) -> Vec<Chart> {
+    let max_points = (40_000 / (runs.len() * 9).max(1)).clamp(60, 400);
+    let chart = |title: &str, y: &Axis, series| Chart {
+        title: title.to_owned(),
+        x: Axis::new("tokens", Scale::Linear),
+        y: y.clone(),
+        series,
+        horizontal_lines: Vec::new(),
+        max_points,
+    };
+    let of = |column: Column| series(runs, |run| run.steps.over_tokens(column));
+    let linear = |label: &str| Axis::new(label, Scale::Linear);
+    let loss = Axis::new("loss (nats)", Scale::LogIfPositive);
+    let norm = Axis::new("norm before clipping", Scale::Auto);
+    let over_time = series(runs, |run| run.steps.over_time(|l| l.loss));
+    let mfu = of(|l| l.mfu.map_or(f64::NAN, |fraction| 100.0 * fraction));
+    let mut charts = vec![
+        chart("Training loss over tokens", &loss, of(|l| l.loss)),
+        Chart {
+            x: linear("seconds of training"),
+            ..chart("Training loss over time", &loss, over_time)
+        },
+        chart("Held-out loss over tokens", &loss, evaluations(runs)),
+        chart("Learning rate", &linear("learning rate"), of(|l| l.lr)),
+        chart("Norm of the gradient", &norm, of(|l| l.grad_norm)),
+        chart("Speed", &linear("tokens a second"), of(|l| l.tokens_per_s)),
+        chart("Model FLOP utilization", &linear("% of the device's peak"), mfu),
+        chart("Memory", &linear("memory").with_unit("B"), of(memory_bytes)),
+    ];
+    charts.retain(|chart| chart.series.iter().any(|s| !s.points.is_empty()));
+    charts
 }
 
 /// The training and held-out losses of all runs in one chart.

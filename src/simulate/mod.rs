@@ -53,6 +53,7 @@ pub use simulation::TimeSpent;
 pub use simulation::run;
 pub use sweep::Cost;
 pub use sweep::GridAxis;
+pub use sweep::GridError;
 pub use sweep::GridRow;
 pub use sweep::Point;
 pub use sweep::SweepCallback;

@@ -32,9 +32,10 @@ pub(super) fn draw(status: &RunStatus, area: Rect, buffer: &mut Buffer) {
         Constraint::Length(foot),
     ])
     .areas(area);
-    let title = match status.device.is_empty() {
-        true => status.name.clone(),
-        false => format!("{}   {}", status.name, status.device),
+    let title = if status.device.is_empty() {
+        status.name.clone()
+    } else {
+        format!("{}   {}", status.name, status.device)
     };
     Line::from(title).bold().render(head, buffer);
     gauge(status, progress, buffer);

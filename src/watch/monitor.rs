@@ -52,9 +52,10 @@ impl RunMonitor {
         fs::metadata(folder).map_err(Error::read(folder))?;
         let run = RunFolder::new(folder);
         if !run.metrics().is_file() && !run.config().is_file() {
-            let remedy = match folder.join("rounds.jsonl").is_file() {
-                true => "it is a simulation; `neuroshard report` shows it".to_owned(),
-                false => remedy(folder),
+            let remedy = if folder.join("rounds.jsonl").is_file() {
+                "it is a simulation; `neuroshard report` shows it".to_owned()
+            } else {
+                remedy(folder)
             };
             return Err(Error::NoRun { path: folder.to_owned(), remedy });
         }

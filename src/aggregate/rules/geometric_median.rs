@@ -20,10 +20,7 @@ pub fn robust(space: &Space, points: &Points, smoothing: f64, iterations: usize)
     let start = mean_of(rows, &nearest(squared, weights, medoid(squared, weights), honest));
     let distances: Vec<f64> = rows.iter().map(|row| space.distance(&start, row)).collect();
     let scale = weights.lower_median(&distances);
-    match scale > 0.0 {
-        true => weiszfeld(space, points, start, smoothing * scale, iterations),
-        false => start,
-    }
+    if scale > 0.0 { weiszfeld(space, points, start, smoothing * scale, iterations) } else { start }
 }
 
 /// Repeats `y <- sum s_i x_i / sum s_i` with `s_i = w_i / max(nu, |y - x_i|)`.

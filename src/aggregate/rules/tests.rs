@@ -28,7 +28,7 @@ fn space(vectors: &[&[i32]], f: usize) -> (Space, Points) {
     let vectors: Vec<_> = vectors.iter().map(|v| Dense(v.to_vec())).collect();
     let parts: Vec<_> = vectors.iter().map(|v| v as &dyn Contribution).collect();
     let gram = Gram::from_blocks(&layout, &parts, 0..1, Pairs::All).expect("dense");
-    let weights = Weights::new(&vec![1; parts.len()], Some(f), (0, 1)).expect("weights");
+    let weights = Weights::new(&vec![1; parts.len()], Some(f), 0, 1).expect("weights");
     let space = Space::new(&gram, &weights);
     let groups: Vec<_> = (0..parts.len()).map(|i| vec![(i, 1.0)]).collect();
     let points = Points::new(&space, &vec![1.0; parts.len()], &groups, weights);

@@ -58,10 +58,8 @@ fn show_input(input: &InputEntry, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("input        {:?} {} bytes", input.name, input.bytes))?;
     out.line(format_args!("  hash       {}", input.hash))?;
     let Some(origin) = &input.origin else { return Ok(()) };
-    let field = match origin.field.is_empty() {
-        true => String::new(),
-        false => format!(" {:?}", origin.field),
-    };
+    let field =
+        if origin.field.is_empty() { String::new() } else { format!(" {:?}", origin.field) };
     out.line(format_args!("  read as    {}{field}, {} documents", origin.kind, origin.documents))?;
     for (name, text) in [("licence", &origin.licence), ("source", &origin.source)] {
         if !text.is_empty() {

@@ -49,9 +49,10 @@ impl DistanceCounts {
         };
         let rice = total(&|_| u64::from(parameter + 1)) + self.quotients;
         let by_class = total(&|c| u64::from(lengths[c]) + c as u64 / 2);
-        match by_class + CLASSES as u64 * u64::from(LENGTH_BITS) < rice {
-            true => Code::Classes(lengths),
-            false => Code::Rice,
+        if by_class + CLASSES as u64 * u64::from(LENGTH_BITS) < rice {
+            Code::Classes(lengths)
+        } else {
+            Code::Rice
         }
     }
 }
@@ -86,11 +87,10 @@ impl Code {
         // A code of length l takes 2^(LONGEST - l) of all words of length LONGEST.
         let parts = lengths.iter().filter(|&&l| l > 0).map(|&l| (1 << LONGEST) >> l);
         let too_long = lengths.iter().any(|&l| u32::from(l) > LONGEST);
-        match !too_long && parts.sum::<u32>() <= 1 << LONGEST {
-            true => Ok(Self::Classes(lengths)),
-            false => {
-                Err(Error::NotCanonical { what: "the lengths are not those of a Huffman code" })
-            }
+        if !too_long && parts.sum::<u32>() <= 1 << LONGEST {
+            Ok(Self::Classes(lengths))
+        } else {
+            Err(Error::NotCanonical { what: "the lengths are not those of a Huffman code" })
         }
     }
 

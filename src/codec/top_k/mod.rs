@@ -77,8 +77,9 @@ impl TopK {
         let mut selector = Selector::default();
         for chunk in values.chunks(CHUNK) {
             let first = selection.places.len();
-            let rule = (self.most(chunk.len()), LEAST, BINADES << 23);
-            selector.select(chunk, rule, &mut selection.places, &mut selection.values);
+            let limits =
+                select::Limits { k: self.most(chunk.len()), least: LEAST, range: BINADES << 23 };
+            selector.select(chunk, limits, &mut selection.places, &mut selection.values);
             let mut next = 0;
             for &place in &selection.places[first..] {
                 counts.add(u32::from(place) - next, self.parameter);
@@ -170,9 +171,10 @@ impl Codec for TopK {
             codes.push_sparse(elements, exponent, support);
         }
         bits.finish()?;
-        match counts.code(self.parameter) == code {
-            true => Ok(()),
-            false => Err(Error::NotCanonical { what: "the distances have a shorter code" }),
+        if counts.code(self.parameter) == code {
+            Ok(())
+        } else {
+            Err(Error::NotCanonical { what: "the distances have a shorter code" })
         }
     }
 
@@ -269,8 +271,9 @@ fn read_runs(values: &mut [i32], high: i32, bits: &mut BitReader) -> Result<(), 
         highs += 1;
         next += 1;
     }
-    match highs > 0 && highs < values.len() {
-        true => Ok(()),
-        false => Err(Error::NotCanonical { what: "no value has one of the levels" }),
+    if highs > 0 && highs < values.len() {
+        Ok(())
+    } else {
+        Err(Error::NotCanonical { what: "no value has one of the levels" })
     }
 }

@@ -16,6 +16,15 @@ pub(super) struct Selector {
     pub(super) sorted: Vec<u32>,
 }
 
+/// Which elements to select: the `k` largest, except those whose magnitude bits are below `least`
+/// or more than `range` below the largest.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    pub k: usize,
+    pub least: u32,
+    pub range: u32,
+}
+
 /// Maximum number of elements in a group.
 const GROUP: usize = 64;
 
@@ -23,21 +32,19 @@ const GROUP: usize = 64;
 const MAGNITUDE: u32 = 0x7fff_ffff;
 
 impl Selector {
-    /// Appends to `places` the positions of the `k` largest magnitudes of `chunk`, ascending, and
-    /// to `values` their values. Of equal magnitudes, the first are taken. Magnitudes are left out
-    /// if their bits are below `least`, or below those of the largest minus `range`. `sorted` gets
-    /// the selected bits, ascending.
+    /// Appends the positions of the selected elements of `chunk` to `places`, in ascending order,
+    /// and their values to `values`. Ties go to the lower position.
     pub(super) fn select(
         &mut self,
         chunk: &[f32],
-        (k, least, range): (usize, u32, u32),
+        limits: Limits,
         places: &mut Vec<u16>,
         values: &mut Vec<f32>,
     ) {
-        self.find_candidates(chunk, (k, least, range));
+        self.find_candidates(chunk, limits);
         self.sorted.clear();
         self.sorted.extend_from_slice(&self.candidates);
-        let beyond = self.sorted.len().saturating_sub(k);
+        let beyond = self.sorted.len().saturating_sub(limits.k);
         if beyond > GROUP {
             self.sorted.select_nth_unstable(beyond);
             self.sorted.drain(..beyond);
@@ -57,7 +64,7 @@ impl Selector {
         }
     }
 
-    fn find_candidates(&mut self, chunk: &[f32], (k, least, range): (usize, u32, u32)) {
+    fn find_candidates(&mut self, chunk: &[f32], Limits { k, least, range }: Limits) {
         let size = (CHUNK / (2 * k)).clamp(1, GROUP);
         self.maxima.clear();
         self.maxima.extend(chunk.chunks(size).map(largest));
@@ -144,7 +151,12 @@ mod tests {
                 for k in [1, 2, 3, 31, 64, 65, 511, 512, 2047, 2048, 4096] {
                     for (least, range) in [(1, MAGNITUDE), (1, 16 << 23), (0x3f00_0000, 1 << 23)] {
                         let (mut places, mut values) = (vec![], vec![]);
-                        selector.select(&chunk, (k, least, range), &mut places, &mut values);
+                        selector.select(
+                            &chunk,
+                            Limits { k, least, range },
+                            &mut places,
+                            &mut values,
+                        );
                         let found: Vec<_> = places.into_iter().zip(values.clone()).collect();
                         let expected = plain(&chunk, k, least, range);
                         assert_eq!(found, expected, "n {n} kind {kind} k {k} least {least:x}");

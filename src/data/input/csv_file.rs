@@ -13,8 +13,8 @@ use csv::Position;
 use csv::ReaderBuilder;
 
 use super::BadRecord;
+use super::Missing;
 use super::Visit;
-use super::describe_missing;
 use super::end_at_damage;
 use super::read_start;
 use super::visit_document;
@@ -22,7 +22,7 @@ use crate::data::DataError;
 
 /// Finds the column in the first line of a file that begins with `start`, and what stands between
 /// the columns. The error says which columns there are.
-pub fn find_column(start: &[u8], column: &str) -> Result<(u8, usize), String> {
+pub(super) fn find_column(start: &[u8], column: &str) -> Result<(u8, usize), Missing> {
     let mut known = Vec::new();
     for delimiter in DELIMITERS {
         let mut reader =
@@ -39,7 +39,7 @@ pub fn find_column(start: &[u8], column: &str) -> Result<(u8, usize), String> {
             known = names;
         }
     }
-    Err(describe_missing("column", column, &known))
+    Err(Missing { what: "column", name: column.into(), known })
 }
 
 /// Reads the texts of `column`.
@@ -51,7 +51,7 @@ pub fn read(
 ) -> Result<(), DataError> {
     let start = read_start(path, &mut source, START_BYTES)?;
     let (delimiter, index) = find_column(&start, column)
-        .map_err(|reason| DataError::Input { path: path.to_path_buf(), reason })?;
+        .map_err(|e| DataError::Input { path: path.to_path_buf(), reason: e.to_string() })?;
     let delimiter = if is_tsv_of_one_column(path, &start) { b'\t' } else { delimiter };
     let has_quoting = delimiter != b'\t' || !has_literal_quotes(&start);
     let left = Rc::new(Cell::new(MAX_ROW_BYTES));
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_column_that_is_missing_comes_with_the_nearest() {
-        let error = find_column(b"id;Text;url\n1;a;b", "text").unwrap_err();
+        let error = find_column(b"id;Text;url\n1;a;b", "text").unwrap_err().to_string();
         assert!(error.contains("\"id\", \"Text\"") && error.contains("mean \"Text\"?"), "{error}");
         assert!(find_column(b"", "text").is_err());
     }

@@ -149,10 +149,7 @@ fn find_field(text: &[u8], field: &str) -> Records {
     if !inner.starts_with(b"{") {
         // An array of strings, or a text that begins with a bracket.
         let strings = inner.starts_with(b"\"") && text.trim_ascii_start().starts_with(b"[");
-        return match strings {
-            true => Records::Unknown,
-            false => Records::Absent("not records".into()),
-        };
+        return if strings { Records::Unknown } else { Records::Absent("not records".into()) };
     }
     let (mut is_present, mut bad) = (false, Vec::new());
     let _ = json::read(Path::new(""), text, field, &mut |item| match item {

@@ -172,9 +172,10 @@ impl Finder<'_> {
             if is_incidental(&own_name) || is_cache {
                 self.pass_over(name, "a hidden, temporary or system file", Importance::Incidental);
             } else if metadata.as_ref().is_ok_and(fs::Metadata::is_dir) {
-                match is_prepared(&path) {
-                    true => self.pass_over(name, "prepared data", Importance::Content),
-                    false => self.add_folder(&path, &name)?,
+                if is_prepared(&path) {
+                    self.pass_over(name, "prepared data", Importance::Content)
+                } else {
+                    self.add_folder(&path, &name)?
                 }
             } else {
                 self.add_file(&path, name, &metadata.map_err(|e| unreadable(&path, e))?)?;

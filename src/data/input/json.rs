@@ -34,9 +34,10 @@ pub fn read(
         _ => b'\n',
     };
     let source = BufReader::with_capacity(256 << 10, Cursor::new(start).chain(source));
-    match is_spread {
-        true => read_values(path, source, field, visit),
-        false => read_lines(path, source, end, field, visit),
+    if is_spread {
+        read_values(path, source, field, visit)
+    } else {
+        read_lines(path, source, end, field, visit)
     }
 }
 
@@ -101,7 +102,7 @@ fn visit_record(
     }
     match extract_field(record, field) {
         Ok(text) => visit_document(path, text, visit),
-        Err(reason) => visit(Err(bad(reason))),
+        Err(error) => visit(Err(bad(error.to_string()))),
     }
 }
 

@@ -13,11 +13,24 @@ use serde::de::Visitor;
 use serde_json::Value;
 use serde_json::error::Category;
 
-use super::describe_missing;
+use super::Missing;
+
+/// Why a record has no text.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FieldError {
+    #[error(transparent)]
+    Missing(Missing),
+    #[error("field {0:?}: {1}")]
+    Type(String, String),
+    #[error("cut off: {0}")]
+    Truncated(String),
+    #[error("not JSON: {0}")]
+    Syntax(String),
+}
 
 /// The text of `field` of an object, or a string as it is. A null is an empty text. The error says
 /// why there is none.
-pub fn extract_field(record: &str, field: &str) -> Result<String, String> {
+pub(super) fn extract_field(record: &str, field: &str) -> Result<String, FieldError> {
     let found = match parse(record, field) {
         // Few records need this, and only they pay for it.
         Err(e) if e.classify() != Category::Data => match repair(record) {
@@ -28,15 +41,20 @@ pub fn extract_field(record: &str, field: &str) -> Result<String, String> {
     };
     match found {
         Ok(Some(text)) => Ok(text),
-        Ok(None) => Err(describe_missing("field", field, &names(record))),
+        Ok(None) => Err(FieldError::Missing(Missing {
+            what: "field",
+            name: field.into(),
+            known: names(record),
+        })),
         // A record is mostly a single line, so "at line 1" would mislead.
         Err(e) => {
-            let (text, column) = (e.to_string(), e.column());
+            let text = e.to_string();
             let text = text.split(" at line ").next().unwrap_or_default();
+            let text = format!("{text} at column {}", e.column());
             Err(match e.classify() {
-                Category::Data => format!("field {field:?}: {text} at column {column}"),
-                Category::Eof => format!("cut off: {text} at column {column}"),
-                _ => format!("not JSON: {text} at column {column}"),
+                Category::Data => FieldError::Type(field.into(), text),
+                Category::Eof => FieldError::Truncated(text),
+                _ => FieldError::Syntax(text),
             })
         }
     }
@@ -141,16 +159,18 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Self::Value, E> {
-        match self.is_record {
-            true => Ok(Some(text.to_owned())),
-            false => Err(E::invalid_type(Unexpected::Str(text), &self)),
+        if self.is_record {
+            Ok(Some(text.to_owned()))
+        } else {
+            Err(E::invalid_type(Unexpected::Str(text), &self))
         }
     }
 
     fn visit_unit<E: Error>(self) -> Result<Self::Value, E> {
-        match self.is_record {
-            true => Err(E::invalid_type(Unexpected::Unit, &self)),
-            false => Ok(Some(String::new())),
+        if self.is_record {
+            Err(E::invalid_type(Unexpected::Unit, &self))
+        } else {
+            Ok(Some(String::new()))
         }
     }
 
@@ -203,15 +223,20 @@ mod tests {
         );
         assert_eq!(text(r#"{"meta.body.text": "b", "meta": {"id": 1}}"#).unwrap(), "b");
         assert_eq!(text(r#"{"meta": null}"#).unwrap(), "");
-        let error = text(r#"{"id": 1, "meta": {"body": {"txt": "b"}}}"#).unwrap_err();
+        let error = text(r#"{"id": 1, "meta": {"body": {"txt": "b"}}}"#).unwrap_err().to_string();
         assert!(error.contains("did you mean \"meta.body.txt\"?"), "{error}");
-        assert!(text(r#"{"meta": {"body": "b"}}"#).unwrap_err().contains("invalid type: string"));
+        assert!(
+            text(r#"{"meta": {"body": "b"}}"#)
+                .unwrap_err()
+                .to_string()
+                .contains("invalid type: string")
+        );
     }
 
     #[test]
     fn faults_say_what_is_wrong() {
         let check = |record: &str, want: &str| {
-            let error = extract_field(record, "text").unwrap_err();
+            let error = extract_field(record, "text").unwrap_err().to_string();
             assert!(error.contains(want), "{record}: {error}");
         };
         check(r#"{"txt": "a", "id": NaN}"#, r#"no field "text"; it has "id", "txt""#);

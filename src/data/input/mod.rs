@@ -204,27 +204,31 @@ fn read_start(path: &Path, source: &mut impl Read, bytes: u64) -> Result<Vec<u8>
     }
 }
 
-/// Says that a `field` or `column` of this name does not exist, which there are, and which may have
-/// been meant.
-fn describe_missing(what: &str, name: &str, known: &[String]) -> String {
-    let mut text = format!("no {what} {name:?}; it has ");
-    if known.is_empty() {
-        return text + "none";
+/// A JSON field or table column that does not exist. The message lists those that do.
+#[derive(Debug, thiserror::Error)]
+struct Missing {
+    what: &'static str,
+    name: String,
+    known: Vec<String>,
+}
+
+impl std::fmt::Display for Missing {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { what, name, known } = self;
+        if known.is_empty() {
+            return write!(f, "no {what} {name:?}; it has none");
+        }
+        let listed: Vec<_> = known.iter().take(MAX_NAMES).map(|name| format!("{name:?}")).collect();
+        let (listed, more) =
+            (listed.join(", "), if known.len() > MAX_NAMES { " and more" } else { "" });
+        let all = || known.iter().map(|known| &known[..]);
+        // Also suggest a nested field of the same name.
+        let last = |known: &&str| known.rsplit('.').next().unwrap_or_default().to_lowercase();
+        let same = all().find(|known| last(known) == name.to_lowercase());
+        let near = same.or_else(|| nearest(name, all()));
+        let hint = near.map(|near| format!("; did you mean {near:?}?")).unwrap_or_default();
+        write!(f, "no {what} {name:?}; it has {listed}{more} (--{what} names one{hint})")
     }
-    let listed: Vec<_> = known.iter().take(MAX_NAMES).map(|name| format!("{name:?}")).collect();
-    text += &listed.join(", ");
-    if known.len() > MAX_NAMES {
-        text += " and more";
-    }
-    text += &format!(" (--{what} names one");
-    let all = || known.iter().map(|known| &known[..]);
-    // Also a field of the same name within another.
-    let last = |known: &&str| known.rsplit('.').next().unwrap_or_default().to_lowercase();
-    let same = all().find(|known| last(known) == name.to_lowercase());
-    if let Some(near) = same.or_else(|| nearest(name, all())) {
-        text += &format!("; did you mean {near:?}?");
-    }
-    text + ")"
 }
 
 /// The most names in an error message.

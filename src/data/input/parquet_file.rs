@@ -21,8 +21,8 @@ use parquet::file::serialized_reader::SerializedFileReader;
 use parquet::file::serialized_reader::SerializedPageReader;
 
 use super::BadRecord;
+use super::Missing;
 use super::Visit;
-use super::describe_missing;
 use super::packed_pages::PackedPages;
 use super::visit_document;
 use crate::data::DataError;
@@ -37,8 +37,8 @@ pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError
     let metadata = reader.metadata();
     let columns = metadata.file_metadata().schema_descr().columns();
     let Some(index) = columns.iter().position(|c| c.path().string() == column) else {
-        let names: Vec<_> = columns.iter().map(|c| c.path().string()).collect();
-        return Err(fail(describe_missing("column", column, &names)));
+        let known = columns.iter().map(|c| c.path().string()).collect();
+        return Err(fail(Missing { what: "column", name: column.into(), known }.to_string()));
     };
     let description = &columns[index];
     if description.physical_type() != Type::BYTE_ARRAY || description.max_rep_level() > 0 {
@@ -48,7 +48,12 @@ pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError
     for group in metadata.row_groups() {
         let rows = usize::try_from(group.num_rows())
             .map_err(|_| fail(format!("a group of {} rows", group.num_rows())))?;
-        let pages = page_reader(&pages, group.column(index), rows).map_err(&fail)?;
+        let chunk = group.column(index);
+        let pages = catch_panic(|| page_reader(&pages, chunk, rows)).map_err(damaged)?;
+        let pages = pages.ok_or_else(|| {
+            let codec = chunk.compression();
+            fail(format!("compressed with {codec}; write it again with snappy, gzip, zstd or none"))
+        })?;
         let values = catch_panic(|| Ok(get_column_reader(description.clone(), pages)));
         let mut values = get_typed_column_reader::<ByteArrayType>(values.map_err(damaged)?);
         let end = row + rows as u64;
@@ -75,28 +80,22 @@ pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError
     Ok(())
 }
 
-/// The pages of a column of one group, or why they cannot be read.
+/// Opens a column of one row group. Returns `None` if its compression is not supported.
 fn page_reader(
     file: &Arc<File>,
     column: &ColumnChunkMetaData,
     rows: usize,
-) -> Result<Box<dyn PageReader>, String> {
-    let damaged = |e: ParquetError| format!("damaged or cut off: {e}");
-    Ok(match column.compression() {
+) -> Result<Option<Box<dyn PageReader>>, ParquetError> {
+    let pages: Box<dyn PageReader> = match column.compression() {
         Compression::UNCOMPRESSED | Compression::SNAPPY => {
-            let pages = || SerializedPageReader::new(file.clone(), column, rows, None);
-            Box::new(catch_panic(pages).map_err(damaged)?)
+            Box::new(SerializedPageReader::new(file.clone(), column, rows, None)?)
         }
         Compression::ZSTD(_) | Compression::GZIP(_) => {
-            let pages = || PackedPages::new(file.clone(), column, rows);
-            Box::new(catch_panic(pages).map_err(damaged)?)
+            Box::new(PackedPages::new(file.clone(), column, rows)?)
         }
-        other => {
-            return Err(format!(
-                "compressed with {other}; write it again with snappy, gzip, zstd or none"
-            ));
-        }
-    })
+        _ => return Ok(None),
+    };
+    Ok(Some(pages))
 }
 
 /// Converts a panic of the parquet crate to an error. Some damaged files cause one (an assertion on

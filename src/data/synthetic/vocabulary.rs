@@ -49,10 +49,8 @@ impl Vocabulary {
             let word = self.word(token);
             let mut letters = word.chars();
             let first = letters.next();
-            let first = match begins_sentence(&text) {
-                true => first.map(|c| c.to_ascii_uppercase()),
-                false => first,
-            };
+            let first =
+                if begins_sentence(&text) { first.map(|c| c.to_ascii_uppercase()) } else { first };
             if !(text.is_empty() || text.ends_with(OPENS) || word.starts_with(CLOSES)) {
                 text.push(' ');
             }

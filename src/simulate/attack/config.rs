@@ -299,9 +299,10 @@ struct DelayedAttack {
 
 impl Attack for DelayedAttack {
     fn round(&mut self, view: &AttackerView<'_>) -> Vec<AttackerOutput> {
-        match view.round < self.from_round {
-            true => vec![AttackerOutput::Own; view.colluders.len()],
-            false => self.attack.round(view),
+        if view.round < self.from_round {
+            vec![AttackerOutput::Own; view.colluders.len()]
+        } else {
+            self.attack.round(view)
         }
     }
 }

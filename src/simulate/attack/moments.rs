@@ -68,10 +68,7 @@ pub(super) fn median_norm(updates: &[&[f32]]) -> f64 {
 
 /// The nearest finite f32. Overflow gives the largest value, and NaN gives zero.
 pub(super) fn narrow(x: f64) -> f32 {
-    match x.is_nan() {
-        true => 0.0,
-        false => x.clamp(f64::from(f32::MIN), f64::from(f32::MAX)) as f32,
-    }
+    if x.is_nan() { 0.0 } else { x.clamp(f64::from(f32::MIN), f64::from(f32::MAX)) as f32 }
 }
 
 /// Number of elements in a block.

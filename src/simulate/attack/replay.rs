@@ -29,9 +29,10 @@ impl Attack for Replay {
         let mut replay = |cluster: usize, own: &[f32]| {
             let past = self.past.entry((cluster, view.fragment)).or_default();
             past.push_back(own.to_vec());
-            match past.len() > self.rounds {
-                true => past.pop_front().map_or(AttackerOutput::Own, AttackerOutput::Dense),
-                false => AttackerOutput::Own,
+            if past.len() > self.rounds {
+                past.pop_front().map_or(AttackerOutput::Own, AttackerOutput::Dense)
+            } else {
+                AttackerOutput::Own
             }
         };
         view.colluders.iter().map(|k| replay(k.cluster, k.update)).collect()

@@ -246,13 +246,14 @@ impl<'a> Running<'a> {
         };
         let all = (0..self.sending.len()).all(|update| has(update) == everybody);
         let reach = self.closing.reach.clamp(1, everybody.max(1));
-        let there: Vec<usize> = match all {
-            true => (0..self.sending.len()).collect(),
-            false => (0..self.sending.len()).filter(|u| has(*u) >= reach).collect(),
+        let there: Vec<usize> = if all {
+            (0..self.sending.len()).collect()
+        } else {
+            (0..self.sending.len()).filter(|u| has(*u) >= reach).collect()
         };
-        let is_late = self.closing.deadline.is_some_and(|deadline| self.now >= deadline);
+        let is_past_deadline = self.closing.deadline.is_some_and(|deadline| self.now >= deadline);
         let enough = self.closing.enough.clamp(1, self.sending.len().max(1));
-        if !(all || is_late && there.len() >= enough) {
+        if !(all || is_past_deadline && there.len() >= enough) {
             return;
         }
         let mut counted: Vec<_> =

@@ -81,7 +81,8 @@ pub enum PeerStatus {
     /// Its update was refused.
     Rejected,
     /// Its update was too late.
-    Late,
+    #[serde(rename = "late")]
+    Straggler,
     /// It sent nothing.
     Silent,
     /// Its training reached a value that is not finite.

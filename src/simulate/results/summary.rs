@@ -66,7 +66,8 @@ pub struct RunTotals {
     /// Number of updates that were refused.
     pub rejected: u64,
     /// Number of updates that were too late.
-    pub late: u64,
+    #[serde(rename = "late")]
+    pub stragglers: u64,
     /// Number of crashes.
     pub crashes: u64,
     /// Number of clusters that took part, summed over the exchanges.
@@ -114,7 +115,7 @@ impl RunTotals {
         self.bytes_down += record.bytes_down;
         self.counted += record.counted as u64;
         self.rejected += record.rejected as u64;
-        self.late += count(PeerStatus::Late);
+        self.stragglers += count(PeerStatus::Straggler);
         self.crashes += count(PeerStatus::Crashed);
         self.members += record.members as u64;
         let counted = record.peers.iter().filter(|peer| peer.fate == PeerStatus::Counted);

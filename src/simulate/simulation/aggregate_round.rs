@@ -42,7 +42,7 @@ impl<O: Objective> Simulation<'_, O> {
     ) -> Result<OuterStepOutcome, Error> {
         for entry in entries.iter_mut().filter(|entry| entry.bytes.is_some()) {
             if !closed.counted.contains(&entry.peer) {
-                entry.record.fate = PeerStatus::Late;
+                entry.record.fate = PeerStatus::Straggler;
             }
         }
         let there = entries.iter().filter(|entry| closed.counted.contains(&entry.peer));
@@ -58,8 +58,8 @@ impl<O: Objective> Simulation<'_, O> {
         let (mut moved, mut aggregate) = (OuterStepStats::NONE, None);
         match aggregated {
             Ok(aggregated) => {
-                self.compare(info, entries, (&before, &all, &aggregated))?;
-                judge(entries, &aggregated);
+                self.compare(info, entries, &before, &all, &aggregated)?;
+                record_outcomes(entries, &aggregated);
                 match Arc::make_mut(&mut outer).step(&self.settings, &aggregated.aggregate) {
                     Ok(step) => (moved, result.moved) = (step, Some(step)),
                     Err(error) => result.diverged = Some(error.to_string()),
@@ -68,7 +68,7 @@ impl<O: Objective> Simulation<'_, O> {
             }
             Err(diloco::Error::Aggregate { source, .. }) => {
                 result.skipped = Some(source.to_string());
-                self.refuse(info, entries, &all);
+                self.reject_invalid(info, entries, &all);
             }
             Err(error) => return Err(error.into()),
         }
@@ -91,7 +91,9 @@ impl<O: Objective> Simulation<'_, O> {
         &self,
         info: &ExchangeInfo,
         entries: &[Entry],
-        (before, all, expected): (&crate::aggregate::Aggregator, &[Received], &AggregatedRound),
+        before: &crate::aggregate::Aggregator,
+        all: &[Received],
+        expected: &AggregatedRound,
     ) -> Result<(), Error> {
         if !self.scenario.scenario.replicas {
             return Ok(());
@@ -116,7 +118,7 @@ impl<O: Objective> Simulation<'_, O> {
     }
 
     /// Without an aggregate: marks the updates that are not valid.
-    fn refuse(&self, info: &ExchangeInfo, entries: &mut [Entry], all: &[Received]) {
+    fn reject_invalid(&self, info: &ExchangeInfo, entries: &mut [Entry], all: &[Received]) {
         let layout = &self.fragments[info.fragment].layout;
         let (about, mut codes) = (self.update_id(info), Codes::default());
         for Received { peer, bytes, .. } in all {
@@ -164,7 +166,7 @@ impl<O: Objective> Simulation<'_, O> {
 }
 
 /// Records what the rule did with every update, and which ones were not valid.
-fn judge(entries: &mut [Entry], aggregated: &AggregatedRound) {
+fn record_outcomes(entries: &mut [Entry], aggregated: &AggregatedRound) {
     for (peer, why) in &aggregated.rejected {
         reject(entries, *peer, why);
     }

@@ -90,7 +90,7 @@ impl<O: Objective> Simulation<'_, O> {
         let mut entry = Entry::new(number, PeerStatus::Counted, times.end);
         let begun = Instant::now();
         let Some(cluster) = &mut peer.cluster else { unreachable!("as above") };
-        let loss = train(self.objective, cluster, times.steps, training, (pending, info));
+        let loss = train(self.objective, cluster, times.steps, training, pending, info.number);
         self.spent.inner += begun.elapsed();
         match loss {
             Ok(loss) => {
@@ -118,12 +118,13 @@ fn train<O: Objective>(
     cluster: &mut Cluster<O::InnerTrainer>,
     steps: [u64; 2],
     training: Training,
-    (pending, info): (Option<&Decision>, &ExchangeInfo),
+    pending: Option<&Decision>,
+    exchange: u64,
 ) -> Result<Option<f64>, Error> {
     let (mut sum, all) = (0.0, (steps[0] + steps[1]) as f64);
     for (i, steps) in steps.into_iter().enumerate() {
         if i == 1 {
-            merge(cluster, pending, info.number)?;
+            merge(cluster, pending, exchange)?;
         }
         match training {
             Training::None => cluster.skip(steps),
@@ -172,9 +173,10 @@ fn crash<I>(
 ) -> Option<Nanos> {
     let after = timing::crash_after(peer.config, number, info.rng)?;
     let first = times.pause - times.start;
-    let at = match after < first {
-        true => times.start + after,
-        false => times.merged.saturating_add(after - first),
+    let at = if after < first {
+        times.start + after
+    } else {
+        times.merged.saturating_add(after - first)
     };
     (at < times.end).then_some(at)
 }

@@ -23,8 +23,8 @@ impl<O: Objective> Simulation<'_, O> {
                 self.send_own_update(info, entry)?;
             }
         }
-        let lies = |entry: &Entry| entry.has_work() && !self.peers[entry.peer].is_honest();
-        if entries.iter().any(lies) {
+        let attacks = |entry: &Entry| entry.has_work() && !self.peers[entry.peer].is_honest();
+        if entries.iter().any(attacks) {
             let honest = self.decoded(info, entries)?;
             for group in 0..self.attackers.len() {
                 self.send_attacks(group, info, entries, &honest)?;

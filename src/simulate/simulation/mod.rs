@@ -388,7 +388,7 @@ impl<'a, O: Objective> Simulation<'a, O> {
         for entry in entries.iter().filter(|entry| entry.is_member()) {
             let peer = &mut self.peers[entry.peer];
             let complete = closed.complete[entry.peer].unwrap_or(closed.at) + settle_time;
-            let is_busy = entry.record.fate == PeerStatus::Late && entry.ready > closed.at;
+            let is_busy = entry.record.fate == PeerStatus::Straggler && entry.ready > closed.at;
             peer.busy = is_busy.then_some(entry.ready);
             // It must have the earlier aggregate, and its own steps must have ended. If it is late
             // with an update, the round does not wait for these steps.

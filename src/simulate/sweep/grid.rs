@@ -8,23 +8,33 @@ pub struct GridAxis {
     values: Vec<Vec<String>>,
 }
 
+/// An invalid `--grid` argument.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum GridError {
+    #[error("--grid {0}: write section.key=value,value or key+key=value:value,value:value")]
+    Syntax(String),
+    #[error("--grid {text}: `{point}` has {found} values, not {keys}")]
+    Values { text: String, point: String, found: usize, keys: usize },
+    #[error("the grid has {shape} points, more than the limit of {most}; use fewer values")]
+    TooLarge { shape: String, most: usize },
+}
+
 impl GridAxis {
-    /// Parses an axis. The error says what is wrong. Commas and colons within brackets, braces or
+    /// Parses an axis. Commas and colons within brackets, braces or
     /// quotes belong to a value.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let form = "write key=value,value or key+key=value:value,value:value";
-        let (keys, values) =
-            text.split_once('=').ok_or_else(|| format!("--grid {text}: {form}"))?;
+    pub fn parse(text: &str) -> Result<Self, GridError> {
+        let (keys, values) = text.split_once('=').ok_or_else(|| GridError::Syntax(text.into()))?;
         let keys: Vec<_> = keys.split('+').map(|key| key.trim().to_owned()).collect();
         if keys.iter().any(|key| !key.contains('.')) {
-            return Err(format!("--grid {text}: a key is section.key; {form}"));
+            return Err(GridError::Syntax(text.into()));
         }
         let mut places = Vec::new();
         for place in parts(values, ',') {
             let all = if keys.len() == 1 { vec![place.clone()] } else { parts(&place, ':') };
             if all.len() != keys.len() || all.iter().any(String::is_empty) {
-                let (wanted, found) = (keys.len(), all.len());
-                return Err(format!("--grid {text}: `{place}` has {found} values, not {wanted}"));
+                let (keys, found) = (keys.len(), all.len());
+                return Err(GridError::Values { text: text.into(), point: place, found, keys });
             }
             places.push(all);
         }
@@ -48,11 +58,11 @@ impl GridAxis {
 
 /// The settings of every combination, where the last axis changes fastest. An error if there are
 /// more than `most`.
-pub fn expand(axes: &[GridAxis], most: usize) -> Result<Vec<Vec<String>>, String> {
+pub fn expand(axes: &[GridAxis], most: usize) -> Result<Vec<Vec<String>>, GridError> {
     let count = axes.iter().try_fold(1usize, |n, axis| n.checked_mul(axis.len()));
     let count = count.filter(|count| *count <= most).ok_or_else(|| {
         let sizes: Vec<_> = axes.iter().map(|axis| axis.len().to_string()).collect();
-        format!("the grid has {} points, more than {most}; give it fewer values", sizes.join(" x "))
+        GridError::TooLarge { shape: sizes.join(" x "), most }
     })?;
     let mut points = Vec::with_capacity(count);
     for number in 0..count {
@@ -121,11 +131,11 @@ mod tests {
     fn what_is_no_axis_is_refused() {
         for text in ["a.b", "ab=1", "a.b+cd=1:2", "a.b+c.d=1", "a.b+c.d=1:2:3", "a.b=1,,2", "a.b="]
         {
-            let error = GridAxis::parse(text).unwrap_err();
+            let error = GridAxis::parse(text).unwrap_err().to_string();
             assert!(error.starts_with(&format!("--grid {text}: ")), "{error}");
         }
         let axis = GridAxis::parse("a.b=1,2,3,4,5,6,7,8,9,10").unwrap();
-        let error = expand(&vec![axis; 40], 1000).unwrap_err();
+        let error = expand(&vec![axis; 40], 1000).unwrap_err().to_string();
         assert!(error.contains("10 x 10") && error.contains("1000"), "{error}");
     }
 }

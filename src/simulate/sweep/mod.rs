@@ -7,6 +7,7 @@ mod worker;
 
 pub use cost::Cost;
 pub use grid::GridAxis;
+pub use grid::GridError;
 pub use grid::expand;
 pub use table::GridRow;
 pub use table::rows;
@@ -73,24 +74,34 @@ pub enum SweepEvent<'a> {
 /// A function that gets the events of a sweep.
 pub type SweepCallback<'a> = dyn Fn(SweepEvent<'_>) + Sync + 'a;
 
+/// The state that the workers of a sweep share.
+struct Sweep<'a> {
+    out: &'a Path,
+    resume: bool,
+    stop: &'a StopSignal,
+    watch: &'a SweepCallback<'a>,
+    datasets: Datasets,
+}
+
 /// Runs all `points`, one after the other on each of `workers`. Returns their summaries in order.
 /// With `resume`, finished runs in `out` are kept; without it, they are an error. After the first
 /// failure, the current runs finish and the sweep ends.
 pub fn sweep(
     points: &[Point],
     workers: &[Worker],
-    (out, resume): (&Path, bool),
+    out: &Path,
+    resume: bool,
     stop: &StopSignal,
     watch: &SweepCallback<'_>,
 ) -> Result<Vec<Summary>, Error> {
     let (next, failed) = (AtomicUsize::new(0), Mutex::new(None));
     let done: Vec<Mutex<Option<Summary>>> = points.iter().map(|_| Mutex::new(None)).collect();
-    let datasets = Datasets::default();
+    let sweep = Sweep { out, resume, stop, watch, datasets: Datasets::default() };
     let work = |worker: &Worker| {
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(point) = points.get(index) else { break };
-            match worker.run(index, &point.scenario, (out, resume), (&datasets, stop), watch) {
+            match worker.run(&sweep, index, &point.scenario) {
                 Ok(summary) => *lock(&done[index]) = Some(summary),
                 Err(error) => {
                     next.store(points.len(), Ordering::Relaxed);

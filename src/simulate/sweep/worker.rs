@@ -1,10 +1,9 @@
 //! Runs one scenario and writes its results folder.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::Mutex;
 
-use super::SweepCallback;
+use super::Sweep;
 use super::SweepEvent;
 use super::lock;
 use crate::crypto::Hash;
@@ -61,12 +60,11 @@ impl Worker {
     /// Runs a scenario in its folder under `out`, unless this was already done.
     pub(super) fn run(
         &self,
+        sweep: &Sweep<'_>,
         point: usize,
         scenario: &Scenario,
-        (out, resume): (&Path, bool),
-        (datasets, stop): (&Datasets, &StopSignal),
-        watch: &SweepCallback<'_>,
     ) -> Result<Summary, Error> {
+        let Sweep { out, resume, stop, watch, ref datasets } = *sweep;
         let dataset = datasets.open(scenario)?;
         let folder = Folder::new(out, scenario, dataset.as_deref().map(Dataset::hash));
         if let Some(summary) = folder.summary()? {

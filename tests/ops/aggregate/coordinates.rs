@@ -1,6 +1,6 @@
 //! Rules for single elements, with sparse updates.
 
-use neuroshard::aggregate::{Clip, Config, Mix, Rule, VoteCounts};
+use neuroshard::aggregate::{Clip, Config, Mix, Rule, SupportCounts};
 use neuroshard::codec::{CHUNK, Codes, Layout};
 
 use super::updates::{Vector, aggregate, honest, wide};
@@ -36,7 +36,7 @@ fn an_element_needs_more_voters_than_liars_can_sway() {
         let (out, outcome) = aggregate(&config(rule, Mix::None, 2), &layout, &vectors);
         let expected = [0.0, 0.0, (two * (5.0 / 7.0)) as f32, three as f32, 0.0];
         assert_eq!(out, expected, "{rule:?}");
-        assert_eq!(outcome.votes, Some(VoteCounts { voted: 4, counted: 2 }));
+        assert_eq!(outcome.support, Some(SupportCounts { supported: 4, counted: 2 }));
         assert!(outcome.peers.iter().all(|share| share.weight.is_none()));
     }
 }
@@ -60,8 +60,8 @@ fn liars_alone_never_set_an_element() {
                 let expected = if place == 7 { seven as f32 } else { 0.0 };
                 assert_eq!(*x, expected, "{rule:?} {n} {f} {place}");
             }
-            let votes = outcome.votes.expect("votes");
-            assert_eq!(votes.voted, 2 + honest as u64);
+            let support = outcome.support.expect("support");
+            assert_eq!(support.supported, 2 + honest as u64);
         }
     }
 }
@@ -77,9 +77,9 @@ fn without_liars_sparse_updates_have_their_mean() {
     for (a, b) in wide(&trimmed).iter().zip(wide(&mean)) {
         assert!((a - b).abs() < 1e-7, "{a} {b}");
     }
-    let votes = outcome.votes.expect("votes");
+    let support = outcome.support.expect("support");
     let spoken = mean.iter().filter(|x| **x != 0.0).count() as u64;
-    assert_eq!((votes.voted, votes.counted), (spoken, spoken));
+    assert_eq!((support.supported, support.counted), (spoken, spoken));
 }
 
 /// Dense rows use a sorting network, single elements another sort. Both must give the same result.

@@ -169,9 +169,9 @@ fn check_outcome(outcome: &AggregationStats, vectors: &[Vector], layout: &Layout
         let weight = share.weight.unwrap_or(0.0);
         sum.iter_mut().zip(&values).for_each(|(s, x)| *s += weight * x);
     }
-    match outcome.votes {
+    match outcome.support {
         None => assert_near(out, &sum, 1e-6),
-        Some(votes) => assert_eq!((votes.voted, votes.counted), (731, 731)),
+        Some(support) => assert_eq!((support.supported, support.counted), (731, 731)),
     }
 }
 

@@ -79,7 +79,7 @@ fn a_weight_is_a_number_of_copies() {
         let (a, stats) = run(&config, &layout, &weighted(vectors, &WEIGHTS));
         let (b, of_copies) = run(&config, &layout, &inputs(&copies(vectors, &WEIGHTS)));
         assert!(difference(&a, &b) < 1e-5, "{config:?}: {}", difference(&a, &b));
-        assert_eq!(stats.votes, of_copies.votes, "{config:?}");
+        assert_eq!(stats.support, of_copies.support, "{config:?}");
     }
 }
 

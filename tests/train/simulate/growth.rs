@@ -56,7 +56,7 @@ fn clusters_that_are_away_or_late_go_on_with_the_larger_model() {
     let fates =
         |round: usize| records[round].peers.iter().map(|peer| peer.fate).collect::<Vec<_>>();
     // The fourth round is the last one of the smaller model.
-    assert!(fates(3).contains(&PeerStatus::Down) && fates(3).contains(&PeerStatus::Late));
+    assert!(fates(3).contains(&PeerStatus::Down) && fates(3).contains(&PeerStatus::Straggler));
     assert!(fates(4).contains(&PeerStatus::Counted));
     assert!(summary.is_sound(), "{summary:?}");
 }

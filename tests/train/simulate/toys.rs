@@ -88,7 +88,7 @@ fn check(seed: u64, scenario: &Scenario, record: &Record, before: Option<&Record
         let says_why = matches!(peer.fate, PeerStatus::Rejected | PeerStatus::Diverged);
         assert!(!says_why || peer.why.is_some(), "{place}: {peer:?}");
         let sent =
-            matches!(peer.fate, PeerStatus::Rejected | PeerStatus::Late | PeerStatus::Counted);
+            matches!(peer.fate, PeerStatus::Rejected | PeerStatus::Straggler | PeerStatus::Counted);
         assert_eq!(sent, peer.bytes.is_some(), "{place}: {peer:?}");
         assert!(peer.cluster < scenario.members().count(), "{place}");
         if let Some(weight) = peer.weight {
