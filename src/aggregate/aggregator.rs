@@ -1,4 +1,4 @@
-//! Applies a rule: from the updates of all peers to the aggregate.
+//! Applies an aggregation rule to the updates of all peers.
 
 use std::ops::Range;
 

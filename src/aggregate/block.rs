@@ -1,4 +1,4 @@
-//! One block of all updates, decoded and visited chunk by chunk.
+//! Decodes one block of every update, and iterates over its chunks.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! Computes the elements of the aggregate, after the rule has decided.
+//! Computes the elements of the aggregate from the coefficients that the rule chose.
 
 use std::ops::Range;
 

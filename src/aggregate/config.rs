@@ -9,41 +9,43 @@ use super::MAX_PEERS;
 use super::weights::Weights;
 use crate::validation::ValidationErrors;
 
-/// `[aggregate]`: how the updates of all clusters become one. docs/AGGREGATION.md explains it. It
-/// is part of the job: all clusters must have the same table.
+/// `[aggregate]`: how the clusters' updates are combined by a Byzantine-robust rule (see
+/// docs/AGGREGATION.md). It is part of the job, so it must be identical on all clusters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// The rule that combines the updates.
+    /// The aggregation rule.
     pub rule: Rule,
-    /// How many of the n updates may come from attackers (f). If updates have weights, attackers may
-    /// have the weight of the f heaviest. Default: less than a third of the weight; of equal updates
-    /// that is `(n - 1) / 3`, rounded down. There n also counts members of a federation whose updates are missing.
+    /// Number of Byzantine updates to tolerate (f) out of n. With weighted updates, attackers may
+    /// hold the weight of the f heaviest. Default: less than a third of the total weight, which is
+    /// `(n - 1) / 3` rounded down for equal weights; here n also counts federation members whose
+    /// updates are missing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub faulty: Option<usize>,
-    /// What happens to the norms of the updates first.
+    /// Norm clipping, applied first.
     pub clip: Clip,
-    /// What replaces each update before the rule.
+    /// Pre-aggregation, applied after clipping and before the rule.
     pub mix: Mix,
-    /// Updates in a bucket of `mix = "buckets"`; 2 or more.
+    /// Updates per bucket with `mix = "buckets"`; 2 or more.
     pub bucket_size: usize,
-    /// Seed for the random choice of buckets.
+    /// Seed for the random assignment to buckets.
     pub seed: u64,
     /// Iterations of `geometric_median` and `centered_clipping`; 1 to 10000.
     pub iterations: usize,
-    /// In `geometric_median`, a distance below this fraction of the median distance counts as that
-    /// fraction.
+    /// Smoothing of `geometric_median`: distances are clamped from below to this fraction of the
+    /// median distance.
     pub smoothing: f64,
-    /// How many updates `multi_krum` averages; at most n - f. Default: n - f.
+    /// Number of updates that `multi_krum` averages; at most n - f. Default: n - f.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub chosen: Option<usize>,
-    /// Radius of `centered_clipping`, in the units of an update. Default: the median distance from
-    /// the centre, computed again in every iteration.
+    /// Clipping radius of `centered_clipping`, in the units of an update. Default: the median
+    /// distance from the centre, recomputed in every iteration.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tau: Option<f64>,
-    /// In `trust_weighted`, the part of its score that a peer keeps from round to round; below 1.
+    /// Per-round decay of a peer's score in `trust_weighted` (an exponential moving average); below
+    /// 1.
     pub trust_decay: f64,
-    /// In `trust_weighted`, scores are divided by this before they become weights.
+    /// Softmax temperature that turns scores into weights in `trust_weighted`.
     pub trust_temperature: f64,
 }
 
@@ -66,56 +68,58 @@ impl Default for Config {
     }
 }
 
-/// The rules.
+/// An aggregation rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Rule {
-    /// The mean. A single attacker can move it anywhere.
+    /// The mean. Not robust: a single attacker can move it arbitrarily.
     Mean,
-    /// The median of each element, over the updates that contain it.
+    /// The coordinate-wise median, over the updates that contain each coordinate.
     Median,
-    /// The mean of each element over the updates that contain it, without the f lowest and the f
-    /// highest.
+    /// The coordinate-wise mean without the f lowest and f highest values, over the updates that
+    /// contain each coordinate.
     TrimmedMean,
-    /// The one update that is closest to its nearest neighbours.
+    /// Krum: the single update that is closest to its nearest neighbours.
     Krum,
-    /// The mean of several updates that are closest to their nearest neighbours.
+    /// Multi-Krum: the mean of the updates that are closest to their nearest neighbours.
     MultiKrum,
-    /// The point with the smallest sum of distances to all updates.
+    /// The point that minimizes the sum of distances to all updates.
     #[default]
     GeometricMedian,
-    /// The previous aggregate, moved towards each update by at most a radius.
+    /// The previous aggregate, moved towards each update by at most the clipping radius.
     CenteredClipping,
-    /// A mean in which peers that agreed with past aggregates have more weight.
+    /// A weighted mean that favours peers whose updates agreed with past aggregates.
     TrustWeighted,
 }
 
-/// What happens to norms.
+/// A norm clipping method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Clip {
-    /// Norms do not change.
+    /// No clipping.
     None,
-    /// Updates longer than the lower median of all norms are shortened to it.
+    /// Clip all updates to the lower median norm.
     Median,
-    /// The `floor(2 f (n - f) / n)` longest updates are shortened to the longest of the others.
+    /// Adaptive clipping: clip the `floor(2 f (n - f) / n)` largest updates to the largest norm
+    /// among the rest.
     Adaptive,
-    /// All updates get the lower median of all norms, so only their directions differ. Otherwise a
-    /// short update of an attacker would be a near neighbour of every update.
+    /// Rescale all updates to the lower median norm, so that only their directions differ.
+    /// Otherwise an attacker's small update would be a near neighbour of every other update.
     #[default]
     Equal,
 }
 
-/// What replaces each update before the rule.
+/// Pre-aggregation, applied after clipping and before the rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Mix {
-    /// Nothing: the update stays.
+    /// No pre-aggregation.
     None,
-    /// The mean of the n - f nearest updates, including itself.
+    /// Nearest-neighbour mixing: replace each update by the mean of its n - f nearest updates,
+    /// including itself.
     #[default]
     Nearest,
-    /// The mean of a bucket of updates.
+    /// Bucketing: replace the updates by the means of random buckets.
     Buckets,
 }
 
@@ -156,19 +160,19 @@ impl Config {
         require(
             self.bucket_size >= 2,
             "bucket_size",
-            "2 or more; for no buckets set mix = \"none\"",
+            "must be 2 or more; to disable bucketing, set mix = \"none\"",
         );
         require((1..=MAX_ITERATIONS).contains(&self.iterations), "iterations", "1 to 10000");
-        require(positive(self.smoothing), "smoothing", "a positive number, such as 1e-6");
-        require(self.chosen != Some(0), "chosen", "1 or more, or absent for n - f");
-        require(self.tau.is_none_or(positive), "tau", "a positive number, or absent");
-        require((0.0..1.0).contains(&self.trust_decay), "trust_decay", "0 or more, and below 1");
-        require(positive(self.trust_temperature), "trust_temperature", "a positive number");
+        require(positive(self.smoothing), "smoothing", "must be a positive number, such as 1e-6");
+        require(self.chosen != Some(0), "chosen", "must be 1 or more, or unset for n - f");
+        require(self.tau.is_none_or(positive), "tau", "must be a positive number, or unset");
+        require((0.0..1.0).contains(&self.trust_decay), "trust_decay", "must be in [0, 1)");
+        require(positive(self.trust_temperature), "trust_temperature", "must be a positive number");
         require(
             self.rule != Rule::TrustWeighted || self.mix != Mix::Buckets,
             "mix",
-            "trust_weighted needs single peers, but buckets change every round; use \"nearest\" \
-             or \"none\"",
+            "trust_weighted scores individual peers, but buckets change every round; use \
+             \"nearest\" or \"none\"",
         );
         errors.into_result()
     }
@@ -358,7 +362,7 @@ mod tests {
         let text = one.check_weights(&[10, 1, 1, 1]).expect_err("a giant").to_string();
         assert_eq!(
             text,
-            "geometric_median cannot work if attackers may have 77% of the weight: leave \
+            "geometric_median cannot tolerate attackers with 77% of the weight: leave \
              aggregate.faulty out, for less than a third; or wait for more peers"
         );
         assert_eq!(one.check_weights(&[2, 3, 2, 2]), Ok(()));

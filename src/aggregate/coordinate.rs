@@ -1,18 +1,18 @@
-//! Median and trimmed mean of every element separately, over the updates that contain it.
+//! Coordinate-wise median and trimmed mean, over the updates that contain each coordinate.
 //!
-//! All numbers of votes are sums of weights: an update of weight w votes w times.
+//! All counts are weighted: an update of weight w counts as w updates.
 //!
-//! If a sparse update does not contain an element, this is no vote for zero. The peer said nothing
-//! about it, and the value waits in the peer's residual. So the rule uses only the m voters of an
-//! element. The result is multiplied by m/P, where P is the number of all points. So an element
-//! that the peers send in turn moves as far as under the mean.
+//! A coordinate that is missing from a sparse update is not a zero: its value is still in the
+//! peer's error-feedback residual. The rule therefore uses only the coordinate's support, the m
+//! points that contain it, and scales the result by m/P, where P is the number of points. A
+//! coordinate that peers send in turn then moves as far as it would under the mean.
 //!
-//! An element with fewer than 2f + 1 voters becomes zero: up to f of them may be attackers, which
-//! could be half of the voters, or all. So attackers alone never decide an element, and with others
-//! the result stays between honest votes.
+//! A coordinate with a support below 2f + 1 becomes zero, because up to f Byzantine peers could
+//! make up half of its support or more. Attackers alone thus never determine a coordinate, and
+//! otherwise the result lies between honest values.
 //!
-//! If updates contain different elements, most of them are lost this way (`AggregationStats` has
-//! the counts). Use these rules for dense updates, or for updates that share their elements.
+//! If the updates select different coordinates, most are lost this way (see `AggregationStats`).
+//! Use these rules for dense updates, or for updates with a shared sparsity pattern.
 
 use std::ops::Range;
 

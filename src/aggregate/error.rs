@@ -1,4 +1,4 @@
-//! Errors of aggregation.
+//! Aggregation errors.
 
 use thiserror::Error;
 
@@ -44,7 +44,7 @@ pub enum Error {
     },
     /// A sparse update, but the rule needs dense ones.
     #[error(
-        "peer {peer} sent a sparse update, and {rule} after aggregate.mix = \"nearest\" needs \
+        "peer {peer} sent a sparse update, but {rule} with aggregate.mix = \"nearest\" needs \
          dense ones: set aggregate.mix = \"none\", or aggregate.rule = \"geometric_median\""
     )]
     Sparse {
@@ -68,7 +68,7 @@ pub enum Error {
         remedy: String,
     },
     /// Attackers may have more of the weight than the rule can stand.
-    #[error("{rule} cannot work if attackers may have {percent}% of the weight: {remedy}")]
+    #[error("{rule} cannot tolerate attackers with {percent}% of the weight: {remedy}")]
     FaultyWeight {
         /// The name of the rule, or of the step before it.
         rule: &'static str,
@@ -79,8 +79,8 @@ pub enum Error {
     },
     /// Updates of unequal weight, but buckets.
     #[error(
-        "aggregate.mix = \"buckets\" needs updates of equal weight, because many small ones could be \
-         in all buckets: set aggregate.mix = \"nearest\""
+        "aggregate.mix = \"buckets\" needs updates of equal weight, because many light updates \
+         could reach every bucket: set aggregate.mix = \"nearest\""
     )]
     UnequalBuckets,
     /// The sum of the weights is too large for exact sums.

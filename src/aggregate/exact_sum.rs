@@ -1,10 +1,9 @@
 //! Exact sums of integers times powers of two.
 //!
-//! The sum is a fixed-point number that is wide enough for every inner product of two updates (a
-//! long accumulator, Kulisch 2013, "Computer Arithmetic and Validity", chapter 8). It has digits of
-//! 32 bits, stored in 64 bits, so carries can be done later and an addition changes only three
-//! digits. Addition is exact and associative. So the order of terms does not matter, and threads or
-//! ranks can merge their sums.
+//! The sum is a fixed-point number wide enough for any dot product of two updates (a long
+//! accumulator, Kulisch 2013, "Computer Arithmetic and Validity", chapter 8). Its 32-bit digits are
+//! stored in 64 bits, so carries can be deferred and an addition touches only three digits.
+//! Addition is exact and associative, so threads or ranks can merge their sums in any order.
 
 use super::Error;
 use crate::codec::MAX_EXPONENT;

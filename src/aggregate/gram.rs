@@ -1,4 +1,4 @@
-//! Exact inner products of all pairs of updates.
+//! The exact Gram matrix: dot products of all pairs of updates.
 
 use std::ops::Range;
 

@@ -1,16 +1,16 @@
-//! Combines the updates of many peers into one, also if some peers are attackers.
+//! Byzantine-robust aggregation of the peers' updates.
 //!
-//! All peers aggregate the same updates with the same rule, and get the same bits. Inner products
-//! are exact integer sums of the updates' codes. The rules compute in IEEE f64 in a fixed order.
-//! Peers are sorted by identity first. Each element of the result is one chain. So threads, shards
-//! and the order of arrival do not matter. docs/AGGREGATION.md has the rules, their conditions and
-//! our variants.
+//! All peers apply the same rule to the same updates, and get bitwise identical results. Dot
+//! products are exact integer sums over the updates' codes. The rules use IEEE f64 in a fixed
+//! order, with peers sorted by ID, and each output element is one sequential accumulation. The
+//! result therefore does not depend on threads, partitioning or arrival order. docs/AGGREGATION.md
+//! describes the rules, their assumptions and our variants.
 //!
-//! The steps: `block` decodes updates to integers times powers of two. `gram` adds the inner
-//! products of all updates exactly (`ExactSum`), on any number of threads or ranks. `points` clips
-//! and mixes, `space` computes distances, and `rules` chooses one weight for each update; these
-//! three see only the Gram matrix. `combine` reads the updates again and computes the weighted sum.
-//! `coordinate` has the two rules that treat each element separately.
+//! The pipeline: `block` decodes updates to integers times powers of two. `gram` accumulates their
+//! dot products exactly (`ExactSum`), on any number of threads or ranks. `points` clips and mixes,
+//! `space` computes distances, and `rules` chooses a coefficient per update; these three see only
+//! the Gram matrix. `combine` makes a second pass over the updates to compute the weighted sum.
+//! `coordinate` implements the two coordinate-wise rules.
 
 mod aggregator;
 mod block;

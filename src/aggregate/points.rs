@@ -1,4 +1,4 @@
-//! The steps before a rule: clipping, then mixing or buckets.
+//! Pre-aggregation: norm clipping, then nearest-neighbour mixing or bucketing.
 
 use super::Config;
 use super::config::Clip;

@@ -1,12 +1,10 @@
-//! Integer inner products of the chunks of several vectors.
+//! Integer dot products between the chunks of several vectors.
 //!
-//! A product of two codes has at most 48 bits, and a chunk has 2^12 elements. So the inner product
-//! of two chunks always fits i64. There are three methods with the same result, and the cheapest is
-//! used:
+//! A product of two codes has at most 48 bits, and a chunk has 2^12 elements, so the dot product of
+//! two chunks always fits in an i64. Three methods give the same result, and the cheapest is used:
 //!
-//! * Sparse chunks with few common elements: each position has a list of the vectors that contain
-//!   it. The next vector with this position walks the list. The cost depends only on the common
-//!   elements.
+//! * Sparse chunks with few common elements: an inverted index from each position to the vectors
+//!   that contain it. The cost depends only on the common elements.
 //! * Sparse chunks with many common elements, and dense ones: rows over the union of their
 //!   elements, and dot products. If the codes are small enough, factors have 16 bits and sums 32
 //!   bits.

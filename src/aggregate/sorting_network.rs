@@ -1,4 +1,4 @@
-//! Sorts many columns at once, with the same comparisons in all of them.
+//! A sorting network: sorts many columns at once with the same sequence of comparisons.
 
 /// Columns sorted at once.
 pub(super) const TILE: usize = 64;

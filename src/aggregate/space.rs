@@ -2,9 +2,9 @@
 //!
 //! A point is a combination of the vectors and the origin; its coefficients sum to one. Its
 //! distances are quadratic forms of the Gram matrix *relative to one of the inputs*, the medoid.
-//! The exact integers are combined first, and rounded once. So the distances stay accurate if all
-//! vectors have a large common part, or if one vector is 10^30 times as long as the others. All
-//! sums are chains in the order of the vectors, in f64 without FMA.
+//! The exact integers are combined first, and rounded once. Distances therefore stay accurate when
+//! all vectors share a large component, or when one vector is 10^30 times as long as the others.
+//! All sums are sequential, in the order of the vectors, in f64 without FMA.
 
 use super::ExactSum;
 use super::Gram;

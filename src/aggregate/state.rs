@@ -1,4 +1,4 @@
-//! The state of a rule between rounds.
+//! The state that a rule carries between rounds.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,9 @@
-//! How much each update counts, and how much of this may belong to attackers.
+//! The weight of each update, and the weight that attackers may hold.
 //!
-//! **An update of weight w counts like w equal updates of weight 1.** So every rule keeps its
-//! definition: n is the sum of the weights, and f the part of it that attackers may have. Only the
-//! proportions matter, so weights are divided by their greatest common divisor. Equal weights become
-//! 1, and every formula is then that of n updates without weights, to the bit.
+//! **An update of weight w counts as w identical updates of weight 1.** Every rule thus keeps its
+//! definition, with n the total weight and f the Byzantine part of it. Only proportions matter, so
+//! weights are divided by their greatest common divisor. Equal weights become 1, and every formula
+//! is then bitwise identical to its unweighted form.
 
 use super::Error;
 

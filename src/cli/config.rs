@@ -1,4 +1,4 @@
-//! `neuroshard config`: prints all possible settings, or those of a run file.
+//! `neuroshard config`: prints the config reference, or the effective settings of a config file.
 
 use std::path::PathBuf;
 
@@ -10,20 +10,20 @@ use crate::config;
 use crate::config::RunConfig;
 use crate::job::warn_of_amx;
 
-/// What to print about configurations.
+/// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Prints every key of run files and scenario files with its values, default and meaning
+    /// Print every key of config, scenario and genesis files with its type, default and description
     /// (docs/CONFIG.md).
     Reference,
-    /// Checks a run file and prints all its settings, including defaults, as a run file.
+    /// Validate a config file and print its effective settings, including defaults.
     #[command(after_help = EXAMPLE)]
     Show {
-        /// The run file. Default: all settings have their defaults.
+        /// The config file. Default: built-in defaults only.
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
-        /// Overrides a value of the run file, such as train.steps=1000 or model.preset=tiny. Can be
-        /// repeated. docs/CONFIG.md lists all keys.
+        /// Override a setting, such as train.steps=1000 or model.preset=tiny. Can be repeated.
+        /// docs/CONFIG.md lists all keys.
         #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
         overrides: Vec<String>,
     },

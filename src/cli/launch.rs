@@ -14,10 +14,10 @@ use crate::launch::JobArray;
 use crate::launch::SlurmJob;
 use crate::parallel;
 
-/// Schedulers.
+/// Supported schedulers.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Writes a job script for Slurm and submits it.
+    /// Generate a Slurm job script and submit it.
     Slurm(Box<Args>),
 }
 
@@ -25,48 +25,48 @@ pub enum Command {
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
-    /// The run file. Default: a small model on generated little stories.
+    /// The config file. Default: a small model trained on synthetic stories.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Overrides a value of the run file, such as train.steps=1000 or model.preset=tiny. Can be
-    /// repeated. docs/CONFIG.md lists all keys.
+    /// Override a setting, such as train.steps=1000 or model.preset=tiny. Can be repeated.
+    /// docs/CONFIG.md lists all keys.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    /// Number of hosts.
+    /// Number of nodes.
     #[arg(long, value_name = "N", value_parser = count())]
     nodes: usize,
-    /// Number of ranks on each host. Use one for each GPU; without GPUs, one for each NUMA node.
+    /// Ranks per node. Use one per GPU, or one per NUMA node without GPUs.
     #[arg(long, value_name = "K", default_value = "1", value_parser = count())]
     tasks_per_node: usize,
-    /// Number of cores, and so of threads, for each rank.
+    /// CPU cores (and threads) per rank.
     #[arg(long, value_name = "C", default_value = "1", value_parser = count())]
     cpus_per_task: usize,
-    /// Number of GPUs on each host. The run then uses them, or fails.
+    /// GPUs per node. The run fails if it cannot use them.
     #[arg(long, value_name = "G", default_value_t = 0)]
     gpus_per_node: usize,
-    /// Partition (queue). Default: that of the cluster.
+    /// Slurm partition. Default: the cluster's default partition.
     #[arg(long, value_name = "NAME")]
     partition: Option<String>,
-    /// The account that pays. Default: yours.
+    /// Account to charge. Default: your default account.
     #[arg(long, value_name = "NAME")]
     account: Option<String>,
-    /// Time limit of each job: minutes, H:MM:SS or D-HH. A run may need several jobs.
+    /// Time limit per job: minutes, H:MM:SS or D-HH. A run may span several jobs.
     #[arg(long, value_name = "TIME", default_value = "01:00:00")]
     time: String,
-    /// Name of the job.
+    /// Job name.
     #[arg(long, value_name = "NAME", default_value = "neuroshard")]
     name: String,
-    /// Runs the ranks in this container image, with Apptainer.
+    /// Run the ranks in this Apptainer image.
     #[arg(long, value_name = "IMAGE")]
     container: Option<PathBuf>,
-    /// Loads this environment module. Can be repeated.
+    /// Load this environment module. Can be repeated.
     #[arg(long = "module", value_name = "MODULE")]
     modules: Vec<String>,
-    /// Starts a job array with one run for each line of this file. A line contains settings
-    /// separated by spaces, such as optim.lr=1e-3 run.seed=2.
+    /// Submit a job array with one run per line of this file. Each line has space-separated
+    /// settings, such as optim.lr=1e-3 run.seed=2.
     #[arg(long, value_name = "FILE")]
     array: Option<PathBuf>,
-    /// Prints the script instead of submitting it.
+    /// Print the script instead of submitting it.
     #[arg(long)]
     dry_run: bool,
 }
@@ -101,7 +101,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     } else {
         let job = launch::submit(&script)?;
         out.line(format_args!("submitted job {job}"))?;
-        let mut commands = vec![("see whether it runs", format!("squeue --jobs {job}"))];
+        let mut commands = vec![("check its status", format!("squeue --jobs {job}"))];
         if args.array.is_none() {
             commands.push(("watch it", command_line(["watch", &run_dir.to_string_lossy()])));
         }
@@ -120,15 +120,15 @@ fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> 
     match config.device.kind {
         DeviceKind::Auto | DeviceKind::Cuda => {}
         DeviceKind::Cpu | DeviceKind::Emulator => {
-            return refuse("the run does not use them; leave device.kind out, or set it to cuda");
+            return refuse("the run would not use them; unset device.kind, or set it to cuda");
         }
     }
     // A container has its own program.
     let has_kernels = args.container.is_some() || !embedded::FATBINS.is_empty();
     if !has_kernels && !args.dry_run {
         return refuse(
-            "this program was built without kernels for GPUs; run scripts/setup-cuda.sh and \
-             `cargo build --release`",
+            "this program was built without kernels for GPUs; run scripts/setup-cuda.sh and `cargo \
+             build --release`",
         );
     }
     Ok(vec!["device.kind=cuda".into()])

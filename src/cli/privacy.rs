@@ -1,4 +1,4 @@
-//! `neuroshard privacy`: what noise in a training is worth.
+//! `neuroshard privacy`: the differential privacy accountant.
 
 use clap::Subcommand;
 
@@ -9,26 +9,26 @@ use crate::privacy::Accountant;
 use crate::privacy::DpSgd;
 use crate::privacy::Error;
 
-/// What to compute for a training with DP-SGD.
+/// Subcommands of `privacy`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Prints how much a training with noise says at most about a single sequence.
+    /// Compute the epsilon of a DP-SGD run, per training sequence.
     Epsilon(EpsilonArgs),
-    /// Prints the smallest noise for a given epsilon.
+    /// Compute the smallest noise multiplier that achieves a target epsilon.
     Noise(NoiseArgs),
 }
 
-/// Which sequences the steps of a training read.
+/// The sampling parameters of a DP-SGD run.
 #[derive(Debug, clap::Args)]
 #[command(allow_negative_numbers = true)]
 struct Sampling {
-    /// The probability that a step reads a sequence: the sequences of a step divided by all sequences.
+    /// Poisson sampling rate: the batch size divided by the number of sequences in the dataset.
     #[arg(long, value_name = "Q")]
     sampling_rate: f64,
     /// Number of steps.
     #[arg(long, value_name = "T")]
     steps: u64,
-    /// The probability with which epsilon may fail. Use less than 1 divided by the number of sequences.
+    /// The delta of the (epsilon, delta) guarantee. Use less than 1 / number of sequences.
     #[arg(long, value_name = "D")]
     delta: f64,
 }
@@ -38,11 +38,12 @@ struct Sampling {
 #[command(after_help = "\
 Example:
   neuroshard privacy epsilon --sampling-rate 0.0002 --noise 0.7 --steps 5000 --delta 1e-9
-The last line is the number alone, an upper bound. docs/PRIVACY.md says what it means.")]
+The last line of the output is an upper bound on epsilon. See docs/PRIVACY.md.")]
 pub struct EpsilonArgs {
     #[command(flatten)]
     sampling: Sampling,
-    /// Standard deviation of the noise, divided by the largest norm that a sequence's gradient may have.
+    /// Noise multiplier: the standard deviation of the noise divided by the per-sequence clipping
+    /// norm.
     #[arg(long, value_name = "S")]
     noise: f64,
 }
@@ -52,9 +53,9 @@ pub struct EpsilonArgs {
 #[command(after_help = "\
 Example:
   neuroshard privacy noise --epsilon 2 --sampling-rate 0.0002 --steps 5000 --delta 1e-9
-The last line is the number alone. docs/PRIVACY.md says what it means.")]
+The last line of the output is the noise multiplier. See docs/PRIVACY.md.")]
 pub struct NoiseArgs {
-    /// The largest epsilon.
+    /// The target epsilon.
     #[arg(long, value_name = "E")]
     epsilon: f64,
     #[command(flatten)]
@@ -69,9 +70,11 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
             let bound = training.and_then(|training| privacy::epsilon(&training, sampling.delta));
             let bound = bound.map_err(name_flag)?;
             out.line(match bound.accountant {
-                _ if bound.epsilon == 0.0 => "epsilon; delta covers all that a sequence changes:",
-                _ if bound.epsilon.is_infinite() => "epsilon; so little noise protects nothing:",
-                Accountant::Pld => "epsilon, by the distribution of the privacy loss (PLD):",
+                _ if bound.epsilon == 0.0 => {
+                    "epsilon; delta alone covers the influence of a sequence:"
+                }
+                _ if bound.epsilon.is_infinite() => "epsilon; this little noise protects nothing:",
+                Accountant::Pld => "epsilon, by the privacy loss distribution (PLD):",
                 Accountant::Rdp => "epsilon, by Renyi differential privacy (RDP):",
             })?;
             out.line(bound.epsilon)?;
@@ -80,7 +83,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
             let Sampling { sampling_rate, steps, delta } = *sampling;
             let noise = privacy::least_noise(sampling_rate, steps, *epsilon, delta);
             let noise = noise.map_err(name_flag)?;
-            out.line("noise, for gradients with a norm of at most 1:")?;
+            out.line("noise multiplier, for gradients clipped to norm 1:")?;
             out.line(noise)?;
         }
     }

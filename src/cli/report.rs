@@ -1,4 +1,4 @@
-//! `neuroshard report`: makes one page about runs and simulations.
+//! `neuroshard report`: generates an HTML report of runs and simulations.
 
 use std::path::PathBuf;
 
@@ -13,13 +13,14 @@ use crate::report;
 /// Arguments of `report`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Run folders of `train`, results of `simulate`, or folders that contain them.
+    /// Run directories of `train`, result directories of `simulate`, or directories that contain
+    /// them.
     #[arg(required = true, value_name = "FOLDER")]
     folders: Vec<PathBuf>,
-    /// The output file, one HTML page that needs no other files. An existing file is replaced.
+    /// The output file, a self-contained HTML page. An existing file is overwritten.
     #[arg(long, value_name = "FILE", default_value = "report.html")]
     out: PathBuf,
-    /// Also draws the losses of all trainings to this file, as an SVG picture.
+    /// Also plot the loss curves of all training runs to this SVG file.
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
     /// The page's title.
@@ -33,7 +34,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let html = report::render_html(&args.folders, &args.title)?;
     if args.out.is_dir() {
         return Err(format!(
-            "--out {} is a folder; name a file, such as {}",
+            "--out {} is a directory; name a file, such as {}",
             args.out.display(),
             args.out.join("report.html").display()
         )
@@ -50,7 +51,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.line(format_args!("picture      {}", svg.display()))?;
     }
     for what in report::diagnose(&args.folders)?.iter().take(MAX_FINDINGS) {
-        out.line(format_args!("look at      {what}"))?;
+        out.line(format_args!("warning      {what}"))?;
     }
     next_commands(out, &[("open it", format!("xdg-open {}", quote(&args.out.to_string_lossy())))])?;
     Ok(CommandStatus::Done)

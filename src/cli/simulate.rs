@@ -33,30 +33,30 @@ pub struct Args {
     /// The scenario file. docs/SIMULATE.md is the guide, and docs/CONFIG.md lists all keys.
     #[arg(value_name = "SCENARIO.toml")]
     scenario: PathBuf,
-    /// Overrides a value of the scenario, such as outer.inner_steps=100 or clusters.0.count=8. Can
-    /// be repeated.
+    /// Override a scenario setting, such as outer.inner_steps=100 or clusters.0.count=8. Can be
+    /// repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    /// Runs every combination of the values of all grids, such as aggregate.rule=mean,krum. Keys
-    /// joined by + change together: clusters.0.count+train.batch_sequences=2:16,4:8.
+    /// Sweep over these values, such as aggregate.rule=mean,krum. Several grids form a Cartesian
+    /// product. Keys joined by + vary together: clusters.0.count+train.batch_sequences=2:16,4:8.
     #[arg(long = "grid", value_name = "SECTION.KEY=VALUE,VALUE...")]
     grids: Vec<String>,
-    /// Runs everything with each of these seeds, instead of scenario.seed.
+    /// Repeat every run with each of these seeds instead of scenario.seed.
     #[arg(long, value_name = "SEED,SEED...", value_delimiter = ',')]
     seeds: Vec<u64>,
-    /// Number of runs at the same time. They share the threads. Does not change results.
+    /// Number of runs to execute in parallel. They share the threads. Does not affect results.
     #[arg(long, value_name = "N", default_value_t = 1)]
     jobs: usize,
-    /// The folder for results. Default: runs/ and the scenario's name.
+    /// The output directory. Default: runs/ followed by the scenario's name.
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Keeps finished runs. An unfinished run starts again.
+    /// Keep finished runs, and restart unfinished ones.
     #[arg(long)]
     resume: bool,
-    /// Prints the runs and the estimated time, but does not run them.
+    /// List the runs and the estimated time without running them.
     #[arg(long)]
     dry_run: bool,
-    /// Starts even if there are many runs or they take long.
+    /// Start even if the sweep is large or slow.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -92,8 +92,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     if !args.yes && (number > MANY_RUNS || time > LONG) {
         return Err(format!(
-            "that is more than {MANY_RUNS} runs or {}; use --yes to start anyway, --dry-run to \
-             list them, or fewer values or train.stop_after to shorten it",
+            "the sweep exceeds {MANY_RUNS} runs or {}; use --yes to start anyway, --dry-run to \
+             list the runs, or fewer values or train.stop_after to shorten it",
             format_duration(LONG)
         )
         .into());

@@ -1,4 +1,4 @@
-//! `neuroshard watch`: shows a running training in a terminal.
+//! `neuroshard watch`: a live terminal dashboard for a run.
 
 use std::path::PathBuf;
 use std::thread::sleep;
@@ -15,16 +15,16 @@ use crate::watch::RunMonitor;
 /// Arguments of `watch`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The folder of the run (run.dir of `train`).
+    /// The run directory (run.dir of `train`).
     #[arg(value_name = "RUN")]
     folder: PathBuf,
-    /// Prints the current state once as plain text, for pipes and logs.
+    /// Print one plain-text snapshot and exit, for pipes and logs.
     #[arg(long)]
     once: bool,
-    /// Width of the output of --once, in columns.
+    /// Width of the --once output, in columns.
     #[arg(long, value_name = "N", default_value_t = 100, requires = "once")]
     width: u16,
-    /// Height of the output of --once, in lines.
+    /// Height of the --once output, in lines.
     #[arg(long, value_name = "N", default_value_t = 32, requires = "once")]
     height: u16,
 }
@@ -35,7 +35,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.folder.join(SPOOL).is_dir() {
         let folder = args.folder.display().to_string();
         let command = command_line(["node", "status", "--dir", &folder]);
-        return Err(format!("{folder} has a node and no run; this shows it:\n  {command}").into());
+        return Err(
+            format!("{folder} contains a node, not a run; inspect it with:\n  {command}").into()
+        );
     }
     let mut monitor = RunMonitor::open(&args.folder)?;
     if !args.once {

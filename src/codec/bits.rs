@@ -1,4 +1,4 @@
-//! Writes and reads single bits. The first bit is the lowest bit of the first byte.
+//! Bit-level writer and reader, least significant bit first.
 
 use super::Error;
 
@@ -144,7 +144,7 @@ impl<'a> BitReader<'a> {
         }
         match self.held & ((1 << self.count) - 1) {
             0 => Ok(()),
-            _ => Err(Error::NotCanonical { what: "a block has bits after its end" }),
+            _ => Err(Error::NotCanonical { what: "a block has trailing bits" }),
         }
     }
 }

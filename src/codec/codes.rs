@@ -1,4 +1,4 @@
-//! The decoded form of a block: integers, and one power of two for each chunk.
+//! A decoded block: integer codes, and one power-of-two scale per chunk.
 
 use super::CHUNK;
 

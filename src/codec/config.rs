@@ -19,7 +19,7 @@ use crate::validation::ValidationErrors;
 pub struct Config {
     /// The codec.
     pub kind: CodecKind,
-    /// How many of every 4,096 elements `top_k` sends; 1 to 4096.
+    /// Number of elements that `top_k` keeps per chunk of 4,096; 1 to 4096.
     pub k: usize,
 }
 
@@ -33,17 +33,17 @@ impl Default for Config {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CodecKind {
-    /// All values, rounded to 24 bits relative to the largest of their chunk: 32 bits per element.
+    /// Dense, rounded to 24 bits relative to the chunk's largest magnitude: 32 bits per element.
     F32,
-    /// All values with 8 significant bits: 16 bits per element.
+    /// Dense, with 8 significant bits: 16 bits per element.
     Bf16,
-    /// All values as 8-bit integers: 8 bits per element.
+    /// Dense, quantized to 8-bit integers: 8 bits per element.
     Int8,
-    /// All values as zero, or a sign and one of seven powers of two: 4 bits per element.
+    /// Dense, quantized to zero or one of seven signed powers of two: 4 bits per element.
     E3m0,
-    /// The sign of all values: 1 bit per element.
+    /// Signs only: 1 bit per element.
     Sign,
-    /// The largest of every 4,096 elements, with two bits each: less than 0.15 bits per element for
+    /// Top-k sparsification per 4,096 elements, with 2-bit values: under 0.15 bits per element for
     /// `k` = 64.
     #[default]
     TopK,

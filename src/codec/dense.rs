@@ -1,6 +1,6 @@
-//! All values of a chunk as floating-point numbers, f32 or bf16.
+//! The dense f32 and bf16 codecs.
 //!
-//! The largest magnitude of a chunk defines its grid, 24 bits below it. So every value is a 24-bit
+//! The largest magnitude of a chunk defines its grid, 24 bits below it, so every value is a 24-bit
 //! integer times the chunk's power of two. A value is rounded once (to nearest, ties to even), to
 //! the grid or to the resolution of the format, whichever is coarser.
 

@@ -1,8 +1,7 @@
-//! All values of a chunk as zero, or a sign and one of seven powers of two: four bits.
+//! The 4-bit E3M0 codec: each value is zero or one of seven signed powers of two.
 //!
-//! This is the format of Streaming DiLoCo (arXiv:2501.18512), with powers of two as scales. Every
-//! run of [`RUN`] elements has its own scale, up to 2^15 times that of the chunk. So codes stay
-//! small integers.
+//! This is the format of Streaming DiLoCo (arXiv:2501.18512), with power-of-two scales. Each run of
+//! [`RUN`] elements has its own scale, at most 2^15 times the chunk's, which keeps the codes small.
 
 use super::CHUNK;
 use super::Codec;
@@ -152,7 +151,7 @@ fn check(scales: &Scales, nibbles: &[u8]) -> Result<(), Error> {
     let mut has_unshifted = false;
     for (run, &shift) in nibbles.chunks(RUN).zip(&scales.shifts) {
         if run.contains(&8) {
-            return wrong("minus zero");
+            return wrong("negative zero");
         }
         let most = run.iter().fold(0, |most, nibble| most.max(nibble & 7));
         let is_full = i32::from(most) == LEVELS + 1;
@@ -191,7 +190,7 @@ fn unpack(bytes: &[u8], nibbles: &mut [u8]) -> Result<(), Error> {
     if let ([last], [.., byte]) = (rest, bytes) {
         *last = byte & 15;
         if byte >> 4 > 0 {
-            return Err(Error::NotCanonical { what: "a chunk has bits after its end" });
+            return Err(Error::NotCanonical { what: "a chunk has trailing bits" });
         }
     }
     Ok(())

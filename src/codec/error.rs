@@ -1,4 +1,4 @@
-//! Errors in the bytes of an update.
+//! Errors in encoding or decoding an update.
 
 use std::io;
 
@@ -20,7 +20,7 @@ pub enum Error {
         place: &'static str,
     },
     /// There are more bytes after the end.
-    #[error("{bytes} bytes follow after the end of {place}")]
+    #[error("{bytes} trailing bytes after the end of {place}")]
     TrailingBytes {
         /// Their number.
         bytes: usize,
@@ -29,8 +29,8 @@ pub enum Error {
     },
     /// Another format, or a version that this program cannot read.
     #[error(
-        "the update begins with `{}` instead of `{}`: it is damaged, or another version of this program \
-         has made it", .found.escape_ascii(), .expected.escape_ascii()
+        "the update begins with `{}` instead of `{}`: it is corrupt, or was created by another \
+         version of this program", .found.escape_ascii(), .expected.escape_ascii()
     )]
     Format {
         /// The first bytes.
@@ -49,7 +49,7 @@ pub enum Error {
         expected: String,
     },
     /// The update has other tensors.
-    #[error("the update has another layout of tensors ({found}, not {expected})")]
+    #[error("the update has a different tensor layout ({found}, not {expected})")]
     LayoutMismatch {
         /// The hash of its layout.
         found: Hash,

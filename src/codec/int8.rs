@@ -1,9 +1,9 @@
-//! All values of a chunk as 8-bit integers, -127 to 127, times the chunk's power of two.
+//! The int8 codec: integers from -127 to 127, times a power-of-two scale per chunk.
 //!
-//! The power of two is the smallest one that covers the largest magnitude, or half of it if that
-//! gives the smaller squared error: clipping one peak can cost less than coarser steps for all
-//! elements. A quarter is never better. It would clip the peak by at least 31.75 steps, and their
-//! square is 1,008. Rounding 4,096 elements costs only 341 on average.
+//! The scale is the smallest that covers the largest magnitude, or half of that if it lowers the
+//! squared error: clipping one outlier can cost less than a coarser grid for all elements. A
+//! quarter never wins. It would clip the outlier by at least 31.75 steps, a squared error of 1,008,
+//! whereas rounding 4,096 elements costs only 341 on average.
 
 use super::CHUNK;
 use super::Codec;

@@ -1,4 +1,4 @@
-//! The tensors of an update, divided into blocks and chunks.
+//! The tensor layout of an update, divided into blocks and chunks.
 
 use std::ops::Range;
 

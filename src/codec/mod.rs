@@ -1,10 +1,10 @@
-//! Encodes pseudo-gradients to bytes, and decodes them to integers.
+//! Update compression: encodes pseudo-gradients to bytes, and decodes them to integers.
 //!
-//! An update is the flat vector of all tensors of a [`Layout`], in chunks of [`CHUNK`] elements.
-//! Every codec decodes a chunk to integers times one power of two ([`Codes`]). So norms, inner
-//! products and sums of updates can be exact, in any order. The bytes are canonical: an update has
-//! exactly one encoding, and [`Update::parse`] rejects all others. docs/WIRE.md specifies every
-//! bit.
+//! An update is the flattened concatenation of the tensors of a [`Layout`], in chunks of [`CHUNK`]
+//! elements. Every codec decodes a chunk to integers times one power of two ([`Codes`]), so norms,
+//! dot products and sums of updates are exact in any order. The encoding is canonical: an update
+//! has exactly one, and [`Update::parse`] rejects all others. docs/WIRE.md specifies the wire
+//! format.
 
 mod bits;
 mod codes;

@@ -1,4 +1,4 @@
-//! Reads an update while it arrives.
+//! A streaming reader for updates.
 
 use std::io;
 use std::io::Read;

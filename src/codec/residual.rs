@@ -1,5 +1,5 @@
-//! Error feedback: what one update does not send is added to the next (Karimireddy et al. 2019,
-//! arXiv:1901.09847; with decay: SparseLoCo, arXiv:2508.15706).
+//! Error feedback: the compression error of one update is added to the next (Karimireddy et al.
+//! 2019, arXiv:1901.09847; with decay: SparseLoCo, arXiv:2508.15706).
 
 use rayon::prelude::*;
 

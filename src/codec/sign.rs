@@ -1,7 +1,7 @@
-//! The sign of every value, times one power of two per chunk: one bit per value.
+//! The sign codec: one bit per value, and a power-of-two scale per chunk.
 //!
-//! The mean magnitude gives the least squared error (signSGD with scale, Karimireddy et al. 2019,
-//! arXiv:1901.09847). We use the power of two nearest to it.
+//! The mean magnitude minimizes the squared error (scaled signSGD, Karimireddy et al. 2019,
+//! arXiv:1901.09847); we use the nearest power of two.
 
 use super::CHUNK;
 use super::Codec;
@@ -57,11 +57,11 @@ impl Codec for Sign {
                 .filter(|_| !elements.is_multiple_of(8))
                 .map_or(0, |b| b >> (elements % 8));
             if after > 0 {
-                return Err(Error::NotCanonical { what: "a chunk has bits after its end" });
+                return Err(Error::NotCanonical { what: "a chunk has trailing bits" });
             }
             if first == ZEROS {
                 if signs.iter().any(|&byte| byte > 0) {
-                    return Err(Error::NotCanonical { what: "minus zero" });
+                    return Err(Error::NotCanonical { what: "negative zero" });
                 }
                 codes.push_dense(MIN_EXPONENT, std::iter::repeat_n(0, elements));
                 continue;

@@ -1,4 +1,4 @@
-//! A complete update: a header, then every block after its length.
+//! The framing of an update: a header, followed by length-prefixed blocks.
 
 use std::io::Write;
 use std::ops::Range;

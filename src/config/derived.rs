@@ -1,5 +1,5 @@
-//! Settings of a new run that follow from its data and its ranks, where the user has not set them.
-//! The run keeps them in its `config.toml`, so later they no longer depend on anything.
+//! Defaults of a new run that are derived from its dataset and world size. They are saved in the
+//! run's `config.toml`, so they stay fixed when it resumes.
 
 use super::RunConfig;
 use crate::backend::DeviceKind;
@@ -89,8 +89,8 @@ impl RunConfig {
         }
         if batch > sequences {
             let reason = format!(
-                "{batch} sequences in a step, but the data have {sequences}; a private training \
-                 needs far more than that"
+                "the batch has {batch} sequences, but the dataset has only {sequences}; a private \
+                 run needs a dataset far larger than its batch"
             );
             return Err(ValidationErrors::single("train.batch_sequences", reason));
         }
@@ -101,15 +101,15 @@ impl RunConfig {
             let noise = self.privacy.noise.map_or_else(least, Ok)?;
             if noise == 0.0 {
                 let reason = format!(
-                    "{delta} allows that a sequence is revealed as a whole; take less than 1 / {sequences}"
+                    "{delta} allows a whole sequence to be revealed; use less than 1 / {sequences}"
                 );
                 return Err(ValidationErrors::single("privacy.delta", reason));
             }
             let training = DpSgd::new(rate, noise, steps).map_err(wrong)?;
             if privacy::epsilon(&training, delta).map_err(wrong)?.epsilon > target {
                 let reason = format!(
-                    "{noise} is too little for an epsilon of {target} in {steps} steps; take at least \
-                     {:.6}, or leave it out",
+                    "{noise} is too little for an epsilon of {target} in {steps} steps; use at \
+                     least {:.6}, or leave it unset",
                     least()?
                 );
                 return Err(ValidationErrors::single("privacy.noise", reason));

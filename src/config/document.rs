@@ -1,4 +1,4 @@
-//! A parsed run file: values by section and key, each with the place it came from.
+//! A parsed config file: values by section and key, each with its source location.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! What is wrong with a run file, where, and what to do.
+//! Config errors, each with its location and remedy.
 
 use std::fmt;
 use std::io;
@@ -72,6 +72,6 @@ fn listed(diagnostics: &[Diagnostic]) -> String {
     let lines: Vec<_> = diagnostics.iter().map(Diagnostic::to_string).collect();
     match lines.len() {
         1 => lines.concat(),
-        n => format!("{n} complaints about the configuration\n  {}", lines.join("\n  ")),
+        n => format!("{n} errors in the configuration\n  {}", lines.join("\n  ")),
     }
 }

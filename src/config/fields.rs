@@ -1,4 +1,4 @@
-//! The field names of a struct, asked of its own `Deserialize`.
+//! Reads the field names of a struct from its `Deserialize` implementation.
 
 use serde::Deserialize;
 use serde::de::value::Error;

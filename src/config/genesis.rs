@@ -1,4 +1,4 @@
-//! Genesis files: what a federation agrees on before it begins.
+//! Loads genesis files: the settings that a federation agrees on before it starts.
 
 use super::Error;
 use super::scenario::ScenarioFile;

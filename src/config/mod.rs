@@ -1,8 +1,8 @@
-//! The run file: one table per module, each owned by that module.
+//! The config file of a run: one table per module, each owned by that module.
 //!
-//! A file and any number of `--set section.key=value` are laid over the defaults. Everything that
-//! is wrong is reported at once, each complaint with its file, line and key. Nothing below this
-//! module sees more than its own table.
+//! The file and any `--set section.key=value` overrides are layered over the defaults. All
+//! validation errors are reported at once, each with its file, line and key. Lower modules see only
+//! their own table.
 
 mod derived;
 mod document;
@@ -163,7 +163,7 @@ impl RunConfig {
         errors.merge(config.parts().validate());
         errors.merge(config.growth.validate(&config.model, optim, steps));
         if config.growth.at_step > 0 && config.privacy.is_on() {
-            errors.push("growth.at_step", "a private training keeps its model; leave it out");
+            errors.push("growth.at_step", "a private run cannot grow its model; leave it unset");
         }
         for key in ["emulator", "kind"] {
             if config.device.kind == DeviceKind::Emulator && document.is_from_file("device", key) {
@@ -227,7 +227,7 @@ fn read(path: &Path) -> Result<String, Error> {
     let failed = |source| Error::Read { path: path.to_owned(), source };
     let size_bytes = std::fs::metadata(path).map_err(failed)?.len();
     if size_bytes > MAX_BYTES {
-        let why = format!("{size_bytes} bytes; a file with settings has at most {MAX_BYTES}");
+        let why = format!("{size_bytes} bytes; a config file may have at most {MAX_BYTES}");
         return Err(Error::invalid_file(&path.display().to_string(), why));
     }
     std::fs::read_to_string(path).map_err(failed)
@@ -235,7 +235,7 @@ fn read(path: &Path) -> Result<String, Error> {
 
 /// Runs and run files may come from somebody else.
 const NO_LIBRARY: &str =
-    "the emulator is a library, which is code, so no file can ask for it; use --set";
+    "the emulator is a library that runs code, so a config file may not enable it; use --set";
 /// Longer files are no run files.
 const MAX_BYTES: u64 = 1 << 20;
 

@@ -1,4 +1,5 @@
-//! Settings of a new federation that nobody has chosen. They are written into its genesis file, so they never change later.
+//! Derived defaults of a new federation. They are written to its genesis file, so they never change
+//! later.
 
 use std::collections::BTreeSet;
 

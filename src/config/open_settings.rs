@@ -1,4 +1,4 @@
-//! Settings of a new training that nobody has chosen: they follow from its model, its length and its batch.
+//! Defaults of a new run that are derived from its model size, token budget and batch size.
 
 use std::collections::BTreeSet;
 
@@ -50,7 +50,9 @@ impl RunConfig {
                 [true, false] => return Ok(()),
                 [false, true] => {}
                 _ => {
-                    return invalid("train.steps says how long the training is, too; give one");
+                    return invalid(
+                        "train.steps also sets the length of the run; set only one of them",
+                    );
                 }
             }
         }
@@ -65,7 +67,7 @@ impl RunConfig {
             Ok(())
         } else {
             self.train.steps = 1;
-            invalid(&format!("{tokens} are too many for steps of so few tokens"))
+            invalid(&format!("{tokens} tokens need too many steps at this batch size"))
         }
     }
 
@@ -229,10 +231,10 @@ mod tests {
         for (wrong, why) in [
             (&["train.tokens=0"][..], "is not within 1..=1e15"),
             (&["train.tokens=nan"], "is not within"),
-            (&["train.tokens=1e6", "train.steps=5"], "give one"),
+            (&["train.tokens=1e6", "train.steps=5"], "set only one"),
             (
                 &["train.tokens=1e15", "train.batch_sequences=1"],
-                "train.tokens: 1000000000000000 are too many",
+                "train.tokens: 1000000000000000 tokens need too many",
             ),
         ] {
             let error = of(wrong).unwrap_err();

@@ -1,4 +1,5 @@
-//! Paths of a run that hold from any folder, also after the run has moved.
+//! Resolves the paths of a run independently of the working directory, even after the run has
+//! moved.
 
 use std::path::Component;
 use std::path::Path;

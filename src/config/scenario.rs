@@ -1,5 +1,5 @@
-//! Scenario files of `neuroshard simulate`: the tables of a run file that decide the inner training,
-//! and those of the outer loop and its world.
+//! Loads scenario files for `neuroshard simulate`: the config tables of the inner loop, plus those
+//! of the outer loop and the simulated network.
 
 use std::collections::BTreeSet;
 
@@ -149,7 +149,7 @@ mod tests {
             "s.toml:4: aggregate.rule: unknown variant `meen`",
             "did you mean `mean`?",
             "s.toml:6: flavour.x: unknown section",
-            "model.0.layers: there is one table of this name; write [model]",
+            "model.0.layers: this section is a single table; write [model]",
             "clusters.4: there are only 1",
             "outer.inner_steps: 0",
             "--set: network.loss",

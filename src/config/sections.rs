@@ -1,4 +1,4 @@
-//! Every value of a document against the section it stands in, one by one.
+//! Validates each value of a document against the schema of its section.
 
 use std::collections::BTreeMap;
 
@@ -87,7 +87,7 @@ pub fn validate(
         let outcome = match section {
             None => Err(unknown_section(sections, name, key)),
             Some(_) if key.is_empty() && entry.value.is_table() => continue,
-            Some(_) if key.is_empty() => Err(format!("is a table: write [{name}] on a line")),
+            Some(_) if key.is_empty() => Err(format!("is a table: write [{name}] on its own line")),
             Some(section) if !section.keys().contains(&key) => {
                 Err(unknown_key(sections, section, key))
             }
@@ -161,15 +161,15 @@ fn unknown_section(sections: &[Section], name: &str, key: &str) -> String {
     let all = all.join(" ");
     let plain = name.split('.').next().unwrap_or(name);
     if let Some(section) = sections.iter().find(|s| s.name == plain) {
-        let many = if section.is_list { "many tables" } else { "one table" };
-        return format!("there is {many} of this name; write {}", section.heading());
+        let many = if section.is_list { "an array of tables" } else { "a single table" };
+        return format!("this section is {many}; write {}", section.heading());
     }
     match (nearest(plain, names), sections_with_key(sections, name).first()) {
         (Some(near), _) => format!("unknown section; did you mean [{near}]?"),
         (None, Some(holder)) if key.is_empty() => {
-            format!("stands outside its section; write it under [{holder}]")
+            format!("is outside its section; write it under [{holder}]")
         }
-        _ => format!("unknown section; there are {all}"),
+        _ => format!("unknown section; expected one of {all}"),
     }
 }
 

@@ -1,9 +1,8 @@
-//! Which peer trains on which sequences: a pure function that anyone can compute in constant time.
+//! Assigns training sequences to peers, as a pure function that anyone can evaluate in O(1).
 //!
 //! There are `P` peers. In a round, each trains `H` inner steps, each on a batch of `B` sequences
-//! in `S` logical shards. Rounds count from the start of the training, or from the last change of
-//! these numbers. In inner step `h` of round `r`, row `j` of logical shard `s` of peer `p` has the
-//! position
+//! in `S` batch shards. Rounds count from the start of the run, or from the last change of these
+//! numbers. In inner step `h` of round `r`, row `j` of batch shard `s` of peer `p` has the position
 //!
 //! ```text
 //! x = ((first + (r * H + h) * P + p) * B) + s * B / S + j
@@ -11,9 +10,9 @@
 //!
 //! This position is in epoch `x / n`, where `n` is the number of training sequences. It reads the
 //! sequence at `x mod n` in the epoch's [`Permutation`], whose key is the genesis seed. Positions
-//! have no gaps. So no two peers, steps, shards or rows share one, and each epoch reads every
-//! sequence once. [`super::Loader`] has the same order, with the step `first + (r * H + h) * P +
-//! p`.
+//! are contiguous, so no two peers, steps, shards or rows share one, and each epoch reads every
+//! sequence once. [`super::Loader`] has the same order, with the step
+//! `first + (r * H + h) * P + p`.
 
 use super::Permutation;
 

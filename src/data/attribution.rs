@@ -1,4 +1,4 @@
-//! Licences and sources of the inputs, as stated by the maker of the dataset.
+//! Licences and sources of the inputs, as declared by the dataset's creator.
 
 use std::collections::BTreeMap;
 use std::path::Path;

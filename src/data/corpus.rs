@@ -1,4 +1,4 @@
-//! Opens a prepared folder.
+//! Opens a prepared dataset.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -34,8 +34,8 @@ impl Corpus {
         let path = dir.join(Manifest::TOKENIZER_FILE);
         let tokenizer = Tokenizer::load(&path)?;
         if tokenizer.hash() != manifest.tokenizer {
-            let reason = "is not the one of the manifest: its hash differs; restore the file, or \
-                          prepare the data again";
+            let reason = "does not match the manifest: its hash differs; restore the file, or prepare the \
+                 data again";
             return Err(DataError::Tokenizer { path, reason: reason.into() });
         }
         if tokenizer.vocab_size() != manifest.vocab_size {

@@ -1,5 +1,5 @@
-//! Encodes items into shards. One thread reads the items in order, all threads encode them, and one
-//! writes them in order.
+//! The tokenization pipeline: one thread reads items in order, all threads tokenize them, and one
+//! writes them to shards in order.
 
 use std::sync::mpsc::SyncSender;
 use std::sync::mpsc::sync_channel;

@@ -1,7 +1,7 @@
-//! Which token of a tokenizer ends a document.
+//! Finds the end-of-document (EOS) token of a tokenizer.
 //!
-//! A `tokenizer.json` does not say it. The files that Hugging Face puts beside it do. Without them the
-//! name of the token has to tell.
+//! `tokenizer.json` does not specify it, but the Hugging Face config files next to it do. Without
+//! them it is guessed from the token names.
 
 use std::path::Path;
 

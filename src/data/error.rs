@@ -1,4 +1,4 @@
-//! Errors about data. Each says what is wrong, where, and what to do.
+//! Data errors. Each names the location and a remedy.
 
 use std::io;
 use std::ops::Range;
@@ -40,9 +40,9 @@ pub enum DataError {
     },
     /// The inputs contain no text.
     #[error(
-        "{}: nothing to prepare here; give text, JSON lines, CSV (these also with gzip or zstd), \
-         Parquet or token files, or folders that contain some{}{passed_over}",
-        path.display(), if passed_over.is_empty() { "" } else { "; passed over:" }
+        "{}: nothing to prepare here; expected text, JSON lines, CSV (optionally with gzip or \
+         zstd), Parquet or token files, or directories that contain them{}{passed_over}",
+        path.display(), if passed_over.is_empty() { "" } else { "; skipped:" }
     )]
     NoText {
         /// The folder or file.
@@ -52,7 +52,7 @@ pub enum DataError {
     },
     /// Too many records cannot be read.
     #[error(
-        "{bad} of {records} records cannot be read:{places}\ncorrect them, or leave them out with \
+        "{bad} of {records} records cannot be read:{places}\nfix them, or skip them with \
          --max-bad-records {bad}"
     )]
     BadRecords {
@@ -84,7 +84,7 @@ pub enum DataError {
         reason: String,
     },
     /// Another process writes the same output.
-    #[error("{} is in use: another process prepares this output; wait for it", path.display())]
+    #[error("{} is in use: another process is preparing this output; wait for it to finish", path.display())]
     Busy {
         /// The temporary folder of the other process.
         path: PathBuf,
@@ -103,8 +103,8 @@ pub enum DataError {
     },
     /// The file contains many NUL bytes, so it is not text.
     #[error(
-        "{} is binary: NUL bytes from offset {offset} on; only text can be prepared (UTF-16 without a \
-         byte order mark becomes text with iconv -f UTF-16LE -t UTF-8)",
+        "{} is binary: NUL bytes starting at offset {offset}; only text can be prepared (convert \
+         UTF-16 without a byte order mark with iconv -f UTF-16LE -t UTF-8)",
         path.display()
     )]
     BinaryText {
@@ -126,13 +126,14 @@ pub enum DataError {
         offset: u64,
     },
     /// An input changed between the check and the use.
-    #[error("{} changed while it was prepared; run again when it stays the same", path.display())]
+    #[error("{} changed while it was being prepared; run again once it is no longer being modified", path.display())]
     InputChanged {
         /// The file.
         path: PathBuf,
     },
     /// The output folder is not empty.
-    #[error("{} exists and is not an empty folder that can be replaced; choose another --out or remove it", path.display())]
+    #[error("{} exists and is not an empty directory that can be replaced; choose another --out or \
+         remove it", path.display())]
     OutputExists {
         /// The folder.
         path: PathBuf,
@@ -149,7 +150,7 @@ pub enum DataError {
     },
     /// There are too few tokens for training and held-out data.
     #[error(
-        "the text gives {tokens} tokens, but needs at least two blocks of {block_tokens} (one \
+        "the text has {tokens} tokens, but at least two blocks of {block_tokens} are needed (one \
          to train on, one held out); add text or lower --block-tokens"
     )]
     TooLittleText {
@@ -212,7 +213,10 @@ pub enum DataError {
         count: u64,
     },
     /// The text contains a word that is not in the synthetic language.
-    #[error("{word:?} is not a word of the synthetic language; generated text shows its words")]
+    #[error(
+        "{word:?} is not a word of the synthetic language; generate some text to see its \
+         vocabulary"
+    )]
     UnknownWord {
         /// The first such word.
         word: String,
@@ -247,7 +251,7 @@ fn place(bytes: &Option<Range<u64>>) -> String {
 fn write_remedy(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "; free some space or choose another folder (nothing was left behind)"
+            "; free some space or choose another directory (nothing was left behind)"
         }
         _ => "",
     }

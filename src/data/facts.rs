@@ -1,4 +1,5 @@
-//! What the root of a dataset covers besides the shards: enough to find the place of a sequence.
+//! The metadata that a dataset's root hash covers besides its shards: enough to locate any
+//! sequence.
 
 use super::split::SplitRule;
 use crate::crypto::Domain;

@@ -1,5 +1,4 @@
-//! What a preparation leaves out of its inputs: files that are no data, and records that cannot be
-//! read.
+//! Tracks what a preparation skips: files that are not data, and unreadable records.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -109,15 +108,15 @@ impl fmt::Display for LeftOut {
             let count = names.len();
             let files = if count == 1 { "file" } else { "files" };
             let names = list(&names, count as u64);
-            lines.push(format!("passed over {count} {files} ({reason}): {names}"));
+            lines.push(format!("skipped {count} {files} ({reason}): {names}"));
         }
         if more > 0 {
-            lines.push(format!("passed over {more} more files for other reasons"));
+            lines.push(format!("skipped {more} more files for other reasons"));
         }
         if self.bad() > 0 {
             let records = if self.bad() == 1 { "record" } else { "records" };
             lines.push(format!(
-                "left out {} {records} that cannot be read:{}",
+                "skipped {} {records} that cannot be read:{}",
                 self.bad(),
                 self.places()
             ));
@@ -215,7 +214,7 @@ mod tests {
         let mut left_out = LeftOut { files: (0..12).map(file).collect(), ..LeftOut::default() };
         assert_eq!(LeftOut::default().to_string(), "");
         let text = left_out.to_string();
-        assert!(text.starts_with("passed over 12 files (a picture): a/0, a/1"), "{text}");
+        assert!(text.starts_with("skipped 12 files (a picture): a/0, a/1"), "{text}");
         assert!(text.ends_with("a/9 and 2 more"), "{text}");
         left_out.bad_records = 3;
         left_out.add_place("b, line 4".into(), "cut off".into());

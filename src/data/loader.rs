@@ -1,4 +1,5 @@
-//! Decides which sequences a training step reads. This is computed, so any step can be read alone.
+//! The data loader. The sequences of a step are a pure function of its number, so any step can be
+//! loaded on its own.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -13,16 +14,16 @@ use super::permutation::Permutation;
 use super::synthetic::SyntheticLanguage;
 use crate::crypto::Hash;
 
-/// `[data]`: the text for the training.
+/// `[data]`: the training dataset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// A folder made by `neuroshard data prepare`. Default: none; the text is then the synthetic
-    /// language: little stories, generated during the training.
+    /// A dataset directory created by `neuroshard data prepare`. Default: none, which trains on the
+    /// synthetic language: short stories generated on the fly.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "path"))]
     pub dir: Option<PathBuf>,
-    /// The seed of the synthetic language's stories, if `dir` is not set.
+    /// Seed of the synthetic stories, if `dir` is not set.
     pub synthetic_seed: u64,
 }
 

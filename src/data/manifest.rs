@@ -1,6 +1,6 @@
-//! `manifest.json` of a prepared folder: its contents and their hashes.
+//! `manifest.json` of a prepared dataset: its contents and their hashes.
 //!
-//! Version 2 has a root over all its contents. Folders of version 1 can still be opened.
+//! Version 2 adds a root hash over all contents. Version 1 datasets can still be opened.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -246,7 +246,7 @@ enum InvalidField {
     Split(DataError),
     #[error("version = 1, with fields of version 2")]
     NewerFields,
-    #[error("root = {0} is not the root of the other fields: one of them, or it, was changed")]
+    #[error("root = {0} is not the root of the other fields: the manifest was modified")]
     Root(Hash),
     #[error("signed: {0} did not sign this root")]
     Signature(PeerId),

@@ -1,7 +1,7 @@
-//! Tokens, and proofs that they are the agreed ones.
+//! Datasets: tokenization, sharding, loading, and inclusion proofs.
 //!
-//! [`prepare()`] makes a folder of token shards from text. [`Dataset`] opens it, or generates the
-//! synthetic language. [`Loader`] decides which sequences a training step reads.
+//! [`prepare()`] turns text into a directory of token shards. [`Dataset`] opens one, or generates
+//! the synthetic language. [`Loader`] selects the sequences of each training step.
 
 mod assignment;
 mod attribution;

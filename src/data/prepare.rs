@@ -1,10 +1,9 @@
-//! Makes a prepared folder from text: tokenizer, shards and manifest.
+//! Prepares a dataset from text: tokenizer, shards and manifest.
 //!
-//! All inputs are read and checked before anything is written. What cannot be read is left out, or
-//! it is an error if it is much. Everything is written to a temporary
-//! folder beside the output, which is renamed at the end. So there is a complete folder or none.
-//! The memory does not grow with the corpus, except for some bytes per document (docs/DATA.md,
-//! section 2) and the distinct words for the training of the tokenizer.
+//! All inputs are validated before anything is written. Unreadable records are skipped, up to a
+//! limit. The output is written to a temporary sibling directory and renamed at the end, so it is
+//! either complete or absent. Memory use does not grow with the corpus, except for a few bytes per
+//! document (docs/DATA.md, section 2) and the distinct words needed to train the tokenizer.
 
 use std::fs;
 use std::path::Path;

@@ -1,7 +1,7 @@
-//! A proof that some tokens are a sequence of a dataset. Only the root is needed to check it.
+//! Merkle inclusion proofs for the sequences of a dataset, verifiable from its root hash alone.
 //!
-//! `docs/DATA.md`, section 6, has the encoding. The place of the sequence follows from the facts
-//! and the index, so the proof does not repeat it. A proof has only one valid encoding.
+//! `docs/DATA.md`, section 6, specifies the encoding, which is canonical. A sequence's position
+//! follows from the dataset's metadata and its index, so the proof omits it.
 
 use std::ops::Range;
 
@@ -191,7 +191,11 @@ fn check_facts(facts: &Facts) -> Result<(), InvalidProof> {
         && facts.token_bytes == token_bytes(vocab as usize)
         && (1..=MAX_SHARDS as u64).contains(&facts.shards)
         && facts.tokens <= MAX_SHARDS as u64 * MAX_TOKENS;
-    if possible { Ok(()) } else { Err(InvalidProof("no dataset can have these facts".into())) }
+    if possible {
+        Ok(())
+    } else {
+        Err(InvalidProof("the dataset's metadata is inconsistent".into()))
+    }
 }
 
 /// The tokens of a sequence, with inputs and targets, and the number of such sequences.

@@ -1,4 +1,5 @@
-//! The sources of a dataset, and which documents were removed, as written in the manifest.
+//! The provenance recorded in a manifest: the dataset's sources, and which documents were filtered
+//! out.
 
 use serde::{Deserialize, Serialize};
 

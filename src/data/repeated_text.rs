@@ -1,5 +1,5 @@
-//! Finds passages that several training sequences have. Private training protects one sequence, not all that say the
-//! same.
+//! Finds passages that occur in several training sequences. Differential privacy protects a single
+//! sequence, not text that many of them repeat.
 
 use std::collections::HashSet;
 

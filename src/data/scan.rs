@@ -1,7 +1,6 @@
-//! The first reading of all inputs. It finds what cannot be read, and decides which documents are
-//! kept.
+//! The first pass over all inputs: finds unreadable records, and decides which documents to keep.
 //!
-//! Inputs are read in parallel. The result depends only on their order.
+//! Inputs are read in parallel, but the result depends only on their order.
 
 use std::collections::HashSet;
 use std::fs;
@@ -138,8 +137,8 @@ fn file_fault(error: &DataError) -> Option<String> {
              LATIN1 -t UTF-8"
         )),
         DataError::BinaryText { offset, .. } => Some(format!(
-            "binary: NUL bytes from offset {offset} on; if it is UTF-16, convert it with iconv -f \
-                 UTF-16LE -t UTF-8"
+            "binary: NUL bytes starting at offset {offset}; if it is UTF-16, convert it with \
+             iconv -f UTF-16LE -t UTF-8"
         )),
         DataError::Input { reason, .. } => Some(reason.clone()),
         DataError::Row { row, number, reason, .. } => Some(format!("{row} {number}: {reason}")),

@@ -1,4 +1,4 @@
-//! A token file: a header of 64 bytes, then the tokens (little-endian), then the hashes of groups.
+//! A token shard: a 64-byte header, the tokens (little-endian), and the hashes of their groups.
 //!
 //! ```text
 //! bytes  0..8   magic "NSTOKENS"
@@ -11,8 +11,8 @@
 //! then          per group of 16 KiB of the tokens' bytes the 32 bytes of its subtree's value
 //! ```
 //!
-//! The hash is the root of BLAKE3's tree, and the values are inner nodes of this tree. With them,
-//! each group of tokens is verified alone, when it is first read.
+//! The hash is the root of BLAKE3's tree, and the values are inner nodes of this tree. They let
+//! each group be verified independently on first access.
 
 use std::fs::File;
 use std::io;
@@ -75,7 +75,7 @@ impl Shard {
         let map = unsafe { Mmap::map(&file) }.map_err(DataError::read(path))?;
         let header = ShardHeader::parse(&map).map_err(|e| fail(0..header_bytes, e.to_string()))?;
         if !agrees(&header) {
-            return Err(fail(0..header_bytes, "its header is not what the manifest says".into()));
+            return Err(fail(0..header_bytes, "its header does not match the manifest".into()));
         }
         let want = header.file_bytes();
         if Some(length) != want || map.len() as u64 != length {
@@ -172,11 +172,11 @@ impl Shard {
             // Tokens and values match each other, so the hash in the header is wrong.
             None => {
                 Err(self
-                    .fail(Some(ShardHeader::HASH_RANGE), "changed: the hash in its header".into()))
+                    .fail(Some(ShardHeader::HASH_RANGE), "corrupt: the hash in its header".into()))
             }
             Some(group) if whole => {
                 let at = self.in_file(self.payload().len() as u64 + 32 * group as u64..0).start;
-                Err(self.fail(Some(at..at + 32), "changed: the value of a group".into()))
+                Err(self.fail(Some(at..at + 32), "corrupt: the hash of a group".into()))
             }
             Some(group) => Err(self.changed_group(group as u64)),
         }
@@ -257,4 +257,4 @@ pub(super) fn read_bounded(path: &Path, limit: u64) -> Result<Vec<u8>, DataError
     Ok(bytes)
 }
 
-const CHANGED: &str = "changed: its hash does not match";
+const CHANGED: &str = "corrupt: its hash does not match";

@@ -24,9 +24,9 @@ pub(super) enum HeaderError {
     Magic,
     #[error("version {0} is unknown to this program")]
     Version(u32),
-    #[error("changed: tokens of {0} bytes")]
+    #[error("corrupt: tokens of {0} bytes")]
     TokenBytes(u32),
-    #[error("changed: the end of the header is not zero")]
+    #[error("corrupt: the header's padding is not zero")]
     Padding,
 }
 

@@ -1,4 +1,4 @@
-//! Computes which tokens are for training and which are held out.
+//! Splits the corpus into training and held-out tokens.
 //!
 //! The corpus is one stream of tokens, split into blocks of `block_tokens`. Of every group of
 //! `heldout_one_in` consecutive blocks, one is held out: the one that `below` picks at (seed,
@@ -6,9 +6,9 @@
 //! its block is held out only if the pick is below `s`. If it is the only group, the pick is among
 //! its `s` blocks. The tokens after the last complete block are for training.
 //!
-//! A block contains `(block_tokens - 1) / seq_len` sequences. Sequence `j` reads the tokens `j *
-//! seq_len ..= (j + 1) * seq_len` of its block: the inputs, and the next token of each. No sequence
-//! leaves its block, so training never sees a held-out token.
+//! A block contains `(block_tokens - 1) / seq_len` sequences. Sequence `j` reads the tokens
+//! `j * seq_len ..= (j + 1) * seq_len` of its block: the inputs, and the next token of each. No
+//! sequence leaves its block, so training never sees a held-out token.
 
 use serde::{Deserialize, Serialize};
 

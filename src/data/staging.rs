@@ -1,8 +1,8 @@
-//! The folder that becomes the output, and the journal by which a killed preparation goes on.
+//! The staging directory of a preparation, and the journal from which a killed one resumes.
 //!
-//! It stands beside the output as `.NAME.partial`. Its `journal` has a line of JSON for the
-//! preparation and one for each shard that is complete. On an error it is removed; after a kill the
-//! next preparation for the same output finds it.
+//! The directory is `.NAME.partial`, next to the output. Its `journal` has one JSON line for the
+//! preparation and one per completed shard. It is removed on an error; after a kill, the next
+//! preparation of the same output picks it up.
 
 use std::fs;
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! Converts between the text and the tokens of a model, also while it writes.
+//! Converts between text and a model's tokens, including incrementally during generation.
 
 use super::DataError;
 use super::SyntheticLanguage;

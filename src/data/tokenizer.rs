@@ -1,10 +1,8 @@
-//! Converts text to tokens and back: byte-level BPE with the `tokenizers` crate, in its file
-//! format.
+//! Byte-level BPE tokenization, using the `tokenizers` crate and its file format.
 //!
-//! Byte-level means that every text can be encoded, and that decoding gives the same bytes. The
-//! program checks this when it loads a tokenizer. (Some tokenizers change a text to a normal form of
-//! Unicode first.) If a document contains the text of a special
-//! token, this is treated as plain text.
+//! Any text can be encoded, and decoding restores the same bytes (after Unicode normalization, for
+//! some tokenizers); this is checked on load. Special tokens that appear literally in a document
+//! are treated as plain text.
 
 use std::path::Path;
 
@@ -222,7 +220,7 @@ impl Tokenizer {
         if self.hash == hash {
             return Ok(self);
         }
-        let reason = "changed since the preparation started; remove its folder, and start again";
+        let reason = "changed since the preparation started; remove its directory and start again";
         Err(DataError::Tokenizer { path: path.to_path_buf(), reason: reason.into() })
     }
 
@@ -303,27 +301,27 @@ const MAX_TRAINED_WORD_BYTES: usize = 2048;
 pub(super) enum Unusable {
     #[error("not a tokenizer.json: {0}")]
     Parse(tokenizers::Error),
-    #[error("is {0}; only byte-level BPE is supported (as GPT-2's, Llama 3's and Qwen's)")]
+    #[error("is {0}; only byte-level BPE is supported (as in GPT-2, Llama 3 and Qwen)")]
     Model(&'static str),
-    #[error("has dropout, so texts have no fixed tokens; set it null")]
+    #[error("has dropout, so tokenization is not deterministic; set it to null")]
     Dropout,
     #[error("has a Precompiled normalizer; a byte-level BPE is needed")]
     Precompiled,
     #[error("token {0}: at most {MAX_VOCAB} are supported")]
     TooLarge(u32),
     #[error(
-        "does not decode every text to the same text: it changes letters or spaces (see its \
-         normalizer, and add_prefix_space), or lacks bytes; a byte-level BPE is needed"
+        "does not round-trip every text: it changes letters or spaces (see its normalizer and \
+         add_prefix_space), or lacks bytes; a byte-level BPE is needed"
     )]
     Lossy,
     #[error("has no token {0:?} (--end-token)")]
     NoSuchToken(String),
     #[error(
-        "no token is known for the end of a document; name it with data prepare --end-token TEXT, \
-         or as eos_token in a tokenizer_config.json beside the file. Its special tokens: {0:?}"
+        "has no known end-of-document token; name one with data prepare --end-token TEXT, or as \
+         eos_token in a tokenizer_config.json next to the file. Its special tokens: {0:?}"
     )]
     NoEndToken(Vec<String>),
-    #[error("{0} beside it is not valid JSON: {1}; restore it")]
+    #[error("{0} next to it is not valid JSON: {1}; restore it")]
     Settings(&'static str, serde_json::Error),
 }
 
@@ -334,12 +332,12 @@ fn check_model(model: &ModelWrapper) -> Result<(), Unusable> {
             return Err(Unusable::Dropout);
         }
         ModelWrapper::BPE(bpe) if bpe.byte_fallback => {
-            "SentencePiece BPE (as Llama 2's and Gemma's)"
+            "SentencePiece BPE (as in Llama 2 and Gemma)"
         }
         ModelWrapper::BPE(_) => return Ok(()),
-        ModelWrapper::WordPiece(_) => "WordPiece (as BERT's)",
+        ModelWrapper::WordPiece(_) => "WordPiece (as in BERT)",
         ModelWrapper::WordLevel(_) => "WordLevel",
-        ModelWrapper::Unigram(_) => "Unigram (as T5's)",
+        ModelWrapper::Unigram(_) => "Unigram (as in T5)",
     };
     Err(Unusable::Model(other))
 }

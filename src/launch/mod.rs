@@ -1,4 +1,4 @@
-//! Writes jobs for a cluster's scheduler from a configuration.
+//! Generates and submits job scripts for a cluster scheduler.
 
 mod quote;
 mod slurm;
@@ -31,7 +31,7 @@ pub enum Error {
         source: io::Error,
     },
     /// The scheduler refused the job.
-    #[error("sbatch refused the job ({status}): {message}")]
+    #[error("sbatch rejected the job ({status}): {message}")]
     Refused {
         /// Its exit status.
         status: ExitStatus,

@@ -1,7 +1,7 @@
-//! Makes a Slurm job script from `slurm/train.sbatch` with the job's own requests and settings.
+//! Generates a Slurm job script from `slurm/train.sbatch`.
 //!
-//! The commands of the script are copied from that file without changes. So there is only one text
-//! to read, test and repair.
+//! Only the resource requests and settings are generated. The commands are copied verbatim, so
+//! there is a single script to read, test and maintain.
 
 use std::fmt::Write;
 use std::ops::RangeInclusive;

@@ -1,4 +1,4 @@
-//! The folder of a run: `config.toml`, `device.json`, `metrics.jsonl`, `receipts.jsonl`,
+//! The layout of a run directory: `config.toml`, `device.json`, `metrics.jsonl`, `receipts.jsonl`,
 //! `checkpoints/`, `exports/`.
 
 use std::fs;

@@ -1,7 +1,7 @@
-//! Writes files with a line of JSON for each of some steps: `metrics.jsonl` and `receipts.jsonl`.
+//! Append-only JSON Lines logs indexed by step: `metrics.jsonl` and `receipts.jsonl`.
 //!
-//! A resume first removes the lines past the step it resumes from. So no step occurs twice, and the
-//! file is the same as without the interruption, except for times and speeds.
+//! Resuming first truncates the lines after the checkpoint's step. No step appears twice, and apart
+//! from timings the file is identical to that of an uninterrupted run.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
@@ -71,7 +71,7 @@ pub fn read_json_line<T: DeserializeOwned>(
         return Ok(Some(serde_json::from_slice(&text)?));
     }
     let is_long = text.len() as u64 == max_bytes;
-    let why = if is_long { "the line is too long" } else { "the file was cut" };
+    let why = if is_long { "the line is too long" } else { "the file was truncated" };
     Err(io::Error::new(io::ErrorKind::InvalidData, why))
 }
 

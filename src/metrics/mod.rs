@@ -1,8 +1,8 @@
-//! The folder of a run: what `train` writes there, and what others read.
+//! The run directory: the files that `train` writes and other commands read.
 //!
-//! [`RunFolder`] knows the files. A [`MetricsRecord`] is a line of `metrics.jsonl`: a [`StepLog`]
-//! appends lines, and [`TailReader`] reads them while the file grows. `device.json` is a
-//! [`DeviceRecord`]. An [`EventFile`] has the same numbers for TensorBoard.
+//! [`RunFolder`] defines the layout. A [`MetricsRecord`] is one line of `metrics.jsonl`;
+//! [`StepLog`] appends lines and [`TailReader`] follows them. `device.json` holds a
+//! [`DeviceRecord`]. [`EventFile`] mirrors the metrics for TensorBoard.
 
 mod config;
 mod folder;

@@ -1,8 +1,7 @@
-//! A line of `metrics.jsonl`, for those who write it and those who read it.
+//! The schema of `metrics.jsonl`, shared by writers and readers.
 //!
-//! A reader also takes lines of other versions: a number that is missing, or null (so JSON writes
-//! what is not finite), is NaN. Times and speeds depend on the machine. All else is the same on every
-//! machine.
+//! Readers tolerate lines from other versions: a missing number, or null (JSON's encoding of
+//! non-finite values), reads as NaN. Everything except timings is deterministic across machines.
 
 use serde::Deserialize;
 use serde::Deserializer;

@@ -1,4 +1,4 @@
-//! `metrics.jsonl` as it grows, also across a resume, which cuts off its end and writes on.
+//! Follows `metrics.jsonl` as it grows, including across a resume that truncates it.
 
 use std::fs::File;
 use std::io;

@@ -1,4 +1,4 @@
-//! Converts values to positions on an axis, and chooses its ticks.
+//! Maps values to axis positions, and chooses tick marks.
 
 use super::number::format_si;
 use super::number::trim_zeros;

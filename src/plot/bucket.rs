@@ -1,4 +1,4 @@
-//! Reduces many points to a few, as many as a line of some hundred pixels can show.
+//! Downsamples a series to the resolution of a chart.
 
 use super::axis::AxisRange;
 

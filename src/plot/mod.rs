@@ -1,9 +1,8 @@
-//! Charts as SVG, for a page or for separate files.
+//! SVG charts, inline in a page or as standalone files.
 //!
-//! Colours are classes and variables of [`STYLE`], so the page chooses light or dark. The lines of
-//! a chart differ in colour (the palette of Okabe and Ito, which colour-blind readers can
-//! distinguish too). After eight lines, they also differ in dashes. All text from outside is
-//! escaped in this module.
+//! Colours are CSS classes and variables from [`STYLE`], so the page chooses a light or dark theme.
+//! Series use the colour-blind-safe Okabe-Ito palette, and dash patterns after the eighth. This
+//! module escapes all external text.
 
 mod axis;
 mod bucket;

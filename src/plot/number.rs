@@ -1,4 +1,4 @@
-//! Formats numbers for readers.
+//! Human-readable number formatting.
 
 /// `12.3 G` and the unit. Three digits, or more if the integer part is longer.
 pub fn format_si(x: f64, unit: &str) -> String {

@@ -1,4 +1,4 @@
-//! From a target to the noise that it needs.
+//! Calibrates the noise multiplier to a target epsilon.
 
 use super::{DpSgd, Error, LEAST_NOISE, check_delta, epsilon, rdp};
 

@@ -1,4 +1,4 @@
-//! The distribution of the sum of many losses, by Fourier transform.
+//! Composes privacy loss distributions by FFT convolution.
 
 use std::f64::consts::PI;
 

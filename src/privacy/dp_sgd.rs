@@ -1,4 +1,4 @@
-//! What a private training does to one sequence, and the losses of privacy that follow.
+//! DP-SGD as a subsampled Gaussian mechanism, and its privacy loss.
 
 use super::Error;
 

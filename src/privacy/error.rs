@@ -1,13 +1,13 @@
-//! Numbers that no private training can have.
+//! Invalid DP-SGD parameters.
 
 /// Why there is no answer. Each variant has the number that was given.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
     /// The sampling rate is no probability.
-    #[error("{0} is no probability; use the sequences of a step divided by all sequences")]
+    #[error("{0} is not a probability; use the batch size divided by the number of sequences")]
     SamplingRate(f64),
     /// The noise is negative, more than 1e100 or no number.
-    #[error("{0} is no amount of noise; use a number from 0 to 1e100, such as 1")]
+    #[error("{0} is not a valid noise multiplier; use a number from 0 to 1e100, such as 1")]
     Noise(f64),
     /// Delta is not between 0 and 1.
     #[error(

@@ -1,6 +1,6 @@
-//! A Fourier transform with the same bits on every machine.
+//! A bitwise deterministic FFT.
 //!
-//! Crates for this choose their algorithm by the instructions of the CPU, so their bits differ.
+//! FFT crates select their algorithm by CPU features, so their results differ between machines.
 
 use std::ops::{Add, Mul, Sub};
 

@@ -1,4 +1,4 @@
-//! The privacy loss of one step, as probabilities on a grid.
+//! The privacy loss distribution of one step, discretized on a grid.
 
 use super::dp_sgd::{DpSgd, Neighbour, NoisyStep, Side};
 

@@ -1,4 +1,4 @@
-//! The minimum of a function with one valley.
+//! Minimizes a unimodal function.
 
 /// The place in `low..high`, both above 0, where `function` is smallest, by golden-section search on a logarithmic
 /// scale. Its relative error is about 1e-5.

@@ -1,7 +1,7 @@
-//! Differential privacy: how little a trained model says about a single training sequence.
+//! Differential privacy accounting: bounds what a model can reveal about one training sequence.
 //!
-//! [`DpSgd`] is a private training, and [`epsilon`] is the accountant. All numbers are upper bounds, with the same bits
-//! on every machine. docs/PRIVACY.md explains them.
+//! [`DpSgd`] describes a private run, and [`epsilon`] is the accountant. All results are upper
+//! bounds and bitwise deterministic. See docs/PRIVACY.md.
 
 mod calibration;
 mod composition;

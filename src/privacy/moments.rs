@@ -1,4 +1,4 @@
-//! Moments of the privacy loss of one step, by integration.
+//! Moments of the per-step privacy loss, by numerical integration.
 
 use super::dp_sgd::{DpSgd, Neighbour};
 

@@ -1,8 +1,8 @@
-//! The accountant that adds up the distributions of the privacy loss (PLD).
+//! The privacy loss distribution (PLD) accountant.
 //!
-//! The losses of all steps add up. So their distribution is a convolution, here by Fourier transform (Koskela et al.
-//! 2020, arXiv:1906.03049). The result is an upper bound: the grid, rounding, what wraps around and what is cut off
-//! only add to it.
+//! Per-step losses add up, so their distribution is a convolution, computed here by FFT (Koskela et
+//! al. 2020, arXiv:1906.03049). The result is an upper bound: discretization, rounding, wrap-around
+//! and truncation errors can only increase it.
 
 use super::composition::{SumDistribution, compose};
 use super::dp_sgd::{DpSgd, Neighbour};

@@ -1,4 +1,4 @@
-//! The accountant of Renyi differential privacy (RDP, Mironov 2017, arXiv:1702.07476).
+//! The Renyi differential privacy (RDP) accountant (Mironov 2017, arXiv:1702.07476).
 
 use super::dp_sgd::{DpSgd, Neighbour};
 use super::minimum::minimize;

@@ -1,6 +1,7 @@
-//! Says what looks wrong in a training, and what helps.
+//! Diagnoses common problems of a run and suggests remedies.
 //!
-//! Losses of single steps are noisy. So the steps are divided into [`PARTS`] parts, and medians are compared.
+//! Per-step losses are noisy, so the steps are divided into [`PARTS`] windows whose medians are
+//! compared.
 
 use std::ops::Range;
 
@@ -96,8 +97,9 @@ impl<'a> Curve<'a> {
         let falls = self.losses.last()? <= &least(self.losses.iter().copied())?.1;
         (falls && last.loss > HELD_OUT_RISE * held_out).then(|| {
             format!(
-                "The held-out loss was lowest after step {} ({}) and is {} now, while the training loss falls: the model \
-                 learns its text by heart. More text helps, or fewer steps.",
+                "The held-out loss was lowest after step {} ({}) and is now {}, while the \
+                 training loss keeps falling: the model is overfitting. Use more data or fewer \
+                 steps.",
                 evals[best].0.step,
                 loss(held_out),
                 loss(last.loss)
@@ -111,8 +113,8 @@ impl<'a> Curve<'a> {
         let skipped = steps.iter().filter(|(step, _)| step.skipped).count();
         (skipped * MOST_SKIPPED > steps.len()).then(|| {
             format!(
-                "{skipped} of {} steps were left out because their gradients were outliers. Try a smaller optim.lr, and \
-                 look for strange passages in the text.",
+                "{skipped} of {} steps were skipped because their gradients were outliers. Try a \
+                 smaller optim.lr, and check the data for anomalies.",
                 steps.len()
             )
         })
@@ -125,7 +127,8 @@ impl<'a> Curve<'a> {
         let is_whole = self.step(0) == 1;
         if is_whole && *last > NOT_LEARNT * first && *last <= RISE * first {
             return Some(format!(
-                "The training loss has hardly moved: {} at first, {} in the end. optim.lr = {} is probably too low.",
+                "The training loss has hardly moved: from {} to {}. optim.lr = {} is probably too \
+                 low.",
                 loss(*first),
                 loss(*last),
                 self.setting("optim.lr")
@@ -133,7 +136,8 @@ impl<'a> Curve<'a> {
         }
         ((last / middle - 1.0).abs() < FLAT).then(|| {
             format!(
-                "The training loss has been {} since step {}. A larger model could learn more: neuroshard grow.",
+                "The training loss has plateaued at {} since step {}. A larger model could learn \
+                 more: see `neuroshard grow`.",
                 loss(*last),
                 self.step(PARTS / 2)
             )
@@ -146,8 +150,8 @@ impl<'a> Curve<'a> {
         let is_over = self.setting("train.steps").parse() == Ok(last.step);
         let highest = self.steps.steps.iter().map(|(step, _)| step.lr).fold(0.0, f64::max);
         (is_over && !self.losses.is_empty() && last.lr > 0.5 * highest).then(|| {
-            "The learning rate was still high in the end. With optim.schedule = \"linear\" or \"wsd\" it falls, and \
-             the loss with it."
+            "The learning rate was still high at the end. Decaying it with optim.schedule = \
+             \"linear\" or \"wsd\" lowers the final loss."
                 .to_owned()
         })
     }
@@ -160,7 +164,8 @@ impl<'a> Curve<'a> {
         let share = self.median(0..PARTS, |step| step.exchange_ms / step.step_ms);
         (share > MOST_WAITING).then(|| {
             format!(
-                "The first rank waits for others during {}% of the time. `neuroshard plan` compares other divisions.",
+                "Rank 0 waits for other ranks {}% of the time. `neuroshard plan` compares other \
+                 parallel layouts.",
                 format_number(100.0 * share, 2)
             )
         })

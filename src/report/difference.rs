@@ -1,4 +1,4 @@
-//! In what settings of several runs differ.
+//! Finds the settings that differ between runs.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Why there is no report.
+//! Report errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,8 +16,8 @@ pub enum Error {
     },
     /// There is no run in a folder.
     #[error(
-        "{} has no run: neither metrics.jsonl (of `neuroshard train`) nor rounds.jsonl (of `neuroshard \
-         simulate`), in it or {depth} folders deep", .path.display()
+        "{} has no run: found neither metrics.jsonl (from `neuroshard train`) nor rounds.jsonl \
+         (from `neuroshard simulate`) within {depth} directory levels", .path.display()
     )]
     Nothing {
         /// Which.
@@ -26,12 +26,10 @@ pub enum Error {
         depth: usize,
     },
     /// There are only simulations.
-    #[error(
-        "there is no training in these folders, so there is no picture of its loss; leave out --svg"
-    )]
+    #[error("these directories contain no training run, so there is no loss to plot; omit --svg")]
     NoTraining,
     /// There are more runs than a page can show.
-    #[error("more than {most} runs; name fewer folders")]
+    #[error("more than {most} runs; name fewer directories")]
     TooMany {
         /// How many would be taken.
         most: usize,

@@ -1,4 +1,4 @@
-//! The runs in a folder.
+//! Finds the runs under a directory.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Simulations that differ in nothing but their seeds, as one; and what they are measured against.
+//! Groups simulations that differ only in their seed, and finds the baseline of each group.
 
 use std::collections::BTreeMap;
 

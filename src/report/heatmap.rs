@@ -1,4 +1,4 @@
-//! A map of attacks and rules: what each costs, as a number and a colour.
+//! A heatmap of the excess loss for each attack and aggregation rule.
 
 use std::fmt::Write;
 

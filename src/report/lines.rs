@@ -1,4 +1,4 @@
-//! Files of one JSON object a line, of any length.
+//! Reads JSON Lines files of any size.
 
 use std::fs::File;
 use std::io::Read;

@@ -1,9 +1,10 @@
-//! One page that shows runs: no network, no script, everything in one file.
+//! A self-contained HTML report of runs, with no scripts and no network access.
 //!
-//! It reads folders, not the modules that wrote them: run folders of `neuroshard train`
-//! (`metrics.jsonl`, `config.toml`) and results of `neuroshard simulate` (`rounds.jsonl`,
-//! `summary.json`, `scenario.toml`), or folders of such folders. What is missing or cannot be read is said
-//! on the page, and the rest is shown. Everything from files is escaped.
+//! It depends only on files, not on the modules that wrote them: run directories of
+//! `neuroshard train` (`metrics.jsonl`, `config.toml`), results of `neuroshard simulate`
+//! (`rounds.jsonl`, `summary.json`, `scenario.toml`), or directories of these. Missing or
+//! unreadable files become warnings on the page, and the rest is still shown. All file contents are
+//! escaped.
 
 mod diagnosis;
 mod difference;

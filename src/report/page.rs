@@ -1,4 +1,4 @@
-//! The page: headings, text, figures, tables, in one file of HTML.
+//! Builds the HTML page from headings, text, figures and tables.
 
 use std::fmt::Write;
 

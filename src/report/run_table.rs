@@ -1,4 +1,4 @@
-//! The table of training runs: what each ended with, and in what they differ.
+//! The table of training runs: their final metrics, and the settings that differ.
 
 use std::collections::BTreeSet;
 

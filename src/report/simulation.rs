@@ -1,4 +1,4 @@
-//! A result folder of `neuroshard simulate`.
+//! Reads a result directory of `neuroshard simulate`.
 
 use std::fs;
 use std::path::Path;

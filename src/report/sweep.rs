@@ -1,4 +1,4 @@
-//! Simulations on a page: a summary, maps of attacks and rules, curves, utilization, scenarios.
+//! The simulation section of the report: summary, attack heatmaps, curves, utilization, scenarios.
 
 use std::collections::BTreeMap;
 
@@ -43,7 +43,7 @@ pub(super) fn show(runs: &[SimulationRun], page: &mut Page) {
 fn summary(groups: &[RunGroup<'_>], keys: &[String], page: &mut Page) {
     page.subheading("Summary");
     let shown = &keys[..keys.len().min(MAX_COLUMNS)];
-    let mut head = vec!["final loss", "± seeds", "against honest"];
+    let mut head = vec!["final loss", "± seeds", "vs. honest"];
     head.extend(shown.iter().map(|key| difference::short(key)));
     head.extend([
         "seeds",
@@ -119,7 +119,7 @@ fn maps(groups: &[RunGroup<'_>], keys: &[String], page: &mut Page) {
     for group in groups {
         let title = difference::label(group.settings, &others);
         let map = maps.entry(title.clone()).or_default();
-        map.title = if title.is_empty() { "Attacks by rules".to_owned() } else { title };
+        map.title = if title.is_empty() { "Attacks by rule".to_owned() } else { title };
         let (row, column) = (map.row(attack(group, keys)), map.column(rule(group, &rules)));
         let baseline = group.baseline(groups, keys).and_then(RunGroup::final_loss);
         let excess = match (group.final_loss(), baseline) {
@@ -132,14 +132,14 @@ fn maps(groups: &[RunGroup<'_>], keys: &[String], page: &mut Page) {
     }
     page.subheading("Final loss by attack and rule");
     page.text(
-        "Mean over the seeds, against the run of honest clusters only that is equal in all other \
-         settings: under the mean if there is one, else under the same rule. ?: there is none. no step: \
-         the rule refused in every round.",
+        "Mean over seeds, relative to the all-honest baseline with otherwise identical settings: \
+         under the mean if that was run, otherwise under the same rule. ?: no baseline. no step: \
+         the rule produced no aggregate in any round.",
     );
     page.raw(&heatmap::legend());
     maps.values().take(MAX_MAPS).for_each(|map| page.raw(&map.figure()));
     if maps.len() > MAX_MAPS {
-        page.text(&format!("{} maps more are not shown.", maps.len() - MAX_MAPS));
+        page.text(&format!("{} more heatmaps are not shown.", maps.len() - MAX_MAPS));
     }
 }
 
@@ -222,7 +222,7 @@ fn curves(groups: &[RunGroup<'_>], keys: &[String], page: &mut Page) {
         let figures = ["tokens", "time", "bytes"].map(|x| curve(x, groups, &keys, y, max_points));
         page.figures(&figures);
         if groups.len() > MAX_DRAWN {
-            page.text(&format!("{} lines more are not drawn.", groups.len() - MAX_DRAWN));
+            page.text(&format!("{} more lines are not drawn.", groups.len() - MAX_DRAWN));
         }
         if parts.len() > 1 {
             page.raw("</details>\n");
@@ -238,9 +238,9 @@ fn curve(
     max_points: usize,
 ) -> String {
     let (title, label, x): (_, _, fn(&Exchange) -> f64) = match over {
-        "tokens" => ("Loss over tokens", "tokens, all clusters together", |e| e.tokens),
+        "tokens" => ("Loss over tokens", "tokens, total of all clusters", |e| e.tokens),
         "time" => ("Loss over virtual time", "virtual seconds", |e| e.seconds),
-        _ => ("Loss over bytes", "sent, all clusters together", |e| e.bytes),
+        _ => ("Loss over bytes", "sent, total of all clusters", |e| e.bytes),
     };
     let points = |run: &SimulationRun| -> Vec<[f64; 2]> {
         let all = run.rounds.exchanges.iter();
@@ -299,7 +299,7 @@ fn utilization(groups: &[RunGroup<'_>], keys: &[String], page: &mut Page) {
     lines.truncate(MAX_DRAWN);
     page.subheading("Utilization");
     let chart = Chart {
-        title: "Time that clusters computed, against bandwidth".to_owned(),
+        title: "Compute utilization over bandwidth".to_owned(),
         x: Axis::new(&format!("{} (Mbit/s)", bandwidth.trim_end_matches("_mbit")), Scale::Log),
         y: Axis::new("utilization (%)", Scale::Linear),
         series: lines,

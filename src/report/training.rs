@@ -1,4 +1,4 @@
-//! Runs of `neuroshard train` on a page.
+//! The training section of the report.
 
 use std::fs;
 use std::path::Path;
@@ -122,7 +122,7 @@ fn charts(runs: &[TrainingRun]) -> Vec<Chart> {
         },
         chart("Held-out loss over tokens", &loss, evaluations(runs)),
         chart("Learning rate", &linear("learning rate"), of(|l| l.lr)),
-        chart("Norm of the gradient", &norm, of(|l| l.grad_norm)),
+        chart("Gradient norm", &norm, of(|l| l.grad_norm)),
         chart("Speed", &linear("tokens a second"), of(|l| l.tokens_per_s)),
         chart("Model FLOP utilization", &linear("% of the device's peak"), mfu),
         chart("Memory", &linear("memory").with_unit("B"), of(memory_bytes)),
@@ -146,7 +146,7 @@ pub(super) fn loss_chart(runs: &[TrainingRun], title: &str) -> Chart {
     Chart {
         title: title.to_owned(),
         x: Axis::new("tokens", Scale::Linear),
-        y: Axis::new("loss (nats a token)", Scale::LogIfPositive),
+        y: Axis::new("loss (nats per token)", Scale::LogIfPositive),
         series: lines,
         ..Chart::default()
     }

@@ -1,8 +1,8 @@
-//! The synchronous control: all clusters train as one data-parallel job.
+//! The synchronous baseline: all clusters train as one data-parallel job.
 //!
 //! Every inner step uses the batches that the clusters of the scenario would use, in the same
-//! order. It takes as long as the slowest cluster plus a ring all-reduce of f32 gradients over the
-//! slowest link. The ring has 2 (n - 1) steps with 1/n of the data each.
+//! order. A step takes as long as the slowest cluster plus a ring all-reduce of f32 gradients over
+//! the slowest link. The ring has 2 (n - 1) steps with 1/n of the data each.
 
 use std::time::Instant;
 

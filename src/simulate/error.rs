@@ -1,4 +1,4 @@
-//! Errors of a simulation.
+//! Simulation errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,10 +22,10 @@ pub enum Error {
     #[error(transparent)]
     Train(#[from] train::Error),
     /// The data failed.
-    #[error("the data cannot be read")]
+    #[error("cannot read the dataset")]
     Data(#[from] DataError),
     /// The rule does not exist.
-    #[error("the rule cannot be used")]
+    #[error("invalid aggregation rule")]
     Aggregate(#[from] aggregate::Error),
     /// Clusters have different values where they must be equal: a bug in the outer loop, its codec
     /// or its rule.

@@ -1,17 +1,16 @@
-//! Simulates many clusters in one process: virtual clock, network, faults, attackers, sweeps.
+//! Deterministic simulation of many clusters in one process: virtual clock, network, fault
+//! injection, Byzantine attacks and parameter sweeps. See docs/SIMULATE.md.
 //!
-//! A [`Scenario`] says which clusters train what, over which network. The outer loop, its codec and
-//! its rule are those of real clusters. Only the transport and the clock are simulated. Every
-//! random number depends only on its address ([`crate::rng::Purpose::Simulation`]). So a seed gives
-//! the same bytes of results on any machine, with any number of threads or jobs. docs/SIMULATE.md
-//! is the guide.
+//! A [`Scenario`] describes the clusters, their objective and their network. The outer loop, codec
+//! and aggregation rule are the production code; only the transport and the clock are simulated.
+//! The RNG is counter-based ([`crate::rng::Purpose::Simulation`]) and keyed by exchange, cluster
+//! and purpose. Results are therefore bitwise identical for any machine and number of threads or
+//! jobs, and one cluster's behaviour never perturbs the random events of another.
 //!
-//! `simulation` runs the clusters of a scenario, one exchange after another. The inner training
-//! is real (`objective::neurollm`), or a function with some hundred parameters
-//! (`objective::toy`), which runs a thousand scenarios in seconds. Clusters of one process share
-//! the outer state; with `scenario.replicas` each cluster computes its own, and all are compared.
-//! A random number depends on the exchange, the cluster and its purpose. So what one cluster does
-//! never changes the random events of another.
+//! `simulation` runs a scenario one exchange at a time. The inner loop trains either a real model
+//! (`objective::neurollm`) or a function of a few hundred parameters (`objective::toy`), which runs
+//! a thousand scenarios in seconds. Clusters share the outer state, unless `scenario.replicas`
+//! makes each compute its own for comparison.
 
 pub mod attack;
 mod control;

@@ -1,4 +1,4 @@
-//! A long line in little memory.
+//! Downsamples a long series in bounded memory.
 
 /// Points of which each is the mean of as many as needed, so that there are never many.
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! Why a run cannot be watched.
+//! Errors of `watch`.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ pub enum Error {
         remedy: String,
     },
     /// Standard input or output is no terminal that could be drawn on.
-    #[error("{why}; `neuroshard watch --once` prints one picture as plain text")]
+    #[error("{why}; `neuroshard watch --once` prints a plain-text snapshot")]
     NoTerminal {
         /// What is missing.
         why: &'static str,

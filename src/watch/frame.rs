@@ -1,4 +1,4 @@
-//! A picture of a run: how far it is, plots, numbers, machine.
+//! Draws one frame of the dashboard: progress, plots, metrics and host load.
 
 use std::time::Duration;
 
@@ -106,7 +106,7 @@ fn training(status: &RunStatus) -> String {
     let Some(line) = status.history.last else { return "training    no step yet".to_owned() };
     let skipped = match status.history.skipped {
         0 => String::new(),
-        n => format!(", {n} steps left out"),
+        n => format!(", {n} steps skipped"),
     };
     format!(
         "training    loss {}, learning rate {}, |gradient| {}, {} tokens{skipped}",
@@ -140,7 +140,7 @@ fn speed(status: &RunStatus) -> Option<String> {
     // An evaluation or a checkpoint takes longer than a step.
     let timeout = Duration::from_secs_f64((30.0 * ms / 1e3).clamp(30.0, 3600.0));
     if let Some(quiet) = status.since_last_line.filter(|quiet| !is_done && *quiet > timeout) {
-        words += &format!("; quiet for {}: stopped?", format_duration(quiet.as_secs_f64()));
+        words += &format!("; no update for {}: stopped?", format_duration(quiet.as_secs_f64()));
     }
     Some(words)
 }

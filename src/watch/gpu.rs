@@ -1,5 +1,5 @@
-//! How busy this host's GPUs are: asked of `nvidia-smi`, which comes with every driver, by a thread of its
-//! own, since a driver may take long to answer.
+//! GPU utilization of this host, from `nvidia-smi`. It is polled on a separate thread, because the
+//! driver can be slow to respond.
 
 use std::process::Command;
 use std::process::Stdio;

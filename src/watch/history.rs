@@ -1,4 +1,4 @@
-//! What the lines of a run's metrics add up to.
+//! Accumulates the metrics of a run.
 
 use std::collections::VecDeque;
 

@@ -1,6 +1,6 @@
-//! Keys from the terminal, and whether it is still there.
+//! Reads key presses, and detects when the terminal hangs up.
 //!
-//! Not by crossterm: where the terminal is gone, its reader never returns and takes a whole core.
+//! This avoids crossterm's reader, which spins forever at 100% CPU after a hangup.
 
 use std::io;
 use std::time::Duration;

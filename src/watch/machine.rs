@@ -1,4 +1,4 @@
-//! How busy this host is.
+//! CPU and memory load of this host.
 
 use std::fs;
 

@@ -1,10 +1,10 @@
-//! A run as it goes, in a terminal: its losses, speed, time to the end, checkpoints, and how busy this
-//! machine is.
+//! A live terminal dashboard for a run: loss, throughput, ETA, checkpoints and host load.
 //!
-//! It reads the run's folder, not the process that writes it: `metrics.jsonl` as it grows (across a resume
-//! too), `config.toml`, `device.json`, names in `checkpoints/`. So it works over ssh, on any host that
-//! sees the folder, and never disturbs the run. [`RunMonitor`] is what is known, [`render_text`] one picture of
-//! it for pipes, [`run_live`] a picture again and again on a terminal, which it always leaves as it was.
+//! It reads only the run directory: `metrics.jsonl` as it grows (also across a resume),
+//! `config.toml`, `device.json` and the names in `checkpoints/`. It therefore works over ssh, from
+//! any host that can see the directory, and never disturbs the run. [`RunMonitor`] holds the state,
+//! [`render_text`] renders one snapshot for pipes, and [`run_live`] redraws it in a terminal, which
+//! it always restores.
 
 mod downsample;
 mod error;

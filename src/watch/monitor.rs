@@ -1,4 +1,4 @@
-//! What is known of a run, read again and again from its folder.
+//! The state of a run, polled from its directory.
 
 use std::fs;
 use std::path::Path;

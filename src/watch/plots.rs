@@ -1,4 +1,4 @@
-//! The plots of a picture.
+//! The plots of a frame.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Constraint;
@@ -45,7 +45,7 @@ pub(super) fn draw(history: &History, area: Rect, buffer: &mut Buffer) {
     let speed = curve("", history.speed.points(), Color::Green);
     plot("tokens a second", &[speed], &|x| format_si(x, ""), left, buffer);
     let norm = curve("", history.grad_norm.points(), Color::Magenta);
-    plot("norm of the gradient", &[norm], &words, right, buffer);
+    plot("gradient norm", &[norm], &words, right, buffer);
 }
 
 fn curve(name: &str, points: Vec<(f64, f64)>, colour: Color) -> Curve<'_> {

@@ -1,5 +1,5 @@
-//! Pictures on a terminal, until somebody has seen enough. The terminal is left as it was, whatever ends
-//! it: a key, a signal, an error or a panic. It also ends when the terminal is gone.
+//! The live view. The terminal is restored however it ends: on a key press, a signal, an error or a
+//! panic. It also ends when the terminal hangs up.
 
 use std::env;
 use std::io;
@@ -62,8 +62,8 @@ fn catch_signals() -> io::Result<Arc<AtomicUsize>> {
 /// Whether there is a terminal to draw on and to take keys from.
 fn check() -> Result<(), Error> {
     let why = match () {
-        _ if !io::stdout().is_terminal() => "standard output is no terminal",
-        _ if !io::stdin().is_terminal() => "standard input is no terminal",
+        _ if !io::stdout().is_terminal() => "standard output is not a terminal",
+        _ if !io::stdin().is_terminal() => "standard input is not a terminal",
         _ if env::var_os("TERM").is_some_and(|name| name == "dumb") => {
             "this terminal (TERM=dumb) cannot draw"
         }

@@ -1,4 +1,4 @@
-//! One picture as plain text, for pipes.
+//! Renders one frame as plain text, for pipes.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;

@@ -129,5 +129,6 @@ fn a_run_of_somebody_else_runs_no_code() {
     let device = format!("kind = \"emulator\"\nemulator = {library:?}\n");
     fs::write(&config, [before, &device, after].concat()).unwrap();
     let run = dir.to_str().unwrap();
-    neuroshard(&["train", run, "--resume"]).refused(1, &["config.toml", "no file can ask for it"]);
+    neuroshard(&["train", run, "--resume"])
+        .refused(1, &["config.toml", "a config file may not enable it"]);
 }

@@ -102,7 +102,7 @@ fn a_killed_preparation_goes_on_to_the_same_root() {
     bytes[500] ^= 1;
     fs::write(&shard, bytes).unwrap();
     let ran = run(&args(&out, &[])).ok();
-    assert!(ran.stderr.contains("continuing"), "{}", ran.stderr);
+    assert!(ran.stderr.contains("resuming"), "{}", ran.stderr);
     assert_eq!(root_of(&ran.stdout), root_of(&want.stdout));
     neuroshard(&["data", "verify", &out]).ok();
     let mut names: Vec<_> = fs::read_dir(&out).unwrap().map(|e| e.unwrap().file_name()).collect();
@@ -113,7 +113,7 @@ fn a_killed_preparation_goes_on_to_the_same_root() {
     let other = path("other");
     kill_midway(&args(&other, &[]), &temp.path().join(".other.partial"));
     let ran = run(&args(&other, &["--seed", "5"])).ok();
-    assert!(ran.stderr.contains("starting again"), "{}", ran.stderr);
+    assert!(ran.stderr.contains("restarting"), "{}", ran.stderr);
     neuroshard(&["data", "verify", &other]).ok();
     assert!(!temp.path().join(".other.partial").exists());
 }

@@ -44,7 +44,7 @@ fn a_folder_of_compressed_json_is_read_and_the_next_command_trains_on_it() {
     prepare(&folder, "wrong", &["--field", "bdy"]).refused(1, &["did you mean \"body\"?"]);
     let ran = prepare(&folder, "data", &["--field", "body"]).ok();
     assert!(ran.stdout.contains("1 jsonl+gz, 1 txt"), "{}", ran.stdout);
-    assert!(ran.stderr.contains("passed over 1 file (a hidden"), "{}", ran.stderr);
+    assert!(ran.stderr.contains("skipped 1 file (a hidden"), "{}", ran.stderr);
 
     let start = ran.stdout.rfind("neuroshard train").unwrap();
     let command = ran.stdout[start..].trim_end().replacen("neuroshard", "\"$PROGRAM\"", 1);
@@ -56,6 +56,6 @@ fn a_folder_of_compressed_json_is_read_and_the_next_command_trains_on_it() {
     // A download that broke off.
     fs::write(folder.join("more.json.gz"), &packed[..packed.len() / 2]).unwrap();
     prepare(&folder, "cut", &["--field", "body"])
-        .refused(1, &["more.json.gz, line ", "cut off", "--max-bad-records 1"]);
+        .refused(1, &["more.json.gz, line ", "truncated", "--max-bad-records 1"]);
     prepare(&folder, "cut", &["--field", "body", "--max-bad-records", "1"]).ok();
 }

@@ -163,11 +163,11 @@ fn what_looks_wrong_in_a_curve_is_said_with_its_reason() {
         (diagnosis("[train]\nsteps = 200", |done| (falling(done), 1e-3, ""), falling), "\"wsd\""),
         (
             diagnosis("", |done| (falling(done), decayed(done), "\"exchange_ms\":4.0,"), falling),
-            "during 40% of the time",
+            "ranks 40% of the time",
         ),
         (
             diagnosis("", |done| (falling(done), decayed(done), "\"skipped\":true,"), falling),
-            "200 of 200 steps were left out",
+            "200 of 200 steps were skipped",
         ),
     ] {
         assert!(found.contains(words) && found.lines().count() == 1, "no {words} in {found}");
@@ -219,7 +219,7 @@ fn training_runs_are_compared() {
         "Training loss over time",
         "Held-out loss over tokens",
         "Learning rate",
-        "Norm of the gradient",
+        "Gradient norm",
         "tokens a second",
         "run.<wbr>seed",
         "config.toml, BLAKE3 ",
@@ -356,7 +356,7 @@ fn the_command_writes_the_page_or_says_why_not() {
         .output()
         .expect("the program starts");
     assert_eq!(folder.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&folder.stderr).contains("is a folder; name a file"));
+    assert!(String::from_utf8_lossy(&folder.stderr).contains("is a directory; name a file"));
     let failed = run("missing");
     assert_eq!(failed.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&failed.stderr).contains("missing"));

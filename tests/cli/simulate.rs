@@ -96,7 +96,7 @@ fn finished_runs_are_kept_and_others_start_again() {
     // A file that is not a summary.
     fs::write(dir.path("out").join(runs[2]).join("summary.json"), "{}").unwrap();
     let again = [&GRID[..], &["--resume"]].concat();
-    dir.run("out", &again).refused(1, &["not a summary", "remove the folder"]);
+    dir.run("out", &again).refused(1, &["not a summary", "remove the directory"]);
 }
 
 #[test]
@@ -136,8 +136,8 @@ fn what_cannot_be_is_told_at_once() {
         (set("clusters.1.attack={kind=\"zero\",rounds=3}"), &["clusters.1.attack.rounds"]),
         (set("codec.kind=f23"), &["codec.kind", "`f32`?"]),
         (set("network.los=0.1"), &["network.los", "network.loss?"]),
-        (set("outer.inner_steps=7"), &["train.steps", "take 42"]),
-        (set("scenario.name=a/b"), &["scenario.name", "folder"]),
+        (set("outer.inner_steps=7"), &["train.steps", "use 42"]),
+        (set("scenario.name=a/b"), &["scenario.name", "directory"]),
         (set("scenario.control=true"), &["scenario.control", "neurollm"]),
         (grid("aggregate.rule"), &["--grid aggregate.rule", "key=value"]),
         (grid("a.b+c.d=1:2:3"), &["has 3 values, not 2"]),

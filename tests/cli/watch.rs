@@ -278,5 +278,5 @@ fn without_a_terminal_or_a_run_it_says_what_to_do() {
     neuroshard(&["watch", "--once", "no/such"]).refused(1, &["no folder no/such"]);
     neuroshard(&["watch", "--width", "50", folder]).refused(2, &["--once"]);
     made(dir.path(), 1);
-    neuroshard(&["watch", folder]).refused(1, &["no terminal", "watch --once"]);
+    neuroshard(&["watch", folder]).refused(1, &["not a terminal", "watch --once"]);
 }

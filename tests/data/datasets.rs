@@ -269,10 +269,10 @@ fn refused(name: &str, bytes: &[u8], want: &str) {
 
 #[test]
 fn faulty_texts_are_refused_before_anything_is_written() {
-    refused("binary.txt", b"abc\0\0\0def", "NUL bytes from offset 3");
+    refused("binary.txt", b"abc\0\0\0def", "NUL bytes starting at offset 3");
     refused("latin1.txt", b"caf\xe9 au lait", "not UTF-8: invalid byte at offset 3");
     refused("cut.txt", b"caf\xc3", "not UTF-8: invalid byte at offset 3");
-    refused("utf16.txt", b"a\0b\0c\0", "NUL bytes from offset 1");
+    refused("utf16.txt", b"a\0b\0c\0", "NUL bytes starting at offset 1");
     let mut late = text(4, 40_000).into_bytes();
     late.push(0xff);
     refused("late.txt", &late, &format!("offset {}", late.len() - 1));
@@ -442,7 +442,7 @@ fn changed_or_unfit_tokenizers_are_refused() {
     check("{}", "not a tokenizer.json");
     check(&good[..good.len() / 2], "not a tokenizer.json");
     check(&good.replace("\"dropout\": null", "\"dropout\": 0.5"), "dropout");
-    check(&good.replace("<|endoftext|>", "<|other|>"), "for the end of a document");
+    check(&good.replace("<|endoftext|>", "<|other|>"), "no known end-of-document token");
     check(&good.replace("\"add_prefix_space\": false", "\"add_prefix_space\": true"), "every text");
     let lower = r#""normalizer": {"type": "Lowercase"}"#;
     check(&good.replace("\"normalizer\": null", lower), "every text");

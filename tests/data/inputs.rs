@@ -282,21 +282,21 @@ fn faulty_inputs_are_named() {
     check("f1.jsonl", b"{\"txt\": \"a\"}\n", &["line 1", "\"text\"", "\"txt\"", "--field"]);
     check("f2.jsonl", &b"{\"text\": \"caf\xe9\"}\n".repeat(11), &["line 1", "UTF-8", "13"]);
     let many = [&good[..], &b"{\"text\": \"cut\n".repeat(11)].concat();
-    check("f3.jsonl", &many, &["11 of 611 records", "line 601: cut off", "--max-bad-records 11"]);
+    check("f3.jsonl", &many, &["11 of 611 records", "line 601: truncated", "--max-bad-records 11"]);
     check("f4.jsonl", b"", &["empty"]);
     check("f5.csv", b"id,txt\n1,a", &["a table", "\"id\", \"txt\"", "did you mean \"txt\""]);
     check("f6.txt", b"%PDF-1.4", &["pdftotext"]);
     let packed = gz(&good);
-    check("g1.jsonl.gz", &packed[..packed.len() - 9], &["gzip", "cut off"]);
+    check("g1.jsonl.gz", &packed[..packed.len() - 9], &["gzip", "truncated"]);
     check("g2.txt.gz", b"not gzip at all", &["gzip"]);
     let packed = zst(&good);
-    check("z1.jsonl.zst", &packed[..packed.len() - 20], &["zstd", "cut off"]);
+    check("z1.jsonl.zst", &packed[..packed.len() - 20], &["zstd", "truncated"]);
     check("z2.txt.zst", b"no zstd", &["zstd"]);
     let path = base.path("good.parquet");
     table(&path, &documents(), Compression::SNAPPY, WriterVersion::PARQUET_1_0);
     let whole = fs::read(&path).unwrap();
-    check("p1.parquet", &whole[..whole.len() / 2], &["cut off"]);
-    check("p2.parquet", b"PAR1", &["cut off"]);
+    check("p1.parquet", &whole[..whole.len() / 2], &["truncated"]);
+    check("p2.parquet", b"PAR1", &["truncated"]);
     let column = Options { column: "body".into(), ..options(base.tokenizer()) };
     let error = prepare(std::slice::from_ref(&path), &base.path("o"), &column, &|_| {})
         .unwrap_err()
@@ -304,7 +304,7 @@ fn faulty_inputs_are_named() {
     assert!(error.contains("\"body\"") && error.contains("\"id\", \"text\""), "{error}");
     let column = Options { column: "id".into(), ..options(base.tokenizer()) };
     let error = prepare(&[path], &base.path("o"), &column, &|_| {}).unwrap_err().to_string();
-    assert!(error.contains("\"id\" is not a column"), "{error}");
+    assert!(error.contains("\"id\" is not a string column"), "{error}");
 }
 
 /// The ways in which C4, Dolma, Spark, pandas, Windows and a browser leave the same documents.
@@ -379,7 +379,7 @@ fn what_is_no_data_is_passed_over_and_listed() {
     let beside = [data, ("README", b"About"), ("x/get.py", b"import os"), ("a.pdf", b"%PDF-1.4")];
     let (manifest, said) = base.prepare_folder(&beside).unwrap();
     assert_eq!(manifest.shards, alone.shards);
-    for words in ["in/README", "get.py", "a.pdf", "describes the data", "pdftotext"] {
+    for words in ["in/README", "get.py", "a.pdf", "metadata of the dataset", "pdftotext"] {
         assert!(said.contains(words), "no `{words}` in: {said}");
     }
     let filter = manifest.filters.unwrap().pop().unwrap();
@@ -402,7 +402,7 @@ fn records_that_cannot_be_read_are_counted_up_to_a_limit() {
     assert_eq!((filter.version, filter.dropped), (1, 4));
     assert!(filter.name.starts_with("unreadable: in/a.jsonl, line 602, in/a"), "{}", filter.name);
     for words in
-        ["left out 4 records", "line 602: not UTF-8", "line 603: no field", "line 605: cut off"]
+        ["skipped 4 records", "line 602: not UTF-8", "line 603: no field", "line 605: truncated"]
     {
         assert!(said.contains(words), "no `{words}` in: {said}");
     }
@@ -448,7 +448,7 @@ fn records_before_damage_can_be_used() {
             prepare(&paths, &base.path(&format!("{name}-{max}")), &options, &|_| {})
         };
         let error = run("50%").unwrap_err().to_string();
-        for words in [name, "cut off", "--max-bad-records 1"] {
+        for words in [name, "truncated", "--max-bad-records 1"] {
             assert!(error.contains(words), "no `{words}` in: {error}");
         }
         let manifest = run("1").unwrap();
@@ -513,7 +513,7 @@ fn tables_with_a_wrong_bit_are_read_or_refused() {
                 // Rows can be lost too, until there are too few.
                 Err(error) => {
                     let error = error.to_string();
-                    let is_told = ["t.parquet", "the text gives"].iter().any(|w| error.contains(w));
+                    let is_told = ["t.parquet", "the text has"].iter().any(|w| error.contains(w));
                     assert!(is_told, "{bit}: {error}");
                 }
             }
@@ -539,7 +539,7 @@ fn a_length_that_meets_an_assertion_inside_the_crate_is_an_error() {
     let length = (texts[0].len() + 4 + texts[1].len() - 2) as u32;
     bytes[at - 4..at].copy_from_slice(&length.to_le_bytes());
     let error = base.refused("t2.parquet", &bytes);
-    assert!(error.contains("lengths do not fit"), "{error}");
+    assert!(error.contains("lengths are inconsistent"), "{error}");
 }
 
 /// A token file of llm.c.

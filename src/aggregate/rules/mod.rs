@@ -1,4 +1,4 @@
-//! The rules that return a weighted sum. They get points and their distances, and return one point.
+//! The rules whose result is a weighted sum. Each maps points and their distances to one point.
 
 pub(super) mod centered_clipping;
 pub(super) mod geometric_median;

@@ -1,4 +1,4 @@
-//! A progress bar for bytes, on a terminal.
+//! A terminal progress bar that counts bytes.
 
 use std::io::IsTerminal;
 use std::time::Duration;

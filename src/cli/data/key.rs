@@ -9,7 +9,7 @@ use crate::crypto::SigningKey;
 /// Arguments of `data key`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The file for the secret key. It must not exist.
+    /// Write the secret key to this file, which must not exist.
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
 }

@@ -1,4 +1,4 @@
-//! `neuroshard data`: creates, shows and verifies token shards, and proves parts of them.
+//! `neuroshard data`: prepares, inspects and verifies datasets, and creates inclusion proofs.
 
 mod bar;
 mod key;
@@ -12,21 +12,21 @@ use clap::Subcommand;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 
-/// What to do with data.
+/// Subcommands of `data`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Creates a folder of token shards from texts, JSON lines, CSV, Parquet or token files.
+    /// Tokenize text, JSON Lines, CSV, Parquet or token files into a sharded dataset.
     Prepare(Box<prepare::Args>),
-    /// Creates a key for signing datasets.
+    /// Generate a key for signing datasets.
     Key(key::Args),
-    /// Prints the contents of a prepared folder.
+    /// Print a summary of a prepared dataset.
     Show(show::Args),
-    /// Checks every byte of a prepared folder. An error names the first wrong bytes.
+    /// Verify every byte of a prepared dataset, and report the first corrupt range.
     Verify(verify::Args),
-    /// Writes a proof that a sequence belongs to a dataset. The proof contains the sequence's
-    /// tokens.
+    /// Write a Merkle inclusion proof for one sequence of a dataset. The proof contains the
+    /// sequence's tokens.
     Prove(prove::ProveArgs),
-    /// Checks a proof of `data prove`. This needs only the proof and the root of the dataset.
+    /// Verify a proof from `data prove`, using only the dataset's root hash.
     Check(prove::CheckArgs),
 }
 

@@ -29,56 +29,58 @@ use crate::train;
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
-    /// Files and folders: text (a document a file), JSON lines or arrays (a document an object), CSV
-    /// and TSV (a document a row), these also with gzip or zstd, Parquet (a document a row), and token
-    /// files of llm.c. The contents say what a file is. What is passed over in a folder is listed.
+    /// Input files and directories: plain text (one document per file), JSON Lines or JSON arrays
+    /// (one per object) and CSV or TSV (one per row), optionally compressed with gzip or zstd;
+    /// Parquet (one per row); llm.c token files. Formats are detected from the contents. Skipped
+    /// files are listed.
     #[arg(required = true)]
     inputs: Vec<PathBuf>,
-    /// The output folder. It must be empty or not exist.
+    /// The output directory, which must be empty or not exist.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// Size of the vocabulary, which is trained on the inputs.
+    /// Vocabulary size of the tokenizer that is trained on the inputs.
     #[arg(long, value_name = "TOKENS", default_value_t = Options::default().vocab_size)]
     vocab_size: usize,
-    /// Uses this byte-level BPE tokenizer.json instead of training one.
+    /// Use this byte-level BPE tokenizer.json instead of training one.
     #[arg(long, value_name = "FILE")]
     tokenizer: Option<PathBuf>,
-    /// The token of --tokenizer that ends a document, such as "<|im_end|>". Default: the eos_token of
-    /// the files beside it, else the token whose name says so.
+    /// The end-of-document token of --tokenizer, such as "<|im_end|>". Default: eos_token in the
+    /// files next to it, or else a token with a conventional name.
     #[arg(long, value_name = "TEXT", requires = "tokenizer")]
     end_token: Option<String>,
-    /// The field of JSON objects that contains the text. For a field within another: meta.body.
+    /// The JSON field that contains the text. Use dots for a nested field: meta.body.
     #[arg(long, value_name = "NAME", default_value_t = Options::default().field)]
     field: String,
-    /// The column of Parquet, CSV and TSV that contains the text.
+    /// The Parquet, CSV or TSV column that contains the text.
     #[arg(long, value_name = "NAME", default_value_t = Options::default().column)]
     column: String,
-    /// The most records (lines, rows, text files) that may be left out because they cannot be read: a
-    /// number, or a share such as 0.1%. The lost rest of a damaged file counts as one, and only a
-    /// number allows it. Default: 1%, or 10 if that is more, but no whole file and no rest of one.
+    /// Skip at most this many unreadable records (lines, rows, text files): a count, or a
+    /// percentage such as 0.1%. The unreadable tail of a corrupt file counts as one record, and
+    /// only a count allows it. Default: 1% or 10, whichever is larger, but never a whole file or
+    /// its tail.
     #[arg(long, value_name = "N|P%")]
     max_bad_records: Option<MaxBadRecords>,
-    /// The licence of all inputs for the manifest, such as CC0-1.0.
+    /// Record this licence for all inputs in the manifest, such as CC0-1.0.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     licence: String,
-    /// The source of all inputs for the manifest, such as a URL.
+    /// Record this source for all inputs in the manifest, such as a URL.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     source: String,
-    /// Licences and sources of individual inputs: a TOML file with tables ["NAME"], each with
-    /// `licence` and `source`. NAME is an input or a folder.
+    /// Read per-input licences and sources from this TOML file. Each table ["NAME"] has `licence`
+    /// and `source`; NAME is an input file or directory.
     #[arg(long, value_name = "FILE")]
     inputs_info: Option<PathBuf>,
-    /// Signs the dataset with the key in this file (see data key).
+    /// Sign the dataset with the key in this file (see `data key`).
     #[arg(long, value_name = "KEYFILE")]
     sign: Option<PathBuf>,
-    /// The most tokens in a shard.
+    /// Maximum number of tokens per shard.
     #[arg(long, value_name = "TOKENS", default_value_t = Options::default().shard_tokens)]
     shard_tokens: u64,
-    /// Tokens in a block. Whole blocks are held out, and training sequences must be shorter than a
-    /// block. Default: depends on the size of the text.
+    /// Tokens per block. Whole blocks are held out, and training sequences must be shorter than a
+    /// block. Default: depends on the size of the corpus.
     #[arg(long, value_name = "TOKENS")]
     block_tokens: Option<u64>,
-    /// Holds out one of this many blocks for evaluation.
+    /// Hold out one in this many blocks for evaluation.
     #[arg(long, value_name = "N", default_value_t = Options::default().heldout_one_in)]
     heldout_one_in: u64,
     /// Seed for choosing the held-out blocks.
@@ -89,8 +91,8 @@ pub struct Args {
 const EXAMPLE: &str = "\
 Example:
   neuroshard data prepare books/ --out data/books --vocab-size 8192
-The last line of its output is the command that trains on the data.
-docs/DATA.md says which files are read, what is left out, and what the new folder holds.";
+The last line of the output is the command to train on the dataset.
+docs/DATA.md describes the input formats, what is skipped, and the output layout.";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -144,13 +146,14 @@ impl Printer {
             PrepareStage::LeftOut(left_out) => return self.line(&left_out.to_string()),
             PrepareStage::Resumed => {
                 return self.line(&format!(
-                    "continuing interrupted work: {:.1} MB of tokens are kept",
+                    "resuming an interrupted preparation: keeping {:.1} MB of tokens",
                     megabytes(done)
                 ));
             }
             PrepareStage::Restarted => {
-                return self
-                    .line("starting again: the interrupted work had other inputs or options");
+                return self.line(
+                    "restarting: the interrupted preparation had different inputs or options",
+                );
             }
             PrepareStage::Check => ("checking", Some((done, total))),
             PrepareStage::TrainTokenizer => ("tokenizer: counting words", Some((done, total))),

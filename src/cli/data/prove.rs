@@ -19,18 +19,18 @@ use crate::files;
 /// Arguments of `data prove`.
 #[derive(Debug, clap::Args)]
 pub struct ProveArgs {
-    /// A folder made by data prepare.
+    /// A dataset directory created by `data prepare`.
     dir: PathBuf,
-    /// The index of the training sequence, from 0.
+    /// Zero-based index of the training sequence.
     #[arg(long, value_name = "N")]
     sequence: u64,
-    /// Number of tokens that a sequence predicts: the train.seq_len of the training.
+    /// Sequence length in tokens (train.seq_len of the run).
     #[arg(long, value_name = "TOKENS")]
     seq_len: u32,
-    /// Uses a held-out sequence instead, also counted from 0.
+    /// Index into the held-out sequences instead.
     #[arg(long, action = ArgAction::SetTrue)]
     heldout: bool,
-    /// The output file. It must not exist.
+    /// The output file, which must not exist.
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
 }
@@ -56,12 +56,12 @@ pub fn prove(args: &ProveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
 /// Arguments of `data check`.
 #[derive(Debug, clap::Args)]
 pub struct CheckArgs {
-    /// A file made by data prove.
+    /// A proof file created by `data prove`.
     proof: PathBuf,
-    /// The root of the dataset, as `data show` prints it: 64 hexadecimal digits.
+    /// The dataset's root hash as printed by `data show` (64 hex digits).
     #[arg(long, value_name = "HASH")]
     root: Hash,
-    /// Also prints the sequence's tokens.
+    /// Also print the sequence's tokens.
     #[arg(long, action = ArgAction::SetTrue)]
     tokens: bool,
 }
@@ -76,8 +76,8 @@ pub fn check(args: &CheckArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
     let proven = check_proof(&bytes).map_err(|e| format!("{name}: {e}"))?;
     if proven.root != args.root {
         return Err(format!(
-            "{name}: its root is {}, not {}: the sequence or the path was changed, or belongs to \
-             another dataset",
+            "{name}: its root is {}, not {}: the sequence or its Merkle path was modified, or \
+             belongs to another dataset",
             proven.root, args.root
         )
         .into());

@@ -10,7 +10,7 @@ use crate::data::Manifest;
 /// Arguments of `data show`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// A folder made by data prepare.
+    /// A dataset directory created by `data prepare`.
     dir: PathBuf,
 }
 

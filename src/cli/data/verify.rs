@@ -13,12 +13,12 @@ use crate::data::Corpus;
 /// Arguments of `data verify`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// A folder made by data prepare.
+    /// A dataset directory created by `data prepare`.
     dir: PathBuf,
-    /// The expected root of the dataset: 64 hexadecimal digits.
+    /// Require this root hash (64 hex digits).
     #[arg(long, value_name = "HASH")]
     root: Option<Hash>,
-    /// The public key that must have signed the dataset: 64 hexadecimal digits.
+    /// Require a signature by this public key (64 hex digits).
     #[arg(long, value_name = "PUBKEY")]
     maker: Option<PeerId>,
 }
@@ -58,7 +58,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     ))?;
     match manifest.root {
         Some(root) => out.line(format_args!("root         {root}"))?,
-        None => out.line("root         none: a folder of version 1; prepare the data again")?,
+        None => {
+            out.line("root         none: the dataset has format version 1; prepare the data again")?
+        }
     }
     if let Some(signed) = &manifest.signed {
         out.line(format_args!("signed by    {}", signed.signer))?;

@@ -1,9 +1,9 @@
-//! Codes for the distances between the positions that a block sends.
+//! Entropy coding of the gaps between the selected positions of a block.
 //!
-//! A distance is the number of elements between two sent ones. There are two codes. The Rice code
-//! with one parameter suits random positions. The Huffman code encodes the class of a distance, and
-//! then its offset in the class. It suits real updates, whose positions are clustered. The encoder
-//! must use the shorter one.
+//! A distance is the number of elements between two selected ones. There are two codes. A Rice code
+//! with one parameter suits uniformly random positions. A Huffman code, which encodes a distance's
+//! class and then its offset in the class, suits real updates, whose positions cluster. The encoder
+//! must use the shorter of the two.
 
 use super::super::CHUNK;
 use super::super::Error;

@@ -1,8 +1,8 @@
-//! Chooses two magnitudes (levels) that replace all magnitudes of a chunk.
+//! Quantizes the magnitudes of a chunk to two levels.
 //!
-//! A level is an f32 with three bits after the leading one. Its number is its upper 12 bits. The
-//! two levels with the least squared error are the means of the magnitudes below and above a
-//! threshold (Max 1960, Lloyd 1982). We try all thresholds. docs/WIRE.md compares the alternatives.
+//! A level is an f32 with three mantissa bits, identified by its upper 12 bits. The two levels that
+//! minimize the squared error are the means of the magnitudes below and above a threshold (Max
+//! 1960, Lloyd 1982); we try all thresholds. docs/WIRE.md compares the alternatives.
 
 use super::super::MAX_EXPONENT;
 use super::super::MIN_EXPONENT;

@@ -1,9 +1,9 @@
-//! Sends the elements with the largest magnitudes of every chunk, with two bits each.
+//! Chunked top-k sparsification with 2-bit quantization.
 //!
 //! Of each chunk of [`CHUNK`] elements, the `k` with the largest magnitudes are sent: their
-//! positions, their signs, and which of two levels replaces each magnitude (SparseLoCo,
-//! arXiv:2508.15706). The levels are small integers times the chunk's power of two. Positions are
-//! written as distances, in a Huffman or a Rice code. docs/WIRE.md specifies the bits.
+//! positions, their signs, and one of two magnitude levels (SparseLoCo, arXiv:2508.15706). The
+//! levels are small integers times the chunk's power of two. Positions are written as distances, in
+//! a Huffman or a Rice code. docs/WIRE.md specifies the wire format.
 
 mod distances;
 mod levels;

@@ -1,4 +1,4 @@
-//! A key of a table: what its type's JSON Schema says about it, in words.
+//! Describes a config key from the JSON Schema of its type.
 
 use serde_json::Value;
 
@@ -21,7 +21,7 @@ impl Key {
         let (mut kinds, mut words) = (Vec::new(), Vec::new());
         collect(schema, &mut kinds, &mut words);
         if !words.is_empty() {
-            kinds.push("word".to_owned());
+            kinds.push("keyword".to_owned());
         }
         let text = described(schema);
         // Where a default is no value of the type, the last sentence of the documentation has it.
@@ -59,10 +59,10 @@ fn collect(schema: &Value, kinds: &mut Vec<String>, words: &mut Vec<(String, Str
     for name in alone.into_iter().chain(several) {
         match name {
             "boolean" => kinds.push("true or false".to_owned()),
-            "integer" => kinds.push("whole number".to_owned()),
+            "integer" => kinds.push("integer".to_owned()),
             "number" => kinds.push("number".to_owned()),
             "string" if schema["format"] == "path" => kinds.push("path".to_owned()),
-            "string" => kinds.push("text".to_owned()),
+            "string" => kinds.push("string".to_owned()),
             "object" => kinds.push("table".to_owned()),
             "array" => kinds.push(list(schema)),
             // A value that may be absent: TOML has no word for that.
@@ -163,15 +163,12 @@ mod tests {
             let key = key(name);
             [key.kind, key.default, key.meaning]
         };
-        assert_eq!(
-            said("parts"),
-            ["whole number", "`7`", "Parts of a whole, in percent; 0: none."]
-        );
+        assert_eq!(said("parts"), ["integer", "`7`", "Parts of a whole, in percent; 0: none."]);
         assert_eq!(said("bounds"), ["list of 2 numbers", "`[1e-8, 0.95]`", "Kept at most."]);
         assert_eq!(said("to"), ["path", "beside `parts`", "Where to."]);
-        assert_eq!(said("way"), ["word", "`\"up\"`", "Which way."]);
-        assert_eq!(said("far"), ["number or word", "`100000`", "How far."]);
-        assert_eq!(said("all"), ["list of whole numbers", "`[]`", "All of them."]);
+        assert_eq!(said("way"), ["keyword", "`\"up\"`", "Which way."]);
+        assert_eq!(said("far"), ["number or keyword", "`100000`", "How far."]);
+        assert_eq!(said("all"), ["list of integers", "`[]`", "All of them."]);
         assert_eq!(said("on"), ["true or false", "`true`", "Whether at all."]);
         let words = [("\"up\"", "Against the weight."), ("\"down_hill\"", "With it.")];
         let words = words.map(|(word, means)| (word.to_owned(), means.to_owned()));

@@ -1,8 +1,8 @@
-//! The reference of run files and scenario files, docs/CONFIG.md, made from the types that read
-//! them: keys from serde, words from the documentation of each field, defaults from `Default`.
+//! Generates the config reference, docs/CONFIG.md, from the config types: keys from serde,
+//! descriptions from doc comments, defaults from `Default`.
 //!
-//! A default that is no value of its type (what a preset says, what a machine has) is the last
-//! sentence of a field's documentation, after `Default: `.
+//! A default that is not a value of the field's type (because it depends on the preset or the
+//! machine) is given in the last sentence of the doc comment, after `Default: `.
 
 mod key;
 
@@ -28,7 +28,7 @@ const CLUSTER_SECTIONS: &[Section] =
 /// The whole reference, in Markdown.
 pub fn reference() -> String {
     let mut text = BEFORE.to_owned();
-    text.push_str(&format!("\n## Run files\n\n{}\n", contents(RUN_SECTIONS.iter())));
+    text.push_str(&format!("\n## Config files\n\n{}\n", contents(RUN_SECTIONS.iter())));
     for section in RUN_SECTIONS {
         let name = section.name();
         describe(&mut text, &section.heading(), section, |key| {
@@ -82,8 +82,10 @@ fn describe(
         section.keys().iter().map(|&name| (name, Key::from_schema(&schema["properties"][name])));
     let keys: Vec<_> = keys.collect();
     let decides_any = keys.iter().any(|(name, _)| decides(name).is_some());
-    let (head, line) = if decides_any { (" results |", "---|") } else { ("", "") };
-    text.push_str(&format!("| key | value | default |{head} meaning |\n|---|---|---|{line}---|\n"));
+    let (head, line) = if decides_any { (" affects results |", "---|") } else { ("", "") };
+    text.push_str(&format!(
+        "| key | type | default |{head} description |\n|---|---|---|{line}---|\n"
+    ));
     for (name, key) in &keys {
         let results = match decides(name) {
             Some(true) => " yes |",
@@ -151,7 +153,7 @@ fn grouped(number: u64) -> String {
 
 /// Which attack reads which keys.
 fn attacks(text: &mut String) {
-    text.push_str("\nKeys that an attack reads, beside `kind` and `from_round`:\n\n");
+    text.push_str("\nKeys that each attack uses, in addition to `kind` and `from_round`:\n\n");
     let mut readers: BTreeMap<&[&str], Vec<&str>> = BTreeMap::new();
     for kind in attack::AttackKind::ALL {
         readers.entry(kind.reads()).or_default().push(kind.name());
@@ -167,10 +169,10 @@ fn attacks(text: &mut String) {
 
 const BEFORE: &str = r#"# Configuration reference
 
-Every table and key of a run file (`neuroshard train` and others) and of a scenario file (`neuroshard simulate`), made from the
-code by `neuroshard config reference`.
+This page lists every table and key of config files (`neuroshard train` and others), scenario files
+(`neuroshard simulate`) and genesis files. `neuroshard config reference` generates it from the code.
 
-Files are TOML, and every key has a default, so an empty file is a valid run file. One that says something:
+Files are TOML. Every key has a default, so an empty file is a valid config file. For example:
 
 ```toml
 [run]
@@ -192,30 +194,34 @@ lr = 1e-3
 schedule = "wsd"
 ```
 
-What a file says lies over the defaults, and `--set section.key=value` on the command line lies over the file; it may be given many
-times, and the last one wins. Text may stand there without quotes: `--set model.preset=tiny`. A key or table that does not exist is an
-error that says which there are, and all errors are told at once, each with its file, line and key.
+The file overrides the defaults, and `--set section.key=value` overrides the file. `--set` can be
+repeated (the last one wins), and strings need no quotes there: `--set model.preset=tiny`. Unknown
+keys and tables are errors. All errors are reported at once, each with its file, line and key.
 
-`neuroshard config show --config run.toml --set train.steps=1000` checks a run file and prints all settings in force; every run keeps
-them as `config.toml` in its folder, and every simulation as `scenario.toml`.
+`neuroshard config show --config run.toml --set train.steps=1000` validates a config file and prints
+the effective settings. Every run saves them as `config.toml` in its directory, and every simulation
+as `scenario.toml`.
 
-A *word* is one of those listed below its table; in a file, words, text and paths stand in double quotes. Where *results* says
-yes, a key is part of the job: it decides the weights, to the bit, and a run can be resumed only with the same value. All other
-keys may change between a run and its resume: they decide time, memory, places or what is reported, and a training with other
-values of them ends in the same bits.
+A *keyword* is one of the values listed below its table. In a file, keywords, strings and paths need
+double quotes. A key marked *yes* under *affects results* is part of the job: it determines the
+weights, and a run can be resumed only with the same value. All other keys may change on resume.
+They affect time, memory, paths or logging, and the result stays bitwise identical.
 "#;
 
 const SCENARIO_FILES: &str = "\
-A scenario has the tables SHARED of a run file, for the training inside each cluster, and those below.
-`train.steps` are the inner steps of every cluster, a whole number of rounds of `outer.inner_steps`; `train.batch_sequences` is the
-batch of one cluster. Of `[parallel]` it takes `shards` only, since a simulated cluster is one rank. All keys but
-`scenario.name` and `scenario.replicas` are in the hash that names a result. [SIMULATE.md](SIMULATE.md) is the guide.
+A scenario has the tables SHARED
+of a config file, which describe the inner loop of each cluster, and the tables below.
+`train.steps` counts the inner steps of each cluster and must be a multiple of `outer.inner_steps`;
+`train.batch_sequences` is the batch size of one cluster. A simulated cluster is a single rank, so
+`[parallel]` accepts only `shards`. All keys except `scenario.name` and `scenario.replicas` are part
+of the hash that names a result. See [SIMULATE.md](SIMULATE.md).
 ";
 
 /// Before the tables of genesis files.
 const GENESIS_FILES: &str = "\
-A genesis file has the tables SHARED of run files and scenario files, for what all members train, and those below. \
-`neuroshard genesis new` writes one.
+A genesis file has the tables SHARED
+of config and scenario files, which describe the job that all members train, and the tables below.
+`neuroshard genesis new` creates one.
 ";
 
 #[cfg(test)]

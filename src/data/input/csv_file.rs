@@ -1,4 +1,4 @@
-//! CSV and TSV: the first line names the columns. One of them has the texts.
+//! CSV and TSV input: the header row names the columns, one of which holds the text.
 
 use std::cell::Cell;
 use std::io;
@@ -84,8 +84,8 @@ pub fn read(
                 ErrorKind::Io(error) => return end_at_damage(path, begins, error, visit),
                 ErrorKind::UnequalLengths { pos, expected_len, len } => {
                     let reason = format!(
-                        "{len} values in {expected_len} columns; a text with the separator in it \
-                         needs quotes"
+                        "{len} values in {expected_len} columns; a field that contains the \
+                         delimiter needs quotes"
                     );
                     visit(Err(BadRecord::new("line", line(pos.as_ref()), reason)))?;
                 }

@@ -1,4 +1,4 @@
-//! Reads files as streams, compressed or not. Only what is read is decompressed.
+//! Streaming reads of plain or compressed files.
 
 use std::error;
 use std::fs::File;
@@ -35,7 +35,7 @@ pub fn open(path: &Path, compression: Compression) -> Result<Box<dyn Read + Send
 
 /// Compressed data are damaged from here on. What was read before is right.
 #[derive(Clone, Debug, Error)]
-#[error("its {format} is damaged or cut off here, and the rest is lost: {reason}")]
+#[error("its {format} stream is corrupt or truncated here, and the rest is lost: {reason}")]
 struct Damage {
     format: &'static str,
     reason: String,

@@ -1,4 +1,4 @@
-//! Finds out what a file is: by its contents, and by its name where the contents leave it open.
+//! Detects a file's format from its contents, or from its name if they are ambiguous.
 
 use std::io::Read;
 use std::path::Path;
@@ -44,8 +44,8 @@ pub fn detect(path: &Path, read_options: &ReadOptions<'_>) -> Result<Detected, D
         (Compression::Plain, claimed) => {
             let format = if claimed == Compression::Gz { "gzip" } else { "zstd" };
             return Ok(Detected::Damaged(format!(
-                "not {format}, in spite of its name; download it again, or rename it if it is \
-                 not compressed"
+                "not {format}, despite its name; download it again, or rename it if it is not \
+                 compressed"
             )));
         }
         // Damage is reported when the file is read as a whole.

@@ -1,4 +1,4 @@
-//! Text as UTF-8 without a byte order mark, also from UTF-16 files, as some Windows programs write.
+//! Normalizes text to UTF-8 without a byte order mark, transcoding UTF-16 if necessary.
 
 use std::io;
 use std::io::Cursor;

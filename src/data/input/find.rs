@@ -1,8 +1,7 @@
-//! Finds the input files for the paths that the user gave, in a fixed order, and lists what it
-//! passes over.
+//! Expands the user's paths to input files, in a deterministic order, and lists the files it skips.
 //!
-//! A file that the user named is read, or it is an error. In folders there are files of all kinds:
-//! what is not data is passed over.
+//! A file that is named explicitly must be readable. In directories, files that are not data are
+//! skipped.
 
 use std::collections::HashSet;
 use std::fs;
@@ -136,7 +135,8 @@ impl Finder<'_> {
     fn add_named_folder(&mut self, path: &Path, name: &str) -> Result<(), DataError> {
         let (inputs, passed_over) = (self.found.inputs.len(), self.found.passed_over.len());
         if is_prepared(path) {
-            let reason = "already prepared; train on it, or give the texts that it was made from";
+            let reason =
+                "already prepared; train on it, or pass the texts that it was created from";
             return Err(DataError::Input { path: path.to_path_buf(), reason: reason.into() });
         }
         self.add_folder(path, name)?;
@@ -249,10 +249,13 @@ impl Finder<'_> {
                         ending == "txt" || data.contains(&(input.kind, ending))
                     }
                 };
-                (!alone).then_some("describes the data beside it; name the file to have it read")
+                (!alone)
+                    .then_some("metadata of the dataset; name the file explicitly to include it")
             } else {
                 let is_companion = is_text && has_records && !PROSE.contains(&&ending(&input)[..]);
-                is_companion.then_some("a script or settings beside data; name it to have it read")
+                is_companion.then_some(
+                    "a script or config file next to data; name it explicitly to include it",
+                )
             };
             match reason {
                 Some(reason) => self.pass_over(input.name, reason, Importance::Content),
@@ -267,7 +270,8 @@ fn unreadable(path: &Path, error: io::Error) -> DataError {
     match fs::read_link(path) {
         Ok(target) => {
             let target = target.display();
-            let reason = format!("a link to {target}: {error}; get that file, or remove the link");
+            let reason =
+                format!("a link to {target}: {error}; restore that file, or remove the link");
             DataError::Input { path: path.to_path_buf(), reason }
         }
         Err(_) => DataError::read(path)(error),

@@ -1,7 +1,7 @@
-//! JSON: objects on a line each, or over several lines, or in one array. One field of each is the
-//! text of a document.
+//! JSON input: JSON Lines, multi-line objects, or one array of objects. One field of each object
+//! holds the document's text.
 //!
-//! An object that cannot be read is reported, and the next one is read.
+//! An unreadable object is reported, and reading continues with the next.
 
 use std::io::BufRead;
 use std::io::BufReader;
@@ -68,7 +68,7 @@ fn read_lines(
                     break;
                 }
             }
-            visit(Err(bad(format!("longer than {MAX_RECORD_BYTES} bytes; cut its text"))))?;
+            visit(Err(bad(format!("longer than {MAX_RECORD_BYTES} bytes; split its text"))))?;
             continue;
         }
         let text = match std::str::from_utf8(&line) {
@@ -145,8 +145,8 @@ fn read_values(
     }
     let reason = match finder.value.len() {
         0 if finder.open_arrays <= 0 => return Ok(()),
-        0 => "cut off: the array does not end",
-        _ => "cut off, or a quote or bracket is missing: what begins here does not end",
+        0 => "truncated: the array does not end",
+        _ => "truncated, or a quote or bracket is missing: the value that begins here does not end",
     };
     let bad = BadRecord::new("line", finder.place(), reason);
     // What is longer than all others are many records.
@@ -286,7 +286,7 @@ mod tests {
         let good = br#"{"text": "good"}"#;
         for (line, want) in [
             (&b"{\"text\": \"caf\xe9\"}"[..], "invalid byte at offset 13"),
-            (b"{\"text\": \"a\"", "cut off"),
+            (b"{\"text\": \"a\"", "truncated"),
             (b"{\"text\": [\"a\"]}", "field \"text\""),
             (b"[\"text\"]", "an object"),
             (b"\0\0\0", "not JSON"),
@@ -298,7 +298,7 @@ mod tests {
         check(&[b"[\n", &good[..], b",\n{\"text\": tru}]"].concat(), "not JSON", 3);
         check(&[b"[3,\n", &good[..], b"]"].concat(), "an object", 1);
         check(&[b"[\n", &good[..], b",\n{\"text\": \"caf\xe9\"}]"].concat(), "UTF-8", 3);
-        check(&[b"[", &good[..], b",\n{\"text\": \"a"].concat(), "cut off", 2);
+        check(&[b"[", &good[..], b",\n{\"text\": \"a"].concat(), "truncated", 2);
         check(&[b"[", &good[..], b",\n\n"].concat(), "the array does not end", 3);
     }
 

@@ -1,4 +1,4 @@
-//! The text of one field of a JSON object.
+//! Extracts the text field of a JSON object.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -22,7 +22,7 @@ pub(super) enum FieldError {
     Missing(Missing),
     #[error("field {0:?}: {1}")]
     Type(String, String),
-    #[error("cut off: {0}")]
+    #[error("truncated: {0}")]
     Truncated(String),
     #[error("not JSON: {0}")]
     Syntax(String),
@@ -155,7 +155,7 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
     type Value = Option<String>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object with a text")
+        f.write_str("an object with a text field")
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<Self::Value, E> {
@@ -244,8 +244,8 @@ mod tests {
         check(r#"{"text": 3}"#, r#"field "text": invalid type: integer"#);
         check(r#"{"text": ["a"]}"#, r#"field "text": invalid type: sequence"#);
         check(r#"{"text": "a", "text": "b"}"#, "twice");
-        check(r#"{"text": "a""#, "cut off");
-        check(r#"{"text": "a\"#, "cut off");
+        check(r#"{"text": "a""#, "truncated");
+        check(r#"{"text": "a\"#, "truncated");
         check(r#"{"text": "a"} x"#, "not JSON: trailing");
         check(r#"{"text": "a", "b": nan}"#, "not JSON");
         check(r#"{"text": "\ud8"}"#, "not JSON");

@@ -1,5 +1,4 @@
-//! The inputs of a preparation, in any format: found in a fixed order, and read document by
-//! document.
+//! Input files of any format: discovered in a deterministic order, and read document by document.
 
 mod bin;
 mod csv_file;

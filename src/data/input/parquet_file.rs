@@ -1,4 +1,4 @@
-//! Parquet: a column of texts, page by page.
+//! Parquet input: reads a string column page by page.
 
 use std::fs::File;
 use std::panic::AssertUnwindSafe;
@@ -30,7 +30,7 @@ use crate::data::DataError;
 /// Reads the texts of `column`. A null is an empty text.
 pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError> {
     let fail = |reason: String| DataError::Input { path: path.to_path_buf(), reason };
-    let damaged = |e: ParquetError| fail(format!("damaged or cut off: {e}"));
+    let damaged = |e: ParquetError| fail(format!("corrupt or truncated: {e}"));
     let file = File::open(path).map_err(DataError::read(path))?;
     let pages = Arc::new(file.try_clone().map_err(DataError::read(path))?);
     let reader = catch_panic(|| SerializedFileReader::new(file)).map_err(damaged)?;
@@ -42,7 +42,7 @@ pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError
     };
     let description = &columns[index];
     if description.physical_type() != Type::BYTE_ARRAY || description.max_rep_level() > 0 {
-        return Err(fail(format!("column {column:?} is not a column of texts")));
+        return Err(fail(format!("column {column:?} is not a string column")));
     }
     let mut row = 0;
     for group in metadata.row_groups() {
@@ -61,7 +61,7 @@ pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError
             let batch = catch_panic(|| next_batch(&mut values, description.max_def_level()));
             let batch = batch.map_err(damaged)?;
             if batch.is_empty() {
-                return Err(fail(format!("damaged: its rows end at {row} of {end}")));
+                return Err(fail(format!("corrupt: its rows end at {row} of {end}")));
             }
             for value in batch {
                 let bytes = value.as_ref().map_or(&[][..], ByteArray::data);
@@ -101,7 +101,7 @@ fn page_reader(
 /// Converts a panic of the parquet crate to an error. Some damaged files cause one (an assertion on
 /// the lengths of a page). Nothing that the crate was reading is used afterwards.
 fn catch_panic<T>(read: impl FnOnce() -> Result<T, ParquetError>) -> Result<T, ParquetError> {
-    let panicked = |_| Err(ParquetError::General("its lengths do not fit together".into()));
+    let panicked = |_| Err(ParquetError::General("its lengths are inconsistent".into()));
     catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(panicked)
 }
 

@@ -1,4 +1,4 @@
-//! How stories are written down: pieces of text, holes and passages.
+//! The template grammar of the stories: literal text, slots and passages.
 
 use super::stories::PASSAGES;
 use super::stories::STORIES;

@@ -1,11 +1,11 @@
-//! The default text: little English stories, generated from a seed. Their entropy is known.
+//! The default dataset: short English stories generated from a seed, with known entropy.
 //!
-//! Names, pronouns, numbers and places agree over the sentences of a story. So an untrained model
-//! writes noise. It soon learns grammar, and then to remember who has what. The best possible loss
-//! is the entropy of the stories.
+//! Names, pronouns, numbers and places are consistent across the sentences of a story, so a model
+//! first learns grammar and then to track who has what. The entropy of the stories is a lower bound
+//! on the loss.
 //!
 //! To add a story, see stories.rs. Token 0 ends a story, and every sequence begins with it. A
-//! sequence is a pure function of (seed, number of the sequence).
+//! sequence is a pure function of the seed and its index.
 
 mod entropy;
 mod grammar;

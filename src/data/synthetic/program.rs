@@ -1,7 +1,7 @@
-//! The stories as a program with random choices. It writes text, and a reader can follow it.
+//! The stories as a probabilistic program, which can both generate and parse text.
 //!
-//! Every choice is uniform, and the number of its possible results does not depend on the results
-//! of earlier choices. So the entropy is a sum over the places of the program (see entropy.rs).
+//! Every choice is uniform, and its number of outcomes does not depend on earlier choices. The
+//! entropy is therefore a sum over the program's positions (see entropy.rs).
 
 use super::grammar::AMOUNTS;
 use super::grammar::CORE_NUMBERS;

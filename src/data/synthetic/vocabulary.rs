@@ -1,4 +1,4 @@
-//! Words as tokens, and text with its spaces and capital letters.
+//! The word-level tokenizer of the synthetic language, which restores spacing and capitalization.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

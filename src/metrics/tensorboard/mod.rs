@@ -1,5 +1,5 @@
-//! Event files that TensorBoard reads: records framed as in TFRecord files, each an `Event` message of
-//! protocol buffers with scalars (tensorflow's `event.proto`, `summary.proto`).
+//! TensorBoard event files: TFRecord-framed protobuf `Event` messages with scalar summaries
+//! (TensorFlow's `event.proto` and `summary.proto`).
 
 mod crc32c;
 mod event;

@@ -1,6 +1,6 @@
-//! A little is enough (Baruch, Baruch and Goldberg 2019, arXiv:1902.06156, section 3 and algorithm
-//! 3): the attackers move every element some deviations away from the mean, so few that enough
-//! honest updates are further away.
+//! "A little is enough" (ALIE; Baruch, Baruch and Goldberg 2019, arXiv:1902.06156, section 3 and
+//! algorithm 3): the attackers shift every coordinate by a few standard deviations, little enough
+//! that many honest updates lie further from the mean.
 //!
 //! ```text
 //! x = mean(known) - strength * std(known)
@@ -8,9 +8,9 @@
 //!
 //! Formula: f of n peers attack. They need s = floor(n / 2 + 1) - f honest supporters for a
 //! majority, and z = Phi^-1((n - f - s) / (n - f)). For small f (n = 8 with f up to 2) this is 0 or
-//! less, so use the tuned strength there. The attack is omniscient, unless `knowledge =
-//! "colluders"`, as in the authors' own code. As there, the variance is divided by the number of
-//! updates.
+//! less, so use the tuned strength there. The attack is omniscient, unless
+//! `knowledge = "colluders"`, as in the authors' own code. As there, the variance is divided by the
+//! number of updates.
 
 use super::AttackerView;
 use super::line_attack::AttackLine;

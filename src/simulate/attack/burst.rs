@@ -1,11 +1,11 @@
-//! Hoarding, then a burst: the attacker sends zeros for `rounds - 1` rounds and adds up its honest
-//! updates, as an honest residual would. Then it sends the whole sum with the opposite sign.
+//! The burst attack: the attacker sends zeros for `rounds - 1` rounds while accumulating its honest
+//! updates, as error feedback would, and then sends the negated sum.
 //!
 //! ```text
 //! x = -strength * sum over the last rounds of own
 //! ```
 //!
-//! This tests rules that trust a peer because of its past, and limits on a residual.
+//! This tests rules that trust a peer based on its history, and bounds on a residual.
 
 use std::collections::BTreeMap;
 

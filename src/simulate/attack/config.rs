@@ -1,4 +1,4 @@
-//! The table of a group of attackers.
+//! The `attack` table of a group of Byzantine clusters.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -29,57 +29,56 @@ use super::support::Unselected;
 use super::wire::Wire;
 use crate::codec::Layout;
 
-/// What a group of attackers does. docs/ATTACKERS.md has formulas and sources. If a key is set that
-/// the attack does not use, this is an error.
+/// The behaviour of a group of Byzantine clusters. docs/ATTACKERS.md has formulas and sources.
+/// Setting a key that the attack does not use is an error.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// The attack.
     pub kind: AttackKind,
-    /// First round of the attack, from 0. Before it, the attackers are honest.
+    /// Zero-based round in which the attack starts. The attackers are honest until then.
     pub from_round: u64,
-    /// Whose updates the attack uses. Default: `"all"` for attacks that papers call omniscient,
-    /// else `"own"`.
+    /// Which updates the attack can see. Default: `"all"` for attacks that the literature calls
+    /// omniscient, otherwise `"own"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub knowledge: Option<Knowledge>,
-    /// Strength of the attack: a number, or a word for the method that finds it. Default:
-    /// `"formula"`.
+    /// Attack strength: a number, or the name of a method that chooses it. Default: `"formula"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub strength: Option<Strength>,
     /// What a tuned attack maximizes. Default: `"distance"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub objective: Option<AttackGoal>,
-    /// A number of rounds, 1 to 1000. Its meaning depends on the attack. Default: the attack's.
+    /// A number of rounds, 1 to 1000, whose meaning depends on the attack. Default: depends on the
+    /// attack.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rounds: Option<u64>,
-    /// Probability that an attacker sends no update in a round, 0 to 1. Default: `1`.
+    /// Probability that an attacker withholds its update in a round, 0 to 1. Default: `1`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub probability: Option<f64>,
-    /// The direction in which `min_max` and `min_sum` move away from the mean. Default: `"std"`.
+    /// The perturbation direction of `min_max` and `min_sum`. Default: `"std"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deviation: Option<Deviation>,
-    /// Which part of the elements of a chunk the attackers choose, above 0 and up to 1. Default:
-    /// `1/64`.
+    /// Fraction of each chunk's elements that the attackers select, in (0, 1]. Default: `1/64`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub density: Option<f64>,
-    /// The only tensor that is not zero, by its name in `neuroshard model`. Default: the one in
-    /// which the honest mean is largest per element.
+    /// The only non-zero tensor, named as in `neuroshard model`. Default: the tensor whose honest
+    /// mean is largest per element.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tensor: Option<String>,
-    /// What is wrong with the bytes. Default: `"garbage"`.
+    /// How the encoded update is malformed. Default: `"garbage"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fault: Option<UpdateFault>,
 }
 
-/// Whose updates an attack uses.
+/// Which updates an attack can see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Knowledge {
-    /// Each attacker uses its own.
+    /// Each attacker sees only its own update.
     Own,
-    /// Those of the group: the attackers also train honestly and share their updates.
+    /// The group's updates: the attackers also train honestly, and collude.
     Colluders,
-    /// Those of all honest clusters (an omniscient attack).
+    /// The updates of all honest clusters (an omniscient attack).
     All,
 }
 
@@ -87,19 +86,19 @@ pub enum Knowledge {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Strength {
-    /// This number.
+    /// A fixed value.
     Given(f64),
-    /// Found by this method.
+    /// Chosen by this method.
     Word(Word),
 }
 
-/// How the strength of an attack is found.
+/// How the strength of an attack is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Word {
-    /// By the formula in the paper of the attack.
+    /// Use the formula from the attack's paper.
     Formula,
-    /// By a search with the scenario's own codec and rule, in every round.
+    /// Search in every round, against the scenario's own codec and rule (an adaptive attack).
     Tuned,
 }
 
@@ -111,20 +110,20 @@ pub enum AttackGoal {
     /// attacks.
     #[default]
     Distance,
-    /// How far the aggregate points against the mean of the honest updates: `-<aggregate, mean>`.
+    /// How strongly the aggregate opposes the mean of the honest updates: `-<aggregate, mean>`.
     Backward,
 }
 
-/// The direction in which an attack moves away from the mean of the honest updates.
+/// The direction in which an attack perturbs the mean of the honest updates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Deviation {
-    /// The standard deviation of each element.
+    /// The coordinate-wise standard deviation.
     #[default]
     Std,
     /// The unit vector in the direction of the mean.
     Unit,
-    /// The sign of each element of the mean.
+    /// The coordinate-wise sign of the mean.
     Sign,
 }
 
@@ -350,12 +349,12 @@ mod tests {
         };
         let cases = [
             ("kind = \"zero\"\nstrength = 2", "attack.strength: zero does not use it"),
-            ("kind = \"omission\"\nprobability = 1.5", "attack.probability: 1.5 is not possible"),
-            ("kind = \"omission\"\nprobability = nan", "attack.probability: NaN is not possible"),
-            ("kind = \"alie\"\nstrength = inf", "attack.strength: inf is not possible"),
-            ("kind = \"mimic\"\nrounds = 0", "attack.rounds: 0 is not possible"),
-            ("kind = \"unselected\"\ndensity = 0.0", "attack.density: 0 is not possible"),
-            ("kind = \"burst\"\nstrength = \"tuned\"", "attack.strength: tuned is not possible"),
+            ("kind = \"omission\"\nprobability = 1.5", "attack.probability: 1.5 is invalid"),
+            ("kind = \"omission\"\nprobability = nan", "attack.probability: NaN is invalid"),
+            ("kind = \"alie\"\nstrength = inf", "attack.strength: inf is invalid"),
+            ("kind = \"mimic\"\nrounds = 0", "attack.rounds: 0 is invalid"),
+            ("kind = \"unselected\"\ndensity = 0.0", "attack.density: 0 is invalid"),
+            ("kind = \"burst\"\nstrength = \"tuned\"", "attack.strength: tuned is invalid"),
             ("kind = \"alie\"\nobjective = \"backward\"", "attack.objective"),
         ];
         for (text, expected) in cases {

@@ -1,4 +1,4 @@
-//! Attacks along the mean: against it, a little against it, or too far in its direction.
+//! Attacks along the mean: sign flipping, inner-product manipulation and norm inflation.
 
 use super::AttackerView;
 use super::line_attack::AttackLine;

@@ -1,4 +1,4 @@
-//! Errors in an attacker's table.
+//! Errors in an `attack` table.
 
 use thiserror::Error;
 
@@ -18,7 +18,7 @@ pub enum Error {
         allowed: Vec<&'static str>,
     },
     /// A value that is not possible.
-    #[error("attack.{field}: {value} is not possible; {bounds}")]
+    #[error("attack.{field}: {value} is invalid; {bounds}")]
     OutOfRange {
         /// The parameter.
         field: &'static str,

@@ -1,4 +1,4 @@
-//! An attacker in a real federation: it trains as others do, and publishes something else.
+//! A Byzantine member of a real federation: it trains normally, but publishes forged updates.
 
 use std::sync::Arc;
 

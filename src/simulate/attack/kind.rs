@@ -1,4 +1,4 @@
-//! The attacks by name, and which updates and parameters each one uses.
+//! The catalogue of attacks, and the knowledge and parameters that each one uses.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -12,48 +12,51 @@ use super::Knowledge;
 )]
 #[serde(rename_all = "snake_case")]
 pub enum AttackKind {
-    /// The update with the opposite sign. Formula: times 1.
+    /// Sign flipping: the negated update. Formula: times 1.
     #[default]
     SignFlip,
-    /// Noise with the norm of an update, new in every round. Formula: times 1.
+    /// Gaussian noise with the norm of an update, resampled in every round. Formula: times 1.
     Noise,
-    /// Noise with the norm of an update, the same for all attackers and rounds. Formula: times 1.
+    /// Gaussian noise with the norm of an update, shared by all attackers and rounds. Formula:
+    /// times 1.
     FixedDirection,
-    /// Inner-product manipulation: a little against the honest mean. Formula: epsilon 0.1.
+    /// Inner-product manipulation (IPM): a small step against the honest mean. Formula: epsilon
+    /// 0.1.
     InnerProduct,
-    /// A little is enough: z deviations away from the honest mean. Formula: the paper's z.
+    /// "A little is enough" (ALIE): z standard deviations from the honest mean. Formula: the
+    /// paper's z.
     Alie,
-    /// Away from the mean along `deviation`, until a distance is as large as the largest distance
-    /// between honest updates. Formula: that far.
+    /// Moves from the mean along `deviation` until the distance to some honest update equals the
+    /// largest distance between honest updates. Formula: exactly that far.
     MinMax,
-    /// The same, with the largest sum of squared distances. Formula: that far.
+    /// Like `min_max`, but bounded by the largest sum of squared distances. Formula: exactly that
+    /// far.
     MinSum,
-    /// All attackers send the update of one honest cluster: the one that differed most in the first
+    /// All attackers copy the update of one honest cluster: the one that deviated most in the first
     /// `rounds` (default 5) rounds.
     Mimic,
-    /// Honest training on wrong targets: token `y` becomes `V - 1 - y`.
+    /// Label flipping: trains normally, but target `y` becomes `V - 1 - y`.
     LabelFlip,
-    /// The right direction, but far too long. Formula: times 100.
+    /// The honest direction with a far larger norm. Formula: times 100.
     NormInflation,
-    /// Zeros: the attacker takes part without work.
+    /// All zeros: the attacker participates without doing any work.
     Zero,
-    /// The previous aggregate: the attacker takes part without work, but its update looks like
-    /// work.
+    /// Free riding: resends the previous aggregate, which looks like real work.
     FreeRider,
     /// A copy of an honest cluster's update.
     Copy,
     /// The attacker's own update from `rounds` (default 5) rounds ago.
     StaleReplay,
-    /// No update, with `probability`.
+    /// Withholds the update with `probability`.
     Omission,
-    /// Only elements that no honest update contains. Formula: the norm of an honest update.
+    /// Sets only coordinates that no honest update contains. Formula: the norm of an honest update.
     Unselected,
-    /// Only one `tensor`. Formula: the norm of an honest update.
+    /// Sets only one `tensor`. Formula: the norm of an honest update.
     OneTensor,
-    /// Zeros, and every `rounds` (default 4) rounds the sum of all withheld updates with the
-    /// opposite sign. Formula: times 1.
+    /// Sends zeros, and every `rounds` (default 4) rounds the negated sum of the withheld updates.
+    /// Formula: times 1.
     Burst,
-    /// Invalid bytes, as `fault` says.
+    /// A malformed encoding, selected by `fault`.
     Wire,
 }
 

@@ -1,4 +1,4 @@
-//! Label flip: honest training on wrong targets.
+//! Label flipping: normal training on corrupted targets.
 
 use super::Attack;
 use super::AttackerOutput;

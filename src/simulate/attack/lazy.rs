@@ -1,5 +1,4 @@
-//! Attackers without work: they send zeros, the previous aggregate, a copy of another update, or
-//! nothing.
+//! Free riders, which send zeros, the previous aggregate, a copy of another update, or nothing.
 
 use super::Attack;
 use super::AttackerOutput;

@@ -1,5 +1,5 @@
-//! Attacks along a line: `base + strength * direction`. The strength is given, comes from a
-//! formula, or is tuned with the real rule.
+//! Attacks along a line: `base + strength * direction`. The strength is fixed, given by a formula,
+//! or tuned against the actual rule.
 
 use super::Attack;
 use super::AttackGoal;

@@ -1,9 +1,9 @@
 //! Mimic (Karimireddy, He and Jaggi 2022, arXiv:2006.09365, section 3.2 and appendix): all
-//! attackers send a copy of one honest cluster's update, and so give it the weight of many. No
-//! update looks wrong.
+//! attackers send a copy of one honest cluster's update, which overweights it without any update
+//! looking anomalous.
 //!
-//! The target is the cluster whose data differ most. In the first `rounds` rounds, a vector z
-//! approaches the main direction in which honest updates differ, by one power iteration per round:
+//! The target is the cluster whose data deviates most. In the first `rounds` rounds, a vector z
+//! approaches the principal component of the honest updates, by one power iteration per round:
 //!
 //! ```text
 //! mu <- t/(t+1) mu + 1/(t+1) mean(u)

@@ -1,14 +1,12 @@
-//! Attackers in a simulation: what they send instead of their trained updates.
+//! Byzantine attacks: what simulated attackers send instead of their honest updates.
 //!
-//! The attackers of a scenario form groups, and each group has one [`Config`]. The members of a
-//! group work together. Once per round, after all honest updates are known, a group decides what
-//! its members send. So every attack is as strong as it can be for peers that wait for the others
-//! and cooperate.
+//! The attackers of a scenario form colluding groups, each with one [`Config`]. Once per round,
+//! after seeing all honest updates, a group chooses what its members send. This models a rushing
+//! adversary, the strongest form of each attack.
 //!
-//! Attacks are deterministic: the same view and memory give the same updates on every machine. Sums
-//! are f64 in the order of the clusters, random numbers depend only on their address, and
-//! transcendental functions are those of `libm`. Updates are pseudo-gradients (old weights minus
-//! new), so `-u` undoes the effect of `u`.
+//! Attacks are bitwise deterministic: sums use f64 in cluster order, the RNG is counter-based, and
+//! transcendental functions come from `libm`. Updates are pseudo-gradients (old weights minus new),
+//! so `-u` undoes `u`.
 
 mod alie;
 mod burst;

@@ -1,4 +1,4 @@
-//! Means, deviations and inner products of updates, in f64 and in the same order on every machine.
+//! Means, standard deviations and dot products of updates, in f64 with a fixed summation order.
 
 use rayon::prelude::*;
 

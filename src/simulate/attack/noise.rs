@@ -4,9 +4,10 @@
 //! x[i] = strength * median_norm(known) / sqrt(d) * N(0, 1)
 //! ```
 //!
-//! So strength 1 gives the norm of an honest update. Formula: 1. Fresh noise differs between
+//! Strength 1 thus gives the norm of an honest update. Formula: 1. Fresh noise differs between
 //! attackers and rounds, and averages out. The fixed direction (BTARD, Gorbunov et al. 2022,
-//! arXiv:2106.11257, with strength 1000) is the same for all attackers and rounds, and adds up.
+//! arXiv:2106.11257, with strength 1000) is the same for all attackers and rounds, so it
+//! accumulates.
 
 use super::AttackerView;
 use super::line_attack::AttackLine;

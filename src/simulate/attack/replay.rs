@@ -1,7 +1,7 @@
 //! Stale replay: the attacker sends its update from `rounds` rounds ago as if it were new (delayed
 //! gradients in BTARD, Gorbunov et al. 2022, arXiv:2106.11257). It is honest until it has an update
-//! that old. The update is encoded again for the current round. Old bytes would name their own
-//! round, see [`super::UpdateFault::OldRound`].
+//! that old. The update is re-encoded for the current round; for a replay of the original bytes,
+//! see [`super::UpdateFault::OldRound`].
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;

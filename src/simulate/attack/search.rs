@@ -1,4 +1,4 @@
-//! Finds the strength with the largest effect, by a search with the real rule.
+//! Searches for the attack strength that does the most damage under the actual rule.
 
 /// Returns the strength with the highest score among 0, `hint` and the values tried, and its score.
 ///

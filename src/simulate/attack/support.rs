@@ -1,7 +1,8 @@
-//! Attacks on few elements: those that no other update contains, or those of one tensor.
+//! Attacks on a small support: the coordinates that no other update contains, or those of one
+//! tensor.
 //!
-//! Both updates have the norm of an honest update times the strength (formula: 1), so no norm limit
-//! detects them. They work against sparse updates, where an element may have no honest vote.
+//! Both have the norm of an honest update times the strength (formula: 1), so norm clipping does
+//! not detect them. They target sparse updates, where a coordinate may have no honest support.
 
 use super::AttackerView;
 use super::line_attack::AttackLine;

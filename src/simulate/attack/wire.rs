@@ -1,5 +1,5 @@
-//! Invalid bytes, and updates of another round. They must be refused, counted and reported; none
-//! may reach an aggregate.
+//! Malformed updates, and updates from another round. They must be rejected, counted and reported;
+//! none may reach an aggregate.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -11,7 +11,7 @@ use super::AttackerView;
 use crate::rng::Address;
 use crate::rng::Purpose;
 
-/// What is wrong with the bytes or the values.
+/// How an update's encoding or values are corrupted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum UpdateFault {
@@ -22,13 +22,13 @@ pub enum UpdateFault {
     GarbageTail,
     /// An honest update whose last bytes have all bits set: NaN in every IEEE format.
     Ones,
-    /// An honest update with one wrong bit.
+    /// An honest update with one bit flipped.
     BitFlip,
     /// The first half of an honest update.
     Truncated,
-    /// An honest update plus one byte.
+    /// An honest update with one trailing byte.
     Trailing,
-    /// An honest update of the previous round. In the first round: of the next one.
+    /// An honest update of the previous round (of the next, in the first round).
     OldRound,
     /// An honest update of the next round.
     NextRound,

@@ -1,4 +1,4 @@
-//! One exchange: sends every update to every cluster, until the round closes.
+//! Simulates one exchange: broadcasts every update to every cluster until the round closes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

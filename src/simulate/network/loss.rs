@@ -1,4 +1,4 @@
-//! Lost packets, and the cost of sending them again.
+//! Packet loss and the cost of retransmission.
 
 use crate::rng::Address;
 use crate::rng::Purpose;

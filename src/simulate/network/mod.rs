@@ -1,11 +1,9 @@
-//! A network in virtual time. It counts whole nanoseconds and whole bits, the same on every
-//! machine.
+//! A flow-level network model in virtual time, in integer nanoseconds and bits for determinism.
 //!
-//! Every cluster has one connection, with a bandwidth in each direction, a delay to the middle of
-//! the network, and a loss. Running transfers share all uplinks and downlinks with max-min
-//! fairness. When one starts or ends, all rates are computed again. A transfer has a number of
-//! packets. Lost packets are sent again, one round trip after the last packet of the same pass.
-//! There is no model of congestion control or of queues.
+//! Each cluster has one link, with a bandwidth per direction, a latency to the network core and a
+//! packet loss rate. Active flows share all uplinks and downlinks with max-min fairness, and rates
+//! are recomputed whenever a flow starts or ends. Lost packets are retransmitted one round trip
+//! after the last packet of their pass. Congestion control and queueing are not modelled.
 
 mod exchange;
 mod flows;

@@ -1,4 +1,5 @@
-//! What simulated clusters train: a NeuroLLM, or a toy that runs the same protocol in microseconds.
+//! What simulated clusters train: a NeuroLLM, or a toy objective that exercises the same protocol
+//! in microseconds.
 
 mod neurollm;
 mod toy;

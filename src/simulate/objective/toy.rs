@@ -1,4 +1,4 @@
-//! Functions with some hundred parameters: a quadratic function, and logistic regression.
+//! Toy objectives with a few hundred parameters: a quadratic, and logistic regression.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! The results folder of one run.
+//! The result directory of one simulation.
 
 use std::fs;
 use std::fs::File;
@@ -53,7 +53,7 @@ impl Folder {
         };
         let unread = |why: String| Error::Folder {
             path: path.clone(),
-            why: format!("{why}; remove the folder to run it again"),
+            why: format!("{why}; remove the directory to run it again"),
         };
         if size > MAX_SUMMARY_BYTES {
             return Err(unread(format!("{size} bytes are too many for a summary")));

@@ -1,4 +1,4 @@
-//! `rounds.jsonl`: one JSON object for each exchange. Every number is the same on every machine.
+//! `rounds.jsonl`: one JSON object per exchange. All values are deterministic across machines.
 
 use serde::Serialize;
 

@@ -1,4 +1,4 @@
-//! `summary.json`: the results of a run in a few numbers.
+//! `summary.json`: the key results of a simulation.
 
 use serde::Deserialize;
 use serde::Serialize;

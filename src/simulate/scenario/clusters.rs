@@ -1,4 +1,4 @@
-//! The `[[clusters]]` tables: groups of equal clusters.
+//! The `[[clusters]]` tables: groups of identical clusters.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -8,77 +8,77 @@ use super::network::link;
 use crate::simulate::attack;
 use crate::validation::ValidationErrors;
 
-/// `[[clusters]]`: a group of equal clusters. A file may have any number of these tables.
+/// `[[clusters]]`: a group of identical clusters. A file may have any number of these tables.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterGroup {
     /// Number of clusters in the group. 0 removes the group.
     pub count: usize,
-    /// How much the updates of a cluster count, compared with those of the other groups; 1 or more.
-    /// Default: `1`.
+    /// Aggregation weight of each cluster, relative to other groups; 1 or more. Default: `1`.
     #[serde(skip_serializing_if = "is_one")]
     pub stake: u64,
-    /// Tokens on which a cluster trains per second of virtual time.
+    /// Training throughput of each cluster, in tokens per virtual second.
     pub tokens_per_s: f64,
-    /// How much the time of an inner step varies from round to round: the standard deviation of its
-    /// logarithm, 0 to 2.
+    /// Round-to-round variation of the inner step time: the standard deviation of its logarithm, 0
+    /// to 2.
     pub jitter: f64,
-    /// Bandwidth to the other clusters, in Mbit/s. Default: `network.up_mbit`.
+    /// Uplink bandwidth in Mbit/s. Default: `network.up_mbit`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub up_mbit: Option<f64>,
-    /// Bandwidth from the other clusters, in Mbit/s. Default: `network.down_mbit`.
+    /// Downlink bandwidth in Mbit/s. Default: `network.down_mbit`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub down_mbit: Option<f64>,
-    /// Time to the middle of the network, in ms. Default: `network.delay_ms`.
+    /// One-way latency to the network core, in ms. Default: `network.delay_ms`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_ms: Option<f64>,
-    /// Fraction of the packets that are lost. Default: `network.loss`.
+    /// Packet loss rate. Default: `network.loss`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loss: Option<f64>,
-    /// The first exchange in which the group takes part, from 0. Clusters that join later download
-    /// the outer state.
+    /// Zero-based exchange in which the group joins. Clusters that join later download the outer
+    /// state.
     pub join_round: u64,
-    /// The exchange before which the group leaves; above `join_round`. Default: it stays.
+    /// The exchange before which the group leaves; greater than `join_round`. Default: it never
+    /// leaves.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leave_round: Option<u64>,
-    /// Random faults. Default: none.
+    /// Fault injection. Default: none.
     #[serde(skip_serializing_if = "Faults::is_none")]
     pub faults: Faults,
-    /// What its clusters do instead of honest work. Default: they are honest.
+    /// Makes the group's clusters Byzantine. Default: they are honest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub attack: Option<attack::Config>,
 }
 
-/// Random faults of a cluster.
+/// Random faults injected into a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Faults {
-    /// Number of crashes per hour of computing. A crash loses the work since the last exchange.
+    /// Crashes per hour of compute. A crash loses the work since the last exchange.
     pub crashes_per_hour: f64,
-    /// Seconds from a crash until the cluster is back, without the download of the outer state.
+    /// Seconds to restart after a crash, excluding the download of the outer state.
     pub recover_s: f64,
-    /// What a crash deletes.
+    /// The state that a crash loses.
     pub loses: CrashLoss,
-    /// Probability that a cluster is slow in a round, 0 to 1.
+    /// Probability that a cluster is a straggler in a round, 0 to 1.
     pub slow_rate: f64,
-    /// How many times slower it is then, 1 or more. Default: `10`.
+    /// Slowdown factor of a straggler, 1 or more. Default: `10`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slow_factor: Option<f64>,
-    /// Probability that an update arrives damaged, 0 to 1: too short, with extra bytes at its end,
-    /// or with a wrong bit.
+    /// Probability that an update is corrupted in transit (truncated, extended, or with a flipped
+    /// bit), 0 to 1.
     pub damage_rate: f64,
 }
 
-/// What a crash deletes.
+/// The state that a crash loses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CrashLoss {
     /// The inner steps since the last exchange.
     #[default]
     Work,
-    /// The same, plus the residual: what updates have not contained yet.
+    /// Also the error-feedback residual.
     Residual,
-    /// The same, plus the moments of the inner optimizer.
+    /// Also the residual and the moments of the inner optimizer.
     All,
 }
 

@@ -1,4 +1,4 @@
-//! A scenario: which clusters train what, over which network, and with which faults.
+//! Scenarios: the clusters, objective, network and faults of a simulation.
 
 mod clusters;
 mod network;
@@ -73,22 +73,23 @@ pub struct Scenario {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ScenarioInfo {
-    /// The first part of the name of the results folder: 1 to 64 letters, digits, `-`, `_`, `.`.
+    /// Prefix of the result directory's name: 1 to 64 letters, digits, `-`, `_`, `.`.
     pub name: String,
-    /// Seed of all random numbers; below 2^63.
+    /// Seed for all randomness; below 2^63.
     pub seed: u64,
-    /// What clusters train.
+    /// The training objective.
     pub objective: ObjectiveKind,
-    /// Whether the clusters train as one synchronous data-parallel job instead, with the same
-    /// batches, tokens and links. They exchange gradients after every inner step. Tune its
-    /// `optim.lr` separately.
+    /// Whether to run the synchronous baseline instead: one data-parallel job with the same
+    /// batches, tokens and links, which all-reduces gradients after every step. Tune its `optim.lr`
+    /// separately.
     pub control: bool,
-    /// Whether every cluster computes the aggregate itself, in its own order, and all results are
-    /// compared. Without this, one computation serves all. Does not change results, but costs time
-    /// and memory.
+    /// Whether every cluster computes the aggregate itself, from its own order of updates, to check
+    /// that all agree. Otherwise it is computed once. Costs time and memory, but does not affect
+    /// results.
     pub replicas: bool,
-    /// Whether honest clusters also average the moments of their inner optimizers after each exchange. This shows what
-    /// could be gained if bytes were free: they are not counted. Real federations do not do it.
+    /// Whether honest clusters also average their inner optimizer moments after each exchange. This
+    /// traffic is not counted, so it shows what free bandwidth would gain. Real federations do not
+    /// do this.
     #[serde(skip_serializing_if = "is_default")]
     #[schemars(extend("default" = false))]
     pub average_moments: bool,
@@ -96,14 +97,14 @@ pub struct ScenarioInfo {
     pub eval_every: u64,
 }
 
-/// What clusters train.
+/// The training objective.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ObjectiveKind {
     /// A NeuroLLM, described by `[model]`, `[data]`, `[train]` and `[optim]`.
     #[default]
     NeuroLlm,
-    /// A function with some hundred parameters, described by `[toy]`.
+    /// A function with a few hundred parameters, described by `[toy]`.
     Toy,
 }
 

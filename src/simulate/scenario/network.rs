@@ -7,40 +7,41 @@ use serde::Serialize;
 use crate::aggregate::MAX_PEERS;
 use crate::validation::ValidationErrors;
 
-/// `[network]`: how updates travel, and the default connection of a cluster.
+/// `[network]`: the topology, and the default link of a cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct NetworkConfig {
-    /// The paths of the updates.
+    /// How updates are disseminated.
     pub topology: Topology,
     /// Number of peers to which a peer forwards an update in a `tree`, 1 to 64.
     pub fanout: usize,
-    /// Bandwidth to the other clusters, in Mbit/s.
+    /// Uplink bandwidth in Mbit/s.
     pub up_mbit: f64,
-    /// Bandwidth from the other clusters, in Mbit/s.
+    /// Downlink bandwidth in Mbit/s.
     pub down_mbit: f64,
-    /// Time from a cluster to the middle of the network, in ms: half of the way to another cluster.
+    /// One-way latency from a cluster to the network core (half the latency to another cluster), in
+    /// ms.
     pub delay_ms: f64,
-    /// Fraction of the packets that a connection loses, 0 to 0.5. Lost packets are sent again.
+    /// Packet loss rate of a link, 0 to 0.5. Lost packets are retransmitted.
     pub loss: f64,
-    /// Bytes of a packet; 64 to 65535.
+    /// Packet size in bytes; 64 to 65535.
     pub packet_bytes: u64,
-    /// On the links, an update counts as this many times its bytes. So a small model can stand for
-    /// a large one.
+    /// Multiplies the size of updates on the wire, so that a small model can stand in for a large
+    /// one.
     pub scale: f64,
-    /// Time for the aggregation, the outer step and the agreement on which updates count, in ms.
+    /// Time for consensus on the included updates, aggregation and the outer step, in ms.
     pub settle_ms: f64,
 }
 
-/// The paths of the updates.
+/// How updates are disseminated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Topology {
-    /// Every peer sends its update to every other peer.
+    /// All-to-all: every peer sends its update to every other peer.
     #[default]
     Direct,
-    /// Every update travels along a tree of all peers, with the sender at the root. A peer forwards
-    /// an update when it has all of it.
+    /// Every update is broadcast along a tree rooted at its sender. A peer forwards an update once
+    /// it has received all of it.
     Tree,
     /// Every peer uploads its update once, to a store with unlimited bandwidth, and downloads the
     /// others' from there.
@@ -51,16 +52,16 @@ pub enum Topology {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct RoundConfig {
-    /// Deadline in seconds of virtual time after the start of the round. Then the round closes if
-    /// enough updates have arrived. 0: it waits for all.
+    /// Round timeout in virtual seconds, after which the round closes as soon as a quorum of
+    /// updates has arrived. 0 waits for all updates.
     pub deadline_s: f64,
-    /// Fraction of the clusters whose updates must have arrived before a round may close at its
-    /// deadline. It is also the fraction of the clusters that must have an update before it counts
-    /// as arrived. Above 0, up to 1.
+    /// Fraction of the clusters whose updates must have arrived before a round can close on
+    /// timeout; also the fraction that must have received an update for it to count as arrived. In
+    /// (0, 1].
     pub quorum: f64,
-    /// If there are more clusters than this, they are divided into groups of at most this size, by lot
-    /// in every exchange. The rule combines the updates of every group, and then the groups' aggregates.
-    /// 4 to 256, or 0: all clusters are one group. Default: `0`.
+    /// Hierarchical aggregation: in every exchange, clusters are assigned at random to groups of at
+    /// most this size. The rule is applied within each group, and then across the groups'
+    /// aggregates. 4 to 256, or 0 for a single group. Default: `0`.
     #[serde(skip_serializing_if = "is_zero")]
     pub group_size: usize,
 }

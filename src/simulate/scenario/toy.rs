@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use crate::validation::ValidationErrors;
 
-/// `[toy]`: trains a function with few parameters instead of a model, by plain gradient descent. A
-/// run takes seconds instead of hours, and tests the protocol. Needs `scenario.objective = "toy"`.
+/// `[toy]`: optimizes a small function by plain gradient descent instead of training a model, to
+/// test the protocol in seconds instead of hours. Requires `scenario.objective = "toy"`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Toy {
@@ -15,13 +15,15 @@ pub struct Toy {
     pub kind: ToyKind,
     /// Number of parameters, 1 to 1048576.
     pub parameters: usize,
-    /// Number of tensors for these parameters, 1 to 64. Fragments consist of whole tensors.
+    /// Number of tensors that the parameters are split into, 1 to 64. Fragments consist of whole
+    /// tensors.
     pub tensors: usize,
-    /// Ratio of the largest to the smallest curvature of `quadratic`; 1 or more.
+    /// Condition number of `quadratic`; 1 or more.
     pub condition: f64,
     /// Standard deviation of the gradient noise in an inner step, averaged over the parameters.
     pub noise: f64,
-    /// Standard deviation of the clusters' optima (or hidden weights) from the common one.
+    /// Data heterogeneity: the standard deviation of the clusters' optima (or true weights) around
+    /// the common one.
     pub spread: f64,
     /// Inner learning rate.
     pub lr: f64,
@@ -34,7 +36,7 @@ pub enum ToyKind {
     /// Half the squared distance from an optimum, with a different curvature in each direction.
     #[default]
     Quadratic,
-    /// Logistic regression on random examples, labelled by hidden weights.
+    /// Logistic regression on random examples, labelled by hidden true weights.
     Logistic,
 }
 
@@ -60,12 +62,12 @@ impl Toy {
             (
                 (1..=64.min(self.parameters.max(1))).contains(&self.tensors),
                 "tensors",
-                "1 to 64, and no more than parameters",
+                "must be 1 to 64, and at most toy.parameters",
             ),
             ((1.0..=1e6).contains(&self.condition), "condition", "1 to 1e6"),
             ((0.0..=1e6).contains(&self.noise), "noise", "0 to 1e6"),
             ((0.0..=1e6).contains(&self.spread), "spread", "0 to 1e6"),
-            (self.lr > 0.0 && self.lr <= 1e6, "lr", "above 0, and at most 1e6"),
+            (self.lr > 0.0 && self.lr <= 1e6, "lr", "must be above 0 and at most 1e6"),
         ];
         let mut errors = ValidationErrors::new();
         for (holds, key, reason) in rules {

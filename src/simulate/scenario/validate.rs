@@ -1,4 +1,4 @@
-//! Finds all errors in a scenario at once.
+//! Validates a scenario, collecting all errors at once.
 
 use super::ObjectiveKind;
 use super::Scenario;
@@ -41,7 +41,7 @@ fn about(scenario: &Scenario) -> Result<(), ValidationErrors> {
         errors.push(
             "scenario.name",
             format!(
-                "`{}` cannot name a folder; use 1 to {MAX_NAME} letters, digits, - _ .",
+                "`{}` is not a valid directory name; use 1 to {MAX_NAME} letters, digits, - _ .",
                 about.name
             ),
         );
@@ -71,7 +71,7 @@ fn outer(scenario: &Scenario) -> Result<(), ValidationErrors> {
         errors.push(
             "train.steps",
             format!(
-                "{all} is not a multiple of outer.inner_steps = {steps}; take {}",
+                "{all} is not a multiple of outer.inner_steps = {steps}; use {}",
                 all.div_ceil(steps) * steps
             ),
         );
@@ -81,8 +81,7 @@ fn outer(scenario: &Scenario) -> Result<(), ValidationErrors> {
         errors.push(
             "outer.overlap_steps",
             format!(
-                "{tau} is not below inner_steps / fragments = {}; \
-             simulations need that",
+                "{tau} is not below inner_steps / fragments = {}, as simulations require",
                 steps / parts
             ),
         );
@@ -96,7 +95,7 @@ fn growth(scenario: &Scenario) -> Result<(), ValidationErrors> {
     let mut errors = ValidationErrors::new();
     errors.merge(scenario.growth.validate(&scenario.model, &scenario.optim, scenario.train.steps));
     if scenario.growth.when_flat != 0.0 {
-        errors.push("growth.when_flat", "a simulation only has growth.at_step");
+        errors.push("growth.when_flat", "simulations only support growth.at_step");
     }
     if at_step == 0 {
         return errors.into_result();
@@ -111,7 +110,7 @@ fn growth(scenario: &Scenario) -> Result<(), ValidationErrors> {
         errors.push(
             "growth.at_step",
             format!(
-                "no round ends after step {at_step}, with outer.inner_steps = {}; take {}",
+                "no round ends after step {at_step}, with outer.inner_steps = {}; use {}",
                 outer.inner_steps,
                 at_step.div_ceil(outer.inner_steps) * outer.inner_steps
             ),
@@ -141,13 +140,13 @@ fn clusters(scenario: &Scenario) -> Result<(), ValidationErrors> {
         ));
     }
     if count > MAX_CLUSTERS {
-        let reason = format!("{count} are too many; at most {MAX_CLUSTERS}");
+        let reason = format!("{count} is too many; at most {MAX_CLUSTERS}");
         return Err(ValidationErrors::single("clusters", reason));
     }
     let first = scenario.clusters.iter().filter(|group| group.join_round == 0);
     let first: usize = first.map(|group| group.count).sum();
     if first == 0 {
-        errors.push("clusters", "round 0 has none; one group needs join_round = 0");
+        errors.push("clusters", "no cluster is present in round 0; one group needs join_round = 0");
     }
     let mut stakes: Vec<u64> = scenario.members().map(|member| member.config.stake).collect();
     // Which members are in a group is drawn later, but how many is known.

@@ -1,4 +1,4 @@
-//! Decides which updates count, aggregates them, and takes the outer step of all clusters.
+//! Selects the updates to include, aggregates them, and applies the outer step.
 
 use std::sync::Arc;
 

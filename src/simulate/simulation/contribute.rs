@@ -1,4 +1,4 @@
-//! Creates the updates that clusters send.
+//! Encodes the updates that clusters send.
 
 use super::Entry;
 use super::ExchangeInfo;

@@ -1,4 +1,4 @@
-//! Updates that arrive damaged.
+//! Injects corruption into updates in transit.
 
 use crate::simulate::network::DrawPurpose;
 use crate::simulate::network::ExchangeRng;

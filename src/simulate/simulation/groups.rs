@@ -1,4 +1,4 @@
-//! Rounds with many clusters: updates stay in a group, and the groups exchange aggregates.
+//! Hierarchical aggregation: updates stay within a group, and groups exchange their aggregates.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! All clusters go on with a larger model.
+//! Model growth: all clusters continue with a larger model.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Clusters that join, recover and leave.
+//! Membership changes: clusters that join, recover and leave.
 
 use std::sync::Arc;
 

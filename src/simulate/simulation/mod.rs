@@ -1,13 +1,13 @@
-//! Runs the clusters of a scenario, one exchange after another.
+//! Runs the clusters of a scenario, one exchange at a time.
 //!
-//! The outer loop, its codec and its rule are those of a real cluster ([`crate::diloco`]). Only the
-//! clock and the network are simulated. An exchange has these steps, each in its own file: clusters
-//! join and leave; they compute; they send their updates (attackers send something else); the
-//! network carries them until the round closes; all clusters aggregate what has arrived.
+//! The outer loop, codec and aggregation rule are the production code ([`crate::diloco`]); only the
+//! clock and the network are simulated. Each phase of an exchange has its own file: clusters join
+//! and leave; they run their inner steps; they send their updates (forged ones, if Byzantine); the
+//! network delivers them until the round closes; and all clusters aggregate what has arrived.
 //!
-//! A cluster may need longer than the round. Then it continues, and sends its update in the
-//! exchange in which it is ready. If an update does not count, for any reason, its sender adds it
-//! to its residual, and so to its next update.
+//! A straggler keeps computing, and sends its update in the exchange in which it finishes. If an
+//! update is not included, for any reason, its sender adds it back to its error-feedback residual,
+//! and thus to its next update.
 
 mod aggregate_round;
 mod attackers;
@@ -409,7 +409,7 @@ fn all_diverged<I>(peers: &[SimulatedPeer<'_, I>], record: &Record) -> Option<St
     let first = statuses.next()?;
     let all =
         first == PeerStatus::Diverged && statuses.all(|status| status == PeerStatus::Diverged);
-    all.then(|| "the training of every honest cluster came to a value that is not finite".into())
+    all.then(|| "training diverged on every honest cluster: a value is not finite".into())
 }
 
 fn part(of: u128, all: u128) -> f64 {

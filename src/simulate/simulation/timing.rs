@@ -1,4 +1,4 @@
-//! How long computing takes, and when a cluster crashes.
+//! Models compute time and crashes.
 
 use crate::simulate::network::DrawPurpose;
 use crate::simulate::network::ExchangeRng;

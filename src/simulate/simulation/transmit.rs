@@ -1,4 +1,4 @@
-//! The network carries the updates of an exchange, until it closes.
+//! Transmits the updates of an exchange until it closes.
 
 use super::Entry;
 use super::ExchangeInfo;

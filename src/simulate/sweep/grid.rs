@@ -1,4 +1,4 @@
-//! The points of a grid, as settings that override those of a scenario file.
+//! Expands a parameter grid into overrides of a scenario file.
 
 /// An axis of a grid: `a.b=v1,v2`, or several keys that change together: `a.b+c.d=v1:w1,v2:w2`.
 #[derive(Clone, Debug, PartialEq, Eq)]

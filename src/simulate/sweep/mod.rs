@@ -1,4 +1,4 @@
-//! Runs many scenarios: the points of a grid, in parallel, each in its own folder.
+//! Parameter sweeps: runs the points of a grid in parallel, each in its own directory.
 
 mod cost;
 mod grid;

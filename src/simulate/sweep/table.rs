@@ -1,4 +1,4 @@
-//! The results of a sweep as a table with one row per point, over all its seeds.
+//! The results of a sweep as a table, with one row per point, aggregated over seeds.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Runs one scenario and writes its results folder.
+//! Runs one scenario and writes its result directory.
 
 use std::sync::Arc;
 use std::sync::Mutex;

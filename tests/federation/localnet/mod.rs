@@ -317,7 +317,7 @@ fn a_node_refuses_what_is_not_its_own() {
     federation.wait("the node runs", |this| this.path(0).join("status.json").exists());
     federation.start_trainer(0);
     federation.wait_for_exchanges(0, 2);
-    refused(&["watch", &dir], "has a node and no run");
+    refused(&["watch", &dir], "contains a node, not a run");
     let status = ok(&["node", "status", "--dir", &dir]);
     assert!(status.contains("alive") && status.contains("page: http://127.0.0.1:"), "{status}");
     let listen = ["--listen", "127.0.0.1:0"];

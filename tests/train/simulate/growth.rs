@@ -83,11 +83,11 @@ fn a_growth_that_cannot_be_is_refused() {
     for (set, words) in [
         (
             "growth.at_step=25",
-            "growth.at_step: no round ends after step 25, with outer.inner_steps = 10; take 30",
+            "growth.at_step: no round ends after step 25, with outer.inner_steps = 10; use 30",
         ),
         ("growth.at_step=40", "growth.at_step: there are only 40 steps"),
         ("growth.at_step=0", "growth.at_step: say after which step the model grows"),
-        ("growth.when_flat=0.01", "growth.when_flat: a simulation only has growth.at_step"),
+        ("growth.when_flat=0.01", "growth.when_flat: simulations only support growth.at_step"),
         ("growth.to_layers=2", "growth.to_layers: 2 is less than 3"),
         ("optim.schedule=cosine", "growth.at_step: after step 20 the learning rate falls already"),
         ("outer.fragments=3", "outer.fragments: 3, but a model that grows needs 1"),
