@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::missing::explain;
 use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure, difference, logits};
 use crate::checkpoint;
 use crate::checkpoint::SavedCheckpoint;
 use crate::checkpoint::TensorGroup;
 use crate::collective;
+use crate::job::{checkpoints_of, find_checkpoint};
 use crate::train::Parent;
 use crate::train::PrivacyStatement;
 
@@ -51,41 +51,18 @@ pub enum Command {
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Show { dir, json: true, .. } => {
-            let saved = find(dir)?;
+            let saved = find_checkpoint(dir)?;
             out.json(&serde_json::to_value(saved.manifest())?)?;
         }
-        Command::Show { dir, tensors, .. } => show(&find(dir)?, *tensors, out)?,
+        Command::Show { dir, tensors, .. } => show(&find_checkpoint(dir)?, *tensors, out)?,
         Command::Hash { dir } => {
-            out.line(find(dir)?.verify(collective::single_rank().as_ref())?)?
+            out.line(find_checkpoint(dir)?.verify(collective::single_rank().as_ref())?)?
         }
         Command::Verify { dir } => verify(dir, out)?,
         Command::Diff(args) => return difference::run(args, out),
         Command::Logits(args) => return logits::run(args, out),
     }
     Ok(CommandStatus::Done)
-}
-
-/// Opens the checkpoint in `dir`. If this is a run folder, its latest complete checkpoint.
-pub fn find(dir: &Path) -> Result<SavedCheckpoint, Failure> {
-    let Some(checkpoints) = checkpoints_of(dir) else {
-        return SavedCheckpoint::open(dir).map_err(|error| explain(dir, error));
-    };
-    let latest = checkpoint::find_latest(&checkpoints, collective::single_rank().as_ref())?;
-    for error in &latest.broken {
-        tracing::warn!("{error}");
-    }
-    let none = || format!("{} has no complete checkpoint", checkpoints.display());
-    latest.found.ok_or_else(|| none().into())
-}
-
-/// The folder of checkpoints, if `dir` is one or contains one. `None` if `dir` is a checkpoint.
-pub fn checkpoints_of(dir: &Path) -> Option<PathBuf> {
-    if dir.join("manifest.json").exists() {
-        return None;
-    }
-    let inner = dir.join("checkpoints");
-    let has_some = |d: &Path| checkpoint::list_steps(d).is_ok_and(|steps| !steps.is_empty());
-    [inner, dir.to_owned()].into_iter().find(|d| has_some(d))
 }
 
 fn show(saved: &SavedCheckpoint, tensors: bool, out: &mut Stdout) -> Result<(), Failure> {

@@ -8,12 +8,10 @@ use std::time::Instant;
 
 use serde_json::json;
 
-use super::checkpoint::find;
 use super::device::DeviceArgs;
 use super::output::Stdout;
-use super::saved_model::SavedModel;
-use super::served_model::open_served;
 use super::{CommandStatus, Failure};
+use crate::job::Model;
 use crate::serve::AnswerDifference;
 use crate::serve::SavedAnswer;
 use crate::serve::Usage;
@@ -51,8 +49,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if positions > MAX_POSITIONS {
         return Err(format!("{place}: {positions} tokens are more than any model reads").into());
     }
-    let saved = SavedModel::from_checkpoint(find(&args.model)?, args.device.open()?)?;
-    let model = open_served(&saved, positions.max(1))?;
+    let saved = Model::open_with(&args.model, &args.device.model_options())?;
+    let model = saved.load_served(positions.max(1))?;
     let signer = answer
         .record
         .signer()

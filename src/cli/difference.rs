@@ -9,12 +9,12 @@ use rayon::prelude::*;
 use serde::Serialize;
 use serde_json::json;
 
-use super::checkpoint::{checkpoints_of, find};
 use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure, error_lines};
 use crate::checkpoint;
 use crate::checkpoint::SavedCheckpoint;
 use crate::checkpoint::TensorEntry;
+use crate::job::{checkpoints_of, find_checkpoint};
 use crate::train;
 
 /// Arguments of `checkpoint diff`.
@@ -89,7 +89,7 @@ impl Difference {
     fn find(a: &Path, b: &Path) -> Result<Self, Failure> {
         let checkpoints = match newest_common(a, b)? {
             Some([a, b]) => [SavedCheckpoint::open(&a)?, SavedCheckpoint::open(&b)?],
-            None => [find(a)?, find(b)?],
+            None => [find_checkpoint(a)?, find_checkpoint(b)?],
         };
         let [of_a, of_b] = checkpoints.each_ref().map(SavedCheckpoint::manifest);
         let settings = train::differing_settings(&of_a.plan, &of_b.plan);

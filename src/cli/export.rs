@@ -2,21 +2,14 @@
 
 use std::path::PathBuf;
 
-use super::checkpoint::find;
 use super::next::next_commands;
 use super::output::Stdout;
-use super::saved_model::SavedModel;
-use super::{CommandStatus, Failure, device};
-use crate::backend;
-use crate::data::TextCodec;
+use super::{CommandStatus, Failure};
 use crate::export;
 use crate::export::ExportDtype;
 use crate::export::ExportSummary;
-use crate::export::TextFiles;
+use crate::job::{ExportedTokenizer, Model};
 use crate::launch::quote;
-use crate::train::ExportOptions;
-use crate::train::StopSignal;
-use crate::train::export_checkpoint;
 
 /// Arguments of `export`.
 #[derive(Debug, clap::Args)]
@@ -49,47 +42,29 @@ enum Dtype {
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    // Only hashing computes here, on all threads.
-    let kernels = device::open(&backend::Config::cpu())?;
-    let saved = SavedModel::from_checkpoint(find(&args.checkpoint)?, kernels)?;
-    let text = saved.text()?;
-    let dims = *saved.dims();
-    let options = ExportOptions {
-        text: match &text {
-            TextCodec::Tokenizer(tokenizer) => TextFiles::from_tokenizer(tokenizer),
-            TextCodec::Synthetic(language) => TextFiles::from_language(language, dims.vocab),
-        },
-        seq_len: saved.config.train.seq_len,
-        dtype: match args.dtype {
-            Dtype::F32 => ExportDtype::F32,
-            Dtype::Bf16 => ExportDtype::Bf16,
-        },
-        max_file_bytes: args.max_file_bytes,
-        stop: StopSignal::new(),
+    let model = Model::open(&args.checkpoint)?;
+    let dtype = match args.dtype {
+        Dtype::F32 => ExportDtype::F32,
+        Dtype::Bf16 => ExportDtype::Bf16,
     };
-    let ExportSummary { files, tensors, tensor_bytes } =
-        export_checkpoint(&saved.saved, &options, &args.hf)?;
-    let has_tokenizer = args.hf.join(export::TOKENIZER_FILE).exists();
-    let of = saved.saved.path().display();
-    out.line(format_args!("checkpoint  {of} (step {})", saved.saved.manifest().progress.step))?;
+    let (ExportSummary { files, tensors, tensor_bytes }, tokenizer) =
+        model.export(&args.hf, dtype, args.max_file_bytes)?;
+    out.line(format_args!("checkpoint  {} (step {})", model.path().display(), model.step()))?;
     out.line(format_args!(
         "weights     {} parameters in {tensors} tensors, {:.2} MB in {files} file{}",
-        dims.parameters(),
+        model.dims().parameters(),
         tensor_bytes as f64 / 1e6,
         if files == 1 { "" } else { "s" },
     ))?;
-    out.line(format_args!(
-        "tokenizer   {}",
-        match &text {
-            _ if !has_tokenizer => "none, as in the imported folder",
-            _ if saved.check_has_tokenizer().is_err() => "that of the imported folder, unchanged",
-            TextCodec::Tokenizer(_) => "the checkpoint's, unchanged",
-            TextCodec::Synthetic(_) => "of the synthetic language, one word per token",
-        }
-    ))?;
-    out.line(format_args!("folder      {}", args.hf.display()))?;
-    if has_tokenizer {
-        next_commands(out, &[("ask it", transformers_command(&args.hf.to_string_lossy()))])?;
+    out.line(match tokenizer {
+        ExportedTokenizer::None => "tokenizer   none, as in the imported model",
+        ExportedTokenizer::Imported => "tokenizer   the imported model's, unchanged",
+        ExportedTokenizer::Checkpoint => "tokenizer   the checkpoint's, unchanged",
+        ExportedTokenizer::Synthetic => "tokenizer   the synthetic language's, one token per word",
+    })?;
+    out.line(format_args!("directory   {}", args.hf.display()))?;
+    if tokenizer != ExportedTokenizer::None {
+        next_commands(out, &[("try it", transformers_command(&args.hf.to_string_lossy()))])?;
     }
     Ok(CommandStatus::Done)
 }

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use super::missing::check_folder;
 use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
+use crate::job::check_directory;
 use crate::files;
 use crate::launch::quote;
 use crate::report;
@@ -30,7 +30,7 @@ pub struct Args {
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    args.folders.iter().try_for_each(|folder| check_folder(folder))?;
+    args.folders.iter().try_for_each(|folder| check_directory(folder))?;
     let html = report::render_html(&args.folders, &args.title)?;
     if args.out.is_dir() {
         return Err(format!(

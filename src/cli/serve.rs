@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use super::node::KEY_FILE;
 use super::output::{Stdout, print_to_stderr};
-use super::saved_model::{SavedArgs, SavedModel};
-use super::served_model::{learnt_context, open_served};
+use super::model_args::ModelArgs;
 use super::{CommandStatus, Failure, error_text};
 use crate::crypto::SigningKey;
 use crate::http;
+use crate::job::{MAX_TOKENS, free_bytes};
 use crate::node;
 use crate::p2p::PeerAddress;
 use crate::parallel::available_bytes;
@@ -25,7 +25,7 @@ use crate::train::StopSignal;
 #[command(after_help = EXAMPLE)]
 pub struct Args {
     #[command(flatten)]
-    saved: SavedArgs,
+    model: ModelArgs,
     /// Address and port. With 127.0.0.1, only programs on this machine can ask.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8000")]
     address: SocketAddr,
@@ -67,19 +67,19 @@ Examples:
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let saved = SavedModel::open(&args.saved)?;
+    let saved = args.model.open()?;
     let context = match args.context {
         Some(context) => context,
-        None => learnt_context(&saved)?.min(MAX_DEFAULT_CONTEXT),
+        None => saved.context_length()?.min(MAX_DEFAULT_CONTEXT),
     };
-    if !(2..=MAX_CONTEXT).contains(&context) {
-        return Err(format!("--context {context}: from 2 to {MAX_CONTEXT}").into());
+    if !(2..=MAX_TOKENS).contains(&context) {
+        return Err(format!("--context {context}: from 2 to {MAX_TOKENS}").into());
     }
     // Before the work of reading the model.
     let listener = http::listen(args.address)
         .map_err(|error| format!("--address {}: {error}; choose another port", args.address))?;
     let (listener, address) = listener;
-    let mut model = open_served(&saved, context)?;
+    let mut model = saved.load_served(context)?;
     if let Some(name) = &args.name {
         model.name.clone_from(name);
     }
@@ -95,19 +95,15 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let stop = StopSignal::with_signal_handlers()?;
     out.line(format_args!("model    {}, {} tokens of context", model.name, model.context))?;
     out.line(format_args!("hash     {}", model.hash))?;
-    out.line(format_args!("profile  {}", saved.arithmetic()))?;
+    out.line(format_args!("profile  {} on {}", saved.profile(), saved.device()))?;
     if let Some(sales) = &sales {
         let (price, seller) = (sales.price(), sales.seller());
         out.line(format_args!("price    {price} NEURO for 1000 tokens, paid to {seller}"))?;
     }
-    let free_bytes = match saved.kernels.memory() {
-        Some(memory) => memory.free_bytes,
-        None => available_bytes().unwrap_or(u64::MAX),
-    };
     let options = ServerOptions {
         max_answers: args.max_answers as usize,
         // Other programs need some too.
-        cache_bytes: free_bytes / 2,
+        cache_bytes: free_bytes(model.kernels.as_ref()) / 2,
         host_names: args.host_names.clone(),
         encrypted: args.encrypted,
         sales,
@@ -149,5 +145,3 @@ impl Args {
 
 /// The longest context without --context. Longer ones take more memory for each answer.
 const MAX_DEFAULT_CONTEXT: usize = 4096;
-/// Longer ones must be typing errors.
-const MAX_CONTEXT: usize = 1 << 20;

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::missing::check_folder;
 use super::next::command_line;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
+use crate::job::check_directory;
 use crate::node::SPOOL;
 use crate::watch;
 use crate::watch::RunMonitor;
@@ -31,7 +31,7 @@ pub struct Args {
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    check_folder(&args.folder)?;
+    check_directory(&args.folder)?;
     if args.folder.join(SPOOL).is_dir() {
         let folder = args.folder.display().to_string();
         let command = command_line(["node", "status", "--dir", &folder]);

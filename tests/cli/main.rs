@@ -19,6 +19,7 @@ mod interrupted;
 mod killed_ranks;
 mod launch;
 mod mistakes;
+mod model_handle;
 mod old_run;
 mod plan;
 mod prepare;

@@ -29,16 +29,16 @@ fn a_wrong_folder_is_told_from_a_damaged_one() {
         &["train", "more", "--from"],
     ] {
         let on = |folder: &str| run_in(dir, &[command, &[folder]].concat());
-        on("runs/boks").refused(1, &["no folder runs/boks", "did you mean runs/books?"]);
-        on("text.txt").refused(1, &["text.txt is a file", "folder of a run"]);
-        on("data").refused(1, &["data has prepared data", "train runs/NAME --set data.dir=data"]);
-        on("runs").refused(1, &["runs is no run", "runs/books"]);
+        on("runs/boks").refused(1, &["no such directory runs/boks", "did you mean runs/books?"]);
+        on("text.txt").refused(1, &["text.txt is a file", "expected a run directory"]);
+        on("data").refused(1, &["data is a dataset", "train runs/NAME --set data.dir=data"]);
+        on("runs").refused(1, &["runs is not a run", "runs/books"]);
         on("runs/new").refused(1, &["no checkpoint yet", "train runs/new --resume"]);
     }
     run_in(dir, &["train", "text.txt"]).refused(1, &["text.txt is a file", "name a folder"]);
     for command in [&["watch", "--once"][..], &["report"]] {
         let ran = run_in(dir, &[command, &["runs/boks"]].concat());
-        ran.refused(1, &["no folder runs/boks", "did you mean runs/books?"]);
+        ran.refused(1, &["no such directory runs/boks", "did you mean runs/books?"]);
     }
 }
 
@@ -65,7 +65,7 @@ fn data_that_were_replaced_are_not_taken_for_those_of_the_training() {
     fs::write(dir.join("text.txt"), "two one three two ".repeat(5_000)).unwrap();
     let prepare = ["data", "prepare", "text.txt", "--out", "data"];
     run_in(dir, &[&prepare[..], &["--tokenizer", "old/tokenizer.json"]].concat()).ok();
-    run_in(dir, &["eval", "r"]).refused(1, &["not the data of this training", "--data"]);
+    run_in(dir, &["eval", "r"]).refused(1, &["not the dataset of this run", "--data"]);
     run_in(dir, &["eval", "r", "--data", "data"]).ok();
 }
 
@@ -79,7 +79,7 @@ fn a_model_without_its_tokenizer_does_not_speak_another_language() {
     // Nor does it learn one.
     let ran = run_in(dir, &["import", "--hf", "hf", "--out", "new"]).ok();
     assert!(ran.stdout.contains("of 16 tokens; its own: 16"), "{}", ran.stdout);
-    run_in(dir, &["eval", "new"]).refused(1, &["tokenizer of its own", "--data"]);
+    run_in(dir, &["eval", "new"]).refused(1, &["its own tokenizer but no dataset", "--data"]);
     run_in(dir, &["eval", "new", "--data", "data"]).ok();
     let words =
         ["new has a model with its own tokenizer", "train new-2 --from new --set data.dir="];

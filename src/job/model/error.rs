@@ -1,0 +1,127 @@
+//! Why a model could not be opened or used.
+
+use std::io;
+use std::path::PathBuf;
+
+use super::MAX_TOKENS;
+use super::did_you_mean;
+use crate::job::command_line;
+
+/// Why a [`Model`](super::Model) could not be opened or used. Messages name the remedy.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The path is a file.
+    #[error("{0} is a file; expected a run directory")]
+    NotADirectory(PathBuf),
+    /// The path does not exist. The second field is a run with a similar name.
+    #[error("no such directory {0}{hint}", hint = did_you_mean(.1.as_deref()))]
+    NoSuchDirectory(PathBuf, Option<PathBuf>),
+    /// A file or directory could not be read.
+    #[error("cannot read {0}: {1}")]
+    Read(PathBuf, #[source] io::Error),
+    /// The directory holds a dataset.
+    #[error(
+        "{0} is a dataset, not a run; to train on it:\n  {command}",
+        command = command_line(["train", "runs/NAME", "--set", &format!("data.dir={}", .0.display())])
+    )]
+    IsDataset(PathBuf),
+    /// The directory holds a model that has not been imported.
+    #[error(
+        "{0} is a Hugging Face model, not a run; to import it:\n  {command}",
+        command = command_line(["import", "--hf", &.0.to_string_lossy(), "--out", "runs/NAME"])
+    )]
+    IsHuggingFace(PathBuf),
+    /// The directory holds runs. The second field is one of them.
+    #[error("{0} is not a run; choose one inside it, such as {1}")]
+    ContainsRuns(PathBuf, PathBuf),
+    /// The run has not written a checkpoint.
+    #[error(
+        "the run {0} has no checkpoint yet; to resume it:\n  {command}",
+        command = command_line(["train", &.0.to_string_lossy(), "--resume"])
+    )]
+    NoCheckpointYet(PathBuf),
+    /// Every checkpoint in the directory is damaged.
+    #[error("{0} has no complete checkpoint")]
+    NoCompleteCheckpoint(PathBuf),
+    /// The run has no checkpoint of the requested step.
+    #[error("{0} has no checkpoint of step {1}")]
+    NoSuchStep(PathBuf, u64),
+    /// The checkpoint was imported without its tokenizer.
+    #[error(
+        "{0}: imported without its tokenizer, so it cannot read or write text; \
+         `neuroshard checkpoint logits --tokens` takes token IDs"
+    )]
+    NoTokenizer(PathBuf),
+    /// The checkpoint's run has no dataset to evaluate on.
+    #[error(
+        "{0}: this model has its own tokenizer but no dataset; pass --data with one created by \
+         `data prepare --tokenizer` from the checkpoint's tokenizer.json"
+    )]
+    NoDataset(PathBuf),
+    /// The checkpoint was trained on another version of the synthetic language.
+    #[error(
+        "{0}: this model was trained on another version of the synthetic language; use the \
+         program that trained it, or retrain it"
+    )]
+    OtherSyntheticLanguage(PathBuf),
+    /// The run's dataset has changed since training.
+    #[error(
+        "{0}: not the dataset of this run; it was prepared again or replaced; pass --data {0} to \
+         evaluate on it anyway"
+    )]
+    DatasetChanged(PathBuf),
+    /// The dataset's tokenizer is not the checkpoint's.
+    #[error(
+        "{0}: prepared with another tokenizer than the checkpoint's; prepare it with --tokenizer \
+         and the checkpoint's tokenizer.json"
+    )]
+    OtherTokenizer(PathBuf),
+    /// The dataset (first field) is real text, but the checkpoint (second) only knows the synthetic
+    /// language.
+    #[error(
+        "{0}: prepared with another tokenizer than the model's: {1} has the vocabulary of the \
+         generated stories; train a new model on this dataset, without --from"
+    )]
+    SyntheticVocabulary(PathBuf, PathBuf),
+    /// The dataset has no held-out split.
+    #[error("there are no held-out sequences")]
+    NoHeldout,
+    /// The input is empty.
+    #[error("at least one token is required")]
+    NoTokens,
+    /// A token ID (first field) is not below the vocabulary size (second).
+    #[error("token {0} is outside the vocabulary of {1}")]
+    UnknownToken(u32, usize),
+    /// The text to score has this many tokens, fewer than two.
+    #[error("the text is too short to score: it has {0} tokens, and at least 2 are required")]
+    TextTooShort(usize),
+    /// A generation option is out of range.
+    #[error("generation requires temperature >= 0, 0 < top_p <= 1 and max_tokens <= {MAX_TOKENS}")]
+    InvalidOptions,
+    // The rest are not `transparent`, which would hide the inner error from `source()`.
+    /// The checkpoint is unreadable or damaged.
+    #[error("{0}")]
+    Checkpoint(#[from] crate::checkpoint::Error),
+    /// The run config is invalid.
+    #[error("{0}")]
+    Config(#[from] crate::config::Error),
+    /// The device is unavailable.
+    #[error("{0}")]
+    Device(#[from] crate::backend::Unavailable),
+    /// The dataset or the tokenizer failed.
+    #[error("{0}")]
+    Data(#[from] crate::data::DataError),
+    /// A kernel failed, or the device ran out of memory.
+    #[error("{0}")]
+    Op(#[from] crate::ops::OpError),
+    /// The forward pass failed.
+    #[error("{0}")]
+    Forward(#[from] crate::model::ModelError),
+    /// A Hugging Face directory could not be written or read.
+    #[error("{0}")]
+    Export(#[from] crate::export::Error),
+    /// Evaluation failed, or the checkpoint describes no valid model.
+    #[error("{0}")]
+    Train(#[from] crate::train::Error),
+}

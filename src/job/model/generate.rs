@@ -1,0 +1,234 @@
+//! Text generation with a KV cache and continuous batching. Batching never changes a completion.
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::time::Duration;
+use std::time::Instant;
+
+use super::{Model, ModelError, POSITION_BLOCK};
+use crate::data::TextCodec;
+use crate::data::TextStream;
+use crate::model::DecodingBatch;
+use crate::model::DecodingRequest;
+use crate::model::PackedModel;
+use crate::model::Sampling;
+use crate::ops::Kernels;
+use crate::shard::available_bytes;
+
+/// How to generate a completion. The defaults are those of `neuroshard generate`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct GenerateOptions {
+    /// The maximum number of new tokens. Default: 100.
+    pub max_tokens: usize,
+    /// Default: temperature 0.8, top-p 0.95, no top-k.
+    pub sampling: Sampling,
+    /// The same seed gives the same completion. Default: 1.
+    pub seed: u64,
+}
+
+impl Default for GenerateOptions {
+    fn default() -> Self {
+        let sampling = Sampling { temperature: 0.8, top_k: 0, top_p: 0.95 };
+        Self { max_tokens: 100, sampling, seed: 1 }
+    }
+}
+
+impl GenerateOptions {
+    /// A request to continue the tokens of `prompt`, for [`Model::stream_batch`].
+    pub fn request(self, prompt: Vec<u32>) -> DecodingRequest {
+        let Self { max_tokens, sampling, seed } = self;
+        DecodingRequest { prompt, seed, sampling, max_tokens }
+    }
+}
+
+/// What the model generated after a prompt.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Completion {
+    /// The text, without the prompt.
+    pub text: String,
+    /// Its tokens, without the stop token.
+    pub tokens: Vec<u32>,
+}
+
+/// The next token of one completion, or its end.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GenerationEvent {
+    /// The index of the request in the batch.
+    pub index: usize,
+    /// The token. `None` ends the completion.
+    pub token: Option<u32>,
+    /// The characters that it completes. Empty if it ends within a character.
+    pub text: String,
+}
+
+impl Completion {
+    /// Appends an event of this completion.
+    pub fn push(&mut self, event: &GenerationEvent) {
+        self.tokens.extend(event.token);
+        self.text.push_str(&event.text);
+    }
+}
+
+/// Packed weights, and what decoding needs with them.
+pub(super) struct Decoder {
+    packed: PackedModel,
+    positions: usize,
+    stop_tokens: Vec<u32>,
+}
+
+impl Model {
+    /// Continues `prompt` up to a stop token or `options.max_tokens`. An empty prompt starts a new
+    /// document.
+    ///
+    /// # Errors
+    /// As [`Model::encode`] and [`Model::stream_batch`].
+    pub fn generate(
+        &mut self,
+        prompt: &str,
+        options: GenerateOptions,
+    ) -> Result<Completion, ModelError> {
+        let mut completion = Completion::default();
+        for event in self.stream(prompt, options)? {
+            completion.push(&event?);
+        }
+        Ok(completion)
+    }
+
+    /// Like [`Model::generate`], but yields each token as soon as it is sampled.
+    ///
+    /// # Errors
+    /// As [`Model::generate`].
+    pub fn stream(
+        &mut self,
+        prompt: &str,
+        options: GenerateOptions,
+    ) -> Result<Generation<'_>, ModelError> {
+        self.stream_batch(vec![options.request(self.encode(prompt)?)])
+    }
+
+    /// Decodes as many requests at once as fit in memory; the others start as these finish. Each
+    /// completion is bitwise identical to that of its request alone.
+    ///
+    /// # Errors
+    /// If an option or a token is out of range, the weights cannot be loaded, or the KV cache of a
+    /// single request does not fit in memory.
+    pub fn stream_batch(
+        &mut self,
+        mut requests: Vec<DecodingRequest>,
+    ) -> Result<Generation<'_>, ModelError> {
+        let mut positions = 1;
+        for DecodingRequest { prompt, sampling, max_tokens, .. } in &mut requests {
+            let is_valid = (0.0..f64::INFINITY).contains(&sampling.temperature)
+                && (sampling.top_p > 0.0 && sampling.top_p <= 1.0);
+            if !is_valid || *max_tokens > MAX_TOKENS {
+                return Err(ModelError::InvalidOptions);
+            }
+            if prompt.is_empty() {
+                prompt.push(self.codec()?.eos_token());
+            }
+            self.check_tokens(prompt)?;
+            positions = positions.max(prompt.len() + *max_tokens);
+        }
+        if self.decoder.as_ref().is_none_or(|decoder| decoder.positions < positions) {
+            // Free the old weights first.
+            self.decoder = None;
+            let positions = positions.next_multiple_of(POSITION_BLOCK);
+            let (stop_tokens, packed) = (self.stop_tokens()?, self.load_packed(positions)?);
+            self.decoder = Some(Decoder { packed, positions, stop_tokens });
+        }
+        let Some(Decoder { packed, stop_tokens, .. }) = &self.decoder else { unreachable!() };
+        let (kernels, codec) = (self.kernels.as_ref(), self.codec()?);
+        let mut batch = DecodingBatch::new(kernels, packed, stop_tokens, free_bytes(kernels));
+        let (mut texts, mut pending) = (Vec::new(), VecDeque::new());
+        for (index, request) in requests.into_iter().enumerate() {
+            texts.push(TextStream::new(codec, &request.prompt)?);
+            match request.max_tokens {
+                0 => pending.push_back((index, None)),
+                _ => batch.add(index, request)?,
+            }
+        }
+        let (started, tokens, elapsed) = (None, 0, Duration::ZERO);
+        Ok(Generation { batch, codec, texts, pending, started, tokens, elapsed })
+    }
+}
+
+/// An iterator over the tokens of a batch as they are sampled. It ends after an error.
+pub struct Generation<'a> {
+    batch: DecodingBatch<'a>,
+    codec: &'a TextCodec,
+    texts: Vec<TextStream>,
+    /// Sampled, but not yet yielded.
+    pending: VecDeque<(usize, Option<u32>)>,
+    /// When the first tokens were sampled; the number of later ones, and their time.
+    started: Option<Instant>,
+    tokens: usize,
+    elapsed: Duration,
+}
+
+impl Generation<'_> {
+    /// Decoding throughput of the whole batch. Excludes the first tokens, which pay for prefill.
+    pub fn tokens_per_second(&self) -> Option<f64> {
+        (self.tokens > 0).then(|| self.tokens as f64 / self.elapsed.as_secs_f64())
+    }
+
+    fn try_next(&mut self) -> Result<Option<GenerationEvent>, ModelError> {
+        while self.pending.is_empty() && !self.batch.is_empty() {
+            self.pending.extend(self.batch.step()?);
+            if let Some(started) = self.started {
+                self.tokens += self.pending.iter().filter(|(_, token)| token.is_some()).count();
+                self.elapsed = started.elapsed();
+            } else if !self.pending.is_empty() {
+                self.started = Some(Instant::now());
+            }
+        }
+        let Some((index, token)) = self.pending.pop_front() else { return Ok(None) };
+        let text = token.map(|token| self.texts[index].push(self.codec, token)).transpose()?;
+        Ok(Some(GenerationEvent { index, token, text: text.unwrap_or_default() }))
+    }
+}
+
+impl Iterator for Generation<'_> {
+    type Item = Result<GenerationEvent, ModelError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let next = self.try_next();
+        if next.is_err() {
+            self.pending.clear();
+            self.batch.retain(|_| false);
+        }
+        next.transpose()
+    }
+}
+
+/// Decodes one request with weights that are not from a checkpoint. Calls `each` with every new
+/// token, and returns all of them.
+pub fn generate_tokens(
+    kernels: &dyn Kernels,
+    model: &PackedModel,
+    request: DecodingRequest,
+    stop_tokens: &[u32],
+    mut each: impl FnMut(u32) -> ControlFlow<()>,
+) -> Result<Vec<u32>, crate::model::ModelError> {
+    let mut batch = DecodingBatch::new(kernels, model, stop_tokens, free_bytes(kernels));
+    if request.max_tokens > 0 {
+        batch.add(0, request)?;
+    }
+    let mut tokens = Vec::new();
+    while !batch.is_empty() {
+        for token in batch.step()?.into_iter().filter_map(|(_, token)| token) {
+            tokens.push(token);
+            if each(token).is_break() {
+                return Ok(tokens);
+            }
+        }
+    }
+    Ok(tokens)
+}
+
+/// The device's free memory, in bytes.
+pub fn free_bytes(kernels: &dyn Kernels) -> u64 {
+    kernels.memory().map(|memory| memory.free_bytes).or_else(available_bytes).unwrap_or(u64::MAX)
+}
+
+/// Any longer completion or context must be a typo.
+pub const MAX_TOKENS: usize = 1 << 20;

@@ -1,0 +1,91 @@
+//! Finds the checkpoint that a path names, and explains what a path holds instead.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::path::PathBuf;
+
+use super::ModelError;
+use crate::checkpoint;
+use crate::checkpoint::SavedCheckpoint;
+use crate::collective;
+use crate::data;
+use crate::metrics::RunFolder;
+use crate::nearest::nearest;
+
+/// Opens the checkpoint `dir` or, if `dir` is a run directory, its latest complete checkpoint.
+pub fn find_checkpoint(dir: &Path) -> Result<SavedCheckpoint, ModelError> {
+    let Some(checkpoints) = checkpoints_of(dir) else {
+        return SavedCheckpoint::open(dir).map_err(|error| explain(dir, error));
+    };
+    let latest = checkpoint::find_latest(&checkpoints, collective::single_rank().as_ref())?;
+    for error in &latest.broken {
+        tracing::warn!("{error}");
+    }
+    latest.found.ok_or(ModelError::NoCompleteCheckpoint(checkpoints))
+}
+
+/// The checkpoints directory, if `dir` is one or contains one. `None` if `dir` is a checkpoint.
+pub fn checkpoints_of(dir: &Path) -> Option<PathBuf> {
+    if dir.join("manifest.json").exists() {
+        return None;
+    }
+    let has_some = |d: &Path| checkpoint::list_steps(d).is_ok_and(|steps| !steps.is_empty());
+    [dir.join("checkpoints"), dir.to_owned()].into_iter().find(|d| has_some(d))
+}
+
+/// The run directory of the checkpoint `path`, if it is still in one.
+pub fn run_of(path: &Path) -> Option<&Path> {
+    let checkpoints = path.parent()?;
+    if checkpoints.ends_with("checkpoints") { checkpoints.parent() } else { None }
+}
+
+/// Checks that `dir` is a directory.
+pub fn check_directory(dir: &Path) -> Result<(), ModelError> {
+    match fs::metadata(dir) {
+        Ok(found) if found.is_dir() => Ok(()),
+        Ok(_) => Err(ModelError::NotADirectory(dir.to_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(ModelError::NoSuchDirectory(dir.to_owned(), similar_run(dir)))
+        }
+        Err(error) => Err(ModelError::Read(dir.to_owned(), error)),
+    }
+}
+
+/// Refines the `error` of opening `dir` as a checkpoint, by looking at what `dir` holds.
+pub fn explain(dir: &Path, error: checkpoint::Error) -> ModelError {
+    if let Err(missing) = check_directory(dir) {
+        missing
+    } else if data::Manifest::load(dir).is_ok() {
+        ModelError::IsDataset(dir.to_owned())
+    } else if !matches!(error, checkpoint::Error::NotACheckpoint { .. }) {
+        error.into()
+    } else if RunFolder::new(dir).has_run() {
+        ModelError::NoCheckpointYet(dir.to_owned())
+    } else if dir.join("config.json").is_file() {
+        ModelError::IsHuggingFace(dir.to_owned())
+    } else if let Some(run) = runs_in(dir).into_iter().min() {
+        ModelError::ContainsRuns(dir.to_owned(), dir.join(run))
+    } else {
+        error.into()
+    }
+}
+
+/// The run next to `dir` with the most similar name, if any is similar.
+pub fn similar_run(dir: &Path) -> Option<PathBuf> {
+    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let names = runs_in(parent.unwrap_or_else(|| Path::new(".")));
+    let name = dir.file_name().unwrap_or_default().to_string_lossy();
+    nearest(&name, names.iter().map(String::as_str)).map(|near| dir.with_file_name(near))
+}
+
+/// The end of an error message that suggests a [`similar_run`].
+pub fn did_you_mean(similar: Option<&Path>) -> String {
+    similar.map_or_else(String::new, |run| format!("; did you mean {}?", run.display()))
+}
+
+fn runs_in(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let runs = entries.filter(|entry| RunFolder::new(&entry.path()).has_run());
+    runs.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+}

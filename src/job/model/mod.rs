@@ -1,0 +1,259 @@
+//! [`Model`]: a checkpoint opened for inference.
+//!
+//! * `locate`: finds the checkpoint that a path names.
+//! * `generate`, `score`, `serve`: text generation; log-probabilities and evaluation; serving.
+//! * `import`, `export`: the Hugging Face format. `diff`: compares two checkpoints.
+
+mod error;
+mod export;
+mod generate;
+mod locate;
+mod score;
+mod serve;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::OnceLock;
+
+use super::open_device;
+use crate::backend;
+use crate::checkpoint;
+use crate::checkpoint::SavedCheckpoint;
+use crate::checkpoint::TensorGroup;
+use crate::checkpoint::TensorSliceMut;
+use crate::collective;
+use crate::config::RunConfig;
+use crate::data::Dataset;
+use crate::data::SyntheticLanguage;
+use crate::data::TextCodec;
+use crate::data::Tokenizer;
+use crate::export::{CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE};
+use crate::export::{end_tokens, learnt_positions};
+use crate::model::Dims;
+use crate::model::NeuroLlm;
+use crate::model::PackedModel;
+use crate::model::Params;
+use crate::ops::Kernels;
+use crate::train::expected_weights;
+use crate::train::saved_dims;
+
+pub use error::Error as ModelError;
+pub(crate) use export::ExportedTokenizer;
+pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
+pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};
+pub(crate) use locate::{
+    check_directory, checkpoints_of, did_you_mean, explain, find_checkpoint, run_of,  similar_run,
+};
+pub(crate) use score::check_tokenizer_of;
+pub use score::{EvalOptions, EvalReport, Score};
+
+/// A trained model on a device, for inference.
+///
+/// Opening reads only the checkpoint's manifest. The weights are read and verified on first use and
+/// then cached, which is why the methods that compute take `&mut self`. Results are bitwise
+/// identical on every device.
+pub struct Model {
+    checkpoint: SavedCheckpoint,
+    kernels: Arc<dyn Kernels>,
+    config: RunConfig,
+    dims: Dims,
+    codec: OnceLock<TextCodec>,
+    /// The weights, laid out for whole sequences.
+    dense: Option<NeuroLlm>,
+    /// The weights, laid out for decoding.
+    decoder: Option<generate::Decoder>,
+}
+
+/// Which checkpoint [`Model::open_with`] opens, and on which device.
+#[derive(Clone, Debug)]
+pub struct ModelOptions {
+    /// The step of the run's checkpoint. Default: the latest complete checkpoint.
+    pub step: Option<u64>,
+    /// The device. Default: the CPU, with all cores.
+    pub device: backend::Config,
+}
+
+impl Default for ModelOptions {
+    fn default() -> Self {
+        Self { step: None, device: backend::Config::cpu() }
+    }
+}
+
+impl Model {
+    /// Opens a checkpoint, or the latest complete checkpoint of a run directory, on the CPU.
+    ///
+    /// # Errors
+    /// If `path` holds no checkpoint, or the checkpoint's manifest is damaged.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self, ModelError> {
+        Self::open_with(path, &ModelOptions::default())
+    }
+
+    /// Like [`Model::open`], with a choice of step and device.
+    ///
+    /// # Errors
+    /// As [`Model::open`], and if the step has no checkpoint or the device is unavailable.
+    pub fn open_with(path: impl AsRef<Path>, options: &ModelOptions) -> Result<Self, ModelError> {
+        let path = path.as_ref();
+        let checkpoint = match (options.step, checkpoints_of(path)) {
+            (Some(step), Some(dir)) if checkpoint::list_steps(&dir)?.contains(&step) => {
+                SavedCheckpoint::open(&checkpoint::path_for_step(&dir, step))?
+            }
+            _ => find_checkpoint(path)?,
+        };
+        if let Some(step) = options.step.filter(|&s| s != checkpoint.manifest().progress.step) {
+            return Err(ModelError::NoSuchStep(path.to_owned(), step));
+        }
+        let kernels = open_device(&options.device)?;
+        let name = format!("{} (its run config)", checkpoint.path().display());
+        let mut config = RunConfig::from_text(&name, &checkpoint.manifest().config, &[])?;
+        if let Some(run) = run_of(checkpoint.path()) {
+            config.find_inputs(run);
+        }
+        let dims = saved_dims(&checkpoint)?;
+        checkpoint.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
+        let codec = OnceLock::new();
+        Ok(Self { checkpoint, kernels, config, dims, codec, dense: None, decoder: None })
+    }
+
+    /// The checkpoint's directory.
+    pub fn path(&self) -> &Path {
+        self.checkpoint.path()
+    }
+
+    /// The number of optimizer steps that the weights were trained for.
+    pub fn step(&self) -> u64 {
+        self.checkpoint.manifest().progress.step
+    }
+
+    /// The model's dimensions.
+    pub fn dims(&self) -> &Dims {
+        &self.dims
+    }
+
+    /// The name of the run's numerics profile, such as `bf16`. It determines the results.
+    pub fn profile(&self) -> &'static str {
+        self.config.numerics.precision().describe()
+    }
+
+    /// A description of the device. It does not affect the results.
+    pub fn device(&self) -> String {
+        self.kernels.describe()
+    }
+
+    /// The longest sequence that the model was trained on, here or before its import, in tokens.
+    ///
+    /// # Errors
+    /// If the checkpoint cannot be read.
+    pub fn context_length(&self) -> Result<usize, ModelError> {
+        let imported = self.checkpoint.attachment(CONFIG_FILE)?;
+        let imported = imported.and_then(|config| learnt_positions(&config));
+        Ok(imported.unwrap_or(0).max(self.config.train.seq_len))
+    }
+
+    /// Tokenizes `text`.
+    ///
+    /// # Errors
+    /// If the model was imported without its tokenizer, or the tokenizer rejects the text.
+    pub fn encode(&self, text: &str) -> Result<Vec<u32>, ModelError> {
+        Ok(self.codec()?.encode(text)?)
+    }
+
+    /// The logits `(T, V)` that follow each of the `T` tokens, row-major.
+    ///
+    /// # Errors
+    /// If `tokens` is empty or not in the vocabulary, or the weights cannot be loaded.
+    pub fn logits(&mut self, tokens: &[u32]) -> Result<Vec<f32>, ModelError> {
+        self.check_tokens(tokens)?;
+        let kernels = self.kernels.clone();
+        Ok(self.dense(tokens.len())?.logits(kernels.as_ref(), tokens)?)
+    }
+
+    /// The tokenizer, cached.
+    pub(crate) fn codec(&self) -> Result<&TextCodec, ModelError> {
+        if let Some(codec) = self.codec.get() {
+            return Ok(codec);
+        }
+        self.check_has_tokenizer()?;
+        let codec = self.read_codec()?;
+        Ok(self.codec.get_or_init(|| codec))
+    }
+
+    fn read_codec(&self) -> Result<TextCodec, ModelError> {
+        if let Some(json) = self.checkpoint.attachment(TOKENIZER_FILE)? {
+            let path = self.path().join(TOKENIZER_FILE);
+            return Ok(TextCodec::Tokenizer(Box::new(Tokenizer::from_json(&path, json)?)));
+        }
+        let synthetic = crate::data::Config { dir: None, ..self.config.data.clone() };
+        self.check_data(&Dataset::open(&synthetic, self.dims.vocab)?)?;
+        let language = SyntheticLanguage::new(self.dims.vocab, synthetic.synthetic_seed)?;
+        Ok(TextCodec::Synthetic(Box::new(language)))
+    }
+
+    /// Checks that the model was not imported with `--no-tokenizer`.
+    fn check_has_tokenizer(&self) -> Result<(), ModelError> {
+        let unused = KeptFile { name: TOKENIZER_FILE.into(), bytes: Vec::new() }.checkpoint_name();
+        let saved = &self.checkpoint;
+        if saved.attachment(TOKENIZER_FILE)?.is_none() && saved.attachment(&unused)?.is_some() {
+            return Err(ModelError::NoTokenizer(self.path().to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Checks that the run has a dataset, or was trained on this version of the synthetic language.
+    fn check_data(&self, dataset: &Dataset) -> Result<(), ModelError> {
+        if self.config.data.dir.is_some() {
+            Ok(())
+        } else if self.checkpoint.attachment(TOKENIZER_FILE)?.is_some() {
+            Err(ModelError::NoDataset(self.path().to_owned()))
+        } else if self.checkpoint.manifest().plan.get("data") != Some(&dataset.hash().to_string()) {
+            Err(ModelError::OtherSyntheticLanguage(self.path().to_owned()))
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(crate) fn check_tokens(&self, tokens: &[u32]) -> Result<(), ModelError> {
+        match tokens.iter().find(|&&token| token as usize >= self.dims.vocab) {
+            Some(&token) => Err(ModelError::UnknownToken(token, self.dims.vocab)),
+            None if tokens.is_empty() => Err(ModelError::NoTokens),
+            None => Ok(()),
+        }
+    }
+
+    /// The end-of-document token, and the stop tokens of an imported chat model.
+    fn stop_tokens(&self) -> Result<Vec<u32>, ModelError> {
+        let settings = self.checkpoint.attachment(GENERATION_CONFIG)?;
+        let mut tokens = settings.map_or_else(Vec::new, |json| end_tokens(&json));
+        tokens.push(self.codec()?.eos_token());
+        Ok(tokens)
+    }
+
+    /// The cached weights, loaded again if `positions` tokens do not fit.
+    fn dense(&mut self, positions: usize) -> Result<&NeuroLlm, ModelError> {
+        let cached = self.dense.take().filter(|model| model.positions() >= positions);
+        let load = || self.load(positions.next_multiple_of(POSITION_BLOCK));
+        let model = cached.map_or_else(load, Ok)?;
+        Ok(self.dense.insert(model))
+    }
+
+    fn load_packed(&self, positions: usize) -> Result<PackedModel, ModelError> {
+        Ok(PackedModel::new(self.kernels.as_ref(), self.load(positions)?)?)
+    }
+
+    /// Reads and verifies the weights, for sequences of at most `positions` tokens.
+    fn load(&self, positions: usize) -> Result<NeuroLlm, ModelError> {
+        let kernels = self.kernels.as_ref();
+        let mut params = Params::zeros(kernels, &self.dims)?;
+        let mut targets = Vec::new();
+        for (name, tensor) in params.as_mut().into_named() {
+            targets.push(TensorSliceMut::whole(TensorGroup::Weights, name, tensor.view_mut()));
+        }
+        self.checkpoint.read_into(kernels, targets, collective::single_rank().as_ref())?;
+        let precision = self.config.numerics.precision();
+        Ok(NeuroLlm::new(kernels, self.dims, precision, params, positions)?)
+    }
+}
+
+/// Cached weights get a multiple of this many positions, so that a slightly longer input does not
+/// load them again.
+const POSITION_BLOCK: usize = 1024;

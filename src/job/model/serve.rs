@@ -1,0 +1,46 @@
+//! Loads a model for serving, or for auditing a served completion.
+
+use std::path::Path;
+
+use super::{Model, ModelError, run_of};
+use crate::data::TOKENIZER_CONFIG;
+use crate::export;
+use crate::serve::ChatTemplate;
+use crate::serve::ModelIdentity;
+use crate::serve::ServedModel;
+
+impl Model {
+    /// Loads the model for at most `context` tokens of prompt and completion together.
+    pub(crate) fn load_served(&self, context: usize) -> Result<ServedModel, ModelError> {
+        let (stop_tokens, codec) = (self.stop_tokens()?, self.read_codec()?);
+        let identity = ModelIdentity {
+            arithmetic: self.checkpoint.manifest().arithmetic,
+            precision: self.config.numerics.precision(),
+            dims: &self.dims,
+            weights: self.checkpoint.state_roots().weights,
+            text: codec.hash(),
+            stop_tokens: &stop_tokens,
+        };
+        let config = self.checkpoint.attachment(TOKENIZER_CONFIG)?;
+        let jinja = self.checkpoint.attachment(export::CHAT_TEMPLATE)?;
+        Ok(ServedModel {
+            name: default_name(self.path()),
+            hash: identity.hash(),
+            packed: self.load_packed(context)?,
+            kernels: self.kernels.clone(),
+            chat: ChatTemplate::from_files(&codec, config.as_deref(), jinja.as_deref()),
+            codec,
+            stop_tokens,
+            context,
+        })
+    }
+}
+
+/// The name of the run's or checkpoint's directory, in characters that need no quoting.
+fn default_name(checkpoint: &Path) -> String {
+    let dir = run_of(checkpoint).unwrap_or(checkpoint);
+    let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+    let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let name = name.replace(|c: char| !(c.is_ascii_alphanumeric() || "._-".contains(c)), "-");
+    if name.is_empty() { "neuroshard".into() } else { name }
+}
