@@ -13,7 +13,7 @@ use crate::model::DecodingRequest;
 use crate::model::PackedModel;
 use crate::model::Sampling;
 use crate::ops::Kernels;
-use crate::shard::available_bytes;
+use crate::parallel::available_bytes;
 
 /// How to generate a completion. The defaults are those of `neuroshard generate`.
 #[derive(Clone, Copy, Debug, PartialEq)]
