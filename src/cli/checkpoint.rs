@@ -19,29 +19,29 @@ use crate::train::PrivacyStatement;
 /// What to do with a checkpoint.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Prints the contents of a checkpoint.
+    /// Print a summary of a checkpoint.
     Show {
-        /// A checkpoint, or a run folder for its latest complete checkpoint.
+        /// A checkpoint, or a run directory for its latest complete checkpoint.
         dir: PathBuf,
-        /// Prints JSON.
+        /// Print JSON.
         #[arg(long)]
         json: bool,
-        /// Also lists every tensor.
+        /// Also list every tensor.
         #[arg(long)]
         tensors: bool,
     },
-    /// Prints the hash of the training state, computed from the bytes on disk: weights, moments,
-    /// position in the data, step and random-number addresses.
+    /// Hash the training state from the bytes on disk: weights, optimizer moments, data position,
+    /// step and RNG state.
     Hash {
-        /// A checkpoint, or a run folder for its latest complete checkpoint.
+        /// A checkpoint, or a run directory for its latest complete checkpoint.
         dir: PathBuf,
     },
-    /// Checks every byte of a checkpoint, or of every checkpoint of a run folder.
+    /// Verify every byte of a checkpoint, or of all checkpoints of a run.
     Verify {
-        /// A checkpoint or a run folder.
+        /// A checkpoint or a run directory.
         dir: PathBuf,
     },
-    /// Compares two checkpoints: settings, and every tensor.
+    /// Compare the settings and tensors of two checkpoints.
     Diff(difference::Args),
     /// Print logits as JSON, for comparison with other implementations.
     Logits(logits::Args),
@@ -96,7 +96,7 @@ fn show(saved: &SavedCheckpoint, tensors: bool, out: &mut Stdout) -> Result<(), 
         out.line(format_args!("began from      step {step}, state {state}, of plan {plan}"))?;
     }
     if let Some(PrivacyStatement { epsilon, delta }) = PrivacyStatement::from_checkpoint(saved)? {
-        let epsilon = epsilon.map_or_else(|| "without bound".to_owned(), |x| format!("{x:.3}"));
+        let epsilon = epsilon.map_or_else(|| "unbounded".to_owned(), |x| format!("{x:.3}"));
         out.line(format_args!("privacy         epsilon {epsilon}, delta {delta:.1e}"))?;
     }
     out.line(format_args!("model           {}", json!(manifest.model)))?;

@@ -1,4 +1,4 @@
-//! `neuroshard audit completion`: computes an answer of `neuroshard serve` again.
+//! `neuroshard audit completion`: replays a completion from `neuroshard serve`.
 
 use std::fs;
 use std::io::Read;
@@ -11,9 +11,9 @@ use serde_json::json;
 use super::device::DeviceArgs;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-use crate::job::Model;
-use crate::serve::AnswerDifference;
-use crate::serve::SavedAnswer;
+use crate::job::{MAX_TOKENS, Model};
+use crate::serve::CompletionMismatch;
+use crate::serve::SavedCompletion;
 use crate::serve::Usage;
 use crate::serve::verify;
 
@@ -21,15 +21,15 @@ use crate::serve::verify;
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
-    /// The response of the server as JSON, or all events of a stream. `-`: reads stdin.
+    /// The server's JSON response, or all events of a stream. `-` reads stdin.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// The model that should have written it: a run folder for its latest complete checkpoint, or a checkpoint.
+    /// The model to check against: a checkpoint, or a run directory for its latest checkpoint.
     #[arg(long, value_name = "MODEL")]
     model: PathBuf,
     #[command(flatten)]
     device: DeviceArgs,
-    /// Prints JSON.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
 }
@@ -38,53 +38,49 @@ const EXAMPLE: &str = "\
 With a server (`neuroshard serve runs/books`) in another terminal:
   curl http://127.0.0.1:8000/v1/completions -d '{\"prompt\": \"It was\"}' >answer.json
   neuroshard audit completion answer.json --model runs/books
-Exit codes: 0 equal, 1 the model has not written this, 2 it cannot be checked.";
+Exit codes: 0 equal, 1 the model did not generate this, 2 no verdict.";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let place = args.file.display();
     let text = read(&args.file).map_err(|error| format!("{place}: {error}"))?;
-    let answer = SavedAnswer::parse(&text).map_err(|error| format!("{place}: {error}"))?;
-    let positions = answer.positions();
-    if positions > MAX_POSITIONS {
-        return Err(format!("{place}: {positions} tokens are more than any model reads").into());
+    let saved = SavedCompletion::parse(&text).map_err(|error| format!("{place}: {error}"))?;
+    let positions = saved.positions();
+    if positions > MAX_TOKENS {
+        return Err(format!("{place}: {positions} tokens exceed any model's context").into());
     }
-    let saved = Model::open_with(&args.model, &args.device.model_options())?;
-    let model = saved.load_served(positions.max(1))?;
-    let signer = answer
-        .record
-        .signer()
-        .ok_or_else(|| format!("{place}: its signature belongs to another answer"))?;
-    let begun = Instant::now();
-    let difference = verify(&answer, &model)?;
-    let (seconds, usage) =
-        (begun.elapsed().as_secs_f64(), Usage::from_choices(&answer.record.choices));
+    let model = Model::open_with(&args.model, &args.device.model_options())?;
+    let model = model.load_served(positions.max(1))?;
+    let signer = saved.receipt.signer();
+    let signer = signer.ok_or_else(|| format!("{place}: the receipt's signature is invalid"))?;
+    let started = Instant::now();
+    let mismatch = verify(&saved, &model)?;
+    let seconds = started.elapsed().as_secs_f64();
+    let usage = Usage::from_choices(&saved.receipt.choices);
+    let status = if mismatch.is_none() { CommandStatus::Done } else { CommandStatus::Failed };
     if args.json {
-        let (equal, hash) = (difference.is_none(), model.hash);
-        let value = json!({
-            "equal": equal, "model": hash, "difference": difference, "usage": usage, "seconds": seconds,
-            "signed_by": signer,
-        });
-        out.json(&value)?;
+        out.json(&json!({
+            "equal": mismatch.is_none(), "model": model.hash, "difference": mismatch,
+            "usage": usage, "seconds": seconds, "signed_by": signer,
+        }))?;
+        return Ok(status);
+    }
+    if let Some(mismatch) = &mismatch {
+        print_mismatch(mismatch, out)?;
     } else {
-        match &difference {
-            None => {
-                out.line(format_args!("equal      {usage}, computed again in {seconds:.2} s"))?;
-                let prompt = model.codec.decode(&answer.record.choices[0].prompt_tokens)?;
-                out.line(format_args!("prompt     {}", shortened(&prompt)))?;
-            }
-            Some(difference) => print_difference(difference, out)?,
-        }
+        out.line(format_args!("equal      {usage}, replayed in {seconds:.2} s"))?;
+        let prompt = model.codec.decode(&saved.receipt.choices[0].prompt_tokens)?;
+        out.line(format_args!("prompt     {}", shortened(&prompt)))?;
     }
-    if let Some(signer) = signer.filter(|_| !args.json) {
-        match &difference {
-            Some(AnswerDifference::Shown { .. }) => out.line(format_args!(
-                "signature  of {signer}, for the tokens alone, which are right: anybody can have changed the rest"
-            ))?,
-            _ => out.line(format_args!("signed by  {signer}"))?,
-        }
+    match (signer, mismatch) {
+        (Some(signer), Some(CompletionMismatch::Shown { .. })) => out.line(format_args!(
+            "signature  of {signer} covers only the tokens, which are correct; anyone could have \
+             changed the rest"
+        ))?,
+        (Some(signer), _) => out.line(format_args!("signed by  {signer}"))?,
+        (None, _) => (),
     }
-    Ok(if difference.is_none() { CommandStatus::Done } else { CommandStatus::Failed })
+    Ok(status)
 }
 
 fn read(file: &Path) -> Result<String, std::io::Error> {
@@ -96,9 +92,9 @@ fn read(file: &Path) -> Result<String, std::io::Error> {
     Ok(text)
 }
 
-fn print_difference(difference: &AnswerDifference, out: &mut Stdout) -> Result<(), Failure> {
-    let (place, claimed, computed) = match difference {
-        AnswerDifference::Token { choice, position, claimed, computed, .. } => {
+fn print_mismatch(mismatch: &CompletionMismatch, out: &mut Stdout) -> Result<(), Failure> {
+    let (place, claimed, computed) = match mismatch {
+        CompletionMismatch::Token { choice, position, claimed, computed, .. } => {
             let text = |token: &Option<String>| match token {
                 Some(text) => format!("{text:?}"),
                 None => "the end".into(),
@@ -106,21 +102,19 @@ fn print_difference(difference: &AnswerDifference, out: &mut Stdout) -> Result<(
             let place = format!("token {} of choices[{choice}]", position + 1);
             (place, text(claimed), text(computed))
         }
-        AnswerDifference::Shown { field, claimed, computed } => {
+        CompletionMismatch::Shown { field, claimed, computed } => {
             (field.clone(), shortened(claimed), shortened(computed))
         }
     };
     out.line(format_args!(
-        "DIFFERENT  {place}: the answer has {claimed}, the model says {computed}"
+        "DIFFERENT  {place}: the response has {claimed}, the replay gives {computed}"
     ))
 }
 
-/// A text in quotes. Of a long one, only the end.
+/// Quotes `text`, keeping only the end if it is long.
 fn shortened(text: &str) -> String {
     let start = text.char_indices().rev().nth(MAX_CHARS - 1).map_or(0, |(at, _)| at);
     format!("{}{:?}", if start == 0 { "" } else { "..." }, &text[start..])
 }
 
 const MAX_CHARS: usize = 200;
-/// More must be an error.
-const MAX_POSITIONS: usize = 1 << 20;

@@ -1,4 +1,4 @@
-//! `neuroshard export`: writes a checkpoint's model as a Hugging Face folder.
+//! `neuroshard export`: writes a checkpoint in the Hugging Face format.
 
 use std::path::PathBuf;
 
@@ -15,17 +15,16 @@ use crate::launch::quote;
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Args {
-    /// A checkpoint, or a run folder for its latest complete checkpoint.
+    /// A checkpoint, or a run directory for its latest complete checkpoint.
     #[arg(value_name = "RUN_OR_CHECKPOINT")]
     checkpoint: PathBuf,
-    /// The output folder, for Hugging Face's transformers. It must be empty or not exist.
+    /// The output directory. It must be empty or not exist.
     #[arg(long, value_name = "DIR")]
     hf: PathBuf,
-    /// Type of the weights. f32 keeps every bit. bf16 rounds to the nearest value (ties to even),
-    /// and needs half the space.
+    /// Data type of the weights. f32 is lossless; bf16 rounds to nearest even and halves the size.
     #[arg(long, value_enum, default_value_t = Dtype::F32)]
     dtype: Dtype,
-    /// The most bytes of weights in a file. Larger models get several files and an index.
+    /// Maximum bytes of weights per file. Larger models get several files and an index.
     #[arg(long, value_name = "BYTES", default_value_t = export::DEFAULT_FILE_BYTES,
           value_parser = clap::value_parser!(u64).range(1..))]
     max_file_bytes: u64,
@@ -69,7 +68,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     Ok(CommandStatus::Done)
 }
 
-/// A line for a shell that continues a text with the exported model.
+/// A shell command that generates text with the exported model.
 fn transformers_command(dir: &str) -> String {
     let dir = serde_json::Value::from(dir);
     let script = format!(
@@ -80,13 +79,12 @@ fn transformers_command(dir: &str) -> String {
 }
 
 const AFTER_HELP: &str = "\
-The folder holds config.json, model.safetensors (or model-00001-of-... with an index), tokenizer.json,
+Writes config.json, model.safetensors (or model-00001-of-... with an index), tokenizer.json,
 tokenizer_config.json and generation_config.json:
 
   transformers.AutoModelForCausalLM.from_pretrained(DIR)
   transformers.AutoTokenizer.from_pretrained(DIR)
 
-A model that was imported gets the files of its folder back: chat template, end tokens, context length,
-licence. Does not export the optimizer state. `neuroshard import` does the reverse. To write folders
-during a training, set train.export_every.
-docs/HUGGINGFACE.md is the guide.";
+An imported model gets its auxiliary files back: chat template, stop tokens, context length,
+license. The optimizer state is not exported. `neuroshard import` does the reverse. To export during
+a run, set train.export_every. See docs/HUGGINGFACE.md.";

@@ -123,9 +123,7 @@ struct Output<'a> {
 impl Args {
     fn check(&self) -> Result<(), Failure> {
         if !(self.temperature >= 0.0 && self.temperature.is_finite()) {
-            return Err(
-                format!("--temperature {}: must be 0 or more", self.temperature).into()
-            );
+            return Err(format!("--temperature {}: must be 0 or more", self.temperature).into());
         }
         if !(self.top_p > 0.0 && self.top_p <= 1.0) {
             return Err(format!("--top-p {}: must be in (0, 1]", self.top_p).into());

@@ -300,7 +300,7 @@ fn error_lines(error: &(dyn Error + 'static)) -> String {
 /// Something went wrong; stderr says what.
 const FAILED: u8 = 1;
 
-/// The command line could not be understood.
+/// A usage error.
 const USAGE: u8 = 2;
 
 /// Training stopped on a signal after writing a checkpoint: resume it with `--resume`.
@@ -315,14 +315,14 @@ First steps:
 
 `neuroshard COMMAND --help` explains a command, `neuroshard config reference` every setting.
 
-Warnings go to stderr. The variable RUST_LOG changes what is reported: `RUST_LOG=error` leaves
-warnings out, `RUST_LOG=neuroshard=info` also tells what is decided by measuring.
+Warnings go to stderr. `RUST_LOG=error` silences them; `RUST_LOG=neuroshard=info` also reports
+the decisions of autotuning.
 
 Exit codes:
   0   done
-  1   failed; stderr says why, one cause a line
-  2   the command line could not be understood
-  85  stopped by SIGTERM, SIGUSR1, SIGINT or SIGHUP after writing a checkpoint: requeue, with --resume";
+  1   failed; stderr lists the causes
+  2   usage error
+  85  stopped by SIGTERM, SIGUSR1, SIGINT or SIGHUP after a checkpoint; continue with --resume";
 
 #[cfg(test)]
 mod tests {

@@ -1,5 +1,5 @@
-//! Standard output and standard error. They do not panic when the reader of a pipe is gone, and go on
-//! without a word when their terminal is gone: a run must still write its checkpoint.
+//! Standard output and standard error that never panic on a broken pipe, and silently continue when
+//! their terminal is gone: a run must still write its checkpoint.
 
 use std::error::Error;
 use std::fmt;
@@ -13,7 +13,7 @@ use super::Failure;
 #[derive(Debug)]
 pub struct Stdout {
     out: Option<io::Stdout>,
-    /// Whether it was a terminal at the start. One that is gone is none.
+    /// Whether it was a terminal at startup; a closed terminal no longer reports as one.
     on_terminal: bool,
 }
 
@@ -58,7 +58,7 @@ impl Stdout {
     }
 }
 
-/// Standard error, if anybody is there. `eprintln!` panics where the terminal is gone.
+/// Standard error, ignoring failures. `eprintln!` panics when the terminal is gone.
 #[derive(Clone, Copy, Debug)]
 pub struct Stderr;
 
@@ -73,15 +73,15 @@ impl Write for Stderr {
     }
 }
 
-/// Prints to stderr in one piece: other ranks and the launcher write to the same place.
+/// Prints to stderr in a single write, since other ranks and the launcher share it.
 pub fn print_to_stderr(text: impl fmt::Display) {
     let _ = Stderr.write_all(text.to_string().as_bytes());
 }
 
-/// A text without the characters that control a terminal. It may come from a model, a file or another node.
+/// Replaces terminal control characters in text that may come from a model, a file or a peer.
 pub fn printable(text: &str) -> String {
     let controls = |c: char| c.is_control() && !"\n\t".contains(c);
-    // Books often end their lines with two characters, and models learn that.
+    // Books often have CRLF line endings, and models learn them.
     text.replace('\r', "").replace(controls, "\u{fffd}")
 }
 

@@ -1,4 +1,4 @@
-//! `neuroshard proxy`: asks the model of another machine, encrypted.
+//! `neuroshard proxy`: a local endpoint for a remote server, over an encrypted connection.
 
 use std::net::SocketAddr;
 use std::net::ToSocketAddrs;
@@ -17,23 +17,24 @@ use crate::train::StopSignal;
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
-    /// The server: its key and where it is, as `neuroshard serve --encrypted` prints them.
+    /// The server's key and address, as printed by `neuroshard serve --encrypted`.
     #[arg(value_name = "KEY@HOST:PORT")]
     server: String,
-    /// Address and port for the clients. With 127.0.0.1, only programs on this machine can ask.
+    /// The address to listen on. With 127.0.0.1, only local clients can connect.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8000")]
     address: SocketAddr,
-    /// The folder with the key of your account. It pays for the answers, from what you have transferred to the server.
+    /// The directory with your account's key. Completions are charged to what this account has
+    /// transferred to the server.
     #[arg(long, value_name = "DIR")]
     node: Option<PathBuf>,
 }
 
 const EXAMPLE: &str = "\
-Examples, with a server that `neuroshard serve --encrypted` has started:
+Examples, with a server started by `neuroshard serve --encrypted`:
   neuroshard proxy KEY@192.168.1.20:8000
   curl http://127.0.0.1:8000/v1/completions -d '{\"prompt\": \"It was\", \"max_tokens\": 40}'
 
-docs/SERVE.md says who can read what.";
+docs/SERVE.md describes who can read what.";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -44,13 +45,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         .map_err(|error| format!("--address {}: {error}; choose another port", args.address))?;
     if !address.ip().is_loopback() {
         print_to_stderr(format_args!(
-            "warning: everybody who reaches {address} can ask through this proxy, and the way to it is NOT ENCRYPTED\n"
+            "warning: anyone who can reach {address} can use this proxy, and connections to it \
+             are NOT ENCRYPTED\n"
         ));
     }
     let stop = StopSignal::with_signal_handlers()?;
     let proxy = Proxy::new(&server, payer)?;
     let model = proxy.describe_server().map_err(|error| format!("{}: {error}", args.server))?;
-    // The name is a text of somebody else.
+    // The name is untrusted.
     let name = model.id.escape_debug();
     out.line(format_args!("model    {name}, {} tokens of context", model.context_length))?;
     out.line(format_args!("hash     {}", model.hash))?;
@@ -64,12 +66,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     Ok(CommandStatus::Done)
 }
 
-/// The key and the addresses in a text such as `KEY@HOST:PORT`.
+/// Parses and resolves `KEY@HOST:PORT`.
 fn parse_server(text: &str) -> Result<PeerAddress, Failure> {
     let parts = text.split_once('@');
     let parts = parts.and_then(|(key, place)| Some((key.parse().ok()?, place)));
     let (peer, place) = parts.ok_or_else(|| {
-        format!("{text:?}: write KEY@HOST:PORT, as `neuroshard serve --encrypted` has printed it")
+        format!("{text:?}: expected KEY@HOST:PORT, as printed by `serve --encrypted`")
     })?;
     let sockets = place.to_socket_addrs().map_err(|error| format!("{place}: {error}"))?;
     Ok(PeerAddress { peer, sockets: sockets.collect() })

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-use crate::job::check_directory;
 use crate::files;
+use crate::job::check_directory;
 use crate::launch::quote;
 use crate::report;
 

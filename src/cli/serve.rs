@@ -1,12 +1,12 @@
-//! `neuroshard serve`: answers the clients of OpenAI's interface with a model.
+//! `neuroshard serve`: an OpenAI-compatible inference server.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use super::model_args::ModelArgs;
 use super::node::KEY_FILE;
 use super::output::{Stdout, print_to_stderr};
-use super::model_args::ModelArgs;
-use super::{CommandStatus, Failure, error_text};
+use super::{CommandStatus, Failure};
 use crate::crypto::SigningKey;
 use crate::http;
 use crate::job::{MAX_TOKENS, free_bytes};
@@ -26,34 +26,36 @@ use crate::train::StopSignal;
 pub struct Args {
     #[command(flatten)]
     model: ModelArgs,
-    /// Address and port. With 127.0.0.1, only programs on this machine can ask.
+    /// The address to listen on. With 127.0.0.1, only local clients can connect.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8000")]
     address: SocketAddr,
-    /// Address and UDP port for clients on other machines. They come through `neuroshard proxy`, and nobody on the way can
-    /// read what they ask. Without --price, everybody who reaches the port can use the model.
+    /// The UDP address for encrypted connections from `neuroshard proxy` on other machines. Without
+    /// --price, anyone who can reach the port can use the model.
     #[arg(long, value_name = "ADDRESS:PORT")]
     encrypted: Option<SocketAddr>,
-    /// The name by which clients ask for the model. Default: that of its folder.
+    /// The model name that clients request. Default: the name of its directory.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// The most tokens of a prompt and its answer together. Default: the sequence length that the model has
-    /// learnt, but at most 4096.
+    /// Context length: the maximum number of prompt plus completion tokens. Default: the sequence
+    /// length that the model was trained on, up to 4096.
     #[arg(long, value_name = "N")]
     context: Option<usize>,
-    /// The most answers that are in work or wait. Who wants more gets the code 429 and may try again.
-    #[arg(long, value_name = "N", default_value_t = 128, value_parser = clap::value_parser!(u32).range(1..=65536))]
+    /// Maximum number of running and queued completions. Further requests get HTTP 429.
+    #[arg(long, value_name = "N", default_value_t = 128,
+          value_parser = clap::value_parser!(u32).range(1..=65536))]
     max_answers: u32,
-    /// A name by which clients may call this machine, beside its addresses. Can be repeated.
+    /// A host name that clients may use, besides IP addresses. Can be repeated.
     #[arg(long = "host-name", value_name = "NAME")]
     host_names: Vec<String>,
-    /// The folder of a federation's node, or of a key that `neuroshard node key` has made. It signs the answers, so that a
-    /// false one is evidence. With --encrypted, clients know the server by this key; without it, by a new one at each start.
+    /// The directory of a node, or of a key from `neuroshard node key`. The key signs completion
+    /// receipts, which makes a false completion evidence of fraud, and identifies the server with
+    /// --encrypted. Default: unsigned receipts, and a new key at each start.
     #[arg(long, value_name = "DIR")]
     node: Option<PathBuf>,
-    /// What clients on other machines pay for a thousand tokens that the model reads or writes, in NEURO.
+    /// The price for remote clients, in NEURO per 1000 prompt or completion tokens.
     #[arg(long, value_name = "AMOUNT", requires = "node")]
     price: Option<Amount>,
-    /// Clients on this machine pay too: for a proxy through which others come.
+    /// Charge local clients too, as needed behind a reverse proxy.
     #[arg(long, requires = "price")]
     charge_all: bool,
 }
@@ -63,7 +65,7 @@ Examples:
   neuroshard serve runs/books
   curl http://127.0.0.1:8000/v1/completions -d '{\"prompt\": \"It was\", \"max_tokens\": 40}'
 
-`neuroshard audit completion` computes a saved answer again. docs/SERVE.md says more.";
+`neuroshard audit completion` verifies a saved response by replay. See docs/SERVE.md.";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -75,7 +77,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if !(2..=MAX_TOKENS).contains(&context) {
         return Err(format!("--context {context}: from 2 to {MAX_TOKENS}").into());
     }
-    // Before the work of reading the model.
+    // Fail early, before loading the weights.
     let listener = http::listen(args.address)
         .map_err(|error| format!("--address {}: {error}; choose another port", args.address))?;
     let (listener, address) = listener;
@@ -85,11 +87,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     let (key, sales) = args.seller()?;
     if !address.ip().is_loopback() {
-        let who =
-            if sales.is_none() { "; everybody who reaches it can use this model" } else { "" };
+        let who = if sales.is_none() { "; anyone who can reach it can use this model" } else { "" };
         print_to_stderr(format_args!(
-            "warning: {address} is NOT ENCRYPTED: everybody on the way can read the prompts and answers{who}. Use \
-             --encrypted instead of --address\n"
+            "warning: {address} is NOT ENCRYPTED: anyone on the network path can read prompts and \
+             completions{who}. Use --encrypted instead of --address\n"
         ));
     }
     let stop = StopSignal::with_signal_handlers()?;
@@ -101,8 +102,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.line(format_args!("price    {price} NEURO for 1000 tokens, paid to {seller}"))?;
     }
     let options = ServerOptions {
-        max_answers: args.max_answers as usize,
-        // Other programs need some too.
+        max_completions: args.max_answers as usize,
+        // Leave memory for other programs.
         cache_bytes: free_bytes(model.kernels.as_ref()) / 2,
         host_names: args.host_names.clone(),
         encrypted: args.encrypted,
@@ -122,26 +123,22 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 impl Args {
-    /// The key that signs answers, and what is sold.
+    /// The key that signs receipts, and the billing state.
     fn seller(&self) -> Result<(Option<SigningKey>, Option<Sales>), Failure> {
         let Some(dir) = &self.node else { return Ok((None, None)) };
         let key = SigningKey::load(&dir.join(KEY_FILE))?;
-        let seller = key.public_key();
-        let sales = self.price.map(|price| {
-            let folder = dir.clone();
-            let find: FindPayments = Box::new(move |after| {
-                let found = node::read_received_transfers(&folder, seller, after);
-                let found = found.map_err(|error| error_text(&error))?;
-                Ok((found.height, found.amounts))
-            });
-            if price.0 == 0 {
-                return Err("--price 0: leave it out, and nobody pays".to_owned());
-            }
-            Sales::open(&dir.join("sales"), seller, price, find)
+        let Some(price) = self.price else { return Ok((Some(key), None)) };
+        if price.0 == 0 {
+            return Err("--price 0: omit --price to serve for free".into());
+        }
+        let (seller, node_dir) = (key.public_key(), dir.clone());
+        let find: FindPayments = Box::new(move |after| {
+            let found = node::read_received_transfers(&node_dir, seller, after)?;
+            Ok((found.height, found.amounts))
         });
-        Ok((Some(key), sales.transpose()?))
+        Ok((Some(key), Some(Sales::open(&dir.join("sales"), seller, price, find)?)))
     }
 }
 
-/// The longest context without --context. Longer ones take more memory for each answer.
+/// The longest default context. Longer ones need a larger KV cache per completion.
 const MAX_DEFAULT_CONTEXT: usize = 4096;

@@ -1,5 +1,5 @@
-//! `neuroshard completions` and `neuroshard man`: shell completions and manual pages, made from the
-//! definition of the command line.
+//! `neuroshard completions` and `neuroshard man`: shell completions and man pages, generated from
+//! the clap definitions.
 
 use std::fs;
 use std::path::Path;
@@ -26,7 +26,7 @@ pub struct CompletionsArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = PAGES)]
 pub struct ManArgs {
-    /// The folder for the pages. It is created if necessary, and existing pages are replaced.
+    /// The output directory. It is created if necessary, and existing pages are replaced.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 }
@@ -42,7 +42,7 @@ pub fn completions(args: &CompletionsArgs, out: &mut Stdout) -> Result<CommandSt
 /// Writes a page for every command.
 pub fn man(args: &ManArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let dir = &args.out;
-    fs::create_dir_all(dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
+    fs::create_dir_all(dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build();
     let pages = write_pages(&command, dir)?;
@@ -81,10 +81,10 @@ fn write_pages(command: &clap::Command, dir: &Path) -> Result<usize, Failure> {
 const NAME: &str = "neuroshard";
 
 const COMPLETIONS: &str = "\
-To install them for yourself (make the folder if there is none; then open a new shell):
+To install them for your user (create the directory if needed, then open a new shell):
   neuroshard completions bash > ~/.local/share/bash-completion/completions/neuroshard
   neuroshard completions fish > ~/.config/fish/completions/neuroshard.fish
-  neuroshard completions zsh > DIR/_neuroshard     # DIR: a folder of your $fpath";
+  neuroshard completions zsh > DIR/_neuroshard     # DIR: a directory in your $fpath";
 
 const PAGES: &str = "\
 To read them as `man neuroshard`, `man neuroshard-train` and so on:

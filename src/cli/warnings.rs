@@ -1,7 +1,6 @@
-//! Warnings of the library on stderr, in the form of all other messages.
+//! Prints the library's warnings to stderr, formatted like all other messages.
 //!
-//! The library reports by `tracing` what a user should know and what ends nothing. The variable
-//! RUST_LOG asks for more or for less, as in other Rust programs.
+//! The library reports non-fatal problems through `tracing`. RUST_LOG sets the filter.
 
 use std::collections::HashSet;
 use std::env;
@@ -24,7 +23,7 @@ use tracing_subscriber::registry::LookupSpan;
 use super::output::Stderr;
 use crate::collective;
 
-/// What a command may have on the terminal's last line when a warning comes.
+/// What may be on the terminal's last line when a warning arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LastLine {
     /// A progress bar. It is drawn again below the warning.
@@ -44,18 +43,18 @@ pub fn print_to_stderr(last_line: LastLine) {
         .event_format(format)
         .with_writer(|| Stderr)
         .finish();
-    // It fails only if there is a subscriber already, which then prints.
+    // This fails only if a subscriber is already installed.
     let _ = tracing::subscriber::set_global_default(subscriber);
 }
 
-/// What is printed: what RUST_LOG says, or else warnings and errors.
+/// The filter of RUST_LOG, or by default warnings and errors.
 fn filter() -> EnvFilter {
     match env::var("RUST_LOG") {
         Ok(directives) if !directives.trim().is_empty() => EnvFilter::new(directives),
-        // Members come and go, and strangers knock. The transport warns each time; the node says itself
-        // who is missing.
+        // The transport warns about every lost or unknown peer; the node itself reports who is
+        // missing.
         _ if collective::is_rank_zero() => EnvFilter::new("warn,iroh=error"),
-        // The ranks of a job have devices of one kind. Rank 0 warns for all.
+        // All ranks have the same kind of device, so rank 0 warns for all.
         _ => EnvFilter::new("warn,neuroshard::backend=error"),
     }
 }
@@ -84,7 +83,7 @@ where
         let line = match *event.metadata().level() {
             Level::ERROR => format!("error: {message}"),
             Level::WARN => format!("warning: {message}"),
-            // Somebody asked for these by RUST_LOG, which chooses by module.
+            // These were requested through RUST_LOG, which filters by module.
             level => {
                 let (level, module) = (level.as_str().to_lowercase(), event.metadata().target());
                 return writeln!(writer, "{}{level}: {module}: {message}", self.start);
@@ -94,14 +93,11 @@ where
         if printed.len() >= MAX_REMEMBERED {
             printed.clear();
         }
-        match printed.insert(line.clone()) {
-            true => writeln!(writer, "{}{line}", self.start),
-            false => Ok(()),
-        }
+        if printed.insert(line.clone()) { writeln!(writer, "{}{line}", self.start) } else { Ok(()) }
     }
 }
 
-/// To the start of the line, and nothing after it.
+/// Moves to the start of the line and clears it.
 const CLEAR_LINE: &str = "\r\x1b[K";
-/// So many warnings are known as printed; then some may come again.
+/// The number of warnings remembered for deduplication.
 const MAX_REMEMBERED: usize = 1000;

@@ -1,4 +1,4 @@
-//! `config.json`: converts a model's extents to Hugging Face's names and back.
+//! `config.json`: converts a model's dimensions to Hugging Face's names and back.
 
 use std::path::Path;
 
@@ -12,20 +12,20 @@ use super::write::ExportDtype;
 use crate::model;
 use crate::model::Dims;
 
-/// The model that a folder describes.
+/// The model that a directory describes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct HfConfig {
-    /// The extents.
+    /// The dimensions.
     pub dims: Dims,
-    /// The most tokens in a sequence of its training (`max_position_embeddings`).
+    /// The context length that it was trained with (`max_position_embeddings`).
     pub positions: usize,
     /// The token that ends a document (`eos_token_id`), if there is one.
     pub eos_token: Option<u32>,
 }
 
 impl HfConfig {
-    /// The text of `config.json` for weights of type `dtype`. `original` is that of the folder from which
-    /// the model came: everything in it stays, except for what the weights decide.
+    /// The text of `config.json` for weights of type `dtype`. `original` is that of the imported
+    /// model, which is preserved except for the fields that the weights determine.
     pub(super) fn to_json(self, dtype: ExportDtype, original: Option<&[u8]>) -> String {
         let dims = &self.dims;
         let own = json!({
@@ -77,15 +77,14 @@ impl HfConfig {
         format!("{:#}\n", Value::Object(config))
     }
 
-    /// The model that the text of the `config.json` at `path` describes. If this program cannot do
-    /// something, the error names it.
+    /// Parses the `config.json` at `path`. The error names any unsupported setting.
     pub(super) fn from_json(path: &Path, text: &[u8]) -> Result<Self, Error> {
         let parsed = serde_json::from_slice(text);
         let value: Map<String, Value> = parsed.map_err(|e| {
-            let what = format!("not an object of JSON: {e}");
-            Error::refused(path, what, "restore the file")
+            let what = format!("not a JSON object: {e}");
+            Error::rejected(path, what, "restore the file")
         })?;
-        unsupported::check(&value).map_err(|(what, remedy)| Error::refused(path, what, remedy))?;
+        unsupported::check(path, &value)?;
         let fields = Fields { path, value: &value };
         let (width, heads) = (fields.extent("hidden_size")?, fields.extent("num_attention_heads")?);
         let head_dim = match fields.optional_extent("head_dim")? {
@@ -94,7 +93,7 @@ impl HfConfig {
             None => {
                 let what =
                     format!("num_attention_heads: {heads} do not divide hidden_size {width}");
-                return Err(Error::refused(path, what, "add the head_dim that the model has"));
+                return Err(Error::rejected(path, what, "add the head_dim that the model has"));
             }
         };
         let kv_heads = unsupported::default_kv_heads(&value).unwrap_or(heads);
@@ -111,7 +110,7 @@ impl HfConfig {
             rope_base: unsupported::rope_base(&value).unwrap_or(DEFAULT_BASE),
         };
         if let Some(error) = dims.validate().err().unwrap_or_default().iter().next() {
-            return Err(Error::refused(path, with_hf_names(&error.to_string()), NO_SUCH_MODEL));
+            return Err(Error::rejected(path, with_hf_names(&error.to_string()), NO_SUCH_MODEL));
         }
         let positions = fields.optional_extent("max_position_embeddings")?;
         let eos_token = value.get("eos_token_id");
@@ -135,13 +134,13 @@ impl Fields<'_> {
     /// A required whole number.
     fn extent(&self, key: &str) -> Result<usize, Error> {
         self.optional_extent(key)?.ok_or_else(|| {
-            Error::refused(self.path, format!("{key} is missing"), "add the model's")
+            Error::rejected(self.path, format!("{key} is missing"), "add the model's value")
         })
     }
 
     fn optional_extent(&self, key: &str) -> Result<Option<usize>, Error> {
         let read = |v: &Value| v.as_u64().and_then(|n| usize::try_from(n).ok());
-        self.read(key, "a whole number", read)
+        self.read(key, "an integer", read)
     }
 
     fn number(&self, key: &str) -> Result<Option<f64>, Error> {
@@ -163,13 +162,13 @@ impl Fields<'_> {
             None | Some(Value::Null) => Ok(None),
             Some(value) => read(value).map(Some).ok_or_else(|| {
                 let what = format!("{key}: {} is not {kind}", unsupported::short_json(value));
-                Error::refused(self.path, what, "write the model's own")
+                Error::rejected(self.path, what, "set the model's value")
             }),
         }
     }
 }
 
-/// An error about extents, with the names of `config.json`.
+/// An error about dimensions, with the names of `config.json`.
 fn with_hf_names(complaint: &str) -> String {
     let names = [
         ("model.width", "hidden_size"),
@@ -185,8 +184,8 @@ fn with_hf_names(complaint: &str) -> String {
     names.iter().fold(complaint.to_owned(), |text, (ours, theirs)| text.replace(ours, theirs))
 }
 
-/// The most tokens in a sequence of the training of the model with this `config.json`.
-pub fn learnt_positions(config: &[u8]) -> Option<usize> {
+/// The context length that the model with this `config.json` was trained with.
+pub fn trained_context(config: &[u8]) -> Option<usize> {
     let config: Value = serde_json::from_slice(config).ok()?;
     config["max_position_embeddings"].as_u64()?.try_into().ok()
 }
@@ -200,7 +199,7 @@ pub(super) const MODEL_TYPE: &str = "llama";
 /// The default of transformers.
 const DEFAULT_EPS: f64 = 1e-6;
 const DEFAULT_BASE: f64 = 10_000.0;
-/// The fields that follow from the weights. All others may come from the original folder.
+/// The fields that follow from the weights. All others may come from the original directory.
 const OF_THE_WEIGHTS: &[&str] = &[
     "hidden_size",
     "num_hidden_layers",
@@ -216,7 +215,7 @@ const OF_THE_WEIGHTS: &[&str] = &[
     "dtype",
     "torch_dtype",
 ];
-const NO_SUCH_MODEL: &str = "this program has no such model";
+const NO_SUCH_MODEL: &str = "such a model is not supported";
 
 #[cfg(test)]
 mod tests {
@@ -299,16 +298,16 @@ mod tests {
             ("\"num_key_value_heads\": 2", "\"num_key_value_heads\": 4", "num_key_value_heads: 4"),
             ("\"head_dim\": 4", "\"head_dim\": 3", "head_dim: 3 is odd"),
             ("\"hidden_size\": 20", "\"hidden_size\": 99999999", "hidden_size: 99999999 is not"),
-            ("\"hidden_size\": 20", "\"hidden_size\": -1", "hidden_size: -1 is not a whole number"),
+            ("\"hidden_size\": 20", "\"hidden_size\": -1", "hidden_size: -1 is not an integer"),
             ("\"hidden_size\": 20,", "", "hidden_size is missing"),
             ("\"head_dim\": 4,", "", "num_attention_heads: 6 do not divide hidden_size 20"),
-            ("\"vocab_size\": 37", "\"vocab_size\": \"37\"", "vocab_size: \"37\" is not a whole"),
+            ("\"vocab_size\": 37", "\"vocab_size\": \"37\"", "vocab_size: \"37\" is not an int"),
             (
                 "\"rms_norm_eps\": 0.00001",
                 "\"rms_norm_eps\": 0",
                 "rms_norm_eps: 0 is not a positive",
             ),
-            ("{", "", "not an object of JSON"),
+            ("{", "", "not a JSON object"),
         ] {
             let text = good.replacen(from, to, 1);
             let error = read(&text).unwrap_err();

@@ -1,4 +1,4 @@
-//! Reads a Hugging Face folder. It may have another format, be damaged or be an attack.
+//! Reads a Hugging Face model directory, which may be unsupported, damaged or malicious.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -20,8 +20,8 @@ use super::shards::{INDEX_FILE, SINGLE_FILE};
 use super::tensors::{HfTensor, LM_HEAD, Weight, weights};
 use super::tokenizer::TOKENIZER_FILE;
 
-/// A folder with a model that this program supports. All its tensors exist and have the right
-/// extents. Their values were not read yet.
+/// A directory with a supported model. All tensors exist and have the right shapes; their values
+/// have not been read yet.
 #[derive(Debug)]
 pub struct HfFolder {
     dir: PathBuf,
@@ -30,7 +30,7 @@ pub struct HfFolder {
     tensors: BTreeMap<String, TensorLocation>,
 }
 
-/// A tensor of the folder.
+/// A tensor of the directory.
 #[derive(Debug)]
 struct TensorLocation {
     file: String,
@@ -38,13 +38,13 @@ struct TensorLocation {
 }
 
 impl HfFolder {
-    /// Opens the folder `dir`. Only names and extents are kept in memory.
+    /// Opens the directory `dir`. Only names and dimensions are kept in memory.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(CONFIG_FILE);
         let text = header::read_bounded(&path, MAX_CONFIG_BYTES).map_err(|error| match error {
             Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
-                let remedy = "name a folder as transformers' save_pretrained writes it";
-                Error::refused(dir, format!("not a Hugging Face model: no {CONFIG_FILE}"), remedy)
+                let remedy = "pass a directory written by transformers' save_pretrained";
+                Error::rejected(dir, format!("not a Hugging Face model: no {CONFIG_FILE}"), remedy)
             }
             other => other,
         })?;
@@ -53,7 +53,7 @@ impl HfFolder {
         if model.dims.layers > tensors.len() {
             let (layers, count) = (model.dims.layers, tensors.len());
             let what = format!("num_hidden_layers: {layers}, but the files have {count} tensors");
-            return Err(Error::refused(&path, what, OTHER_MODEL));
+            return Err(Error::rejected(&path, what, OTHER_MODEL));
         }
         let weights = weights(&model.dims);
         let folder = Self { dir: dir.to_owned(), model, weights, tensors };
@@ -112,7 +112,8 @@ impl HfFolder {
     }
 
     fn read_tensor(&self, part: &HfTensor, values: &mut [f32]) -> Result<(), Error> {
-        let missing = || Error::refused(&self.dir, format!("no tensor {}", part.name), OTHER_MODEL);
+        let missing =
+            || Error::rejected(&self.dir, format!("no tensor {}", part.name), OTHER_MODEL);
         let TensorLocation { file, entry } = self.tensors.get(&part.name).ok_or_else(missing)?;
         let path = self.dir.join(file);
         let opened = File::open(&path).map_err(Error::io("open", &path))?;
@@ -125,7 +126,7 @@ impl HfFolder {
             if let Some(i) = piece.iter().position(|x| !x.is_finite()) {
                 let (name, value, i) = (&part.name, piece[i], first + i);
                 let what = format!("tensor {name}: element {i} is {value}, which is not a number");
-                return Err(Error::refused(&path, what, "save a model that has not diverged"));
+                return Err(Error::rejected(&path, what, "save a model that has not diverged"));
             }
             at += room.len() as u64;
             first += piece.len();
@@ -138,45 +139,47 @@ impl HfFolder {
         let mut left: BTreeSet<&str> = self.tensors.keys().map(String::as_str).collect();
         for part in self.weights.iter().flat_map(|w| &w.parts) {
             let Some(TensorLocation { file, entry }) = self.tensors.get(&part.name) else {
-                let remedy = match part.name == LM_HEAD {
-                    true => "if the embedding is its LM head, write tie_word_embeddings true",
-                    false => OTHER_MODEL,
+                let remedy = if part.name == LM_HEAD {
+                    "if the embedding is its LM head, set tie_word_embeddings to true"
+                } else {
+                    OTHER_MODEL
                 };
                 let what = format!("tensor {} is missing", part.name);
-                return Err(Error::refused(&self.dir, what, remedy));
+                return Err(Error::rejected(&self.dir, what, remedy));
             };
             left.remove(&part.name[..]);
             let path = self.dir.join(file);
             if entry.shape != part.shape {
                 let (got, want) = (&entry.shape, &part.shape);
                 let what = format!("tensor {} is {got:?}, should be {want:?}", part.name);
-                return Err(Error::refused(&path, what, OTHER_MODEL));
+                return Err(Error::rejected(&path, what, OTHER_MODEL));
             }
             if float_name(entry.dtype).is_none() {
                 let what = format!("tensor {} is of type {}", part.name, entry.dtype);
                 let remedy = "F32, BF16 and F16 can be imported: save the model in one of them";
-                return Err(Error::refused(&path, what, remedy));
+                return Err(Error::rejected(&path, what, remedy));
             }
         }
         let Some(name) = left.into_iter().find(|name| !name.ends_with(DERIVED)) else {
             return Ok(());
         };
         let path = self.tensors.get(name).map_or(self.dir.clone(), |t| self.dir.join(&t.file));
-        let remedy = match name == LM_HEAD {
-            true => "tie_word_embeddings is true: write false if the model has a head of its own",
-            false => OTHER_MODEL,
+        let remedy = if name == LM_HEAD {
+            "tie_word_embeddings is true: set it to false if the model has its own LM head"
+        } else {
+            OTHER_MODEL
         };
-        Err(Error::refused(&path, format!("tensor {name} does not belong to the model"), remedy))
+        Err(Error::rejected(&path, format!("tensor {name} does not belong to the model"), remedy))
     }
 }
 
-/// All tensors of a folder, by name.
+/// All tensors of a directory, by name.
 fn find_tensors(dir: &Path) -> Result<BTreeMap<String, TensorLocation>, Error> {
     let (single, index) = (dir.join(SINGLE_FILE), dir.join(INDEX_FILE));
     match (single.exists(), index.exists()) {
         (true, true) => {
             let what = format!("has {SINGLE_FILE} and {INDEX_FILE}: two models");
-            Err(Error::refused(dir, what, "remove the wrong one"))
+            Err(Error::rejected(dir, what, "remove the wrong one"))
         }
         (true, false) => {
             let entries = header::read(&single)?.into_iter();
@@ -199,17 +202,17 @@ fn find_sharded(dir: &Path, index: &Path) -> Result<BTreeMap<String, TensorLocat
         for (name, entry) in header::read(&path)? {
             if let Some(other) = tensors.get(&name) {
                 let what = format!("tensor {name} is in {} too", other.file);
-                return Err(Error::refused(&path, what, "a tensor may be in one file only"));
+                return Err(Error::rejected(&path, what, "a tensor may be in one file only"));
             }
             match map.get(&name) {
                 Some(meant) if meant == file => {}
                 Some(meant) => {
                     let what = format!("tensor {name} is here; {INDEX_FILE} says in {meant}");
-                    return Err(Error::refused(&path, what, OTHER_FILES));
+                    return Err(Error::rejected(&path, what, OTHER_FILES));
                 }
                 None => {
                     let what = format!("tensor {name} is not in {INDEX_FILE}");
-                    return Err(Error::refused(&path, what, OTHER_FILES));
+                    return Err(Error::rejected(&path, what, OTHER_FILES));
                 }
             }
             tensors.insert(name, TensorLocation { file: file.clone(), entry });
@@ -217,12 +220,12 @@ fn find_sharded(dir: &Path, index: &Path) -> Result<BTreeMap<String, TensorLocat
     }
     if let Some((name, file)) = map.iter().find(|(name, _)| !tensors.contains_key(*name)) {
         let what = format!("weight_map: tensor {name} is not in {file}");
-        return Err(Error::refused(index, what, OTHER_FILES));
+        return Err(Error::rejected(index, what, OTHER_FILES));
     }
     Ok(tensors)
 }
 
-/// The error for a folder without safetensors. It says what to do.
+/// The error for a directory without safetensors. It says what to do.
 fn no_weights(dir: &Path) -> Error {
     let names = fs::read_dir(dir).into_iter().flatten().flatten();
     let pickle = names
@@ -235,11 +238,11 @@ fn no_weights(dir: &Path) -> Error {
             );
             let remedy = "if you trust it, load it in transformers; save_pretrained then writes \
                           safetensors";
-            Error::refused(dir, what, remedy)
+            Error::rejected(dir, what, remedy)
         }
         None => {
             let what = format!("neither {SINGLE_FILE} nor {INDEX_FILE}");
-            Error::refused(dir, what, "get the model's weights in safetensors")
+            Error::rejected(dir, what, "get the model's weights in safetensors")
         }
     }
 }
@@ -271,7 +274,7 @@ fn float_name(dtype: Dtype) -> Option<&'static str> {
     }
 }
 
-/// End of the name of a tensor in old folders. Its values follow from `rope_theta`.
+/// End of the name of a tensor in old directories. Its values follow from `rope_theta`.
 const DERIVED: &str = ".self_attn.rotary_emb.inv_freq";
 /// Number of elements that are read at once.
 const PIECE_ELEMENTS: usize = 1 << 20;

@@ -1,5 +1,4 @@
-//! Reads the header of a safetensors file: its tensors and their places. The header must match the
-//! file.
+//! Reads the header of a safetensors file, and checks it against the file.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -21,7 +20,7 @@ use super::Error;
 pub(super) struct TensorEntry {
     /// Its element type.
     pub dtype: safetensors::Dtype,
-    /// Its extents.
+    /// Its dimensions.
     pub shape: Vec<usize>,
     /// Where its bytes start in the file.
     pub offset: u64,
@@ -30,16 +29,16 @@ pub(super) struct TensorEntry {
 /// Reads the header of the file at `path`. Checks that the tensors fill the rest of the file
 /// exactly.
 pub(super) fn read(path: &Path) -> Result<BTreeMap<String, TensorEntry>, Error> {
-    let refused = |what: String| Error::refused(path, what, DAMAGED);
+    let rejected = |what: String| Error::rejected(path, what, DAMAGED);
     let file = File::open(path).map_err(Error::io("open", path))?;
     let size_bytes = file.metadata().map_err(Error::io("inspect", path))?.len();
     let mut length = [0; 8];
     if size_bytes < 8 {
-        return Err(refused(format!("{size_bytes} bytes, not even the length of a header")));
+        return Err(rejected(format!("{size_bytes} bytes, not even the length of a header")));
     }
     file.read_exact_at(&mut length, 0).map_err(Error::io("read", path))?;
     if length == *b"version " {
-        return Err(Error::refused(
+        return Err(Error::rejected(
             path,
             "only a pointer of Git LFS".to_owned(),
             "run `git lfs pull`",
@@ -48,21 +47,21 @@ pub(super) fn read(path: &Path) -> Result<BTreeMap<String, TensorEntry>, Error> 
     let length = u64::from_le_bytes(length);
     if length > MAX_HEADER_BYTES || length > size_bytes - 8 {
         let what = format!("a header of {length} bytes does not fit a file of {size_bytes}");
-        return Err(refused(what));
+        return Err(rejected(what));
     }
     let mut text = vec![0; length as usize];
     file.read_exact_at(&mut text, 8).map_err(Error::io("read", path))?;
-    let wrong = |e: serde_json::Error| refused(format!("not a safetensors header: {e}"));
+    let wrong = |e: serde_json::Error| rejected(format!("not a safetensors header: {e}"));
     // The library ignores all but the last entry of a name, so this looks for repeated names.
     let Names(mut names) = serde_json::from_slice(&text).map_err(wrong)?;
     names.sort_unstable();
     if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(refused(format!("tensor {} is in the header twice", pair[0])));
+        return Err(rejected(format!("tensor {} is in the header twice", pair[0])));
     }
     let metadata: Metadata = serde_json::from_slice(&text).map_err(wrong)?;
     let (want, got) = (metadata.data_len() as u64, size_bytes - 8 - length);
     if want != got {
-        return Err(refused(format!("its tensors take {want} bytes, but {got} are there")));
+        return Err(rejected(format!("its tensors take {want} bytes, but {got} are there")));
     }
     let entry = |(name, info): (String, &TensorInfo)| {
         let offset = 8 + length + info.data_offsets.0 as u64;
@@ -71,24 +70,24 @@ pub(super) fn read(path: &Path) -> Result<BTreeMap<String, TensorEntry>, Error> 
     Ok(metadata.tensors().into_iter().map(entry).collect())
 }
 
-/// The file for every tensor, as the index at `path` says. Only files in the same folder are
+/// The file for every tensor, as the index at `path` says. Only files in the same directory are
 /// allowed.
 pub(super) fn read_index(path: &Path) -> Result<BTreeMap<String, String>, Error> {
     let text = read_bounded(path, MAX_HEADER_BYTES)?;
-    let refused = |what: String| Error::refused(path, what, DAMAGED);
-    let wrong = |e: serde_json::Error| refused(format!("not an index of tensors: {e}"));
+    let rejected = |what: String| Error::rejected(path, what, DAMAGED);
+    let wrong = |e: serde_json::Error| rejected(format!("not an index of tensors: {e}"));
     let Index { weight_map } = serde_json::from_slice(&text).map_err(wrong)?;
     let mut seen = BTreeSet::new();
     for (tensor, file) in &weight_map.0 {
         if !seen.insert(tensor) {
-            return Err(refused(format!("weight_map: tensor {tensor} is there twice")));
+            return Err(rejected(format!("weight_map: tensor {tensor} is there twice")));
         }
         let plain = file.ends_with(".safetensors") && !file.contains(['/', '\\', '\0']);
         if !plain || file.starts_with('.') {
             let what = format!(
-                "weight_map: {tensor}: {file:?} is not a .safetensors file in the same folder"
+                "weight_map: {tensor}: {file:?} is not a .safetensors file in the same directory"
             );
-            return Err(Error::refused(path, what, "nothing outside the folder is read"));
+            return Err(Error::rejected(path, what, "nothing outside the directory is read"));
         }
     }
     Ok(weight_map.0.into_iter().collect())
@@ -102,7 +101,7 @@ pub(super) fn read_bounded(path: &Path, max_bytes: u64) -> Result<Vec<u8>, Error
     io::Read::read_to_end(&mut limited, &mut bytes).map_err(Error::io("read", path))?;
     if bytes.len() as u64 > max_bytes {
         let what = format!("more than {max_bytes} bytes");
-        return Err(Error::refused(path, what, "such files are never so long; restore it"));
+        return Err(Error::rejected(path, what, "no valid file is this large; restore it"));
     }
     Ok(bytes)
 }
@@ -153,7 +152,7 @@ impl<'de, V: Deserialize<'de>> Visitor<'de> for Entries<V> {
 /// A header has some hundred bytes per tensor. A longer one is an attack or a mistake.
 const MAX_HEADER_BYTES: u64 = 64 << 20;
 /// What to do about a damaged file.
-const DAMAGED: &str = "damaged or cut short: get the file again";
+const DAMAGED: &str = "damaged or truncated: get the file again";
 
 #[cfg(test)]
 mod tests {

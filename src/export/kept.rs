@@ -1,5 +1,5 @@
-//! What a Hugging Face folder says beside the weights: chat template, end tokens, licence. This program
-//! does not use most of it. It travels with the checkpoints and comes out again at an export.
+//! The auxiliary files of a Hugging Face model: chat template, stop tokens, license. Most are
+//! unused here, but they travel with the checkpoints and are written back on export.
 
 use std::fs;
 use std::path::Path;
@@ -8,21 +8,22 @@ use super::Error;
 use super::header::read_bounded;
 use super::tokenizer::TOKENIZER_FILE;
 
-/// A file that is kept as it was.
+/// An auxiliary file, kept verbatim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeptFile {
-    /// Its name in a Hugging Face folder.
+    /// Its name in a Hugging Face directory.
     pub name: String,
-    /// What it holds.
+    /// Its contents.
     pub bytes: Vec<u8>,
 }
 
 impl KeptFile {
     /// Its name in a checkpoint.
     pub fn checkpoint_name(&self) -> String {
-        match RENAMED.contains(&&self.name[..]) {
-            true => format!("{PREFIX}{}", self.name),
-            false => self.name.clone(),
+        if RENAMED.contains(&&self.name[..]) {
+            format!("{PREFIX}{}", self.name)
+        } else {
+            self.name.clone()
         }
     }
 
@@ -33,17 +34,17 @@ impl KeptFile {
     }
 }
 
-/// The files of a folder that are kept, and those that are not.
+/// The files of a directory that are kept, and those that are not.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeptFiles {
     /// Without `tokenizer.json`.
     pub files: Vec<KeptFile>,
-    /// Names of what is neither kept nor read as the model, with the reason.
+    /// The files that are neither kept nor read as the model, each with the reason.
     pub left_out: Vec<String>,
 }
 
 impl KeptFiles {
-    /// Reads the files of `dir` that only describe the model. Code, weights and folders are left out.
+    /// Reads the files of `dir` that only describe the model. Code, weights and directories are left out.
     pub(super) fn read(dir: &Path) -> Result<Self, Error> {
         let entries = fs::read_dir(dir).map_err(Error::io("read", dir))?;
         let mut names = Vec::new();
@@ -69,7 +70,7 @@ impl KeptFiles {
                 }
             };
             let why = match () {
-                () if !belongs_to(dir, &path) => Some("a link out of the folder"),
+                () if !belongs_to(dir, &path) => Some("a link out of the directory"),
                 () if !is_description(&name) => Some("code, weights, or of unknown kind"),
                 () if total_bytes + size_bytes > MAX_BYTES => Some("too large"),
                 () if kept.files.len() == MAX_FILES => Some("too many files"),
@@ -93,8 +94,8 @@ pub(super) fn find<'a>(files: &'a [KeptFile], name: &str) -> Option<&'a [u8]> {
     files.iter().find(|file| file.name == name).map(|file| &file.bytes[..])
 }
 
-/// Whether a file of `dir` is really there, or in the hub's cache, which has links to its own files. Else somebody could make
-/// a folder whose licence is a link to a secret of whoever imports it, and wait for the export.
+/// Whether a file is really in `dir`, or in the Hub cache, which symlinks to its own blobs.
+/// Otherwise an attacker could symlink a license to the importer's secrets and wait for an export.
 fn belongs_to(dir: &Path, file: &Path) -> bool {
     let (Ok(dir), Ok(file)) = (fs::canonicalize(dir), fs::canonicalize(file)) else { return false };
     // `snapshots/REVISION/NAME` is a link to `blobs/HASH`.
@@ -103,7 +104,7 @@ fn belongs_to(dir: &Path, file: &Path) -> bool {
     file.starts_with(&dir) || blobs.is_some_and(|blobs| file.starts_with(blobs))
 }
 
-/// Whether a file of this name only describes a model. Nobody runs it, and it has no weights.
+/// Whether a file of this name only describes a model: no code and no weights.
 fn is_description(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-+ ".contains(c);
     let stem = name.split('.').next().unwrap_or_default();
@@ -116,11 +117,11 @@ fn is_description(name: &str) -> bool {
         && (text || is_notice)
 }
 
-/// Begins the name in a checkpoint of a file whose own name means something else there.
+/// The prefix, in a checkpoint, of a file whose own name is reserved there.
 const PREFIX: &str = "hf-";
 /// Such files. The tokenizer in a checkpoint is the one that is used.
 const RENAMED: &[&str] = &[TOKENIZER_FILE, "manifest.json"];
-/// The most bytes of all files. Every checkpoint has a copy.
+/// The maximum total size, since every checkpoint has a copy.
 const MAX_BYTES: u64 = 64 << 20;
 const MAX_FILES: usize = 64;
 const MAX_NAME_BYTES: usize = 100;
@@ -179,7 +180,7 @@ mod tests {
         let kept = KeptFiles::read(&dir).unwrap();
         let names: Vec<_> = kept.files.iter().map(|file| &file.name[..]).collect();
         assert_eq!(names, ["config.json", "generation_config.json"]);
-        assert_eq!(kept.left_out[0], "LICENSE (a link out of the folder)");
+        assert_eq!(kept.left_out[0], "LICENSE (a link out of the directory)");
         assert_eq!(kept.left_out.len(), 3);
     }
 }

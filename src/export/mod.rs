@@ -1,11 +1,10 @@
-//! Writes a model as a Hugging Face folder, and reads such a folder as a model.
+//! Exports and imports models in the Hugging Face format.
 //!
-//! [`write()`] makes a folder that `transformers` loads as a `LlamaForCausalLM` with its tokenizer.
-//! [`HfFolder`] reads a folder from any source. NeuroLLM's weights have the layout of Llama's (also
-//! the rotary pairs). So they are only split into Hugging Face's tensors, and no value changes its
-//! place within them. Nothing in a folder is trusted or executed: sizes, offsets, names and shapes
-//! are checked before memory is allocated. What a folder says beside the model is kept ([`KeptFiles`]) and
-//! written again. docs/HUGGINGFACE.md is the guide.
+//! [`write()`] creates a directory that `transformers` loads as a `LlamaForCausalLM` with its
+//! tokenizer; [`HfFolder`] reads one. NeuroLLM's weights have Llama's layout, including the RoPE
+//! pairs, so they are only split into Hugging Face's tensors and never permuted. Input is untrusted
+//! and never executed: sizes, offsets, names and shapes are checked before memory is allocated.
+//! Auxiliary files ([`KeptFiles`]) survive a round trip. docs/HUGGINGFACE.md is the user guide.
 
 mod config;
 mod error;
@@ -18,7 +17,7 @@ mod tokenizer;
 mod unsupported;
 mod write;
 
-pub use config::{CONFIG_FILE, HfConfig, learnt_positions};
+pub use config::{CONFIG_FILE, HfConfig, trained_context};
 pub use error::Error;
 pub use folder::HfFolder;
 pub use kept::{KeptFile, KeptFiles};

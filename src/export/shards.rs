@@ -29,11 +29,21 @@ pub(super) struct ShardFile {
     pub size_bytes: u64,
 }
 
+/// Why no safetensors file can hold a model.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LayoutError {
+    #[error("tensor {0} is too large")]
+    TooLarge(String),
+    #[error(transparent)]
+    Metadata(#[from] safetensors::SafeTensorError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
 impl ShardLayout {
     /// Distributes the tensors of `weights`, in canonical order, over files with at most
-    /// `max_bytes` of tensors. A larger tensor gets its own file. The error says why a file is not
-    /// possible.
-    pub fn new(weights: &[Weight], dtype: Dtype, max_bytes: u64) -> Result<Self, String> {
+    /// `max_bytes` of tensors. A larger tensor gets its own file.
+    pub fn new(weights: &[Weight], dtype: Dtype, max_bytes: u64) -> Result<Self, LayoutError> {
         let mut groups: Vec<Vec<&HfTensor>> = vec![Vec::new()];
         let mut filled = 0u64;
         for part in weights.iter().flat_map(|w| &w.parts) {
@@ -65,7 +75,7 @@ impl ShardLayout {
         name: String,
         mut parts: Vec<&HfTensor>,
         dtype: Dtype,
-    ) -> Result<(), String> {
+    ) -> Result<(), LayoutError> {
         parts.sort_by(|a, b| a.name.cmp(&b.name));
         let (mut entries, mut end) = (Vec::new(), 0u64);
         for part in &parts {
@@ -76,10 +86,10 @@ impl ShardLayout {
             entries.push((part.name.clone(), info));
             self.locations.insert(part.name.clone(), (self.files.len(), start));
         }
-        // Without this entry transformers refuses the file.
+        // transformers rejects a file without this entry.
         let format = [("format".to_owned(), "pt".to_owned())].into();
-        let metadata = Metadata::new(Some(format), entries).map_err(|e| e.to_string())?;
-        let mut text = serde_json::to_vec(&metadata).map_err(|e| e.to_string())?;
+        let metadata = Metadata::new(Some(format), entries)?;
+        let mut text = serde_json::to_vec(&metadata)?;
         text.resize(text.len().next_multiple_of(8), b' ');
         let head = [&(text.len() as u64).to_le_bytes()[..], &text].concat();
         for part in &parts {
@@ -111,10 +121,10 @@ impl ShardLayout {
 }
 
 /// Bytes of a tensor.
-fn size_of(part: &HfTensor, dtype: Dtype) -> Result<u64, String> {
+fn size_of(part: &HfTensor, dtype: Dtype) -> Result<u64, LayoutError> {
     let bytes = part.elements().and_then(|n| n.checked_mul(dtype.bitsize() / 8));
     let bytes = bytes.filter(|&n| n <= MAX_TENSOR_BYTES);
-    bytes.map(|n| n as u64).ok_or_else(|| format!("tensor {} is too large", part.name))
+    bytes.map(|n| n as u64).ok_or_else(|| LayoutError::TooLarge(part.name.clone()))
 }
 
 /// Name of the file if the model has only one.

@@ -7,23 +7,23 @@ use crate::model::BlockParams;
 use crate::model::Dims;
 use crate::model::Params;
 
-/// A weight of the model and its tensors in a Hugging Face folder.
+/// A weight of the model and its tensors in a Hugging Face directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Weight {
-    /// A weight of the model, with its tensors in a Hugging Face folder.
+    /// A weight of the model, with its tensors in a Hugging Face directory.
     pub name: String,
-    /// Its extents.
+    /// Its dimensions.
     pub shape: Vec<usize>,
     /// Its tensors. Their elements, one after the other, are the elements of the weight.
     pub parts: Vec<HfTensor>,
 }
 
-/// A tensor of a Hugging Face folder.
+/// A tensor of a Hugging Face directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HfTensor {
-    /// Its name in the folder.
+    /// Its name in the directory.
     pub name: String,
-    /// Its extents.
+    /// Its dimensions.
     pub shape: Vec<usize>,
 }
 

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::data::SyntheticLanguage;
 use crate::data::Tokenizer;
 
-/// How a model's tokens become text, as a Hugging Face folder has it.
+/// How a model's tokens become text, as a Hugging Face directory has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TextFiles {
     /// The bytes of `tokenizer.json`.

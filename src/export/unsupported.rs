@@ -1,53 +1,55 @@
-//! Finds settings of a `config.json` that NeuroLLM does not support. The error has their name and
-//! value.
+//! Detects the settings of a `config.json` that NeuroLLM does not support.
+
+use std::path::Path;
 
 use serde_json::Map;
 use serde_json::Value;
 
+use super::Error;
 use super::config::MODEL_TYPE;
 
-/// Checks that this program supports the model that `config` describes. The error is what is not
-/// supported, and what to do.
-pub(super) fn check(config: &Map<String, Value>) -> Result<(), (String, String)> {
+/// Checks that the model in `config`, read from `path`, is supported. The error names the
+/// unsupported setting and its value.
+pub(super) fn check(path: &Path, config: &Map<String, Value>) -> Result<(), Error> {
+    let reject = |what: String, remedy: &str| Err(Error::rejected(path, what, remedy));
     let Some(model_type) = supported_type(config) else {
         let value = config.get("model_type").map_or("missing".to_owned(), short_json);
         let name = config.get("model_type").and_then(Value::as_str).unwrap_or_default();
         let known = OTHER_TYPES.iter().find(|(start, _)| name.starts_with(start));
         let why = known.map_or(String::new(), |(_, why)| format!(" ({why})"));
-        return Err((format!("model_type: {value}{why}"), ONLY_LLAMAS.into()));
+        return reject(format!("model_type: {value}{why}"), ONLY_LLAMAS);
     };
     let class = |v: &Value| match v.as_array().map(|all| &all[..]) {
         Some([Value::String(name)]) => name.eq_ignore_ascii_case(model_type.architecture),
         _ => false,
     };
     if let Some(value) = non_null(config, "architectures").filter(|v| !class(v)) {
-        return Err((format!("architectures: {}", short_json(value)), ONLY_LLAMAS.into()));
+        return reject(format!("architectures: {}", short_json(value)), ONLY_LLAMAS);
     }
-    check_window(config, model_type)?;
+    check_window(path, config, model_type)?;
     for &(key, is_expressible, remedy) in RULES {
         if let Some(value) = non_null(config, key).filter(|v| !is_expressible(v)) {
-            return Err((format!("{key}: {}", short_json(value)), remedy.into()));
+            return reject(format!("{key}: {}", short_json(value)), remedy);
         }
     }
-    let remedy =
-        || "this program supports only plain rotary positions (rope_type default)".to_owned();
+    let remedy = "only plain RoPE (rope_type default) is supported";
     for key in ["rope_scaling", "rope_parameters"] {
         let Some(value) = non_null(config, key) else { continue };
         let plain = value.as_object().is_some_and(|o| o.iter().all(is_plain_rope));
         if !plain {
-            return Err((format!("{key}: {}", short_json(value)), remedy()));
+            return reject(format!("{key}: {}", short_json(value)), remedy);
         }
     }
     let bases: Vec<f64> = bases(config).collect();
     if bases.windows(2).any(|pair| pair[0] != pair[1]) {
         let what = format!("rope_theta: {bases:?} in several places");
-        return Err((what, "keep the one that the model was trained with".into()));
+        return reject(what, "keep the one that the model was trained with");
     }
     Ok(())
 }
 
 /// Checks that every token of the longest sequence attends to all tokens before it.
-fn check_window(config: &Map<String, Value>, of: &ModelType) -> Result<(), (String, String)> {
+fn check_window(path: &Path, config: &Map<String, Value>, of: &ModelType) -> Result<(), Error> {
     if config.get("use_sliding_window") == Some(&Value::Bool(false)) {
         return Ok(());
     }
@@ -62,11 +64,11 @@ fn check_window(config: &Map<String, Value>, of: &ModelType) -> Result<(), (Stri
     }
     let what = format!("sliding_window: {}{from}", short_json(&value));
     let remedy = format!(
-        "this program attends to all earlier tokens; for sequences of at most {} tokens this is the \
-         same, so write that number as max_position_embeddings if it is enough",
+        "sliding-window attention is not supported; it has no effect on sequences of at most {} \
+         tokens, so if that is enough, set max_position_embeddings to that number",
         value.as_u64().unwrap_or(0)
     );
-    Err((what, remedy))
+    Err(Error::rejected(path, what, remedy))
 }
 
 /// Number of key/value heads if the configuration has none. `None`: as many as query heads.
@@ -79,7 +81,7 @@ pub(super) fn default_positions(config: &Map<String, Value>) -> usize {
     supported_type(config).map_or(LLAMA.positions, |of| of.positions)
 }
 
-/// The base of the rotary angles, from any of its places.
+/// The RoPE base, from wherever the config has it.
 pub(super) fn rope_base(config: &Map<String, Value>) -> Option<f64> {
     bases(config).next()
 }
@@ -111,7 +113,7 @@ fn object<'a>(config: &'a Map<String, Value>, key: &str) -> Option<&'a Map<Strin
     config.get(key).and_then(Value::as_object)
 }
 
-/// Whether an entry in the table of rotary settings does not change the angles.
+/// Whether an entry of the RoPE settings leaves the angles unchanged.
 fn is_plain_rope((key, value): (&String, &Value)) -> bool {
     match key.as_str() {
         "rope_type" | "type" => value == "default" || value.is_null(),
@@ -151,22 +153,22 @@ fn supported_type(config: &Map<String, Value>) -> Option<&'static ModelType> {
     [&LLAMA, &MISTRAL].into_iter().find(|of| of.name == name)
 }
 
-const ONLY_LLAMAS: &str = "only LlamaForCausalLM (model_type llama) and MistralForCausalLM (mistral) can \
-                           be imported";
+const ONLY_LLAMAS: &str =
+    "only LlamaForCausalLM (model_type llama) and MistralForCausalLM (mistral) can be imported";
 
-/// How other types of models begin, and what they compute that this program does not.
+/// Prefixes of other model types, and the unsupported feature of each.
 const OTHER_TYPES: &[(&str, &str)] = &[
-    ("qwen2_moe", "it has experts"),
+    ("qwen2_moe", "it is a mixture of experts"),
     ("qwen2", "its queries, keys and values have biases"),
-    ("qwen3", "it normalizes queries and keys"),
+    ("qwen3", "it uses QK normalization"),
     ("gemma", "it scales embeddings and uses GELU"),
-    ("phi", "it has other blocks than a Llama"),
-    ("gpt", "it has other blocks than a Llama"),
-    ("mixtral", "it has experts"),
+    ("phi", "its blocks differ from Llama's"),
+    ("gpt", "its blocks differ from Llama's"),
+    ("mixtral", "it is a mixture of experts"),
     ("deepseek", "it has latent attention or experts"),
-    ("llama4", "it has experts"),
-    ("smollm3", "some of its layers have no rotary positions"),
-    ("olmo", "it has other norms than a Llama"),
+    ("llama4", "it is a mixture of experts"),
+    ("smollm3", "some of its layers have no RoPE"),
+    ("olmo", "its normalization differs from Llama's"),
 ];
 
 /// The name of a field, a check of its value, and what to do if it fails. Missing and null are
@@ -176,13 +178,13 @@ type Rule = (&'static str, fn(&Value) -> bool, &'static str);
 const RULES: &[Rule] = &[
     ("auto_map", |_| false, "it names Python code, which this program never executes"),
     ("quantization_config", |_| false, "save the model without quantization first"),
-    ("hidden_act", |v| v == "silu" || v == "swish", "this program supports only SwiGLU (silu)"),
-    ("attention_bias", is_false, "this program has no biases"),
-    ("mlp_bias", is_false, "this program has no biases"),
-    ("pretraining_tp", is_one, "only 1 is supported: products are not split"),
-    ("partial_rotary_factor", is_one, "this program rotates whole heads"),
-    ("attention_dropout", is_zero, "this program has no dropout; write 0.0 if you do not need it"),
-    ("rope_theta", Value::is_number, "write the base of the rotary angles as a number"),
+    ("hidden_act", |v| v == "silu" || v == "swish", "only SwiGLU (silu) is supported"),
+    ("attention_bias", is_false, "biases are not supported"),
+    ("mlp_bias", is_false, "biases are not supported"),
+    ("pretraining_tp", is_one, "only 1 is supported: matmuls are not split"),
+    ("partial_rotary_factor", is_one, "partial RoPE is not supported"),
+    ("attention_dropout", is_zero, "dropout is not supported; set it to 0.0 if you do not need it"),
+    ("rope_theta", Value::is_number, "set the RoPE base to a number"),
 ];
 
 fn is_false(value: &Value) -> bool {
@@ -205,11 +207,11 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn checked(extra: Value) -> Result<(), (String, String)> {
+    fn checked(extra: Value) -> Result<(), Error> {
         let mut config = json!({ "model_type": "llama", "architectures": ["LlamaForCausalLM"] });
         let fields = config.as_object_mut().unwrap();
         fields.extend(extra.as_object().unwrap().clone());
-        check(fields)
+        check(Path::new("config.json"), fields)
     }
 
     #[test]
@@ -242,7 +244,9 @@ mod tests {
             (json!({"rope_theta": "big"}), "rope_theta: \"big\""),
             (json!({"rope_theta": 1e4, "rope_parameters": {"rope_theta": 5e5}}), "rope_theta: ["),
         ] {
-            let (what, remedy) = checked(extra.clone()).unwrap_err();
+            let Err(Error::Rejected { what, remedy, .. }) = checked(extra.clone()) else {
+                panic!("{extra} was not rejected")
+            };
             assert!(what.starts_with(words) && !remedy.is_empty(), "{extra}: {what}");
         }
     }

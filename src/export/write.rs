@@ -1,4 +1,4 @@
-//! Writes a Hugging Face folder under a temporary name, syncs it, and renames it.
+//! Writes a Hugging Face directory under a temporary name, syncs it, and renames it.
 
 use std::error;
 use std::fs::File;
@@ -26,7 +26,7 @@ pub enum ExportDtype {
     Bf16,
 }
 
-/// The contents of the folder, except for the weights.
+/// The contents of the directory, except for the weights.
 #[derive(Debug)]
 pub struct Contents<'a> {
     /// The model.
@@ -35,11 +35,11 @@ pub struct Contents<'a> {
     pub tokenizer: &'a [u8],
     /// The text of the token that ends a document, if there is one.
     pub eos_text: Option<&'a str>,
-    /// The files of the folder from which the model came. They are written again.
+    /// The files kept from the import, which are written back.
     pub kept: &'a [KeptFile],
     /// The number format of its weights.
     pub dtype: ExportDtype,
-    /// The most bytes of tensors in a file. A single larger tensor gets its own file.
+    /// The maximum bytes of tensors per file. A larger tensor gets its own file.
     pub max_file_bytes: u64,
 }
 
@@ -58,7 +58,7 @@ pub struct ExportSummary {
 pub type WeightSource<'a> =
     &'a mut dyn FnMut(&Weight, &mut [f32]) -> Result<(), Box<dyn error::Error + Send + Sync>>;
 
-/// A temporary folder that will become `out`, which must be empty or not exist.
+/// A temporary directory that will become `out`, which must be empty or not exist.
 pub fn stage(out: &Path) -> Result<StagedDir, Error> {
     if files::is_occupied(out)? {
         return Err(Error::Occupied { path: out.to_owned() });
@@ -66,8 +66,8 @@ pub fn stage(out: &Path) -> Result<StagedDir, Error> {
     Ok(StagedDir::create(out)?)
 }
 
-/// Makes the folder `out`, which must be empty or not exist. Calls `fill` once for each weight, so
-/// only one weight is in memory at a time. After an error, nothing is left.
+/// Creates the directory `out`, which must be empty or not exist. Calls `fill` once per weight, so
+/// only one weight is in memory at a time. An error leaves nothing behind.
 pub fn write(
     out: &Path,
     contents: &Contents<'_>,
@@ -75,9 +75,9 @@ pub fn write(
 ) -> Result<ExportSummary, Error> {
     let staging = stage(out)?;
     let all = weights(&contents.model.dims);
-    let too_large = |why: String| Error::refused(out, why, "no safetensors file can contain it");
     let shards = ShardLayout::new(&all, contents.dtype.dtype(), contents.max_file_bytes);
-    let shards = shards.map_err(too_large)?;
+    let shards = shards
+        .map_err(|why| Error::rejected(out, why.to_string(), "safetensors cannot store it"))?;
     let mut files = Vec::new();
     for file in &shards.files {
         let path = staging.dir().join(&file.name);
@@ -111,7 +111,7 @@ pub fn write(
     Ok(ExportSummary { files: files.len(), tensors, tensor_bytes })
 }
 
-/// Writes everything but the weights. What the original folder says stays.
+/// Writes everything but the weights, preserving the files of an imported model.
 fn write_descriptions(staging: &StagedDir, contents: &Contents<'_>) -> Result<(), Error> {
     let (model, kept) = (contents.model, contents.kept);
     let own = [
@@ -119,7 +119,7 @@ fn write_descriptions(staging: &StagedDir, contents: &Contents<'_>) -> Result<()
         (TOKENIZER_CONFIG, tokenizer_config(contents.eos_text, model.positions).into_bytes()),
         (GENERATION_CONFIG, generation_config(model.eos_token).into_bytes()),
     ];
-    // An empty file stands for a folder that had no tokenizer.
+    // An empty file stands for a directory that had no tokenizer.
     let has_tokenizer = kept::find(kept, TOKENIZER_FILE).is_none_or(|bytes| !bytes.is_empty());
     for (name, bytes) in own {
         if has_tokenizer && kept::find(kept, name).is_none() {
@@ -155,7 +155,7 @@ fn write_tensor(
                     piece.iter().zip(&rounded).find(|(x, r)| x.is_finite() && !r.is_finite());
                 if let Some((value, _)) = lost {
                     let what = format!("tensor {}: {value} is too large for bf16", part.name);
-                    return Err(Error::refused(path, what, "export with --dtype f32"));
+                    return Err(Error::rejected(path, what, "export with --dtype f32"));
                 }
                 bytemuck::cast_slice(&rounded)
             }
@@ -183,7 +183,7 @@ impl ExportDtype {
     }
 }
 
-/// The default for the most bytes of tensors in a file: 5 GB, as in transformers.
+/// The default maximum bytes of tensors per file: 5 GB, as in transformers.
 pub const DEFAULT_FILE_BYTES: u64 = 5_000_000_000;
 /// Number of elements that are written at once.
 const PIECE_ELEMENTS: usize = 1 << 20;

@@ -1,4 +1,4 @@
-//! Which request gets which answer.
+//! Routes HTTP requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,18 +31,18 @@ use super::ApiError;
 use super::Sales;
 use super::ServedModel;
 use super::ServerOptions;
-use super::answer::Answer;
-use super::answer::AnswerBody;
 use super::engine::Engine;
-use super::request::AnswerRequest;
 use super::request::ApiEndpoint;
+use super::request::CompletionRequest;
 use super::request::check_name;
+use super::response::CompletionResponse;
+use super::response::ResponseBody;
 use crate::crypto::SigningKey;
 use crate::http::ClientAddress;
 use crate::http::is_address;
 use crate::http::is_same_origin;
 
-/// What answers are made from.
+/// The state that request handlers share.
 pub struct Api {
     model: Arc<ServedModel>,
     engine: Engine,
@@ -53,28 +53,28 @@ pub struct Api {
 }
 
 impl Api {
-    /// Treats clients as `options` says.
+    /// Creates the handler.
     pub fn new(model: Arc<ServedModel>, engine: Engine, options: ServerOptions) -> Self {
         let ServerOptions { host_names, sales, charge_all, key, .. } = options;
         let (sales, key) = (sales.map(Arc::new), key.map(Arc::new));
         Self { model, engine, host_names, sales, charge_all, key }
     }
 
-    /// The answer to a request. It never fails.
-    pub async fn answer(&self, request: Request<Incoming>) -> Response<AnswerBody> {
-        match self.find_answer(request).await {
+    /// Handles a request. Errors become error responses.
+    pub async fn handle(&self, request: Request<Incoming>) -> Response<ResponseBody> {
+        match self.route(request).await {
             Ok(body) => {
                 let kind = match body {
-                    AnswerBody::Whole(_) => "application/json",
-                    AnswerBody::Stream(_) => "text/event-stream; charset=utf-8",
+                    ResponseBody::Whole(_) => "application/json",
+                    ResponseBody::Stream(_) => "text/event-stream; charset=utf-8",
                 };
                 response(StatusCode::OK, kind, body)
             }
-            Err(error) => refuse(&error).map(AnswerBody::Whole),
+            Err(error) => error_response(&error).map(ResponseBody::Whole),
         }
     }
 
-    async fn find_answer(&self, request: Request<Incoming>) -> Result<AnswerBody, ApiError> {
+    async fn route(&self, request: Request<Incoming>) -> Result<ResponseBody, ApiError> {
         check_origin(request.headers(), &self.host_names)?;
         let path = request.uri().path().to_owned();
         let endpoint = match path.strip_suffix('/').filter(|path| !path.is_empty()).unwrap_or(&path)
@@ -88,19 +88,20 @@ impl Api {
         }
         let payer = self.find_payer(&request);
         if let Some((sales, key)) = payer.clone() {
-            // Before its text is read, which may be long.
+            // Check the balance before reading the body, which may be long.
             let checked = spawn_blocking(move || sales.check(&key)).await;
             checked.map_err(|error| ApiError::internal(&error))??;
         }
         let body = read_body(request.into_body()).await?;
         let model = self.model.clone();
-        // A long text takes some time, and other requests go on meanwhile.
-        let parsed = spawn_blocking(move || AnswerRequest::parse(endpoint, &body, &model)).await;
+        // Tokenizing a long prompt must not block other requests.
+        let parsed =
+            spawn_blocking(move || CompletionRequest::parse(endpoint, &body, &model)).await;
         let request = parsed.map_err(|error| ApiError::internal(&error))??;
         let permits = self.engine.admit(&request)?;
         let charge = match payer {
             Some((sales, key)) => {
-                let tokens = request.most_tokens();
+                let tokens = request.max_total_tokens();
                 let reserved = spawn_blocking(move || sales.reserve(&key, tokens)).await;
                 Some(reserved.map_err(|error| ApiError::internal(&error))??)
             }
@@ -108,21 +109,22 @@ impl Api {
         };
         let events = self.engine.begin(permits, &request, &self.model)?;
         let stream = request.stream;
-        let answer = Answer::new(self.model.clone(), request, charge, self.key.clone());
-        let answer = answer.map_err(|error| ApiError::internal(&error))?;
-        match stream {
-            true => Ok(answer.into_stream(events)),
-            false => answer.finish(events).await.map(whole),
+        let response =
+            CompletionResponse::new(self.model.clone(), request, charge, self.key.clone());
+        let response = response.map_err(|error| ApiError::internal(&error))?;
+        if stream {
+            Ok(response.into_stream(events))
+        } else {
+            response.finish(events).await.map(whole)
         }
     }
 
-    /// Who must pay for an answer: clients on other machines, and all that come encrypted. Returns the API key of the
-    /// client.
+    /// The client's API key, if it must pay. Remote and encrypted clients always do.
     fn find_payer(&self, request: &Request<Incoming>) -> Option<(Arc<Sales>, String)> {
         let sales = self.sales.clone()?;
         let client = request.extensions().get::<ClientAddress>();
         let is_here = client.is_some_and(|client| client.0.ip().to_canonical().is_loopback());
-        // Most proxies say so.
+        // Most proxies set one of these headers.
         let is_passed_on = request.headers().contains_key(FORWARDED)
             || request.headers().contains_key("x-forwarded-for");
         if is_here && !is_passed_on && !self.charge_all {
@@ -160,20 +162,21 @@ impl Api {
     }
 }
 
-/// Refuses pages of other sites. Their users do not know that they use this machine. `host_names`: what clients may call
-/// it, beside its addresses.
+/// Rejects cross-origin requests and DNS rebinding. `host_names` are the allowed values of `Host`,
+/// besides IP addresses.
 pub fn check_origin(headers: &HeaderMap, host_names: &[String]) -> Result<(), ApiError> {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or("");
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
     let is_known = host_names.iter().any(|known| known.eq_ignore_ascii_case(name));
     if !is_known && !is_address(host) {
-        let message = "call this server by its address, such as http://127.0.0.1:8000, or by a name that \
-                       `neuroshard serve --host-name` allows";
+        let message = "call this server by its IP address, such as http://127.0.0.1:8000, or by a \
+                       name allowed with `neuroshard serve --host-name`";
         return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, message));
     }
-    match is_same_origin(headers, host) {
-        true => Ok(()),
-        false => Err(ApiError::new(StatusCode::FORBIDDEN, "pages of other sites may not ask")),
+    if is_same_origin(headers, host) {
+        Ok(())
+    } else {
+        Err(ApiError::new(StatusCode::FORBIDDEN, "cross-origin requests are forbidden"))
     }
 }
 
@@ -183,13 +186,13 @@ pub async fn read_body(body: Incoming) -> Result<Bytes, ApiError> {
         let message = format!("the body has more than {MAX_BODY_BYTES} bytes");
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message)
     };
-    // The head says how long it will be.
+    // The header announces the length.
     if body.size_hint().lower() > MAX_BODY_BYTES as u64 {
         return Err(too_long());
     }
     let body = timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_BYTES).collect()).await;
     let Ok(body) = body else {
-        return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "the body did not come in time"));
+        return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the body"));
     };
     match body {
         Ok(body) => Ok(body.to_bytes()),
@@ -198,12 +201,12 @@ pub async fn read_body(body: Incoming) -> Result<Bytes, ApiError> {
     }
 }
 
-fn whole(value: Value) -> AnswerBody {
-    AnswerBody::Whole(value.to_string().into())
+fn whole(value: Value) -> ResponseBody {
+    ResponseBody::Whole(value.to_string().into())
 }
 
-/// The response for a request that gets no answer.
-pub fn refuse(error: &ApiError) -> Response<Bytes> {
+/// The HTTP response for an error.
+pub fn error_response(error: &ApiError) -> Response<Bytes> {
     let body = error.to_json().to_string().into();
     let mut response = response(error.status, "application/json", body);
     let headers = response.headers_mut();
@@ -216,7 +219,7 @@ pub fn refuse(error: &ApiError) -> Response<Bytes> {
     response
 }
 
-/// A response that nobody may keep.
+/// A response that must not be cached.
 pub fn response<B>(status: StatusCode, kind: &'static str, body: B) -> Response<B> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -226,9 +229,9 @@ pub fn response<B>(status: StatusCode, kind: &'static str, body: B) -> Response<
     response
 }
 
-/// Time until the body of a request is there.
+/// The time allowed for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// More text than any model here reads.
+/// More text than fits in any context.
 const MAX_BODY_BYTES: usize = 4 << 20;
-/// After this time, some answers will have ended.
+/// By then, some completions will have finished.
 const RETRY_SECONDS: &str = "1";

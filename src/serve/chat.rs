@@ -1,4 +1,4 @@
-//! Turns the messages of a chat into a prompt.
+//! Chat templates: turns messages into a prompt.
 
 use serde_json::Value;
 
@@ -8,19 +8,18 @@ use crate::data::TextCodec;
 /// How messages become a prompt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChatTemplate {
-    /// The texts of all messages, a line each. The model continues the last one. For models that have not
-    /// learnt to chat.
+    /// One line per message; the model continues the last one. For base models.
     Lines,
-    /// ChatML: each message is between two special tokens, after the name of who wrote it.
+    /// ChatML: each message, prefixed with its role, is enclosed in two special tokens.
     ChatMl {
         /// `<|im_start|>`
         start: u32,
         /// `<|im_end|>`
         end: u32,
-        /// The first message, if the client has none for the system.
+        /// The default system message.
         system: Option<String>,
     },
-    /// A template that this program does not know.
+    /// An unsupported template.
     Unknown,
 }
 
@@ -34,8 +33,8 @@ pub struct ChatMessage {
 }
 
 impl ChatTemplate {
-    /// The template of an imported model: that in its `tokenizer_config.json`, or in a file of its own. It is a
-    /// program in the language Jinja. It is not run, only recognized.
+    /// The template of an imported model, from `tokenizer_config.json` or its own file. Templates
+    /// are Jinja programs; they are recognized, never executed.
     pub fn from_files(codec: &TextCodec, config: Option<&[u8]>, jinja: Option<&[u8]>) -> Self {
         let config: Value = config.and_then(|c| serde_json::from_slice(c).ok()).unwrap_or_default();
         let config = match &config["chat_template"] {
@@ -56,7 +55,8 @@ impl ChatTemplate {
         }
     }
 
-    /// The prompt after which the model writes the next message. Special tokens in the messages are plain text.
+    /// The prompt for the assistant's next message. Special tokens in messages are treated as plain
+    /// text.
     pub(super) fn encode(
         &self,
         codec: &TextCodec,
@@ -89,8 +89,7 @@ impl ChatTemplate {
     }
 }
 
-/// The message that a ChatML template begins with if there is none for the system: the first one without
-/// instructions in it.
+/// The default system message of a ChatML template: the first that contains no Jinja.
 fn default_system(template: &str) -> Option<String> {
     let (template, begin) = (template.replace("\\n", "\n"), format!("{START}system\n"));
     let mut texts = template.split(&begin).skip(1);
@@ -103,8 +102,8 @@ fn default_system(template: &str) -> Option<String> {
 
 const START: &str = "<|im_start|>";
 const END: &str = "<|im_end|>";
-const UNKNOWN: &str = "the chat template of this model is not known here (only ChatML is); send the whole prompt to \
-                       /v1/completions, as tokens";
+const UNKNOWN: &str = "this model's chat template is not supported (only ChatML is); send the \
+                       whole prompt to /v1/completions, as tokens";
 
 #[cfg(test)]
 mod tests {

@@ -1,19 +1,21 @@
-//! The key with which somebody pays for answers: clients send it as their API key.
+//! Customer keys: the API keys with which clients pay for completions.
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
 use data_encoding::BASE32_NOPAD;
+use hyper::StatusCode;
 
+use super::ApiError;
 use crate::crypto::Domain;
 use crate::crypto::PeerId;
 use crate::crypto::PeerSignature;
 use crate::crypto::SigningKey;
 
-/// Says that whoever has it may spend what an account has paid to one seller. It cannot spend anything else.
+/// A bearer token for spending what one account has prepaid to one seller, and nothing else.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct CustomerKey {
     seller: PeerId,
-    /// In seconds since 1970.
+    /// Unix time, in seconds.
     expires: u64,
     signature: PeerSignature,
 }
@@ -25,31 +27,34 @@ impl CustomerKey {
         Self { seller, expires, signature }
     }
 
-    /// As text, for the settings of a client.
+    /// The API key to configure in a client.
     pub fn to_text(&self) -> String {
         let bytes = borsh::to_vec(self).unwrap_or_default();
         format!("{PREFIX}{}", BASE32_NOPAD.encode(&bytes).to_lowercase())
     }
 
-    /// Whether a text looks like a key, and not like one for another service.
+    /// Whether `text` looks like a customer key, rather than another service's API key.
     pub fn is_one(text: &str) -> bool {
         text.starts_with(PREFIX)
     }
 
-    /// The account that pays a seller with this text, at `now` seconds since 1970.
-    pub fn payer(text: &str, seller: PeerId, now: u64) -> Result<PeerId, &'static str> {
+    /// The account that the API key `text` charges at `seller`, at Unix time `now`.
+    pub fn payer(text: &str, seller: PeerId, now: u64) -> Result<PeerId, ApiError> {
+        let reject = |why| ApiError::new(StatusCode::UNAUTHORIZED, why);
         let digits = text.strip_prefix(PREFIX).filter(|digits| digits.len() < MAX_CHARS);
         let bytes =
             digits.and_then(|digits| BASE32_NOPAD.decode(digits.to_uppercase().as_bytes()).ok());
         let key = bytes.and_then(|bytes| Self::try_from_slice(&bytes).ok());
-        let key = key.ok_or("the API key is none of `neuroshard ledger customer-key`")?;
+        let key = key.ok_or_else(|| {
+            reject("the API key was not created by `neuroshard ledger customer-key`")
+        })?;
         let Self { expires, signature, .. } = &key;
         if key.seller != seller {
-            Err("the API key is for another seller")
+            Err(reject("the API key is for another seller"))
         } else if !signature.verify(Domain::CustomerKey, &signed(seller, *expires)) {
-            Err("the API key was changed")
+            Err(reject("the API key was changed"))
         } else if *expires < now {
-            Err("the API key has expired; make a new one")
+            Err(reject("the API key has expired; create a new one"))
         } else {
             Ok(signature.signer)
         }
@@ -73,14 +78,21 @@ mod tests {
         let (seller, other) = (PeerId::from_index(1), PeerId::from_index(2));
         let text = CustomerKey::new(&payer, seller, 100).to_text();
         assert_eq!(CustomerKey::payer(&text, seller, 100), Ok(payer.public_key()));
-        assert!(CustomerKey::payer(&text, other, 100).unwrap_err().contains("another seller"));
-        assert!(CustomerKey::payer(&text, seller, 101).unwrap_err().contains("expired"));
+        assert!(
+            CustomerKey::payer(&text, other, 100).unwrap_err().message.contains("another seller")
+        );
+        assert!(CustomerKey::payer(&text, seller, 101).unwrap_err().message.contains("expired"));
         for wrong in ["", "none", "neuro-", "neuro-aaaa", &text[1..], &format!("{text}a")] {
             assert!(CustomerKey::payer(wrong, seller, 0).is_err(), "{wrong}");
         }
-        // A later end would need another signature.
+        // A later expiry would need a new signature.
         let mut longer = CustomerKey::new(&payer, seller, 100);
         longer.expires = 1000;
-        assert!(CustomerKey::payer(&longer.to_text(), seller, 0).unwrap_err().contains("changed"));
+        assert!(
+            CustomerKey::payer(&longer.to_text(), seller, 0)
+                .unwrap_err()
+                .message
+                .contains("changed")
+        );
     }
 }

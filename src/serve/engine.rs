@@ -1,4 +1,4 @@
-//! The thread that computes all answers, together.
+//! The decoding thread, which serves all requests by continuous batching.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,26 +15,26 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use super::ApiError;
 use super::ServedModel;
-use super::answer_text::AnswerText;
-use super::answer_text::FinishReason;
-use super::request::AnswerRequest;
+use super::completion_text::CompletionText;
+use super::completion_text::FinishReason;
+use super::request::CompletionRequest;
 use crate::model::DecodingBatch;
 use crate::model::DecodingRequest;
 use crate::model::ModelError;
 
-/// Computes answers on a thread of its own, until it is dropped.
+/// A handle to the decoding thread, which exits when this is dropped.
 pub struct Engine {
-    inbox: mpsc::Sender<NewText>,
-    places: Arc<Semaphore>,
-    max_answers: usize,
+    inbox: mpsc::Sender<NewSequence>,
+    permits: Arc<Semaphore>,
+    max_completions: usize,
 }
 
-/// The right to the answers of a request.
-pub struct AnswerPermits(OwnedSemaphorePermit);
+/// Admission for the completions of one request.
+pub struct Permits(OwnedSemaphorePermit);
 
-/// What happens to an answer.
+/// The progress of one completion.
 #[derive(Clone, Debug)]
-pub struct AnswerEvent {
+pub struct CompletionEvent {
     /// Its index in the response.
     pub choice: usize,
     /// Its next token.
@@ -45,95 +45,89 @@ pub struct AnswerEvent {
     pub finish: Option<FinishReason>,
 }
 
-/// Tells the progress of all answers of a response, or why they end.
-pub type AnswerEvents = UnboundedReceiver<Result<AnswerEvent, ApiError>>;
+/// The events of all completions of a response, or the error that ends them.
+pub type CompletionEvents = UnboundedReceiver<Result<CompletionEvent, ApiError>>;
 
-/// A text that begins.
-struct NewText {
+/// A sequence on its way to the decoding thread.
+struct NewSequence {
     request: DecodingRequest,
-    text: RunningText,
+    text: Sequence,
 }
 
-/// A text that grows, or waits.
-struct RunningText {
+/// A sequence that is being decoded or is queued.
+struct Sequence {
     choice: usize,
-    text: AnswerText,
+    text: CompletionText,
     count: usize,
     max_tokens: usize,
-    /// Closed when the client has gone. It never has more than the tokens of the answer.
-    events: UnboundedSender<Result<AnswerEvent, ApiError>>,
-    _place: OwnedSemaphorePermit,
+    /// Closed when the client disconnects. Holds at limit the completion's tokens.
+    events: UnboundedSender<Result<CompletionEvent, ApiError>>,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Engine {
-    /// Starts the thread. `cache_bytes` is the memory for keys and values.
+    /// Starts the thread. `cache_bytes` is the memory budget of the KV cache.
     pub fn start(
         model: Arc<ServedModel>,
-        max_answers: usize,
+        max_completions: usize,
         cache_bytes: u64,
     ) -> io::Result<Self> {
         let (inbox, new) = mpsc::channel();
-        let work = move || answer_all(&model, cache_bytes, &new);
+        let work = move || run_engine(&model, cache_bytes, &new);
         thread::Builder::new().name("engine".into()).spawn(work)?;
-        Ok(Self { inbox, places: Arc::new(Semaphore::new(max_answers)), max_answers })
+        Ok(Self { inbox, permits: Arc::new(Semaphore::new(max_completions)), max_completions })
     }
 
-    /// Decides whether a request that could be answered is answered now. Nothing has been computed for it yet.
-    pub fn admit(&self, request: &AnswerRequest) -> Result<AnswerPermits, ApiError> {
-        let (count, most) = (request.answers().count(), self.max_answers);
-        if count > most {
+    /// Admission control: reserves capacity for a valid request before any work is done.
+    pub fn admit(&self, request: &CompletionRequest) -> Result<Permits, ApiError> {
+        let (count, limit) = (request.choices().count(), self.max_completions);
+        if count > limit {
             let message =
-                format!("{count} answers are too many; this server works on {most} at most");
+                format!("{count} completions are too many; this server's limit is {limit}");
             return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
         }
-        match self.places.clone().try_acquire_many_owned(count as u32) {
-            Ok(places) => Ok(AnswerPermits(places)),
+        match self.permits.clone().try_acquire_many_owned(count as u32) {
+            Ok(permits) => Ok(Permits(permits)),
             Err(_) => {
-                let message = "the model has too much to do; try again in a moment";
+                let message = "the server is at capacity; try again in a moment";
                 Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, message))
             }
         }
     }
 
-    /// Begins all answers to a request. They end when the result is dropped.
+    /// Starts all completions of a request. Dropping the result cancels them.
     pub fn begin(
         &self,
-        AnswerPermits(mut places): AnswerPermits,
-        request: &AnswerRequest,
+        Permits(mut permits): Permits,
+        request: &CompletionRequest,
         model: &ServedModel,
-    ) -> Result<AnswerEvents, ApiError> {
+    ) -> Result<CompletionEvents, ApiError> {
         let (events, received) = unbounded_channel();
-        for (choice, (prompt, seed)) in request.answers().enumerate() {
-            let text = AnswerText::new(&model.codec, prompt, &request.stop);
+        for (choice, (prompt, seed)) in request.choices().enumerate() {
+            let text = CompletionText::new(&model.codec, prompt, &request.stop);
             let text = text.map_err(|error| ApiError::internal(&error))?;
-            let Some(place) = places.split(1) else { unreachable!("one for each answer") };
+            let Some(permit) = permits.split(1) else { unreachable!("one for each completion") };
             let (max_tokens, events) = (request.max_tokens, events.clone());
-            let text = RunningText { choice, text, count: 0, max_tokens, events, _place: place };
+            let text = Sequence { choice, text, count: 0, max_tokens, events, _permit: permit };
             let (prompt, sampling) = (prompt.clone(), request.sampling);
             let request = DecodingRequest { prompt, seed, sampling, max_tokens };
-            // If the thread has ended, the receiver says so.
-            _ = self.inbox.send(NewText { request, text });
+            // If the thread has exited, the receiver reports it.
+            _ = self.inbox.send(NewSequence { request, text });
         }
         Ok(received)
     }
 }
 
-/// The work of the thread.
-fn answer_all(model: &ServedModel, cache_bytes: u64, new: &mpsc::Receiver<NewText>) {
+/// The decoding thread's loop.
+fn run_engine(model: &ServedModel, cache_bytes: u64, new: &mpsc::Receiver<NewSequence>) {
     let new_batch = || {
         DecodingBatch::new(model.kernels.as_ref(), &model.packed, &model.stop_tokens, cache_bytes)
     };
     let (mut batch, mut texts, mut next) = (new_batch(), BTreeMap::new(), 0);
     loop {
-        // Without a text the thread sleeps.
-        let first = match texts.is_empty() {
-            true => match new.recv() {
-                Ok(text) => Some(text),
-                Err(_) => return,
-            },
-            false => None,
-        };
-        for NewText { request, text } in first.into_iter().chain(new.try_iter()) {
+        // Sleep while idle.
+        let Ok(first) = texts.is_empty().then(|| new.recv()).transpose() else { return };
+        for NewSequence { request, text } in first.into_iter().chain(new.try_iter()) {
             next += 1;
             match batch.add(next, request) {
                 Ok(()) => _ = texts.insert(next, text),
@@ -148,7 +142,7 @@ fn answer_all(model: &ServedModel, cache_bytes: u64, new: &mpsc::Receiver<NewTex
         if texts.is_empty() {
             continue;
         }
-        if let Err(error) = grow_all(model, &mut batch, &mut texts) {
+        if let Err(error) = decode_step(model, &mut batch, &mut texts) {
             let error = ApiError::internal(&error);
             for text in std::mem::take(&mut texts).into_values() {
                 _ = text.events.send(Err(error.clone()));
@@ -158,18 +152,18 @@ fn answer_all(model: &ServedModel, cache_bytes: u64, new: &mpsc::Receiver<NewTex
     }
 }
 
-/// Computes the next token of each text, and tells the clients.
-fn grow_all(
+/// Decodes the next token of every sequence and sends it to its client.
+fn decode_step(
     model: &ServedModel,
     batch: &mut DecodingBatch<'_>,
-    texts: &mut BTreeMap<usize, RunningText>,
+    texts: &mut BTreeMap<usize, Sequence>,
 ) -> Result<(), ModelError> {
     for (number, token) in batch.step()? {
         // A stop string may just have ended it.
         let Some(text) = texts.get_mut(&number) else { continue };
         let event = text.advance(model, token);
-        let has_ended = !matches!(event, Ok(AnswerEvent { finish: None, .. }));
-        // If the client has gone, the text ends before the next step.
+        let has_ended = !matches!(event, Ok(CompletionEvent { finish: None, .. }));
+        // If the client has disconnected, the sequence is dropped before the next step.
         _ = text.events.send(event);
         if has_ended {
             texts.remove(&number);
@@ -178,23 +172,23 @@ fn grow_all(
     Ok(())
 }
 
-impl RunningText {
+impl Sequence {
     /// Takes the next token, or the end of the text.
     fn advance(
         &mut self,
         model: &ServedModel,
         token: Option<u32>,
-    ) -> Result<AnswerEvent, ApiError> {
+    ) -> Result<CompletionEvent, ApiError> {
         let choice = self.choice;
         let Some(new) = token else {
             let is_full = self.count == self.max_tokens;
             let finish = Some(if is_full { FinishReason::Length } else { FinishReason::Stop });
-            return Ok(AnswerEvent { choice, token, text: self.text.finish(), finish });
+            return Ok(CompletionEvent { choice, token, text: self.text.finish(), finish });
         };
         self.count += 1;
         let pushed = self.text.push(&model.codec, new);
         let (text, stopped) = pushed.map_err(|error| ApiError::internal(&error))?;
         let finish = stopped.then_some(FinishReason::Stop);
-        Ok(AnswerEvent { choice, token, text, finish })
+        Ok(CompletionEvent { choice, token, text, finish })
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the fields of a request.
+//! Parses and validates the fields of a request.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -19,7 +19,7 @@ use crate::model::Sampling;
 pub struct Fields(Map<String, Value>);
 
 impl Fields {
-    /// Those of the JSON object in `body`.
+    /// Parses the JSON object in `body`.
     pub fn parse(body: &[u8]) -> Result<Self, ApiError> {
         let bad = |why: String| ApiError::new(StatusCode::BAD_REQUEST, why);
         match serde_json::from_slice(body) {
@@ -29,7 +29,7 @@ impl Fields {
         }
     }
 
-    /// Takes a field out. `None` if it is not there, or null.
+    /// Removes and parses a field. `None` if it is missing or null.
     pub fn take<T: DeserializeOwned>(
         &mut self,
         name: &str,
@@ -44,37 +44,34 @@ impl Fields {
         }
     }
 
-    /// Takes out a number in `range`.
+    /// Removes a number, which must be in `range`.
     pub fn number<T: DeserializeOwned + PartialOrd + fmt::Display>(
         &mut self,
         name: &str,
         default: T,
         range: RangeInclusive<T>,
     ) -> Result<T, ApiError> {
-        let wanted = format!("a number from {} to {} is needed", range.start(), range.end());
+        let wanted = format!("expected a number from {} to {}", range.start(), range.end());
         let value = self.take(name, &wanted)?.unwrap_or(default);
-        match range.contains(&value) {
-            true => Ok(value),
-            false => Err(ApiError::wrong_field(name, wanted)),
-        }
+        if range.contains(&value) { Ok(value) } else { Err(ApiError::wrong_field(name, wanted)) }
     }
 
-    /// How tokens are chosen. The defaults are those of OpenAI's interface.
+    /// The sampling parameters, with OpenAI's defaults.
     pub fn sampling(&mut self) -> Result<Sampling, ApiError> {
         let temperature = self.number("temperature", 1.0, 0.0..=2.0)?;
         let top_k = self.number("top_k", 0, 0..=usize::MAX)?;
         let top_p = self.number("top_p", 1.0, 0.0..=1.0)?;
-        // With 0, clients mean the most likely token. It always has a chance.
+        // By top_p 0, clients mean greedy decoding. The most likely token is always kept.
         Ok(Sampling { temperature, top_k, top_p })
     }
 
-    /// A text, several texts, tokens, or several lists of tokens.
+    /// A string, a list of strings, a list of tokens, or a list of token lists.
     pub fn prompts(&mut self, model: &ServedModel) -> Result<Vec<Vec<u32>>, ApiError> {
         let encode = |text: &String| {
             check_length("prompt", text.len(), model)?;
             model.codec.encode(text).map_err(|error| ApiError::wrong_field("prompt", error))
         };
-        Ok(match self.take("prompt", "a text, a list of texts, or a list of tokens is needed")? {
+        Ok(match self.take("prompt", "expected a string, or a list of strings or tokens")? {
             None => vec![Vec::new()],
             Some(Prompts::Text(text)) => vec![encode(&text)?],
             Some(Prompts::Tokens(tokens)) => vec![tokens],
@@ -85,7 +82,7 @@ impl Fields {
 
     /// At least one message.
     pub fn messages(&mut self, model: &ServedModel) -> Result<Vec<ChatMessage>, ApiError> {
-        let wanted = "a list of messages, each with `role` and `content`, is needed";
+        let wanted = "expected a list of messages, each with `role` and `content`";
         let messages =
             self.take::<Vec<Map<String, Value>>>("messages", wanted)?.unwrap_or_default();
         if messages.is_empty() {
@@ -98,14 +95,14 @@ impl Fields {
         check_length("messages", bytes, model).map(|()| messages)
     }
 
-    /// The most tokens of an answer to a prompt of so many tokens.
+    /// The maximum length of a completion after a prompt of `prompt` tokens.
     pub fn max_tokens(
         &mut self,
         endpoint: ApiEndpoint,
         prompt: usize,
         context: usize,
     ) -> Result<usize, ApiError> {
-        let wanted = "a whole number from 1 up is needed";
+        let wanted = "expected a positive integer";
         let (mut name, mut given) = ("max_tokens", self.take::<usize>("max_tokens", wanted)?);
         if endpoint == ApiEndpoint::ChatCompletions
             && let Some(count) = self.take("max_completion_tokens", wanted)?
@@ -118,16 +115,16 @@ impl Fields {
                 let field =
                     if endpoint == ApiEndpoint::Completions { "prompt" } else { "messages" };
                 let why = format!(
-                    "{prompt} tokens leave no space for an answer; prompt and answer may have {context} \
-                     together (`neuroshard serve --context`)"
+                    "{prompt} tokens leave no space for a completion; the context length is \
+                     {context} (`neuroshard serve --context`)"
                 );
                 Err(ApiError::wrong_field(field, why))
             }
             Some(0) => Err(ApiError::wrong_field(name, wanted)),
             Some(count) if count > room => {
                 let why = format!(
-                    "{count} tokens after a prompt of {prompt} are too many; together they may be {context} \
-                     (`neuroshard serve --context`)"
+                    "{count} tokens after a prompt of {prompt} exceed the context length of \
+                     {context} (`neuroshard serve --context`)"
                 );
                 Err(ApiError::wrong_field(name, why))
             }
@@ -137,34 +134,35 @@ impl Fields {
         }
     }
 
-    /// The texts before which an answer ends.
+    /// The stop strings.
     pub fn stop(&mut self) -> Result<Vec<String>, ApiError> {
-        let wanted = "a text or at most 4 texts are needed, none of them empty or very long";
+        let wanted = "expected a string or at most 4 strings, none of them empty or very long";
         let stop = match self.take("stop", wanted)? {
             None => Vec::new(),
             Some(StopStrings::One(text)) => vec![text],
             Some(StopStrings::Many(texts)) => texts,
         };
         let is_fine = |text: &String| (1..=MAX_STOP_BYTES).contains(&text.len());
-        match stop.len() <= MAX_STOPS && stop.iter().all(is_fine) {
-            true => Ok(stop),
-            false => Err(ApiError::wrong_field("stop", wanted)),
+        if stop.len() <= MAX_STOPS && stop.iter().all(is_fine) {
+            Ok(stop)
+        } else {
+            Err(ApiError::wrong_field("stop", wanted))
         }
     }
 
-    /// Whether the client wants the number of tokens at the end of a stream.
+    /// Whether the client wants token counts at the end of a stream.
     pub fn stream_options(&mut self) -> Result<bool, ApiError> {
-        let wanted = "an object such as {\"include_usage\": true} is needed";
+        let wanted = "expected an object such as {\"include_usage\": true}";
         let options = self.take::<Map<String, Value>>("stream_options", wanted)?;
         Ok(options.is_some_and(|options| options.get("include_usage") == Some(&Value::Bool(true))))
     }
 
-    /// Checks that nothing is left that would change the answer.
+    /// Checks that no remaining field would affect the completion.
     pub fn check_rest(&self) -> Result<(), ApiError> {
         for (name, value) in &self.0 {
             let says_nothing = match value {
                 Value::Null | Value::Bool(false) => true,
-                // It asks for the chosen token's probability.
+                // `logprobs: 0` asks for the sampled token's probability.
                 Value::Number(number) => number.as_f64() == Some(0.0) && name != "logprobs",
                 Value::String(text) => text.is_empty(),
                 Value::Array(list) => list.is_empty(),
@@ -173,8 +171,7 @@ impl Fields {
             };
             let is_default = NO_CHANGE.contains(&(name, &value.to_string()));
             if !says_nothing && !IGNORED.contains(&&name[..]) && !is_default {
-                let why = "this server does not have this; the answer would not be what you ask for, so leave \
-                           it out";
+                let why = "unsupported, and ignoring it would change the result; omit it";
                 return Err(ApiError::wrong_field(name, why));
             }
         }
@@ -200,19 +197,17 @@ enum StopStrings {
     Many(Vec<String>),
 }
 
-/// Refuses a text that has too many tokens for sure. To count them takes seconds for the longest bodies.
+/// Rejects text that certainly has too many tokens; tokenizing the longest bodies takes seconds.
 fn check_length(field: &str, bytes: usize, model: &ServedModel) -> Result<(), ApiError> {
-    match bytes <= model.context.saturating_mul(MAX_TOKEN_BYTES) {
-        true => Ok(()),
-        false => {
-            let context = model.context;
-            let why = format!(
-                "{bytes} bytes leave no space for an answer; prompt and answer may have {context} tokens together \
-                 (`neuroshard serve --context`)"
-            );
-            Err(ApiError::wrong_field(field, why))
-        }
+    let context = model.context;
+    if bytes <= context.saturating_mul(MAX_TOKEN_BYTES) {
+        return Ok(());
     }
+    let why = format!(
+        "{bytes} bytes leave no space for a completion; the context length is {context} tokens \
+         (`neuroshard serve --context`)"
+    );
+    Err(ApiError::wrong_field(field, why))
 }
 
 /// Reads the message with this index.
@@ -222,9 +217,9 @@ fn read_message(i: usize, mut message: Map<String, Value>) -> Result<ChatMessage
     let role = match message.remove("role") {
         Some(Value::String(role)) if role == "developer" => "system".to_owned(),
         Some(Value::String(role)) if ["system", "user", "assistant"].contains(&&role[..]) => role,
-        _ => return Err(wrong("role", "`system`, `user` or `assistant` is needed")),
+        _ => return Err(wrong("role", "expected `system`, `user` or `assistant`")),
     };
-    let text_only = "a text is needed; this model sees no pictures and hears nothing";
+    let text_only = "expected text; this model accepts neither images nor audio";
     let text = match message.remove("content") {
         Some(Value::String(text)) => text,
         Some(Value::Array(parts)) => {
@@ -236,12 +231,12 @@ fn read_message(i: usize, mut message: Map<String, Value>) -> Result<ChatMessage
     };
     let used = |value: &Value| !(value.is_null() || value.as_array().is_some_and(Vec::is_empty));
     match message.iter().find(|(name, value)| *name != "name" && used(value)) {
-        Some((name, _)) => Err(wrong(name, "this server does not have this; leave it out")),
+        Some((name, _)) => Err(wrong(name, "unsupported; omit it")),
         None => Ok(ChatMessage { role, text }),
     }
 }
 
-/// Fields without an effect on the answer.
+/// Fields that do not affect the completion.
 const IGNORED: &[&str] = &[
     "metadata",
     "parallel_tool_calls",
@@ -253,7 +248,7 @@ const IGNORED: &[&str] = &[
     "store",
     "user",
 ];
-/// Values of other fields that ask for what happens anyway.
+/// Values of unsupported fields that request the default behavior.
 const NO_CHANGE: &[(&str, &str)] = &[
     ("best_of", "1"),
     ("modalities", r#"["text"]"#),
@@ -261,9 +256,9 @@ const NO_CHANGE: &[(&str, &str)] = &[
     ("tool_choice", r#""auto""#),
     ("tool_choice", r#""none""#),
 ];
-/// What OpenAI's completions have without `max_tokens`.
+/// OpenAI's default `max_tokens` for completions.
 const DEFAULT_TOKENS: usize = 16;
-/// A text has more tokens than one for so many bytes, whatever the tokenizer.
+/// An upper bound on the bytes per token of any tokenizer.
 const MAX_TOKEN_BYTES: usize = 256;
 const MAX_STOPS: usize = 4;
 const MAX_STOP_BYTES: usize = 1000;

@@ -1,29 +1,29 @@
-//! Serves a model over the interface of OpenAI's completions and chat, and verifies answers.
+//! An OpenAI-compatible inference server (completions and chat) with verifiable output.
 //!
-//! Arithmetic and sampling are exact. So an answer with its seed and the hash of the model can be computed
-//! again by anybody. docs/SERVE.md is for those who use it.
+//! Inference and sampling are bitwise deterministic, so every response carries a completion receipt
+//! that anyone with the model can replay. docs/SERVE.md is the user guide.
 //!
-//! * `api`: which request gets which answer. `request` and `fields`: what a client asks for. `chat`: messages as tokens.
-//! * `engine`: the thread that computes all answers together. `answer_text`: tokens as text, up to a stop string.
-//! * `answer`: what a client gets, at once or as events. `record`: what is needed to compute it again.
-//! * `verify`: computes a saved answer again.
-//! * `server`: takes requests. `proxy`: passes them on to the server of somebody else, encrypted.
-//! * `sales`: answers for money, and `customer_key`: who pays.
+//! * `server` accepts connections; `proxy` tunnels requests to a remote server, encrypted.
+//! * `api` routes requests; `request` and `fields` parse them; `chat` applies the chat template.
+//! * `engine` decodes with continuous batching; `completion_text` applies stop strings.
+//! * `response` builds the JSON or the event stream; `receipt` is its completion receipt.
+//! * `saved_completion` parses a saved response; `verify` replays it.
+//! * `sales` bills completions in NEURO; `customer_key` identifies the payer.
 
-mod answer;
-mod answer_text;
 mod api;
 mod chat;
+mod completion_text;
 mod customer_key;
 mod engine;
 mod error;
 mod fields;
 mod model;
 mod proxy;
-mod record;
+mod receipt;
 mod request;
+mod response;
 mod sales;
-mod saved_answer;
+mod saved_completion;
 mod server;
 mod verify;
 
@@ -35,14 +35,15 @@ pub use model::ModelIdentity;
 pub use model::ServedModel;
 pub use proxy::Proxy;
 pub use proxy::ServerDescription;
-pub use record::AnswerRecord;
-pub use record::ChoiceRecord;
+pub use receipt::ChoiceReceipt;
+pub use receipt::CompletionReceipt;
 pub use sales::FindPayments;
 pub use sales::Sales;
-pub use saved_answer::SavedAnswer;
-pub use saved_answer::ShownChoice;
-pub use saved_answer::Usage;
+pub use sales::SalesError;
+pub use saved_completion::SavedCompletion;
+pub use saved_completion::ShownChoice;
+pub use saved_completion::Usage;
 pub use server::Server;
 pub use server::ServerOptions;
-pub use verify::AnswerDifference;
+pub use verify::CompletionMismatch;
 pub use verify::verify;

@@ -1,4 +1,4 @@
-//! A model with everything that decides its answers.
+//! A loaded model, and the identity that receipts commit to.
 
 use std::sync::Arc;
 
@@ -12,9 +12,9 @@ use crate::model::PackedModel;
 use crate::ops::Kernels;
 use crate::ops::Precision;
 
-/// A model that answers.
+/// A model that is ready to serve.
 pub struct ServedModel {
-    /// The name by which clients ask for it.
+    /// The model name that clients request.
     pub name: String,
     /// See [`ModelIdentity::hash`].
     pub hash: Hash,
@@ -24,16 +24,16 @@ pub struct ServedModel {
     pub packed: PackedModel,
     /// Converts text to tokens and back.
     pub codec: TextCodec,
-    /// The tokens that end an answer.
+    /// The tokens that end a completion.
     pub stop_tokens: Vec<u32>,
     /// How messages become a prompt.
     pub chat: ChatTemplate,
-    /// The most tokens of a prompt and its answer together.
+    /// The maximum length of prompt plus completion, in tokens.
     pub context: usize,
 }
 
 impl ServedModel {
-    /// The text of a prompt. A new document begins with a token that is no text.
+    /// The text of a prompt. The token that starts a new document has no text.
     pub(super) fn prompt_text(&self, prompt: &[u32]) -> Result<String, crate::data::DataError> {
         match prompt {
             [token] if *token == self.codec.eos_token() => Ok(String::new()),
@@ -42,7 +42,7 @@ impl ServedModel {
     }
 }
 
-/// What decides the answers of a model, whoever has it.
+/// Everything that determines a model's completions, on any machine.
 #[derive(Clone, Copy, Debug)]
 pub struct ModelIdentity<'a> {
     /// Version of docs/ARITHMETIC.md.
@@ -51,17 +51,17 @@ pub struct ModelIdentity<'a> {
     pub precision: Precision,
     /// The architecture.
     pub dims: &'a Dims,
-    /// The Merkle root over the weights, as in the receipts of a training.
+    /// The Merkle root of the weights, as in a run's segment receipts.
     pub weights: Hash,
     /// The hash of the tokenizer.
     pub text: Hash,
-    /// The tokens that end an answer.
+    /// The tokens that end a completion.
     pub stop_tokens: &'a [u32],
 }
 
 impl ModelIdentity<'_> {
-    /// The hash of all fields in order: numbers as u64 in little endian, those with a fraction as their
-    /// bits, and lists with their length first. The order of the stop tokens does not matter.
+    /// Hashes all fields in order: integers as little-endian u64, floats as their bits, lists
+    /// prefixed with their length. The order of the stop tokens does not matter.
     pub fn hash(&self) -> Hash {
         let Self { arithmetic, precision, dims, weights, text, stop_tokens } = self;
         let mut hasher = Hasher::new(Domain::Model);

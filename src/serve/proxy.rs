@@ -1,6 +1,6 @@
-//! Passes the requests of clients on this machine on to the server of somebody else, encrypted.
+//! Forwards local clients' requests to a remote server over an encrypted connection.
 //!
-//! The server learns what it needs for the answer, and nothing else that the client has sent.
+//! The server sees only what it needs for the completion; all other headers are dropped.
 
 use std::io;
 use std::net::TcpListener;
@@ -32,8 +32,8 @@ use tokio::time::timeout;
 use super::ApiError;
 use super::CustomerKey;
 use super::api::check_origin;
+use super::api::error_response;
 use super::api::read_body;
-use super::api::refuse;
 use super::api::response;
 use super::server::LIMITS;
 use super::server::close;
@@ -48,14 +48,14 @@ use crate::p2p::PeerAddress;
 use crate::p2p::StreamConnector;
 use crate::protocol::Amount;
 
-/// What a server says about the model that it serves.
+/// A server's description of its model.
 #[derive(Clone, Debug, Deserialize)]
 pub struct ServerDescription {
     /// The name of the model.
     pub id: String,
-    /// The most tokens of a prompt and its answer.
+    /// The maximum length of prompt plus completion, in tokens.
     pub context_length: u64,
-    /// What the answers can be verified with.
+    /// The model hash that receipts commit to.
     pub hash: Hash,
     /// The price, if there is one.
     pub neuro_per_1000_tokens: Option<Amount>,
@@ -67,7 +67,7 @@ pub struct Proxy {
     server: Arc<RemoteServer>,
 }
 
-/// A server that is known by its key.
+/// A server, authenticated by its public key.
 struct RemoteServer {
     id: PeerId,
     connector: StreamConnector,
@@ -75,10 +75,10 @@ struct RemoteServer {
 }
 
 impl Proxy {
-    /// Passes requests on to this server, and to no other. `payer`: whose money pays for the answers.
+    /// Creates a proxy for exactly this server. `payer` is the account that pays for completions.
     pub fn new(server: &PeerAddress, payer: Option<SigningKey>) -> io::Result<Self> {
         let runtime = new_runtime()?;
-        // The connection itself does not say who asks.
+        // An ephemeral key, so that the connection does not identify the client.
         let key = SigningKey::generate()?;
         let connector = runtime.block_on(StreamConnector::bind(server, &key));
         let connector = connector.map_err(io::Error::other)?;
@@ -90,25 +90,25 @@ impl Proxy {
     pub fn describe_server(&self) -> Result<ServerDescription, ApiError> {
         self.runtime.block_on(async {
             let described = timeout(DESCRIPTION_TIMEOUT, self.server.describe()).await;
-            described.unwrap_or_else(|_| Err(no_answer("it says nothing")))
+            described.unwrap_or_else(|_| Err(bad_gateway("timed out")))
         })
     }
 
     /// Serves clients until `stop` is true.
     pub fn run(self, listener: TcpListener, stop: impl Fn() -> bool) -> io::Result<()> {
         let server = self.server.clone();
-        let answer = move |request| {
+        let forward = move |request| {
             let server = server.clone();
             async move {
-                match server.answer(request).await {
+                match server.forward(request).await {
                     Ok(response) => response.map(Either::Right),
-                    Err(error) => refuse(&error).map(|body| Either::Left(Full::new(body))),
+                    Err(error) => error_response(&error).map(|body| Either::Left(Full::new(body))),
                 }
             }
         };
         self.runtime.block_on(async {
             tokio::select! {
-                outcome = http::serve(listener, LIMITS, answer) => outcome,
+                outcome = http::serve(listener, LIMITS, forward) => outcome,
                 () = wait_until(stop) => Ok(()),
             }
         })
@@ -117,13 +117,13 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // Else the server would wait for it.
+        // Otherwise the server would wait for a timeout.
         close(&self.runtime, self.server.connector.close());
     }
 }
 
 impl RemoteServer {
-    async fn answer(&self, request: Request<Incoming>) -> Result<Response<Incoming>, ApiError> {
+    async fn forward(&self, request: Request<Incoming>) -> Result<Response<Incoming>, ApiError> {
         check_origin(request.headers(), &[])?;
         let (head, body) = request.into_parts();
         let mut passed = Request::new(Full::new(read_body(body).await?));
@@ -133,7 +133,7 @@ impl RemoteServer {
             passed.headers_mut().insert(AUTHORIZATION, key);
         }
         let (head, body) = self.send(passed).await?.into_parts();
-        // Only what a client of the interface needs. A page of the server would be one of this machine for a browser.
+        // Pass on only API content types: a browser would treat the server's HTML as local.
         let is_stream = head
             .headers
             .get(CONTENT_TYPE)
@@ -146,7 +146,7 @@ impl RemoteServer {
         Ok(response)
     }
 
-    /// What pays for an answer. Keys for other services, which clients may have sent, stay here.
+    /// The customer key to send. Other services' API keys are never forwarded.
     fn api_key(&self, sent: Option<&HeaderValue>) -> Option<HeaderValue> {
         let Some(payer) = &self.payer else {
             let is_ours = |key: &&HeaderValue| {
@@ -166,10 +166,10 @@ impl RemoteServer {
     ) -> Result<Response<Incoming>, ApiError> {
         request.headers_mut().insert(HOST, HeaderValue::from_static("localhost"));
         let stream = self.connector.open().await;
-        let stream = stream.map_err(|error| no_answer(&one_line(&error)))?;
-        let failed = |error: hyper::Error| no_answer(&one_line(&error));
+        let stream = stream.map_err(|error| bad_gateway(&one_line(&error)))?;
+        let failed = |error: hyper::Error| bad_gateway(&one_line(&error));
         let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
-        // It ends with the answer, or when nobody waits for it any more.
+        // The task ends with the response, or when nobody awaits it any more.
         tokio::spawn(connection);
         sender.send_request(request).await.map_err(failed)
     }
@@ -182,18 +182,18 @@ impl RemoteServer {
         let mut request = Request::new(Full::default());
         *request.uri_mut() = Uri::from_static("/v1/models");
         let body = Limited::new(self.send(request).await?.into_body(), MAX_DESCRIPTION_BYTES);
-        let body = body.collect().await.map_err(|error| no_answer(&one_line(&*error)))?;
+        let body = body.collect().await.map_err(|error| bad_gateway(&one_line(&*error)))?;
         let models = serde_json::from_slice::<Models>(&body.to_bytes());
-        let Models { data: [model] } = models.map_err(|error| no_answer(&one_line(&error)))?;
+        let Models { data: [model] } = models.map_err(|error| bad_gateway(&one_line(&error)))?;
         Ok(model)
     }
 }
 
-fn no_answer(why: &str) -> ApiError {
+fn bad_gateway(why: &str) -> ApiError {
     ApiError::new(StatusCode::BAD_GATEWAY, format!("asking the server: {why}"))
 }
 
-/// How long the key in a request is valid. Clocks may differ.
+/// The lifetime of a request's customer key, which allows for clock skew.
 const KEY_SECONDS: u64 = 24 * 3600;
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_DESCRIPTION_BYTES: usize = 64 << 10;

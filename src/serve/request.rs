@@ -1,5 +1,5 @@
-//! What a client asks for. A field that would change the answer and is not known here is an error, so that no
-//! answer is other than what was asked for.
+//! A parsed request. An unsupported field that would affect the completion is an error, so that a
+//! client never silently gets something other than what it asked for.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -9,41 +9,41 @@ use super::ServedModel;
 use super::fields::Fields;
 use crate::model::Sampling;
 
-/// The two ways to ask.
+/// The two completion endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApiEndpoint {
-    /// `/v1/completions`: continues texts.
+    /// `/v1/completions`: continues a prompt.
     Completions,
-    /// `/v1/chat/completions`: answers messages.
+    /// `/v1/chat/completions`: replies to messages.
     ChatCompletions,
 }
 
-/// A request that can be answered.
+/// A valid request.
 #[derive(Clone, Debug)]
-pub struct AnswerRequest {
-    /// How it came.
+pub struct CompletionRequest {
+    /// The endpoint that received it.
     pub endpoint: ApiEndpoint,
     /// Each has at least one token.
     pub prompts: Vec<Vec<u32>>,
-    /// Answers to each prompt. The first one has `seed`, the next one the next seed, and so on.
-    pub answers_per_prompt: usize,
-    /// Seed of the random numbers.
+    /// Completions per prompt, with consecutive seeds starting at `seed`.
+    pub choices_per_prompt: usize,
+    /// The sampling seed.
     pub seed: u64,
-    /// The rule by which tokens are chosen.
+    /// The sampling parameters.
     pub sampling: Sampling,
-    /// The most tokens of an answer.
+    /// The maximum number of tokens per completion.
     pub max_tokens: usize,
-    /// An answer ends before these.
+    /// The stop strings.
     pub stop: Vec<String>,
     /// Whether the text begins with the prompt.
     pub echo: bool,
-    /// Whether the answer comes in parts.
+    /// Whether to respond with server-sent events.
     pub stream: bool,
-    /// Whether the last part has the number of tokens.
+    /// Whether the last event has the token counts.
     pub include_usage: bool,
 }
 
-impl AnswerRequest {
+impl CompletionRequest {
     /// Reads the body of a request.
     pub fn parse(
         endpoint: ApiEndpoint,
@@ -51,13 +51,14 @@ impl AnswerRequest {
         model: &ServedModel,
     ) -> Result<Self, ApiError> {
         let mut fields = Fields::parse(body)?;
-        if let Some(name) = fields.take::<String>("model", "a name is needed")? {
+        if let Some(name) = fields.take::<String>("model", "expected a string")? {
             check_name(&name, model)?;
         }
         let is_chat = endpoint == ApiEndpoint::ChatCompletions;
-        let mut prompts = match is_chat {
-            true => vec![model.chat.encode(&model.codec, fields.messages(model)?)?],
-            false => fields.prompts(model)?,
+        let mut prompts = if is_chat {
+            vec![model.chat.encode(&model.codec, fields.messages(model)?)?]
+        } else {
+            fields.prompts(model)?
         };
         for prompt in &mut prompts {
             if prompt.is_empty() {
@@ -75,9 +76,9 @@ impl AnswerRequest {
         let longest = prompts.iter().map(Vec::len).max().unwrap_or(0);
         let request = Self {
             endpoint,
-            answers_per_prompt: fields.number("n", 1, 1..=MAX_ANSWERS)?,
+            choices_per_prompt: fields.number("n", 1, 1..=MAX_CHOICES_PER_PROMPT)?,
             seed: fields
-                .take("seed", "a whole number from 0 to 18446744073709551615 is needed")?
+                .take("seed", "expected an integer from 0 to 18446744073709551615")?
                 .unwrap_or_else(random_seed),
             sampling: fields.sampling()?,
             max_tokens: fields.max_tokens(endpoint, longest, model.context)?,
@@ -91,20 +92,20 @@ impl AnswerRequest {
         Ok(request)
     }
 
-    /// The prompt and the seed of each answer, in order.
-    pub fn answers(&self) -> impl Iterator<Item = (&Vec<u32>, u64)> {
-        let seeds = (0..self.answers_per_prompt as u64).map(|i| self.seed.wrapping_add(i));
+    /// The prompt and the seed of each completion, in order.
+    pub fn choices(&self) -> impl Iterator<Item = (&Vec<u32>, u64)> {
+        let seeds = (0..self.choices_per_prompt as u64).map(|i| self.seed.wrapping_add(i));
         self.prompts.iter().flat_map(move |prompt| seeds.clone().map(move |seed| (prompt, seed)))
     }
 
-    /// The tokens of all prompts. A prompt with several answers counts once.
+    /// The tokens of all prompts. A prompt with several completions counts once.
     pub fn prompt_tokens(&self) -> u64 {
         self.prompts.iter().map(|prompt| prompt.len() as u64).sum()
     }
 
-    /// The most tokens that are read and written for all answers.
-    pub fn most_tokens(&self) -> u64 {
-        self.prompt_tokens() + (self.answers().count() * self.max_tokens) as u64
+    /// An upper bound on the prompt and completion tokens of the whole request.
+    pub fn max_total_tokens(&self) -> u64 {
+        self.prompt_tokens() + (self.choices().count() * self.max_tokens) as u64
     }
 }
 
@@ -118,11 +119,11 @@ pub fn check_name(name: &str, model: &ServedModel) -> Result<(), ApiError> {
     Err(ApiError { field: Some("model".into()), ..ApiError::new(status, message) })
 }
 
-/// Small enough for programs that read every number as a float.
+/// Small enough for clients that parse every number as a double.
 fn random_seed() -> u64 {
     RandomState::new().hash_one(std::process::id()) >> 11
 }
 
-const BOOLEAN: &str = "true or false is needed";
-/// The most answers to a prompt.
-const MAX_ANSWERS: usize = 128;
+const BOOLEAN: &str = "expected true or false";
+/// The upper bound of `n`.
+const MAX_CHOICES_PER_PROMPT: usize = 128;

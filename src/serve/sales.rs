@@ -1,6 +1,7 @@
-//! Answers for money: who has paid how much, and what it has used.
+//! Billing: each customer's prepaid balance and usage.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,21 +24,40 @@ use crate::files;
 use crate::files::DirLock;
 use crate::protocol::Amount;
 
-/// Looks for transfers to the seller in the blocks above a height. Returns the last height, and what came from whom, in
-/// atoms.
+/// Finds the transfers to the seller in the blocks above a height. Returns the latest height, and
+/// the amount from each payer, in atoms.
 pub type FindPayments =
-    Box<dyn Fn(u64) -> Result<(u64, BTreeMap<PeerId, u64>), String> + Send + Sync>;
+    Box<dyn Fn(u64) -> Result<(u64, BTreeMap<PeerId, u64>), LedgerError> + Send + Sync>;
+/// An error of the node, which this module does not depend on.
+type LedgerError = Box<dyn Error + Send + Sync>;
 
-/// What a server sells, and to whom.
+/// Why billing cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum SalesError {
+    /// The accounts cannot be read or written.
+    #[error(transparent)]
+    File(#[from] files::Error),
+    /// Another server holds the directory's lock.
+    #[error("{0} is in use: another server sells for this node")]
+    InUse(PathBuf),
+    /// The accounts file is damaged.
+    #[error("{0}: {1}; restore it from a backup, or remove it")]
+    Damaged(PathBuf, serde_json::Error),
+    /// The chain cannot be read.
+    #[error(transparent)]
+    Ledger(LedgerError),
+}
+
+/// The price and the customer accounts of a server.
 pub struct Sales {
     seller: PeerId,
-    /// In atoms, for a thousand tokens that are read or written.
+    /// In atoms per thousand prompt or completion tokens.
     price: u64,
-    /// A server that was ended by force leaves what it had put aside as used.
+    /// If the server is killed, open reservations stay charged.
     path: PathBuf,
     find_payments: FindPayments,
     book: Mutex<Book>,
-    /// Two servers would sell the same money twice.
+    /// With two servers, a balance could be spent twice.
     _lock: DirLock,
 }
 
@@ -45,14 +65,14 @@ pub struct Sales {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Book {
-    /// Payments up to this block are here.
+    /// Payments up to this block are included.
     height: u64,
     customers: BTreeMap<String, Customer>,
     #[serde(skip)]
-    looked: Option<Instant>,
+    polled: Option<Instant>,
 }
 
-/// In atoms. What is reserved for answers in work is used until they have ended.
+/// In atoms. Reservations for running completions count as used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Customer {
@@ -60,7 +80,7 @@ struct Customer {
     used: u64,
 }
 
-/// What is put aside for an answer. The rest of it is free again at the end.
+/// A reservation for one request. The unused part is released on drop.
 pub struct Charge {
     sales: Arc<Sales>,
     customer: String,
@@ -69,25 +89,22 @@ pub struct Charge {
 }
 
 impl Sales {
-    /// Goes on with the accounts in the folder `dir`. If there are none, only later payments count. `price` is for a
+    /// Opens the accounts in `dir`. If there are none, only later payments count. `price` is per
     /// thousand tokens.
     pub fn open(
         dir: &Path,
         seller: PeerId,
         price: Amount,
         find_payments: FindPayments,
-    ) -> Result<Self, String> {
-        let text = |error: files::Error| one_line(&error);
-        files::create_dir(dir, 0o700).map_err(text)?;
-        let (shown, lock) = (dir.display(), DirLock::take(dir, "neuroshard serve").map_err(text)?);
-        let lock =
-            lock.map_err(|_| format!("{shown} is in use: another server sells for this node"))?;
+    ) -> Result<Self, SalesError> {
+        files::create_dir(dir, 0o700)?;
+        let lock = DirLock::take(dir, "neuroshard serve")?;
+        let lock = lock.map_err(|_| SalesError::InUse(dir.to_owned()))?;
         let path = dir.join("customers.json");
-        let book = match files::read(&path).map_err(text)? {
-            Some(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
-                format!("{}: {error}; take it from a backup, or remove it", path.display())
-            })?,
-            None => Book { height: find_payments(0)?.0, ..Book::default() },
+        let book = if let Some(bytes) = files::read(&path)? {
+            serde_json::from_slice(&bytes).map_err(|e| SalesError::Damaged(path.clone(), e))?
+        } else {
+            Book { height: find_payments(0).map_err(SalesError::Ledger)?.0, ..Book::default() }
         };
         let sales = Self {
             seller,
@@ -97,7 +114,7 @@ impl Sales {
             book: Mutex::new(book),
             _lock: lock,
         };
-        sales.save(&sales.book()).map_err(|error| error.message)?;
+        sales.save(&sales.book())?;
         Ok(sales)
     }
 
@@ -111,38 +128,37 @@ impl Sales {
         self.seller
     }
 
-    /// Refuses who has nothing left, before the server has worked for it. `key`: the API key of the client.
+    /// Rejects the API key `key` if its balance is empty, before any work is done for it.
     pub fn check(&self, key: &str) -> Result<(), ApiError> {
         self.find(key, 1).map(|_| ())
     }
 
-    /// Puts aside what an answer can cost that reads and writes at most `tokens`.
+    /// Reserves the cost of a request with at most `tokens` prompt and completion tokens.
     pub fn reserve(self: &Arc<Self>, key: &str, tokens: u64) -> Result<Charge, ApiError> {
         let reserved = self.cost(tokens);
         let (customer, mut book) = self.find(key, reserved)?;
         book.customers.entry(customer.clone()).or_default().used += reserved;
-        self.save(&book)?;
+        self.save(&book).map_err(|error| ApiError::internal(&error))?;
         Ok(Charge { sales: self.clone(), customer, reserved, tokens: 0 })
     }
 
-    /// The customer with this API key, who must have so many atoms left.
+    /// The customer with this API key, whose balance must cover `cost` atoms.
     fn find(&self, key: &str, cost: u64) -> Result<(String, MutexGuard<'_, Book>), ApiError> {
         let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
-        let payer = CustomerKey::payer(key, self.seller, now)
-            .map_err(|why| ApiError::new(StatusCode::UNAUTHORIZED, why))?;
+        let payer = CustomerKey::payer(key, self.seller, now)?;
         let (customer, mut book) = (payer.to_string(), self.book());
         if book.free(&customer) < cost {
-            book.look(&self.find_payments)?;
+            book.poll(&self.find_payments)?;
         }
         let free = book.free(&customer);
         if free < cost {
             let needed = match free {
                 0 => format!("a thousand tokens cost {}", self.price()),
-                _ => format!("this answer can cost {}", Amount(cost)),
+                _ => format!("this request can cost {}", Amount(cost)),
             };
             let message = format!(
-                "{needed} NEURO, and {} are left; pay {} with `neuroshard ledger transfer`. A payment counts after \
-                 a few seconds",
+                "{needed} NEURO, and {} are left; pay {} with `neuroshard ledger transfer`. A \
+                 payment takes a few seconds to count",
                 Amount(free),
                 self.seller
             );
@@ -160,9 +176,9 @@ impl Sales {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn save(&self, book: &Book) -> Result<(), ApiError> {
+    fn save(&self, book: &Book) -> Result<(), files::Error> {
         let text = serde_json::to_vec_pretty(book).unwrap_or_default();
-        files::replace(&self.path, &text).map_err(|error| ApiError::internal(&error))
+        files::replace(&self.path, &text)
     }
 }
 
@@ -172,15 +188,15 @@ impl Book {
         customer.paid.saturating_sub(customer.used)
     }
 
-    /// Looks for new payments, but not too often.
-    fn look(&mut self, find_payments: &FindPayments) -> Result<(), ApiError> {
-        if self.looked.is_some_and(|looked| looked.elapsed() < LOOK_INTERVAL) {
+    /// Polls for new payments, rate-limited.
+    fn poll(&mut self, find_payments: &FindPayments) -> Result<(), ApiError> {
+        if self.polled.is_some_and(|polled| polled.elapsed() < POLL_INTERVAL) {
             return Ok(());
         }
-        self.looked = Some(Instant::now());
+        self.polled = Some(Instant::now());
         let found = find_payments(self.height);
         let (height, amounts) = found.map_err(|why| {
-            let message = format!("the seller cannot see payments now: {why}");
+            let message = format!("the seller cannot see payments now: {}", one_line(&*why));
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message)
         })?;
         self.height = height;
@@ -193,26 +209,26 @@ impl Book {
 }
 
 impl Charge {
-    /// So many more tokens were read or written.
+    /// Bills `tokens` more tokens.
     pub fn add_tokens(&mut self, tokens: u64) {
         self.tokens = self.tokens.saturating_add(tokens);
     }
 }
 
-/// Also if the client has gone: it has got these tokens.
+/// Also runs if the client disconnects: it has received these tokens.
 impl Drop for Charge {
     fn drop(&mut self) {
         let rest = self.reserved.saturating_sub(self.sales.cost(self.tokens));
         let mut book = self.sales.book();
         let customer = book.customers.entry(self.customer.clone()).or_default();
         customer.used = customer.used.saturating_sub(rest);
-        // If the file cannot be written, the next answer says so.
+        // If the file cannot be written, the next request reports it.
         _ = self.sales.save(&book);
     }
 }
 
-/// A client that tries again and again makes the seller look no more often.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+/// Retrying clients cannot make the seller poll more often than this.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
@@ -235,7 +251,7 @@ mod tests {
             Sales::open(dir.path(), seller, Amount(1000), Box::new(find)).map(Arc::new)
         };
         let sales = open().unwrap();
-        assert!(open().err().unwrap().contains("another server"));
+        assert!(open().err().unwrap().to_string().contains("another server"));
         assert_eq!(sales.reserve("none", 1).err().unwrap().status, StatusCode::UNAUTHORIZED);
         let poor = CustomerKey::new(&SigningKey::from_secret(&[2; 32]), seller, u64::MAX).to_text();
         assert_eq!(sales.check(&poor).err().unwrap().status, StatusCode::PAYMENT_REQUIRED);

@@ -1,4 +1,4 @@
-//! Takes the requests of clients, until it is told to stop.
+//! Accepts connections until it is told to stop.
 
 use std::future::pending;
 use std::io;
@@ -24,26 +24,26 @@ use crate::p2p::PeerAddress;
 use crate::p2p::SecureStream;
 use crate::p2p::StreamListener;
 
-/// How a server treats its clients.
+/// The settings of a server.
 pub struct ServerOptions {
-    /// The most answers that are in work or wait.
-    pub max_answers: usize,
-    /// Memory for the keys and values of all texts.
+    /// The maximum number of running and queued completions.
+    pub max_completions: usize,
+    /// The memory budget of the KV cache.
     pub cache_bytes: u64,
-    /// Names by which clients may call this machine, beside its addresses.
+    /// Allowed values of the `Host` header, besides IP addresses.
     pub host_names: Vec<String>,
     /// Address and UDP port for [`Proxy`](super::Proxy). `None`: it has none.
     pub encrypted: Option<SocketAddr>,
-    /// What clients on other machines pay. `None`: nothing.
+    /// Billing for remote clients. `None`: free.
     pub sales: Option<Sales>,
     /// Whether clients on this machine pay too.
     pub charge_all: bool,
-    /// Signs the answers, and proves to a [`Proxy`](super::Proxy) that it has reached this server. `None`: nobody signs,
-    /// and the proof has a new key.
+    /// Signs receipts, and authenticates the server to a [`Proxy`](super::Proxy). `None`: receipts
+    /// are unsigned, and an ephemeral key authenticates.
     pub key: Option<SigningKey>,
 }
 
-/// A server that is ready to answer.
+/// A server that is ready to run.
 pub struct Server {
     runtime: Runtime,
     encrypted: Option<StreamListener>,
@@ -51,11 +51,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts what computes the answers, and opens the port for encrypted requests.
+    /// Starts the decoding thread and binds the port for encrypted requests.
     pub fn start(model: ServedModel, options: ServerOptions) -> io::Result<Self> {
         let runtime = new_runtime()?;
         let model = Arc::new(model);
-        let engine = Engine::start(model.clone(), options.max_answers, options.cache_bytes)?;
+        let engine = Engine::start(model.clone(), options.max_completions, options.cache_bytes)?;
         let encrypted = match options.encrypted {
             Some(address) => {
                 let new_key = SigningKey::generate()?;
@@ -73,27 +73,27 @@ impl Server {
         self.encrypted.as_ref().map(StreamListener::address)
     }
 
-    /// Answers requests until `stop` is true.
+    /// Serves requests until `stop` returns true.
     pub fn run(self, listener: TcpListener, stop: impl Fn() -> bool) -> io::Result<()> {
         let Self { runtime, encrypted, api } = self;
-        let answer = move |request: Request<Incoming>| {
+        let handle = move |request: Request<Incoming>| {
             let api = api.clone();
-            async move { api.answer(request).await }
+            async move { api.handle(request).await }
         };
-        let answer_stream = {
-            let answer = answer.clone();
-            move |stream: SecureStream| http::serve_stream(stream, MAX_DURATION, answer.clone())
+        let handle_stream = {
+            let handle = handle.clone();
+            move |stream: SecureStream| http::serve_stream(stream, MAX_DURATION, handle.clone())
         };
         let outcome = runtime.block_on(async {
             let serve_encrypted = async {
                 match &encrypted {
-                    Some(listener) => listener.serve(MAX_CONNECTIONS, answer_stream).await,
+                    Some(listener) => listener.serve(MAX_CONNECTIONS, handle_stream).await,
                     None => pending().await,
                 }
             };
             tokio::select! {
-                outcome = http::serve(listener, LIMITS, answer) => outcome,
-                () = serve_encrypted => Err(io::Error::other("the port for encrypted requests was closed")),
+                outcome = http::serve(listener, LIMITS, handle) => outcome,
+                () = serve_encrypted => Err(io::Error::other("the encrypted port was closed")),
                 () = wait_until(stop) => Ok(()),
             }
         });
@@ -105,10 +105,10 @@ impl Server {
     }
 }
 
-/// An asynchronous runtime for few threads.
+/// An async runtime with few threads.
 pub fn new_runtime() -> io::Result<Runtime> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // The blocking threads convert text to tokens.
+    // The blocking threads tokenize.
     runtime.worker_threads(1).max_blocking_threads(2).enable_all().build()
 }
 
@@ -119,18 +119,18 @@ pub async fn wait_until(stop: impl Fn() -> bool) {
     }
 }
 
-/// Lets a port be closed, but does not wait long.
+/// Waits briefly for a port to close.
 pub fn close(runtime: &Runtime, closed: impl Future<Output = ()>) {
     _ = runtime.block_on(async { timeout(CLOSE_TIMEOUT, closed).await });
 }
 
 /// Bounds for the requests of a server or a proxy.
 pub const LIMITS: Limits = Limits { connections: MAX_CONNECTIONS, duration: MAX_DURATION };
-/// Many of them only wait.
+/// Many connections are only waiting.
 const MAX_CONNECTIONS: usize = 256;
 /// OpenAI's clients do not wait longer.
 const MAX_DURATION: Duration = Duration::from_secs(600);
 const STOP_PERIOD: Duration = Duration::from_millis(50);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// QUIC waits three seconds for somebody who has never answered.
+/// QUIC waits three seconds for a peer that has never responded.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);

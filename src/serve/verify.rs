@@ -1,40 +1,40 @@
-//! Computes a saved answer again.
+//! Verifies a completion by replaying it.
 //!
-//! All tokens are known, so the model reads them many at a time. The logits have the bits that they had when the
-//! tokens came one by one (docs/ARITHMETIC.md, section 7).
+//! All tokens are known, so they are processed many at a time, as in prefill. The logits are
+//! bitwise identical to those of token-by-token decoding (docs/ARITHMETIC.md, section 7).
 
 use rayon::prelude::*;
 use serde::Serialize;
 
-use super::AnswerRecord;
-use super::ChoiceRecord;
+use super::ChoiceReceipt;
+use super::CompletionReceipt;
 use super::Error;
-use super::SavedAnswer;
+use super::SavedCompletion;
 use super::ServedModel;
 use super::ShownChoice;
 use super::Usage;
-use super::answer_text::AnswerText;
-use super::answer_text::FinishReason;
+use super::completion_text::CompletionText;
+use super::completion_text::FinishReason;
 use crate::model::DecodingRequest;
 use crate::model::KvCache;
 use crate::model::NewTokens;
 use crate::ops::run_in_pool;
 
-/// Where an answer is not what the model says.
+/// Where a completion differs from its replay.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
-pub enum AnswerDifference {
-    /// Another token. `None`: the answer ends here.
+pub enum CompletionMismatch {
+    /// A different token. `None` is the end of the completion.
     Token {
-        /// Index of the answer.
+        /// Index of the choice.
         choice: usize,
-        /// Index of the token in the answer.
+        /// Index of the token in the completion.
         position: usize,
-        /// The one in the answer.
+        /// The token in the receipt.
         claimed_token: Option<u32>,
         /// Its text.
         claimed: Option<String>,
-        /// The one that the model chooses.
+        /// The token that the model samples.
         computed_token: Option<u32>,
         /// Its text.
         computed: Option<String>,
@@ -43,26 +43,26 @@ pub enum AnswerDifference {
     Shown {
         /// The field of the response.
         field: String,
-        /// What it has.
+        /// Its value.
         claimed: String,
-        /// What it should have.
+        /// The value that follows from the tokens.
         computed: String,
     },
 }
 
-/// Looks for the first difference between an answer and what `model` says. An error means that the answer cannot
-/// be checked.
+/// Finds the first mismatch between a response and its replay on `model`. An error means that there
+/// is no verdict.
 pub fn verify(
-    answer: &SavedAnswer,
+    saved: &SavedCompletion,
     model: &ServedModel,
-) -> Result<Option<AnswerDifference>, Error> {
-    if answer.record.model != model.hash {
-        return Err(Error::OtherModel { claimed: answer.record.model, own: model.hash });
+) -> Result<Option<CompletionMismatch>, Error> {
+    if saved.receipt.model != model.hash {
+        return Err(Error::OtherModel { claimed: saved.receipt.model, own: model.hash });
     }
-    for (choice, shown) in answer.shown.iter().enumerate() {
-        let computed = match compute(answer, choice, model)? {
+    for (choice, shown) in saved.shown.iter().enumerate() {
+        let computed = match compute(saved, choice, model)? {
             Ok(computed) => computed,
-            Err(difference) => return Ok(Some(difference)),
+            Err(mismatch) => return Ok(Some(mismatch)),
         };
         for (field, claimed, computed) in [
             ("text", &shown.text, computed.text),
@@ -70,12 +70,12 @@ pub fn verify(
         ] {
             if *claimed != computed {
                 let (field, claimed) = (format!("choices[{choice}].{field}"), claimed.clone());
-                return Ok(Some(AnswerDifference::Shown { field, claimed, computed }));
+                return Ok(Some(CompletionMismatch::Shown { field, claimed, computed }));
             }
         }
     }
-    let usage = Usage::from_choices(&answer.record.choices);
-    Ok(answer.usage.filter(|claimed| *claimed != usage).map(|claimed| AnswerDifference::Shown {
+    let usage = Usage::from_choices(&saved.receipt.choices);
+    Ok(saved.usage.filter(|claimed| *claimed != usage).map(|claimed| CompletionMismatch::Shown {
         field: "usage".into(),
         claimed: claimed.to_string(),
         computed: usage.to_string(),
@@ -84,27 +84,28 @@ pub fn verify(
 
 /// What the client should have been shown, or the first token that differs.
 fn compute(
-    answer: &SavedAnswer,
+    saved: &SavedCompletion,
     choice: usize,
     model: &ServedModel,
-) -> Result<Result<ShownChoice, AnswerDifference>, Error> {
-    let (record, codec) = (&answer.record, &model.codec);
-    let ChoiceRecord { prompt_tokens: prompt, output_tokens: output, .. } = &record.choices[choice];
+) -> Result<Result<ShownChoice, CompletionMismatch>, Error> {
+    let (receipt, codec) = (&saved.receipt, &model.codec);
+    let ChoiceReceipt { prompt_tokens: prompt, output_tokens: output, .. } =
+        &receipt.choices[choice];
     let vocab = model.packed.vocab();
     if prompt.is_empty() || prompt.iter().any(|&token| token as usize >= vocab) {
         return Err(Error::Prompt { choice });
     }
-    let mut text = AnswerText::new(codec, prompt, &record.stop)?;
-    let mut shown = if record.echo { model.prompt_text(prompt)? } else { String::new() };
+    let mut text = CompletionText::new(codec, prompt, &receipt.stop)?;
+    let mut shown = if receipt.echo { model.prompt_text(prompt)? } else { String::new() };
     let mut end = None;
-    for (position, token) in choose_again(record, choice, model)?.into_iter().enumerate() {
-        // An answer that has ended has no more tokens.
+    for (position, token) in resample(receipt, choice, model)?.into_iter().enumerate() {
+        // A finished completion has no more tokens.
         let computed = (end.is_none() && !model.stop_tokens.contains(&token)).then_some(token);
         let claimed = output.get(position).copied();
         if claimed != computed {
             let text_of =
                 |token: Option<u32>| token.map(|token| codec.decode(&[token])).transpose();
-            return Ok(Err(AnswerDifference::Token {
+            return Ok(Err(CompletionMismatch::Token {
                 choice,
                 position,
                 claimed_token: claimed,
@@ -119,9 +120,10 @@ fn compute(
         };
         let (new, stopped) = text.push(codec, token)?;
         shown.push_str(&new);
-        end = match stopped {
-            true => Some(FinishReason::Stop),
-            false => (position + 1 == record.max_tokens).then_some(FinishReason::Length),
+        end = if stopped {
+            Some(FinishReason::Stop)
+        } else {
+            (position + 1 == receipt.max_tokens).then_some(FinishReason::Length)
         };
     }
     shown.push_str(&text.finish());
@@ -129,15 +131,15 @@ fn compute(
     Ok(Ok(ShownChoice { text: shown, finish_reason }))
 }
 
-/// The token that the model chooses at each position of an answer, and after it.
-fn choose_again(
-    record: &AnswerRecord,
+/// The token that the model samples at each position of a completion, and after it.
+fn resample(
+    receipt: &CompletionReceipt,
     choice: usize,
     model: &ServedModel,
 ) -> Result<Vec<u32>, Error> {
     let (kernels, vocab) = (model.kernels.as_ref(), model.packed.vocab());
-    let ChoiceRecord { seed, prompt_tokens, output_tokens } = &record.choices[choice];
-    // The model cannot read tokens that it does not have. The first one is a difference anyway.
+    let ChoiceReceipt { seed, prompt_tokens, output_tokens } = &receipt.choices[choice];
+    // The model cannot process tokens outside its vocabulary; the first is a mismatch anyway.
     let known = output_tokens.iter().take_while(|&&token| (token as usize) < vocab);
     let tokens = prompt_tokens.iter().chain(known).copied().collect::<Vec<_>>();
     let (before, read) = tokens.split_at(prompt_tokens.len() - 1);
@@ -145,7 +147,7 @@ fn choose_again(
     if !before.is_empty() {
         model.packed.append(kernels, &mut [NewTokens { sequence, tokens: before }])?;
     }
-    let (sampling, max_tokens) = (record.sampling, record.max_tokens);
+    let (sampling, max_tokens) = (receipt.sampling, receipt.max_tokens);
     let request = DecodingRequest { prompt: Vec::new(), seed: *seed, sampling, max_tokens };
     let mut chosen = Vec::with_capacity(read.len());
     for tokens in read.chunks(ROWS) {
@@ -160,5 +162,5 @@ fn choose_again(
     Ok(chosen)
 }
 
-/// Rows whose logits are computed at a time. More are not faster, and take memory.
+/// Rows of logits per forward pass. More would take memory without being faster.
 const ROWS: usize = 256;

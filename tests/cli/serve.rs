@@ -159,7 +159,7 @@ fn answers_are_those_of_generate_and_can_be_verified() {
     verify(&answer.to_string(), &run).ok();
     let tokens = server.ask(TEXT, &json!({ "prompt": [[5, 6], [7]] }));
     assert_eq!(tokens["neuroshard"]["choices"][1]["prompt_tokens"], json!([7]));
-    verify(&answer.to_string(), &other).refused(2, &["is of the model"]);
+    verify(&answer.to_string(), &other).refused(2, &["is from model"]);
 
     // A chat, at once and in parts.
     let body = |stream: bool| {
@@ -238,7 +238,7 @@ fn bad_requests_get_errors_and_hurt_nobody() {
         (r#"{"temperature": 1e999}"#, "400", "number"),
         (r#"{"temperature": -0.1}"#, "400", "`temperature`"),
         (r#"{"seed": -1}"#, "400", "`seed`"),
-        (r#"{"n": 4}"#, "400", "4 answers"),
+        (r#"{"n": 4}"#, "400", "4 completions"),
         (r#"{"n": 1000000000}"#, "400", "`n`"),
         (r#"{"stop": ["a", ""]}"#, "400", "`stop`"),
         (r#"{"logprobs": 0}"#, "400", "`logprobs`"),
@@ -250,7 +250,7 @@ fn bad_requests_get_errors_and_hurt_nobody() {
     for (body, word) in [
         ("{}", "`messages`"),
         (r#"{"messages": [{"role": "robot", "content": "He"}]}"#, "messages[0].role"),
-        (r#"{"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}"#, "pictures"),
+        (r#"{"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}"#, "images"),
         (r#"{"messages": [{"role": "user", "content": "He"}], "tools": [{}]}"#, "`tools`"),
     ] {
         expect(&chat(body), "400", word);

@@ -143,6 +143,6 @@ fn pages_that_cannot_be_written_are_named() {
     fs::write(&file, "").unwrap();
     let under = file.join("man1");
     neuroshard(&["man", "--out", under.to_str().unwrap()])
-        .refused(1, &["cannot make", "a-file/man1"]);
+        .refused(1, &["cannot create", "a-file/man1"]);
     neuroshard(&["man"]).refused(2, &["--out"]);
 }

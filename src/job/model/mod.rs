@@ -28,7 +28,7 @@ use crate::data::SyntheticLanguage;
 use crate::data::TextCodec;
 use crate::data::Tokenizer;
 use crate::export::{CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE};
-use crate::export::{end_tokens, learnt_positions};
+use crate::export::{end_tokens, trained_context};
 use crate::model::Dims;
 use crate::model::NeuroLlm;
 use crate::model::PackedModel;
@@ -146,7 +146,7 @@ impl Model {
     /// If the checkpoint cannot be read.
     pub fn context_length(&self) -> Result<usize, ModelError> {
         let imported = self.checkpoint.attachment(CONFIG_FILE)?;
-        let imported = imported.and_then(|config| learnt_positions(&config));
+        let imported = imported.and_then(|config| trained_context(&config));
         Ok(imported.unwrap_or(0).max(self.config.train.seq_len))
     }
 

@@ -1,4 +1,4 @@
-//! What a client gets: one JSON object, or the same in parts as server-sent events.
+//! Builds a response: one JSON object, or a stream of server-sent events.
 
 use std::collections::hash_map::RandomState;
 use std::convert::Infallible;
@@ -18,57 +18,56 @@ use hyper::body::SizeHint;
 use serde_json::Value;
 use serde_json::json;
 
-use super::AnswerRecord;
 use super::ApiError;
-use super::ChoiceRecord;
+use super::ChoiceReceipt;
+use super::CompletionReceipt;
 use super::ServedModel;
 use super::Usage;
-use super::answer_text::FinishReason;
-use super::engine::AnswerEvent;
-use super::engine::AnswerEvents;
-use super::request::AnswerRequest;
+use super::completion_text::FinishReason;
+use super::engine::CompletionEvent;
+use super::engine::CompletionEvents;
 use super::request::ApiEndpoint;
+use super::request::CompletionRequest;
 use super::sales::Charge;
 use crate::crypto::SigningKey;
 use crate::data::DataError;
 
-/// A response that grows.
-pub struct Answer {
+/// A response in progress.
+pub struct CompletionResponse {
     model: Arc<ServedModel>,
-    request: AnswerRequest,
+    request: CompletionRequest,
     id: String,
     created: u64,
     choices: Vec<Choice>,
     /// What the client pays.
     charge: Option<Charge>,
-    /// Signs the record.
+    /// Signs the receipt.
     key: Option<Arc<SigningKey>>,
 }
 
-/// One of its texts.
+/// One completion of the response.
 struct Choice {
     text: String,
     tokens: Vec<u32>,
     finish: Option<FinishReason>,
 }
 
-impl Answer {
-    /// Without a token. If there is a charge, what was read and what will be written is paid.
+impl CompletionResponse {
+    /// An empty response. `charge` is billed for the prompts and for every generated token.
     pub fn new(
         model: Arc<ServedModel>,
-        request: AnswerRequest,
+        request: CompletionRequest,
         mut charge: Option<Charge>,
         key: Option<Arc<SigningKey>>,
     ) -> Result<Self, DataError> {
         if let Some(charge) = &mut charge {
             charge.add_tokens(request.prompt_tokens());
         }
-        let text = |(prompt, _): (&Vec<u32>, u64)| match request.echo {
-            true => model.prompt_text(prompt),
-            false => Ok(String::new()),
+        let text = |(prompt, _): (&Vec<u32>, u64)| {
+            if request.echo { model.prompt_text(prompt) } else { Ok(String::new()) }
         };
         let choice = |text| Choice { text, tokens: Vec::new(), finish: None };
-        let choices = request.answers().map(|answer| text(answer).map(choice));
+        let choices = request.choices().map(|request| text(request).map(choice));
         let choices = choices.collect::<Result<_, _>>()?;
         let kind = if request.endpoint == ApiEndpoint::Completions { "cmpl" } else { "chatcmpl" };
         let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -76,10 +75,10 @@ impl Answer {
         Ok(Self { model, request, id, created: since.as_secs(), choices, charge, key })
     }
 
-    /// Takes in all events. Returns the whole response.
-    pub async fn finish(mut self, mut events: AnswerEvents) -> Result<Value, ApiError> {
+    /// Consumes all events and returns the whole response.
+    pub async fn finish(mut self, mut events: CompletionEvents) -> Result<Value, ApiError> {
         while !self.has_ended() {
-            self.add(&events.recv().await.unwrap_or_else(|| Err(engine_has_ended()))?);
+            self.add(&events.recv().await.unwrap_or_else(|| Err(engine_failed()))?);
         }
         let choices = (0..).zip(&self.choices).map(|(index, choice)| {
             let mut value = self.choice(index, choice.finish);
@@ -94,14 +93,14 @@ impl Answer {
         });
         let mut whole = self.head(choices.collect(), "text_completion", "chat.completion");
         whole["usage"] = json!(self.usage());
-        whole["neuroshard"] = json!(self.signed_record());
+        whole["neuroshard"] = json!(self.signed_receipt());
         Ok(whole)
     }
 
-    /// The same response in parts.
-    pub fn into_stream(self, events: AnswerEvents) -> AnswerBody {
+    /// The same response as a stream.
+    pub fn into_stream(self, events: CompletionEvents) -> ResponseBody {
         let first = (0..).zip(&self.choices).filter_map(|(index, choice)| {
-            // Clients of a chat want to know first who speaks.
+            // Chat clients expect the role first.
             match self.request.endpoint {
                 ApiEndpoint::Completions if choice.text.is_empty() => None,
                 ApiEndpoint::Completions => Some(self.part(index, json!(choice.text), None)),
@@ -112,13 +111,18 @@ impl Answer {
             }
         });
         let first = first.map(|part| event(&part)).collect::<String>();
-        AnswerBody::Stream(Box::new(EventStream { answer: self, events, first, has_ended: false }))
+        ResponseBody::Stream(Box::new(EventStream {
+            response: self,
+            events,
+            first,
+            has_ended: false,
+        }))
     }
 
-    /// Takes in an event. Returns it as server-sent events.
-    fn advance(&mut self, new: AnswerEvent) -> String {
+    /// Applies an event and returns it as server-sent events.
+    fn advance(&mut self, new: CompletionEvent) -> String {
         self.add(&new);
-        let AnswerEvent { choice, text, finish, .. } = new;
+        let CompletionEvent { choice, text, finish, .. } = new;
         let mut parts = Vec::new();
         let is_chat = self.request.endpoint == ApiEndpoint::ChatCompletions;
         if !text.is_empty() {
@@ -137,12 +141,12 @@ impl Answer {
             parts.push(usage);
         }
         if let Some(last) = parts.last_mut() {
-            last["neuroshard"] = json!(self.signed_record());
+            last["neuroshard"] = json!(self.signed_receipt());
         }
         parts.iter().map(event).collect::<String>() + "data: [DONE]\n\n"
     }
 
-    fn add(&mut self, event: &AnswerEvent) {
+    fn add(&mut self, event: &CompletionEvent) {
         let choice = &mut self.choices[event.choice];
         choice.tokens.extend(event.token);
         if let Some(charge) = &mut self.charge {
@@ -156,7 +160,7 @@ impl Answer {
         self.choices.iter().all(|choice| choice.finish.is_some())
     }
 
-    /// A part of the choice `index`: a text, or what changes in its message.
+    /// A stream chunk for choice `index`: text, or a message delta.
     fn part(&self, index: usize, new: Value, finish: Option<FinishReason>) -> Value {
         let mut choice = self.choice(index, finish);
         let is_chat = self.request.endpoint == ApiEndpoint::ChatCompletions;
@@ -185,25 +189,25 @@ impl Answer {
     }
 
     fn usage(&self) -> Usage {
-        Usage::from_choices(&self.record().choices)
+        Usage::from_choices(&self.receipt().choices)
     }
 
-    fn signed_record(&self) -> AnswerRecord {
-        let mut record = self.record();
+    fn signed_receipt(&self) -> CompletionReceipt {
+        let mut receipt = self.receipt();
         if let Some(key) = &self.key {
-            record.sign(key);
+            receipt.sign(key);
         }
-        record
+        receipt
     }
 
-    fn record(&self) -> AnswerRecord {
+    fn receipt(&self) -> CompletionReceipt {
         let request = &self.request;
-        let choices = request.answers().zip(&self.choices).map(|((prompt, seed), choice)| {
+        let choices = request.choices().zip(&self.choices).map(|((prompt, seed), choice)| {
             let (prompt_tokens, output_tokens) = (prompt.clone(), choice.tokens.clone());
-            ChoiceRecord { seed, prompt_tokens, output_tokens }
+            ChoiceReceipt { seed, prompt_tokens, output_tokens }
         });
-        AnswerRecord {
-            version: AnswerRecord::VERSION,
+        CompletionReceipt {
+            version: CompletionReceipt::VERSION,
             model: self.model.hash,
             sampling: request.sampling,
             max_tokens: request.max_tokens,
@@ -216,22 +220,22 @@ impl Answer {
 }
 
 /// The body of a response.
-pub enum AnswerBody {
-    /// All of it.
+pub enum ResponseBody {
+    /// A complete body.
     Whole(Bytes),
-    /// Server-sent events. If the client goes away, the answers end.
+    /// Server-sent events. Decoding stops if the client disconnects.
     Stream(Box<EventStream>),
 }
 
-/// An answer that is sent while it grows.
+/// A response that is sent while it is generated.
 pub struct EventStream {
-    answer: Answer,
-    events: AnswerEvents,
+    response: CompletionResponse,
+    events: CompletionEvents,
     first: String,
     has_ended: bool,
 }
 
-impl Body for AnswerBody {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -267,10 +271,10 @@ impl EventStream {
         let mut text = mem::take(&mut self.first);
         while text.is_empty() && !self.has_ended {
             let new = ready!(self.events.poll_recv(context));
-            match new.unwrap_or_else(|| Err(engine_has_ended())) {
+            match new.unwrap_or_else(|| Err(engine_failed())) {
                 Ok(new) => {
-                    text = self.answer.advance(new);
-                    self.has_ended = self.answer.has_ended();
+                    text = self.response.advance(new);
+                    self.has_ended = self.response.has_ended();
                 }
                 Err(error) => {
                     text = event(&error.to_json());
@@ -286,7 +290,7 @@ fn event(value: &Value) -> String {
     format!("data: {value}\n\n")
 }
 
-fn engine_has_ended() -> ApiError {
-    let message = "the thread that computes answers has failed; start the server again";
+fn engine_failed() -> ApiError {
+    let message = "the decoding thread has failed; restart the server";
     ApiError::new(hyper::StatusCode::INTERNAL_SERVER_ERROR, message)
 }

@@ -1,4 +1,4 @@
-//! What an answer carries so that anybody can compute it again.
+//! The completion receipt: what a response carries so that anyone can replay it.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -10,58 +10,58 @@ use crate::crypto::PeerSignature;
 use crate::crypto::SigningKey;
 use crate::model::Sampling;
 
-/// The field `neuroshard` of a response: everything that decides its text.
+/// The `neuroshard` field of a response: everything that determines its text.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct AnswerRecord {
-    /// [`AnswerRecord::VERSION`].
+pub struct CompletionReceipt {
+    /// [`CompletionReceipt::VERSION`].
     pub version: u32,
     /// The hash of the model; see [`super::ModelIdentity`].
     pub model: Hash,
-    /// The rule by which tokens were chosen.
+    /// The sampling parameters.
     pub sampling: Sampling,
-    /// The most tokens of an answer.
+    /// The maximum number of tokens per completion.
     pub max_tokens: usize,
-    /// An answer ends before these texts.
+    /// The stop strings.
     pub stop: Vec<String>,
     /// Whether the text begins with the prompt.
     pub echo: bool,
     /// In the order of the response.
-    pub choices: Vec<ChoiceRecord>,
-    /// Who has served it says so. Then a false answer is evidence.
+    pub choices: Vec<ChoiceReceipt>,
+    /// The server's signature, which makes a false completion evidence of fraud.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<PeerSignature>,
 }
 
-/// The tokens of an answer.
+/// The tokens of one completion.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ChoiceRecord {
-    /// Number i is at (seed, `Sampling`, step 0, index i) of `rng`.
+pub struct ChoiceReceipt {
+    /// The sampling seed: draw i is at (seed, `Sampling`, step 0, index i) of `rng`.
     pub seed: u64,
-    /// What the model has read.
+    /// The prompt.
     pub prompt_tokens: Vec<u32>,
-    /// What it has written, without the token that ends a text.
+    /// The completion, without its stop token.
     pub output_tokens: Vec<u32>,
 }
 
-impl AnswerRecord {
+impl CompletionReceipt {
     /// The version that this program writes and reads.
     pub const VERSION: u32 = 1;
 
-    /// Signs everything else in it.
+    /// Signs all other fields.
     pub fn sign(&mut self, key: &SigningKey) {
         self.signature = Some(PeerSignature::new(key, Domain::Answer, &self.signed()));
     }
 
-    /// Who has signed it, if somebody has. `None` if the signature belongs to another answer.
+    /// The signer, or `Some(None)` if it is unsigned. `None` if the signature is invalid.
     pub fn signer(&self) -> Option<Option<PeerId>> {
         let Some(signature) = &self.signature else { return Some(None) };
         let is_valid = signature.verify(Domain::Answer, &self.signed());
         is_valid.then_some(Some(signature.signer))
     }
 
-    /// The JSON without the signature, which has one form.
+    /// The canonical JSON without the signature.
     fn signed(&self) -> Vec<u8> {
         serde_json::to_vec(&Self { signature: None, ..self.clone() }).unwrap_or_default()
     }

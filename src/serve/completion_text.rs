@@ -1,4 +1,4 @@
-//! The text of an answer, which ends before a stop string.
+//! Detokenizes a completion incrementally and cuts it before the first stop string.
 
 use std::mem;
 
@@ -6,17 +6,17 @@ use crate::data::DataError;
 use crate::data::TextCodec;
 use crate::data::TextStream;
 
-/// Why an answer has ended.
+/// Why a completion ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FinishReason {
-    /// The model has ended the text, or a stop string has come.
+    /// A stop token or a stop string.
     Stop,
-    /// It has as many tokens as the client wanted.
+    /// It reached `max_tokens`.
     Length,
 }
 
 impl FinishReason {
-    /// As clients see it.
+    /// The value of `finish_reason`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Stop => "stop",
@@ -25,25 +25,24 @@ impl FinishReason {
     }
 }
 
-/// The text of an answer while its tokens come.
+/// The text of a completion in progress.
 #[derive(Clone, Debug)]
-pub struct AnswerText {
+pub struct CompletionText {
     stream: TextStream,
-    /// None is empty.
+    /// Non-empty stop strings.
     stop: Vec<String>,
-    /// The end of the text, which may be the beginning of a stop string.
+    /// A suffix that is held back because it may be the start of a stop string.
     held: String,
 }
 
-impl AnswerText {
-    /// Begins after the tokens of a prompt.
+impl CompletionText {
+    /// Starts after the tokens of a prompt.
     pub fn new(codec: &TextCodec, prompt: &[u32], stop: &[String]) -> Result<Self, DataError> {
         let stream = TextStream::new(codec, prompt)?;
         Ok(Self { stream, stop: stop.to_vec(), held: String::new() })
     }
 
-    /// Adds a token. Returns the text that belongs to the answer since then, and whether a stop string has
-    /// ended it.
+    /// Appends a token. Returns the newly released text, and whether a stop string was hit.
     pub fn push(&mut self, codec: &TextCodec, token: u32) -> Result<(String, bool), DataError> {
         let new = self.stream.push(codec, token)?;
         Ok(self.push_text(&new))
@@ -79,7 +78,7 @@ mod tests {
         let language = SyntheticLanguage::new(64, 1).unwrap();
         let codec = TextCodec::Synthetic(Box::new(language));
         let stop = stop.iter().map(|&stop| stop.to_owned()).collect::<Vec<_>>();
-        let mut text = AnswerText::new(&codec, &[0], &stop).unwrap();
+        let mut text = CompletionText::new(&codec, &[0], &stop).unwrap();
         let mut parts = Vec::new();
         for piece in pieces {
             let (part, stopped) = text.push_text(piece);
