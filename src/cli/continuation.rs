@@ -1,20 +1,20 @@
 //! Continues a text with the newest weights of a federation, for the page of a node.
 
 use std::fs;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 use std::time::Instant;
 
 use super::agreed_model::AgreedWeights;
-use super::continue_texts::{GenerateOptions, TextStart, continue_text};
 use super::{Failure, device};
 use crate::backend;
 use crate::data::Dataset;
 use crate::genesis::Genesis;
+use crate::job::{GenerateOptions, generate_tokens};
 use crate::model::NeuroLlm;
 use crate::model::PackedModel;
 use crate::model::Params;
-use crate::model::Sampling;
 use crate::node::OUTER_STATE;
 use crate::ops::Kernels;
 use crate::ops::elementwise;
@@ -47,19 +47,20 @@ pub fn continue_prompt(dir: &Path, genesis: &Genesis, prompt: &str) -> Result<St
     let tokens = &tokens[tokens.len().saturating_sub(positions - count)..];
     let kernels = device::open(&backend::Config { threads: 1, ..backend::Config::cpu() })?;
     let model = newest_model(dir, genesis, kernels.as_ref())?;
-    let start = TextStart { prompt: tokens, seed: begun.elapsed().subsec_nanos().into() };
-    let options = GenerateOptions {
-        sampling: Sampling { temperature: 0.8, top_k: 0, top_p: 0.95 },
-        count,
-        stop_tokens: &[dataset.end_of_text()],
-    };
+    let seed = begun.elapsed().subsec_nanos().into();
+    let options = GenerateOptions { max_tokens: count, seed, ..Default::default() };
+    let (request, stop) = (options.request(tokens.to_vec()), [dataset.end_of_text()]);
     let mut written = Vec::new();
-    let end = continue_text(kernels.as_ref(), &model, start, options, |token| {
+    let end = generate_tokens(kernels.as_ref(), &model, request, &stop, |token| {
         written.push(token);
-        if begun.elapsed() < MAX_DURATION { Ok(()) } else { Err(TOO_SLOW.into()) }
+        if begun.elapsed() < MAX_DURATION {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     });
     match end {
-        Err(error) if written.is_empty() => Err(error),
+        Err(error) if written.is_empty() => Err(error.into()),
         // What is there is better than nothing.
         _ => Ok(dataset.decode(&written)?),
     }
@@ -110,4 +111,3 @@ fn check_memory(dir: &Path) -> Result<(), Failure> {
 /// The most tokens that the model writes.
 const MAX_TOKENS: usize = 80;
 const MAX_DURATION: Duration = Duration::from_secs(30);
-const TOO_SLOW: &str = "the model is too large for one thread of this machine";

@@ -1,22 +1,13 @@
-//! What a user may do next, printed by commands that made something: lines ready to paste.
+//! Suggests what to run next, as lines that are ready to paste.
 
 use super::Failure;
 use super::output::Stdout;
-use crate::launch::quote;
+pub(super) use crate::job::command_line;
 
-/// Prints `next:` and a line for each command, with what it is for: `("watch it", command_line([..]))`.
-/// Prints nothing without commands.
+/// Prints `next:` and one line per command with its purpose, such as `("watch it",
+/// command_line([..]))`. Prints nothing if there are no commands.
 pub fn next_commands(out: &mut Stdout, commands: &[(&str, String)]) -> Result<(), Failure> {
     out.print(&next_lines(commands))
-}
-
-/// A command of this program, as the user started it, with every word quoted for the shell:
-/// `command_line(["watch", &path.display().to_string()])`.
-pub fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) -> String {
-    // The name under which this program was found works again. It need not be in the PATH.
-    let program = std::env::args().next().unwrap_or_else(|| "neuroshard".to_owned());
-    let words = words.into_iter().map(|word| quote(word.as_ref()));
-    std::iter::once(quote(&program)).chain(words).collect::<Vec<_>>().join(" ")
 }
 
 fn next_lines(commands: &[(&str, String)]) -> String {

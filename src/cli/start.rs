@@ -5,8 +5,6 @@ use std::path::Path;
 use std::path::PathBuf;
 
 use super::Failure;
-use super::checkpoint::checkpoints_of;
-use super::missing::{explain, no_run};
 use super::next::command_line;
 use super::planned_growth::{check_growth, check_growth_is_ahead, has_grown};
 use crate::checkpoint;
@@ -14,7 +12,9 @@ use crate::checkpoint::Manifest;
 use crate::config;
 use crate::config::RunConfig;
 use crate::crypto::Hash;
-use crate::job::TOKENIZER_FILE;
+use crate::job::{
+    BEGAN_FROM, TOKENIZER_FILE, checkpoints_of, did_you_mean, explain, run_of, similar_run,
+};
 use crate::metrics::RunFolder;
 use crate::model;
 use crate::model::Dims;
@@ -461,10 +461,19 @@ pub fn free_name(run: &Path) -> String {
     names.into_iter().find(|name| !Path::new(name).exists()).unwrap_or(name)
 }
 
-/// The run folder of the checkpoint in `path`, if it is still in one.
-pub fn run_of(path: &Path) -> Option<&Path> {
-    let checkpoints = path.parent()?;
-    if checkpoints.ends_with("checkpoints") { checkpoints.parent() } else { None }
+/// Why a run cannot be resumed, with the run that was probably meant.
+fn no_run(dir: &Path) -> String {
+    let (shown, meant) = (dir.display(), did_you_mean(similar_run(dir).as_deref()));
+    if let Some(run) = run_of(dir).filter(|_| dir.is_dir()) {
+        return format!(
+            "{shown} is a checkpoint; resume its run {}, or begin a new run there with --from",
+            run.display()
+        );
+    }
+    format!(
+        "there is no run in {shown} to resume{meant}\n  \
+         --resume-or-start begins one where there is none"
+    )
 }
 
 /// The extents that differ between two models, in words. What is no extent may change.
@@ -476,8 +485,6 @@ fn differing_extents(then: &Dims, now: &Dims) -> Result<Vec<String>, Failure> {
     Ok(differing.map(|(key, value)| format!("model.{key} was {value}, is {}", now[key])).collect())
 }
 
-/// How the `config.toml` of a run begins whose first weights came from elsewhere.
-pub const BEGAN_FROM: &str = "# Began from ";
 /// Keys whose values a new run does not take from the run that it begins from.
 const NOT_FROM_PARENT: [&str; 2] = ["run.dir", "train.stop_after"];
 /// Keys whose values a new run takes from its preset, if it has one, and not from the other run.

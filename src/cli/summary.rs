@@ -1,8 +1,8 @@
 //! Prints what `train` reports before and after the training.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use super::continue_texts::{GenerateOptions, TextStart, continue_text};
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::start::{Start, free_name};
@@ -11,10 +11,10 @@ use crate::backend;
 use crate::config::RunConfig;
 use crate::data::Dataset;
 use crate::data::Loader;
+use crate::job::{GenerateOptions, generate_tokens};
 use crate::job::{Rank, RankMesh};
 use crate::metrics::RunFolder;
 use crate::model::PackedModel;
-use crate::model::Sampling;
 use crate::ops::Kernels;
 use crate::parallel::Placement;
 use crate::train;
@@ -251,16 +251,13 @@ pub fn print_sample(trainer: &Trainer, dataset: &Dataset, out: &mut Stdout) -> R
 /// Some text that the model generates as a new document, always with the same random numbers. No
 /// line if this rank does not have the whole model.
 pub fn sample_lines(trainer: &Trainer, dataset: &Dataset) -> Result<Vec<String>, Failure> {
-    let prompt = [dataset.end_of_text()];
-    let start = TextStart { prompt: &prompt, seed: trainer.plan().seed };
-    let options = GenerateOptions {
-        sampling: Sampling { temperature: 0.8, top_k: 0, top_p: 0.95 },
-        count: SAMPLE_TOKENS.min(trainer.plan().train.seq_len.saturating_sub(1)),
-        stop_tokens: &[],
-    };
+    let max_tokens = SAMPLE_TOKENS.min(trainer.plan().train.seq_len.saturating_sub(1));
+    let options = GenerateOptions { max_tokens, seed: trainer.plan().seed, ..Default::default() };
+    let request = options.request(vec![dataset.end_of_text()]);
     let Some(model) = trainer.model()? else { return Ok(Vec::new()) };
     let model = PackedModel::new(trainer.kernels(), model)?;
-    let tokens = continue_text(trainer.kernels(), &model, start, options, |_| Ok(()))?;
+    let tokens =
+        generate_tokens(trainer.kernels(), &model, request, &[], |_| ControlFlow::Continue(()))?;
     Ok(wrapped(&dataset.decode(&tokens)?))
 }
 

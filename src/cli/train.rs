@@ -10,7 +10,6 @@ use super::lie::Lie;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::progress::{ProgressPrinter, SlowNotice};
-use super::saved_model::check_tokenizer_of;
 use super::start::{Start, StartArgs};
 use super::{CommandStatus, Failure, error_text, federated, ranks, summary};
 use crate::collective;
@@ -18,6 +17,7 @@ use crate::config::RunConfig;
 use crate::data::Dataset;
 use crate::data::PASSAGE;
 use crate::data::RepeatedText;
+use crate::job::check_tokenizer_of;
 use crate::job::{
     Rank, all_prefer_amx, attachments, check_vocab, deadline, place_layers, plan_for,
 };

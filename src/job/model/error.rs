@@ -1,6 +1,7 @@
 //! Why a model could not be opened or used.
 
 use std::io;
+use std::path::Path;
 use std::path::PathBuf;
 
 use super::MAX_TOKENS;
@@ -23,13 +24,13 @@ pub enum Error {
     /// The directory holds a dataset.
     #[error(
         "{0} is a dataset, not a run; to train on it:\n  {command}",
-        command = command_line(["train", "runs/NAME", "--set", &format!("data.dir={}", .0.display())])
+        command = command_line(["train", "runs/NAME", "--set", &data_dir_setting(.0)])
     )]
     IsDataset(PathBuf),
     /// The directory holds a model that has not been imported.
     #[error(
         "{0} is a Hugging Face model, not a run; to import it:\n  {command}",
-        command = command_line(["import", "--hf", &.0.to_string_lossy(), "--out", "runs/NAME"])
+        command = command_line(["import", "--hf", &(.0.to_string_lossy()), "--out", "runs/NAME"])
     )]
     IsHuggingFace(PathBuf),
     /// The directory holds runs. The second field is one of them.
@@ -38,7 +39,7 @@ pub enum Error {
     /// The run has not written a checkpoint.
     #[error(
         "the run {0} has no checkpoint yet; to resume it:\n  {command}",
-        command = command_line(["train", &.0.to_string_lossy(), "--resume"])
+        command = command_line(["train", &(.0.to_string_lossy()), "--resume"])
     )]
     NoCheckpointYet(PathBuf),
     /// Every checkpoint in the directory is damaged.
@@ -47,6 +48,9 @@ pub enum Error {
     /// The run has no checkpoint of the requested step.
     #[error("{0} has no checkpoint of step {1}")]
     NoSuchStep(PathBuf, u64),
+    /// The bytes of a tensor (second field) in a file (first) do not match their hash.
+    #[error("{0}: the bytes of {1} are damaged")]
+    DamagedTensor(PathBuf, String),
     /// The checkpoint was imported without its tokenizer.
     #[error(
         "{0}: imported without its tokenizer, so it cannot read or write text; \
@@ -118,10 +122,11 @@ pub enum Error {
     /// The forward pass failed.
     #[error("{0}")]
     Forward(#[from] crate::model::ModelError),
-    /// A Hugging Face directory could not be written or read.
-    #[error("{0}")]
-    Export(#[from] crate::export::Error),
     /// Evaluation failed, or the checkpoint describes no valid model.
     #[error("{0}")]
     Train(#[from] crate::train::Error),
+}
+
+fn data_dir_setting(dir: &Path) -> String {
+    format!("data.dir={}", dir.display())
 }

@@ -4,9 +4,11 @@
 //! * `generate`, `score`, `serve`: text generation; log-probabilities and evaluation; serving.
 //! * `import`, `export`: the Hugging Face format. `diff`: compares two checkpoints.
 
+mod diff;
 mod error;
 mod export;
 mod generate;
+mod import;
 mod locate;
 mod score;
 mod serve;
@@ -37,12 +39,14 @@ use crate::ops::Kernels;
 use crate::train::expected_weights;
 use crate::train::saved_dims;
 
+pub(crate) use diff::{CheckpointDiff, TensorDiff};
 pub use error::Error as ModelError;
 pub(crate) use export::ExportedTokenizer;
 pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};
+pub(crate) use import::{Import, ImportSummary};
 pub(crate) use locate::{
-    check_directory, checkpoints_of, did_you_mean, explain, find_checkpoint, run_of,  similar_run,
+    check_directory, checkpoints_of, did_you_mean, explain, find_checkpoint, run_of, similar_run,
 };
 pub(crate) use score::check_tokenizer_of;
 pub use score::{EvalOptions, EvalReport, Score};

@@ -1,0 +1,247 @@
+//! Imports a Hugging Face model as a run at step 0.
+
+use std::path::Path;
+use std::path::PathBuf;
+
+use crate::checkpoint;
+use crate::checkpoint::Attachment;
+use crate::checkpoint::Contents;
+use crate::checkpoint::Progress;
+use crate::checkpoint::TensorGroup;
+use crate::checkpoint::TensorSlice;
+use crate::collective;
+use crate::config::RunConfig;
+use crate::crypto::Hash;
+use crate::data::DataError;
+use crate::data::Dataset;
+use crate::data::Tokenizer;
+use crate::export;
+use crate::export::HfFolder;
+use crate::export::KeptFile;
+use crate::export::KeptFiles;
+use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
+use crate::metrics::RunFolder;
+use crate::model;
+use crate::model::Dims;
+use crate::tensor::DType;
+use crate::tensor::Tensor;
+use crate::train::LossSpikeDetector;
+use crate::train::Plan;
+use crate::train::expected_weights;
+
+/// What to import, and the settings for training it further.
+pub struct Import<'a> {
+    pub source: &'a Path,
+    /// The run directory to create.
+    pub out: &'a Path,
+    pub config: Option<&'a Path>,
+    pub overrides: &'a [String],
+    pub no_tokenizer: bool,
+}
+
+/// What an import read and wrote.
+pub struct ImportSummary {
+    pub source: HfFolder,
+    pub plan: Plan,
+    /// Where the tokenizer came from.
+    pub tokenizer: String,
+    /// Whether the run can read and write text.
+    pub has_tokenizer: bool,
+    pub kept_files: usize,
+    pub left_out: Vec<String>,
+    pub state_hash: Hash,
+}
+
+/// Why a model cannot be imported.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    #[error("--set {0}: the architecture is determined by {1}")]
+    ModelSetting(String, PathBuf),
+    #[error(
+        "{0}: no tokenizer.json, so text cannot be tokenized. To write one with transformers:\n  \
+         AutoTokenizer.from_pretrained({0:?}).save_pretrained({0:?})\n  \
+         --no-tokenizer imports the model without it"
+    )]
+    NoTokenizer(PathBuf),
+    #[error("{0} (--no-tokenizer imports the model without it)")]
+    InvalidTokenizer(DataError),
+    #[error(
+        "{path}: texts can have token {token} ({text:?}), but config.json has vocab_size {vocab}; \
+         get both from the same model, or call resize_token_embeddings in transformers and save it"
+    )]
+    VocabTooSmall { path: PathBuf, token: usize, text: String, vocab: usize },
+    #[error(
+        "{0}: prepared with another tokenizer than the model's; prepare it with --tokenizer {1}"
+    )]
+    OtherTokenizer(PathBuf, PathBuf),
+    #[error(transparent)]
+    Source(#[from] export::Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("{0}")]
+    Job(#[from] Error),
+}
+
+impl Import<'_> {
+    /// Creates the run. An error leaves nothing behind.
+    pub fn run(&self) -> Result<ImportSummary, ImportError> {
+        // First, so that an occupied output directory is reported at once.
+        let staging = export::stage(self.out)?;
+        let source = HfFolder::open(self.source)?;
+        let dims = source.model().dims;
+        let config = self.run_config(&dims, source.model().positions)?;
+        let dataset = Dataset::open(&config.data, dims.vocab).map_err(Error::from)?;
+        check_vocab(dims.vocab, &dataset)?;
+        let plan = plan_for(&config, &dataset)?;
+        let (json, tokenizer) = self.tokenizer(&source, &dataset)?;
+        let KeptFiles { files, left_out } = self.kept_files(&source, &dataset)?;
+        let json = json.map(|bytes| Attachment { name: TOKENIZER_FILE.into(), bytes });
+        let kept = files.into_iter();
+        let kept = kept.map(|f| Attachment { name: f.checkpoint_name(), bytes: f.bytes });
+        let attachments: Vec<_> = json.into_iter().chain(kept).collect();
+        let (kept_files, toml) = (attachments.len(), config.to_toml().map_err(Error::from)?);
+        let state_hash = write(&source, staging.dir(), &toml, &plan, attachments)?;
+        let text = format!("{BEGAN_FROM}the import of {:?}.\n{toml}", self.source);
+        let written = staging.write("config.toml", text.as_bytes());
+        written.and_then(|()| staging.publish()).map_err(export::Error::from)?;
+        let has_tokenizer = !self.no_tokenizer || dataset.corpus().is_some();
+        Ok(ImportSummary {
+            source,
+            plan,
+            tokenizer,
+            has_tokenizer,
+            kept_files,
+            left_out,
+            state_hash,
+        })
+    }
+
+    /// The run's settings: the imported architecture, and everything else from the config file.
+    fn run_config(&self, dims: &Dims, positions: usize) -> Result<RunConfig, ImportError> {
+        let own = |set: &&String| set.starts_with("model.") && !set.starts_with("model.recompute");
+        if let Some(set) = self.overrides.iter().find(own) {
+            return Err(ImportError::ModelSetting(set.clone(), self.source.to_owned()));
+        }
+        let config = RunConfig::load_for_trained(self.config, self.overrides);
+        let mut config = config.map_err(Error::from)?;
+        config.run.dir = self.out.to_owned();
+        // Stay within the trained context length, rounded down to an even number.
+        if !config.given.contains("train.seq_len") && positions >= 2 {
+            config.train.seq_len = config.train.seq_len.min(positions - positions % 2);
+        }
+        let recompute = config.model.recompute;
+        config.model = model::Config { recompute, ..model::Config::of_dims(dims) };
+        config.fit_optimizer();
+        Ok(config.with_absolute_paths())
+    }
+
+    /// The tokenizer for the checkpoint, and a description of it.
+    fn tokenizer(
+        &self,
+        source: &HfFolder,
+        dataset: &Dataset,
+    ) -> Result<(Option<Vec<u8>>, String), ImportError> {
+        let corpus = dataset.corpus();
+        let found = if self.no_tokenizer { None } else { source.tokenizer()? };
+        let Some((path, bytes)) = found else {
+            let of_data = corpus.map(|corpus| corpus.tokenizer().json().to_vec());
+            let description = match (&of_data, self.no_tokenizer) {
+                (Some(_), _) => "that of data.dir",
+                (None, true) => "not imported; only `checkpoint logits` can use this model",
+                (None, false) => return Err(ImportError::NoTokenizer(self.source.into())),
+            };
+            return Ok((of_data, description.into()));
+        };
+        let vocab = source.model().dims.vocab;
+        let synthetic = dataset.synthetic().map(|l| export::synthetic_tokenizer(l, vocab));
+        if synthetic.is_some_and(|json| json.as_bytes() == bytes) {
+            return Ok((None, "the synthetic language's".into()));
+        }
+        let tokenizer =
+            Tokenizer::from_json(&path, bytes).map_err(ImportError::InvalidTokenizer)?;
+        let description = check_rows(&path, &tokenizer, vocab)?;
+        match corpus {
+            Some(corpus) if !corpus.tokenizer().is_equivalent(&tokenizer) => {
+                Err(ImportError::OtherTokenizer(corpus.dir().to_owned(), path))
+            }
+            _ => Ok((Some(tokenizer.json().to_vec()), description)),
+        }
+    }
+
+    /// The auxiliary files that an export writes back.
+    fn kept_files(&self, source: &HfFolder, dataset: &Dataset) -> Result<KeptFiles, ImportError> {
+        if self.no_tokenizer && dataset.corpus().is_some() {
+            // They describe other tokens than the dataset's.
+            return Ok(KeptFiles::default());
+        }
+        let mut kept = source.kept_files()?;
+        if self.no_tokenizer {
+            // Without this marker, the model would pass for one of the synthetic language.
+            let bytes = source.tokenizer()?.map_or_else(Vec::new, |(_, bytes)| bytes);
+            kept.files.push(KeptFile { name: export::TOKENIZER_FILE.into(), bytes });
+        }
+        Ok(kept)
+    }
+}
+
+/// Checks that the model has an embedding for every token of ordinary text. Returns a description.
+fn check_rows(path: &Path, tokenizer: &Tokenizer, vocab: usize) -> Result<String, ImportError> {
+    let needed = tokenizer.text_vocab_size();
+    if needed > vocab {
+        let token = needed - 1;
+        let text = tokenizer.token_text(token as u32).unwrap_or_default();
+        return Err(ImportError::VocabTooSmall { path: path.to_owned(), token, text, vocab });
+    }
+    let mut description = "the imported model's".to_owned();
+    if tokenizer.vocab_size() > vocab {
+        description += &format!("; its special tokens from {vocab} on are not in the model");
+    }
+    Ok(description)
+}
+
+/// Writes the checkpoint of step 0 into the run directory `dir`. All optimizer moments are zero.
+fn write(
+    source: &HfFolder,
+    dir: &Path,
+    config: &str,
+    plan: &Plan,
+    attachments: Vec<Attachment>,
+) -> Result<Hash, ImportError> {
+    let mut tensors = Vec::new();
+    for weight in source.weights() {
+        let mut tensor = Tensor::zeros(DType::F32, &weight.shape);
+        source.read(weight, tensor.host_mut())?;
+        tensors.push(tensor);
+    }
+    // One buffer of zeros is used for all moments.
+    let largest = tensors.iter().map(|t| t.shape().len()).max().unwrap_or(0);
+    let zeros = Tensor::zeros(DType::F32, &[largest]);
+    let expected = expected_weights(&plan.dims);
+    let mut slices = Vec::new();
+    for group in TensorGroup::ALL {
+        for ((name, shape), tensor) in expected.iter().zip(&tensors) {
+            let view = match group {
+                TensorGroup::Weights => tensor.view(),
+                TensorGroup::FirstMoments | TensorGroup::SecondMoments => {
+                    zeros.view().rows(0..shape.len()).reshape(shape)
+                }
+            };
+            slices.push(TensorSlice { group, name: name.clone(), shape: *shape, first: 0, view });
+        }
+    }
+    let guard =
+        LossSpikeDetector::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
+    let contents = Contents {
+        progress: Progress { step: 0, next_sequence: 0, seed: plan.seed, guard },
+        table: checkpoint::tensor_specs(&expected),
+        slices,
+        plan_hash: plan.hash,
+        plan: plan.hashed_settings.clone(),
+        model: serde_json::to_value(plan.dims)?,
+        config: config.to_owned(),
+        attachments,
+    };
+    let checkpoints = RunFolder::new(dir).checkpoints();
+    let written = checkpoint::write(&checkpoints, &contents, collective::single_rank().as_ref());
+    Ok(written.map_err(Error::from)?.1)
+}
