@@ -23,7 +23,7 @@ fn equal_runs_are_equal_and_others_differ_where_they_do() {
     let (a, same) = (run("a", &[]), run("same", &["device.threads=2"]));
     let other = run("other", &["optim.lr=0.01"]);
     let ran = diff(&a, &same, &[]).ok();
-    assert!(ran.stdout.contains("equal     to the last bit"), "{}", ran.stdout);
+    assert!(ran.stdout.contains("equal     bitwise identical"), "{}", ran.stdout);
     let ran = diff(&a, &other, &[]);
     assert_eq!(ran.code, Some(1), "{}", ran.stderr);
     for word in ["optim.lr was", "is 0.01", "first_moment.", "elements, by at most", "different"] {

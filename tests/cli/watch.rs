@@ -275,7 +275,7 @@ fn without_a_terminal_or_a_run_it_says_what_to_do() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().to_str().unwrap();
     neuroshard(&["watch", folder]).refused(1, &["has no run", "name the run.dir"]);
-    neuroshard(&["watch", "--once", "no/such"]).refused(1, &["no folder no/such"]);
+    neuroshard(&["watch", "--once", "no/such"]).refused(1, &["no such directory no/such"]);
     neuroshard(&["watch", "--width", "50", folder]).refused(2, &["--once"]);
     made(dir.path(), 1);
     neuroshard(&["watch", folder]).refused(1, &["not a terminal", "watch --once"]);

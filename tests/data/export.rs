@@ -241,7 +241,7 @@ fn other_models_are_refused() {
 fn missing_and_foreign_tensors_are_refused() {
     // The head is missing: the tensor has another name with the same length.
     let head = |dir: &Path| replace(dir, SINGLE, "lm_head.weight", "lm_tail.weight");
-    refused(ONE, head, &["tensor lm_head.weight is missing", "tie_word_embeddings true"]);
+    refused(ONE, head, &["tensor lm_head.weight is missing", "tie_word_embeddings to true"]);
     let bias =
         |dir: &Path| replace(dir, SINGLE, "1.self_attn.q_proj.weight", "1.self_attn.q_proj.biases");
     refused(ONE, bias, &["tensor model.layers.1.self_attn.q_proj.weight is missing"]);
@@ -288,7 +288,7 @@ fn an_index_that_lies_is_refused() {
         refused(
             MANY,
             change,
-            &[INDEX, &format!("{trick:?}"), "nothing outside the folder is read"],
+            &[INDEX, &format!("{trick:?}"), "nothing outside the directory is read"],
         );
     }
     let gone = |dir: &Path| std::fs::remove_file(at(dir, 1)).unwrap();
