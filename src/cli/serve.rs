@@ -12,7 +12,6 @@ use crate::http;
 use crate::job::{MAX_TOKENS, free_bytes};
 use crate::node;
 use crate::p2p::PeerAddress;
-use crate::parallel::available_bytes;
 use crate::protocol::Amount;
 use crate::serve::FindPayments;
 use crate::serve::Sales;
