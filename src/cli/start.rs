@@ -446,7 +446,7 @@ pub fn newest_checkpoint(dir: &Path) -> Result<Option<(PathBuf, Manifest)>, Fail
         return match Manifest::read(dir) {
             Ok(manifest) => Ok(Some((dir.to_owned(), manifest))),
             Err(checkpoint::Error::NotACheckpoint { .. }) => Ok(None),
-            Err(error) => Err(explain(dir, error)),
+            Err(error) => Err(explain(dir, error).into()),
         };
     };
     let steps = checkpoint::list_steps(&checkpoints)?;
