@@ -93,9 +93,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
                 let file = with_members(file.clone(), members.clone())?;
                 Ok::<_, Failure>(load_new_genesis(&file, overrides)?)
             };
-            // What somebody has set comes last, so it wins.
-            let is_open = !file.sets("outer.inner_steps")?;
-            let rounds = args.slowest.setting(&genesis(&args.overrides)?)?.filter(|_| is_open);
+            let rounds = args.slowest.setting(&genesis(&args.overrides)?)?;
             let overrides: Vec<_> = rounds.into_iter().chain(args.overrides.clone()).collect();
             let mut genesis = genesis(&overrides)?;
             if let (None, Some(dir)) = (genesis.model.vocab, &genesis.data.dir) {
@@ -128,17 +126,11 @@ pub fn load(path: &Path) -> Result<Genesis, Failure> {
     Ok(load_genesis(&ScenarioFile::read(path)?, &[])?)
 }
 
-/// The genesis of these members, with the settings of a file and on the command line.
-pub fn new_genesis(
-    file: ScenarioFile,
-    overrides: &[String],
-    members: Vec<GenesisMember>,
-) -> Result<Genesis, Failure> {
-    Ok(load_genesis(&with_members(file, members)?, overrides)?)
-}
-
 /// A file to which the members are added, so that everything is checked together.
-fn with_members(file: ScenarioFile, members: Vec<GenesisMember>) -> Result<ScenarioFile, Failure> {
+pub fn with_members(
+    file: ScenarioFile,
+    members: Vec<GenesisMember>,
+) -> Result<ScenarioFile, Failure> {
     Ok(file.with_appended(&toml::to_string(&Members { members })?))
 }
 
@@ -169,11 +161,9 @@ fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
     Ok(GenesisMember { name: name.to_owned(), key, addresses, ..GenesisMember::default() })
 }
 
-fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
+/// Prints the size of the model and of its rounds.
+pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     let dims = genesis.model.dims()?;
-    let outer = &genesis.outer;
-    out.line(format_args!("federation  {}", genesis.federation.name))?;
-    out.line(format_args!("identity    {}", genesis.hash()))?;
     out.line(format_args!(
         "model       {:.2}M parameters, {} layers, vocabulary {}",
         dims.parameters() as f64 / 1e6,
@@ -182,11 +172,17 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     ))?;
     show_growth(genesis, out)?;
     out.line(format_args!(
-        "rounds      {}, each of {} inner steps of {} tokens for each member",
+        "rounds      {}, each of {} inner steps of {} tokens per member",
         genesis.rounds(),
-        outer.inner_steps,
+        genesis.outer.inner_steps,
         genesis.tokens_per_batch()
-    ))?;
+    ))
+}
+
+fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
+    out.line(format_args!("federation  {}", genesis.federation.name))?;
+    out.line(format_args!("identity    {}", genesis.hash()))?;
+    print_model(genesis, out)?;
     if let Some(seconds) = genesis.federation.round_s.filter(|_| genesis.max_batches() > 1) {
         let most = genesis.max_batches();
         out.line(format_args!(
@@ -209,7 +205,7 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
             out.line(format_args!("            trains on private text, audited by {auditors}"))?;
         }
     }
-    show_update_noise(genesis, dims.parameters(), out)
+    show_update_noise(genesis, genesis.model.dims()?.parameters(), out)
 }
 
 /// What noise on updates hides, and what it costs.

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use super::Failure;
-use super::genesis::new_genesis;
+use super::genesis::with_members;
 use super::output::Stdout;
 use crate::aggregate::MAX_PEERS;
-use crate::config::ScenarioFile;
+use crate::config::{ScenarioFile, load_genesis};
 use crate::crypto::PeerId;
 use crate::diloco;
 use crate::genesis::ExchangeForecast;
@@ -63,7 +63,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
     let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };
     let any_rule = ["rule=mean", "clip=none", "mix=none"].map(|set| format!("aggregate.{set}"));
     let overrides = [&args.overrides[..], &any_rule].concat();
-    let genesis = new_genesis(file, &overrides, vec![member])?;
+    let genesis = load_genesis(&with_members(file, vec![member])?, &overrides)?;
     if let Some(wrong) = args.members.iter().find(|members| !(1..=MOST_MEMBERS).contains(*members))
     {
         return Err(format!("--members {wrong}: use 1 to {MOST_MEMBERS}").into());

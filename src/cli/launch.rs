@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
+use super::settings::key_of;
 use super::{CommandStatus, Failure};
 use crate::backend::DeviceKind;
 use crate::backend::cuda::embedded;
@@ -159,6 +160,10 @@ fn job_array(args: &Args, file: &Path) -> Result<JobArray, Failure> {
         let place = format!("--array: {}, line {lines}: ", file.display());
         if line.trim().is_empty() {
             return Err(format!("{place}has no settings; each line must be one run").into());
+        }
+        let is_fixed = |key: &&str| args.overrides.iter().any(|set| key_of(set) == *key);
+        if let Some(key) = line.split_whitespace().map(key_of).find(is_fixed) {
+            return Err(format!("{place}--set overrides its {key}; remove one of them").into());
         }
         let words = line.split_whitespace().map(str::to_owned);
         let overrides: Vec<_> = words.chain(args.overrides.iter().cloned()).collect();

@@ -49,6 +49,7 @@ mod receipt;
 mod replayed_run;
 mod report;
 mod serve;
+mod settings;
 mod shell;
 mod simulate;
 mod speed;
@@ -203,6 +204,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 /// Runs the command line of this process.
 pub fn run() -> ExitCode {
     let matches = help::grouped(Cli::command()).try_get_matches();
+    let matches = matches.and_then(|matches| settings::check(&matches).map(|()| matches));
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         // To clap, --help and --version are errors too; they go to stdout with code 0.

@@ -10,6 +10,15 @@ use toml::{Spanned, Table, Value};
 
 use super::{Diagnostic, Error};
 
+/// Section, key, and the keys of that section that would cancel it. Settings come in layers (a
+/// command's defaults or another run, then the file, then `--set`); a layer that changes such a key
+/// discards the other keys of the layers below.
+const SUPERSEDES: &[(&str, &str, &[&str])] = &[
+    ("model", "preset", &["width", "layers", "heads", "kv_heads", "head_dim", "ffn"]),
+    ("train", "tokens", &["steps"]),
+    ("train", "steps", &["tokens"]),
+];
+
 /// Where a value came from.
 #[derive(Clone, Debug)]
 pub enum ValueOrigin {
@@ -77,9 +86,27 @@ impl Document {
         Ok(Self { place: place.to_owned(), entries, malformed: Vec::new() })
     }
 
+    /// As [`Self::parse`], overlaid by `overrides` (`section.key=value`).
+    pub fn with_overrides(place: &str, text: &str, overrides: &[String]) -> Result<Self, Error> {
+        let (mut document, mut top) = (Self::parse(place, text)?, Self::parse("--set", "")?);
+        overrides.iter().for_each(|set| top.set(set));
+        document.yield_to(&top);
+        overrides.iter().for_each(|set| document.set(set));
+        Ok(document)
+    }
+
+    /// Drops the values that would cancel a setting of the layer `above`.
+    fn yield_to(&mut self, above: &Self) {
+        for &(section, key, superseded) in SUPERSEDES {
+            if above.text(section, key).is_some_and(|new| Some(new) != self.text(section, key)) {
+                self.entries.retain(|(s, k), _| s != section || !superseded.contains(&k.as_str()));
+            }
+        }
+    }
+
     /// Lays `section.key=value` over the document. In a list of tables the section is `name.0` and
     /// so on; `section.key.inner=value` sets one value of an inline table.
-    pub fn set(&mut self, argument: &str) {
+    fn set(&mut self, argument: &str) {
         let parts = argument.split_once('=').and_then(|(path, text)| {
             let (section, key) = split(path.trim())?;
             let nonempty = !section.is_empty() && key.split('.').all(|part| !part.is_empty());
@@ -112,7 +139,8 @@ impl Document {
     }
 
     /// Takes the values of `other` for keys that have none, if `takes` says so for `section.key`.
-    pub fn fill_from(&mut self, other: Self, takes: impl Fn(&str) -> bool) {
+    pub fn fill_from(&mut self, mut other: Self, takes: impl Fn(&str) -> bool) {
+        other.yield_to(self);
         for ((section, key), mut entry) in other.entries {
             if takes(&format!("{section}.{key}")) {
                 entry.origin = ValueOrigin::OtherRun(other.place.clone());

@@ -103,7 +103,7 @@ impl RunConfig {
     /// The settings in the text of a file called `name`, overlaid by `overrides`, over defaults that do not depend on the
     /// training.
     pub fn from_text(name: &str, text: &str, overrides: &[String]) -> Result<Self, Error> {
-        let document = document(name, text, overrides)?;
+        let document = Document::with_overrides(name, text, overrides)?;
         let given = document.keys();
         Self::from_document(name, document, given, OptimizerDefaults::Plain)
     }
@@ -210,16 +210,11 @@ impl RunConfig {
 /// The values of the run file at `path`, if there is one, and of `overrides`.
 fn load_document(path: Option<&Path>, overrides: &[String]) -> Result<Document, Error> {
     match path {
-        Some(path) => document(&path.display().to_string(), &read(path)?, overrides),
-        None => document("the defaults", "", overrides),
+        Some(path) => {
+            Document::with_overrides(&path.display().to_string(), &read(path)?, overrides)
+        }
+        None => Document::with_overrides("the defaults", "", overrides),
     }
-}
-
-/// The values of a text called `name`, overlaid by `overrides`.
-fn document(name: &str, text: &str, overrides: &[String]) -> Result<Document, Error> {
-    let mut document = Document::parse(name, text)?;
-    overrides.iter().for_each(|set| document.set(set));
-    Ok(document)
 }
 
 /// The text of a run file.

@@ -45,16 +45,7 @@ impl RunConfig {
             return invalid(&format!("{tokens} is not within 1..={MAX_TOKENS:e}"));
         }
         if self.given.contains("train.steps") {
-            // The command line lies over the file.
-            match ["tokens", "steps"].map(|key| document.is_from_file("train", key)) {
-                [true, false] => return Ok(()),
-                [false, true] => {}
-                _ => {
-                    return invalid(
-                        "train.steps also sets the length of the run; set only one of them",
-                    );
-                }
-            }
+            return invalid("train.steps also sets the length of the run; set only one of them");
         }
         if document.text("train", "batch_sequences").is_none() {
             self.train.batch_sequences =
@@ -72,7 +63,7 @@ impl RunConfig {
     }
 
     /// Takes as many steps as `train.tokens` asks for.
-    pub(super) fn fit_steps(&mut self) {
+    pub fn fit_steps(&mut self) {
         if let Some(tokens) = self.open.tokens {
             let batch_tokens = self.train.batch_sequences as f64 * self.train.seq_len as f64;
             self.train.steps = (tokens / batch_tokens.max(1.0)).ceil() as u64;

@@ -44,17 +44,18 @@ pub(super) const SCENARIO_SECTIONS: &[Section] = &[
 pub struct ScenarioFile {
     pub(super) name: String,
     pub(super) text: String,
+    defaults: Vec<&'static str>,
 }
 
 impl ScenarioFile {
     /// The file at `path`.
     pub fn read(path: &std::path::Path) -> Result<Self, Error> {
-        Ok(Self { name: path.display().to_string(), text: read(path)? })
+        Ok(Self::from_text(&path.display().to_string(), &read(path)?))
     }
 
     /// The text of a file called `name`.
     pub fn from_text(name: &str, text: &str) -> Self {
-        Self { name: name.to_owned(), text: text.to_owned() }
+        Self { name: name.to_owned(), text: text.to_owned(), defaults: Vec::new() }
     }
 
     /// The same file with more text at its end.
@@ -64,12 +65,13 @@ impl ScenarioFile {
         self
     }
 
-    /// Whether the file has a value for `key`, which is `section.key`.
-    pub fn sets(&self, key: &str) -> Result<bool, Error> {
-        Ok(Document::parse(&self.name, &self.text)?.keys().contains(key))
+    /// Adds a command's built-in defaults, as TOML, below the file and all earlier defaults.
+    pub fn with_defaults(mut self, text: &'static str) -> Self {
+        self.defaults.push(text);
+        self
     }
 
-    /// The settings in this file overlaid by `overrides`, or all complaints at once: those about single
+    /// The settings in this file overlaid by `overrides`, or all diagnostics at once: those about single
     /// values, and those that `check` finds. Before that, `fit` may change what is not among the keys that are set.
     pub(super) fn load<T: DeserializeOwned>(
         &self,
@@ -78,8 +80,10 @@ impl ScenarioFile {
         fit: impl Fn(&mut T, &BTreeSet<String>),
         check: impl Fn(&T) -> Result<(), ValidationErrors>,
     ) -> Result<T, Error> {
-        let mut document = Document::parse(&self.name, &self.text)?;
-        overrides.iter().for_each(|set| document.set(set));
+        let mut document = Document::with_overrides(&self.name, &self.text, overrides)?;
+        for text in &self.defaults {
+            document.fill_from(Document::parse("the built-in defaults", text)?, |_| true);
+        }
         let mut diagnostics = Vec::new();
         let table = validate(&document, sections, &mut diagnostics);
         let mut settings = T::deserialize(toml::Value::Table(table))
@@ -92,7 +96,7 @@ impl ScenarioFile {
 }
 
 /// The scenario of a file overlaid by `overrides` (`section.key=value`, `clusters.0.key=value`), or all
-/// complaints about it at once.
+/// diagnostics about it at once.
 pub fn load_scenario(file: &ScenarioFile, overrides: &[String]) -> Result<Scenario, Error> {
     file.load(overrides, SCENARIO_SECTIONS, |_, _| {}, Scenario::validate)
 }

@@ -47,15 +47,16 @@ fn rounds_are_as_long_as_the_slowest_member_needs() {
         (ran, fs::read_to_string(file).unwrap_or_default())
     };
     fs::write(dir.join("sign.toml"), "[codec]\nkind = \"sign\"").unwrap();
-    fs::write(dir.join("nine.toml"), "[outer]\ninner_steps = 9").unwrap();
+    fs::write(dir.join("nine.toml"), "outer.inner_steps = 9\ncodec.kind = \"sign\"").unwrap();
     for (args, steps) in [
         (&[][..], 50),
         (&["--mbit=1000", "--tokens-per-s=1000"], 10),
         (&["--mbit=1", "--tokens-per-s=10000", "--set=codec.kind=sign"], 40),
         (&["--mbit=1", "--tokens-per-s=1e6", "--set=codec.kind=int8"], 500),
-        (&["--mbit=1", "--tokens-per-s=1e6", "--set=outer.inner_steps=7"], 7),
+        (&["--set=outer.inner_steps=7"], 7),
+        (&["--config=nine.toml"], 9),
         (&["--mbit=1", "--tokens-per-s=10000", "--config=sign.toml"], 40),
-        (&["--mbit=1", "--tokens-per-s=10000", "--config=nine.toml"], 9),
+        (&["--mbit=1", "--tokens-per-s=10000", "--config=nine.toml"], 40),
     ] {
         let (ran, genesis) = new(args);
         ran.ok();

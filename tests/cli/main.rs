@@ -28,6 +28,7 @@ mod process;
 mod proxy;
 mod report;
 mod serve;
+mod settings;
 mod shell;
 mod simulate;
 mod starts;

@@ -12,13 +12,16 @@ use crate::cli::federated_jobs::PrivateText;
 use crate::cli::lie::Lie;
 use crate::cli::next::command_line;
 use crate::cli::node::KEY_FILE;
+use crate::cli::settings::key_of;
 use crate::cli::{Failure, genesis, node};
-use crate::config::ScenarioFile;
+use crate::config::{ScenarioFile, load_genesis, load_new_genesis};
+use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::data::Manifest;
 use crate::files;
 use crate::genesis::Genesis;
 use crate::genesis::GenesisMember;
+use crate::shard::{self, RankMemory, RankPosition};
 
 /// Arguments of `localnet`.
 #[derive(Debug, clap::Args)]
@@ -70,6 +73,9 @@ pub struct Args {
 impl Args {
     /// How many of so many members are honest.
     pub fn honest(&self, members: usize) -> Result<usize, Failure> {
+        if self.liars == 0 && self.lie.name() != DEFAULT_LIE {
+            return Err(format!("--lie {} has no effect with --liars 0", self.lie.name()).into());
+        }
         match members.saturating_sub(self.liars) {
             0 => Err(format!(
                 "--liars {}: at least one of {members} members must be honest; use at most {}",
@@ -156,26 +162,65 @@ impl Args {
             let (name, names) = (&text.name, names.join(", "));
             return Err(format!("--private-text: {name} is no member; there are: {names}").into());
         }
-        let file = match &self.config {
-            Some(path) => ScenarioFile::read(path)?,
-            None => ScenarioFile::from_text("the settings of localnet", SETTINGS),
-        };
-        let growing = if self.grow { GROWING } else { &[] };
-        let growing = growing.iter().map(|set| (*set).to_owned());
-        let overrides: Vec<String> = growing.chain(self.overrides.iter().cloned()).collect();
-        let mut genesis = genesis::new_genesis(file, &overrides, members)?;
-        // The usual settings have the vocabulary of the generated stories.
-        if let (None, Some(dir)) = (&self.config, &genesis.data.dir)
-            && !overrides.iter().any(|set| set.starts_with("model.vocab"))
-        {
-            genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
+        let mut genesis = self.settings(members)?;
+        if self.grow && genesis.max_growths() == 0 {
+            return Err("--grow has no effect with federation.max_growths = 0".into());
         }
+        check_memory(&genesis)?;
         FederatedJob::open(&genesis)?;
         for member in &mut genesis.members {
             member.key = node::key(&dir.join(&member.name))?.public_key();
         }
         files::write_new(&path, &[genesis.to_toml().as_bytes()])?;
         Ok(genesis)
+    }
+
+    /// The settings of a new federation: the user's, over the defaults that suit them.
+    fn settings(&self, members: Vec<GenesisMember>) -> Result<Genesis, Failure> {
+        let is_set = |key| self.overrides.iter().any(|set| key_of(set) == key);
+        let file = match &self.config {
+            Some(path) => ScenarioFile::read(path)?,
+            None => ScenarioFile::from_text("the settings of localnet", ""),
+        };
+        let mut file = genesis::with_members(file, members)?;
+        if self.grow {
+            file = file.with_defaults(GROWING);
+        }
+        if self.config.is_some() {
+            return Ok(load_genesis(&file, &self.overrides)?);
+        }
+        for (_, default) in IMPLIED.iter().filter(|(key, _)| is_set(*key)) {
+            file = file.with_defaults(default);
+        }
+        file = file.with_defaults(SETTINGS);
+        // The demo's learning rate suits only its own model; a preset gets a fitted optimizer.
+        let mut genesis = if is_set("model.preset") {
+            load_new_genesis(&file, &self.overrides)?
+        } else {
+            load_genesis(&file.with_defaults(DEMO_MODEL), &self.overrides)?
+        };
+        if let (Some(dir), false) = (&genesis.data.dir, is_set("model.vocab")) {
+            genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
+        }
+        Ok(genesis)
+    }
+}
+
+/// Checks that all processes fit into memory together; each checks only its own share.
+fn check_memory(genesis: &Genesis) -> Result<(), Failure> {
+    let job = genesis.plan(Hash([0; 32]))?.job();
+    let trainer = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims)).total();
+    // A node holds the weights and the outer momentum in f32. This process evaluates the model.
+    let (members, node) = (genesis.members.len(), 8 * job.dims.parameters());
+    let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
+    let needed = members as f64 * (gib(trainer) + gib(node)) + gib(trainer);
+    match shard::available_bytes().map(gib) {
+        Some(free) if free < needed => Err(format!(
+            "{members} members with this model need at least {needed:.1} GiB of memory, but only \
+             {free:.1} GiB are free; use a smaller model or fewer --members"
+        )
+        .into()),
+        _ => Ok(()),
     }
 }
 
@@ -184,11 +229,17 @@ fn name(index: usize) -> String {
     NAMES.get(index).map_or_else(|| format!("member-{index}"), |name| (*name).to_owned())
 }
 
-/// Settings of a model that learns to write within minutes on two cores.
 const SETTINGS: &str = include_str!("settings.toml");
-/// What `--grow` adds to them: a round is long enough for some batches in a step, so it is for a larger model.
-const GROWING: &[&str] =
-    &["federation.max_growths=1", "federation.growth_rounds=2", "federation.round_s=8"];
+const DEMO_MODEL: &str = include_str!("demo_model.toml");
+/// Keys that would have no effect with [`SETTINGS`], and the default that each implies instead.
+const IMPLIED: [(&str, &str); 3] = [
+    ("codec.k", "codec.kind = 'top_k'"),
+    ("optim.decay_steps", "optim.schedule = 'wsd'"),
+    ("optim.min_lr", "optim.schedule = 'wsd'"),
+];
+/// The defaults of `--grow`: a round is long enough for several batches per step, and so for a
+/// larger model.
+const GROWING: &str = "federation = { max_growths = 1, growth_rounds = 2, round_s = 8 }";
 /// The copy of the genesis file in the folder of all members.
 const GENESIS_FILE: &str = "genesis.toml";
 const DEFAULT_MEMBERS: usize = 4;

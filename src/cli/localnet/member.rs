@@ -39,10 +39,11 @@ impl Member {
         name: &str,
         dir: &Path,
         address: &str,
+        first_wait: Duration,
         choices: &[String],
     ) -> Result<Self, Failure> {
         let folder = dir.display().to_string();
-        let wait = FIRST_WAIT.as_secs().to_string();
+        let wait = first_wait.as_secs().to_string();
         let node = ["node", "--dir", &folder, "--listen", address, "--first-wait", &wait];
         let mut trainer = vec!["train", "--node", &folder, "--threads", "1"];
         trainer.extend(choices.iter().map(String::as_str));
@@ -115,8 +116,6 @@ impl Drop for Process {
     }
 }
 
-/// How long the node waits for the updates of the first exchange: longer than any trainer here needs.
-const FIRST_WAIT: Duration = Duration::from_secs(60);
 /// How long the processes of a member may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Lines of a log in an error.

@@ -16,8 +16,8 @@ use super::agreed_model::AgreedModel;
 use super::federated_jobs::{PrivateText, check_texts};
 use super::lie::Lie;
 use super::output::Stdout;
-use super::{CommandStatus, Failure, node};
 use crate::genesis::Genesis;
+use super::{CommandStatus, Failure, genesis, node};
 use crate::node::NodePhase;
 use crate::node::NodeStatus;
 use crate::node::unix_time;
@@ -58,7 +58,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut model = AgreedModel::new(&genesis)?;
     model.read(&dirs[0])?;
     let started = unix_time();
-    let mut members = Vec::new();
+    let (mut members, first_wait) = (Vec::new(), first_wait(&genesis)?);
     for index in present {
         let (member, dir) = (&genesis.members[index], &dirs[index]);
         node::set_genesis(dir, &genesis)?;
@@ -67,7 +67,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         if index >= honest {
             choices.push(format!("--lie={}", args.lie.name()));
         }
-        members.push(Member::start(&member.name, dir, &member.addresses[0], &choices)?);
+        members.push(Member::start(&member.name, dir, &member.addresses[0], first_wait, &choices)?);
     }
     let before = match model.exchanges() {
         0 => "before it has learnt anything, the model writes",
@@ -86,6 +86,15 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     members.iter_mut().for_each(Member::ask_to_stop);
     members.into_iter().for_each(Member::wait);
     Outcome::find(&dirs, model)?.print(&dir, args.command(&dir), args.json, out)
+}
+
+/// The timeout of the first round: a minute, plus the time that one slow core needs for the inner
+/// steps of all members.
+fn first_wait(genesis: &Genesis) -> Result<Duration, Failure> {
+    let per_token = genesis.model.dims()?.flops_per_token_strict(genesis.train.seq_len) as f64;
+    let steps = genesis.members.len() as f64 * genesis.outer.inner_steps as f64;
+    let flops = per_token * genesis.tokens_per_batch() as f64 * steps;
+    Ok(Duration::from_secs(60 + u64::from((flops / 1e10) as u32)))
 }
 
 /// When something happens.
@@ -161,6 +170,7 @@ fn print_start(
     if !liars.is_empty() {
         out.line(describe_liars(honest, liars, lie, genesis.aggregate.faulty))?;
     }
+    genesis::print_model(genesis, out)?;
     out.line(format_args!("folder      {}", dir.display()))?;
     out.line(format_args!("federation  {}", genesis.hash()))
 }

@@ -131,6 +131,7 @@ impl Import<'_> {
         }
         let recompute = config.model.recompute;
         config.model = model::Config { recompute, ..model::Config::of_dims(dims) };
+        config.fit_steps();
         config.fit_optimizer();
         Ok(config.with_absolute_paths())
     }

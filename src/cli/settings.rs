@@ -1,0 +1,77 @@
+//! Rejects a `--set` that would have no effect: the command does not read that setting, or one of
+//! its flags decides the same thing. Config files are exempt, because commands share them.
+
+use clap::ArgMatches;
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+
+/// Command, flag (empty: always), and the prefixes of the keys that then have no effect.
+const INEFFECTIVE: &[(&str, &str, &str)] = &[
+    ("bench", "", "run. data. parallel. train. optim. growth. privacy. metrics. numerics.profile"),
+    ("bench equal", "", "model."),
+    ("bench tensor-core", "", "model."),
+    ("bench kernels", "model", "model."),
+    ("genesis", "", SINGLE_RUN),
+    ("genesis", "", "train.stop_after"),
+    ("genesis new", "mbit", "outer.inner_steps"),
+    ("genesis plan", "", "aggregate."),
+    ("grow", "to", "model.preset"),
+    ("import", "out", "run.dir"),
+    ("localnet", "", SINGLE_RUN),
+    ("localnet", "", "train.stop_after"),
+    ("model", "preset", "model.preset"),
+    ("plan", "preset", "model.preset"),
+    ("plan", "memory", "parallel.memory_gib"),
+    ("plan", "micro_batch", "train.micro_batch_sequences"),
+    ("plan", "stages", "parallel.stages"),
+    ("plan", "zero", "parallel.zero"),
+    ("simulate", "", SINGLE_RUN),
+    ("simulate", "", "train.checkpoint_every train.wall_clock_s"),
+    ("simulate", "seeds", "scenario.seed"),
+    ("train", "node", SINGLE_RUN),
+    ("train", "node", "train.stop_after train.eval_sequences growth. metrics."),
+    ("train", "threads", "device.threads"),
+];
+
+/// Settings that only the training loop of a single cluster reads.
+const SINGLE_RUN: &str =
+    "train.eval_every train.sample_every train.keep_ train.receipt_every train.export_every";
+
+/// Checks every `--set` of a parsed command line.
+pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
+    let mut names = Vec::new();
+    while let Some((name, inner)) = matches.subcommand() {
+        names.push(name);
+        matches = inner;
+    }
+    let command = names.join(" ");
+    let has_flag = |flag: &str| {
+        matches.ids().any(|id| id.as_str() == flag)
+            && matches.value_source(flag) == Some(ValueSource::CommandLine)
+    };
+    let keys = |id| {
+        let values = matches.try_get_many::<String>(id).ok().flatten();
+        values.into_iter().flatten().flat_map(|set| key_of(set).split('+'))
+    };
+    for key in keys("overrides") {
+        let rule = INEFFECTIVE.iter().find(|(name, flag, prefixes)| {
+            command.starts_with(name)
+                && (flag.is_empty() || has_flag(flag))
+                && prefixes.split(' ').any(|prefix| key.starts_with(prefix))
+        });
+        let place = match rule {
+            Some((_, "", _)) => format!("in `neuroshard {command}`"),
+            Some((_, flag, _)) => format!("together with --{}", flag.replace('_', "-")),
+            None if keys("grids").any(|axis| axis == key) => "together with its --grid".to_owned(),
+            None => continue,
+        };
+        let message = format!("--set {key} has no effect {place}; remove it\n");
+        return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
+    }
+    Ok(())
+}
+
+/// The key of `section.key=value`.
+pub fn key_of(set: &str) -> &str {
+    set.split_once('=').map_or(set, |(key, _)| key).trim()
+}
