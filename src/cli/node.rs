@@ -16,7 +16,7 @@ use super::device;
 use super::federated_job::FederatedJob;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
-use super::{CommandStatus, Failure, error_text, genesis, join};
+use super::{CommandStatus, Failure, genesis, join};
 use crate::backend;
 use crate::crypto::PeerId;
 use crate::crypto::SigningKey;
@@ -362,9 +362,8 @@ fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Fail
 /// Opens the port of the page. Without it the node runs all the same.
 fn open_page(args: &Args, dir: &Path, genesis: &Genesis) -> Option<PageServer> {
     let (folder, genesis) = (dir.to_owned(), genesis.clone());
-    let continue_text: ContinueText = Arc::new(move |prompt| {
-        continue_prompt(&folder, &genesis, prompt).map_err(|error| error_text(error.as_ref()))
-    });
+    let continue_text: ContinueText =
+        Arc::new(move |prompt| continue_prompt(&folder, &genesis, prompt));
     let bind = |address| PageServer::bind(address, start_commands(dir), continue_text.clone());
     let opened = match args.page {
         _ if args.no_page => return None,

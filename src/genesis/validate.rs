@@ -26,29 +26,24 @@ impl Genesis {
         let (steps, inner) = (self.train.steps, self.outer.inner_steps);
         if inner > 0 && !steps.is_multiple_of(inner) {
             let whole = steps.next_multiple_of(inner);
-            errors.push("train.steps", format!(
-                "{steps} steps are no whole number of rounds of {inner} (outer.inner_steps); take {whole}"
-            ));
+            let reason =
+                format!("{steps} is not a multiple of outer.inner_steps = {inner}; use {whole}");
+            errors.push("train.steps", reason);
         }
         errors.merge(self.validate_growth());
         errors.merge(self.validate_privacy());
-        if self.audit_percent() > 0 && self.outer.fragments > 1 {
-            errors.push(
-                "federation.audit_percent",
-                "audits are not possible yet where the model is exchanged in fragments; \
-                 take 0, or outer.fragments = 1",
-            );
-        }
-        if self.audit_percent() > 0 && self.federation.kept_exchanges < LEAST_KEPT {
-            errors.push(
-                "federation.kept_exchanges",
-                format!(
-                    "{} is below {LEAST_KEPT}, so nobody could end an audit; take more, or \
-                 federation.audit_percent = 0",
-                    self.federation.kept_exchanges
-                ),
-            );
-        }
+        let (has_audits, kept) = (self.audit_percent() > 0, self.federation.kept_exchanges);
+        let reason = "audits do not support fragments yet; use 0, or outer.fragments = 1";
+        errors.require(
+            !has_audits || self.outer.fragments <= 1,
+            "federation.audit_percent",
+            reason,
+        );
+        let reason = format!(
+            "{kept} is below {LEAST_KEPT}, so no audit could finish; raise it, or set \
+             federation.audit_percent = 0"
+        );
+        errors.require(!has_audits || kept >= LEAST_KEPT, "federation.kept_exchanges", reason);
         if let Some(reason) = self.excessive_pay() {
             errors.push("economy.round_pay", reason);
         }
@@ -65,50 +60,32 @@ impl Genesis {
             errors.merge(self.validate_aggregation());
         }
         let most = self.federation.max_members;
-        if most as usize > MAX_PEERS {
-            errors.push(
-                "federation.max_members",
-                format!("{most} is above {MAX_PEERS}, the most updates that are aggregated"),
-            );
-        }
+        let reason = format!("{most} is above {MAX_PEERS}, the most updates that are aggregated");
+        errors.require(most as usize <= MAX_PEERS, "federation.max_members", reason);
         let name = &self.federation.name;
-        if !is_plain_name(name) {
-            errors.push(
-                "federation.name",
-                format!("{name:?} must have 1 to 64 letters, digits, `-`, `_`, `.`"),
-            );
-        }
+        let reason = format!("{name:?} must have 1 to 64 letters, digits, `-`, `_`, `.`");
+        errors.require(is_plain_name(name), "federation.name", reason);
+        self.validate_members(&mut errors);
+        errors.into_result()
+    }
+
+    fn validate_members(&self, errors: &mut ValidationErrors) {
         let mut seen = BTreeSet::new();
         for member in &self.members {
-            for text in member.addresses.iter().chain([&member.name]) {
-                if !seen.insert(text) {
-                    errors
-                        .push("members", format!("two of them have {text:?}; each needs its own"));
-                }
+            let name = &member.name;
+            for text in member.addresses.iter().chain([name]) {
+                let reason = format!("two members share {text:?}; each needs its own");
+                errors.require(seen.insert(text), "members", reason);
             }
-            if member.key == NO_KEY {
-                errors.push(
-                    "members.key",
-                    format!(
-                        "{} has none; `neuroshard node key` on its machine prints it",
-                        member.name
-                    ),
-                );
-            }
-            let is_wrong = |address: &&String| {
-                address.parse::<SocketAddr>().map_or(true, |address| address.ip().is_unspecified())
-            };
-            for address in member.addresses.iter().filter(is_wrong) {
-                errors.push(
-                    "members.addresses",
-                    format!(
-                        "{address:?} of {} is no `address:port` that others can reach",
-                        member.name
-                    ),
-                );
+            let reason = format!("{name} has none; `neuroshard node key` on its machine prints it");
+            errors.require(member.key != NO_KEY, "members.key", reason);
+            for address in &member.addresses {
+                let parsed = address.parse::<SocketAddr>();
+                let is_reachable = parsed.is_ok_and(|parsed| !parsed.ip().is_unspecified());
+                let reason = format!("{address:?} of {name} is not a reachable `address:port`");
+                errors.require(is_reachable, "members.addresses", reason);
             }
         }
-        errors.into_result()
     }
 
     /// Whether all stakes together are too large to count with.

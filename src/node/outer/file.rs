@@ -64,7 +64,8 @@ struct PartHeader {
 /// the federation.
 pub(crate) fn encode<'a>(
     job: Hash,
-    (next, size): (u64, usize),
+    next: u64,
+    size: usize,
     parts: impl Iterator<Item = (&'a OuterState, &'a AggregatorState)>,
 ) -> Vec<u8> {
     // Writing to memory cannot fail for these types.
@@ -180,7 +181,7 @@ mod tests {
         let first = OuterState::from_parts(2, vec![1.5, -0.0, f32::MIN_POSITIVE], vec![0.5; 3]);
         let second = OuterState::from_parts(1, vec![2.0], Vec::new());
         let memory = AggregatorState::default();
-        encode(JOB, (3, 1), [(&first, &memory), (&second, &memory)].into_iter())
+        encode(JOB, 3, 1, [(&first, &memory), (&second, &memory)].into_iter())
     }
 
     #[test]
@@ -192,7 +193,7 @@ mod tests {
         };
         let saved = read(&file, &[3, 1]).unwrap();
         let found = saved.parts.iter().map(|(outer, memory)| (outer, memory));
-        assert_eq!(encode(JOB, (saved.next, saved.size), found), file);
+        assert_eq!(encode(JOB, saved.next, saved.size, found), file);
         for at in 0..file.len() {
             let mut changed = file.clone();
             changed[at] ^= 1;

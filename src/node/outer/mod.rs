@@ -216,7 +216,7 @@ impl OuterModel {
     /// The state before exchange `next`, as the bytes of a file.
     pub fn to_bytes(&self, next: u64) -> Vec<u8> {
         let parts = self.parts.iter().map(|part| (part.outer.as_ref(), part.aggregator.state()));
-        file::encode(self.format.job, (next, self.size), parts)
+        file::encode(self.format.job, next, self.size, parts)
     }
 
     /// Takes over the state in a file with the bytes of [`Self::to_bytes`]. Returns the next exchange.

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::duties::DownloadError;
 use super::shared_states::StateFiles;
 use super::state_sync::address;
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::diloco;
-use crate::error_chain::one_line;
 use crate::files;
 use crate::node::request::NodeRequest;
 use crate::p2p::BlobStore;
@@ -19,7 +19,6 @@ use crate::p2p::Network;
 
 /// Where a member has begun, for those who fetch it.
 pub(super) struct WantedState {
-    pub receipt: Hash,
     pub member: PeerId,
     /// The exchange of the update before.
     pub exchange: u64,
@@ -39,53 +38,50 @@ pub(super) async fn fetch_state(
     folder: &Path,
     max_bytes: u64,
     fetched: &mut BTreeSet<Hash>,
-) -> Result<(), String> {
-    let mut why = "nobody has it".to_owned();
-    for holder in &wanted.holders {
-        let request =
-            NodeRequest::TrainerState { member: wanted.member, exchange: wanted.exchange }.encode();
-        let answer = match network.ask(&address(*holder), &request, MAX_ANSWER_BYTES).await {
-            Ok(answer) => answer,
-            Err(error) => {
-                why = error.to_string();
-                continue;
-            }
-        };
-        let files: StateFiles = borsh::from_slice(&answer).unwrap_or_default();
-        let size = files.iter().fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes));
-        let blobs = network.blobs();
-        let has_other =
-            |(blob, bytes): &(Hash, u64)| blobs.size_bytes(*blob).is_some_and(|own| own != *bytes);
-        if files.len() != wanted.files.len() || size > max_bytes || files.iter().any(has_other) {
-            why = "its answer is none".to_owned();
-            continue;
-        }
-        let mut outcome = Ok(());
-        for (blob, bytes) in &files {
-            if outcome.is_ok() && blobs.size_bytes(*blob).is_none() {
-                fetched.insert(*blob);
-                let done = network.fetch(*blob, *bytes, &[*holder]).await;
-                outcome = done.map(|_| ()).map_err(|error| error.to_string());
-            }
-        }
-        if let Err(error) = outcome {
-            why = error;
-            continue;
-        }
-        let (blobs, folder) = (blobs.clone(), folder.to_owned());
-        let (names, outer, hash) = (wanted.files.clone(), wanted.outer.clone(), wanted.hash);
-        let unpacked = move || {
-            unpack(&blobs, files.iter().zip(&names), &folder)?;
-            // What another auditor gives may be damaged. Then the next one is asked, and nobody is accused.
-            diloco::verify_own_state(&outer, &folder, hash).map_err(|error| one_line(&error))
-        };
-        match tokio::task::spawn_blocking(unpacked).await {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => why = error,
-            Err(error) => why = error.to_string(),
+) -> Result<(), DownloadError> {
+    let mut outcome = Err(DownloadError::NoHolder);
+    for &holder in &wanted.holders {
+        outcome = fetch_from(holder, network, wanted, folder, max_bytes, fetched).await;
+        if outcome.is_ok() {
+            break;
         }
     }
-    Err(format!("{why} ({} holders, receipt {})", wanted.holders.len(), wanted.receipt))
+    outcome
+}
+
+/// As [`fetch_state`], from one holder.
+async fn fetch_from(
+    holder: PeerId,
+    network: &Arc<Network>,
+    wanted: &WantedState,
+    folder: &Path,
+    max_bytes: u64,
+    fetched: &mut BTreeSet<Hash>,
+) -> Result<(), DownloadError> {
+    let request = NodeRequest::TrainerState { member: wanted.member, exchange: wanted.exchange };
+    let response = network.ask(&address(holder), &request.encode(), MAX_ANSWER_BYTES).await?;
+    let files: StateFiles = borsh::from_slice(&response).unwrap_or_default();
+    let size = files.iter().fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes));
+    let blobs = network.blobs();
+    let has_other =
+        |(blob, bytes): &(Hash, u64)| blobs.size_bytes(*blob).is_some_and(|own| own != *bytes);
+    if files.len() != wanted.files.len() || size > max_bytes || files.iter().any(has_other) {
+        return Err(DownloadError::InvalidResponse);
+    }
+    for (blob, bytes) in &files {
+        if blobs.size_bytes(*blob).is_none() {
+            fetched.insert(*blob);
+            network.fetch(*blob, *bytes, &[holder]).await?;
+        }
+    }
+    let (blobs, folder) = (blobs.clone(), folder.to_owned());
+    let (names, outer, hash) = (wanted.files.clone(), wanted.outer.clone(), wanted.hash);
+    let unpacked = move || -> Result<(), DownloadError> {
+        unpack(&blobs, files.iter().zip(&names), &folder)?;
+        // Another auditor's copy may be corrupt. Then the next holder is asked; nobody is accused.
+        Ok(diloco::verify_own_state(&outer, &folder, hash)?)
+    };
+    tokio::task::spawn_blocking(unpacked).await?
 }
 
 /// Writes fetched blobs as the files of a saved state.
@@ -93,15 +89,14 @@ fn unpack<'a>(
     blobs: &BlobStore,
     files: impl Iterator<Item = (&'a (Hash, u64), &'a PathBuf)>,
     folder: &Path,
-) -> Result<(), String> {
+) -> Result<(), DownloadError> {
     for ((blob, _), name) in files {
         let path = folder.join(name);
         if let Some(parent) = path.parent() {
-            files::create_dir(parent, 0o700).map_err(|error| one_line(&error))?;
+            files::create_dir(parent, 0o700)?;
         }
-        let from = blobs.path(*blob).ok_or("a part of it was removed")?;
-        fs::copy(&from, &path)
-            .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        let from = blobs.path(*blob).ok_or(DownloadError::Removed)?;
+        fs::copy(&from, &path).map_err(files::Error::new("write", &path))?;
     }
     Ok(())
 }
@@ -133,7 +128,6 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let runtime = super::super::new_runtime().unwrap();
         let wanted = |holder| WantedState {
-            receipt: Hash([1; 32]),
             member: holder,
             exchange: 1,
             hash: Hash([2; 32]),
@@ -164,7 +158,10 @@ mod tests {
             assert_eq!(auditor.blobs().read(update).unwrap().unwrap(), b"an update");
             for files in [vec![(update, 1), (own, 8)], vec![(own, 8)], vec![(own, 8), (own, 93)]] {
                 let (why, fetched) = fetch(files).await;
-                assert!(why.contains("its answer is none") && fetched.is_empty(), "{why}");
+                assert!(
+                    matches!(why, DownloadError::InvalidResponse) && fetched.is_empty(),
+                    "{why}"
+                );
             }
         });
     }

@@ -12,6 +12,7 @@ use super::Done;
 use super::Node;
 use super::audited_state::WantedState;
 use super::audited_state::fetch_state;
+use super::duties::DownloadError;
 use super::shared_states::SharedStates;
 use crate::checkpoint;
 use crate::crypto::Hash;
@@ -242,7 +243,7 @@ impl Node {
     pub(super) fn order_audit(
         &mut self,
         receipt: Hash,
-        fetched: Result<(), String>,
+        fetched: Result<(), DownloadError>,
         blobs: BTreeSet<Hash>,
     ) -> Result<(), Error> {
         let Some(audit) = self.audits.known.get_mut(&receipt) else {
@@ -260,7 +261,7 @@ impl Node {
                 None => Progress::Done,
             },
             Err(why) => {
-                tracing::debug!("no state for the audit of {}: {why}", duty.member);
+                tracing::debug!("no state for the audit of {}, {receipt}: {why:?}", duty.member);
                 Progress::Waits(self.now() + FETCH_PAUSE)
             }
         };
@@ -295,7 +296,7 @@ impl Node {
             let (receipt, files) =
                 (duty.receipt, own_state_files(&self.outer, self.step_after(exchange)));
             let outer = self.outer.clone();
-            wanted = Some(WantedState { receipt, member, exchange, hash, outer, files, holders });
+            wanted = Some(WantedState { member, exchange, hash, outer, files, holders });
             first = exchange + 1;
         }
         let assignments = (first..=duty.exchange).filter_map(|e| self.assignment(e, &member));

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use super::FollowerState;
 use super::Node;
+use super::duties::DownloadError;
 use super::shared_states::StateFiles;
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
+use crate::error_chain::one_line;
 use crate::node::Error;
 use crate::node::OuterSnapshot;
 use crate::node::SignedContact;
@@ -22,7 +24,7 @@ use crate::spool::UpdateWork;
 /// Something that took time.
 pub(super) enum Done {
     /// An update is here and valid, or could not be had.
-    Fetched(Duty, Result<UpdateSenders, String>),
+    Fetched(Duty, Result<UpdateSenders, DownloadError>),
     /// The same for one that the follower waits for.
     Found(Hash),
     /// The trainer's update for an exchange was read, or was damaged.
@@ -34,7 +36,7 @@ pub(super) enum Done {
     /// An outer state was fetched, or could not be had.
     OuterState(Option<OuterSnapshot>),
     /// The state for the audit of the update with this receipt is here, or could not be had. These blobs were fetched.
-    AuditedState(Hash, Result<(), String>, BTreeSet<Hash>),
+    AuditedState(Hash, Result<(), DownloadError>, BTreeSet<Hash>),
     /// The state of a member after an exchange was made ready for others, or is not here.
     SharedState((u64, PeerId), Option<StateFiles>),
     /// Another member has sent what it knows of names and addresses.
@@ -61,7 +63,7 @@ impl Node {
                         if self.network.blobs().size_bytes(update.hash).is_none() {
                             self.fetching.remove(&duty);
                         }
-                        self.reporter.refuse(exchange, member, why);
+                        self.reporter.refuse(exchange, member, one_line(&why));
                         Ok(Vec::new())
                     }
                 }
@@ -89,33 +91,39 @@ impl Node {
                 self.adopt_state(snapshot);
                 Ok(Vec::new())
             }
-            Done::Followed(follower, outcome) => {
-                let (next, hash) = (follower.next(), follower.hash());
-                self.follower_state = FollowerState { next, hash };
-                self.sync.snapshots = follower.snapshots().to_vec();
-                self.follower = Some(*follower);
-                let mut effects = Vec::new();
-                for followed in outcome? {
-                    match followed {
-                        Followed::Computed { exchange, hash } => {
-                            effects.extend(self.replica.state_outer(self.now(), exchange, hash)?);
-                        }
-                        Followed::Done(done) => self.reporter.add(self.replica.ledger(), done),
-                        Followed::Behind => self.sync.needs_state = true,
-                        Followed::Adopted { exchange } => {
-                            (self.report)(&format!("has the weights before round {exchange}"));
-                            self.sync.needs_state = false;
-                        }
-                        Followed::Wrong { snapshot } => self.refuse_state(snapshot),
-                        Followed::Missing { exchange, updates } => {
-                            for counted in updates {
-                                self.find(exchange, &counted);
-                            }
-                        }
+            Done::Followed(follower, outcome) => self.take_followed(*follower, outcome),
+        }
+    }
+
+    fn take_followed(
+        &mut self,
+        follower: Follower,
+        outcome: Result<Vec<Followed>, Error>,
+    ) -> Result<Vec<ReplicaEffect>, Error> {
+        let (next, hash) = (follower.next(), follower.hash());
+        self.follower_state = FollowerState { next, hash };
+        self.sync.snapshots = follower.snapshots().to_vec();
+        self.follower = Some(follower);
+        let mut effects = Vec::new();
+        for followed in outcome? {
+            match followed {
+                Followed::Computed { exchange, hash } => {
+                    effects.extend(self.replica.state_outer(self.now(), exchange, hash)?);
+                }
+                Followed::Done(done) => self.reporter.add(self.replica.ledger(), done),
+                Followed::Behind => self.sync.needs_state = true,
+                Followed::Adopted { exchange } => {
+                    (self.report)(&format!("has the weights before round {exchange}"));
+                    self.sync.needs_state = false;
+                }
+                Followed::Wrong { snapshot } => self.refuse_state(snapshot),
+                Followed::Missing { exchange, updates } => {
+                    for counted in updates {
+                        self.find(exchange, &counted);
                     }
                 }
-                Ok(effects)
             }
         }
+        Ok(effects)
     }
 }

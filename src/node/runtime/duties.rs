@@ -6,13 +6,39 @@ use tokio::time::sleep;
 
 use super::Done;
 use super::Node;
+use crate::codec;
 use crate::crypto::PeerId;
-use crate::error_chain::one_line;
+use crate::diloco;
+use crate::files;
 use crate::node::outer::follower::Follower;
+use crate::p2p::{FetchError, RequestError};
 use crate::protocol::CountedUpdate;
 use crate::protocol::UpdateBlob;
 use crate::protocol::replica::Duty;
 use crate::protocol::replica::UpdateSenders;
+
+/// Why an update or a trainer state could not be obtained from other members.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DownloadError {
+    #[error("no member holds it")]
+    NoHolder,
+    #[error("the holder's response is invalid")]
+    InvalidResponse,
+    #[error("it was removed")]
+    Removed,
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+    #[error(transparent)]
+    Files(#[from] files::Error),
+    #[error(transparent)]
+    Codec(#[from] codec::Error),
+    #[error(transparent)]
+    State(#[from] diloco::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 impl Node {
     /// Begins everything that takes time and is not under way.
@@ -49,7 +75,7 @@ impl Node {
         exchange: u64,
         member: PeerId,
         update: UpdateBlob,
-    ) -> impl Future<Output = Result<UpdateSenders, String>> + use<> {
+    ) -> impl Future<Output = Result<UpdateSenders, DownloadError>> + use<> {
         let (network, format) = (self.network.clone(), self.format.clone());
         let size = self.replica.ledger().growths().size(exchange);
         // It would take long to find out that the others do not answer.
@@ -65,20 +91,17 @@ impl Node {
                     Ok(report) => senders = report.received_bytes,
                     Err(error) => {
                         sleep(pause).await;
-                        return Err(error.to_string());
+                        return Err(error.into());
                     }
                 }
             }
             let blobs = network.blobs().clone();
-            let check = move || match blobs.read(update.hash) {
-                Ok(Some(bytes)) => {
-                    format.check(exchange, size, &bytes).map_err(|error| one_line(&error))
-                }
-                Ok(None) => Err("it was removed".into()),
-                Err(error) => Err(one_line(&error)),
+            let check = move || -> Result<UpdateSenders, DownloadError> {
+                let bytes = blobs.read(update.hash)?.ok_or(DownloadError::Removed)?;
+                format.check(exchange, size, &bytes)?;
+                Ok(senders)
             };
-            let checked = tokio::task::spawn_blocking(check).await;
-            checked.unwrap_or_else(|error| Err(error.to_string())).map(|()| senders)
+            tokio::task::spawn_blocking(check).await?
         }
     }
 

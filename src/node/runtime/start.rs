@@ -13,6 +13,7 @@ use super::FollowerState;
 use super::Node;
 use super::NodeSetup;
 use super::OUTER_STATE;
+use super::Report;
 use super::SPOOL;
 use super::admission::Membership;
 use super::audits::Audits;
@@ -20,8 +21,8 @@ use super::database;
 use super::key_check::check_key_is_free;
 use super::local_requests::LocalRequests;
 use super::state_sync::StateSync;
-use crate::crypto::Hash;
 use crate::crypto::random_bytes;
+use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::files;
 use crate::node::Error;
 use crate::node::address_book::AddressBook;
@@ -29,15 +30,15 @@ use crate::node::batch_choice::BatchChoice;
 use crate::node::join::invitation::Invitations;
 use crate::node::outer::follower::Follower;
 use crate::node::status::reporter::Reporter;
-use crate::node::store::Store;
+use crate::node::store::{Restored, Store};
 use crate::node::timers::Timers;
 use crate::p2p;
 use crate::p2p::BlobStore;
 use crate::p2p::Network;
 use crate::protocol::Conviction;
-use crate::protocol::Ledger;
 use crate::protocol::consensus::Tendermint;
-use crate::protocol::replica::Replica;
+use crate::protocol::replica::{Pace, Replica};
+use crate::protocol::{Ledger, Rules};
 use crate::spool::Spool;
 
 impl Node {
@@ -48,56 +49,26 @@ impl Node {
         let settings = genesis.outer_settings().map_err(Error::Genesis)?;
         let (store, restored) = Store::load(&database(&folder), Ledger::new(&rules))?;
         let id = key.public_key();
-        if !restored.ledger.members().contains_key(&id) {
-            let caught =
-                restored.ledger.convictions().iter().rev().find(|caught| caught.member == id);
-            return Err(match caught {
-                Some(&Conviction { offence, exchange, .. }) => Error::Ejected { offence, exchange },
-                None => Error::NotMember { id },
-            });
-        }
-        let member = restored.ledger.members().get(&id);
-        let requested = member.map_or(1, |member| member.requested_batches);
-        let batch_choice = BatchChoice::new(&genesis, settings.inner_steps, requested);
+        let requested = requested_batches(&restored.ledger, id)?;
         let blobs = Arc::new(BlobStore::open(&folder.join(BLOBS))?);
         let spool = Spool::open(&folder.join(SPOOL))?;
         spool.check_permissions()?;
-        let federation = genesis.hash();
         let path = folder.join(OUTER_STATE);
         let follower = Follower::new(id, model, blobs.clone(), spool.clone(), path)?;
-        let mut config = p2p::Config::new(federation, listen);
+        let book = AddressBook::open(folder.join(CONTACTS), &genesis)?;
         let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
+        let mut config = p2p::Config::new(rules.federation, listen);
         config.requests = Some(asked);
         let (network, inbox) = Network::start(config, &key, blobs).await?;
-        let (network, book) =
-            (Arc::new(network), AddressBook::open(folder.join(CONTACTS), &genesis)?);
-        if let Err(error) = check_key_is_free(&network, &restored.ledger, &book, id).await {
-            // The members notice also without a goodbye.
-            _ = network.shutdown().await;
-            return Err(error);
-        }
+        let network = claim_key(network, &restored.ledger, &book, id).await?;
         let name = name.unwrap_or_else(|| book.name(&id));
-        let membership = Membership::new(book, Invitations::open(&folder)?, &genesis, name);
-        let consensus = Tendermint::new(key.clone(), federation, rules.quorum);
-        if restored.votes_from.is_none() {
-            report(FILES_LOST);
-        }
-        let mut replica = Replica::new(
-            key.clone(),
-            consensus,
-            restored.ledger,
-            restored.statements,
-            restored.votes_from,
-            pace,
-        );
-        let random = random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?;
-        replica.set_challenge(Hash(random));
+        let (replica, log) = restore_replica(&key, &rules, restored, pace, &report)?;
         let (tell, done) = mpsc::unbounded_channel();
-        let mut node = Self {
+        let node = Self {
+            membership: Membership::new(book, Invitations::open(&folder)?, &genesis, name),
             folder: folder.clone(),
             key,
-            federation,
-            membership,
+            federation: rules.federation,
             audits: Audits::default(),
             local: LocalRequests::default(),
             has_left: false,
@@ -105,7 +76,7 @@ impl Node {
             begun: Instant::now(),
             format: follower.model().format().clone(),
             tokens_per_batch: genesis.tokens_per_batch(),
-            batch_choice,
+            batch_choice: BatchChoice::new(&genesis, settings.inner_steps, requested),
             outer: settings,
             follower_state: FollowerState { next: follower.next(), hash: follower.hash() },
             reporter: Reporter::new(folder, &genesis, id),
@@ -127,13 +98,65 @@ impl Node {
             assigned: None,
             is_trainer_called: false,
         };
-        node.write_assignments()?;
-        node.publish_members()?;
-        let effects = node.replica.start(Duration::ZERO, &restored.log)?;
-        node.perform(effects)?;
-        node.warn_of_upgrade();
-        Ok(node)
+        node.resume(&log)
     }
+
+    /// Replays the consensus log of the current height.
+    fn resume(mut self, log: &[Vec<u8>]) -> Result<Self, Error> {
+        self.write_assignments()?;
+        self.publish_members()?;
+        let effects = self.replica.start(Duration::ZERO, log)?;
+        self.perform(effects)?;
+        self.warn_of_upgrade();
+        Ok(self)
+    }
+}
+
+/// The batches per step that this member has requested, or why it is not a member.
+fn requested_batches(ledger: &Ledger, id: PeerId) -> Result<u8, Error> {
+    let conviction = ledger.convictions().iter().rev().find(|it| it.member == id);
+    match (ledger.members().get(&id), conviction) {
+        (Some(member), _) => Ok(member.requested_batches),
+        (None, Some(&Conviction { offence, exchange, .. })) => {
+            Err(Error::Ejected { offence, exchange })
+        }
+        (None, None) => Err(Error::NotMember { id }),
+    }
+}
+
+/// Shuts the network down again if another node uses this key.
+async fn claim_key(
+    network: Network,
+    ledger: &Ledger,
+    book: &AddressBook,
+    id: PeerId,
+) -> Result<Arc<Network>, Error> {
+    let network = Arc::new(network);
+    if let Err(error) = check_key_is_free(&network, ledger, book, id).await {
+        // The members notice even without a goodbye.
+        _ = network.shutdown().await;
+        return Err(error);
+    }
+    Ok(network)
+}
+
+/// The replica as it was stored, and its consensus log.
+fn restore_replica(
+    key: &Arc<SigningKey>,
+    rules: &Rules,
+    restored: Restored,
+    pace: Pace,
+    report: &Report,
+) -> Result<(Replica<Tendermint>, Vec<Vec<u8>>), Error> {
+    let Restored { ledger, log, statements, votes_from, .. } = restored;
+    let consensus = Tendermint::new(key.clone(), rules.federation, rules.quorum);
+    if votes_from.is_none() {
+        report(FILES_LOST);
+    }
+    let mut replica = Replica::new(key.clone(), consensus, ledger, statements, votes_from, pace);
+    let random = random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?;
+    replica.set_challenge(Hash(random));
+    Ok((replica, log))
 }
 
 const FILES_LOST: &str = "this folder has a key, but not what was signed with it: the node votes again when the \

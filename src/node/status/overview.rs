@@ -72,7 +72,7 @@ impl Fact {
     }
 
     /// As [`Self::attention`], and this command helps.
-    fn mend(self, command: &str) -> Self {
+    fn fix_with(self, command: &str) -> Self {
         Self { command: Some(command.to_owned()), ..self.attention() }
     }
 }
@@ -104,7 +104,7 @@ impl NodeStatus {
 
     fn life(&self, commands: &StartCommands, now: u64) -> Vec<Fact> {
         let alive = Fact::new("alive", "yes").at(self.time);
-        let dead = |value: String| Fact { value, ..alive.clone() }.mend(&commands.node);
+        let dead = |value: String| Fact { value, ..alive.clone() }.fix_with(&commands.node);
         if self.phase == NodePhase::Stopped && !self.members.iter().any(|m| m.id == self.member) {
             let value = "no, this is no member any more: it has left, or was excluded".into();
             return vec![Fact { value, ..alive }.attention()];
@@ -115,13 +115,24 @@ impl NodeStatus {
             _ if self.is_alive(now) => alive,
             _ => dead("no, it has ended or hangs".into()),
         };
+        let missing = self.missing.iter().map(|(id, what)| format!("{} ({what})", self.name(id)));
+        let missing = list(missing, "nobody");
+        vec![
+            alive,
+            self.phase_fact(commands),
+            Fact::new("waits for", missing),
+            Fact::new("block", self.height.to_string()).at(self.time),
+        ]
+    }
+
+    fn phase_fact(&self, commands: &StartCommands) -> Fact {
         let (next, open) = (self.next_exchange, self.exchange);
         let here = self.members.iter().filter(|m| m.id == self.member || m.route.is_some()).count();
         let is_no_member = |member: &MemberStatus| {
             let error = member.last_error.as_deref().unwrap_or_default();
             member.id != self.member && error.contains("not a member")
         };
-        let phase = match self.phase {
+        match self.phase {
             NodePhase::TooFewMembers if self.members.iter().any(is_no_member) => Fact::new(
                 "phase",
                 "the others say that this node is no member any more: they have excluded it, or it has left; their \
@@ -146,7 +157,7 @@ impl NodeStatus {
                 "its files are lost, so it votes only when the others have decided some blocks; if they wait for \
                  its vote, stop it, and start it with --vote-at-once",
             )
-            .mend(&format!("{} --vote-at-once", commands.node)),
+            .fix_with(&format!("{} --vote-at-once", commands.node)),
             NodePhase::Finished => Fact::new(
                 "phase",
                 "all rounds of the training are done; `neuroshard node model` writes the model as a run",
@@ -163,15 +174,7 @@ impl NodeStatus {
                 Fact::new("phase", format!("the members compute the weights after round {next}"))
             }
             NodePhase::Stopped => Fact::new("phase", format!("round {next} comes next")),
-        };
-        let missing = self.missing.iter().map(|(id, what)| format!("{} ({what})", self.name(id)));
-        let missing = list(missing, "nobody");
-        vec![
-            alive,
-            phase,
-            Fact::new("waits for", missing),
-            Fact::new("block", self.height.to_string()).at(self.time),
-        ]
+        }
     }
 
     fn progress(&self) -> Vec<Fact> {
@@ -245,13 +248,13 @@ impl NodeStatus {
     fn trainer(&self, commands: &StartCommands, now: u64) -> Fact {
         let last = self.exchanges.iter().rev().find_map(|done| Some((done, done.own?)));
         let seconds = self.exchanges.last().map_or(0.0, |done| done.seconds);
-        let patience = SILENT_TRAINER_SECONDS.max(4.0 * seconds) as u64;
+        let timeout = SILENT_TRAINER_SECONDS.max(4.0 * seconds) as u64;
         let since = last.map_or(0, |(done, _)| done.time).max(self.started);
         let is_missing = self.missing.iter().any(|(id, _)| *id == self.member);
         // The others may also lack only the bytes of its update. Then the trainer has done its part.
         let own = self.members.iter().find(|member| member.id == self.member);
         let has_update = own.is_some_and(|own| own.last_update >= Some(self.exchange));
-        let is_silent = is_missing && !has_update && now.saturating_sub(since) > patience;
+        let is_silent = is_missing && !has_update && now.saturating_sub(since) > timeout;
         let fact = match last {
             None => Fact::new("trainer", "has had no update yet"),
             Some((done, own)) => {
@@ -270,7 +273,7 @@ impl NodeStatus {
         };
         match is_silent {
             true => Fact { value: format!("{}; it seems to have ended", fact.value), ..fact }
-                .mend(&commands.trainer),
+                .fix_with(&commands.trainer),
             false => fact,
         }
     }
@@ -331,7 +334,7 @@ impl NodeStatus {
         let closed = |what: String| {
             let fact = Fact::new("reachable", what).attention();
             match firewall_command(port) {
-                Some(command) => fact.mend(&command),
+                Some(command) => fact.fix_with(&command),
                 None => fact,
             }
         };

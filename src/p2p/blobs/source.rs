@@ -37,7 +37,7 @@ pub(super) async fn fetch_from(fetch: Arc<Fetch>, peer: Arc<Peer>) {
         let before = fetch.received_from(&peer);
         let end = match connect(&fetch, &peer).await {
             Ok(connection) => fetch_over(&fetch, &peer, connection).await,
-            Err(error) => End::Failed(error),
+            Err(end) => end,
         };
         fetch.give_back_all(&peer);
         match end {
@@ -56,7 +56,7 @@ pub(super) async fn fetch_from(fetch: Arc<Fetch>, peer: Arc<Peer>) {
 }
 
 /// The peer's connection for blobs, which all fetches share.
-async fn connect(fetch: &Fetch, peer: &Peer) -> Result<Connection, String> {
+async fn connect(fetch: &Fetch, peer: &Peer) -> Result<Connection, End> {
     let mut shared = peer.blob_connection.lock().await;
     let open = shared.as_ref().and_then(|connection| connection.upgrade()).filter(is_open);
     if let Some(connection) = open {
@@ -64,10 +64,11 @@ async fn connect(fetch: &Fetch, peer: &Peer) -> Result<Connection, String> {
     }
     let provider = &fetch.provider;
     let dial = provider.endpoint.connect(peer.endpoint_id, &provider.protocol);
-    let connection = timeout(CONNECT_TIMEOUT, dial).await.map_err(|_| "no answer".to_owned())?;
-    let connection = connection.map_err(|e| one_line(&e))?;
+    let connection = timeout(CONNECT_TIMEOUT, dial).await;
+    let connection = connection.map_err(|_| End::Failed("no response".into()))?;
+    let connection = connection.map_err(|e| End::Failed(one_line(&e)))?;
     if !peer.attach_blobs(&connection) {
-        return Err("not a member".to_owned());
+        return Err(End::Failed("not a member".into()));
     }
     *shared = Some(connection.weak_handle());
     Ok(connection)

@@ -6,6 +6,7 @@ use super::RefusalReason;
 use super::account::MAX_ACCOUNTS;
 use super::member::Unlocking;
 use crate::crypto::PeerId;
+use crate::protocol::Amount;
 use crate::protocol::MAX_STAKE;
 use crate::protocol::Payload;
 
@@ -18,25 +19,7 @@ impl Ledger {
     ) -> Result<(), RefusalReason> {
         match payload {
             Payload::Transfer { to, amount, height } => {
-                let fee = self.economy.transfer_fee.0;
-                let cost = amount.0.saturating_add(fee);
-                if to == signer {
-                    return Err(RefusalReason::OwnAccount);
-                }
-                if !to.is_valid_key() {
-                    return Err(RefusalReason::NoKey(*to));
-                }
-                // So nobody fills the ledger with crumbs.
-                if self.account(to).is_none() && amount.0 < fee.max(1) {
-                    return Err(RefusalReason::TooLittle { least: fee.max(1) });
-                }
-                if amount.0 == 0 {
-                    return Err(RefusalReason::TooLittle { least: 1 });
-                }
-                if self.account(to).is_none() && self.accounts.len() >= MAX_ACCOUNTS {
-                    return Err(RefusalReason::TooManyAccounts);
-                }
-                self.examine_balance(signer, cost, *height)
+                self.examine_transfer(signer, to, *amount, *height)
             }
             Payload::Stake { member, amount, height } => {
                 // Else money would buy what only work should.
@@ -89,6 +72,34 @@ impl Ledger {
             }
             _ => Err(RefusalReason::NotMember),
         }
+    }
+
+    fn examine_transfer(
+        &self,
+        signer: &PeerId,
+        to: &PeerId,
+        amount: Amount,
+        height: u64,
+    ) -> Result<(), RefusalReason> {
+        let fee = self.economy.transfer_fee.0;
+        let cost = amount.0.saturating_add(fee);
+        if to == signer {
+            return Err(RefusalReason::OwnAccount);
+        }
+        if !to.is_valid_key() {
+            return Err(RefusalReason::NoKey(*to));
+        }
+        // So nobody fills the ledger with crumbs.
+        if self.account(to).is_none() && amount.0 < fee.max(1) {
+            return Err(RefusalReason::TooLittle { least: fee.max(1) });
+        }
+        if amount.0 == 0 {
+            return Err(RefusalReason::TooLittle { least: 1 });
+        }
+        if self.account(to).is_none() && self.accounts.len() >= MAX_ACCOUNTS {
+            return Err(RefusalReason::TooManyAccounts);
+        }
+        self.examine_balance(signer, cost, height)
     }
 
     fn examine_balance(&self, id: &PeerId, cost: u64, height: u64) -> Result<(), RefusalReason> {

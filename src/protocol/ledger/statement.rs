@@ -14,6 +14,7 @@ use super::UpdateRecord;
 use super::member::LeaveRequest;
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
+use crate::protocol::AuditFinding;
 use crate::protocol::MAX_REWARD_PERCENT;
 use crate::protocol::MAX_SEGMENTS;
 use crate::protocol::MAX_STAKE;
@@ -43,6 +44,15 @@ impl Ledger {
         if member.is_newcomer() && !self.may_newcomer_say(&id, &transaction.payload) {
             return Err(RefusalReason::OnProbation);
         }
+        self.examine_payload(id, member, transaction)
+    }
+
+    fn examine_payload(
+        &self,
+        id: PeerId,
+        member: &MemberRecord,
+        transaction: &Transaction,
+    ) -> Result<(), RefusalReason> {
         match &transaction.payload {
             // L5
             Payload::Receipt(receipt) => self.examine_receipt(&id, member, receipt, transaction),
@@ -142,21 +152,7 @@ impl Ledger {
                 self.record_state(id, *exchange, *hash, events);
             }
             Payload::Audited { exchange, receipt, finding, secret } => {
-                let exchange = self.exchanges.get_mut(exchange);
-                if let Some(update) = exchange.and_then(|known| known.updates.get_mut(receipt)) {
-                    update.findings.insert(id, *finding);
-                    if secret.is_some() {
-                        update.drawn_by.insert(id);
-                    }
-                    // L36
-                    let is_useful = secret.is_some() && finding.offence().is_none();
-                    if let Some(author) = self.members.get_mut(&update.member)
-                        && author.is_newcomer()
-                        && is_useful
-                    {
-                        author.last_seen = self.first_pending;
-                    }
-                }
+                self.record_finding(id, *exchange, receipt, *finding, secret.is_some());
             }
             Payload::Invite { member: invited, .. } => {
                 (member.invites, member.used_height) = (Some(*invited), block);
@@ -178,6 +174,31 @@ impl Ledger {
             | Payload::Unstake { .. }
             | Payload::SetOwner { .. }
             | Payload::ReplaceKey { .. } => {}
+        }
+    }
+
+    fn record_finding(
+        &mut self,
+        id: PeerId,
+        exchange: u64,
+        receipt: &Hash,
+        finding: AuditFinding,
+        is_drawn: bool,
+    ) {
+        let exchange = self.exchanges.get_mut(&exchange);
+        if let Some(update) = exchange.and_then(|known| known.updates.get_mut(receipt)) {
+            update.findings.insert(id, finding);
+            if is_drawn {
+                update.drawn_by.insert(id);
+            }
+            // L36
+            let is_useful = is_drawn && finding.offence().is_none();
+            if let Some(author) = self.members.get_mut(&update.member)
+                && author.is_newcomer()
+                && is_useful
+            {
+                author.last_seen = self.first_pending;
+            }
         }
     }
 

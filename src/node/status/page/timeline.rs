@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use crate::crypto::PeerId;
+use crate::node::ExchangeStatus;
 use crate::node::NodeStatus;
 use crate::node::OwnWork;
 use crate::plot::escape_html;
@@ -40,36 +41,7 @@ pub(super) fn figure(status: &NodeStatus) -> String {
     }
     let width = (WIDTH - LEFT - RIGHT) / rounds.len() as f64;
     for (index, done) in rounds.iter().enumerate() {
-        let x = LEFT + width * index as f64;
-        let mut add_box = |y: f64, height: f64, class: &str, title: &str| {
-            let title = escape_html(title);
-            let (x, width) = (x + 0.1 * width, 0.8 * width);
-            let _ = writeln!(
-                out,
-                "<rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{height:.1}\" \
-                 class=\"{class}\"><title>round {}: {title}</title></rect>",
-                done.exchange
-            );
-        };
-        if let Some(own) = done.own {
-            let scale = (BARS - TOP) / longest;
-            let (computed, waited) = (own.computed_seconds * scale, own.waited_seconds * scale);
-            let title =
-                |what: &str, seconds: f64| format!("{what} {} s", format_number(seconds, 3));
-            add_box(BARS - computed, computed, "c2", &title("computed", own.computed_seconds));
-            let y = BARS - computed - waited;
-            add_box(y, waited, "c4", &title("waited", own.waited_seconds));
-        }
-        for (row, (member, name)) in members.iter().enumerate() {
-            let refused = done.refused.iter().find(|(id, _)| id == member);
-            let (class, what) = match refused {
-                _ if done.counted.contains(member) => ("c0", "counted"),
-                Some((_, why)) => ("c1", why.as_str()),
-                None => ("none", "no update"),
-            };
-            let y = BARS + GAP + ROW * row as f64;
-            add_box(y, 0.7 * ROW, class, &format!("{name}: {what}"));
-        }
+        add_round(&mut out, done, &members, LEFT + width * index as f64, width, longest);
     }
     for (row, (_, name)) in members.iter().enumerate() {
         let y = BARS + GAP + ROW * row as f64 + 0.7 * ROW;
@@ -82,13 +54,7 @@ pub(super) fn figure(status: &NodeStatus) -> String {
         text(&mut out, (x, height - 4.0), anchor, "", &label);
     }
     out.push_str("</svg>\n<ul class=\"legend\">");
-    for (class, name) in [
-        ("c2", "computed"),
-        ("c4", "waited"),
-        ("c0", "counted"),
-        ("c1", "refused"),
-        ("none", "no update"),
-    ] {
+    for (class, name) in LEGEND {
         let _ = write!(
             out,
             "<li><svg width=\"26\" height=\"10\" aria-hidden=\"true\"><rect width=\"10\" height=\"10\" \
@@ -97,6 +63,45 @@ pub(super) fn figure(status: &NodeStatus) -> String {
     }
     out.push_str("</ul></figure>\n");
     out
+}
+
+/// The column of one round, which starts at `x`. A bar of full height is `longest` seconds.
+fn add_round(
+    out: &mut String,
+    done: &ExchangeStatus,
+    members: &[(PeerId, &str)],
+    x: f64,
+    width: f64,
+    longest: f64,
+) {
+    let mut add_box = |y: f64, height: f64, class: &str, title: &str| {
+        let title = escape_html(title);
+        let (x, width) = (x + 0.1 * width, 0.8 * width);
+        let _ = writeln!(
+            out,
+            "<rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{height:.1}\" \
+                 class=\"{class}\"><title>round {}: {title}</title></rect>",
+            done.exchange
+        );
+    };
+    if let Some(own) = done.own {
+        let scale = (BARS - TOP) / longest;
+        let (computed, waited) = (own.computed_seconds * scale, own.waited_seconds * scale);
+        let title = |what: &str, seconds: f64| format!("{what} {} s", format_number(seconds, 3));
+        add_box(BARS - computed, computed, "c2", &title("computed", own.computed_seconds));
+        let y = BARS - computed - waited;
+        add_box(y, waited, "c4", &title("waited", own.waited_seconds));
+    }
+    for (row, (member, name)) in members.iter().enumerate() {
+        let refused = done.refused.iter().find(|(id, _)| id == member);
+        let (class, what) = match refused {
+            _ if done.counted.contains(member) => ("c0", "counted"),
+            Some((_, why)) => ("c1", why.as_str()),
+            None => ("none", "no update"),
+        };
+        let y = BARS + GAP + ROW * row as f64;
+        add_box(y, 0.7 * ROW, class, &format!("{name}: {what}"));
+    }
 }
 
 /// The members, and those that were excluded for an exchange from `first` on.
@@ -109,6 +114,13 @@ fn rows(status: &NodeStatus, first: u64) -> Vec<(PeerId, &str)> {
     members.chain(gone.map(|caught| (caught.id, caught.name.as_str()))).collect()
 }
 
+const LEGEND: [(&str, &str); 5] = [
+    ("c2", "computed"),
+    ("c4", "waited"),
+    ("c0", "counted"),
+    ("c1", "rejected"),
+    ("none", "no update"),
+];
 /// The most rounds in the picture.
 const ROUNDS: usize = 48;
 const WIDTH: f64 = 480.0;

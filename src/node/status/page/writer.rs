@@ -10,9 +10,12 @@ use rustix::thread::gettid;
 use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 
+use crate::error_chain::one_line;
+
 /// Continues a text with the newest weights, or says why not. It may take some seconds, but has a
 /// bound of its own.
-pub type ContinueText = Arc<dyn Fn(&str) -> Result<String, String> + Send + Sync>;
+pub type ContinueText = Arc<dyn Fn(&str) -> Result<String, Cause> + Send + Sync>;
+type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// The model, for whoever asks first.
 pub(super) struct Writer {
@@ -54,7 +57,7 @@ impl Writer {
         let started = thread::Builder::new().name("page-writer".into()).spawn(work);
         started.map_err(|error| WriterError::Failed(format!("cannot start a thread: {error}")))?;
         match answer.await {
-            Ok(text) => text.map_err(WriterError::Failed),
+            Ok(text) => text.map_err(|error| WriterError::Failed(one_line(error.as_ref()))),
             Err(_) => Err(WriterError::Failed(FAILED.into())),
         }
     }
@@ -75,9 +78,7 @@ mod tests {
         let (go, wait) = mpsc::channel::<()>();
         let wait = Mutex::new(wait);
         let writer = Writer::new(Arc::new(move |prompt| match prompt {
-            "wait" => {
-                wait.lock().unwrap().recv().map(|()| "done".into()).map_err(|e| e.to_string())
-            }
+            "wait" => wait.lock().unwrap().recv().map(|()| "done".into()).map_err(Cause::from),
             "panic" => panic!("planted"),
             _ => Err("no".into()),
         }));
