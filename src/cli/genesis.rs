@@ -28,21 +28,21 @@ use crate::parallel::TrainingJob;
 /// What to do with a genesis file.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Writes the file on which a federation agrees before it begins.
+    /// Create a genesis file: the members, model and rules of a new federation.
     New(NewArgs),
-    /// Checks a genesis file, and prints all complaints at once.
+    /// Validate a genesis file and report all errors at once.
     Check {
         /// The genesis file.
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Prints who the members are and what they train, and the identity of the federation.
+    /// Show a federation's members, model and identity hash.
     Show {
         /// The genesis file.
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Prints what an exchange would cost federations of different sizes. Starts nothing.
+    /// Estimate the traffic and duration of an exchange for federations of different sizes.
     Plan(genesis_plan::Args),
 }
 
@@ -57,15 +57,17 @@ pub struct NewArgs {
     /// The file to write.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// A first member: its name, the public key of its node, and the address and port where others
-    /// reach it. Can be repeated.
+    /// A founding member: its name, its node's public key, and its public address and port. Can be
+    /// repeated.
     #[arg(long = "member", value_name = "NAME=KEY@ADDRESS:PORT", required = true)]
     members: Vec<String>,
-    /// A file with settings, as a genesis file without members.
+    /// A config file in the format of a genesis file, without members. It replaces the built-in
+    /// defaults.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Sets a value, such as outer.inner_steps=50. Can be repeated. Without train.steps or train.tokens, the training has 1000
-    /// rounds. Trainings of fewer than 800 rounds have codec.kind=sign.
+    /// Set a value, such as outer.inner_steps=50. Can be repeated. Without train.steps or
+    /// train.tokens the run has 1000 rounds. Runs of fewer than 800 rounds default to
+    /// codec.kind=sign.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
     #[command(flatten)]
@@ -79,7 +81,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
             if args.file.exists() {
                 let file = args.file.display();
                 return Err(
-                    format!("{file} exists already; remove it, or name another file").into()
+                    format!("{file} already exists; remove it, or name another file").into()
                 );
             }
             let members = args.members.iter().map(|text| parse_member(text));
@@ -146,14 +148,12 @@ fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
     let (key, address) = rest.split_once('@').ok_or_else(wrong)?;
     let key: PeerId = key.parse().map_err(|_| {
         format!(
-            "--member {name}: {key:?} is no public key of a node, which has 64 hexadecimal digits; \
-             `neuroshard node key --dir DIR` on the machine of {name} prints it"
+            "--member {name}: {key:?} is not a node's public key of 64 hexadecimal digits; `neuroshard node key --dir DIR` on the machine of {name} prints it"
         )
     })?;
     if address.parse::<SocketAddr>().is_err() {
         return Err(format!(
-            "--member {name}: {address:?} is no IP address with a port, such as 130.92.0.7:4919; `getent \
-             hosts NAME` prints the IP address of a host name"
+            "--member {name}: {address:?} is not an IP address with a port, such as 130.92.0.7:4919; `getent hosts NAME` prints the IP address of a host name"
         )
         .into());
     }
@@ -202,7 +202,7 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
                 [] => "nobody".to_owned(),
                 names => names.join(", "),
             };
-            out.line(format_args!("            trains on private text, audited by {auditors}"))?;
+            out.line(format_args!("            trains on private data, audited by {auditors}"))?;
         }
     }
     show_update_noise(genesis, genesis.model.dims()?.parameters(), out)
@@ -218,8 +218,7 @@ fn show_update_noise(genesis: &Genesis, parameters: u64, out: &mut Stdout) -> Re
     let private = genesis.private_members().len();
     if needed > private as f64 {
         tracing::warn!(
-            "privacy.update_noise: such noise cancels out among {needed} private members, and this federation has {private}. \
-             So their updates teach the model nothing. Leave it out: single sequences are protected without it"
+            "privacy.update_noise: such noise cancels out among {needed} private members, but this federation has {private}, so the model would learn nothing from them. Remove it: single sequences are protected without it"
         );
     }
     Ok(())

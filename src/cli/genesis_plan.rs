@@ -41,13 +41,13 @@ pub struct Args {
         default_value = "100,1000,10000"
     )]
     mbit: Vec<f64>,
-    /// A file with settings, as a genesis file with or without members.
+    /// A config file in the format of a genesis file; members are optional.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Sets a value, such as model.preset=7b or codec.kind=sign. Can be repeated.
+    /// Set a value, such as model.preset=7b or codec.kind=sign. Can be repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    /// Prints JSON.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
 }

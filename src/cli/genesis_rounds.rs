@@ -9,11 +9,11 @@ use crate::genesis::usual_update_bytes;
 /// What the slowest member has.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct SlowestMember {
-    /// The bandwidth of the slowest member, in Mbit/s. Together with --tokens-per-s, it decides how long a round is
-    /// (outer.inner_steps).
+    /// Bandwidth of the slowest member, in Mbit/s. With --tokens-per-s, it sets the length of a
+    /// round (outer.inner_steps).
     #[arg(long, value_name = "MBIT/S", requires = "tokens_per_s")]
     mbit: Option<f64>,
-    /// How many tokens the slowest member trains on in a second. `neuroshard plan` on its machine forecasts it.
+    /// Throughput of the slowest member. `neuroshard plan` on its machine estimates it.
     #[arg(long, value_name = "TOKENS/S", requires = "mbit")]
     tokens_per_s: Option<f64>,
 }

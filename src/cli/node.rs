@@ -55,40 +55,39 @@ To join a federation that runs, ask a member for an invitation (`neuroshard node
 pub struct Args {
     #[command(subcommand)]
     command: Option<Command>,
-    /// The folder of the node: its key, its copy of the chain, and the spool for its trainer.
+    /// The node's directory: its key, its copy of the chain, and the spool for its trainer.
     #[arg(long, value_name = "DIR", required = true)]
     dir: Option<PathBuf>,
-    /// The genesis file of the federation. Needed for the first start. If this node is not in it, and the federation is
-    /// open, it joins.
+    /// The federation's genesis file; required for the first start. A node that is not listed in it
+    /// joins if the federation is open.
     #[arg(long, value_name = "FILE")]
     genesis: Option<PathBuf>,
-    /// Becomes a member of a running federation, with the text that a member has sent you. Not needed
-    /// for later starts.
+    /// Join a running federation with an invitation from a member. Only for the first start.
     #[arg(long, value_name = "INVITATION", conflicts_with = "genesis")]
     join: Option<String>,
     /// The name that others see, if this member is not in the genesis file.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// The folder with the federation's data on this machine. Later starts and the trainer remember it. Default: as the genesis
-    /// file says.
+    /// The federation's dataset on this machine. Later starts and the trainer remember it. Default:
+    /// data.dir of the genesis file.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Address and port of this node. Default: all addresses, and the port that the genesis file has
     /// for this member, or 4919.
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<SocketAddr>,
-    /// Votes at once, though the files of this member are lost. Use it only if the others wait for this node, and
-    /// if no other node uses its key: two different votes with one key are a lie.
+    /// Vote immediately although this member's files were lost. Use it only if the others need this
+    /// node's vote and no other node uses its key: conflicting votes are equivocation.
     #[arg(long)]
     vote_at_once: bool,
-    /// Seconds to wait for the updates of the first exchange.
+    /// Timeout for the updates of the first round.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     first_wait: u64,
-    /// Address and port of the page that shows the node in a browser. Default: port 4920 of this
-    /// machine, which other machines cannot reach, or a free port if that is taken.
+    /// Address and port of the dashboard. Default: port 4920 on localhost, or a free port if that
+    /// is taken.
     #[arg(long, value_name = "ADDRESS:PORT")]
     page: Option<SocketAddr>,
-    /// Runs the node without its page.
+    /// Disable the dashboard.
     #[arg(long, conflicts_with = "page")]
     no_page: bool,
 }
@@ -96,48 +95,45 @@ pub struct Args {
 /// What else a node can be asked.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Prints the public key of the node. Makes the key if there is none.
+    /// Print the node's public key, generating a key if there is none.
     Key {
-        /// The folder of the node.
+        /// The node's directory.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
     },
-    /// Writes the model on which the members have agreed as a run: for generate, eval, export and
-    /// train --from.
+    /// Write the federation's current model as a run, for generate, eval, export and train --from.
     Model {
-        /// The folder of the node, which may run.
+        /// The node's directory; it may be running.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// The run folder to create. It must be empty or not exist.
+        /// The run directory to create. It must be empty or not exist.
         #[arg(long, value_name = "RUN")]
         out: PathBuf,
     },
-    /// Prints an invitation: a text with which one other node can become a member. Send it like a
-    /// password.
+    /// Print a single-use invitation to join the federation. Treat it like a password.
     Invite {
-        /// The folder of the node, which has run.
+        /// The node's directory; it must have run before.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// How long it is valid.
+        /// Validity period.
         #[arg(long, value_name = "HOURS", default_value_t = 48)]
         hours: u64,
     },
-    /// Accepts a newcomer that another member has invited. Without KEY, prints who waits.
+    /// Approve a newcomer that another member invited. Without KEY, list those who are waiting.
     Accept {
-        /// The folder of the node, which runs.
+        /// The directory of the running node.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
         /// The public key of the newcomer.
         #[arg(value_name = "KEY")]
         key: Option<PeerId>,
     },
-    /// Prints what the page of the node shows: whether it is alive, loss and speed, who is missing, and
-    /// the last rounds.
+    /// Print the node's status: liveness, loss, throughput, stragglers and recent rounds.
     Status {
-        /// The folder of the node.
+        /// The node's directory.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// Prints everything as JSON.
+        /// Print everything as JSON.
         #[arg(long)]
         json: bool,
     },
@@ -170,7 +166,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         }
         (Some(Command::Accept { dir, key }), _) => accept(dir, *key, out),
         (None, Some(dir)) => start(args, dir, out),
-        (None, None) => Err("--dir: name the folder of the node".into()),
+        (None, None) => Err("--dir: name the directory of the node".into()),
     }
 }
 
@@ -371,7 +367,8 @@ fn open_page(args: &Args, dir: &Path, genesis: &Genesis) -> Option<PageServer> {
         None => bind(PAGE_ADDRESS).or_else(|_| bind(SocketAddr::new(PAGE_ADDRESS.ip(), 0))),
     };
     let address = args.page.unwrap_or(PAGE_ADDRESS);
-    let warn = |error| tracing::warn!("the node has no page: cannot listen on {address}: {error}");
+    let warn =
+        |error| tracing::warn!("the dashboard is unavailable: cannot listen on {address}: {error}");
     opened.map_err(warn).ok()
 }
 
@@ -442,7 +439,7 @@ fn status(dir: &Path, json: bool, out: &mut Stdout) -> Result<CommandStatus, Fai
             }
         }
     }
-    out.line("\nThe last rounds")?;
+    out.line("\nRecent rounds")?;
     for exchange in status.exchanges.iter().rev().take(10).rev() {
         out.line(exchange.line(|id| status.name(id)))?;
     }

@@ -1,4 +1,4 @@
-//! What honest work brings in a federation, and what each way to cheat would, on average.
+//! The expected payoff of honest work and of each attack.
 
 use super::Genesis;
 use crate::protocol::Economy;
@@ -56,15 +56,11 @@ impl Economics {
         let suspended = 2.0 * self.rounds_to_detection;
         let cheat = |name, gain, loss| Cheat { name, gain, loss };
         vec![
-            cheat("an update without the work", 1.0, audited * all),
-            cheat(
-                "the same, and a friend gets the reward",
-                1.0,
-                audited * all * (1.0 - self.reward),
-            ),
-            cheat("an audit without the work", 1.0, 0.5 * all),
-            cheat("a false accusation", 0.0, suspended),
-            cheat("a state that nobody can get", 1.0, audited * (suspended + 1.0)),
+            cheat("submit an update without training", 1.0, audited * all),
+            cheat("the same, colluding with the auditor", 1.0, audited * all * (1.0 - self.reward)),
+            cheat("confirm an audit without replaying", 1.0, 0.5 * all),
+            cheat("accuse an honest member", 0.0, suspended),
+            cheat("withhold the state for an audit", 1.0, audited * (suspended + 1.0)),
         ]
     }
 

@@ -1,4 +1,4 @@
-//! What an exchange costs a federation of any size, before there is one. docs/SCALING.md has tables.
+//! Cost model of an exchange for a federation of any size. docs/SCALING.md has tables.
 
 use serde::Serialize;
 

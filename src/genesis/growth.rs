@@ -1,4 +1,4 @@
-//! The models that a federation can have. Each is the next larger one after the one before.
+//! The sequence of model sizes through which a federation can grow (Dynamic Layer Pool).
 
 use super::Genesis;
 use crate::crypto::Hash;
@@ -97,8 +97,7 @@ impl Genesis {
         );
         check(
             self.max_batches() > 1,
-            "members show with several batches in a step that they can train a larger model; set \
-             federation.round_s, the time that a round should take",
+            "members prove their capacity for a larger model by training on several batches per step; set federation.round_s, the target round time",
         );
         check(
             self.outer.fragments == 1 && self.outer.overlap_steps == 0 && self.outer.blend == 0.0,

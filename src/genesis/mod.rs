@@ -1,4 +1,4 @@
-//! What a federation agrees on before it begins.
+//! The genesis file: the founding members, training job and rules of a federation.
 
 mod economics;
 mod forecast;
@@ -76,7 +76,7 @@ pub struct Genesis {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FederationConfig {
-    /// The name that pages and logs show: 1 to 64 letters, digits, `-`, `_`, `.`.
+    /// The name in dashboards and logs: 1 to 64 letters, digits, `-`, `_`, `.`.
     pub name: String,
     /// Seed of the first weights and of the order of the data; below 2^63.
     pub seed: u64,

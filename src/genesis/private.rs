@@ -1,4 +1,4 @@
-//! Members that train on text of their own, which must not leak.
+//! Members that train on their own data with differential privacy.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -42,7 +42,7 @@ impl Genesis {
             for auditor in auditors.iter().filter(|auditor| self.key_of(auditor).is_none()) {
                 errors.push(
                     "members.auditors",
-                    format!("{auditor:?}, who audits {name}, is no member"),
+                    format!("{auditor:?}, an auditor of {name}, is not a member"),
                 );
             }
             if auditors.contains(name) {

@@ -1,4 +1,4 @@
-//! What the updates of a federation look like, for each size that its model can have.
+//! The layout and codec of a federation's updates, for each model size.
 
 use std::sync::Arc;
 

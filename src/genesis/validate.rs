@@ -1,4 +1,4 @@
-//! What is wrong with a genesis file.
+//! Validation of a genesis file.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! A small web server with bounds, for the page of a node and for answers of a model.
+//! A small HTTP server with resource limits, for the node's dashboard and the inference API.
 //!
 //! The number, size and duration of requests are bounded, and a failure ends only its request. Each
 //! connection has one request. `origin` keeps the pages of other sites away.

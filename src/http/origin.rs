@@ -1,5 +1,4 @@
-//! Which page of the web a request comes from. A page of another site must not use a server of this machine,
-//! also if the name of the site was pointed here (DNS rebinding).
+//! Origin and host checks against cross-site requests and DNS rebinding.
 
 use std::net::IpAddr;
 

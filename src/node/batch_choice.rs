@@ -1,6 +1,5 @@
-//! How many batches the trainer of this member should read in an inner step: as many as it can
-//! compute in the time that a round should take. The ledger gives them to it some rounds later
-//! (docs/protocol/LEDGER.md, L20).
+//! Chooses how many batches per inner step this member requests: as many as fit the target round
+//! time. The ledger assigns them a few rounds later (docs/protocol/LEDGER.md, L20).
 
 use std::collections::VecDeque;
 

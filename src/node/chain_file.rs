@@ -1,4 +1,4 @@
-//! The chain of a federation as one file, which anybody can check.
+//! A federation's chain, exported as one file that anyone can verify.
 
 use std::fs::File;
 use std::io;
@@ -100,7 +100,7 @@ impl ChainFile {
         let damaged = |what| ChainFileError::Damaged { path: path.to_owned(), what };
         let mut magic = [0; MAGIC.len()];
         if reader.read_exact(&mut magic).is_err() || magic != *MAGIC {
-            return Err(damaged("this is no chain that this program can read"));
+            return Err(damaged("not a chain file that this program can read"));
         }
         let genesis = read_part(&mut reader, MAX_GENESIS_BYTES).map_err(damaged)?;
         let (root, base): (_, Vec<u8>) =
@@ -116,13 +116,14 @@ impl ChainFile {
         if bytes == END {
             return Ok(None);
         }
-        let entry = borsh::from_slice(&bytes).map_err(|_| damaged("it has a wrong block"))?;
+        let entry =
+            borsh::from_slice(&bytes).map_err(|_| damaged("it contains an invalid block"))?;
         Ok(Some(entry))
     }
 }
 
 fn read_part<T: BorshDeserialize>(file: &mut impl Read, most: usize) -> Result<T, &'static str> {
-    borsh::from_slice(&read_bytes(file, most)?).map_err(|_| "its beginning is damaged")
+    borsh::from_slice(&read_bytes(file, most)?).map_err(|_| "its header is corrupt")
 }
 
 /// A part with its length before it. No memory is taken for bytes that are not there.
@@ -131,7 +132,7 @@ fn read_bytes(file: &mut impl Read, most: usize) -> Result<Vec<u8>, &'static str
     file.read_exact(&mut length).map_err(|_| TRUNCATED)?;
     let length = u64::from_le_bytes(length);
     if length > most as u64 {
-        return Err("a part of it is longer than any can be");
+        return Err("a record exceeds the size limit");
     }
     let mut bytes = Vec::new();
     match file.take(length).read_to_end(&mut bytes) {

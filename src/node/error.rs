@@ -1,4 +1,4 @@
-//! Why a node stops.
+//! Errors of the node daemon.
 
 use std::io;
 use std::path::PathBuf;
@@ -17,8 +17,7 @@ use crate::train;
 use crate::validation::ValidationErrors;
 
 /// The remedy if the folder is lost. At once, the node could contradict votes that it does not remember.
-const NEW_FOLDER: &str = "wait until the others have done some more rounds, then start with a new folder \
-     and the same key";
+const NEW_FOLDER: &str = "wait until the others have completed a few more rounds, then start with a new directory and the same key";
 
 /// A failure of a node. It can be started again; what it promised is on its disk.
 #[derive(Debug, thiserror::Error)]
@@ -27,15 +26,14 @@ pub enum Error {
     #[error("the genesis file is not valid\n  {0:#}")]
     Genesis(ValidationErrors),
     /// Another process uses the folder.
-    #[error("{} is in use: another node runs in this folder", .path.display())]
+    #[error("{} is in use: another node is running in this directory", .path.display())]
     InUse {
         /// The file.
         path: PathBuf,
     },
     /// The key is not that of a member.
     #[error(
-        "the federation has no member with the key {id} of this node; ask a member for an invitation, \
-         and start with `--join INVITATION` and a new --dir. Keep this folder: its key may own NEURO"
+        "this node's key {id} is not a member of the federation; ask a member for an invitation, and start with `--join INVITATION` and a new --dir. Keep this directory: its key may own NEURO"
     )]
     NotMember {
         /// The key.
@@ -43,15 +41,14 @@ pub enum Error {
     },
     /// The node has missed the block in which its member went.
     #[error(
-        "the others say that this member has left or was excluded while its node was away; to come back, \
-         ask for an invitation, and use a new --dir. Keep this folder: its key may own NEURO"
+        "this member left or was ejected while its node was offline; to rejoin, ask for an invitation, and use a new --dir. Keep this directory: its key may own NEURO"
     )]
     MembershipEnded,
     /// This program is too old for the next block. L37
     #[error("{0}")]
     OldProgram(Refusal),
-    /// The other members have caught this one at a lie.
-    #[error("the others have excluded this member: {}, in round {exchange}", .offence.words())]
+    /// This member was convicted of fraud.
+    #[error("this member was slashed and ejected: {}, in round {exchange}", .offence.words())]
     Ejected {
         /// At what.
         offence: Offence,
@@ -59,26 +56,27 @@ pub enum Error {
         exchange: u64,
     },
     /// An earlier version has made the folder.
-    #[error("this folder is from an earlier version, and does not know how its chain began")]
+    #[error(
+        "this directory is from an earlier version, which did not record the start of its chain"
+    )]
     OldFolder,
     /// Only a running node can send something to the others.
     #[error(
-        "the node does not run; start it first. Without a node, sign with --sign, and let a member submit it"
+        "the node is not running; start it first. Without a node, sign with --sign, and let a member submit it"
     )]
     NotRunning,
     /// Nothing was decided since the node has started.
-    #[error("the node has seen no new block since its start; try again when one has come")]
+    #[error("the node has seen no new block since it started; try again after the next one")]
     NoBlock,
     /// A transaction was refused.
-    #[error("refused, and nothing has changed: {reason}")]
+    #[error("rejected, and nothing has changed: {reason}")]
     Refused {
         /// Why.
         reason: String,
     },
     /// The node has not answered a command.
     #[error(
-        "the node has given no answer for {seconds} s; if too few members are there, no block comes, and `node \
-         status` says who is missing. The transaction may still get into a block later"
+        "the node has not responded for {seconds} s; without a quorum no block is committed, and `node status` shows who is missing. The transaction may still be committed later"
     )]
     NoAnswer {
         /// How long the command has waited.
@@ -89,8 +87,7 @@ pub enum Error {
     NotStarted,
     /// Somebody else has signed with the key of this node.
     #[error(
-        "another node uses the key of this one: it has signed another update for exchange {exchange}; \
-         stop it, and start only one of them again"
+        "another node uses this node's key: it signed a different update for exchange {exchange}; stop both, and restart only one"
     )]
     KeyInUse {
         /// The exchange.
@@ -98,8 +95,7 @@ pub enum Error {
     },
     /// Another node with the key of this one runs.
     #[error(
-        "another node with the key of this one is connected to the other members; a key is for one node, \
-         so stop that one first"
+        "another node with this node's key is connected to the federation; each node needs its own key, so stop that one first"
     )]
     KeyElsewhere,
     /// The threads of the node could not start.
@@ -114,7 +110,7 @@ pub enum Error {
         source: Box<redb::Error>,
     },
     /// A file of the node has a wrong content.
-    #[error("the node's database is damaged; {NEW_FOLDER}")]
+    #[error("the node's database is corrupt; {NEW_FOLDER}")]
     Damaged {
         /// What is wrong.
         source: io::Error,
@@ -123,7 +119,7 @@ pub enum Error {
     #[error("the saved ledger cannot be read; {NEW_FOLDER}")]
     Ledger(#[from] SnapshotError),
     /// A stored block does not follow the one before.
-    #[error("a stored block is refused; {NEW_FOLDER}")]
+    #[error("a stored block is invalid; {NEW_FOLDER}")]
     Block(#[from] Refusal),
     /// The node must not vote any more.
     #[error(transparent)]
@@ -158,8 +154,7 @@ pub enum Error {
     Network(#[from] StartError),
     /// The model of the federation has become too large for this machine.
     #[error(
-        "the model grows to {parameters} parameters, and this node needs {needed_mib} MiB for that, but {free_mib} MiB are \
-         free; end other programs, or copy the folder of the node to a machine with more memory"
+        "the model grows to {parameters} parameters, and this node needs {needed_mib} MiB for that, but {free_mib} MiB are free; stop other programs, or copy the node's directory to a machine with more memory"
     )]
     LittleMemory {
         /// Weights of the larger model.

@@ -1,4 +1,4 @@
-//! How a command asks the node in a folder: by files there, because only the node may open its database.
+//! File-based RPC from commands to a running node, which has exclusive access to its database.
 //!
 //! A command writes `requests/NUMBER`, and waits for `requests/NUMBER.answer`. The node looks four times a second.
 

@@ -1,4 +1,4 @@
-//! Who the members are, as a file in the folder of the node: for its commands and its page.
+//! The member list in the node's directory, for commands and the dashboard.
 
 use std::net::SocketAddr;
 use std::path::Path;

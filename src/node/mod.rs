@@ -1,4 +1,4 @@
-//! The node of a federation's member: it talks to the other members, and keeps what they agreed on.
+//! The node daemon of a federation member: networking, consensus, the ledger and the outer model.
 //!
 //! [`run`] carries out what the pure [`Replica`](crate::protocol::replica::Replica) wants, over a real
 //! [network](crate::p2p), disk and clock. The trainer of the member is another process. It never sees a key or a

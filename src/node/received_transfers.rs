@@ -1,4 +1,4 @@
-//! Who has given money to a key, and how much.
+//! The transfers that a key has received, by sender.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a node asks another one, over [`Network::ask`](crate::p2p::Network::ask).
+//! Requests between nodes, over [`Network::ask`](crate::p2p::Network::ask).
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;

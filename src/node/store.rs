@@ -1,4 +1,4 @@
-//! What a node must not lose: the chain, the log of the current height, and its own statements.
+//! Durable storage: the chain, the consensus write-ahead log, and this member's signed statements.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -92,7 +92,8 @@ impl Store {
             Ok((store, restored))
         };
         // Damaged pages make the database panic.
-        let panicked = |_| Err(Error::Damaged { source: io::Error::other("it has a wrong page") });
+        let panicked =
+            |_| Err(Error::Damaged { source: io::Error::other("it has a corrupt page") });
         catch_unwind(AssertUnwindSafe(load)).unwrap_or_else(panicked)
     }
 

@@ -1,4 +1,4 @@
-//! The QUIC endpoint, and who may connect to it.
+//! The QUIC endpoint and its access control.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

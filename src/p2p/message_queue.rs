@@ -1,4 +1,4 @@
-//! Messages that wait for a peer.
+//! The outbound message queue of a peer.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};

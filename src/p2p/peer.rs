@@ -1,4 +1,4 @@
-//! One other member: its queue, its connections, and what a page shows about it.
+//! One peer: its queue, connections and statistics.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;

@@ -1,4 +1,4 @@
-//! Questions to one node, with one answer each.
+//! Request-response calls to one node.
 //!
 //! Each question has a connection of its own, so this is for rare things. Unlike messages and blobs, it
 //! is open to nodes that are no members yet. So few of them are answered at a time, and what they send
@@ -42,10 +42,10 @@ pub enum RequestError {
     #[error("cannot reach it: {0}")]
     Unreachable(String),
     /// The node closed the connection.
-    #[error("no answer: {0}")]
+    #[error("no response: {0}")]
     NoAnswer(String),
     /// The answer is longer than the limit of the caller.
-    #[error("its answer has more than {limit} bytes")]
+    #[error("its response exceeds {limit} bytes")]
     TooLong {
         /// The limit.
         limit: usize,

@@ -121,7 +121,7 @@ fn describe(error: &ConnectError) -> String {
     match source {
         // This side has refused what the other one has shown.
         ConnectionError::TransportError(error) if error.crypto.is_some() => {
-            "another key answers at this address".to_owned()
+            "the peer at this address has a different key".to_owned()
         }
         other => peer::describe(other),
     }

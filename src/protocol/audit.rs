@@ -1,4 +1,4 @@
-//! Audits: a member computes another one's update again, and says what it has found.
+//! Audits (Proof of Neural Work): a member replays another's update and reports its finding.
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
@@ -10,7 +10,7 @@ use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::crypto::SigningKey;
 
-/// What a member has found when it computed an update again.
+/// An auditor's verdict after replaying an update.
 #[derive(
     Clone,
     Copy,
@@ -39,12 +39,13 @@ pub enum AuditFinding {
     Work,
     /// Nobody has the state with which the steps began.
     NoState,
-    /// All is right, but the loss is one millionth of a nat too high: a planted mistake, see [`AuditSampler::forces_error`].
+    /// Valid but for a loss that is one micronat too high: a forced error, see
+    /// [`AuditSampler::forces_error`].
     #[serde(rename = "planted")]
     ForcedError,
 }
 
-/// What a member was caught at.
+/// What a member was convicted of.
 #[derive(
     Clone,
     Copy,
@@ -89,7 +90,7 @@ impl AuditFinding {
         }
     }
 
-    /// Whether it says that the member has lied.
+    /// Whether it accuses the member of fraud.
     pub fn is_accusation(self) -> bool {
         self.offence().is_some_and(Offence::is_slashable)
     }
@@ -98,17 +99,16 @@ impl AuditFinding {
     pub fn words(self) -> String {
         match self {
             Self::ForcedError => {
-                "its update is right; it has tested its auditors with a planted mistake, as all do"
-                    .to_owned()
+                "its update is valid; its receipt has a forced error that tests auditors".to_owned()
             }
-            _ => self.offence().map_or("its update is right".to_owned(), Offence::words),
+            _ => self.offence().map_or("its update is valid".to_owned(), Offence::words),
         }
     }
 }
 
 impl Offence {
-    /// Whether it is a proven lie. Then its member is excluded. The others can also come from a fault of a machine, so
-    /// that the updates of the member do not count for some time.
+    /// Whether it is provable fraud, for which the member is slashed and ejected. The other
+    /// offences may be hardware faults, and only suspend the member.
     pub fn is_slashable(self) -> bool {
         !matches!(self, Self::FalseAccusation | Self::NoState)
     }
@@ -128,32 +128,30 @@ impl Offence {
     /// In words, about the member.
     pub fn words(self) -> String {
         let words = match self {
-            Self::Training { right_steps: 0 } => {
-                "its steps do not lead to the state that it claims"
-            }
+            Self::Training { right_steps: 0 } => "its claimed state diverges from the replay",
             Self::Training { right_steps } => {
                 return format!(
-                    "its steps do not lead to the state that it claims, but for the first {right_steps}"
+                    "its claimed state diverges from the replay after {right_steps} steps"
                 );
             }
-            Self::Update => "its update is not what its training gives",
-            Self::Work => "it claims other work than it has done",
-            Self::FalseAudit => "it has confirmed what it has not computed",
-            Self::FalseAccusation => "it has accused another member falsely",
-            Self::NoState => "it does not show the state with which it began",
+            Self::Update => "its update does not match its training",
+            Self::Work => "its receipt misstates its work",
+            Self::FalseAudit => "it confirmed an update without replaying it",
+            Self::FalseAccusation => "it falsely accused another member",
+            Self::NoState => "it withheld its starting state",
         };
         words.to_owned()
     }
 }
 
-/// Decides by lot which updates a member audits. With each receipt, the member fixes a secret, but shows only its hash.
-/// The lots of the next exchanges follow from the secret and from weights that nobody knows yet. So nobody else can
-/// know them before, and the member cannot choose them. When it has audited an update, it shows the secret, and all see
-/// that it was its turn. The same key gives the same secrets again.
+/// Samples the updates that a member audits, by commit-reveal. Each receipt commits to a secret.
+/// The next samples follow from that secret and from weights that nobody knows yet, so others
+/// cannot predict them and the member cannot choose them. After an audit the member reveals the
+/// secret, which proves that the update was sampled. Secrets are derived from the key.
 #[derive(Clone, Debug)]
 pub struct AuditSampler(Hash);
 
-/// What a lot depends on, beside the secret of the auditor.
+/// The public inputs of a sample; the other input is the auditor's secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuditChance {
     /// The exchange of the update.
@@ -180,7 +178,7 @@ impl AuditChance {
 }
 
 impl AuditSampler {
-    /// The lots of the member with this key in a federation.
+    /// The sampler of the member with this key in a federation.
     pub fn new(key: &SigningKey, federation: Hash) -> Self {
         Self(key.derive(Domain::AuditLot, federation.as_bytes()))
     }
@@ -196,8 +194,9 @@ impl AuditSampler {
         Hash::digest(Domain::AuditSecret, &secret.0)
     }
 
-    /// Whether the receipt of this member for an exchange has a planted mistake: a loss that is one millionth of a nat
-    /// too high. An auditor that says "all is right" without computing does not know it.
+    /// Whether this member's receipt for an exchange has a forced error: a loss that is one
+    /// micronat too high. An auditor that confirms without replaying misses it (the verifier's
+    /// dilemma).
     pub fn forces_error(&self, exchange: u64) -> bool {
         let secret = [&self.0.0[..], &exchange.to_le_bytes()].concat();
         // Every second one, so that guessing does not help.

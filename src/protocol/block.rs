@@ -1,4 +1,4 @@
-//! Transactions in their agreed order.
+//! A block: transactions in consensus order.
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;

@@ -1,4 +1,4 @@
-//! The ledger for a node that has not followed all blocks, with what proves it. L19
+//! A ledger snapshot with its commit certificate, for state sync. L19
 //!
 //! A block names the root of the ledger before it, and its certificate shows that the validators in
 //! that ledger have decided it. But anybody could make up a ledger with validators of his own. So the
@@ -38,17 +38,17 @@ pub enum CertifiedLedgerError {
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// It belongs to another federation, or to another model.
-    #[error("the ledger has other rules than this federation")]
+    #[error("the ledger's rules are not this federation's")]
     Rules,
     /// The block was not decided.
-    #[error("its block was not decided: {0}")]
+    #[error("its block was not committed: {0}")]
     Certificate(#[from] CertificateError),
     /// The members run another version of the program.
-    #[error("this program refuses its block: {0}")]
+    #[error("its block is invalid: {0}")]
     Block(#[from] Refusal),
     /// Members that the node knows have not signed it.
     #[error(
-        "only {signed} of {total} stake that this node knows has signed it, which is a third or less"
+        "its signers hold only {signed} of the {total} stake that this node trusts, a third or less"
     )]
     Unknown {
         /// Known stake that has signed.

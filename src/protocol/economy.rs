@@ -40,7 +40,7 @@ pub struct Amount(pub u64);
 /// Why a text is no amount.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "{text:?} is no amount of NEURO; write for example 0.25, with at most 9 digits after the point"
+    "{text:?} is not an amount of NEURO; expected a decimal such as 0.25, with at most 9 decimal places"
 )]
 pub struct AmountParseError {
     text: String,
@@ -211,7 +211,7 @@ mod tests {
             "١",
         ] {
             let error = wrong.parse::<Amount>().unwrap_err().to_string();
-            assert!(error.contains("no amount"), "{wrong}: {error}");
+            assert!(error.contains("not an amount"), "{wrong}: {error}");
         }
     }
 

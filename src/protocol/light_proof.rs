@@ -1,4 +1,4 @@
-//! A proof about the ledger for somebody who has no copy of it: only the genesis file. L33
+//! Light-client proofs about the ledger, verifiable with only the genesis file. L33
 //!
 //! It has the block after the ledger, with the signatures that have decided it. The block names the root of the ledger,
 //! and the root covers all members and the Merkle root of the accounts. As for [`CertifiedLedger`](super::CertifiedLedger),
@@ -58,15 +58,14 @@ pub struct ProvedRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LightProofError {
     /// Its parts belong to different ledgers.
-    #[error("its parts do not belong together")]
+    #[error("its parts are inconsistent")]
     Inconsistent,
     /// Its block was not decided.
-    #[error("its block was not decided: {0}")]
+    #[error("its block was not committed: {0}")]
     Certificate(#[from] CertificateError),
     /// Others have signed it.
     #[error(
-        "only {signed} of {total} stake that the genesis file names has signed it, which is a third or less; give a \
-         newer list of validators"
+        "its signers hold only {signed} of the {total} stake in the genesis file, a third or less; provide a newer validator set"
     )]
     Unknown {
         /// Known stake that has signed.

@@ -1,15 +1,14 @@
-//! What the members of a federation agree on, and how, as pure state machines.
+//! The federation's protocol as pure, deterministic state machines: ledger, consensus and replica.
 //!
 //! Nothing here knows a clock, a socket, a file, a tensor or a floating point number. Time comes in
 //! as an argument; what is to be done goes out as an effect, which `node` carries out. So the
-//! simulator and the nodes run the same code, and a failure in a simulation repeats from its seed.
+//! deterministic simulation tests run the nodes' code, and every failure reproduces from its seed.
 //!
 //! * [`Transaction`]: what a member says, signed. [`Block`]: transactions in their agreed order.
 //! * `ledger`: the state that all members share. It applies blocks, and only counts: whether an
 //!   update can be had, how long to wait, what the next weights are, members state, and it holds
 //!   when more than two thirds of the stake have stated it.
-//! * [`consensus`]: how the members agree on the next block, also when up to a third of the stake lies
-//!   or is away.
+//! * [`consensus`]: Byzantine fault tolerant agreement on the next block (Tendermint).
 //!
 //! * [`CertifiedLedger`]: the ledger with its proof, for a node that has not followed all blocks.
 //!

@@ -1,4 +1,4 @@
-//! How much stake decides.
+//! Stake-weighted quorums.
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;

@@ -1,4 +1,4 @@
-//! What a federation fixed at its beginning, as far as the ledger must know it.
+//! The parameters of the genesis file that the ledger enforces.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;

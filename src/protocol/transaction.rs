@@ -1,4 +1,4 @@
-//! What members say, signed.
+//! Transactions: the signed statements of members and accounts.
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;

@@ -32,8 +32,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         "an update is audited     in {} of 100 rounds",
         economics.audit_percent
     ))?;
-    out.line(format_args!("a liar is found after    {rounds_to_detection:.0} rounds on average"))?;
-    out.line(format_args!("pay is free after        {held_rounds} rounds"))?;
+    out.line(format_args!("fraud is detected after  {rounds_to_detection:.0} rounds on average"))?;
+    out.line(format_args!("rewards unlock after     {held_rounds} rounds"))?;
     out.line(format_args!(
         "earned stake comes first {} NEURO, {:.0} rounds of pay",
         Amount(least_stake),
@@ -41,14 +41,13 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     ))?;
     out.line(format_args!(
         "\n{:44} {:>10} {:>10}",
-        "rounds of pay, for each time", "brings", "costs"
+        "attack, in round rewards per attempt", "gain", "loss"
     ))?;
     for cheat in economics.cheats() {
         out.line(format_args!("{:44} {:>10.2} {:>10.2}", cheat.name, cheat.gain, cheat.loss))?;
     }
     out.line(format_args!(
-        "\nWho lies from its first round on has no earned stake to lose yet. At best it leaves after {:.0} rounds\nwith the pay of {:.1} \
-         rounds on average, about a third of what honest work brings in that time. Then it needs a new invitation.",
+        "\nA member that cheats from its first round has no earned stake to slash yet. At best it leaves\nafter {:.0} rounds with the rewards of {:.1} rounds on average, about a third of what honest work\nearns in that time. Then it needs a new invitation.",
         rounds_to_detection,
         economics.max_gain_of_new_attacker()
     ))?;

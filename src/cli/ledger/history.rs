@@ -27,16 +27,16 @@ use crate::protocol::consensus::verify_certificate;
 /// Arguments of `ledger history`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The folder of a node, which may run.
+    /// The directory of a node; it may be running.
     #[arg(long, value_name = "DIR", required_unless_present = "chain")]
     dir: Option<PathBuf>,
-    /// Reads a file that `ledger export` has written.
+    /// Read a file written by `ledger export`.
     #[arg(long, value_name = "FILE", conflicts_with = "dir")]
     chain: Option<PathBuf>,
-    /// Only what concerns this public key, or the member with this name.
+    /// Show only payments of this public key or member name.
     #[arg(long, value_name = "KEY")]
     of: Option<String>,
-    /// Prints a line of JSON for each payment.
+    /// Print one line of JSON per payment.
     #[arg(long)]
     json: bool,
 }
@@ -44,7 +44,7 @@ pub struct Args {
 /// Arguments of `ledger export`.
 #[derive(Debug, clap::Args)]
 pub struct ExportArgs {
-    /// The folder of a node, which may run.
+    /// The directory of a node; it may be running.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// The file to write.
@@ -55,15 +55,15 @@ pub struct ExportArgs {
 /// Arguments of `ledger verify`.
 #[derive(Debug, clap::Args)]
 pub struct ChainCheckArgs {
-    /// A file that `ledger export` has written.
+    /// A file written by `ledger export`.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// The genesis file that you know. Default: that in FILE, whose identity is printed.
+    /// The genesis file that you trust. Default: the one in FILE, whose hash is printed.
     #[arg(long, value_name = "FILE")]
     genesis: Option<PathBuf>,
 }
 
-/// A payment, or that somebody has lost money.
+/// A payment, or a slashed amount.
 struct Entry {
     height: u64,
     from: Option<PeerId>,
@@ -84,7 +84,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             node::export_chain(dir, &genesis_of(dir)?.to_toml(), &folder.0)?;
             (exported.insert(folder).0.clone(), Names::read(dir))
         }
-        (None, None) => return Err("--dir: name the folder of a node".into()),
+        (None, None) => return Err("--dir: name the directory of a node".into()),
     };
     let mut chain = ChainFile::open(&path)?;
     let names = names.with_genesis(&genesis_in(&chain, &path)?);
@@ -107,12 +107,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         ledger = next;
     }
     if is_empty && !args.json {
-        out.line(format_args!("no money has moved in {} blocks", ledger.height()))?;
+        out.line(format_args!("no payments in {} blocks", ledger.height()))?;
     }
     Ok(CommandStatus::Done)
 }
 
-/// What a block does with money.
+/// The payments of a block.
 fn entries(block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
     let height = block.height;
     let said = block.transactions.iter().filter_map(|transaction| {
@@ -121,7 +121,7 @@ fn entries(block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
             Payload::Transfer { to, amount, .. } => (signer, *to, amount, "transfer"),
             Payload::Stake { member, amount, .. } => (signer, *member, amount, "into its stake"),
             Payload::Unstake { member, amount, .. } => {
-                (*member, signer, amount, "out of its stake, free some rounds later")
+                (*member, signer, amount, "out of its stake, unbonding")
             }
             _ => return None,
         };
@@ -183,14 +183,14 @@ impl Entry {
 /// Runs `ledger export`.
 pub fn export(args: &ExportArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.out.exists() {
-        return Err(format!("{} exists already", args.out.display()).into());
+        return Err(format!("{} already exists", args.out.display()).into());
     }
     let mut genesis = genesis_of(&args.dir)?;
     // Others need no path of this machine.
     genesis.data.dir = None;
     node::export_chain(&args.dir, &genesis.to_toml(), &args.out)?;
     let bytes = std::fs::metadata(&args.out)?.len();
-    out.line(format_args!("{} has the chain, {bytes} bytes", args.out.display()))?;
+    out.line(format_args!("wrote the chain to {}, {bytes} bytes", args.out.display()))?;
     Ok(CommandStatus::Done)
 }
 
@@ -217,19 +217,19 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
         let height = block.height;
         let validators = ledger.validators();
         verify_certificate(federation, rules.quorum, &block, &certificate, &validators)
-            .map_err(|error| format!("block {height} was not decided: {error}"))?;
+            .map_err(|error| format!("block {height} was not committed: {error}"))?;
         ledger = ledger.apply(&block)?.0;
         transactions += block.transactions.len();
         let supply = ledger.supply();
         let sum = [supply.liquid, supply.staked, supply.escrowed, supply.burnt];
         if sum.iter().map(|atoms| u128::from(*atoms)).sum::<u128>() != u128::from(supply.minted) {
-            return Err(format!("block {height}: money was lost or made of nothing").into());
+            return Err(format!("block {height}: the supply is not conserved").into());
         }
     }
     let seconds = begun.elapsed().as_secs_f64();
     out.line(format_args!("federation  {federation}"))?;
     out.line(format_args!(
-        "right       blocks {} to {}, {transactions} transactions in {seconds:.2} s",
+        "verified    blocks {} to {}, {transactions} transactions in {seconds:.2} s",
         first + 1,
         ledger.height()
     ))?;
@@ -239,7 +239,10 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
         ))?;
     }
     out.line(format_args!("ledger      {}", ledger.root()))?;
-    out.line(format_args!("NEURO       {} made, to the atom", Amount(ledger.supply().minted)))?;
+    out.line(format_args!(
+        "NEURO       {} minted, all accounted for",
+        Amount(ledger.supply().minted)
+    ))?;
     Ok(CommandStatus::Done)
 }
 

@@ -1,4 +1,4 @@
-//! `neuroshard ledger`: money, stakes and the chain of a federation.
+//! `neuroshard ledger`: a federation's balances, stakes and chain.
 
 mod economics;
 mod history;
@@ -22,40 +22,40 @@ use crate::node::short_id;
 /// What to do with the ledger.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Prints where all money is, what is paid, and what each member has.
+    /// Show the NEURO supply, the reward schedule, and each member's stake.
     Show(show::Args),
-    /// Prints how much a key has.
+    /// Print the balance of a key.
     Balance(show::BalanceArgs),
-    /// Gives money to another key.
+    /// Transfer NEURO to another key.
     Transfer(payment::TransferArgs),
-    /// Adds money to the stake of a member.
+    /// Add NEURO to a member's stake.
     Stake(payment::StakeArgs),
-    /// Takes back money from the stake of a member. It is free some rounds later.
+    /// Withdraw NEURO from a member's stake, after an unbonding period.
     Unstake(payment::StakeArgs),
-    /// Gives a member, with all that it will earn, to another key: one that is not on the node's machine.
+    /// Assign a member and its future rewards to an owner key, such as a cold key.
     Owner(payment::OwnerArgs),
-    /// Gives a member another node, because the key of the old one is lost or stolen.
+    /// Replace a member's node key after it was lost or stolen.
     ReplaceKey(payment::KeyArgs),
-    /// Removes this member from the federation. Its owner gets back what it has earned.
+    /// Leave the federation. The member's earnings are paid to its owner.
     Leave(payment::LeaveArgs),
-    /// Proposes other amounts to pay. When members with more than two thirds of the stake have proposed the same, they
-    /// hold.
+    /// Propose new rewards and fees, or a rules upgrade. A proposal takes effect once members with
+    /// more than two thirds of the stake back it.
     Propose(payment::ProposeArgs),
-    /// Gives a transaction to a node that was signed elsewhere with --sign.
+    /// Submit a transaction that was signed offline with --sign.
     Submit(payment::SubmitArgs),
-    /// Prints an API key, with which clients pay for the answers of a seller from what you have paid to it.
+    /// Print an API key that pays a seller for inference from your prepaid balance.
     CustomerKey(payment::CustomerKeyArgs),
-    /// Prints who got money for what, and in which block.
+    /// List all payments and their blocks.
     History(history::Args),
-    /// Writes the whole chain into a file.
+    /// Export the chain to a file.
     Export(history::ExportArgs),
-    /// Checks a whole chain: every signature, every rule and every amount. Needs no network.
+    /// Verify an exported chain offline: every signature, rule and amount.
     Verify(history::ChainCheckArgs),
-    /// Writes a short proof of what a key has, and of what it was caught at.
+    /// Write a light-client proof of a key's balance, stake and convictions.
     Prove(proof::AccountProofArgs),
-    /// Checks such a proof. Needs only the genesis file.
+    /// Verify a light-client proof against the genesis file.
     Check(proof::ProofCheckArgs),
-    /// Prints what honest work brings, and what each way to cheat would.
+    /// Compare the expected reward of honest work with that of each attack.
     Economics(economics::Args),
 }
 
@@ -116,7 +116,7 @@ impl Names {
                 Err(format!("two members have the name {text}; write a key").into())
             }
             _ => Err(format!(
-                "{text:?} is no member, and no public key, which has 64 hexadecimal digits"
+                "{text:?} is neither a member nor a public key of 64 hexadecimal digits"
             )
             .into()),
         }

@@ -27,13 +27,14 @@ use crate::serve::CustomerKey;
 /// Who signs, and where.
 #[derive(Debug, clap::Args)]
 pub struct SigningArgs {
-    /// The folder of a node, which runs.
+    /// The directory of a running node.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// The file with the secret key that signs. Default: the key of the node.
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
-    /// Writes the signed transaction into a file, for `ledger submit` on the node's machine. Then DIR needs no node.
+    /// Sign offline: write the transaction to a file for `ledger submit` on the node's machine. DIR
+    /// then needs no node.
     #[arg(long, value_name = "FILE", requires = "at")]
     sign: Option<PathBuf>,
     /// Federation and block, as `ledger show` prints them on the node's machine.
@@ -46,13 +47,13 @@ pub struct SigningArgs {
 pub struct TransferArgs {
     #[command(flatten)]
     signing: SigningArgs,
-    /// Who gets it: a public key, or the name of a member.
+    /// The recipient: a public key, or a member's name.
     #[arg(long, value_name = "KEY")]
     to: String,
-    /// How much, in NEURO.
+    /// The amount, in NEURO.
     #[arg(value_name = "AMOUNT")]
     amount: Amount,
-    /// The receiver is a key that the ledger does not know yet. Without this, a wrong digit would lose the money.
+    /// Allow a recipient that the ledger does not know yet. This guards against typos.
     #[arg(long)]
     new: bool,
 }
@@ -62,7 +63,7 @@ pub struct TransferArgs {
 pub struct StakeArgs {
     #[command(flatten)]
     signing: SigningArgs,
-    /// How much, in NEURO.
+    /// The amount, in NEURO.
     #[arg(value_name = "AMOUNT")]
     amount: Amount,
     /// The member: the public key of its node, or its name. Default: that of the node in DIR.
@@ -75,7 +76,7 @@ pub struct StakeArgs {
 pub struct OwnerArgs {
     #[command(flatten)]
     keys: KeyArgs,
-    /// The owner is a key that the ledger does not know yet. A wrong digit loses the member.
+    /// Allow an owner that the ledger does not know yet. A typo loses the member.
     #[arg(long)]
     new: bool,
 }
@@ -85,7 +86,7 @@ pub struct OwnerArgs {
 pub struct KeyArgs {
     #[command(flatten)]
     signing: SigningArgs,
-    /// The other public key, or the name of its member.
+    /// The new public key, or its member's name.
     #[arg(value_name = "KEY")]
     other: String,
     /// The member: the public key of its node, or its name. Default: that of the node in DIR.
@@ -96,7 +97,7 @@ pub struct KeyArgs {
 /// Arguments of `ledger leave`.
 #[derive(Debug, clap::Args)]
 pub struct LeaveArgs {
-    /// The folder of a node, which runs.
+    /// The directory of a running node.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 }
@@ -104,19 +105,20 @@ pub struct LeaveArgs {
 /// Arguments of `ledger propose`.
 #[derive(Debug, clap::Args)]
 pub struct ProposeArgs {
-    /// The folder of a node, which runs.
+    /// The directory of a running node.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// An amount to change, such as round_pay=0.002. Can be repeated. Without it, the command prints what others propose.
+    /// A parameter to change, such as round_pay=0.002. Can be repeated. Without it, list the open
+    /// proposals.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     changes: Vec<String>,
-    /// Proposes the same amounts as this member.
+    /// Back this member's proposal.
     #[arg(long, value_name = "MEMBER", conflicts_with = "changes")]
     same_as: Option<String>,
-    /// Proposes that the ledger follows this version of the program's rules.
+    /// Propose an upgrade to this version of the ledger's rules.
     #[arg(long, value_name = "VERSION", conflicts_with_all = ["changes", "same_as"], requires = "from_block")]
     rules_version: Option<u32>,
-    /// The first block that follows it. All must propose the same one, and need time to install the new program.
+    /// The activation block. All members must propose the same one, and need time to upgrade.
     #[arg(long, value_name = "HEIGHT", requires = "rules_version")]
     from_block: Option<u64>,
 }
@@ -124,13 +126,13 @@ pub struct ProposeArgs {
 /// Arguments of `ledger customer-key`.
 #[derive(Debug, clap::Args)]
 pub struct CustomerKeyArgs {
-    /// The folder with the key of your account.
+    /// The directory with your account's key.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Whom you have paid: a public key, or the name of a member.
+    /// The seller that you have paid: a public key, or a member's name.
     #[arg(long, value_name = "KEY")]
     seller: String,
-    /// How long it is valid.
+    /// Validity period.
     #[arg(long, value_name = "DAYS", default_value_t = 90)]
     days: u64,
 }
@@ -138,13 +140,13 @@ pub struct CustomerKeyArgs {
 /// Arguments of `ledger submit`.
 #[derive(Debug, clap::Args)]
 pub struct SubmitArgs {
-    /// The folder of a node, which runs.
+    /// The directory of a running node.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// The file that was written with --sign.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// The receiver, or the owner, is a key that the ledger does not know yet.
+    /// Allow a recipient or owner that the ledger does not know yet.
     #[arg(long)]
     new: bool,
 }
@@ -163,7 +165,7 @@ impl SigningArgs {
         let (federation, height) = parse_at(at)?;
         let transaction = Transaction::new(&key, federation, payload(height));
         if file.exists() {
-            return Err(format!("{} exists already; name another file", file.display()).into());
+            return Err(format!("{} already exists; name another file", file.display()).into());
         }
         files::write_new(file, &[MAGIC, &borsh::to_vec(&transaction)?])?;
         out.line(format_args!("{} is signed; nothing has happened yet", file.display()))?;
@@ -200,7 +202,7 @@ fn check_known(dir: &Path, key: PeerId) -> Result<(), Failure> {
         return Ok(());
     }
     Err(format!(
-        "{key} is new to the ledger; check every digit, because what a wrong key gets is lost, and add --new"
+        "{key} is new to the ledger; check every digit, because funds sent to a wrong key are lost, and add --new"
     )
     .into())
 }
@@ -240,8 +242,7 @@ pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
     let key = signing_key(&args.dir, None)?;
     sign_and_submit(&args.dir, &key, |height| Payload::Leave { height }, out)?;
     out.line(
-        "this member has left; let its node run until it stops by itself, so that others can check its last updates. \
-         Then its owner has what it had earned",
+        "this member has left; keep its node running until it stops by itself, so that its last updates can be audited. Then its earnings are paid to its owner",
     )?;
     Ok(CommandStatus::Done)
 }
@@ -301,7 +302,7 @@ pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     let bytes = fs::read(&args.file).map_err(|error| format!("{shown}: {error}"))?;
     let transaction = bytes.strip_prefix(MAGIC).and_then(|bytes| borsh::from_slice(bytes).ok());
     let transaction: Transaction = transaction
-        .ok_or_else(|| format!("{shown} has no transaction that `neuroshard ledger` has signed"))?;
+        .ok_or_else(|| format!("{shown} is not a transaction signed by `neuroshard ledger`"))?;
     // The machine that has signed could not look.
     if let Payload::Transfer { to: key, .. } | Payload::SetOwner { owner: key, .. } =
         transaction.payload
@@ -335,7 +336,7 @@ fn sign_and_submit(
         }
         sleep(PAUSE);
     }
-    Err("other payments of the same key always come first; nothing has happened, so try again"
+    Err("other payments of the same key keep winning the race; nothing has changed, so try again"
         .into())
 }
 
@@ -365,7 +366,9 @@ fn changed(economy: &Economy, changes: &[String]) -> Result<Economy, Failure> {
             return Err(format!("--set {change}: there is no {key}, only {known}").into());
         };
         *value = match value.is_number() {
-            true => serde_json::from_str(text).map_err(|_| format!("--set {change}: no number"))?,
+            true => {
+                serde_json::from_str(text).map_err(|_| format!("--set {change}: not a number"))?
+            }
             false => text.into(),
         };
         serde_json::from_value::<Economy>(values.clone())

@@ -1,4 +1,4 @@
-//! `neuroshard ledger prove|check`: what a key has, for somebody without a copy of the ledger.
+//! `neuroshard ledger prove|check`: light-client proofs.
 
 use std::path::PathBuf;
 
@@ -17,7 +17,7 @@ use crate::protocol::Quorum;
 /// Arguments of `ledger prove`.
 #[derive(Debug, clap::Args)]
 pub struct AccountProofArgs {
-    /// The folder of a node, which runs.
+    /// The directory of a running node.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// A public key, or the name of a member. Default: the key of the node.
@@ -31,7 +31,7 @@ pub struct AccountProofArgs {
 /// Arguments of `ledger check`.
 #[derive(Debug, clap::Args)]
 pub struct ProofCheckArgs {
-    /// The file that `ledger prove` has written.
+    /// A file written by `ledger prove`.
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// The genesis file of the federation.
@@ -48,7 +48,7 @@ pub fn prove(args: &AccountProofArgs, out: &mut Stdout) -> Result<CommandStatus,
     let (ledger, block, certificate) = node::read_decided_ledger(&args.dir)?;
     let proof = borsh::to_vec(&LightProof::new(&ledger, block, certificate, key))?;
     files::write_new(&args.out, &[MAGIC, &proof])?;
-    out.line(format_args!("{} has the proof, {} bytes", args.out.display(), proof.len()))?;
+    out.line(format_args!("wrote the proof to {}, {} bytes", args.out.display(), proof.len()))?;
     Ok(CommandStatus::Done)
 }
 
@@ -57,10 +57,11 @@ pub fn check(args: &ProofCheckArgs, out: &mut Stdout) -> Result<CommandStatus, F
     let (genesis, shown) = (genesis::load(&args.genesis)?, args.file.display());
     let bytes = std::fs::read(&args.file).map_err(|error| format!("{shown}: {error}"))?;
     let proof = bytes.strip_prefix(MAGIC).and_then(|bytes| borsh::from_slice(bytes).ok());
-    let proof: LightProof = proof.ok_or_else(|| format!("{shown} is no proof, or damaged"))?;
+    let proof: LightProof =
+        proof.ok_or_else(|| format!("{shown} is not a proof, or is corrupt"))?;
     let proved = proof.verify(genesis.hash(), Quorum::TwoThirds, &first_members(&genesis))?;
     out.line(format_args!("after block {}, {}", proved.height, proved.key))?;
-    out.line(format_args!("has         {} NEURO", Amount(proved.balance)))?;
+    out.line(format_args!("balance     {} NEURO", Amount(proved.balance)))?;
     if let Some(member) = &proved.member {
         out.line(format_args!("is a member with a stake of {} NEURO", Amount(member.stake)))?;
         if let Some((exchange, receipt)) = member.last_receipt {
@@ -69,7 +70,7 @@ pub fn check(args: &ProofCheckArgs, out: &mut Stdout) -> Result<CommandStatus, F
     }
     for conviction in &proved.convictions {
         out.line(format_args!(
-            "was caught  in round {}: {}",
+            "convicted   in round {}: {}",
             conviction.exchange,
             conviction.offence.words()
         ))?;

@@ -16,10 +16,10 @@ use crate::protocol::RulesUpgrade;
 /// Arguments of `ledger show`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The folder of a node, which may run.
+    /// The directory of a node; it may be running.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Prints everything as JSON.
+    /// Print everything as JSON.
     #[arg(long)]
     json: bool,
 }
@@ -27,7 +27,7 @@ pub struct Args {
 /// Arguments of `ledger balance`.
 #[derive(Debug, clap::Args)]
 pub struct BalanceArgs {
-    /// The folder of a node, which may run.
+    /// The directory of a node; it may be running.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// A public key, or the name of a member. Default: the key of the node.
@@ -52,26 +52,26 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     ))?;
     out.line("\nNEURO")?;
     for (what, atoms) in [
-        ("made", supply.minted),
-        ("in accounts", supply.liquid),
-        ("in stakes", supply.staked),
-        ("not free yet", supply.escrowed),
+        ("minted", supply.minted),
+        ("liquid", supply.liquid),
+        ("staked", supply.staked),
+        ("in escrow", supply.escrowed),
         ("burnt", supply.burnt),
     ] {
         out.line(format_args!("  {what:12} {:>20}", Amount(atoms)))?;
     }
-    out.line("\npaid")?;
-    out.line(format_args!("  for a round of one batch a step          {}", economy.round_pay))?;
-    out.line(format_args!("  for a vote, for each NEURO of stake      {}", economy.vote_pay))?;
-    out.line(format_args!("  by members to each other, for a GiB      {}", economy.data_price))?;
-    out.line(format_args!("  for a transfer, which nobody gets        {}", economy.transfer_fee))?;
+    out.line("\nrewards and fees")?;
+    out.line(format_args!("  round reward, for one batch per step     {}", economy.round_pay))?;
+    out.line(format_args!("  vote reward, per NEURO of stake          {}", economy.vote_pay))?;
+    out.line(format_args!("  bandwidth price between members, per GiB {}", economy.data_price))?;
+    out.line(format_args!("  transfer fee, which is burnt             {}", economy.transfer_fee))?;
     out.line(format_args!(
-        "  to those who find a liar                 {}% of what it had earned",
+        "  bounty for proving fraud                 {}% of the slashed earnings",
         economy.reward_percent
     ))?;
     out.line(format_args!(
         "\n{:16} {:>16} {:>16} {:>16}",
-        "member", "stake", "of it earned", "not free yet"
+        "member", "stake", "of it earned", "in escrow"
     ))?;
     for id in ledger.members().keys() {
         let money = ledger.member_funds(id).unwrap_or_default();
@@ -107,7 +107,7 @@ pub fn balance(args: &BalanceArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
 fn next_rules(ledger: &Ledger) -> String {
     let Some(RulesUpgrade { version, block }) = ledger.upgrade() else { return String::new() };
     let remedy = match ledger.unknown_upgrade() {
-        Some(_) => "; this program does not know it: install the newest one before",
+        Some(_) => "; this program does not support it: upgrade before then",
         None => "",
     };
     format!(", and version {version} from block {block} on{remedy}")

@@ -1,4 +1,4 @@
-//! What the user chooses for a federation on this machine.
+//! The flags of `localnet`, and the genesis file that follows from them.
 
 use std::net::SocketAddr;
 use std::net::UdpSocket;
@@ -21,7 +21,7 @@ use crate::data::Manifest;
 use crate::files;
 use crate::genesis::Genesis;
 use crate::genesis::GenesisMember;
-use crate::shard::{self, RankMemory, RankPosition};
+use crate::parallel::{self, RankMemory, RankPosition};
 
 /// Arguments of `localnet`.
 #[derive(Debug, clap::Args)]
@@ -36,36 +36,39 @@ pub struct Args {
     #[arg(long, value_name = "N",
           value_parser = RangedU64ValueParser::<usize>::new().range(1..=MOST_MEMBERS))]
     members: Option<usize>,
-    /// How many of them lie: the last ones.
+    /// Number of Byzantine members: the last ones.
     #[arg(long, value_name = "N", default_value = DEFAULT_LIARS)]
     liars: usize,
-    /// How they lie. They send other updates than they have trained (docs/ATTACKERS.md): sign_flip, noise,
-    /// fixed_direction, norm_inflation, zero, stale_replay, burst or wire. Or they train otherwise than they say
-    /// (docs/TRUST.md): fewer_steps, same_batch, false_step, copied_update, forged_loss, forged_moments,
-    /// forged_residual, hidden_state, false_accusation or sleeping_auditor.
+    /// Their attack. Poisoned updates (docs/ATTACKERS.md): sign_flip, noise, fixed_direction,
+    /// norm_inflation, zero, stale_replay, burst or wire. Fraud in training or audits
+    /// (docs/TRUST.md): fewer_steps, same_batch, false_step, copied_update, forged_loss,
+    /// forged_moments, forged_residual, hidden_state, false_accusation or sleeping_auditor.
     #[arg(long, value_name = "KIND", default_value = DEFAULT_LIE, alias = "attack", value_parser = Lie::parse)]
     pub lie: Lie,
-    /// How long it runs, with everything from the first process to the last.
+    /// Total running time, including startup and shutdown.
     #[arg(long, value_name = "MINUTES", default_value = DEFAULT_MINUTES)]
     pub minutes: f64,
-    /// The folder for the members: a new or an empty one, or one of an earlier `localnet`, whose members
-    /// go on. Default: a new one in runs/.
+    /// Directory for the members: a new or empty one, or that of an earlier `localnet` to resume.
+    /// Default: a new one in runs/.
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// A file with settings, as a genesis file without members.
+    /// A config file in the format of a genesis file, without members. It replaces the built-in
+    /// defaults.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Sets a value, such as outer.inner_steps=50. Can be repeated.
+    /// Set a value, such as outer.inner_steps=50. Can be repeated. model.preset replaces the demo
+    /// model and its learning rate.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    /// This member is private, and its text is there (docs/PRIVACY.md). Needs a text for all in data.dir, and
-    /// privacy.epsilon. Can be repeated.
+    /// Train this member with differential privacy on the dataset in this directory
+    /// (docs/PRIVACY.md). Requires a public dataset in data.dir, and privacy.epsilon. Can be
+    /// repeated.
     #[arg(long, value_name = "NAME=FOLDER", value_parser = PrivateText::parse)]
     pub private_text: Vec<PrivateText>,
-    /// The model grows as soon as the members can train a larger one.
+    /// Grow the model as soon as the members can train a larger one.
     #[arg(long)]
     grow: bool,
-    /// Prints the result as JSON in the last line.
+    /// Print the result as JSON on the last line.
     #[arg(long)]
     pub json: bool,
 }
@@ -214,7 +217,7 @@ fn check_memory(genesis: &Genesis) -> Result<(), Failure> {
     let (members, node) = (genesis.members.len(), 8 * job.dims.parameters());
     let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
     let needed = members as f64 * (gib(trainer) + gib(node)) + gib(trainer);
-    match shard::available_bytes().map(gib) {
+    match parallel::available_bytes().map(gib) {
         Some(free) if free < needed => Err(format!(
             "{members} members with this model need at least {needed:.1} GiB of memory, but only \
              {free:.1} GiB are free; use a smaller model or fewer --members"

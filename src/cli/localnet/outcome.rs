@@ -1,4 +1,4 @@
-//! What a federation on this machine has come to.
+//! The final report of `localnet`.
 
 use std::collections::BTreeMap;
 use std::path::Path;

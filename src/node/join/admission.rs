@@ -1,4 +1,4 @@
-//! How somebody becomes a member: what it asks, and what the member answers.
+//! The admission handshake: a newcomer's requests and a member's responses.
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
@@ -55,7 +55,7 @@ pub enum AdmissionRefusal {
     #[error("the member does not know this invitation; ask for a new one")]
     Unknown,
     /// It is too old.
-    #[error("the invitation has expired {} minutes ago; ask for a new one", .seconds / 60)]
+    #[error("the invitation expired {} minutes ago; ask for a new one", .seconds / 60)]
     Expired {
         /// Since when.
         seconds: u64,
@@ -68,14 +68,14 @@ pub enum AdmissionRefusal {
     Used,
     /// The genesis file says so.
     #[error(
-        "nobody can join this federation: its genesis file has federation.admission = \"closed\""
+        "this federation admits no new members: its genesis file has federation.admission = \"closed\""
     )]
     Closed,
     /// Only with an invitation.
-    #[error("nobody can join this federation without an invitation; ask a member for one")]
+    #[error("joining this federation requires an invitation; ask a member for one")]
     InvitationNeeded,
-    /// The node was a member, and has lied.
-    #[error("this node was excluded from the federation, because it has lied")]
+    /// The node was a member, and was convicted of fraud.
+    #[error("this node was convicted of fraud and ejected from the federation")]
     Ejected,
     /// There is no room.
     #[error("the federation has {members} members, its maximum; try again when one has left")]

@@ -51,11 +51,11 @@ struct SignedInvitation {
 pub enum InvitationError {
     /// It has another form.
     #[error(
-        "this is no invitation: it must begin with `{PREFIX}`; `neuroshard node invite` prints one"
+        "not an invitation: it must start with `{PREFIX}`; `neuroshard node invite` prints one"
     )]
     Other,
     /// Some characters are missing or wrong.
-    #[error("the invitation is damaged or was changed; copy all of it, or ask for a new one")]
+    #[error("the invitation is corrupt or was modified; copy all of it, or ask for a new one")]
     Damaged,
 }
 

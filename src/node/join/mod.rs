@@ -101,7 +101,7 @@ pub enum JoinError {
     Network(#[from] StartError),
     /// No known member answers.
     #[error(
-        "no member answers at {}: {source}; ask one whether its node runs, and whether its UDP port is open",
+        "no member responds at {}: {source}; check that its node is running and its UDP port is open",
         list(.sockets)
     )]
     Unreachable {
@@ -119,12 +119,11 @@ pub enum JoinError {
     #[error(transparent)]
     Refused(#[from] AdmissionRefusal),
     /// The answer has something else than the invitation names.
-    #[error("a member has sent {0}; ask for a new invitation, and who runs that node")]
+    #[error("a member sent {0}; ask for a new invitation, and find out who operates that node")]
     Other(&'static str),
     /// No member has sent a ledger that can be believed.
     #[error(
-        "this node is a member now, but no other one has sent it a ledger with a valid proof; start it \
-         again with the same command, and if that does not help, ask for a new invitation"
+        "this node is a member now, but no other member has sent it a ledger with a valid proof; rerun the same command, and if that fails, ask for a new invitation"
     )]
     NoLedger,
     /// A file cannot be written.
@@ -162,7 +161,7 @@ impl Newcomer {
             // Whoever has the genesis file takes the first members from there.
             None => Ok(welcome),
             Some(known) if hash_validators(&welcome.validators) == known.validators => Ok(welcome),
-            Some(_) => Err(JoinError::Other("other validators than the invitation names")),
+            Some(_) => Err(JoinError::Other("a validator set that differs from the invitation's")),
         }
     }
 
@@ -239,8 +238,8 @@ impl Newcomer {
             self.asked.set((self.asked.get() + 1) % members.len());
             sleep(PAUSE);
         };
-        let answer: Result<T, AdmissionRefusal> = borsh::from_slice(&answer)
-            .map_err(|_| JoinError::Other("an answer that this program cannot read"))?;
+        let answer: Result<T, AdmissionRefusal> =
+            borsh::from_slice(&answer).map_err(|_| JoinError::Other("a malformed response"))?;
         Ok(answer?)
     }
 }

@@ -31,7 +31,7 @@ pub struct SavedOuter {
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// It cannot be read, or is not whole.
-    #[error("the saved outer state is damaged")]
+    #[error("the saved outer state is corrupt")]
     Damaged(#[from] io::Error),
     /// It belongs to another federation, or another version wrote it.
     #[error(
@@ -112,16 +112,16 @@ impl SavedOuter {
             return Err(RestoreError::Other);
         }
         let size = size as usize;
-        let elements = sizes.get(size).ok_or_else(|| damaged("its model has a wrong size"))?;
+        let elements = sizes.get(size).ok_or_else(|| damaged("its model has the wrong size"))?;
         let (mut parts, fragments) = (Vec::new(), elements.len() as u64);
         for (&elements, index) in elements.iter().zip(0..) {
             let header = PartHeader::deserialize_reader(&mut file)?;
             // The exchanges of this fragment before the next one.
             if header.round != next.saturating_add(fragments - 1 - index) / fragments {
-                return Err(damaged("it has a wrong round"));
+                return Err(damaged("it has the wrong round"));
             }
             if header.memory_bytes > AggregatorState::max_bytes(elements) {
-                return Err(damaged("the memory of the rule is too long"));
+                return Err(damaged("the aggregator state is too long"));
             }
             let weights = file.read_values(elements)?;
             let momentum = file.read_values(if header.has_momentum { elements } else { 0 })?;
@@ -134,7 +134,7 @@ impl SavedOuter {
         let (hash, mut written) = (file.hasher.finish(), [0; 32]);
         file.read_exact(&mut written)?;
         if written != *hash.as_bytes() || file.read(&mut [0])? > 0 {
-            return Err(damaged("it has a wrong hash"));
+            return Err(damaged("hash mismatch"));
         }
         Ok(Self { next, size, parts })
     }

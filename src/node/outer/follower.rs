@@ -1,5 +1,5 @@
-//! Follows the ledger with the outer model: computes what an exchange comes to, and keeps it when the
-//! members have agreed.
+//! Applies committed exchanges to the outer model: aggregates the updates, and keeps the result
+//! once the members agree on its hash.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -284,7 +284,9 @@ impl Follower {
                 self.candidate = None;
                 self.model.pass(exchange);
                 let step = OuterStep::none(match reason {
-                    PassReason::TooFewUpdates => "too few members had an update in time".into(),
+                    PassReason::TooFewUpdates => {
+                        "too few members submitted an update in time".into()
+                    }
                     PassReason::Disagreement => "the members computed different states".into(),
                     PassReason::Timeout => "the members did not agree in time".into(),
                 });
@@ -311,7 +313,7 @@ impl Follower {
             if self.diverged.replace(exchange) == Some(exchange) {
                 return Err(diverged);
             }
-            tracing::warn!("{diverged}; the node fetches the state of the others");
+            tracing::warn!("{diverged}; fetching the agreed state from other members");
             return Ok(Some(Followed::Behind));
         }
         (self.model, self.hash) = (candidate.model, candidate.hash);
@@ -403,4 +405,4 @@ fn growths_before(ledger: &Ledger, next: u64) -> Vec<u64> {
 /// Saved states that a node keeps for others. A fetch may take as long as the next one needs to come.
 const KEPT_SNAPSHOTS: usize = 2;
 /// Why the rule gives an update next to no weight.
-const OUTVOTED: &str = "far from what most members have learnt";
+const OUTVOTED: &str = "an outlier among the members' updates";

@@ -1,4 +1,4 @@
-//! The outer state of a federation, as every node computes it from the updates that count.
+//! The DiLoCo outer state, which every node computes from the accepted updates.
 
 pub(super) mod file;
 pub(super) mod follower;

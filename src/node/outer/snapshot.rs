@@ -1,4 +1,4 @@
-//! Saved outer states that other members can fetch, and which of the offered ones to fetch.
+//! Snapshots of the outer state for state sync, and the choice among those on offer.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! The members as the ledger has them: who they are, where they are, and who may join.
+//! Membership: tracks the ledger's members and their addresses, and admits newcomers.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -365,7 +365,7 @@ fn accepted_path(folder: &Path, newcomer: &PeerId) -> PathBuf {
     folder.join("accepted").join(newcomer.to_string())
 }
 
-/// Accepts a newcomer that another member has invited. The node in `folder` sees it within a second.
+/// Approve a newcomer that another member invited. Without KEY, list those who are waiting.
 pub fn accept_newcomer(folder: &Path, newcomer: &PeerId) -> Result<(), Error> {
     let path = accepted_path(folder, newcomer);
     let dir = folder.join("accepted");

@@ -1,4 +1,4 @@
-//! Fetches the state with which an update of another member began, from the member itself or from other auditors.
+//! Fetches the starting state of an audited update, from its author or from other auditors.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,5 +1,5 @@
-//! Audits: the node fetches what its trainer needs to compute another member's update again, and states what the
-//! trainer has found. It also gives others the states of its own trainer.
+//! Audits (Proof of Neural Work): fetches what the trainer needs to replay another member's update,
+//! and publishes the finding. Also serves this member's own trainer states.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -147,7 +147,7 @@ impl Node {
         // The auditors of a private member decide alone, and their own connection may be the fault. So people must look.
         if finding == AuditFinding::NoState && self.replica.ledger().is_private(&duty.member) {
             (self.report)(&format!(
-                "{name} does not show its state of round {}, so this node cannot audit it; ask its operator why",
+                "{name} withholds its state of round {}, so this node cannot audit it; ask its operator why",
                 duty.exchange
             ));
             return Ok(());
@@ -293,8 +293,7 @@ impl Node {
             let mut holders: Vec<_> =
                 update.findings.iter().filter(has_state).map(|(id, _)| *id).collect();
             holders.push(member);
-            let (receipt, files) =
-                (duty.receipt, own_state_files(&self.outer, self.step_after(exchange)));
+            let files = own_state_files(&self.outer, self.step_after(exchange));
             let outer = self.outer.clone();
             wanted = Some(WantedState { member, exchange, hash, outer, files, holders });
             first = exchange + 1;

@@ -1,4 +1,4 @@
-//! What becomes of everything that took time.
+//! Handles the results of background tasks.
 
 use std::collections::BTreeSet;
 
@@ -113,7 +113,7 @@ impl Node {
                 Followed::Done(done) => self.reporter.add(self.replica.ledger(), done),
                 Followed::Behind => self.sync.needs_state = true,
                 Followed::Adopted { exchange } => {
-                    (self.report)(&format!("has the weights before round {exchange}"));
+                    (self.report)(&format!("synced the weights before round {exchange}"));
                     self.sync.needs_state = false;
                 }
                 Followed::Wrong { snapshot } => self.refuse_state(snapshot),

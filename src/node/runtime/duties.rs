@@ -1,4 +1,4 @@
-//! Everything that takes time: it runs beside the node, and tells when it is done.
+//! Starts the background tasks that the replica's duties require.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Carries out what the replica wants.
+//! Executes the replica's effects.
 
 use super::Node;
 use crate::node::Error;
@@ -55,7 +55,7 @@ impl Node {
                 }
                 ReplicaEffect::Happened(event) => self.notice(&event)?,
                 ReplicaEffect::Evidence(_) => {
-                    tracing::warn!("a member has signed two contradicting votes");
+                    tracing::warn!("equivocation: a member signed two conflicting votes");
                 }
             }
         }
@@ -67,8 +67,7 @@ impl Node {
         let ledger = self.replica.ledger();
         if let Some(RulesUpgrade { version, block }) = ledger.unknown_upgrade() {
             (self.report)(&format!(
-                "INSTALL THE NEWEST PROGRAM: from block {block} on, the members follow version {version} of the rules, \
-                 which this program does not know. It stops before that block; now it is {}",
+                "UPGRADE REQUIRED: from block {block} on, the federation follows version {version} of the rules, which this program does not support. The node will stop before that block; the current height is {}",
                 ledger.height()
             ));
         }
@@ -85,10 +84,10 @@ impl Node {
                 return Err(Error::KeyInUse { exchange: *exchange });
             }
             LedgerEvent::Contradiction { exchange, member, .. } => {
-                tracing::warn!("{member} contradicts itself about exchange {exchange}");
+                tracing::warn!("{member} equivocated in exchange {exchange}");
             }
             LedgerEvent::OuterStateDiffers { exchange, member } => {
-                tracing::warn!("{member} has another outer state after exchange {exchange}");
+                tracing::warn!("{member} has a different outer state after exchange {exchange}");
             }
             LedgerEvent::Convicted(Conviction { member, exchange, offence, .. }) => {
                 let name = match *member == self.replica.id() {
@@ -96,14 +95,14 @@ impl Node {
                     false => self.membership.book.name(member),
                 };
                 let what = match offence.is_slashable() {
-                    true => "is excluded",
+                    true => "is slashed and ejected",
                     false => "is suspended",
                 };
                 (self.report)(&format!("{name} {what}: {}, round {exchange}", offence.words()));
             }
             LedgerEvent::MemberLeft { member } if *member == self.replica.id() => {
                 (self.report)(
-                    "this member has left the federation, and its owner has what it had earned",
+                    "this member has left the federation, and its earnings were paid to its owner",
                 );
                 self.has_left = true;
             }
@@ -135,5 +134,4 @@ impl Node {
     }
 }
 
-const LOST_PLACE: &str = "this node has lost its place as a newcomer: for long, nobody could find that its updates are \
-    right; see that its trainer runs, and join again with a new folder";
+const LOST_PLACE: &str = "this node has lost its place as a newcomer: none of its updates has passed an audit for too long; check that its trainer is running, and rejoin with a new directory";

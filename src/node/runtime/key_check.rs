@@ -1,5 +1,4 @@
-//! One key is for one node. Two nodes with the same key would contradict each other, and the others would
-//! see a liar.
+//! Detects a second node with this node's key. The two would equivocate, and look Byzantine.
 
 use std::sync::Arc;
 use std::time::Duration;

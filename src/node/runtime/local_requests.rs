@@ -1,4 +1,4 @@
-//! Answers the commands that ask this node by files in its folder.
+//! Serves the file-based requests of local commands.
 
 use std::fs;
 use std::path::Path;
@@ -92,7 +92,7 @@ impl Node {
         }
         if self.replica.is_withholding() && !transaction.payload.is_payment() {
             let why =
-                "this node lets some blocks pass before it says anything; `node status` says more";
+                "this node abstains for a few blocks before it signs anything; see `node status`";
             return Some(SubmitAnswer::Refused(why.into()));
         }
         // The same payment twice is one payment: the second one needs a later block.
@@ -156,5 +156,5 @@ fn answer(request: &Path, bytes: &[u8]) -> Result<(), Error> {
 
 /// More than any transaction.
 const MAX_REQUEST_BYTES: u64 = 1 << 16;
-const FULL: &str = "too many payments wait for a block; try again in a moment";
+const FULL: &str = "the mempool is full; try again in a moment";
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);

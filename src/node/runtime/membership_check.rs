@@ -1,5 +1,5 @@
-//! A node that is down while its membership ends misses the block that says so, and gets no blocks later. So a node
-//! that is connected to too few asks the others whether that is the reason.
+//! A node that is offline when its membership ends misses that block and receives no later ones. So
+//! a node without a quorum of connections asks its peers whether it is still a member.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Runs a node: carries out what its replica wants, over a real network, disk and clock.
+//! The node's event loop: executes the replica's effects on a real network, disk and clock.
 //!
 //! * `start`: opens everything.
 //! * `key_check`: nobody else uses the key. `membership_check`: this is still a member. `poll` asks the others for both.

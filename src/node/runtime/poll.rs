@@ -1,4 +1,4 @@
-//! A question to all validators, whose answer is yes or no.
+//! A yes-or-no poll of all validators.
 
 use tokio::task::JoinSet;
 

@@ -1,4 +1,4 @@
-//! States of trainers that other members fetch from this node.
+//! Trainer states that this node serves to auditors.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The start of a node: it opens its files and its port, and goes on where it has ended.
+//! Startup: opens the node's files and port, and recovers its state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -159,9 +159,7 @@ fn restore_replica(
     Ok((replica, log))
 }
 
-const FILES_LOST: &str = "this folder has a key, but not what was signed with it: the node votes again when the \
-    others have decided some blocks. If they wait for its vote, make sure that no other node uses the key, and start \
-    this one with --vote-at-once";
+const FILES_LOST: &str = "this directory has a key, but no record of what it signed: the node abstains until the others have committed a few blocks. If they need its vote, make sure that no other node uses the key, and restart with --vote-at-once";
 
 /// Requests of other nodes that wait for an answer.
 const WAITING_REQUESTS: usize = 16;

@@ -1,4 +1,4 @@
-//! Coming back after a long time, and joining: the ledger and the outer state come from other members.
+//! State sync, after joining or a long outage: fetches the ledger and the outer state from peers.
 //!
 //! A node follows the blocks, and settles every exchange itself. If it is too far behind for that, it
 //! asks the others for the whole ledger, and for a saved outer state. It believes neither: the ledger
@@ -212,7 +212,7 @@ pub(in crate::node) async fn fetch_ledger(
         };
         match ledger {
             Ok(ledger) => return Some(ledger),
-            Err(why) => tracing::warn!("the ledger of {} is not believed: {why}", member.peer),
+            Err(why) => tracing::warn!("the ledger of {} was rejected: {why}", member.peer),
         }
     }
     None
@@ -236,12 +236,12 @@ async fn fetch_snapshot(
     }
     let offers: Vec<_> = asked.join_all().await.into_iter().flatten().collect();
     let Some((snapshot, holders)) = choice.choose(&offers) else {
-        tracing::warn!("no other member offers weights that this node can use yet; it asks again");
+        tracing::warn!("no member offers usable weights yet; retrying");
         return None;
     };
     let OuterSnapshot { exchange, blob, size_bytes } = snapshot;
     report(&format!(
-        "fetches the weights before round {exchange} from {} members: {:.1} MiB",
+        "fetching the weights before round {exchange} from {} members: {:.1} MiB",
         holders.len(),
         mib(size_bytes)
     ));

@@ -1,4 +1,4 @@
-//! What the node does for the trainer of its member.
+//! The node's side of the spool: assignments for its trainer, and updates from it.
 
 use super::Done;
 use super::Node;

@@ -1,4 +1,4 @@
-//! What a node tells about itself: for `node status`, for its page, and for `localnet`.
+//! A node's status, for `node status`, the dashboard and `localnet`.
 
 pub(super) mod overview;
 pub(super) mod page;
@@ -49,12 +49,12 @@ pub struct NodeStatus {
     pub outer_state: Hash,
     /// The first exchange that is not done here.
     pub next_exchange: u64,
-    /// Who was caught at what, the newest last.
+    /// Convictions, newest last.
     #[serde(default)]
     pub caught: Vec<ConvictionStatus>,
     /// What this member has given so far.
     pub contribution: OwnContribution,
-    /// The money of this member.
+    /// This member's funds.
     #[serde(default)]
     pub money: FundsStatus,
     /// What it was paid since the node started, the newest last.
@@ -104,7 +104,7 @@ pub enum NodePhase {
     Settling,
     /// All rounds of the training are done.
     Finished,
-    /// The others have excluded this member.
+    /// This member was slashed and ejected.
     #[serde(rename = "excluded")]
     Ejected,
     /// It has ended.
@@ -142,7 +142,7 @@ pub struct MemberStatus {
     pub last_error: Option<String>,
 }
 
-/// A member that was caught.
+/// A member's conviction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConvictionStatus {
     /// Its key.
@@ -166,11 +166,11 @@ impl ConvictionStatus {
         let Self { exchange, offence, lost, .. } = self;
         let lost = match lost.0 {
             0 => String::new(),
-            _ => format!("; it has lost {lost} NEURO"),
+            _ => format!("; slashed {lost} NEURO"),
         };
         let what = match offence.is_slashable() {
-            true => "excluded",
-            false => "its updates do not count for some time",
+            true => "ejected",
+            false => "suspended",
         };
         format!("{what}: {}, in round {exchange}{lost}", offence.words())
     }
@@ -273,11 +273,10 @@ impl ExchangeStatus {
             format!(" (computed {computed:.1}, waited {waited:.1}{batches})")
         });
         let refused = self.refused.iter();
-        let refused = refused.map(|(id, why)| format!("; {} refused: {why}", name(id)));
+        let refused = refused.map(|(id, why)| format!("; {} rejected: {why}", name(id)));
         let skipped = self.skipped.as_ref().map(|why| format!("; no step: {why}"));
-        let grown = self
-            .grown_to
-            .map(|weights| format!("\nthe model grows, and has {weights} parameters from now on"));
+        let grown =
+            self.grown_to.map(|weights| format!("\nthe model grows to {weights} parameters"));
         format!(
             "round {:>4}  loss {loss}  {:>5.1} s{own}  counted {}{}{}{}",
             self.exchange,
@@ -294,7 +293,7 @@ impl ExchangeStatus {
 pub fn describe_batches(batches_per_step: u64) -> String {
     match batches_per_step {
         0 | 1 => String::new(),
-        batches => format!(", {batches} batches a step"),
+        batches => format!(", {batches} batches per step"),
     }
 }
 

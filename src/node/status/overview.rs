@@ -1,4 +1,4 @@
-//! What a person wants to know about a node, in words. The page and `node status` say the same.
+//! The status in words, shared by the dashboard and `node status`.
 
 use std::path::Path;
 
@@ -83,7 +83,7 @@ impl NodeStatus {
         vec![
             Topic { title: "This node", facts: self.life(commands, now) },
             Topic { title: "Loss and speed", facts: self.progress() },
-            Topic { title: "What this member gives", facts: self.own_part(commands, now) },
+            Topic { title: "This member's contribution", facts: self.own_part(commands, now) },
             Topic {
                 title: "Members",
                 facts: self
@@ -93,7 +93,7 @@ impl NodeStatus {
                     .chain(self.conviction_facts())
                     .collect(),
             },
-            Topic { title: "Can the others reach this node?", facts: vec![self.reachability()] },
+            Topic { title: "Connectivity", facts: vec![self.reachability()] },
         ]
     }
 
@@ -106,21 +106,21 @@ impl NodeStatus {
         let alive = Fact::new("alive", "yes").at(self.time);
         let dead = |value: String| Fact { value, ..alive.clone() }.fix_with(&commands.node);
         if self.phase == NodePhase::Stopped && !self.members.iter().any(|m| m.id == self.member) {
-            let value = "no, this is no member any more: it has left, or was excluded".into();
+            let value = "no, it is no longer a member: it left, or was ejected".into();
             return vec![Fact { value, ..alive }.attention()];
         }
         let alive = match (self.phase, &self.failure) {
             (NodePhase::Stopped, None) => dead("no, it was stopped".into()),
-            (NodePhase::Stopped, Some(why)) => dead(format!("no, it has failed: {why}")),
+            (NodePhase::Stopped, Some(why)) => dead(format!("no, it failed: {why}")),
             _ if self.is_alive(now) => alive,
-            _ => dead("no, it has ended or hangs".into()),
+            _ => dead("no, it crashed or hangs".into()),
         };
         let missing = self.missing.iter().map(|(id, what)| format!("{} ({what})", self.name(id)));
         let missing = list(missing, "nobody");
         vec![
             alive,
             self.phase_fact(commands),
-            Fact::new("waits for", missing),
+            Fact::new("waiting for", missing),
             Fact::new("block", self.height.to_string()).at(self.time),
         ]
     }
@@ -135,43 +135,40 @@ impl NodeStatus {
         match self.phase {
             NodePhase::TooFewMembers if self.members.iter().any(is_no_member) => Fact::new(
                 "phase",
-                "the others say that this node is no member any more: they have excluded it, or it has left; their \
-                 pages say why",
+                "peers report that this node is no longer a member: it was ejected, or it left; their dashboards show why",
             )
             .attention(),
             NodePhase::TooFewMembers => Fact::new(
                 "phase",
                 format!(
-                    "waits for members: {here} of {} are here, too few to decide anything; start the nodes that \
-                     are away",
+                    "no quorum: {here} of {} members are online; start the nodes that are offline",
                     self.members.len()
                 ),
             )
             .attention(),
             NodePhase::CatchingUp => Fact::new(
                 "phase",
-                format!("catches up: does round {next}, and the others are at round {open}"),
+                format!("catching up: at round {next}, while the others are at round {open}"),
             ),
             NodePhase::Abstaining => Fact::new(
                 "phase",
-                "its files are lost, so it votes only when the others have decided some blocks; if they wait for \
-                 its vote, stop it, and start it with --vote-at-once",
+                "its files were lost, so it abstains until the others have committed a few blocks; if they need its vote, restart it with --vote-at-once",
             )
             .fix_with(&format!("{} --vote-at-once", commands.node)),
             NodePhase::Finished => Fact::new(
                 "phase",
-                "all rounds of the training are done; `neuroshard node model` writes the model as a run",
+                "all rounds are complete; `neuroshard node model` writes the model as a run",
             ),
             NodePhase::Ejected => {
                 let own = self.caught.iter().rev().find(|caught| caught.id == self.member);
                 let why = own.map_or_else(String::new, |own| {
                     format!(": {}, in round {}", own.offence.words(), own.exchange)
                 });
-                Fact::new("phase", format!("the others have excluded this member{why}")).attention()
+                Fact::new("phase", format!("this member was slashed and ejected{why}")).attention()
             }
-            NodePhase::Training => Fact::new("phase", format!("the trainers compute round {open}")),
+            NodePhase::Training => Fact::new("phase", format!("training round {open}")),
             NodePhase::Settling => {
-                Fact::new("phase", format!("the members compute the weights after round {next}"))
+                Fact::new("phase", format!("aggregating the updates of round {next}"))
             }
             NodePhase::Stopped => Fact::new("phase", format!("round {next} comes next")),
         }
@@ -185,7 +182,7 @@ impl NodeStatus {
         let mut add_loss = |name: &str, of: &dyn Fn(&ExchangeStatus) -> Option<f64>| {
             let found = self.exchanges.iter().rev().find_map(|done| Some((done, of(done)?)));
             if let Some((done, loss)) = found {
-                let value = format!("{loss:.4} nats a token in round {}", done.exchange);
+                let value = format!("{loss:.4} nats per token in round {}", done.exchange);
                 facts.push(Fact::new(name, value).at(done.time));
             }
         };
@@ -194,7 +191,7 @@ impl NodeStatus {
         let private = self.exchanges.iter().rev().find_map(|done| Some((done, done.own?.epsilon?)));
         if let Some((done, epsilon)) = private {
             let value = format!("epsilon {epsilon:.4} after round {}", done.exchange);
-            facts.push(Fact::new("revealed of a private text", value).at(done.time));
+            facts.push(Fact::new("privacy budget spent", value).at(done.time));
         }
         let newest = self.exchanges.iter().rev().take(MEAN_ROUNDS);
         let seconds = newest.clone().map(|done| done.seconds).sum::<f64>().max(1e-3);
@@ -204,7 +201,7 @@ impl NodeStatus {
         let (speed, round) = (rate(all), seconds / newest.count() as f64);
         facts.push(Fact::new("speed, all members", speed).at(last.time));
         facts.push(Fact::new("speed, this member", rate(own)).at(last.time));
-        facts.push(Fact::new("a round takes", format_duration(round)).at(last.time));
+        facts.push(Fact::new("round time", format_duration(round)).at(last.time));
         facts
     }
 
@@ -222,7 +219,7 @@ impl NodeStatus {
         });
         if let Some((done, why)) = refused {
             let value = format!("in round {}: {why}", done.exchange);
-            facts.push(Fact::new("refused", value).at(done.time).attention());
+            facts.push(Fact::new("rejected", value).at(done.time).attention());
         }
         facts
     }
@@ -235,8 +232,7 @@ impl NodeStatus {
             return Vec::new();
         }
         let value = format!(
-            "{balance} free, {escrowed} earned in the last rounds and free later, stake {stake} ({earned_stake} of it \
-             earned)"
+            "balance {balance}, {escrowed} of recent rewards in escrow, stake {stake} ({earned_stake} of it earned)"
         );
         let last = self.payments.iter().rev().take(SHOWN_PAYMENTS).map(|payment| {
             let PaymentStatus { height, amount, reason } = payment;
@@ -256,7 +252,7 @@ impl NodeStatus {
         let has_update = own.is_some_and(|own| own.last_update >= Some(self.exchange));
         let is_silent = is_missing && !has_update && now.saturating_sub(since) > timeout;
         let fact = match last {
-            None => Fact::new("trainer", "has had no update yet"),
+            None => Fact::new("trainer", "has submitted no update yet"),
             Some((done, own)) => {
                 let batches = describe_batches(own.batches_per_step);
                 let (computed, waited) = (own.computed_seconds, own.waited_seconds);
@@ -272,7 +268,7 @@ impl NodeStatus {
             }
         };
         match is_silent {
-            true => Fact { value: format!("{}; it seems to have ended", fact.value), ..fact }
+            true => Fact { value: format!("{}; it seems to have stopped", fact.value), ..fact }
                 .fix_with(&commands.trainer),
             false => fact,
         }
@@ -285,7 +281,7 @@ impl NodeStatus {
         };
         let refused = self.exchanges.last().and_then(|done| {
             let refused = done.refused.iter().find(|(id, _)| *id == member.id);
-            refused.map(|(_, why)| format!("; refused in round {}: {why}", done.exchange))
+            refused.map(|(_, why)| format!("; rejected in round {}: {why}", done.exchange))
         });
         let standing = match member.standing.as_str() {
             "votes" => String::new(),
@@ -343,11 +339,10 @@ impl NodeStatus {
                 Fact::new("reachable", format!("yes, {name} has connected to it")).at(time)
             }
             None if !is_connected => closed(format!(
-                "no member is connected: all are away, or UDP port {port} of this machine is closed for \
-                 packets that come in"
+                "no member is connected: all are away, or UDP port {port} of this machine is closed to inbound packets"
             )),
             None if has_update => closed(format!(
-                "no, nobody has come for its updates: UDP port {port} must be open for packets that come in"
+                "no, no peer has fetched its updates: UDP port {port} must be open to inbound packets"
             )),
             None => Fact::new("reachable", "not known before this member has an update"),
         }
@@ -405,7 +400,7 @@ mod tests {
         let (mut status, now) = (example(), 1_000_004);
         let good = |value: &str| (value.to_owned(), Condition::Good, None);
         assert_eq!(told(&status, now, "alive"), good("yes"));
-        assert_eq!(told(&status, now, "waits for"), good("david (its update)"));
+        assert_eq!(told(&status, now, "waiting for"), good("david (its update)"));
         assert_eq!(told(&status, now, "speed, all members"), good("4.5 k tokens/s"));
         let (value, condition, _) = told(&status, now, "david");
         assert!(value.starts_with("no connection (the peer is silent), last update for round 0"));
@@ -415,11 +410,11 @@ mod tests {
         let (value, _, command) = told(&status, now + 60, "alive");
         assert_eq!(
             (value.as_str(), command.as_deref()),
-            ("no, it has ended or hangs", Some("start node"))
+            ("no, it crashed or hangs", Some("start node"))
         );
         status.failure = Some("the disk is full".into());
         status.phase = NodePhase::Stopped;
-        assert_eq!(told(&status, now, "alive").0, "no, it has failed: the disk is full");
+        assert_eq!(told(&status, now, "alive").0, "no, it failed: the disk is full");
 
         // The others wait for this member, whose trainer has not worked for minutes.
         status = NodeStatus {
@@ -428,7 +423,7 @@ mod tests {
             ..example()
         };
         let (value, _, command) = told(&status, now + 600, "trainer");
-        assert!(value.ends_with("it seems to have ended"), "{value}");
+        assert!(value.ends_with("it seems to have stopped"), "{value}");
         assert_eq!(command.as_deref(), Some("start trainer"));
 
         // It waits for the others, who have not fetched its update.
@@ -445,8 +440,8 @@ mod tests {
     fn a_node_without_anything_has_a_status_too() {
         let status =
             NodeStatus { exchanges: vec![], members: vec![], missing: vec![], ..example() };
-        assert_eq!(told(&status, 0, "waits for").0, "nobody");
-        assert_eq!(told(&status, 0, "trainer").0, "has had no update yet");
+        assert_eq!(told(&status, 0, "waiting for").0, "nobody");
+        assert_eq!(told(&status, 0, "trainer").0, "has submitted no update yet");
         assert_eq!(told(&status, 0, "reachable").0, "there is no other member");
     }
 }

@@ -312,10 +312,10 @@ impl Reporter {
                 id: *id,
                 name: self.names.get(id).cloned().unwrap_or_else(|| short_id(id)),
                 standing: match member.standing {
-                    MemberStanding::Invited => "is invited, and has not come yet".into(),
+                    MemberStanding::Invited => "invited, but has not joined yet".into(),
                     MemberStanding::Newcomer { earned } => {
                         let (earned, stake) = (Amount(earned), Amount(ledger.first_stake()));
-                        format!("works for its first stake: {earned} of {stake} NEURO")
+                        format!("on probation, earning its first stake: {earned} of {stake} NEURO")
                     }
                     MemberStanding::Leaving { after } => {
                         format!(

@@ -1,4 +1,4 @@
-//! A blob of which some ranges are there.
+//! A partially downloaded blob.
 
 use std::fs::{File, OpenOptions};
 use std::ops::Range;

@@ -124,7 +124,7 @@ async fn send_range(
     let encoded = match encoded.await {
         Ok(Ok(Some(encoded))) => encoded,
         Ok(Ok(None)) => {
-            tracing::error!("blob {hash} is damaged on this node's disk, or was just removed");
+            tracing::error!("blob {hash} is corrupt on this node's disk, or was just removed");
             return Err(Answer::Unknown);
         }
         Ok(Err(error)) => {

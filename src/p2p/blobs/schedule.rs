@@ -1,4 +1,4 @@
-//! Which holder sends which range.
+//! Assigns the ranges of a blob to its holders.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

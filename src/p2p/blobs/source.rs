@@ -44,7 +44,7 @@ pub(super) async fn fetch_from(fetch: Arc<Fetch>, peer: Arc<Peer>) {
             End::Complete => return,
             End::Wrong(reason) => return fetch.add_wrong(&peer, reason),
             End::Refused(reason) => {
-                return peer.set_error(format!("blob {}: refused as {reason}", fetch.hash()));
+                return peer.set_error(format!("blob {}: rejected as {reason}", fetch.hash()));
             }
             End::Failed(reason) => {
                 peer.set_error(format!("blob {}: {reason}", fetch.hash()));
@@ -160,7 +160,7 @@ async fn request(
                 Some(Answer::Range) => encoded.reserve_exact(expected),
                 Some(Answer::Busy) => return Ok(None),
                 Some(refused) => return Err(End::Refused(format!("{refused:?}"))),
-                None => return Err(End::Wrong(format!("unknown answer {first}"))),
+                None => return Err(End::Wrong(format!("unknown response {first}"))),
             }
             answer = Some(*first);
             part = rest;
@@ -169,7 +169,7 @@ async fn request(
     }
     // A holder that cannot go on resets the stream. Only a wrong one finishes too early or too late.
     match encoded.len() {
-        _ if answer.is_none() => Err(End::Failed("an empty answer".to_owned())),
+        _ if answer.is_none() => Err(End::Failed("an empty response".to_owned())),
         bytes if bytes == expected => Ok(Some(encoded)),
         bytes => Err(End::Wrong(format!("{bytes} bytes instead of {expected}"))),
     }

@@ -51,7 +51,7 @@ impl BlobStore {
                     sizes.insert(hash, size);
                 } else {
                     tracing::warn!(
-                        "{} is ignored: its .tree is missing or damaged",
+                        "{} is ignored: its .tree is missing or corrupt",
                         path.display()
                     );
                 }

@@ -1,4 +1,4 @@
-//! A limit for the speed of sending.
+//! Upload rate limiting.
 
 use std::num::NonZeroU64;
 use std::sync::Mutex;

@@ -26,7 +26,7 @@ pub(super) struct VerifiedFile {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DecodeFailure {
     /// They are not the blob's.
-    #[error("wrong bytes ({0})")]
+    #[error("corrupt data ({0})")]
     Wrong(String),
     /// The disk failed.
     #[error("cannot write: {0}")]

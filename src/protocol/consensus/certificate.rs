@@ -1,4 +1,4 @@
-//! Certificates: votes of enough stake, as a proof for others.
+//! Commit certificates: a quorum of precommits for a block.
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
@@ -56,7 +56,7 @@ pub enum CertificateError {
     #[error("the signature of {0} is not valid")]
     Signature(PeerId),
     /// The signers have too little stake.
-    #[error("the signers have {signed} of {total} stake, which is not enough")]
+    #[error("the signers hold {signed} of {total} stake, which is not a quorum")]
     Stake {
         /// Stake of the signers.
         signed: u64,

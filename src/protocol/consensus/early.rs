@@ -1,4 +1,4 @@
-//! Messages for the next heights. They cannot be judged before the blocks below are decided.
+//! Buffers messages for future heights, which cannot be validated until earlier blocks commit.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Proof that a validator has signed two contradicting votes.
+//! Evidence of equivocation: two conflicting votes signed by one validator.
 //!
 //! Whoever breaks a lock without a double vote ("amnesia") is not convicted yet. That takes more
 //! than a third of the stake.

@@ -1,4 +1,4 @@
-//! What the consensus engine asks for while it runs: the log, signatures, checks, messages, timers.
+//! Serves the consensus engine's effects: log, signatures, validation, messages and timers.
 
 use std::collections::BTreeSet;
 use std::collections::VecDeque;

@@ -1,4 +1,4 @@
-//! The log of a height. From it, a validator knows after a crash what it has signed, and why.
+//! The write-ahead log of a height, from which a validator recovers its votes after a crash.
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;

@@ -1,4 +1,4 @@
-//! What validators send to each other.
+//! Consensus messages between validators.
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;

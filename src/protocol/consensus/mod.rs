@@ -1,4 +1,5 @@
-//! How the validators agree on the next block, also while up to a third of the stake lies or is away.
+//! Byzantine fault tolerant consensus on the next block, while less than a third of the stake is
+//! Byzantine or offline.
 //!
 //! A [`Consensus`] is a pure state machine: no clock, no socket, no file. The node gives it messages
 //! and elapsed timers, and carries out the [`Effect`]s that it returns. [`Tendermint`] drives an
@@ -164,9 +165,7 @@ pub enum ConsensusError {
         height: u64,
     },
     /// An entry of the log cannot be read.
-    #[error(
-        "entry {index} of the log of height {height} is damaged; restore the log from the disk"
-    )]
+    #[error("entry {index} of the consensus log at height {height} is corrupt; restore the log")]
     Log {
         /// The height.
         height: u64,
@@ -183,8 +182,7 @@ pub enum ConsensusError {
     },
     /// This node does not vote yet, but a new block has a vote with its key.
     #[error(
-        "another node uses the key of this one: it has voted for block {height}; stop it, and start only one of \
-         them again"
+        "another node uses this node's key: it voted for block {height}; stop both, and restart only one"
     )]
     KeyInUse {
         /// The height.
@@ -192,8 +190,7 @@ pub enum ConsensusError {
     },
     /// The other validators have decided a block that this node refuses.
     #[error(
-        "the validators have decided a block of height {height} that this program refuses; \
-         install the program version that they run"
+        "the validators committed a block at height {height} that this program rejects; install the program version that they run"
     )]
     DecisionRefused {
         /// The height.

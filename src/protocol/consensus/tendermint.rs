@@ -1,4 +1,4 @@
-//! Tendermint (Buchman, Kwon, Milosevic 2018): agreement within a few messages, final at once.
+//! Tendermint (Buchman, Kwon, Milosevic 2018): BFT consensus with immediate finality.
 
 use std::cmp;
 use std::collections::BTreeSet;

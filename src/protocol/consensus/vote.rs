@@ -1,4 +1,4 @@
-//! What validators sign about blocks.
+//! Prevotes and precommits.
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;

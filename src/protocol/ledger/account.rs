@@ -1,4 +1,4 @@
-//! Accounts, and where all money is. L25, L28
+//! Accounts and the NEURO supply. L25, L28
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;

@@ -1,4 +1,4 @@
-//! Who may audit whom, and what follows from audits. L21 to L24, L40
+//! Who may audit whom; verdicts, suspension and ejection. L21 to L24, L40
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::protocol::Offence;
 use crate::protocol::Quorum;
 use crate::protocol::Receipt;
 
-/// A member that was caught.
+/// A member's conviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Conviction {
     /// Who it was.

@@ -1,4 +1,4 @@
-//! Who reads which part of the data in a round. L20
+//! Assigns each member its part of the dataset in a round. L20
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;

@@ -1,4 +1,4 @@
-//! What happened in a block.
+//! Events that applying a block emits.
 
 use super::Conviction;
 use super::MemberStanding;

@@ -1,4 +1,4 @@
-//! What follows from all statements, at the end of a block.
+//! End-of-block processing: membership changes, and closing and settling exchanges.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The state that all members share: who the members are, and what became of every exchange.
+//! The replicated state machine: the members, their funds, and the outcome of every exchange.
 //!
 //! [`Ledger::apply`] takes a block and returns the next state, or says why the block is refused. It
 //! only counts what members state. Equal blocks give equal ledgers on every node. The rules have
@@ -7,7 +7,7 @@
 //! * `statement`: whether a transaction is accepted, and what it records.
 //! * `finish`: what follows at the end of a block: members come and go, exchanges close and end.
 //! * `audit`: what follows from audits.
-//! * `account`: where all money is. `payment`: transfers and stakes. `pay`: what members earn, and what liars lose.
+//! * `account`: balances and supply. `payment`: transfers and stakes. `pay`: rewards and slashing.
 //! * `probation`: members that come without an invitation. `upgrade`: newer rules of the program.
 //! * `growth`: the model becomes larger.
 //! * `traffic`: what they give each other for the updates that they send.

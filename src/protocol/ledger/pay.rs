@@ -1,4 +1,4 @@
-//! What members earn, and what liars lose. L27, L29
+//! Rewards and slashing. L27, L29
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
@@ -37,9 +37,9 @@ pub enum PayReason {
         /// Its exchange.
         exchange: u64,
     },
-    /// It has found out a liar.
+    /// It has proved fraud.
     Reward {
-        /// The liar.
+        /// The convicted member.
         offender: PeerId,
     },
 }
@@ -49,11 +49,11 @@ impl PayReason {
     pub fn words(self) -> String {
         match self {
             Self::Training { exchange } => format!("training in round {exchange}"),
-            Self::Vote { exchange } => format!("its vote about round {exchange}"),
+            Self::Vote { exchange } => format!("its vote in round {exchange}"),
             Self::Data { exchange } => format!("sending updates of round {exchange}"),
             Self::Audit { exchange } => format!("an audit of round {exchange}"),
             Self::Reward { offender } => {
-                format!("finding the liar {}", &offender.to_string()[..8])
+                format!("proving fraud by {}", &offender.to_string()[..8])
             }
         }
     }

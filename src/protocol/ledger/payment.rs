@@ -1,4 +1,4 @@
-//! What the owners of accounts may do: transfers, stakes, and the keys of their members. L26, L28
+//! Account transactions: transfers, staking and key changes. L26, L28
 
 use super::Ledger;
 use super::MemberRecord;

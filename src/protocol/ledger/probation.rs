@@ -1,4 +1,4 @@
-//! Members that come without an invitation, and earn their first stake by work. L34 to L36
+//! Probation: uninvited members earn their first stake by work, as a Sybil defense. L34 to L36
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;

@@ -1,4 +1,4 @@
-//! Why a block or a transaction is refused.
+//! Why a block or a transaction is rejected.
 
 use thiserror::Error;
 
@@ -34,7 +34,7 @@ pub enum Refusal {
         expected: Hash,
     },
     /// The proposer has another ledger.
-    #[error("block {height} was made for ledger {root}, but this one is {expected}")]
+    #[error("block {height} was built on ledger {root}, but this one is {expected}")]
     LedgerRoot {
         /// Height of the block.
         height: u64,
@@ -58,13 +58,12 @@ pub enum Refusal {
     },
     /// This program is too old for the block.
     #[error(
-        "from block {block} on, the members follow version {version} of the ledger's rules, and this program knows \
-         {RULES_VERSION}; install the newest version of the program, and start it again with the same folder"
+        "from block {block} on, the members follow version {version} of the ledger's rules, but this program supports {RULES_VERSION}; upgrade it, and restart with the same directory"
     )]
     Version {
         /// The version that the program does not know.
         version: u32,
-        /// The first block that follows it.
+        /// The activation block. All members must propose the same one, and need time to upgrade.
         block: u64,
     },
     /// A transaction is not acceptable.
@@ -102,13 +101,13 @@ impl Refusal {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RefusalReason {
     /// The signature is not valid in this federation.
-    #[error("the signature is wrong, or from another federation")]
+    #[error("the signature is invalid, or from another federation")]
     Signature,
     /// Only members can say something.
     #[error("the signer is not a member")]
     NotMember,
     /// What it speaks of has not begun.
-    #[error("too early: it speaks of {what} {number}, and the ledger is at {now}")]
+    #[error("too early: it refers to {what} {number}, and the ledger is at {now}")]
     TooEarly {
         /// An exchange or a block.
         what: &'static str,
@@ -118,7 +117,7 @@ pub enum RefusalReason {
         now: u64,
     },
     /// What it speaks of is over.
-    #[error("too late: it speaks of {what} {number}, and the ledger is at {now}")]
+    #[error("too late: it refers to {what} {number}, and the ledger is at {now}")]
     TooLate {
         /// An exchange or a block.
         what: &'static str,
@@ -128,10 +127,10 @@ pub enum RefusalReason {
         now: u64,
     },
     /// It adds nothing to what the member has said before.
-    #[error("the member has said this before")]
+    #[error("duplicate: the member has already stated this")]
     Repeated,
     /// The member has contradicted itself about this exchange before. One proof is enough.
-    #[error("the member's contradiction about exchange {exchange} is recorded already")]
+    #[error("the member's equivocation in exchange {exchange} is already recorded")]
     ContradictionKnown {
         /// The exchange.
         exchange: u64,
@@ -192,7 +191,7 @@ pub enum RefusalReason {
     )]
     Received,
     /// The secret is wrong, or it was not the member's turn.
-    #[error("the member has not drawn this update, so this audit is not paid")]
+    #[error("the member did not sample this update, so this audit is not paid")]
     NotDrawn,
     /// The member has said with its receipt that the update is right.
     #[error("the member cannot audit its own update")]
@@ -207,17 +206,17 @@ pub enum RefusalReason {
     FixedKey(PeerId),
     /// Every accusation makes all members work.
     #[error(
-        "the member has accused another one, or is suspended; it may accuse nobody else until that is over"
+        "the member has accused another one, or is suspended; it cannot accuse anyone else until then"
     )]
     Accusations,
     /// The update was published without the hash of its last state.
     #[error("the receipt has no hash of the member's state, which audits need")]
     NoStateHash,
     /// Nobody could audit this update.
-    #[error("the steps began with a state that the ledger does not know any more")]
+    #[error("the steps started from a state that the ledger has pruned")]
     OldState,
-    /// The node was a member, and has lied.
-    #[error("{0} was excluded, because it has lied")]
+    /// The node was a member, and was convicted of fraud.
+    #[error("{0} was convicted of fraud and ejected")]
     Ejected(PeerId),
     /// The exchange passed without an outer step, so it has no state.
     #[error("exchange {exchange} passed without an outer step")]
@@ -229,7 +228,7 @@ pub enum RefusalReason {
     #[error("the rules of this federation do not allow invitations")]
     NoInvitations,
     /// Only who is invited may join.
-    #[error("nobody can join this federation without an invitation; ask a member for one")]
+    #[error("joining this federation requires an invitation; ask a member for one")]
     InvitationNeeded,
     /// All places for newcomers are taken. L34
     #[error(
@@ -242,8 +241,7 @@ pub enum RefusalReason {
     },
     /// Newcomers have made the members work for nothing. L36
     #[error(
-        "a newcomer has lied, so the next one can join from round {exchange} on; now it is {now}. Wait, or ask a member \
-         for an invitation"
+        "a newcomer was convicted of fraud, so the next one can join from round {exchange} on; the current round is {now}. Wait, or ask a member for an invitation"
     )]
     ClosedUntil {
         /// The exchange from which on newcomers may join.
@@ -253,7 +251,7 @@ pub enum RefusalReason {
     },
     /// It has no stake yet. L34
     #[error(
-        "the member works for its first stake; until then it decides nothing, and nobody can add to it"
+        "the member is on probation; until it has earned its first stake it cannot vote or add stake"
     )]
     OnProbation,
     /// The ledger follows these rules already, or newer ones. L37
@@ -264,7 +262,7 @@ pub enum RefusalReason {
     },
     /// Operators would have no time to install the newer program. L37
     #[error(
-        "newer rules need time to be installed everywhere; they can hold from block {least} on"
+        "an upgrade needs time to be installed everywhere; the earliest activation block is {least}"
     )]
     UpgradeTooSoon {
         /// The first possible block.
@@ -277,13 +275,13 @@ pub enum RefusalReason {
     #[error("reward_percent is {0}; at most {MAX_REWARD_PERCENT} are possible")]
     Percent(u8),
     /// The member has left.
-    #[error("the member has left, and can only say something about audits of its last updates")]
+    #[error("the member has left, and can only take part in audits of its last updates")]
     Leaving,
     /// A transfer from an account to itself.
     #[error("sender and receiver are the same account")]
     OwnAccount,
     /// Nobody can have this key.
-    #[error("{0} is no public key, so nobody could ever spend the money; check the address")]
+    #[error("{0} is not a public key, so the funds could never be spent; check the address")]
     NoKey(PeerId),
     /// The amount is too small.
     #[error("the amount is too small: at least {} NEURO", Amount(*.least))]
@@ -292,7 +290,7 @@ pub enum RefusalReason {
         least: u64,
     },
     /// The ledger has room for a fixed number of accounts.
-    #[error("there are too many accounts for a new one; pay to a key that has money already")]
+    #[error("there are too many accounts for a new one; pay to an existing account")]
     TooManyAccounts,
     /// The signer has too little money.
     #[error("the account has {} NEURO, and this costs {}", Amount(*.balance), Amount(*.cost))]
@@ -303,14 +301,14 @@ pub enum RefusalReason {
         cost: u64,
     },
     /// No such member.
-    #[error("{0} is no member, or has left")]
+    #[error("{0} is not a member, or has left")]
     UnknownMember(PeerId),
     /// Another key owns the member.
     #[error("another key owns {0}; sign with the key of its owner")]
     NotOwner(PeerId),
     /// The stake has too little that can be taken back.
     #[error(
-        "only {} NEURO of the stake were paid or earned, so {} cannot be taken back",
+        "only {} NEURO of the stake were paid or earned, so {} cannot be unstaked",
         Amount(*.free),
         Amount(*.wanted)
     )]
@@ -321,10 +319,10 @@ pub enum RefusalReason {
         wanted: u64,
     },
     /// All stake together would be too much to count with.
-    #[error("all stakes together would be too large")]
+    #[error("the total stake would be too large")]
     TooMuchStake,
     /// Nobody else could decide about the next block.
-    #[error("nobody else has a stake that counts, so this one must stay")]
+    #[error("this is the last validator's stake, so it must stay")]
     LastValidator,
     /// There is no room for another member.
     #[error("the federation has {count} members, the most that its rules allow")]

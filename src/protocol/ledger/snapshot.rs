@@ -29,7 +29,7 @@ pub enum SnapshotError {
         found: u32,
     },
     /// It is damaged.
-    #[error("the snapshot is damaged: {0}")]
+    #[error("the snapshot is corrupt: {0}")]
     Malformed(String),
     /// It is another ledger.
     #[error("the snapshot has root {found}, but the ledger has {expected}")]

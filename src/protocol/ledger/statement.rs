@@ -1,4 +1,4 @@
-//! Which transactions are accepted, and what they record.
+//! Validates transactions and records their effects.
 //!
 //! Nothing is decided here. So the order of transactions matters only where one refers to another.
 

@@ -1,4 +1,4 @@
-//! What members give each other for the updates that they send. L32
+//! Bandwidth payments between members for serving updates. L32
 
 use std::collections::BTreeMap;
 

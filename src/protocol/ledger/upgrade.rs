@@ -1,4 +1,4 @@
-//! Newer rules of the program, from a block on that the members choose. L37
+//! Protocol upgrades, activated at a block that the members vote on. L37
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
@@ -18,7 +18,7 @@ pub const UPGRADE_NOTICE: u64 = 1000;
 pub struct RulesUpgrade {
     /// The version.
     pub version: u32,
-    /// The first block that follows it.
+    /// The activation block. All members must propose the same one, and need time to upgrade.
     pub block: u64,
 }
 

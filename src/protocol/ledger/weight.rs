@@ -1,4 +1,4 @@
-//! How much an update weighs. L11
+//! The aggregation weight of an update. L11
 
 use std::cmp::Ordering;
 

@@ -1,4 +1,4 @@
-//! When a member votes again that has lost its files.
+//! How long a member that lost its files abstains from voting.
 //!
 //! It may have signed votes that it does not remember, so a second one could contradict them. Let S be the last block
 //! for which it may have voted. Then it knew that S - 1 was decided, by votes of more than two thirds of the stake,

@@ -1,4 +1,4 @@
-//! What a replica tells all others: its statements, and how far it is.
+//! Gossips a replica's statements and its height.
 
 use std::mem::take;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Fetches blocks that the other members have decided without this one.
+//! Block sync: fetches the blocks that were committed without this member.
 //!
 //! A member may say that it has blocks, and then send none, wrong ones, or one in a while. So when it does not help,
 //! the next member that speaks is asked too, and everybody has a turn before somebody has a second one.

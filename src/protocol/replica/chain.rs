@@ -1,4 +1,4 @@
-//! The ledger with the transactions that wait for the next block.
+//! The ledger together with its mempool.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! How far members are that this one has no connection to.
+//! Learns the heights of members without a direct connection, by challenge and response.
 //!
 //! A member that starts must hear how far others with more than two thirds of the stake are, and old messages must not
 //! deceive it. So it sends a challenge: random bytes, new at every start. The others sign their height together with it.

@@ -1,4 +1,4 @@
-//! Messages for validators that this member has no connection to.
+//! Relays messages between validators that have no direct connection.
 //!
 //! Two members that both have no open port cannot connect. So each also sends what it signs to two members that it
 //! is connected to, and these pass it on. The receiver takes such a message as one of the member that has passed it on.

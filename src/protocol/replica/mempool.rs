@@ -1,4 +1,4 @@
-//! Transactions that wait for a block.
+//! The mempool: transactions that wait for a block.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What replicas send to each other.
+//! Messages between replicas.
 
 use borsh::BorshDeserialize;
 use borsh::BorshSerialize;

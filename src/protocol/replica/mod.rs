@@ -1,12 +1,12 @@
-//! A node's copy of the chain: the ledger, the transactions that wait, and the consensus engine of blocks.
+//! A node's replica of the chain: the ledger, the mempool and the consensus engine.
 //!
 //! A [`Replica`] is a pure state machine like all of `protocol`. The node gives it messages, elapsed
 //! timers and what its trainer has done, each with the time since the node started. The replica
 //! returns [`ReplicaEffect`]s, which the node must carry out in their order.
 //!
-//! * `chain`: the ledger with the pool of transactions; it builds and checks blocks.
+//! * `chain`: the ledger with the mempool; it builds and checks blocks.
 //! * `statements`: what this member says, and never says twice. `broadcast` tells the others.
-//! * `patience`: how long to wait for updates.
+//! * `round_timeout`: how long to wait for stragglers.
 //! * [`Duty`]: what the ledger waits for from this member.
 //! * `catch_up`: blocks that the other members have decided without this one.
 //! * `forwarding`: votes for members that this one has no connection to.

@@ -1,4 +1,4 @@
-//! How long to wait for the updates of an exchange.
+//! The adaptive round timeout: how long to wait for stragglers.
 
 use std::time::Duration;
 

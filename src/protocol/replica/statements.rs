@@ -1,4 +1,4 @@
-//! What this member says. It signs one receipt and one outer state for an exchange, ever.
+//! This member's signed statements. It never signs two receipts or outer states for one exchange.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Which request gets which answer.
+//! Request routing for the dashboard.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +45,7 @@ impl Site {
         // A page of another site could have its own name point here, and then read everything. An
         // address cannot be pointed anywhere.
         let Some(host) = host.filter(|host| is_address(host)).map(str::to_owned) else {
-            let text = "Ask for this page by its address, such as http://127.0.0.1:4920\n";
+            let text = "Open the dashboard by its address, such as http://127.0.0.1:4920\n";
             return plain(StatusCode::MISDIRECTED_REQUEST, text);
         };
         let path = request.uri().path().to_owned();
@@ -54,11 +54,12 @@ impl Site {
                 self.continue_text(request.into_body()).await
             }
             (&Method::POST, "/continue") => {
-                plain(StatusCode::FORBIDDEN, "Another site asks, which it may not.\n")
+                plain(StatusCode::FORBIDDEN, "Cross-origin requests are not allowed.\n")
             }
             (&Method::GET | &Method::HEAD, _) => self.show(&path),
             _ => {
-                let mut answer = plain(StatusCode::METHOD_NOT_ALLOWED, "This page only shows.\n");
+                let mut answer =
+                    plain(StatusCode::METHOD_NOT_ALLOWED, "The dashboard is read-only.\n");
                 let allowed = if path == "/continue" { "POST" } else { "GET, HEAD" };
                 answer.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
                 answer
@@ -82,7 +83,7 @@ impl Site {
         let Some(status) = self.status.borrow().clone() else {
             return plain(
                 StatusCode::SERVICE_UNAVAILABLE,
-                "The node starts. Try again in a moment.\n",
+                "The node is starting. Try again in a moment.\n",
             );
         };
         let (kind, text) = match path {
@@ -99,19 +100,19 @@ impl Site {
     async fn continue_text(&self, body: Incoming) -> Answer {
         let body = timeout(BODY_TIMEOUT, Limited::new(body, MAX_PROMPT_BYTES).collect()).await;
         let Ok(body) = body else {
-            return plain(StatusCode::REQUEST_TIMEOUT, "The text did not come in time.\n");
+            return plain(StatusCode::REQUEST_TIMEOUT, "The request timed out.\n");
         };
         let Ok(body) = body else {
-            return plain(StatusCode::PAYLOAD_TOO_LARGE, "The text is too long.\n");
+            return plain(StatusCode::PAYLOAD_TOO_LARGE, "The prompt is too long.\n");
         };
         let Ok(prompt) = String::from_utf8(body.to_bytes().to_vec()) else {
-            return plain(StatusCode::BAD_REQUEST, "The text is not UTF-8.\n");
+            return plain(StatusCode::BAD_REQUEST, "The prompt is not UTF-8.\n");
         };
         match self.writer.write(prompt).await {
             Ok(text) => plain(StatusCode::OK, text),
             Err(WriterError::Busy) => plain(
                 StatusCode::SERVICE_UNAVAILABLE,
-                "The model writes for somebody else. Try again in a moment.\n",
+                "The model is busy with another request. Try again in a moment.\n",
             ),
             Err(WriterError::Failed(why)) => plain(StatusCode::UNPROCESSABLE_ENTITY, why),
         }

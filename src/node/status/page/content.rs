@@ -45,7 +45,7 @@ pub(super) fn sections(status: &NodeStatus, commands: &StartCommands, now: u64) 
         topic.facts.iter().for_each(|fact| add_fact(&mut out, fact));
         out.push_str("</dl></section>\n");
     }
-    out.push_str("<section id=\"rounds\"><h2>The last rounds</h2>\n<div class=\"charts\">\n");
+    out.push_str("<section id=\"rounds\"><h2>Recent rounds</h2>\n<div class=\"charts\">\n");
     out.push_str(&loss_chart(status).figure());
     out.push_str(&timeline::figure(status));
     out.push_str("</div>\n");
@@ -85,9 +85,9 @@ fn loss_chart(status: &NodeStatus) -> Chart {
         Series { name: name.into(), points: points.collect(), band: Vec::new() }
     };
     Chart {
-        title: "Loss in training".into(),
+        title: "Training loss".into(),
         x: Axis::new("round", Scale::Linear),
-        y: Axis::new("nats a token", Scale::Auto),
+        y: Axis::new("nats per token", Scale::Auto),
         series: vec![
             series("all members", |done| done.loss),
             series("this member", |done| done.own?.loss),

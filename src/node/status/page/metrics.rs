@@ -14,21 +14,26 @@ pub(super) fn render(status: &NodeStatus) -> String {
     let others = || status.members.iter().filter(|member| member.id != status.member);
     let given = &status.contribution;
     let last = status.exchanges.last();
-    out.add("rounds_total", "counter", "Rounds that are done here.", status.next_exchange);
+    out.add(
+        "rounds_total",
+        "counter",
+        "Rounds that this node has completed.",
+        status.next_exchange,
+    );
     out.add("block_height", "gauge", "Height of the last block.", status.height);
     let connected = others().filter(|member| member.route.is_some()).count();
     out.add("connected_members", "gauge", "Other members with a connection.", connected);
-    out.add("members", "gauge", "All members, this one too.", status.members.len());
+    out.add("members", "gauge", "All members, including this one.", status.members.len());
     let missing = status.missing.len();
     out.add("missing_members", "gauge", "Members that the open round waits for.", missing);
     let is_stuck = u8::from(status.phase == NodePhase::TooFewMembers);
-    out.add("too_few_members", "gauge", "1 if too few members are here to decide.", is_stuck);
+    out.add("too_few_members", "gauge", "1 if there is no quorum.", is_stuck);
     if let Some(loss) = last.and_then(|done| done.loss) {
-        out.add("loss", "gauge", "Mean training loss of the last round, in nats a token.", loss);
+        out.add("loss", "gauge", "Mean training loss of the last round, in nats per token.", loss);
     }
     if let Some(done) = last {
         out.add("round_seconds", "gauge", "Duration of the last round.", done.seconds);
-        out.add("last_round_time_seconds", "gauge", "When it was done, since 1970.", done.time);
+        out.add("last_round_time_seconds", "gauge", "Unix time at which it completed.", done.time);
     }
     if let Some(own) = last.and_then(|done| done.own) {
         let batches = "Batches that this member's trainer read in an inner step of the last round.";
@@ -44,7 +49,7 @@ pub(super) fn render(status: &NodeStatus) -> String {
     out.add_each("received_bytes_total", received, others(), |member| member.received_bytes);
     let sent = "Bytes of messages and blobs to a member.";
     out.add_each("sent_bytes_total", sent, others(), |member| member.sent_bytes);
-    out.add("status_time_seconds", "gauge", "When the node said this, since 1970.", status.time);
+    out.add("status_time_seconds", "gauge", "Unix time of this status.", status.time);
     if let Some(bytes) = resident_bytes() {
         // The name that all programs use for it.
         let _ = writeln!(

@@ -1,4 +1,4 @@
-//! The page of a node: a small web server for the people who run it.
+//! The dashboard: a small web server for the node's operator.
 //!
 //! It shows what the node says about itself, and changes nothing. It is made so that it cannot hurt the
 //! node: it sees only copies of the status, and `http` bounds the requests. A page of another site cannot
@@ -64,7 +64,7 @@ impl PageServer {
         };
         let limits = Limits { connections: MAX_CONNECTIONS, duration: MAX_DURATION };
         if let Err(error) = http::serve(self.listener, limits, answer).await {
-            tracing::warn!("the node has no page: {error}");
+            tracing::warn!("the dashboard is unavailable: {error}");
         }
     }
 }

@@ -26,7 +26,7 @@ function showAges() {
   find('gone').hidden = silence < SILENCE_MS;
   find('gone-age').textContent = age(silence / 1000);
   const name = document.querySelector('h1')?.textContent;
-  document.title = silence < SILENCE_MS ? `${name}: NeuroShard node` : `${name} does not answer`;
+  document.title = silence < SILENCE_MS ? `${name}: NeuroShard node` : `${name} is not responding`;
 }
 
 // Only what has changed is replaced, so that a selected text stays selected.
@@ -60,13 +60,13 @@ find('ask').hidden = false;
 find('ask').querySelector('form').addEventListener('submit', async (event) => {
   event.preventDefault();
   const [prompt, text] = [find('prompt').value, find('text')];
-  text.textContent = 'The model writes …';
+  text.textContent = 'Generating …';
   try {
     const answer = await fetch('/continue', { method: 'POST', body: prompt });
     const written = await answer.text();
     text.textContent = answer.ok ? `${prompt}${written}` : written;
   } catch {
-    text.textContent = 'The node does not answer.';
+    text.textContent = 'The node is not responding.';
   }
 });
 update();

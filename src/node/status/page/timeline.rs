@@ -1,4 +1,4 @@
-//! A picture of the last rounds: how long this member computed and waited, and whose updates counted.
+//! A timeline of recent rounds: compute and wait time, and whose updates were accepted.
 
 use std::fmt::Write;
 
@@ -16,8 +16,7 @@ pub(super) fn figure(status: &NodeStatus) -> String {
     let first = status.exchanges.len().saturating_sub(ROUNDS);
     let rounds = &status.exchanges[first..];
     let mut out = String::from(
-        "<figure class=\"chart\"><figcaption>Time of this member, and whose updates counted\
-         </figcaption>\n",
+        "<figure class=\"chart\"><figcaption>Compute and wait time, and whose updates counted</figcaption>\n",
     );
     if rounds.is_empty() {
         out.push_str("<p class=\"empty\">No round is done yet.</p></figure>\n");

@@ -1,4 +1,4 @@
-//! Lets the model continue a text, one at a time, and behind everything else that runs here.
+//! Generates completions for the dashboard, one at a time and at the lowest priority.
 
 use std::panic::AssertUnwindSafe;
 use std::panic::catch_unwind;
@@ -64,7 +64,7 @@ impl Writer {
 }
 
 const LOWEST_PRIORITY: i32 = 19;
-const FAILED: &str = "the model has failed; the node's log says more";
+const FAILED: &str = "generation failed; see the node's log";
 
 #[cfg(test)]
 mod tests {
