@@ -148,12 +148,14 @@ fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
     let (key, address) = rest.split_once('@').ok_or_else(wrong)?;
     let key: PeerId = key.parse().map_err(|_| {
         format!(
-            "--member {name}: {key:?} is not a node's public key of 64 hexadecimal digits; `neuroshard node key --dir DIR` on the machine of {name} prints it"
+            "--member {name}: {key:?} is not a node's public key of 64 hexadecimal digits; \
+             `neuroshard node key --dir DIR` on the machine of {name} prints it"
         )
     })?;
     if address.parse::<SocketAddr>().is_err() {
         return Err(format!(
-            "--member {name}: {address:?} is not an IP address with a port, such as 130.92.0.7:4919; `getent hosts NAME` prints the IP address of a host name"
+            "--member {name}: {address:?} is not an IP address with a port, such as \
+             130.92.0.7:4919; `getent hosts NAME` prints the IP address of a host name"
         )
         .into());
     }
@@ -186,7 +188,8 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     if let Some(seconds) = genesis.federation.round_s.filter(|_| genesis.max_batches() > 1) {
         let most = genesis.max_batches();
         out.line(format_args!(
-            "            fast members read up to {most} times as many, as fits {seconds} s of computing"
+            "            fast members read up to {most} times as many, as fits {seconds} s of \
+             computing"
         ))?;
     }
     for member in &genesis.members {
@@ -213,12 +216,17 @@ fn show_update_noise(genesis: &Genesis, parameters: u64, out: &mut Stdout) -> Re
     let Some(noise) = genesis.privacy.update_noise() else { return Ok(()) };
     let delta = genesis.privacy.delta.unwrap_or(WHOLE_TEXT_DELTA);
     let epsilon = (noise.epsilon(genesis.rounds(), delta)? * 100.0).ceil() / 100.0;
-    out.line(format_args!("updates     of private members have noise: epsilon {epsilon} for a whole text, delta {delta:e}"))?;
+    out.line(format_args!(
+        "updates     of private members have noise: epsilon {epsilon} for a \
+        whole text, delta {delta:e}"
+    ))?;
     let needed = noise.members_needed(parameters);
     let private = genesis.private_members().len();
     if needed > private as f64 {
         tracing::warn!(
-            "privacy.update_noise: such noise cancels out among {needed} private members, but this federation has {private}, so the model would learn nothing from them. Remove it: single sequences are protected without it"
+            "privacy.update_noise: such noise cancels out among {needed} private members, but this \
+             federation has {private}, so the model would learn nothing from them. Remove it: \
+             single sequences are protected without it"
         );
     }
     Ok(())

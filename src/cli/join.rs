@@ -8,13 +8,13 @@ use std::time::Duration;
 use std::time::Instant;
 
 use super::federated_job::FederatedJob;
-use super::node::{KEY_FILE, key, set_genesis};
+use super::node::set_genesis;
 use super::output::Stdout;
 use super::{Failure, node};
 use crate::backend;
 use crate::config::ScenarioFile;
 use crate::config::load_genesis;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
 use crate::genesis::Genesis;
 use crate::genesis::UpdateFormat;
 use crate::genesis::is_plain_name;
@@ -23,13 +23,9 @@ use crate::node::AdmissionProgress;
 use crate::node::Entrance;
 use crate::node::Invitation;
 use crate::node::Newcomer;
-use crate::node::OuterModel;
 use crate::node::Welcome;
 use crate::node::short_id;
-use crate::node::unix_time;
-use crate::parallel;
-use crate::parallel::RankMemory;
-use crate::parallel::RankPosition;
+use crate::node::{KEY_FILE, Readiness, load_or_create_key};
 use crate::protocol::Amount;
 use crate::train::StopReasons;
 use crate::train::StopSignal;
@@ -77,46 +73,24 @@ pub fn join(
             // Names and addresses may have changed.
             (true, Way::Open(new)) => Ok(Some(new.clone())),
             (true, Way::Invited(_)) => Ok(Some(genesis)),
-            (false, _) => {
-                Err(format!("{} belongs to another federation; use another folder", dir.display())
-                    .into())
-            }
+            (false, _) => Err(node::other_federation(dir)),
         };
     }
-    let key = Arc::new(key(dir)?);
+    let key = Arc::new(load_or_create_key(dir)?);
     let id = key.public_key();
     let name = choices.name.map_or_else(|| short_id(&id), str::to_owned);
     if !is_plain_name(&name) {
         return Err(format!("--name {name}: use 1 to 64 letters, digits, `-`, `_`, `.`").into());
     }
     let path = dir.join(KEY_FILE);
-    out.line(format_args!(
-        "key     {}: who has this file is this member. Make a backup",
-        path.display()
-    ))?;
+    out.line(format_args!("key     {}: this member's identity; back it up", path.display()))?;
     let newcomer = Newcomer::start(dir, key, entrance, choices.listen)?;
     let mut welcome = newcomer.ask_for_welcome()?;
-    let mut genesis = match choices.way {
-        Way::Invited(_) => {
-            let name = "the genesis file of the federation";
-            load_genesis(&ScenarioFile::from_text(name, &welcome.genesis), &[])?
-        }
-        Way::Open(genesis) => genesis.clone(),
-    };
-    if genesis.hash() != federation {
-        return Err(
-            "the member that invites you sent the genesis file of another federation, or runs \
-             another version of this program; ask for a new invitation"
-                .into(),
-        );
-    }
-    // A path in the file would be one of another machine, unless the operator has written it.
-    if let Way::Invited(_) = choices.way {
-        genesis.data.dir = choices.data.map(Path::to_owned);
-    }
+    let genesis = welcomed_genesis(choices, &welcome, federation)?;
     out.line(format_args!("joins   {} ({federation})", genesis.federation.name))?;
     let model = node::first_model(&genesis, 0)?;
-    check_machine(dir, choices.listen, &genesis, &model, &welcome, out)?;
+    let checks = check_machine(dir, &genesis, model.format(), &welcome)?;
+    print_checks(&checks, choices.listen.port(), out)?;
     if !wait_for_admission(&newcomer, &name, id, stop, out)? {
         return Ok(None);
     }
@@ -126,13 +100,31 @@ pub fn join(
         welcome.validators = rules.members.clone();
     }
     let ledger = newcomer.fetch_ledger(&genesis, &rules, &welcome)?;
-    out.line(format_args!(
-        "ledger  block {}, {} members",
-        ledger.height(),
-        ledger.members().len()
-    ))?;
+    let (height, members) = (ledger.height(), ledger.members().len());
+    out.line(format_args!("ledger  block {height}, {members} members"))?;
     set_genesis(dir, &genesis)?;
     Ok(Some(genesis))
+}
+
+/// The genesis file of `federation`: the operator's, or the one that the inviting member has sent.
+fn welcomed_genesis(
+    choices: &Choices<'_>,
+    welcome: &Welcome,
+    federation: Hash,
+) -> Result<Genesis, Failure> {
+    if let Way::Open(genesis) = choices.way {
+        return Ok(genesis.clone());
+    }
+    let file = ScenarioFile::from_text("the genesis file of the federation", &welcome.genesis);
+    let mut genesis = load_genesis(&file, &[])?;
+    if genesis.hash() != federation {
+        return Err("the inviting member sent the genesis file of another federation, or runs \
+            another version of this program; ask for a new invitation"
+            .into());
+    }
+    // A path in the file would be one of another machine.
+    genesis.data.dir = choices.data.map(Path::to_owned);
+    Ok(genesis)
 }
 
 /// Asks until the node is a member. Returns false if somebody asked to stop.
@@ -156,9 +148,11 @@ fn wait_for_admission(
             AdmissionProgress::Member => return Ok(true),
             AdmissionProgress::Waiting { inviting, all } if printed != Some(inviting) => {
                 out.line(format_args!(
-                    "waits   until members with more than a third of the stake accept this node; now \
-                     {} of {} NEURO. Their operators run\n        neuroshard node accept --dir DIR \
-                     {id}", Amount(inviting), Amount(all)
+                    "waits   until members with more than a third of the stake accept this node; \
+                     now {} of {} NEURO. Their operators run\n        neuroshard node accept --dir \
+                     DIR {id}",
+                    Amount(inviting),
+                    Amount(all)
                 ))?;
                 printed = Some(inviting);
             }
@@ -169,65 +163,59 @@ fn wait_for_admission(
     Ok(false)
 }
 
-/// A line of the table.
-enum Check {
-    Good(String),
-    /// It works, but not well.
-    Poor(String, &'static str),
-    /// It cannot work.
-    Bad(String, &'static str),
-}
-
-/// Prints whether this machine can be a member. An error if it cannot.
+/// Checks whether this machine can be a member.
 fn check_machine(
     dir: &Path,
-    listen: SocketAddr,
     genesis: &Genesis,
-    model: &OuterModel,
+    format: &UpdateFormat,
     welcome: &Welcome,
-    out: &mut Stdout,
-) -> Result<(), Failure> {
-    let port = format!("UDP {} is free; let packets to it through your firewall", listen.port());
+) -> Result<Vec<(&'static str, Readiness)>, Failure> {
     let size = welcome.model_size as usize;
-    let state = model.format().max_saved_bytes(size);
-    // What this machine must be able to train now.
-    let present = model::Config::of_dims(model.format().dims(size));
-    let genesis = &Genesis { model: present, ..genesis.clone() };
+    // The model may have grown since the genesis.
+    let genesis = &Genesis { model: model::Config::of_dims(format.dims(size)), ..genesis.clone() };
     let mut checks = vec![
-        ("port", Check::Good(port)),
-        ("clock", check_clock(welcome.time)),
-        ("disk", check_disk(dir, genesis, (model.format(), size))?),
+        ("clock", Readiness::of_clock(welcome.time)),
+        ("disk", Readiness::of_disk(dir, genesis, format, size)?),
     ];
     match FederatedJob::open(genesis) {
         Ok(job) => {
-            let job_memory = job.plan().job();
-            let position = RankPosition::single_rank(&job_memory.dims);
-            let needed = RankMemory::predict(&job_memory, &position).total() + 4 * state;
-            let memory = check_memory(needed);
-            let fits = !matches!(memory, Check::Bad(..));
-            checks.extend([
-                ("data", Check::Good("those of the federation".into())),
-                ("memory", memory),
-            ]);
+            let memory = Readiness::of_memory(&job.plan().job(), format.max_saved_bytes(size));
+            let fits = !matches!(memory, Readiness::Bad(..));
+            let data = Readiness::Good("matches the federation's dataset".into());
+            checks.extend([("data", data), ("memory", memory)]);
             if fits {
-                checks.push(("speed", check_speed(&job, genesis, welcome.round_ms)?));
+                let seconds = step_seconds(&job)? * genesis.outer_settings()?.inner_steps as f64;
+                checks.push(("speed", Readiness::of_speed(seconds, welcome.round_ms)));
             }
         }
-        Err(error) => checks.push((
-            "data",
-            Check::Bad(
-                error.to_string(),
-                "copy the data from another member, and name them with --data",
-            ),
-        )),
+        Err(error) => {
+            let remedy = "copy the dataset from another member, and pass it with --data";
+            checks.push(("data", Readiness::Bad(error.to_string(), remedy)));
+        }
     }
+    Ok(checks)
+}
+
+/// Times an inner step, after one for warm-up.
+fn step_seconds(job: &FederatedJob) -> Result<f64, Failure> {
+    let mut trainer = job.trainer(&backend::Config::default())?;
+    let batch = job.loader.sequences(0, 0, job.plan().train.batch_sequences)?;
+    trainer.step(&batch, StopReasons::NONE)?;
+    let begun = Instant::now();
+    trainer.step(&batch, StopReasons::NONE)?;
+    Ok(begun.elapsed().as_secs_f64())
+}
+
+/// Prints the checks as a table. Fails if this machine cannot be a member.
+fn print_checks(checks: &[(&str, Readiness)], port: u16, out: &mut Stdout) -> Result<(), Failure> {
+    out.line(format_args!("port    good  UDP {port} is free; open it in your firewall"))?;
     let mut bad = Vec::new();
     for (name, check) in checks {
         let (verdict, what, remedy) = match check {
-            Check::Good(what) => ("good", what, None),
-            Check::Poor(what, remedy) => ("poor", what, Some(remedy)),
-            Check::Bad(what, remedy) => {
-                bad.push(name);
+            Readiness::Good(what) => ("good", what, None),
+            Readiness::Poor(what, remedy) => ("poor", what, Some(remedy)),
+            Readiness::Bad(what, remedy) => {
+                bad.push(*name);
                 ("bad ", what, Some(remedy))
             }
         };
@@ -236,84 +224,10 @@ fn check_machine(
             out.line(format_args!("              {remedy}"))?;
         }
     }
-    match bad.is_empty() {
-        true => Ok(()),
-        false => Err(format!(
-            "this machine cannot be a member yet: {}; the lines above say what to do. An \
-             invitation is still valid",
-            bad.join(", ")
-        )
-        .into()),
+    if bad.is_empty() {
+        return Ok(());
     }
-}
-
-fn check_clock(theirs: u64) -> Check {
-    match unix_time().abs_diff(theirs) {
-        0..=60 => Check::Good("agrees with that of the member".into()),
-        seconds => Check::Poor(
-            format!("{seconds} s away from that of the member"),
-            "nothing depends on it but the times in your logs: timedatectl set-ntp true",
-        ),
-    }
-}
-
-fn check_disk(
-    dir: &Path,
-    genesis: &Genesis,
-    (format, size): (&UpdateFormat, usize),
-) -> Result<Check, Failure> {
-    let disk = rustix::fs::statvfs(dir)?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-    let kept = genesis.federation.kept_exchanges + 2;
-    let members = genesis.members.len() as u64 + 1;
-    let update = format.max_update_bytes().get(size).copied().unwrap_or(0);
-    let updates = update.saturating_mul(kept).saturating_mul(members);
-    // The state, two copies for others, one that is being written, and results for the trainer.
-    let needed = updates + 8 * format.max_saved_bytes(size) + (256 << 20);
-    let what = format!("{} free, about {} needed", gib(free), gib(needed));
-    Ok(match free >= needed {
-        true => Check::Good(what),
-        false => Check::Bad(what, "make room, or choose another disk with --dir"),
-    })
-}
-
-fn check_memory(needed: u64) -> Check {
-    let free = parallel::available_bytes().unwrap_or(u64::MAX);
-    let what = match free {
-        u64::MAX => format!("about {} needed", gib(needed)),
-        free => format!("{} free, about {} needed for node and trainer", gib(free), gib(needed)),
-    };
-    match free >= needed {
-        true => Check::Good(what),
-        false => Check::Bad(what, "end other programs, or use a machine with more memory"),
-    }
-}
-
-/// Takes an inner step, and compares with the time of a round.
-fn check_speed(
-    job: &FederatedJob,
-    genesis: &Genesis,
-    round_ms: Option<u64>,
-) -> Result<Check, Failure> {
-    let mut trainer = job.trainer(&backend::Config::default())?;
-    let batch = job.loader.sequences(0, 0, job.plan().train.batch_sequences)?;
-    trainer.step(&batch, StopReasons::NONE)?;
-    let begun = Instant::now();
-    trainer.step(&batch, StopReasons::NONE)?;
-    let settings = genesis.outer_settings()?;
-    let own = begun.elapsed().as_secs_f64() * settings.inner_steps as f64;
-    let Some(usual) = round_ms.map(|ms| ms as f64 / 1000.0) else {
-        return Ok(Check::Good(format!("{own:.1} s for the steps of a round")));
-    };
-    let what = format!("{own:.1} s for the steps of a round; rounds take {usual:.1} s");
-    Ok(match own <= 1.5 * usual.max(1.0) {
-        true => Check::Good(what),
-        false => {
-            Check::Poor(what, "many updates will come too late to count; use more cores or a GPU")
-        }
-    })
-}
-
-fn gib(bytes: u64) -> String {
-    format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30))
+    let bad = bad.join(", ");
+    Err(format!("this machine cannot be a member yet: {bad}; see above. An invitation stays valid")
+        .into())
 }

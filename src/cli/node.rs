@@ -19,7 +19,6 @@ use super::output::Stdout;
 use super::{CommandStatus, Failure, genesis, join};
 use crate::backend;
 use crate::crypto::PeerId;
-use crate::crypto::SigningKey;
 use crate::data::Dataset;
 use crate::files;
 use crate::genesis::Admission;
@@ -28,6 +27,7 @@ use crate::node;
 use crate::node::AdmissionRefusal;
 use crate::node::Condition;
 use crate::node::ContinueText;
+pub use crate::node::KEY_FILE;
 use crate::node::MemberList;
 use crate::node::NodeSetup;
 use crate::node::NodeStatus;
@@ -48,9 +48,10 @@ Examples:
   neuroshard node key --dir member
   neuroshard node --dir member --genesis federation.toml
   neuroshard train --node member
-The first makes the key and prints its public part. The last is the trainer, in another terminal or job.
-To join a federation that runs, ask a member for an invitation (`neuroshard node invite`), and start with
-`--join INVITATION` instead of `--genesis`. An open federation needs no invitation."
+The first command generates the node's key and prints its public half. The last starts the trainer,
+in another terminal or job. To join a running federation, ask a member for an invitation
+(`neuroshard node invite`), and start with `--join INVITATION` instead of `--genesis`. An open
+federation needs no invitation."
 )]
 pub struct Args {
     #[command(subcommand)]
@@ -139,8 +140,6 @@ pub enum Command {
     },
 }
 
-/// The file with the secret key.
-pub const KEY_FILE: &str = "key";
 /// The copy of the genesis file.
 const GENESIS_FILE: &str = "genesis.toml";
 
@@ -151,7 +150,7 @@ const DEFAULT_PORT: u16 = 4919;
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match (&args.command, &args.dir) {
         (Some(Command::Key { dir }), _) => {
-            out.line(key(dir)?.public_key())?;
+            out.line(node::load_or_create_key(dir)?.public_key())?;
             Ok(CommandStatus::Done)
         }
         (Some(Command::Model { dir, out: run }), _) => model(dir, run, out),
@@ -161,27 +160,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             if genesis.federation.admission == Admission::Closed {
                 return Err(AdmissionRefusal::Closed.into());
             }
-            out.line(node::invite(dir, &genesis, &key(dir)?, *hours)?)?;
+            out.line(node::invite(dir, &genesis, &node::load_or_create_key(dir)?, *hours)?)?;
             Ok(CommandStatus::Done)
         }
         (Some(Command::Accept { dir, key }), _) => accept(dir, *key, out),
         (None, Some(dir)) => start(args, dir, out),
         (None, None) => Err("--dir: name the directory of the node".into()),
-    }
-}
-
-/// The key in a folder, which is made if it is missing.
-pub fn key(dir: &Path) -> Result<SigningKey, Failure> {
-    // Others must not be able to replace its files.
-    files::create_dir(dir, 0o755)?;
-    let path = dir.join(KEY_FILE);
-    match path.exists() {
-        true => Ok(SigningKey::load(&path)?),
-        false => {
-            let key = SigningKey::create(&path)?;
-            node::vote_at_once(dir)?;
-            Ok(key)
-        }
     }
 }
 
@@ -196,8 +180,8 @@ pub fn genesis_of(dir: &Path) -> Result<Genesis, Failure> {
     if !has_genesis(dir) {
         let dir = dir.display();
         return Err(format!(
-            "{dir} has no node; start one with `neuroshard node --dir {dir} --genesis FILE`, or with \
-             `--join INVITATION` in place of `--genesis`"
+            "{dir} has no node; start one with `neuroshard node --dir {dir} --genesis FILE`, or \
+             with `--join INVITATION` in place of `--genesis`"
         )
         .into());
     }
@@ -207,11 +191,14 @@ pub fn genesis_of(dir: &Path) -> Result<Genesis, Failure> {
 /// Writes the genesis file into the folder of a node. It must not have another one.
 pub fn set_genesis(dir: &Path, genesis: &Genesis) -> Result<(), Failure> {
     if has_genesis(dir) && genesis_of(dir)?.hash() != genesis.hash() {
-        return Err(
-            format!("{} belongs to another federation; use another folder", dir.display()).into()
-        );
+        return Err(other_federation(dir));
     }
     Ok(files::replace(&dir.join(GENESIS_FILE), genesis.to_toml().as_bytes())?)
+}
+
+/// The error for a directory whose node has a different genesis file.
+pub fn other_federation(dir: &Path) -> Failure {
+    format!("{} belongs to another federation; use another directory", dir.display()).into()
 }
 
 /// The model before the first exchange.
@@ -226,35 +213,6 @@ pub fn first_model(genesis: &Genesis, threads: usize) -> Result<OuterModel, Fail
     Ok(OuterModel::new(genesis, &plan, kernels)?)
 }
 
-/// Checks that the folder of a node that has run still has its key, and, if `genesis` is from there, its
-/// settings.
-fn check_folder(dir: &Path, genesis: &Genesis, is_own: bool) -> Result<(), Failure> {
-    let Some(status) = NodeStatus::read(dir) else { return Ok(()) };
-    let path = dir.join(KEY_FILE);
-    if !path.exists() {
-        let (member, path) = (status.member, path.display());
-        return Err(
-            format!("{path} is missing: the key of {member}; copy it from your backup").into()
-        );
-    }
-    if is_own && status.federation != genesis.hash() {
-        return Err(format!(
-            "the genesis file is not the one with which {} has run ({}); only names, addresses and data.dir \
-             may change; take the file of another member again",
-            dir.display(),
-            status.federation
-        )
-        .into());
-    }
-    Ok(())
-}
-
-/// Whether the node in a folder is one of the first members.
-fn is_first(dir: &Path, genesis: &Genesis) -> Result<bool, Failure> {
-    let id = key(dir)?.public_key();
-    Ok(genesis.members.iter().any(|member| member.key == id))
-}
-
 /// Gives `genesis` the folder with the data on this machine: that of `--data`, else its own if it exists, else the one that the
 /// node has had before. The path is absolute, because jobs begin in other folders.
 fn with_data(mut genesis: Genesis, args: &Args, dir: &Path) -> Result<Genesis, Failure> {
@@ -265,61 +223,72 @@ fn with_data(mut genesis: Genesis, args: &Args, dir: &Path) -> Result<Genesis, F
     Ok(genesis)
 }
 
-fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let stop = StopSignal::with_signal_handlers()?;
-    let all = |port| SocketAddr::from(([0, 0, 0, 0], port));
-    let join = |way, out: &mut Stdout| {
-        let listen = args.listen.unwrap_or(all(DEFAULT_PORT));
+/// The genesis file with which the node starts, after joining if necessary. `None` if the user
+/// stops the join.
+fn find_genesis(
+    args: &Args,
+    dir: &Path,
+    stop: &StopSignal,
+    out: &mut Stdout,
+) -> Result<Option<Genesis>, Failure> {
+    let mut join = |way| {
+        let listen = args.listen.unwrap_or(all_addresses(DEFAULT_PORT));
         let (name, data) = (args.name.as_deref(), args.data.as_deref());
-        join::join(dir, &join::Choices { way, listen, name, data }, &stop, out)
+        join::join(dir, &join::Choices { way, listen, name, data }, stop, out)
     };
-    let genesis = match (&args.genesis, &args.join) {
+    match (&args.genesis, &args.join) {
         (Some(file), _) => {
             let genesis = with_data(genesis::load(file)?, args, dir)?;
-            // Before a new key is made where one is missing.
-            check_folder(dir, &genesis, false)?;
-            match genesis.federation.admission == Admission::Open && !is_first(dir, &genesis)? {
-                true => match join(join::Way::Open(&genesis), out)? {
-                    Some(genesis) => genesis,
-                    None => return Ok(CommandStatus::Stopped),
-                },
-                false => genesis,
+            // Before a missing key is replaced by a new one.
+            node::check_directory(dir, None)?;
+            let id = node::load_or_create_key(dir)?.public_key();
+            let is_founder = genesis.members.iter().any(|member| member.key == id);
+            if genesis.federation.admission == Admission::Open && !is_founder {
+                return join(join::Way::Open(&genesis));
             }
+            if !is_founder {
+                return Err(format!(
+                    "the genesis file has no member with the key {id} of {}; add it with `genesis \
+                     new`, or ask a member for an invitation if the federation is already running",
+                    dir.display()
+                )
+                .into());
+            }
+            Ok(Some(genesis))
         }
-        (None, Some(invitation)) => match join(join::Way::Invited(invitation), out)? {
-            Some(genesis) => genesis,
-            None => return Ok(CommandStatus::Stopped),
-        },
-        (None, None) => genesis_of(dir)?,
+        (None, Some(invitation)) => join(join::Way::Invited(invitation)),
+        (None, None) => Ok(Some(genesis_of(dir)?)),
+    }
+}
+
+fn all_addresses(port: u16) -> SocketAddr {
+    SocketAddr::from(([0, 0, 0, 0], port))
+}
+
+fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let stop = StopSignal::with_signal_handlers()?;
+    let Some(genesis) = find_genesis(args, dir, &stop, out)? else {
+        return Ok(CommandStatus::Stopped);
     };
     let genesis = with_data(genesis, args, dir)?;
     if args.data.is_some() {
-        // Now, and not when a job has waited in its queue.
+        // Fail now, not after the trainer's job has waited in its queue.
         FederatedJob::open(&genesis)?;
     }
-    check_folder(dir, &genesis, args.genesis.is_none())?;
-    let key = Arc::new(key(dir)?);
+    node::check_directory(dir, args.genesis.is_none().then(|| genesis.hash()))?;
+    let key = Arc::new(node::load_or_create_key(dir)?);
     if args.vote_at_once {
         node::vote_at_once(dir)?;
     }
     let id = key.public_key();
     let member = genesis.members.iter().find(|member| member.key == id);
-    if args.genesis.is_some() && member.is_none() && genesis.federation.admission != Admission::Open
-    {
-        return Err(format!(
-            "the genesis file has no member with the key {id} of {}; add it with `genesis new`, or \
-                 ask a member for an invitation if the federation runs already",
-            dir.display()
-        )
-        .into());
-    }
     if args.genesis.is_some() || args.data.is_some() {
         set_genesis(dir, &genesis)?;
     }
     let addresses = member.into_iter().flat_map(|member| &member.addresses);
     let port = addresses.filter_map(|text| text.parse::<SocketAddr>().ok()).next();
     let port = port.map_or(DEFAULT_PORT, |address| address.port());
-    let listen = args.listen.unwrap_or(all(port));
+    let listen = args.listen.unwrap_or(all_addresses(port));
     let model = first_model(&genesis, 1)?;
     let name = member.map(|member| member.name.clone()).or_else(|| args.name.clone());
     out.line(format_args!(
@@ -330,7 +299,7 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
     out.line(format_args!("listens on  {listen}"))?;
     let page = open_page(args, dir, &genesis);
     if let Some(page) = &page {
-        out.line(format_args!("page        http://{}", page.address()))?;
+        out.line(format_args!("dashboard   http://{}", page.address()))?;
     }
     let pace = Pace { first_wait: Duration::from_secs(args.first_wait), ..Pace::default() };
     // A terminal that has gone does not end the node.
@@ -339,7 +308,7 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
     let setup = NodeSetup { folder, genesis, model, key, listen, pace, name, report, page };
     node::run(setup, || stop.is_requested())?;
     if NodeStatus::read(dir).is_none_or(|status| status.members.iter().any(|m| m.id == id)) {
-        out.line("the node has stopped; start it again with the same command")?;
+        out.line("the node has stopped; restart it with the same command")?;
     }
     Ok(CommandStatus::Done)
 }
@@ -351,7 +320,7 @@ fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Fail
     model.write_run(run)?;
     out.line(format_args!("{} has the model after {} rounds", run.display(), model.exchanges()))?;
     let run = run.display().to_string();
-    next_commands(out, &[("ask it", command_line(["generate", &run]))])?;
+    next_commands(out, &[("generate text", command_line(["generate", &run]))])?;
     Ok(CommandStatus::Done)
 }
 
@@ -386,16 +355,13 @@ fn accept(dir: &Path, key: Option<PeerId>, out: &mut Stdout) -> Result<CommandSt
     let waiting = MemberList::read(dir).ok_or(node::Error::NotStarted)?.invited;
     match key {
         Some(key) if !waiting.contains(&key) => {
-            return Err(format!(
-                "{key} does not wait; without a key, the command prints who waits"
-            )
-            .into());
+            return Err(format!("{key} is not waiting; omit the key to list who is").into());
         }
         Some(key) => {
             node::accept_newcomer(dir, &key)?;
             out.line(format_args!("this member accepts {key}"))?;
         }
-        None if waiting.is_empty() => out.line("nobody waits")?,
+        None if waiting.is_empty() => out.line("nobody is waiting")?,
         None => {
             waiting.iter().try_for_each(|key| out.line(key))?;
             let dir = dir.display().to_string();
@@ -424,7 +390,7 @@ fn status(dir: &Path, json: bool, out: &mut Stdout) -> Result<CommandStatus, Fai
     let now = unix_time();
     out.line(format_args!("{} ({})", status.name(&status.member), status.member))?;
     if let Some(page) = status.page.filter(|_| status.is_alive(now)) {
-        out.line(format_args!("page: http://{page}"))?;
+        out.line(format_args!("dashboard: http://{page}"))?;
     }
     for topic in status.topics(&start_commands(dir), now) {
         out.line(format_args!("\n{}", topic.title))?;

@@ -97,7 +97,8 @@ impl Genesis {
         );
         check(
             self.max_batches() > 1,
-            "members prove their capacity for a larger model by training on several batches per step; set federation.round_s, the target round time",
+            "members prove their capacity for a larger model by training on several batches per \
+             step; set federation.round_s, the target round time",
         );
         check(
             self.outer.fragments == 1 && self.outer.overlap_steps == 0 && self.outer.blend == 0.0,
@@ -106,8 +107,8 @@ impl Genesis {
         );
         check(
             self.exchanges_before_decay() > 0,
-            "new layers would learn little while the learning rate falls; set optim.schedule = \"wsd\" or \
-             \"constant\"",
+            "new layers would learn little while the learning rate falls; set optim.schedule = \
+             \"wsd\" or \"constant\"",
         );
         check(
             self.federation.growth_rounds != Some(0),

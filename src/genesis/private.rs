@@ -57,8 +57,12 @@ impl Genesis {
         }
         let Some(first) = private.first() else {
             if self.privacy.is_on() {
-                errors.push("privacy.epsilon", "no member is private, so this protects no text; set private = true for those who \
-                     have text of their own (members.0.private=true: the first one), or leave out [privacy]");
+                errors.push(
+                    "privacy.epsilon",
+                    "no member is private, so this protects no text; \
+                    set private = true for those who have text of their own \
+                    (members.0.private=true: the first one), or leave out [privacy]",
+                );
             }
             return errors.into_result();
         };

@@ -104,8 +104,8 @@ impl Genesis {
         let most = Economy::most_pay(stake.saturating_mul(ATOMS_PER_NEURO), percent);
         (percent > 0 && pay.0 > most).then(|| {
             format!(
-                "with a stake of {stake} NEURO and {percent}% audits, a round pays {} at most; take \
-                 less, or larger stakes (members.stake)",
+                "with a stake of {stake} NEURO and {percent}% audits, a round pays {} at most; \
+                 take less, or larger stakes (members.stake)",
                 Amount(most)
             )
         })
@@ -129,9 +129,9 @@ impl Genesis {
             return Err(ValidationErrors::single(
                 "members.stake",
                 format!(
-                    "{} has {}% of the stake, so nobody can outvote it, and the updates \
-                 of the others hardly count; give it less than half, or set aggregate.faulty = 0 if \
-                 all members trust each other",
+                    "{} has {}% of the stake, so nobody can outvote it, and the updates of the \
+                     others hardly count; give it less than half, or set aggregate.faulty = 0 if \
+                     all members trust each other",
                     largest.name,
                     u128::from(largest.stake) * 100 / all
                 ),

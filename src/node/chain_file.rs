@@ -142,7 +142,7 @@ fn read_bytes(file: &mut impl Read, most: usize) -> Result<Vec<u8>, &'static str
 }
 
 const MAGIC: &[u8; 19] = b"neuroshard chain 1\n";
-const TRUNCATED: &str = "it ends in the middle";
+const TRUNCATED: &str = "it is truncated";
 /// After the last block. No block is so short.
 const END: [u8; 1] = [0];
 const MAX_GENESIS_BYTES: usize = 1 << 22;

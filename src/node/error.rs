@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::crypto::Hash;
+use crate::crypto::KeyError;
 use crate::crypto::PeerId;
 use crate::diloco;
 use crate::files;
@@ -17,7 +18,8 @@ use crate::train;
 use crate::validation::ValidationErrors;
 
 /// The remedy if the folder is lost. At once, the node could contradict votes that it does not remember.
-const NEW_FOLDER: &str = "wait until the others have completed a few more rounds, then start with a new directory and the same key";
+const NEW_FOLDER: &str = "wait until the others have completed a few more rounds, then start with \
+    a new directory and the same key";
 
 /// A failure of a node. It can be started again; what it promised is on its disk.
 #[derive(Debug, thiserror::Error)]
@@ -31,9 +33,34 @@ pub enum Error {
         /// The file.
         path: PathBuf,
     },
+    /// The key cannot be read or written.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// A node that has run before has lost its key.
+    #[error("{} is missing: the key of {member}; restore it from your backup", .path.display())]
+    KeyMissing {
+        /// The file.
+        path: PathBuf,
+        /// Its public key.
+        member: PeerId,
+    },
+    /// The genesis file in the node's directory was edited.
+    #[error(
+        "the genesis file is not the one with which {} has run ({federation}); only names, \
+         addresses and data.dir may change; copy it from another member",
+        .path.display()
+    )]
+    GenesisChanged {
+        /// The directory.
+        path: PathBuf,
+        /// The original hash.
+        federation: Hash,
+    },
     /// The key is not that of a member.
     #[error(
-        "this node's key {id} is not a member of the federation; ask a member for an invitation, and start with `--join INVITATION` and a new --dir. Keep this directory: its key may own NEURO"
+        "this node's key {id} is not a member of the federation; ask a member for an invitation, \
+         and start with `--join INVITATION` and a new --dir. Keep this directory: its key may own \
+         NEURO"
     )]
     NotMember {
         /// The key.
@@ -41,7 +68,8 @@ pub enum Error {
     },
     /// The node has missed the block in which its member went.
     #[error(
-        "this member left or was ejected while its node was offline; to rejoin, ask for an invitation, and use a new --dir. Keep this directory: its key may own NEURO"
+        "this member left or was ejected while its node was offline; to rejoin, ask for an \
+         invitation, and use a new --dir. Keep this directory: its key may own NEURO"
     )]
     MembershipEnded,
     /// This program is too old for the next block. L37
@@ -62,7 +90,8 @@ pub enum Error {
     OldFolder,
     /// Only a running node can send something to the others.
     #[error(
-        "the node is not running; start it first. Without a node, sign with --sign, and let a member submit it"
+        "the node is not running; start it first. Without a node, sign with --sign, and let a \
+         member submit it"
     )]
     NotRunning,
     /// Nothing was decided since the node has started.
@@ -76,7 +105,8 @@ pub enum Error {
     },
     /// The node has not answered a command.
     #[error(
-        "the node has not responded for {seconds} s; without a quorum no block is committed, and `node status` shows who is missing. The transaction may still be committed later"
+        "the node has not responded for {seconds} s; without a quorum no block is committed, and \
+         `node status` shows who is missing. The transaction may still be committed later"
     )]
     NoAnswer {
         /// How long the command has waited.
@@ -87,7 +117,8 @@ pub enum Error {
     NotStarted,
     /// Somebody else has signed with the key of this node.
     #[error(
-        "another node uses this node's key: it signed a different update for exchange {exchange}; stop both, and restart only one"
+        "another node uses this node's key: it signed a different update for exchange {exchange}; \
+         stop both, and restart only one"
     )]
     KeyInUse {
         /// The exchange.
@@ -95,7 +126,8 @@ pub enum Error {
     },
     /// Another node with the key of this one runs.
     #[error(
-        "another node with this node's key is connected to the federation; each node needs its own key, so stop that one first"
+        "another node with this node's key is connected to the federation; each node needs its own \
+         key, so stop that one first"
     )]
     KeyElsewhere,
     /// The threads of the node could not start.
@@ -154,7 +186,9 @@ pub enum Error {
     Network(#[from] StartError),
     /// The model of the federation has become too large for this machine.
     #[error(
-        "the model grows to {parameters} parameters, and this node needs {needed_mib} MiB for that, but {free_mib} MiB are free; stop other programs, or copy the node's directory to a machine with more memory"
+        "the model grows to {parameters} parameters, and this node needs {needed_mib} MiB for \
+         that, but {free_mib} MiB are free; stop other programs, or copy the node's directory to a \
+         machine with more memory"
     )]
     LittleMemory {
         /// Weights of the larger model.

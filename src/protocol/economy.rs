@@ -40,7 +40,8 @@ pub struct Amount(pub u64);
 /// Why a text is no amount.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "{text:?} is not an amount of NEURO; expected a decimal such as 0.25, with at most 9 decimal places"
+    "{text:?} is not an amount of NEURO; expected a decimal such as 0.25, with at most 9 decimal \
+     places"
 )]
 pub struct AmountParseError {
     text: String,

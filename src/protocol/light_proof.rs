@@ -65,7 +65,8 @@ pub enum LightProofError {
     Certificate(#[from] CertificateError),
     /// Others have signed it.
     #[error(
-        "its signers hold only {signed} of the {total} stake in the genesis file, a third or less; provide a newer validator set"
+        "its signers hold only {signed} of the {total} stake in the genesis file, a third or less; \
+         provide a newer validator set"
     )]
     Unknown {
         /// Known stake that has signed.

@@ -47,7 +47,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.line(format_args!("{:44} {:>10.2} {:>10.2}", cheat.name, cheat.gain, cheat.loss))?;
     }
     out.line(format_args!(
-        "\nA member that cheats from its first round has no earned stake to slash yet. At best it leaves\nafter {:.0} rounds with the rewards of {:.1} rounds on average, about a third of what honest work\nearns in that time. Then it needs a new invitation.",
+        "\nA member that cheats from its first round has no earned stake to slash yet. At best it \
+         leaves\nafter {:.0} rounds with the rewards of {:.1} rounds on average, about a third of \
+         what honest work\nearns in that time. Then it needs a new invitation.",
         rounds_to_detection,
         economics.max_gain_of_new_attacker()
     ))?;

@@ -125,6 +125,6 @@ impl Names {
 
 /// The key in a file, or that of the node in `dir`.
 fn signing_key(dir: &Path, file: Option<&PathBuf>) -> Result<SigningKey, Failure> {
-    let own = dir.join(super::node::KEY_FILE);
+    let own = dir.join(crate::node::KEY_FILE);
     Ok(SigningKey::load(file.unwrap_or(&own))?)
 }

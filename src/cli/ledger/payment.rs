@@ -202,7 +202,8 @@ fn check_known(dir: &Path, key: PeerId) -> Result<(), Failure> {
         return Ok(());
     }
     Err(format!(
-        "{key} is new to the ledger; check every digit, because funds sent to a wrong key are lost, and add --new"
+        "{key} is new to the ledger; check every digit, because funds sent to a wrong key are \
+         lost, and add --new"
     )
     .into())
 }
@@ -242,7 +243,8 @@ pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
     let key = signing_key(&args.dir, None)?;
     sign_and_submit(&args.dir, &key, |height| Payload::Leave { height }, out)?;
     out.line(
-        "this member has left; keep its node running until it stops by itself, so that its last updates can be audited. Then its earnings are paid to its owner",
+        "this member has left; keep its node running until it stops by itself, so that its last \
+         updates can be audited. Then its earnings are paid to its owner",
     )?;
     Ok(CommandStatus::Done)
 }
@@ -312,8 +314,8 @@ pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     }
     let height = node::submit_transaction(&args.dir, &transaction)?.ok_or_else(|| {
         format!(
-            "{shown} is no longer valid: it is in a block already, or another payment with the same --at is; sign again \
-             with what `ledger show` prints now"
+            "{shown} is no longer valid: it is in a block already, or another payment with the \
+             same --at is; sign again with what `ledger show` prints now"
         )
     })?;
     out.line(format_args!("done, in block {height}"))?;

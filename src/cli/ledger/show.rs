@@ -74,13 +74,13 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         "member", "stake", "of it earned", "in escrow"
     ))?;
     for id in ledger.members().keys() {
-        let money = ledger.member_funds(id).unwrap_or_default();
+        let funds = ledger.member_funds(id).unwrap_or_default();
         out.line(format_args!(
             "{:16} {:>16} {:>16} {:>16}",
             names.of(id),
-            Amount(money.stake).to_string(),
-            Amount(money.own_stake).to_string(),
-            Amount(money.escrowed).to_string(),
+            Amount(funds.stake).to_string(),
+            Amount(funds.own_stake).to_string(),
+            Amount(funds.escrowed).to_string(),
         ))?;
     }
     if ledger.accounts().next().is_some() {
@@ -121,11 +121,11 @@ fn at(ledger: &Ledger) -> String {
 fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
     let (supply, amount) = (ledger.supply(), |atoms| Amount(atoms).to_string());
     let members = ledger.members().iter().map(|(id, member)| {
-        let money = ledger.member_funds(id).unwrap_or_default();
+        let funds = ledger.member_funds(id).unwrap_or_default();
         json!({
-            "key": id, "name": names.of(id), "owner": member.owner, "stake": amount(money.stake),
-            "earned_stake": amount(money.own_stake), "escrowed": amount(money.escrowed),
-            "balance": amount(money.balance),
+            "key": id, "name": names.of(id), "owner": member.owner, "stake": amount(funds.stake),
+            "earned_stake": amount(funds.own_stake), "escrowed": amount(funds.escrowed),
+            "balance": amount(funds.balance),
         })
     });
     let accounts = ledger.accounts().map(|(id, account)| {

@@ -11,9 +11,8 @@ use crate::cli::federated_job::FederatedJob;
 use crate::cli::federated_jobs::PrivateText;
 use crate::cli::lie::Lie;
 use crate::cli::next::command_line;
-use crate::cli::node::KEY_FILE;
 use crate::cli::settings::key_of;
-use crate::cli::{Failure, genesis, node};
+use crate::cli::{Failure, genesis};
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis};
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
@@ -21,6 +20,7 @@ use crate::data::Manifest;
 use crate::files;
 use crate::genesis::Genesis;
 use crate::genesis::GenesisMember;
+use crate::node::{KEY_FILE, load_or_create_key};
 use crate::parallel::{self, RankMemory, RankPosition};
 
 /// Arguments of `localnet`.
@@ -28,22 +28,22 @@ use crate::parallel::{self, RankMemory, RankPosition};
 #[command(after_help = "\
 Example:
   neuroshard localnet --members 4 --liars 1 --minutes 3
-Each member has a process for its node and one for its trainer. They talk over real connections, and agree on
-every round. Ctrl-C stops all of them; the same --dir goes on from there.
-With --grow, the model becomes larger while it learns (docs/GROWTH.md).")]
+Each member runs a node process and a trainer process. The nodes talk over QUIC and reach consensus
+on every round. Ctrl-C stops them all; the same --dir resumes.
+With --grow, the model grows during training (docs/GROWTH.md).")]
 pub struct Args {
     /// Number of members, up to 64. Default: 4, or those that DIR has.
     #[arg(long, value_name = "N",
           value_parser = RangedU64ValueParser::<usize>::new().range(1..=MOST_MEMBERS))]
     members: Option<usize>,
     /// Number of Byzantine members: the last ones.
-    #[arg(long, value_name = "N", default_value = DEFAULT_LIARS)]
-    liars: usize,
+    #[arg(long = "liars", value_name = "N", default_value = DEFAULT_BYZANTINE)]
+    byzantine: usize,
     /// Their attack. Poisoned updates (docs/ATTACKERS.md): sign_flip, noise, fixed_direction,
     /// norm_inflation, zero, stale_replay, burst or wire. Fraud in training or audits
     /// (docs/TRUST.md): fewer_steps, same_batch, false_step, copied_update, forged_loss,
     /// forged_moments, forged_residual, hidden_state, false_accusation or sleeping_auditor.
-    #[arg(long, value_name = "KIND", default_value = DEFAULT_LIE, alias = "attack", value_parser = Lie::parse)]
+    #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK, alias = "attack", value_parser = Lie::parse)]
     pub lie: Lie,
     /// Total running time, including startup and shutdown.
     #[arg(long, value_name = "MINUTES", default_value = DEFAULT_MINUTES)]
@@ -76,13 +76,13 @@ pub struct Args {
 impl Args {
     /// How many of so many members are honest.
     pub fn honest(&self, members: usize) -> Result<usize, Failure> {
-        if self.liars == 0 && self.lie.name() != DEFAULT_LIE {
+        if self.byzantine == 0 && self.lie.name() != DEFAULT_ATTACK {
             return Err(format!("--lie {} has no effect with --liars 0", self.lie.name()).into());
         }
-        match members.saturating_sub(self.liars) {
+        match members.saturating_sub(self.byzantine) {
             0 => Err(format!(
                 "--liars {}: at least one of {members} members must be honest; use at most {}",
-                self.liars,
+                self.byzantine,
                 members - 1
             )
             .into()),
@@ -94,8 +94,8 @@ impl Args {
     pub fn command(&self, dir: &Path) -> String {
         let mut words = vec!["localnet".to_owned(), "--dir".into(), dir.display().to_string()];
         for (flag, choice, default) in [
-            ("--liars", self.liars.to_string(), DEFAULT_LIARS),
-            ("--lie", self.lie.name().to_owned(), DEFAULT_LIE),
+            ("--liars", self.byzantine.to_string(), DEFAULT_BYZANTINE),
+            ("--lie", self.lie.name().to_owned(), DEFAULT_ATTACK),
             ("--minutes", self.minutes.to_string(), DEFAULT_MINUTES),
         ] {
             if choice != default {
@@ -108,42 +108,12 @@ impl Args {
 
     /// The federation that the folder has, or a new one with a key and a free port for each member.
     pub fn genesis(&self, dir: &Path) -> Result<Genesis, Failure> {
-        let (path, shown) = (dir.join(GENESIS_FILE), dir.display());
-        let other_files = || {
-            format!(
-                "{shown} has files, but no federation of `localnet`; name a new or an empty --dir"
-            )
-        };
+        let path = dir.join(GENESIS_FILE);
         if path.exists() {
-            if self.config.is_some() || !self.overrides.is_empty() {
-                return Err(format!(
-                    "{shown} has a federation, whose settings stay; use a new --dir"
-                )
-                .into());
-            }
-            let genesis = genesis::load(&path)?;
-            if self.grow && genesis.max_growths() == 0 {
-                return Err(format!(
-                    "--grow: {shown} has a federation whose model never grows; use a new --dir"
-                )
-                .into());
-            }
-            // The folder of a single node has such a file too.
-            let has_key = |member: &GenesisMember| dir.join(&member.name).join(KEY_FILE).exists();
-            if !genesis.members.iter().all(has_key) {
-                return Err(other_files().into());
-            }
-            let found = genesis.members.len();
-            return match self.members.filter(|members| *members != found) {
-                Some(_) => {
-                    Err(format!("{shown} has a federation of {found} members; use a new --dir")
-                        .into())
-                }
-                None => Ok(genesis),
-            };
+            return self.existing_genesis(dir);
         }
         if files::is_occupied(dir)? {
-            return Err(other_files().into());
+            return Err(other_files(dir));
         }
         let count = self.members.unwrap_or(DEFAULT_MEMBERS);
         self.honest(count)?;
@@ -163,7 +133,10 @@ impl Args {
         if let Some(text) = self.private_text.iter().find(|text| !is_member(text)) {
             let names: Vec<_> = members.iter().map(|member| member.name.as_str()).collect();
             let (name, names) = (&text.name, names.join(", "));
-            return Err(format!("--private-text: {name} is no member; there are: {names}").into());
+            return Err(format!(
+                "--private-text: {name} is not a member; the members are: {names}"
+            )
+            .into());
         }
         let mut genesis = self.settings(members)?;
         if self.grow && genesis.max_growths() == 0 {
@@ -172,10 +145,31 @@ impl Args {
         check_memory(&genesis)?;
         FederatedJob::open(&genesis)?;
         for member in &mut genesis.members {
-            member.key = node::key(&dir.join(&member.name))?.public_key();
+            member.key = load_or_create_key(&dir.join(&member.name))?.public_key();
         }
         files::write_new(&path, &[genesis.to_toml().as_bytes()])?;
         Ok(genesis)
+    }
+
+    /// The federation of an earlier `localnet` in `dir`, which no flag may contradict.
+    fn existing_genesis(&self, dir: &Path) -> Result<Genesis, Failure> {
+        let genesis = genesis::load(&dir.join(GENESIS_FILE))?;
+        // The directory of a single node has such a file too.
+        let has_key = |member: &GenesisMember| dir.join(&member.name).join(KEY_FILE).exists();
+        if !genesis.members.iter().all(has_key) {
+            return Err(other_files(dir));
+        }
+        let found = genesis.members.len();
+        let conflict = if self.config.is_some() || !self.overrides.is_empty() {
+            "whose settings are fixed".to_owned()
+        } else if self.grow && genesis.max_growths() == 0 {
+            "whose model never grows (--grow)".to_owned()
+        } else if self.members.is_some_and(|members| members != found) {
+            format!("of {found} members")
+        } else {
+            return Ok(genesis);
+        };
+        Err(format!("{} has a federation {conflict}; use a new --dir", dir.display()).into())
     }
 
     /// The settings of a new federation: the user's, over the defaults that suit them.
@@ -227,6 +221,11 @@ fn check_memory(genesis: &Genesis) -> Result<(), Failure> {
     }
 }
 
+fn other_files(dir: &Path) -> Failure {
+    let dir = dir.display();
+    format!("{dir} has files, but no federation of `localnet`; name a new or an empty --dir").into()
+}
+
 fn name(index: usize) -> String {
     const NAMES: [&str; 8] = ["anna", "ben", "clara", "david", "emma", "finn", "greta", "hugo"];
     NAMES.get(index).map_or_else(|| format!("member-{index}"), |name| (*name).to_owned())
@@ -246,8 +245,8 @@ const GROWING: &str = "federation = { max_growths = 1, growth_rounds = 2, round_
 /// The copy of the genesis file in the folder of all members.
 const GENESIS_FILE: &str = "genesis.toml";
 const DEFAULT_MEMBERS: usize = 4;
-const DEFAULT_LIARS: &str = "1";
-const DEFAULT_LIE: &str = "sign_flip";
+const DEFAULT_BYZANTINE: &str = "1";
+const DEFAULT_ATTACK: &str = "sign_flip";
 const DEFAULT_MINUTES: &str = "3";
 /// Each has two processes on this machine.
 const MOST_MEMBERS: u64 = 64;
@@ -259,7 +258,7 @@ mod tests {
     use crate::cli::{Cli, Command};
 
     #[test]
-    fn the_command_that_goes_on_keeps_the_choices() {
+    fn the_resume_command_keeps_the_choices() {
         let command = |flags: &[&str]| {
             let words = ["neuroshard", "localnet"].iter().chain(flags);
             let Command::Localnet(args) = Cli::try_parse_from(words).unwrap().command else {

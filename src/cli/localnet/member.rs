@@ -65,7 +65,7 @@ impl Member {
                 let lines: Vec<&str> = lines.into_iter().rev().collect();
                 let why = lines.join("\n  ");
                 return Err(format!(
-                    "a process of {} has ended ({status}); {log}:\n  {why}",
+                    "a process of {} exited ({status}); {log}:\n  {why}",
                     self.name
                 )
                 .into());

@@ -39,7 +39,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if let (Lie::Training(lie), 0) = (args.lie, genesis.audit_percent()) {
         let name = lie.name();
         return Err(format!(
-            "--lie {name}: without audits nobody can find it; leave out federation.audit_percent"
+            "--lie {name}: only audits can detect it; remove federation.audit_percent"
         )
         .into());
     }
@@ -47,14 +47,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         check_texts(&genesis, member.key, &args.private_text)?;
     }
     let dirs: Vec<PathBuf> = genesis.members.iter().map(|member| dir.join(&member.name)).collect();
-    let caught = NodeStatus::read(&dirs[0]).map_or_else(Vec::new, |status| status.caught);
-    // The node of a member that was excluded refuses to start. That of the first one says so.
-    let is_ejected = |index: usize| {
-        let key = genesis.members[index].key;
-        index > 0 && caught.iter().any(|caught| caught.id == key && caught.offence.is_slashable())
-    };
-    let present: Vec<usize> = (0..dirs.len()).filter(|&index| !is_ejected(index)).collect();
-    print_start(&genesis, &present, (honest, args.lie.name()), &dir, out)?;
+    let present = remaining_members(&genesis, &dirs[0]);
+    print_start(&genesis, &present, honest, args.lie.name(), &dir, out)?;
     let mut model = AgreedModel::new(&genesis)?;
     model.read(&dirs[0])?;
     let started = unix_time();
@@ -70,8 +64,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         members.push(Member::start(&member.name, dir, &member.addresses[0], first_wait, &choices)?);
     }
     let before = match model.exchanges() {
-        0 => "before it has learnt anything, the model writes",
-        _ => "the model writes",
+        0 => "sample before training",
+        _ => "sample",
     };
     print_sample(before, &model, out)?;
     let time = Duration::from_secs_f64(args.minutes * 60.0);
@@ -82,10 +76,18 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         end: begun + time.saturating_sub(END_TIME.min(time / 10)),
     };
     watch(&mut members, &mut model, &times, &stop, out)?;
-    out.line("\nall members stop")?;
+    out.line("\nstopping all members")?;
     members.iter_mut().for_each(Member::ask_to_stop);
     members.into_iter().for_each(Member::wait);
     Outcome::find(&dirs, model)?.print(&dir, args.command(&dir), args.json, out)
+}
+
+/// The indices of the members that were not ejected, according to the first one's node in `dir`.
+/// An ejected member's node refuses to start; the first one's is started anyway, to report that.
+fn remaining_members(genesis: &Genesis, dir: &Path) -> Vec<usize> {
+    let status = NodeStatus::read(dir);
+    let is_ejected = |key| status.as_ref().is_some_and(|status| status.is_ejected(key));
+    (0..genesis.members.len()).filter(|&i| i == 0 || !is_ejected(genesis.members[i].key)).collect()
 }
 
 /// The timeout of the first round: a minute, plus the time that one slow core needs for the inner
@@ -116,7 +118,7 @@ fn watch(
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let (mut is_page_printed, mut is_middle_over) = (false, false);
-    let (mut printed, mut caught) = (model.exchanges(), 0);
+    let (mut printed, mut convicted) = (model.exchanges(), 0);
     while Instant::now() < times.end && !stop.is_requested() {
         sleep(POLL_PERIOD);
         members.iter_mut().try_for_each(Member::check)?;
@@ -126,17 +128,17 @@ fn watch(
             continue;
         };
         if let Some(page) = status.page.filter(|_| !is_page_printed) {
-            out.line(format_args!("see it in a browser: http://{page}\n"))?;
+            out.line(format_args!("dashboard   http://{page}\n"))?;
             is_page_printed = true;
         }
         for exchange in status.exchanges.iter().filter(|done| done.exchange >= printed) {
             out.line(exchange.line(|id| status.name(id)))?;
         }
         printed = printed.max(status.next_exchange);
-        for member in status.caught.iter().skip(caught) {
-            out.line(format_args!("caught      {}, {}", member.name, member.line()))?;
+        for member in status.convictions.iter().skip(convicted) {
+            out.line(format_args!("convicted   {}, {}", member.name, member.line()))?;
         }
-        caught = caught.max(status.caught.len());
+        convicted = convicted.max(status.convictions.len());
         let is_over = |member: &Member| {
             let phase = NodeStatus::read(&member.dir).map(|status| status.phase);
             matches!(phase, Some(NodePhase::Finished | NodePhase::Ejected))
@@ -147,7 +149,7 @@ fn watch(
         if !is_middle_over && Instant::now() >= times.middle && printed > 0 {
             is_middle_over = true;
             model.read(&members[0].dir)?;
-            print_sample("now it writes", model, out)?;
+            print_sample("sample", model, out)?;
         }
     }
     Ok(())
@@ -156,39 +158,39 @@ fn watch(
 fn print_start(
     genesis: &Genesis,
     present: &[usize],
-    (honest, lie): (usize, &str),
+    honest: usize,
+    attack: &str,
     dir: &Path,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
     let names: Vec<&str> = present.iter().map(|&i| genesis.members[i].name.as_str()).collect();
-    let (honest, liars) = names.split_at(present.partition_point(|&index| index < honest));
+    let (honest, byzantine) = names.split_at(present.partition_point(|&index| index < honest));
     out.line(format_args!(
-        "{} members train one model, each with a node and a trainer of its own: {}",
+        "{} members train one model with DiLoCo, each with its own node and trainer: {}",
         names.len(),
         names.join(", ")
     ))?;
-    if !liars.is_empty() {
-        out.line(describe_liars(honest, liars, lie, genesis.aggregate.faulty))?;
+    if !byzantine.is_empty() {
+        out.line(describe_attackers(honest, byzantine, attack, genesis.aggregate.faulty))?;
     }
     genesis::print_model(genesis, out)?;
-    out.line(format_args!("folder      {}", dir.display()))?;
+    out.line(format_args!("directory   {}", dir.display()))?;
     out.line(format_args!("federation  {}", genesis.hash()))
 }
 
-/// Who lies, and whether the others can outvote that. `faulty` is the setting.
-fn describe_liars(honest: &[&str], liars: &[&str], lie: &str, faulty: Option<usize>) -> String {
-    let members = honest.len() + liars.len();
-    // Both the votes and the aggregation bear less than a third.
+/// Who is Byzantine, and whether the federation tolerates that. `faulty` is `aggregate.faulty`.
+fn describe_attackers(
+    honest: &[&str],
+    byzantine: &[&str],
+    attack: &str,
+    faulty: Option<usize>,
+) -> String {
+    let members = honest.len() + byzantine.len();
+    // Both consensus and aggregation tolerate less than a third.
     let most = faulty.unwrap_or(members).min((members - 1) / 3);
-    let verb = if liars.len() == 1 { "lies" } else { "lie" };
-    let what = format!("{} {verb} ({lie})", liars.join(", "));
-    match most {
-        _ if liars.len() <= most => format!("{what}; {} can outvote that", honest.join(", ")),
-        0 => format!("{what}\nnobody can outvote that: of {members} members, none may lie"),
-        _ => {
-            format!("{what}\nnobody can outvote that: of {members} members, at most {most} may lie")
-        }
-    }
+    let verdict = if byzantine.len() <= most { "" } else { "TOO MANY: " };
+    let names = byzantine.join(", ");
+    format!("Byzantine   {names} ({attack}); {verdict}{members} members tolerate {most}")
 }
 
 fn print_sample(what: &str, model: &AgreedModel, out: &mut Stdout) -> Result<(), Failure> {
@@ -206,15 +208,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn too_many_liars_are_told() {
+    fn too_many_byzantine_members_are_reported() {
         let names = ["anna", "ben", "clara", "david"];
         let told = |count: usize, honest, faulty| {
-            let (honest, liars) = names[..count].split_at(honest);
-            describe_liars(honest, liars, "zero", faulty)
+            let (honest, byzantine) = names[..count].split_at(honest);
+            describe_attackers(honest, byzantine, "zero", faulty)
         };
-        assert!(told(4, 3, Some(1)).ends_with("; anna, ben, clara can outvote that"));
-        assert!(told(4, 2, None).ends_with("of 4 members, at most 1 may lie"));
-        assert!(told(4, 3, Some(0)).ends_with("of 4 members, none may lie"));
-        assert!(told(3, 2, None).ends_with("of 3 members, none may lie"));
+        assert!(told(4, 3, Some(1)).ends_with("david (zero); 4 members tolerate 1"));
+        assert!(told(4, 2, None).ends_with("TOO MANY: 4 members tolerate 1"));
+        assert!(told(4, 3, Some(0)).ends_with("TOO MANY: 4 members tolerate 0"));
+        assert!(told(3, 2, None).ends_with("TOO MANY: 3 members tolerate 0"));
     }
 }

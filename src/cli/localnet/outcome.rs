@@ -28,9 +28,9 @@ pub struct Outcome {
     is_finished: bool,
     /// The outer state after them, by member.
     states: Vec<Option<Hash>>,
-    /// Members that were caught at a lie.
-    caught: Vec<ConvictionStatus>,
-    /// How often the updates of a member were refused.
+    /// Members that were convicted.
+    convictions: Vec<ConvictionStatus>,
+    /// How often the updates of a member were rejected.
     refused: BTreeMap<String, u64>,
     /// What each member has earned.
     earned: Vec<(String, Amount)>,
@@ -44,14 +44,14 @@ impl Outcome {
         let mut statuses: Vec<_> = dirs.iter().map(|dir| NodeStatus::read(dir)).collect();
         let first = statuses.iter().flatten().next();
         let is_finished = first.is_some_and(|first| first.phase == NodePhase::Finished);
-        let caught = first.map_or_else(Vec::new, |first| first.caught.clone());
+        let convictions = first.map_or_else(Vec::new, |first| first.convictions.clone());
         let members = first.iter().flat_map(|first| &first.members);
         let earned = members.map(|member| (member.name.clone(), member.earned)).collect();
-        // Who was excluded knows nothing of later rounds.
-        let is_ejected = |status: &NodeStatus| {
-            caught.iter().any(|caught| caught.id == status.member && caught.offence.is_slashable())
-        };
-        statuses.retain(|status| !status.as_ref().is_some_and(is_ejected));
+        // An ejected member knows nothing of later rounds.
+        let first = first.cloned();
+        statuses.retain(|status| {
+            !first.as_ref().zip(status.as_ref()).is_some_and(|(a, b)| a.is_ejected(b.member))
+        });
         // One may have stopped in the middle of a round that the others have ended.
         let done = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_exchange));
         let rounds = done.min().unwrap_or(0);
@@ -68,15 +68,15 @@ impl Outcome {
         model.read(&dirs[0])?;
         let evaluation = model.evaluate(&StopSignal::new())?;
         let states = statuses.iter().map(state).collect();
-        Ok(Self { rounds, is_finished, states, caught, refused, earned, model, evaluation })
+        Ok(Self { rounds, is_finished, states, convictions, refused, earned, model, evaluation })
     }
 
-    /// Prints it, and writes the model as a run into `dir`. `go_on` is the command that trains on. Fails
+    /// Prints it, and writes the model as a run into `dir`. `resume` is the command that trains on. Fails
     /// if the members do not agree.
     pub fn print(
         &self,
         dir: &Path,
-        go_on: String,
+        resume: String,
         json: bool,
         out: &mut Stdout,
     ) -> Result<CommandStatus, Failure> {
@@ -88,7 +88,7 @@ impl Outcome {
         }
         self.model.write_run(&run)?;
         let text = self.model.sample()?.join("\n    ");
-        out.line(format_args!("\nin the end it writes:\n    {text}\n"))?;
+        out.line(format_args!("\nfinal sample:\n    {text}\n"))?;
         out.line(format_args!("rounds         {}", self.rounds))?;
         if let Some(found) = &self.evaluation {
             let (job, sequences) = (&self.model.job, found.sequences);
@@ -101,52 +101,59 @@ impl Outcome {
             ))?;
         }
         for (name, rounds) in &self.refused {
-            out.line(format_args!("refused        {name}, in {rounds} rounds"))?;
+            out.line(format_args!("rejected       {name}, in {rounds} rounds"))?;
         }
         if self.earned.iter().any(|(_, amount)| amount.0 > 0) {
             let earned = self.earned.iter().map(|(name, amount)| format!("{name} {amount}"));
             out.line(format_args!("NEURO earned   {}", earned.collect::<Vec<_>>().join(", ")))?;
         }
-        for caught in &self.caught {
-            out.line(format_args!("caught         {}, {}", caught.name, caught.line()))?;
+        for conviction in &self.convictions {
+            out.line(format_args!("convicted      {}, {}", conviction.name, conviction.line()))?;
         }
         out.line(match (hash, agree) {
             (Some(hash), true) => {
-                format!("weights        {hash}: all {} members have them", self.states.len())
+                format!(
+                    "weights        {hash}: bitwise identical on all {} members",
+                    self.states.len()
+                )
             }
             (None, _) => {
-                "weights        no round was done by all; --minutes gives more time".to_owned()
+                "weights        no round was completed by all members; raise --minutes".to_owned()
             }
             _ => "weights        THE MEMBERS DO NOT AGREE".to_owned(),
         })?;
         if json {
             // In one line, for programs that read only the last one.
-            out.line(json!({
-                "members": self.states.len(),
-                "rounds": self.rounds,
-                "outer_hash": self.states,
-                "agree": agree,
-                "heldout_loss": self.evaluation.map(|found| found.loss),
-                "caught": self.caught.iter().map(|caught| json!({
-                    "member": caught.name,
-                    "round": caught.exchange,
-                    "kind": caught.offence.name(),
-                    "lost": caught.lost,
-                    "right_steps": match caught.offence {
-                        Offence::Training { right_steps } => Some(right_steps),
-                        _ => None,
-                    },
-                })).collect::<Vec<_>>(),
-                "earned": self.earned.iter().cloned().collect::<BTreeMap<_, _>>(),
-                "refused": self.refused.values().sum::<u64>(),
-                "refused_members": self.refused,
-            }))?;
+            out.line(self.json(agree))?;
         } else {
             let run = run.display().to_string();
             let commands =
-                [("ask the model", command_line(["generate", &run])), ("train on together", go_on)];
+                [("generate text", command_line(["generate", &run])), ("resume training", resume)];
             next_commands(out, &commands[..if self.is_finished { 1 } else { 2 }])?;
         }
         Ok(if agree { CommandStatus::Done } else { CommandStatus::Failed })
+    }
+
+    fn json(&self, agree: bool) -> serde_json::Value {
+        json!({
+            "members": self.states.len(),
+            "rounds": self.rounds,
+            "outer_hash": self.states,
+            "agree": agree,
+            "heldout_loss": self.evaluation.map(|found| found.loss),
+            "caught": self.convictions.iter().map(|conviction| json!({
+                "member": conviction.name,
+                "round": conviction.exchange,
+                "kind": conviction.offence.name(),
+                "lost": conviction.lost,
+                "right_steps": match conviction.offence {
+                    Offence::Training { right_steps } => Some(right_steps),
+                    _ => None,
+                },
+            })).collect::<Vec<_>>(),
+            "earned": self.earned.iter().cloned().collect::<BTreeMap<_, _>>(),
+            "refused": self.refused.values().sum::<u64>(),
+            "refused_members": self.refused,
+        })
     }
 }

@@ -68,7 +68,8 @@ pub enum AdmissionRefusal {
     Used,
     /// The genesis file says so.
     #[error(
-        "this federation admits no new members: its genesis file has federation.admission = \"closed\""
+        "this federation admits no new members: its genesis file has federation.admission = \
+         \"closed\""
     )]
     Closed,
     /// Only with an invitation.

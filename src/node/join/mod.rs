@@ -6,6 +6,7 @@
 
 pub(super) mod admission;
 pub(super) mod invitation;
+pub(super) mod preflight;
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -101,7 +102,8 @@ pub enum JoinError {
     Network(#[from] StartError),
     /// No known member answers.
     #[error(
-        "no member responds at {}: {source}; check that its node is running and its UDP port is open",
+        "no member responds at {}: {source}; check that its node is running and its UDP port is \
+         open",
         list(.sockets)
     )]
     Unreachable {
@@ -112,7 +114,8 @@ pub enum JoinError {
     },
     /// Nobody can be asked.
     #[error(
-        "the genesis file has no address of a member; ask one for its `address:port`, and add it there"
+        "the genesis file has no address of a member; ask one for its `address:port`, and add it \
+         there"
     )]
     NoAddress,
     /// The member refuses.
@@ -123,7 +126,8 @@ pub enum JoinError {
     Other(&'static str),
     /// No member has sent a ledger that can be believed.
     #[error(
-        "this node is a member now, but no other member has sent it a ledger with a valid proof; rerun the same command, and if that fails, ask for a new invitation"
+        "this node is a member now, but no other member has sent it a ledger with a valid proof; \
+         rerun the same command, and if that fails, ask for a new invitation"
     )]
     NoLedger,
     /// A file cannot be written.

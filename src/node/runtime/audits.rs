@@ -147,7 +147,8 @@ impl Node {
         // The auditors of a private member decide alone, and their own connection may be the fault. So people must look.
         if finding == AuditFinding::NoState && self.replica.ledger().is_private(&duty.member) {
             (self.report)(&format!(
-                "{name} withholds its state of round {}, so this node cannot audit it; ask its operator why",
+                "{name} withholds its state of round {}, so this node cannot audit it; ask its \
+                 operator why",
                 duty.exchange
             ));
             return Ok(());

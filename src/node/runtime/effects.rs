@@ -67,7 +67,9 @@ impl Node {
         let ledger = self.replica.ledger();
         if let Some(RulesUpgrade { version, block }) = ledger.unknown_upgrade() {
             (self.report)(&format!(
-                "UPGRADE REQUIRED: from block {block} on, the federation follows version {version} of the rules, which this program does not support. The node will stop before that block; the current height is {}",
+                "UPGRADE REQUIRED: from block {block} on, the federation follows version {version} \
+                 of the rules, which this program does not support. The node will stop before that \
+                 block; the current height is {}",
                 ledger.height()
             ));
         }
@@ -119,8 +121,8 @@ impl Node {
             LedgerEvent::GrowthAgreed { exchange, size } => {
                 let (now, then) = (size.saturating_sub(1) as usize, *size as usize);
                 (self.report)(&format!(
-                    "the model grows after round {exchange}, from {} to {} parameters: members with three quarters of \
-                     the stake can train the larger one",
+                    "the model grows after round {exchange}, from {} to {} parameters: members \
+                     with three quarters of the stake can train the larger one",
                     self.format.dims(now).parameters(),
                     self.format.dims(then).parameters()
                 ));
@@ -134,4 +136,6 @@ impl Node {
     }
 }
 
-const LOST_PLACE: &str = "this node has lost its place as a newcomer: none of its updates has passed an audit for too long; check that its trainer is running, and rejoin with a new directory";
+const LOST_PLACE: &str = "this node has lost its place as a newcomer: none of its updates has \
+    passed an audit for too long; check that its trainer is running, and rejoin with a new \
+    directory";

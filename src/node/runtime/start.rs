@@ -159,7 +159,9 @@ fn restore_replica(
     Ok((replica, log))
 }
 
-const FILES_LOST: &str = "this directory has a key, but no record of what it signed: the node abstains until the others have committed a few blocks. If they need its vote, make sure that no other node uses the key, and restart with --vote-at-once";
+const FILES_LOST: &str = "this directory has a key, but no record of what it signed: the node \
+    abstains until the others have committed a few blocks. If they need its vote, make sure that \
+    no other node uses the key, and restart with --vote-at-once";
 
 /// Requests of other nodes that wait for an answer.
 const WAITING_REQUESTS: usize = 16;

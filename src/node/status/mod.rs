@@ -50,13 +50,13 @@ pub struct NodeStatus {
     /// The first exchange that is not done here.
     pub next_exchange: u64,
     /// Convictions, newest last.
-    #[serde(default)]
-    pub caught: Vec<ConvictionStatus>,
+    #[serde(default, rename = "caught")]
+    pub convictions: Vec<ConvictionStatus>,
     /// What this member has given so far.
     pub contribution: OwnContribution,
     /// This member's funds.
-    #[serde(default)]
-    pub money: FundsStatus,
+    #[serde(default, rename = "money")]
+    pub funds: FundsStatus,
     /// What it was paid since the node started, the newest last.
     #[serde(default)]
     pub payments: Vec<PaymentStatus>,
@@ -253,11 +253,17 @@ impl NodeStatus {
         serde_json::from_slice(&std::fs::read(folder.join(STATUS_FILE)).ok()?).ok()
     }
 
+    /// Whether a member was convicted of fraud, and so ejected.
+    pub fn is_ejected(&self, id: PeerId) -> bool {
+        self.convictions.iter().any(|it| it.id == id && it.offence.is_slashable())
+    }
+
     /// The name of a member, or the first digits of its key.
     pub fn name(&self, id: &PeerId) -> String {
         let member = self.members.iter().find(|member| member.id == *id).map(|m| &m.name);
-        let caught = || self.caught.iter().find(|caught| caught.id == *id).map(|c| &c.name);
-        member.or_else(caught).cloned().unwrap_or_else(|| short_id(id))
+        let conviction =
+            || self.convictions.iter().find(|conviction| conviction.id == *id).map(|c| &c.name);
+        member.or_else(conviction).cloned().unwrap_or_else(|| short_id(id))
     }
 }
 
@@ -367,14 +373,14 @@ pub(super) fn example() -> NodeStatus {
         ],
         outer_state: Hash([2; 32]),
         next_exchange: 3,
-        caught: Vec::new(),
+        convictions: Vec::new(),
         contribution: OwnContribution {
             updates: 3,
             tokens: 9000,
             computed_seconds: 4.5,
             waited_seconds: 1.5,
         },
-        money: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },
+        funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },
         payments: vec![PaymentStatus {
             height: 11,
             amount: Amount(1_000_000),

@@ -135,7 +135,8 @@ impl NodeStatus {
         match self.phase {
             NodePhase::TooFewMembers if self.members.iter().any(is_no_member) => Fact::new(
                 "phase",
-                "peers report that this node is no longer a member: it was ejected, or it left; their dashboards show why",
+                "peers report that this node is no longer a member: it was ejected, or it left; \
+                 their dashboards show why",
             )
             .attention(),
             NodePhase::TooFewMembers => Fact::new(
@@ -152,7 +153,8 @@ impl NodeStatus {
             ),
             NodePhase::Abstaining => Fact::new(
                 "phase",
-                "its files were lost, so it abstains until the others have committed a few blocks; if they need its vote, restart it with --vote-at-once",
+                "its files were lost, so it abstains until the others have committed a few blocks; \
+                 if they need its vote, restart it with --vote-at-once",
             )
             .fix_with(&format!("{} --vote-at-once", commands.node)),
             NodePhase::Finished => Fact::new(
@@ -160,7 +162,8 @@ impl NodeStatus {
                 "all rounds are complete; `neuroshard node model` writes the model as a run",
             ),
             NodePhase::Ejected => {
-                let own = self.caught.iter().rev().find(|caught| caught.id == self.member);
+                let own =
+                    self.convictions.iter().rev().find(|conviction| conviction.id == self.member);
                 let why = own.map_or_else(String::new, |own| {
                     format!(": {}, in round {}", own.offence.words(), own.exchange)
                 });
@@ -226,13 +229,14 @@ impl NodeStatus {
 
     /// What this member has, and what it was paid for last.
     fn earnings(&self) -> Vec<Fact> {
-        let FundsStatus { stake, earned_stake, escrowed, balance } = self.money;
+        let FundsStatus { stake, earned_stake, escrowed, balance } = self.funds;
         // Without audits, nothing is proved, and nothing is paid.
         if earned_stake.0 == 0 && escrowed.0 == 0 && balance.0 == 0 {
             return Vec::new();
         }
         let value = format!(
-            "balance {balance}, {escrowed} of recent rewards in escrow, stake {stake} ({earned_stake} of it earned)"
+            "balance {balance}, {escrowed} of recent rewards in escrow, stake {stake} \
+             ({earned_stake} of it earned)"
         );
         let last = self.payments.iter().rev().take(SHOWN_PAYMENTS).map(|payment| {
             let PaymentStatus { height, amount, reason } = payment;
@@ -258,8 +262,8 @@ impl NodeStatus {
                 let (computed, waited) = (own.computed_seconds, own.waited_seconds);
                 let share = 100.0 * computed / (computed + waited).max(1e-3);
                 let value = format!(
-                    "computed {} s and waited {} s for round {}{batches}: it used {share:.0}% of the \
-                     time",
+                    "computed {} s and waited {} s for round {}{batches}: it used {share:.0}% of \
+                     the time",
                     format_number(computed, 3),
                     format_number(waited, 3),
                     done.exchange
@@ -310,10 +314,10 @@ impl NodeStatus {
     }
 
     fn conviction_facts(&self) -> impl Iterator<Item = Fact> {
-        self.caught.iter().map(|caught| {
-            let receipt = caught.receipt.to_string();
-            let value = format!("{} (receipt {})", caught.line(), &receipt[..16]);
-            Fact::new(caught.name.as_str(), value)
+        self.convictions.iter().map(|conviction| {
+            let receipt = conviction.receipt.to_string();
+            let value = format!("{} (receipt {})", conviction.line(), &receipt[..16]);
+            Fact::new(conviction.name.as_str(), value)
         })
     }
 
@@ -339,10 +343,12 @@ impl NodeStatus {
                 Fact::new("reachable", format!("yes, {name} has connected to it")).at(time)
             }
             None if !is_connected => closed(format!(
-                "no member is connected: all are away, or UDP port {port} of this machine is closed to inbound packets"
+                "no member is connected: all are away, or UDP port {port} of this machine is \
+                 closed to inbound packets"
             )),
             None if has_update => closed(format!(
-                "no, no peer has fetched its updates: UDP port {port} must be open to inbound packets"
+                "no, no peer has fetched its updates: UDP port {port} must be open to inbound \
+                 packets"
             )),
             None => Fact::new("reachable", "not known before this member has an update"),
         }

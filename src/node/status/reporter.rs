@@ -265,7 +265,7 @@ impl Reporter {
             NodeEnd::Failed(why) => (NodePhase::Stopped, Some(why)),
         };
         let port = network.address().sockets.first().map_or(0, SocketAddr::port);
-        let money = ledger.member_funds(&self.member).unwrap_or_default();
+        let funds = ledger.member_funds(&self.member).unwrap_or_default();
         let status = NodeStatus {
             time: unix_time(),
             started: self.started,
@@ -281,13 +281,17 @@ impl Reporter {
             members,
             outer_state: state.hash,
             next_exchange: state.next,
-            caught: ledger.convictions().iter().map(|caught| self.conviction(caught)).collect(),
+            convictions: ledger
+                .convictions()
+                .iter()
+                .map(|conviction| self.conviction(conviction))
+                .collect(),
             contribution: self.contribution,
-            money: FundsStatus {
-                stake: Amount(money.stake),
-                earned_stake: Amount(money.own_stake),
-                escrowed: Amount(money.escrowed),
-                balance: Amount(money.balance),
+            funds: FundsStatus {
+                stake: Amount(funds.stake),
+                earned_stake: Amount(funds.own_stake),
+                escrowed: Amount(funds.escrowed),
+                balance: Amount(funds.balance),
             },
             payments: self.payments.iter().cloned().collect(),
             exchanges: self.exchanges.iter().cloned().collect(),
@@ -297,8 +301,8 @@ impl Reporter {
         written
     }
 
-    fn conviction(&self, caught: &Conviction) -> ConvictionStatus {
-        let Conviction { member: id, exchange, offence, receipt } = *caught;
+    fn conviction(&self, conviction: &Conviction) -> ConvictionStatus {
+        let Conviction { member: id, exchange, offence, receipt } = *conviction;
         let name = self.names.get(&id).cloned().unwrap_or_else(|| short_id(&id));
         let lost = Amount(self.burnt.get(&id).copied().unwrap_or(0));
         ConvictionStatus { id, name, exchange, offence, receipt, lost }

@@ -226,8 +226,8 @@ impl Fetch {
 
     /// Remembers who sent wrong bytes.
     pub(super) fn add_wrong(&self, peer: &Peer, reason: String) {
-        tracing::warn!("peer {} sent wrong bytes of blob {}: {reason}", peer.id, self.hash());
-        peer.set_error(format!("it sent wrong bytes of blob {}: {reason}", self.hash()));
+        tracing::warn!("peer {} sent corrupt data for blob {}: {reason}", peer.id, self.hash());
+        peer.set_error(format!("it sent corrupt data for blob {}: {reason}", self.hash()));
         self.state().report.wrong.insert(peer.id, reason);
     }
 

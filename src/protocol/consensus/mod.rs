@@ -182,7 +182,8 @@ pub enum ConsensusError {
     },
     /// This node does not vote yet, but a new block has a vote with its key.
     #[error(
-        "another node uses this node's key: it voted for block {height}; stop both, and restart only one"
+        "another node uses this node's key: it voted for block {height}; stop both, and restart \
+         only one"
     )]
     KeyInUse {
         /// The height.
@@ -190,7 +191,8 @@ pub enum ConsensusError {
     },
     /// The other validators have decided a block that this node refuses.
     #[error(
-        "the validators committed a block at height {height} that this program rejects; install the program version that they run"
+        "the validators committed a block at height {height} that this program rejects; install \
+         the program version that they run"
     )]
     DecisionRefused {
         /// The height.

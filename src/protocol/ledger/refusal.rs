@@ -58,7 +58,8 @@ pub enum Refusal {
     },
     /// This program is too old for the block.
     #[error(
-        "from block {block} on, the members follow version {version} of the ledger's rules, but this program supports {RULES_VERSION}; upgrade it, and restart with the same directory"
+        "from block {block} on, the members follow version {version} of the ledger's rules, but \
+         this program supports {RULES_VERSION}; upgrade it, and restart with the same directory"
     )]
     Version {
         /// The version that the program does not know.
@@ -187,7 +188,8 @@ pub enum RefusalReason {
     NoAudits,
     /// The senders of the updates cannot be right.
     #[error(
-        "it names more bytes than these updates have, too many senders, one of them twice, or the member itself"
+        "it names more bytes than these updates have, too many senders, one of them twice, or the \
+         member itself"
     )]
     Received,
     /// The secret is wrong, or it was not the member's turn.
@@ -198,7 +200,8 @@ pub enum RefusalReason {
     OwnUpdate,
     /// The member trains on text that only its own auditors know. L40
     #[error(
-        "only the auditors that the genesis file names can audit {0}, because it trains on private text"
+        "only the auditors that the genesis file names can audit {0}, because it trains on private \
+         text"
     )]
     NotAuditor(PeerId),
     /// The genesis file names this key. L40
@@ -206,7 +209,8 @@ pub enum RefusalReason {
     FixedKey(PeerId),
     /// Every accusation makes all members work.
     #[error(
-        "the member has accused another one, or is suspended; it cannot accuse anyone else until then"
+        "the member has accused another one, or is suspended; it cannot accuse anyone else until \
+         then"
     )]
     Accusations,
     /// The update was published without the hash of its last state.
@@ -232,8 +236,8 @@ pub enum RefusalReason {
     InvitationNeeded,
     /// All places for newcomers are taken. L34
     #[error(
-        "all {places} places for newcomers are taken; try again when one of them has earned its stake, or ask a member \
-         for an invitation"
+        "all {places} places for newcomers are taken; try again when one of them has earned its \
+         stake, or ask a member for an invitation"
     )]
     NoPlace {
         /// How many there are.
@@ -241,7 +245,8 @@ pub enum RefusalReason {
     },
     /// Newcomers have made the members work for nothing. L36
     #[error(
-        "a newcomer was convicted of fraud, so the next one can join from round {exchange} on; the current round is {now}. Wait, or ask a member for an invitation"
+        "a newcomer was convicted of fraud, so the next one can join from round {exchange} on; the \
+         current round is {now}. Wait, or ask a member for an invitation"
     )]
     ClosedUntil {
         /// The exchange from which on newcomers may join.
@@ -251,7 +256,8 @@ pub enum RefusalReason {
     },
     /// It has no stake yet. L34
     #[error(
-        "the member is on probation; until it has earned its first stake it cannot vote or add stake"
+        "the member is on probation; until it has earned its first stake it cannot vote or add \
+         stake"
     )]
     OnProbation,
     /// The ledger follows these rules already, or newer ones. L37

@@ -251,7 +251,7 @@ fn killed_frozen_and_stopped_members_go_on() {
     let after = federation.check_agreement();
     assert!(before.iter().all(|(exchange, state)| after.get(exchange) == Some(state)));
     let status = NodeStatus::read(&federation.path(0)).unwrap();
-    assert!(status.caught.is_empty(), "{:?}\n{}", status.caught, federation.logs());
+    assert!(status.convictions.is_empty(), "{:?}\n{}", status.convictions, federation.logs());
 }
 
 #[test]
@@ -262,9 +262,9 @@ fn a_member_that_trains_less_than_it_says_is_excluded_and_the_others_go_on() {
     federation.start_liar(3, &["--lie", "fewer_steps"]);
     let status = |this: &Federation, index| NodeStatus::read(&this.path(index));
     federation.wait("the liar is excluded", |this| {
-        (0..3).all(|index| status(this, index).is_some_and(|status| !status.caught.is_empty()))
+        (0..3).all(|index| status(this, index).is_some_and(|status| !status.convictions.is_empty()))
     });
-    let caught = status(&federation, 0).unwrap().caught;
+    let caught = status(&federation, 0).unwrap().convictions;
     let found: Vec<_> = caught.iter().map(|caught| (caught.id, caught.offence.name())).collect();
     assert_eq!(found, [(federation.keys[3], "training")]);
     (0..3).for_each(|index| federation.wait_for_exchanges(index, 2));

@@ -16,7 +16,7 @@ fn earned_money_is_spent_proved_and_counted_to_the_atom() {
     let mut federation = Federation::with(7, 1, 0, PAYS_SOON);
     federation.start_all();
     federation.wait("free money", |this| {
-        NodeStatus::read(&this.path(0)).is_some_and(|status| status.money.balance.0 > 3_000_000)
+        NodeStatus::read(&this.path(0)).is_some_and(|status| status.funds.balance.0 > 3_000_000)
     });
     let (dir, temp) = (federation.dir(0), federation.temp.path().display().to_string());
     let (safe, file) = (format!("{temp}/safe"), |name: &str| format!("{temp}/{name}"));

@@ -16,7 +16,8 @@ pub(super) fn figure(status: &NodeStatus) -> String {
     let first = status.exchanges.len().saturating_sub(ROUNDS);
     let rounds = &status.exchanges[first..];
     let mut out = String::from(
-        "<figure class=\"chart\"><figcaption>Compute and wait time, and whose updates counted</figcaption>\n",
+        "<figure class=\"chart\"><figcaption>Compute and wait time, and whose updates \
+         counted</figcaption>\n",
     );
     if rounds.is_empty() {
         out.push_str("<p class=\"empty\">No round is done yet.</p></figure>\n");
@@ -27,7 +28,8 @@ pub(super) fn figure(status: &NodeStatus) -> String {
     let _ = writeln!(
         out,
         "<svg viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"Seconds that this member \
-         computed and waited in each round, and whose updates counted. The table has the numbers.\">"
+         computed and waited in each round, and whose updates counted. The table has the \
+         numbers.\">"
     );
     let total = |own: &OwnWork| own.computed_seconds + own.waited_seconds;
     let longest = rounds.iter().filter_map(|done| done.own.as_ref().map(total)).fold(0.0, f64::max);
@@ -56,8 +58,8 @@ pub(super) fn figure(status: &NodeStatus) -> String {
     for (class, name) in LEGEND {
         let _ = write!(
             out,
-            "<li><svg width=\"26\" height=\"10\" aria-hidden=\"true\"><rect width=\"10\" height=\"10\" \
-             x=\"12\" class=\"{class}\"/></svg>{name}</li>"
+            "<li><svg width=\"26\" height=\"10\" aria-hidden=\"true\"><rect width=\"10\" \
+             height=\"10\" x=\"12\" class=\"{class}\"/></svg>{name}</li>"
         );
     }
     out.push_str("</ul></figure>\n");
@@ -107,10 +109,10 @@ fn add_round(
 fn rows(status: &NodeStatus, first: u64) -> Vec<(PeerId, &str)> {
     let members = status.members.iter().map(|member| (member.id, member.name.as_str()));
     let gone = status
-        .caught
+        .convictions
         .iter()
-        .filter(|caught| caught.offence.is_slashable() && caught.exchange >= first);
-    members.chain(gone.map(|caught| (caught.id, caught.name.as_str()))).collect()
+        .filter(|conviction| conviction.offence.is_slashable() && conviction.exchange >= first);
+    members.chain(gone.map(|conviction| (conviction.id, conviction.name.as_str()))).collect()
 }
 
 const LEGEND: [(&str, &str); 5] = [

@@ -1,0 +1,36 @@
+//! The key in a node's directory.
+
+use std::path::Path;
+
+use super::{Error, NodeStatus, vote_at_once};
+use crate::crypto::{Hash, SigningKey};
+use crate::files;
+
+/// The file with the secret key.
+pub const KEY_FILE: &str = "key";
+
+/// Loads the key in `dir`, or generates one if there is none.
+pub fn load_or_create_key(dir: &Path) -> Result<SigningKey, Error> {
+    // Other users must not be able to replace its files.
+    files::create_dir(dir, 0o755)?;
+    let path = dir.join(KEY_FILE);
+    if path.exists() {
+        return Ok(SigningKey::load(&path)?);
+    }
+    let key = SigningKey::create(&path)?;
+    vote_at_once(dir)?;
+    Ok(key)
+}
+
+/// Checks that a node that has run before still has its key and, if one is given, its `federation`.
+pub fn check_directory(dir: &Path, federation: Option<Hash>) -> Result<(), Error> {
+    let Some(status) = NodeStatus::read(dir) else { return Ok(()) };
+    let path = dir.join(KEY_FILE);
+    if !path.exists() {
+        return Err(Error::KeyMissing { path, member: status.member });
+    }
+    if federation.is_some_and(|hash| hash != status.federation) {
+        return Err(Error::GenesisChanged { path: dir.to_owned(), federation: status.federation });
+    }
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! Preflight checks: whether a machine can be a member, before it asks for admission.
+
+use std::io;
+use std::path::Path;
+
+use crate::genesis::{Genesis, UpdateFormat};
+use crate::node::unix_time;
+use crate::parallel::{self, RankMemory, RankPosition, TrainingJob};
+
+/// The result of one check, with what was found and the remedy.
+pub enum Readiness {
+    /// It works.
+    Good(String),
+    /// It works, but not well.
+    Poor(String, &'static str),
+    /// It cannot work.
+    Bad(String, &'static str),
+}
+
+impl Readiness {
+    /// Compares the clock with a member's Unix time.
+    pub fn of_clock(theirs: u64) -> Self {
+        match unix_time().abs_diff(theirs) {
+            0..=60 => Self::Good("agrees with the member's".into()),
+            seconds => Self::Poor(
+                format!("{seconds} s off the member's"),
+                "this affects only the times in your logs: timedatectl set-ntp true",
+            ),
+        }
+    }
+
+    /// Checks the disk of `dir`, for a model that has grown `size` times.
+    pub fn of_disk(
+        dir: &Path,
+        genesis: &Genesis,
+        format: &UpdateFormat,
+        size: usize,
+    ) -> io::Result<Self> {
+        let disk = rustix::fs::statvfs(dir)?;
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        let kept = genesis.federation.kept_exchanges + 2;
+        let members = genesis.members.len() as u64 + 1;
+        let update = format.max_update_bytes().get(size).copied().unwrap_or(0);
+        let updates = update.saturating_mul(kept).saturating_mul(members);
+        // The state, two snapshots, one that is being written, and results for the trainer.
+        let needed = updates + 8 * format.max_saved_bytes(size) + (256 << 20);
+        let what = format!("{} free, about {} needed", gib(free), gib(needed));
+        let remedy = "free up space, or choose another disk with --dir";
+        Ok(if free >= needed { Self::Good(what) } else { Self::Bad(what, remedy) })
+    }
+
+    /// Checks the memory for a trainer of `job`, and a node whose outer state has `state_bytes`.
+    pub fn of_memory(job: &TrainingJob, state_bytes: u64) -> Self {
+        let trainer = RankMemory::predict(job, &RankPosition::single_rank(&job.dims)).total();
+        let needed = trainer + 4 * state_bytes;
+        let Some(free) = parallel::available_bytes() else {
+            return Self::Good(format!("about {} needed", gib(needed)));
+        };
+        let what = format!("{} free, about {} needed for node and trainer", gib(free), gib(needed));
+        let remedy = "stop other programs, or use a machine with more memory";
+        if free >= needed { Self::Good(what) } else { Self::Bad(what, remedy) }
+    }
+
+    /// Compares the seconds that this machine needs for a round with the federation's round time.
+    pub fn of_speed(own: f64, round_ms: Option<u64>) -> Self {
+        let what = format!("{own:.1} s for the steps of a round");
+        let Some(usual) = round_ms.map(|ms| ms as f64 / 1000.0) else { return Self::Good(what) };
+        let what = format!("{what}; rounds take {usual:.1} s");
+        let remedy = "this member will often be a straggler; use more cores or a GPU";
+        if own <= 1.5 * usual.max(1.0) { Self::Good(what) } else { Self::Poor(what, remedy) }
+    }
+}
+
+fn gib(bytes: u64) -> String {
+    format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30))
+}
