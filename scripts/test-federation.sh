@@ -263,7 +263,7 @@ one_key() {
     send CONT $bern node
     cp $bern/federation.toml $spare
     start $spare node neuroshard node --dir member --genesis federation.toml
-    within 15 ended $spare node && tail -n 1 $spare.node.log | grep -q 'a key is for one node' || return
+    within 15 ended $spare node && tail -n 1 $spare.node.log | grep -q 'each node needs its own key' || return
   done
   "$NETLAB/ctl" firewall $basel
   go_on "${all[@]}"

@@ -107,7 +107,7 @@ between=$!
 trap 'kill $between 2>/dev/null || true; finish' EXIT
 while [ ! -e "$work/port" ]; do sleep 0.1; done
 look "http://127.0.0.1:$(cat "$work/port")/" dead 390 1
-check dead '<p id="gone" role="alert">' 'The node does not answer any more' "node --dir $dir" '<title>anna does not answer'
+check dead '<p id="gone" role="alert">' 'The node is not responding' "node --dir $dir" '<title>anna is not responding'
 [ $failed != 0 ] || echo "after the node has died: passes"
 
 [ "$failed" = 0 ] && echo "the page of a node: all well"

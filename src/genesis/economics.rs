@@ -8,15 +8,15 @@ use crate::protocol::Economy;
 pub struct Economics {
     /// Pay for a round of one batch in every inner step, in atoms.
     pub round_pay: u64,
-    /// So many of 100 updates are audited.
+    /// The percentage of updates that are audited.
     pub audit_percent: u8,
     /// What a member must have earned in its stake before its pay is free, in atoms.
     pub least_stake: u64,
     /// Rounds until pay is free.
     pub held_rounds: u64,
-    /// Rounds until somebody is caught who lies in every round.
+    /// Expected rounds until a member that cheats in every round is convicted.
     pub rounds_to_detection: f64,
-    /// Part of a liar's earned money that goes to those who find it.
+    /// Part of an attacker's earned NEURO that goes to those who find it.
     reward: f64,
 }
 
@@ -45,7 +45,7 @@ impl Economics {
         })
     }
 
-    /// What a member with the least stake loses when it is excluded, in rounds of pay.
+    /// What a member with the least stake loses when it is ejected, in rounds of pay.
     fn all(&self) -> f64 {
         2.0 * self.rounds_to_detection + self.held_rounds as f64
     }
@@ -64,7 +64,7 @@ impl Economics {
         ]
     }
 
-    /// The most that a new member gets away with on average that lies from the beginning and leaves in time: `k` rounds
+    /// The most that a new member gets away with on average that cheats from the beginning and leaves in time: `k` rounds
     /// of pay with the probability that none of `k` audits falls on it.
     pub fn max_gain_of_new_attacker(&self) -> f64 {
         self.rounds_to_detection / std::f64::consts::E

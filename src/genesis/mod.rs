@@ -85,7 +85,7 @@ pub struct FederationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub dataset: Option<Hash>,
-    /// Blocks after an exchange was declared late in which updates still count.
+    /// Blocks after the round timeout in which a straggler's update still counts.
     pub grace_blocks: u64,
     /// Blocks after an exchange has closed until it passes without an outer step, if the members do
     /// not agree on the next weights.
@@ -93,14 +93,14 @@ pub struct FederationConfig {
     /// An exchange makes an outer step only if the members whose updates count have at least this
     /// share of the stake, in percent.
     pub min_stake_percent: u8,
-    /// After this many exchanges without a word, a member is away, and no longer needed for
-    /// decisions; 0: never.
+    /// A member that is silent for this many exchanges is away, and no longer counts toward the
+    /// quorum; 0: never.
     pub away_exchanges: u64,
     /// Who may join later.
     pub admission: Admission,
     /// The stake that members get when they join later, in NEURO.
     pub invited_stake: u64,
-    /// The most members, up to 256.
+    /// Maximum number of members, up to 256.
     pub max_members: u32,
     /// Rounds whose updates every node keeps. A node that was away for longer fetches the weights
     /// from others.
@@ -115,12 +115,12 @@ pub struct FederationConfig {
     /// Default: never.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_growths: Option<u8>,
-    /// So many rounds in a row must show it. Default: 16.
+    /// The number of consecutive rounds that must show this. Default: 16.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub growth_rounds: Option<u64>,
-    /// So many of 100 updates are computed again by another member, chosen by lot, which costs it a round each time.
-    /// Who has lied is excluded. 0: none. Default: 2, or 0 if outer.fragments is above 1, where audits are not possible
-    /// yet.
+    /// Percentage of updates that another member samples at random and replays, at the cost of one
+    /// round each. Fraud is slashed. 0: no audits. Default: 2, or 0 if outer.fragments is above 1,
+    /// which audits do not support yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audit_percent: Option<u8>,
 }
@@ -131,15 +131,15 @@ pub struct FederationConfig {
 pub enum Admission {
     /// Nobody.
     Closed,
-    /// Whom a member invites, and operators of other members accept with `neuroshard node accept`.
-    /// Together these members need more than a third of the stake.
+    /// Invitees whom other members approve with `neuroshard node accept`. Together these members
+    /// need more than a third of the stake.
     #[default]
     Confirmed,
-    /// Whom any member invites: the other nodes accept by themselves. Only for members that trust each
-    /// other, because each of them can bring in as many others as it wants.
+    /// Anyone whom a member invites; the other nodes approve automatically. Only for members that
+    /// trust each other, because each can mount a Sybil attack.
     Automatic,
-    /// Everybody, also without an invitation: who does useful work earns its stake. Until then it decides nothing.
-    /// Invitations work as with `confirmed`.
+    /// Anyone, without an invitation: a newcomer earns its stake by useful work, and cannot vote
+    /// until then. Invitations work as with `confirmed`.
     Open,
 }
 
@@ -169,7 +169,7 @@ impl Default for FederationConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct GenesisMember {
-    /// The name that pages and logs show.
+    /// The name in dashboards and logs.
     pub name: String,
     /// The public key of its node: 64 hexadecimal digits, as `neuroshard node key` prints them.
     #[schemars(with = "String")]
@@ -263,7 +263,7 @@ impl Genesis {
         }
     }
 
-    /// So many of 100 updates are audited.
+    /// The percentage of updates that are audited.
     pub fn audit_percent(&self) -> u8 {
         self.federation.audit_percent.unwrap_or(if self.outer.fragments == 1 { 2 } else { 0 })
     }

@@ -28,61 +28,39 @@ impl Genesis {
         let mut errors = ValidationErrors::new();
         errors.merge(self.privacy.validate(&self.train.without_losses()));
         for GenesisMember { name, auditors, .. } in self.members.iter().filter(|m| !m.private) {
-            if !auditors.is_empty() {
-                errors.push(
-                    "members.auditors",
-                    format!(
-                        "everybody audits {name}; leave this out, or set private = true for {name}"
-                    ),
-                );
-            }
+            let reason =
+                format!("everybody audits {name}; remove this, or set private = true for {name}");
+            errors.require(auditors.is_empty(), "members.auditors", reason);
         }
         let private: Vec<_> = self.members.iter().filter(|member| member.private).collect();
         for GenesisMember { name, auditors, .. } in &private {
-            for auditor in auditors.iter().filter(|auditor| self.key_of(auditor).is_none()) {
-                errors.push(
-                    "members.auditors",
-                    format!("{auditor:?}, an auditor of {name}, is not a member"),
-                );
+            for auditor in auditors {
+                let reason = format!("{auditor:?}, an auditor of {name}, is not a member");
+                errors.require(self.key_of(auditor).is_some(), "members.auditors", reason);
             }
-            if auditors.contains(name) {
-                errors.push("members.auditors", format!("{name} cannot audit itself; name others"));
-            }
+            let reason = format!("{name} cannot audit itself; name others");
+            errors.require(!auditors.contains(name), "members.auditors", reason);
         }
         if private.iter().any(|member| !member.auditors.is_empty()) && self.audit_percent() == 0 {
-            errors.push(
-                "members.auditors",
-                "federation.audit_percent = 0 turns all audits off; leave out one of them",
-            );
+            let reason = "federation.audit_percent = 0 turns all audits off; leave out one of them";
+            errors.push("members.auditors", reason);
         }
-        let Some(first) = private.first() else {
-            if self.privacy.is_on() {
-                errors.push(
-                    "privacy.epsilon",
-                    "no member is private, so this protects no text; \
-                    set private = true for those who have text of their own \
-                    (members.0.private=true: the first one), or leave out [privacy]",
-                );
-            }
+        let Some(GenesisMember { name, .. }) = private.first() else {
+            let reason = "no member is private, so this protects no data; set private = true for \
+                members with their own dataset (members.0.private=true: the first one), or leave \
+                out [privacy]";
+            errors.require(!self.privacy.is_on(), "privacy.epsilon", reason);
             return errors.into_result();
         };
-        if !self.privacy.is_on() {
-            errors.push(
-                "members.private",
-                format!(
-                    "say how well the text of {} is protected, such as privacy.epsilon = 8",
-                    first.name
-                ),
-            );
-        }
-        // Otherwise the steps of a round would depend on when the results of others come.
-        if self.outer.fragments != 1 || self.outer.overlap_steps != 0 {
-            errors.push("members.private", format!(
-                "{} can train only where the model is exchanged as a whole at the end of a round; \
-                 leave out outer.fragments and outer.overlap_steps",
-                first.name
-            ));
-        }
+        let reason = format!("set a privacy budget for {name}, such as privacy.epsilon = 8");
+        errors.require(self.privacy.is_on(), "members.private", reason);
+        // Otherwise the steps of a round would depend on when the results of others arrive.
+        let is_whole = self.outer.fragments == 1 && self.outer.overlap_steps == 0;
+        let reason = format!(
+            "{name} can train only if the whole model is exchanged at the end of a round; leave \
+             out outer.fragments and outer.overlap_steps"
+        );
+        errors.require(is_whole, "members.private", reason);
         errors.into_result()
     }
 }
@@ -124,12 +102,14 @@ mod tests {
         let changes: [(&str, Change); 11] = [
             ("privacy.update_noise: it must be", |g| g.privacy.update_noise = Some(1e300)),
             ("set privacy.update_noise too", |g| g.privacy.update_clip = Some(1.0)),
-            ("members.private: say how well the text of m2", |g| g.privacy = Default::default()),
+            ("members.private: set a privacy budget for m2", |g| g.privacy = Default::default()),
             ("privacy.noise: it must be", |g| g.privacy.noise = Some(0.0)),
             ("privacy.clip: it must be", |g| g.privacy.clip = Some(0.0)),
             ("turns all audits off", |g| g.federation.audit_percent = Some(0)),
             ("no member is private", |g| g.members[1].private = false),
-            ("\"m4\", who audits m2, is no member", |g| g.members[1].auditors.push("m4".into())),
+            ("\"m4\", an auditor of m2, is not a member", |g| {
+                g.members[1].auditors.push("m4".into())
+            }),
             ("m2 cannot audit itself", |g| g.members[1].auditors.push("m2".into())),
             ("everybody audits m2", |g| g.members[1].private = false),
             ("leave out outer.fragments", |g| g.outer.overlap_steps = 1),

@@ -96,7 +96,7 @@ impl Genesis {
             .then(|| format!("all members have {all} NEURO together; at most {most} are possible"))
     }
 
-    /// Whether a member would get less than the file says, so that lies do not pay.
+    /// Whether a member would get less than the file says, so that fraud does not pay.
     fn excessive_pay(&self) -> Option<String> {
         let (pay, percent) = (self.economy.round_pay, self.audit_percent());
         let stake =
@@ -154,7 +154,7 @@ mod tests {
     use crate::genesis::tests::genesis;
 
     #[test]
-    fn pay_that_would_make_lies_worthwhile_is_named() {
+    fn pay_that_would_make_fraud_worthwhile_is_named() {
         let mut genesis = genesis();
         genesis.economy.round_pay = Amount(ATOMS_PER_NEURO / 100);
         assert_eq!(genesis.validate(), Ok(()));

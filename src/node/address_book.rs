@@ -27,7 +27,7 @@ use crate::protocol::Ledger;
 /// What a node says about itself.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Contact {
-    /// The name that pages and logs show.
+    /// The name in dashboards and logs.
     pub name: String,
     /// Its addresses, the best first.
     pub sockets: Vec<SocketAddr>,

@@ -37,7 +37,7 @@ pub(super) enum LocalRequest {
     DecidedLedger,
     /// All blocks: the answer is a file as [`ChainFile`](super::ChainFile) reads it.
     Chain,
-    /// Who has given money to a key in the blocks above a height, as [`ReceivedTransfers`].
+    /// Who has given NEURO to a key in the blocks above a height, as [`ReceivedTransfers`].
     Received(PeerId, u64),
     /// That a transaction gets into a block. The answer is a [`SubmitAnswer`].
     Submit(Box<Transaction>),
@@ -100,7 +100,7 @@ pub fn read_decided_ledger(folder: &Path) -> Result<(Ledger, Block, Vec<u8>), Er
     Ok((Ledger::from_snapshot(&snapshot, block.ledger)?, block, certificate))
 }
 
-/// Who has given money to the key `to`, in the blocks above `after` of the node in `folder`.
+/// Who has given NEURO to the key `to`, in the blocks above `after` of the node in `folder`.
 pub fn read_received_transfers(
     folder: &Path,
     to: PeerId,

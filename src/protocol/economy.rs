@@ -15,12 +15,12 @@ use thiserror::Error;
 
 /// One NEURO. Every amount is a whole number of atoms.
 pub const ATOMS_PER_NEURO: u64 = 1_000_000_000;
-/// With a larger `reward_percent`, a liar and a friend who finds it would keep too much.
+/// With a larger `reward_percent`, an attacker and a friend who finds it would keep too much.
 pub const MAX_REWARD_PERCENT: u8 = 50;
 /// A federation never makes more atoms than this.
 pub const MAX_SUPPLY: u64 = 1 << 63;
 
-/// An amount of money, in atoms. Text form: NEURO as a decimal number, such as `1.25`.
+/// An amount of NEURO, in atoms. Text form: NEURO as a decimal number, such as `1.25`.
 #[derive(
     Clone,
     Copy,
@@ -62,19 +62,20 @@ pub struct AmountParseError {
 )]
 #[serde(deny_unknown_fields, default)]
 pub struct Economy {
-    /// Pay for a round in which a member reads one batch in every inner step, in NEURO. Who reads more gets more.
+    /// Reward in NEURO for a round with one batch per inner step. More batches earn more.
     #[schemars(with = "String")]
     pub round_pay: Amount,
-    /// Pay for saying which weights follow from a round, in NEURO for each NEURO of stake.
+    /// Reward for voting on the weights after a round, in NEURO per NEURO of stake.
     #[schemars(with = "String")]
     pub vote_pay: Amount,
     /// What a member gives for each GiB of updates, in NEURO, to those who have sent them.
     #[schemars(with = "String")]
     pub data_price: Amount,
-    /// What a transfer costs, in NEURO. Nobody gets it.
+    /// The transfer fee in NEURO, which is burnt.
     #[schemars(with = "String")]
     pub transfer_fee: Amount,
-    /// So many of 100 NEURO that a liar has earned go to those who have found the lie. Nobody gets the rest.
+    /// Percentage of a slashed member's earnings that goes to those who proved the fraud. The rest
+    /// is burnt.
     pub reward_percent: u8,
 }
 
@@ -91,7 +92,7 @@ impl Default for Economy {
 }
 
 impl Economy {
-    /// `stake` must lose more than a lie brings until an audit finds it, which takes `100 / audit_percent` rounds on
+    /// `stake` must lose more than fraud brings until an audit finds it, which takes `100 / audit_percent` rounds on
     /// average. So this is the most that a member earns in a round. Without audits nothing is proved, and nothing is
     /// paid. L27
     pub fn most_pay(stake: u64, audit_percent: u8) -> u64 {
@@ -105,7 +106,7 @@ impl Economy {
     }
 }
 
-/// A lie costs so many times what it brings on average.
+/// Fraud costs so many times what it brings on average.
 const SAFETY: u128 = 2;
 
 impl fmt::Display for Amount {
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lie_costs_twice_what_it_brings() {
+    fn fraud_costs_twice_what_it_brings() {
         assert_eq!(Economy::most_pay(1000, 2), 10);
         assert_eq!(Economy::least_stake(10, 2), Some(1000));
         assert_eq!((Economy::most_pay(u64::MAX, 0), Economy::least_stake(1, 0)), (0, None));

@@ -48,7 +48,7 @@ pub struct ProvedRecord {
     pub balance: u64,
     /// what it is as a member,
     pub member: Option<MemberRecord>,
-    /// and at what it was caught.
+    /// and at what it was convicted.
     pub convictions: Vec<Conviction>,
     /// Who decides now. With these, later proofs can be checked when the first members have gone.
     pub validators: Vec<Member>,

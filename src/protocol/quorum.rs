@@ -6,10 +6,10 @@ use borsh::BorshSerialize;
 /// The share of the validators' stake that decides. A federation chooses it at its beginning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Quorum {
-    /// More than two thirds. Members with less than a third may lie or be away. With fewer than
+    /// More than two thirds. Members with less than a third may be Byzantine or be away. With fewer than
     /// four equal members, all are needed.
     TwoThirds,
-    /// More than half. Members with less than half may be away, but none may lie.
+    /// More than half. Members with less than half may be away, but none may be Byzantine.
     Majority,
 }
 

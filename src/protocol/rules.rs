@@ -73,7 +73,7 @@ pub struct Rules {
     pub fragments: u64,
     /// The most batches that a member may read in an inner step.
     pub max_batches: u8,
-    /// Blocks after an exchange was declared late in which updates still count.
+    /// Blocks after the round timeout in which a straggler's update still counts.
     pub grace_blocks: u64,
     /// Blocks after an exchange has closed until it passes without an outer step, if the members do
     /// not agree on the next state.
@@ -98,7 +98,9 @@ pub struct Rules {
     /// An exchange makes an outer step only if the members whose updates count have at least this
     /// share of the validators' stake, in percent. 0: one update is enough.
     pub min_stake_percent: u8,
-    /// So many of 100 updates are computed again by another member, on average. 0: none.
+    /// Percentage of updates that another member samples at random and replays, at the cost of one
+    /// round each. Fraud is slashed. 0: no audits. Default: 2, or 0 if outer.fragments is above 1,
+    /// which audits do not support yet.
     pub audit_percent: u8,
     /// The stake that decides.
     pub quorum: Quorum,

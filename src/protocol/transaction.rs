@@ -147,7 +147,7 @@ pub enum Payload {
         /// As for `Invite`.
         height: u64,
     },
-    /// The signer gives money to an account. L26
+    /// The signer gives NEURO to an account. L26
     Transfer {
         /// Whose account: a public key.
         to: PeerId,
@@ -156,7 +156,7 @@ pub enum Payload {
         /// As for `Invite`.
         height: u64,
     },
-    /// The signer adds money to the stake of its member. L28
+    /// The signer adds NEURO to the stake of its member. L28
     Stake {
         /// The member.
         member: PeerId,
@@ -165,7 +165,7 @@ pub enum Payload {
         /// As for `Invite`.
         height: u64,
     },
-    /// The signer takes back money from the stake of its member. L28
+    /// The signer takes back NEURO from the stake of its member. L28
     Unstake {
         /// The member.
         member: PeerId,

@@ -22,11 +22,11 @@ fn a_wrong_member_is_told_with_its_remedy() {
     let new = |member: &str| new_genesis(dir, "f.toml", &member.replace("KEY", key.trim()));
     new("bern=@10.0.0.1:1").refused(1, &["--member bern", "64 hexadecimal", "neuroshard node key"]);
     new("bern=KEY@node.unibe.ch:4919")
-        .refused(1, &["--member bern", "no IP address", "getent hosts"]);
+        .refused(1, &["--member bern", "not an IP address", "getent hosts"]);
     new("bern=KEY@0.0.0.0:4919").refused(1, &["the command line: members.addresses"]);
     assert!(!dir.join("f.toml").exists());
     new("bern=KEY@10.0.0.1:4919").ok();
-    new("bern=KEY@10.0.0.1:4919").refused(1, &["f.toml exists already", "name another file"]);
+    new("bern=KEY@10.0.0.1:4919").refused(1, &["f.toml already exists", "name another file"]);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_localnet_ends_with_its_training_and_starts_again_without_its_liar() {
     for args in [[&again[..], &sets].concat(), again.to_vec()] {
         let printed = run_in(temp.path(), &args).ok().stdout;
         assert!(
-            printed.contains("david, excluded") && printed.contains("all 3 members"),
+            printed.contains("david, ejected") && printed.contains("all 3 members"),
             "{printed}"
         );
     }

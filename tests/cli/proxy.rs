@@ -231,7 +231,7 @@ fn other_servers_are_refused() {
     let (seller, other) = (SigningKey::from_secret(&[7; 32]), SigningKey::from_secret(&[8; 32]));
     let (_runtime, address) = start_mirror(&other);
     let place = format!("{}@{address}", seller.public_key());
-    neuroshard(&["proxy", &place, "--address", "127.0.0.1:0"]).refused(1, &["another key answers"]);
+    neuroshard(&["proxy", &place, "--address", "127.0.0.1:0"]).refused(1, &["has a different key"]);
     let place = format!("{}@127.0.0.1:1", seller.public_key());
     neuroshard(&["proxy", &place, "--address", "127.0.0.1:0"]).refused(1, &["cannot reach it"]);
     for place in ["127.0.0.1:8000", "key@127.0.0.1:8000", ""] {

@@ -89,10 +89,10 @@ fn transfers_that_cannot_be_are_refused_and_cost_nothing() {
         ("too small", signed(1, height)),
         ("same account", transfer(&f, 0, f.id(0), 5)),
         ("too small: at least 0.000000001", transfer(&f, 0, f.id(1), 0)),
-        ("no public key", transfer(&f, 0, PeerId([0; 32]), 5000)),
-        ("no public key", transfer(&f, 0, PeerId([2; 32]), 5000)),
+        ("not a public key", transfer(&f, 0, PeerId([0; 32]), 5000)),
+        ("not a public key", transfer(&f, 0, PeerId([2; 32]), 5000)),
         ("the account has 0 NEURO", transfer(&f, 9, f.id(0), 5)),
-        ("signature is wrong", forged),
+        ("signature is invalid", forged),
     ] {
         assert!(refusal(&f, &transaction).contains(what), "{}", refusal(&f, &transaction));
     }
@@ -218,7 +218,7 @@ fn two_thirds_of_the_stake_change_what_is_paid() {
     let events = f.block(vec![propose(&f, 2, economy)]);
     assert_eq!(events, [LedgerEvent::EconomyChanged(economy)]);
     assert_eq!(f.ledger.economy(), &economy);
-    assert!(refusal(&f, &propose(&f, 3, economy)).contains("said this before"));
+    assert!(refusal(&f, &propose(&f, 3, economy)).contains("already stated this"));
 }
 
 /// L21, L31
@@ -242,7 +242,7 @@ fn an_audit_by_lot_is_paid_as_the_training_that_it_has_cost() {
     let (drawn, others): (Vec<_>, Vec<_>) = (0..3).partition(|m| drawn(&f, m));
     assert!(!drawn.is_empty() && !others.is_empty(), "choose another number for the updates");
     for wrong in [secret(&f, others[0]), f.lots(others[0]).secret(exchange), hash(1)] {
-        assert!(refusal(&f, &say(&f, others[0], Some(wrong))).contains("has not drawn"));
+        assert!(refusal(&f, &say(&f, others[0], Some(wrong))).contains("did not sample"));
     }
     let statements = (0..3).map(|m| say(&f, m, drawn.contains(&m).then(|| secret(&f, m))));
     f.block(statements.collect());

@@ -142,12 +142,12 @@ fn contradictions_are_evidence_once_and_the_first_statement_holds() {
     let receipts = all(4, |m| f.receipt(m, 0, 0));
     let (second, third) = (f.receipt(0, 0, 1), f.receipt(0, 0, 2));
     f.block(receipts.clone());
-    assert!(refusal(&f, &receipts[0]).contains("said this before"));
+    assert!(refusal(&f, &receipts[0]).contains("already stated this"));
     let events = f.block(vec![second.clone()]);
     let (exchange, member) = (0, f.id(0));
     let (first, second) = (receipts[0].id(), second.id());
     assert_eq!(events, [LedgerEvent::Contradiction { exchange, member, first, second }]);
-    assert!(refusal(&f, &third).contains("recorded already"));
+    assert!(refusal(&f, &third).contains("already recorded"));
     assert_eq!(f.ledger.exchanges()[&0].updates.len(), 4);
     f.block(all(4, |m| f.held(m, 0)));
     f.block(vec![f.state(1, 0, 1)]);
@@ -165,7 +165,7 @@ fn members_join_by_a_third_and_leave() {
     assert!(refusal(&f, &f.late(5, 0)).contains("not a member"));
     f.block(vec![invite(&f, 0, 1)]);
     assert_eq!(f.ledger.members().len(), 4);
-    assert!(refusal(&f, &invite(&f, 1, 3)).contains("too early: it speaks of block 3"));
+    assert!(refusal(&f, &invite(&f, 1, 3)).contains("too early: it refers to block 3"));
     let old = invite(&f, 1, 2);
     f.block(vec![old.clone()]);
     assert_eq!(f.ledger.members()[&f.id(5)].standing, MemberStanding::Invited);
@@ -232,7 +232,7 @@ fn who_lies_about_an_update_is_excluded_and_who_confirms_it_too() {
     assert_eq!((f.ledger.convictions(), f.ledger.members().len()), (&all[..], 5));
     let height = f.ledger.height() + 1;
     let invitation = f.sign(0, Payload::Invite { member: f.id(6), height });
-    assert!(refusal(&f, &invitation).contains("was excluded"));
+    assert!(refusal(&f, &invitation).contains("convicted of fraud and ejected"));
 }
 
 /// L22: with each member that goes, the others need more votes.
@@ -284,7 +284,7 @@ fn a_false_accusation_and_a_hidden_state_cost_many_rounds() {
     let mut f = Federation::new(&rules(4));
     f.block(all(4, |m| f.receipt(m, 0, m as u64)));
     f.block(vec![f.audited(3, 0, 0, AuditFinding::Update)]);
-    assert!(refusal(&f, &f.audited(3, 0, 1, AuditFinding::Update)).contains("nobody else"));
+    assert!(refusal(&f, &f.audited(3, 0, 1, AuditFinding::Update)).contains("anyone else"));
     f.block(vec![f.audited(1, 0, 0, AuditFinding::Equal)]);
     assert_eq!(f.ledger.members()[&f.id(3)].counts_from, 0);
     // With its receipt, the accused one has said the same.
@@ -360,7 +360,7 @@ fn a_member_that_was_away_begins_with_the_agreed_weights_alone() {
     };
     assert_eq!(f.ledger.check(&receipt(&f, false)), Ok(()));
     (0..4).for_each(|_| f.exchange(&[0, 1, 2]));
-    assert!(refusal(&f, &receipt(&f, false)).contains("does not know any more"));
+    assert!(refusal(&f, &receipt(&f, false)).contains("has pruned"));
     assert_eq!(f.ledger.check(&receipt(&f, true)), Ok(()));
 }
 
@@ -374,10 +374,10 @@ fn wrong_blocks_change_nothing_and_are_named() {
     let changes: [(&str, Change); 6] = [
         ("the next block is 1", |b| b.height = 2),
         ("the last one is", |b| b.parent = hash(1)),
-        ("was made for ledger", |b| b.ledger = hash(1)),
+        ("was built on ledger", |b| b.ledger = hash(1)),
         ("at most 1024", |b| b.transactions = vec![b.transactions[0].clone(); 1025]),
-        ("said this before", |b| b.transactions[1] = b.transactions[0].clone()),
-        ("signature is wrong", |b| b.transactions[1].signature.signature.0[0] ^= 1),
+        ("already stated this", |b| b.transactions[1] = b.transactions[0].clone()),
+        ("signature is invalid", |b| b.transactions[1].signature.signature.0[0] ^= 1),
     ];
     for (message, change) in changes {
         let mut block = good.clone();

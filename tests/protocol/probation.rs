@@ -129,7 +129,7 @@ fn nobody_gains_by_being_several_newcomers() {
 #[test]
 fn newcomers_decide_nothing_and_a_join_is_valid_once() {
     let closed = Federation::new(&paying_rules(4));
-    assert!(refusal(&closed, &join(&closed, STRANGER)).contains("without an invitation"));
+    assert!(refusal(&closed, &join(&closed, STRANGER)).contains("requires an invitation"));
     let mut f = Federation::new(&open_rules());
     f.exchange(&MEMBERS);
     assert!(refusal(&f, &join(&f, 0)).contains("is a member already"));
@@ -195,7 +195,7 @@ fn a_lying_newcomer_loses_everything_and_others_do_not_come_at_once() {
     f.block([0, 1, 2].map(|m| f.audited(m, exchange, STRANGER, AuditFinding::Update)).to_vec());
     assert_eq!((standing(&f, STRANGER), f.balance(STRANGER)), (None, 0));
     check_money(&f.ledger);
-    assert!(refusal(&f, &join(&f, STRANGER)).contains("was excluded"));
+    assert!(refusal(&f, &join(&f, STRANGER)).contains("convicted of fraud and ejected"));
     // Another key would be as good for the next lie.
     assert!(refusal(&f, &join(&f, 5)).contains(&format!("from round {}", exchange + 10)));
     while f.ledger.first_open() < exchange + 10 {
@@ -222,13 +222,13 @@ fn newer_rules_hold_from_a_block_on_and_an_old_program_stops_before_it() {
     let agreed = f.block(vec![say(&f, 3, version, block)]);
     assert_eq!(agreed, [LedgerEvent::UpgradeAgreed(upgrade)]);
     assert_eq!(f.ledger.unknown_upgrade(), Some(upgrade));
-    assert!(refusal(&f, &say(&f, 3, version, block)).contains("said this before"));
+    assert!(refusal(&f, &say(&f, 3, version, block)).contains("already stated this"));
     while f.ledger.height() < block - 1 {
         assert_eq!(f.ledger.check_version(), Ok(()));
         f.block(Vec::new());
     }
     let next = f.ledger.next_block([]);
     let error = f.ledger.apply(&next).unwrap_err().to_string();
-    assert!(error.contains("install the newest version"), "{error}");
+    assert!(error.contains("upgrade it"), "{error}");
     assert_eq!(f.ledger.rules_version(), RULES_VERSION);
 }

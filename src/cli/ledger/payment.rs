@@ -116,7 +116,8 @@ pub struct ProposeArgs {
     #[arg(long, value_name = "MEMBER", conflicts_with = "changes")]
     same_as: Option<String>,
     /// Propose an upgrade to this version of the ledger's rules.
-    #[arg(long, value_name = "VERSION", conflicts_with_all = ["changes", "same_as"], requires = "from_block")]
+    #[arg(long, value_name = "VERSION", requires = "from_block")]
+    #[arg(conflicts_with_all = ["changes", "same_as"])]
     rules_version: Option<u32>,
     /// The activation block. All members must propose the same one, and need time to upgrade.
     #[arg(long, value_name = "HEIGHT", requires = "rules_version")]

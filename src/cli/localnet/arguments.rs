@@ -43,7 +43,8 @@ pub struct Args {
     /// norm_inflation, zero, stale_replay, burst or wire. Fraud in training or audits
     /// (docs/TRUST.md): fewer_steps, same_batch, false_step, copied_update, forged_loss,
     /// forged_moments, forged_residual, hidden_state, false_accusation or sleeping_auditor.
-    #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK, alias = "attack", value_parser = Lie::parse)]
+    #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK, alias = "attack")]
+    #[arg(value_parser = Lie::parse)]
     pub lie: Lie,
     /// Total running time, including startup and shutdown.
     #[arg(long, value_name = "MINUTES", default_value = DEFAULT_MINUTES)]

@@ -55,7 +55,7 @@ impl Member {
         })
     }
 
-    /// An error if one of its processes has failed. A trainer ends by itself after the last step, and when its member is excluded.
+    /// An error if one of its processes has failed. A trainer ends by itself after the last step, and when its member is ejected.
     pub fn check(&mut self) -> Result<(), Failure> {
         for process in [&mut self.node, &mut self.trainer] {
             if let Some(status) = process.child.try_wait()?.filter(|status| !status.success()) {

@@ -33,7 +33,7 @@ pub(crate) struct SnapshotChoice {
 
 impl SnapshotChoice {
     /// Chooses among what members offer, each with its stake. What more stake offers comes first, so a
-    /// few liars cannot keep the node busy; then what is newer. Returns also who has it.
+    /// few attackers cannot keep the node busy; then what is newer. Returns also who has it.
     pub fn choose(
         &self,
         offers: &[(PeerId, u64, Vec<OuterSnapshot>)],
@@ -71,9 +71,9 @@ mod tests {
 
     #[test]
     fn most_stake_wins_and_then_the_newest() {
-        let [a, b, liar] = [1, 2, 3].map(PeerId::from_index);
+        let [a, b, attacker] = [1, 2, 3].map(PeerId::from_index);
         let (old, new, fake) = (snapshot(8, 1), snapshot(16, 2), snapshot(16, 9));
-        let offers = [(a, 1, vec![old, new]), (b, 1, vec![old, new]), (liar, 1, vec![fake; 9])];
+        let offers = [(a, 1, vec![old, new]), (b, 1, vec![old, new]), (attacker, 1, vec![fake; 9])];
         let mut choice = SnapshotChoice {
             exchanges: (4..=20).collect(),
             max_bytes: 100,
@@ -84,7 +84,7 @@ mod tests {
         assert_eq!(choice.choose(&offers), Some((old, vec![a, b])));
         choice.exchanges = (16..=20).collect();
         choice.wrong.insert(new.blob);
-        assert_eq!(choice.choose(&offers), Some((fake, vec![liar])));
+        assert_eq!(choice.choose(&offers), Some((fake, vec![attacker])));
         choice.max_bytes = 99;
         assert_eq!(choice.choose(&offers), None);
     }

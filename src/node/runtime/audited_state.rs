@@ -138,14 +138,14 @@ mod tests {
         runtime.block_on(async {
             let (ask, mut asked) = mpsc::channel(1);
             let auditor = node(1, temp.path(), ask.clone()).await;
-            let liar = node(2, temp.path(), ask).await;
-            let members = [auditor.address(), liar.address()];
-            [&auditor, &liar].iter().for_each(|network| network.set_members(&members));
+            let attacker = node(2, temp.path(), ask).await;
+            let members = [auditor.address(), attacker.address()];
+            [&auditor, &attacker].iter().for_each(|network| network.set_members(&members));
             let update = auditor.blobs().add_bytes(b"an update").unwrap();
-            let own = liar.blobs().add_bytes(b"no state").unwrap();
+            let own = attacker.blobs().add_bytes(b"no state").unwrap();
             let mut fetch = async |files: StateFiles| {
                 let (mut fetched, folder) = (BTreeSet::new(), temp.path().join("state"));
-                let wanted = wanted(liar.address().peer);
+                let wanted = wanted(attacker.address().peer);
                 let fetching = fetch_state(&auditor, &wanted, &folder, 100, &mut fetched);
                 let answer = async {
                     asked.recv().await.unwrap().answer.send(borsh::to_vec(&files).unwrap())

@@ -15,7 +15,7 @@ use crate::p2p::Network;
 use crate::protocol::Ledger;
 
 /// Makes sure that no other node with the key of this one is connected to the other members. Members that
-/// do not answer say nothing, and a few liars cannot keep a node away.
+/// do not answer say nothing, and a few attackers cannot keep a node away.
 pub(super) async fn check_key_is_free(
     network: &Arc<Network>,
     ledger: &Ledger,

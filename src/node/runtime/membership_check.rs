@@ -23,7 +23,7 @@ impl Node {
         let request = NodeRequest::MembershipEnded { height: ledger.height() }.encode();
         let has_ended = is_confirmed(ledger, &self.membership.book, id, move |address| {
             let (network, request) = (network.clone(), request.clone());
-            async move { network.ask(&address, &request, 1).await.is_ok_and(|answer| answer == [1]) }
+            async move { network.ask(&address, &request, 1).await.is_ok_and(|reply| reply == [1]) }
         });
         tokio::spawn(async move {
             if has_ended.await {

@@ -64,7 +64,7 @@ pub struct NodeStatus {
     pub exchanges: Vec<ExchangeStatus>,
 }
 
-/// The money of a member.
+/// The funds of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FundsStatus {
     /// Its stake.
@@ -313,7 +313,7 @@ pub fn unix_time() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
 }
 
-/// A status for tests: four members after three rounds. One has no connection, and one lies. The names
+/// A status for tests: four members after three rounds. One has no connection, and one is Byzantine. The names
 /// are hostile.
 #[cfg(test)]
 pub(super) fn example() -> NodeStatus {

@@ -63,7 +63,7 @@ pub(crate) struct Reporter {
     trained: BTreeMap<u64, OwnWork>,
     /// The last payments of this member, the newest last.
     payments: VecDeque<PaymentStatus>,
-    /// What members have lost that were caught.
+    /// What members have lost that were convicted.
     burnt: BTreeMap<PeerId, u64>,
     done_at: Instant,
     written_at: Instant,
@@ -199,7 +199,7 @@ impl Reporter {
         }
     }
 
-    /// Takes notice of a payment, or of money that somebody has lost. `height`: the block that says so.
+    /// Takes notice of a payment, or of NEURO that somebody has lost. `height`: the block that says so.
     pub fn note_payment(&mut self, height: u64, event: &LedgerEvent) {
         match event {
             LedgerEvent::Paid { member, reason, amount, .. } if *member == self.member => {

@@ -340,7 +340,7 @@ fn new_engine(host: &Host, height: u64, validators: ValidatorSet) -> State<Conte
         address: host.id,
         threshold_params: match host.quorum {
             Quorum::TwoThirds => ThresholdParams::default(),
-            // Nobody lies, so a single vote is enough to go to a later round.
+            // Nobody is Byzantine, so a single vote is enough to go to a later round.
             Quorum::Majority => ThresholdParams {
                 quorum: ThresholdParam::new(1, 2),
                 honest: ThresholdParam::new(0, 1),

@@ -13,16 +13,16 @@ use crate::protocol::MAX_SUPPLY;
 /// The most accounts.
 pub const MAX_ACCOUNTS: usize = 1 << 18;
 
-/// The money of a key.
+/// The funds of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Account {
     /// In atoms, above zero.
     pub balance: u64,
-    /// The block of its last transfer, or in which it got its first money. L4
+    /// The block of its last transfer, or in which it got its first NEURO. L4
     pub(super) used_height: u64,
 }
 
-/// Where all money is, in atoms. What was minted is the sum of all else. L25
+/// The NEURO supply, in atoms. What was minted is the sum of all else. L25
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Supply {
     /// Made since the beginning.
@@ -37,7 +37,7 @@ pub struct Supply {
     pub burnt: u64,
 }
 
-/// The money that a member stands for, in atoms.
+/// The funds that a member stands for, in atoms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberFunds {
     /// Its stake.
@@ -58,7 +58,7 @@ impl MemberFunds {
 }
 
 impl Ledger {
-    /// The money that a member stands for. `None` if it is none.
+    /// The funds that a member stands for. `None` if it is none.
     pub fn member_funds(&self, id: &PeerId) -> Option<MemberFunds> {
         let member = self.members.get(id)?;
         let earned = self.exchanges.values().filter_map(|exchange| exchange.pay.get(id));
@@ -72,7 +72,7 @@ impl Ledger {
         })
     }
 
-    /// The money of a key. Without an entry it has none.
+    /// The funds of a key. Without an entry it has none.
     pub fn account(&self, id: &PeerId) -> Option<&Account> {
         self.accounts.get(&id.0)
     }
@@ -82,7 +82,7 @@ impl Ledger {
         self.accounts.iter().map(|(key, account)| (PeerId(*key), account))
     }
 
-    /// Where all money is. L25
+    /// The NEURO supply. L25
     pub fn supply(&self) -> Supply {
         // Also for a snapshot that nobody has checked yet.
         let sum = |atoms: &mut dyn Iterator<Item = u64>| atoms.fold(0, u64::saturating_add);
@@ -99,19 +99,19 @@ impl Ledger {
         }
     }
 
-    /// Makes money, unless there is too much already. Returns how much.
+    /// Mints NEURO, unless there is too much already. Returns how much.
     pub(super) fn mint(&mut self, amount: u64) -> u64 {
         let amount = amount.min(MAX_SUPPLY.saturating_sub(self.minted));
         self.minted = self.minted.saturating_add(amount);
         amount
     }
 
-    /// Takes money out of the world that was somewhere else before.
+    /// Burns NEURO that was debited elsewhere.
     pub(super) fn burn(&mut self, amount: u64) {
         self.burnt = self.burnt.saturating_add(amount);
     }
 
-    /// Puts money into an account that was somewhere else before. `block` is the height of the block that does it.
+    /// Puts NEURO into an account that was somewhere else before. `block` is the height of the block that does it.
     pub(super) fn credit(&mut self, id: PeerId, amount: u64, block: u64) {
         if amount == 0 {
             return;
@@ -123,11 +123,11 @@ impl Ledger {
         self.liquid = self.liquid.saturating_add(amount);
     }
 
-    /// Takes money from an account that has enough.
+    /// Takes NEURO from an account that has enough.
     pub(super) fn debit(&mut self, id: PeerId, amount: u64, block: u64) {
         let balance = self.account(&id).map_or(0, |account| account.balance);
         match balance.saturating_sub(amount) {
-            // If the key gets money again, its account begins with that block. So no old transfer is valid again.
+            // If the key gets NEURO again, its account begins with that block. So no old transfer is valid again.
             0 => self.accounts.remove(&id.0),
             balance => self.accounts.insert(id.0, Account { balance, used_height: block }),
         }

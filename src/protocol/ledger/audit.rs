@@ -321,7 +321,7 @@ impl Ledger {
     }
 }
 
-/// Who was caught before these is forgotten, and may be invited again.
+/// Who was convicted before these is forgotten, and may be invited again.
 const KEPT_CONVICTIONS: usize = 256;
 /// Each suspension lasts twice as long as the one before, but this ends somewhere.
 const MOST_DOUBLINGS: u32 = 32;

@@ -65,7 +65,7 @@ pub enum LedgerEvent {
         /// The member.
         member: PeerId,
     },
-    /// A member was caught. L22, L23
+    /// A member was convicted. L22, L23
     Convicted(Conviction),
     /// A member was invited, came back or went away.
     StandingChanged {
@@ -120,7 +120,7 @@ pub enum LedgerEvent {
         /// The part of it that went into the stake of the member. L28
         staked: u64,
     },
-    /// A member has lost money: what it had earned, and its stake. Nobody has it any more. L29
+    /// A member was slashed: its earnings and its stake are burnt. L29
     Burnt {
         /// The member.
         member: PeerId,

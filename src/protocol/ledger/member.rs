@@ -73,7 +73,7 @@ pub struct MemberRecord {
     pub upgrade: Option<RulesUpgrade>,
 }
 
-/// Money that was a stake, and is its owner's again when nothing can be disputed any more that it stood for.
+/// NEURO that was a stake, and is its owner's again when nothing can be disputed any more that it stood for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Unlocking {
     /// In atoms.

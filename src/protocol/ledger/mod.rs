@@ -114,7 +114,7 @@ pub struct Ledger {
     /// Version of the rules, and the next one if the members have agreed on it. L37
     version: u32,
     upgrade: Option<RulesUpgrade>,
-    /// The money of each key that has some. L25
+    /// The funds of each key that has some. L25
     accounts: MerkleMap<Account>,
     /// All atoms that were ever made, that nobody has any more, and that are in accounts. L25
     minted: u64,

@@ -65,7 +65,7 @@ impl Ledger {
         let Some(exchange) = self.exchanges.get(&number) else { return };
         let mut pay = Vec::new();
         for counted in &exchange.counted {
-            // Whoever has lied is no member any more.
+            // A convicted member is no member any more.
             if let Some(member) = self.members.get(&counted.member)
                 && let Some(update) = exchange.updates.get(&counted.receipt)
                 && !update.is_unproved
@@ -180,7 +180,7 @@ impl Ledger {
     }
 
     /// How much a member that earns `pay` in a round should have in its stake, but has not. Its granted stake does not
-    /// count, because it is no loss of money. L28
+    /// count, because it is no loss of NEURO. L28
     fn missing_stake(&self, member: &PeerId, pay: u64) -> u64 {
         let all = self.members.values().fold(0, |sum: u64, m| sum.saturating_add(m.stake));
         let room = MAX_STAKE.saturating_sub(all).saturating_sub(1);
@@ -199,8 +199,8 @@ impl Ledger {
         self.burn(lost.unwrap_or(0));
     }
 
-    /// Takes everything from a liar that is no member any more. A part of what it had earned or paid for goes to
-    /// those who have found the lie. Its granted stake goes to nobody: else two friends could make money of it. L29
+    /// Takes everything from an attacker that is no member any more. A part of what it had earned or paid for goes to
+    /// those who have proved the fraud. Its granted stake goes to nobody: else two friends could profit from it. L29
     pub(super) fn confiscate(
         &mut self,
         offender: PeerId,

@@ -22,7 +22,7 @@ impl Ledger {
                 self.examine_transfer(signer, to, *amount, *height)
             }
             Payload::Stake { member, amount, height } => {
-                // Else money would buy what only work should.
+                // Else NEURO would buy what only work should.
                 if self.owned(signer, member)?.is_newcomer() {
                     return Err(RefusalReason::OnProbation);
                 }
@@ -120,7 +120,7 @@ impl Ledger {
         }
     }
 
-    /// Records what [`Self::examine_payment`] has accepted. Money moves at once, in the order of the block.
+    /// Records what [`Self::examine_payment`] has accepted. NEURO moves at once, in the order of the block.
     pub(super) fn record_payment(&mut self, signer: PeerId, payload: &Payload) {
         let block = self.height.saturating_add(1);
         match payload {

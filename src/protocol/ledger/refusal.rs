@@ -277,7 +277,7 @@ pub enum RefusalReason {
     /// The invited node is a member.
     #[error("{0} is a member already")]
     AlreadyMember(PeerId),
-    /// A liar and a friend who finds it would keep too much.
+    /// An attacker and a friend who finds it would keep too much.
     #[error("reward_percent is {0}; at most {MAX_REWARD_PERCENT} are possible")]
     Percent(u8),
     /// The member has left.
@@ -298,7 +298,7 @@ pub enum RefusalReason {
     /// The ledger has room for a fixed number of accounts.
     #[error("there are too many accounts for a new one; pay to an existing account")]
     TooManyAccounts,
-    /// The signer has too little money.
+    /// The signer has too little NEURO.
     #[error("the account has {} NEURO, and this costs {}", Amount(*.balance), Amount(*.cost))]
     NotEnough {
         /// What it has, in atoms.

@@ -58,7 +58,7 @@ pub struct LedgerHead {
     pub version: u32,
     /// The next version, if the members have agreed on it.
     pub upgrade: Option<RulesUpgrade>,
-    /// Where all money is.
+    /// The NEURO supply.
     pub supply: Supply,
     /// Root of the [`MerkleMap`](crate::crypto::MerkleMap) with the accounts.
     pub accounts: Option<Hash>,
@@ -123,7 +123,7 @@ impl Ledger {
         self.prove(&self.exchanges, &number)
     }
 
-    /// Proves the money of a key, or that it has none.
+    /// Proves the NEURO of a key, or that it has none.
     pub fn prove_account(&self, id: &PeerId) -> AccountProof {
         AccountProof { head: self.head(), proof: self.accounts.prove(&id.0) }
     }

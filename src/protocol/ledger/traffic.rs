@@ -76,7 +76,7 @@ impl ExchangeRecord {
 const BYTES_PER_GIB: u128 = 1 << 30;
 
 /// What members pay for the updates of an exchange, and get for them. It comes from what they have earned there. So
-/// nobody makes money by sending bytes to a friend, and nobody pays without having earned something.
+/// nobody profits by sending bytes to a friend, and nobody pays without having earned something.
 #[derive(Debug, Default)]
 pub(super) struct DataPay {
     pub costs: BTreeMap<PeerId, u64>,

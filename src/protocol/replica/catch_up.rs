@@ -102,7 +102,7 @@ impl<O: Consensus> Replica<O> {
     }
 
     /// Compares with the others. More than two thirds of the stake must have said how far they are, `own`
-    /// included, and a few liars cannot keep this replica back.
+    /// included, and a few attackers cannot keep this replica back.
     pub(super) fn is_level(&self, own: Option<PeerId>) -> bool {
         let (ledger, heights) = (self.ledger(), &self.catch_up.heights);
         let is_ahead = |id: &PeerId| heights.get(id).is_some_and(|h| *h > ledger.height() + 1);

@@ -90,7 +90,7 @@ impl<O: Consensus> Replica<O> {
 
     /// A member says that it has no connection to `to`.
     pub(super) fn hear_separated(&mut self, now: Duration, from: PeerId, to: PeerId) {
-        // So a liar cannot fill the memory.
+        // So an attacker cannot fill the memory.
         if self.is_member(&from) && self.is_member(&to) {
             self.forwarding.separated.insert((from, to), now + SEPARATED_TIME);
         }
@@ -102,7 +102,7 @@ pub fn separated_message(to: PeerId) -> Vec<u8> {
     Message::Separated { from: to }.encode()
 }
 
-/// So many members pass on one message. One of them may be dead or lie.
+/// So many members pass on one message. One of them may be dead or Byzantine.
 const FORWARDERS: usize = 2;
 /// A member without a connection to the receiver is not asked again for this time. So a dead member costs
 /// little, and one that comes back is soon heard.

@@ -82,7 +82,7 @@ impl Mempool {
     }
 
     /// Those that have waited since `time` or longer though the next block may have them, at most as many as fit into a
-    /// message. What a liar says about a far future must not take their room.
+    /// message. What an attacker says about a far future must not take their room.
     pub fn waiting_since(&self, time: Duration, ledger: &Ledger) -> Vec<Transaction> {
         let old = self.waiting.values().filter(|waiting| waiting.since <= time);
         let old = old.map(|waiting| &waiting.transaction);

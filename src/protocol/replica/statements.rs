@@ -49,7 +49,7 @@ pub type UpdateSenders = BTreeMap<PeerId, u64>;
 pub(super) struct Statements {
     key: Arc<SigningKey>,
     federation: Hash,
-    /// Which updates this member audits, and which of its receipts have a planted mistake.
+    /// Which updates this member audits, and which of its receipts have a forced error.
     pub sampler: AuditSampler,
     receipts: BTreeMap<u64, Transaction>,
     outer_states: BTreeMap<u64, Transaction>,
@@ -115,13 +115,13 @@ impl Statements {
     }
 
     /// What this member says about its own updates where an auditor has found something else than it must have: there
-    /// is a planted mistake that it has not seen, or it has seen one that is not there.
+    /// is a forced error that it has not seen, or it has seen one that is not there.
     pub fn contest(&self, ledger: &Ledger) -> Vec<Transaction> {
         let own = self.key.public_key();
         let mut contested = Vec::new();
         for (&exchange, record) in ledger.exchanges() {
             let Some((&receipt, update)) = record.update_from(&own) else { continue };
-            // Another key may have planted a mistake, before this one has replaced it.
+            // Another key may have forced an error, before this one has replaced it.
             let secret = self.sampler.secret(exchange);
             if update.receipt.audit_secret != AuditSampler::commitment(&secret) {
                 continue;

@@ -69,7 +69,7 @@ fn later_members_join_with_an_invitation_and_count() {
     federation.wait_until_counted(fifth);
     federation.check_agreement();
     let log = fs::read_to_string(federation.path(fifth).join("node.log")).unwrap();
-    assert!(log.contains("fetches the weights") && log.contains("Make a backup"), "{log}");
+    assert!(log.contains("fetching the weights") && log.contains("back it up"), "{log}");
 
     // Those that came later find each other, and come back by themselves.
     let knows_all = |this: &Federation, index| {
@@ -99,11 +99,11 @@ fn later_members_join_with_an_invitation_and_count() {
     };
     join(&first, "another node has used this invitation");
     let old = ok(&["node", "invite", "--dir", &federation.dir(2), "--hours", "0"]);
-    join(&old, "has expired");
+    join(&old, "invitation expired");
     let mut changed = second.clone();
     changed.replace_range(60..61, if &second[60..61] == "a" { "b" } else { "a" });
-    join(&changed, "damaged or was changed");
-    join("hello", "this is no invitation");
+    join(&changed, "corrupt or was modified");
+    join("hello", "not an invitation");
     let forgotten = federation.invite(2);
     for file in fs::read_dir(federation.path(2).join("invitations")).unwrap() {
         fs::remove_file(file.unwrap().path()).unwrap();
@@ -122,7 +122,7 @@ fn a_node_that_was_away_for_long_comes_back_by_itself() {
     federation.start_trainer(3);
     federation.wait_until_counted(3);
     let log = fs::read_to_string(federation.path(3).join("node.log")).unwrap();
-    assert!(log.contains("fetches the weights"), "{log}");
+    assert!(log.contains("fetching the weights"), "{log}");
 
     // The same if a bit of its weights has changed on the disk.
     federation.nodes[3] = None;
@@ -179,7 +179,7 @@ fn a_node_that_misses_the_end_of_its_membership_stops() {
     }
     (0..3).for_each(|index| federation.wait_for_exchanges(index, 1));
     federation.start_node(3);
-    federation.wait("it hears of it", |this| this.logs().contains("while its node was away"));
+    federation.wait("it hears of it", |this| this.logs().contains("while its node was offline"));
     assert_eq!(federation.nodes[3].take().unwrap().0.wait().unwrap().code(), Some(1));
     assert_eq!(federation.trainers[3].take().unwrap().0.wait().unwrap().code(), Some(0));
 }
@@ -228,7 +228,7 @@ fn a_stranger_with_the_genesis_file_joins_and_earns_its_stake() {
     federation.start_node(stranger);
     federation.start_trainer(stranger);
     let shown = |this: &Federation| ok(&["node", "status", "--json", "--dir", &this.dir(0)]);
-    federation.wait("it works", |this| shown(this).contains("works for its first stake"));
+    federation.wait("it works", |this| shown(this).contains("earning its first stake"));
     federation.wait_until_counted(stranger);
     // It comes back as any other member.
     federation.nodes[stranger] = None;

@@ -186,7 +186,7 @@ impl Federation {
             }
         }
         let logs = self.logs();
-        assert!(!logs.contains("contradict") && !logs.contains("panicked"), "{logs}");
+        assert!(!logs.contains("equivocat") && !logs.contains("panicked"), "{logs}");
         states
     }
 
@@ -275,7 +275,7 @@ fn a_member_that_trains_less_than_it_says_is_excluded_and_the_others_go_on() {
     });
     federation.nodes[3] = None;
     let (dir, genesis) = (federation.dir(3), federation.genesis());
-    refused(&["node", "--dir", &dir, "--genesis", &genesis], "excluded this member");
+    refused(&["node", "--dir", &dir, "--genesis", &genesis], "slashed and ejected");
 }
 
 #[test]
@@ -319,9 +319,15 @@ fn a_node_refuses_what_is_not_its_own() {
     federation.wait_for_exchanges(0, 2);
     refused(&["watch", &dir], "contains a node, not a run");
     let status = ok(&["node", "status", "--dir", &dir]);
-    assert!(status.contains("alive") && status.contains("page: http://127.0.0.1:"), "{status}");
+    assert!(
+        status.contains("alive") && status.contains("dashboard: http://127.0.0.1:"),
+        "{status}"
+    );
     let listen = ["--listen", "127.0.0.1:0"];
-    refused(&["node", "--dir", &dir, listen[0], listen[1]], "another node runs in this folder");
+    refused(
+        &["node", "--dir", &dir, listen[0], listen[1]],
+        "another node is running in this directory",
+    );
     let text = fs::read_to_string(&genesis).unwrap();
     let other = federation.temp.path().join("other.toml").display().to_string();
     fs::write(&other, text.replace("seed = 1", "seed = 2")).unwrap();

@@ -29,19 +29,19 @@ fn earned_money_is_spent_proved_and_counted_to_the_atom() {
     };
 
     refused("transfer", &["--to", key, "0.001"], "add --new");
-    refused("transfer", &["--to", "nobody", "0.001"], "no public key");
+    refused("transfer", &["--to", "nobody", "0.001"], "nor a public key");
     refused("transfer", &["--to", key, "--new", "1000"], "this costs 1000.0001");
     assert!(ledger("transfer", &["--to", key, "--new", "0.001"]).contains("done, in block"));
     assert_eq!(ledger("balance", &[key]), "0.001\n");
 
     // The only member agrees with itself on rules that this program does not know.
     let propose = |block| ["--rules-version", "2", "--from-block", block];
-    refused("propose", &propose("5"), "newer rules need time");
+    refused("propose", &propose("5"), "an upgrade needs time");
     ledger("propose", &propose("1000000"));
     let shown = ledger("show", &[]);
     assert!(shown.contains("version 2 from block 1000000 on; this program does not"), "{shown}");
     let log = fs::read_to_string(federation.path(0).join("node.log")).unwrap();
-    assert!(log.contains("INSTALL THE NEWEST PROGRAM"), "{log}");
+    assert!(log.contains("UPGRADE REQUIRED"), "{log}");
 
     // The key that owns the member is not on the machine of the node.
     let unknown = ok(&["node", "key", "--dir", &file("unknown")]);
@@ -67,13 +67,16 @@ fn earned_money_is_spent_proved_and_counted_to_the_atom() {
     assert!(proved.contains(key) && proved.contains("NEURO"), "{proved}");
     ledger("export", &["--out", &chain]);
     let verified = ok(&["ledger", "verify", &chain, "--genesis", &genesis]);
-    assert!(verified.contains("blocks 1 to") && verified.contains("to the atom"), "{verified}");
+    assert!(
+        verified.contains("blocks 1 to") && verified.contains("all accounted for"),
+        "{verified}"
+    );
     let whole = fs::read(&chain).unwrap();
     let damage = |bytes: &[u8], words: &str| {
         fs::write(&chain, bytes).unwrap();
         super::refused(&["ledger", "verify", &chain], words);
     };
-    damage(&whole[..whole.len() / 2], "it ends in the middle");
+    damage(&whole[..whole.len() / 2], "it is truncated");
     let mut changed = whole.clone();
     changed[whole.len() - 60] ^= 1;
     damage(&changed, "");
@@ -81,8 +84,8 @@ fn earned_money_is_spent_proved_and_counted_to_the_atom() {
     // A node that does not run shows everything too, but sends nothing.
     federation.stop_all();
     let history = ledger("history", &["--of", "m0"]);
-    for words in ["training in round 0", "its vote about", "transfer"] {
+    for words in ["training in round 0", "its vote in", "transfer"] {
         assert!(history.contains(words), "no `{words}` in {history}");
     }
-    refused("transfer", &["--to", key, "0.001"], "does not run");
+    refused("transfer", &["--to", key, "0.001"], "is not running");
 }

@@ -89,7 +89,7 @@ fn a_reader_with_the_genesis_file_alone_believes_a_proof_that_known_members_have
     let refused = |proof: LightProof, trusted: &[protocol::Member]| {
         proof.verify(FEDERATION, quorum, trusted).unwrap_err().to_string()
     };
-    assert!(refused(prove(last - 1, last, key), &trusted).contains("do not belong together"));
+    assert!(refused(prove(last - 1, last, key), &trusted).contains("are inconsistent"));
     let stranger =
         |index| protocol::Member { id: PeerId::from_index(index), stake: trusted[0].stake };
     assert!(refused(prove(last, last, key), &[stranger(1)]).contains("only 0 of"));

@@ -100,7 +100,8 @@ fn add_rounds(out: &mut String, status: &NodeStatus) {
     // With a role and a place in the order of the keys, so that arrow keys scroll it.
     out.push_str(
         "<div class=\"scroll\" role=\"region\" aria-label=\"Table of rounds\" \
-         tabindex=\"0\"><table><thead><tr><th>round</th><th>done</th><th>loss</th><th>took</th><th>computed</th><th>waited</th><th>counted</th><th>not \
+         tabindex=\"0\"><table><thead><tr><th>round</th><th>done</th><th>loss</th><th>took</th>\
+         <th>computed</th><th>waited</th><th>counted</th><th>not \
          counted</th></tr></thead>\n<tbody>",
     );
     let seconds = |seconds: f64| format!("{} s", format_number(seconds, 3));

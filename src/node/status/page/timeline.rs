@@ -105,7 +105,7 @@ fn add_round(
     }
 }
 
-/// The members, and those that were excluded for an exchange from `first` on.
+/// The members, and those that were ejected for an exchange from `first` on.
 fn rows(status: &NodeStatus, first: u64) -> Vec<(PeerId, &str)> {
     let members = status.members.iter().map(|member| (member.id, member.name.as_str()));
     let gone = status

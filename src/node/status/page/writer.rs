@@ -79,7 +79,7 @@ mod tests {
         let wait = Mutex::new(wait);
         let writer = Writer::new(Arc::new(move |prompt| match prompt {
             "wait" => wait.lock().unwrap().recv().map(|()| "done".into()).map_err(Cause::from),
-            "panic" => panic!("planted"),
+            "panic" => panic!("injected"),
             _ => Err("no".into()),
         }));
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
