@@ -31,12 +31,12 @@ use super::space::mean_of;
 use crate::codec::Layout;
 use crate::crypto::PeerId;
 
-/// A rule, and its state from one round to the next.
+/// An aggregation rule and the state it carries between rounds.
 ///
-/// [`Self::aggregate`] does everything. If several ranks share the blocks of a model, each calls
+/// [`Self::aggregate`] runs all phases. If several ranks share the blocks of a model, each calls
 /// [`Self::gram`] for its own blocks. They merge the matrices in any order, and all call
 /// [`Self::solve`] with the same arguments. Then each calls [`Self::combine`] for its blocks. The
-/// bits are those of [`Self::aggregate`].
+/// result is bitwise identical to that of [`Self::aggregate`].
 #[derive(Clone, Debug)]
 pub struct Aggregator {
     config: Config,
@@ -45,11 +45,11 @@ pub struct Aggregator {
     absent: u64,
 }
 
-/// What a rule decided from the inner products. [`Aggregator::combine`] uses it.
+/// The coefficients that a rule derived from the Gram matrix, for [`Aggregator::combine`].
 #[derive(Clone, Debug)]
 pub struct Solution {
     round: u64,
-    /// The part of the weight that attackers may have.
+    /// The fraction of the weight that attackers may hold.
     faulty: f64,
     shares: Vec<UpdateStats>,
     how: CombineMethod,
@@ -57,7 +57,7 @@ pub struct Solution {
 }
 
 impl Aggregator {
-    /// The rule of `config`, with an empty state.
+    /// Creates an aggregator for `config`, with an empty state.
     pub fn new(config: &Config) -> Result<Self, Error> {
         config.validate()?;
         Ok(Self { config: config.clone(), memory: AggregatorState::default(), absent: 0 })
@@ -68,13 +68,13 @@ impl Aggregator {
         &self.memory
     }
 
-    /// Continues with the state from a checkpoint.
+    /// Restores the state from a checkpoint.
     pub fn set_state(&mut self, memory: AggregatorState) {
         self.memory = memory;
     }
 
-    /// From now on, updates with this weight are missing that could have come. So less than a third of all may still
-    /// be more than a third of those that are there.
+    /// Sets the total weight of the members whose updates are missing. Attackers with less than a
+    /// third of all weight may hold more than a third of the weight that is present.
     pub fn set_absent(&mut self, weight: u64) {
         self.absent = weight;
     }
@@ -87,7 +87,7 @@ impl Aggregator {
     /// and `out` has no defined content.
     ///
     /// # Panics
-    /// If `out` has not as many elements as `layout`.
+    /// If `out` does not have as many elements as `layout`.
     pub fn aggregate(
         &mut self,
         round: u64,
@@ -104,7 +104,7 @@ impl Aggregator {
         Ok(outcome)
     }
 
-    /// The inner products that the rule needs, over some blocks of `inputs` (sorted by identity).
+    /// The dot products that the rule needs, over some blocks of `inputs` (sorted by identity).
     /// They include the previous aggregate if the rule uses it.
     pub fn gram(
         &self,
@@ -124,7 +124,7 @@ impl Aggregator {
             .map_err(|fault| fault.into_error(&inputs))
     }
 
-    /// Decides how to combine the updates, from the inner products of all blocks.
+    /// Decides how to combine the updates, from the dot products of all blocks.
     ///
     /// # Panics
     /// If `gram` belongs to other inputs.
@@ -220,11 +220,11 @@ impl Aggregator {
         }
     }
 
-    /// Overwrites `out`, the elements of `blocks`, with their part of the aggregate. The returned
-    /// votes, and the distances of rules for single elements, cover only these blocks.
+    /// Writes the aggregate of `blocks` to `out`. The returned support counts, and the distances of
+    /// coordinate-wise rules, cover only these blocks.
     ///
     /// # Panics
-    /// If `out` has not as many elements as `blocks`.
+    /// If the length of `out` differs from that of `blocks`.
     pub fn combine(
         &self,
         layout: &Layout,

@@ -24,7 +24,7 @@ use crate::codec::Support;
 pub(super) enum CombineMethod {
     /// A sum with one weight per vector.
     WeightedSum(Vec<f64>),
-    /// A rule for single elements.
+    /// A coordinate-wise rule.
     PerCoordinate(CoordinateRule),
 }
 
@@ -32,7 +32,7 @@ pub(super) enum CombineMethod {
 #[derive(Clone, Debug, Default)]
 pub(super) struct CombineStats {
     pub support: SupportCounts,
-    /// Squared distances of the updates to the aggregate; only for rules for single elements.
+    /// Squared distances of the updates to the aggregate; only for coordinate-wise rules.
     pub squared: Vec<f64>,
     /// Index in these blocks of the first element that is too large.
     pub overflow: Option<usize>,
@@ -90,7 +90,7 @@ fn whole(blocks: impl Iterator<Item = (CombineStats, usize)>) -> CombineStats {
     whole
 }
 
-/// Every element is one f64 chain over the vectors, rounded once at the end.
+/// Accumulates each element sequentially in f64, and rounds once at the end.
 fn weighted(block: &Block, weights: &[f64], sums: &mut [f64], out: &mut [f32]) -> CombineStats {
     block.for_each_chunk(out.len(), |range, chunks| {
         let out = &mut out[range];

@@ -124,7 +124,7 @@ pub enum Mix {
 }
 
 impl Rule {
-    /// The rule's name in a run file.
+    /// The rule's name in a config file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Mean => "mean",
@@ -145,12 +145,12 @@ impl Rule {
 }
 
 impl Config {
-    /// The plain mean, with nothing before it. Experiments compare with it.
+    /// The plain mean without clipping or mixing: the baseline of experiments.
     pub fn plain_mean() -> Self {
         Self { rule: Rule::Mean, clip: Clip::None, mix: Mix::None, ..Self::default() }
     }
 
-    /// The errors in this table that do not depend on the number of peers.
+    /// Validates the settings that do not depend on the number of peers.
     pub fn validate(&self) -> Result<(), ValidationErrors> {
         let positive = |x: f64| x.is_finite() && x > 0.0;
         let mut errors = ValidationErrors::new();
@@ -190,7 +190,8 @@ impl Config {
         self.weigh(weights, 0).map(|_| ())
     }
 
-    /// The weights of updates to which the rule can be applied. Others of weight `absent` have not come.
+    /// Normalizes `weights` and checks that the rule applies to them. Updates of total weight
+    /// `absent` are missing.
     pub(super) fn weigh(&self, weights: &[u64], absent: u64) -> Result<Weights, Error> {
         match weights.len() {
             0 => return Err(Error::NoUpdates),
@@ -240,7 +241,7 @@ impl Config {
         }
     }
 
-    /// The error that `rule` needs `2 f + extra` points.
+    /// Builds the error for a `rule` that needs `2 f + extra` points.
     fn too_few(
         &self,
         rule: &'static str,
@@ -338,8 +339,8 @@ mod tests {
         let text = config(Rule::Krum, Mix::None, 2).check(6).expect_err("too few").to_string();
         assert_eq!(
             text,
-            "krum with f = 2 needs 2f + 3 = 7 updates, and there are 6: set aggregate.faulty to 1 or \
-             less; or use geometric_median, which needs n >= 2f + 1; or wait for more peers"
+            "krum with f = 2 needs 2f + 3 = 7 updates, and there are 6: set aggregate.faulty to \
+             1 or less; or use geometric_median, which needs n >= 2f + 1; or wait for more peers"
         );
         let many = Config { chosen: Some(7), ..config(Rule::MultiKrum, Mix::None, 2) };
         assert!(many.check(8).expect_err("too many").to_string().contains("aggregate.chosen <= 6"));

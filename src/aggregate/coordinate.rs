@@ -28,9 +28,9 @@ use crate::codec::Support;
 /// What is computed for every element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CoordinateMean {
-    /// The median. For an even number of votes, the mean of the two in the middle.
+    /// The median. For an even count, the mean of the two middle values.
     Median,
-    /// The mean without the f lowest and the f highest votes.
+    /// The mean without the f lowest and the f highest values.
     Trimmed,
 }
 
@@ -50,24 +50,24 @@ pub(super) struct CoordinateRule {
     network: SortingNetwork,
 }
 
-/// How many elements had votes, and how many had enough.
+/// How many coordinates had any support, and how many had enough.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SupportCounts {
-    /// Elements with at least one vote.
+    /// Coordinates that at least one update contains.
     pub supported: u64,
-    /// Elements with at least 2f + 1 voters.
+    /// Coordinates with a support of at least 2f + 1.
     pub counted: u64,
 }
 
 /// Buffers of one thread.
 #[derive(Default)]
 pub(super) struct CoordinateBuffers {
-    /// For each element: the weight of its voters, and the last one.
+    /// Per coordinate: the weight of its support, and the last point that contributed to it.
     support: Vec<f64>,
     last: Vec<u32>,
-    /// For each element: its row in `sums` plus 1, or 0 if it has too few voters.
+    /// Per coordinate: its row in `sums` plus 1, or 0 if its support is too small.
     rows: Vec<u32>,
-    /// Row-major (row, point): sums and weights of votes.
+    /// Row-major (row, point): the sums and weights of the contributed values.
     sums: Vec<f64>,
     shares: Vec<f64>,
     tile: Vec<f64>,
@@ -104,7 +104,7 @@ impl CoordinateRule {
         }
     }
 
-    /// Every point votes for every element. A sorting network sorts many elements at once.
+    /// The dense case: every point supports every coordinate. A sorting network sorts a whole tile.
     fn dense(
         &self,
         buffers: &mut CoordinateBuffers,
@@ -157,8 +157,7 @@ impl CoordinateRule {
         }
     }
 
-    /// Points vote only for some elements. A point votes for an element if one of its updates
-    /// contains it.
+    /// The sparse case: a point supports a coordinate if one of its updates contains it.
     fn sparse(
         &self,
         buffers: &mut CoordinateBuffers,
@@ -188,7 +187,7 @@ impl CoordinateRule {
         counts
     }
 
-    /// Weighs the voters of every element. Elements with enough voters get a row in `sums`.
+    /// Weighs the support of every coordinate, and gives those with enough a row in `sums`.
     fn register(
         &self,
         buffers: &mut CoordinateBuffers,
@@ -242,8 +241,8 @@ impl CoordinateRule {
         }
     }
 
-    /// The part of `votes` sorted votes that is averaged, in halves of a vote. The median is the vote
-    /// in the middle, or half of each of the two there.
+    /// The range of sorted values to average, in half units of weight, out of a weight of `total`.
+    /// The median is the middle unit, or half of each of the two middle ones.
     fn kept(&self, total: f64) -> Range<f64> {
         match self.middle {
             CoordinateMean::Median => total - 1.0..total + 1.0,
@@ -254,12 +253,12 @@ impl CoordinateRule {
     }
 }
 
-/// The mean of sorted votes in a range.
+/// The weighted mean of the sorted values within a range.
 #[derive(Clone, Copy)]
 struct Middle {
     start: f64,
     end: f64,
-    /// The end of the votes so far, in halves of a vote.
+    /// The weight added so far, in half units.
     place: f64,
     sum: f64,
 }
@@ -269,7 +268,7 @@ impl Middle {
         Self { start: kept.start, end: kept.end, place: 0.0, sum: 0.0 }
     }
 
-    /// Adds the next larger value, which has `weight` votes.
+    /// Adds the next larger value with its `weight`.
     fn add(&mut self, value: f64, weight: f64) {
         let from = self.place.max(self.start);
         self.place += 2.0 * weight;
@@ -289,7 +288,7 @@ impl SupportCounts {
     }
 }
 
-/// Calls `vote` with the index and the code of every element that the chunk contains.
+/// Calls `visit` with the index and code of every element that the chunk contains.
 pub(super) fn for_each_value(chunk: &Chunk<'_>, mut visit: impl FnMut(usize, i32)) {
     match chunk.support {
         Support::Dense => chunk.values.iter().enumerate().for_each(|(p, &v)| visit(p, v)),

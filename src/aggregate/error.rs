@@ -9,50 +9,33 @@ use crate::validation::ValidationErrors;
 
 /// Why updates cannot be aggregated.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum Error {
     /// There are no updates.
     #[error("there is no update to aggregate")]
     NoUpdates,
     /// More peers than [`MAX_PEERS`].
     #[error("there are {peers} updates; at most {MAX_PEERS} are aggregated")]
-    TooMany {
-        /// The number of peers.
-        peers: usize,
-    },
+    TooMany { peers: usize },
     /// Two updates of the same peer.
     #[error("there are two updates of peer {peer}")]
-    Duplicate {
-        /// The peer.
-        peer: PeerId,
-    },
+    Duplicate { peer: PeerId },
     /// A peer's update cannot be decoded.
     #[error("cannot decode the update of peer {peer}")]
     Update {
-        /// The peer.
         peer: PeerId,
-        /// The reason.
         #[source]
         source: codec::Error,
     },
     /// A peer's update has chunks of another layout.
     #[error("block {block} of the update of peer {peer} does not have the chunks of the layout")]
-    Shape {
-        /// The peer.
-        peer: PeerId,
-        /// The block.
-        block: usize,
-    },
+    Shape { peer: PeerId, block: usize },
     /// A sparse update, but the rule needs dense ones.
     #[error(
         "peer {peer} sent a sparse update, but {rule} with aggregate.mix = \"nearest\" needs \
          dense ones: set aggregate.mix = \"none\", or aggregate.rule = \"geometric_median\""
     )]
-    Sparse {
-        /// The peer.
-        peer: PeerId,
-        /// The rule's name.
-        rule: &'static str,
-    },
+    Sparse { peer: PeerId, rule: &'static str },
     /// The rule needs more updates.
     #[error("{rule} with f = {faulty} needs {needs}, and {found}: {remedy}")]
     Condition {
@@ -67,7 +50,7 @@ pub enum Error {
         /// How to meet the condition.
         remedy: String,
     },
-    /// Attackers may have more of the weight than the rule can stand.
+    /// Attackers may hold more weight than the rule tolerates.
     #[error("{rule} cannot tolerate attackers with {percent}% of the weight: {remedy}")]
     FaultyWeight {
         /// The name of the rule, or of the step before it.
@@ -77,7 +60,7 @@ pub enum Error {
         /// How to meet the condition.
         remedy: String,
     },
-    /// Updates of unequal weight, but buckets.
+    /// Bucketing was requested for updates of unequal weight.
     #[error(
         "aggregate.mix = \"buckets\" needs updates of equal weight, because many light updates \
          could reach every bucket: set aggregate.mix = \"nearest\""
@@ -97,8 +80,5 @@ pub enum Error {
     },
     /// Invalid bytes of a state or a Gram matrix.
     #[error("invalid aggregation data: {what}")]
-    Bytes {
-        /// The reason.
-        what: &'static str,
-    },
+    Bytes { what: &'static str },
 }

@@ -233,7 +233,9 @@ mod tests {
 
         /// Within 127 bits, i128 is the reference. Its conversion to f64 rounds to nearest.
         #[test]
-        fn narrow_sums_equal_i128(terms in prop::collection::vec((any::<i64>(), 0i32..=55), 1..60)) {
+        fn narrow_sums_equal_i128(
+            terms in prop::collection::vec((any::<i64>(), 0i32..=55), 1..60),
+        ) {
             let reference: i128 = terms.iter().map(|&(v, e)| i128::from(v) << e).sum();
             prop_assert_eq!(sum(&terms).to_f64(), reference as f64);
         }

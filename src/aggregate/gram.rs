@@ -71,7 +71,7 @@ impl Gram {
         self.products.iter_mut().zip(&other.products).for_each(|(sum, other)| sum.merge(other));
     }
 
-    /// The exact inner product of two vectors.
+    /// The exact dot product of two vectors.
     pub fn product(&self, i: usize, j: usize) -> &ExactSum {
         &self.products[pair_index(i, j)]
     }

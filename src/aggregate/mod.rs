@@ -65,8 +65,8 @@ impl Contribution for Update<'_> {
 pub struct Input<'a> {
     /// The sender.
     pub peer: PeerId,
-    /// How much it counts, in any unit: only the proportions matter. An update of weight 0 is left
-    /// out. docs/AGGREGATION.md says what each rule does with weights.
+    /// Its aggregation weight, in any unit, since only proportions matter. Updates of weight 0 are
+    /// ignored. docs/AGGREGATION.md describes how each rule uses weights.
     pub weight: u64,
     /// The update.
     pub update: &'a dyn Contribution,
@@ -79,7 +79,7 @@ pub struct AggregationStats {
     pub peers: Vec<UpdateStats>,
     /// The part of the weight of all updates that attackers may have (f / n).
     pub faulty: f64,
-    /// For rules for single elements: how many elements had votes, and how many had enough.
+    /// For coordinate-wise rules: how many coordinates had any support, and how many had enough.
     pub support: Option<SupportCounts>,
 }
 
@@ -97,7 +97,7 @@ pub struct UpdateStats {
     /// What the rule multiplies it with, including the clip factor, if the rule is a weighted sum.
     pub weight: Option<f64>,
     /// Distance of the update (before clipping) to the aggregate. For weighted sums, to the
-    /// aggregate before it is rounded to f32. Use it for logs only: in rules for single elements
-    /// its last bits depend on sharding.
+    /// aggregate before it is rounded to f32. Use it for logs only: for coordinate-wise rules its
+    /// last bits depend on how blocks are partitioned.
     pub distance: f64,
 }

@@ -16,7 +16,7 @@ use crate::codec::CHUNK;
 use crate::codec::Chunk;
 use crate::codec::Support;
 
-/// Which inner products are wanted.
+/// Which dot products are wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pairs {
     /// The squares only.
@@ -28,7 +28,7 @@ pub(super) enum Pairs {
 /// Buffers of one thread.
 pub(super) struct Products {
     n: usize,
-    /// Row-major `(n, n)`, lower triangle: the chunk's inner products.
+    /// Row-major `(n, n)`, lower triangle: the chunk's dot products.
     sums: Vec<i64>,
     /// For each position of a chunk: its newest entry plus 1, or its column in the union plus 1. 0:
     /// none.
@@ -62,7 +62,7 @@ impl Products {
         }
     }
 
-    /// Adds the inner products of `chunks` to `gram`. The chunks have the same range, and ascend by
+    /// Adds the dot products of `chunks` to `gram`. The chunks have the same range, and ascend by
     /// vector.
     pub fn add_chunk(&mut self, chunks: &[Numbered<'_>], pairs: Pairs, gram: &mut [ExactSum]) {
         if pairs == Pairs::Squares {
@@ -156,7 +156,7 @@ impl Products {
         self.dots(chunks, elements);
     }
 
-    /// The inner products of the rows of `wide`, one row of `length` elements per chunk.
+    /// The dot products of the rows of `wide`, one row of `length` elements per chunk.
     fn dots(&mut self, chunks: &[Numbered<'_>], length: usize) {
         let peak = self.wide.iter().map(|v| v.unsigned_abs()).max().unwrap_or(0);
         let row = |k: usize| k * length..(k + 1) * length;

@@ -38,8 +38,8 @@ impl SortingNetwork {
         }
     }
 
-    /// As [`Self::sort`], and each value keeps its weight. Equal values are sorted by weight, so the
-    /// result does not depend on their order before.
+    /// As [`Self::sort`], and each value keeps its weight. Equal values are sorted by weight, so
+    /// the result does not depend on their order before.
     pub fn sort_with(&self, values: &mut [f64], weights: &mut [f64]) {
         for &(low, high) in &self.0 {
             let (a, b) = rows(values, low, high);

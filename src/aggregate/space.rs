@@ -17,18 +17,18 @@ pub(super) type Point = Vec<f64>;
 /// The vectors of a Gram matrix, and the origin.
 pub(super) struct Space {
     vectors: usize,
-    /// Row-major `(vectors + 1)` squared: inner products relative to the medoid.
+    /// Row-major `(vectors + 1)` squared: dot products relative to the medoid.
     kernel: Vec<f64>,
     /// Row-major `vectors` squared: squared distances, each rounded once.
     squared: Vec<f64>,
-    /// Row-major `vectors` squared: inner products, each rounded once.
+    /// Row-major `vectors` squared: dot products, each rounded once.
     products: Vec<f64>,
     squares: Vec<f64>,
 }
 
 impl Space {
-    /// The space of all vectors of `gram`, relative to the medoid of the updates, which come first and
-    /// have these weights.
+    /// The space of all vectors of `gram`, relative to the medoid of the updates, which come first
+    /// and have these weights.
     pub fn new(gram: &Gram, weights: &Weights) -> Self {
         let (vectors, inputs) = (gram.vectors(), weights.len());
         let grid = |i| (0..vectors).map(move |j| gram.squared_distance(i, j));
@@ -84,7 +84,7 @@ impl Space {
         self.form(&difference, &difference).max(0.0).sqrt()
     }
 
-    /// The inner product of two points, relative to the origin.
+    /// The dot product of two points, relative to the origin.
     pub fn product(&self, a: &Point, b: &Point) -> f64 {
         let origin = self.origin();
         self.form(&minus(a, &origin), &minus(b, &origin))

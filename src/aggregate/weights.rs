@@ -20,10 +20,10 @@ pub(super) struct Weights {
 }
 
 impl Weights {
-    /// These weights, all above zero. Attackers may have those of the `faulty` heaviest updates, or,
-    /// without a number, less than a third of all. `absent` is the weight of updates that have not come. These may
-    /// all be honest, so attackers may have more of the others, but at most as much as leaves `spare` more for
-    /// the honest.
+    /// These weights, all above zero. Attackers may have those of the `faulty` heaviest updates,
+    /// or, without a number, less than a third of all. `absent` is the weight of updates that have
+    /// not come. These may all be honest, so attackers may have more of the others, but at most as
+    /// much as leaves `spare` more for the honest.
     pub fn new(each: &[u64], faulty: Option<usize>, absent: u64, spare: u8) -> Result<Self, Error> {
         let divisor = each.iter().copied().fold(0, greatest_common_divisor).max(1);
         let total: u128 = each.iter().map(|weight| u128::from(weight / divisor)).sum();
@@ -95,8 +95,8 @@ impl Weights {
         self.each.iter().copied().enumerate().collect()
     }
 
-    /// The first updates of `order` that have the weight `weight` together. The last one may count in
-    /// part.
+    /// The first updates of `order` that have the weight `weight` together. The last one may count
+    /// in part.
     pub fn first(&self, order: &[usize], weight: f64) -> Group {
         let mut left = weight;
         let mut group = Group::new();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_are_exact_or_refused() {
+    fn sums_are_exact_or_rejected() {
         assert_eq!(weights(&[u64::MAX; 256], None).total(), 256.0);
         assert_eq!(weights(&[(1 << 53) - 1, 1], None).total(), (1u64 << 53) as f64);
         for each in [[1 << 53, 1], [u64::MAX, u64::MAX - 1]] {

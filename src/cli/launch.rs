@@ -111,8 +111,8 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     Ok(CommandStatus::Done)
 }
 
-/// The setting for a job that reserves GPUs: it must not train on CPUs because a host or the program
-/// lacks something.
+/// The device setting for a job that reserves GPUs, so that it fails instead of silently training
+/// on CPUs.
 fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> {
     if args.gpus_per_node == 0 {
         return Ok(Vec::new());

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_end_is_refused() {
+    fn what_follows_the_end_is_rejected() {
         let finish = |bytes: &[u8], count| {
             let mut bits = BitReader::new(bytes);
             bits.take(count).expect("bits");

@@ -42,7 +42,7 @@ pub struct Chunk<'a> {
     pub values: &'a [i32],
 }
 
-/// The elements of a chunk that an update contains. A missing element is not a vote for zero.
+/// The elements of a chunk that an update contains. A missing element does not count as zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support<'a> {
     /// All.
@@ -120,7 +120,7 @@ impl Codes {
     /// Writes the values to `out`. Elements that the update does not contain become zero.
     ///
     /// # Panics
-    /// If `out` has not as many elements as the block.
+    /// If `out` does not have as many elements as the block.
     pub fn write_to(&self, out: &mut [f32]) {
         let mut rest = out;
         for chunk in self.chunks() {
@@ -145,7 +145,7 @@ impl Codes {
     /// Subtracts the values from `out` and rounds each element once. The rest was not sent.
     ///
     /// # Panics
-    /// If `out` has not as many elements as the block.
+    /// If `out` does not have as many elements as the block.
     pub fn subtract_from(&self, out: &mut [f32]) {
         let mut rest = out;
         for chunk in self.chunks() {

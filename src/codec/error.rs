@@ -10,73 +10,39 @@ use crate::crypto::Hash;
 
 /// Why bytes are not a valid update.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum Error {
     /// The bytes end too early.
     #[error("the update ends after {bytes} bytes, in {place}")]
-    Truncated {
-        /// Their number.
-        bytes: usize,
-        /// The part that is incomplete.
-        place: &'static str,
-    },
+    Truncated { bytes: usize, place: &'static str },
     /// There are more bytes after the end.
     #[error("{bytes} trailing bytes after the end of {place}")]
-    TrailingBytes {
-        /// Their number.
-        bytes: usize,
-        /// The part before them.
-        place: &'static str,
-    },
+    TrailingBytes { bytes: usize, place: &'static str },
     /// Another format, or a version that this program cannot read.
     #[error(
         "the update begins with `{}` instead of `{}`: it is corrupt, or was created by another \
          version of this program", .found.escape_ascii(), .expected.escape_ascii()
     )]
-    Format {
-        /// The first bytes.
-        found: [u8; 4],
-        /// The expected first bytes.
-        expected: [u8; 4],
-    },
+    Format { found: [u8; 4], expected: [u8; 4] },
     /// The update belongs to another job, round or fragment, or has another codec.
     #[error("the update is for {field} {found}, not {expected}")]
-    Mismatch {
-        /// The field of the header.
-        field: &'static str,
-        /// Its value.
-        found: String,
-        /// The expected value.
-        expected: String,
-    },
+    Mismatch { field: &'static str, found: String, expected: String },
     /// The update has other tensors.
     #[error("the update has a different tensor layout ({found}, not {expected})")]
-    LayoutMismatch {
-        /// The hash of its layout.
-        found: Hash,
-        /// The hash of our layout.
-        expected: Hash,
-    },
+    LayoutMismatch { found: Hash, expected: Hash },
     /// Values that have a second encoding, or that no encoder writes.
     #[error("the update is not in its canonical form: {what}")]
-    NotCanonical {
-        /// The reason.
-        what: &'static str,
-    },
+    NotCanonical { what: &'static str },
     /// An invalid block.
     #[error("block {block} of the update is invalid")]
     Block {
-        /// The number of the block.
         block: usize,
-        /// The reason.
         #[source]
         source: Box<Error>,
     },
     /// A value to encode is infinite or NaN.
     #[error("the update has a value that is not finite, at element {element}")]
-    NonFinite {
-        /// Index in the flat vector.
-        element: usize,
-    },
+    NonFinite { element: usize },
     /// Reading or writing failed.
     #[error("the update cannot be {done}: {why}")]
     Io {

@@ -39,7 +39,8 @@ impl Residual {
         &mut self,
         decay: f32,
         delta: &[f32],
-        (codec, layout): (&dyn Codec, &Layout),
+        codec: &dyn Codec,
+        layout: &Layout,
         id: &UpdateId,
     ) -> Result<Vec<u8>, Error> {
         self.check(decay, delta)?;
@@ -97,17 +98,18 @@ mod tests {
         let codec = Config { kind: CodecKind::F32, ..Config::default() }.codec().expect("a codec");
         let mut residual = Residual::from_values(vec![1.0, 2.0, -4.0, 0.0, 1e-30]);
         let before = residual.clone();
-        let with = (codec.as_ref(), &layout);
+        let codec = codec.as_ref();
         for bad in [f32::NAN, f32::INFINITY] {
-            let refused = residual.encode(0.5, &[0.0, bad, 0.0, 0.0, 0.0], with, &UPDATE_ID);
+            let refused =
+                residual.encode(0.5, &[0.0, bad, 0.0, 0.0, 0.0], codec, &layout, &UPDATE_ID);
             assert_eq!(refused, Err(Error::NonFinite { element: 1 }));
             assert_eq!(residual, before);
         }
         // These values are below the grid of their chunk, because the largest value is 1.
         let delta = [0.0, 0.0, 0.0, 1.0, 0.0];
-        let bytes = residual.encode(0.5, &delta, with, &UPDATE_ID).expect("finite");
+        let bytes = residual.encode(0.5, &delta, codec, &layout, &UPDATE_ID).expect("finite");
         assert_eq!(residual.values(), [0.0, 0.0, 0.0, 0.0, 0.5e-30]);
-        let update = Update::parse(&bytes, codec.as_ref(), &layout, &UPDATE_ID).expect("an update");
+        let update = Update::parse(&bytes, codec, &layout, &UPDATE_ID).expect("an update");
         residual.take_back(&update, &layout).expect("decodes");
         assert_eq!(residual.values(), [0.5, 1.0, -2.0, 1.0, 0.5e-30]);
         residual.accumulate(2.0, &[1.0; 5]).expect("finite");
@@ -122,7 +124,7 @@ mod tests {
         let (mut codes, mut sent) = (Codes::default(), vec![f32::NAN; delta.len()]);
         let mut sums = vec![0.0; delta.len()];
         for _ in 0..rounds {
-            let bytes = residual.encode(decay, delta, (codec.as_ref(), &layout), &UPDATE_ID);
+            let bytes = residual.encode(decay, delta, codec.as_ref(), &layout, &UPDATE_ID);
             let bytes = bytes.expect("finite");
             let update = Update::parse(&bytes, codec.as_ref(), &layout, &UPDATE_ID).expect("ours");
             update.block(0, &mut codes).expect("a block");

@@ -13,7 +13,7 @@ use crate::train::Profile;
 use crate::validation::ValidationErrors;
 
 impl RunConfig {
-    /// Gives the model the vocabulary of the prepared data.
+    /// Sets the model's vocabulary size to that of the prepared dataset.
     pub fn take_vocab_of_data(&mut self) -> Result<(), data::DataError> {
         if let (None, Some(dir)) = (self.model.vocab, &self.data.dir) {
             self.model.vocab = Some(data::Manifest::load(dir)?.vocab_size);
@@ -21,8 +21,8 @@ impl RunConfig {
         Ok(())
     }
 
-    /// Takes as many shards as each stage has ranks, and a batch that they divide, if `ranks` ranks
-    /// cannot divide the default shards. Returns whether something has changed.
+    /// If the default batch shards cannot be divided among `ranks` ranks, uses one shard per
+    /// data-parallel rank and rounds up the default batch size. Returns whether anything changed.
     pub fn fit_to_ranks(&mut self, ranks: usize) -> bool {
         let stages = self.parallel.stages;
         let is_open = |key: &str| !self.given.contains(key);
@@ -48,8 +48,8 @@ impl RunConfig {
         true
     }
 
-    /// Takes the profile `tc` with the sums of AMX, if no arithmetic is set. Returns whether it does. A private training keeps the
-    /// profile in which it was measured.
+    /// Selects the `tc` profile with AMX accumulation unless the numerics are set, and returns
+    /// whether it did. A private run keeps the profile in which it was evaluated.
     pub fn take_amx(&mut self) -> bool {
         if self.given.iter().any(|key| key.starts_with("numerics.")) || self.privacy.is_on() {
             return false;
@@ -64,14 +64,14 @@ impl RunConfig {
         true
     }
 
-    /// The settings of this run after the growth that they plan.
+    /// The settings of this run after its planned growth.
     pub fn grown(&self) -> Result<Self, ValidationErrors> {
         let model = self.growth.model(&self.model)?;
         Ok(Self { model, growth: train::GrowthConfig::default(), ..self.clone() })
     }
 
-    /// Takes a tenth of the learning rate as its least value, if the default or the value of another run
-    /// is above it.
+    /// Lowers a default or inherited `optim.min_lr` to a tenth of the learning rate if it exceeds
+    /// it.
     pub(super) fn fit_min_lr(&mut self) {
         let optim = &mut self.optim;
         if !self.given.contains("optim.min_lr") && optim.lr > 0.0 && optim.min_lr > optim.lr {
@@ -79,8 +79,9 @@ impl RunConfig {
         }
     }
 
-    /// Takes the noise that a private training needs, if the data have so many sequences, and so many steps were done in
-    /// public before. An error if it is impossible, or if the given noise is too small for the given epsilon.
+    /// Calibrates the noise of a private run on a dataset of `sequences` sequences, whose first
+    /// `public_steps` steps were not private. Fails if that is impossible, or if the configured
+    /// noise is too small for the configured epsilon.
     pub fn fit_noise(&mut self, sequences: u64, public_steps: u64) -> Result<(), ValidationErrors> {
         let batch = self.train.batch_sequences as u64;
         let steps = self.train.steps.saturating_sub(public_steps);
@@ -120,21 +121,21 @@ impl RunConfig {
         Ok(())
     }
 
-    /// A private training has no guard against outliers, unless somebody asks for one, which is an error.
+    /// Disables loss-spike skipping in a private run. Enabling it explicitly is a validation error.
     pub(super) fn fit_guard(&mut self) {
         if self.privacy.is_on() && !self.given.contains("train.guard_deviations") {
             self.train.guard_deviations = 0.0;
         }
     }
 
-    /// Raises the default batch to a multiple of the shards that are asked for.
+    /// Rounds the default batch size up to a multiple of the configured number of batch shards.
     pub(super) fn fit_default_batch(&mut self) {
         let shards = self.parallel.shards.clamp(1, MAX_SHARDS);
         self.train.batch_sequences = self.train.batch_sequences.next_multiple_of(shards);
     }
 }
 
-/// No number of shards above this is taken by itself.
+/// The most batch shards that are chosen automatically.
 const MAX_SHARDS: usize = 1 << 16;
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub enum ValueOrigin {
 /// One value.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// What it is; for `--set` the text read as TOML if it can be, else as a string.
+    /// The value. The text of `--set` is parsed as TOML if possible, and is a string otherwise.
     pub value: Value,
     /// Where it came from.
     pub origin: ValueOrigin,
@@ -46,12 +46,12 @@ pub struct Entry {
 pub struct Document {
     place: String,
     entries: BTreeMap<(String, String), Entry>,
-    /// `--set` arguments of no such form.
+    /// Malformed `--set` arguments.
     malformed: Vec<Diagnostic>,
 }
 
-/// What the run file `new` says differently from `old`, each as `section.key=value`, if `is_wanted` says so for
-/// `section.key`. Nothing if one of them is no TOML.
+/// Lists the settings that differ from `old` to `new` as `section.key=value`, filtered by
+/// `is_wanted`. Returns nothing if either is not valid TOML.
 pub fn changes(old: &str, new: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<String> {
     let (Ok(old), Ok(new)) = (Document::parse("", old), Document::parse("", new)) else {
         return Vec::new();
@@ -104,7 +104,7 @@ impl Document {
         }
     }
 
-    /// Lays `section.key=value` over the document. In a list of tables the section is `name.0` and
+    /// Applies the override `section.key=value`. In an array of tables the section is `name.0` and
     /// so on; `section.key.inner=value` sets one value of an inline table.
     fn set(&mut self, argument: &str) {
         let parts = argument.split_once('=').and_then(|(path, text)| {
@@ -138,7 +138,7 @@ impl Document {
         insert(&mut entry.value, inner, value);
     }
 
-    /// Takes the values of `other` for keys that have none, if `takes` says so for `section.key`.
+    /// Fills unset keys from `other`, where `takes` accepts their `section.key`.
     pub fn fill_from(&mut self, mut other: Self, takes: impl Fn(&str) -> bool) {
         other.yield_to(self);
         for ((section, key), mut entry) in other.entries {
@@ -178,12 +178,12 @@ impl Document {
         self.entries.iter().map(|((section, key), entry)| (&section[..], &key[..], entry))
     }
 
-    /// Arguments of `--set` that could not be read.
+    /// The malformed `--set` arguments.
     pub fn malformed(&self) -> &[Diagnostic] {
         &self.malformed
     }
 
-    /// A complaint about `section.key`, with the place where it was set, if it was.
+    /// Creates a diagnostic for `section.key`, located where the key was set.
     pub fn diagnostic(&self, key: &str, why: String) -> Diagnostic {
         let (section, name) = split(key).unwrap_or((key, ""));
         let entry = self.entries.get(&(section.to_owned(), name.to_owned()));
@@ -197,7 +197,7 @@ impl Document {
     }
 }
 
-/// Where values of a file go.
+/// Collects the values of a file.
 struct Reader<'a> {
     place: &'a str,
     text: &'a str,
@@ -270,7 +270,7 @@ fn value_of(text: &str) -> Value {
     parsed.unwrap_or_else(|_| Value::String(text.to_owned()))
 }
 
-/// A value without the places of its parts.
+/// Strips the source spans from a value.
 fn plain(place: &str, text: &str, value: Spanned<DeValue<'_>>) -> Result<Value, Error> {
     let span = value.span();
     Value::deserialize(value.into_deserializer()).map_err(|e| Error::Syntax {
@@ -290,7 +290,7 @@ fn line_of(text: &str, span: &Range<usize>) -> usize {
     1 + text.bytes().take(span.start).filter(|&b| b == b'\n').count()
 }
 
-/// Parsers explain over several lines; complaints have one.
+/// Parser errors span several lines; a diagnostic has one.
 pub fn first_line(message: &str) -> String {
     message.lines().next().unwrap_or_default().to_owned()
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-/// One thing that is wrong.
+/// An invalid setting and its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     /// The file, or `--set`.
@@ -26,36 +26,20 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// Why there is no configuration.
+/// A failure to load a config.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum Error {
     /// The file cannot be read.
     #[error("cannot read the settings in {}", .path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The system's words.
-        source: io::Error,
-    },
+    Read { path: PathBuf, source: io::Error },
     /// The file is not TOML.
     #[error("{place}:{line}: not TOML: {why}")]
-    Syntax {
-        /// The file.
-        place: String,
-        /// From 1.
-        line: usize,
-        /// The parser's words.
-        why: String,
-    },
-    /// The file as a whole cannot be.
+    Syntax { place: String, line: usize, why: String },
+    /// The file as a whole is invalid.
     #[error("{place}: {why}")]
-    InvalidFile {
-        /// The file.
-        place: String,
-        /// What is wrong.
-        why: String,
-    },
-    /// All that is wrong, at once.
+    InvalidFile { place: String, why: String },
+    /// All invalid settings.
     #[error("{}", listed(.0))]
     Invalid(Vec<Diagnostic>),
 }
@@ -67,7 +51,7 @@ impl Error {
     }
 }
 
-/// One complaint a line.
+/// Formats one diagnostic per line.
 fn listed(diagnostics: &[Diagnostic]) -> String {
     let lines: Vec<_> = diagnostics.iter().map(Diagnostic::to_string).collect();
     match lines.len() {

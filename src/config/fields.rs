@@ -12,7 +12,7 @@ pub fn field_names<T: for<'de> Deserialize<'de>>() -> &'static [&'static str] {
     names
 }
 
-/// A deserializer that notes what a struct asks for, and has nothing to give.
+/// A deserializer that only records which fields a struct requests.
 struct FieldNameCollector<'a> {
     names: &'a mut &'static [&'static str],
 }

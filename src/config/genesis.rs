@@ -32,7 +32,7 @@ pub(super) const GENESIS_SECTIONS: &[Section] = &[
     list_section::<genesis::GenesisMember>("members"),
 ];
 
-/// The genesis file overlaid by `overrides` (`section.key=value`), or all complaints about it at once.
+/// Loads and validates a genesis file with `overrides` (`section.key=value`).
 pub fn load_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Genesis, Error> {
     file.load(overrides, GENESIS_SECTIONS, |_, _| {}, Genesis::validate)
 }

@@ -42,49 +42,51 @@ use open_settings::FROM_SCRATCH_KEYS;
 use open_settings::OpenSettings;
 use open_settings::OptimizerDefaults;
 
-/// What a run file says: `[run] [model] [data] [numerics] [device] [parallel] [train] [optim] [growth] [privacy] [metrics]`.
+/// The settings of a run: `[run] [model] [data] [numerics] [device] [parallel] [train] [optim]
+/// [growth] [privacy] [metrics]`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RunConfig {
-    /// Where the run is kept, and its seed.
+    /// The run's directory and seed.
     pub run: train::Run,
-    /// The model's extents, or a preset.
+    /// The model's dimensions, or a preset.
     pub model: model::Config,
-    /// The text to train on.
+    /// The training dataset.
     pub data: data::Config,
-    /// The arithmetic.
+    /// Precision and summation order.
     pub numerics: train::Numerics,
-    /// What to compute on. Never changes results.
+    /// The compute device. Never affects results.
     pub device: backend::Config,
-    /// How the training is spread over ranks.
+    /// How the run is parallelized across ranks.
     pub parallel: parallel::Config,
-    /// Length and rhythm of training.
+    /// Run length, batch size and intervals.
     pub train: train::Config,
     /// The optimizer.
     pub optim: optim::Config,
-    /// A larger model from some step on.
+    /// Model growth during the run.
     pub growth: train::GrowthConfig,
-    /// What may be learnt about a single sequence.
+    /// Differential privacy.
     pub privacy: train::PrivacyConfig,
-    /// What is recorded.
+    /// Logging.
     pub metrics: metrics::Config,
-    /// The keys that the run file or `--set` has, as `section.key`. All others have their defaults,
-    /// or the values of another run.
+    /// The keys set by the config file or `--set`, as `section.key`. All others have defaults, or
+    /// values inherited from another run.
     #[serde(skip)]
     pub given: BTreeSet<String>,
-    /// What follows from other settings.
+    /// The settings that are derived from others.
     #[serde(skip)]
     pub open: OpenSettings,
 }
 
 impl RunConfig {
-    /// The settings of a new run: the run file at `path`, overlaid by `overrides` (`section.key=value`). What neither has
-    /// set are the defaults; those of the optimizer suit the training ([`optim::Config::fitted`]).
+    /// Loads the settings of a new run from the config file at `path` and `overrides`
+    /// (`section.key=value`). Unset keys get defaults; those of the optimizer are tuned to the run
+    /// ([`optim::Config::fitted`]).
     pub fn load(path: Option<&Path>, overrides: &[String]) -> Result<Self, Error> {
         Self::load_with(path, overrides, OptimizerDefaults::Fitted)
     }
 
-    /// As [`Self::load`], for a run whose first weights are those of a trained model.
+    /// Like [`Self::load`], for a run that starts from a trained model.
     pub fn load_for_trained(path: Option<&Path>, overrides: &[String]) -> Result<Self, Error> {
         Self::load_with(path, overrides, OptimizerDefaults::FittedToTrained)
     }
@@ -100,16 +102,15 @@ impl RunConfig {
         Self::from_document(&name, document, given, defaults)
     }
 
-    /// The settings in the text of a file called `name`, overlaid by `overrides`, over defaults that do not depend on the
-    /// training.
+    /// Parses the config file `name` from `text` and applies `overrides`. Defaults are not tuned to
+    /// the run.
     pub fn from_text(name: &str, text: &str, overrides: &[String]) -> Result<Self, Error> {
         let document = Document::with_overrides(name, text, overrides)?;
         let given = document.keys();
         Self::from_document(name, document, given, OptimizerDefaults::Plain)
     }
 
-    /// As [`Self::load`], but keys that are not given have the values of another run, called `name`,
-    /// if `takes` says so for `section.key`.
+    /// Like [`Self::load`], but unset keys that `takes` accepts are inherited from the run `name`.
     pub fn load_over(
         (name, other): (&str, &Self),
         takes: impl Fn(&str) -> bool,
@@ -122,7 +123,7 @@ impl RunConfig {
         Self::from_document(name, document, given, OptimizerDefaults::FittedToTrained)
     }
 
-    /// The text that `section.key` has in the run file at `path` or in `overrides`.
+    /// Returns the value of `section.key` in the config file at `path` or in `overrides`, as text.
     pub fn given_text(
         path: Option<&Path>,
         overrides: &[String],
@@ -174,7 +175,7 @@ impl RunConfig {
         if diagnostics.is_empty() { Ok(config) } else { Err(Error::Invalid(diagnostics)) }
     }
 
-    /// All settings, as the text of a run file, which names no library.
+    /// Serializes all settings as a config file, omitting the emulator library.
     pub fn to_toml(&self) -> Result<String, Error> {
         let mut config = self.clone();
         config.device.emulator = None;
@@ -185,7 +186,7 @@ impl RunConfig {
         text.map_err(|e| Error::invalid_file("the configuration", e.to_string()))
     }
 
-    /// The tables that decide the training.
+    /// The tables that determine the training plan.
     pub fn parts(&self) -> train::PlanSections<'_> {
         // A table may stay out if all its keys are in `train::NOT_PART_OF_THE_JOB`.
         let Self {
@@ -207,7 +208,7 @@ impl RunConfig {
     }
 }
 
-/// The values of the run file at `path`, if there is one, and of `overrides`.
+/// Parses the config file at `path`, if any, and applies `overrides`.
 fn load_document(path: Option<&Path>, overrides: &[String]) -> Result<Document, Error> {
     match path {
         Some(path) => {
@@ -217,7 +218,7 @@ fn load_document(path: Option<&Path>, overrides: &[String]) -> Result<Document, 
     }
 }
 
-/// The text of a run file.
+/// Reads a config file.
 fn read(path: &Path) -> Result<String, Error> {
     let failed = |source| Error::Read { path: path.to_owned(), source };
     let size_bytes = std::fs::metadata(path).map_err(failed)?.len();
@@ -228,10 +229,10 @@ fn read(path: &Path) -> Result<String, Error> {
     std::fs::read_to_string(path).map_err(failed)
 }
 
-/// Runs and run files may come from somebody else.
+/// Runs and config files may come from an untrusted source.
 const NO_LIBRARY: &str =
     "the emulator is a library that runs code, so a config file may not enable it; use --set";
-/// Longer files are no run files.
+/// The size limit of a config file.
 const MAX_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]

@@ -16,7 +16,8 @@ use crate::optim::InnerOptimizer;
 use crate::optim::Schedule;
 use crate::optim::best_batch_tokens;
 
-/// As [`load_genesis`](super::load_genesis), for a federation that does not exist yet: what is not set suits the training.
+/// Like [`load_genesis`](super::load_genesis), for a new federation: unset keys are tuned to its
+/// job.
 pub fn load_new_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Genesis, Error> {
     let fit = |genesis: &mut Genesis, given: &BTreeSet<String>| {
         fit_length(genesis, given);
@@ -26,7 +27,8 @@ pub fn load_new_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Gen
     file.load(overrides, GENESIS_SECTIONS, fit, Genesis::validate)
 }
 
-/// Whole rounds in which the first members together read `train.tokens`. If that key stays, it is refused.
+/// Converts `train.tokens` to whole rounds of the initial members. If the key remains, validation
+/// rejects it.
 fn fit_length(genesis: &mut Genesis, given: &BTreeSet<String>) {
     if given.contains("train.steps") {
         return;
@@ -69,8 +71,9 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     let mut extent = genesis.train.extent(&dims, grows_to);
     let mut optim = genesis.optim.fitted(extent, is_open);
     if optim.kind == InnerOptimizer::Muon && averages_often(genesis) {
-        // They learn nearly as one trainer with all their tokens. But their steps partly cancel in the mean, so the outer
-        // step is longer. Their weight decay does not cancel (docs/results/2026-12-25-clusters.md).
+        // They learn nearly as one trainer with all their tokens. But their steps partly cancel in
+        // the mean, so the outer step is longer. Their weight decay does not cancel
+        // (docs/results/2026-12-25-clusters.md).
         let members = genesis.members.len().clamp(1, MEASURED_MEMBERS);
         extent.batch_tokens = extent.batch_tokens.saturating_mul(members as u64);
         // Each member has moments of its own.
@@ -85,7 +88,8 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
         }
     }
     if is_open("min_lr") {
-        // Clusters that average their weights need some learning rate until the end (docs/results/2026-12-24-muon.md).
+        // Clusters that average their weights need some learning rate until the end
+        // (docs/results/2026-12-24-muon.md).
         optim.min_lr = optim.lr / if optim.schedule == Schedule::Wsd { 4.0 } else { 10.0 };
     }
     genesis.optim = optim;
@@ -103,10 +107,11 @@ const SHORT_ROUND_STEPS: u64 = 30;
 const MEASURED_MEMBERS: usize = 8;
 /// For two members and more: the fourth root of their number (docs/results/2026-12-25-recipe.md).
 const OUTER_LR: [f64; MEASURED_MEMBERS - 1] = [1.2, 1.3, 1.4, 1.5, 1.6, 1.6, 1.7];
-/// The rounds of a training whose length nobody has chosen.
+/// The number of rounds if the length of the run is not set.
 const DEFAULT_ROUNDS: u64 = 1000;
-/// Sparse updates cost 3% of the loss in 400 rounds, and less than 1% in 1,600; those of one bit a weight cost 1%
-/// (docs/results/2026-11-29-codec-loss.md).
+/// Sparse updates cost 3% of the loss in 400 rounds, and less than 1% in 1,600; those of one bit a
+/// weight cost 1% (docs/results/2026-11-29-codec-loss.md).
 const SPARSE_ROUNDS: u64 = 800;
-/// An outer momentum of 0.9 costs 6% of the loss in 20 rounds, and 1% in 80 (docs/results/2026-11-29-outer-loop.md).
+/// An outer momentum of 0.9 costs 6% of the loss in 20 rounds, and 1% in 80
+/// (docs/results/2026-11-29-outer-loop.md).
 const MOMENTUM_ROUNDS: u64 = 100;

@@ -12,32 +12,34 @@ use crate::train;
 use crate::train::MAX_STEPS;
 use crate::validation::ValidationErrors;
 
-/// What follows from other settings. It follows again when the ranks change the batch.
+/// The inputs of derived settings, kept to derive them again when the world size changes the batch.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct OpenSettings {
     /// `train.tokens`: decides the steps.
     tokens: Option<f64>,
-    /// The keys that are set. The others of `[optim]` follow from model and batch. `None`: they are plain defaults.
+    /// The keys that are set. The others of `[optim]` follow from model and batch. `None`: they are
+    /// plain defaults.
     pub(super) optim_keys: Option<BTreeSet<String>>,
 }
 
-/// Which values keys of `[optim]` have that are not set.
+/// How unset keys of `[optim]` get their values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OptimizerDefaults {
-    /// Always the same.
+    /// Fixed defaults.
     Plain,
-    /// Those that suit the training.
+    /// Defaults tuned to the run.
     Fitted,
-    /// The same for a model that is trained already. It keeps [`FROM_SCRATCH_KEYS`], also where its run has none.
+    /// Tuned defaults for an already trained model, which keeps [`FROM_SCRATCH_KEYS`] even if its
+    /// run does not set them.
     FittedToTrained,
 }
 
-/// Keys that suit a model only if it has had them from its random weights on.
+/// Keys that only suit a model that has used them since its initialization.
 pub(super) const FROM_SCRATCH_KEYS: [&str; 2] =
     ["optim.embedding_scale", "optim.query_key_lr_factor"];
 
 impl RunConfig {
-    /// Takes `train.tokens`, and a batch that suits them if `document` has none. An error says what is wrong.
+    /// Applies `train.tokens`, and derives a batch size from it unless `document` sets one.
     pub(super) fn take_tokens(&mut self, document: &Document) -> Result<(), ValidationErrors> {
         let invalid = |reason: &str| Err(ValidationErrors::single("train.tokens", reason));
         let Some(tokens) = self.train.tokens.take() else { return Ok(()) };
@@ -62,7 +64,7 @@ impl RunConfig {
         }
     }
 
-    /// Takes as many steps as `train.tokens` asks for.
+    /// Derives the number of steps from `train.tokens`.
     pub fn fit_steps(&mut self) {
         if let Some(tokens) = self.open.tokens {
             let batch_tokens = self.train.batch_sequences as f64 * self.train.seq_len as f64;
@@ -70,7 +72,7 @@ impl RunConfig {
         }
     }
 
-    /// Changes what a run has taken from a smaller model, if it does not suit the larger one, `dims`.
+    /// Adapts the settings inherited from a smaller model to the grown model `dims`.
     pub fn fit_to_grown(&mut self, dims: &Dims) {
         // New layers need a high learning rate for long.
         if self.optim.schedule == Schedule::Linear && !self.given.contains("optim.schedule") {
@@ -83,8 +85,8 @@ impl RunConfig {
         }
     }
 
-    /// Gives the optimizer settings that suit the training, where none are set. A private training keeps the plain defaults:
-    /// docs/PRIVACY.md has measured those.
+    /// Tunes the unset optimizer settings to the run. A private run keeps the fixed defaults, which
+    /// docs/PRIVACY.md evaluates.
     pub fn fit_optimizer(&mut self) {
         if let (Some(keys), Ok(dims), false) =
             (&self.open.optim_keys, self.model.dims(), self.privacy.is_on())
@@ -101,13 +103,14 @@ impl RunConfig {
     }
 }
 
-/// The sequences of a step of about so many tokens: a power of two, which many ranks can share. Never fewer than `train` has.
+/// Returns a batch size of about this many tokens: a power of two, which divides among many ranks,
+/// and at least the batch size of `train`.
 pub(super) fn batch_sequences_near(tokens: f64, train: &train::Config) -> usize {
     let sequences = tokens / train.seq_len.max(1) as f64;
     ((sequences * 2.0 / 3.0) as usize).next_power_of_two().max(train.batch_sequences)
 }
 
-/// Nobody has more text.
+/// No corpus is larger.
 pub(super) const MAX_TOKENS: f64 = 1e15;
 
 #[cfg(test)]

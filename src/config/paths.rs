@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use super::RunConfig;
 
 impl RunConfig {
-    /// The same settings with absolute paths, as a run folder keeps them.
+    /// Returns these settings with absolute paths, as they are saved in a run directory.
     pub fn with_absolute_paths(&self) -> Self {
         let mut config = self.clone();
         config.run.dir = absolute(&config.run.dir);
@@ -18,9 +18,8 @@ impl RunConfig {
         config
     }
 
-    /// These are the settings of a run that is now in `folder`. Its inputs are where they were, or
-    /// they have moved with the run. An older program may have kept paths relative to the folder in
-    /// which it was started.
+    /// Locates the inputs of a run that is now in `folder`: at their original paths, or moved along
+    /// with the run. Older versions may have saved paths relative to their working directory.
     pub fn find_inputs(&mut self, folder: &Path) {
         let (then, now) = (self.run.dir.clone(), absolute(folder));
         for path in self.input_paths() {
@@ -31,7 +30,7 @@ impl RunConfig {
         self.run.dir = now;
     }
 
-    /// The files and folders that a run reads.
+    /// The files and directories that a run reads.
     fn input_paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         [&mut self.data.dir, &mut self.device.tuning].into_iter().flatten()
     }
@@ -42,8 +41,8 @@ fn candidates(path: &Path, then: &Path, now: &Path) -> Vec<PathBuf> {
     if path.is_absolute() {
         return [Some(path.to_owned()), moved(path, then, now)].into_iter().flatten().collect();
     }
-    // Where the program was started, if the run's path was relative too. Else one of the folders
-    // around the run.
+    // Where the program was started, if the run's path was relative too. Else one of the
+    // directories around the run.
     let started = now.ancestors().find(|base| then.is_relative() && base.join(then) == *now);
     let around = now.ancestors().skip(1).map(|base| base.join(path));
     started.map(|base| base.join(path)).into_iter().chain([absolute(path)]).chain(around).collect()

@@ -39,7 +39,7 @@ pub(super) const SCENARIO_SECTIONS: &[Section] = &[
     list_section::<simulate::ClusterGroup>("clusters"),
 ];
 
-/// A scenario file, read once, to be laid under any number of settings.
+/// A scenario or genesis file, read once and loaded with any number of different overrides.
 #[derive(Clone, Debug)]
 pub struct ScenarioFile {
     pub(super) name: String,
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn every_complaint_names_its_place() {
+    fn every_error_names_its_place() {
         let text = "[[clusters]]\ncuont = 3\n[aggregate]\nrule = \"meen\"\n[flavour]\nx = 1\n\
                     [[model]]\nlayers = 1\n";
         let overrides = ["clusters.4.count=2", "outer.inner_steps=0", "network.loss=2"];

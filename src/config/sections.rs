@@ -23,7 +23,7 @@ use crate::train;
 /// A table of a file.
 pub struct Section {
     name: &'static str,
-    /// Whether there may be many, written `[[name]]`, and called `name.0` and so on.
+    /// Whether it is an array of tables, written `[[name]]` and addressed as `name.0` and so on.
     is_list: bool,
     fields: fn() -> &'static [&'static str],
     /// Whether the module that owns the section takes this value for this key.
@@ -32,7 +32,7 @@ pub struct Section {
     schema: fn() -> Schema,
 }
 
-/// The tables of a run file.
+/// The tables of a config file.
 pub const RUN_SECTIONS: &[Section] = &[
     section::<train::Run>("run"),
     section::<model::Config>("model"),
@@ -63,7 +63,7 @@ pub const fn list_section<T: DeserializeOwned + JsonSchema>(name: &'static str) 
     Section { is_list: true, ..section::<T>(name) }
 }
 
-/// The values of `document` that can be; adds a complaint for every other.
+/// Returns the valid values of `document`, and adds a diagnostic for each invalid one.
 pub fn validate(
     document: &Document,
     sections: &[Section],
@@ -116,7 +116,7 @@ pub fn validate(
     table
 }
 
-/// The value as the section takes it, or why it does not.
+/// Checks a value against the section's type.
 fn accept(section: &Section, key: &str, entry: &Entry) -> Result<Value, toml::de::Error> {
     let Err(error) = (section.probe)(key, &entry.value) else { return Ok(entry.value.clone()) };
     // What reads as TOML of another type may be meant as text: `--set run.dir=2026`.
@@ -129,7 +129,7 @@ fn accept(section: &Section, key: &str, entry: &Entry) -> Result<Value, toml::de
     Err(error)
 }
 
-/// The type as JSON Schema, every part in its place.
+/// The type's JSON Schema, with all subschemas inlined.
 fn schema_of<T: JsonSchema>() -> Schema {
     let settings = SchemaSettings::draft2020_12().with(|s| s.inline_subschemas = true);
     settings.into_generator().into_root_schema_for::<T>()
@@ -141,8 +141,8 @@ fn probe<T: DeserializeOwned>(key: &str, value: &Value) -> Result<(), toml::de::
     T::deserialize(Value::Table(table)).map(drop)
 }
 
-/// An unknown word with the known one that it was probably meant to be: the parser's message has all
-/// of them between backticks, the unknown one first.
+/// Appends a suggestion to serde's "unknown variant" message, which lists the unknown variant and
+/// then the known ones in backticks.
 fn with_nearest(message: String) -> String {
     if !message.starts_with("unknown variant") {
         return message;
@@ -218,7 +218,7 @@ impl Section {
     }
 }
 
-/// That the sections of a file are the fields of `T`, in order, and each has fields.
+/// Asserts that the sections are the fields of `T`, in order, and that each has fields.
 #[cfg(test)]
 pub fn assert_fields_of<T: DeserializeOwned>(sections: &[Section]) {
     let names: Vec<_> = sections.iter().map(|s| s.name).collect();
@@ -241,7 +241,8 @@ mod tests {
     #[test]
     fn unknown_words_come_with_the_nearest_known_one() {
         let of = |message: &str| with_nearest(message.to_owned());
-        assert!(of("unknown variant `krumm`, expected one of `mean`, `krum`").ends_with("`krum`?"),);
+        let message = of("unknown variant `krumm`, expected one of `mean`, `krum`");
+        assert!(message.ends_with("`krum`?"));
         assert_eq!(
             of("unknown variant `x`, expected `mean`"),
             "unknown variant `x`, expected `mean`"

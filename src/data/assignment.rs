@@ -29,13 +29,13 @@ pub struct Assignment {
     pub inner_steps: u64,
     /// Number of sequences in a peer's inner step, a multiple of `shards`.
     pub batch_sequences: u64,
-    /// Number of logical shards in a batch, 1 or more.
+    /// Number of batch shards in a batch, 1 or more.
     pub shards: u64,
-    /// Number of peer steps before round 0; 0 at the start of a training.
+    /// Number of peer steps before round 0; 0 at the start of a run.
     pub first: u64,
 }
 
-/// A part of a training: one logical shard of a peer's batch.
+/// One batch shard of one peer's inner step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchShard {
     /// The round, from 0.
@@ -44,7 +44,7 @@ pub struct BatchShard {
     pub peer: u64,
     /// The inner step within the round, from 0.
     pub inner_step: u64,
-    /// The logical shard of the batch, from 0.
+    /// The batch shard of the batch, from 0.
     pub shard: u64,
 }
 
@@ -58,13 +58,13 @@ pub struct Sample {
 }
 
 impl Assignment {
-    /// Number of rows in a logical shard.
+    /// Number of rows in a batch shard.
     pub fn rows(&self) -> Option<u64> {
         let rows = self.batch_sequences.checked_div(self.shards)?;
         (rows > 0 && rows * self.shards == self.batch_sequences).then_some(rows)
     }
 
-    /// The sequence for row `row` of a logical shard. `None` if the numbers do not match, if the
+    /// The sequence for row `row` of a batch shard. `None` if the numbers do not match, if the
     /// shard or row does not exist, or if the position is too large.
     pub fn sample(&self, batch_shard: BatchShard, row: u64) -> Option<Sample> {
         let BatchShard { round, peer, inner_step, shard } = batch_shard;
@@ -85,7 +85,7 @@ impl Assignment {
         Some(Sample { epoch, sequence })
     }
 
-    /// The sequences for all rows of a logical shard, in order. `None` as for [`Self::sample`].
+    /// The sequences for all rows of a batch shard, in order. `None` as for [`Self::sample`].
     pub fn samples(&self, batch_shard: BatchShard) -> Option<Vec<Sample>> {
         // Check first: the numbers may come from outside, and each row needs 16 bytes.
         self.sample(batch_shard, 0)?;

@@ -18,7 +18,7 @@ pub(super) struct Attribution {
 }
 
 /// Attributions by input, from a TOML file with tables `["NAME"]`. NAME is the name of an input in
-/// the manifest, or of a folder that contains inputs.
+/// the manifest, or of a directory that contains inputs.
 #[derive(Debug)]
 pub(super) struct Attributions {
     path: PathBuf,
@@ -62,7 +62,7 @@ impl Attributions {
     }
 }
 
-/// Whether `stated` is this name or a folder above it.
+/// Whether `stated` is this name or a directory above it.
 fn covers(stated: &str, name: &str) -> bool {
     name.strip_prefix(stated).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }

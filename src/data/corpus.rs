@@ -14,8 +14,8 @@ use super::shard::Shard;
 use super::split::Split;
 use super::tokenizer::Tokenizer;
 
-/// A prepared folder. Opening it checks headers and lengths. The tokens of a shard are checked when
-/// they are first read.
+/// A prepared directory. Opening it checks headers and lengths. The tokens of a shard are checked
+/// when they are first read.
 #[derive(Debug)]
 pub struct Corpus {
     dir: PathBuf,
@@ -28,14 +28,14 @@ pub struct Corpus {
 }
 
 impl Corpus {
-    /// Opens the folder and checks everything except the tokens.
+    /// Opens the directory and checks everything except the tokens.
     pub fn open(dir: &Path) -> Result<Self, DataError> {
         let manifest = Manifest::load(dir)?;
         let path = dir.join(Manifest::TOKENIZER_FILE);
         let tokenizer = Tokenizer::load(&path)?;
         if tokenizer.hash() != manifest.tokenizer {
-            let reason = "does not match the manifest: its hash differs; restore the file, or prepare the \
-                 data again";
+            let reason = "does not match the manifest: its hash differs; restore the file, or \
+                          prepare the data again";
             return Err(DataError::Tokenizer { path, reason: reason.into() });
         }
         if tokenizer.vocab_size() != manifest.vocab_size {
@@ -62,22 +62,22 @@ impl Corpus {
         Ok(Self { dir: dir.to_path_buf(), manifest, tokenizer, split, shards, starts })
     }
 
-    /// The folder.
+    /// The directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The folder's manifest.
+    /// The directory's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// The folder's tokenizer.
+    /// The directory's tokenizer.
     pub fn tokenizer(&self) -> &Tokenizer {
         &self.tokenizer
     }
 
-    /// The folder's shards, in the order of the tokens.
+    /// The directory's shards, in the order of the tokens.
     pub fn shards(&self) -> &[Shard] {
         &self.shards
     }

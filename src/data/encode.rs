@@ -126,7 +126,7 @@ impl BatchSender {
     }
 }
 
-/// Writes the shards of a corpus into a folder.
+/// Writes the shards of a corpus into a directory.
 struct Encoder<'a> {
     job: EncodeJob<'a>,
     staging: &'a Staging,

@@ -16,7 +16,7 @@ use super::tokenizer::Unusable;
 /// A file of settings beside a `tokenizer.json`: its name and its bytes.
 pub(super) type SettingsFile = (&'static str, Vec<u8>);
 
-/// Reads the [`SETTINGS_FILES`] that are in the folder of `tokenizer`.
+/// Reads the [`SETTINGS_FILES`] that are in the directory of `tokenizer`.
 pub(super) fn read_settings(tokenizer: &Path) -> Result<Vec<SettingsFile>, DataError> {
     let mut found = Vec::new();
     for name in SETTINGS_FILES {
@@ -45,8 +45,8 @@ pub(super) fn find(tokenizer: &Tokenizer, settings: &[SettingsFile]) -> Result<u
     })
 }
 
-/// The token that a file of settings names: `eos_token` has its text, `eos_token_id` its number or a
-/// list of numbers.
+/// The token that a file of settings names: `eos_token` has its text, `eos_token_id` its number or
+/// a list of numbers.
 fn named_in(tokenizer: &Tokenizer, settings: &Value) -> Option<u32> {
     let text = &settings["eos_token"];
     let text = text.as_str().or_else(|| text["content"].as_str());

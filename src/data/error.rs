@@ -12,32 +12,20 @@ use crate::files;
 
 /// A failure to prepare, open or read data.
 #[derive(Debug, Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum DataError {
     /// A file could not be read.
     #[error("cannot read {}: {source}", path.display())]
-    Read {
-        /// The file or folder.
-        path: PathBuf,
-        /// The system's reason.
-        source: io::Error,
-    },
-    /// The folder contains no prepared data.
+    Read { path: PathBuf, source: io::Error },
+    /// The directory contains no prepared data.
     #[error(
         "{}: no prepared data here (no manifest.json); create it with neuroshard data prepare",
         dir.display()
     )]
-    NotPrepared {
-        /// The folder.
-        dir: PathBuf,
-    },
+    NotPrepared { dir: PathBuf },
     /// A file could not be written. No partial output is left.
     #[error("cannot write {}: {source}{}", path.display(), write_remedy(source))]
-    Write {
-        /// The file or folder.
-        path: PathBuf,
-        /// The system's reason.
-        source: io::Error,
-    },
+    Write { path: PathBuf, source: io::Error },
     /// The inputs contain no text.
     #[error(
         "{}: nothing to prepare here; expected text, JSON lines, CSV (optionally with gzip or \
@@ -45,7 +33,7 @@ pub enum DataError {
         path.display(), if passed_over.is_empty() { "" } else { "; skipped:" }
     )]
     NoText {
-        /// The folder or file.
+        /// The directory or file.
         path: PathBuf,
         /// The first files that were passed over, with reasons, a line each.
         passed_over: String,
@@ -65,12 +53,7 @@ pub enum DataError {
     },
     /// An input, or a file about inputs, cannot be used.
     #[error("{}: {reason}", path.display())]
-    Input {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong, and what to do.
-        reason: String,
-    },
+    Input { path: PathBuf, reason: String },
     /// A line or row of an input cannot be used.
     #[error("{}, {row} {number}: {reason}", path.display())]
     Row {
@@ -84,9 +67,12 @@ pub enum DataError {
         reason: String,
     },
     /// Another process writes the same output.
-    #[error("{} is in use: another process is preparing this output; wait for it to finish", path.display())]
+    #[error(
+        "{} is in use: another process is preparing this output; wait for it to finish",
+        path.display()
+    )]
     Busy {
-        /// The temporary folder of the other process.
+        /// The temporary directory of the other process.
         path: PathBuf,
     },
     /// The key cannot be used.
@@ -97,68 +83,40 @@ pub enum DataError {
     Stopped,
     /// No input has any text.
     #[error("{} is empty, and no other input has any text", path.display())]
-    EmptyText {
-        /// The first file.
-        path: PathBuf,
-    },
+    EmptyText { path: PathBuf },
     /// The file contains many NUL bytes, so it is not text.
     #[error(
         "{} is binary: NUL bytes starting at offset {offset}; only text can be prepared (convert \
          UTF-16 without a byte order mark with iconv -f UTF-16LE -t UTF-8)",
         path.display()
     )]
-    BinaryText {
-        /// The file.
-        path: PathBuf,
-        /// Bytes from its start.
-        offset: u64,
-    },
+    BinaryText { path: PathBuf, offset: u64 },
     /// The file contains bytes that are not UTF-8.
     #[error(
         "{} is not UTF-8: invalid byte at offset {offset}; convert it first, for instance with \
          iconv -f WINDOWS-1252 -t UTF-8",
         path.display()
     )]
-    InvalidUtf8 {
-        /// The file.
-        path: PathBuf,
-        /// Bytes from its start.
-        offset: u64,
-    },
+    InvalidUtf8 { path: PathBuf, offset: u64 },
     /// An input changed between the check and the use.
-    #[error("{} changed while it was being prepared; run again once it is no longer being modified", path.display())]
-    InputChanged {
-        /// The file.
-        path: PathBuf,
-    },
-    /// The output folder is not empty.
+    #[error(
+        "{} changed while it was being prepared; run again once it is no longer being modified",
+        path.display()
+    )]
+    InputChanged { path: PathBuf },
+    /// The output directory is not empty.
     #[error("{} exists and is not an empty directory that can be replaced; choose another --out or \
          remove it", path.display())]
-    OutputExists {
-        /// The folder.
-        path: PathBuf,
-    },
+    OutputExists { path: PathBuf },
     /// A number is out of range.
     #[error("{key} = {value}: must be {bounds}")]
-    OutOfRange {
-        /// Name of the setting.
-        key: &'static str,
-        /// The given value.
-        value: u64,
-        /// The allowed values.
-        bounds: &'static str,
-    },
+    OutOfRange { key: &'static str, value: u64, bounds: &'static str },
     /// There are too few tokens for training and held-out data.
     #[error(
         "the text has {tokens} tokens, but at least two blocks of {block_tokens} are needed (one \
          to train on, one held out); add text or lower --block-tokens"
     )]
-    TooLittleText {
-        /// Number of tokens.
-        tokens: u64,
-        /// Tokens per block.
-        block_tokens: u64,
-    },
+    TooLittleText { tokens: u64, block_tokens: u64 },
     /// The sequences are longer than the blocks of the corpus.
     #[error(
         "seq_len = {seq_len}, but the blocks of {} allow at most {max}; lower \
@@ -166,7 +124,7 @@ pub enum DataError {
         path.display(), seq_len + 1
     )]
     SequenceTooLong {
-        /// The prepared folder.
+        /// The prepared directory.
         path: PathBuf,
         /// Length of a sequence.
         seq_len: usize,
@@ -183,12 +141,7 @@ pub enum DataError {
     },
     /// The manifest is not valid.
     #[error("{}: {reason}; prepare the data again, or restore the file", path.display())]
-    Manifest {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        reason: String,
-    },
+    Manifest { path: PathBuf, reason: String },
     /// The shard does not match the manifest.
     #[error(
         "shard {}: {reason}{}; restore the file, or prepare the data again",
@@ -217,10 +170,7 @@ pub enum DataError {
         "{word:?} is not a word of the synthetic language; generate some text to see its \
          vocabulary"
     )]
-    UnknownWord {
-        /// The first such word.
-        word: String,
-    },
+    UnknownWord { word: String },
 }
 
 impl DataError {

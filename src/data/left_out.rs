@@ -12,14 +12,14 @@ use super::provenance::FilterEntry;
 /// What was left out of the inputs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeftOut {
-    /// Files that were passed over.
+    /// Files that were skipped.
     pub(super) files: Vec<PassedOver>,
     /// Number of lines and rows that cannot be read.
     pub(super) bad_records: u64,
     /// Number of text files that cannot be read.
     pub(super) bad_texts: u64,
-    /// Number of files of other kinds that cannot be read, or not to their end. Nobody knows how many
-    /// records are lost with them.
+    /// Number of files of other kinds that cannot be read, or not to their end. Nobody knows how
+    /// many records are lost with them.
     pub(super) lost_parts: u64,
     /// The first of all these.
     pub(super) first_bad: Vec<BadPlace>,

@@ -46,8 +46,8 @@ enum Source {
 }
 
 impl Dataset {
-    /// Opens the folder, or creates the synthetic language for a vocabulary of
-    /// `synthetic_vocab_size`. A prepared folder ignores this size.
+    /// Opens the directory, or creates the synthetic language for a vocabulary of
+    /// `synthetic_vocab_size`. A prepared directory ignores this size.
     pub fn open(config: &Config, synthetic_vocab_size: usize) -> Result<Self, DataError> {
         let source = match &config.dir {
             Some(dir) => Source::Prepared(Box::new(Corpus::open(dir)?)),
@@ -59,7 +59,7 @@ impl Dataset {
         Ok(Self { source })
     }
 
-    /// The prepared folder, if there is one.
+    /// The prepared directory, if there is one.
     pub fn corpus(&self) -> Option<&Corpus> {
         match &self.source {
             Source::Prepared(corpus) => Some(corpus),
@@ -350,13 +350,6 @@ impl Loader {
         let position = position.ok_or_else(|| missing(i as u64))?;
         let (epoch, place) = (position / self.num_train, position % self.num_train);
         Permutation::new(self.num_train, self.seed, epoch).get(place).ok_or_else(|| missing(place))
-    }
-
-    /// The number of complete epochs before `step`, plus the fraction of the current one.
-    pub fn epochs(&self, step: u64) -> f64 {
-        let (first_step, first) = self.start;
-        let own = step.saturating_sub(first_step) as f64 * self.batch_sequences as f64;
-        (first as f64 + own) / self.num_train as f64
     }
 
     /// Held-out sequence `index`, `(1, seq_len)`.

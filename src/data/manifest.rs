@@ -62,7 +62,7 @@ pub struct Manifest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ShardEntry {
-    /// Name within the folder.
+    /// Name within the directory.
     pub file: String,
     /// Number of tokens.
     pub tokens: u64,
@@ -73,12 +73,12 @@ pub struct ShardEntry {
 impl Manifest {
     /// The version that this program writes.
     pub const VERSION: u32 = 2;
-    /// The name of the manifest in its folder.
+    /// The name of the manifest in its directory.
     pub const FILE: &str = "manifest.json";
-    /// The name of the tokenizer in the folder.
+    /// The name of the tokenizer in the directory.
     pub const TOKENIZER_FILE: &str = "tokenizer.json";
 
-    /// Reads and checks the manifest of a prepared folder.
+    /// Reads and checks the manifest of a prepared directory.
     pub fn load(dir: &Path) -> Result<Self, DataError> {
         if !dir.join(Self::FILE).exists() {
             return Err(DataError::NotPrepared { dir: dir.into() });
@@ -277,7 +277,7 @@ pub(super) fn token_bytes(vocab_size: usize) -> u32 {
     if vocab_size <= 1 << 16 { 2 } else { 4 }
 }
 
-/// The name of shard `index` in its folder.
+/// The name of shard `index` in its directory.
 pub(super) fn shard_name(index: usize) -> String {
     format!("shard-{index:06}.tokens")
 }
@@ -294,7 +294,7 @@ struct Version {
 }
 
 const MAX_FILE_BYTES: u64 = 256 << 20;
-/// The most shards a folder may have.
+/// The most shards a directory may have.
 pub(super) const MAX_SHARDS: usize = 1 << 20;
 const MAX_FILTERS: usize = 64;
 /// The most tokens a shard may have.

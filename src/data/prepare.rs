@@ -56,7 +56,8 @@ pub struct Options {
     pub vocab_size: usize,
     /// A `tokenizer.json` to use instead. Default none.
     pub tokenizer: Option<PathBuf>,
-    /// The text of its token that ends a document. Default: as the files beside it say, or its name.
+    /// The text of its token that ends a document. Default: as the files beside it say, or its
+    /// name.
     pub end_token: Option<String>,
     /// The field of JSON that holds the text, such as `text`, which is the default, or `meta.body`.
     pub field: String,
@@ -137,9 +138,9 @@ pub struct PrepareProgress {
 /// Receives progress, from any thread.
 pub type ProgressFn<'a> = &'a (dyn Fn(PrepareProgress) + Sync);
 
-/// Prepares `inputs` (files or folders) into the folder `out`, which must be empty or not exist.
-/// After an error, nothing is left there. If an earlier preparation was killed, this one continues
-/// its work if inputs and options are the same.
+/// Prepares `inputs` (files or directories) into the directory `out`, which must be empty or not
+/// exist. After an error, nothing is left there. If an earlier preparation was killed, this one
+/// continues its work if inputs and options are the same.
 pub fn prepare(
     inputs: &[PathBuf],
     out: &Path,
@@ -358,7 +359,7 @@ fn check_options(options: &Options) -> Result<(), DataError> {
     Split::new(rule, 1 << 40).map(drop)
 }
 
-/// Returns an error if the output folder is not empty.
+/// Returns an error if the output directory is not empty.
 fn check_output(out: &Path) -> Result<(), DataError> {
     if files::is_occupied(out)? {
         return Err(DataError::OutputExists { path: out.to_path_buf() });
@@ -410,8 +411,8 @@ fn train_tokenizer(
 /// About how many bytes of text are used to train the tokenizer. The trainer counts pairs in 32
 /// bits.
 const TRAIN_BYTES: u64 = 1 << 30;
-/// About how many of these may be in words without end, such as DNA or base64. The trainer needs over a
-/// hundred bytes of memory for each.
+/// About how many of these may be in words without end, such as DNA or base64. The trainer needs
+/// over a hundred bytes of memory for each.
 const LONG_WORDS_BYTES: u64 = 64 << 20;
 /// The most pieces that wait for the trainer.
 const WAITING_PIECES: usize = 256;

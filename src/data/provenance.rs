@@ -11,7 +11,7 @@ use crate::crypto::Hasher;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InputEntry {
-    /// The file's name. For a file in a folder: the folder's name and the path within it.
+    /// The file's name. For a file in a directory: the directory's name and the path within it.
     pub name: String,
     /// Bytes of the file.
     pub bytes: u64,

@@ -18,9 +18,9 @@ pub struct RepeatedText {
 }
 
 impl Dataset {
-    /// Looks for passages of [`PASSAGE`] tokens in the first billion tokens, in shorter sequences for those of half their
-    /// length. In large texts it compares only some passages, so copies of less than a few hundred tokens may be missed.
-    /// `None` if there is none.
+    /// Looks for passages of [`PASSAGE`] tokens in the first billion tokens, in shorter sequences
+    /// for those of half their length. In large texts it compares only some passages, so copies of
+    /// less than a few hundred tokens may be missed. `None` if there is none.
     pub fn repeated_text(&self, seq_len: usize) -> Result<Option<RepeatedText>, DataError> {
         let passage = PASSAGE.min(seq_len.div_ceil(2));
         let sequences = self.num_train_sequences(seq_len)?.min(MAX_TOKENS / seq_len as u64);
@@ -62,7 +62,8 @@ fn window_hashes(tokens: &[u32], len: usize) -> impl Iterator<Item = u64> {
         .map(|hash| (hash ^ (hash >> 32)).wrapping_mul(MULTIPLIER) >> 8)
 }
 
-/// Half as long as the passages that count as copies in Lee et al. 2021, arXiv:2107.06499: an address is short.
+/// Half as long as the passages that count as copies in Lee et al. 2021, arXiv:2107.06499: an
+/// address is short.
 pub const PASSAGE: usize = 25;
 /// Passages that are compared, at most, roughly. Each needs 16 bytes.
 const MAX_COMPARED: u64 = 1 << 24;

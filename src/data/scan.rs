@@ -128,8 +128,7 @@ pub(super) fn scan_inputs(
     }
 }
 
-/// What is wrong with a file, if only this file is concerned. `None` if the system refuses to read
-/// it.
+/// Describes an error that affects only this file. `None` for an I/O error.
 fn file_fault(error: &DataError) -> Option<String> {
     match error {
         DataError::InvalidUtf8 { offset, .. } => Some(format!(

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_rules_and_small_texts_are_refused() {
+    fn impossible_rules_and_small_texts_are_rejected() {
         let rule = SplitRule { block_tokens: 17, heldout_one_in: 64, seed: 0 };
         assert!(matches!(Split::new(rule, 33), Err(DataError::TooLittleText { .. })));
         assert!(Split::new(rule, 34).is_ok());

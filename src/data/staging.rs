@@ -24,7 +24,7 @@ use super::shard::read_bounded;
 use crate::crypto::Hash;
 use crate::files;
 
-/// The folder, locked by this process.
+/// The directory, locked by this process.
 pub(super) struct Staging {
     dir: PathBuf,
     /// Held open: its lock keeps others out.
@@ -59,12 +59,12 @@ pub(super) enum PreviousWork {
     Nothing,
     /// Work of another command line or of other inputs, which was removed.
     Outdated,
-    /// Its tokenizer is in the folder, and these shards, which are whole.
+    /// Its tokenizer is in the directory, and these shards, which are whole.
     Resumable(JournalHeader, Vec<FinishedShard>),
 }
 
 impl Staging {
-    /// Takes the folder for `out`, and what is left there of `preparation`.
+    /// Takes the directory for `out`, and what is left there of `preparation`.
     pub fn open(out: &Path, preparation: Hash) -> Result<(Self, PreviousWork), DataError> {
         let mut name = std::ffi::OsString::from(".");
         name.push(out.file_name().unwrap_or_default());
@@ -86,7 +86,7 @@ impl Staging {
         Ok((staging, previous))
     }
 
-    /// The folder.
+    /// The directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -101,7 +101,7 @@ impl Staging {
         self.append(finished)
     }
 
-    /// Gives the folder its name. Everything in it is complete.
+    /// Gives the directory its name. Everything in it is complete.
     pub fn publish(self, out: &Path) -> Result<(), DataError> {
         for name in [JOURNAL, LOCK] {
             let path = self.dir.join(name);
@@ -129,7 +129,7 @@ impl Staging {
             return Ok(PreviousWork::Nothing);
         }
         let text = read_bounded(&path, MAX_JOURNAL_BYTES)?;
-        // A line that the kill cut off does not parse, and ends the list.
+        // A line truncated by the kill does not parse, and ends the list.
         let mut lines = text.split_inclusive(|&b| b == b'\n').filter(|l| l.ends_with(b"\n"));
         let head: Option<JournalHeader> = lines.next().and_then(|l| serde_json::from_slice(l).ok());
         let Some(head) = head.filter(|head| head.preparation == preparation) else {

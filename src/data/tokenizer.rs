@@ -60,8 +60,8 @@ impl Tokenizer {
         })
     }
 
-    /// Parses the bytes of the `tokenizer.json` at `path`. The files beside it say which token ends a
-    /// document.
+    /// Parses the bytes of the `tokenizer.json` at `path`. The files beside it say which token ends
+    /// a document.
     pub fn from_json(path: &Path, json: Vec<u8>) -> Result<Self, DataError> {
         let settings = end_token::read_settings(path)?;
         Self::build(path, json, |inner| end_token::find(inner, &settings))
@@ -109,8 +109,8 @@ impl Tokenizer {
     /// Trains a byte-level BPE with at most `vocab_size` tokens on `pieces` of text. There are
     /// fewer tokens if too few pairs of tokens occur twice. Token 0 is [`END_OF_TEXT`], 1 to 256
     /// are the bytes. The same pieces give the same file, for any number of threads. `path` is for
-    /// errors. Of the parts of very long words, one of `long_parts_one_in` is used. Calls `on_merging`
-    /// when all pieces are read, and the merging of pairs begins.
+    /// errors. Of the parts of very long words, one of `long_parts_one_in` is used. Calls
+    /// `on_merging` when all pieces are read, and the merging of pairs begins.
     pub(super) fn train(
         path: &Path,
         vocab_size: usize,
@@ -152,7 +152,8 @@ impl Tokenizer {
         self.hash
     }
 
-    /// Whether both make the same tokens of every text, even if their files differ in layout or in what is not used.
+    /// Whether both make the same tokens of every text, even if their files differ in layout or in
+    /// what is not used.
     pub fn is_equivalent(&self, other: &Self) -> bool {
         let used = |tokenizer: &Self| tokenizer.inner.to_string(false).ok();
         self.hash == other.hash || used(self).is_some_and(|own| Some(own) == used(other))
@@ -234,13 +235,13 @@ impl Tokenizer {
     }
 }
 
-/// The words of a piece, for the training of a tokenizer. Longer ones are cut, and of their parts one
-/// of `long_parts_one_in` is used.
+/// The words of a piece, for the training of a tokenizer. Longer ones are cut, and of their parts
+/// one of `long_parts_one_in` is used.
 ///
 /// The trainer's time for a word grows with the square of its length, so a text without white space
-/// would take hours. And it needs over a hundred bytes of memory for each byte of words that differ, as
-/// those parts do. Encoding does not cut words: its time is linear, and the tokens are those that
-/// `tokenizer.json` gives in other programs.
+/// would take hours. And it needs over a hundred bytes of memory for each byte of words that
+/// differ, as those parts do. Encoding does not cut words: its time is linear, and the tokens are
+/// those that `tokenizer.json` gives in other programs.
 fn split_words(
     byte_level: ByteLevel,
     piece: &str,
@@ -354,7 +355,7 @@ fn is_unicode_form(normalizer: &NormalizerWrapper) -> bool {
     }
 }
 
-/// Refuses files that would make the crate panic: invalid JSON, and tables of a `Precompiled`
+/// Rejects files that would make the crate panic: invalid JSON, and tables of a `Precompiled`
 /// normalizer, which no byte-level tokenizer has.
 fn check_json(json: &[u8]) -> Result<(), Unusable> {
     let whole: Value = serde_json::from_slice(json).map_err(|e| Unusable::Parse(e.into()))?;
@@ -411,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_that_the_crate_believes_are_refused() {
+    fn tables_that_the_crate_believes_are_rejected() {
         let text = ["some words, ".repeat(9)];
         let trained = Tokenizer::train(Path::new("t"), 270, text.into_iter(), 1, || {}).unwrap();
         let mut whole: Value = serde_json::from_slice(trained.json()).unwrap();

@@ -236,8 +236,8 @@ impl<I: InnerTrainer> Cluster<I> {
             let what = "the update was written already";
             return Err(Error::OutOfOrder { fragment, round, what });
         }
-        let with = (self.codec.as_ref(), &part.fragment.layout);
-        let bytes = part.residual.encode(decay, &delta, with, &about);
+        let (codec, layout) = (self.codec.as_ref(), &part.fragment.layout);
+        let bytes = part.residual.encode(decay, &delta, codec, layout, &about);
         let bytes = bytes.map_err(|source| Error::Update { round, fragment, source })?;
         let squares = reduce::sum_of_squares(&delta);
         let before = reduce::sum_of_squares(&part.last);

@@ -11,6 +11,7 @@ use std::process::ExitStatus;
 
 /// Why a job could not be written or submitted.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum Error {
     /// An argument that is not allowed in a job script.
     #[error("{field}: `{value}` {why}")]
@@ -24,20 +25,13 @@ pub enum Error {
     },
     /// The scheduler's program could not be started.
     #[error(
-        "cannot start sbatch: run this on a login node of the cluster, or use --dry-run and submit the script there"
+        "cannot start sbatch: run this on a login node of the cluster, or use --dry-run and \
+         submit the script there"
     )]
-    NoScheduler {
-        /// The system's error.
-        source: io::Error,
-    },
-    /// The scheduler refused the job.
+    NoScheduler { source: io::Error },
+    /// The scheduler rejected the job.
     #[error("sbatch rejected the job ({status}): {message}")]
-    Refused {
-        /// Its exit status.
-        status: ExitStatus,
-        /// Its message.
-        message: String,
-    },
+    Rejected { status: ExitStatus, message: String },
     /// The communication with the scheduler failed.
     #[error("cannot communicate with sbatch")]
     Io(#[from] io::Error),
@@ -60,7 +54,7 @@ pub fn submit(script: &str) -> Result<String, Error> {
     let output = sbatch.wait_with_output()?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if !output.status.success() {
-        return Err(Error::Refused { status: output.status, message: text(&output.stderr) });
+        return Err(Error::Rejected { status: output.status, message: text(&output.stderr) });
     }
     // `JOB` or `JOB;CLUSTER`.
     let answer = text(&output.stdout);

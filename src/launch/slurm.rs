@@ -36,11 +36,11 @@ pub struct SlurmJob {
     pub modules: Vec<String>,
     /// The program.
     pub program: PathBuf,
-    /// Folder of the run.
+    /// Directory of the run.
     pub run_dir: PathBuf,
-    /// The run file.
+    /// The config file.
     pub config: Option<PathBuf>,
-    /// Settings that override the run file, each `section.key=value`.
+    /// Settings that override the config file, each `section.key=value`.
     pub overrides: Vec<String>,
     /// Starts one run for each line of a file.
     pub job_array: Option<JobArray>,
@@ -138,7 +138,7 @@ fn settings(job: &SlurmJob) -> Result<Vec<(&'static str, String)>, Error> {
     let job_array = job.job_array.as_ref().map(|job_array| job_array.file.clone());
     Ok(vec![
         ("NEUROSHARD", utf8("the program's path", &job.program)?),
-        // The arguments below contain the run file and its settings.
+        // The arguments below contain the config file and its settings.
         ("CONFIG", String::new()),
         ("SETS", String::new()),
         ("RUN_DIR", utf8("run.dir", &job.run_dir)?),
@@ -155,7 +155,7 @@ fn arguments(job: &SlurmJob) -> Result<Vec<String>, Error> {
         words.extend(["--config".to_owned(), quote(&utf8("--config", config)?)]);
     }
     for set in &job.overrides {
-        // The folder is a setting of the script, because the script looks for checkpoints there.
+        // The directory is a setting of the script, because the script looks for checkpoints there.
         if !set.starts_with("run.dir=") {
             words.extend(["--set".to_owned(), quote(set)]);
         }

@@ -17,12 +17,12 @@ pub struct RunFolder {
 }
 
 impl RunFolder {
-    /// The folder at `path`, which may not exist yet.
+    /// The directory at `path`, which may not exist yet.
     pub fn new(path: &Path) -> Self {
         Self { path: path.to_owned() }
     }
 
-    /// The folder itself.
+    /// The directory itself.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -47,12 +47,12 @@ impl RunFolder {
         self.path.join("receipts.jsonl")
     }
 
-    /// One folder a checkpoint.
+    /// One directory a checkpoint.
     pub fn checkpoints(&self) -> PathBuf {
         self.path.join("checkpoints")
     }
 
-    /// Hugging Face folders that were written during the run.
+    /// Hugging Face directories that were written during the run.
     pub fn exports(&self) -> PathBuf {
         self.path.join("exports")
     }
@@ -68,9 +68,10 @@ impl RunFolder {
         has_checkpoint || self.config().exists() || self.metrics().exists()
     }
 
-    /// The name of something in the folder that no start of a run can have left there.
+    /// The name of something in the directory that no start of a run can have left there.
     pub fn other_contents(&self) -> Option<String> {
-        // Other ranks may have started already. Their meeting place has the number of the job in its name.
+        // Other ranks may have started already. Their meeting place has the number of the job in
+        // its name.
         let left_by_a_start = |name: &String| {
             ["checkpoints", "device.json"].contains(&name.as_str()) || name.starts_with(RENDEZVOUS)
         };
@@ -99,7 +100,7 @@ impl RunFolder {
     }
 }
 
-/// The names in a folder, without hidden ones. None if there is no folder.
+/// The names in a directory, without hidden ones. None if there is no directory.
 fn visible_names(dir: &Path) -> impl Iterator<Item = String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());

@@ -53,8 +53,8 @@ pub struct StepRecord {
     pub gflops: f64,
     /// That over the peak of the device, if it is known.
     pub mfu: Option<f64>,
-    /// Memory in use by the first rank, if the system tells: of its GPU, what the run took; else what
-    /// its process has resident.
+    /// Memory in use by the first rank, if the system tells: of its GPU, what the run took; else
+    /// what its process has resident.
     pub memory_bytes: Option<u64>,
 }
 

@@ -130,7 +130,8 @@ const PIECE_BYTES: u64 = 8 << 20;
 /// A longer line is none.
 const MAX_LINE_BYTES: usize = 32 << 20;
 
-/// Of the last line, so much is kept: times with all their digits are in it, so no other line is equal.
+/// Of the last line, so much is kept: times with all their digits are in it, so no other line is
+/// equal.
 const MARK_BYTES: usize = 1024;
 
 #[cfg(test)]

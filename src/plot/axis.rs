@@ -67,10 +67,11 @@ impl AxisRange {
     /// About `count` ticks with their labels.
     pub fn ticks(&self, count: usize) -> Vec<(f64, String)> {
         let decades = ratio(self.low, self.high).log10();
-        let values = match self.is_log && decades >= 1.0 {
-            true => self.log_ticks(decades, count),
+        let values = if self.is_log && decades >= 1.0 {
+            self.log_ticks(decades, count)
+        } else {
             // Logarithmic axes have more space between the lower ticks.
-            false => linear_ticks(self.low, self.high, if self.is_log { count + 2 } else { count }),
+            linear_ticks(self.low, self.high, if self.is_log { count + 2 } else { count })
         };
         let step = values.windows(2).map(|w| w[1] - w[0]).fold(f64::INFINITY, f64::min);
         // On a log axis, each tick has its own unit.

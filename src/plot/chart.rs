@@ -109,10 +109,11 @@ impl Chart {
         let top = HEAD + LEGEND_LINE * self.series.len() as f64;
         let height = top + HEIGHT;
         let mut out = format!(
-            "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"chart\" viewBox=\"0 0 {WIDTH} {height}\" \
-             width=\"{}\" height=\"{}\">\n<style>{STYLE}.chart text{{fill:var(--muted);\
-             font:12.5px system-ui,Helvetica,Arial,sans-serif}}.chart .title{{fill:var(--fg);font-weight:600}}\
-             </style>\n<rect width=\"{WIDTH}\" height=\"{height}\" fill=\"var(--bg)\"/>\n",
+            "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"chart\" viewBox=\"0 0 {WIDTH} \
+             {height}\" width=\"{}\" height=\"{}\">\n<style>{STYLE}.chart \
+             text{{fill:var(--muted);font:12.5px system-ui,Helvetica,Arial,sans-serif}}.chart \
+             .title{{fill:var(--fg);font-weight:600}}</style>\n<rect width=\"{WIDTH}\" \
+             height=\"{height}\" fill=\"var(--bg)\"/>\n",
             1.5 * WIDTH,
             1.5 * height
         );
@@ -201,8 +202,9 @@ impl Chart {
             let last = last.map(|y| format!(" <b>{}</b>", number(y))).unwrap_or_default();
             let _ = write!(
                 out,
-                "<li><svg width=\"26\" height=\"10\" aria-hidden=\"true\"><line x1=\"1\" y1=\"5\" x2=\"25\" \
-                 y2=\"5\" stroke-width=\"2.5\" class=\"{}\"/></svg>{}{last}</li>",
+                "<li><svg width=\"26\" height=\"10\" aria-hidden=\"true\"><line x1=\"1\" \
+                 y1=\"5\" x2=\"25\" y2=\"5\" stroke-width=\"2.5\" \
+                 class=\"{}\"/></svg>{}{last}</li>",
                 class(i),
                 escape_html(&series.name)
             );
@@ -261,8 +263,8 @@ fn draw(
         let foot = TOP + PLOT_HEIGHT - 1.0;
         let _ = writeln!(
             out,
-            "<path class=\"{}\" d=\"M{x:.1} {foot:.1}l-4 -8h8z\"><title>{name}: {} without a value at {}\
-             </title></path>",
+            "<path class=\"{}\" d=\"M{x:.1} {foot:.1}l-4 -8h8z\"><title>{name}: {} without a \
+             value at {}</title></path>",
             class(index),
             bucket.num_invalid,
             format_number(bucket.x, 4)

@@ -2,13 +2,14 @@
 
 use super::{DpSgd, Error, LEAST_NOISE, check_delta, epsilon, rdp};
 
-/// The smallest noise whose epsilon is at most `target`, as a multiple of the largest norm of a gradient.
+/// Returns the smallest noise multiplier whose epsilon is at most `target`.
 ///
-/// The epsilon of the result is at most 1e-6 below the target. The result is 0 if a sequence is read with a
-/// probability of at most `delta`.
+/// The epsilon of the result is at most 1e-6 below the target. The result is 0 if a sequence is
+/// read with a probability of at most `delta`.
 ///
 /// # Errors
-/// [`Error::SamplingRate`], [`Error::Delta`], and [`Error::Epsilon`] if the target is not within 0.001 to 100.
+/// [`Error::SamplingRate`], [`Error::Delta`], and [`Error::Epsilon`] if the target is not within
+/// 0.001 to 100.
 pub fn least_noise(sampling_rate: f64, steps: u64, target: f64, delta: f64) -> Result<f64, Error> {
     check_delta(delta)?;
     if !(1e-3..=100.0).contains(&target) {
@@ -18,14 +19,15 @@ pub fn least_noise(sampling_rate: f64, steps: u64, target: f64, delta: f64) -> R
     if training(0.0)?.use_probability() <= delta {
         return Ok(0.0);
     }
-    // Nearly a straight line over the logarithm of the noise. Its root is half the tolerance below the target.
+    // Nearly a straight line over the logarithm of the noise. Its root is half the tolerance below
+    // the target.
     let excess = |epsilon: f64| libm::log((epsilon / target).clamp(1e-3, 1e3)) + TOLERANCE / 2.0;
     let by_rdp = find_noise(1.0, |noise| Ok(excess(rdp::epsilon(&training(noise)?, delta))))?;
     find_noise(by_rdp, |noise| Ok(excess(epsilon(&training(noise)?, delta)?.epsilon)))
 }
 
-/// The noise where `excess`, which falls with the noise, is at most half the [`TOLERANCE`] from 0. If it is below 0
-/// everywhere, the result is [`LEAST_NOISE`]. The search begins at `start`.
+/// The noise where `excess`, which falls with the noise, is at most half the [`TOLERANCE`] from 0.
+/// If it is below 0 everywhere, the result is [`LEAST_NOISE`]. The search begins at `start`.
 fn find_noise(start: f64, excess: impl Fn(f64) -> Result<f64, Error>) -> Result<f64, Error> {
     let (mut low, mut high) = (start, start);
     let mut at_low = excess(start)?;
@@ -45,7 +47,8 @@ fn find_noise(start: f64, excess: impl Fn(f64) -> Result<f64, Error>) -> Result<
         high *= 2.0;
         at_high = excess(high)?;
     }
-    // Regula falsi on a logarithmic scale. An end that stays twice counts half, as in the Illinois method.
+    // Regula falsi on a logarithmic scale. An end that stays twice counts half, as in the Illinois
+    // method.
     let mut last_sign = 0.0;
     while high / low > 1.0 + 1e-12 {
         let share = at_low / (at_low - at_high);

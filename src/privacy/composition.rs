@@ -13,11 +13,13 @@ pub struct SumDistribution {
     pub log_scale: f64,
 }
 
-/// Adds up `steps` losses with the same distribution. `masses` has the probabilities of the losses from `lowest` on,
-/// which is below 0. The result has the sums from `lowest_sum` on. Other sums wrap around, and only add to it.
+/// Adds up `steps` losses with the same distribution. `masses` has the probabilities of the losses
+/// from `lowest` on, which is below 0. The result has the sums from `lowest_sum` on. Other sums
+/// wrap around, and only add to it.
 ///
-/// The transform of `masses` is raised to the power `steps`, so it must be exact where it is near 1. There it is
-/// computed as `1 + (z - 1) G(z)`, where `G` is the transform of the tails of the distribution.
+/// The transform of `masses` is raised to the power `steps`, so it must be exact where it is
+/// near 1. There it is computed as `1 + (z - 1) G(z)`, where `G` is the transform of the tails of
+/// the distribution.
 pub fn compose(
     masses: &[f64],
     lowest: i64,
@@ -32,7 +34,8 @@ pub fn compose(
     }
     let position = |loss: i64| loss.rem_euclid(length as i64) as usize;
     let mut values = vec![Complex::default(); length];
-    // The probabilities of larger losses from 0 on, and minus those of smaller or equal ones below 0.
+    // The probabilities of larger losses from 0 on, and minus those of smaller or equal ones below
+    // 0.
     let (mut larger, mut smaller, mut size) =
         (CompensatedSum::default(), CompensatedSum::default(), 0.0);
     let zero = -lowest as usize;

@@ -2,10 +2,10 @@
 
 use super::Error;
 
-/// A training with DP-SGD (Abadi et al. 2016, arXiv:1607.00133).
+/// A DP-SGD run (Abadi et al. 2016, arXiv:1607.00133).
 ///
-/// Every step draws each sequence on its own with the same probability (Poisson sampling). It limits the L2 norm of
-/// each sequence's gradient to `C`, adds the gradients, and adds normal noise to each element of the sum.
+/// Each step samples every sequence independently with the same probability (Poisson sampling),
+/// clips each per-sequence gradient to L2 norm `C`, sums them, and adds Gaussian noise to the sum.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct DpSgd {
     sampling_rate: f64,
@@ -14,8 +14,8 @@ pub struct DpSgd {
 }
 
 impl DpSgd {
-    /// `sampling_rate` is the probability that a step draws a sequence, 0 to 1. `noise` is the standard deviation of
-    /// the noise divided by the largest norm `C`, also called the noise multiplier.
+    /// `sampling_rate` is the probability that a step samples a sequence, 0 to 1. `noise` is the
+    /// noise multiplier: the noise's standard deviation divided by the clipping norm `C`.
     ///
     /// # Errors
     /// [`Error::SamplingRate`] and [`Error::Noise`].
@@ -34,7 +34,7 @@ impl DpSgd {
         self.sampling_rate
     }
 
-    /// The standard deviation of the noise, in norms of a gradient.
+    /// The noise multiplier.
     pub fn noise(&self) -> f64 {
         self.noise
     }
@@ -44,13 +44,13 @@ impl DpSgd {
         self.steps
     }
 
-    /// At least the probability that any step draws a given sequence.
+    /// An upper bound on the probability that any step samples a given sequence.
     pub fn use_probability(&self) -> f64 {
         self.sampling_rate * self.steps as f64 * (1.0 + f64::EPSILON)
     }
 
-    /// A training with one step and at least as large losses, if every step draws all sequences: the mean of its
-    /// results is one result with less noise. Else the training itself.
+    /// With a sampling rate of 1, returns a single step with less noise, whose privacy loss is at
+    /// least as large. Otherwise returns the run unchanged.
     pub fn in_fewest_steps(self) -> Self {
         if self.sampling_rate < 1.0 || self.steps < 2 {
             return self;
@@ -60,15 +60,15 @@ impl DpSgd {
     }
 }
 
-/// The square of much more is no number.
+/// The square of a much larger value would overflow.
 const MOST_NOISE: f64 = 1e100;
 
-/// How the data sets differ that nobody shall be able to tell apart.
+/// How two neighbouring datasets differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Neighbour {
-    /// The training had a sequence that the other data set lacks.
+    /// The run's dataset has a sequence that its neighbour lacks.
     Remove,
-    /// The training lacked a sequence that the other data set has.
+    /// The run's dataset lacks a sequence that its neighbour has.
     Add,
 }
 
@@ -83,8 +83,9 @@ pub enum Side {
 
 /// One step, seen along the gradient of the sequence in question.
 ///
-/// Without the sequence, its result `x` is normal around 0. With it, `x` is normal around 1 with probability
-/// `sampling_rate`, and else around 0. The privacy loss is the logarithm of the ratio of the two densities.
+/// Without the sequence, its result `x` is normal around 0. With it, `x` is normal around 1 with
+/// probability `sampling_rate`, and else around 0. The privacy loss is the logarithm of the ratio
+/// of the two densities.
 #[derive(Clone, Copy, Debug)]
 pub struct NoisyStep {
     rate: f64,
@@ -93,12 +94,13 @@ pub struct NoisyStep {
 }
 
 impl NoisyStep {
-    /// A step of a training whose rate and noise are above 0.
+    /// One step of a run whose sampling rate and noise are positive.
     pub fn new(training: &DpSgd, neighbour: Neighbour) -> Self {
         Self { rate: training.sampling_rate, noise: training.noise, neighbour }
     }
 
-    /// The smallest and the largest loss where `x` is at most `deviations` standard deviations from 0 and 1.
+    /// The smallest and the largest loss where `x` is at most `deviations` standard deviations from
+    /// 0 and 1.
     pub fn loss_range(&self, deviations: f64) -> (f64, f64) {
         let low = self.removal_loss(-deviations * self.noise);
         let high = self.removal_loss(1.0 + deviations * self.noise);
@@ -108,7 +110,7 @@ impl NoisyStep {
         }
     }
 
-    /// The probabilities of a loss beyond `loss`: for the training's own data, and for the other data set.
+    /// The tail probabilities beyond `loss`, under the run's dataset and under its neighbour.
     pub fn tails(&self, loss: f64, side: Side) -> (f64, f64) {
         let (removal_loss, above) = match (self.neighbour, side) {
             (Neighbour::Remove, Side::Larger) => (loss, 1.0),

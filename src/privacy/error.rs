@@ -1,17 +1,18 @@
 //! Invalid DP-SGD parameters.
 
-/// Why there is no answer. Each variant has the number that was given.
+/// An invalid parameter. Each variant holds the given value.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
-    /// The sampling rate is no probability.
+    /// The sampling rate is not a probability.
     #[error("{0} is not a probability; use the batch size divided by the number of sequences")]
     SamplingRate(f64),
-    /// The noise is negative, more than 1e100 or no number.
+    /// The noise multiplier is negative, above 1e100 or NaN.
     #[error("{0} is not a valid noise multiplier; use a number from 0 to 1e100, such as 1")]
     Noise(f64),
     /// Delta is not between 0 and 1.
     #[error(
-        "{0} is not between 0 and 1; use less than 1 divided by the number of sequences, such as 1e-9"
+        "{0} is not between 0 and 1; use less than 1 divided by the number of sequences, such as \
+         1e-9"
     )]
     Delta(f64),
     /// No noise is known to give this epsilon.

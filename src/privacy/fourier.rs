@@ -73,19 +73,21 @@ impl Fourier {
         Self { roots: (0..length / 2).map(root).collect() }
     }
 
-    /// At least the error of each result, relative to the sum of the absolute values of the input: in every round that
-    /// of a product, of a sum and of a root.
+    /// At least the error of each result, relative to the sum of the absolute values of the input:
+    /// in every round that of a product, of a sum and of a root.
     pub fn rounding(length: usize) -> f64 {
         5.0 * f64::EPSILON * f64::from(length.ilog2())
     }
 
-    /// The frequency at a place of the transform, from `-length / 2` on. The places are in bit-reversed order.
+    /// The frequency at a place of the transform, from `-length / 2` on. The places are in
+    /// bit-reversed order.
     pub fn frequency(place: usize, length: usize) -> i64 {
         let frequency = (place.reverse_bits() >> (usize::BITS - length.ilog2())) as i64;
         if frequency < length as i64 / 2 { frequency } else { frequency - length as i64 }
     }
 
-    /// Transforms `values` in place. [`frequency`](Self::frequency) says in which order the results are.
+    /// Transforms `values` in place. [`frequency`](Self::frequency) says in which order the results
+    /// are.
     pub fn forward(&self, values: &mut [Complex]) {
         let mut half = values.len() / 2;
         while half > 0 {
@@ -100,7 +102,7 @@ impl Fourier {
         }
     }
 
-    /// The way back from [`forward`](Self::forward), times the number of values.
+    /// The inverse of [`forward`](Self::forward), scaled by the number of values.
     pub fn backward(&self, values: &mut [Complex]) {
         let mut half = 1;
         while half < values.len() {

@@ -2,11 +2,13 @@
 
 use super::dp_sgd::{DpSgd, Neighbour, NoisyStep, Side};
 
-/// A distribution of losses that are whole multiples of a spacing. It is never more private than the step.
+/// A distribution of losses that are integer multiples of a spacing. It is never more private than
+/// the step.
 ///
-/// The losses between two grid points move to these two, so that both data sets keep their probabilities
-/// ("connect the dots", Doroshenko et al. 2022, arXiv:2207.04380). So the error falls with the square of the spacing.
-/// To cover all rounding errors, a little more moves to the upper point.
+/// The losses between two grid points move to these two, so that both datasets keep their
+/// probabilities ("connect the dots", Doroshenko et al. 2022, arXiv:2207.04380). So the error falls
+/// with the square of the spacing. To cover all rounding errors, a little more moves to the upper
+/// point.
 #[derive(Debug)]
 pub struct LossDistribution {
     /// The smallest loss, in units of the spacing.
@@ -18,8 +20,8 @@ pub struct LossDistribution {
 }
 
 impl LossDistribution {
-    /// The losses of a step. Those of results more than `deviations` standard deviations out move up, the largest
-    /// ones to infinity. `None` if the spacing is too small for so many losses.
+    /// The losses of a step. Those of results more than `deviations` standard deviations out move
+    /// up, the largest ones to infinity. `None` if the spacing is too small for so many losses.
     pub fn new(
         training: &DpSgd,
         neighbour: Neighbour,
@@ -64,11 +66,12 @@ impl LossDistribution {
     }
 }
 
-/// More than the relative error of a tail: that of the error function, of its argument, and of the loss there.
+/// More than the relative error of a tail: that of the error function, of its argument, and of the
+/// loss there.
 fn rounding(noise: f64, deviations: f64) -> f64 {
     let largest_loss = (1.0 + deviations * noise) / (noise * noise);
     8.0 * f64::EPSILON * (2.0 + deviations * deviations + largest_loss)
 }
 
-/// More than a step has, unless its losses are rare and far above those of the whole training.
+/// More than a step has, unless its losses are rare and far above those of the whole run.
 const MOST_LOSSES: f64 = 2e6;

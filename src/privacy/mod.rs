@@ -18,16 +18,17 @@ pub use calibration::least_noise;
 pub use dp_sgd::DpSgd;
 pub use error::Error;
 
-/// An upper bound of a training's epsilon.
+/// An upper bound on a run's epsilon.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct EpsilonBound {
-    /// Epsilon, in nats. Infinite without noise. 0 if a sequence is read with a probability of at most delta.
+    /// Epsilon, in nats. Infinite without noise. 0 if a sequence is read with a probability of at
+    /// most delta.
     pub epsilon: f64,
-    /// Whose bound it is.
+    /// The accountant that gave the bound.
     pub accountant: Accountant,
 }
 
-/// A way to add up the losses of privacy of all steps.
+/// A method for composing the privacy loss over all steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Accountant {
     /// By the moments of the loss: Renyi differential privacy.
@@ -36,11 +37,11 @@ pub enum Accountant {
     Pld,
 }
 
-/// The smaller bound of two accountants for the epsilon of `training`.
+/// Returns the smaller of the two accountants' bounds on the epsilon of `training`.
 ///
-/// Let `P` and `P'` be the probabilities of what all steps together give, for two data sets that differ by one sequence.
-/// Then `P(S) <= exp(epsilon) P'(S) + delta` for every set `S` of results, whichever of the two data sets has the
-/// sequence.
+/// Let `P` and `P'` be the probabilities of the outputs of all steps, for two datasets that differ
+/// by one sequence. Then `P(S) <= exp(epsilon) P'(S) + delta` for every set `S` of results,
+/// whichever of the two datasets has the sequence.
 ///
 /// # Errors
 /// [`Error::Delta`] if `delta` is not between 0 and 1.
@@ -61,8 +62,9 @@ pub fn epsilon(training: &DpSgd, delta: f64) -> Result<EpsilonBound, Error> {
     Ok(by_pld.fold(bound, |best, next| if next.epsilon < best.epsilon { next } else { best }))
 }
 
-/// The sum of the bounds of all steps, each with its part of delta (Dwork and Roth 2014, theorem 3.16). Only where a
-/// sequence is hardly ever read, the rounding errors of the distribution of all steps are larger than what this loses.
+/// The sum of the bounds of all steps, each with its part of delta (Dwork and Roth 2014, theorem
+/// 3.16). Only where a sequence is hardly ever read, the rounding errors of the distribution of all
+/// steps are larger than what this loses.
 fn simple_composition(training: &DpSgd, delta: f64) -> Option<f64> {
     let steps = training.steps() as f64;
     if training.steps() < 2 || training.use_probability() > RARE {
@@ -73,16 +75,16 @@ fn simple_composition(training: &DpSgd, delta: f64) -> Option<f64> {
     Some(steps * epsilon * (1.0 + 2.0 * f64::EPSILON))
 }
 
-/// A training reads a sequence with less than this probability: then it is rare.
+/// A sequence counts as rarely sampled if the whole run reads it with less than this probability.
 const RARE: f64 = 1e-3;
 
 fn check_delta(delta: f64) -> Result<(), Error> {
     if (LEAST_DELTA..1.0).contains(&delta) { Ok(()) } else { Err(Error::Delta(delta)) }
 }
 
-/// With less noise, the loss of a step that reads the sequence is about 1000, which protects nothing. Epsilon counts as
-/// infinite.
+/// With less noise, the loss of a step that reads the sequence is about 1000, which protects
+/// nothing. Epsilon counts as infinite.
 const LEAST_NOISE: f64 = 0.02;
 
-/// Smaller probabilities lose digits as a number.
+/// Smaller probabilities lose floating-point precision.
 const LEAST_DELTA: f64 = 1e-300;

@@ -4,12 +4,14 @@ use super::dp_sgd::{DpSgd, Neighbour};
 
 /// `ln E[exp(order * loss)]` of one step of `training`, for `order > -1`.
 ///
-/// With `u(x) = q (exp((2x - 1) / 2s^2) - 1)` and `x` normal around 0 with deviation `s`, this is `ln E[(1 + u)^a]`.
-/// Here `a` is `order + 1` if the sequence is removed, and `-order` if it is added (Mironov, Talwar and Zhang 2019,
-/// arXiv:1908.10530). As `E[u] = 0`, the integral of `(1 + u)^a - 1 - a u` has no cancellation.
+/// With `u(x) = q (exp((2x - 1) / 2s^2) - 1)` and `x` normal around 0 with deviation `s`, this is
+/// `ln E[(1 + u)^a]`. Here `a` is `order + 1` if the sequence is removed, and `-order` if it is
+/// added (Mironov, Talwar and Zhang 2019, arXiv:1908.10530). As `E[u] = 0`, the integral of
+/// `(1 + u)^a - 1 - a u` has no cancellation.
 ///
-/// The trapezoidal rule converges exponentially, because the integrand is analytic up to a distance of `pi s^2` from
-/// the real line (Trefethen and Weideman 2014, theorem 5.1). What remains is rounding: a relative error below 1e-13.
+/// The trapezoidal rule converges exponentially, because the integrand is analytic up to a distance
+/// of `pi s^2` from the real line (Trefethen and Weideman 2014, theorem 5.1). What remains is
+/// rounding: a relative error below 1e-13.
 pub fn log_moment(training: &DpSgd, neighbour: Neighbour, order: f64) -> f64 {
     let (rate, noise) = (training.sampling_rate(), training.noise());
     let power = match neighbour {

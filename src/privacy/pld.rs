@@ -11,8 +11,8 @@ use super::minimum::minimize;
 use super::moments::log_moment;
 use super::rdp::order_range;
 
-/// An upper bound of epsilon for a `training` with steps, noise and a rate above 0. `None` if losses are too large for
-/// this accountant, as with very little noise.
+/// An upper bound of epsilon for a `training` with steps, noise and a rate above 0. `None` if
+/// losses are too large for this accountant, as with very little noise.
 pub fn epsilon(training: &DpSgd, delta: f64) -> Option<f64> {
     let remove = epsilon_against(training, Neighbour::Remove, delta)?;
     let add = epsilon_against(training, Neighbour::Add, delta)?;
@@ -42,10 +42,10 @@ fn epsilon_against(training: &DpSgd, neighbour: Neighbour, delta: f64) -> Option
     window.epsilon(&sum, delta * (1.0 - ROUNDING) - above)
 }
 
-/// The losses of the whole training that are looked at.
+/// The range of total losses that is computed.
 ///
-/// Their probabilities are computed times `exp(tilt * loss)`. So the rounding errors of the transform are small for
-/// large losses, which are rare.
+/// Their probabilities are computed times `exp(tilt * loss)`. So the rounding errors of the
+/// transform are small for large losses, which are rare.
 struct Window {
     /// The distance between two losses.
     spacing: f64,
@@ -63,7 +63,8 @@ impl Window {
         let budget = -libm::log(delta);
         let moment = |order| steps * log_moment(training, neighbour, order);
         let (least, most) = order_range(training, budget + NEGLIGIBLE);
-        // The larger the tilt, the more losses are needed. So it is no larger than rounding errors demand.
+        // The larger the tilt, the more losses are needed. So it is no larger than rounding errors
+        // demand.
         let spare = (17.0 - 0.5 * libm::log(steps)).clamp(0.0, budget);
         let best_order = minimize(least, most, |order| (moment(order) + budget) / order);
         let tilt = best_order * (1.0 - libm::sqrt(spare / budget));
@@ -82,10 +83,12 @@ impl Window {
         Some(Self { spacing, lowest: (low / spacing).floor() as i64, tilt, tail_order })
     }
 
-    /// The smallest epsilon with at most `delta`, which is the mean of `max(0, 1 - exp(epsilon - loss))`.
+    /// The smallest epsilon with at most `delta`, which is the mean of
+    /// `max(0, 1 - exp(epsilon - loss))`.
     fn epsilon(&self, sum: &SumDistribution, delta: f64) -> Option<f64> {
         let down = -libm::expm1(-self.spacing);
-        // With the loss of a place as epsilon: delta, and the mean of `exp(epsilon - loss)` over the larger losses.
+        // With the loss of a place as epsilon: delta, and the mean of `exp(epsilon - loss)` over
+        // the larger losses.
         let (mut at_place, mut weight) = (0.0, 0.0);
         for (i, mass) in sum.masses.iter().enumerate().rev() {
             let loss = (self.lowest + i as i64) as f64 * self.spacing;
@@ -118,7 +121,7 @@ const LENGTH: usize = 1 << 18;
 /// What is less likely than delta times `exp(-NEGLIGIBLE)` may be counted too high.
 const NEGLIGIBLE: f64 = 20.0;
 
-/// `exp` of a larger loss is no number.
+/// `exp` of a larger loss overflows.
 const LARGEST_LOSS: f64 = 700.0;
 
 /// More than the relative error of the sums over all losses.

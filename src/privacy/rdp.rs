@@ -6,9 +6,10 @@ use super::moments::log_moment;
 
 /// An upper bound of epsilon for a `training` with steps, noise and a rate above 0.
 ///
-/// Of both neighbours, the removal has the larger divergence (Mironov, Talwar and Zhang 2019, arXiv:1908.10530). The
-/// conversion to epsilon is that of Canonne, Kamath and Steinke 2020, arXiv:2004.00010, proposition 12. Every order
-/// gives a bound. The result is that of the best order, whole or not.
+/// Of both neighbours, the removal has the larger divergence (Mironov, Talwar and Zhang 2019,
+/// arXiv:1908.10530). The conversion to epsilon is that of Canonne, Kamath and Steinke 2020,
+/// arXiv:2004.00010, proposition 12. Every order gives a bound. The result is that of the best
+/// order, whole or not.
 pub fn epsilon(training: &DpSgd, delta: f64) -> f64 {
     let bound = |order| {
         let moment = training.steps() as f64 * log_moment(training, Neighbour::Remove, order);
@@ -30,8 +31,8 @@ pub fn order_range(training: &DpSgd, budget: f64) -> (f64, f64) {
     let deviations = noise * libm::sqrt(2.0 * budget);
     // The best order without sampling.
     let least = deviations / libm::sqrt(training.steps() as f64);
-    // Moments grow at least as if all losses were smaller by the factor `rate`. Above some order, they grow as if there
-    // was no sampling. The last bound only saves time.
+    // Moments grow at least as if all losses were smaller by the factor `rate`. Above some order,
+    // they grow as if there was no sampling. The last bound only saves time.
     let most = (least / rate)
         .min(deviations - 2.0 * noise * noise * libm::log(rate) + 1.0)
         .min(MOST_ORDER * noise);

@@ -69,7 +69,9 @@ impl<'a> Curve<'a> {
     fn private(&self) -> Option<String> {
         let is_set = |key| self.settings.contains_key(key);
         (is_set("privacy.epsilon") || is_set("privacy.noise")).then(|| {
-            "The model is private, but its training losses are not. Do not publish these curves.".to_owned()
+            "The model is private, but its training losses are not. Do not publish these \
+             curves."
+                .to_owned()
         })
     }
 
@@ -79,8 +81,8 @@ impl<'a> Curve<'a> {
         let (part, least) = least(self.losses.iter().copied())?;
         (last > RISE * least).then(|| {
             format!(
-                "The training loss has risen from {} to {} since step {}. optim.lr = {} is probably too high: try half \
-                 of it, or a longer optim.warmup_steps.",
+                "The training loss has risen from {} to {} since step {}. optim.lr = {} is \
+                 probably too high: try half of it, or a longer optim.warmup_steps.",
                 loss(least),
                 loss(last),
                 self.step(part),

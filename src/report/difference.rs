@@ -41,7 +41,8 @@ fn add(key: &str, value: &Value, depth: usize, out: &mut FlatSettings) {
     }
 }
 
-/// Keys that have not the same value in all of `runs`; a key that a run lacks has the value [`NONE`].
+/// Keys that have not the same value in all of `runs`; a key that a run lacks has the value
+/// [`NONE`].
 pub(super) fn varying(runs: &[&FlatSettings]) -> Vec<String> {
     let keys: BTreeSet<&String> = runs.iter().flat_map(|run| run.keys()).collect();
     let varies = |key: &&String| {

@@ -5,35 +5,23 @@ use std::path::PathBuf;
 
 /// Why there is no report.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum Error {
-    /// A file or folder cannot be read.
+    /// A file or directory cannot be read.
     #[error("cannot read {}", .path.display())]
-    Read {
-        /// Which.
-        path: PathBuf,
-        /// The system's words.
-        source: io::Error,
-    },
-    /// There is no run in a folder.
+    Read { path: PathBuf, source: io::Error },
+    /// There is no run in a directory.
     #[error(
         "{} has no run: found neither metrics.jsonl (from `neuroshard train`) nor rounds.jsonl \
          (from `neuroshard simulate`) within {depth} directory levels", .path.display()
     )]
-    Nothing {
-        /// Which.
-        path: PathBuf,
-        /// How deep was looked.
-        depth: usize,
-    },
+    Nothing { path: PathBuf, depth: usize },
     /// There are only simulations.
     #[error("these directories contain no training run, so there is no loss to plot; omit --svg")]
     NoTraining,
     /// There are more runs than a page can show.
     #[error("more than {most} runs; name fewer directories")]
-    TooMany {
-        /// How many would be taken.
-        most: usize,
-    },
+    TooMany { most: usize },
 }
 
 impl Error {

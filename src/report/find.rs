@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use super::Error;
 use crate::metrics::RunFolder;
 
-/// A folder with a run.
+/// A directory with a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum FoundRun {
     /// Of `neuroshard train`.
@@ -19,7 +19,7 @@ pub(super) enum FoundRun {
     Simulation(PathBuf),
 }
 
-/// Appends the runs in `path`: itself, or those in its folders, by name. At least one.
+/// Appends the runs in `path`: itself, or those in its directories, by name. At least one.
 pub(super) fn find_runs(path: &Path, found: &mut Vec<FoundRun>) -> Result<(), Error> {
     let before = found.len();
     fs::metadata(path).map_err(Error::read(path))?;
@@ -65,14 +65,15 @@ impl FoundRun {
     }
 }
 
-/// Leaves each folder once, however it was named.
+/// Leaves each directory once, however it was named.
 pub(super) fn without_repeats(folders: &mut Vec<FoundRun>) {
     let mut seen = BTreeSet::new();
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     folders.retain(|folder| seen.insert(real(folder.path())));
 }
 
-/// What each is called: the name of its folder, with as many of the folders around it as tell it apart.
+/// What each is called: the name of its directory, with as many of the directories around it as
+/// tell it apart.
 pub(super) fn names(folders: &[FoundRun]) -> Vec<String> {
     let real = |folder: &FoundRun| {
         let path = folder.path();

@@ -127,8 +127,8 @@ impl RunGroup<'_> {
     }
 
     /// The group with honest clusters only that this one is measured against: equal in all else but
-    /// attackers and rule; with as many honest clusters, or else as many clusters, where there is one;
-    /// with the mean as its rule, or else this group's rule.
+    /// attackers and rule; with as many honest clusters, or else as many clusters, where there is
+    /// one; with the mean as its rule, or else this group's rule.
     pub fn baseline<'b>(
         &self,
         groups: &'b [RunGroup<'b>],

@@ -14,8 +14,8 @@ pub(super) struct Heatmap {
     pub rows: Vec<String>,
     /// Names of the columns.
     pub columns: Vec<String>,
-    /// Row, column, and by which part the loss is higher than the honest run's: infinite where it
-    /// diverged, [`NO_STEP`], or no number where there is none to compare with.
+    /// Row, column, and the relative excess loss over the honest baseline: infinite if it diverged,
+    /// [`NO_STEP`], or NaN without a baseline.
     pub cells: Vec<(usize, usize, f64)>,
 }
 
@@ -76,7 +76,8 @@ fn words_of(class: &str) -> &'static str {
     CLASSES.iter().find(|c| c.1 == class).map_or("", |c| c.2)
 }
 
-/// What stands for a cell whose outer weights never moved, because the rule refused in every round.
+/// Marks a cell whose outer weights never moved, because the rule produced no aggregate in any
+/// round.
 pub(super) const NO_STEP: f64 = f64::NEG_INFINITY;
 
 /// Class and words of a cell.

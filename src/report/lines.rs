@@ -45,7 +45,8 @@ impl<T: DeserializeOwned + Send> JsonLines<T> {
         }
     }
 
-    /// Adds the lines of `text`, of which the first has number `line`; the number of the line after it.
+    /// Adds the lines of `text`, of which the first has number `line`; the number of the line after
+    /// it.
     fn parse(&mut self, text: &[u8], line: usize) -> usize {
         let lines: Vec<&[u8]> = text.split(|b| *b == b'\n').collect();
         let parsed: Vec<Option<serde_json::Result<T>>> = lines

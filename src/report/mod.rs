@@ -43,7 +43,7 @@ pub fn render_html(paths: &[PathBuf], title: &str) -> Result<String, Error> {
     Ok(page.finish())
 }
 
-/// A picture (SVG) of the losses of all trainings in `paths`, called `title`.
+/// Renders the loss curves of all training runs in `paths` as an SVG.
 pub fn render_loss_svg(paths: &[PathBuf], title: &str) -> Result<String, Error> {
     let (trained, _) = read_runs(paths)?;
     if trained.is_empty() {
@@ -53,13 +53,13 @@ pub fn render_loss_svg(paths: &[PathBuf], title: &str) -> Result<String, Error> 
     }
 }
 
-/// What looks wrong in the trainings in `paths`, each with its reason and what helps.
+/// Diagnoses problems of the training runs in `paths`, each with its cause and remedy.
 pub fn diagnose(paths: &[PathBuf]) -> Result<Vec<String>, Error> {
     let (trained, _) = read_runs(paths)?;
     Ok(trained.iter().flat_map(TrainingRun::diagnosis).collect())
 }
 
-/// The runs in `paths`: trainings and simulations.
+/// Reads the training runs and simulations in `paths`.
 fn read_runs(paths: &[PathBuf]) -> Result<(Vec<TrainingRun>, Vec<SimulationRun>), Error> {
     let mut folders = Vec::new();
     for path in paths {

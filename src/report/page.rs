@@ -127,12 +127,13 @@ impl Page {
     pub fn finish(self) -> String {
         let title = escape_html(&self.title);
         format!(
-            "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\n\
-             <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'unsafe-inline'\">\n\
-             <meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">\n\
-             <meta name=\"color-scheme\" content=\"light dark\">\n<title>{title}</title>\n\
-             <style>{}{STYLE}</style></head>\n<body><main>\n<h1>{title}</h1>\n{}\
-             <footer>neuroshard {}</footer></main></body></html>\n",
+            "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\n<meta \
+             http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src \
+             'unsafe-inline'\">\n<meta name=\"viewport\" \
+             content=\"width=device-width,initial-scale=1\">\n<meta name=\"color-scheme\" \
+             content=\"light dark\">\n<title>{title}</title>\n<style>{}{STYLE}</style></head>\n\
+             <body><main>\n<h1>{title}</h1>\n{}<footer>neuroshard \
+             {}</footer></main></body></html>\n",
             plot::STYLE,
             self.body,
             env!("CARGO_PKG_VERSION")
@@ -140,35 +141,35 @@ impl Page {
     }
 }
 
-/// Complaints shown at most.
+/// The most warnings that are shown.
 const MAX_WARNINGS: usize = 20;
 
 /// Of a file's text, so much is shown.
 const MAX_FILE_BYTES: usize = 64 << 10;
 
 const STYLE: &str = "\
-*{box-sizing:border-box}body{margin:0;background:var(--bg);color:var(--fg);\
-font:15px/1.45 system-ui,-apple-system,\"Segoe UI\",Helvetica,Arial,sans-serif}\
-main{max-width:1320px;margin:0 auto;padding:12px 18px 40px}h1{font-size:24px;margin:.4em 0}\
-h2{font-size:19px;margin:1.6em 0 .4em;border-bottom:1px solid var(--grid);padding-bottom:4px}\
-h3{font-size:16px;margin:1.2em 0 .3em}p{max-width:80ch;margin:.5em 0}\
-.charts{display:grid;grid-template-columns:repeat(auto-fill,minmax(min(100%,400px),1fr));gap:14px}\
-figure{margin:0;padding:10px 12px;border:1px solid var(--grid);border-radius:8px;min-width:0}\
-figcaption{font-weight:600;margin-bottom:4px}.empty{color:var(--muted)}\
-.legend{list-style:none;margin:4px 0 0;padding:0;display:flex;flex-wrap:wrap;gap:2px 14px;font-size:12.5px}\
-.legend li{overflow-wrap:anywhere}.chart .legend svg{display:inline-block;width:26px;height:10px;margin-right:5px}\
-.legend b{font-weight:600;color:var(--muted)}\
-.scroll{overflow-x:auto;margin:.6em 0}table{border-collapse:collapse;font-size:13px}\
-th,td{padding:4px 9px;border:1px solid var(--grid);text-align:left;vertical-align:top}\
-th{background:var(--panel);font-weight:600}td{max-width:32ch;min-width:7ch}\
-td.long{min-width:18ch;overflow-wrap:anywhere}td.n{white-space:nowrap;min-width:0;text-align:right;font-variant-numeric:tabular-nums}\
-.warn{border-left:4px solid var(--c4);padding:6px 10px 6px 28px;background:var(--panel);margin:.6em 0;overflow-wrap:anywhere}\
-details{margin:.5em 0}summary{cursor:pointer;overflow-wrap:anywhere}\
-pre{background:var(--panel);border:1px solid var(--grid);border-radius:6px;padding:10px;overflow-x:auto;font-size:12.5px}\
-footer{margin-top:3em;color:var(--muted);font-size:12.5px}\
-td.h{text-align:center;font-variant-numeric:tabular-nums;min-width:64px}\
-td.h0{background:#8fc1e3;color:#000}td.h1{background:#cfe3f1;color:#000}td.h2{background:#fdf3dc;color:#000}\
-td.h3{background:#fdd9a0;color:#000}td.h4{background:#fbb060;color:#000}td.h5{background:#e2762b;color:#000}\
+*{box-sizing:border-box}body{margin:0;background:var(--bg);color:var(--fg);font:15px/1.45 \
+system-ui,-apple-system,\"Segoe UI\",Helvetica,Arial,sans-serif}main{max-width:1320px;margin:0 \
+auto;padding:12px 18px 40px}h1{font-size:24px;margin:.4em 0}h2{font-size:19px;margin:1.6em 0 .4em;\
+border-bottom:1px solid var(--grid);padding-bottom:4px}h3{font-size:16px;margin:1.2em 0 .3em}\
+p{max-width:80ch;margin:.5em 0}.charts{display:grid;\
+grid-template-columns:repeat(auto-fill,minmax(min(100%,400px),1fr));gap:14px}figure{margin:0;\
+padding:10px 12px;border:1px solid var(--grid);border-radius:8px;min-width:0}\
+figcaption{font-weight:600;margin-bottom:4px}.empty{color:var(--muted)}.legend{list-style:none;\
+margin:4px 0 0;padding:0;display:flex;flex-wrap:wrap;gap:2px 14px;font-size:12.5px}.legend \
+li{overflow-wrap:anywhere}.chart .legend svg{display:inline-block;width:26px;height:10px;\
+margin-right:5px}.legend b{font-weight:600;color:var(--muted)}.scroll{overflow-x:auto;margin:.6em \
+0}table{border-collapse:collapse;font-size:13px}th,td{padding:4px 9px;border:1px solid var(--grid);\
+text-align:left;vertical-align:top}th{background:var(--panel);font-weight:600}td{max-width:32ch;\
+min-width:7ch}td.long{min-width:18ch;overflow-wrap:anywhere}td.n{white-space:nowrap;min-width:0;\
+text-align:right;font-variant-numeric:tabular-nums}.warn{border-left:4px solid var(--c4);\
+padding:6px 10px 6px 28px;background:var(--panel);margin:.6em 0;overflow-wrap:anywhere}\
+details{margin:.5em 0}summary{cursor:pointer;overflow-wrap:anywhere}pre{background:var(--panel);\
+border:1px solid var(--grid);border-radius:6px;padding:10px;overflow-x:auto;font-size:12.5px}\
+footer{margin-top:3em;color:var(--muted);font-size:12.5px}td.h{text-align:center;\
+font-variant-numeric:tabular-nums;min-width:64px}td.h0{background:#8fc1e3;color:#000}\
+td.h1{background:#cfe3f1;color:#000}td.h2{background:#fdf3dc;color:#000}td.h3{background:#fdd9a0;\
+color:#000}td.h4{background:#fbb060;color:#000}td.h5{background:#e2762b;color:#000}\
 td.h6{background:#a63d03;color:#fff}td.hx{background:#3d1200;color:#fff}td.hn{color:var(--muted)}";
 
 #[cfg(test)]

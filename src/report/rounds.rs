@@ -50,7 +50,7 @@ pub(super) struct Exchange {
 pub(super) struct Rounds {
     /// In order.
     pub exchanges: Vec<Exchange>,
-    /// Updates that were refused, in all.
+    /// Total number of rejected updates.
     pub rejected: f64,
     /// Exchanges without an outer step.
     pub skipped: usize,
@@ -127,9 +127,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rounds.jsonl");
         let text = "\
-            {\"tokens\":10,\"time_s\":1,\"bytes_up\":5,\"utilization\":1.0,\"train_loss\":3,\"skipped\":null}\n\
-            {\"tokens\":20,\"time_s\":4,\"bytes_up\":7,\"utilization\":0.5,\"skipped\":\"too few\",\
-             \"rejected\":2,\"peers\":[{\"cluster\":0}]}\n";
+{\"tokens\":10,\"time_s\":1,\"bytes_up\":5,\"utilization\":1.0,\"train_loss\":3,\"skipped\":null}\n\
+{\"tokens\":20,\"time_s\":4,\"bytes_up\":7,\"utilization\":0.5,\"skipped\":\"too few\",\
+\"rejected\":2,\"peers\":[{\"cluster\":0}]}\n";
         std::fs::write(&path, text).unwrap();
         let rounds = Rounds::read(&path).unwrap();
         assert_eq!(rounds.exchanges[1].bytes, 12.0);

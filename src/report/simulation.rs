@@ -11,10 +11,10 @@ use super::difference;
 use super::difference::FlatSettings;
 use super::rounds::Rounds;
 
-/// A result folder.
+/// A result directory.
 #[derive(Debug)]
 pub(super) struct SimulationRun {
-    /// What its folder is called on the page.
+    /// What its directory is called on the page.
     pub name: String,
     /// Its exchanges.
     pub rounds: Rounds,
@@ -31,7 +31,7 @@ pub(super) struct SimulationRun {
 }
 
 impl SimulationRun {
-    /// Reads what is in the folder, which the page calls `name`.
+    /// Reads what is in the directory, which the page calls `name`.
     pub fn read(path: &Path, name: String) -> Result<Self, Error> {
         let rounds = Rounds::read(&path.join("rounds.jsonl"))?;
         let mut warnings = rounds.warnings.clone();

@@ -21,7 +21,7 @@ use crate::plot::Chart;
 use crate::plot::Scale;
 use crate::plot::Series;
 
-/// A run folder.
+/// A run directory.
 #[derive(Debug)]
 pub(super) struct TrainingRun {
     /// Its name on the page.
@@ -38,7 +38,7 @@ pub(super) struct TrainingRun {
 }
 
 impl TrainingRun {
-    /// Reads what is in the folder, which the page calls `name`.
+    /// Reads what is in the directory, which the page calls `name`.
     pub fn read(path: &Path, name: String) -> Result<Self, Error> {
         let folder = RunFolder::new(path);
         let steps = Steps::read(&folder.metrics())?;

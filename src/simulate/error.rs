@@ -11,6 +11,7 @@ use crate::validation::ValidationErrors;
 
 /// A failure of the simulation itself, not a simulated failure.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum Error {
     /// The scenario is not valid.
     #[error(transparent)]
@@ -43,30 +44,18 @@ pub enum Error {
     Stopped,
     /// A file of the results cannot be used.
     #[error("cannot {doing} {}", .path.display())]
-    File {
-        /// The operation that failed.
-        doing: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// The system's error.
-        source: io::Error,
-    },
-    /// A folder of results cannot be used.
+    File { doing: &'static str, path: PathBuf, source: io::Error },
+    /// A directory of results cannot be used.
     #[error("{}: {why}", .path.display())]
     Folder {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
         /// The reason, and what would help.
         why: String,
     },
     /// One run of a sweep failed.
     #[error("run {run} failed")]
-    Run {
-        /// The name of its folder.
-        run: String,
-        /// The error.
-        source: Box<Error>,
-    },
+    Run { run: String, source: Box<Error> },
 }
 
 impl Error {

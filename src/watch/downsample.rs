@@ -18,7 +18,7 @@ impl Default for DownsampledSeries {
 }
 
 impl DownsampledSeries {
-    /// Adds a value at `x`; what is infinite or no number is left out.
+    /// Adds a value at `x`, unless it is infinite or NaN.
     pub fn push(&mut self, x: f64, y: f64) {
         if !x.is_finite() || !y.is_finite() {
             return;

@@ -5,31 +5,20 @@ use std::path::PathBuf;
 
 /// Why a run cannot be watched.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum Error {
-    /// A file or folder cannot be read.
+    /// A file or directory cannot be read.
     #[error("cannot read {}", .path.display())]
-    Read {
-        /// Which.
-        path: PathBuf,
-        /// The system's words.
-        source: io::Error,
-    },
+    Read { path: PathBuf, source: io::Error },
     /// There is no run of `train`.
     #[error(
-        "{} has no run: neither metrics.jsonl nor config.toml (of `neuroshard train`); {remedy}", .path.display()
+        "{} has no run: neither metrics.jsonl nor config.toml (of `neuroshard train`); {remedy}",
+        .path.display()
     )]
-    NoRun {
-        /// Which folder.
-        path: PathBuf,
-        /// What to name instead.
-        remedy: String,
-    },
+    NoRun { path: PathBuf, remedy: String },
     /// Standard input or output is no terminal that could be drawn on.
     #[error("{why}; `neuroshard watch --once` prints a plain-text snapshot")]
-    NoTerminal {
-        /// What is missing.
-        why: &'static str,
-    },
+    NoTerminal { why: &'static str },
     /// The terminal failed.
     #[error("the terminal cannot be used")]
     Terminal(#[source] io::Error),

@@ -122,7 +122,7 @@ fn number_or_none(x: f64, digits: usize) -> String {
     if x.is_nan() { NONE.to_owned() } else { format_number(x, digits) }
 }
 
-/// How fast it is, and whether it goes on.
+/// The run's speed, and whether it is still making progress.
 fn speed(status: &RunStatus) -> Option<String> {
     let ([ms, exchange], line) = (status.history.step_ms()?, status.history.last?);
     let mut words = format!("speed       {} ms a step", format_number(ms, 4));

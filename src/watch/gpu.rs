@@ -47,7 +47,8 @@ impl GpuMonitor {
                 }
             }
         };
-        // Without a thread there is nothing to show. One that finds no GPU ends, and is not waited for.
+        // Without a thread there is nothing to show. One that finds no GPU ends, and is not waited
+        // for.
         if thread::Builder::new().name("nvidia-smi".into()).spawn(ask).is_ok() {
             let _ = first.recv_timeout(FIRST_TIMEOUT);
         }

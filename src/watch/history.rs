@@ -76,7 +76,8 @@ impl History {
         (count > 0.0).then(|| [sum(0) / count, sum(1) / count])
     }
 
-    /// Seconds until `steps` are done, with an evaluation every `eval_every` (0: none before the end).
+    /// Seconds until `steps` are done, with an evaluation every `eval_every` (0: none before the
+    /// end).
     pub fn seconds_left(&self, steps: f64, eval_every: f64) -> Option<f64> {
         let left = (steps - self.steps_done()).max(0.0);
         let evaluations = match (left > 0.0, eval_every > 0.0) {

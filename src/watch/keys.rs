@@ -16,7 +16,7 @@ use rustix::io::Errno;
 pub(super) enum Input {
     /// Nothing that matters.
     None,
-    /// A key that ends the picture.
+    /// A key that quits.
     End,
     /// The terminal is gone: closed, hung up, or at its end.
     Gone,

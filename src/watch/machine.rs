@@ -5,7 +5,7 @@ use std::fs;
 use super::gpu::Gpu;
 use super::gpu::GpuMonitor;
 
-/// Looks at the host again and again.
+/// Samples the host's load.
 #[derive(Debug)]
 pub(super) struct MachineMonitor {
     /// Busy and all ticks of the CPUs when they were last looked at.
@@ -13,7 +13,7 @@ pub(super) struct MachineMonitor {
     gpus: GpuMonitor,
 }
 
-/// A host between the last look and the one before.
+/// The host's load between the last two samples.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct MachineUsage {
     /// Part of all its CPUs' time that they worked.
@@ -54,7 +54,8 @@ fn ticks() -> Option<[u64; 2]> {
     ticks_in(&fs::read_to_string("/proc/stat").ok()?)
 }
 
-/// Busy and all ticks, of the line of all CPUs: user, nice, system, idle, iowait, irq, softirq, steal.
+/// Busy and all ticks, of the line of all CPUs: user, nice, system, idle, iowait, irq, softirq,
+/// steal.
 fn ticks_in(stat: &str) -> Option<[u64; 2]> {
     let numbers = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace();
     let ticks: Vec<u64> = numbers.take(8).filter_map(|word| word.parse().ok()).collect();

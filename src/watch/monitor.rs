@@ -28,7 +28,7 @@ pub struct RunMonitor {
 /// What is known at a time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RunStatus {
-    /// The folder, as it was named.
+    /// The directory, as it was named.
     pub name: String,
     /// The device, the profile and the version that the run has written down.
     pub device: String,
@@ -83,7 +83,7 @@ impl RunMonitor {
     }
 }
 
-/// Which folders inside could have been meant.
+/// Which directories inside could have been meant.
 fn remedy(folder: &Path) -> String {
     let inside = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut runs: Vec<_> = inside.filter(|path| RunFolder::new(path).metrics().is_file()).collect();
@@ -94,7 +94,7 @@ fn remedy(folder: &Path) -> String {
     }
 }
 
-/// How long ago a file or folder was changed.
+/// How long ago a file or directory was changed.
 fn age(path: &Path) -> Option<Duration> {
     let changed = fs::metadata(path).ok()?.modified().ok()?;
     // A clock of another host may be ahead.
@@ -121,7 +121,7 @@ fn device(folder: &RunFolder) -> String {
     words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
-/// The newest of the checkpoints in a folder.
+/// The newest of the checkpoints in a directory.
 fn newest_checkpoint(folder: &Path) -> Option<(String, Duration, usize)> {
     let steps = checkpoint::list_steps(folder).ok()?;
     let newest = checkpoint::path_for_step(folder, *steps.last()?);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn other_folders_are_refused_with_a_remedy() {
+    fn other_folders_are_rejected_with_a_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let refused = |path: &Path| RunMonitor::open(path).unwrap_err().to_string();
         assert!(refused(dir.path()).contains("name the run.dir"));

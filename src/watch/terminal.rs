@@ -25,8 +25,8 @@ use super::frame;
 use super::keys;
 use super::keys::Input;
 
-/// Shows `monitor` until q, Esc or Ctrl-C, or until the terminal is gone. A signal ends the process as
-/// it would have without us.
+/// Shows `monitor` until q, Esc or Ctrl-C, or until the terminal is gone. A signal ends the process
+/// as it would have without us.
 pub fn run_live(monitor: &mut RunMonitor) -> Result<(), Error> {
     check()?;
     let signal = catch_signals().map_err(Error::Terminal)?;
@@ -50,8 +50,7 @@ fn catch_signals() -> io::Result<Arc<AtomicUsize>> {
     thread::Builder::new().name("signals".into()).spawn(move || {
         for number in signals.forever() {
             seen.store(number as usize, Ordering::Relaxed);
-            // A terminal that nobody reads, or a file system that does not answer, can hold up the
-            // picture for ever.
+            // An unread terminal or a hung file system can block drawing forever.
             thread::sleep(END_TIMEOUT);
             let _ = emulate_default_handler(number);
         }
@@ -72,8 +71,8 @@ fn check() -> Result<(), Error> {
     Err(Error::NoTerminal { why })
 }
 
-/// The terminal while it is ours. Dropping ratatui's terminal prints an error if the terminal is gone,
-/// and that panics where standard error was the same terminal; so it is never dropped.
+/// The terminal while it is ours. Dropping ratatui's terminal prints an error if the terminal is
+/// gone, and that panics where standard error was the same terminal; so it is never dropped.
 struct Screen(ManuallyDrop<DefaultTerminal>);
 
 impl Screen {
@@ -126,5 +125,5 @@ fn show(monitor: &mut RunMonitor, screen: &mut Screen, signal: &AtomicUsize) -> 
 const PERIOD: Duration = Duration::from_millis(500);
 /// So soon a signal is noticed.
 const SIGNAL_POLL_PERIOD: Duration = Duration::from_millis(100);
-/// So long a signal waits for the picture to end by itself.
+/// How long a signal waits for the view to exit on its own.
 const END_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,7 +6,7 @@ use ratatui::layout::Rect;
 use super::RunMonitor;
 use super::frame;
 
-/// The picture of what is known, `width` columns by `height` lines, within bounds.
+/// Renders the current state in `width` columns and `height` lines, both clamped to limits.
 pub fn render_text(monitor: &RunMonitor, width: u16, height: u16) -> String {
     let area = Rect::new(0, 0, width.clamp(40, 500), height.clamp(12, 200));
     let mut buffer = Buffer::empty(area);
@@ -39,7 +39,10 @@ mod tests {
         let lines: String = (1..=200)
             .map(|i| {
                 let loss = 3.0 + 2.0 / f64::from(i);
-                format!("{{\"kind\":\"step\",\"step\":{i},\"loss\":{loss},\"step_ms\":10,\"tokens\":{i}}}\n")
+                format!(
+                    "{{\"kind\":\"step\",\"step\":{i},\"loss\":{loss},\"step_ms\":10,\
+                         \"tokens\":{i}}}\n"
+                )
             })
             .collect();
         let (_dir, monitor) = monitor(&lines, "[train]\nsteps = 400\neval_every = 0\n");

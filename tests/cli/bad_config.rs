@@ -7,7 +7,7 @@ use crate::process::small_run;
 use crate::process::train;
 
 #[test]
-fn all_complaints_come_at_once() {
+fn all_errors_come_at_once() {
     let temp = tempfile::tempdir().unwrap();
     let file = temp.path().join("run.toml");
     let text = "[model]\nheads = 5\nkv_heads = 3\nwdith = 192\n[train]\nsteps = 0\n\

@@ -2,8 +2,8 @@
 //!
 //! `s_i <- decay s_i + (1 - decay) cos(x_i, previous aggregate)`, and the weights are `softmax(s /
 //! temperature)`, times the weights of the updates. The sum is then scaled to the median norm. Our
-//! variant: a peer's first score is its first cosine, and without a previous aggregate the geometric
-//! median of the round replaces it.
+//! variant: a peer's first score is its first cosine, and without a previous aggregate the
+//! geometric median of the round replaces it.
 
 use super::super::points::Points;
 use super::super::space::Point;

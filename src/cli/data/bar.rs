@@ -12,7 +12,7 @@ pub fn bytes_bar() -> Option<ProgressBar> {
             ProgressStyle::with_template("{msg:25} {bar:30} {bytes}/{total_bytes} {elapsed}");
         let bar =
             ProgressBar::new(0).with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-        // The time goes on also where a step reports nothing.
+        // Keep the clock ticking during stages that report no progress.
         bar.enable_steady_tick(Duration::from_secs(1));
         bar
     })

@@ -2,16 +2,16 @@
 
 use serde_json::Value;
 
-/// What there is to say about a key.
+/// The description of a key.
 #[derive(Debug, PartialEq)]
 pub struct Key {
     /// What kind of value it takes.
     pub kind: String,
-    /// The value that holds where the file has none; a sentence where that depends.
+    /// The default value, or a sentence if it depends on other settings.
     pub default: String,
     /// What it means, its unit and its bounds.
     pub meaning: String,
-    /// The words that it may be, as a file has them, and what each means.
+    /// The keywords it accepts, as written in a file, with their descriptions.
     pub words: Vec<(String, String)>,
 }
 
@@ -43,7 +43,7 @@ pub fn described(schema: &Value) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// What a value of this schema may be: kinds of values, and words.
+/// Collects the types and keywords that a schema accepts.
 fn collect(schema: &Value, kinds: &mut Vec<String>, words: &mut Vec<(String, String)>) {
     for alternatives in ["oneOf", "anyOf"] {
         for one in schema[alternatives].as_array().into_iter().flatten() {
@@ -82,7 +82,7 @@ fn list(schema: &Value) -> String {
     }
 }
 
-/// A value as a file has it.
+/// Formats a value as a TOML literal.
 fn literal(value: &Value) -> String {
     match value {
         Value::String(text) => format!("\"{text}\""),

@@ -69,7 +69,7 @@ fn contents<'a>(sections: impl Iterator<Item = &'a Section>) -> String {
     sections.map(|s| format!("[`{}`](#{})", s.heading(), s.name())).collect::<Vec<_>>().join(" ")
 }
 
-/// A table of a file: what it is about, its keys, and the words that they may be.
+/// Writes the reference of one table: its summary, keys and keywords.
 fn describe(
     text: &mut String,
     heading: &str,
@@ -322,7 +322,8 @@ mod tests {
         }
     }
 
-    /// All keys that decide results in some profile do so in `tc`. The keys of a growth are valid only together.
+    /// All keys that decide results in some profile do so in `tc`. The keys of a growth are valid
+    /// only together.
     const BASE: &[&str] = &[
         "numerics.profile=tc",
         "optim.schedule=constant",

@@ -18,8 +18,8 @@ pub const MAGIC: [u8; 4] = 20_240_520_i32.to_le_bytes();
 pub fn read(path: &Path, tokens: Option<(u32, usize)>, visit: Visit<'_>) -> Result<(), DataError> {
     let fail = |reason: String| DataError::Input { path: path.to_path_buf(), reason };
     let Some((separator, vocab_size)) = tokens else {
-        let reason = "contains tokens of an unknown vocabulary; pass the tokenizer.json that produced them \
-             with --tokenizer (that of gpt2 for GPT-2 tokens)";
+        let reason = "contains tokens of an unknown vocabulary; pass the tokenizer.json that \
+                      produced them with --tokenizer (that of gpt2 for GPT-2 tokens)";
         return Err(fail(reason.into()));
     };
     let file = File::open(path).map_err(DataError::read(path))?;

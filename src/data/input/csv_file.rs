@@ -98,7 +98,8 @@ pub fn read(
     }
 }
 
-/// If the first line has no separator, only the name of the file says that commas are a part of the texts.
+/// If the first line has no separator, only the name of the file says that commas are a part of the
+/// texts.
 fn is_tsv_of_one_column(path: &Path, start: &[u8]) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let mut first_line = start.iter().take_while(|byte| !b"\r\n".contains(byte));
@@ -117,8 +118,9 @@ fn quotes_enclose_values(start: &[u8]) -> bool {
         })
 }
 
-/// Whether quotes are a part of the texts in a TSV file that begins with `start`: lines are whole rows, and values
-/// have quotes that no writer of quoted values would make. Otherwise a speech that begins in one row would swallow the next.
+/// Whether quotes are a part of the texts in a TSV file that begins with `start`: lines are whole
+/// rows, and values have quotes that no writer of quoted values would make. Otherwise a speech that
+/// begins in one row would swallow the next.
 fn has_literal_quotes(start: &[u8]) -> bool {
     let text = String::from_utf8_lossy(start);
     let whole =
@@ -139,8 +141,8 @@ fn has_literal_quotes(start: &[u8]) -> bool {
     rows.iter().filter(|row| row.split('\t').any(is_literal)).count() > others.len()
 }
 
-/// Fails when a row is so long that a quote must be missing. Otherwise the rest of the file would be
-/// in memory.
+/// Fails when a row is so long that a quote must be missing. Otherwise the rest of the file would
+/// be in memory.
 struct BoundedReader<R> {
     source: R,
     /// Bytes that may still be read for this row.

@@ -69,7 +69,7 @@ impl<R: Read> Read for Decoder<R> {
     }
 }
 
-/// Whether the system refused to read the file.
+/// Whether the operating system failed to read the file.
 fn is_of_system(error: &io::Error) -> bool {
     let mut cause: Option<&(dyn error::Error + 'static)> = Some(error);
     while let Some(error) = cause {

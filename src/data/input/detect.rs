@@ -164,7 +164,7 @@ fn find_field(text: &[u8], field: &str) -> Records {
         }
     });
     let name = format!("{field:?}");
-    // Only the last record can be cut off here.
+    // Only the last record can be truncated here.
     let is_whole = bad.len() > 1 || (text.len() as u64) < START_BYTES / 2;
     match bad.into_iter().next() {
         _ if is_present => Records::Present,

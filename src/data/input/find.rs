@@ -28,7 +28,7 @@ pub struct FoundInputs {
     pub passed_over: Vec<PassedOver>,
 }
 
-/// A file or folder that is not read.
+/// A file or directory that is not read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PassedOver {
     /// Its name, as that of an [`Input`].
@@ -69,7 +69,7 @@ pub fn find_inputs(
         if is_stream {
             return Err(DataError::Input { path: path.clone(), reason: NO_FILE.into() });
         }
-        // The name of `.` and `..` is that of the folder.
+        // The name of `.` and `..` is that of the directory.
         let full = fs::canonicalize(path).map_err(DataError::read(path))?;
         let name = path.file_name().or(full.file_name()).unwrap_or_default();
         let name = name.to_string_lossy().into_owned();
@@ -99,9 +99,10 @@ pub fn find_inputs(
 struct Finder<'a> {
     read_options: &'a ReadOptions<'a>,
     found: FoundInputs,
-    /// The first file of a folder that has records, but not the field or column, and what it has.
+    /// The first file of a directory that has records, but not the field or column, and what it
+    /// has.
     without_text: Option<(PathBuf, String)>,
-    /// Files and folders that were found, without links in their paths.
+    /// Files and directories that were found, without links in their paths.
     files: HashSet<PathBuf>,
     dirs: HashSet<PathBuf>,
 }
@@ -184,7 +185,7 @@ impl Finder<'_> {
         Ok(())
     }
 
-    /// Adds a file of a folder.
+    /// Adds a file of a directory.
     fn add_file(
         &mut self,
         path: &Path,
@@ -214,7 +215,7 @@ impl Finder<'_> {
         Ok(())
     }
 
-    /// Whether the file was found before, perhaps over a link. Then it is passed over.
+    /// Whether the file was already found, perhaps through a link. Then it is skipped.
     fn is_known(&mut self, path: &Path, name: &str) -> Result<bool, DataError> {
         let is_new = self.files.insert(fs::canonicalize(path).map_err(DataError::read(path))?);
         if !is_new {
@@ -223,10 +224,10 @@ impl Finder<'_> {
         Ok(!is_new)
     }
 
-    /// Of the inputs from `first` on, which are those of a folder, passes over what only
-    /// describes or makes the others: a README beside data of another kind, scripts beside tables.
-    /// The others may also be files that are not read, from `first_passed_over` on. Otherwise the
-    /// README would be the data.
+    /// Skips the companion files among a directory's inputs, which start at `first`: a README next
+    /// to data of another kind, or scripts next to tables. Unreadable files, from
+    /// `first_passed_over` on, also count as data here; otherwise the README would become the
+    /// dataset.
     fn pass_over_companions(&mut self, first: usize, first_passed_over: usize) {
         let passed_over = &self.found.passed_over[first_passed_over..];
         let is_beside_others = passed_over.iter().any(|p| p.importance == Importance::Content);
@@ -241,13 +242,13 @@ impl Finder<'_> {
         for input in inputs {
             let is_text = input.kind == FileKind::Txt;
             let reason = if is_text && describes_others(&input.path) {
-                let alone = match data.is_empty() {
-                    true => !is_beside_others,
-                    // Who wants texts puts them into .txt files.
-                    false => {
-                        let ending = ending(&input);
-                        ending == "txt" || data.contains(&(input.kind, ending))
-                    }
+                let alone = if data.is_empty() {
+                    !is_beside_others
+                } else {
+                    // A .txt file is taken to be meant as data.
+
+                    let ending = ending(&input);
+                    ending == "txt" || data.contains(&(input.kind, ending))
                 };
                 (!alone)
                     .then_some("metadata of the dataset; name the file explicitly to include it")
@@ -265,7 +266,7 @@ impl Finder<'_> {
     }
 }
 
-/// The error for a file of a folder that the system does not open.
+/// The error for a file of a directory that the system does not open.
 fn unreadable(path: &Path, error: io::Error) -> DataError {
     match fs::read_link(path) {
         Ok(target) => {
@@ -278,7 +279,7 @@ fn unreadable(path: &Path, error: io::Error) -> DataError {
     }
 }
 
-/// Whether the name is that of a file or folder that programs make on their own.
+/// Whether the name is that of a file or directory that programs make on their own.
 fn is_incidental(name: &str) -> bool {
     let lower = name.to_lowercase();
     let begins = [".", "~$", "_success", "_temporary", "_committed_", "_started_", "_delta_log"];
@@ -320,7 +321,7 @@ fn describes_others(path: &Path) -> bool {
     stem.starts_with("readme") || names.contains(&stem)
 }
 
-/// Whether the folder was made by [`prepare`](crate::data::prepare()).
+/// Whether the directory was made by [`prepare`](crate::data::prepare()).
 fn is_prepared(folder: &Path) -> bool {
     [Manifest::FILE, Manifest::TOKENIZER_FILE].iter().all(|name| folder.join(name).is_file())
 }

@@ -247,7 +247,8 @@ mod tests {
     fn texts_come_out_as_they_went_in() {
         let long = "word ".repeat(50_000);
         let lines = format!(
-            "{{\"id\": [1, {{}}], \"text\": \"a\\u00e9\\n\\ud83d\\ude00\"}}\r\n\n  \n{{\"text\":null}}\n{}",
+            "{{\"id\": [1, {{}}], \"text\": \"a\\u00e9\\n\\ud83d\\ude00\"}}\r\n\n  \n\
+             {{\"text\":null}}\n{}",
             serde_json::json!({"text": long, "n": 1.5e300})
         );
         assert_eq!(texts(lines.as_bytes()), ["a\u{e9}\n\u{1f600}", "", &long]);

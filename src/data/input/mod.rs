@@ -53,8 +53,8 @@ pub(super) enum Compression {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Input {
     pub path: PathBuf,
-    /// Its name in the manifest: the file's name, or the folder's name and the path within it, with
-    /// slashes.
+    /// Its name in the manifest: the file's name, or the directory's name and the path within it,
+    /// with slashes.
     pub name: String,
     pub kind: FileKind,
     pub compression: Compression,

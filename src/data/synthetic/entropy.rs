@@ -58,7 +58,7 @@ impl<'a> Run<'a> {
         Self { place: 0, values: NONE_CHOSEN, rest: &[], weight }
     }
 
-    /// Adds to `next` all ways to go on with `token`.
+    /// Adds to `next` all ways to continue with `token`.
     fn read(mut self, program: &'a Program, token: u32, next: &mut Vec<Self>) {
         if !self.rest.is_empty() {
             return self.say(self.rest, token, next);
@@ -92,7 +92,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Goes on after the first token of a phrase, if that is `token`.
+    /// Continues after the first token of a phrase, if that is `token`.
     fn say(self, phrase: &'a [u32], token: u32, next: &mut Vec<Self>) {
         if let Some((_, rest)) = phrase.split_first().filter(|(first, _)| **first == token) {
             next.push(Self { rest, ..self });
@@ -102,8 +102,8 @@ impl<'a> Run<'a> {
 
 /// The mean entropy of a story in nats, and its mean length in tokens.
 ///
-/// Goes through the program from the first step to the last, with the probability of getting to each
-/// step. The state also says which variables have chosen (bit v for variable v).
+/// Goes through the program from the first step to the last, with the probability of getting to
+/// each step. The state also says which variables have chosen (bit v for variable v).
 pub fn mean_story(program: &Program) -> (f64, f64) {
     let (mut entropy, mut length) = (0.0, 0.0);
     let mut visits = BTreeMap::from([((0, 0u64), 1.0)]);
@@ -151,8 +151,8 @@ mod tests {
     use super::super::grammar;
     use super::*;
 
-    /// If two runs of the program can write the same story, the entropy of the choices is not that of
-    /// the text.
+    /// If two runs of the program can write the same story, the entropy of the choices is not that
+    /// of the text.
     #[test]
     fn every_choice_can_be_read_from_the_text() {
         for vocab_size in [64, 130, 4096] {
@@ -193,7 +193,8 @@ mod tests {
             let mut tokens = vec![0; 400_000];
             language.sequence(1, &mut tokens);
             let mean = language.sequence_entropy(&tokens);
-            // The surprise of a token has a deviation of about one nat. Five deviations of the mean.
+            // The surprise of a token has a deviation of about one nat. Five deviations of the
+            // mean.
             let tolerance = 5.0 / (tokens.len() as f64).sqrt();
             assert!((mean - language.entropy()).abs() < tolerance, "{mean} {vocab_size}");
         }

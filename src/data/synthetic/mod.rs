@@ -42,8 +42,8 @@ impl SyntheticLanguage {
     /// The token that ends a story.
     pub const END: u32 = grammar::END;
 
-    /// The stories for a seed and a vocabulary of `vocab_size`. A small vocabulary has fewer stories
-    /// and fewer names and things. In a large one, some tokens never occur.
+    /// The stories for a seed and a vocabulary of `vocab_size`. A small vocabulary has fewer
+    /// stories and fewer names and things. In a large one, some tokens never occur.
     pub fn new(vocab_size: usize, seed: u64) -> Result<Self, DataError> {
         let vocabulary = grammar::vocabulary();
         let program = Program::new(&vocabulary, vocab_size).filter(|_| vocab_size <= MAX_VOCAB);

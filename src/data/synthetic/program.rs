@@ -48,9 +48,9 @@ pub enum Step {
     Fill(Hole),
     /// Writes "a" or "an" before a hole.
     Article(Hole),
-    /// Goes on at one of these steps.
+    /// Continues at one of these steps.
     Choose(Vec<usize>),
-    /// Goes on there.
+    /// Continues at this step.
     Goto(usize),
 }
 

@@ -12,7 +12,8 @@ pub struct Category {
     pub rows: &'static [&'static str],
 }
 
-/// The children's category. A girl's row follows a boy's, so that a second name has another pronoun.
+/// The children's category. A girl's row follows a boy's, so that a second name has another
+/// pronoun.
 pub const NAMES: usize = 0;
 
 pub const NUMBERS: &str = "one two three four five six seven eight nine ten eleven twelve";

@@ -1,5 +1,5 @@
-//! A record of a TFRecord file: length (8 bytes), its masked checksum, the bytes, their masked checksum;
-//! all little-endian (tensorflow's `record_writer.cc`).
+//! A record of a TFRecord file: length (8 bytes), its masked checksum, the bytes, their masked
+//! checksum; all little-endian (tensorflow's `record_writer.cc`).
 
 use super::crc32c::masked;
 

@@ -6,6 +6,7 @@ use crate::validation::ValidationErrors;
 
 /// Why the table describes no attack.
 #[derive(Clone, Debug, PartialEq, Error)]
+#[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum Error {
     /// A parameter that the attack does not use.
     #[error("attack.{field}: {kind} does not use it; it uses {}", reads(.allowed))]
@@ -19,14 +20,7 @@ pub enum Error {
     },
     /// A value that is not possible.
     #[error("attack.{field}: {value} is invalid; {bounds}")]
-    OutOfRange {
-        /// The parameter.
-        field: &'static str,
-        /// Its value.
-        value: String,
-        /// The possible values.
-        bounds: &'static str,
-    },
+    OutOfRange { field: &'static str, value: String, bounds: &'static str },
 }
 
 impl Error {

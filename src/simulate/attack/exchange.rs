@@ -18,8 +18,8 @@ use crate::diloco;
 use crate::diloco::Exchange;
 use crate::diloco::RoundResult;
 
-/// An exchange that replaces the updates of its cluster by those of an attack. The cluster does not
-/// notice: it goes on as if its update had been refused or had counted.
+/// An exchange that replaces its cluster's updates with forged ones. The cluster does not notice,
+/// and continues as if its own update had been included or rejected.
 pub struct AttackingExchange<E> {
     inner: E,
     codec: Arc<dyn Codec>,
@@ -30,7 +30,8 @@ pub struct AttackingExchange<E> {
 }
 
 impl<E> AttackingExchange<E> {
-    /// Attacks through `inner`, with an attack that [is possible alone](AttackKind::is_possible_alone).
+    /// Attacks through `inner`, with an attack that [is possible
+    /// alone](AttackKind::is_possible_alone).
     pub fn new(
         inner: E,
         (kind, number): (AttackKind, usize),

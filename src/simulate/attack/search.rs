@@ -2,7 +2,7 @@
 
 /// Returns the strength with the highest score among 0, `hint` and the values tried, and its score.
 ///
-/// First tries powers of two, because the score can have more than one peak if the rule refuses
+/// First tries powers of two, because the score can have more than one peak if the rule rejects
 /// suspicious updates. Then halves the gaps next to the best value. Uses at most [`EVALUATIONS`]
 /// calls. (byzfl searches with 20 calls, but only downward from 10.) If scores are equal, the first
 /// one wins. NaN never wins.

@@ -153,7 +153,7 @@ mod tests {
     /// Only faults with valid bytes give a readable update. One exception: with a wrong bit, an
     /// update may still be valid.
     #[test]
-    fn faulty_bytes_are_refused_and_well_formed_ones_are_finite() {
+    fn faulty_bytes_are_rejected_and_well_formed_ones_are_finite() {
         let test_round =
             TestRound { round: 3, ..TestRound::with_tensors(3, 2, &[("a", 5000), ("b", 7)]) };
         let codec = codec::Config::default().codec().expect("a codec");

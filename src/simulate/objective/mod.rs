@@ -35,7 +35,7 @@ pub trait Objective {
         Ok(cluster)
     }
 
-    /// Gives these inner trainings the mean of their optimizers' moments, if they have any.
+    /// Averages the optimizer moments of these inner trainers, if they have any.
     fn average_moments(&self, _trainers: &mut [&mut Self::InnerTrainer]) -> Result<(), Error> {
         Ok(())
     }

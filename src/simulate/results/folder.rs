@@ -24,7 +24,7 @@ pub struct Folder {
 }
 
 impl Folder {
-    /// The folder for `scenario` under `out`. `data` is the identity of the data.
+    /// The directory for `scenario` under `out`. `data` is the identity of the data.
     pub fn new(out: &Path, scenario: &Scenario, data: Option<Hash>) -> Self {
         let mut both = scenario.hash().as_bytes().to_vec();
         both.extend(data.iter().flat_map(|hash| hash.0));
@@ -33,12 +33,12 @@ impl Folder {
         Self { path: out.join(name) }
     }
 
-    /// The path of the folder.
+    /// The path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The name of the folder.
+    /// The name of the directory.
     pub fn name(&self) -> String {
         self.path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
     }
@@ -105,6 +105,6 @@ impl Rounds {
 }
 
 const SUMMARY: &str = "summary.json";
-/// Number of digits of the hash in a folder's name.
+/// Number of digits of the hash in a directory's name.
 const HASH_DIGITS: usize = 12;
 const MAX_SUMMARY_BYTES: u64 = 1 << 20;

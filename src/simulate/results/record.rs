@@ -31,7 +31,7 @@ pub struct Record {
     pub members: usize,
     /// Number of updates in the aggregate.
     pub counted: usize,
-    /// Number of updates that arrived and were refused.
+    /// Number of updates that arrived and were rejected.
     pub rejected: usize,
     /// The reason if there was no outer step.
     pub skipped: Option<String>,
@@ -68,7 +68,7 @@ pub struct PeerRecord {
     pub lag1: Option<f64>,
     /// Norm of the residual: what its update did not contain.
     pub residual_norm: Option<f64>,
-    /// Why its update was refused, or why it has none.
+    /// Why its update was rejected or is missing.
     pub why: Option<String>,
 }
 
@@ -78,9 +78,9 @@ pub struct PeerRecord {
 pub enum PeerStatus {
     /// Its update is in the aggregate, or would have been if the exchange had not been skipped.
     Counted,
-    /// Its update was refused.
+    /// Its update was rejected.
     Rejected,
-    /// Its update was too late.
+    /// Its update missed the round timeout.
     #[serde(rename = "late")]
     Straggler,
     /// It sent nothing.

@@ -63,9 +63,9 @@ pub struct RunTotals {
     pub bytes_down: u64,
     /// Number of updates in aggregates.
     pub counted: u64,
-    /// Number of updates that were refused.
+    /// Number of rejected updates.
     pub rejected: u64,
-    /// Number of updates that were too late.
+    /// Number of updates that missed the round timeout.
     #[serde(rename = "late")]
     pub stragglers: u64,
     /// Number of crashes.

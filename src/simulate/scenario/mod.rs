@@ -211,6 +211,6 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Results of another version are others. Add 1 for each change of the simulation: the version of the
-/// arithmetic only rises too, so no sum occurs twice.
+/// Results of another version are others. Add 1 for each change of the simulation: the version of
+/// the arithmetic only rises too, so no sum occurs twice.
 const VERSION: u32 = checkpoint::ARITHMETIC;

@@ -130,8 +130,8 @@ impl<O: Objective> Simulation<'_, O> {
         }
     }
 
-    /// If an update does not count, its sender keeps it for the next one. If none does, the next ones would
-    /// contain it anyway: all go on from the same weights.
+    /// The sender of an excluded update keeps it for its next one. If no update is included, the
+    /// next ones contain it anyway, because all clusters continue from the same weights.
     fn take_back(
         &mut self,
         info: &ExchangeInfo,

@@ -14,8 +14,8 @@ use crate::simulate::network::exchange;
 use crate::simulate::objective::Objective;
 
 impl<O: Objective> Simulation<'_, O> {
-    /// Divides the members of an exchange into groups by lot. One group if there are no more members
-    /// than `round.group_size`, or if this is 0.
+    /// Assigns the members of an exchange to random groups. There is a single group if
+    /// `round.group_size` is 0 or at least the number of members.
     pub(super) fn groups(&self, info: &ExchangeInfo, entries: &[Entry]) -> Vec<Vec<usize>> {
         let members = entries.iter().filter(|entry| entry.is_member()).map(|entry| entry.peer);
         let mut members: Vec<usize> = members.collect();
@@ -47,7 +47,8 @@ impl<O: Objective> Simulation<'_, O> {
         self.groups(info, entries).into_iter().map(identities).collect()
     }
 
-    /// Sends every update to the members of its group, and then every group's aggregate to all others.
+    /// Sends every update to the members of its group, and then every group's aggregate to all
+    /// others.
     ///
     /// All members of a group have its aggregate. So the i-th members of all groups exchange these
     /// among themselves, and nobody sends more than others. An aggregate has the size of an update.

@@ -390,8 +390,8 @@ impl<'a, O: Objective> Simulation<'a, O> {
             let complete = closed.complete[entry.peer].unwrap_or(closed.at) + settle_time;
             let is_busy = entry.record.fate == PeerStatus::Straggler && entry.ready > closed.at;
             peer.busy = is_busy.then_some(entry.ready);
-            // It must have the earlier aggregate, and its own steps must have ended. If it is late
-            // with an update, the round does not wait for these steps.
+            // It needs the earlier aggregate, and must have finished its own steps. The round does
+            // not wait for the steps of a straggler.
             let own = if is_busy { 0 } else { entry.ready };
             peer.merge_at = complete.max(peer.merge_at).max(own);
             peer.free_at = if overlaps { entry.ready } else { peer.merge_at };

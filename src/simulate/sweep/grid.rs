@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_axis_is_refused() {
+    fn what_is_no_axis_is_rejected() {
         for text in ["a.b", "ab=1", "a.b+cd=1:2", "a.b+c.d=1", "a.b+c.d=1:2:3", "a.b=1,,2", "a.b="]
         {
             let error = GridAxis::parse(text).unwrap_err().to_string();

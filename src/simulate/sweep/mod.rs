@@ -45,7 +45,7 @@ pub enum SweepEvent<'a> {
     Begun {
         /// The index of its point.
         point: usize,
-        /// The folder of its results.
+        /// The directory of its results.
         folder: &'a Folder,
     },
     /// An exchange of a run is done.

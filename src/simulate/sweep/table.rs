@@ -30,7 +30,7 @@ pub struct GridRow {
     pub bytes_up: [f64; 3],
     /// Length of an update, in bits per weight.
     pub bits_per_weight: Option<[f64; 3]>,
-    /// Number of updates that were refused.
+    /// Number of rejected updates.
     pub rejected: [f64; 3],
     /// Number of exchanges without an outer step.
     pub skipped: [f64; 3],

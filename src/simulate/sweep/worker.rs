@@ -57,7 +57,7 @@ impl Datasets {
 }
 
 impl Worker {
-    /// Runs a scenario in its folder under `out`, unless this was already done.
+    /// Runs a scenario in its directory under `out`, unless this was already done.
     pub(super) fn run(
         &self,
         sweep: &Sweep<'_>,
