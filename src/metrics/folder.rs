@@ -27,27 +27,27 @@ impl RunFolder {
         &self.path
     }
 
-    /// The settings in force, with defaults written out.
+    /// The effective settings, including defaults.
     pub fn config(&self) -> PathBuf {
         self.path.join("config.toml")
     }
 
-    /// What the first rank computes on, and what its kernels have decided: `DeviceRecord`.
+    /// The device of rank 0 and its kernel choices: a `DeviceRecord`.
     pub fn device(&self) -> PathBuf {
         self.path.join("device.json")
     }
 
-    /// One line a step and evaluation.
+    /// The metrics log: one line per step and per evaluation.
     pub fn metrics(&self) -> PathBuf {
         self.path.join("metrics.jsonl")
     }
 
-    /// What the training claims to have computed, if it writes receipts.
+    /// The receipt log, if the run writes receipts.
     pub fn receipts(&self) -> PathBuf {
         self.path.join("receipts.jsonl")
     }
 
-    /// One directory a checkpoint.
+    /// The checkpoints, one directory each.
     pub fn checkpoints(&self) -> PathBuf {
         self.path.join("checkpoints")
     }
@@ -57,7 +57,7 @@ impl RunFolder {
         self.path.join("exports")
     }
 
-    /// The secret of a private run. Who has it can learn what the noise hides.
+    /// The noise secret of a private run. Anyone who has it can remove the noise.
     pub fn privacy_secret(&self) -> PathBuf {
         self.path.join("privacy-secret")
     }
@@ -68,7 +68,7 @@ impl RunFolder {
         has_checkpoint || self.config().exists() || self.metrics().exists()
     }
 
-    /// The name of something in the directory that no start of a run can have left there.
+    /// Returns the name of an entry that an earlier start of a run cannot have created.
     pub fn other_contents(&self) -> Option<String> {
         // Other ranks may have started already. Their meeting place has the number of the job in
         // its name.
@@ -83,7 +83,7 @@ impl RunFolder {
         files::replace(&self.config(), text.as_bytes())
     }
 
-    /// Writes what the first rank computes on.
+    /// Records the device of rank 0.
     pub fn write_device(&self, record: &DeviceRecord) -> Result<(), files::Error> {
         let path = self.device();
         let text = serde_json::to_string_pretty(record).map_err(|error| files::Error {
@@ -94,7 +94,7 @@ impl RunFolder {
         files::replace(&path, format!("{text}\n").as_bytes())
     }
 
-    /// What the first rank computes on; none if the run has not written it.
+    /// The device of rank 0; empty if the run has not recorded it.
     pub fn read_device(&self) -> Option<DeviceRecord> {
         serde_json::from_slice(&fs::read(self.device()).ok()?).ok()
     }
@@ -107,19 +107,19 @@ fn visible_names(dir: &Path) -> impl Iterator<Item = String> {
     names.filter(|name| !name.starts_with('.'))
 }
 
-/// The file by which ranks find each other before a run begins.
+/// The rendezvous file through which ranks find each other.
 const RENDEZVOUS: &str = "rendezvous";
 
-/// What a rank computes on. No result depends on it. What a file does not say is empty.
+/// A rank's device. It never affects results. Missing fields are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceRecord {
-    /// As the device describes itself.
+    /// The device's description of itself.
     pub device: String,
     /// Profile of its products.
     pub profile: String,
     /// Version of this program.
     pub version: String,
-    /// What was decided by measuring: who computes which product.
+    /// Autotuning decisions: which kernel runs which matmul.
     pub decisions: Vec<String>,
 }

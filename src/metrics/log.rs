@@ -27,7 +27,7 @@ impl StepLog {
         Ok(Self { path: path.to_owned(), file })
     }
 
-    /// The file at `path` without the lines past `step`; a new one if there is none.
+    /// Opens or creates the file at `path`, and truncates the lines after `step`.
     pub fn resume(path: &Path, step: u64) -> io::Result<Self> {
         let kept = match File::open(path) {
             Ok(file) => bytes_up_to(file, step)?,
@@ -51,14 +51,14 @@ impl StepLog {
         self.file.flush()
     }
 
-    /// Waits until the disk has every line.
+    /// Flushes every line to disk.
     pub fn sync(&mut self) -> io::Result<()> {
         self.file.flush()?;
         self.file.get_ref().sync_data()
     }
 }
 
-/// Reads the next line of such a file. `None` at its end. A line may have `max_bytes`.
+/// Reads the next line, of at most `max_bytes`. Returns `None` at the end of the file.
 pub fn read_json_line<T: DeserializeOwned>(
     reader: &mut impl BufRead,
     max_bytes: u64,

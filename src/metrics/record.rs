@@ -32,29 +32,28 @@ pub struct StepRecord {
     /// Learning rate.
     #[serde(deserialize_with = "number")]
     pub lr: f64,
-    /// Global norm of the gradient before clipping.
+    /// Global gradient norm before clipping.
     #[serde(deserialize_with = "number")]
     pub grad_norm: f64,
-    /// Whether the guard left the update out.
+    /// Whether the update was skipped as a loss spike.
     pub skipped: bool,
     /// Tokens trained on so far, this step included; 0 if they are missing.
     pub tokens: u64,
     /// Duration of the step.
     #[serde(deserialize_with = "number")]
     pub step_ms: f64,
-    /// Of that, waiting for other ranks.
+    /// The part of that time spent waiting for other ranks.
     #[serde(deserialize_with = "number")]
     pub exchange_ms: f64,
     /// Tokens of this step over its duration.
     #[serde(deserialize_with = "number")]
     pub tokens_per_s: f64,
-    /// Model FLOP/s of this step in GFLOP/s: matrix products and causal attention, counted once.
+    /// Model GFLOP/s of this step: matmuls and causal attention, without recomputation.
     #[serde(deserialize_with = "number")]
     pub gflops: f64,
-    /// That over the peak of the device, if it is known.
+    /// Model FLOP utilization (MFU), if the device's peak is known.
     pub mfu: Option<f64>,
-    /// Memory in use by the first rank, if the system tells: of its GPU, what the run took; else
-    /// what its process has resident.
+    /// Memory used by rank 0, if known: the run's GPU memory, or else the process's resident set.
     pub memory_bytes: Option<u64>,
 }
 
@@ -73,7 +72,7 @@ pub struct EvalRecord {
     /// The same in bits per byte of the text, if there is text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bits_per_byte: Option<f64>,
-    /// What the training has revealed about any single sequence until then, if it is private.
+    /// The privacy budget spent so far, in a private run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub epsilon: Option<f64>,
     /// Tokens it was computed on.
@@ -141,7 +140,7 @@ impl MetricsRecord {
         }
     }
 
-    /// Its numbers by the names that TensorBoard shows; what stands before a slash is a group.
+    /// Its values by TensorBoard tag; the part before a slash is the group.
     pub fn scalars(&self) -> Vec<(&'static str, f64)> {
         let known = |name, x: Option<f64>| x.map(|x| (name, x));
         match self {

@@ -9,13 +9,13 @@ use std::path::PathBuf;
 
 use super::MetricsRecord;
 
-/// Reads what is new in a file, each time it is asked.
+/// Follows a growing file, like `tail -f`.
 #[derive(Debug)]
 pub struct TailReader {
     path: PathBuf,
     /// Bytes of the whole lines that were read.
     offset: u64,
-    /// The last of them, or its last bytes: it must still stand where it stood.
+    /// The last line read, or its last bytes, to detect that the file was rewritten.
     last: Vec<u8>,
 }
 
@@ -35,17 +35,17 @@ pub struct NewLines {
 pub enum FileChange {
     /// Lines were appended, or nothing happened.
     Appended,
-    /// The file is another one, or was cut: all its lines are read again.
+    /// The file was replaced or truncated, so all its lines are read again.
     Replaced,
 }
 
 impl TailReader {
-    /// Of the file at `path`, which may not be there yet. The first call gives all of it.
+    /// Follows the file at `path`, which need not exist yet. The first read returns all of it.
     pub fn new(path: &Path) -> Self {
         Self { path: path.to_owned(), offset: 0, last: Vec::new() }
     }
 
-    /// The whole lines that were written since the last call. A file that is not there has none.
+    /// Returns the complete lines written since the last call; none if the file does not exist.
     pub fn read_new(&mut self) -> io::Result<NewLines> {
         let mut new_lines =
             NewLines { change: FileChange::Appended, lines: Vec::new(), unreadable: 0 };
@@ -130,8 +130,7 @@ const PIECE_BYTES: u64 = 8 << 20;
 /// A longer line is none.
 const MAX_LINE_BYTES: usize = 32 << 20;
 
-/// Of the last line, so much is kept: times with all their digits are in it, so no other line is
-/// equal.
+/// How much of the last line is kept. It includes full-precision timings, so it is unique.
 const MARK_BYTES: usize = 1024;
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use super::steps::Steps;
 use crate::metrics::StepRecord;
 use crate::plot::format_number;
 
-/// All that stands out in a run with these `settings`, the worst first.
+/// Returns all findings for a run with these `settings`, most severe first.
 pub(super) fn diagnose(steps: &Steps, settings: &FlatSettings) -> Vec<String> {
     let run = Curve::new(steps, settings);
     [
@@ -75,7 +75,7 @@ impl<'a> Curve<'a> {
         })
     }
 
-    /// A training loss that does not come down again: the learning rate is too high.
+    /// Divergence: the training loss rises and does not recover.
     fn rising(&self) -> Option<String> {
         let last = *self.losses.last()?;
         let (part, least) = least(self.losses.iter().copied())?;
@@ -91,7 +91,7 @@ impl<'a> Curve<'a> {
         })
     }
 
-    /// A held-out loss that rises while the training loss falls.
+    /// Overfitting: the held-out loss rises while the training loss falls.
     fn by_heart(&self) -> Option<String> {
         let evals = &self.steps.evals;
         let (best, held_out) = least(evals.iter().map(|(eval, ..)| eval.loss))?;
@@ -109,7 +109,7 @@ impl<'a> Curve<'a> {
         })
     }
 
-    /// Many steps that the guard has left out.
+    /// Many steps skipped as loss spikes.
     fn left_out(&self) -> Option<String> {
         let steps = &self.steps.steps;
         let skipped = steps.iter().filter(|(step, _)| step.skipped).count();
@@ -122,7 +122,7 @@ impl<'a> Curve<'a> {
         })
     }
 
-    /// A run that does not learn (any more).
+    /// A plateau: the run does not learn, or no longer does.
     fn flat(&self) -> Option<String> {
         let (first, middle, last) =
             (self.losses.first()?, self.losses.get(PARTS / 2)?, self.losses.last()?);
@@ -146,7 +146,7 @@ impl<'a> Curve<'a> {
         })
     }
 
-    /// A finished run whose learning rate has not fallen in the end.
+    /// A finished run whose learning rate never decayed.
     fn constant_rate(&self) -> Option<String> {
         let last = self.steps.steps.last()?.0;
         let is_over = self.setting("train.steps").parse() == Ok(last.step);
@@ -174,7 +174,7 @@ impl<'a> Curve<'a> {
     }
 }
 
-/// The least of some numbers, and its place.
+/// The minimum and its index.
 fn least(values: impl Iterator<Item = f64>) -> Option<(usize, f64)> {
     values.enumerate().filter(|(_, x)| x.is_finite()).min_by(|a, b| a.1.total_cmp(&b.1))
 }
@@ -184,9 +184,9 @@ fn loss(loss: f64) -> String {
 }
 
 const PARTS: usize = 10;
-/// Steps in a part, at least. Shorter runs say nothing.
+/// Minimum steps per window. Shorter runs are not diagnosed.
 const LEAST_STEPS: usize = 10;
-/// Losses of parts differ by less from one to the next, by chance.
+/// Losses of adjacent windows differ by less than this by chance.
 const RISE: f64 = 1.05;
 /// Held-out losses are means over the same text each time.
 const HELD_OUT_RISE: f64 = 1.01;

@@ -41,8 +41,7 @@ fn add(key: &str, value: &Value, depth: usize, out: &mut FlatSettings) {
     }
 }
 
-/// Keys that have not the same value in all of `runs`; a key that a run lacks has the value
-/// [`NONE`].
+/// The keys whose values differ between `runs`. A missing key has the value [`NONE`].
 pub(super) fn varying(runs: &[&FlatSettings]) -> Vec<String> {
     let keys: BTreeSet<&String> = runs.iter().flat_map(|run| run.keys()).collect();
     let varies = |key: &&String| {
@@ -68,7 +67,7 @@ pub(super) fn label(run: &FlatSettings, keys: &[String]) -> String {
     all.join(" ")
 }
 
-/// The last part of a key, or the table where that is what the key says the kind of.
+/// The last segment of a key, or its table if the key selects that table's kind.
 pub(super) fn short(key: &str) -> &str {
     let key = key.strip_suffix(".kind").unwrap_or(key);
     key.rsplit('.').next().unwrap_or(key)
@@ -85,7 +84,7 @@ pub(super) fn compare_values(a: &str, b: &str) -> std::cmp::Ordering {
     of_a.0.cmp(&of_b.0).then(of_a.1.total_cmp(&of_b.1)).then_with(|| a.cmp(b))
 }
 
-/// What stands for a value that a run lacks.
+/// The placeholder for a missing value.
 pub(super) const NONE: &str = "–";
 
 /// Deeper tables are shown as text.

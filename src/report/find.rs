@@ -65,15 +65,14 @@ impl FoundRun {
     }
 }
 
-/// Leaves each directory once, however it was named.
+/// Removes duplicates, however their paths were spelled.
 pub(super) fn without_repeats(folders: &mut Vec<FoundRun>) {
     let mut seen = BTreeSet::new();
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     folders.retain(|folder| seen.insert(real(folder.path())));
 }
 
-/// What each is called: the name of its directory, with as many of the directories around it as
-/// tell it apart.
+/// Names each run by the shortest suffix of its path that is unique.
 pub(super) fn names(folders: &[FoundRun]) -> Vec<String> {
     let real = |folder: &FoundRun| {
         let path = folder.path();
@@ -104,7 +103,7 @@ fn ending(path: &Path, count: usize) -> String {
     parts[parts.len().saturating_sub(count)..].join("/")
 }
 
-/// How deep runs are looked for.
+/// How many directory levels are searched.
 const MAX_DEPTH: usize = 4;
 
 /// Runs of a page at most.

@@ -21,7 +21,7 @@ pub(super) struct RunGroup<'a> {
     pub settings: &'a FlatSettings,
 }
 
-/// A mean over seeds, the least and the greatest.
+/// The mean, minimum and maximum over seeds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct MeanMinMax {
     pub mean: f64,
@@ -30,7 +30,7 @@ pub(super) struct MeanMinMax {
 }
 
 impl MeanMinMax {
-    /// Of some values; none of none.
+    /// Returns `None` for no values.
     pub fn from_values(values: impl Iterator<Item = f64>) -> Option<Self> {
         let (mut sum, mut count) = (0.0, 0);
         let (mut least, mut greatest) = (f64::INFINITY, f64::NEG_INFINITY);
@@ -77,7 +77,7 @@ fn is_name(key: &str) -> bool {
     [SEED, "scenario.name", "run.dir", "run.seed"].contains(&key)
 }
 
-/// Whether a key says by which rule updates become one.
+/// Whether a key configures aggregation.
 pub(super) fn is_rule(key: &str) -> bool {
     key.starts_with("aggregate.") && !["aggregate.faulty", "aggregate.seed"].contains(&key)
 }
@@ -126,9 +126,8 @@ impl RunGroup<'_> {
         Series { name, points, band }
     }
 
-    /// The group with honest clusters only that this one is measured against: equal in all else but
-    /// attackers and rule; with as many honest clusters, or else as many clusters, where there is
-    /// one; with the mean as its rule, or else this group's rule.
+    /// The all-honest baseline of this group: identical except for attackers and rule. Prefers the
+    /// same number of honest clusters over the same total, and the mean over this group's rule.
     pub fn baseline<'b>(
         &self,
         groups: &'b [RunGroup<'b>],

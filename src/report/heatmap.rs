@@ -71,7 +71,7 @@ pub(super) fn legend() -> String {
     out
 }
 
-/// Up to where a class goes, in words.
+/// Describes the upper bound of a class.
 fn words_of(class: &str) -> &'static str {
     CLASSES.iter().find(|c| c.1 == class).map_or("", |c| c.2)
 }
@@ -108,7 +108,7 @@ fn place(names: &mut Vec<String>, name: String) -> usize {
     })
 }
 
-/// Up to which part a class goes; the goals are 0.5% without attackers and 2% with them.
+/// Upper bounds of the classes; the targets are 0.5% without attackers and 2% with them.
 const CLASSES: [(f64, &str, &str); 7] = [
     (0.005, "h0", "0.5%"),
     (0.02, "h1", "2%"),

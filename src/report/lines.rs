@@ -70,7 +70,7 @@ impl<T: DeserializeOwned + Send> JsonLines<T> {
         line + lines.len() - 1
     }
 
-    /// What to say about lines that could not be read.
+    /// A warning about unreadable lines, if there are any.
     pub fn warning(&self, file: &str) -> Option<String> {
         let (line, why) = self.first_unreadable.as_ref()?;
         Some(format!(

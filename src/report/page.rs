@@ -17,7 +17,7 @@ pub(super) struct Page {
 pub(super) struct Cell {
     /// What it says.
     pub words: String,
-    /// Class of its element, ours and never from a file; or empty.
+    /// Its CSS class (never from a file), or empty.
     pub class: &'static str,
 }
 
@@ -103,12 +103,12 @@ impl Page {
         self.body.push_str("</tbody></table></div>\n");
     }
 
-    /// What is put in as it is: HTML made here.
+    /// Inserts trusted HTML without escaping.
     pub fn raw(&mut self, html: &str) {
         self.body.push_str(html);
     }
 
-    /// Text as it stands in a file, folded away.
+    /// Shows a file's contents in a collapsed section.
     pub fn file(&mut self, summary: &str, text: &str) {
         let mut end = text.len().min(MAX_FILE_BYTES);
         while !text.is_char_boundary(end) {
@@ -144,7 +144,7 @@ impl Page {
 /// The most warnings that are shown.
 const MAX_WARNINGS: usize = 20;
 
-/// Of a file's text, so much is shown.
+/// The most bytes of a file that are shown.
 const MAX_FILE_BYTES: usize = 64 << 10;
 
 const STYLE: &str = "\

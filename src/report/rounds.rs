@@ -7,7 +7,7 @@ use serde::Deserialize;
 use super::Error;
 use super::lines::JsonLines;
 
-/// A line of the file. What is not there, or null, is none.
+/// One line of the file. Missing and null values are `None`.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct RoundLine {
     #[serde(default)]
@@ -41,7 +41,7 @@ pub(super) struct Exchange {
     pub train_loss: Option<f64>,
     /// Loss of the outer weights on held-out data, where it was measured.
     pub eval_loss: Option<f64>,
-    /// Part of the time that clusters computed.
+    /// Fraction of the time that clusters spent computing.
     pub utilization: Option<f64>,
 }
 
@@ -102,7 +102,7 @@ impl Rounds {
         }
     }
 
-    /// Part of the whole time that clusters computed.
+    /// Fraction of the total time that clusters spent computing.
     pub fn utilization(&self) -> Option<f64> {
         let (mut sum, mut before) = ([0.0; 2], 0.0);
         for exchange in &self.exchanges {

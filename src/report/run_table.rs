@@ -19,8 +19,8 @@ struct Column {
     is_number: bool,
 }
 
-/// Writes the table. The losses come first. What no run has and what all have in common needs no
-/// column, so that the table is not wider than the page.
+/// Writes the table, losses first. Columns that are empty or identical for all runs are omitted, so
+/// that it fits the page.
 pub(super) fn show(runs: &[TrainingRun], varying: &[String], page: &mut Page) {
     let number = |head: &str, value: &dyn Fn(&TrainingRun) -> Option<String>| Column {
         head: head.to_owned(),

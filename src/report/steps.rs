@@ -8,7 +8,7 @@ use crate::metrics::EvalRecord;
 use crate::metrics::MetricsRecord;
 use crate::metrics::StepRecord;
 
-/// What a file tells, over tokens and seconds.
+/// The metrics of a run, indexed by tokens and by time.
 #[derive(Debug, Default)]
 pub(super) struct Steps {
     /// Steps, with the seconds of training that had passed after each.

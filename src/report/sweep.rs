@@ -27,7 +27,7 @@ use crate::plot::format_duration;
 use crate::plot::format_number;
 use crate::plot::format_si;
 
-/// Writes the part of all simulations.
+/// Writes the simulation section.
 pub(super) fn show(runs: &[SimulationRun], page: &mut Page) {
     page.heading(if runs.len() == 1 { "Simulation" } else { "Simulations" });
     let warnings: Vec<String> = runs.iter().flat_map(|run| run.warnings.clone()).collect();
@@ -101,7 +101,7 @@ fn numbers(group: &RunGroup<'_>, baseline: Option<&RunGroup<'_>>) -> Vec<page::C
     ]
 }
 
-/// Attacks by rules, a map for every other setting that varies.
+/// Heatmaps of attacks by rule, one per combination of the other varying settings.
 fn maps(groups: &[RunGroup<'_>], keys: &[String], page: &mut Page) {
     let attacked = groups.iter().any(|c| difference::value(c.settings, ATTACK) != HONEST);
     if groups.len() < 2 || !attacked || groups.iter().all(|c| c.settings.is_empty()) {

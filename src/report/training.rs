@@ -65,7 +65,7 @@ impl TrainingRun {
     }
 }
 
-/// What the run computes on, as it says; runs of older programs do not.
+/// The run's device; runs of older versions did not record it.
 fn device(folder: &RunFolder) -> String {
     let device = folder.read_device().map(|record| record.device);
     device.filter(|words| !words.is_empty()).unwrap_or_else(|| difference::NONE.to_owned())

@@ -14,8 +14,7 @@ pub(super) fn version(time: f64) -> Vec<u8> {
     event.0
 }
 
-/// The beginning of a process that writes steps from `step` on; it makes readers forget what others
-/// have said of them.
+/// A session start at `step`, which makes TensorBoard discard earlier events from that step on.
 pub(super) fn start(time: f64, step: u64) -> Vec<u8> {
     let mut log = Message::default();
     log.integer(1, 1);
@@ -37,7 +36,7 @@ pub(super) fn scalars(time: f64, step: u64, scalars: &[(&str, f64)]) -> Vec<u8> 
     event.0
 }
 
-/// A message under way, as the wire format of protocol buffers has it.
+/// A protobuf message under construction, in wire format.
 #[derive(Default)]
 struct Message(Vec<u8>);
 
@@ -65,7 +64,7 @@ impl Message {
         self.varint(u64::from(field << 3 | wire_type))
     }
 
-    /// Seven bits a byte, the least first.
+    /// Seven bits per byte, least significant first.
     fn varint(&mut self, mut x: u64) -> &mut Self {
         while x >= 0x80 {
             self.0.push(x as u8 | 0x80);

@@ -23,8 +23,8 @@ pub struct EventFile {
 }
 
 impl EventFile {
-    /// A new file in `folder` for the steps from `step` on. What other event files of the directory
-    /// say of those steps, TensorBoard leaves out, as after a resume from an earlier step.
+    /// Creates a file in `folder` for the steps from `step` on. TensorBoard discards those steps
+    /// from older event files, as a resume requires.
     pub fn create(folder: &Path, step: u64) -> io::Result<Self> {
         let path = folder.join(name(folder, seconds()? as u64)?);
         let file = BufWriter::new(File::create_new(&path)?);
@@ -51,8 +51,7 @@ impl EventFile {
     }
 }
 
-/// The name of a new file: TensorBoard reads the files of a directory in the order of their names,
-/// so it has a later time in it than those that are there.
+/// Names a new file. TensorBoard reads files in name order, so its timestamp must be the latest.
 fn name(folder: &Path, now: u64) -> io::Result<String> {
     let mut time = now;
     for entry in fs::read_dir(folder)? {

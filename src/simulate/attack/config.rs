@@ -127,7 +127,7 @@ pub enum Deviation {
     Sign,
 }
 
-/// What an attacker trains before its attack.
+/// How an attacker trains before it attacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Training {
     /// The same as an honest cluster.
@@ -144,7 +144,7 @@ impl Config {
         Self { kind, ..Self::default() }
     }
 
-    /// The attack that the table describes, or what is wrong with the table.
+    /// Builds the attack that the table describes.
     pub fn attack(&self) -> Result<Box<dyn Attack>, Error> {
         self.check()?;
         let attack = self.attack_at_once();

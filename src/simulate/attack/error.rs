@@ -4,7 +4,7 @@ use thiserror::Error;
 
 use crate::validation::ValidationErrors;
 
-/// Why the table describes no attack.
+/// An invalid `attack` table.
 #[derive(Clone, Debug, PartialEq, Error)]
 #[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum Error {

@@ -23,9 +23,9 @@ use crate::diloco::RoundResult;
 pub struct AttackingExchange<E> {
     inner: E,
     codec: Arc<dyn Codec>,
-    /// Number of the attacker. Attackers with other numbers send other noise.
+    /// The attacker's index, which seeds its noise.
     number: usize,
-    /// By fragment. The attack on each has its own memory.
+    /// One attack, with its own state, per fragment.
     fragments: Vec<(Layout, Box<dyn Attack>)>,
 }
 

@@ -109,7 +109,7 @@ impl AttackKind {
         }
     }
 
-    /// Whether an attacker that knows only its own update can send something else in every round.
+    /// Whether an attacker that sees only its own update can mount this attack in every round.
     pub fn is_possible_alone(self) -> bool {
         let needs_none = matches!(self, Self::Zero | Self::StaleReplay | Self::Burst | Self::Wire);
         needs_none || self.knowledge() == Some(Knowledge::Own)

@@ -13,7 +13,7 @@ use super::config::Word;
 use super::moments;
 use super::search;
 
-/// What differs between the attacks of this kind.
+/// The part that differs between line attacks.
 pub(super) trait AttackLine: Send {
     /// The line of a round, from `known` updates (at least one), for attacker number `colluder` of
     /// `view.colluders`.

@@ -17,7 +17,7 @@ use super::line_attack::AttackLine;
 use super::line_attack::Line;
 use super::moments;
 
-/// The limit for distances, so that they do not reveal the attack.
+/// The distance bound that keeps the attack undetected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Bound {
     /// The distance to the farthest honest update.

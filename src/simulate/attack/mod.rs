@@ -44,7 +44,7 @@ pub use wire::UpdateFault;
 
 use crate::codec::Layout;
 
-/// The behaviour of a group of attackers, with its memory of earlier rounds.
+/// The behaviour of a group of attackers, including its state from earlier rounds.
 pub trait Attack: Send {
     /// What the members send in a round, in the order of `view.colluders`.
     fn round(&mut self, view: &AttackerView<'_>) -> Vec<AttackerOutput>;
