@@ -82,11 +82,11 @@ require_network() {
   require_namespaces
 }
 
-# Firewalls and NAT of the kernel, and jq to read what nodes say. Says loudly if they are missing, and fails.
+# Firewalls and NAT of the kernel. Says loudly if they are missing, and fails.
 require_firewalls() {
-  { command -v nft && command -v jq || install_packages nftables jq; } >/dev/null &&
+  { command -v nft || install_packages nftables; } >/dev/null &&
     unshare --net nft 'table ip t { chain c { type nat hook postrouting priority 100; masquerade; }; }' && return
-  echo "SKIPPED LOUDLY: $(basename "$0") needs the packages nftables and jq, and a kernel with NAT"
+  echo "SKIPPED LOUDLY: $(basename "$0") needs the package nftables, and a kernel with NAT"
   return 1
 }
 
@@ -152,4 +152,26 @@ test_program() {
     return
   fi
   cargo test --locked --no-run --test "$@" 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p'
+}
+
+# ignored_test EXECUTABLE NAME: runs one test that plain `cargo test` ignores. A name that matches no test fails.
+ignored_test() {
+  local listed
+  listed=$("$1" --list --ignored --exact "$2")
+  [[ $listed = "$2: test"* ]] || { echo "FAILED: $1 has no ignored test $2" >&2; return 1; }
+  "$1" --ignored --exact "$2" --nocapture
+}
+
+# Exports what a scenario in the network lab runs: the program (NEUROSHARD, else the development build) and the tests.
+lab_programs() {
+  require_rust
+  if [ -z "${NEUROSHARD:-}" ]; then
+    # Both at once, as `cargo test` has built them.
+    cargo build --locked --bins --example netsim || return
+    NEUROSHARD=${CARGO_TARGET_DIR:-target}/debug/neuroshard
+  fi
+  SCENARIOS=$(test_program federation)
+  [ -x "$SCENARIOS" ] || { cargo test --locked --no-run --test federation; return 1; }
+  NEUROSHARD=$(realpath "$NEUROSHARD") SCENARIOS=$(realpath "$SCENARIOS")
+  export NEUROSHARD SCENARIOS
 }

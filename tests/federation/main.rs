@@ -1,5 +1,6 @@
 //! Federations with real sockets and real processes: nodes, trainers, and both together.
 
+mod lab;
 mod localnet;
 mod member_trainer;
 mod network;

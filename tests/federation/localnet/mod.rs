@@ -3,6 +3,7 @@
 //!
 //! Nothing here depends on speed: each test waits until something has happened, up to [`PATIENCE`].
 
+mod dashboard;
 mod joining;
 mod money;
 
@@ -23,7 +24,7 @@ use neuroshard::node::NodeStatus;
 use rustix::process::Signal;
 
 /// A model with some thousand weights, and rounds below a second.
-const SMALL: &[&str] = &[
+pub const SMALL: &[&str] = &[
     "model.width=24",
     "model.layers=1",
     "model.heads=3",
@@ -38,7 +39,6 @@ const SMALL: &[&str] = &[
     "optim.schedule=constant",
     "outer.inner_steps=2",
     "outer.correlation=false",
-    "federation.grace_blocks=2",
 ];
 
 /// The processes end before the folder goes.
@@ -65,6 +65,7 @@ impl Federation {
         let file = this.genesis();
         let mut args = vec!["genesis".to_owned(), "new".into(), file];
         args.extend(["--set".to_owned(), format!("aggregate.faulty={faulty}")]);
+        args.extend(["--set".to_owned(), "federation.grace_blocks=2".into()]);
         args.extend(
             SMALL.iter().chain(sets).flat_map(|set| ["--set".to_owned(), (*set).to_owned()]),
         );

@@ -1,0 +1,315 @@
+//! Four universities follow docs/FEDERATION.md, each behind a firewall. Two of them have no open
+//! port and no connection to each other. Then links are cut, nodes are frozen and killed, and a
+//! disk fills up. Rounds must continue, and all members must have the same weights.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::process::Command;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::{Duration, UNIX_EPOCH};
+use std::{env, thread};
+
+use neuroshard::crypto::PeerId;
+use rustix::process::Signal;
+
+use super::Role::{Node, Trainer};
+use super::{GENESIS, Lab, Probe, Site, copy, create_genesis, probe, succeed, switch};
+use crate::localnet::SMALL;
+
+const BERN: Site = Site { name: "bern", host: "n1" };
+/// Has a small disk.
+const JENA: Site = Site { name: "jena", host: "n2" };
+const BASEL: Site = Site { name: "basel", host: "n3" };
+const GRAZ: Site = Site { name: "graz", host: "n4" };
+const SPARE: Site = Site { name: "spare", host: "n5" };
+const ALL: &[Site] = &[BERN, JENA, BASEL, GRAZ];
+
+const START_NODE: &[&str] = &["node", "--dir", "member", "--genesis", GENESIS];
+const START_TRAINER: &[&str] = &["train", "--node", "member"];
+/// The exit code of a trainer that was interrupted and can resume.
+const INTERRUPTED: Option<i32> = Some(85);
+
+#[test]
+#[ignore = "needs the network lab: scripts/test-federation.sh"]
+fn survive_failures() {
+    let lab = &Lab::new(&[BERN, JENA, BASEL, GRAZ, SPARE]);
+    succeed(Command::new("mount").args(["-t", "tmpfs", "-o", "size=64m", "tmpfs", JENA.name]));
+    // The script has already said so if faketime is missing.
+    let skewed_clock = env::var_os("FAKETIME_IS_HERE").is_some_and(|value| !value.is_empty());
+    let mut invitation = String::new();
+
+    lab.step("firewalls admit only responses, and one port", firewalls);
+    lab.step("two universities train from scratch to the same weights", || genesis(lab));
+    lab.step("a trainer on another machine, whose file system lags", || lagging_spool(lab));
+    lab.step("two more join with invitations, both without an open port", || {
+        invitation = join_basel(lab);
+        join_graz(lab, skewed_clock);
+    });
+    if skewed_clock {
+        lab.step("a node whose clock is a day off takes part", || yesterday(lab));
+    }
+    lab.step("a link cut in one direction", || cut_link(lab, "oneway"));
+    lab.step("a link cut in both directions", || cut_link(lab, "cut"));
+    lab.step("a node is frozen; of the others, two have no connection", || frozen(lab));
+    lab.step("a node counts again after kill -9", || killed(lab, &invitation));
+    lab.step("without half of the stake nothing is decided", || partition(lab));
+    lab.step("a second node with the same key is rejected", || duplicate_key(lab));
+    lab.step("a full disk stops one node until there is room", || full_disk(lab));
+}
+
+impl Lab {
+    /// The first round that none of these sites has completed.
+    fn next_round(&self, sites: &[Site]) -> u64 {
+        sites.iter().filter_map(|site| site.status()).map(|s| s.next_exchange).max().unwrap()
+    }
+
+    /// Waits until there is a round, `since` or later, that all these sites have completed.
+    #[track_caller]
+    fn wait_for_common_round(&self, seconds: u64, sites: &[Site], since: u64) {
+        self.wait(seconds, &format!("{sites:?} complete round {since} or a later one"), || {
+            let rounds = |site: &Site| -> Vec<u64> {
+                let done = site.status().into_iter().flat_map(|status| status.exchanges);
+                done.map(|done| done.exchange).filter(|round| *round >= since).collect()
+            };
+            let all: Vec<_> = sites.iter().map(rounds).collect();
+            all[0].iter().any(|round| all.iter().all(|rounds| rounds.contains(round)))
+        });
+        self.check_agreement();
+    }
+
+    /// Waits until these sites have completed two more rounds together.
+    #[track_caller]
+    fn wait_for_progress(&self, sites: &[Site]) {
+        self.wait_for_common_round(20, sites, self.next_round(sites) + 1);
+    }
+
+    /// Waits until Bern counts an update of the site in a round that has not begun yet. Two rounds
+    /// are open at a time.
+    #[track_caller]
+    fn wait_for_new_update(&self, site: Site) {
+        let (member, since) = (self.status(site).member, self.next_round(ALL) + 2);
+        self.wait(20, &format!("{} counts", site.name), || BERN.has_counted(member, since));
+    }
+
+    /// Waits until `site` reports that it has no connection to `other`.
+    #[track_caller]
+    fn wait_until_disconnected(&self, site: Site, other: Site) {
+        let id = self.status(other).member;
+        self.wait(10, &format!("{} misses {}", site.name, other.name), || {
+            let mut members = site.status().into_iter().flat_map(|status| status.members);
+            members.any(|member| member.id == id && member.route.is_none())
+        });
+    }
+
+    /// Starts the trainer as soon as the node is a member.
+    #[track_caller]
+    fn begin_training(&self, site: Site) {
+        self.status(site);
+        self.start(site, Trainer, START_TRAINER);
+        self.wait_for_new_update(site);
+    }
+}
+
+/// Undoes all cuts but one: two nodes without an open port could punch through these firewalls.
+fn heal() {
+    switch(&["heal"]);
+    switch(&["cut", BASEL.host, GRAZ.host]);
+}
+
+fn firewalls() {
+    for site in [BERN, JENA] {
+        switch(&["firewall", site.host, "4919"]);
+    }
+    for site in [BASEL, GRAZ] {
+        switch(&["firewall", site.host]);
+    }
+    heal();
+    assert_eq!(probe(BERN.host, "10.77.0.5"), Probe::Refused);
+    assert_eq!(probe(SPARE.host, "10.77.0.1"), Probe::Dropped);
+}
+
+/// "Two universities, step by step".
+fn genesis(lab: &Lab) {
+    create_genesis([BERN, JENA], &[SMALL, &["aggregate.faulty=0"]].concat());
+    let shown = JENA.neuroshard(&["genesis", "show", GENESIS]);
+    for site in [BERN, JENA] {
+        lab.start(site, Node, START_NODE);
+        lab.start(site, Trainer, START_TRAINER);
+    }
+    lab.wait_for_common_round(30, &[BERN, JENA], 2);
+    assert!(shown.contains(&lab.status(BERN).federation.to_string()), "{shown}");
+}
+
+/// Jena's trainer moves to another machine, and back.
+fn lagging_spool(lab: &Lab) {
+    assert_eq!(lab.stop(JENA, Trainer, Signal::TERM).code(), INTERRUPTED);
+    for dir in ["member/spool/updates", "member/spool/results"] {
+        fs::create_dir_all(SPARE.path(dir)).unwrap();
+    }
+    copy(&JENA.path("member/genesis.toml"), &SPARE.path("member"));
+    let (keep_syncing, stop) = mpsc::channel();
+    let syncing = thread::spawn(move || sync_spools(&stop));
+    lab.start(SPARE, Trainer, START_TRAINER);
+
+    let (jena, since) = (lab.status(JENA).member, lab.next_round(&[BERN]) + 2);
+    lab.wait(20, "the trainer learns that its update counted", || {
+        let is_counted = |line: &str| {
+            let round = line.strip_prefix("round ").and_then(|rest| rest.split_whitespace().next());
+            round.and_then(|round| round.parse::<u64>().ok()).is_some_and(|round| round >= since)
+                && !line.contains("did not count")
+        };
+        SPARE.log(Trainer).lines().any(is_counted) && BERN.has_counted(jena, since)
+    });
+    lab.stop(SPARE, Trainer, Signal::TERM);
+    drop(keep_syncing);
+    syncing.join().unwrap();
+    lab.start(JENA, Trainer, START_TRAINER);
+    lab.wait_for_new_update(JENA);
+}
+
+/// Plays a shared file system on which node and trainer see each other's files up to three seconds
+/// late. A file may vanish at any moment, so errors only postpone it.
+fn sync_spools(stop: &Receiver<()>) {
+    let (node, trainer) = (JENA.path("member/spool"), SPARE.path("member/spool"));
+    let list = |spool: &Path, dir: &str| {
+        let entries = fs::read_dir(spool.join(dir)).into_iter().flatten().flatten();
+        let names = entries.map(|entry| entry.file_name().into_string().unwrap());
+        let names = names.filter(|name| !name.starts_with('.'));
+        let mut files: Vec<_> = names.map(|name| format!("{dir}/{name}")).collect();
+        files.sort();
+        files
+    };
+    let carry = |from: &Path, to: &Path, file: &str| {
+        let unfinished = to.join(format!("{file}.new"));
+        fs::copy(from.join(file), &unfinished).and_then(|_| fs::rename(&unfinished, to.join(file)))
+    };
+    for seconds in [1, 3, 2].into_iter().cycle() {
+        if stop.recv_timeout(Duration::from_secs(seconds)) != Err(RecvTimeoutError::Timeout) {
+            return;
+        }
+        let results = list(&node, "results");
+        let results = results.iter().map(String::as_str);
+        for file in ["assignments.json", "member"].into_iter().chain(results) {
+            _ = carry(&node, &trainer, file);
+        }
+        for file in list(&trainer, "updates") {
+            _ = carry(&trainer, &node, &file).and_then(|()| fs::remove_file(trainer.join(&file)));
+        }
+    }
+}
+
+fn join_command(site: Site, invitation: &str) -> [&str; 8] {
+    ["neuroshard", "node", "--dir", "member", "--join", invitation, "--name", site.name]
+}
+
+/// "Join a federation that runs". Returns the invitation.
+fn join_basel(lab: &Lab) -> String {
+    let invitation = BERN.invite();
+    lab.start_command(BASEL, Node, &join_command(BASEL, &invitation));
+    lab.begin_training(BASEL);
+    invitation
+}
+
+/// Bern's third of the stake is not enough to admit the fourth member: Jena must accept it too.
+fn join_graz(lab: &Lab, skewed_clock: bool) {
+    let skew = ["env", "DONT_FAKE_MONOTONIC=1", "faketime", "-f", "-1d"];
+    let skew = if skewed_clock { &skew[..] } else { &[] };
+    lab.start_command(GRAZ, Node, &[skew, &join_command(GRAZ, &BERN.invite())].concat());
+    let accept = ["node", "accept", "--dir", "member"];
+    let waiting = lab.wait_for(20, "Jena sees who waits", || {
+        JENA.neuroshard(&accept).lines().find_map(|line| line.parse::<PeerId>().ok())
+    });
+    JENA.neuroshard(&[&accept[..], &[&waiting.to_string()]].concat());
+    lab.begin_training(GRAZ);
+    assert_eq!(lab.status(GRAZ).member, waiting);
+    lab.wait_for_progress(ALL);
+    lab.wait_until_disconnected(GRAZ, BASEL);
+}
+
+fn yesterday(lab: &Lab) {
+    let behind = UNIX_EPOCH.elapsed().unwrap().as_secs().saturating_sub(lab.status(GRAZ).time);
+    assert!((80_000..90_000).contains(&behind), "the clock of Graz is {behind} s behind");
+    lab.wait_for_new_update(GRAZ);
+}
+
+/// All continue while the link between Bern and Jena is cut, and after it is healed.
+fn cut_link(lab: &Lab, how: &str) {
+    switch(&[how, BERN.host, JENA.host]);
+    lab.wait_until_disconnected(BERN, JENA);
+    lab.wait_for_progress(ALL);
+    heal();
+    lab.wait_for_new_update(JENA);
+    lab.wait_for_progress(ALL);
+}
+
+fn frozen(lab: &Lab) {
+    lab.signal(JENA, Node, Signal::STOP);
+    lab.wait_until_disconnected(BERN, JENA);
+    lab.wait_for_progress(&[BERN, BASEL, GRAZ]);
+    lab.signal(JENA, Node, Signal::CONT);
+    lab.wait_for_new_update(JENA);
+    lab.wait_for_progress(ALL);
+}
+
+fn killed(lab: &Lab, invitation: &str) {
+    lab.stop(BASEL, Node, Signal::KILL);
+    lab.wait_for_progress(&[BERN, JENA, GRAZ]);
+    lab.start_command(BASEL, Node, &join_command(BASEL, invitation));
+    lab.wait_for_new_update(BASEL);
+    lab.wait_for_progress(ALL);
+}
+
+/// Two of the four members are on each side of a cut.
+fn partition(lab: &Lab) {
+    for one in [BERN, JENA] {
+        for other in [BASEL, GRAZ] {
+            switch(&["cut", one.host, other.host]);
+        }
+    }
+    lab.wait_until_disconnected(BERN, BASEL);
+    lab.wait_until_disconnected(GRAZ, JENA);
+    let heights = || ALL.iter().map(|site| lab.status(*site).height).collect::<Vec<_>>();
+    let before = heights();
+    thread::sleep(Duration::from_secs(3));
+    assert_eq!(heights(), before, "half of the stake decided a block");
+    heal();
+    lab.wait_for_progress(ALL);
+}
+
+/// Bern's key on another host: alone, and with the whole directory. That node must reach members
+/// with more than a third of the stake to learn that the key is in use, so Basel opens its port.
+fn duplicate_key(lab: &Lab) {
+    switch(&["firewall", BASEL.host, "4919"]);
+    for copied in ["member/key", "member/."] {
+        fs::remove_dir_all(SPARE.path("member")).unwrap();
+        fs::create_dir(SPARE.path("member")).unwrap();
+        // As a crash would leave it.
+        lab.signal(BERN, Node, Signal::STOP);
+        copy(&BERN.path(copied), &SPARE.path("member"));
+        lab.signal(BERN, Node, Signal::CONT);
+        copy(&BERN.path(GENESIS), &SPARE.path(GENESIS));
+        lab.start(SPARE, Node, START_NODE);
+        assert_eq!(lab.wait_for_exit(15, SPARE, Node).code(), Some(1), "{copied}");
+        let log = SPARE.log(Node);
+        assert!(log.lines().last().unwrap().contains("a key is for one node"), "{copied}: {log}");
+    }
+    switch(&["firewall", BASEL.host]);
+    lab.wait_for_progress(ALL);
+}
+
+fn full_disk(lab: &Lab) {
+    let filler = JENA.path("filler");
+    let error = io::copy(&mut io::repeat(0), &mut File::create(&filler).unwrap()).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+    lab.wait_for_exit(10, JENA, Node);
+    assert!(JENA.log(Node).contains("No space left"));
+    lab.wait_for_progress(&[BERN, BASEL, GRAZ]);
+    fs::remove_file(&filler).unwrap();
+    lab.start(JENA, Node, START_NODE);
+    if lab.exit_status(JENA, Trainer).is_some() {
+        lab.start(JENA, Trainer, START_TRAINER);
+    }
+    lab.wait_for_new_update(JENA);
+    lab.wait_for_progress(ALL);
+}
