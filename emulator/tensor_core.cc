@@ -1,5 +1,7 @@
 // The exact sum of a tensor core: docs/ARITHMETIC.md 16.2, after MMA-Sim (arXiv:2511.10909) and
-// Khattak and Mikaitis (arXiv:2512.07004). It uses integers to be clear, not fast.
+// Khattak and Mikaitis (arXiv:2512.07004). It uses integers only.
+#include <algorithm>
+
 #include "scheduler.h"
 
 namespace cuda_cpu {
@@ -12,47 +14,46 @@ constexpr int LOWEST_EXPONENT = -126;
 constexpr uint32_t NOT_A_NUMBER = 0x7fffffff;
 constexpr uint32_t INFINITE = 0x7f800000;
 
-// A term: significand * 2^(exponent - fraction_bits), with a sign.
+// A term: significand * 2^(exponent - 23), with a sign.
 struct Term {
-  uint64_t significand;
-  int exponent, fraction_bits;
+  uint32_t significand;
+  int exponent;
   bool negative;
 };
 
+// The product of two significands has 14 fraction bits.
 Term product(uint16_t a, uint16_t b) {
   const int ea = a >> 7 & 0xff, eb = b >> 7 & 0xff;
-  const uint64_t sa = (a & 0x7f) | (ea ? 0x80 : 0), sb = (b & 0x7f) | (eb ? 0x80 : 0);
+  const uint32_t sa = (a & 0x7f) | (ea ? 0x80 : 0), sb = (b & 0x7f) | (eb ? 0x80 : 0);
   const int exponent = (ea ? ea - 127 : LOWEST_EXPONENT) + (eb ? eb - 127 : LOWEST_EXPONENT);
-  return {sa * sb, exponent, 14, bool((a ^ b) & 0x8000)};
+  return {sa * sb << (23 - 14), exponent, bool((a ^ b) & 0x8000)};
 }
 
 Term addend(uint32_t c) {
   const int e = c >> 23 & 0xff;
-  return {(c & 0x7fffff) | (e ? 0x800000u : 0), e ? e - 127 : LOWEST_EXPONENT, 23, bool(c >> 31)};
+  return {(c & 0x7fffff) | (e ? 0x800000u : 0), e ? e - 127 : LOWEST_EXPONENT, bool(c >> 31)};
 }
 
-// The term in units of 2^(largest - fraction_bits), truncated.
-__int128 cut(const Term& term, int largest, int fraction_bits) {
-  const int shift = fraction_bits + term.exponent - largest - term.fraction_bits;
-  // The left shift is at most 25 - 14, because no term has a larger exponent than `largest`.
-  const unsigned __int128 wide = term.significand;
-  const __int128 size = shift >= 0 ? wide << shift : shift <= -64 ? 0 : wide >> -shift;
-  return term.negative ? -size : size;
+// The term in units of 2^(largest - fraction_bits), truncated. No term has a larger exponent than
+// `largest`, and there are at most 25 fraction bits, so the result is below 2^27.
+int64_t cut(const Term& term, int largest, int fraction_bits) {
+  const int shift = std::min(23 + largest - term.exponent, 63);
+  const int64_t size = int64_t(term.significand) << fraction_bits >> shift;
+  // Signs are random, so a branch would be mispredicted half of the time.
+  return size * (1 - 2 * term.negative);
 }
 
 // sum * 2^unit as binary32, truncated.
-uint32_t to_f32(__int128 sum, int unit) {
+uint32_t to_f32(int64_t sum, int unit) {
   if (sum == 0) return 0;
   const uint32_t sign = sum < 0 ? 0x80000000u : 0;
-  unsigned __int128 size = sum < 0 ? -sum : sum;
-  int top = 0;
-  while (size >> top >> 1) top++;
-  int exponent = top + unit;
+  const uint64_t size = sum < 0 ? -sum : sum;
+  int exponent = 63 - __builtin_clzll(size) + unit;
   if (exponent > 127) return sign | INFINITE;
   if (exponent < LOWEST_EXPONENT) exponent = LOWEST_EXPONENT;
   const int shift = exponent - 23 - unit;
   const uint32_t significand =
-      uint32_t(shift >= 0 ? (shift < 128 ? size >> shift : 0) : size << -shift);
+      uint32_t(shift >= 0 ? (shift < 64 ? size >> shift : 0) : size << -shift);
   // A subnormal number has no hidden bit: its significand is below 2^23, and its exponent field is
   // 0.
   return sign | (significand < 0x800000u ? significand
@@ -62,7 +63,8 @@ uint32_t to_f32(__int128 sum, int unit) {
 bool is_nan(uint32_t x, uint32_t infinite) { return (x & 0x7fffffff) > infinite; }
 bool is_infinite(uint32_t x, uint32_t infinite) { return (x & 0x7fffffff) == infinite; }
 
-uint32_t sum_of_group(uint32_t c, const uint16_t* a, const uint16_t* b, TensorCore core) {
+// The sum of a group that has an infinity or a NaN.
+uint32_t nonfinite_sum(uint32_t c, const uint16_t* a, const uint16_t* b, TensorCore core) {
   bool nan = is_nan(c, INFINITE), plus = false, minus = false;
   if (is_infinite(c, INFINITE)) (c >> 31 ? minus : plus) = true;
   for (int k = 0; k < core.group; k++) {
@@ -73,15 +75,20 @@ uint32_t sum_of_group(uint32_t c, const uint16_t* a, const uint16_t* b, TensorCo
     if (infinite) ((a[k] ^ b[k]) & 0x8000 ? minus : plus) = true;
   }
   if (nan || (plus && minus)) return NOT_A_NUMBER;
-  if (plus || minus) return minus ? 0x80000000u | INFINITE : INFINITE;
+  return minus ? 0x80000000u | INFINITE : INFINITE;
+}
 
+uint32_t sum_of_group(uint32_t c, const uint16_t* a, const uint16_t* b, TensorCore core) {
   Term terms[17];
   int largest = (terms[core.group] = addend(c)).exponent;
+  uint32_t magnitude = c & INFINITE;
   for (int k = 0; k < core.group; k++) {
     terms[k] = product(a[k], b[k]);
-    if (terms[k].exponent > largest) largest = terms[k].exponent;
+    largest = std::max(largest, terms[k].exponent);
+    magnitude = std::max(magnitude, std::max(a[k] & 0x7f80u, b[k] & 0x7f80u) << 16);
   }
-  __int128 sum = 0;
+  if (magnitude == INFINITE) return nonfinite_sum(c, a, b, core);
+  int64_t sum = 0;
   for (int k = 0; k <= core.group; k++) sum += cut(terms[k], largest, core.fraction_bits);
   return to_f32(sum, largest - core.fraction_bits);
 }
