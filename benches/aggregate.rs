@@ -1,4 +1,4 @@
-//! Speed of aggregation: `cargo bench --bench aggregate`. It runs on one thread, so a time is
+//! Speed of aggregation: `cargo bench --bench suite -- aggregate`. It runs on one thread, so a time is
 //! core-seconds. It includes decoding.
 //!
 //! Updates are encoded as peers send them. To save memory, a few blocks are repeated; this does not
@@ -123,7 +123,7 @@ fn bench(criterion: &mut Criterion, case: &Case) {
     group.finish();
 }
 
-fn main() {
+pub fn main() {
     rayon::ThreadPoolBuilder::new().num_threads(1).build_global().expect("the first pool");
     let mut criterion = Criterion::default()
         .sample_size(10)

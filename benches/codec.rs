@@ -1,14 +1,13 @@
 //! Speed of the codecs on one thread: blocks of normally distributed numbers to bytes and back.
 //! Throughput counts bytes of f32.
 //!
-//! `cargo bench --bench codec`. As a test (`cargo test --benches`) every case runs once.
+//! `cargo bench --bench suite -- codec`. As a test (`cargo test --benches`) every case runs once.
 
 use std::hint::black_box;
 
 use criterion::Criterion;
 use criterion::Throughput;
 use criterion::criterion_group;
-use criterion::criterion_main;
 use neuroshard::codec::BLOCK;
 use neuroshard::codec::CodecKind;
 use neuroshard::codec::Codes;
@@ -115,4 +114,8 @@ fn updates(criterion: &mut Criterion) {
 }
 
 criterion_group!(benches, blocks, updates);
-criterion_main!(benches);
+
+pub fn main() {
+    benches();
+    Criterion::default().configure_from_args().final_summary();
+}

@@ -1,7 +1,8 @@
 //! Collectives on 100 MB of f32. Ranks are threads, or processes that share memory. Under mpirun it
 //! also measures `MPI_Allreduce` of the MPI library.
 //!
-//! `cargo bench --bench collective` · `mpirun -np 4 target/release/deps/collective-… --bench`
+//! `cargo bench --bench suite -- collective`, or
+//! `mpirun -np 4 target/release/deps/suite-… collective --bench`.
 //! As a test (`cargo test --benches`) a small shape runs once, on two ranks.
 //!
 //! An all-reduce of M bytes moves at least M bytes from main memory and M bytes to it per rank,
@@ -32,7 +33,7 @@ struct Amount {
     rounds: usize,
 }
 
-fn main() {
+pub fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let amount = match arguments.iter().any(|argument| argument == "--bench") {
         true => Amount { bytes: BYTES, rounds: ROUNDS },

@@ -1,4 +1,4 @@
-//! Speed of the dataset: `cargo bench --bench data [-- FILE.txt...]`.
+//! Speed of the dataset: `cargo bench --bench suite -- data [FILE.txt...]`.
 //!
 //! The two sides of a ratio run alternately in one process, and the medians are compared. It
 //! measures encoding against `encode_batch` of the crate `tokenizers` (same text, same threads;
@@ -169,7 +169,7 @@ fn proving(out: &Path) {
     );
 }
 
-fn main() {
+pub fn main() {
     let files: Vec<PathBuf> =
         std::env::args().skip(1).filter(|a| !a.starts_with("--")).map(PathBuf::from).collect();
     let dir = tempfile::TempDir::new().unwrap();

@@ -1,4 +1,4 @@
-//! Our forward product beside the GEMM library gemmkit: `cargo bench --bench gemm`. One thread; the sides take turns, and
+//! Our forward product beside the GEMM library gemmkit: `cargo bench --bench suite -- gemm`. One thread; the sides take turns, and
 //! the table has medians. As a test (`cargo test --benches`) it runs once with a tiny shape.
 //!
 //! It does not promise the same order of sums on all machines, so it cannot replace our kernel. It shows what our order costs.
@@ -106,7 +106,7 @@ fn print_row(cpu: &Cpu, shape: [usize; 3], turns: usize) {
     println!("| {n} x {i} x {o} | {} | {equal}% |", rates.join(" | "));
 }
 
-fn main() {
+pub fn main() {
     // Cargo passes `--bench` only to benchmarks.
     let is_bench = std::env::args().any(|arg| arg == "--bench");
     let (shapes, turns) = if is_bench { (&SHAPES[..], TURNS) } else { (&[[5, 8, 7]][..], 1) };

@@ -4,7 +4,6 @@ use criterion::BenchmarkId;
 use criterion::Criterion;
 use criterion::Throughput;
 use criterion::criterion_group;
-use criterion::criterion_main;
 use neuroshard::crypto::Hash;
 use neuroshard::crypto::SigningKey;
 use neuroshard::protocol::ATOMS_PER_NEURO;
@@ -125,4 +124,8 @@ fn replay(criterion: &mut Criterion) {
 }
 
 criterion_group!(benches, replay);
-criterion_main!(benches);
+
+pub fn main() {
+    benches();
+    Criterion::default().configure_from_args().final_summary();
+}

@@ -1,4 +1,4 @@
-//! Speed of every operation: `cargo bench --bench ops` runs `op/pass/dtype/shape` at the shapes of
+//! Speed of every operation: `cargo bench --bench suite -- ops` runs `op/pass/dtype/shape` at the shapes of
 //! presets, on one thread and on all. A filter selects cases. `neuroshard bench kernels` has the
 //! same cases and compares them with the machine's limits. As a test (`cargo test --benches`)
 //! everything runs once with tiny shapes.
@@ -80,6 +80,6 @@ fn run(cases: &[Case]) {
     criterion.final_summary();
 }
 
-fn main() {
+pub fn main() {
     run(&selection().cases().unwrap());
 }

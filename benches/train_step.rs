@@ -1,6 +1,6 @@
 //! Whole optimizer steps: forward, backward, clipping, AdamW; tokens per second as throughput.
 //!
-//! `cargo bench --bench train_step`. As a test (`cargo test --benches`) one step of `nano` runs.
+//! `cargo bench --bench suite -- train_step`. As a test (`cargo test --benches`) one step of `nano` runs.
 
 use std::sync::Arc;
 
@@ -8,7 +8,6 @@ use criterion::BenchmarkId;
 use criterion::Criterion;
 use criterion::Throughput;
 use criterion::criterion_group;
-use criterion::criterion_main;
 use neuroshard::backend::cpu::Cpu;
 use neuroshard::backend::cpu::SimdLevel;
 use neuroshard::collective;
@@ -121,4 +120,8 @@ fn shards(criterion: &mut Criterion) {
 }
 
 criterion_group!(benches, train_step, shards);
-criterion_main!(benches);
+
+pub fn main() {
+    benches();
+    Criterion::default().configure_from_args().final_summary();
+}

@@ -2,8 +2,8 @@
 //! of the disk, the pause of the training with a copy in memory, and hashing with BLAKE3 itself on
 //! the same threads.
 //!
-//! `cargo bench --bench checkpoint`; add `-- disk` or `-- checkpoint_hash` for one part. As a test
-//! (`cargo test --benches`) it runs with a small state.
+//! `cargo bench --bench suite -- checkpoint`; add `disk` or `checkpoint_hash` for one part. As a
+//! test (`cargo test --benches`) it runs with a small state.
 #![allow(unsafe_code, reason = "a mapped file, as BLAKE3's own tool reads it")]
 
 mod disk;
@@ -50,7 +50,7 @@ fn hashing(criterion: &mut Criterion) {
 
 criterion_group!(benches, hashing);
 
-fn main() {
+pub fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let filter = arguments.iter().find(|a| !a.starts_with('-'));
     if filter.is_none_or(|f| f == "disk") {
