@@ -5,7 +5,7 @@
 //
 // It is built three times: plain, with AddressSanitizer and UndefinedBehaviorSanitizer, and with
 // ThreadSanitizer. Buffers have their exact sizes. Another order of the threads must not change any
-// byte. Exit code 1: a launch failed or its result differs.
+// byte. Exit code 1: a launch failed or its result differs, or there was no launch.
 #include <cstdlib>
 #include <cstring>
 #include <map>
@@ -144,5 +144,6 @@ int main(int count, char** words) {
   fclose(file);
   printf("%d launches of %zu kernels run again, %d skipped, %d wrong\n", run, seen.size(), skipped,
          wrong);
-  return wrong != 0;
+  // A trace without launches proves nothing.
+  return wrong != 0 || (run == 0 && options.only.empty());
 }

@@ -72,6 +72,8 @@ IF_ASAN(void* scheduler_fake_stack; const void* scheduler_bottom; size_t schedul
 IF_TSAN(char block_begins; char block_ends; char barrier_tags[BARRIERS][2];)
 char warp_tags[MAX_THREADS / WARP][2];
 int barrier_turns[BARRIERS];
+// The thread that reached each barrier last.
+int last_arrival[BARRIERS];
 
 std::map<std::string, Kernel>& kernels() {
   static std::map<std::string, Kernel> all;
@@ -140,14 +142,14 @@ void start(Fiber& fiber, int number) {
 // Wakes the threads whose barrier is complete.
 bool release_barriers() {
   bool any = false;
+  int arrived[BARRIERS] = {}, wanted[BARRIERS] = {};
+  for (int i = 0; i < thread_count; i++)
+    if (fibers[i].state == State::AtBarrier) {
+      arrived[fibers[i].barrier_id]++;
+      wanted[fibers[i].barrier_id] = fibers[i].barrier_count ? fibers[i].barrier_count : live;
+    }
   for (int id = 0; id < BARRIERS; id++) {
-    int arrived = 0, wanted = 0;
-    for (int i = 0; i < thread_count; i++)
-      if (fibers[i].state == State::AtBarrier && fibers[i].barrier_id == id) {
-        arrived++;
-        wanted = fibers[i].barrier_count ? fibers[i].barrier_count : live;
-      }
-    if (arrived == 0 || arrived < wanted) continue;
+    if (arrived[id] == 0 || arrived[id] < wanted[id]) continue;
     for (int i = 0; i < thread_count; i++)
       if (fibers[i].state == State::AtBarrier && fibers[i].barrier_id == id)
         fibers[i].state = State::Ready;
@@ -248,9 +250,10 @@ void barrier(Place place, int id, int count) {
   me->barrier_id = id;
   me->barrier_count = count;
   if (id < 0 || id >= BARRIERS || count % WARP != 0) fail("a barrier that CUDA does not have");
-  for (int i = 0; i < thread_count; i++) {
-    const Fiber& other = fibers[i];
-    if (other.state != State::AtBarrier || other.barrier_id != id) continue;
+  // The threads that wait at a barrier agree with each other, so one of them stands for all.
+  const int previous = std::exchange(last_arrival[id], me->number);
+  const Fiber& other = fibers[previous];
+  if (previous < thread_count && other.state == State::AtBarrier && other.barrier_id == id) {
     const bool same = other.place.line == place.line && !strcmp(other.place.file, place.file);
     if (other.barrier_count != count || (id == 0 && !same)) {
       me->state = State::AtBarrier;

@@ -3,6 +3,9 @@
 
 namespace cuda_cpu {
 
+// Equal literals nearly always have one address, and warp operations are very frequent.
+static bool differ(const char* a, const char* b) { return a != b && strcmp(a, b); }
+
 void together(Place place, const char* name, uint32_t mask, void* data,
               void (*operation)(void** lanes)) {
   Fiber* me = current;
@@ -22,7 +25,7 @@ void together(Place place, const char* name, uint32_t mask, void* data,
     if (other.state != State::InWarp) {
       all = false;
     } else if (other.mask != mask || other.place.line != place.line ||
-               strcmp(other.place.file, place.file) || strcmp(other.operation, name)) {
+               differ(other.place.file, place.file) || differ(other.operation, name)) {
       fail("lanes of one warp are at different operations");
     }
   }
