@@ -97,7 +97,7 @@ while IFS= read -r row; do
     awk -v k="$kernel" -v a="$arch" '$1 == k && $2 == a { print $3 }' $work/instructions |
       grep -qE "^($instruction)" || fail "$kernel for $arch has no $instruction"
   done < <(cut -d' ' -f1,2 $work/instructions | sort -u)
-  [ $checked -gt 0 ] || echo "note: no kernel yet matches '$name' for $code"
+  [ $checked -gt 0 ] || fail "no kernel matches '$name' for $code"
 done <<<"$TABLE"
 
 awk '{ printf "%-44s %-8s %4d registers %7d bytes shared\n", $1, $2, $3, $4 }' $work/resources

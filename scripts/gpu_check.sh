@@ -94,6 +94,11 @@ part() {
 
 skip() { echo "$*"; exit 77; }
 
+# hash_in FILE: the state hash that a run has printed. Fails without one: two missing hashes would be equal.
+hash_in() {
+  sed -n 's/^state hash *//p' "$1" | grep -xE '[0-9a-f]{64}' || { echo "$1 has no state hash" >&2; return 1; }
+}
+
 # A training's state hash: train_hash FOLDER ARGUMENTS...
 train_hash() {
   local folder=$1
@@ -101,7 +106,7 @@ train_hash() {
   rm -rf "$folder"
   "$bin" train --set run.dir="$folder" "${SMALL[@]}" "${QUIET[@]}" "$@" >"$folder.out" 2>"$folder.err" ||
     { cat "$folder.err" >&2; return 1; }
-  sed -n 's/^state hash *//p' "$folder.out"
+  hash_in "$folder.out"
 }
 
 # --- the parts ---------------------------------------------------------------------------------
@@ -177,7 +182,7 @@ resume() {
   if kill -KILL $pid 2>/dev/null; then echo "killed after $(ls "$work/killed/checkpoints")"; else echo "it had ended before it could be killed"; fi
   wait $pid 2>/dev/null
   "$bin" train --resume --set run.dir="$work/killed" "${args[@]}" >"$work/resumed.out" 2>&1 || { cat "$work/resumed.out"; return 1; }
-  again=$(sed -n 's/^state hash *//p' "$work/resumed.out")
+  again=$(hash_in "$work/resumed.out") || return 1
   echo "$whole whole, $again resumed"
   [ "$whole" = "$again" ]
 }
@@ -198,7 +203,7 @@ two_ranks() {
   done
   for pid in "${pids[@]}"; do wait "$pid" || bad=1; done
   [ $bad = 0 ] || { cat "$work"/rank?.out; return 1; }
-  together=$(sed -n 's/^state hash *//p' "$work/rank0.out")
+  together=$(hash_in "$work/rank0.out") || return 1
   echo "$alone alone, $together together"
   [ "$alone" = "$together" ]
 }
@@ -285,6 +290,7 @@ part kernels 900 kernels
 part steps 900 steps
 part sanitizer 1200 sanitizer
 part peers 1200 peers
+[ -s "$out/parts.tsv" ] || { echo "--only names no part" >&2; exit 2; }
 
 {
   echo "# GPU check of $(date -u +%FT%TZ)"

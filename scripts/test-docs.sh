@@ -208,7 +208,10 @@ examples() {
   local text subcommand
   text=$("$program" "$@" --help)
   awk '/^  (neuroshard|mpirun) / || more {print substr($0, 3); more = /\\$/}' <<<"$text" >examples.sh
-  [ ! -s examples.sh ] || run_block "neuroshard $* --help" examples.sh
+  if [ -s examples.sh ]; then
+    run_block "neuroshard $* --help" examples.sh
+    with_examples=$((with_examples + 1))
+  fi
   for subcommand in $(awk '/^Usage:/ {on = 1} /^(Arguments|Options):/ {on = 0} on && /^  [a-z]/ {print $1}' <<<"$text"); do
     [ "$subcommand" = help ] || examples "$@" "$subcommand"
   done
@@ -216,7 +219,9 @@ examples() {
 # The pages have left a member of another federation.
 rm -r member
 neuroshard genesis new federation.toml --member bern=KEY@127.0.0.1:4919 >/dev/null
+with_examples=0
 examples
+[ $with_examples -ge 10 ] || { echo "only $with_examples commands have examples: has the layout of --help changed?" >&2; exit 1; }
 
 # Commands within a sentence: those with arguments must be understood, the others must exist.
 grep -ohE '`neuroshard [a-z][^`…]*`' "$root"/README.md "$root"/docs/*.md | tr -d '`' | sort -u >sentences

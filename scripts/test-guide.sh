@@ -50,6 +50,7 @@ hash_of() { neuroshard checkpoint hash "$1/checkpoints/$2" | awk '{print $NF}' |
 
 # What it promises.
 root=$(neuroshard data show data/books | awk '$1 == "root" {print $2}')
+[ ${#root} = 64 ] || wrong "data show prints no root: $root"
 neuroshard data prepare books --out data/again --vocab-size 600 --licence "public domain" >/dev/null 2>&1
 neuroshard data show data/again | grep "$root" >/dev/null || wrong "a second preparation has another root"
 cp -r data/again data/changed
@@ -64,6 +65,7 @@ whole=$(hash_of runs/whole 00000024)
 [ "$whole" = "$(hash_of runs/books 00000024)" ] || wrong "the stop changed the result"
 ls runs/books/events.out.tfevents.* >/dev/null || wrong "no TensorBoard files"
 [ ${#whole} = 64 ] && [ -d runs/longer/checkpoints/00000026 ] || wrong "the longer run has not ended"
+[ -s report.html ] || wrong "no report"
 ! grep -qE '(src|href)="https?:' report.html || wrong "the report asks the network"
 [ -s loss.svg ] || wrong "no picture of the first run"
 echo "guide: every block does what it says"

@@ -46,7 +46,8 @@ fn what_a_machine_decides_never_shows_in_the_state() {
         .enumerate()
         {
             let dir = temp.path().join(format!("{}-{i}", &profile[17..]));
-            train(&dir, &[sets, &[profile, "train.steps=4"]].concat()).ok();
+            // With the default batch shards of one sequence, micro-batches could not differ.
+            train(&dir, &[sets, &[profile, "train.steps=4", "parallel.shards=1"]].concat()).ok();
             hashes.push(state_hash(&dir.join("checkpoints/00000004")));
         }
         assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{profile}: {hashes:?}");

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::run_metrics::metrics;
 use neuroshard::backend;
+use neuroshard::backend::cpu::SimdLevel;
 use neuroshard::checkpoint;
 use neuroshard::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard::collective::single_rank;
@@ -101,18 +102,61 @@ fn fresh(sets: &[&str]) -> Hash {
     run(&dir.path().join("run"), sets, StartMode::New).unwrap().state_hash
 }
 
+/// A setting for each SIMD level of this CPU other than the one that `auto` selects.
+fn other_levels() -> Vec<String> {
+    let best = SimdLevel::best();
+    let others = SimdLevel::available().into_iter().filter(|level| *level != best);
+    let sets: Vec<_> = others.map(|level| format!("device.level={}", level.name())).collect();
+    if sets.is_empty() {
+        println!("SKIPPED LOUDLY: this CPU has only one SIMD level, so no levels are compared");
+    }
+    sets
+}
+
+/// `base` with `changes`. Each change must take effect: a setting that resolves to what the base
+/// already has would make a test compare a run with itself.
+#[track_caller]
+fn changed<'a>(base: &[&'a str], changes: &[&'a str]) -> Vec<&'a str> {
+    let effective = |sets: &[&str]| {
+        let config = config(Path::new("unused"), sets);
+        let plan = Plan::new(&config.parts(), Hash([0; 32])).unwrap();
+        (
+            config.device.level,
+            config.device.threads,
+            plan.train.micro_batch_sequences,
+            plan.recompute,
+        )
+    };
+    for change in changes {
+        let sets = [base, &[*change]].concat();
+        assert_ne!(effective(&sets), effective(base), "{change} has no effect on {base:?}");
+    }
+    [base, changes].concat()
+}
+
+/// A machine that differs from that of [`MICRO`], whose batch shards have three sequences.
+const OTHER_MACHINE: &[&str] =
+    &["train.micro_batch_sequences=3", "device.level=portable", "device.threads=2"];
+
 #[test]
 fn micro_batch_level_threads_and_recompute_do_not_show() {
-    for profile in ["f32", "bf16"] {
-        let profile = format!("numerics.profile={profile}");
-        let base = fresh(&[&profile]);
-        for sets in [
-            &["train.micro_batch_sequences=1"][..],
-            &["train.micro_batch_sequences=6", "device.threads=2"],
-            &["train.micro_batch_sequences=3", "device.level=auto", "device.threads=3"],
-            &["model.recompute=true", "device.level=auto"],
-        ] {
-            assert_eq!(fresh(&[&[&profile[..]], sets].concat()), base, "{profile} {sets:?}");
+    let levels = other_levels();
+    for profile in ["numerics.profile=f32", "numerics.profile=bf16"] {
+        let base = fresh(&[profile]);
+        let mut variants = vec![
+            vec!["train.micro_batch_sequences=6", "device.threads=2"],
+            vec!["model.recompute=true"],
+        ];
+        for level in &levels {
+            variants.push(vec![level.as_str()]);
+            variants.push(vec![
+                level.as_str(),
+                "train.micro_batch_sequences=3",
+                "device.threads=3",
+            ]);
+        }
+        for changes in variants {
+            assert_eq!(fresh(&changed(&[profile], &changes)), base, "{profile} {changes:?}");
         }
     }
 }
@@ -121,9 +165,11 @@ fn micro_batch_level_threads_and_recompute_do_not_show() {
 fn level_threads_and_recompute_do_not_show_in_tc() {
     // A shard has three sequences.
     let profile = ["numerics.profile=tc", "train.seq_len=17", "train.micro_batch_sequences=3"];
-    let base = fresh(&profile);
-    for sets in [&["device.level=auto", "device.threads=3"][..], &["model.recompute=true"]] {
-        assert_eq!(fresh(&[&profile, sets].concat()), base, "{sets:?}");
+    let (base, levels) = (fresh(&profile), other_levels());
+    let mut variants = vec![vec!["device.threads=3"], vec!["model.recompute=true"]];
+    variants.extend(levels.iter().map(|level| vec![level.as_str()]));
+    for changes in variants {
+        assert_eq!(fresh(&changed(&profile, &changes)), base, "{changes:?}");
     }
     for set in ["train.micro_batch_sequences=1", "numerics.tensor_core=ampere"] {
         assert_ne!(fresh(&[&profile[..], &[set]].concat()), base, "{set}");
@@ -134,7 +180,7 @@ fn level_threads_and_recompute_do_not_show_in_tc() {
 fn a_run_in_tc_resumes_with_its_micro_batch_only() {
     let temp = tempfile::tempdir().unwrap();
     let (whole, cut) = (temp.path().join("whole"), temp.path().join("cut"));
-    let sets = ["numerics.profile=tc", "model.tied=true", "device.level=auto"];
+    let sets = ["numerics.profile=tc", "model.tied=true"];
     let want = run(&whole, &sets, StartMode::New).unwrap();
     run(&cut, &[&sets[..], &["train.stop_after=5"]].concat(), StartMode::New).unwrap();
     let other = [&sets[..], &["train.micro_batch_sequences=3"]].concat();
@@ -164,8 +210,7 @@ fn a_resumed_run_is_the_uninterrupted_one() {
     let want = run(&whole, &sets, StartMode::New).unwrap();
     let first = run(&cut, &[sets[0], "train.stop_after=5"], StartMode::New).unwrap();
     assert_eq!((first.ending, first.trainer.steps_done()), (RunEnding::Finished, 5));
-    let other_machine = ["train.micro_batch_sequences=3", "device.level=auto", "device.threads=2"];
-    let second = [&sets[..], &["train.stop_after=7"], &other_machine].concat();
+    let second = changed(&[sets[0], "train.stop_after=7"], OTHER_MACHINE);
     run(&cut, &second, StartMode::Resume).unwrap();
     let last = run(&cut, &sets, StartMode::Resume).unwrap();
     assert_eq!(last.state_hash, want.state_hash);
@@ -188,9 +233,11 @@ fn a_run_with_muon_is_always_the_same() {
     let want = fresh(&muon);
     assert_eq!(want.to_string(), MUON);
     run(&cut, &with(&["train.stop_after=5"]), StartMode::New).unwrap();
-    let other_machine =
-        ["train.micro_batch_sequences=1", "device.threads=3", "model.recompute=true"];
-    assert_eq!(run(&cut, &with(&other_machine), StartMode::Resume).unwrap().state_hash, want);
+    let other_machine = changed(
+        &muon,
+        &["train.micro_batch_sequences=3", "device.threads=3", "model.recompute=true"],
+    );
+    assert_eq!(run(&cut, &other_machine, StartMode::Resume).unwrap().state_hash, want);
     assert_eq!(fresh(&with(&["device.level=portable"])), want);
     let refused = run(&cut, &["numerics.profile=f32", "optim.lr=4e-3"], StartMode::Resume);
     let text = refused.unwrap_err().to_string();
@@ -414,7 +461,7 @@ fn the_guard_leaves_out_what_it_says() {
 #[test]
 fn training_learns() {
     let temp = tempfile::tempdir().unwrap();
-    let sets = ["train.steps=60", "optim.warmup_steps=5", "optim.lr=1e-2", "device.level=auto"];
+    let sets = ["train.steps=60", "optim.warmup_steps=5", "optim.lr=1e-2"];
     let mut ends = Vec::new();
     for profile in ["numerics.profile=bf16", "numerics.profile=tc"] {
         let sets = [&sets[..], &[profile]].concat();

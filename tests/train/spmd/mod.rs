@@ -231,7 +231,7 @@ fn threads_levels_and_recompute_do_not_show_in_tc_but_micro_batches_do() {
     for (ranks, stages, machine) in [
         (1, 1, &["device.level=portable", "device.threads=3"][..]),
         (2, 1, &["model.recompute=true", "parallel.zero=0"]),
-        (2, 2, &["model.recompute=true", "device.level=auto", "parallel.zero=2"]),
+        (2, 2, &["model.recompute=true", "device.level=portable", "parallel.zero=2"]),
         (4, 1, &["device.threads=2", "parallel.zero=3"]),
     ] {
         assert_same(&want, &case(ranks, stages, &[&sets[..], machine].concat()));
