@@ -10,7 +10,11 @@ rustc=$1
 shift
 case " $* " in
   *" --print"* | *" -vV "*) exec "$rustc" "$@" ;;
-  *" --crate-type lib "*) exec "$rustc" "$@" -D warnings ;;
+  *" --crate-type lib "*)
+    # For scripts/check-without-features.sh.
+    arguments=("$@")
+    declare -p rustc arguments "${!CARGO_PKG_@}" CARGO_MANIFEST_DIR OUT_DIR >"${CARGO_TARGET_DIR:-target}/library-command"
+    exec "$rustc" "$@" -D warnings ;;
   # These compute much themselves.
   *" tests/ops/"* | *" tests/collective/"* | *" tests/lab/"*) level=2 ;;
   *) level=0 ;;

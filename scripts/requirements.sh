@@ -10,7 +10,7 @@ install_packages() {
   (
     flock 9
     $sudo apt-get update -qq && $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@"
-  ) 9>"${TMPDIR:-/tmp}/neuroshard-packages-$(id -u)"
+  ) 9>"/tmp/neuroshard-packages-$(id -u)"
 }
 
 require_rust() {

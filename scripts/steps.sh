@@ -23,8 +23,6 @@ stop_all() {
 }
 
 # begin CORES NAME COMMAND...: starts a step when that many cores are free, and prints its whole log when it ends.
-# Steps with 0 cores mostly wait for Slurm or a network. They run one after another, in parallel to the others and
-# with a higher priority, so a busy machine does not break their time limits.
 begin() {
   local cores=$1 name=$2
   shift 2
@@ -38,6 +36,14 @@ begin() {
   one "$step" "$cores" "$name" "$@" </dev/null &
 }
 
+# begin_in LANE NAME COMMAND...: starts a step that mostly waits, for Slurm or a network, and so takes no core. The steps of
+# one lane run one after another. They have a higher priority than the others, so a busy machine does not break their
+# time limits.
+begin_in() {
+  local lane=$1
+  begin 0 "${@:2}"
+}
+
 # The number of cores that the running steps use.
 busy() { cat "$STEPS"/*.cores 2>/dev/null | awk '{ sum += $1 } END { print sum + 0 }'; }
 
@@ -45,7 +51,7 @@ one() {
   local step=$1 cores=$2 name=$3 code=0 wall user system
   shift 3
   if [ "$cores" = 0 ]; then
-    exec 8>"$STEPS/waiting" && flock 8
+    exec 8>"$STEPS/$lane.lane" && flock 8
   else
     renice -n 10 -p $BASHPID >/dev/null
     # The steps with 0 cores mount their own /dev/shm.

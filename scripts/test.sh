@@ -63,8 +63,8 @@ build() {
   cargo test --locked --no-run --message-format=json-render-diagnostics "$@" >>"$target/built.json"
 }
 
-# Builds the program, all tests and benches, and the example that the network lab needs.
-build_all() { build --lib --bins --test '*' --bench '*' && cargo build --locked --example netsim; }
+# Builds the program, all tests and benches, and the examples, one of which the network lab needs.
+build_all() { build --lib --test '*' --bench '*' && cargo build --locked --examples; }
 
 # Everything must compile, but only these tests run.
 build_quick() { build_all && rm "$target/built.json" && build --lib --test ops; }
@@ -75,9 +75,26 @@ executables() {
     "$target/built.json" | sort -u
 }
 
-# run_test KIND PATH: the output of passed tests shows what they skipped. A bench runs each case once.
-run_test() {
-  if [ "$1" = bench ]; then "$2"; else "$2" --show-output; fi
+# begin_tests NAME [ARGUMENTS...]: starts a test executable. The output of passed tests shows what they skipped.
+declare -A begun=()
+begin_tests() {
+  local path
+  path=$(executables | awk -v name="$1" '$2 == name { print $3 }')
+  begun[$1]=yes
+  # Without --bench, a benchmark runs each case once.
+  if [ "$1" = suite ]; then
+    begin 1 "benchmarks, once each" "$path"
+  else
+    begin 1 "tests: ${1/neuroshard/unit}" "$path" --show-output "${@:2}"
+  fi
+}
+
+# Starts every test executable that has not been started by name.
+begin_other_tests() {
+  local name
+  for name in $(executables | cut -d' ' -f2); do
+    [ -n "${begun[$name]:-}" ] || begin_tests "$name"
+  done
 }
 
 # A training has the same result on one rank and on two.
@@ -112,31 +129,35 @@ machine_code() {
 
 documentation() { RUSTDOC=$PWD/scripts/document-for-checks.sh cargo test --locked --doc; }
 
-# The longest tests start first. The short ones fill the gaps.
-LONG=" cli ops ranks checkpoint_ranks spmd model model_reference collective "
-
-# tests long|short: starts these tests. `cuda` is left to scripts/test-emulator.sh.
-tests() {
-  local sort name path length
-  while read -r sort name path; do
-    length=short
-    [ "$sort" != test ] || [[ $LONG != *" $name "* ]] || length=long
-    if [ $length = "$1" ] && [ "$name" != cuda ]; then
-      begin 1 "$sort $name" run_test "$sort" "$path"
-    fi
-  done < <(executables)
+# The examples of the library's API, each on the result of the first.
+examples() {
+  local dir programs=$target/debug/examples
+  dir=$(mktemp -d)
+  "$programs/train" "$dir/run" && "$programs/generate" "$dir/run" "$(prompt_of "$dir/run")" &&
+    "$programs/audit" "$dir/run" && rm -rf "$dir"
 }
+
+# Some text in the language of a run's model.
+prompt_of() { "$NEUROSHARD" generate --checkpoint "$1" --tokens 4 --temperature 1 2>/dev/null; }
+
+without_features() {
+  scripts/check-without-features.sh || return
+  [ $kind != full ] || CARGO_TARGET_DIR=$target/no-features cargo check --locked --no-default-features
+}
+
+# Installs what the labs need while cargo builds. Their scripts report what is missing.
+lab_packages() { { require_lab && require_network && require_firewalls && require_faketime; } >/dev/null || true; }
 
 export NEUROSHARD_BIN=$target/debug/neuroshard NEUROSHARD=$target/debug/neuroshard
 export RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/compile-for-checks.sh
 rm -f "$target/built.json"
-begin 0 "format" format
+begin_in tools "format" format
 
 if [ $kind = quick ]; then
   begin 2 "build, with clippy" build_quick
   all_ended || { summary; exit 1; }
-  tests long
-  tests short
+  begin_tests ops --skip aggregate:: --skip collective_ --skip model_reference::
+  begin_tests neuroshard
   begin 1 "a small training" small_training
   summary
   exit
@@ -145,6 +166,7 @@ fi
 begin 1 "crates of others" crates
 begin 1 "CUDA compiler" cuda_compiler
 all_ended || { summary; exit 1; }
+begin_in tools "packages for the labs" lab_packages
 begin 1 "build, with clippy" build_all
 begin 1 "emulator of a GPU" emulator
 all_ended || { summary; exit 1; }
@@ -156,22 +178,30 @@ while read -r sort name path; do
   [ "$sort" != test ] || ln -sf "$path" "$NEUROSHARD_TESTS/$name"
 done < <(executables)
 
-begin 0 "job scripts under a real Slurm" scripts/test-slurm.sh
-begin 0 "ranks over real MPIs" scripts/test-mpi.sh
-begin 0 "two hosts and a network that is cut" scripts/test-net.sh
-begin 0 "a federation on hosts of their own" scripts/test-federation.sh
-begin 0 "two universities, from genesis to export" scripts/two-universities.sh short
+begin_in ranks "job scripts under a real Slurm" scripts/test-slurm.sh
+begin_in ranks "ranks over real MPIs" scripts/test-mpi.sh
+begin_in ranks "two hosts and a network that is cut" scripts/test-net.sh
+begin_in federations "a federation on hosts of their own" scripts/test-federation.sh
+begin_in federations "two universities, from genesis to export" scripts/two-universities.sh short
+
+# The long steps start first. Test executables come late too: with a thread for each core, they fill the gaps at the end.
 begin 1 "kernels on the emulator, and planted bugs" scripts/test-emulator.sh
-tests long
+begun[cuda]="by scripts/test-emulator.sh"
+begin_tests federation
+begin 1 "every documented command" scripts/test-docs.sh
+begin_tests cli
 begin 1 "the check of GPU machines, dry, on the CPU" \
   scripts/gpu_check.sh --dry-run --out "$target/gpu-check" --minutes 10
+begin 1 "documentation and doctests, warnings denied" documentation
+begin 1 "the library without default features" without_features
 begin 1 "pages in a real browser" scripts/test-pages.sh
-begin 1 "the page of a node in a real browser" scripts/test-node-page.sh
+begin 1 "the dashboard of a node in a real browser" scripts/test-node-page.sh
 begin 1 "the guide, block by block" scripts/test-guide.sh
-begin 1 "every documented command" scripts/test-docs.sh
-begin 1 "folders for Hugging Face's transformers" scripts/test-hf.sh "$NEUROSHARD_BIN"
+begin 1 "directories for Hugging Face's transformers" scripts/test-hf.sh "$NEUROSHARD_BIN"
 begin 1 "machine code of the kernels" machine_code
-begin 1 "documentation, warnings denied" documentation
-tests short
+begin 1 "examples" examples
+begin_tests train
+begin_tests ops
+begin_other_tests
 [ $kind != full ] || begin 2 "fuzzing" scripts/fuzz.sh 600
 summary
