@@ -5,7 +5,7 @@
 //! the limit of the device: its fastest copy, or its multiply-adds in registers. [`equal`] tests
 //! whether the bits are the same every time and on another device. [`sweep`] finds the fastest
 //! launch parameters. [`tensor_core`] tests whether matmuls follow docs/ARITHMETIC.md 16.2.
-//! `neuroshard bench` and the benchmarks in benches/ops use these functions.
+//! `neuroshard bench` and the benchmarks in benches/ops.rs use these functions.
 //!
 //! How we count. Bytes: every input is read once, every output is written once. FLOPs: a
 //! multiplication and an addition count as two; an exponential, a root or a division as one; causal

@@ -329,9 +329,9 @@ fn a_false_accusation_and_a_hidden_state_cost_many_rounds() {
 /// L24
 #[test]
 fn an_auditor_that_sleeps_is_caught_by_a_planted_mistake() {
-    use AuditFinding::{Equal, Planted};
+    use AuditFinding::{Equal, ForcedError};
     // The member knows whether there is a mistake, and the others compute it.
-    for (truth, wrong) in [(Planted, Equal), (Equal, Planted)] {
+    for (truth, wrong) in [(ForcedError, Equal), (Equal, ForcedError)] {
         let mut f = Federation::new(&rules(4));
         f.block(all(4, |m| f.receipt(m, 0, m as u64)));
         f.block(vec![f.audited(2, 0, 0, wrong)]);

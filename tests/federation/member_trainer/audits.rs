@@ -186,8 +186,8 @@ pub fn copy_files(from: &Path, to: &Path) {
 
 #[test]
 fn honest_updates_are_right_on_any_ranks_and_across_restarts() {
-    use AuditFinding::{Equal, Planted};
-    let expected = [Equal, Equal, Planted, Equal, Equal];
+    use AuditFinding::{Equal, ForcedError};
+    let expected = [Equal, Equal, ForcedError, Equal, Equal];
     let adamw = train_member(Member::new(&[SETS, &[ADAMW]].concat()), &[], 5, |_, _, _| ());
     assert_eq!(audit(adamw, 2), expected);
     let restart = |member: &mut Member, exchange: u64, trainer: &mut Vec<Process>| match exchange {

@@ -66,7 +66,7 @@ fn copy_secret(member: &Member, to: &Path) {
 
 #[test]
 fn who_has_text_and_secret_can_audit_a_private_member_and_nobody_else() {
-    use AuditFinding::{Equal, Planted};
+    use AuditFinding::{Equal, ForcedError};
     let texts = Texts::new();
     let restart = |member: &mut Member, exchange, trainer: &mut Vec<_>| {
         if exchange == 1 {
@@ -90,7 +90,7 @@ fn who_has_text_and_secret_can_audit_a_private_member_and_nobody_else() {
     fs::create_dir(&copy).unwrap();
     copy_files(&texts.folder("private"), &copy);
     copy_secret(&trained.0, &copy);
-    let expected = [Equal, Equal, Planted, Equal].map(Some);
+    let expected = [Equal, Equal, ForcedError, Equal].map(Some);
     assert_eq!(findings(&trained, &[&texts.argument("copy")]), expected);
 }
 
