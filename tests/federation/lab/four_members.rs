@@ -292,7 +292,10 @@ fn duplicate_key(lab: &Lab) {
         lab.start(SPARE, Node, START_NODE);
         assert_eq!(lab.wait_for_exit(15, SPARE, Node).code(), Some(1), "{copied}");
         let log = SPARE.log(Node);
-        assert!(log.lines().last().unwrap().contains("a key is for one node"), "{copied}: {log}");
+        assert!(
+            log.lines().last().unwrap().contains("each node needs its own key"),
+            "{copied}: {log}"
+        );
     }
     switch(&["firewall", BASEL.host]);
     lab.wait_for_progress(ALL);

@@ -49,7 +49,7 @@ fn shows_a_running_node_and_notices_when_it_dies() {
     let dom = visit(&work, relay_address, View { name: "dead", width: "390", scheme: "1" });
     let restart = format!("node --dir {}", federation.dir(0));
     assert_has(&dom, &[r#"<p id="gone" role="alert">"#, &restart]);
-    assert_has(&dom, &["The node does not answer any more", "<title>m0 does not answer"]);
+    assert_has(&dom, &["The node is not responding", "<title>m0 is not responding"]);
 }
 
 /// Calls a function of scripts/browser.sh. Returns what it prints.

@@ -76,8 +76,11 @@ fn who_is_late_is_left_out_and_counts_later() {
     // The last cluster needs 2.5 s for what the others do in 1 s.
     let sets = ["clusters.1.tokens_per_s=4000", "round.deadline_s=1.2", "round.quorum=0.7"];
     let all = records(&sets);
-    use PeerStatus::{Counted, Late};
-    let expected = [Late, Late, Counted, Late, Late, Counted, Late, Late, Counted, Late];
+    use PeerStatus::{Counted, Straggler};
+    let expected = [
+        Straggler, Straggler, Counted, Straggler, Straggler, Counted, Straggler, Straggler,
+        Counted, Straggler,
+    ];
     assert_eq!(fates(&all, 3), expected);
     assert_eq!(fates(&all, 0), [Counted; 10]);
     // Two rounds close at the deadline. The third closes when the last cluster is done, 0.1 s after

@@ -20,7 +20,9 @@ fn a_thousand_scenarios_keep_what_must_hold() {
         statuses.into_iter().for_each(|(what, n)| *all.entry(what).or_insert(0) += n);
     }
     // Each kind of event must happen, or these scenarios would test nothing.
-    for what in ["Counted", "Rejected", "Late", "Silent", "Crashed", "Down", "skipped", "moved"] {
+    for what in
+        ["Counted", "Rejected", "Straggler", "Silent", "Crashed", "Down", "skipped", "moved"]
+    {
         assert!(all.get(what).is_some_and(|n| *n >= 50), "{what}: {all:?}");
     }
     println!("{all:?} in {:?}", begun.elapsed());
