@@ -22,19 +22,19 @@ use crate::tensor::Shape;
 use crate::tensor::View;
 use crate::tensor::ViewMut;
 
-/// A writer of checkpoints with a thread, a copy of this rank's slices, and a communicator of its
-/// own. At most one checkpoint is under way. Every rank calls the same methods in the same order.
+/// Writes checkpoints on a background thread, from a copy of this rank's slices and over its own
+/// communicator. At most one is in flight. All ranks call the same methods in the same order.
 pub struct BackgroundWriter {
     checkpoints: PathBuf,
     keep: usize,
     comm: Arc<dyn Communicator>,
     threads: Arc<rayon::ThreadPool>,
-    /// Room for the copy, while no writer has it.
+    /// The staging buffer, while no write is in flight.
     room: HostBuffer,
     running: Option<JoinHandle<(HostBuffer, Result<WrittenCheckpoint, Error>)>>,
 }
 
-/// A checkpoint that is there.
+/// A completed checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WrittenCheckpoint {
     /// Optimizer steps done.
@@ -46,8 +46,8 @@ pub struct WrittenCheckpoint {
 }
 
 impl BackgroundWriter {
-    /// A writer into `checkpoints` that keeps the newest `keep` (0: all). `comm` has all ranks, and
-    /// nobody else uses it: split it off.
+    /// A writer into `checkpoints` that keeps the newest `keep` (0: all). `comm` spans all ranks
+    /// and must be split off for the writer's exclusive use.
     pub fn new(
         checkpoints: &Path,
         keep: usize,
@@ -68,20 +68,20 @@ impl BackgroundWriter {
         })
     }
 
-    /// Makes room for copies of `slices` now, so that the first save stops training no longer than
-    /// the others. Returns how many bytes that takes.
+    /// Preallocates the staging buffer for `slices`, so that the first save stalls training no
+    /// longer than later ones. Returns its size in bytes.
     pub fn reserve(&mut self, slices: &[TensorSlice<'_>]) -> usize {
         let size_bytes = slices.iter().map(|s| s.view.shape().len() * 4).sum();
         if self.running.is_none() && self.room.bytes().len() < size_bytes {
             self.room = HostBuffer::zeroed(size_bytes);
-            // The system hands out pages when they are first written to.
+            // Fault the pages in now.
             self.room.bytes_mut().par_chunks_mut(COPY_BYTES).for_each(|part| part.fill(0));
         }
         size_bytes
     }
 
-    /// Copies `contents`, which are in the memory of `kernels`, and starts to write them; if a checkpoint is still under way, waits for
-    /// it first and returns its outcome. After a failure of that one nothing is started.
+    /// Copies `contents` from the memory of `kernels` and starts writing them. First waits for the
+    /// checkpoint in flight and returns its outcome; if that failed, nothing is started.
     pub fn start(
         &mut self,
         kernels: &dyn Kernels,
@@ -103,14 +103,14 @@ impl BackgroundWriter {
         Ok(before)
     }
 
-    /// Whether nothing is under way on this rank. Other ranks may see an end a little earlier or
-    /// later: all must agree before one of them takes the outcome, as [`Self::poll`] does.
+    /// Whether no write is in flight on this rank. Ranks finish at different times, so they must
+    /// agree before any takes the outcome, as [`Self::poll`] does.
     pub fn is_idle(&self) -> bool {
         self.running.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    /// The outcome of the checkpoint under way, once it has ended on all ranks of `comm`, which
-    /// is the training's, not the writer's. Collective: the same on all.
+    /// The outcome of the checkpoint in flight, once it has finished on all ranks. Collective over
+    /// `comm`, which is the training communicator, not the writer's.
     pub fn poll(&mut self, comm: &dyn Communicator) -> Result<Option<WrittenCheckpoint>, Error> {
         if self.running.is_none() {
             return Ok(None);
@@ -123,7 +123,7 @@ impl BackgroundWriter {
         }
     }
 
-    /// Waits for the checkpoint under way; `None` if there is none. The same on all ranks.
+    /// Waits for the checkpoint in flight, if any. The result is the same on all ranks.
     pub fn wait(&mut self) -> Result<Option<WrittenCheckpoint>, Error> {
         let Some(running) = self.running.take() else { return Ok(None) };
         match running.join() {
@@ -139,7 +139,7 @@ impl BackgroundWriter {
 impl Drop for BackgroundWriter {
     fn drop(&mut self) {
         if let Some(running) = self.running.take() {
-            // Who cares for the outcome calls `wait`.
+            // Callers that need the outcome use `wait`.
             let _ = running.join();
         }
     }
@@ -151,19 +151,19 @@ impl fmt::Debug for BackgroundWriter {
     }
 }
 
-/// Contents whose slices lie one behind the other in the room.
+/// Contents whose slices lie back to back in the staging buffer.
 struct CopiedContents {
     /// All but the slices.
     contents: Contents<'static>,
-    /// What the slices are slices of, the first element, and how many.
+    /// Each slice's tensor, first element and length.
     slices: Vec<(TensorGroup, String, Shape, usize, usize)>,
-    /// Whether they could be copied. A failure goes with the write, where all ranks hear of it.
+    /// The result of the copy. A failure is reported through the write, so all ranks see it.
     outcome: Result<(), Error>,
 }
 
 impl CopiedContents {
-    /// Copies the slices into `room`, which is large enough, those of the host on all threads of the
-    /// current pool.
+    /// Copies the slices into `room`, which must be large enough. Host slices are copied in
+    /// parallel.
     fn new(kernels: &dyn Kernels, contents: Contents<'_>, room: &mut HostBuffer) -> Self {
         let outcome = copy(kernels, &contents.slices, room);
         let slice = |s: TensorSlice<'_>| (s.group, s.name, s.shape, s.first, s.view.shape().len());
@@ -205,7 +205,7 @@ impl CopiedContents {
     }
 }
 
-/// Copies slices into `room`, one behind the other.
+/// Copies slices into `room`, back to back.
 fn copy(
     kernels: &dyn Kernels,
     slices: &[TensorSlice<'_>],
@@ -228,9 +228,8 @@ fn copy(
     Ok(())
 }
 
-/// Threads that write and hash: one waits for the system while the other computes. More would take
-/// cores from training.
+/// One thread hashes while the other waits for I/O. More would take cores from training.
 const WRITING_THREADS: usize = 2;
 
-/// Bytes a thread copies at a time: enough that the system's copy goes past the caches.
+/// Bytes per copy task: large enough for `memcpy` to use non-temporal stores.
 const COPY_BYTES: usize = 32 << 20;

@@ -24,12 +24,11 @@ pub(super) struct Block<S> {
     pub total: u64,
     /// Where the span starts in the tensor.
     pub first: u64,
-    /// The bytes.
     pub span: S,
 }
 
-/// Reads and hashes `slices`, which are sorted by file and place, on all threads of the current
-/// pool. `failed` makes an error of a tensor.
+/// Reads and hashes `slices`, sorted by file and offset, in parallel. `failed` builds the error for
+/// a tensor.
 pub(super) fn read<S: FileBacked>(
     tree: &Tree,
     slices: Vec<Block<S>>,
@@ -53,8 +52,8 @@ pub(super) fn read<S: FileBacked>(
     Ok(pieces)
 }
 
-/// Cuts slices at multiples of [`BATCH_BYTES`] of their tensors, which are borders of subtrees, and
-/// groups them to batches of about that size.
+/// Splits slices at multiples of [`BATCH_BYTES`] within their tensors, which are subtree
+/// boundaries, and groups them into batches of about that size.
 fn batches<S: FileBacked>(slices: Vec<Block<S>>) -> Vec<Vec<Block<S>>> {
     let (mut batches, mut batch, mut batch_bytes) = (Vec::new(), Vec::new(), 0);
     for Block { tensor, total, mut first, span } in slices {
@@ -80,12 +79,11 @@ fn batches<S: FileBacked>(slices: Vec<Block<S>>) -> Vec<Vec<Block<S>>> {
     batches
 }
 
-/// Asks the system to read a batch before it is wanted: threads that read a file in several places
-/// are no pattern that it would see.
+/// Requests readahead for a batch, since the kernel does not detect concurrent sequential reads.
 fn prefetch<S: FileBacked>(batch: &[Block<S>]) {
     for block in batch {
         let (file, at) = block.span.location();
-        // A system that does not take the advice is only slower.
+        // The advice only affects speed.
         let _ = fadvise(file, at, NonZeroU64::new(block.span.len()), Advice::WillNeed);
     }
 }

@@ -22,7 +22,7 @@ use crate::crypto::Hash;
 use crate::crypto::Hasher;
 use crate::ops::Kernels;
 
-/// Everything of a run's state but its tensors.
+/// The state of a run apart from its tensors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Progress {
@@ -30,15 +30,15 @@ pub struct Progress {
     pub step: u64,
     /// Position of the next training sequence in the keyed order of all epochs.
     pub next_sequence: u64,
-    /// Seed of every random number. With the step, their whole state.
+    /// The seed, which together with the step is the entire RNG state.
     pub seed: u64,
     /// State of the loss-spike detector, as 64-bit words.
     pub guard: Vec<u64>,
 }
 
-/// Hash of a state in memory, of whose tensors this rank has `slices`; those of all ranks make up
-/// `table`, in canonical order, each element once. `kernels` are those whose memory the slices are
-/// in. Collective, and the same on all ranks.
+/// The hash of a state in memory. This rank holds `slices`, in the memory of `kernels`; together
+/// the ranks cover each element of `table` exactly once. Collective, with the same result
+/// everywhere.
 pub fn state_hash(
     kernels: &dyn Kernels,
     progress: &Progress,

@@ -15,18 +15,18 @@ pub enum Error {
     /// A copy from or to the device failed.
     #[error("cannot copy the state between a device and its host")]
     Device(#[from] OpError),
-    /// The operating system rejected.
+    /// An I/O operation failed.
     #[error("cannot {doing} {}{}", .path.display(), remedy(.source))]
     Io {
-        /// What was being done.
+        /// The operation.
         doing: &'static str,
-        /// To what.
+        /// Its target.
         path: PathBuf,
-        /// The system's words.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// A directory is no checkpoint.
+    /// A directory is not a checkpoint.
     #[error(
         "{} is not a checkpoint: it has no manifest.json; name a directory such as \
          runs/NAME/checkpoints/00000100",
@@ -36,7 +36,7 @@ pub enum Error {
         /// The directory.
         path: PathBuf,
     },
-    /// The manifest cannot be understood.
+    /// The manifest is malformed.
     #[error("{}: {why}; {DAMAGED}", .path.display())]
     Malformed {
         /// The file.
@@ -58,7 +58,7 @@ pub enum Error {
         /// The newest version that can be read.
         newest: u64,
     },
-    /// A file has another length than the manifest says.
+    /// A file's length differs from the manifest.
     #[error(
         "{}: {got} bytes, should be {want}: truncated or overwritten; {DAMAGED}",
         .path.display()
@@ -79,7 +79,7 @@ pub enum Error {
         /// The part of it.
         what: String,
     },
-    /// The checkpoint is of another model.
+    /// The checkpoint belongs to a different model.
     #[error(
         "{}: checkpoint of another model: {what}; use the configuration it was made with \
          (config.toml in the run directory)",
@@ -91,7 +91,7 @@ pub enum Error {
         /// The first difference.
         what: String,
     },
-    /// A directory that rank 0 has is not there, or another one is.
+    /// This rank does not see the same directory as rank 0.
     #[error(
         "{}: not what rank 0 sees there: run.dir is not on a file system that all ranks share",
         .path.display()
@@ -100,10 +100,10 @@ pub enum Error {
         /// The directory.
         path: PathBuf,
     },
-    /// A rank failed, and so all give up.
+    /// Another rank failed.
     #[error(transparent)]
     RankFailed(#[from] RankFailure),
-    /// The ranks lost each other.
+    /// Communication between the ranks failed.
     #[error("communication failed during a checkpoint; earlier checkpoints are untouched")]
     Collective(#[from] collective::Error),
     /// The slices of a tensor do not make up the tensor.
@@ -139,11 +139,11 @@ impl From<files::Error> for Error {
     }
 }
 
-/// What to do about damage.
+/// The remedy for corruption.
 const DAMAGED: &str =
     "restore the directory from a backup, or remove it and resume from the one before";
 
-/// What to do about an error of the system.
+/// The remedy for an I/O error.
 fn remedy(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-/// Tells the thread that flushes how much there is to flush.
+/// Reports write progress to the flushing thread.
 pub(super) struct Flush {
     written_bytes: AtomicU64,
     wake: SyncSender<()>,
@@ -16,14 +16,13 @@ impl Flush {
     pub fn add_written(&self, bytes: u64) {
         let before = self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
         if before / EVERY_BYTES != (before + bytes) / EVERY_BYTES {
-            // If it has been woken and not yet looked, once is enough.
+            // One pending wake-up is enough.
             let _ = self.wake.try_send(());
         }
     }
 }
 
-/// Runs `write`, which writes to `files`, and keeps the disk busy meanwhile. After it the disk has
-/// everything.
+/// Runs `write` while a second thread syncs `files`. On success, all data is durable.
 pub(super) fn write_and_flush<T, E>(
     files: &[&File],
     write: impl FnOnce(&Flush) -> Result<T, E>,
@@ -36,7 +35,7 @@ pub(super) fn write_and_flush<T, E>(
         });
         let flush = Flush { written_bytes: AtomicU64::new(0), wake };
         let written = write(&flush);
-        // Without it the thread would wait for ever.
+        // Closing the channel ends the thread.
         drop(flush);
         let flushed = match flusher.join() {
             Ok(flushed) => flushed,
@@ -48,7 +47,7 @@ pub(super) fn write_and_flush<T, E>(
     })
 }
 
-/// Enough for a disk to be at its best, little enough to begin soon.
+/// Large enough for full disk throughput, small enough to start early.
 const EVERY_BYTES: u64 = 32 << 20;
 
 #[cfg(test)]

@@ -10,18 +10,18 @@ use crate::files;
 /// What [`find_latest`] found.
 #[derive(Debug)]
 pub struct Latest {
-    /// The newest checkpoint that is whole.
+    /// The newest intact checkpoint.
     pub found: Option<SavedCheckpoint>,
-    /// Newer ones that are not, newest first.
+    /// Why each newer one is unusable, newest first.
     pub broken: Vec<Error>,
 }
 
-/// Folder of the checkpoint of `step`.
+/// The directory of the checkpoint of `step`.
 pub fn path_for_step(checkpoints: &Path, step: u64) -> PathBuf {
     checkpoints.join(format!("{step:08}"))
 }
 
-/// Steps of the checkpoints in `checkpoints`, whole or not, ascending. No directory: none.
+/// The steps of all checkpoints, intact or not, ascending. Empty if the directory is missing.
 pub fn list_steps(checkpoints: &Path) -> Result<Vec<u64>, Error> {
     let mut steps: Vec<u64> =
         files::list_names(checkpoints)?.iter().filter_map(|n| step_of(n)).collect();
@@ -29,8 +29,8 @@ pub fn list_steps(checkpoints: &Path) -> Result<Vec<u64>, Error> {
     Ok(steps)
 }
 
-/// The newest checkpoint whose every byte is as it was written, and why newer ones are not used.
-/// Collective: the ranks divide the bytes among them, and all find the same.
+/// Finds the newest checkpoint that passes verification. Collective: the ranks share the hashing
+/// and reach the same result.
 pub fn find_latest(checkpoints: &Path, comm: &dyn Communicator) -> Result<Latest, Error> {
     let mut broken = Vec::new();
     for step in run_on_rank_zero(comm, || list_steps(checkpoints))?.into_iter().rev() {
@@ -38,7 +38,7 @@ pub fn find_latest(checkpoints: &Path, comm: &dyn Communicator) -> Result<Latest
         let opened = SavedCheckpoint::open_on_all_ranks(&path, comm);
         match opened.and_then(|saved| saved.verify(comm).map(|_| saved)) {
             Ok(saved) => return Ok(Latest { found: Some(saved), broken }),
-            // The checkpoint may be whole.
+            // This says nothing about the checkpoint.
             Err(error @ Error::Collective(_)) => return Err(error),
             Err(error) => broken.push(error),
         }
@@ -46,7 +46,7 @@ pub fn find_latest(checkpoints: &Path, comm: &dyn Communicator) -> Result<Latest
     Ok(Latest { found: None, broken })
 }
 
-/// Removes all but the newest `keep` checkpoints; 0 keeps all. For one rank.
+/// Removes all but the newest `keep` checkpoints; 0 keeps all. Call it on one rank.
 pub fn remove_old(checkpoints: &Path, keep: usize) -> Result<(), Error> {
     let steps = list_steps(checkpoints)?;
     if keep == 0 || steps.len() <= keep {
@@ -58,7 +58,7 @@ pub fn remove_old(checkpoints: &Path, keep: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Removes what writers that were killed have left. For one rank.
+/// Removes the leftovers of killed writers. Call it on one rank.
 pub fn remove_unfinished(checkpoints: &Path) -> Result<(), Error> {
     Ok(files::remove_unfinished(checkpoints, "")?)
 }

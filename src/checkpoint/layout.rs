@@ -16,11 +16,9 @@ pub(super) struct CheckpointLayout {
 /// One safetensors file.
 #[derive(Debug)]
 pub(super) struct FileLayout {
-    /// Its name.
     pub name: &'static str,
-    /// All before the first tensor.
+    /// The bytes before the first tensor.
     pub head: Vec<u8>,
-    /// Its length.
     pub size_bytes: u64,
 }
 

@@ -32,7 +32,7 @@ pub struct Manifest {
     pub arithmetic: u32,
     /// Hash of the whole training state; see `digest.rs`.
     pub state_hash: Hash,
-    /// Step, data cursor, random-number addresses, guard.
+    /// Step, data position, seed and loss-spike statistics.
     pub progress: Progress,
     /// Hash of the plan: of everything that decides the numbers of the run.
     pub plan_hash: Hash,
@@ -66,7 +66,7 @@ pub struct FileEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TensorEntry {
-    /// What it is to its weight; decides the file.
+    /// Weight or moment; this determines the file.
     pub group: TensorGroup,
     /// The weight's name.
     pub name: String,
@@ -81,7 +81,7 @@ pub struct TensorEntry {
 }
 
 impl TensorEntry {
-    /// Bytes of its elements; `None` if that is no number a machine can have.
+    /// Its size in bytes; `None` on overflow.
     pub fn size_bytes(&self) -> Option<u64> {
         let count = self.shape.iter().try_fold(4u64, |n, &d| n.checked_mul(d as u64))?;
         (count <= isize::MAX as u64 / 8).then_some(count)
@@ -155,5 +155,5 @@ struct Head {
 /// Name of the file.
 pub(super) const FILE: &str = "manifest.json";
 
-/// A manifest of the largest model has some thousand lines; more is an attack or a mistake.
+/// The largest model's manifest has a few thousand lines; a larger file is corrupt or malicious.
 const MAX_BYTES: u64 = 64 << 20;

@@ -79,10 +79,10 @@ impl TensorGroup {
     }
 }
 
-/// A tensor of the state: a row of the table of all, which is the same on all ranks.
+/// A row of the tensor table, which is the same on all ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TensorSpec {
-    /// What it is to its weight.
+    /// Weight or moment.
     pub group: TensorGroup,
     /// The weight's name.
     pub name: String,
@@ -100,7 +100,7 @@ pub fn tensor_specs(weights: &[NamedShape]) -> Vec<TensorSpec> {
 /// A slice of a tensor, to be saved or hashed.
 #[derive(Clone, Debug)]
 pub struct TensorSlice<'a> {
-    /// What the tensor is to its weight.
+    /// Weight or moment.
     pub group: TensorGroup,
     /// The weight's name.
     pub name: String,
@@ -109,8 +109,8 @@ pub struct TensorSlice<'a> {
     /// Where the slice starts in the flattened tensor, in elements: a multiple of
     /// [`SLICE_ELEMENTS`].
     pub first: usize,
-    /// The elements of the slice, f32, of any extents: on the host to be written, anywhere to be
-    /// hashed or copied. It ends at a multiple of [`SLICE_ELEMENTS`] or with the tensor.
+    /// The f32 elements, of any shape: in host memory for writing, on any device for hashing or
+    /// copying. The slice ends at a multiple of [`SLICE_ELEMENTS`] or at the end of the tensor.
     pub view: View<'a>,
 }
 
@@ -124,7 +124,7 @@ impl<'a> TensorSlice<'a> {
 /// A slice of a tensor, to be filled from a file.
 #[derive(Debug)]
 pub struct TensorSliceMut<'a> {
-    /// What the tensor is to its weight.
+    /// Weight or moment.
     pub group: TensorGroup,
     /// The weight's name.
     pub name: String,

@@ -12,14 +12,14 @@ use super::{Attachment, Error, NamedShape, TensorGroup, TensorSpec};
 use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
 use crate::tensor::Shape;
 
-/// A checkpoint on disk whose manifest and file layout have been checked; its tensors not yet.
+/// A checkpoint on disk whose manifest and file layout are verified, but not yet its tensors.
 #[derive(Debug)]
 pub struct SavedCheckpoint {
     path: PathBuf,
     manifest: Manifest,
     /// The manifest's tensors.
     table: Vec<TensorSpec>,
-    /// Whose files are open.
+    /// The groups whose files are open.
     groups: Vec<TensorGroup>,
     files: BTreeMap<String, File>,
 }
@@ -31,8 +31,7 @@ impl SavedCheckpoint {
         Self::open_groups(path, &TensorGroup::ALL)
     }
 
-    /// As [`Self::open`], where only the files of some groups are there or wanted. Of the other groups
-    /// only the hashes are known.
+    /// Like [`Self::open`], but opens only the files of `groups`. The others need not exist.
     pub fn open_groups(path: &Path, groups: &[TensorGroup]) -> Result<Self, Error> {
         let manifest = Manifest::read(path)?;
         let is_file_of =
@@ -49,15 +48,15 @@ impl SavedCheckpoint {
         let row = |entry: &TensorEntry| TensorSpec {
             group: entry.group,
             name: entry.name.clone(),
-            // Its extents have been found in a header that fits the file.
+            // The shape was checked against a header that fits the file.
             shape: Shape::new(&entry.shape),
         };
         saved.table = saved.manifest.tensors.iter().map(row).collect();
         Ok(saved)
     }
 
-    /// Opens the checkpoint in directory `path` on all ranks, and makes sure that it is the same one.
-    /// Collective: all succeed, or all get the error of the first rank that does not.
+    /// Opens the checkpoint at `path` on all ranks and checks that they see the same one.
+    /// Collective: all succeed, or all get the error of the first rank that failed.
     pub fn open_on_all_ranks(path: &Path, comm: &dyn Communicator) -> Result<Self, Error> {
         let mut opened = None;
         let seal = run_on_rank_zero(comm, || -> Result<_, Error> {
@@ -91,13 +90,13 @@ impl SavedCheckpoint {
         self.groups.contains(&group)
     }
 
-    /// What the checkpoint says of itself.
+    /// Its manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// Checks that the weights (and, if `groups` says so, moments) are those of a model with
-    /// parameters `expected`. Costs nothing and comes before any memory is taken.
+    /// Checks that the tensors of `groups` match the parameters `expected`. This is cheap; call it
+    /// before allocating.
     pub fn check_tensors(
         &self,
         groups: &[TensorGroup],
@@ -250,7 +249,7 @@ pub(super) fn header(
     Ok((8 + length, metadata))
 }
 
-/// A header has some hundred bytes a tensor; a longer one is an attack or a mistake.
+/// A header takes a few hundred bytes per tensor; a longer one is corrupt or malicious.
 const MAX_HEADER_BYTES: u64 = 64 << 20;
 
 /// A tokenizer has a few MB.

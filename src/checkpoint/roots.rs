@@ -23,7 +23,7 @@ pub struct StateRoots {
     pub first_moments: Hash,
     /// The same over AdamW's second moments.
     pub second_moments: Hash,
-    /// Hash of the arithmetic's version, step, seed, position in the data and guard.
+    /// Hash of the arithmetic version, step, seed, data position and loss-spike statistics.
     pub progress: Hash,
 }
 

@@ -1,7 +1,7 @@
 //! The seal of a manifest: the BLAKE3 hash of the whole text with the seal's own 64 digits replaced
 //! by zeros.
 
-/// Stands for the seal while it is computed.
+/// The placeholder for the seal while it is computed.
 pub const UNSEALED: &str = "0000000000000000000000000000000000000000000000000000000000000000";
 
 /// `text`, with its seal in place of the first [`UNSEALED`].

@@ -27,21 +27,19 @@ pub(super) struct Index<'a> {
 }
 
 impl<'a> Index<'a> {
-    /// Of a table.
     pub fn new(table: &'a [TensorSpec]) -> Self {
         let place = |(i, row): (usize, &'a TensorSpec)| ((row.group, row.name.as_str()), i);
         Self { table, places: table.iter().enumerate().map(place).collect() }
     }
 
-    /// The place in the table of a slice's tensor, after checking what the slice says of it; `None`
-    /// if there is no such tensor of this shape.
+    /// The index of the tensor with this group, name and shape, if there is one.
     pub fn find(&self, group: TensorGroup, name: &str, shape: &Shape) -> Option<usize> {
         let &i = self.places.get(&(group, name))?;
         (self.table[i].shape == *shape).then_some(i)
     }
 }
 
-/// Refuses slices that are no runs of blocks within their tensor. All counts in elements.
+/// Rejects a slice that is not a run of whole blocks within its tensor. Counts are in elements.
 pub(super) fn check(name: &str, total: usize, first: usize, len: usize) -> Result<(), Error> {
     let end = first.checked_add(len).filter(|&end| end <= total);
     let whole = |at: usize| at == total || at.is_multiple_of(SLICE_ELEMENTS);
@@ -90,7 +88,7 @@ pub(super) fn pieces_of(
     Ok(pieces?.concat())
 }
 
-/// The pieces of slices in memory; those of a device are hashed there, all but their ends.
+/// Hashes slices into pieces. Device slices are hashed on the device, except for unaligned ends.
 pub(super) fn hash_slices(
     kernels: &dyn Kernels,
     tree: &Tree,
@@ -140,8 +138,8 @@ pub(super) fn hash_slices(
     merge(tree, table, pieces, Duplicates::Refused)
 }
 
-/// The elements of a slice of `len` elements that make up whole subtrees of a tensor of `total`
-/// elements, in which it begins at `first`; none where the tensor is a single one.
+/// The part of a slice (`len` elements from `first`) that consists of whole subtrees of a tensor of
+/// `total` elements. Empty if the tensor is a single subtree.
 fn subtrees_inside(first: usize, len: usize, total: usize) -> Range<usize> {
     let start = first.next_multiple_of(SUBTREE) - first;
     let end = ((first + len) / SUBTREE * SUBTREE).saturating_sub(first);
@@ -174,8 +172,7 @@ pub(super) fn merge(
     })
 }
 
-/// The hash of every tensor, from the pieces of all ranks; `None` for one that nobody has a piece
-/// of. Collective.
+/// Merges the pieces of all ranks into a hash per tensor; `None` if no rank has any. Collective.
 pub(super) fn hashes(
     tree: &Tree,
     table: &[TensorSpec],

@@ -14,7 +14,6 @@ use super::flush::Flush;
 pub(super) trait Span: Sized + Send {
     /// Bytes brought into memory at a time: a power of two of BLAKE3 chunks.
     const PIECE_BYTES: u64;
-    /// How many bytes.
     fn len(&self) -> u64;
     /// The first `at` bytes, and the others.
     fn split_at(self, at: u64) -> (Self, Self);
@@ -42,15 +41,12 @@ impl Span for MemorySpan<'_> {
     }
 }
 
-/// Bytes in memory on their way into a file.
+/// Bytes to be written to a file.
 pub(super) struct WriteSpan<'a> {
-    /// The bytes.
     pub bytes: &'a [u8],
-    /// The file.
     pub file: &'a File,
-    /// Where they go.
+    /// The file offset.
     pub at: u64,
-    /// Hears of what is written.
     pub flush: &'a Flush,
 }
 
@@ -73,13 +69,11 @@ impl Span for WriteSpan<'_> {
     }
 }
 
-/// Bytes of a file on their way into memory.
+/// A buffer to be filled from a file.
 pub(super) struct ReadSpan<'a> {
-    /// Overwritten.
     pub bytes: &'a mut [u8],
-    /// The file.
     pub file: &'a File,
-    /// Where they come from.
+    /// The file offset.
     pub at: u64,
 }
 
@@ -108,13 +102,11 @@ impl FileBacked for ReadSpan<'_> {
     }
 }
 
-/// Bytes of a file that are only looked at.
+/// A range of a file that is only hashed.
 pub(super) struct FileSpan<'a> {
-    /// The file.
     pub file: &'a File,
-    /// Where they begin.
+    /// The file offset.
     pub at: u64,
-    /// How many.
     pub len: u64,
 }
 
@@ -149,8 +141,8 @@ impl FileBacked for FileSpan<'_> {
     }
 }
 
-/// Stays in a core's own cache.
+/// Fits in a core's private cache.
 const CACHED_BYTES: u64 = 256 << 10;
 
-/// Large enough for a file system that is reached over a network.
+/// Large enough for a network file system.
 const TRANSFER_BYTES: u64 = 4 << 20;

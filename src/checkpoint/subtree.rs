@@ -15,34 +15,33 @@ use crate::crypto::ByteTree;
 use crate::crypto::Domain;
 use crate::crypto::Hash;
 
-/// The value of a subtree over some bytes of a tensor; of all of them, the tensor's hash.
+/// A subtree over a byte range of a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct HashPiece {
     /// Which tensor of the table.
     pub tensor: u32,
     /// Where its bytes start in the tensor.
     pub offset: u64,
-    /// How many they are.
     pub len: u64,
-    /// Chaining value, or hash.
+    /// Its chaining value; for the whole tensor, the hash.
     pub value: [u8; 32],
 }
 
 /// Why the pieces of a tensor cannot be merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MergeError {
-    /// Two cover the same bytes, or one is no subtree.
+    /// Two pieces overlap, or one is not a subtree.
     Overlap(u32),
-    /// Two are of the same bytes and differ.
+    /// Two pieces of the same range differ.
     Differ(u32),
 }
 
-/// What to make of two pieces of the same bytes.
+/// How to treat two pieces of the same range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Duplicates {
-    /// A clash: every element has one owner.
+    /// As an error: every element has one owner.
     Refused,
-    /// One of them is enough, if they are equal: replicas.
+    /// As replicas, which must be equal.
     Equal,
 }
 

@@ -15,10 +15,9 @@ use crate::ops::elementwise;
 use crate::tensor::Tensor;
 
 impl SavedCheckpoint {
-    /// Fills this rank's `targets` from the files, and verifies what then is in memory: whole
-    /// tensors here, slices together with those of the other ranks, which must make up the tensor.
-    /// `kernels` are those whose memory the targets are in. Collective: all succeed, or all get the
-    /// same error.
+    /// Reads this rank's `targets`, which are in the memory of `kernels`, and verifies them: whole
+    /// tensors locally, slices together with those of the other ranks, which must complete the
+    /// tensor. Collective: all succeed, or all get the same error.
     pub fn read_into(
         &self,
         kernels: &dyn Kernels,
@@ -110,7 +109,7 @@ impl SavedCheckpoint {
         Ok(parts)
     }
 
-    /// Reads a target on a device, by way of host memory.
+    /// Reads a device target through host memory.
     fn load_onto_device(
         &self,
         kernels: &dyn Kernels,
@@ -156,7 +155,7 @@ impl SavedCheckpoint {
         let border = |r: usize| all * r as u128 / ranks as u128;
         let (mut slices, mut base) = (Vec::new(), 0);
         for (tensor, &total) in sizes.iter().enumerate() {
-            // A border inside a tensor moves down to a whole block, on both of its sides.
+            // A boundary inside a tensor is rounded down to a block, by both of its neighbours.
             let inside = |at: u128| match at.saturating_sub(base).min(u128::from(total)) as u64 {
                 at if at == total => at,
                 at => at - at % (SLICE_ELEMENTS as u64 * 4),
@@ -190,7 +189,7 @@ impl SavedCheckpoint {
         self.table()[i].shape.len() as u64 * 4
     }
 
-    /// Refuses tensor `i` of the table if its hash is another.
+    /// Rejects tensor `i` if its hash differs from the manifest.
     fn compare(&self, i: usize, hash: Hash) -> Result<(), Error> {
         let entry = &self.manifest().tensors[i];
         if hash == entry.hash {

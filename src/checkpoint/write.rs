@@ -25,11 +25,11 @@ use crate::files;
 /// What a checkpoint holds.
 #[derive(Debug)]
 pub struct Contents<'a> {
-    /// Step, data cursor, random-number addresses, guard.
+    /// Step, data position, seed and loss-spike statistics.
     pub progress: Progress,
     /// All tensors in canonical order: weights, first moments, second moments.
     pub table: Vec<TensorSpec>,
-    /// The slices of them that this rank writes; those of all ranks have every element once.
+    /// The slices that this rank writes. Together the ranks cover each element exactly once.
     pub slices: Vec<TensorSlice<'a>>,
     /// Hash of the plan.
     pub plan_hash: Hash,
@@ -48,7 +48,7 @@ pub struct Contents<'a> {
 pub struct Attachment {
     /// Name within the directory.
     pub name: String,
-    /// What it holds.
+    /// Its contents.
     pub bytes: Vec<u8>,
 }
 
@@ -66,7 +66,7 @@ pub fn write(
     write_after(Ok(()), checkpoints, contents, comm)
 }
 
-/// [`write()`] by a rank that may have failed before; then it fails here, with the others.
+/// [`write()`] for a rank that may already have failed, in which case all ranks fail together.
 pub(super) fn write_after(
     before: Result<(), Error>,
     checkpoints: &Path,
@@ -90,12 +90,11 @@ pub(super) fn write_after(
     written
 }
 
-/// Makes the temporary directory with both files at their full length, and returns its name.
+/// Creates the temporary directory with both files at full length, and returns its name.
 fn begin(checkpoints: &Path, step: u64, layout: &CheckpointLayout) -> Result<String, Error> {
     fs::create_dir_all(checkpoints).map_err(Error::io("create", checkpoints))?;
     files::remove_unfinished(checkpoints, &format!("{step:08}"))?;
-    // A name that was never used before: no other host can have an answer about it in its caches,
-    // nor a directory of that name that is not this one.
+    // A fresh name, so that no other host has a stale cache entry or another directory for it.
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let dir = files::unfinished_path(checkpoints, &format!("{step:08}-{:x}", now.as_nanos()));
     let made = fs::create_dir(&dir)
@@ -110,13 +109,13 @@ fn begin(checkpoints: &Path, step: u64, layout: &CheckpointLayout) -> Result<Str
     }
 }
 
-/// Makes a file with its head, and with room for all of it, so that a full disk shows at once.
+/// Creates a file with its header and preallocates it, so that a full disk fails early.
 fn reserve(dir: &Path, layout: &FileLayout) -> Result<(), Error> {
     let path = dir.join(layout.name);
     let mut file = File::create_new(&path).map_err(Error::io("create", &path))?;
     match fallocate(&file, FallocateFlags::empty(), 0, layout.size_bytes) {
         Ok(()) => {}
-        // Not every file system can; then a full disk shows while the tensors are written.
+        // Without `fallocate`, a full disk is detected while the tensors are written.
         Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
             file.set_len(layout.size_bytes).map_err(Error::io("extend", &path))?;
         }
@@ -126,7 +125,7 @@ fn reserve(dir: &Path, layout: &FileLayout) -> Result<(), Error> {
     file.sync_all().map_err(Error::io("sync", &path))
 }
 
-/// Fills the files, by all ranks, and makes the directory a checkpoint.
+/// Fills the files on all ranks and publishes the directory.
 fn finish(
     before: Result<(), Error>,
     checkpoints: &Path,
@@ -143,13 +142,13 @@ fn finish(
     let path = folder::path_for_step(checkpoints, contents.progress.step);
     run_on_rank_zero(comm, || -> Result<(), Error> {
         describe(unfinished, contents, layout, &hashes, hash)?;
-        // After this the checkpoint exists.
+        // The commit point.
         Ok(files::replace_dir(unfinished, &path)?)
     })?;
     Ok((path, hash))
 }
 
-/// Writes this rank's slices, waits until the disk has them, and returns their pieces.
+/// Writes and syncs this rank's slices, and returns their hash pieces.
 fn write_slices(
     dir: &Path,
     contents: &Contents<'_>,
@@ -161,7 +160,7 @@ fn write_slices(
     for file in &layout.files {
         let path = dir.join(file.name);
         let opened = OpenOptions::new().write(true).open(&path).map_err(|e| match e.kind() {
-            // Rank 0 has made it and told of it.
+            // Rank 0 has reported that it created the file.
             io::ErrorKind::NotFound => Error::NotShared { path: dir.to_owned() },
             _ => Error::io("open", &path)(e),
         })?;
@@ -181,7 +180,7 @@ fn write_slices(
     flush::write_and_flush(&open, write, Error::io("sync", dir))
 }
 
-/// Writes what stands beside the tensors, the manifest last.
+/// Writes the attachments, then the manifest.
 fn describe(
     dir: &Path,
     contents: &Contents<'_>,

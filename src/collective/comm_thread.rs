@@ -19,13 +19,13 @@ pub struct CommThread {
     thread: Option<JoinHandle<()>>,
 }
 
-/// The result of a job, some time later.
+/// The future result of a job.
 #[derive(Debug)]
 #[must_use = "a job may fail: wait for it"]
 pub struct PendingResult<T>(Receiver<Result<T, Error>>);
 
 impl CommThread {
-    /// A thread for `comm`, which nobody else may use meanwhile: split it off first.
+    /// Starts a thread with exclusive use of `comm`; split it off first.
     pub fn new(comm: Arc<dyn Communicator>) -> Result<Self, Error> {
         let (jobs, queue) = sync_channel::<Job>(QUEUE);
         let body = move || queue.into_iter().for_each(|job| job(comm.as_ref()));
@@ -42,7 +42,7 @@ impl CommThread {
     ) -> PendingResult<T> {
         let (sender, receiver) = sync_channel(1);
         let job: Job = Box::new(move |comm| {
-            // Nobody may be waiting any more.
+            // The receiver may be gone.
             let _ = sender.send(job(comm));
         });
         if let Some(jobs) = &self.jobs {
@@ -54,7 +54,7 @@ impl CommThread {
 }
 
 impl<T> PendingResult<T> {
-    /// Waits for the job's end. The communicator's timeout bounds how long that is.
+    /// Waits for the job. The communicator's timeout bounds the wait.
     pub fn wait(self) -> Result<T, Error> {
         self.0.recv().unwrap_or_else(|_| {
             let (what, cause) = ("a job of communication", "its thread ended".to_owned());
@@ -78,5 +78,5 @@ impl fmt::Debug for CommThread {
     }
 }
 
-/// Jobs that may wait: more than a step has buckets.
+/// Queue capacity: more than the buckets of a step.
 const QUEUE: usize = 4096;

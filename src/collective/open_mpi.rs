@@ -18,8 +18,7 @@ use super::launcher;
 use super::launcher::Environment;
 use super::launcher::Launcher;
 
-/// The time between two signals of the `mpirun` that started this process. `None`: it was started in
-/// another way.
+/// The delay between the signals of the `mpirun` that started this process, if one did.
 pub fn open_mpi_kill_timeout() -> Option<Duration> {
     kill_timeout(&|name| env::var(name).ok())
 }
@@ -32,20 +31,19 @@ fn kill_timeout(environment: Environment<'_>) -> Option<Duration> {
     Some(found.map_or(DEFAULT_TIMEOUT, Duration::from_secs))
 }
 
-/// Ends the waiting of `mpirun` after this process ends with another code than 0. One rank of each host
-/// does it for all.
+/// Cuts `mpirun`'s delay short once this process exits with a non-zero code. One rank per host does
+/// so.
 pub fn skip_kill_timeout_at_exit() {
     if env::var("OMPI_COMM_WORLD_LOCAL_RANK").is_ok_and(|rank| rank == "0") {
         skip_kill_timeout();
     }
 }
 
-/// Ends the waiting of `mpirun` from now on. For a rank that has nothing more to lose.
+/// Cuts `mpirun`'s delay short from now on. Call it once nothing is left to save.
 #[allow(clippy::zombie_processes, reason = "this process ends first")]
 pub fn skip_kill_timeout() {
     let (Some(_), Some(parent)) = (open_mpi_kill_timeout(), getppid()) else { return };
-    // A process of its own, because most of the waiting comes after the end of this one. Without it,
-    // the end only takes longer.
+    // A separate process, because most of the delay comes after this one exits. It only saves time.
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", SEND_SIGNALS, "sh"]).arg(parent.to_string());
     shell.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);

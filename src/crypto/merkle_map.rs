@@ -37,10 +37,11 @@ enum Node<V> {
     },
 }
 
-/// Proves what a map has for a key: the leaf at which a search for the key ends, and the way to the root.
+/// An inclusion or exclusion proof: the leaf that a search for the key reaches, and its path to the
+/// root.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct MapProof<V> {
-    /// The key and the value of the leaf. It is another key if the map does not have the one that was asked for.
+    /// The leaf's key and value. In an exclusion proof, the key differs from the requested one.
     leaf: ([u8; 32], V),
     /// The bit of each branch above the leaf, and the hash of its other child. The last one is the root.
     path: Vec<(u8, Hash)>,
@@ -53,12 +54,12 @@ impl<V> Default for MerkleMap<V> {
 }
 
 impl<V: BorshSerialize + Clone> MerkleMap<V> {
-    /// How many keys it has.
+    /// The number of keys.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether it has none.
+    /// Whether the map is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -130,7 +131,8 @@ impl<V: BorshSerialize + Clone> MerkleMap<V> {
 }
 
 impl<V: BorshSerialize + Clone> MapProof<V> {
-    /// What the map with this root has for a key: `Some(None)` if it has nothing. `None` if the proof is wrong.
+    /// The proven value of `key` under `root`: `Some(None)` if it is absent, `None` if the proof is
+    /// invalid.
     pub fn verify(&self, root: Hash, key: &[u8; 32]) -> Option<Option<&V>> {
         let (found, value) = &self.leaf;
         let mut hash = hash_leaf(found, value);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Error, write_new};
 
-/// A directory beside the one that it becomes; removed if it does not.
+/// A temporary sibling of a destination directory. It is removed on drop unless published.
 #[derive(Debug)]
 pub struct StagedDir {
     dir: PathBuf,
@@ -17,7 +17,7 @@ pub struct StagedDir {
 }
 
 impl StagedDir {
-    /// An empty directory that is to become `out`, which is not [occupied](is_occupied).
+    /// Creates an empty staging directory for `out`, which must not be [occupied](is_occupied).
     pub fn create(out: &Path) -> Result<Self, Error> {
         let out = &follow_link(out);
         let mut name = OsString::from(".");
@@ -28,17 +28,17 @@ impl StagedDir {
         Ok(Self { dir, out: out.to_owned() })
     }
 
-    /// The directory, as long as it is not published.
+    /// The staging path.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Writes a whole file of the directory and waits until the disk has it.
+    /// Writes and syncs a file in it.
     pub fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
         write_new(&self.dir.join(name), &[bytes])
     }
 
-    /// Renames the directory to what it was to become.
+    /// Renames it to its destination.
     pub fn publish(self) -> Result<(), Error> {
         publish_dir(&self.dir, &self.out)
     }
@@ -46,19 +46,19 @@ impl StagedDir {
 
 impl Drop for StagedDir {
     fn drop(&mut self) {
-        // After a rename there is nothing to remove; else the error that led here is the news.
+        // After `publish` nothing is left; otherwise the original error matters more than this one.
         let _ = fs::remove_dir_all(&self.dir);
     }
 }
 
-/// An empty directory among the temporary files of the system, which nobody else has. Removed with all that is in it.
+/// A private directory under the system's temporary directory, removed recursively on drop.
 #[derive(Debug)]
 pub struct ScratchDir {
     path: PathBuf,
 }
 
 impl ScratchDir {
-    /// Makes one.
+    /// Creates an empty one.
     pub fn create() -> Result<Self, Error> {
         let (temporary, process) = (std::env::temp_dir(), std::process::id());
         let mut number = 0u64;
@@ -72,7 +72,7 @@ impl ScratchDir {
         }
     }
 
-    /// Where it is.
+    /// Its path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -80,29 +80,28 @@ impl ScratchDir {
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        // The system removes what cannot be removed now.
+        // Best effort: the system cleans its temporary directory.
         let _ = fs::remove_dir_all(&self.path);
     }
 }
 
-/// Makes a directory, and those above it, with these permissions, less what the user forbids to all new
-/// files. One that is there stays as it is.
+/// `mkdir -p` with `mode`, less the umask. An existing directory is left unchanged.
 pub fn create_dir(path: &Path, mode: u32) -> Result<(), Error> {
     let mut builder = DirBuilder::new();
     builder.recursive(true).mode(mode).create(path).map_err(Error::new("create", path))
 }
 
-/// Where a link points to, if it is the user's own and that exists; else the path itself. A directory cannot be renamed onto a
-/// link. Links of other users could send the files anywhere.
+/// Resolves `path` if it is a valid symlink owned by this user, because a directory cannot be
+/// renamed onto a symlink. Other users' symlinks are not followed: they could point anywhere.
 pub fn follow_link(path: &Path) -> PathBuf {
-    // Without a slash at its end, which would hide the link.
+    // Strip a trailing slash, which would dereference the link.
     let found = fs::symlink_metadata(path.components().as_path());
     let is_own = found
         .is_ok_and(|link| link.is_symlink() && link.uid() == rustix::process::geteuid().as_raw());
     is_own.then(|| fs::canonicalize(path).ok()).flatten().unwrap_or_else(|| path.to_owned())
 }
 
-/// Whether a new directory cannot have this name: there is a file, a link to nothing, or a directory that is not empty.
+/// Whether `path` is taken by a file, a dangling symlink or a non-empty directory.
 pub fn is_occupied(path: &Path) -> Result<bool, Error> {
     match fs::read_dir(path) {
         Ok(mut entries) => Ok(entries.next().is_some() || path.file_name().is_none()),
@@ -114,14 +113,14 @@ pub fn is_occupied(path: &Path) -> Result<bool, Error> {
     }
 }
 
-/// Gives a directory whose files are on the disk its name. That may have an empty directory.
+/// Durably renames a directory whose files are synced. `path` may be an empty directory.
 pub fn publish_dir(unfinished: &Path, path: &Path) -> Result<(), Error> {
     sync_dir(unfinished)?;
     fs::rename(unfinished, path).map_err(Error::new("make", path))?;
     sync_dir(parent(path))
 }
 
-/// As [`publish_dir`], but a directory of that name is removed, once the new one is there.
+/// Like [`publish_dir`], but replaces an existing directory, which is removed afterwards.
 pub fn replace_dir(unfinished: &Path, path: &Path) -> Result<(), Error> {
     if !path.exists() {
         return publish_dir(unfinished, path);
@@ -131,12 +130,12 @@ pub fn replace_dir(unfinished: &Path, path: &Path) -> Result<(), Error> {
     remove_dir(&replaced)
 }
 
-/// Removes a directory. If that is cut short, no part of it has its name.
+/// Renames a directory, then removes it, so that a crash leaves nothing partial under its name.
 pub fn retire_dir(path: &Path) -> Result<(), Error> {
     remove_dir(&set_aside(path)?)
 }
 
-/// Takes a directory's name from it; where it is now.
+/// Renames a directory out of the way and returns its new path.
 fn set_aside(path: &Path) -> Result<PathBuf, Error> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let replaced = unfinished_path(parent(path), &format!("replaced-{name}"));
@@ -153,12 +152,12 @@ pub fn remove_dir(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// Waits until the disk has the entries of a directory.
+/// Syncs the entries of a directory (`fsync`).
 pub fn sync_dir(path: &Path) -> Result<(), Error> {
     File::open(path).and_then(|f| f.sync_all()).map_err(Error::new("sync", path))
 }
 
-/// A directory in `dir` that is not whole; [`remove_unfinished`] finds it after a crash.
+/// The path for an incomplete directory in `dir`, which [`remove_unfinished`] finds after a crash.
 pub fn unfinished_path(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{UNFINISHED}{name}"))
 }
@@ -170,7 +169,7 @@ pub fn remove_unfinished(dir: &Path, prefix: &str) -> Result<(), Error> {
     names.iter().filter(|n| n.starts_with(&prefix)).try_for_each(|n| remove_dir(&dir.join(n)))
 }
 
-/// Names of what is in a directory that may not exist.
+/// The entry names of a directory; empty if it does not exist.
 pub fn list_names(dir: &Path) -> Result<Vec<String>, Error> {
     let entries = match fs::read_dir(dir) {
         Ok(entries) => entries,
@@ -190,7 +189,7 @@ fn parent(path: &Path) -> &Path {
     }
 }
 
-/// Begins the name of a directory that is not whole yet, or no longer.
+/// The name prefix of directories that are being written or removed.
 const UNFINISHED: &str = ".unfinished-";
 
 #[cfg(test)]

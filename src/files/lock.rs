@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 
 use super::{Error, NO_LINK};
 
-/// The right to change a directory. It ends with this value, or with the process, however that ends.
+/// An exclusive lock on a directory, released on drop or when the process exits.
 #[derive(Debug)]
 pub struct DirLock {
     _file: File,
 }
 
 impl DirLock {
-    /// Takes a directory for `owner`, or gives the owner that has it. File systems that know no locks
-    /// let everybody have it.
+    /// Locks `dir` for `owner`, or returns the current holder. Always succeeds on file systems
+    /// without locking.
     pub fn take(dir: &Path, owner: &str) -> Result<Result<Self, String>, Error> {
         let path = dir.join(FILE);
         let mut options = OpenOptions::new();
@@ -25,17 +25,17 @@ impl DirLock {
         let mut file = options.open(&path).map_err(Error::new("write", &path))?;
         if let Err(TryLockError::WouldBlock) = file.try_lock() {
             let mut owner = String::new();
-            // Without its name there is still an owner.
+            // The holder's name is only informative.
             let _ = file.take(MAX_BYTES).read_to_string(&mut owner);
             return Ok(Err(owner.trim().to_owned()));
         }
-        // The name helps people; the lock works without it, as on a full disk.
+        // The lock works without the name, for example on a full disk.
         let _ = file.set_len(0).and_then(|()| file.write_all(owner.as_bytes()));
         Ok(Ok(Self { _file: file }))
     }
 
-    /// Takes a directory for this process. Another one that has it may just be ending: it gets `timeout`
-    /// for that, and `notify` is told which one it is. If it stays, its name is returned.
+    /// Locks `dir` for this process. Another holder may be about to exit, so this calls `notify`
+    /// with its name and waits up to `timeout` before returning it.
     pub fn take_within(
         dir: &Path,
         timeout: Duration,
@@ -61,13 +61,12 @@ impl DirLock {
     }
 }
 
-/// The locked file. The system forgets the lock, the file may stay.
+/// The lock file, which outlives the lock.
 const FILE: &str = ".lock";
 
-/// So often a process looks whether another one has ended.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 
-/// More of an owner is not read.
+/// The longest holder name that is read.
 const MAX_BYTES: u64 = 1000;
 
 #[cfg(test)]

@@ -20,15 +20,15 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 
-/// The operating system rejected.
+/// A failed file operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {doing} {}", .path.display())]
 pub struct Error {
-    /// What was being done.
+    /// The operation.
     pub doing: &'static str,
-    /// To what.
+    /// Its target.
     pub path: PathBuf,
-    /// The system's words.
+    /// The cause.
     pub source: io::Error,
 }
 
@@ -56,7 +56,7 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     Ok(Some(bytes))
 }
 
-/// Writes a file that must not exist, and waits until the disk has it. On an error none is left.
+/// Creates and syncs a file that must not exist. On error, no file is left behind.
 pub fn write_new(path: &Path, parts: &[&[u8]]) -> Result<(), Error> {
     let mut file = File::create_new(path).map_err(Error::new("create", path))?;
     let written = parts.iter().try_for_each(|part| file.write_all(part));
@@ -66,12 +66,12 @@ pub fn write_new(path: &Path, parts: &[&[u8]]) -> Result<(), Error> {
     })
 }
 
-/// Writes a file, or replaces it.
+/// Atomically creates or replaces a file.
 pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     write_draft(&draft_options(), &draft_path(path), path, bytes)
 }
 
-/// Opens the [`draft_path`] of a file that is too large for [`replace`]. [`publish_file`] gives it its name.
+/// Opens the [`draft_path`] of a file too large for [`replace`]. Finish with [`publish_file`].
 pub fn create_draft(path: &Path) -> Result<File, Error> {
     open_draft(&draft_options(), &draft_path(path), path)
 }
@@ -82,12 +82,11 @@ fn draft_options() -> OpenOptions {
     options
 }
 
-/// As [`replace`], for a file that only its owner may read, and that several processes may write at the
-/// same time.
+/// Like [`replace`], but with mode 0600, and safe for concurrent writers.
 pub fn replace_private(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     let mut draft = draft_path(path).into_os_string();
     draft.push(format!("-{}", std::process::id()));
-    // What a crash has left, or somebody else has put there to read what is written into it.
+    // Left by a crash, or planted by another user to read the contents.
     let _ = fs::remove_file(&draft);
     let mut options = OpenOptions::new();
     write_draft(options.write(true).create_new(true).mode(0o600), draft.as_ref(), path, bytes)
@@ -116,12 +115,12 @@ fn write_draft(
     })
 }
 
-/// Gives a file that was written as `draft` its name, once the disk has it.
+/// Syncs a file that was written as `draft`, and renames it to `path`.
 pub fn publish_file(file: &File, draft: &Path, path: &Path) -> Result<(), Error> {
     file.sync_all().and_then(|()| fs::rename(draft, path)).map_err(Error::new("write", path))
 }
 
-/// Where the file `path` is written before it is whole.
+/// The temporary name under which `path` is written.
 pub fn draft_path(path: &Path) -> PathBuf {
     let mut name = OsString::from(".");
     name.push(path.file_name().unwrap_or_default());
@@ -129,8 +128,7 @@ pub fn draft_path(path: &Path) -> PathBuf {
     path.with_file_name(name)
 }
 
-/// In a directory that others can write to, somebody could make a link with the name of a draft or a lock, so that this program
-/// overwrites another file.
+/// Prevents symlink attacks on drafts and locks in directories that others can write to.
 const NO_LINK: i32 = OFlags::NOFOLLOW.bits().cast_signed();
 
 #[cfg(test)]

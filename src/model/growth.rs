@@ -35,12 +35,12 @@ pub struct Growth {
 pub enum GrownState {
     /// The weights themselves.
     Weights,
-    /// What an optimizer remembers of each weight. It is zero for new ones.
+    /// Optimizer moments, which are zero for new weights.
     Moments,
 }
 
 impl Growth {
-    /// The growth of a model `from` to `to`, or all reasons why there is none.
+    /// The growth from `from` to `to`, or every reason why it is impossible.
     pub fn new(from: Dims, to: Dims, seed: u64) -> Result<Self, ValidationErrors> {
         let mut errors = to.validate().err().unwrap_or_default();
         let sizes = [
@@ -115,8 +115,8 @@ impl Growth {
         (f64::from(from.norm_eps) * from.width as f64 / width as f64) as f32
     }
 
-    /// Whether the logits of all old tokens keep their bits. If the width does not grow by a power of 4, the norms
-    /// are rounded in another way, and logits differ in their last bits.
+    /// Whether the logits of all old tokens stay bitwise identical. Unless the width grows by a
+    /// power of 4, the norms round differently and the last bits change.
     pub fn keeps_bits(&self) -> bool {
         let (factor, rest) = (self.to.width / self.from.width, self.to.width % self.from.width);
         rest == 0 && factor.is_power_of_two() && factor.trailing_zeros().is_multiple_of(2)
@@ -142,8 +142,8 @@ impl Growth {
         block_weight(name).is_some_and(|(layer, _)| self.source_layer(layer).1)
     }
 
-    /// Makes the weight `name` of the larger model, or what an optimizer remembers of it. `old` is the same of its
-    /// [`Self::source`], and `new` is all zeros at first.
+    /// Computes the weight `name` of the larger model, or its moments, from those of its
+    /// [`Self::source`] in `old`. `new` must be zeroed.
     ///
     /// # Panics
     /// If a slice has another length than its weight.
@@ -161,7 +161,7 @@ impl Growth {
         };
         assert_eq!(old.len(), rows.old_len() * columns.old_len(), "elements of {name} before");
         assert_eq!(new.len(), rows.0.len() * columns.0.len(), "elements of {name}");
-        // A copied layer writes nothing at first, and nobody remembers anything of it.
+        // A copied layer starts with zero output projections and zero moments.
         if self.is_new(name) && (state == GrownState::Moments || writes(weight)) {
             return;
         }
@@ -237,7 +237,7 @@ fn mean_row(table: &[f32], width: usize) -> Vec<f32> {
     sums.iter().map(|sum| (sum / rows) as f32).collect()
 }
 
-/// For each new row or column, the old one that it begins with.
+/// For each new row or column, the old one that initializes it.
 struct Axis(Vec<Option<usize>>);
 
 impl Axis {
@@ -265,9 +265,9 @@ impl Axis {
 
 /// How the heads are divided. A key/value head has a group of query heads.
 struct Heads {
-    /// Query heads of a group, then and now.
+    /// Query heads per group, before and after.
     groups: (usize, usize),
-    /// So many new key/value heads begin as copies of an old one.
+    /// The number of new key/value heads copied from each old one.
     copies: usize,
 }
 

@@ -7,8 +7,8 @@ impl Dims {
     /// The next larger model. First layers are added, then feed-forward units and heads, and then the width: depth
     /// gains most (Du et al. 2024, arXiv:2405.15319). A step has at most about twice the weights in its blocks.
     ///
-    /// The line leads through models with a layer for every 64 of the width, a head for every `head_dim`, and a
-    /// feed-forward of 8/3 of the width. From any other shape it leads there.
+    /// The sequence passes through models with one layer per 64 of width, one head per `head_dim`,
+    /// and a feed-forward width of 8/3 of the width. Other shapes converge to it.
     pub fn next_larger(&self) -> Self {
         let group = self.heads / self.kv_heads;
         let unit = group * self.head_dim;

@@ -4,7 +4,7 @@ use super::Config;
 use super::InnerOptimizer;
 use super::Schedule;
 
-/// What good settings depend on.
+/// The quantities that determine the default hyperparameters.
 #[derive(Clone, Copy, Debug)]
 pub struct TrainingExtent {
     /// Width of the model.
@@ -22,17 +22,18 @@ pub struct TrainingExtent {
 }
 
 impl Config {
-    /// These settings, but keys of this table for which `is_open` says so have values that suit a new run of this
-    /// extent.
+    /// This config, with every key for which `is_open` holds set to its default for a new run of
+    /// this extent.
     pub fn fitted(&self, extent: TrainingExtent, is_open: impl Fn(&str) -> bool) -> Self {
-        // Every run keeps `betas` in its config file, but not the keys that came later. So such a file means the same as before.
+        // Every run stores `betas`, but older runs lack the keys added since. This keeps their
+        // meaning.
         let is_new_and_open = |key| is_open(key) && is_open("betas");
         let kind = match is_new_and_open("kind") {
             true if extent.suits_muon() => InnerOptimizer::Muon,
             true => InnerOptimizer::AdamW,
             false => self.kind,
         };
-        // New layers need a high learning rate for long.
+        // New layers need a long phase at a high learning rate.
         let schedule =
             match (is_open("schedule"), extent.grows_to.is_some() || self.decay_steps > 0) {
                 (true, true) => Schedule::Wsd,
@@ -66,7 +67,8 @@ impl Config {
             fitted.min_lr = if ends_at_zero { 0.0 } else { fitted.lr / 10.0 };
         }
         if is_open("warmup_steps") {
-            // Muon's steps have their length from the beginning. AdamW must first learn how large gradients are.
+            // Muon's updates are normalized from the start; AdamW must first estimate second
+            // moments.
             let part = if kind == InnerOptimizer::Muon { 50 } else { 10 };
             fitted.warmup_steps = (extent.steps / part).min(MAX_WARMUP);
         }
@@ -75,19 +77,19 @@ impl Config {
 }
 
 impl TrainingExtent {
-    /// Whether a step has so many tokens that Muon's matmuls, whose number does not depend on them, take less time than they
-    /// save.
+    /// Whether the batch is large enough to amortize Muon's matmuls, whose cost per step is fixed.
     fn suits_muon(&self) -> bool {
         self.batch_tokens >= 10 * self.width as u64
     }
 
-    /// Half of the factor of the first Transformer (Vaswani et al. 2017, section 3.4), and no more than was tried
-    /// (docs/results/2026-12-25-recipe.md). A tied table would make the logits as much larger.
+    /// Half the factor of the original Transformer (Vaswani et al. 2017, section 3.4), capped at
+    /// the largest value tested (docs/results/2026-12-25-recipe.md). A tied table would scale the
+    /// logits too.
     fn embedding_scale(&self) -> Option<f64> {
         (!self.is_tied).then(|| ((self.width as f64).sqrt() / 2.0).round().clamp(1.0, 10.0))
     }
 
-    /// The decay rate with which second moments remember the same number of tokens, whatever the batch (Marek et al. 2025,
+    /// The beta2 that keeps the second moments' horizon constant in tokens (Marek et al. 2025,
     /// arXiv:2507.07101).
     ///
     /// With a short memory, the LM head forgets how large the gradients of a rare token are, and pushes it down with full steps
@@ -104,14 +106,14 @@ impl TrainingExtent {
     }
 }
 
-/// A good number of tokens in a step, if the run has `tokens` in all (Li et al. 2025, arXiv:2503.04715, eq. 1).
+/// The best batch size in tokens for a run of `tokens` (Li et al. 2025, arXiv:2503.04715, eq. 1).
 pub fn best_batch_tokens(tokens: f64) -> f64 {
     0.58 * libm::pow(tokens, 0.571)
 }
 
-/// Whether a model with so many weights in its blocks is no larger than `tiny`, the largest that was tried with longer steps of
-/// queries and keys. In long trainings of large models, Muon's attention logits can grow too much even without them (Kimi Team
-/// 2025, arXiv:2507.20534).
+/// Whether the model is no larger than `tiny`, the largest tested with a higher learning rate for
+/// queries and keys. In long runs of large models, Muon's attention logits can explode even without
+/// it (Kimi Team 2025, arXiv:2507.20534).
 pub fn suits_query_key_lr_factor(block_parameters: u64) -> bool {
     block_parameters <= 10_000_000
 }
@@ -129,12 +131,12 @@ fn best_lr(block_parameters: f64, batch_tokens: f64, schedule: Schedule) -> f64 
     of_large.min(of_small) * libm::pow(batch_tokens.max(1.0), 0.314)
 }
 
-/// The nearest number with two digits, so that people can read it.
+/// Rounds to two significant digits, for readability.
 fn two_digits(x: f64) -> f64 {
     format!("{x:.1e}").parse().unwrap_or(x)
 }
 
-/// As with the usual decay rate of 0.95, which remembers 20 steps, in large trainings with half a million tokens a step.
+/// Matches the usual beta2 of 0.95 (a horizon of 20 steps) at half a million tokens per step.
 const REMEMBERED_TOKENS: u64 = 20 << 19;
-/// Longer warm-ups bring nothing.
+/// Longer warm-ups do not help.
 const MAX_WARMUP: u64 = 1000;

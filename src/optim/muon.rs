@@ -76,7 +76,7 @@ impl MuonStep {
         adamw::Tensors { param, m: direction, v, grad, copy, decay: self.decay }
     }
 
-    /// Moves weights against their directions.
+    /// Applies the orthogonalized directions to the weights.
     pub fn update_weights(
         &self,
         kernels: &dyn Kernels,
@@ -92,7 +92,7 @@ pub struct Orthogonalizer {
     precision: Precision,
     /// Elements of the present iterate and of the next one, as matmuls read them.
     iterates: [Tensor; 2],
-    /// For each extent, once.
+    /// One for each distinct shorter side.
     factors: Vec<Factor>,
 }
 
@@ -147,9 +147,9 @@ impl Orthogonalizer {
         ITERATIONS as u128 * 2 * short * short * (2 * long + short)
     }
 
-    /// Replaces `matrix` (f32), which has the norm `norm`, by the nearest orthogonal one, roughly: its singular values
-    /// become about 1. Then all elements are multiplied by `0.2 * sqrt(longer side)`, which makes their mean square that
-    /// of AdamW's steps, and by `lr_factor`.
+    /// Approximately orthogonalizes `matrix` (f32, with Frobenius norm `norm`): its singular values
+    /// become about 1. Then scales it by `0.2 * sqrt(longer side)`, to match AdamW's update RMS,
+    /// and by `lr_factor`.
     ///
     /// # Panics
     /// If `matrix` has none of the shapes that [`Self::new`] was given.
@@ -205,7 +205,7 @@ fn extents(shapes: &[[usize; 2]]) -> BTreeSet<usize> {
     shapes.iter().map(|[rows, columns]| *rows.min(columns)).collect()
 }
 
-/// The square root of the sum of squares of each matrix (f32).
+/// The Frobenius norm of each matrix (f32).
 pub fn norms(kernels: &dyn Kernels, matrices: &[View<'_>]) -> Result<Vec<f64>, OpError> {
     let blocks: Vec<_> = matrices.iter().map(|m| norm::block_count(m.shape().len())).collect();
     let mut sums = vec![0.0; blocks.iter().sum()];
@@ -333,5 +333,5 @@ const ITERATIONS: usize = 5;
 const COEFFICIENTS: [f64; 3] = [3.4445, -4.7750, 2.0315];
 /// Added to the norm, so that a matrix of zeros stays zero.
 const NORM_EPS: f64 = 1e-7;
-/// Root mean square of a step with the learning rate 1, as of AdamW's (Liu et al. 2025, arXiv:2502.16982).
+/// The update RMS at learning rate 1, chosen to match AdamW (Liu et al. 2025, arXiv:2502.16982).
 const STEP_LENGTH: f64 = 0.2;

@@ -10,10 +10,10 @@ use crate::model::WeightSizes;
 use crate::optim::InnerOptimizer;
 use crate::optim::Orthogonalizer;
 
-/// The matrices of a block, each with the data-parallel rank that makes it orthogonal. The same for every block.
+/// The matrices of a block, each with the data-parallel rank that orthogonalizes it.
 pub fn matrix_owners(dims: &Dims, dp_size: usize) -> Vec<(BlockMatrix, usize)> {
     let mut matrices = BlockMatrix::all(dims);
-    // The largest one first, each to the rank that has the least to do.
+    // Greedy balancing: largest first, each to the least loaded rank.
     matrices.sort_by_key(|matrix| Reverse(Orthogonalizer::flops(matrix.shape())));
     let mut flops = vec![0; dp_size];
     let with_owner = |matrix: BlockMatrix| {
@@ -24,7 +24,7 @@ pub fn matrix_owners(dims: &Dims, dp_size: usize) -> Vec<(BlockMatrix, usize)> {
     matrices.into_iter().map(with_owner).collect()
 }
 
-/// FLOPs in a step of the rank that makes the most matrices orthogonal. 0 without Muon.
+/// Muon's FLOPs per step on the most loaded rank. 0 without Muon.
 pub(super) fn muon_flops(job: &TrainingJob, position: &RankPosition) -> u128 {
     if job.optimizer != InnerOptimizer::Muon {
         return 0;
@@ -36,7 +36,7 @@ pub(super) fn muon_flops(job: &TrainingJob, position: &RankPosition) -> u128 {
     position.layers as u128 * flops.into_iter().max().unwrap_or(0)
 }
 
-/// Elements of the directions that the ranks of a stage exchange in a step. 0 without Muon.
+/// Elements of Muon's directions that the ranks of a stage communicate per step. 0 without Muon.
 pub(super) fn muon_traffic(job: &TrainingJob, position: &RankPosition) -> u128 {
     match job.optimizer {
         InnerOptimizer::AdamW => 0,
@@ -44,8 +44,7 @@ pub(super) fn muon_traffic(job: &TrainingJob, position: &RankPosition) -> u128 {
     }
 }
 
-/// Bytes that Muon needs beside weights, moments and gradients: the directions of a block, and what makes them
-/// orthogonal.
+/// Muon's extra memory in bytes: the directions of a block, and the orthogonalizer's scratch.
 pub(super) fn muon_bytes(job: &TrainingJob) -> u128 {
     if job.optimizer != InnerOptimizer::Muon {
         return 0;

@@ -12,7 +12,7 @@ pub(super) type Comm = *mut c_void;
 #[repr(C)]
 pub(super) struct Id(pub [u8; 128]);
 
-/// An `ncclConfig_t` as 2.18 had it: later ones have more at the end, and take this by its size.
+/// The `ncclConfig_t` of 2.18. Later versions append fields, and accept this one by its size.
 #[repr(C)]
 pub(super) struct Config {
     size: usize,
@@ -27,7 +27,7 @@ pub(super) struct Config {
 }
 
 impl Config {
-    /// Calls that do not wait; at most `max_ctas` blocks on the GPU if given.
+    /// A non-blocking communicator, limited to `max_ctas` thread blocks if given.
     pub fn non_blocking(max_ctas: Option<u16>) -> Self {
         Self {
             size: size_of::<Self>(),
@@ -42,7 +42,7 @@ impl Config {
         }
     }
 
-    /// What stands in it of calls that wait, and of blocks; for the fake of the tests.
+    /// The blocking flag and the block limit, for the fake NCCL.
     #[cfg(test)]
     pub fn fields(&self) -> (usize, c_uint, c_int, c_int) {
         (self.size, self.magic, self.blocking, self.max_ctas)
@@ -75,5 +75,5 @@ pub(super) const IN_PROGRESS: c_int = 7;
 pub(super) const UINT8: c_int = 1;
 /// `NCCL_CONFIG_UNDEF_INT`.
 const UNDEFINED: c_int = c_int::MIN;
-/// Of [`Config`]: 2.18.0.
+/// The version of [`Config`]: 2.18.0.
 const CONFIG_VERSION: c_uint = 21_800;

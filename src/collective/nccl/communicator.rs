@@ -12,12 +12,12 @@ use super::library::{Library, pointer};
 use crate::backend::cuda::device::CudaDevice;
 use crate::collective::device::SendRecv;
 
-/// One rank's end.
+/// The communicator of one rank.
 pub(super) struct NcclCommunicator {
     nccl: Library,
     /// The device that it works on.
     device: Arc<dyn CudaDevice>,
-    /// Null after it has ended; held during every call.
+    /// Null once destroyed. Locked during every call.
     comm: Mutex<Handle>,
     /// How long Finalize may take.
     timeout: Duration,
@@ -30,7 +30,7 @@ struct Handle(Comm);
 unsafe impl Send for Handle {}
 
 impl NcclCommunicator {
-    /// A name for a new group, made by one of its ranks for all.
+    /// Creates the unique id of a new communicator, on one rank for all.
     pub fn new_id(library: &Library) -> Result<Id, Error> {
         let mut id = Id([0; 128]);
         // SAFETY: the result is in scope.
@@ -39,8 +39,7 @@ impl NcclCommunicator {
         Ok(id)
     }
 
-    /// Rank `rank` of `size` ranks that have the same `id`; collective. Every one of them comes
-    /// within `timeout`.
+    /// Joins the `size` ranks that share `id`. Collective: all must arrive within `timeout`.
     pub fn start(
         library: &Library,
         device: Arc<dyn CudaDevice>,
@@ -67,7 +66,8 @@ impl NcclCommunicator {
         Ok(this)
     }
 
-    /// Starts to send and to receive on the stream of `device`. Ends when NCCL has taken it all.
+    /// Enqueues the sends and receives on the stream of `device`; returns once NCCL has accepted
+    /// them.
     pub fn exchange(
         &self,
         device: &dyn CudaDevice,
@@ -103,12 +103,12 @@ impl NcclCommunicator {
         self.wait_until_done("ncclGroupEnd", &handle, timeout)
     }
 
-    /// Tells of a failure that has come to light since, of this rank or another.
+    /// Reports an asynchronous error of this or another rank.
     pub fn check(&self) -> Result<(), Error> {
         self.poll_state("ncclCommGetAsyncError", self.lock().alive()?).map(drop)
     }
 
-    /// Ends it now, and what is under way on the device with it.
+    /// Aborts the communicator and its operations in flight.
     pub fn abort(&self) {
         let mut handle = self.lock();
         let comm = std::mem::replace(&mut handle.0, std::ptr::null_mut());
@@ -118,7 +118,7 @@ impl NcclCommunicator {
         }
     }
 
-    /// Ends it after everything under way has ended on all ranks.
+    /// Finalizes the communicator once its operations have completed on all ranks.
     fn finalize(&self) -> Result<(), Error> {
         const CALL: &str = "ncclCommFinalize";
         let mut handle = self.lock();
@@ -133,7 +133,7 @@ impl NcclCommunicator {
         self.nccl.check("ncclCommDestroy", std::ptr::null_mut(), rc)
     }
 
-    /// Waits until what `call` began in the background has ended.
+    /// Waits for the non-blocking `call` to complete.
     fn wait_until_done(
         &self,
         call: &'static str,
@@ -153,7 +153,7 @@ impl NcclCommunicator {
         Ok(())
     }
 
-    /// Success or in progress; a failure is that of `call` or of what it began.
+    /// Returns success or in-progress. An error is attributed to `call`.
     fn poll_state(&self, call: &'static str, comm: Comm) -> Result<c_int, Error> {
         let mut state = SUCCESS;
         // SAFETY: `comm` is alive, the result in scope.
@@ -163,7 +163,7 @@ impl NcclCommunicator {
     }
 
     fn lock(&self) -> MutexGuard<'_, Handle> {
-        // Nothing panics while it is held; if something did, the handle is still right.
+        // The handle stays valid even if the mutex is poisoned.
         self.comm.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -194,8 +194,8 @@ impl fmt::Debug for NcclCommunicator {
     }
 }
 
-/// Between two looks at what continues in the background.
+/// Between polls of a non-blocking call.
 const SHORTEST_PAUSE: Duration = Duration::from_micros(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(1);
-/// Who is still busy when others leave may be dead.
+/// A rank that takes longer than this to finalize is presumed dead.
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(20);

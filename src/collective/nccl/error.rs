@@ -11,47 +11,47 @@ pub enum Error {
     /// The library is missing or unusable.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// Ranks have different ones.
+    /// The ranks have different NCCL versions.
     #[error(
         "rank {rank} has NCCL {theirs}, the first has {first}; give all ranks the same \
          ({LIBRARY_VARIABLE})"
     )]
     Versions {
-        /// Who.
+        /// The rank that differs.
         rank: usize,
         /// Its version.
         theirs: Version,
         /// That of the first rank.
         first: Version,
     },
-    /// The device is none of CUDA's.
+    /// The device is not a CUDA GPU.
     #[error("{device} is not a GPU that NCCL can reach; use parallel.device_link = \"host\"")]
     NoGpu {
-        /// What it is.
+        /// Its description.
         device: String,
     },
-    /// Several ranks on one GPU, as this NCCL cannot.
+    /// Several ranks share a GPU, which this NCCL version does not support.
     #[error(
         "ranks {} share GPU {bus_id}, and NCCL {have} cannot do that; start one rank for each GPU, \
          or use NCCL 2.30 or newer ({LIBRARY_VARIABLE}), or parallel.device_link = \"host\"",
         list(.ranks)
     )]
     SharedGpu {
-        /// Who.
+        /// The ranks.
         ranks: Vec<usize>,
         /// The GPU.
         bus_id: String,
         /// Their NCCL.
         have: Version,
     },
-    /// Several ranks on one GPU, as this environment does not allow.
+    /// Several ranks share a GPU, but the environment does not enable that.
     #[error(
         "ranks {} share GPU {bus_id}: start every rank with {setting} in its environment (and, if \
          ranks are processes, under NVIDIA's MPS), or set parallel.device_link = \"host\"",
         list(.ranks)
     )]
     SharedGpuSetting {
-        /// Who.
+        /// The ranks.
         ranks: Vec<usize>,
         /// The GPU.
         bus_id: String,
@@ -61,20 +61,20 @@ pub enum Error {
     /// A call failed.
     #[error("{call}: {cause}")]
     Call {
-        /// Which.
+        /// The function.
         call: &'static str,
-        /// NCCL's words.
+        /// NCCL's message.
         cause: String,
     },
-    /// A call that continues in the background did not end.
+    /// A non-blocking call timed out.
     #[error(
         "{call} did not end within {seconds:.1} s: a rank is missing or hangs; NCCL_DEBUG=INFO \
          shows where"
     )]
     TimedOut {
-        /// Which.
+        /// The function.
         call: &'static str,
-        /// How long it was waited for.
+        /// The timeout.
         seconds: f64,
     },
     /// The device failed before NCCL did.
@@ -83,13 +83,13 @@ pub enum Error {
     /// Another rank failed.
     #[error(transparent)]
     OtherRank(#[from] collective::RankFailure),
-    /// The ranks could not agree by other means.
+    /// Communication on the host failed.
     #[error("{0}")]
     Ranks(String),
 }
 
 impl Error {
-    /// As a failure between ranks, of the rank with this number.
+    /// This error as a transport failure on `rank`.
     pub fn on_rank(self, rank: usize) -> collective::Error {
         let what = format!("NCCL, on rank {rank}");
         collective::Error::Transport { what, cause: self.to_string() }

@@ -13,9 +13,9 @@ use crate::collective::Communicator;
 pub(super) struct GpuLocation {
     /// The rank's number in errors.
     pub name: usize,
-    /// The boot of its host: the same in all containers there.
+    /// The host's boot id, which all its containers share.
     pub host: String,
-    /// The GPU's address on the bus.
+    /// The GPU's PCI bus id.
     pub bus_id: String,
     /// Its NCCL.
     pub version: Version,
@@ -58,8 +58,8 @@ pub(super) fn gather(
     all.chunks_exact(LOCATION_BYTES).map(GpuLocation::parse).collect()
 }
 
-/// The most blocks that NCCL may have on a GPU, where it must be said; or why these locations do not
-/// do. Every rank judges alike, if they have the same environment.
+/// The limit on NCCL's thread blocks, if ranks share a GPU; an error if the layout is unsupported.
+/// All ranks with the same environment reach the same result.
 pub(super) fn max_ctas(
     locations: &[GpuLocation],
     environment: &dyn Fn(&str) -> Option<String>,
@@ -93,15 +93,15 @@ pub(super) fn max_ctas(
     if setting("NCCL_NVLS_ENABLE") == "1" {
         return Err(Error::SharedGpuSetting { ranks, bus_id, setting: "NCCL_NVLS_ENABLE=0" });
     }
-    // The variable wins in NCCL too.
+    // NCCL also gives the variable precedence.
     Ok(setting("NCCL_MAX_CTAS").is_empty().then_some(FEW_CTAS))
 }
 
 /// Of one rank.
 const LOCATION_BYTES: usize = 192;
-/// The first that can have several ranks on a GPU.
+/// The first version that supports several ranks on a GPU.
 const SHARES_GPUS: Version = Version(2, 30, 0);
-/// Of each rank on a shared GPU.
+/// Thread blocks per rank on a shared GPU.
 const FEW_CTAS: u16 = 2;
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub struct Library {
 }
 
 impl Library {
-    /// Loads the first libnccl that is there and new enough; nothing of CUDA is initialized.
+    /// Loads libnccl and checks its version, without initializing CUDA.
     pub fn load() -> Result<Self, Error> {
         // SAFETY: programs are usually linked with this library. It has the expected name or the
         // user chose it, and signatures have not changed since 2.18.
@@ -27,7 +27,7 @@ impl Library {
         Self::from_calls(calls, path)
     }
 
-    /// NCCL by its functions.
+    /// Wraps a function table.
     pub(super) fn from_calls(calls: Calls, path: String) -> Result<Self, Error> {
         let mut code = 0;
         // SAFETY: allowed at any time; the result is in scope.
@@ -58,7 +58,7 @@ impl Library {
         Err(Error::Call { call, cause: self.error_text(comm, rc) })
     }
 
-    /// What NCCL says about a return code: its meaning, and the last message of its log.
+    /// NCCL's description of a return code, with its last log message.
     fn error_text(&self, comm: Comm, rc: c_int) -> String {
         // SAFETY: any number is allowed; the text is NCCL's and lives as long as the library.
         let meaning = text(unsafe { (self.calls.get_error_string)(rc) });

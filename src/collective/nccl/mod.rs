@@ -69,7 +69,7 @@ fn link_with_loader(
     let (rank_and_size, timeout) = ((comm.rank(), comm.size()), comm.timeout());
     let started =
         NcclCommunicator::start(&library, device.clone(), id, rank_and_size, max_ctas, timeout);
-    // Who failed has aborted its own; the others do so by dropping theirs.
+    // A rank that failed has aborted its communicator; the others abort theirs on drop.
     let communicator = agree_as(comm, name, started)?;
     Ok(Arc::new(Nccl { communicator, rank_and_size, name, version: library.version(), timeout }))
 }
@@ -84,7 +84,7 @@ fn locate_gpu(
     Ok(GpuLocation { name, host: host.trim().to_owned(), bus_id: stream.bus_id, version })
 }
 
-/// The ranks' GPUs, by NCCL.
+/// A [`DeviceLink`] over NCCL.
 #[derive(Debug)]
 struct Nccl {
     communicator: NcclCommunicator,
@@ -93,7 +93,7 @@ struct Nccl {
     /// This rank's number in errors.
     name: usize,
     version: Version,
-    /// How long NCCL may take to begin an exchange: at first it connects.
+    /// How long NCCL may take to enqueue a transfer. The first one also sets up connections.
     timeout: Duration,
 }
 
