@@ -60,7 +60,7 @@ fn case(precision: Precision, counts: &[usize]) -> Case {
     }
     let all = counts.iter().sum();
     let case =
-        Case::with_tensors(("adamw", "update"), precision, &[all], tensors, move |k, tensors| {
+        Case::with_tensors("adamw", "update", precision, &[all], tensors, move |k, tensors| {
             let mut all = Vec::with_capacity(tensors.len() / each);
             for tensors in tensors.chunks_exact_mut(each) {
                 let [param, m, v, grad, copy @ ..] = tensors else { continue };

@@ -37,7 +37,7 @@ fn forward_case(shape: [usize; 5], precision: Precision) -> Case {
         written(DType::F32, &[e.sequences, e.heads, e.seq_len]),
         read(x, &[e.rows(), e.qkv_width()]),
     ];
-    let case = Case::new(("attention", "forward"), precision, &shape, tensors, move |k, t| {
+    let case = Case::new("attention", "forward", precision, &shape, tensors, move |k, t| {
         let [out, lse, qkv] = t;
         let (out, lse, qkv) = (out.view_mut(), lse.view_mut(), qkv.view());
         forward(k, Forward { out, lse, qkv, extents: e, precision })
@@ -52,7 +52,7 @@ fn backward_case(shape: [usize; 5], precision: Precision) -> Case {
     let tensors = [written(x, &qkv), read(x, &out), read(x, &out), read(DType::F32, &lse)];
     let [dqkv, dout, out, lse] = tensors;
     let tensors = [dqkv, dout, out, lse, read(x, &qkv)];
-    let case = Case::new(("attention", "backward"), precision, &shape, tensors, move |k, t| {
+    let case = Case::new("attention", "backward", precision, &shape, tensors, move |k, t| {
         let [dqkv, dout, out, lse, qkv] = t;
         let (dqkv, dout, out) = (dqkv.view_mut(), dout.view(), out.view());
         let (lse, qkv) = (lse.view(), qkv.view());

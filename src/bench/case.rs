@@ -175,18 +175,20 @@ fn repeat<T: Copy>(to: &mut [T], from: &[T]) {
 impl Case {
     /// A case with `tensors`. `call` gets them in this order. By default, memory limits it.
     pub fn new<const N: usize>(
-        (op, pass): (&'static str, &'static str),
+        op: &'static str,
+        pass: &'static str,
         precision: Precision,
         shape: &[usize],
         tensors: [CaseTensor; N],
         call: impl Fn(&dyn Kernels, [&mut Tensor; N]) -> Result<(), OpError> + 'static,
     ) -> Self {
-        Self::with_tensors((op, pass), precision, shape, tensors.into(), named(call))
+        Self::with_tensors(op, pass, precision, shape, tensors.into(), named(call))
     }
 
     /// The same as [`Self::new`], for any number of tensors.
     pub fn with_tensors(
-        (op, pass): (&'static str, &'static str),
+        op: &'static str,
+        pass: &'static str,
         precision: Precision,
         shape: &[usize],
         tensors: Vec<CaseTensor>,

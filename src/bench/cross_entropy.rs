@@ -24,11 +24,17 @@ fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
     let [n, v] = shape;
     let targets = read(DType::U32, &[n]).with_fill(Fill::Tokens(v));
     let tensors = [written(DType::F32, &[n]), read(precision.activation_dtype(), &shape), targets];
-    let what = ("cross_entropy", "forward");
-    let case = Case::new(what, precision, &shape, tensors, |k, [losses, logits, targets]| {
-        let (losses, logits, targets) = (losses.view_mut(), logits.view(), targets.view());
-        forward(k, Forward { losses, logits, targets })
-    });
+    let case = Case::new(
+        "cross_entropy",
+        "forward",
+        precision,
+        &shape,
+        tensors,
+        |k, [losses, logits, targets]| {
+            let (losses, logits, targets) = (losses.view_mut(), logits.view(), targets.view());
+            forward(k, Forward { losses, logits, targets })
+        },
+    );
     case.flops(4 * n * v)
 }
 
@@ -37,10 +43,16 @@ fn forward_backward_case(shape: [usize; 2], precision: Precision) -> Case {
     let targets = read(DType::U32, &[n]).with_fill(Fill::Tokens(v));
     let tensors =
         [written(DType::F32, &[n]), read_written(precision.activation_dtype(), &shape), targets];
-    let what = ("cross_entropy", "forward_backward");
-    let case = Case::new(what, precision, &shape, tensors, |k, [losses, logits, targets]| {
-        let (losses, logits, targets) = (losses.view_mut(), logits.view_mut(), targets.view());
-        forward_backward(k, ForwardBackward { losses, logits, targets, scale: 1e-3 })
-    });
+    let case = Case::new(
+        "cross_entropy",
+        "forward_backward",
+        precision,
+        &shape,
+        tensors,
+        |k, [losses, logits, targets]| {
+            let (losses, logits, targets) = (losses.view_mut(), logits.view_mut(), targets.view());
+            forward_backward(k, ForwardBackward { losses, logits, targets, scale: 1e-3 })
+        },
+    );
     case.flops(5 * n * v)
 }

@@ -18,8 +18,8 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 fn case(n: usize) -> Case {
     let count = (n * size_of::<f32>()).div_ceil(SUBTREE_BYTES);
     let shape = [count * SUBTREE_BYTES / size_of::<f32>()];
-    let (what, tensors) = (("digest", "subtrees"), [read(DType::F32, &shape)]);
-    Case::new(what, Precision::F32, &shape, tensors, move |k, [inp]| {
+    let tensors = [read(DType::F32, &shape)];
+    Case::new("digest", "subtrees", Precision::F32, &shape, tensors, move |k, [inp]| {
         let (mut values, key) = (vec![[0; 32]; count], [7; 32]);
         subtrees(k, Subtrees { values: &mut values, inp: inp.view(), key: &key, offset: 0 })
     })

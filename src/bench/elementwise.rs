@@ -22,21 +22,20 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 }
 
 fn of_type(n: usize, precision: Precision) -> [Case; 4] {
-    let (x, shape) = (precision.activation_dtype(), [n]);
-    let case = |pass| (("elementwise", pass), precision, &shape);
-    let (what, at, shape) = case("fill");
+    let (x, shape) = (precision.activation_dtype(), &[n]);
+    let tensors = [written(x, shape)];
     let filled =
-        Case::new(what, at, shape, [written(x, shape)], |k, [out]| fill(k, out.view_mut(), 0.5));
-    let (what, at, shape) = case("copy");
+        Case::new(OP, "fill", precision, shape, tensors, |k, [out]| fill(k, out.view_mut(), 0.5));
     let tensors = [written(x, shape), read(x, shape)];
-    let copied =
-        Case::new(what, at, shape, tensors, |k, [out, inp]| copy(k, out.view_mut(), inp.view()));
-    let (what, at, shape) = case("add");
+    let copied = Case::new(OP, "copy", precision, shape, tensors, |k, [out, inp]| {
+        copy(k, out.view_mut(), inp.view())
+    });
     let tensors = [read_written(x, shape), read(x, shape)];
-    let added =
-        Case::new(what, at, shape, tensors, |k, [out, inp]| add(k, out.view_mut(), inp.view()));
-    let (what, at, shape) = case("first_non_finite");
-    let searched = Case::new(what, at, shape, [read(x, shape)], |k, [inp]| {
+    let added = Case::new(OP, "add", precision, shape, tensors, |k, [out, inp]| {
+        add(k, out.view_mut(), inp.view())
+    });
+    let tensors = [read(x, shape)];
+    let searched = Case::new(OP, "first_non_finite", precision, shape, tensors, |k, [inp]| {
         first_non_finite(k, inp.view()).map(|_| ())
     });
     [filled, copied, added.flops(n), searched]
@@ -44,14 +43,14 @@ fn of_type(n: usize, precision: Precision) -> [Case; 4] {
 
 fn conversions(n: usize, precision: Precision) -> [Case; 2] {
     let tensors = [written(DType::Bf16, &[n]), read(DType::F32, &[n])];
-    let what = ("elementwise", "round");
-    let rounded = Case::new(what, precision, &[n], tensors, |k, [out, inp]| {
+    let rounded = Case::new(OP, "round", precision, &[n], tensors, |k, [out, inp]| {
         round(k, out.view_mut(), inp.view())
     });
     let tensors = [written(DType::F32, &[n]), read(DType::Bf16, &[n])];
-    let what = ("elementwise", "widen");
-    let widened = Case::new(what, precision, &[n], tensors, |k, [out, inp]| {
+    let widened = Case::new(OP, "widen", precision, &[n], tensors, |k, [out, inp]| {
         widen(k, out.view_mut(), inp.view())
     });
     [rounded, widened]
 }
+
+const OP: &str = "elementwise";

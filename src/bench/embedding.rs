@@ -33,8 +33,7 @@ fn forward_case(shape: [usize; 3], precision: Precision) -> Case {
     let ([n, c, v], x) = (shape, precision.activation_dtype());
     let table = read(x, &[v, c]).with_traffic_bytes(distinct(n, v) * c * x.size_bytes());
     let tensors = [written(x, &[n, c]), read(DType::U32, &[n]).with_fill(Fill::Tokens(v)), table];
-    let what = ("embedding", "forward");
-    Case::new(what, precision, &shape, tensors, |k, [out, tokens, table]| {
+    Case::new("embedding", "forward", precision, &shape, tensors, |k, [out, tokens, table]| {
         let (out, tokens, table) = (out.view_mut(), tokens.view(), table.view());
         forward(k, Forward { out, tokens, table })
     })
@@ -46,10 +45,16 @@ fn backward_case(shape: [usize; 3], precision: Precision) -> Case {
         read(DType::F32, &[v, c]).with_traffic_bytes(2 * distinct(n, v) * c * size_of::<f32>());
     let tokens = read(DType::U32, &[n]).with_fill(Fill::Tokens(v));
     let tensors = [dtable, tokens, read(precision.activation_dtype(), &[n, c])];
-    let what = ("embedding", "backward");
-    let case = Case::new(what, precision, &shape, tensors, |k, [dtable, tokens, dout]| {
-        let (dtable, tokens, dout) = (dtable.view_mut(), tokens.view(), dout.view());
-        backward(k, Backward { dtable, tokens, dout })
-    });
+    let case = Case::new(
+        "embedding",
+        "backward",
+        precision,
+        &shape,
+        tensors,
+        |k, [dtable, tokens, dout]| {
+            let (dtable, tokens, dout) = (dtable.view_mut(), tokens.view(), dout.view());
+            backward(k, Backward { dtable, tokens, dout })
+        },
+    );
     case.flops(n * c)
 }

@@ -39,8 +39,9 @@ pub fn check(
     let Some(other) = other else { return Ok(BitComparison::Equal(first)) };
     let mut prepared = case.prepare(other)?;
     prepared.run(other)?;
-    match prepared.hash(other)? == first {
-        true => Ok(BitComparison::Equal(first)),
-        false => Ok(BitComparison::Differs),
+    if prepared.hash(other)? == first {
+        Ok(BitComparison::Equal(first))
+    } else {
+        Ok(BitComparison::Differs)
     }
 }

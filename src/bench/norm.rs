@@ -17,11 +17,17 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
         let all: usize = counts.iter().sum();
         let sums: usize = counts.iter().map(|&n| block_count(n)).sum();
         let tensors = counts.iter().map(|&n| read(DType::F32, &[n])).collect();
-        let what = ("norm", "block_sums");
-        let case = Case::with_tensors(what, Precision::F32, &[all], tensors, move |k, tensors| {
-            let views: Vec<_> = tensors.iter().map(Tensor::view).collect();
-            block_sums(k, &mut vec![0.0; sums], &views)
-        });
+        let case = Case::with_tensors(
+            "norm",
+            "block_sums",
+            Precision::F32,
+            &[all],
+            tensors,
+            move |k, tensors| {
+                let views: Vec<_> = tensors.iter().map(Tensor::view).collect();
+                block_sums(k, &mut vec![0.0; sums], &views)
+            },
+        );
         cases.push(case.flops(2 * all).with_place(place));
     }
     cases

@@ -23,7 +23,7 @@ fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
     let ([n, c], x) = (shape, precision.activation_dtype());
     let tensors =
         [written(x, &shape), written(DType::F32, &[n]), read(x, &shape), read(DType::F32, &[c])];
-    let case = Case::new(("rmsnorm", "forward"), precision, &shape, tensors, |k, t| {
+    let case = Case::new("rmsnorm", "forward", precision, &shape, tensors, |k, t| {
         let [out, rstd, inp, weight] = t;
         let (out, rstd) = (out.view_mut(), rstd.view_mut());
         forward(k, Forward { out, rstd, inp: inp.view(), weight: weight.view(), eps: EPS })
@@ -36,7 +36,7 @@ fn forward_residual_case(shape: [usize; 2], precision: Precision) -> Case {
     let [out, sum, residual, inp] =
         [written(x, &shape), written(x, &shape), read(x, &shape), read(x, &shape)];
     let tensors = [out, written(DType::F32, &[n]), sum, residual, inp, read(DType::F32, &[c])];
-    let case = Case::new(("rmsnorm", "forward_residual"), precision, &shape, tensors, |k, t| {
+    let case = Case::new("rmsnorm", "forward_residual", precision, &shape, tensors, |k, t| {
         let [out, rstd, sum, residual, inp, weight] = t;
         let args = ForwardResidual {
             out: out.view_mut(),
@@ -58,7 +58,7 @@ fn backward_case(shape: [usize; 2], precision: Precision) -> Case {
     let (dweight, weight) = (read_written(DType::F32, &[c]), read(DType::F32, &[c]));
     let rstd = read(DType::F32, &[n]).with_fill(Fill::Positive);
     let tensors = [dinp, dweight, dout, inp, weight, rstd];
-    let case = Case::new(("rmsnorm", "backward"), precision, &shape, tensors, |k, t| {
+    let case = Case::new("rmsnorm", "backward", precision, &shape, tensors, |k, t| {
         let [dinp, dweight, dout, inp, weight, rstd] = t;
         let args = Backward {
             dinp: dinp.view_mut(),

@@ -33,7 +33,7 @@ fn case(shape: [usize; 5], precision: Precision, direction: Direction) -> Case {
     let sin = read(DType::F32, &table).with_fill(Fill::Sines);
     let pass = if direction == Direction::Forward { "forward" } else { "inverse" };
     let tensors = [rows_of_all, cos, sin];
-    let case = Case::new(("rope", pass), precision, &shape, tensors, move |k, [x, cos, sin]| {
+    let case = Case::new("rope", pass, precision, &shape, tensors, move |k, [x, cos, sin]| {
         let (x, cos, sin) = (x.view_mut(), cos.view(), sin.view());
         let (heads, first_position) = (rotated, 0);
         rotate(k, Rotate { x, cos, sin, heads, seq_len, first_position, direction })

@@ -20,7 +20,7 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
     let ([n, f], x) = (shape, precision.activation_dtype());
     let tensors = [written(x, &shape), read(x, &[n, 2 * f])];
-    let case = Case::new(("swiglu", "forward"), precision, &shape, tensors, |k, [out, inp]| {
+    let case = Case::new("swiglu", "forward", precision, &shape, tensors, |k, [out, inp]| {
         forward(k, Forward { out: out.view_mut(), inp: inp.view() })
     });
     case.flops(5 * n * f)
@@ -29,7 +29,7 @@ fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
 fn backward_case(shape: [usize; 2], precision: Precision) -> Case {
     let ([n, f], x) = (shape, precision.activation_dtype());
     let tensors = [written(x, &[n, 2 * f]), read(x, &shape), read(x, &[n, 2 * f])];
-    let case = Case::new(("swiglu", "backward"), precision, &shape, tensors, |k, t| {
+    let case = Case::new("swiglu", "backward", precision, &shape, tensors, |k, t| {
         let [dinp, dout, inp] = t;
         backward(k, Backward { dinp: dinp.view_mut(), dout: dout.view(), inp: inp.view() })
     });

@@ -73,24 +73,24 @@ pub fn compare(
         let result = &mut results[round % CLASSES.len()];
         let (layout, depth) = (round / CLASSES.len(), round / (3 * CLASSES.len()));
         let side = side(outputs);
-        let product = Gemm {
+        let gemm = Gemm {
             layout: LAYOUTS[layout % LAYOUTS.len()],
             side,
             depth: DEPTHS[depth % DEPTHS.len()],
         };
-        let inputs = product.inputs(result.class, round as u64);
-        let found = product.run(device, &inputs)?;
-        let expected = product.run(model, &inputs)?;
-        let width = product.width();
+        let inputs = gemm.inputs(result.class, round as u64);
+        let found = gemm.run(device.0, device.1, &inputs)?;
+        let expected = gemm.run(model.0, model.1, &inputs)?;
+        let width = gemm.width();
         for (i, (a, b)) in found.chunks(width).zip(expected.chunks(width)).enumerate() {
             if a != b {
                 result.different += 1;
                 result.first.get_or_insert_with(|| {
-                    let (row, column, depth) = (i / side, i % side, product.depth);
-                    let layout = product.layout;
+                    let (row, column, depth) = (i / side, i % side, gemm.depth);
+                    let layout = gemm.layout;
                     format!(
-                        "round {round}, {layout:?}, K = {depth}, output ({row}, {column}): {a:02x?}, \
-                     the model has {b:02x?}, least significant byte first"
+                        "round {round}, {layout:?}, K = {depth}, output ({row}, {column}): \
+                         {a:02x?}, but the model has {b:02x?}, least significant byte first"
                     )
                 });
             }
@@ -149,7 +149,8 @@ impl Gemm {
     /// Computes the output with `kernels`, as bytes.
     fn run(
         &self,
-        (kernels, core): (&dyn Kernels, TensorCore),
+        kernels: &dyn Kernels,
+        core: TensorCore,
         inputs: &[Tensor; 2],
     ) -> Result<Vec<u8>, OpError> {
         let mut on_device = Vec::new();

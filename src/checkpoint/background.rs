@@ -117,10 +117,7 @@ impl BackgroundWriter {
         }
         let mut all = vec![0; comm.size()];
         comm.all_gather(&[u8::from(self.is_idle())], &mut all)?;
-        match all.contains(&0) {
-            true => Ok(None),
-            false => self.wait(),
-        }
+        if all.contains(&0) { Ok(None) } else { self.wait() }
     }
 
     /// Waits for the checkpoint in flight, if any. The result is the same on all ranks.

@@ -97,14 +97,14 @@ impl Manifest {
         seal(&text)
     }
 
-    /// Reads and checks the manifest of the checkpoint in `folder`.
-    pub fn read(folder: &Path) -> Result<Self, Error> {
-        let path = folder.join(FILE);
+    /// Reads and checks the manifest of the checkpoint in `dir`.
+    pub fn read(dir: &Path) -> Result<Self, Error> {
+        let path = dir.join(FILE);
         let malformed = |why: String| Error::Malformed { path: path.clone(), why };
         let file = match File::open(&path) {
             Ok(file) => file,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                return Err(Error::NotACheckpoint { path: folder.to_owned() });
+                return Err(Error::NotACheckpoint { path: dir.to_owned() });
             }
             Err(e) => return Err(Error::io("open", &path)(e)),
         };

@@ -188,13 +188,13 @@ impl SavedCheckpoint {
 }
 
 /// Opens one file of a checkpoint and checks its length and the hash of its head.
-fn open_file(folder: &Path, entry: &FileEntry) -> Result<File, Error> {
+fn open_file(dir: &Path, entry: &FileEntry) -> Result<File, Error> {
     let plain = !entry.name.is_empty() && !entry.name.contains(['/', '\\', '\0']);
     if !plain || entry.name.starts_with('.') {
         let why = format!("{:?} is not a file name", entry.name);
-        return Err(Error::Malformed { path: folder.join(super::manifest::FILE), why });
+        return Err(Error::Malformed { path: dir.join(super::manifest::FILE), why });
     }
-    let path = folder.join(&entry.name);
+    let path = dir.join(&entry.name);
     let file = File::open(&path).map_err(Error::io("open", &path))?;
     let got = file.metadata().map_err(Error::io("inspect", &path))?.len();
     if got != entry.size_bytes {

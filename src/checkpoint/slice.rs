@@ -79,10 +79,7 @@ pub(super) fn pieces_of(
         let bytes = bytes_of(slice)?;
         let unknown = || Error::InvalidSlices { name: slice.name.clone(), why: "not in the table" };
         let i = index.find(slice.group, &slice.name, &slice.shape).ok_or_else(unknown)?;
-        match bytes.is_empty() {
-            true => Ok(Vec::new()),
-            false => each(i, slice.first as u64 * 4, bytes),
-        }
+        if bytes.is_empty() { Ok(Vec::new()) } else { each(i, slice.first as u64 * 4, bytes) }
     };
     let pieces: Result<Vec<_>, Error> = slices.par_iter().map(one).collect();
     Ok(pieces?.concat())

@@ -37,9 +37,10 @@ pub fn prove(leaves: &[Hash], index: usize) -> Option<Vec<Hash>> {
     }
     let middle = left_leaves(leaves.len() as u64) as usize;
     let (left, right) = leaves.split_at(middle);
-    let (mut path, sibling) = match index < middle {
-        true => (prove(left, index)?, root(right)?),
-        false => (prove(right, index - middle)?, root(left)?),
+    let (mut path, sibling) = if index < middle {
+        (prove(left, index)?, root(right)?)
+    } else {
+        (prove(right, index - middle)?, root(left)?)
     };
     path.push(sibling);
     Some(path)
@@ -62,9 +63,8 @@ pub fn root_from_path(leaf: Hash, index: u64, count: u64, path: &[Hash]) -> Opti
         depth += 1;
     }
     let sides = right[..depth].iter().rev();
-    Some(path.iter().zip(sides).fold(leaf, |value, (sibling, &right)| match right {
-        true => node(sibling, &value),
-        false => node(&value, sibling),
+    Some(path.iter().zip(sides).fold(leaf, |value, (sibling, &right)| {
+        if right { node(sibling, &value) } else { node(&value, sibling) }
     }))
 }
 

@@ -143,9 +143,10 @@ impl<V: BorshSerialize + Clone> MapProof<V> {
                 return None;
             }
             below = Some(bit);
-            hash = match is_set(found, bit) {
-                true => hash_branch(bit, &other, &hash),
-                false => hash_branch(bit, &hash, &other),
+            hash = if is_set(found, bit) {
+                hash_branch(bit, &other, &hash)
+            } else {
+                hash_branch(bit, &hash, &other)
             };
         }
         (hash == root).then_some((found == key).then_some(value))
@@ -192,9 +193,10 @@ fn insert<V: BorshSerialize>(
 ) -> Arc<Node<V>> {
     match &**node {
         Node::Branch { bit, children: [zero, one], .. } if differs.is_none_or(|d| *bit < d) => {
-            let children = match is_set(key, *bit) {
-                true => [zero.clone(), insert(one, key, leaf, differs)],
-                false => [insert(zero, key, leaf, differs), one.clone()],
+            let children = if is_set(key, *bit) {
+                [zero.clone(), insert(one, key, leaf, differs)]
+            } else {
+                [insert(zero, key, leaf, differs), one.clone()]
             };
             Node::branch(*bit, children)
         }
@@ -290,7 +292,9 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn it_is_a_map_and_proves_every_key(changes in proptest::collection::vec((0..1024u16, 0..3u8), 0..80)) {
+        fn it_is_a_map_and_proves_every_key(
+            changes in proptest::collection::vec((0..1024u16, 0..3u8), 0..80)
+        ) {
             let (mut map, mut plain) = (MerkleMap::default(), BTreeMap::new());
             for &(number, value) in &changes {
                 let before = map.clone();

@@ -184,9 +184,12 @@ impl Bucket<Tensor> {
     /// Prepares gradients for a new sum. Clears those that are always added to. Those of matrices
     /// stay, because the first matmul overwrites them (`matmul::AccumulatorInit::Zero`).
     pub fn start_accumulation(&mut self, kernels: &dyn Kernels) -> Result<(), OpError> {
-        self.as_mut().try_map(|name, x| match is_norm(name) || is_embedding(name) {
-            true => elementwise::fill(kernels, x.view_mut(), 0.0),
-            false => Ok(()),
+        self.as_mut().try_map(|name, x| {
+            if is_norm(name) || is_embedding(name) {
+                elementwise::fill(kernels, x.view_mut(), 0.0)
+            } else {
+                Ok(())
+            }
         })?;
         Ok(())
     }

@@ -48,7 +48,8 @@ impl AdamWStep {
         &self,
         name: &str,
         param: ViewMut<'a>,
-        (m, v): (ViewMut<'a>, ViewMut<'a>),
+        m: ViewMut<'a>,
+        v: ViewMut<'a>,
         grad: View<'a>,
         copy: Option<ViewMut<'a>>,
     ) -> adamw::Tensors<'a> {

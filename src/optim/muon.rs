@@ -42,7 +42,8 @@ impl MuonStep {
     pub fn momentum_tensors<'a>(
         &self,
         direction: ViewMut<'a>,
-        (m, v): (ViewMut<'a>, ViewMut<'a>),
+        m: ViewMut<'a>,
+        v: ViewMut<'a>,
         grad: View<'a>,
     ) -> adamw::Tensors<'a> {
         let decay = ((1.0 - MOMENTUM) * f64::from(self.grad_scale)) as f32;
@@ -69,7 +70,8 @@ impl MuonStep {
     pub fn weight_tensors<'a>(
         &self,
         param: ViewMut<'a>,
-        (direction, v): (ViewMut<'a>, ViewMut<'a>),
+        direction: ViewMut<'a>,
+        v: ViewMut<'a>,
         grad: View<'a>,
         copy: Option<ViewMut<'a>>,
     ) -> adamw::Tensors<'a> {
@@ -181,7 +183,7 @@ impl Orthogonalizer {
             let before = if iteration == 0 { 1.0 / (norm + NORM_EPS) } else { 1.0 };
             let after = if iteration + 1 == ITERATIONS { length } else { 1.0 };
             let inp = from.as_view();
-            let factor = factor.compute(kernels, precision, inp, (before, after))?;
+            let factor = factor.compute(kernels, precision, inp, before, after)?;
             if rows > columns {
                 let out = to.reborrow();
                 let args = matmul::Forward { out, inp, weight: factor, precision };
@@ -240,7 +242,8 @@ impl Factor {
         kernels: &dyn Kernels,
         precision: Precision,
         x: View<'_>,
-        (before, after): (f64, f64),
+        before: f64,
+        after: f64,
     ) -> Result<View<'_>, OpError> {
         let [a, b, c] = COEFFICIENTS;
         if x.shape()[0] > x.shape()[1] {
@@ -251,11 +254,11 @@ impl Factor {
             self.gram.multiply(kernels, precision, x)?;
         }
         let shift = b / (2.0 * c);
-        self.gram.scale(kernels, &mut self.constants, &self.factor, (before * before, shift))?;
+        self.gram.scale(kernels, &mut self.constants, &self.factor, before * before, shift)?;
         self.factor.multiply(kernels, precision, self.gram.operand())?;
         let both = before * after;
-        let scales = (both * c, both * (a - b * b / (4.0 * c)));
-        self.factor.scale(kernels, &mut self.constants, &self.gram, scales)?;
+        let (scale, diagonal) = (both * c, both * (a - b * b / (4.0 * c)));
+        self.factor.scale(kernels, &mut self.constants, &self.gram, scale, diagonal)?;
         Ok(self.factor.operand())
     }
 }
@@ -296,7 +299,8 @@ impl Square {
         kernels: &dyn Kernels,
         [identity, zeros]: &mut [Tensor; 2],
         other: &Self,
-        (scale, diagonal): (f64, f64),
+        scale: f64,
+        diagonal: f64,
     ) -> Result<(), OpError> {
         let tensors = adamw::Tensors {
             param: self.f32.view_mut(),

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::config::Zero;
 use super::matrices::muon_bytes;
-use super::plan::BLOCK_ELEMENTS;
+use super::zero::BLOCK_ELEMENTS;
 use crate::model::ActivationMode;
 use crate::model::ActivationSizes;
 use crate::model::Dims;

@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use super::config::Zero;
-use super::plan::parts_of;
 use crate::collective::Partition;
 
 /// How the data-parallel ranks of a pipeline stage partition every tensor.
@@ -48,3 +47,12 @@ impl ZeroLayout {
         self.zero < Zero::Weights || self.ranks == 1
     }
 }
+
+/// The parts of a tensor of `len` elements, one per data-parallel rank.
+pub fn parts_of(len: usize, dp_size: usize) -> Partition {
+    Partition::even(len, dp_size, BLOCK_ELEMENTS)
+}
+
+/// A part consists of whole blocks of this many elements. These are the blocks of the global norm,
+/// and complete subtrees of BLAKE3 (16 KiB).
+pub const BLOCK_ELEMENTS: usize = 4096;

@@ -125,7 +125,7 @@ impl State {
             let momenta =
                 slices.into_iter().map(|(WeightSlice { m, v, grad, .. }, mut direction)| {
                     elementwise::copy(kernels, direction.reborrow(), grad)?;
-                    Ok(step.momentum_tensors(direction, (m, v), grad))
+                    Ok(step.momentum_tensors(direction, m, v, grad))
                 });
             step.update_momentum(kernels, &mut momenta.collect::<Result<Vec<_>, OpError>>()?)?;
             if self.division.zero != Zero::Nothing {
@@ -140,7 +140,7 @@ impl State {
             let slices = self.slices_with_directions(b, gradients, &mut directions);
             let weights = slices.into_iter().map(|(slice, direction)| {
                 let WeightSlice { weight, v, grad, copy, .. } = slice;
-                step.weight_tensors(weight, (direction, v), grad, copy)
+                step.weight_tensors(weight, direction, v, grad, copy)
             });
             step.update_weights(kernels, &mut weights.collect::<Vec<_>>())?;
             muon.directions = Some(directions);

@@ -208,7 +208,7 @@ impl State {
             let slices = WeightSlice::from_bucket(&self.division, weights, moments, grads, shapes);
             for WeightSlice { name, weight, m, v, grad, copy, .. } in slices {
                 let Some(step) = steps.adamw(&name) else { continue };
-                let tensors = step.tensors(&name, weight, (m, v), grad, copy);
+                let tensors = step.tensors(&name, weight, m, v, grad, copy);
                 match moved.iter_mut().find(|(other, _)| *other == step) {
                     Some((_, all)) => all.push(tensors),
                     None => moved.push((step, vec![tensors])),

@@ -115,7 +115,7 @@ fn planted(value: impl Fn(&dyn Kernels) -> f32 + 'static) -> Case {
         fill: Fill::Numbers,
         traffic: Traffic::Written,
     };
-    Case::new(("planted", "fill"), Precision::F32, &[5], [spec], move |kernels, [out]| {
+    Case::new("planted", "fill", Precision::F32, &[5], [spec], move |kernels, [out]| {
         elementwise::fill(kernels, out.view_mut(), value(kernels))
     })
 }

@@ -260,12 +260,12 @@ fn momentum_and_weights_keep_the_contract() {
     each_cpu(|cpu, name| {
         let (mut x, mut m, mut v) = (grad.clone(), old_m.clone(), vec![0.0; n]);
         let (mut weight, grad) = (old.clone(), View::from_slice(&grad, &[n]));
-        let tensors = step.momentum_tensors(view(&mut x), (view(&mut m), view(&mut v)), grad);
+        let tensors = step.momentum_tensors(view(&mut x), view(&mut m), view(&mut v), grad);
         step.update_momentum(cpu, &mut [tensors]).unwrap();
         assert_bits(name, &m, &want_m);
         assert_bits(name, &x, &want_x);
-        let directions = (view(&mut x), view(&mut v));
-        let tensors = step.weight_tensors(view(&mut weight), directions, grad, None);
+        let (direction, moments) = (view(&mut x), view(&mut v));
+        let tensors = step.weight_tensors(view(&mut weight), direction, moments, grad, None);
         step.update_weights(cpu, &mut [tensors]).unwrap();
         assert_bits(name, &weight, &want);
         assert_bits(name, &v, &vec![0.0; n]);

@@ -48,7 +48,9 @@ impl Cpu {
         let items = losses.chunks_mut(task).zip(targets.chunks(task));
         let items = items.zip(logits.chunks((task * v).max(1)));
         self.for_each(n * v, items, |((losses, targets), logits)| {
-            at_level!(level, forward<E: Logit>(losses: &mut [f32], logits: &[E], targets: &[u32], v: usize));
+            at_level!(level, forward<E: Logit>(
+                losses: &mut [f32], logits: &[E], targets: &[u32], v: usize
+            ));
         });
         Ok(())
     }
@@ -68,7 +70,9 @@ impl Cpu {
         let items = losses.chunks_mut(task).zip(targets.chunks(task));
         let items = items.zip(logits.chunks_mut((task * v).max(1)));
         self.for_each(2 * n * v, items, |((losses, targets), logits)| {
-            at_level!(level, forward_backward<E: Logit>(losses: &mut [f32], logits: &mut [E], targets: &[u32], v: usize, scale: f32));
+            at_level!(level, forward_backward<E: Logit>(
+                losses: &mut [f32], logits: &mut [E], targets: &[u32], v: usize, scale: f32
+            ));
         });
         Ok(())
     }

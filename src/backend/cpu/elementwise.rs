@@ -99,7 +99,9 @@ impl Cpu {
         let (level, len) = (self.level(), out.len());
         let task = self.rows_per_task(len.div_ceil(CHUNK), CHUNK) * CHUNK;
         self.for_each(2 * len, out.chunks_mut(task).zip(inp.chunks(task)), |(out, inp)| {
-            at_level!(level, convert<To: Activation, From: Activation>(out: &mut [To], inp: &[From]));
+            at_level!(level, convert<To: Activation, From: Activation>(
+                out: &mut [To], inp: &[From]
+            ));
         });
     }
 

@@ -49,7 +49,9 @@ impl Cpu {
         let task = self.rows_per_task(n, 2 * c);
         let items = out.chunks_mut(task * c).zip(tokens.chunks(task));
         self.for_each(2 * n * c, items, |(out, tokens)| {
-            at_level!(level, gather<E: Activation>(out: &mut [E], tokens: &[u32], table: &[E], c: usize, stream: bool));
+            at_level!(level, gather<E: Activation>(
+                out: &mut [E], tokens: &[u32], table: &[E], c: usize, stream: bool
+            ));
         });
         Ok(())
     }

@@ -157,7 +157,10 @@ const NO_AMX: &str = "this CPU has no AMX";
 /// only that `V`'s instruction set is available (and what its own SAFETY section names, which the
 /// caller of this macro states). May return a value.
 macro_rules! at_level {
-    ($level:expr, $f:ident $(<$($e:ident: $bound:path),*>)? ($($arg:ident: $ty:ty),* $(,)?) $(-> $ret:ty)?) => {{
+    (
+        $level:expr,
+        $f:ident $(<$($e:ident: $bound:path),*>)? ($($arg:ident: $ty:ty),* $(,)?) $(-> $ret:ty)?
+    ) => {{
         #[allow(unused_imports, reason = "lanes of other architectures are not there")]
         use $crate::backend::cpu::{lanes, level::Isa};
 

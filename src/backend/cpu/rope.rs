@@ -46,7 +46,9 @@ impl Cpu {
         self.for_each(n * columns, items, |(i, x)| {
             for (row, x) in (i * task..).zip(x.chunks_exact_mut(w)) {
                 let position = first + row % seq_len;
-                at_level!(level, rotate_row<E: Activation>(x: &mut [E], tables: &Tables<'_>, position: usize));
+                at_level!(level, rotate_row<E: Activation>(
+                    x: &mut [E], tables: &Tables<'_>, position: usize
+                ));
             }
         });
         Ok(())

@@ -53,5 +53,6 @@ impl ScratchArrays {
 pub(super) const LINE: usize = 16;
 
 thread_local! {
-    static KEPT: std::cell::RefCell<Vec<HostBuffer>> = const { std::cell::RefCell::new(Vec::new()) };
+    static KEPT: std::cell::RefCell<Vec<HostBuffer>> =
+        const { std::cell::RefCell::new(Vec::new()) };
 }

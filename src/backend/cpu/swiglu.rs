@@ -45,7 +45,9 @@ impl Cpu {
         let task = self.rows_per_task(n, 3 * f);
         let items = out.chunks_mut(task * f).zip(inp.chunks(task * 2 * f));
         self.for_each(3 * n * f, items, |(out, inp)| {
-            at_level!(level, forward<E: Activation>(out: &mut [E], inp: &[E], f: usize, stream: bool));
+            at_level!(level, forward<E: Activation>(
+                out: &mut [E], inp: &[E], f: usize, stream: bool
+            ));
         });
         Ok(())
     }
@@ -63,7 +65,9 @@ impl Cpu {
         let items = dinp.chunks_mut(task * 2 * f);
         let items = items.zip(dout.chunks(task * f).zip(inp.chunks(task * 2 * f)));
         self.for_each(5 * n * f, items, |(dinp, (dout, inp))| {
-            at_level!(level, backward<E: Activation>(dinp: &mut [E], dout: &[E], inp: &[E], f: usize, stream: bool));
+            at_level!(level, backward<E: Activation>(
+                dinp: &mut [E], dout: &[E], inp: &[E], f: usize, stream: bool
+            ));
         });
         Ok(())
     }

@@ -21,9 +21,10 @@ impl Cuda {
                     let kernel = if products { "ceiling_mma" } else { "ceiling_fma" };
                     let call = self.kernel(OP, kernel).grid([BLOCKS, 1, 1]).block([THREADS, 1, 1]);
                     let call = call.pointer(out).extent(turns);
-                    match products {
-                        true => call.arg(Arg::U32(TWO_QUARTERS)).launch(),
-                        false => call.f32(0.5).f32(1.0).launch(),
+                    if products {
+                        call.arg(Arg::U32(TWO_QUARTERS)).launch()
+                    } else {
+                        call.f32(0.5).f32(1.0).launch()
                     }
                 };
                 let took = self.time(launch)?;

@@ -96,9 +96,10 @@ impl Kernel for Cuda {
         let t = self.expect_activation("elementwise::first_non_finite inp", inp.dtype())?;
         let inp = self.tensor_address("elementwise::first_non_finite inp", inp, t)?;
         let bf16 = t == DType::Bf16;
-        let kernel = match bf16 {
-            true => "elementwise_first_non_finite_bf16",
-            false => "elementwise_first_non_finite_f32",
+        let kernel = if bf16 {
+            "elementwise_first_non_finite_bf16"
+        } else {
+            "elementwise_first_non_finite_f32"
         };
         let mut found = (count as u64).to_le_bytes();
         self.with_scratch(OP, found.len(), |at| {

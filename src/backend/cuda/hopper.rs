@@ -41,9 +41,10 @@ impl Cuda {
         layout: Layout,
         product: &Gemm,
     ) -> Result<Option<DeviceAddress>, OpError> {
-        match self.passes_probe(op, layout as usize, || self.probe(op, layout))? {
-            true => self.tensor_maps(op, &product.operands()),
-            false => Ok(None),
+        if self.passes_probe(op, layout as usize, || self.probe(op, layout))? {
+            self.tensor_maps(op, &product.operands())
+        } else {
+            Ok(None)
         }
     }
 

@@ -130,9 +130,12 @@ impl Gemm {
     pub fn operands(&self) -> [Matrix; 2] {
         let [m, n, k] = self.extents;
         let [along_a, along_b] = self.layout.along();
-        let matrix = |address, outer, along| match along {
-            true => Matrix { address, count: 1, rows: outer, columns: k },
-            false => Matrix { address, count: 1, rows: k, columns: outer },
+        let matrix = |address, outer, along| {
+            if along {
+                Matrix { address, count: 1, rows: outer, columns: k }
+            } else {
+                Matrix { address, count: 1, rows: k, columns: outer }
+            }
         };
         [matrix(self.a, m, along_a), matrix(self.b, n, along_b)]
     }

@@ -97,9 +97,10 @@ impl Kernel for Cuda {
         self.with_scratch(OP, groups * columns * size_of::<f32>(), |sums| {
             let shared = GROUP_PARTIALS * columns * size_of::<f32>();
             if shared <= SHARED_AT_MOST {
-                let kernel = match aligned {
-                    true => "rmsnorm_backward_groups_bf16",
-                    false => "rmsnorm_backward_groups_bf16_any",
+                let kernel = if aligned {
+                    "rmsnorm_backward_groups_bf16"
+                } else {
+                    "rmsnorm_backward_groups_bf16_any"
                 };
                 let call = self.kernel(OP, kernel).grid([groups, 1, 1]);
                 let call = call.block([32 * GROUP_PARTIALS, 1, 1]).shared(shared).pointer(dinp);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::{DeviceCommunicator, DeviceLink, SendRecv, new_device_group};
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::device::{
-    Arg, CudaDevice, CudaError, DeviceAddress, Event, Launch, Memory,
+    Arg, CudaDevice, CudaError, DeviceAddress, Event, Launch, Memory, Stream,
 };
 use crate::collective::{Communicator, Error, thread_ranks};
 use crate::ops::Kernels;
@@ -92,9 +92,10 @@ impl DeviceLink for FakeLink {
     }
 
     fn check(&self) -> Result<(), Error> {
-        match self.loses.load(Ordering::Relaxed) {
-            true => Err(Error::Transport { what: "the link".into(), cause: "a cut wire".into() }),
-            false => Ok(()),
+        if self.loses.load(Ordering::Relaxed) {
+            Err(Error::Transport { what: "the link".into(), cause: "a cut wire".into() })
+        } else {
+            Ok(())
         }
     }
 
@@ -109,6 +110,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct FakeStream {
     device: Arc<Mutex<Device>>,
     number: usize,
+    /// What a library such as NCCL sees of it.
+    pub stream: Option<Stream>,
 }
 
 #[derive(Default)]
@@ -183,7 +186,7 @@ impl FakeStream {
     pub fn on_new_device() -> Self {
         // No address is null.
         let device = Device { memory: vec![0; 256], streams: vec![Queue::default()] };
-        Self { device: Arc::new(Mutex::new(device)), number: 0 }
+        Self { device: Arc::new(Mutex::new(device)), number: 0, stream: None }
     }
 
     fn device(&self) -> MutexGuard<'_, Device> {
@@ -262,12 +265,16 @@ impl CudaDevice for FakeStream {
         Ok(())
     }
 
+    fn stream(&self) -> Option<Stream> {
+        self.stream.clone()
+    }
+
     fn new_stream(&self) -> Result<Arc<dyn CudaDevice>, CudaError> {
         let mut device = self.device();
         let number = device.streams.len();
         device.streams.push(Queue::default());
         drop(device);
-        Ok(Arc::new(Self { device: self.device.clone(), number }))
+        Ok(Arc::new(Self { device: self.device.clone(), number, stream: None }))
     }
 
     fn record_event(&self) -> Result<Event, CudaError> {

@@ -44,7 +44,8 @@ impl NcclCommunicator {
         library: &Library,
         device: Arc<dyn CudaDevice>,
         id: Id,
-        (rank, size): (usize, usize),
+        rank: usize,
+        size: usize,
         max_ctas: Option<u16>,
         timeout: Duration,
     ) -> Result<Self, Error> {
@@ -170,9 +171,10 @@ impl NcclCommunicator {
 
 impl Handle {
     fn alive(&self) -> Result<Comm, Error> {
-        match self.0.is_null() {
-            true => Err(Error::Ranks("the NCCL communicator has ended after a failure".into())),
-            false => Ok(self.0),
+        if self.0.is_null() {
+            Err(Error::Ranks("the NCCL communicator has ended after a failure".into()))
+        } else {
+            Ok(self.0)
         }
     }
 }

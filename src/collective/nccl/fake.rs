@@ -1,4 +1,4 @@
-//! A fake NCCL and fake GPUs for tests, with the same C functions.
+//! A fake NCCL for tests, with the same C functions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -6,7 +6,8 @@ use std::ffi::{c_char, c_int, c_void};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::calls::{Calls, Comm, Config, IN_PROGRESS, Id, SUCCESS};
-use crate::backend::cuda::device::{CudaDevice, CudaError, DeviceAddress, Launch, Memory, Stream};
+use crate::backend::cuda::device::{CudaDevice, DeviceAddress, Stream};
+use crate::collective::device::fake::FakeStream;
 
 /// How the communicators behave that a thread makes from now on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +43,7 @@ struct World {
     members: BTreeMap<usize, Member>,
     /// By group, sender and receiver.
     messages: BTreeMap<(usize, c_int, c_int), VecDeque<Vec<u8>>>,
-    devices: BTreeMap<usize, Arc<Mutex<Vec<u8>>>>,
+    devices: BTreeMap<usize, Arc<dyn CudaDevice>>,
 }
 
 struct Member {
@@ -140,7 +141,7 @@ unsafe extern "C" fn comm_get_async_error(comm: Comm, state: *mut c_int) -> c_in
         let key = (member.group, from, member.rank);
         let Some(bytes) = world.messages.get_mut(&key).and_then(VecDeque::pop_front) else { break };
         assert_eq!(bytes.len(), len, "a send meets a receive of another length");
-        world.devices[&device].lock().unwrap()[at..at + len].copy_from_slice(&bytes);
+        world.devices[&device].write(DeviceAddress(at as u64), &bytes).unwrap();
         member.receives.pop_front();
     }
     let busy = member.looks > 0 || !member.receives.is_empty();
@@ -208,7 +209,8 @@ unsafe extern "C" fn send(
         return INVALID_ARGUMENT;
     }
     member.failed |= member.behavior == Behavior::FailsLater;
-    let bytes = world.devices[&stream.addr()].lock().unwrap()[at.addr()..at.addr() + len].to_vec();
+    let mut bytes = vec![0; len];
+    world.devices[&stream.addr()].read(&mut bytes, DeviceAddress(at.addr() as u64)).unwrap();
     let key = (member.group, member.rank, peer);
     world.messages.entry(key).or_default().push_back(bytes);
     SUCCESS
@@ -234,72 +236,15 @@ unsafe extern "C" fn receive(
 const INVALID_ARGUMENT: c_int = 4;
 const REMOTE_ERROR: c_int = 6;
 
-/// Some bytes that believe to be a GPU, with a stream of their own.
-#[derive(Debug)]
-pub struct FakeGpu {
-    stream: usize,
-    bus_id: String,
-    memory: Arc<Mutex<Vec<u8>>>,
-}
-
-impl FakeGpu {
-    /// With these bytes.
-    pub fn with_memory(bytes: Vec<u8>, bus_id: &str) -> Arc<dyn CudaDevice> {
-        let memory = Arc::new(Mutex::new(bytes));
-        let mut world = WORLD.lock().unwrap_or_else(PoisonError::into_inner);
-        let stream = world.next;
-        world.next += 1;
-        world.devices.insert(stream, memory.clone());
-        Arc::new(Self { stream, bus_id: bus_id.into(), memory })
-    }
-}
-
-impl CudaDevice for FakeGpu {
-    fn describe(&self) -> String {
-        "a stand-in for a GPU".into()
-    }
-
-    fn compute_capability(&self) -> (u32, u32) {
-        (9, 0)
-    }
-
-    fn memory(&self) -> Result<Memory, CudaError> {
-        Ok(Memory { free_bytes: 0, total_bytes: 0 })
-    }
-
-    fn alloc(&self, _: usize) -> Result<DeviceAddress, CudaError> {
-        Ok(DeviceAddress::default())
-    }
-
-    fn free(&self, _: DeviceAddress) {}
-
-    fn write(&self, to: DeviceAddress, from: &[u8]) -> Result<(), CudaError> {
-        self.memory.lock().unwrap()[to.0 as usize..][..from.len()].copy_from_slice(from);
-        Ok(())
-    }
-
-    fn read(&self, to: &mut [u8], from: DeviceAddress) -> Result<(), CudaError> {
-        to.copy_from_slice(&self.memory.lock().unwrap()[from.0 as usize..][..to.len()]);
-        Ok(())
-    }
-
-    fn copy(&self, _: DeviceAddress, _: DeviceAddress, _: usize) -> Result<(), CudaError> {
-        Ok(())
-    }
-
-    fn clear(&self, _: DeviceAddress, _: usize) -> Result<(), CudaError> {
-        Ok(())
-    }
-
-    fn launch(&self, launch: &Launch<'_>) -> Result<(), CudaError> {
-        Err(CudaError::NoKernel(launch.kernel.into()))
-    }
-
-    fn synchronize(&self) -> Result<(), CudaError> {
-        Ok(())
-    }
-
-    fn stream(&self) -> Option<Stream> {
-        Some(Stream { handle: self.stream as u64, bus_id: self.bus_id.clone() })
-    }
+/// A fake GPU whose memory starts with `bytes`, and whose stream this NCCL knows.
+pub fn fake_gpu(bytes: Vec<u8>, bus_id: &str) -> Arc<dyn CudaDevice> {
+    let mut world = WORLD.lock().unwrap_or_else(PoisonError::into_inner);
+    let handle = world.next;
+    world.next += 1;
+    let mut gpu = FakeStream::on_new_device();
+    gpu.stream = Some(Stream { handle: handle as u64, bus_id: bus_id.into() });
+    gpu.write(DeviceAddress(0), &bytes).unwrap();
+    let gpu: Arc<dyn CudaDevice> = Arc::new(gpu);
+    world.devices.insert(handle, gpu.clone());
+    gpu
 }

@@ -66,12 +66,12 @@ fn link_with_loader(
     };
     let mut id = agree_as(comm, name, id)?;
     comm.broadcast(0, &mut id.0)?;
-    let (rank_and_size, timeout) = ((comm.rank(), comm.size()), comm.timeout());
+    let (rank, size, timeout) = (comm.rank(), comm.size(), comm.timeout());
     let started =
-        NcclCommunicator::start(&library, device.clone(), id, rank_and_size, max_ctas, timeout);
+        NcclCommunicator::start(&library, device.clone(), id, rank, size, max_ctas, timeout);
     // A rank that failed has aborted its communicator; the others abort theirs on drop.
     let communicator = agree_as(comm, name, started)?;
-    Ok(Arc::new(Nccl { communicator, rank_and_size, name, version: library.version(), timeout }))
+    Ok(Arc::new(Nccl { communicator, rank, size, name, version: library.version(), timeout }))
 }
 
 fn locate_gpu(
@@ -88,8 +88,8 @@ fn locate_gpu(
 #[derive(Debug)]
 struct Nccl {
     communicator: NcclCommunicator,
-    /// This rank, and how many there are.
-    rank_and_size: (usize, usize),
+    rank: usize,
+    size: usize,
     /// This rank's number in errors.
     name: usize,
     version: Version,
@@ -99,11 +99,11 @@ struct Nccl {
 
 impl DeviceLink for Nccl {
     fn rank(&self) -> usize {
-        self.rank_and_size.0
+        self.rank
     }
 
     fn size(&self) -> usize {
-        self.rank_and_size.1
+        self.size
     }
 
     fn describe(&self) -> String {

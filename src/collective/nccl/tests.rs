@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::communicator::NcclCommunicator;
-use super::fake::{BEHAVIOR, Behavior, FakeGpu, calls, was_called};
+use super::fake::{BEHAVIOR, Behavior, calls, fake_gpu, was_called};
 use super::library::{Library, Version};
 use super::{Error, link_with_loader};
 use crate::backend::cuda::device::{CudaDevice, DeviceAddress};
 use crate::backend::dynamic_library::LoadError;
 use crate::collective::device::{DeviceLink, DeviceRange, SendRecv};
 use crate::collective::{Communicator, thread_ranks};
+
+type Connected = Result<Arc<dyn DeviceLink>, Error>;
 
 fn library() -> Result<Library, Error> {
     Library::from_calls(calls(), "a stand-in".into())
@@ -23,26 +25,26 @@ fn span(at: u64, bytes: usize) -> DeviceRange {
 /// One rank that is alone, that behaves like this.
 fn alone(behavior: Behavior) -> Result<NcclCommunicator, Error> {
     BEHAVIOR.set(behavior);
-    let gpu = FakeGpu::with_memory(vec![0; 64], "0");
+    let gpu = fake_gpu(vec![0; 64], "0");
     let id = NcclCommunicator::new_id(&library()?)?;
     // Only who is never ready is waited for; the others must have enough time on a busy machine.
     let timeout = match behavior {
         Behavior::NeverReady => Duration::from_millis(50),
         _ => Duration::from_secs(30),
     };
-    NcclCommunicator::start(&library()?, gpu, id, (0, 1), None, timeout)
+    NcclCommunicator::start(&library()?, gpu, id, 0, 1, None, timeout)
 }
 
 /// Runs `body` on ranks with a GPU each, whose 16 bytes are their rank's number.
 fn on_ranks(
     bus_id: impl Fn(usize) -> String + Sync,
-    body: impl Fn(&dyn Communicator, &Arc<dyn CudaDevice>, Result<Arc<dyn DeviceLink>, Error>) + Sync,
+    body: impl Fn(&dyn Communicator, &Arc<dyn CudaDevice>, Connected) + Sync,
 ) {
     std::thread::scope(|scope| {
         for comm in thread_ranks(2) {
             let (bus_id, body) = (&bus_id, &body);
             scope.spawn(move || {
-                let gpu = FakeGpu::with_memory(vec![comm.rank() as u8; 16], &bus_id(comm.rank()));
+                let gpu = fake_gpu(vec![comm.rank() as u8; 16], &bus_id(comm.rank()));
                 let name = 10 + comm.rank();
                 body(comm.as_ref(), &gpu, link_with_loader(comm.as_ref(), &gpu, name, library));
             });
@@ -84,7 +86,7 @@ fn who_is_never_ready_is_not_waited_for() {
 #[test]
 fn a_refused_send_ends_its_group_and_tells_why() {
     let communicator = alone(Behavior::SendFails).unwrap();
-    let gpu = FakeGpu::with_memory(vec![0; 64], "0");
+    let gpu = fake_gpu(vec![0; 64], "0");
     let exchange = SendRecv { peer: 0, sends: &[span(0, 4)], receives: &[] };
     let error = communicator.exchange(gpu.as_ref(), &exchange, Duration::from_secs(1)).unwrap_err();
     let want = "ncclSend: invalid argument (code 4): net.cc:12 the other end has closed";
@@ -95,7 +97,7 @@ fn a_refused_send_ends_its_group_and_tells_why() {
 #[test]
 fn a_later_failure_shows_and_ends_in_abort() {
     let communicator = alone(Behavior::FailsLater).unwrap();
-    let gpu = FakeGpu::with_memory(vec![0; 64], "0");
+    let gpu = fake_gpu(vec![0; 64], "0");
     let exchange = SendRecv { peer: 0, sends: &[span(0, 4)], receives: &[] };
     let error = communicator.exchange(gpu.as_ref(), &exchange, Duration::from_secs(1)).unwrap_err();
     assert!(error.to_string().contains("remote process exited"), "{error}");
@@ -118,7 +120,7 @@ fn what_one_rank_lacks_all_are_told() {
     std::thread::scope(|scope| {
         for comm in thread_ranks(2) {
             scope.spawn(move || {
-                let gpu = FakeGpu::with_memory(vec![0; 16], &comm.rank().to_string());
+                let gpu = fake_gpu(vec![0; 16], &comm.rank().to_string());
                 let load = || match comm.rank() {
                     0 => library(),
                     _ => {
@@ -169,8 +171,8 @@ fn the_library_that_is_here_answers() {
     let id = NcclCommunicator::new_id(&library).unwrap();
     assert!(id.0.iter().any(|byte| *byte != 0));
     // Without a GPU this fails, in NCCL's own words; with one it is a group of one rank.
-    let gpu = FakeGpu::with_memory(vec![0; 64], "0");
-    let started = NcclCommunicator::start(&library, gpu, id, (0, 1), None, Duration::from_secs(60));
+    let gpu = fake_gpu(vec![0; 64], "0");
+    let started = NcclCommunicator::start(&library, gpu, id, 0, 1, None, Duration::from_secs(60));
     match started {
         Ok(communicator) => communicator.check().unwrap(),
         Err(Error::Call { cause, .. }) => {

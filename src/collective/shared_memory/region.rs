@@ -107,9 +107,10 @@ impl Region {
             return Err(refused("has another size; different process namespaces?"));
         }
         let region = Self::map(&file, layout)?;
-        match region.shared().nonce.load(Ordering::Acquire) == address.nonce {
-            true => Ok(region),
-            false => Err(refused("is another region; different process namespaces?")),
+        if region.shared().nonce.load(Ordering::Acquire) == address.nonce {
+            Ok(region)
+        } else {
+            Err(refused("is another region; different process namespaces?"))
         }
     }
 

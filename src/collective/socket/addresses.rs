@@ -66,8 +66,10 @@ mod tests {
 
     #[test]
     fn the_kernels_tables_are_read() {
-        let trie = "Local:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.77.0.0\n        /24 link UNICAST\n     \
-                    |-- 10.77.0.1\n        /32 host LOCAL\n     |-- 127.0.0.1\n        /32 host LOCAL\n";
+        let trie = "Local:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.77.0.0\n        \
+                    /24 link UNICAST\n     \
+                    |-- 10.77.0.1\n        /32 host LOCAL\n     \
+                    |-- 127.0.0.1\n        /32 host LOCAL\n";
         assert_eq!(
             local_v4(trie),
             ["10.77.0.1", "127.0.0.1"].map(|a| a.parse::<IpAddr>().unwrap())

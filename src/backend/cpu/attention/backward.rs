@@ -129,7 +129,9 @@ impl<'a> AttentionParams<'a> {
         for (head, sums) in [(k_head, dk), (v_head, dv)] {
             for (lanes, rows) in sums.chunks_exact(d * LANES).zip(dq.chunks_exact_mut(LANES * w)) {
                 let ones = &[1.0; LANES];
-                at_level!(self.level, to_rows(lanes: &[f32], ones: &[f32; LANES], rows: &mut [f32]));
+                at_level!(self.level, to_rows(
+                    lanes: &[f32], ones: &[f32; LANES], rows: &mut [f32]
+                ));
             }
             write(head, dq);
         }
@@ -171,7 +173,9 @@ impl<'a> AttentionParams<'a> {
             head.pack_rows(layout.kind, rows, layout.row);
             head.transposed().pack_panels(layout.kind, panel, layout.head);
         }
-        at_level!(self.level, deltas_of(delta: &mut [f32], dout: &[f32], out: &[f32], width: usize, d: usize));
+        at_level!(self.level, deltas_of(
+            delta: &mut [f32], dout: &[f32], out: &[f32], width: usize, d: usize
+        ));
         to.lse = &self.lse[(sequence * e.heads + head) * t..][..t];
     }
 
@@ -200,7 +204,10 @@ impl<'a> AttentionParams<'a> {
             }
             let (lse, delta) = (&queries.lse[first..][..rows], &queries.delta[first..][..rows]);
             let (scale, diagonal) = (self.extents.scale(), first == first_key);
-            at_level!(self.level, softmax_backward(s: &mut [f32], dp: &mut [f32], lse: &[f32], delta: &[f32], scale: f32, diagonal: bool));
+            at_level!(self.level, softmax_backward(
+                s: &mut [f32], dp: &mut [f32], lse: &[f32], delta: &[f32], scale: f32,
+                diagonal: bool
+            ));
             let (p, ds) = (&*s, &*dp);
             for (a, b, out) in [(&queries.panels[1], p, &mut *dv), (&queries.panels[0], ds, dk)] {
                 let (a, b) =

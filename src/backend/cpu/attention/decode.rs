@@ -78,7 +78,9 @@ impl AttentionParams {
             }
             let scale = self.extents.scale();
             for (s, state) in s.chunks_exact_mut(KEY_TILE).zip(&mut states) {
-                at_level!(level, softmax(s: &mut [f32], state: &mut Softmax, count: usize, scale: f32));
+                at_level!(level, softmax(
+                    s: &mut [f32], state: &mut Softmax, count: usize, scale: f32
+                ));
             }
             for (o, state) in o.chunks_exact_mut(padded).zip(&states).filter(|_| tile > 0) {
                 o.iter_mut().for_each(|x| *x *= state.alpha);

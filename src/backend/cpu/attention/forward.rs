@@ -139,7 +139,9 @@ impl AttentionParams {
                 Operand::lines_by_k(rows, [heads * queries, d], w).pack_panels(kind, q, q_layout);
                 let block = Block { first: self.first_position + first, queries, heads };
                 let softmax = &self.block(&keys, q, o, (s, p), block);
-                let lse = at_level!(self.level, finish(o: &[f32], softmax: &Softmax, rows: &mut [f32]) -> [f32; LANES]);
+                let lse = at_level!(self.level, finish(
+                    o: &[f32], softmax: &Softmax, rows: &mut [f32]
+                ) -> [f32; LANES]);
                 for (((head, query), row), lse) in lanes().zip(rows.chunks_exact(w)).zip(lse) {
                     // SAFETY: each head's columns of a row, and each (head, query) of lse, belong
                     // to one group.
@@ -186,7 +188,9 @@ impl AttentionParams {
             let scale = self.extents.scale();
             let diagonal = first as isize - tile as isize;
             let softmax = &mut state;
-            at_level!(level, softmax_tile(s: &mut [f32], softmax: &mut Softmax, offsets: &[f32], scale: f32, diagonal: isize));
+            at_level!(level, softmax_tile(
+                s: &mut [f32], softmax: &mut Softmax, offsets: &[f32], scale: f32, diagonal: isize
+            ));
             if tile > 0 {
                 let alpha = &state.alpha;
                 at_level!(level, rescale(o: &mut [f32], alpha: &[f32; LANES]));

@@ -109,9 +109,13 @@ impl<'a> Operand<'a> {
         assert!(layout.stride >= PanelLayout::new(layout.width, words).stride, "a panel");
         assert!(to.len() >= self.lines.div_ceil(layout.width) * layout.stride, "panels");
         if self.k_is_adjacent {
-            with_chain!(kind, transpose(from: Operand<'_>, words: usize, to: &mut [f32], layout: PanelLayout));
+            with_chain!(kind, transpose(
+                from: Operand<'_>, words: usize, to: &mut [f32], layout: PanelLayout
+            ));
         } else {
-            with_chain!(kind, interleave(from: Operand<'_>, words: usize, to: &mut [f32], layout: PanelLayout));
+            with_chain!(kind, interleave(
+                from: Operand<'_>, words: usize, to: &mut [f32], layout: PanelLayout
+            ));
         }
     }
 }

@@ -80,7 +80,9 @@ impl<'a, I: Iterator<Item = Rows<'a, f32>> + Send> Chain<'a, I> {
                 let mut part = columns.dweight.lock().unwrap_or_else(PoisonError::into_inner);
                 let (dweight, first) = (&mut **part, i * COLUMNS);
                 let rows = &*rows;
-                at_level!(level, weight_gradients(dweight: &mut [f32], first: usize, rows: &Rows<'_, f32>));
+                at_level!(level, weight_gradients(
+                    dweight: &mut [f32], first: usize, rows: &Rows<'_, f32>
+                ));
                 drop(part);
                 columns.turn.store(block + 1, Ordering::Release);
             }

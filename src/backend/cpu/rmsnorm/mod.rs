@@ -63,7 +63,9 @@ impl Cpu {
         let task = self.rows_per_task(n, 2 * c);
         let items = out.chunks_mut(task * c).zip(rstd.chunks_mut(task)).zip(inp.chunks(task * c));
         self.for_each(2 * n * c, items, |((out, rstd), inp)| {
-            at_level!(level, normalize_rows<E: NormElement>(out: &mut [E], rstd: &mut [f32], inp: &[E], weight: &[f32], eps: f32, stream: bool));
+            at_level!(level, normalize_rows<E: NormElement>(
+                out: &mut [E], rstd: &mut [f32], inp: &[E], weight: &[f32], eps: f32, stream: bool
+            ));
         });
         Ok(())
     }
@@ -90,7 +92,10 @@ impl Cpu {
         let inputs = residual.chunks(task * c).zip(inp.chunks(task * c));
         let items = outputs.zip(rstd.chunks_mut(task)).zip(inputs);
         self.for_each(4 * n * c, items, |(((out, sum), rstd), (residual, inp))| {
-            at_level!(level, normalize_sums<E: NormElement>(out: &mut [E], sum: &mut [E], rstd: &mut [f32], residual: &[E], inp: &[E], weight: &[f32], eps: f32, stream: bool));
+            at_level!(level, normalize_sums<E: NormElement>(
+                out: &mut [E], sum: &mut [E], rstd: &mut [f32], residual: &[E], inp: &[E],
+                weight: &[f32], eps: f32, stream: bool
+            ));
         });
         Ok(())
     }

@@ -207,7 +207,9 @@ impl Rows<'_> {
             }
             for (i, sums) in panels.zip(sums.chunks_exact(size)) {
                 let rows = self.first + rows.start..self.first + rows.end;
-                at_level!(level, write(i: usize, rows: std::ops::Range<usize>, sums: &[f32], out: &Output<'_>));
+                at_level!(level, write(
+                    i: usize, rows: std::ops::Range<usize>, sums: &[f32], out: &Output<'_>
+                ));
             }
         }
     }

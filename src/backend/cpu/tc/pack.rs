@@ -116,7 +116,9 @@ impl<'a> Head<'a> {
     /// Packs the rows as the columns of a panel `(k, 2·LEN)`. Returns the largest field.
     pub fn panel_transposed(self, level: SimdLevel, data: &mut [f32], fields: &mut [u32]) -> u32 {
         let head = self;
-        at_level!(level, panel_transposed(head: Head<'_>, data: &mut [f32], fields: &mut [u32]) -> u32)
+        at_level!(level, panel_transposed(
+            head: Head<'_>, data: &mut [f32], fields: &mut [u32]
+        ) -> u32)
     }
 
     /// Packs the columns from `first` on as a panel `(rows, 2·LEN)`. Returns the largest field.
@@ -128,7 +130,9 @@ impl<'a> Head<'a> {
         fields: &mut [u32],
     ) -> u32 {
         let head = self;
-        at_level!(level, panel(head: Head<'_>, first: usize, data: &mut [f32], fields: &mut [u32]) -> u32)
+        at_level!(level, panel(
+            head: Head<'_>, first: usize, data: &mut [f32], fields: &mut [u32]
+        ) -> u32)
     }
 }
 

@@ -58,7 +58,9 @@ impl Factors {
 
     fn got(&self, core: TensorCore, level: SimdLevel) -> Vec<f32> {
         let factors = self;
-        at_level!(level, multiply(factors: &Factors, level: SimdLevel, core: TensorCore) -> Vec<f32>)
+        at_level!(level, multiply(
+            factors: &Factors, level: SimdLevel, core: TensorCore
+        ) -> Vec<f32>)
     }
 
     fn assert_bits(&self, what: &str) {

@@ -111,9 +111,10 @@ impl Cuda {
         if at.e.rows() == 0 || !aligned {
             return Ok(None);
         }
-        match self.passes_probe(OP, nth, || self.probe_backward(at.e))? {
-            true => self.tensor_maps(OP, &matrices(at)),
-            false => Ok(None),
+        if self.passes_probe(OP, nth, || self.probe_backward(at.e))? {
+            self.tensor_maps(OP, &matrices(at))
+        } else {
+            Ok(None)
         }
     }
 

@@ -77,9 +77,10 @@ impl Cuda {
         if e.rows() == 0 || !qkv.0.is_multiple_of(16) {
             return Ok(None);
         }
-        match self.passes_probe(OP, nth, || self.probe_forward(OP, e))? {
-            true => self.tensor_maps(OP, &[sequences(e, qkv, e.qkv_width()); 2]),
-            false => Ok(None),
+        if self.passes_probe(OP, nth, || self.probe_forward(OP, e))? {
+            self.tensor_maps(OP, &[sequences(e, qkv, e.qkv_width()); 2])
+        } else {
+            Ok(None)
         }
     }
 

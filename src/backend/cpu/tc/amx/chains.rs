@@ -18,7 +18,9 @@ pub(in crate::backend::cpu::tc) fn run(
     out: &mut [f32],
     stride: usize,
 ) {
-    at_level!(level, all_rows(level: SimdLevel, chains: &Chains<'_>, out: &mut [f32], stride: usize));
+    at_level!(level, all_rows(
+        level: SimdLevel, chains: &Chains<'_>, out: &mut [f32], stride: usize
+    ));
 }
 
 /// # Safety

@@ -135,7 +135,9 @@ impl AttentionParams {
                         lse.row(sequence, head * e.seq_len + row, count),
                     )
                 };
-                let inverses = at_level!(level, lse_and_inverses(softmax: &Softmax, lse: &mut [f32]) -> [f32; 32]);
+                let inverses = at_level!(level, lse_and_inverses(
+                    softmax: &Softmax, lse: &mut [f32]
+                ) -> [f32; 32]);
                 out.write_transposed(level, o, &inverses);
                 row += count;
             }
