@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use super::Error;
 
+/// The largest tag of a message.
+pub(super) const LARGEST_TAG: u32 = (1 << 24) - 1;
+
 /// A send or receive that was started. It owns its bytes until it ends.
 #[derive(Debug)]
 #[must_use = "a transfer may fail: wait for it"]
@@ -37,6 +40,18 @@ impl Request {
         let (request, completion) = Self::new(peer);
         completion.finish(result);
         request
+    }
+
+    /// A failed transfer if `peer` is not one of `size` ranks or `tag` is too large.
+    pub(super) fn invalid(peer: usize, size: usize, tag: u32) -> Option<Self> {
+        let what = if peer >= size {
+            format!("rank {peer} of {size} does not exist")
+        } else if tag > LARGEST_TAG {
+            format!("tag {tag} is above {LARGEST_TAG}")
+        } else {
+            return None;
+        };
+        Some(Self::completed(peer, Err(Error::Group { what })))
     }
 
     /// The other rank.

@@ -145,14 +145,11 @@ impl<T> Bucket<T> {
     /// Names and values in canonical order.
     pub fn into_named(self) -> Vec<(String, T)> {
         let mut named = Vec::new();
-        let all = self.try_map(|name, value| {
+        let Ok(_) = self.try_map(|name, value| {
             named.push((name.to_owned(), value));
             Ok::<_, std::convert::Infallible>(())
         });
-        match all {
-            Ok(_) => named,
-            Err(never) => match never {},
-        }
+        named
     }
 }
 

@@ -116,7 +116,7 @@ pub fn pack(
     Ok(packed.into_iter().zip(shapes).map(with_shape).collect())
 }
 
-/// The same as [`forward`], to the bit, with a packed weight.
+/// Bitwise identical to [`forward`], with a packed weight.
 pub fn forward_packed(kernels: &dyn Kernels, args: ForwardPacked<'_>) -> Result<(), OpError> {
     let [n, _] = expect_matrix("matmul::forward_packed inp", &args.inp.shape())?;
     let [o, i] = args.weight.shape;

@@ -61,7 +61,7 @@ pub trait Kernels:
     }
     /// A tensor of zeros in the memory of the device.
     fn zeros(&self, dtype: DType, shape: &[usize]) -> Result<Tensor, OpError>;
-    /// The peak FLOP/s of products of `precision`, for model FLOP utilization (PaLM, Chowdhery et
+    /// The peak FLOP/s of matmuls of `precision`, for model FLOP utilization (PaLM, Chowdhery et
     /// al. 2022, appendix B). It is the manufacturer's number, or measured.
     fn peak_flops(&self, precision: Precision) -> f64;
     /// The concrete type, for collectives in device memory. `None` if tensors are in host memory.
@@ -100,7 +100,7 @@ pub trait Kernels:
         Ok(bytes as f64 / self.time(copy)?.as_secs_f64())
     }
     /// FLOP/s of multiply-adds in registers, with the instruction of `precision`. This is the limit
-    /// for products.
+    /// for matmuls.
     fn measure_flops(&self, precision: Precision) -> Result<f64, OpError> {
         Ok(self.peak_flops(precision))
     }
@@ -130,7 +130,8 @@ pub struct DeviceMemory {
     pub free_bytes: u64,
 }
 
-/// The profile of matmuls: how inputs are rounded, and the summation order.
+/// The numerics profile of matmuls: how inputs are rounded, and the summation order. `Bf16` and
+/// `Tc` are mixed precision: master weights and accumulators stay f32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Precision {
     /// f32 inputs. Each output is one chain of FMAs over ascending k.
@@ -166,7 +167,7 @@ impl Precision {
         }
     }
 
-    /// Type of activations, of their gradients, and of weights in products.
+    /// Type of activations, of their gradients, and of weights in matmuls.
     pub fn activation_dtype(self) -> DType {
         match self {
             Self::F32 | Self::Bf16 => DType::F32,
@@ -184,7 +185,7 @@ pub enum TensorCore {
     Hopper,
     /// Ampere and Ada.
     Ampere,
-    /// The matrix tiles of Intel's CPUs, from Sapphire Rapids on.
+    /// Intel AMX (Sapphire Rapids and later).
     Amx,
 }
 

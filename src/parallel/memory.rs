@@ -26,16 +26,16 @@ pub struct TrainingJob {
     pub micro_batch_sequences: usize,
     /// Tokens in a sequence.
     pub seq_len: usize,
-    /// Logical shards S of the batch.
+    /// Number of batch shards S.
     pub shards: usize,
-    /// What the data-parallel ranks of a stage divide among them.
+    /// The ZeRO stage.
     pub zero: Zero,
     /// Whether activations are stored or recomputed. [`ActivationMode::ForwardOnly`] is for a model
     /// that only evaluates.
     pub activation_mode: ActivationMode,
     /// The arithmetic. The sizes of weights and activations depend on it.
     pub precision: Precision,
-    /// What moves the matrices of the blocks.
+    /// The optimizer of the block matrices.
     pub optimizer: InnerOptimizer,
     /// Whether steps are private. Then the gradient of a sequence is apart from the sum of its shard.
     pub is_private: bool,
@@ -128,7 +128,8 @@ impl TrainingJob {
         self.zero >= Zero::Gradients
     }
 
-    /// Number of micro-batches whose activations a rank stores at the same time.
+    /// Number of micro-batches whose activations a rank holds at once. In the depth-first (1F1B)
+    /// schedule, this is at most the number of stages from its own to the last.
     pub fn micro_batches_in_flight(&self, position: &RankPosition) -> usize {
         let micro_batches = self.micro_batches(position.dp_size);
         if self.activation_mode == ActivationMode::ForwardOnly {
@@ -279,7 +280,7 @@ impl RankMemory {
         Self {
             // The rounded weights were read as f32 first.
             weights: bytes(weights.elements()),
-            // Keys and values of all tokens. For the prompt, also the activations of one block at a
+            // The KV cache. For the prompt, also the activations of one block at a
             // time.
             activations: bounded(
                 layers * positions as u128 * kv * each + acts.block + 2 * acts.residual,

@@ -73,7 +73,7 @@ impl Spool {
     /// ending gets some time for it; `notify` is told who that is.
     pub fn lock(&self, notify: impl FnOnce(&str)) -> Result<DirLock, Error> {
         let taken = DirLock::take_within(&self.dir, LOCK_TIMEOUT, notify)?;
-        taken.map_err(|owner| Error::InUse { path: self.dir.clone(), owner })
+        taken.map_err(|held| Error::InUse { path: self.dir.clone(), owner: held.owner })
     }
 
     /// Tells the trainer whose it is.

@@ -14,13 +14,8 @@ pub enum Buffer {
     Device(Box<dyn DeviceBuffer>),
 }
 
-/// Memory of a device. Only the backend that allocated it can access it.
-pub trait DeviceBuffer: Any + Debug + Send + Sync {
-    /// For the downcast in the backend.
-    fn as_any(&self) -> &dyn Any;
-    /// For the downcast in the backend.
-    fn as_any_mut(&mut self) -> &mut dyn Any;
-}
+/// Device memory. Only the backend that allocated it can access it, by downcasting.
+pub trait DeviceBuffer: Any + Debug + Send + Sync {}
 
 /// Host memory of whole, aligned cache lines. So an aligned vector load never needs two lines.
 pub struct HostBuffer(Memory);

@@ -437,7 +437,7 @@ fn lock(folder: &RunFolder, observer: &mut dyn Observer) -> Result<DirLock, Erro
         )));
     };
     let taken = DirLock::take_within(path, LOCK_TIMEOUT, notify)?;
-    taken.map_err(|owner| Error::RunBusy { path: path.to_owned(), owner })
+    taken.map_err(|held| Error::RunBusy { path: path.to_owned(), owner: held.owner })
 }
 
 /// The checkpoint of another run that this one begins with, if it begins with one.

@@ -18,7 +18,6 @@ use neuroshard::model::KvCache;
 use neuroshard::model::NewTokens;
 use neuroshard::model::PackedModel;
 use neuroshard::ops::Kernels;
-use neuroshard::parallel;
 use neuroshard::parallel::Mesh;
 use neuroshard::train;
 use neuroshard::train::{Error, Plan, RunOutcome, RunSetup, SilentObserver, StartMode, StopSignal};
@@ -83,7 +82,8 @@ fn run_rank(
     let linked = (device == Device::Linked && mesh.dp_group().size() > 1)
         .then(|| FakeDeviceGroup::new(mesh.dp_group().as_ref(), kernels.clone()));
     let mesh = mesh.with_devices(linked.clone().map(|linked| linked as Arc<_>));
-    let layers = parallel::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
+    let layers =
+        crate::stages::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
     let setup = RunSetup {
         plan: &plan,
         kernels,

@@ -13,5 +13,6 @@ mod traffic;
 
 mod fake_device;
 mod run_metrics;
+mod stages;
 #[path = "../support/sweep.rs"]
 mod sweep;

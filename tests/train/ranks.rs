@@ -16,7 +16,6 @@ use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::metrics::RunFolder;
-use neuroshard::parallel;
 use neuroshard::parallel::Mesh;
 use neuroshard::train;
 use neuroshard::train::StopReasons;
@@ -64,7 +63,8 @@ fn run_rank(
     let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);
     let loader = Loader::new(dataset, plan.seed, seq_len, batch).unwrap();
     let mesh = Mesh::new(world, plan.parallel.stages, plan.parallel.shards)?;
-    let layers = parallel::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
+    let layers =
+        crate::stages::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
     let setup = RunSetup {
         plan: &plan,
         kernels: backend::select(&config.device).unwrap(),

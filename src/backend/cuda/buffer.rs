@@ -39,17 +39,10 @@ impl Drop for Buffer {
     }
 }
 
-impl DeviceBuffer for Buffer {
-    fn as_any(&self) -> &dyn Any {
-        self
-    }
-    fn as_any_mut(&mut self) -> &mut dyn Any {
-        self
-    }
-}
+impl DeviceBuffer for Buffer {}
 
 impl Cuda {
-    /// DeviceAddress of a tensor's first element. It must have the type `want` and be in this device's
+    /// The address of a tensor's first element. It must have the type `want` and be in this device's
     /// memory.
     pub(super) fn tensor_address(
         &self,
@@ -89,7 +82,7 @@ impl Cuda {
         buffer: &dyn DeviceBuffer,
         offset: usize,
     ) -> Option<DeviceAddress> {
-        let buffer = buffer.as_any().downcast_ref::<Buffer>()?;
+        let buffer = (buffer as &dyn Any).downcast_ref::<Buffer>()?;
         Arc::ptr_eq(&buffer.device, &self.device).then(|| buffer.address().plus(offset))
     }
 }

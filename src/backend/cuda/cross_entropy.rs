@@ -18,12 +18,12 @@ impl Kernel for Cuda {
         let logits = self.tensor_address("cross_entropy::forward logits", args.logits, t)?;
         let targets =
             self.tensor_address("cross_entropy::forward targets", args.targets, DType::U32)?;
-        let (kernel, shared) = match self.way(t, vocab, logits) {
-            Way::F32 => ("cross_entropy_forward_f32", 0),
-            Way::F32Any => ("cross_entropy_forward_f32_any", 0),
-            Way::Cached => ("cross_entropy_forward_bf16_cached", vocab * 2),
-            Way::Bf16 => ("cross_entropy_forward_bf16", 0),
-            Way::Bf16Any => ("cross_entropy_forward_bf16_any", 0),
+        let (kernel, shared) = match self.variant(t, vocab, logits) {
+            Variant::F32 => ("cross_entropy_forward_f32", 0),
+            Variant::F32Any => ("cross_entropy_forward_f32_any", 0),
+            Variant::Cached => ("cross_entropy_forward_bf16_cached", vocab * 2),
+            Variant::Bf16 => ("cross_entropy_forward_bf16", 0),
+            Variant::Bf16Any => ("cross_entropy_forward_bf16_any", 0),
         };
         let call = self.kernel("cross_entropy::forward", kernel).grid([rows, 1, 1]);
         let call = call.block([threads(t), 1, 1]).shared(shared).pointer(losses).pointer(logits);
@@ -41,12 +41,12 @@ impl Kernel for Cuda {
         let targets = args.targets;
         let targets =
             self.tensor_address("cross_entropy::forward_backward targets", targets, DType::U32)?;
-        let (kernel, shared) = match self.way(t, vocab, logits) {
-            Way::F32 => ("cross_entropy_forward_backward_f32", 0),
-            Way::F32Any => ("cross_entropy_forward_backward_f32_any", 0),
-            Way::Cached => ("cross_entropy_forward_backward_bf16_cached", vocab * 2),
-            Way::Bf16 => ("cross_entropy_forward_backward_bf16", 0),
-            Way::Bf16Any => ("cross_entropy_forward_backward_bf16_any", 0),
+        let (kernel, shared) = match self.variant(t, vocab, logits) {
+            Variant::F32 => ("cross_entropy_forward_backward_f32", 0),
+            Variant::F32Any => ("cross_entropy_forward_backward_f32_any", 0),
+            Variant::Cached => ("cross_entropy_forward_backward_bf16_cached", vocab * 2),
+            Variant::Bf16 => ("cross_entropy_forward_backward_bf16", 0),
+            Variant::Bf16Any => ("cross_entropy_forward_backward_bf16_any", 0),
         };
         let call = self.kernel("cross_entropy::forward_backward", kernel).grid([rows, 1, 1]);
         let call = call.block([threads(t), 1, 1]).shared(shared).pointer(losses).pointer(logits);
@@ -55,7 +55,7 @@ impl Kernel for Cuda {
 }
 
 /// Which kernel handles a row.
-enum Way {
+enum Variant {
     F32,
     F32Any,
     /// The row fits into shared memory, so the logits are read only once.
@@ -65,15 +65,15 @@ enum Way {
 }
 
 impl Cuda {
-    fn way(&self, dtype: DType, vocab: usize, logits: DeviceAddress) -> Way {
+    fn variant(&self, dtype: DType, vocab: usize, logits: DeviceAddress) -> Variant {
         match (dtype, whole_runs(dtype, vocab, &[logits])) {
             (DType::Bf16, true) if vocab * 2 <= self.launches.cross_entropy_cache_kib << 10 => {
-                Way::Cached
+                Variant::Cached
             }
-            (DType::Bf16, true) => Way::Bf16,
-            (DType::Bf16, false) => Way::Bf16Any,
-            (_, true) => Way::F32,
-            (_, false) => Way::F32Any,
+            (DType::Bf16, true) => Variant::Bf16,
+            (DType::Bf16, false) => Variant::Bf16Any,
+            (_, true) => Variant::F32,
+            (_, false) => Variant::F32Any,
         }
     }
 }

@@ -77,7 +77,7 @@ pub struct Launch<'a> {
 /// Consecutive matrices of bf16 in device memory, row-major.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Matrix {
-    /// DeviceAddress of the first element, a multiple of 16 bytes.
+    /// Address of the first element, a multiple of 16 bytes.
     pub address: DeviceAddress,
     /// Number of matrices.
     pub count: usize,

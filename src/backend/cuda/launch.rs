@@ -2,7 +2,6 @@
 //!
 //! ```text
 //! self.kernel("rmsnorm::forward", "rmsnorm_forward_f32")
-//!     .warps(rows, 8)                    // a warp for each row, 8 warps in a block
 //!     .warps(rows, 8)                    // one warp per row, 8 warps per block
 //!     .launch()
 //! ```
@@ -80,7 +79,6 @@ impl Call<'_> {
     }
 
     /// Sets the dynamic shared memory of a block, in bytes.
-    #[allow(dead_code, reason = "for future kernels")]
     pub fn shared(mut self, bytes: usize) -> Self {
         self.shared_bytes = bytes;
         self

@@ -39,7 +39,7 @@ pub trait DeviceCommunicator: Debug + Send + Sync {
     /// The transport, for logs: `NCCL 2.30.3`.
     fn describe(&self) -> String;
     /// An event after all work that the device was asked to compute so far. The computing thread
-    /// records it, and passes it to the thread that exchanges.
+    /// records it, and passes it to the communication thread.
     fn record_event(&self) -> Result<DeviceEvent, Error>;
     /// In place, after the event `after`: of each f32 tensor, `tensor.parts.range_of(rank)` becomes
     /// its sum over all ranks, in tree order. The other elements are undefined afterwards.

@@ -32,6 +32,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle, ThreadId};
 use std::time::{Duration, Instant};
 
+use super::request::LARGEST_TAG;
 use super::{Error, Link, Request};
 use crate::collective::{launcher, panics};
 use calls::Calls;
@@ -111,17 +112,6 @@ impl Mpi {
             let _ = jobs.send(job);
         }
     }
-
-    fn refuse(&self, peer: usize, tag: u32) -> Option<Request> {
-        let what = if peer >= self.size {
-            format!("rank {peer} of {} does not exist", self.size)
-        } else if tag > LARGEST_TAG {
-            format!("tag {tag} is above {LARGEST_TAG}")
-        } else {
-            return None;
-        };
-        Some(Request::completed(peer, Err(Error::Group { what })))
-    }
 }
 
 impl Link for Mpi {
@@ -138,7 +128,7 @@ impl Link for Mpi {
     }
 
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request {
-        self.refuse(to, tag).unwrap_or_else(|| {
+        Request::invalid(to, self.size(), tag).unwrap_or_else(|| {
             let (request, completion) = Request::new(to);
             self.submit(MpiCommand::Send(Message { peer: to, tag, completion }, bytes));
             request
@@ -146,7 +136,7 @@ impl Link for Mpi {
     }
 
     fn receive(&self, from: usize, tag: u32, len: usize) -> Request {
-        self.refuse(from, tag).unwrap_or_else(|| {
+        Request::invalid(from, self.size(), tag).unwrap_or_else(|| {
             let (request, completion) = Request::new(from);
             self.submit(MpiCommand::Receive(Message { peer: from, tag, completion }, len));
             request
@@ -234,6 +224,7 @@ fn check_size(library: &str, size: usize) -> Result<(), Error> {
 }
 
 fn check_tags(calls: &Library) -> Result<(), Error> {
+    // Goodbyes use one more tag.
     let largest = calls.largest_tag().map_err(start_error)?;
     if i64::from(largest) <= i64::from(LARGEST_TAG) {
         let library = calls.describe();
@@ -248,8 +239,6 @@ fn start_error(what: impl ToString) -> Error {
     Error::Start { what: what.to_string() }
 }
 
-/// The largest tag of a message. Goodbyes use one more tag.
-const LARGEST_TAG: u32 = (1 << 24) - 1;
 /// Bytes per MPI call, whose counts have 31 bits.
 const PIECE_BYTES: usize = 1 << 30;
 /// How long the owner thread may take to end the job. After that, the calling thread does it.

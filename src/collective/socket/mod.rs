@@ -57,17 +57,6 @@ impl Socket {
         };
         Ok(Arc::new(Self { rank, peers, own: Mailbox::new(rank), description }))
     }
-
-    fn refuse(&self, peer: usize, tag: u32) -> Option<Request> {
-        let what = if peer >= self.size() {
-            format!("rank {peer} of {} does not exist", self.size())
-        } else if tag > LARGEST_TAG {
-            format!("tag {tag} is above {LARGEST_TAG}")
-        } else {
-            return None;
-        };
-        Some(Request::completed(peer, Err(Error::Group { what })))
-    }
 }
 
 impl Link for Socket {
@@ -84,7 +73,7 @@ impl Link for Socket {
     }
 
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request {
-        if let Some(refused) = self.refuse(to, tag) {
+        if let Some(refused) = Request::invalid(to, self.size(), tag) {
             return refused;
         }
         match &self.peers[to] {
@@ -97,7 +86,7 @@ impl Link for Socket {
     }
 
     fn receive(&self, from: usize, tag: u32, len: usize) -> Request {
-        self.refuse(from, tag).unwrap_or_else(|| match &self.peers[from] {
+        Request::invalid(from, self.size(), tag).unwrap_or_else(|| match &self.peers[from] {
             Some(peer) => peer.receive(tag, len),
             None => self.own.receive(tag, len),
         })
@@ -129,7 +118,6 @@ impl fmt::Debug for Socket {
     }
 }
 
-const LARGEST_TAG: u32 = (1 << 24) - 1;
 /// Time for an abort to reach the other ranks.
 const LAST_WORDS: Duration = Duration::from_millis(300);
 /// How long peers may take to read the last messages of a rank that ends.

@@ -1,7 +1,6 @@
 //! A trainer's state as flat vectors.
 
 use neuroshard::collective;
-use neuroshard::parallel;
 use neuroshard::parallel::Mesh;
 use neuroshard::train::StopReasons;
 use neuroshard::train::{Error, Trainer, weights_layout};
@@ -138,7 +137,7 @@ fn every_rank_reads_and_writes_the_whole_model() {
         let rank = |world: std::sync::Arc<dyn collective::Communicator>| {
             let mesh =
                 Mesh::new(world, job.plan.parallel.stages, job.plan.parallel.shards).unwrap();
-            let stages = parallel::even_stages(job.plan.dims.layers, mesh.stages());
+            let stages = crate::stages::even_stages(job.plan.dims.layers, mesh.stages());
             let layers = stages[mesh.stage()].clone();
             let mut trainer = Trainer::new(job.kernels.clone(), &job.plan, &mesh, layers).unwrap();
             let read = |trainer: &Trainer| {

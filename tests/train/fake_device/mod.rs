@@ -25,19 +25,12 @@ pub struct FakeDevice(pub Cpu);
 #[derive(Debug)]
 struct Hidden(HostBuffer);
 
-impl DeviceBuffer for Hidden {
-    fn as_any(&self) -> &dyn Any {
-        self
-    }
-    fn as_any_mut(&mut self) -> &mut dyn Any {
-        self
-    }
-}
+impl DeviceBuffer for Hidden {}
 
 /// The contents of a device tensor, for the CPU.
 fn open(view: View<'_>) -> View<'_> {
     let Mem::Device { buffer, offset } = view.mem() else { panic!("an operation on host memory") };
-    let Hidden(bytes) = buffer.as_any().downcast_ref().expect("this device's memory");
+    let Hidden(bytes) = (buffer as &dyn Any).downcast_ref().expect("this device's memory");
     let bytes = &bytes.bytes()[offset..offset + view.size_bytes()];
     View::new(Mem::Host(bytes), view.dtype(), view.shape())
 }
@@ -48,7 +41,7 @@ fn open_mut(view: ViewMut<'_>) -> ViewMut<'_> {
     let MemMut::Device { buffer, offset } = view.into_mem() else {
         panic!("an operation on host memory")
     };
-    let Hidden(bytes) = buffer.as_any_mut().downcast_mut().expect("this device's memory");
+    let Hidden(bytes) = (buffer as &mut dyn Any).downcast_mut().expect("this device's memory");
     let bytes = &mut bytes.bytes_mut()[offset..offset + shape.len() * dtype.size_bytes()];
     ViewMut::new(MemMut::Host(bytes), dtype, shape)
 }

@@ -17,9 +17,11 @@ use neuroshard::data::{Batch, Dataset, Loader};
 use neuroshard::model;
 use neuroshard::model::{ActivationMode, Activations, Gradients, NeuroLlm, Params};
 use neuroshard::ops::{Precision, norm};
-use neuroshard::parallel::{Mesh, even_stages};
+use neuroshard::parallel::Mesh;
 use neuroshard::train::StopReasons;
 use neuroshard::train::{Error, Plan, StepOutcome, Trainer};
+
+use crate::stages::even_stages;
 
 /// A model that trains in milliseconds, with no round extents; its tables have several blocks of
 /// 4,096 elements, so that slices cut them.

@@ -1,4 +1,4 @@
-//! Which layers each stage computes.
+//! An even split of layers into pipeline stages, for tests that do not place by memory.
 
 use std::ops::Range;
 
