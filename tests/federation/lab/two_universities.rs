@@ -251,7 +251,7 @@ impl Scenario {
         let status = self.lab.status(BERN);
         let (rounds, blocks) = (status.next_exchange, status.height);
         println!("{rounds} rounds, {blocks} blocks, weights {}", status.outer_state);
-        let convicted: BTreeSet<_> = status.caught.iter().map(|member| member.id).collect();
+        let convicted: BTreeSet<_> = status.convictions.iter().map(|member| member.id).collect();
         assert_eq!(convicted, BTreeSet::from([MALLORY.key()]));
     }
 
