@@ -33,7 +33,17 @@ pub trait Exchange {
     fn collect(&mut self, about: &UpdateId) -> Result<Option<RoundResult>, Error>;
 }
 
-/// What a round came to.
+impl<E: Exchange + ?Sized> Exchange for Box<E> {
+    fn publish(&mut self, id: &UpdateId, bytes: &Arc<[u8]>) -> Result<(), Error> {
+        (**self).publish(id, bytes)
+    }
+
+    fn collect(&mut self, id: &UpdateId) -> Result<Option<RoundResult>, Error> {
+        (**self).collect(id)
+    }
+}
+
+/// The result of an exchange.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RoundResult {
     /// The updates that count, in any order, one per cluster. The cluster aggregates them itself.

@@ -1,28 +1,27 @@
 //! The outer loop between clusters: DiLoCo (Douillard et al. 2023, arXiv:2311.08105), in fragments
 //! and overlapped with training where wanted (Streaming DiLoCo, arXiv:2501.18512).
 //!
-//! A cluster trains `inner_steps` steps from the outer weights, sends the difference (old minus new,
-//! the pseudo-gradient), and all clusters move the outer weights by the same aggregate. Elementwise
-//! f32 without FMA, sums in f64 in one order, so the bits are the same everywhere
-//! (docs/ARITHMETIC.md, section 17). There is no clock and no socket here: [`advance`] drives a
-//! [`Cluster`] over any [`Exchange`], the simulator drives many over a virtual network.
+//! A cluster takes `inner_steps` steps from the outer weights and sends the difference (old minus
+//! new, the pseudo-gradient). All clusters then move the outer weights by the same aggregate. The
+//! arithmetic is bitwise deterministic: elementwise f32 without FMA, and f64 accumulation in a fixed
+//! order (docs/ARITHMETIC.md, section 17). This module has no clock and no socket: a
+//! [`RoundDriver`] drives a [`Cluster`] for training and for audit replay, and the simulator drives
+//! many clusters over a virtual network.
 //!
-//! `Cluster::next_action` says what is due: train, send an update, or take an outer step. This
-//! depends only on the number of inner steps and of rounds. The exchange must give every cluster
-//! the same set of updates. `aggregate_round` removes invalid updates, the same ones on every
-//! cluster, and calls the aggregation rule. Each fragment has its own rule, because rules have a
-//! state.
+//! The schedule depends only on the number of inner steps and rounds. The exchange must deliver the
+//! same set of updates to every cluster. [`aggregate_round`] drops invalid updates, identically on
+//! every cluster, and calls the aggregation rule. Rules are stateful, so each fragment has its own.
 //!
-//! An update that does not count is not lost: its content returns to the residual of its cluster,
-//! and is sent with the next update. `StepAssignment` computes which data each cluster reads, also
-//! when clusters join or leave.
+//! An update that does not count is not lost: it returns to the cluster's residual (error
+//! feedback) and is sent with the next update. [`StepAssignment`] determines which data each
+//! cluster reads, also when clusters join or leave.
 
-mod advance;
 mod aggregate_groups;
 mod aggregate_round;
 mod assignment;
 mod cluster;
 mod config;
+mod driver;
 mod error;
 mod exchange;
 mod fragment;
@@ -40,8 +39,6 @@ mod schedule;
 mod settings;
 mod tensors;
 
-pub use advance::AdvanceOutcome;
-pub use advance::advance;
 pub use aggregate_groups::aggregate_groups;
 pub use aggregate_round::AggregatedRound;
 pub use aggregate_round::Rejection;
@@ -53,6 +50,12 @@ pub use cluster::NextAction;
 pub use cluster::UnsentWork;
 pub use config::Config;
 pub use config::Optimizer;
+pub use driver::AdvanceOutcome;
+pub use driver::RoundDriver;
+pub use driver::RoundHost;
+pub use driver::RoundPhase;
+pub use driver::StepRecord;
+pub use driver::steps_before_segment;
 pub use error::Error;
 pub use exchange::Exchange;
 pub use exchange::InMemoryExchange;

@@ -2,7 +2,10 @@
 
 use std::path::PathBuf;
 
+use crate::aggregate;
+use crate::diloco;
 use crate::files;
+use crate::validation::ValidationErrors;
 
 /// Why a member's trainer stops.
 #[derive(Debug, thiserror::Error)]
@@ -28,4 +31,13 @@ pub enum Error {
     /// A file cannot be read or written.
     #[error(transparent)]
     Files(#[from] files::Error),
+    /// The genesis file has invalid settings.
+    #[error(transparent)]
+    Genesis(#[from] ValidationErrors),
+    /// The aggregation rule cannot be created.
+    #[error(transparent)]
+    Aggregate(#[from] aggregate::Error),
+    /// The outer loop failed.
+    #[error(transparent)]
+    Outer(#[from] diloco::Error),
 }

@@ -5,9 +5,13 @@
 
 use std::sync::Arc;
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
 use super::WorkCounter;
 use crate::codec::UpdateId;
 use crate::collective::Communicator;
+use crate::collective::Wire;
 use crate::collective::run_on_rank_zero;
 use crate::crypto::Domain;
 use crate::crypto::Hash;
@@ -24,37 +28,55 @@ use crate::train::check_equal;
 /// After more missed rounds, a trainer begins anew from the agreed weights. The ledger forgets its last update later.
 const MOST_MISSED: u64 = 4;
 
-/// A trainer's side of a spool.
+/// Runs `read` on rank 0 and returns its result on every rank. Collective.
+pub(crate) fn from_rank_zero<T, E>(
+    world: &dyn Communicator,
+    read: impl FnOnce() -> Result<T, E>,
+) -> Result<T, diloco::Error>
+where
+    T: Serialize + DeserializeOwned,
+    E: std::error::Error + Send + Sync + 'static,
+{
+    Ok(run_on_rank_zero(world, || read().map(Json).map_err(diloco::Error::exchange))?.0)
+}
+
+/// A small value that travels between ranks as JSON.
+struct Json<T>(T);
+
+impl<T: Serialize + DeserializeOwned> Wire for Json<T> {
+    fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(&self.0).unwrap_or_default()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok().map(Self)
+    }
+}
+
+/// The trainer's side of a spool.
 #[derive(Clone, Debug)]
-pub struct SpoolExchange {
-    spool: Spool,
-    world: Arc<dyn Communicator>,
-    /// Weights of each fragment, for each size that the model can have.
-    sizes: Vec<Vec<usize>>,
-    /// The size that the trainer has.
-    size: usize,
-    work: WorkCounter,
+pub(super) struct SpoolExchange {
+    pub spool: Spool,
+    pub world: Arc<dyn Communicator>,
+    /// The number of weights in each fragment, for every size that the model can have.
+    pub sizes: Vec<Vec<usize>>,
+    /// How often the trainer's model has grown.
+    pub size: usize,
+    pub work: WorkCounter,
 }
 
 impl SpoolExchange {
-    /// For the ranks `world` of a trainer whose model has grown `size` times. For each size that it can have, `sizes` has
-    /// the number of weights of each fragment.
-    pub fn new(
-        spool: Spool,
-        world: Arc<dyn Communicator>,
-        (sizes, size): (Vec<Vec<usize>>, usize),
-        work: WorkCounter,
-    ) -> Self {
-        Self { spool, world, sizes, size, work }
+    /// Accesses the spool on rank 0 and returns the result on every rank. Collective.
+    pub fn query<T: Serialize + DeserializeOwned>(
+        &self,
+        read: impl FnOnce(&Spool) -> Result<T, Error>,
+    ) -> Result<T, diloco::Error> {
+        from_rank_zero(self.world.as_ref(), || read(&self.spool))
     }
 
-    /// Whether the model has become larger than that of the trainer. Collective.
-    pub(super) fn has_grown(&self) -> Result<bool, diloco::Error> {
-        let found = run_on_rank_zero(self.world.as_ref(), || {
-            let size = self.spool.newest_size().map_err(diloco::Error::exchange)?;
-            Ok::<_, diloco::Error>(vec![u64::from(size > self.size)])
-        })?;
-        Ok(found == [1])
+    /// Whether the federation's model has outgrown the trainer's. Collective.
+    pub fn has_grown(&self) -> Result<bool, diloco::Error> {
+        Ok(self.query(Spool::newest_size)? > self.size)
     }
 
     /// What an exchange came to, if the node still has it.
@@ -103,48 +125,36 @@ impl SpoolExchange {
         has_work: bool,
     ) -> Result<bool, diloco::Error> {
         let round = cluster.outer(0).round();
-        let decide = || {
-            let published = self.spool.updates()?.last().copied();
-            let ended = self.spool.newest(0, 1)?;
+        self.query(|spool| {
+            let published = spool.updates()?.last().copied();
+            let ended = spool.newest(0, 1)?;
             let size =
                 self.sizes.iter().position(|size| size[0] == cluster.outer(0).weights().len());
-            Ok::<_, Error>(match cluster.update(0) {
+            Ok(match cluster.update(0) {
                 // What it has not published before the model has grown, it cannot publish any more.
                 Some(_) if size != Some(self.size) => published == Some(round),
                 // It may have ended before it could publish the update.
                 Some(_) => published == Some(round) || (published < Some(round) && has_work),
                 None => has_work && published < Some(round) && ended < Some(round),
             })
-        };
-        let decided = run_on_rank_zero(self.world.as_ref(), || {
-            decide().map(|usable: bool| vec![u64::from(usable)]).map_err(diloco::Error::exchange)
-        })?;
-        Ok(decided == [1])
+        })
     }
 
     /// Whether the exchange is over, and the node does not know whether this member's update counted: the member was
     /// away for long, or the node has the weights from others.
     /// Collective.
-    pub(super) fn has_forgotten(&self, exchange: u64) -> Result<bool, diloco::Error> {
-        let found = run_on_rank_zero(self.world.as_ref(), || {
-            let results = self.spool.results().map_err(diloco::Error::exchange)?;
-            let newest = results.last().copied().unwrap_or(0);
-            if newest > exchange.saturating_add(MOST_MISSED) {
-                return Ok(vec![1]);
+    pub fn has_forgotten(&self, exchange: u64) -> Result<bool, diloco::Error> {
+        self.query(|spool| match spool.results()?.last() {
+            Some(&newest) if newest > exchange.saturating_add(MOST_MISSED) => Ok(true),
+            Some(&newest) if newest >= exchange => {
+                Ok(spool.fate(exchange)?.is_none_or(|fate| fate == UpdateFate::Unknown))
             }
-            let is_over = newest >= exchange && !results.is_empty();
-            let fate = match is_over {
-                true => self.spool.fate(exchange).map_err(diloco::Error::exchange)?,
-                false => Some(UpdateFate::NotCounted),
-            };
-            let is_forgotten = fate.is_none_or(|fate| fate == UpdateFate::Unknown);
-            Ok::<_, diloco::Error>(vec![u64::from(is_forgotten)])
-        })?;
-        Ok(found == [1])
+            _ => Ok(false),
+        })
     }
 
     /// What an exchange came to, if the node still has it. Collective.
-    pub(super) fn result(&self, exchange: u64) -> Result<Option<ExchangeResult>, diloco::Error> {
+    pub fn result(&self, exchange: u64) -> Result<Option<ExchangeResult>, diloco::Error> {
         self.share(|| self.read(exchange))
     }
 
@@ -178,16 +188,15 @@ impl SpoolExchange {
         read: impl FnOnce() -> Result<Option<ExchangeResult>, Error>,
     ) -> Result<Option<ExchangeResult>, diloco::Error> {
         let (world, mut result, mut file) = (self.world.as_ref(), None, Vec::new());
-        let size_bytes = run_on_rank_zero(world, || {
-            result = read().map_err(diloco::Error::exchange)?;
+        let size_bytes = self.query(|_| {
+            result = read()?;
             if let Some(result) = result.as_ref().filter(|_| world.size() > 1) {
                 file = result.to_file();
             }
-            Ok::<_, diloco::Error>(vec![file.len() as u64])
+            Ok(file.len())
         })?;
-        let size_bytes = size_bytes.first().copied().unwrap_or(0);
         if size_bytes > 0 {
-            file.resize(size_bytes as usize, 0);
+            file.resize(size_bytes, 0);
             world.broadcast(0, &mut file)?;
         }
         Ok(result.or_else(|| ExchangeResult::from_file(&file)))
@@ -204,9 +213,7 @@ impl Exchange for SpoolExchange {
         let hash = Hash::digest(Domain::Update, bytes);
         check_equal(self.world.as_ref(), "another update", hash.as_bytes())?;
         let (exchange, work) = (self.exchange(about), self.work.take());
-        run_on_rank_zero(self.world.as_ref(), || {
-            self.spool.write_update(exchange, &work, bytes).map_err(diloco::Error::exchange)
-        })
+        self.query(|spool| spool.write_update(exchange, &work, bytes))
     }
 
     fn collect(&mut self, about: &UpdateId) -> Result<Option<RoundResult>, diloco::Error> {

@@ -1,11 +1,13 @@
 //! Where a trainer keeps its state, so that it can end and start at any time, on other ranks.
 
+use std::convert::Infallible;
 use std::fs;
 use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::WorkCounter;
+use super::from_rank_zero;
 use crate::aggregate::Aggregator;
 use crate::checkpoint;
 use crate::collective::run_on_rank_zero;
@@ -31,6 +33,11 @@ impl TrainerFolder {
     /// there are audits, some states stay.
     pub fn new(dir: &Path, config: String, has_audits: bool) -> Self {
         Self { dir: dir.to_owned(), config, has_audits }
+    }
+
+    /// Whether other members audit the updates.
+    pub(super) fn is_audited(&self) -> bool {
+        self.has_audits
     }
 
     /// The state after `step` inner steps.
@@ -93,10 +100,7 @@ impl TrainerFolder {
         })?;
         for step in steps.into_iter().rev().take(WHOLE_STATES) {
             let path = checkpoint::path_for_step(&self.dir, step);
-            let size = run_on_rank_zero(world, || {
-                Ok::<_, diloco::Error>(vec![size_of(&path, resumes) as u64])
-            })?;
-            let size = size.first().map_or(0, |size| *size as usize);
+            let size = from_rank_zero(world, || Ok::<_, Infallible>(size_of(&path, resumes)))?;
             match Cluster::load(&path, &resumes[size]) {
                 Ok((mut cluster, _)) => {
                     // Only rank 0 tells the node what was done.

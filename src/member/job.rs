@@ -1,14 +1,12 @@
 //! What the trainer of a member can compute: its own updates, and those of members that it audits.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use crate::codec::UpdateId;
+use super::BegunRounds;
 use crate::crypto::PeerId;
 use crate::data::Loader;
-use crate::diloco;
-use crate::diloco::Cluster;
 use crate::diloco::Resume;
+use crate::diloco::RoundDriver;
 use crate::train::PrivateTraining;
 
 /// What a member trains.
@@ -31,6 +29,8 @@ pub struct MemberJobs<'a> {
     pub public: MemberJob<'a>,
     /// Those of private members. `None`: their text is not here.
     pub private: BTreeMap<PeerId, Option<MemberJob<'a>>>,
+    /// The rounds that this member has begun, if it is private.
+    pub begun_rounds: Option<&'a BegunRounds>,
 }
 
 impl<'a> MemberJob<'a> {
@@ -39,17 +39,9 @@ impl<'a> MemberJob<'a> {
         &self.resumes[self.resumes.len() - 1]
     }
 
-    /// Writes the member's update of a fragment. Its own trainer and its auditors get the same bytes. Collective.
-    pub(super) fn contribute(
-        &self,
-        cluster: &mut Cluster,
-        fragment: usize,
-    ) -> Result<(UpdateId, Arc<[u8]>), diloco::Error> {
-        let mut delta = cluster.pseudo_gradient(fragment)?;
-        if let Some(private) = self.private {
-            private.add_update_noise(cluster.steps_done(), &mut delta);
-        }
-        cluster.contribute_values(fragment, delta)
+    /// The round driver of this job, for a model that has grown `size` times.
+    pub(super) fn driver(&self, size: usize) -> RoundDriver<'a> {
+        RoundDriver::new(self.resumes[size].plan.train.steps, self.loader, self.private)
     }
 
     /// The same job of another member.

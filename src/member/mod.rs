@@ -2,9 +2,15 @@
 //!
 //! It runs on any number of ranks and never sees a key or a socket: it talks to the member's node
 //! only through the [`Spool`](crate::spool::Spool).
+//!
+//! * [`MemberTrainer`]: the main loop, a state machine around the
+//!   [`RoundDriver`](crate::diloco::RoundDriver).
+//! * `audits`, `replay`: Proof of Neural Work. The same driver replays other members' updates.
+//! * [`Behavior`]: the hooks through which a [`Byzantine`] test member attacks.
 
 mod audits;
 mod begun_rounds;
+mod behavior;
 mod byzantine;
 mod error;
 mod exchange;
@@ -15,15 +21,20 @@ mod trainer;
 mod work;
 
 pub use begun_rounds::BegunRounds;
-pub use byzantine::TrainingLie;
-pub use byzantine::copying::CopyingExchange;
+pub use behavior::Behavior;
+pub use behavior::Honest;
+pub use byzantine::Byzantine;
+pub use byzantine::MemberAttack;
+pub use byzantine::TrainingAttack;
+pub use byzantine::UnknownAttack;
 pub use error::Error;
-pub use exchange::SpoolExchange;
+pub(crate) use exchange::from_rank_zero;
 pub use folder::TrainerFolder;
 pub use job::MemberJob;
 pub use job::MemberJobs;
 pub use trainer::MemberEnding;
-pub use trainer::MemberTraining;
+pub use trainer::MemberSetup;
+pub use trainer::MemberTrainer;
 pub use trainer::RoundReport;
 pub use trainer::TrainingEvent;
 pub use work::WorkCounter;

@@ -1,4 +1,4 @@
-//! Computes the update of another member again, from its last state and the agreed weights.
+//! Replays another member's update from its previous state and the agreed weights.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,19 +8,20 @@ use super::MemberJob;
 use super::WorkCounter;
 use super::exchange::SpoolExchange;
 use super::folder::is_connection_lost;
-use super::trainer::InnerSteps;
-use super::trainer::steps_before_segment;
 use crate::codec::UpdateId;
 use crate::crypto::Hash;
 use crate::diloco;
+use crate::diloco::AdvanceOutcome;
 use crate::diloco::Cluster;
-use crate::diloco::NextAction;
+use crate::diloco::RoundHost;
+use crate::diloco::RoundResult;
 use crate::diloco::StepAssignment;
+use crate::diloco::steps_before_segment;
 use crate::error_chain::one_line;
 use crate::protocol::AuditFinding;
 use crate::spool::AuditOrder;
+use crate::spool::ExchangeResult;
 use crate::spool::StateBefore;
-use crate::spool::UpdateWork;
 use crate::train;
 use crate::train::StopReasons;
 use crate::train::all_reduce_or;
@@ -36,20 +37,28 @@ pub(super) struct UpdateAudit<'a> {
     pub link: &'a SpoolExchange,
     /// How long another rank may be silent.
     pub timeout: Duration,
+    pub stop_request: &'a dyn Fn() -> StopReasons,
+}
+
+/// The host of the round driver during a replay. It reads from the audit order instead of the
+/// spool, and compares the update with the receipt instead of publishing it.
+struct Replay<'a> {
+    audit: &'a UpdateAudit<'a>,
+    /// The result of the exchange before the audited one.
+    previous: Option<ExchangeResult>,
+    work: WorkCounter,
+    finding: Option<AuditFinding>,
 }
 
 impl UpdateAudit<'_> {
-    /// Computes the update, and compares. `None` if `vote` asks to stop, or if this machine cannot compute it.
-    /// Collective.
-    pub fn run(
-        &self,
-        vote: &dyn Fn() -> StopReasons,
-    ) -> Result<Option<AuditFinding>, diloco::Error> {
-        let outcome = self.compute(vote);
+    /// Replays the update and compares it with its receipt. Returns `None` after a stop request,
+    /// or if this machine cannot replay it. Collective.
+    pub fn run(&self) -> Result<Option<AuditFinding>, diloco::Error> {
+        let outcome = self.replay();
         let failure = match &outcome {
             Ok(_) => 0,
             Err(error) if is_connection_lost(error) => return outcome,
-            Err(error) if is_of_the_numbers(error) => BAD_NUMBERS,
+            Err(error) if is_numerical(error) => BAD_NUMBERS,
             Err(error) => {
                 tracing::warn!("an audit has failed: {}", one_line(error));
                 OTHER_FAILURE
@@ -63,108 +72,111 @@ impl UpdateAudit<'_> {
         }
     }
 
-    fn compute(
-        &self,
-        vote: &dyn Fn() -> StopReasons,
-    ) -> Result<Option<AuditFinding>, diloco::Error> {
-        let receipt = &self.order.receipt;
-        let taken = match receipt.exchange.checked_sub(1) {
+    fn replay(&self) -> Result<Option<AuditFinding>, diloco::Error> {
+        let exchange = self.order.receipt.exchange;
+        let previous = match exchange.checked_sub(1) {
             None => None,
             Some(before) => match self.link.result(before)? {
                 None => return Ok(None),
                 found => found,
             },
         };
-        let begins = self.order.before.map_or(receipt.exchange, |before| before.exchange);
-        let (begins, now) = (self.size_in(begins), self.size_in(receipt.exchange));
+        let size = self.size_in(exchange);
         // This trainer has not heard of the larger model yet.
-        if now >= self.job.resumes.len() {
-            return Ok(None);
-        }
-        let mut cluster = match self.order.before {
-            None => self.job.resumes[now].begin(StepAssignment::new(0, 1))?,
-            Some(StateBefore { exchange, hash, .. }) => {
-                match Cluster::load_own_state(
-                    self.state,
-                    &self.job.resumes[begins],
-                    (exchange, hash),
-                ) {
-                    Ok(cluster) => cluster,
-                    Err(error) if is_connection_lost(&error) => return Err(error),
-                    Err(_) => return Ok(Some(AuditFinding::NoState)),
-                }
-            }
+        let Some(resume) = self.job.resumes.get(size) else { return Ok(None) };
+        let Some(mut cluster) = self.restore(size, previous.as_ref())? else {
+            return Ok(Some(AuditFinding::NoState));
         };
-        if self.order.before.is_some() {
-            for resume in &self.job.resumes[begins + 1..=now] {
-                cluster = cluster.grow(resume, &self.state.join("growth"))?;
-            }
-        }
-        if let (None, Some(taken)) = (self.order.before, &taken) {
-            cluster.adopt(0, taken.outer.clone(), taken.moved)?;
-            cluster.skip_to_round(0);
-        }
-        self.job.resumes[now].mesh.world().set_timeout(self.timeout);
+        resume.mesh.world().set_timeout(self.timeout);
         cluster.trainer_mut().set_timeout(self.timeout);
-        let (steps, work) = (self.job.resumes[now].plan.train.steps, WorkCounter::new(0));
-        let (mut assigned, mut private) = (None, None);
+        let mut driver = self.job.driver(size);
+        let mut host = Replay { audit: self, previous, work: WorkCounter::new(0), finding: None };
         loop {
-            match cluster.next_action(steps) {
-                None => return Ok(Some(AuditFinding::Work)),
-                Some(NextAction::Train { .. }) => {
-                    let round = cluster.steps_done() / cluster.settings().inner_steps;
-                    if assigned != Some(round) {
-                        assigned = Some(round);
-                        let Some(assignment) = self.assignment(round) else { return Ok(None) };
-                        cluster.assign(assignment);
-                        if let Some(training) = self.job.private {
-                            let state = cluster.trainer().state_roots()?.root();
-                            private = Some(training.from_state(state));
-                        }
-                    }
-                    let (loader, private) = (self.job.loader, private.as_ref());
-                    let inner = InnerSteps { loader, private, counters: &[&work] };
-                    if !inner.step(&mut cluster, vote())?.stop.is_empty() {
-                        return Ok(None);
-                    }
+            match driver.advance(&mut cluster, &mut host)? {
+                AdvanceOutcome::Begun | AdvanceOutcome::Applied { .. } => {}
+                AdvanceOutcome::Trained(step) if step.outcome.stop.is_empty() => {
+                    host.work.add_step(&step);
                 }
-                Some(NextAction::Apply { fragment }) => {
-                    let (Some(before), Some(taken)) = (self.order.before, &taken) else {
-                        return Ok(Some(AuditFinding::Work));
-                    };
-                    let outer = (taken.outer.clone(), taken.moved);
-                    cluster.take_over(fragment, outer, before.is_counted)?;
-                }
-                Some(NextAction::Contribute { fragment }) => {
-                    let update = self.job.contribute(&mut cluster, fragment)?;
-                    return self.compare(&cluster, update, &work.take()).map(Some);
-                }
+                // The run has no step left from which the update could have come.
+                AdvanceOutcome::Done => return Ok(Some(AuditFinding::Work)),
+                // The update was compared, an input is missing, or a stop was requested.
+                _ => return Ok(host.finding),
             }
         }
     }
 
-    /// How often the model had grown when the steps for an exchange were done.
+    /// The cluster from which the member started, grown to `size`. `None` if the state that it
+    /// supplied is unusable.
+    fn restore(
+        &self,
+        size: usize,
+        previous: Option<&ExchangeResult>,
+    ) -> Result<Option<Cluster>, diloco::Error> {
+        let resumes = &self.job.resumes;
+        let Some(StateBefore { exchange, hash, .. }) = self.order.before else {
+            let mut cluster = resumes[size].begin(StepAssignment::new(0, 1))?;
+            if let Some(previous) = previous {
+                cluster.adopt(0, previous.outer.clone(), previous.moved)?;
+                cluster.skip_to_round(0);
+            }
+            return Ok(Some(cluster));
+        };
+        let first = self.size_in(exchange);
+        let mut cluster =
+            match Cluster::load_own_state(self.state, &resumes[first], (exchange, hash)) {
+                Ok(cluster) => cluster,
+                Err(error) if is_connection_lost(&error) => return Err(error),
+                Err(_) => return Ok(None),
+            };
+        for resume in &resumes[first + 1..=size] {
+            cluster = cluster.grow(resume, &self.state.join("growth"))?;
+        }
+        Ok(Some(cluster))
+    }
+
+    /// How often the model had grown when the steps for an exchange were taken.
     fn size_in(&self, exchange: u64) -> usize {
         self.order.growths.iter().filter(|growth| **growth < exchange).count()
     }
+}
 
-    /// What the member reads in a round. If its trainer has memory for less than the ledger gives it, the receipt
-    /// has fewer tokens.
-    fn assignment(&self, round: u64) -> Option<StepAssignment> {
-        let assigned = self.order.assignments.get(&round)?;
-        let (receipt, job) = (&self.order.receipt, self.job.resumes[0].plan);
-        let claimed = receipt.tokens / receipt.steps.max(1) / job.tokens_per_step.max(1);
-        Some(StepAssignment { batches: claimed.clamp(1, assigned.batches.max(1)), ..*assigned })
+impl RoundHost for Replay<'_> {
+    /// A trainer with too little memory for its assignment reads less, and claims fewer tokens.
+    fn assignment(
+        &mut self,
+        _: &Cluster,
+        round: u64,
+    ) -> Result<Option<StepAssignment>, diloco::Error> {
+        let (order, job) = (self.audit.order, self.audit.job.resumes[0].plan);
+        let claimed =
+            order.receipt.tokens / order.receipt.steps.max(1) / job.tokens_per_step.max(1);
+        Ok(order.assignments.get(&round).map(|assigned| StepAssignment {
+            batches: claimed.clamp(1, assigned.batches.max(1)),
+            ..*assigned
+        }))
     }
 
-    fn compare(
-        &self,
+    fn stop_request(&self) -> StopReasons {
+        (self.audit.stop_request)()
+    }
+
+    fn collect(&mut self, _: &UpdateId) -> Result<Option<RoundResult>, diloco::Error> {
+        let (Some(before), Some(previous)) = (self.audit.order.before, &self.previous) else {
+            self.finding = Some(AuditFinding::Work);
+            return Ok(None);
+        };
+        let (outer, moved) = (previous.outer.clone(), previous.moved);
+        Ok(Some(RoundResult::OuterState { outer, moved, is_counted: before.is_counted }))
+    }
+
+    fn publish(
+        &mut self,
         cluster: &Cluster,
-        (about, bytes): (UpdateId, Arc<[u8]>),
-        done: &UpdateWork,
-    ) -> Result<AuditFinding, diloco::Error> {
-        let (receipt, job) = (&self.order.receipt, self.job.resumes[0].plan);
-        let state = cluster.own_state_hash()?;
+        about: &UpdateId,
+        bytes: &Arc<[u8]>,
+    ) -> Result<(), diloco::Error> {
+        let (receipt, job) = (&self.audit.order.receipt, self.audit.job.resumes[0].plan);
+        let (done, state) = (self.work.take(), cluster.own_state_hash()?);
         let tokens = done.batches * job.tokens_per_step;
         let is_whole = (receipt.steps, receipt.tokens, receipt.epsilon_millionths)
             == (done.steps, tokens, done.epsilon_millionths);
@@ -174,9 +186,9 @@ impl UpdateAudit<'_> {
         let mut pairs = done.states.iter().skip(unknown).zip(&receipt.states);
         let right = unknown + pairs.position(|(a, b)| a != b).unwrap_or(receipt.states.len());
         let right_steps = steps_before_segment(right, cluster.settings().inner_steps) as u32;
-        Ok(if about.round != receipt.exchange || right != done.states.len() {
+        self.finding = Some(if about.round != receipt.exchange || right != done.states.len() {
             AuditFinding::Training { right_steps }
-        } else if Hash(*blake3::hash(&bytes).as_bytes()) != receipt.update.hash {
+        } else if Hash(*blake3::hash(bytes).as_bytes()) != receipt.update.hash {
             AuditFinding::Update
         } else if receipt.state != Some(state) {
             AuditFinding::Training { right_steps }
@@ -186,12 +198,13 @@ impl UpdateAudit<'_> {
             AuditFinding::Equal
         } else {
             AuditFinding::Work
-        })
+        });
+        Ok(())
     }
 }
 
 /// Whether the audited numbers have caused an error. Then the member cannot have computed its update from them.
-fn is_of_the_numbers(error: &diloco::Error) -> bool {
+fn is_numerical(error: &diloco::Error) -> bool {
     let is_in_training = |error: &train::Error| match error {
         train::Error::ThisRankFailed(inner) => matches!(**inner, train::Error::NonFinite { .. }),
         other => matches!(other, train::Error::NonFinite { .. }),

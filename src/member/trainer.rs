@@ -1,446 +1,434 @@
-//! The training of a federation's member, on all ranks of its trainer.
+//! The main loop of a member's trainer, as a state machine that runs on all of its ranks.
 
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::BegunRounds;
+use super::Behavior;
+use super::Error;
 use super::MemberJobs;
-use super::SpoolExchange;
 use super::TrainerFolder;
-use super::TrainingLie;
 use super::WorkCounter;
+use super::exchange::SpoolExchange;
+use super::from_rank_zero;
 use crate::aggregate::Aggregator;
+use crate::codec::UpdateId;
+use crate::collective::Communicator;
 use crate::collective::run_on_rank_zero;
-use crate::data::Loader;
+use crate::crypto::Hash;
 use crate::diloco;
 use crate::diloco::AdvanceOutcome;
 use crate::diloco::Cluster;
 use crate::diloco::Exchange;
-use crate::diloco::NextAction;
+use crate::diloco::RoundDriver;
+use crate::diloco::RoundHost;
+use crate::diloco::RoundPhase;
 use crate::diloco::RoundRecord;
+use crate::diloco::RoundResult;
 use crate::diloco::StepAssignment;
-use crate::diloco::advance;
+use crate::diloco::StepRecord;
 use crate::diloco::saved_own_state_hash;
+use crate::genesis::Genesis;
+use crate::genesis::UpdateFormat;
 use crate::protocol::AuditFinding;
-use crate::protocol::MAX_SEGMENTS;
+use crate::spool::AuditOrder;
 use crate::spool::Spool;
 use crate::spool::UpdateWork;
-use crate::train::PrivateTraining;
-use crate::train::StepOutcome;
 use crate::train::StopReasons;
 use crate::train::StopSignal;
 use crate::train::Timeouts;
 
-/// Trains, publishes updates, and goes on from what the exchanges come to.
-pub struct MemberTraining<'a> {
-    /// The member's copy of the model, and its inner training.
-    pub cluster: Cluster,
-    /// What connects it with the other members.
-    pub exchange: Box<dyn Exchange + 'a>,
-    /// The same, without what a liar changes.
-    pub link: SpoolExchange,
-    /// The node says there which data the member reads.
-    pub spool: Spool,
-    /// What it trains, and what others do that it may audit.
+/// The inputs of a [`MemberTrainer`].
+pub struct MemberSetup<'a> {
+    /// The connection to the member's node.
+    pub spool: &'a Spool,
+    /// What this member trains, and what it may have to replay.
     pub jobs: MemberJobs<'a>,
-    /// If it is private: the rounds that it has begun.
-    pub begun_rounds: Option<BegunRounds>,
-    /// If it is private: how it takes the steps of the present round.
-    pub private_round: Option<PrivateTraining>,
-    /// Whether the members audit each other.
-    pub has_audits: bool,
-    /// One for each fragment.
-    pub rules: Vec<Aggregator>,
-    /// How it lies, if it tests a federation.
-    pub lie: Option<TrainingLie>,
-    /// After an audit: goes on when the others have ended another exchange, or at this moment.
-    pub rejoins: Option<Instant>,
-    /// Where its state is saved.
+    /// Where the trainer saves its state.
     pub folder: TrainerFolder,
-    /// What was done since the last update. The exchange takes it.
+    /// The work since the last update, which goes into the next receipt.
     pub work: WorkCounter,
-    /// The request to stop, of this rank.
-    pub stop: StopSignal,
-    /// When the training must have ended, and how long other ranks may be silent.
+    /// [`Honest`](super::Honest), unless the member is testing a federation.
+    pub behavior: &'a dyn Behavior,
+    /// This rank's stop request.
+    pub stop: &'a StopSignal,
+    /// The wall-clock deadline, and how long other ranks may be silent.
     pub timeouts: Timeouts,
 }
 
-/// How the training of a member has ended.
+/// Trains, publishes updates, follows the agreed weights and audits other members.
+pub struct MemberTrainer<'a> {
+    pub(super) setup: MemberSetup<'a>,
+    pub(super) link: SpoolExchange,
+    /// `link`, as wrapped by the member's [`Behavior`].
+    exchange: Box<dyn Exchange>,
+    /// One per fragment.
+    rules: Vec<Aggregator>,
+    /// The work since the last result, for reporting.
+    since_result: WorkCounter,
+    /// After an audit the trainer waits for the others' next exchange, but no longer than this.
+    pub(super) rejoin_by: Option<Instant>,
+}
+
+/// Why a member's trainer has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberEnding {
     /// The federation's last step is done.
     Finished,
     /// A stop was requested.
     Stopped(StopReasons),
-    /// The model has grown. The training goes on with the larger one from the state that is saved.
+    /// The model has grown. A trainer for the larger model resumes from the saved state.
     Grown,
-    /// The member has left the federation, or was excluded.
+    /// The member has left the federation or was ejected.
     NoMember,
 }
 
-/// Something that people like to know.
+/// Progress of a member's trainer.
 #[derive(Clone, Debug)]
 pub enum TrainingEvent {
+    /// The state is loaded, and training starts after this many inner steps.
+    Started(u64),
     /// A round is done.
     Round(RoundReport),
-    /// A private member leaves out a round that it may have begun from another state.
-    LeftOut {
-        /// The round.
-        round: u64,
-    },
-    /// An update of another member was computed again.
+    /// A private member skips this round, which it may have begun from another state before.
+    LeftOut(u64),
+    /// Another member's update was replayed.
     Audited {
         /// Name of the member.
         name: String,
         /// The exchange.
         exchange: u64,
-        /// What was found. `None`: it could not be computed.
+        /// The result, or `None` if the update could not be replayed.
         finding: Option<AuditFinding>,
         /// How long it took.
         time: Duration,
     },
 }
 
-/// A round, as this member has seen it.
+/// A round as seen by this member.
 #[derive(Clone, Debug)]
 pub struct RoundReport {
     /// Number of its exchange.
     pub exchange: u64,
-    /// What it did to the model.
+    /// Its effect on the model.
     pub record: RoundRecord,
-    /// What was done since the result of the exchange before.
+    /// The work since the previous result.
     pub work: UpdateWork,
 }
 
-impl<'a> MemberTraining<'a> {
-    /// Trains until the federation's last step, or until somebody asks to stop. Then the state is
-    /// saved. The same if the model has grown. `report` is told what happens. Collective.
+/// What the trainer does next. All ranks go through the same phases.
+pub(super) enum Phase {
+    /// Choose between `Advance` and whatever must precede an outer step.
+    Schedule,
+    /// Run one phase of the round driver.
+    Advance,
+    /// Sleep briefly, then poll for stop requests.
+    Wait,
+    /// Replay the update that has this receipt.
+    Audit(Hash, Box<AuditOrder>),
+    /// Restart from the agreed weights: nobody could audit work that continues the old state.
+    Restart,
+    /// Restart from the agreed weights and skip this private round.
+    LeaveOut(u64),
+    /// Follow the agreed weights while the others finish a skipped round.
+    SitOut,
+    /// Save the state and return.
+    Finish(MemberEnding),
+    /// Return without saving.
+    Exit(MemberEnding),
+}
+
+impl Phase {
+    /// The phase that follows once the ranks have gathered their stop requests.
+    pub(super) fn after(stop: StopReasons) -> Self {
+        if stop.is_empty() {
+            Self::Schedule
+        } else if stop.contains(StopReasons::MEMBERSHIP_ENDED) {
+            Self::Finish(MemberEnding::NoMember)
+        } else {
+            Self::Finish(MemberEnding::Stopped(stop))
+        }
+    }
+}
+
+impl<'a> MemberTrainer<'a> {
+    /// A trainer for the federation that `genesis` defines.
+    pub fn new(genesis: &Genesis, setup: MemberSetup<'a>) -> Result<Self, Error> {
+        let (format, own) = (UpdateFormat::new(genesis)?, &setup.jobs.own);
+        let link = SpoolExchange {
+            spool: setup.spool.clone(),
+            world: own.resume().mesh.world().clone(),
+            sizes: format.all_elements(),
+            size: own.resumes.len() - 1,
+            work: setup.work.clone(),
+        };
+        Ok(Self {
+            exchange: setup.behavior.wrap_exchange(Box::new(link.clone()), own.resume())?,
+            rules: vec![Aggregator::new(&genesis.aggregate)?; format.fragments() as usize],
+            since_result: WorkCounter::new(setup.work.max_batches()),
+            rejoin_by: None,
+            link,
+            setup,
+        })
+    }
+
+    /// Loads the saved state and trains until the federation's last step, a stop request or a
+    /// growth of the model. Collective.
     pub fn run(
         mut self,
         report: &mut dyn FnMut(&TrainingEvent),
     ) -> Result<MemberEnding, diloco::Error> {
-        let steps = self.cluster.trainer().plan().train.steps;
-        let inner_steps = self.cluster.settings().inner_steps;
-        let since_result = WorkCounter::new(self.work.max_batches());
-        let (mut votes, mut assigned, mut left_out) = (StopReasons::NONE, None, None);
-        self.publish_again()?;
-        while votes.is_empty() {
-            let (begun, round) = (Instant::now(), self.cluster.steps_done() / inner_steps);
-            let turn = match self.cluster.next_action(steps) {
-                None => break,
-                // The members divide the data anew in each round, because some come and some go.
-                Some(NextAction::Train { .. }) if assigned != Some(round) => {
-                    if !self.assign(round)? {
-                        self.wait()?
-                    } else if left_out != Some(round) && self.begin_private_round(round)? {
-                        assigned = Some(round);
-                        continue;
-                    } else {
-                        if left_out.replace(round) != Some(round) {
-                            report(&TrainingEvent::LeftOut { round });
-                            self = self.begin_fresh()?;
-                        }
-                        // The others end this round without it.
-                        if self.link.has_grown()? {
-                            return Ok(MemberEnding::Grown);
-                        }
-                        self.link.catch_up(&mut self.cluster)?;
-                        self.wait()?
-                    }
+        let mut cluster = self.load()?;
+        report(&TrainingEvent::Started(cluster.steps_done()));
+        self.republish(&cluster)?;
+        let mut driver = self.setup.jobs.own.driver(self.link.size);
+        let (mut phase, mut begun) = (Phase::Schedule, Instant::now());
+        loop {
+            phase = match phase {
+                Phase::Schedule => {
+                    begun = Instant::now();
+                    self.schedule(&cluster, driver.phase(&cluster))?
                 }
-                Some(NextAction::Train { .. }) => self.step(&since_result)?,
-                Some(NextAction::Contribute { fragment }) => self.publish(fragment)?,
-                Some(NextAction::Apply { .. }) if self.link.has_grown()? => {
-                    // With audits, it was saved together with its update.
-                    if !self.has_audits {
-                        self.save()?;
-                    }
-                    return Ok(MemberEnding::Grown);
+                Phase::Advance => {
+                    let outcome = driver.advance(&mut cluster, &mut self)?;
+                    self.conclude(&mut cluster, outcome, begun, report)?
                 }
-                Some(NextAction::Apply { .. }) if self.has_audits => match self.next_order()? {
-                    Some((receipt, order)) => {
-                        let audited;
-                        (self, audited) = self.audit(receipt, &order)?;
-                        let world = self.cluster.trainer().mesh().world().clone();
-                        votes = self.vote().gather(world.as_ref())?;
-                        // Whoever is asked to stop does the audit again later.
-                        if let Some(audited) = audited.filter(|_| votes.is_empty()) {
-                            report(&audited);
-                        }
-                        continue;
-                    }
-                    None if self.link.has_forgotten(self.cluster.outer(0).round())? => {
-                        self = self.begin_fresh()?;
-                        continue;
-                    }
-                    None if self.rejoins_later()? => self.wait()?,
-                    None => self.advance_exchange(steps)?,
-                },
-                Some(_) => self.advance_exchange(steps)?,
+                Phase::Wait => self.wait(begun)?,
+                Phase::Audit(receipt, order) => {
+                    let audited;
+                    (cluster, audited) = self.audit(cluster, receipt, &order)?;
+                    let stop = self.stop_request().gather(self.world())?;
+                    // An interrupted audit is repeated after the next start.
+                    audited.iter().filter(|_| stop.is_empty()).for_each(&mut *report);
+                    Phase::after(stop)
+                }
+                Phase::Restart => {
+                    cluster = self.restart(cluster)?;
+                    Phase::Schedule
+                }
+                Phase::LeaveOut(round) => {
+                    report(&TrainingEvent::LeftOut(round));
+                    cluster = self.restart(cluster)?;
+                    Phase::SitOut
+                }
+                Phase::SitOut if self.link.has_grown()? => Phase::Exit(MemberEnding::Grown),
+                Phase::SitOut => {
+                    self.link.catch_up(&mut cluster)?;
+                    Phase::Wait
+                }
+                Phase::Finish(ending) => {
+                    self.save(&cluster)?;
+                    Phase::Exit(ending)
+                }
+                Phase::Exit(ending) => return Ok(ending),
             };
-            for counter in [&self.work, &since_result] {
-                match turn {
-                    Turn::Computed { .. } => counter.add_computed(begun.elapsed()),
-                    Turn::Waited { .. } => counter.add_waited(begun.elapsed()),
-                    Turn::EndedRound(_) => {}
-                }
-            }
-            match turn {
-                Turn::Computed { votes: all } | Turn::Waited { votes: all } => votes = all,
-                Turn::EndedRound(record) => {
-                    let (round, fragments) = (record.round, self.cluster.fragments());
-                    let exchange = round * fragments as u64 + record.fragment as u64;
-                    let work = since_result.take();
-                    report(&TrainingEvent::Round(RoundReport { exchange, record, work }));
-                }
-            }
         }
-        self.save()?;
-        Ok(match votes {
-            StopReasons::NONE => MemberEnding::Finished,
-            votes if votes.contains(StopReasons::MEMBERSHIP_ENDED) => MemberEnding::NoMember,
-            votes => MemberEnding::Stopped(votes),
+    }
+
+    /// Growth and audits are handled while an update is in flight, before its outer step.
+    fn schedule(&mut self, cluster: &Cluster, next: RoundPhase) -> Result<Phase, diloco::Error> {
+        if !matches!(next, RoundPhase::Apply(_)) {
+            return Ok(Phase::Advance);
+        }
+        Ok(match (self.link.has_grown()?, self.setup.folder.is_audited()) {
+            // The state was saved together with the update.
+            (true, true) => Phase::Exit(MemberEnding::Grown),
+            (true, false) => Phase::Finish(MemberEnding::Grown),
+            (false, true) => self.schedule_audits(cluster.outer(0).round())?,
+            (false, false) => Phase::Advance,
         })
     }
 
-    /// One inner step, and a save if it is due.
-    fn step(&mut self, since_result: &WorkCounter) -> Result<Turn, diloco::Error> {
-        let timeout = self.timeouts.step_timeout();
-        self.cluster.trainer().mesh().world().set_timeout(timeout);
-        self.cluster.trainer_mut().set_timeout(timeout);
-        let (begun, vote) = (Instant::now(), self.vote());
-        let inner = InnerSteps {
-            loader: self.jobs.own.loader,
-            private: self.private_round.as_ref(),
-            counters: &[&self.work, since_result],
+    /// Accounts for what the driver has done since `begun`, and returns the next phase.
+    fn conclude(
+        &mut self,
+        cluster: &mut Cluster,
+        outcome: AdvanceOutcome,
+        begun: Instant,
+        report: &mut dyn FnMut(&TrainingEvent),
+    ) -> Result<Phase, diloco::Error> {
+        let stop = match outcome {
+            AdvanceOutcome::Begun => return Ok(Phase::Schedule),
+            AdvanceOutcome::Waiting => return Ok(Phase::Wait),
+            AdvanceOutcome::LeftOut(round) => return Ok(Phase::LeaveOut(round)),
+            AdvanceOutcome::SittingOut => return Ok(Phase::SitOut),
+            AdvanceOutcome::Done => return Ok(Phase::Finish(MemberEnding::Finished)),
+            AdvanceOutcome::Applied { record, .. } | AdvanceOutcome::Skipped { record, .. } => {
+                let exchange = record.round * cluster.fragments() as u64 + record.fragment as u64;
+                let work = self.since_result.take();
+                report(&TrainingEvent::Round(RoundReport { exchange, record, work }));
+                return Ok(Phase::Schedule);
+            }
+            AdvanceOutcome::Trained(step) => self.conclude_step(cluster, &step, begun)?,
+            AdvanceOutcome::Published => StopReasons::NONE,
         };
-        if let Some(lie) = self.lie {
-            lie.before_step(&mut self.cluster)?;
-        }
-        let outcome = inner.step(&mut self.cluster, vote)?;
-        if let Some(lie) = self.lie {
-            lie.after_step(&mut self.cluster, &outcome, inner.counters)?;
-        }
-        self.timeouts.record_step(begun.elapsed());
-        let every = self.cluster.trainer().plan().train.checkpoint_every;
-        if every > 0 && outcome.step.is_multiple_of(every) {
-            self.save()?;
-        }
-        Ok(Turn::Computed { votes: outcome.stop })
+        self.counters().iter().for_each(|work| work.add_computed(begun.elapsed()));
+        Ok(Phase::after(stop))
     }
 
-    /// Writes the update of a fragment. The state with it is saved first, because the next audit begins there.
-    fn publish(&mut self, fragment: usize) -> Result<Turn, diloco::Error> {
-        self.cluster.trainer().mesh().world().set_timeout(self.timeouts.disk_timeout());
-        if let Some(lie) = self.lie {
-            lie.before_update(&mut self.cluster, &self.work);
+    /// Counts an inner step and saves a checkpoint if one is due. Returns the stop requests.
+    fn conclude_step(
+        &mut self,
+        cluster: &mut Cluster,
+        step: &StepRecord,
+        begun: Instant,
+    ) -> Result<StopReasons, diloco::Error> {
+        self.counters().iter().for_each(|work| work.add_step(step));
+        self.setup.behavior.after_step(cluster, step, &self.counters())?;
+        self.setup.timeouts.record_step(begun.elapsed());
+        let every = cluster.trainer().plan().train.checkpoint_every;
+        if every > 0 && step.outcome.step.is_multiple_of(every) {
+            self.save(cluster)?;
         }
-        let (about, bytes) = self.jobs.own.contribute(&mut self.cluster, fragment)?;
-        if self.has_audits {
-            self.save()?;
-            let world = self.cluster.trainer().mesh().world();
-            run_on_rank_zero(world.as_ref(), || {
-                let saved = self.folder.state(self.cluster.steps_done());
-                self.work.set_state(saved_own_state_hash(&saved)?);
-                Ok::<_, diloco::Error>(())
+        Ok(step.outcome.stop)
+    }
+
+    fn wait(&self, begun: Instant) -> Result<Phase, diloco::Error> {
+        thread::sleep(POLL_PERIOD);
+        let has_ended = self.world().rank() == 0 && self.setup.spool.has_membership_ended();
+        let stop = if has_ended { StopReasons::MEMBERSHIP_ENDED } else { self.stop_request() };
+        let stop = stop.gather(self.world())?;
+        self.counters().iter().for_each(|work| work.add_waited(begun.elapsed()));
+        Ok(Phase::after(stop))
+    }
+
+    /// The newest usable saved state, or else a new one, caught up with the agreed weights.
+    fn load(&self) -> Result<Cluster, diloco::Error> {
+        let MemberSetup { folder, jobs, work, .. } = &self.setup;
+        let is_usable = |cluster: &Cluster, has_work| {
+            Ok(!folder.is_audited() || self.link.is_continued_by(cluster, has_work)?)
+        };
+        let Some(mut cluster) = folder.load(&jobs.own.resumes, work, &is_usable)? else {
+            return self.begin_fresh();
+        };
+        self.link.catch_up(&mut cluster)?;
+        Ok(cluster)
+    }
+
+    /// Replaces a cluster, which is freed first: there may be memory for only one.
+    fn restart(&self, old: Cluster) -> Result<Cluster, diloco::Error> {
+        drop(old);
+        self.begin_fresh()
+    }
+
+    /// A cluster with the agreed weights, and without moments or residual.
+    fn begin_fresh(&self) -> Result<Cluster, diloco::Error> {
+        // A placeholder: every round has its own assignment.
+        let mut cluster = self.setup.jobs.own.resume().begin(StepAssignment::new(0, 1))?;
+        self.link.catch_up(&mut cluster)?;
+        self.setup.work.begin_fresh();
+        Ok(cluster)
+    }
+
+    /// Publishes the update in flight, in case the trainer ended between saving and publishing.
+    fn republish(&mut self, cluster: &Cluster) -> Result<(), diloco::Error> {
+        let in_flight = cluster.update(0).filter(|_| self.setup.folder.is_audited());
+        let Some((id, bytes)) = in_flight else { return Ok(()) };
+        if bytes.is_empty() {
+            // The model has grown since it was published.
+            self.setup.work.take();
+            return Ok(());
+        }
+        self.setup.work.set_state(cluster.own_state_hash()?);
+        self.exchange.publish(&id, &bytes)
+    }
+
+    pub(super) fn save(&mut self, cluster: &Cluster) -> Result<(), diloco::Error> {
+        let begun = Instant::now();
+        self.world().set_timeout(self.setup.timeouts.disk_timeout());
+        self.setup.folder.save(cluster, &self.rules, &self.setup.work)?;
+        self.setup.timeouts.record_save(begun.elapsed());
+        Ok(())
+    }
+
+    fn counters(&self) -> [&WorkCounter; 2] {
+        [&self.setup.work, &self.since_result]
+    }
+
+    fn world(&self) -> &dyn Communicator {
+        self.link.world.as_ref()
+    }
+}
+
+impl RoundHost for MemberTrainer<'_> {
+    fn enter(&mut self, phase: RoundPhase, cluster: &mut Cluster) -> Result<(), diloco::Error> {
+        let MemberSetup { timeouts, behavior, work, .. } = &self.setup;
+        match phase {
+            RoundPhase::Train => {
+                self.world().set_timeout(timeouts.step_timeout());
+                cluster.trainer_mut().set_timeout(timeouts.step_timeout());
+            }
+            RoundPhase::Publish(_) | RoundPhase::Apply(_) => {
+                self.world().set_timeout(timeouts.disk_timeout());
+            }
+            RoundPhase::Begin(_) | RoundPhase::Done => {}
+        }
+        behavior.before_phase(phase, cluster, work)
+    }
+
+    fn assignment(
+        &mut self,
+        cluster: &Cluster,
+        round: u64,
+    ) -> Result<Option<StepAssignment>, diloco::Error> {
+        let since = round * cluster.settings().inner_steps;
+        Ok(self.link.query(|spool| spool.assignment(round, since))?.map(|assigned| {
+            // Ranks with less memory than their predecessors do less, and the update weighs less.
+            let batches = assigned.batches.clamp(1, self.setup.work.max_batches());
+            self.setup.timeouts.set_batches_per_step(u32::try_from(batches).unwrap_or(u32::MAX));
+            StepAssignment { batches, ..assigned }
+        }))
+    }
+
+    fn start_state(
+        &mut self,
+        cluster: &Cluster,
+        round: u64,
+    ) -> Result<Option<Hash>, diloco::Error> {
+        let Some(begun) = self.setup.jobs.begun_rounds else { return Ok(None) };
+        let is_at_start = cluster.steps_done().is_multiple_of(cluster.settings().inner_steps);
+        let state = if is_at_start { Some(cluster.trainer().state_roots()?.root()) } else { None };
+        from_rank_zero(self.world(), || match state {
+            Some(state) => begun.begin(round, state).map(|may| may.then_some(state)),
+            // The trainer resumes in the middle of the round.
+            None => begun.state(round),
+        })
+    }
+
+    fn stop_request(&self) -> StopReasons {
+        if self.setup.timeouts.is_time_up() {
+            self.setup.stop.request_for_time_limit();
+        }
+        self.setup.stop.reasons()
+    }
+
+    fn publish(
+        &mut self,
+        cluster: &Cluster,
+        id: &UpdateId,
+        bytes: &Arc<[u8]>,
+    ) -> Result<(), diloco::Error> {
+        let saved = self.setup.folder.state(cluster.steps_done());
+        // The audit of the next update starts from this state, so save it first.
+        if self.setup.folder.is_audited() {
+            self.save(cluster)?;
+            run_on_rank_zero(self.world(), || {
+                saved_own_state_hash(&saved).map(|state| self.setup.work.set_state(state))
             })?;
         }
-        self.exchange.publish(&about, &bytes)?;
-        if let Some(lie) = self.lie {
-            lie.after_update(&self.folder, self.cluster.steps_done())?;
-        }
-        Ok(Turn::Computed { votes: StopReasons::NONE })
+        self.exchange.publish(id, bytes)?;
+        self.setup.behavior.after_publish(&saved)
     }
 
-    /// Publishes the update in flight, if the trainer has ended before it could do that.
-    fn publish_again(&mut self) -> Result<(), diloco::Error> {
-        if self.has_audits
-            && let Some((about, bytes)) = self.cluster.update(0)
-        {
-            if bytes.is_empty() {
-                // The model has grown since it was published.
-                self.work.take();
-                return Ok(());
-            }
-            self.work.set_state(self.cluster.own_state_hash()?);
-            self.exchange.publish(&about, &bytes)?;
-        }
-        Ok(())
+    fn collect(&mut self, id: &UpdateId) -> Result<Option<RoundResult>, diloco::Error> {
+        self.exchange.collect(id)
     }
 
-    /// Takes over the result of an exchange if it is there.
-    fn advance_exchange(&mut self, steps: u64) -> Result<Turn, diloco::Error> {
-        let world = self.cluster.trainer().mesh().world().clone();
-        world.set_timeout(self.timeouts.disk_timeout());
-        let (cluster, exchange) = (&mut self.cluster, self.exchange.as_mut());
-        let (rules, loader) = (&mut self.rules, self.jobs.own.loader);
-        let outcome = advance(cluster, steps, loader, exchange, rules, &mut |_| ())?;
-        match outcome {
-            AdvanceOutcome::Waiting { .. } => self.wait(),
-            AdvanceOutcome::Applied { record, .. } | AdvanceOutcome::Skipped { record, .. } => {
-                Ok(Turn::EndedRound(record))
-            }
-            _ => Ok(Turn::Computed { votes: StopReasons::NONE }),
-        }
-    }
-
-    /// Takes the data of a round. `false` if the node does not know them yet. Collective.
-    fn assign(&mut self, round: u64) -> Result<bool, diloco::Error> {
-        let since = round * self.cluster.settings().inner_steps;
-        let world = self.cluster.trainer().mesh().world();
-        let words = run_on_rank_zero(world.as_ref(), || {
-            let found = self.spool.assignment(round, since).map_err(diloco::Error::exchange)?;
-            Ok::<_, diloco::Error>(
-                found.map_or_else(Vec::new, |a| vec![a.peer, a.peers, a.since, a.first, a.batches]),
-            )
-        })?;
-        let [peer, peers, since, first, batches] = words[..] else { return Ok(false) };
-        // If the ranks have less memory than those before, they do less, and the update weighs less.
-        let batches = batches.clamp(1, self.work.max_batches());
-        self.timeouts.set_batches_per_step(u32::try_from(batches).unwrap_or(u32::MAX));
-        self.cluster.assign(StepAssignment { peer, peers, since, first, batches });
-        Ok(true)
-    }
-
-    /// Whether the training may do the steps of a round from its present state. If it is private, its noise follows from
-    /// the state with which the round has begun. Collective.
-    fn begin_private_round(&mut self, round: u64) -> Result<bool, diloco::Error> {
-        let Some((private, begun)) = self.jobs.own.private.zip(self.begun_rounds.as_ref()) else {
-            return Ok(true);
-        };
-        let trainer = self.cluster.trainer();
-        let state = match trainer.steps_done().is_multiple_of(self.cluster.settings().inner_steps) {
-            true => Some(trainer.state_roots()?.root()),
-            false => None,
-        };
-        let found = run_on_rank_zero(trainer.mesh().world().as_ref(), || {
-            let found = match state {
-                Some(state) => begun.begin(round, state).map(|may| may.then_some(state)),
-                // It goes on in the middle of a round.
-                None => begun.state(round),
-            };
-            let found = found.map_err(diloco::Error::exchange)?;
-            Ok::<_, diloco::Error>(found.map_or_else(String::new, |state| state.to_string()))
-        })?;
-        self.private_round = found.parse().ok().map(|state| private.from_state(state));
-        Ok(self.private_round.is_some())
-    }
-
-    fn wait(&self) -> Result<Turn, diloco::Error> {
-        thread::sleep(POLL_PERIOD);
-        let world = self.cluster.trainer().mesh().world();
-        let has_ended = world.rank() == 0 && self.spool.has_membership_ended();
-        let vote = if has_ended { StopReasons::MEMBERSHIP_ENDED } else { self.vote() };
-        Ok(Turn::Waited { votes: vote.gather(world.as_ref())? })
-    }
-
-    /// What this rank wants: to stop, or to go on.
-    fn vote(&self) -> StopReasons {
-        vote_of(&self.timeouts, &self.stop)
-    }
-
-    pub(super) fn save(&mut self) -> Result<(), diloco::Error> {
-        let begun = Instant::now();
-        self.cluster.trainer().mesh().world().set_timeout(self.timeouts.disk_timeout());
-        self.folder.save(&self.cluster, &self.rules, &self.work)?;
-        self.timeouts.record_save(begun.elapsed());
-        Ok(())
+    fn rules(&mut self) -> &mut [Aggregator] {
+        &mut self.rules
     }
 }
 
-/// What a rank wants: to stop, or to go on.
-pub(super) fn vote_of(timeouts: &Timeouts, stop: &StopSignal) -> StopReasons {
-    if timeouts.is_time_up() {
-        stop.request_for_time_limit();
-    }
-    stop.reasons()
-}
-
-/// The inner steps of this member, or of one that it audits. The two must be the same to the last bit.
-pub(super) struct InnerSteps<'a> {
-    /// The text.
-    pub loader: &'a Loader,
-    /// How a private member takes the steps of this round.
-    pub private: Option<&'a PrivateTraining>,
-    /// Take notice of every step.
-    pub counters: &'a [&'a WorkCounter],
-}
-
-impl InnerSteps<'_> {
-    /// One step on what is assigned. Collective.
-    pub fn step(
-        &self,
-        cluster: &mut Cluster,
-        vote: StopReasons,
-    ) -> Result<StepOutcome, diloco::Error> {
-        let outcome = match self.private {
-            Some(private) => {
-                let outcome = private.step(self.loader, cluster.trainer_mut(), vote)?;
-                // Others would see it, and it has no noise.
-                StepOutcome { loss: 0.0, ..outcome }
-            }
-            None => {
-                let batch = cluster.batch(self.loader)?;
-                cluster.trainer_mut().step(&batch, vote)?
-            }
-        };
-        self.counters.iter().for_each(|work| work.add(&outcome, cluster.assignment().batches));
-        let is_round_over = outcome.step.is_multiple_of(cluster.settings().inner_steps);
-        if let Some(private) = self.private.filter(|_| is_round_over) {
-            let epsilon = private.epsilon_after(outcome.step);
-            self.counters.iter().for_each(|work| work.set_epsilon(epsilon));
-        }
-        if ends_segment(outcome.step, cluster.settings().inner_steps) {
-            let state = cluster.trainer().state_roots()?.root();
-            self.counters.iter().for_each(|work| work.add_state(state));
-        }
-        Ok(outcome)
-    }
-}
-
-/// Whether the receipt of a round has the state after `step`: after its last step, and after an eighth of
-/// its steps each time, but at least ten. Hashing a state takes about as long as a hundredth of ten steps.
-fn ends_segment(step: u64, inner_steps: u64) -> bool {
-    let every = inner_steps.div_ceil(MAX_SEGMENTS as u64).max(MIN_SEGMENT_STEPS);
-    let step = (step + inner_steps - 1) % inner_steps + 1;
-    step == inner_steps || step.is_multiple_of(every)
-}
-
-/// How many steps of a round are over when its segment `number` begins.
-pub(super) fn steps_before_segment(number: usize, inner_steps: u64) -> u64 {
-    let mut ends = (1..=inner_steps).filter(|step| ends_segment(*step, inner_steps));
-    number.checked_sub(1).map_or(0, |before| ends.nth(before).unwrap_or(inner_steps))
-}
-
-/// What the training has done. `votes` are those of all ranks to stop.
-enum Turn {
-    Computed { votes: StopReasons },
-    Waited { votes: StopReasons },
-    EndedRound(RoundRecord),
-}
-
-/// How often the trainer looks for the result of an exchange.
+/// How often the trainer polls the spool while it waits.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
-/// So hashing takes only a small part of the time.
-const MIN_SEGMENT_STEPS: u64 = 10;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_round_has_at_most_eight_segments_and_its_end() {
-        let ends = |inner_steps: u64| -> Vec<u64> {
-            (inner_steps + 1..=2 * inner_steps).filter(|&s| ends_segment(s, inner_steps)).collect()
-        };
-        assert_eq!(ends(1), [2]);
-        assert_eq!(ends(10), [20]);
-        assert_eq!(ends(25), [35, 45, 50]);
-        assert_eq!([0, 1, 2, 3, 4].map(|n| steps_before_segment(n, 25)), [0, 10, 20, 25, 25]);
-        for inner_steps in 1..600 {
-            let ends = ends(inner_steps);
-            assert!(ends.len() <= MAX_SEGMENTS && ends.last() == Some(&(2 * inner_steps)));
-        }
-    }
-}

@@ -10,9 +10,9 @@ use borsh::BorshDeserialize;
 use borsh::BorshSerialize;
 
 use crate::crypto::Hash;
+use crate::diloco::StepRecord;
 use crate::protocol::MAX_SEGMENTS;
 use crate::spool::UpdateWork;
-use crate::train::StepOutcome;
 
 /// Counts inner steps, and the time that they and the exchanges take. Clones share it.
 #[derive(Clone, Debug)]
@@ -52,12 +52,18 @@ impl WorkCounter {
         self.max_batches
     }
 
-    /// Counts an inner step on `batches` batches.
-    pub fn add(&self, step: &StepOutcome, batches: u64) {
+    /// Counts an inner step.
+    pub fn add_step(&self, step: &StepRecord) {
+        if let Some(root) = step.state {
+            self.add_state(root);
+        }
+        if let Some(epsilon) = step.epsilon {
+            self.set_epsilon(epsilon);
+        }
         let mut work = self.lock();
         work.steps += 1;
-        work.batches += batches;
-        work.loss += step.loss * batches as f64;
+        work.batches += step.batches;
+        work.loss += step.outcome.loss * step.batches as f64;
     }
 
     /// Remembers the root of the training state at the end of a segment. Those of long ago are forgotten.
@@ -90,7 +96,7 @@ impl WorkCounter {
     }
 
     /// The training of a private member has revealed so much until now.
-    pub fn set_epsilon(&self, epsilon: f64) {
+    fn set_epsilon(&self, epsilon: f64) {
         self.lock().epsilon_millionths = Some((epsilon * 1e6).ceil() as u64);
     }
 

@@ -19,7 +19,7 @@ use crate::files;
 
 /// An exchange that waits until the node has fetched the update of another member, and publishes that one. Nobody can
 /// see it from the bytes alone.
-pub struct CopyingExchange<E> {
+pub(super) struct CopyingExchange<E> {
     /// The way to the other members.
     pub inner: E,
     /// The folder in which the node keeps what it has fetched.

@@ -1,19 +1,71 @@
-//! Trainers that lie, to test a federation. `simulate::attack` has those that only send another update.
+//! Byzantine trainers, for testing a federation. Attacks on the update alone are shared with the
+//! simulator, in `simulate::attack`.
 
-pub(super) mod copying;
+mod copying;
 
-use super::TrainerFolder;
+use std::path::Path;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use copying::CopyingExchange;
+
+use super::Behavior;
 use super::WorkCounter;
-use crate::diloco;
+use crate::crypto::PeerId;
 use crate::diloco::Cluster;
+use crate::diloco::Error;
+use crate::diloco::Exchange;
+use crate::diloco::Resume;
+use crate::diloco::RoundPhase;
 use crate::diloco::StepAssignment;
+use crate::diloco::StepRecord;
+use crate::diloco::fragments;
 use crate::files;
+use crate::genesis::Genesis;
 use crate::protocol::AuditFinding;
-use crate::train::StepOutcome;
+use crate::simulate::attack::AttackKind;
+use crate::simulate::attack::AttackingExchange;
 
-/// How a trainer lies.
+/// An attack by a member, as `--lie` names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TrainingLie {
+pub enum MemberAttack {
+    /// The member trains honestly but publishes a different update.
+    Update(AttackKind),
+    /// The trainer itself cheats.
+    Training(TrainingAttack),
+}
+
+impl MemberAttack {
+    /// Its name on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Update(kind) => kind.name(),
+            Self::Training(attack) => attack.name(),
+        }
+    }
+
+    fn all() -> impl Iterator<Item = Self> {
+        let updates = AttackKind::ALL.into_iter().filter(|kind| kind.is_possible_alone());
+        updates.map(Self::Update).chain(TrainingAttack::ALL.map(Self::Training))
+    }
+}
+
+/// A name that is not that of a [`MemberAttack`].
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("one of {}", MemberAttack::all().map(MemberAttack::name).collect::<Vec<_>>().join(", "))]
+pub struct UnknownAttack;
+
+impl FromStr for MemberAttack {
+    type Err = UnknownAttack;
+
+    fn from_str(name: &str) -> Result<Self, UnknownAttack> {
+        Self::all().find(|attack| attack.name() == name).ok_or(UnknownAttack)
+    }
+}
+
+/// How a trainer cheats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TrainingAttack {
     /// It computes half of the steps, and claims all.
     FewerSteps,
     /// It reads the first batch of the data again and again.
@@ -36,7 +88,7 @@ pub enum TrainingLie {
     SleepingAuditor,
 }
 
-impl TrainingLie {
+impl TrainingAttack {
     /// All of them.
     pub const ALL: [Self; 10] = [
         Self::FewerSteps,
@@ -66,44 +118,98 @@ impl TrainingLie {
             Self::SleepingAuditor => "sleeping_auditor",
         }
     }
+}
 
-    pub(super) fn before_step(self, cluster: &mut Cluster) -> Result<(), diloco::Error> {
-        let (done, steps) = (cluster.steps_done(), cluster.settings().inner_steps);
-        match self {
-            Self::SameBatch => {
-                let assignment = cluster.assignment();
-                let (peer, peers, since, first) = (0, 1, done, 0);
-                cluster.assign(StepAssignment { peer, peers, since, first, ..assignment });
+/// The [`Behavior`] of a member that runs an attack.
+#[derive(Debug)]
+pub struct Byzantine {
+    attack: MemberAttack,
+    /// Attackers with different indices send different noise.
+    index: usize,
+    blobs: PathBuf,
+}
+
+impl Byzantine {
+    /// The member `peer`, whose node stores the updates that it fetches in `blobs`.
+    pub fn new(attack: MemberAttack, genesis: &Genesis, peer: PeerId, blobs: PathBuf) -> Self {
+        let mut keys: Vec<_> = genesis.members.iter().map(|member| member.key).collect();
+        keys.sort();
+        let index = keys.iter().position(|key| *key == peer).unwrap_or(keys.len());
+        Self { attack, index, blobs }
+    }
+
+    fn training_attack(&self) -> Option<TrainingAttack> {
+        if let MemberAttack::Training(attack) = self.attack { Some(attack) } else { None }
+    }
+}
+
+impl Behavior for Byzantine {
+    fn wrap_exchange(
+        &self,
+        inner: Box<dyn Exchange>,
+        job: &Resume<'_>,
+    ) -> Result<Box<dyn Exchange>, Error> {
+        let fragments = fragments(&job.plan.dims, job.settings.fragments);
+        let layouts = fragments.into_iter().map(|fragment| fragment.layout).collect();
+        let codec = job.codec.clone();
+        Ok(match self.attack {
+            MemberAttack::Training(TrainingAttack::CopiedUpdate) => {
+                Box::new(CopyingExchange { inner, blobs: self.blobs.clone(), codec, layouts })
             }
-            Self::ForgedMoments if done.is_multiple_of(steps) => {
+            MemberAttack::Training(_) => inner,
+            MemberAttack::Update(kind) => {
+                let exchange = AttackingExchange::new(inner, (kind, self.index), codec, layouts);
+                Box::new(exchange.map_err(Error::exchange)?)
+            }
+        })
+    }
+
+    fn before_phase(
+        &self,
+        phase: RoundPhase,
+        cluster: &mut Cluster,
+        work: &WorkCounter,
+    ) -> Result<(), Error> {
+        let Some(attack) = self.training_attack() else { return Ok(()) };
+        let (done, steps) = (cluster.steps_done(), cluster.settings().inner_steps);
+        match (attack, phase) {
+            (TrainingAttack::SameBatch, RoundPhase::Train) => {
+                let batches = cluster.assignment().batches;
+                cluster.assign(StepAssignment {
+                    since: done,
+                    batches,
+                    ..StepAssignment::new(0, 1)
+                });
+            }
+            (TrainingAttack::ForgedMoments, RoundPhase::Train) if done.is_multiple_of(steps) => {
                 cluster.inner_mut().reset_moments()?;
             }
+            (TrainingAttack::ForgedResidual, RoundPhase::Publish(_)) => cluster.forget_residuals(),
+            (TrainingAttack::ForgedLoss, RoundPhase::Publish(_)) => work.halve_loss(),
             _ => {}
         }
         Ok(())
     }
 
-    pub(super) fn after_step(
-        self,
+    fn after_step(
+        &self,
         cluster: &mut Cluster,
-        outcome: &StepOutcome,
+        step: &StepRecord,
         counters: &[&WorkCounter],
-    ) -> Result<(), diloco::Error> {
-        let (steps, batches) = (cluster.settings().inner_steps, cluster.assignment().batches);
-        if cluster.steps_done() % steps != steps / 2 {
-            return Ok(());
-        }
-        match self {
-            Self::FewerSteps => {
-                let left_out = steps - steps / 2;
-                cluster.skip(left_out);
+    ) -> Result<(), Error> {
+        let steps = cluster.settings().inner_steps;
+        match self.training_attack().filter(|_| cluster.steps_done() % steps == steps / 2) {
+            Some(TrainingAttack::FewerSteps) => {
+                let skipped = steps - steps / 2;
+                cluster.skip(skipped);
                 let state = cluster.trainer().state_roots()?.root();
+                let claimed = StepRecord { epsilon: None, state: None, ..*step };
                 for work in counters {
-                    (0..left_out).for_each(|_| work.add(outcome, batches));
+                    (0..skipped).for_each(|_| work.add_step(&claimed));
                     work.add_state(state);
                 }
             }
-            Self::FalseStep => {
+            Some(TrainingAttack::FalseStep) => {
                 let tensors = cluster.fragment(0).tensors.clone();
                 let mut weights = vec![0.0; cluster.outer(0).weights().len()];
                 cluster.trainer().read_tensors(&tensors, &mut weights)?;
@@ -115,30 +221,17 @@ impl TrainingLie {
         Ok(())
     }
 
-    pub(super) fn before_update(self, cluster: &mut Cluster, work: &WorkCounter) {
-        match self {
-            Self::ForgedResidual => cluster.forget_residuals(),
-            Self::ForgedLoss => work.halve_loss(),
-            _ => {}
-        }
-    }
-
-    pub(super) fn after_update(
-        self,
-        folder: &TrainerFolder,
-        step: u64,
-    ) -> Result<(), diloco::Error> {
-        if self == Self::HiddenState {
-            files::remove_dir(&folder.state(step))?;
+    fn after_publish(&self, saved_state: &Path) -> Result<(), Error> {
+        if self.training_attack() == Some(TrainingAttack::HiddenState) {
+            files::remove_folder(saved_state)?;
         }
         Ok(())
     }
 
-    /// What it says of every update that it should audit.
-    pub(super) fn finding(self) -> Option<AuditFinding> {
-        match self {
-            Self::FalseAccusation => Some(AuditFinding::Update),
-            Self::SleepingAuditor => Some(AuditFinding::Equal),
+    fn finding_without_replay(&self) -> Option<AuditFinding> {
+        match self.training_attack()? {
+            TrainingAttack::FalseAccusation => Some(AuditFinding::Update),
+            TrainingAttack::SleepingAuditor => Some(AuditFinding::Equal),
             _ => None,
         }
     }

@@ -10,7 +10,7 @@ use neuroshard::checkpoint;
 use neuroshard::crypto::Hash;
 use neuroshard::diloco::StepAssignment;
 use neuroshard::diloco::own_state_files;
-use neuroshard::member::TrainingLie;
+use neuroshard::member::TrainingAttack;
 use neuroshard::protocol::AuditFinding;
 use neuroshard::protocol::Receipt;
 use neuroshard::protocol::UpdateBlob;
@@ -222,13 +222,13 @@ fn every_lie_of_a_trainer_is_found() {
     const TRAINING: AuditFinding = AuditFinding::Training { right_steps: 0 };
     for (lie, expected) in [
         ("sign_flip", [Update; 3]),
-        (TrainingLie::FewerSteps.name(), [TRAINING; 3]),
-        (TrainingLie::SameBatch.name(), [TRAINING; 3]),
-        (TrainingLie::FalseStep.name(), [TRAINING; 3]),
-        (TrainingLie::ForgedLoss.name(), [Work; 3]),
+        (TrainingAttack::FewerSteps.name(), [TRAINING; 3]),
+        (TrainingAttack::SameBatch.name(), [TRAINING; 3]),
+        (TrainingAttack::FalseStep.name(), [TRAINING; 3]),
+        (TrainingAttack::ForgedLoss.name(), [Work; 3]),
         // In the beginning there is nothing to forge.
-        (TrainingLie::ForgedMoments.name(), [Equal, TRAINING, TRAINING]),
-        (TrainingLie::ForgedResidual.name(), [Equal, Update, Update]),
+        (TrainingAttack::ForgedMoments.name(), [Equal, TRAINING, TRAINING]),
+        (TrainingAttack::ForgedResidual.name(), [Equal, Update, Update]),
     ] {
         assert_eq!(audit(train(Some(lie), 3, |_, _, _| ()), 1), expected, "{lie}");
     }

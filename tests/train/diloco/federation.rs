@@ -7,18 +7,19 @@ use neuroshard::aggregate;
 use neuroshard::aggregate::Aggregator;
 use neuroshard::backend;
 use neuroshard::codec;
-use neuroshard::codec::Codec;
+use neuroshard::codec::{Codec, UpdateId};
 use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::crypto::PeerId;
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::diloco;
 use neuroshard::diloco::{
-    AdvanceOutcome, Cluster, ClusterSetup, InMemoryExchange, RoundRecord, Settings, StepAssignment,
+    AdvanceOutcome, Cluster, ClusterSetup, Error, Exchange, InMemoryExchange, RoundDriver,
+    RoundHost, RoundPhase, RoundRecord, RoundResult, Settings, StepAssignment,
 };
 use neuroshard::ops::Kernels;
 use neuroshard::parallel::Mesh;
-use neuroshard::train::{Plan, Trainer};
+use neuroshard::train::{Plan, StepOutcome, Trainer};
 
 /// A model that trains in milliseconds, with no round extents.
 const MICRO: &str = r#"
@@ -192,7 +193,7 @@ impl<'a> Federation<'a> {
     /// One turn of cluster `i`; whether it did anything.
     pub fn advance(&mut self, i: usize, steps: u64) -> bool {
         let losses = &mut self.losses[i];
-        let progress = diloco::advance(
+        let progress = advance(
             &mut self.clusters[i],
             steps,
             &self.job.loader,
@@ -201,8 +202,11 @@ impl<'a> Federation<'a> {
             &mut |step| losses.push(step.loss),
         );
         match progress.unwrap_or_else(|e| panic!("cluster {i}: {e}")) {
-            AdvanceOutcome::Done | AdvanceOutcome::Waiting { .. } => false,
-            AdvanceOutcome::Trained { .. } | AdvanceOutcome::Published { .. } => true,
+            AdvanceOutcome::Done | AdvanceOutcome::Waiting => false,
+            AdvanceOutcome::Trained(_) | AdvanceOutcome::Published => true,
+            AdvanceOutcome::Begun | AdvanceOutcome::LeftOut(_) | AdvanceOutcome::SittingOut => {
+                unreachable!()
+            }
             AdvanceOutcome::Skipped { why, .. } => panic!("cluster {i}: {why}"),
             AdvanceOutcome::Applied { record, rejected } => {
                 assert_eq!(rejected, []);
@@ -224,4 +228,52 @@ impl<'a> Federation<'a> {
 pub fn ends(losses: &[f64]) -> (f64, f64) {
     let mean = |part: &[f64]| part.iter().sum::<f64>() / part.len() as f64;
     (mean(&losses[..4]), mean(&losses[losses.len() - 4..]))
+}
+
+/// Hosts a round driver on any exchange. The cluster keeps its assignment.
+struct Host<'a> {
+    exchange: &'a mut dyn Exchange,
+    rules: &'a mut [Aggregator],
+}
+
+impl RoundHost for Host<'_> {
+    fn assignment(&mut self, cluster: &Cluster, _: u64) -> Result<Option<StepAssignment>, Error> {
+        Ok(Some(cluster.assignment()))
+    }
+
+    fn publish(&mut self, _: &Cluster, id: &UpdateId, bytes: &Arc<[u8]>) -> Result<(), Error> {
+        self.exchange.publish(id, bytes)
+    }
+
+    fn collect(&mut self, id: &UpdateId) -> Result<Option<RoundResult>, Error> {
+        self.exchange.collect(id)
+    }
+
+    fn rules(&mut self) -> &mut [Aggregator] {
+        self.rules
+    }
+}
+
+/// One turn of a cluster in a run of `steps` inner steps: it trains until something else is due,
+/// or publishes, or applies. `each` sees every inner step.
+pub fn advance(
+    cluster: &mut Cluster,
+    steps: u64,
+    loader: &Loader,
+    exchange: &mut dyn Exchange,
+    rules: &mut [Aggregator],
+    each: &mut dyn FnMut(&StepOutcome),
+) -> Result<AdvanceOutcome, Error> {
+    let (mut driver, mut host) = (RoundDriver::new(steps, loader, None), Host { exchange, rules });
+    loop {
+        let outcome = driver.advance(cluster, &mut host)?;
+        match &outcome {
+            AdvanceOutcome::Begun => continue,
+            AdvanceOutcome::Trained(step) => each(&step.outcome),
+            _ => return Ok(outcome),
+        }
+        if !matches!(driver.phase(cluster), RoundPhase::Begin(_) | RoundPhase::Train) {
+            return Ok(outcome);
+        }
+    }
 }

@@ -18,7 +18,7 @@ use neuroshard::diloco::{
 };
 use neuroshard::parallel::Mesh;
 
-use crate::diloco::federation::{Federation, Job, averaging};
+use crate::diloco::federation::{Federation, Job, advance, averaging};
 
 const PEERS: u64 = 2;
 const STEPS: u64 = 24;
@@ -74,17 +74,11 @@ impl Rank<'_> {
         }
         while until == STEPS || cluster.steps_done() < until {
             let loader = &self.job.loader;
-            let progress = diloco::advance(
-                &mut cluster,
-                STEPS,
-                loader,
-                &mut exchange,
-                &mut rules,
-                &mut |_| {},
-            );
+            let progress =
+                advance(&mut cluster, STEPS, loader, &mut exchange, &mut rules, &mut |_| {});
             match progress {
                 Ok(AdvanceOutcome::Done) => break,
-                Ok(AdvanceOutcome::Waiting { .. }) => thread::sleep(Duration::from_millis(1)),
+                Ok(AdvanceOutcome::Waiting) => thread::sleep(Duration::from_millis(1)),
                 Ok(_) => {}
                 Err(error) => panic!("cluster {}, rank {}: {error}", self.peer, self.world.rank()),
             }

@@ -14,7 +14,7 @@ use neuroshard::diloco::{
 };
 use neuroshard::train::StopReasons;
 
-use crate::diloco::federation::{Federation, Job, averaging, ends};
+use crate::diloco::federation::{Federation, Job, advance, averaging, ends};
 use crate::diloco::reference;
 
 /// Outer weights of all fragments, in the model's order.
@@ -239,17 +239,18 @@ fn a_cluster_that_was_away_goes_on_from_the_round_of_the_others() {
     let mut exchange = Ahead(Arc::new(OuterState::from_parts(3, weights.clone(), Vec::new())));
     let mut next = |cluster: &mut Cluster| {
         let rules = &mut [job.aggregator()];
-        diloco::advance(cluster, 100, &job.loader, &mut exchange, rules, &mut |_| ()).unwrap()
+        advance(cluster, 100, &job.loader, &mut exchange, rules, &mut |_| ()).unwrap()
     };
-    assert_eq!(next(cluster), AdvanceOutcome::Trained { steps: 4 });
-    assert_eq!(next(cluster), AdvanceOutcome::Published { fragment: 0 });
+    assert!(matches!(next(cluster), AdvanceOutcome::Trained(last) if last.outcome.step == 4));
+    assert_eq!(next(cluster), AdvanceOutcome::Published);
+    assert!(cluster.update(0).is_some());
     assert!(matches!(next(cluster), AdvanceOutcome::Applied { .. }));
     // Three rounds of four steps are over.
     assert_eq!((cluster.steps_done(), cluster.outer(0).round()), (12, 3));
     assert_eq!(cluster.pseudo_gradient(0).unwrap(), vec![0.0; weights.len()]);
     // It learns the same again from there, so nothing may come twice.
     assert!(cluster.residual(0).values().iter().all(|&value| value == 0.0));
-    assert_eq!(next(cluster), AdvanceOutcome::Trained { steps: 4 });
+    assert!(matches!(next(cluster), AdvanceOutcome::Trained(last) if last.outcome.step == 16));
 }
 
 #[test]
@@ -287,7 +288,7 @@ fn an_update_that_does_not_count_is_named_and_not_lost() {
                 }
                 let loader = &job.loader;
                 let progress =
-                    diloco::advance(cluster, 8, loader, &mut exchange, rules, &mut |_| ()).unwrap();
+                    advance(cluster, 8, loader, &mut exchange, rules, &mut |_| ()).unwrap();
                 if let AdvanceOutcome::Applied { rejected, record } = progress {
                     let named: Vec<_> = rejected.iter().map(|(peer, _)| *peer).collect();
                     assert_eq!(named.len(), usize::from(bytes_came(what)), "{what}");
@@ -326,7 +327,7 @@ fn a_round_of_too_few_updates_passes_and_nothing_comes_twice() {
             if cluster.outer(0).round() == 1 {
                 continue;
             }
-            let progress = diloco::advance(cluster, 8, &job.loader, exchange, rules, &mut |_| ());
+            let progress = advance(cluster, 8, &job.loader, exchange, rules, &mut |_| ());
             if let AdvanceOutcome::Skipped { record, why } = progress.unwrap() {
                 assert_eq!((record.round, record.contributed), (0, None));
                 assert_eq!(record.moved, diloco::OuterStepStats::NONE);
