@@ -7,7 +7,6 @@ use std::thread::sleep;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::federated_job::FederatedJob;
 use super::node::set_genesis;
 use super::output::Stdout;
 use super::{Failure, node};
@@ -18,6 +17,7 @@ use crate::crypto::{Hash, PeerId};
 use crate::genesis::Genesis;
 use crate::genesis::UpdateFormat;
 use crate::genesis::is_plain_name;
+use crate::job::federation::FederatedJob;
 use crate::model;
 use crate::node::AdmissionProgress;
 use crate::node::Entrance;

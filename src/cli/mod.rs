@@ -3,13 +3,11 @@
 //! Flags and printing only: the application logic is in [`crate::job`]. Results go to stdout,
 //! progress and errors to stderr. An error is printed with its causes, one per line.
 
-mod agreed_model;
 mod audit;
 mod bench;
 mod checkpoint;
 mod completion;
 mod config;
-mod continuation;
 mod data;
 mod device;
 mod difference;
@@ -17,8 +15,6 @@ mod doctor;
 mod eval;
 mod export;
 mod federated;
-mod federated_job;
-mod federated_jobs;
 mod generate;
 mod genesis;
 mod genesis_plan;
@@ -30,7 +26,6 @@ mod join;
 mod judge;
 mod launch;
 mod ledger;
-mod lie;
 mod localnet;
 mod logits;
 mod machine;

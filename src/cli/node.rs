@@ -10,10 +10,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use super::agreed_model::AgreedModel;
-use super::continuation::continue_prompt;
 use super::device;
-use super::federated_job::FederatedJob;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::{CommandStatus, Failure, genesis, join};
@@ -23,6 +20,9 @@ use crate::data::Dataset;
 use crate::files;
 use crate::genesis::Admission;
 use crate::genesis::Genesis;
+use crate::job::federation::AgreedModel;
+use crate::job::federation::FederatedJob;
+use crate::job::federation::continue_prompt;
 use crate::node;
 use crate::node::AdmissionRefusal;
 use crate::node::Condition;

@@ -4,9 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::federated_jobs::PrivateText;
 use super::grow::grow_in_place;
-use super::lie::Lie;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::progress::{ProgressPrinter, SlowNotice};
@@ -18,9 +16,11 @@ use crate::data::Dataset;
 use crate::data::PASSAGE;
 use crate::data::RepeatedText;
 use crate::job::check_tokenizer_of;
+use crate::job::federation::PrivateText;
 use crate::job::{
     Rank, all_prefer_amx, attachments, check_vocab, deadline, place_layers, plan_for,
 };
+use crate::member::MemberAttack;
 use crate::metrics::RunFolder;
 use crate::ops::Kernels;
 use crate::train;
@@ -57,11 +57,11 @@ pub struct Args {
     pub threads: usize,
     /// With --node: where the text of a private member is, if this member is the private one or audits it. For an audit, the
     /// folder also has the member's files `privacy-*`. Can be repeated. See docs/PRIVACY.md.
-    #[arg(long, value_name = "NAME=FOLDER", requires = "node", value_parser = PrivateText::parse)]
+    #[arg(long, value_name = "NAME=FOLDER", requires = "node")]
     pub private_text: Vec<PrivateText>,
     /// With --node: lies, to test a federation.
-    #[arg(long, value_name = "KIND", requires = "node", hide = true, value_parser = Lie::parse)]
-    pub lie: Option<Lie>,
+    #[arg(long, value_name = "KIND", requires = "node", hide = true)]
+    pub lie: Option<MemberAttack>,
 }
 
 const EXAMPLES: &str = "\
@@ -88,7 +88,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             .into());
     }
     if let Some(dir) = &args.node {
-        return federated::run(dir, args, (&stop, begun), out);
+        return federated::run(dir, args, &stop, begun, out);
     }
     // Errors are reported later, once for all ranks. Also a rank with an error must meet the others,
     // so the place does not depend on what a rank finds in the folder.

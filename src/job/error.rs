@@ -58,6 +58,9 @@ pub enum Error {
     /// Training, or communication between ranks, failed.
     #[error(transparent)]
     Train(#[from] train::Error),
+    /// A federation's trainer or agreed model failed.
+    #[error(transparent)]
+    Federation(#[from] super::FederationError),
     /// With several ranks: this rank's own failure, which the other ranks know of.
     #[error(transparent)]
     Shared(#[from] Arc<Error>),

@@ -4,6 +4,7 @@ mod arithmetic;
 mod device;
 mod error;
 mod model;
+pub(crate) mod federation;
 mod ranks;
 mod setup;
 
@@ -17,6 +18,7 @@ pub use model::{GenerationEvent, Model, ModelError, ModelOptions, Score};
 pub(crate) use model::{MAX_TOKENS, check_tokenizer_of, free_bytes, generate_tokens};
 pub(crate) use model::{check_directory, checkpoints_of, explain, find_checkpoint, run_of};
 pub(crate) use model::{did_you_mean, similar_run};
+pub use federation::FederationError;
 pub use ranks::Rank;
 pub(crate) use ranks::RankMesh;
 pub(crate) use setup::{attachments, check_vocab, deadline, plan_for};

@@ -7,9 +7,6 @@ use std::path::PathBuf;
 
 use clap::builder::RangedU64ValueParser;
 
-use crate::cli::federated_job::FederatedJob;
-use crate::cli::federated_jobs::PrivateText;
-use crate::cli::lie::Lie;
 use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
 use crate::cli::{Failure, genesis};
@@ -20,6 +17,9 @@ use crate::data::Manifest;
 use crate::files;
 use crate::genesis::Genesis;
 use crate::genesis::GenesisMember;
+use crate::job::federation::FederatedJob;
+use crate::job::federation::PrivateText;
+use crate::member::MemberAttack;
 use crate::node::{KEY_FILE, load_or_create_key};
 use crate::parallel::{self, RankMemory, RankPosition};
 
@@ -44,8 +44,7 @@ pub struct Args {
     /// (docs/TRUST.md): fewer_steps, same_batch, false_step, copied_update, forged_loss,
     /// forged_moments, forged_residual, hidden_state, false_accusation or sleeping_auditor.
     #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK, alias = "attack")]
-    #[arg(value_parser = Lie::parse)]
-    pub lie: Lie,
+    pub lie: MemberAttack,
     /// Total running time, including startup and shutdown.
     #[arg(long, value_name = "MINUTES", default_value = DEFAULT_MINUTES)]
     pub minutes: f64,
@@ -64,7 +63,7 @@ pub struct Args {
     /// Train this member with differential privacy on the dataset in this directory
     /// (docs/PRIVACY.md). Requires a public dataset in data.dir, and privacy.epsilon. Can be
     /// repeated.
-    #[arg(long, value_name = "NAME=FOLDER", value_parser = PrivateText::parse)]
+    #[arg(long, value_name = "NAME=DIR")]
     pub private_text: Vec<PrivateText>,
     /// Grow the model as soon as the members can train a larger one.
     #[arg(long)]

@@ -12,12 +12,13 @@ use std::thread::sleep;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::agreed_model::AgreedModel;
-use super::federated_jobs::{PrivateText, check_texts};
-use super::lie::Lie;
 use super::output::Stdout;
 use super::{CommandStatus, Failure, genesis, node};
+use crate::cli::summary;
 use crate::genesis::Genesis;
+use crate::job::federation::AgreedModel;
+use crate::job::federation::{PrivateText, check_texts};
+use crate::member::MemberAttack;
 use crate::node::NodePhase;
 use crate::node::NodeStatus;
 use crate::node::unix_time;
@@ -36,7 +37,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         args.dir.clone().unwrap_or_else(|| PathBuf::from(format!("runs/localnet-{}", unix_time())));
     let genesis = args.genesis(&dir)?;
     let honest = args.honest(genesis.members.len())?;
-    if let (Lie::Training(lie), 0) = (args.lie, genesis.audit_percent()) {
+    if let (MemberAttack::Training(lie), 0) = (args.lie, genesis.audit_percent()) {
         let name = lie.name();
         return Err(format!(
             "--lie {name}: only audits can detect it; remove federation.audit_percent"
@@ -194,7 +195,7 @@ fn describe_attackers(
 }
 
 fn print_sample(what: &str, model: &AgreedModel, out: &mut Stdout) -> Result<(), Failure> {
-    let text = model.sample()?.join("\n    ");
+    let text = summary::sample_lines(model.trainer(), &model.job.dataset)?.join("\n    ");
     out.line(format_args!("\n{what}:\n    {text}\n"))
 }
 

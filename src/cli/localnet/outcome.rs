@@ -6,12 +6,13 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::cli::agreed_model::AgreedModel;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
+use crate::cli::summary;
 use crate::cli::{CommandStatus, Failure};
 use crate::crypto::Hash;
 use crate::files;
+use crate::job::federation::AgreedModel;
 use crate::node::ConvictionStatus;
 use crate::node::NodePhase;
 use crate::node::NodeStatus;
@@ -87,7 +88,8 @@ impl Outcome {
             files::remove_dir(&run)?;
         }
         self.model.write_run(&run)?;
-        let text = self.model.sample()?.join("\n    ");
+        let text =
+            summary::sample_lines(self.model.trainer(), &self.model.job.dataset)?.join("\n    ");
         out.line(format_args!("\nfinal sample:\n    {text}\n"))?;
         out.line(format_args!("rounds         {}", self.rounds))?;
         if let Some(found) = &self.evaluation {

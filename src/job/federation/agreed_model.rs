@@ -1,21 +1,19 @@
-//! The model on which the members of a federation have agreed, read from the folder of a node.
+//! The model that the members of a federation have agreed on, read from a node's directory.
 
 use std::path::Path;
 
-use super::Failure;
-use super::federated_job::{FederatedJob, federation_settings};
-use super::summary;
+use super::error::model_error;
+use super::{FederatedJob, FederationError, federation_settings};
 use crate::backend;
 use crate::data::Batch;
 use crate::diloco::Fragment;
 use crate::diloco::OuterState;
 use crate::diloco::fragments;
-use crate::error_chain::one_line;
 use crate::export;
 use crate::files;
 use crate::genesis::Genesis;
 use crate::genesis::UpdateFormat;
-use crate::job::attachments;
+use crate::job::{Error, attachments};
 use crate::metrics::RunFolder;
 use crate::model;
 use crate::model::Dims;
@@ -30,9 +28,9 @@ use crate::train::Trainer;
 
 /// The weights on which the members have agreed.
 pub struct AgreedWeights {
-    /// Exchanges that are in them.
+    /// The number of exchanges that they include.
     pub exchanges: u64,
-    /// The extents of the model, which may have grown.
+    /// The dimensions of the model, which may have grown.
     pub dims: Dims,
     /// By fragment.
     pub parts: Vec<(Fragment, OuterState)>,
@@ -40,12 +38,12 @@ pub struct AgreedWeights {
 
 impl AgreedWeights {
     /// Reads what the node in `dir` has saved after its last exchange. `None` if there was none.
-    pub fn read(dir: &Path, genesis: &Genesis) -> Result<Option<Self>, Failure> {
+    pub fn read(dir: &Path, genesis: &Genesis) -> Result<Option<Self>, Error> {
         let path = dir.join(OUTER_STATE);
         let Some(file) = files::open(&path)? else { return Ok(None) };
         let format = UpdateFormat::new(genesis)?;
         let saved = SavedOuter::read(file, genesis.hash(), &format.all_elements())
-            .map_err(|error| format!("{}: {}", path.display(), one_line(&error)))?;
+            .map_err(|error| FederationError::OuterState(path, error))?;
         let dims = *format.dims(saved.size);
         let states = saved.parts.into_iter().map(|(outer, _)| outer);
         let parts = fragments(&dims, genesis.outer.fragments).into_iter().zip(states).collect();
@@ -58,7 +56,7 @@ pub struct AgreedModel {
     /// The job of the federation.
     pub job: FederatedJob,
     genesis: Genesis,
-    /// The same with the present model.
+    /// `genesis` with the current model.
     grown: Genesis,
     trainer: Trainer,
     exchanges: u64,
@@ -66,15 +64,15 @@ pub struct AgreedModel {
 
 impl AgreedModel {
     /// The weights before the first exchange.
-    pub fn new(genesis: &Genesis) -> Result<Self, Failure> {
+    pub fn new(genesis: &Genesis) -> Result<Self, Error> {
         let job = FederatedJob::open(genesis)?;
         let trainer = job.trainer(&backend::Config::cpu())?;
         let (genesis, grown) = (genesis.clone(), genesis.clone());
         Ok(Self { job, genesis, grown, trainer, exchanges: 0 })
     }
 
-    /// Takes over what the node in `dir` has saved after its last exchange, if there was one.
-    pub fn read(&mut self, dir: &Path) -> Result<(), Failure> {
+    /// Loads what the node in `dir` has saved after its last exchange, if there was one.
+    pub fn read(&mut self, dir: &Path) -> Result<(), Error> {
         let weights = AgreedWeights::read(dir, &self.genesis)?;
         let Some(AgreedWeights { exchanges, dims, parts }) = weights else { return Ok(()) };
         if dims != self.job.plan().dims {
@@ -89,18 +87,18 @@ impl AgreedModel {
         Ok(())
     }
 
-    /// Exchanges that are in the weights.
+    /// The number of exchanges that the weights include.
     pub fn exchanges(&self) -> u64 {
         self.exchanges
     }
 
-    /// Some text that the model writes.
-    pub fn sample(&self) -> Result<Vec<String>, Failure> {
-        summary::sample_lines(&self.trainer, &self.job.dataset)
+    /// A trainer that holds the weights.
+    pub fn trainer(&self) -> &Trainer {
+        &self.trainer
     }
 
-    /// The loss on held-out data. `None` if somebody asked to stop.
-    pub fn evaluate(&mut self, stop: &StopSignal) -> Result<Option<Evaluation>, Failure> {
+    /// The loss on held-out data. `None` after a stop request.
+    pub fn evaluate(&mut self, stop: &StopSignal) -> Result<Option<Evaluation>, Error> {
         let mesh = Mesh::single(self.job.plan().parallel.shards);
         let sequences = self.job.plan().train.eval_sequences;
         let Self { job, trainer, .. } = self;
@@ -113,13 +111,14 @@ impl AgreedModel {
 
     /// Writes the model as a run without steps: for `generate`, `eval`, `export` and `train --from`.
     /// `out` must be empty or not exist.
-    pub fn write_run(&self, out: &Path) -> Result<(), Failure> {
+    pub fn write_run(&self, out: &Path) -> Result<(), Error> {
         let config = federation_settings(&self.grown, out);
         let config = config.with_absolute_paths().to_toml()?;
-        let staging = export::stage(out)?;
+        let staging = export::stage(out).map_err(model_error)?;
         let checkpoints = RunFolder::new(staging.dir()).checkpoints();
         self.trainer.write_checkpoint(&checkpoints, &config, &attachments(&self.job.dataset))?;
         let written = staging.write("config.toml", config.as_bytes());
-        Ok(written.and_then(|()| staging.publish()).map_err(export::Error::from)?)
+        let published = written.and_then(|()| staging.publish());
+        published.map_err(|error| model_error(export::Error::from(error)))
     }
 }

@@ -1,4 +1,4 @@
-//! Continues a text with the newest weights of a federation, for the page of a node.
+//! Completes a prompt with a federation's latest weights, for the node's dashboard.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -6,12 +6,13 @@ use std::path::Path;
 use std::time::Duration;
 use std::time::Instant;
 
+use super::FederationError;
 use super::agreed_model::AgreedWeights;
-use super::{Failure, device};
+use super::error::model_error;
 use crate::backend;
 use crate::data::Dataset;
 use crate::genesis::Genesis;
-use crate::job::{GenerateOptions, generate_tokens};
+use crate::job::{Error, GenerateOptions, generate_tokens, open_device};
 use crate::model::NeuroLlm;
 use crate::model::PackedModel;
 use crate::model::Params;
@@ -21,49 +22,36 @@ use crate::ops::elementwise;
 use crate::parallel::available_bytes;
 use crate::tensor::View;
 
-/// What the model writes after `prompt`. It has the weights that the node in `dir` has saved last, so the
-/// node has nothing to do. One thread works, for at most half a minute.
-pub fn continue_prompt(dir: &Path, genesis: &Genesis, prompt: &str) -> Result<String, Failure> {
+/// Completes `prompt` with the weights that the node in `dir` saved last, without involving the
+/// node. Uses one thread for at most half a minute.
+pub fn continue_prompt(dir: &Path, genesis: &Genesis, prompt: &str) -> Result<String, Error> {
     let begun = Instant::now();
     let dims = genesis.model.dims()?;
     check_memory(dir)?;
-    let dataset = Dataset::open(&genesis.data, dims.vocab).map_err(|error| {
-        format!("without the data here, nothing can turn text into tokens ({error})")
-    })?;
-    if genesis.federation.dataset.is_some_and(|hash| hash != dataset.hash()) {
-        return Err(
-            "the data here are others than those of the federation; data.dir in the node's \
-                    genesis.toml names them"
-                .into(),
-        );
+    let dataset = Dataset::open(&genesis.data, dims.vocab).map_err(FederationError::NoDataset)?;
+    if let Some(expected) = genesis.federation.dataset.filter(|hash| *hash != dataset.hash()) {
+        return Err(FederationError::OtherDataset { found: dataset.hash(), expected }.into());
     }
-    // A new text begins after the end of another one. Of a long text the model reads the end.
+    // A new document follows the end of another one. A long prompt is truncated from the left.
     let mut tokens = vec![dataset.end_of_text()];
-    tokens.extend(dataset.encode(prompt).map_err(|error| {
-        format!("{error}; write nothing, and the model begins a text with words that it knows")
-    })?);
+    tokens.extend(dataset.encode(prompt).map_err(FederationError::Prompt)?);
     let positions = genesis.train.seq_len;
-    let count = MAX_TOKENS.min(positions / 2);
-    let tokens = &tokens[tokens.len().saturating_sub(positions - count)..];
-    let kernels = device::open(&backend::Config { threads: 1, ..backend::Config::cpu() })?;
+    let max_tokens = MAX_TOKENS.min(positions / 2);
+    let tokens = &tokens[tokens.len().saturating_sub(positions - max_tokens)..];
+    let kernels = open_device(&backend::Config { threads: 1, ..backend::Config::cpu() })?;
     let model = newest_model(dir, genesis, kernels.as_ref())?;
     let seed = begun.elapsed().subsec_nanos().into();
-    let options = GenerateOptions { max_tokens: count, seed, ..Default::default() };
-    let (request, stop) = (options.request(tokens.to_vec()), [dataset.end_of_text()]);
-    let mut written = Vec::new();
-    let end = generate_tokens(kernels.as_ref(), &model, request, &stop, |token| {
-        written.push(token);
+    let request = GenerateOptions { max_tokens, seed, ..Default::default() }.request(tokens.into());
+    let in_time = |_| {
         if begun.elapsed() < MAX_DURATION {
             ControlFlow::Continue(())
         } else {
             ControlFlow::Break(())
         }
-    });
-    match end {
-        Err(error) if written.is_empty() => Err(error.into()),
-        // What is there is better than nothing.
-        _ => Ok(dataset.decode(&written)?),
-    }
+    };
+    let stop_tokens = [dataset.end_of_text()];
+    let tokens = generate_tokens(kernels.as_ref(), &model, request, &stop_tokens, in_time);
+    Ok(dataset.decode(&tokens.map_err(model_error)?)?)
 }
 
 /// The model with the agreed weights.
@@ -71,10 +59,10 @@ fn newest_model(
     dir: &Path,
     genesis: &Genesis,
     kernels: &dyn Kernels,
-) -> Result<PackedModel, Failure> {
-    let AgreedWeights { dims, parts, .. } = AgreedWeights::read(dir, genesis)?
-        .ok_or("the model has not learnt anything yet; ask it after the first round")?;
-    let mut params = Params::zeros(kernels, &dims)?;
+) -> Result<PackedModel, Error> {
+    let AgreedWeights { dims, parts, .. } =
+        AgreedWeights::read(dir, genesis)?.ok_or(FederationError::Untrained)?;
+    let mut params = Params::zeros(kernels, &dims).map_err(model_error)?;
     let mut named = params.as_mut().into_named();
     for (fragment, outer) in parts {
         let mut rest = outer.weights();
@@ -82,32 +70,29 @@ fn newest_model(
             let weights = &mut named[tensor].1;
             let (own, others) = rest.split_at(weights.shape().len());
             let shape = weights.shape();
-            elementwise::copy(kernels, weights.view_mut(), View::from_slice(own, &shape))?;
+            elementwise::copy(kernels, weights.view_mut(), View::from_slice(own, &shape))
+                .map_err(model_error)?;
             rest = others;
         }
     }
     let (precision, positions) = (genesis.numerics.precision(), genesis.train.seq_len);
-    let model = NeuroLlm::new(kernels, dims, precision, params, positions)?;
-    Ok(PackedModel::new(kernels, model)?)
+    let model = NeuroLlm::new(kernels, dims, precision, params, positions).map_err(model_error)?;
+    PackedModel::new(kernels, model).map_err(model_error)
 }
 
-/// The node must not run out of memory because somebody asks its model.
-fn check_memory(dir: &Path) -> Result<(), Failure> {
-    // The weights, and mostly also a momentum, as they are read. The model has the weights again.
+/// The node must not run out of memory because of a prompt.
+fn check_memory(dir: &Path) -> Result<(), Error> {
+    // The file holds the weights and usually a momentum; the model holds the weights again.
     let saved = fs::metadata(dir.join(OUTER_STATE)).map_or(0, |file| file.len());
     let needed = saved.saturating_mul(2);
     let free = available_bytes().unwrap_or(u64::MAX);
-    match needed <= free / 2 {
-        true => Ok(()),
-        false => Err(format!(
-            "this machine has too little memory for a copy of the model: {} of {} MB are free",
-            free >> 20,
-            needed >> 19
-        )
-        .into()),
+    if needed > free / 2 {
+        return Err(
+            FederationError::OutOfMemory { free_mb: free >> 20, needed_mb: needed >> 19 }.into()
+        );
     }
+    Ok(())
 }
 
-/// The most tokens that the model writes.
 const MAX_TOKENS: usize = 80;
 const MAX_DURATION: Duration = Duration::from_secs(30);

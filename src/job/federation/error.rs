@@ -1,0 +1,133 @@
+//! Errors that only the jobs of a federation have.
+
+use std::path::PathBuf;
+
+use crate::crypto::Hash;
+use crate::data::DataError;
+use crate::diloco;
+use crate::job::{Error, ModelError};
+use crate::member;
+use crate::node::RestoreError;
+use crate::spool;
+
+/// Why a member cannot train, or the agreed model cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum FederationError {
+    /// The local dataset is not the federation's.
+    #[error(
+        "the local dataset has the hash {found}, but the federation trains on {expected}; get its \
+         dataset and start the node with --data DIR"
+    )]
+    OtherDataset {
+        /// Hash of the local dataset.
+        found: Hash,
+        /// The hash in the genesis file.
+        expected: Hash,
+    },
+    /// The member has overridden settings that affect results.
+    #[error(
+        "the federation decides all settings that change results: {}; leave them out",
+        .0.join("; ")
+    )]
+    OtherSettings(Vec<String>),
+    /// A private dataset was not prepared with the federation's tokenizer file.
+    #[error(
+        "{}: prepared with another tokenizer than the federation's dataset; prepare it again with \
+         --tokenizer {}",
+        .0.display(), .1.display()
+    )]
+    OtherTokenizer(PathBuf, PathBuf),
+    /// A federation on synthetic data has a private member.
+    #[error(
+        "this federation trains on synthetic data, whose tokens no other text shares; private \
+         members need a federation with a dataset (data.dir)"
+    )]
+    SyntheticData,
+    /// A private member was not given its own dataset.
+    #[error("{0} is a private member; pass its dataset with --private-text {0}=DIR")]
+    NoPrivateText(String),
+    /// An auditor lacks a file of the private member with this name.
+    #[error(
+        "{}: missing; copy all files privacy-* from the trainer directory of {}, which has them \
+         once it has started",
+        .0.display(), .1
+    )]
+    MissingCopy(PathBuf, String),
+    /// A private member that has published updates has lost its secret.
+    #[error(
+        "{file} is lost; restore it from a backup or from an auditor, but no other file privacy-*, \
+         since those copies are outdated. If nobody has it, first stop the trainers of all \
+         auditors, which would report the next updates as fraud. Then create a new secret \
+         (head -c 32 /dev/urandom > {file}), start this trainer, and give its files privacy-* to \
+         the auditors",
+        file = .0.display()
+    )]
+    LostSecret(PathBuf),
+    /// The model has grown to this many parameters and no longer fits.
+    #[error(
+        "the model of the federation has grown to {0} parameters, and these ranks cannot hold it: \
+         {1}\nStart the trainer on more ranks. Without a trainer, the node still takes part in \
+         consensus and serves data."
+    )]
+    Outgrown(u64, Box<Error>),
+    /// The node's saved outer state cannot be used.
+    #[error("cannot read {}", .0.display())]
+    OuterState(PathBuf, #[source] RestoreError),
+    /// No round has ended yet.
+    #[error("the model is still untrained; try again after the first round")]
+    Untrained,
+    /// The tokenizer is part of a dataset that cannot be opened.
+    #[error("cannot tokenize the prompt without the dataset ({0})")]
+    NoDataset(DataError),
+    /// The prompt cannot be tokenized.
+    #[error("{0}; leave the prompt empty, and the model starts a text with words that it knows")]
+    Prompt(DataError),
+    /// A copy of the model would endanger the node.
+    #[error(
+        "this machine has too little memory for a copy of the model: {free_mb} of {needed_mb} MB \
+         are free"
+    )]
+    OutOfMemory {
+        /// Free memory.
+        free_mb: u64,
+        /// The memory that must be free.
+        needed_mb: u64,
+    },
+    /// The agreed model cannot be run or written.
+    #[error(transparent)]
+    Model(#[from] ModelError),
+    /// The spool cannot be used.
+    #[error(transparent)]
+    Spool(#[from] spool::Error),
+    /// The trainer failed.
+    #[error(transparent)]
+    Member(#[from] member::Error),
+}
+
+impl From<spool::Error> for Error {
+    fn from(error: spool::Error) -> Self {
+        Self::Federation(error.into())
+    }
+}
+
+impl From<member::Error> for Error {
+    fn from(error: member::Error) -> Self {
+        Self::Federation(error.into())
+    }
+}
+
+/// Unwraps failures of the inner training, from which the ranks decide who reports them.
+impl From<diloco::Error> for Error {
+    fn from(error: diloco::Error) -> Self {
+        match error {
+            diloco::Error::Train(error) => Self::Train(error),
+            diloco::Error::Checkpoint(error) => Self::Train(error.into()),
+            other => member::Error::from(other).into(),
+        }
+    }
+}
+
+/// Wraps anything that a [`ModelError`] can hold; for `map_err`.
+pub(super) fn model_error(error: impl Into<ModelError>) -> Error {
+    FederationError::Model(error.into()).into()
+}
