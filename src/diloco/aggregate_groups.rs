@@ -1,4 +1,4 @@
-//! A round with more members than one rule can compare: first in groups, then over their aggregates.
+//! Hierarchical aggregation: first within groups of members, then across the groups.
 
 use std::collections::BTreeSet;
 
@@ -18,11 +18,10 @@ use crate::crypto::PeerId;
 
 /// As [`aggregate_round`], for members that are divided into `groups`.
 ///
-/// The rule makes one aggregate of every group. This is encoded like an update, so groups exchange as
-/// few bytes as members. Then the same rule combines these, each with the weight of the updates in it.
-/// So a member needs the updates of its own group, and one more for every other group. A group that has
-/// too few valid updates for the rule is left out. With fewer than two groups this is
-/// [`aggregate_round`].
+/// The rule aggregates each group. That aggregate is encoded like an update, so groups exchange as
+/// few bytes as members do. The same rule then combines the aggregates, each with the weight of its
+/// updates. A member thus needs its own group's updates and one more per other group. A group with
+/// too few valid updates is left out. With fewer than two groups this is [`aggregate_round`].
 ///
 /// Only the rule over groups has a state; the rules in groups begin each round with the same one.
 pub fn aggregate_groups(
@@ -60,7 +59,7 @@ pub fn aggregate_groups(
     }
     let whole = aggregate_round(aggregator, about, (codec, layout), &aggregates);
     let whole = whole.map_err(|error| match (error, first_failure) {
-        // That there is no group says less than why the first one has no aggregate.
+        // The reason why the first group failed is more useful than "no updates".
         (Error::Aggregate { round, source: aggregate::Error::NoUpdates, .. }, Some(source)) => {
             Error::Aggregate { round, rejected: rejected.len(), source }
         }
@@ -83,7 +82,7 @@ fn weight_of(updates: &[Received], outcome: &AggregationStats) -> u64 {
     counted.fold(0, |sum, update| sum.saturating_add(update.weight))
 }
 
-/// What an update is in the whole, if its group's aggregate is `group` there.
+/// An update's statistics in the overall aggregate, given those of its `group`.
 fn in_whole(update: &UpdateStats, group: &UpdateStats) -> UpdateStats {
     let weight = update.weight.zip(group.weight).map(|(update, group)| update * group);
     UpdateStats { share: update.share * group.share, weight, ..*update }

@@ -1,4 +1,4 @@
-//! From the bytes of a round to its aggregate.
+//! Validates and aggregates the updates of a round.
 
 use super::Error;
 use super::Received;
@@ -18,7 +18,7 @@ use crate::crypto::PeerId;
 pub struct AggregatedRound {
     /// The aggregate, flat.
     pub aggregate: Vec<f32>,
-    /// What the rule made of those that count.
+    /// The rule's statistics of the updates that count.
     pub outcome: AggregationStats,
     /// Those that do not count, and why.
     pub rejected: Vec<(PeerId, Rejection)>,
@@ -35,9 +35,8 @@ pub enum Rejection {
     Several,
 }
 
-/// The aggregate of what was `received` for a round of a fragment, in any order; `aggregator` must be
-/// this fragment's own. An update that is not valid is left out and told of; all clusters leave out the
-/// same ones.
+/// Aggregates the updates `received` for a fragment's round, in any order. `aggregator` must be
+/// that fragment's own. Invalid updates are rejected, identically on all clusters.
 pub fn aggregate_round(
     aggregator: &mut Aggregator,
     about: &UpdateId,

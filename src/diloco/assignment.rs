@@ -8,7 +8,7 @@ use serde::Serialize;
 /// With M places, the cluster at place p reads for inner step `since + t` what a single trainer's
 /// loader has at step `first + t·M + p`: no two clusters, and no two steps, read the same batch (within
 /// an epoch). A fast cluster has several places, one after the other, and reads a batch for each in
-/// every inner step. When clusters come or go, [`Self::next`] goes on behind everything that was
+/// every inner step. When clusters come or go, [`Self::next`] continues behind everything that was
 /// assigned before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -35,7 +35,7 @@ fn is_one(batches: &u64) -> bool {
 }
 
 impl StepAssignment {
-    /// From the beginning of a training.
+    /// From the beginning of a run.
     ///
     /// # Panics
     /// If `peer` is none of the `peers` (a bug of the caller).

@@ -27,8 +27,8 @@ use crate::train::StepOutcome;
 use crate::train::StopReasons;
 use crate::train::Trainer;
 
-/// A cluster. It knows no network and no clock: whoever drives it asks what comes [`Self::next_action`],
-/// carries the bytes of updates, and brings aggregates.
+/// A DiLoCo worker. It has no network and no clock: its driver asks for the [`Self::next_action`],
+/// carries its updates and supplies the aggregates.
 ///
 /// A round of a fragment: [`Self::step`] for H inner steps, [`Self::contribute`], and, tau inner steps
 /// later, [`Self::apply`]. The outer weights that this leaves are the base of the next
@@ -52,7 +52,7 @@ pub struct ClusterSetup<I = Trainer> {
     pub trainer: I,
     /// The same for all clusters of a job.
     pub settings: Settings,
-    /// How updates are written; the same for all.
+    /// How updates are encoded; the same for all.
     pub codec: Arc<dyn Codec>,
     /// Identity of the job; the same for all.
     pub job: Hash,
@@ -68,7 +68,7 @@ pub(super) struct FragmentState {
     pub fragment: Fragment,
     pub outer: Arc<OuterState>,
     pub residual: Residual,
-    /// The last pseudo-gradient; empty before the first, or where nobody wants to compare.
+    /// The last pseudo-gradient; empty before the first one, or without `correlation`.
     pub last: Vec<f32>,
     pub in_flight: Option<InFlight>,
 }
@@ -83,7 +83,7 @@ pub(super) struct InFlight {
 /// What a cluster does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextAction {
-    /// Inner steps, so many before anything else is due.
+    /// Inner steps, until something else is due.
     Train {
         /// How many.
         steps: u64,
@@ -135,8 +135,8 @@ impl<I: InnerTrainer> Cluster<I> {
         Self { trainer, settings, schedule, codec, job, peer, assignment, parts }
     }
 
-    /// What comes next in a training of `steps` inner steps; none when all is done. Rounds that
-    /// would be sent after the last step are not; what is in flight then is applied.
+    /// The next action in a run of `steps` inner steps, or `None` at its end. Updates that would be
+    /// due after the last step are not sent; those in flight are still applied.
     pub fn next_action(&self, steps: u64) -> Option<NextAction> {
         let (done, mut soonest) = (self.steps_done(), steps);
         for (fragment, part) in self.parts.iter().enumerate() {
@@ -179,7 +179,7 @@ impl Cluster {
         Ok(self.trainer.step(batch, StopReasons::NONE)?)
     }
 
-    /// `steps` inner steps on what is assigned; `each` is told of every one.
+    /// Takes `steps` inner steps on the assigned data, and calls `each` after every one.
     pub fn train(
         &mut self,
         loader: &Loader,
@@ -195,12 +195,12 @@ impl Cluster {
 }
 
 impl<I: InnerTrainer> Cluster<I> {
-    /// Leaves out `steps` inner steps: it was late, or was not there.
+    /// Skips `steps` inner steps, for a cluster that was a straggler or absent.
     pub fn skip(&mut self, steps: u64) {
         self.trainer.skip(steps);
     }
 
-    /// Reads from now on what `assignment` says.
+    /// Sets the data that the cluster reads from now on.
     pub fn assign(&mut self, assignment: StepAssignment) {
         self.assignment = assignment;
     }
@@ -215,15 +215,15 @@ impl<I: InnerTrainer> Cluster<I> {
         Ok(local)
     }
 
-    /// Writes the update of a fragment: pseudo-gradient, residual, bytes. Until the round is applied
-    /// the bytes are kept, and [`Self::update`] gives them again.
+    /// Encodes the update of a fragment from its pseudo-gradient and residual. Until the round is
+    /// applied, [`Self::update`] returns the same bytes.
     pub fn contribute(&mut self, fragment: usize) -> Result<(UpdateId, Arc<[u8]>), Error> {
         let delta = self.pseudo_gradient(fragment)?;
         self.contribute_values(fragment, delta)
     }
 
-    /// As [`Self::contribute`], of `delta` in place of the pseudo-gradient: where noise is added for
-    /// privacy, or an attack is played.
+    /// Like [`Self::contribute`], with `delta` as the pseudo-gradient: for privacy noise or
+    /// attacks.
     pub fn contribute_values(
         &mut self,
         fragment: usize,
@@ -241,9 +241,10 @@ impl<I: InnerTrainer> Cluster<I> {
         let bytes = bytes.map_err(|source| Error::Update { round, fragment, source })?;
         let squares = reduce::sum_of_squares(&delta);
         let before = reduce::sum_of_squares(&part.last);
-        let lag1 = match part.last.is_empty() {
-            true => None,
-            false => reduce::cosine(squares, before, reduce::inner_product(&delta, &part.last)),
+        let lag1 = if part.last.is_empty() {
+            None
+        } else {
+            reduce::cosine(squares, before, reduce::inner_product(&delta, &part.last))
         };
         let contributed = ContributionStats {
             pseudo_gradient_norm: squares.sqrt(),
@@ -267,17 +268,17 @@ impl<I: InnerTrainer> Cluster<I> {
     /// Takes the outer step of a fragment's round: outer weights move against `aggregate`, local
     /// weights become `alpha·local + (1 - alpha)·outer`.
     pub fn apply(&mut self, fragment: usize, aggregate: &[f32]) -> Result<RoundRecord, Error> {
-        // A copy where others share it: they are not there yet.
+        // Copy on write: clusters that share the state have not reached this round yet.
         let outer = Arc::make_mut(&mut self.parts[fragment].outer);
         let moved = outer.step(&self.settings, aggregate)?;
         self.update_local_weights(fragment, moved)
     }
 
-    /// As [`Self::apply`], where the outer step has been taken elsewhere: of many clusters in one
-    /// process one does it for all, and they share the result.
+    /// Like [`Self::apply`], with an outer step that was taken elsewhere: by the node, or by one of
+    /// many clusters in a process.
     ///
-    /// A cluster that has sent nothing in that round, or that was away for several, goes on from
-    /// there: its own inner steps since are lost, unless [`Self::contribute_nothing`] has kept them.
+    /// A cluster that sent nothing in that round, or missed several, continues from `outer`. Its
+    /// inner steps since then are lost, unless [`Self::contribute_nothing`] has kept them.
     pub fn adopt(
         &mut self,
         fragment: usize,
@@ -342,8 +343,8 @@ impl Cluster {
         result
     }
 
-    /// Identity of all that decides this cluster's next rounds: inner state, outer state,
-    /// residuals, what it reads, what is in flight.
+    /// Hash of everything that determines this cluster's next rounds: inner state, outer state,
+    /// residuals, data assignment and updates in flight.
     pub fn state_hash(&self) -> Result<Hash, Error> {
         let mut hasher = Hasher::new(Domain::OuterState);
         hasher.update(self.trainer.state_hash()?.as_bytes());
@@ -352,7 +353,7 @@ impl Cluster {
         for word in [peer, peers, since, first] {
             hasher.update(&word.to_le_bytes());
         }
-        // States from before there were several have the same hash today.
+        // Keeps the hash of states that were saved before `batches` existed.
         if batches != 1 {
             hasher.update(&batches.to_le_bytes());
         }
@@ -381,7 +382,7 @@ impl<I: InnerTrainer> Cluster<I> {
         outer_hash(self.parts.iter().map(|part| part.outer.as_ref()))
     }
 
-    /// What an update of a fragment is about now.
+    /// The identity of a fragment's current update.
     pub fn update_id(&self, fragment: usize) -> UpdateId {
         let round = self.parts[fragment].outer.round;
         UpdateId { job: self.job, round, fragment: fragment as u32 }
@@ -397,7 +398,7 @@ impl<I: InnerTrainer> Cluster<I> {
         self.parts.len()
     }
 
-    /// What a fragment is.
+    /// The tensors and layout of a fragment.
     pub fn fragment(&self, fragment: usize) -> &Fragment {
         &self.parts[fragment].fragment
     }
@@ -407,7 +408,7 @@ impl<I: InnerTrainer> Cluster<I> {
         &self.parts[fragment].outer
     }
 
-    /// What the updates of a fragment have not said yet.
+    /// The error-feedback residual of a fragment.
     pub fn residual(&self, fragment: usize) -> &Residual {
         &self.parts[fragment].residual
     }
@@ -417,7 +418,7 @@ impl<I: InnerTrainer> Cluster<I> {
         &self.settings
     }
 
-    /// How updates are written.
+    /// How updates are encoded.
     pub fn codec(&self) -> &Arc<dyn Codec> {
         &self.codec
     }

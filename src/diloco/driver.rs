@@ -238,7 +238,7 @@ fn apply(
         None => return Ok(AdvanceOutcome::Waiting),
         Some(RoundResult::Updates(received)) => received,
         Some(RoundResult::OuterState { outer, moved, is_counted }) => {
-            let record = cluster.take_over(fragment, (outer, moved), is_counted)?;
+            let record = cluster.take_over(fragment, outer, moved, is_counted)?;
             return Ok(AdvanceOutcome::Applied { record, rejected: Vec::new() });
         }
     };

@@ -13,18 +13,18 @@ use crate::data::DataError;
 use crate::files;
 use crate::train;
 
-/// A failure of the outer loop. A cluster that gets one is as it was before the call, but for
-/// inner steps already done; after a failure of its device it must be loaded again.
+/// A failure of the outer loop. The cluster is unchanged, apart from inner steps already taken;
+/// after a device failure it must be loaded again.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The inner training failed.
     #[error(transparent)]
     Train(#[from] train::Error),
     /// The data failed.
-    #[error("the data cannot be read")]
+    #[error("cannot read the training data")]
     Data(#[from] DataError),
     /// An update of this cluster cannot be written.
-    #[error("the update of fragment {fragment} in round {round} cannot be written")]
+    #[error("cannot encode the update of fragment {fragment} in round {round}")]
     Update {
         /// Which round, from 0.
         round: u64,
@@ -43,7 +43,7 @@ pub enum Error {
         /// Why.
         source: aggregate::Error,
     },
-    /// Something infinite, or not a number.
+    /// A value is infinite or NaN.
     #[error("round {round}: {what} has a value that is not finite; nothing was applied")]
     NonFinite {
         /// What.
@@ -51,7 +51,7 @@ pub enum Error {
         /// In which round, from 0.
         round: u64,
     },
-    /// A call that does not fit what the cluster has done so far.
+    /// A call is out of order.
     #[error("fragment {fragment} in round {round}: {what}")]
     OutOfOrder {
         /// Which fragment, from 0.
@@ -71,30 +71,30 @@ pub enum Error {
         /// How many it must have.
         expected: usize,
     },
-    /// Inner steps past what can be counted.
-    #[error("inner step {step} has no place in the data (assignment: {assignment})")]
+    /// An inner step lies outside the data assignment.
+    #[error("inner step {step} is outside the assigned data (assignment: {assignment})")]
     Unassigned {
         /// The step, from 0.
         step: u64,
         /// What is assigned.
         assignment: String,
     },
-    /// The ranks of this cluster have failed together, over its files.
+    /// Saving or loading failed on all ranks.
     #[error(transparent)]
     Checkpoint(#[from] checkpoint::Error),
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("cannot {doing} {}", .path.display())]
     Io {
         /// What was being done.
         doing: &'static str,
         /// To what.
         path: PathBuf,
-        /// The system's words.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
     /// The exchange of updates failed.
-    #[error("updates cannot be exchanged")]
+    #[error("cannot exchange updates")]
     Exchange {
         /// Why.
         source: Box<dyn std::error::Error + Send + Sync>,
@@ -109,8 +109,8 @@ pub enum Error {
     },
     /// A saved cluster of another job.
     #[error(
-        "{} was saved by another job or cluster: {differences}; undo the change, or begin in \
-         another folder",
+        "{} was saved by another job or cluster: {differences}; undo the change, or start in \
+         another directory",
         .path.display()
     )]
     OtherJob {
@@ -155,5 +155,6 @@ impl From<files::Error> for Error {
     }
 }
 
-/// What to do about damage.
-const DAMAGED: &str = "restore the folder from a copy, or remove it and resume from the one before";
+/// The remedy for a damaged state.
+const DAMAGED: &str =
+    "restore the directory from a copy, or remove it and resume from the one before";

@@ -12,7 +12,7 @@ use super::OuterStepStats;
 use crate::codec::UpdateId;
 use crate::crypto::PeerId;
 
-/// A cluster's update as it came.
+/// A cluster's update as received.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Received {
     /// Who sent it.
@@ -23,13 +23,13 @@ pub struct Received {
     pub bytes: Arc<[u8]>,
 }
 
-/// What a network must offer. Nothing of it needs to be trusted but one thing: for a round and
-/// fragment it gives *the same* updates to every cluster, once it gives any.
+/// Carries updates between clusters. It is trusted with one thing only: for a given round and
+/// fragment, it delivers *the same* updates to every cluster.
 pub trait Exchange {
     /// Publishes this cluster's update. Publishing the same again changes nothing.
     fn publish(&mut self, about: &UpdateId, bytes: &Arc<[u8]>) -> Result<(), Error>;
 
-    /// What a round of a fragment came to; none as long as that is not settled.
+    /// The result of a fragment's round, or `None` until that is decided.
     fn collect(&mut self, about: &UpdateId) -> Result<Option<RoundResult>, Error>;
 }
 
@@ -48,7 +48,7 @@ impl<E: Exchange + ?Sized> Exchange for Box<E> {
 pub enum RoundResult {
     /// The updates that count, in any order, one per cluster. The cluster aggregates them itself.
     Updates(Vec<Received>),
-    /// Somebody else has taken the outer step.
+    /// The outer step was taken elsewhere.
     OuterState {
         /// The outer state of the fragment after this round, or after a later one if the cluster was
         /// away.
@@ -60,8 +60,7 @@ pub enum RoundResult {
     },
 }
 
-/// An exchange between clusters of one process: a round is settled when all of a fixed set of
-/// clusters have published.
+/// An exchange between the clusters of one process. A round ends when all of them have published.
 #[derive(Clone, Debug)]
 pub struct InMemoryExchange {
     peer: PeerId,
@@ -104,7 +103,7 @@ impl Exchange for InMemoryExchange {
             bytes: bytes.clone(),
         };
         let received = round.iter().map(received).collect();
-        // Who has published this round has applied the one before.
+        // A cluster that has published this round has applied the previous one.
         if let Some(before) = about.round.checked_sub(1) {
             table.remove(&(before, about.fragment));
         }

@@ -1,4 +1,4 @@
-//! A cluster, and the outer state of all, when the model becomes larger between two rounds.
+//! Grows a cluster and the outer state to a larger model, between two rounds.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,9 +18,10 @@ use crate::model::Params;
 impl OuterState {
     /// The outer state of a larger model: weights and momentum as `growth` carries them. For models with one fragment.
     pub fn grow(&self, growth: &Growth) -> Self {
-        let momentum = match self.momentum.is_empty() {
-            true => Vec::new(),
-            false => grow_values(growth, GrownState::Moments, &self.momentum),
+        let momentum = if self.momentum.is_empty() {
+            Vec::new()
+        } else {
+            grow_values(growth, GrownState::Moments, &self.momentum)
         };
         let weights = grow_values(growth, GrownState::Weights, &self.weights);
         Self { round: self.round, weights, momentum, last: Vec::new() }
@@ -28,9 +29,10 @@ impl OuterState {
 }
 
 impl Cluster {
-    /// This cluster with the larger model of `resume`, whose plan says how it grows. What its updates have not said yet
-    /// is carried along. If an update is in flight, the cluster next ends its round with an outer state of the larger
-    /// model ([`Self::take_over`]). `scratch`: a folder that all ranks see, which is replaced and removed. Collective.
+    /// Grows this cluster, including its residual, to the model of `resume`. If an update is in
+    /// flight, the cluster must next end its round with an outer state of the larger model
+    /// ([`Self::take_over`]). `scratch` is a directory that all ranks see; it is replaced and
+    /// removed. Collective.
     ///
     /// # Panics
     /// If the plan does not grow the model, or if that has several fragments (a bug of the caller).

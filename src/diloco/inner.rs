@@ -8,7 +8,7 @@ use crate::codec::Residual;
 use crate::train;
 use crate::train::Trainer;
 
-/// A training whose weights can be read and overwritten between its steps.
+/// A trainer whose weights can be read and overwritten between steps.
 ///
 /// [`Trainer`] is the real one; a simulation has others, so that the same [`Cluster`] can be driven
 /// through thousands of rounds in a second.
@@ -28,7 +28,7 @@ pub trait InnerTrainer {
     /// Overwrites the tensors with these numbers, which ascend, by `values`.
     fn write_tensors(&mut self, tensors: &[usize], values: &[f32]) -> Result<(), train::Error>;
 
-    /// Forgets what its optimizer remembers beside the weights.
+    /// Resets the optimizer's moments.
     fn reset_moments(&mut self) -> Result<(), train::Error>;
 }
 
@@ -59,17 +59,17 @@ impl InnerTrainer for Trainer {
 }
 
 impl<I: InnerTrainer> Cluster<I> {
-    /// The inner training, whatever it is.
+    /// The inner trainer.
     pub fn inner_mut(&mut self) -> &mut I {
         &mut self.trainer
     }
 
-    /// Facts of the update of a fragment that is in flight.
+    /// Statistics of a fragment's update in flight.
     pub fn contribution_stats(&self, fragment: usize) -> Option<ContributionStats> {
         self.parts[fragment].in_flight.as_ref().map(|sent| sent.contributed)
     }
 
-    /// Forgets what updates have not said yet: a crash that loses it.
+    /// Drops the residuals, to simulate a crash or an attack.
     pub fn forget_residuals(&mut self) {
         for part in &mut self.parts {
             part.residual = Residual::new(part.residual.values().len());

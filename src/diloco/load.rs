@@ -76,9 +76,9 @@ impl Resume<'_> {
 }
 
 impl Cluster {
-    /// The cluster that [`Cluster::save`] wrote into the folder `path`, and what the rules of its
-    /// fragments remember. Every byte is verified; what is of another job is refused, and the
-    /// difference named; no memory is taken on the file's word alone.
+    /// Loads the cluster that [`Cluster::save`] wrote to `path`, and the states of its aggregation
+    /// rules. Every byte is verified, a state of another job is rejected with the differences, and
+    /// no allocation trusts a size in a file.
     ///
     /// Collective: every rank of the cluster reads the outer state, together they read the inner
     /// training; how many have written it does not matter. If one fails, all do.
@@ -90,7 +90,7 @@ impl Cluster {
         let (kernels, plan) = (resume.kernels.clone(), resume.plan);
         let trainer = Trainer::from_checkpoint(kernels, plan, resume.mesh, layers, &inner)?;
         let cluster = Self::from_parts(resume.setup(trainer, manifest.assignment), parts);
-        // The files may each be whole, and of different moments.
+        // Each file may be intact and still come from a different save.
         let is_whole = cluster.state_hash()? == manifest.state_hash;
         let whole = if is_whole { Ok(()) } else { Err(other_moment(path)) };
         agree_after_io(world, whole)?;
@@ -98,7 +98,7 @@ impl Cluster {
     }
 }
 
-/// What stands beside the inner training.
+/// Everything but the inner checkpoint.
 type SavedState = (Manifest, Vec<FragmentState>, Vec<AggregatorState>);
 
 /// Reads the outer state, alone.
@@ -111,8 +111,10 @@ fn outer_state(path: &Path, resume: &Resume<'_>) -> Result<SavedState, Error> {
     }
     let values = floats.into_iter().zip(read_residuals(path, &manifest, &whole)?);
     let (mut parts, mut memories) = (Vec::new(), Vec::new());
-    for ((fragment, entry), values) in whole.into_iter().zip(&manifest.fragments).zip(values) {
-        parts.push(file.part(fragment, entry, values, resume.codec.as_ref())?);
+    for ((fragment, entry), (floats, residual)) in
+        whole.into_iter().zip(&manifest.fragments).zip(values)
+    {
+        parts.push(file.part(fragment, entry, floats, residual, resume.codec.as_ref())?);
         memories.push(file.memory(&parts[parts.len() - 1].fragment)?);
     }
     file.end()?;
@@ -159,11 +161,10 @@ fn other_moment(path: &Path) -> Error {
 
 fn check(path: &Path, manifest: &Manifest, now: &BTreeMap<String, String>) -> Result<(), Error> {
     let differences = differing_settings(&manifest.job, now);
-    match differences.is_empty() {
-        true => Ok(()),
-        false => {
-            let (path, differences) = (path.to_owned(), differences.join("; "));
-            Err(Error::OtherJob { path, differences })
-        }
+    if differences.is_empty() {
+        Ok(())
+    } else {
+        let (path, differences) = (path.to_owned(), differences.join("; "));
+        Err(Error::OtherJob { path, differences })
     }
 }

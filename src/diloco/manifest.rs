@@ -28,7 +28,7 @@ pub(super) struct Manifest {
     pub step: u64,
     /// The cluster's state hash, which covers the inner state too.
     pub state_hash: Hash,
-    /// What must be the same to go on, by key.
+    /// The settings that must match in order to resume, by key.
     pub job: BTreeMap<String, String>,
     /// What the cluster reads.
     pub assignment: StepAssignment,
@@ -76,7 +76,7 @@ pub(super) struct TensorEntry {
     pub hash: Hash,
 }
 
-/// Of what a tensor consists.
+/// The element type of a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Dtype {
     /// Weights or the like.
@@ -130,8 +130,7 @@ impl Manifest {
 }
 
 impl FileEntry {
-    /// All of a safetensors file before its first tensor, if it has these `tensors`. None if their sizes
-    /// are none that a machine can have.
+    /// The header of a safetensors file with these `tensors`, or `None` if their sizes overflow.
     pub fn head_of(tensors: &[TensorEntry]) -> Option<Vec<u8>> {
         let (mut entries, mut end) = (Vec::new(), 0usize);
         for tensor in tensors {
@@ -154,7 +153,7 @@ impl FileEntry {
 }
 
 impl TensorEntry {
-    /// Its bytes; none if that is no number.
+    /// Its size in bytes, or `None` on overflow.
     pub fn size_bytes(&self) -> Option<u64> {
         self.elements.checked_mul(self.dtype.size_bytes() as u64)
     }
@@ -205,7 +204,7 @@ pub(super) const OUTER: &str = "outer.safetensors";
 /// The file with the residuals: what no other member has.
 pub(super) const RESIDUALS: &str = "residuals.safetensors";
 
-/// The folder of the inner checkpoint.
+/// The directory of the inner checkpoint.
 pub(super) const INNER: &str = "inner";
 
 /// What `format` says.

@@ -12,7 +12,7 @@ use crate::crypto::Domain;
 use crate::crypto::Hash;
 use crate::crypto::Hasher;
 
-/// What all clusters hold alike of a fragment: outer weights and momentum, flat.
+/// The state of a fragment that all clusters share: outer weights and momentum, flattened.
 ///
 /// A pseudo-gradient is old minus new, `outer - local`: a gradient, in that subtracting it moves
 /// the outer weights toward the local ones.
@@ -23,7 +23,7 @@ pub struct OuterState {
     pub(super) weights: Vec<f32>,
     /// None without momentum.
     pub(super) momentum: Vec<f32>,
-    /// The last aggregate; none before the first, or where nobody wants to compare.
+    /// The last aggregate; empty before the first one, or without `correlation`.
     pub(super) last: Vec<f32>,
 }
 
@@ -117,14 +117,15 @@ impl OuterState {
         }
         rule.apply(&mut self.weights, &mut self.momentum, aggregate, step_scale);
         self.round += 1;
-        match settings.correlation {
-            true => aggregate.clone_into(&mut self.last),
-            false => self.last = Vec::new(),
+        if settings.correlation {
+            aggregate.clone_into(&mut self.last)
+        } else {
+            self.last = Vec::new()
         }
         Ok(OuterStepStats { aggregate_norm: squares.sqrt(), aggregate_lag1, step_norm, step_scale })
     }
 
-    /// A round that nobody takes an outer step in: only its number passes.
+    /// Advances the round number without an outer step.
     pub fn skip_outer_step(&mut self) {
         self.round += 1;
     }

@@ -1,9 +1,9 @@
-//! The own state of a cluster: what it takes along to its next round, and no other cluster has. These are its
-//! progress, the moments of its optimizer, and what its updates have not said yet.
+//! A cluster's own state: what it carries into its next round and no other cluster has. That is its
+//! progress, its optimizer moments and its residual.
 //!
-//! With it and with the agreed outer state, other clusters can compute the next update again. So a member of a
-//! federation claims the hash of this state with each update, and shows these files to whoever asks. That is
-//! 12 bytes a weight, and the hash covers each of them.
+//! From this state and the agreed outer state, other clusters can replay the next update. A member
+//! therefore commits to its hash with every update, and serves its files on request. They take 12
+//! bytes per weight, all covered by the hash.
 
 use std::fs;
 use std::path::Path;
@@ -41,7 +41,7 @@ use crate::model::Dims;
 use crate::train::Trainer;
 use crate::train::saved_dims;
 
-/// The files with the own state of a cluster that was saved after `step` inner steps, within its folder.
+/// The files with the own state of a cluster that was saved after `step` inner steps, within its directory.
 pub fn own_state_files(settings: &Settings, step: u64) -> Vec<PathBuf> {
     let inner = checkpoint::path_for_step(Path::new(INNER), step);
     let mut files = vec![MANIFEST.into(), RESIDUALS.into(), inner.join(checkpoint::FILES[0])];
@@ -51,7 +51,7 @@ pub fn own_state_files(settings: &Settings, step: u64) -> Vec<PathBuf> {
     files
 }
 
-/// Removes the files that are not [`own_state_files`] from the folder `path` of a saved cluster. Then nobody can load the
+/// Removes the files that are not [`own_state_files`] from the directory `path` of a saved cluster. Then nobody can load the
 /// cluster, but other members can still get its own state.
 pub fn keep_own_state_only(settings: &Settings, path: &Path, step: u64) -> Result<(), Error> {
     let weights =
@@ -66,21 +66,21 @@ pub fn keep_own_state_only(settings: &Settings, path: &Path, step: u64) -> Resul
     Ok(())
 }
 
-/// The hash of the own state in the folder `path`, as its manifests claim it. Who loads the state verifies it.
+/// The hash of the own state in `path`, according to its manifests. Loading verifies it.
 pub fn saved_own_state_hash(path: &Path) -> Result<Hash, Error> {
     let manifest = Manifest::read(path)?;
     let inner = checkpoint::path_for_step(&path.join(INNER), manifest.step);
     Ok(claimed_hash(&manifest, &SavedCheckpoint::open_groups(&inner, &[])?))
 }
 
-/// The model of the cluster that is saved in the folder `path`, as its manifests claim it.
+/// The model of the cluster that is saved in the directory `path`, as its manifests claim it.
 pub fn saved_model(path: &Path) -> Result<Dims, Error> {
     let manifest = Manifest::read(path)?;
     let inner = checkpoint::path_for_step(&path.join(INNER), manifest.step);
     Ok(saved_dims(&SavedCheckpoint::open_groups(&inner, &[])?)?)
 }
 
-/// Reads all [`own_state_files`] in the folder `path`, and checks that they are the state with this `hash`.
+/// Reads all [`own_state_files`] in the directory `path`, and checks that they are the state with this `hash`.
 pub fn verify_own_state(settings: &Settings, path: &Path, hash: Hash) -> Result<(), Error> {
     let manifest = Manifest::read(path)?;
     let inner = checkpoint::path_for_step(&path.join(INNER), manifest.step);
@@ -101,14 +101,15 @@ impl Cluster {
         Ok(combine(&self.trainer.state_roots()?, self.parts.iter().map(hash)))
     }
 
-    /// The cluster of another member after its update of `round`, from [`own_state_files`] in the folder `path`.
-    /// The state must have this `hash`, and every byte is verified. Outer weights and update are missing: the next
-    /// thing that the cluster does is to end this round ([`Self::take_over`]), which replaces them. For models
-    /// with one fragment. Collective.
+    /// Loads another member's cluster as of its update of `round`, from the [`own_state_files`] in
+    /// `path`, and verifies every byte against `hash`. Outer weights and update are missing, so the
+    /// cluster must next end this round with [`Self::take_over`]. For models with one fragment.
+    /// Collective.
     pub fn load_own_state(
         path: &Path,
         resume: &Resume<'_>,
-        (round, hash): (u64, Hash),
+        round: u64,
+        hash: Hash,
     ) -> Result<Self, Error> {
         let step = RoundSchedule::new(&resume.settings).update_due(round, 0);
         let read = || {
@@ -144,9 +145,10 @@ impl Cluster {
 /// What the next update depends on. The end of a round replaces the local weights, unless a part of them stays
 /// (`blend`), or the cluster trains with them until then (`overlap_steps`).
 fn groups(settings: &Settings) -> &'static [TensorGroup] {
-    match settings.blend == 0.0 && settings.overlap_steps == 0 {
-        true => &[TensorGroup::FirstMoments, TensorGroup::SecondMoments],
-        false => &TensorGroup::ALL,
+    if settings.blend == 0.0 && settings.overlap_steps == 0 {
+        &[TensorGroup::FirstMoments, TensorGroup::SecondMoments]
+    } else {
+        &TensorGroup::ALL
     }
 }
 
@@ -155,7 +157,8 @@ fn claimed_hash(manifest: &Manifest, inner: &SavedCheckpoint) -> Hash {
     combine(&inner.state_roots(), manifest.residuals.tensors.iter().map(|tensor| tensor.hash))
 }
 
-/// A hash over the hashes of all parts. So a part that nobody needs is not sent, and cannot be exchanged either.
+/// Combines the hashes of all parts, so that an unneeded part is not sent and yet cannot be
+/// swapped.
 fn combine(inner: &StateRoots, residuals: impl Iterator<Item = Hash>) -> Hash {
     let mut hasher = Hasher::new(Domain::OwnState);
     hasher.update(inner.root().as_bytes());

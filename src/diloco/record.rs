@@ -12,7 +12,7 @@ pub struct ContributionStats {
     pub pseudo_gradient_norm: f64,
     /// Cosine between it and the one of the round before, if both are there and not zero.
     pub pseudo_gradient_lag1: Option<f64>,
-    /// Norm of what the update did not say.
+    /// Norm of the error-feedback residual.
     pub residual_norm: f64,
     /// Length of the update.
     pub update_bytes: u64,
@@ -20,7 +20,7 @@ pub struct ContributionStats {
     pub bits_per_weight: f64,
 }
 
-/// A round of one fragment, complete. Every number is the same on every machine.
+/// A completed round of one fragment. All values are bitwise deterministic.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RoundRecord {
     /// Which round of the fragment, from 0.

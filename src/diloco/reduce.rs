@@ -1,4 +1,5 @@
-//! Sums over flat vectors, in f64 and one fixed order (docs/ARITHMETIC.md, section 17).
+//! Reductions over flat vectors, in f64 and a fixed summation order (docs/ARITHMETIC.md, section
+//! 17).
 //!
 //! Blocks of 4,096 elements; in a block element i goes to partial i mod 8, a chain from +0 over
 //! exact products; partials meet in a butterfly (4, 2, 1), blocks in a chain from +0.

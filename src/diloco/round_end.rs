@@ -13,8 +13,8 @@ use crate::codec::Residual;
 use crate::codec::Update;
 
 impl<I: InnerTrainer> Cluster<I> {
-    /// Takes back the update in flight of a fragment: the round goes on without it, and what it
-    /// said is a residual again. To be called before the round is applied.
+    /// Returns a fragment's update in flight to the residual, because the round continues without
+    /// it. Call this before the round is applied.
     pub fn take_back(&mut self, fragment: usize) -> Result<(), Error> {
         let about = self.update_id(fragment);
         let (round, part) = (about.round, &mut self.parts[fragment]);
@@ -27,9 +27,9 @@ impl<I: InnerTrainer> Cluster<I> {
         taken.map_err(|source| Error::Update { round, fragment, source })
     }
 
-    /// Forgets the update in flight of a fragment, and its residual: the round has ended without it, and
-    /// the cluster goes on from the agreed weights. From there it learns the same again, so what it would
-    /// keep came twice.
+    /// Drops a fragment's update in flight and its residual, because the round has ended without
+    /// it. The cluster relearns the same from the agreed weights, so keeping them would count it
+    /// twice.
     pub fn drop_update(&mut self, fragment: usize) -> Result<(), Error> {
         let (round, part) = (self.parts[fragment].outer.round, &mut self.parts[fragment]);
         match part.in_flight.take() {
@@ -49,12 +49,13 @@ impl<I: InnerTrainer> Cluster<I> {
         self.update_local_weights(fragment, OuterStepStats::NONE)
     }
 
-    /// Ends the round of the update in flight with an outer step that was taken elsewhere, and goes on from that
-    /// state, which may be the one after a later round. `is_counted`: whether the update was part of it.
+    /// Ends the round of the update in flight with an outer state that was computed elsewhere,
+    /// possibly for a later round. `is_counted` says whether the update was part of it.
     pub fn take_over(
         &mut self,
         fragment: usize,
-        (outer, moved): (Arc<OuterState>, OuterStepStats),
+        outer: Arc<OuterState>,
+        moved: OuterStepStats,
         is_counted: bool,
     ) -> Result<RoundRecord, Error> {
         if !is_counted {
@@ -65,8 +66,7 @@ impl<I: InnerTrainer> Cluster<I> {
         Ok(record)
     }
 
-    /// Leaves out the inner steps of rounds that are over, after the cluster was away and has adopted
-    /// the outer state of a later round.
+    /// Skips the inner steps of past rounds, after adopting the outer state of a later one.
     pub fn skip_to_round(&mut self, fragment: usize) {
         let round = self.parts[fragment].outer.round;
         let begins =

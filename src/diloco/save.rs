@@ -1,4 +1,4 @@
-//! Writes a cluster to disk: a folder that is whole or not there at all.
+//! Saves a cluster to disk atomically.
 //!
 //! `00000100/` holds `inner/00000100/`, a checkpoint of the inner training; `outer.safetensors` with
 //! outer weights, momentum, updates in flight and what the aggregation rules remember;
@@ -8,7 +8,7 @@
 //! All ranks of a cluster save together, and any number of ranks can load the result. Each rank
 //! holds the whole outer state, up to five times the size of the weights in host memory; the
 //! first rank writes it. The loaded state must have the state hash that was saved, so files of
-//! two different saves are refused.
+//! two different saves are rejected.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -40,10 +40,10 @@ use crate::crypto::PeerId;
 use crate::files;
 
 impl Cluster {
-    /// Saves everything that decides the next rounds into a folder of `dir`, named after the inner
-    /// steps done; its path. `config` are the run's settings, for people; `rules` are those of the
-    /// fragments, and keep what they remember. A folder of that name is replaced once the new one is
-    /// whole.
+    /// Saves everything that determines the next rounds in a subdirectory of `dir` named after the
+    /// step, and returns its path. `config` is the run's config, for reference; `rules` has each
+    /// fragment's aggregation rule, whose state is saved too. An existing directory of that name is
+    /// replaced once the new one is complete.
     ///
     /// Collective: the ranks of the cluster write the inner training together. All of them hold the
     /// same outer state, which the first one writes; so the bytes do not depend on their number.
@@ -71,7 +71,7 @@ impl Cluster {
         published.map(|()| path)
     }
 
-    /// Writes what stands beside the inner training. For one rank.
+    /// Writes everything but the inner checkpoint. Runs on one rank.
     fn write(&self, folder: &Path, state_hash: Hash, rules: &[Aggregator]) -> Result<(), Error> {
         let memories: Vec<_> = rules.iter().map(|rule| rule.state().to_bytes()).collect();
         let fragment = |part: &FragmentState| FragmentEntry {
@@ -174,7 +174,7 @@ pub(super) mod names {
     }
 }
 
-/// What must be the same to go on, by key.
+/// The settings that must match in order to resume, by key.
 pub(super) fn identity(
     settings: &Settings,
     codec: &dyn Codec,
@@ -196,7 +196,7 @@ pub(super) fn identity(
     all
 }
 
-/// Makes the folder that is not whole yet, an old one of its name removed.
+/// Creates the temporary directory, replacing an old one.
 fn make(dir: &Path, unfinished: &Path) -> Result<(), Error> {
     fs::create_dir_all(dir).map_err(Error::io("create", dir))?;
     files::remove_dir(unfinished)?;

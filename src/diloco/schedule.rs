@@ -2,7 +2,7 @@
 
 use super::Settings;
 
-/// The schedule of a training: a pure function of the inner step.
+/// The schedule of a run: a pure function of the inner step.
 ///
 /// Fragment p of P finishes its round r (from 0) after `r·H + floor((p + 1)·H / P)` inner steps: the
 /// last fragment, and so the only one of a plain DiLoCo, after whole rounds. It is applied

@@ -1,4 +1,4 @@
-//! The outer loop's settings with nothing left open.
+//! The outer loop's settings, with defaults resolved.
 
 use serde::Serialize;
 
@@ -10,13 +10,12 @@ use crate::codec::Codes;
 use crate::codec::Support;
 use crate::validation::ValidationErrors;
 
-/// Settings of the outer loop: valid, and everything decided. All clusters of a job must have the
-/// same.
+/// Validated settings of the outer loop. All clusters of a job must have the same.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Settings {
     /// Inner steps of a round (H).
     pub inner_steps: u64,
-    /// How outer weights move.
+    /// The outer optimizer.
     pub optimizer: Optimizer,
     /// Outer learning rate (eta).
     pub lr: f64,
@@ -37,10 +36,10 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The settings of `config` for `peers` clusters that write their updates by `codec`, and a
-    /// model of `layers` blocks; or all that cannot be.
+    /// Resolves and validates `config` for `peers` clusters that encode their updates with `codec`,
+    /// and a model of `layers` blocks.
     ///
-    /// What `config` leaves open is as published:
+    /// Unset values take the published defaults:
     ///
     /// | updates | H | optimizer | lr | momentum | source |
     /// |---|---|---|---|---|---|
@@ -153,8 +152,7 @@ fn published(config: &Config, peers: u64, is_sparse: bool) -> (Optimizer, f64, f
     }
 }
 
-/// Whether the updates of a codec leave elements out: what it makes of a chunk of values that
-/// are all different says so.
+/// Whether a codec is sparse, found by encoding a chunk of distinct values.
 fn is_sparse(codec: &dyn Codec) -> bool {
     let probe: Vec<f32> = (1..=CHUNK).map(|i| i as f32).collect();
     let mut codes = Codes::default();
@@ -162,7 +160,7 @@ fn is_sparse(codec: &dyn Codec) -> bool {
     codes.chunks().any(|chunk| matches!(chunk.support, Support::Sparse(_)))
 }
 
-/// More is a typing error.
+/// Anything larger must be a typo.
 const MAX_INNER_STEPS: u64 = 1 << 32;
 
 #[cfg(test)]

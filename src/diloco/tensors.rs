@@ -93,10 +93,7 @@ impl Tensors {
         };
         let (words, _) = bytes.as_chunks::<4>();
         let values: Vec<f32> = words.iter().map(|word| f32::from_le_bytes(*word)).collect();
-        match values.len() == elements {
-            true => Ok(values),
-            false => Err(self.lacks(name)),
-        }
+        if values.len() == elements { Ok(values) } else { Err(self.lacks(name)) }
     }
 
     fn bytes(&mut self, name: &str, most: u64) -> Result<Option<Vec<u8>>, Error> {
@@ -124,9 +121,10 @@ impl Tensors {
             last_aggregate: self.f32(&names::last_aggregate(p), elements)?,
             last_pseudo_gradient: self.f32(&names::last_pseudo_gradient(p), elements)?,
         };
-        match floats.weights.len() == elements {
-            true => Ok(floats),
-            false => Err(self.lacks(&names::weights(p))),
+        if floats.weights.len() == elements {
+            Ok(floats)
+        } else {
+            Err(self.lacks(&names::weights(p)))
         }
     }
 
@@ -134,9 +132,10 @@ impl Tensors {
     pub fn residual(&mut self, fragment: &Fragment) -> Result<Residual, Error> {
         let (name, elements) = (names::residual(fragment.index), fragment.layout.elements());
         let values = self.f32(&name, elements)?;
-        match values.len() == elements {
-            true => Ok(Residual::from_values(values)),
-            false => Err(self.lacks(&name)),
+        if values.len() == elements {
+            Ok(Residual::from_values(values))
+        } else {
+            Err(self.lacks(&name))
         }
     }
 
@@ -145,7 +144,8 @@ impl Tensors {
         &mut self,
         fragment: Fragment,
         entry: &FragmentEntry,
-        (values, residual): (Floats, Residual),
+        values: Floats,
+        residual: Residual,
         codec: &dyn Codec,
     ) -> Result<FragmentState, Error> {
         let name = names::in_flight(fragment.index);

@@ -1,13 +1,13 @@
-//! Sees to it that a private member does no step twice from two states.
+//! Ensures that a private member never takes the same step from two different states.
 //!
-//! The noise of a round follows from the state with which it begins, so the same noise never hides two gradients. But each
-//! other try reveals something, and the budget counts every step once. A node signs one receipt for an exchange, ever. That is
-//! not enough: the moments of the optimizer go on to later rounds. So after a crash, a second try of a round would show in later
-//! updates, beside the first one.
+//! The noise of a round is derived from its starting state, so the same noise never masks two
+//! gradients. But every further attempt leaks information, and the privacy budget counts each step
+//! only once. Signing one receipt per exchange is not enough: optimizer moments carry over, so a
+//! second attempt after a crash would show in later updates, next to the first.
 //!
-//! Therefore the trainer writes down with which state it begins a round. All that follows from this state has the same bits
-//! each time, so it may do the round again from there. From another state, it may not. Then it waits for the next round.
-//! The same if it has lost what it wrote down: perhaps it has begun the present round before.
+//! The trainer therefore records the state from which it begins a round. Everything that follows
+//! from that state is bitwise deterministic, so repeating the round from there is safe. From any
+//! other state, or if the record is lost, the trainer waits for the next round.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -29,16 +29,16 @@ pub struct BegunRounds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BegunRound {
-    /// Name of the training. It covers text and secret.
+    /// Identity of the private run, which covers dataset and secret.
     training: Hash,
     round: u64,
-    /// Root of the training state. `None`: nobody knows it any more.
+    /// Root of the training state, or `None` if it is lost.
     state: Option<Hash>,
 }
 
 impl BegunRounds {
-    /// Those of the trainer with this folder. `training`: its name. An error if it was another one, on another text or with
-    /// another secret: nobody would count what both reveal together.
+    /// Opens the record in the directory `trainer`. Fails if it belongs to a run other than
+    /// `training`: nothing would account for what two datasets or secrets leak together.
     pub fn open(trainer: &Path, training: Hash) -> Result<Self, Error> {
         let begun = Self { path: trainer.join(FILE), training };
         match begun.last()? {
@@ -100,7 +100,7 @@ mod tests {
         let open = || BegunRounds::open(dir.path(), training);
         let begin = |round, state| open().unwrap().begin(round, state).unwrap();
         assert!(open().unwrap().is_empty());
-        // The first round is new for sure. Another one may have been begun by a trainer that has lost its folder.
+        // The first round is new for sure. Another one may have been begun by a trainer that has lost its directory.
         assert!(begin(0, one) && begin(0, one) && !begin(0, other));
         fs::remove_file(dir.path().join(FILE)).unwrap();
         assert!(!begin(3, one) && !begin(3, one));

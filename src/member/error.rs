@@ -10,10 +10,10 @@ use crate::validation::ValidationErrors;
 /// Why a member's trainer stops.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The trainer of a private member was given another text than before, or one that audits it.
+    /// A private member or its auditor was given a different dataset or secret than before.
     #[error(
-        "{}: it belongs to another text or another secret; a private member goes on with the same ones, because nobody \
-         would count what several reveal together, and its auditors need copies of them",
+        "{}: it belongs to another text or another secret; a private member must keep both, \
+         because nothing accounts for what several leak together, and its auditors hold copies",
         .path.display()
     )]
     OtherPrivateText {

@@ -1,4 +1,4 @@
-//! The exchange of a real trainer: its updates go into a spool, and its node does the rest.
+//! The [`Exchange`] of a member's trainer: updates go into the spool, and the node does the rest.
 //!
 //! Only rank 0 uses the spool. All ranks call the same methods in the same order, and get the same
 //! results.
@@ -25,7 +25,8 @@ use crate::spool::Spool;
 use crate::spool::UpdateFate;
 use crate::train::check_equal;
 
-/// After more missed rounds, a trainer begins anew from the agreed weights. The ledger forgets its last update later.
+/// A trainer that has missed more rounds than this restarts from the agreed weights. The ledger
+/// remembers its last update for longer.
 const MOST_MISSED: u64 = 4;
 
 /// Runs `read` on rank 0 and returns its result on every rank. Collective.
@@ -79,7 +80,7 @@ impl SpoolExchange {
         Ok(self.query(Spool::newest_size)? > self.size)
     }
 
-    /// What an exchange came to, if the node still has it.
+    /// The result of an exchange, if the node still has it.
     fn read(&self, exchange: u64) -> Result<Option<ExchangeResult>, Error> {
         let elements = self.sizes.get(self.spool.size_after(exchange)?);
         let fragment = (exchange % self.fragments() as u64) as usize;
@@ -93,8 +94,8 @@ impl SpoolExchange {
         self.sizes[0].len()
     }
 
-    /// Takes over what the members have agreed on while the trainer was away. What it has computed for
-    /// rounds that are over is lost, but its optimizer remembers. Collective.
+    /// Adopts what the members agreed on while the trainer was away. Its steps in rounds that have
+    /// ended are lost, but its optimizer state is kept. Collective.
     pub fn catch_up(&self, cluster: &mut Cluster) -> Result<(), diloco::Error> {
         for fragment in 0..cluster.fragments() {
             // An update in flight waits for its own result.
@@ -116,9 +117,9 @@ impl SpoolExchange {
         Ok(())
     }
 
-    /// Whether a saved cluster has published this member's last update, or goes on from there. If not, nobody could
-    /// audit its next update. `has_work`: the work since the last update is known. For models with one fragment.
-    /// Collective.
+    /// Whether a saved cluster published this member's last update or continues from it; otherwise
+    /// nobody could audit its next update. `has_work` says whether the work since that update is
+    /// known. For models with one fragment. Collective.
     pub fn is_continued_by(
         &self,
         cluster: &Cluster,
@@ -131,7 +132,7 @@ impl SpoolExchange {
             let size =
                 self.sizes.iter().position(|size| size[0] == cluster.outer(0).weights().len());
             Ok(match cluster.update(0) {
-                // What it has not published before the model has grown, it cannot publish any more.
+                // An update that was not published before the model grew is obsolete.
                 Some(_) if size != Some(self.size) => published == Some(round),
                 // It may have ended before it could publish the update.
                 Some(_) => published == Some(round) || (published < Some(round) && has_work),
@@ -140,8 +141,8 @@ impl SpoolExchange {
         })
     }
 
-    /// Whether the exchange is over, and the node does not know whether this member's update counted: the member was
-    /// away for long, or the node has the weights from others.
+    /// Whether the exchange is over and the node does not know if this member's update counted,
+    /// because the member was away for long or the node fetched the weights from others.
     /// Collective.
     pub fn has_forgotten(&self, exchange: u64) -> Result<bool, diloco::Error> {
         self.query(|spool| match spool.results()?.last() {
@@ -153,13 +154,13 @@ impl SpoolExchange {
         })
     }
 
-    /// What an exchange came to, if the node still has it. Collective.
+    /// [`Self::read`] on all ranks. Collective.
     pub fn result(&self, exchange: u64) -> Result<Option<ExchangeResult>, diloco::Error> {
         self.share(|| self.read(exchange))
     }
 
-    /// What an exchange came to. If the member was away or late, the others have gone on: then the
-    /// outer state is that after the newest exchange, from where the trainer must go on.
+    /// The result of an exchange. If the member was away or a straggler, the outer state is that of
+    /// the latest exchange, from which the trainer must continue.
     fn result_since(
         &self,
         exchange: u64,
@@ -202,22 +203,22 @@ impl SpoolExchange {
         Ok(result.or_else(|| ExchangeResult::from_file(&file)))
     }
 
-    fn exchange(&self, about: &UpdateId) -> u64 {
-        about.round * self.fragments() as u64 + u64::from(about.fragment)
+    fn exchange(&self, id: &UpdateId) -> u64 {
+        id.round * self.fragments() as u64 + u64::from(id.fragment)
     }
 }
 
 impl Exchange for SpoolExchange {
-    fn publish(&mut self, about: &UpdateId, bytes: &Arc<[u8]>) -> Result<(), diloco::Error> {
-        // Every rank has computed the whole update. A rank with bad memory is noticed here.
+    fn publish(&mut self, id: &UpdateId, bytes: &Arc<[u8]>) -> Result<(), diloco::Error> {
+        // Every rank has computed the whole update, so this detects a rank with faulty memory.
         let hash = Hash::digest(Domain::Update, bytes);
         check_equal(self.world.as_ref(), "another update", hash.as_bytes())?;
-        let (exchange, work) = (self.exchange(about), self.work.take());
+        let (exchange, work) = (self.exchange(id), self.work.take());
         self.query(|spool| spool.write_update(exchange, &work, bytes))
     }
 
-    fn collect(&mut self, about: &UpdateId) -> Result<Option<RoundResult>, diloco::Error> {
-        let (exchange, fragment) = (self.exchange(about), about.fragment as usize);
+    fn collect(&mut self, id: &UpdateId) -> Result<Option<RoundResult>, diloco::Error> {
+        let (exchange, fragment) = (self.exchange(id), id.fragment as usize);
         let result = self.share(|| self.result_since(exchange, fragment))?;
         Ok(result.map(|ExchangeResult { outer, moved, fate }| {
             let is_counted = fate == UpdateFate::Counted;

@@ -1,4 +1,4 @@
-//! Where a trainer keeps its state, so that it can end and start at any time, on other ranks.
+//! A trainer's saved states, from which it can resume at any time and on any number of ranks.
 
 use std::convert::Infallible;
 use std::fs;
@@ -17,20 +17,19 @@ use crate::diloco::Resume;
 use crate::files;
 use crate::train;
 
-/// The folder of a trainer. If no saved state can be used, the trainer goes on from what the members have agreed
-/// on.
+/// A trainer's directory. Without a usable state, the trainer starts from the agreed weights.
 #[derive(Clone, Debug)]
 pub struct TrainerFolder {
     dir: PathBuf,
-    /// The settings in force, for people.
+    /// The effective config, saved for reference.
     config: String,
-    /// Whether other members audit the updates, and need the states before.
+    /// Whether other members audit the updates, for which they need earlier states.
     has_audits: bool,
 }
 
 impl TrainerFolder {
-    /// The folder `dir`, which may not exist yet. Other members audit an update from the state before it. So if
-    /// there are audits, some states stay.
+    /// The directory `dir`, which need not exist yet. With audits, several states are kept, because
+    /// an update is replayed from the state before it.
     pub fn new(dir: &Path, config: String, has_audits: bool) -> Self {
         Self { dir: dir.to_owned(), config, has_audits }
     }
@@ -45,7 +44,7 @@ impl TrainerFolder {
         checkpoint::path_for_step(&self.dir, step)
     }
 
-    /// Saves everything that decides the next rounds, and removes old states. Collective.
+    /// Saves everything that determines the next rounds, and removes old states. Collective.
     pub fn save(
         &self,
         cluster: &Cluster,
@@ -63,7 +62,7 @@ impl TrainerFolder {
             let mut steps = checkpoint::list_steps(&self.dir)?;
             steps.sort_unstable();
             steps.reverse();
-            // The oldest first, because a folder looks newer when a file in it is removed.
+            // Oldest first, because removing a file updates the modification time of its directory.
             for (index, old) in steps.iter().enumerate().skip(1).rev() {
                 let path = self.state(*old);
                 // Others ask for a state when the next one is there.
@@ -84,9 +83,9 @@ impl TrainerFolder {
         modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age > KEPT_TIME))
     }
 
-    /// The cluster as it was saved last. `None` if there is none for which `is_usable` is true; this is also told
-    /// whether the work since the last update is known. If the model has grown since then, the cluster grows. `resumes`: the
-    /// job for each size that the model has had, the present one last. Collective.
+    /// Loads the latest saved cluster that `is_usable` accepts, and grows it to the current size.
+    /// `is_usable` also learns whether the work since the last update is known. `resumes` has the
+    /// job for each size that the model has had, the current one last. Collective.
     pub fn load(
         &self,
         resumes: &[Resume<'_>],
@@ -116,7 +115,7 @@ impl TrainerFolder {
                 Err(error) if is_connection_lost(&error) => return Err(error),
                 // All ranks have the same error.
                 Err(error) if world.rank() == 0 => {
-                    tracing::warn!("cannot go on from there: {error}")
+                    tracing::warn!("cannot resume from there: {error}")
                 }
                 Err(_) => {}
             }
@@ -125,14 +124,14 @@ impl TrainerFolder {
     }
 }
 
-/// Which of these jobs has the model of the saved cluster in the folder `path`. The last one if nobody can tell.
+/// The index of the job whose model the cluster in `path` has; the last one if unknown.
 fn size_of(path: &Path, resumes: &[Resume<'_>]) -> usize {
     let dims = diloco::saved_model(path).ok();
     let known = resumes.iter().position(|resume| Some(resume.plan.dims) == dims);
     known.unwrap_or(resumes.len() - 1)
 }
 
-/// Whether the ranks have lost each other. Then the files may be whole.
+/// Whether communication between ranks failed, in which case the files may be intact.
 pub(super) fn is_connection_lost(error: &diloco::Error) -> bool {
     use checkpoint::Error::Collective;
     match error {
@@ -145,11 +144,11 @@ pub(super) fn is_connection_lost(error: &diloco::Error) -> bool {
     }
 }
 
-/// The trainer itself can go on from the newest states.
+/// The latest states are kept complete, so that the trainer can resume from them.
 const WHOLE_STATES: usize = 2;
 /// While members audit one update, the next ones are written. So the newest states stay, ...
 const KEPT_STATES: usize = 3;
 /// ... and those whose next state is younger than this.
 const KEPT_TIME: Duration = Duration::from_secs(30);
-/// The file with what was done since the last update.
+/// The file with the work since the last update.
 const WORK: &str = "work";

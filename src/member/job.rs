@@ -1,4 +1,4 @@
-//! What the trainer of a member can compute: its own updates, and those of members that it audits.
+//! What a member's trainer can compute: its own updates and those of the members that it audits.
 
 use std::collections::BTreeMap;
 
@@ -12,29 +12,29 @@ use crate::train::PrivateTraining;
 /// What a member trains.
 #[derive(Clone, Debug)]
 pub struct MemberJob<'a> {
-    /// The job and the ranks, to load states: for each size that the model has had, the present one last.
+    /// How to load a state, for each size that the model has had; the current one last.
     pub resumes: Vec<Resume<'a>>,
-    /// Its text.
+    /// Its data.
     pub loader: &'a Loader,
-    /// How it takes its steps, if it is private.
+    /// DP-SGD, if the member is private.
     pub private: Option<&'a PrivateTraining>,
 }
 
 /// The jobs of all members.
 #[derive(Clone, Debug)]
 pub struct MemberJobs<'a> {
-    /// That of this member.
+    /// This member's job.
     pub own: MemberJob<'a>,
-    /// That of every member that is not private.
+    /// The job of every member that is not private.
     pub public: MemberJob<'a>,
-    /// Those of private members. `None`: their text is not here.
+    /// The jobs of private members; `None` if their dataset is not on this machine.
     pub private: BTreeMap<PeerId, Option<MemberJob<'a>>>,
     /// The rounds that this member has begun, if it is private.
     pub begun_rounds: Option<&'a BegunRounds>,
 }
 
 impl<'a> MemberJob<'a> {
-    /// The job with the present model.
+    /// The job with the current model.
     pub(super) fn resume(&self) -> &Resume<'a> {
         &self.resumes[self.resumes.len() - 1]
     }
@@ -52,7 +52,7 @@ impl<'a> MemberJob<'a> {
 }
 
 impl<'a> MemberJobs<'a> {
-    /// What is computed to audit a member. `None`: this trainer cannot do that.
+    /// The job that replays `member`, or `None` if this trainer lacks its dataset.
     pub(super) fn audited(&self, member: PeerId) -> Option<MemberJob<'a>> {
         let job = match self.private.get(&member) {
             Some(private) => private.as_ref()?,

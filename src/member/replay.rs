@@ -29,11 +29,11 @@ use crate::train::all_reduce_or;
 /// An audit of one update.
 pub(super) struct UpdateAudit<'a> {
     pub order: &'a AuditOrder,
-    /// The folder with the member's own state after its last update.
+    /// The directory with the member's own state after its previous update.
     pub state: &'a Path,
     /// What the member trains.
     pub job: &'a MemberJob<'a>,
-    /// Knows what the exchanges came to.
+    /// Supplies the results of exchanges.
     pub link: &'a SpoolExchange,
     /// How long another rank may be silent.
     pub timeout: Duration,
@@ -64,7 +64,7 @@ impl UpdateAudit<'_> {
                 OTHER_FAILURE
             }
         };
-        // The state comes from a stranger, and must not end this trainer. All ranks must say the same.
+        // The state is untrusted and must not bring down this trainer. All ranks must agree.
         match all_reduce_or(self.job.resumes[0].mesh.world().as_ref(), failure)? {
             0 => outcome,
             all if all & BAD_NUMBERS != 0 => Ok(Some(AuditFinding::Training { right_steps: 0 })),
@@ -122,12 +122,12 @@ impl UpdateAudit<'_> {
             return Ok(Some(cluster));
         };
         let first = self.size_in(exchange);
-        let mut cluster =
-            match Cluster::load_own_state(self.state, &resumes[first], (exchange, hash)) {
-                Ok(cluster) => cluster,
-                Err(error) if is_connection_lost(&error) => return Err(error),
-                Err(_) => return Ok(None),
-            };
+        let mut cluster = match Cluster::load_own_state(self.state, &resumes[first], exchange, hash)
+        {
+            Ok(cluster) => cluster,
+            Err(error) if is_connection_lost(&error) => return Err(error),
+            Err(_) => return Ok(None),
+        };
         for resume in &resumes[first + 1..=size] {
             cluster = cluster.grow(resume, &self.state.join("growth"))?;
         }
@@ -172,7 +172,7 @@ impl RoundHost for Replay<'_> {
     fn publish(
         &mut self,
         cluster: &Cluster,
-        about: &UpdateId,
+        id: &UpdateId,
         bytes: &Arc<[u8]>,
     ) -> Result<(), diloco::Error> {
         let (receipt, job) = (&self.audit.order.receipt, self.audit.job.resumes[0].plan);
@@ -181,12 +181,12 @@ impl RoundHost for Replay<'_> {
         let is_whole = (receipt.steps, receipt.tokens, receipt.epsilon_millionths)
             == (done.steps, tokens, done.epsilon_millionths);
         let loss = receipt.loss_micronats;
-        // A trainer that has started again in the middle of the round may not know the first states.
+        // A trainer that restarted in the middle of the round may not know the first states.
         let unknown = done.states.len().saturating_sub(receipt.states.len());
         let mut pairs = done.states.iter().skip(unknown).zip(&receipt.states);
         let right = unknown + pairs.position(|(a, b)| a != b).unwrap_or(receipt.states.len());
         let right_steps = steps_before_segment(right, cluster.settings().inner_steps) as u32;
-        self.finding = Some(if about.round != receipt.exchange || right != done.states.len() {
+        self.finding = Some(if id.round != receipt.exchange || right != done.states.len() {
             AuditFinding::Training { right_steps }
         } else if Hash(*blake3::hash(bytes).as_bytes()) != receipt.update.hash {
             AuditFinding::Update
@@ -203,7 +203,8 @@ impl RoundHost for Replay<'_> {
     }
 }
 
-/// Whether the audited numbers have caused an error. Then the member cannot have computed its update from them.
+/// Whether the audited state itself caused the error. If so, the member cannot have computed its
+/// update from that state.
 fn is_numerical(error: &diloco::Error) -> bool {
     let is_in_training = |error: &train::Error| match error {
         train::Error::ThisRankFailed(inner) => matches!(**inner, train::Error::NonFinite { .. }),

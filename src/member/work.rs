@@ -14,7 +14,7 @@ use crate::diloco::StepRecord;
 use crate::protocol::MAX_SEGMENTS;
 use crate::spool::UpdateWork;
 
-/// Counts inner steps, and the time that they and the exchanges take. Clones share it.
+/// Counts inner steps and the time spent computing and waiting. Clones share the counts.
 #[derive(Clone, Debug)]
 pub struct WorkCounter {
     work: Arc<Mutex<Work>>,
@@ -42,7 +42,7 @@ impl WorkCounter {
         Self { work: Arc::default(), max_batches, largest_size: 0 }
     }
 
-    /// The same for a trainer that would have memory for a larger model: one of this size.
+    /// Sets the largest model size for which the trainer has memory.
     pub fn with_largest_size(self, largest_size: u64) -> Self {
         Self { largest_size, ..self }
     }
@@ -66,7 +66,7 @@ impl WorkCounter {
         work.loss += step.outcome.loss * step.batches as f64;
     }
 
-    /// Remembers the root of the training state at the end of a segment. Those of long ago are forgotten.
+    /// Records the state root at the end of a segment. Only the latest roots are kept.
     pub fn add_state(&self, root: Hash) {
         let states = &mut self.lock().states;
         if states.len() == MAX_SEGMENTS {
@@ -85,27 +85,27 @@ impl WorkCounter {
         self.lock().waited_us += time.as_micros() as u64;
     }
 
-    /// The trainer begins with the agreed weights alone.
+    /// Resets the counts: the trainer starts from the agreed weights alone.
     pub fn begin_fresh(&self) {
         *self.lock() = Work { is_fresh: true, ..Work::default() };
     }
 
-    /// The update is written, and this is the hash of the state with it.
+    /// Records the hash of the state that was saved with the update.
     pub fn set_state(&self, state: Hash) {
         self.lock().state = Some(state);
     }
 
-    /// The training of a private member has revealed so much until now.
+    /// Records the privacy budget spent so far.
     fn set_epsilon(&self, epsilon: f64) {
         self.lock().epsilon_millionths = Some((epsilon * 1e6).ceil() as u64);
     }
 
-    /// For a trainer that lies about its loss.
+    /// For the attack `forged_loss`.
     pub(super) fn halve_loss(&self) {
         self.lock().loss /= 2.0;
     }
 
-    /// What was counted. The counter begins anew.
+    /// Returns the counts and resets them.
     pub fn take(&self) -> UpdateWork {
         let work = std::mem::take(&mut *self.lock());
         UpdateWork {
@@ -129,8 +129,8 @@ impl WorkCounter {
         borsh::to_vec(&(WORK, step, self.lock().clone())).unwrap_or_default()
     }
 
-    /// Continues with the bytes of such a file, if they are whole and belong to `step`. Else it begins
-    /// with zeros, and returns `false`.
+    /// Restores the counts from such a file. If it is damaged or belongs to another step, resets
+    /// them and returns `false`.
     pub(super) fn restore(&self, file: &[u8], step: u64) -> bool {
         let saved: Option<([u8; 4], u64, Work)> = borsh::from_slice(file).ok();
         let saved = saved.filter(|(format, of, _)| (*format, *of) == (WORK, step));

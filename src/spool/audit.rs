@@ -1,4 +1,4 @@
-//! Audits in the spool: the node puts there what is to be computed again, and the trainer what it has found.
+//! Audits in the spool: the node writes what to replay, and the trainer writes its finding.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,27 +15,27 @@ use crate::files;
 use crate::protocol::AuditFinding;
 use crate::protocol::Receipt;
 
-/// What a trainer needs to compute the update of another member again.
+/// What a trainer needs to replay another member's update.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuditOrder {
-    /// Whose update.
+    /// The audited member.
     pub member: PeerId,
-    /// Its name, for people.
+    /// Its display name.
     pub name: String,
     /// Whether another member disputes the update, so that all members audit it.
     pub is_disputed: bool,
     /// What the member claims.
     pub receipt: Receipt,
-    /// Where the member began. `None`: with the agreed weights alone.
+    /// The state from which the member started, or `None` for the agreed weights alone.
     pub before: Option<StateBefore>,
     /// Which data the member reads, by round.
     pub assignments: BTreeMap<u64, StepAssignment>,
-    /// The exchanges with whose results the model has grown, ascending.
+    /// The exchanges after which the model has grown, ascending.
     pub growths: Vec<u64>,
 }
 
-/// The state of a member after its last update. Its files are in the folder of the audit.
+/// The state of a member after its last update. Its files are in the directory of the audit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StateBefore {
@@ -48,12 +48,12 @@ pub struct StateBefore {
 }
 
 impl Spool {
-    /// The folder for the audit of the update with this receipt.
+    /// The directory for the audit of the update with this receipt.
     fn audit(&self, receipt: Hash) -> PathBuf {
         self.audits().join(receipt.to_string())
     }
 
-    /// The folder in which an audit finds the state with which the member began.
+    /// The directory in which an audit finds the state with which the member began.
     pub fn audited_state(&self, receipt: Hash) -> PathBuf {
         self.audit(receipt).join(STATE)
     }
@@ -84,19 +84,19 @@ impl Spool {
         Ok(next)
     }
 
-    /// The updates for whose audits there are folders.
+    /// The updates for whose audits there are directories.
     pub fn audited(&self) -> Result<Vec<Hash>, Error> {
         let dir = self.audits();
         self.refresh(&dir);
         Ok(files::list_names(&dir)?.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
-    /// Tells the node what the trainer has found. `None`: it cannot say.
+    /// Reports the trainer's finding to the node. `None` means that it could not replay the update.
     pub fn write_finding(&self, receipt: Hash, finding: Option<AuditFinding>) -> Result<(), Error> {
         let dir = self.audit(receipt);
         let text = serde_json::to_vec(&finding).unwrap_or_default();
         match files::replace(&dir.join(FINDING), &text) {
-            // The node removes the folder when it is too late, which may be at this moment.
+            // The node removes the directory when the audit expires, which may be right now.
             Err(_) if !dir.exists() => Ok(()),
             written => Ok(written?),
         }

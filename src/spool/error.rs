@@ -9,23 +9,23 @@ use crate::files;
 pub enum Error {
     /// Another trainer uses the spool.
     #[error(
-        "{} is in use: {owner} is its trainer; stop that one first, or wait for its end",
+        "{} is in use: {owner} is its trainer; stop that one first, or wait for it to exit",
         .path.display()
     )]
     InUse {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
         /// Which process, and where.
         owner: String,
     },
-    /// Other users of the machine could send updates in the name of this member.
+    /// Other users of the machine could send updates in this member's name.
     #[error(
-        "others can change files in {}, and the node would sign what they put there; enter this, and \
-         start it again:\n  chmod {change} {}",
+        "other users can modify files in {}, and the node would sign them; run this, then start \
+         it again:\n  chmod {change} {}",
         .path.display(), .path.display()
     )]
     OpenToOthers {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
         /// For `chmod`.
         change: &'static str,

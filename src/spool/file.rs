@@ -1,4 +1,4 @@
-//! The files of a spool, as bytes. Numbers that are not whole are there as their bits.
+//! The binary formats of a spool's files. Floats are stored as their bit patterns.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::crypto::Hash;
 use crate::diloco::OuterState;
 use crate::diloco::OuterStepStats;
 
-/// What a trainer says about its update.
+/// What a trainer reports about its update.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct UpdateWork {
     /// Inner steps.
@@ -20,9 +20,9 @@ pub struct UpdateWork {
     pub max_batches: u64,
     /// The largest size of the model for which it has memory; the first one is 0.
     pub largest_size: u64,
-    /// Mean training loss, in millionths of a nat. Private members do not say it.
+    /// Mean training loss, in millionths of a nat. Private members do not report it.
     pub loss_micronats: u64,
-    /// For a private member: what its training has revealed about a sequence until now, in millionths.
+    /// The privacy budget that a private member has spent so far, in millionths.
     pub epsilon_millionths: Option<u64>,
     /// How long the trainer has computed since its last update, in milliseconds.
     pub computed_ms: u64,
@@ -31,15 +31,14 @@ pub struct UpdateWork {
     /// Root of the training state at the end of every segment of these steps, at most
     /// [`MAX_SEGMENTS`](crate::protocol::MAX_SEGMENTS).
     pub states: Vec<Hash>,
-    /// Hash of what the member takes along to its next round, beside the agreed weights. `None` if nothing is
-    /// audited.
+    /// Hash of the member's own state, which it carries into its next round. `None` without audits.
     pub state: Option<Hash>,
-    /// Whether these steps began with the agreed weights alone: without moments, and without a residual.
+    /// Whether these steps started from the agreed weights alone, without moments or residual.
     pub is_fresh: bool,
 }
 
 impl UpdateWork {
-    /// Batches that an inner step read, rounded if they were not always as many.
+    /// Mean batches per inner step, rounded.
     pub fn batches_per_step(&self) -> u64 {
         let steps = self.steps.max(1);
         self.batches.saturating_add(steps / 2) / steps
@@ -54,7 +53,7 @@ impl UpdateWork {
         file
     }
 
-    /// What such a file says, and the update in it. `None` if it is damaged.
+    /// Parses the file of an update. `None` if it is damaged.
     pub(super) fn from_file(file: &[u8]) -> Option<(Self, Vec<u8>)> {
         let mut rest = file;
         let header = UpdateHeader::deserialize(&mut rest).ok()?;
@@ -77,11 +76,11 @@ pub enum UpdateFate {
     NotCounted,
     /// There was no outer step for anybody.
     NoStep,
-    /// The node has not done the exchange itself, but got the weights from others.
+    /// The node skipped the exchange and fetched the weights from other members.
     Unknown,
 }
 
-/// What an exchange came to, for the trainer.
+/// The result of an exchange, as the trainer needs it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExchangeResult {
     /// The outer state of the fragment after it.
@@ -154,5 +153,5 @@ impl ExchangeResult {
 const UPDATE: [u8; 4] = *b"NSS7";
 const RESULT: [u8; 4] = *b"NSR2";
 
-/// More than any header.
+/// An upper bound on the size of a header.
 pub(super) const HEADER_ROOM: u64 = 512;

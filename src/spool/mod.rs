@@ -1,8 +1,8 @@
-//! The folder between a node and its trainer: what each has for the other.
+//! The spool: the directory through which a node and its trainer communicate.
 //!
 //! The trainer writes its updates, and the node writes the outer state after every exchange. Files
-//! are written beside their place, synced and renamed, and never changed. So either side can crash,
-//! end and start at any time. The trainer never sees a key or a socket.
+//! are written atomically (temporary name, sync, rename) and never modified, so either side can
+//! crash or restart at any time. The trainer never sees a key or a socket.
 
 mod audit;
 mod error;
@@ -38,16 +38,16 @@ use crate::files;
 use crate::files::DirLock;
 use file::HEADER_ROOM;
 
-/// A spool.
+/// A handle to a spool directory.
 #[derive(Clone, Debug)]
 pub struct Spool {
     dir: PathBuf,
-    /// When this side has last changed each folder that it reads.
+    /// When this side last refreshed each directory that it reads.
     refreshed: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
 }
 
 impl Spool {
-    /// The spool in this folder, which is made if it is missing. Only its owner can look into it.
+    /// Opens or creates the spool in `dir`. Only its owner can access it.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         for part in [UPDATES, RESULTS, AUDITS] {
             files::create_dir(&dir.join(part), OWNER_ONLY)?;
@@ -55,12 +55,12 @@ impl Spool {
         Ok(Self { dir: dir.to_owned(), refreshed: Arc::default() })
     }
 
-    /// Checks that nobody else can change the files of the spool, because the node signs what it finds
-    /// there. Who can write to the folder around it could put another spool in its place.
+    /// Checks that no other user can modify the spool, because the node signs what it finds there.
+    /// Write access to the parent directory would allow replacing the spool.
     pub fn check_permissions(&self) -> Result<(), Error> {
-        let around = self.dir.parent().filter(|around| !around.as_os_str().is_empty());
-        let around = around.unwrap_or(Path::new("."));
-        for (path, forbidden, change) in [(around, 0o022, "go-w"), (&self.dir, 0o077, "go-rwx")] {
+        let parent = self.dir.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let parent = parent.unwrap_or(Path::new("."));
+        for (path, forbidden, change) in [(parent, 0o022, "go-w"), (&self.dir, 0o077, "go-rwx")] {
             let found = fs::metadata(path).map_err(files::Error::new("inspect", path))?;
             if found.mode() & forbidden != 0 {
                 return Err(Error::OpenToOthers { path: path.to_owned(), change });
@@ -69,32 +69,32 @@ impl Spool {
         Ok(())
     }
 
-    /// Takes the spool for the trainer in this process, until the lock is dropped. One that is just
-    /// ending gets some time for it; `notify` is told who that is.
+    /// Locks the spool for this process's trainer. Waits briefly for a previous trainer to exit,
+    /// and passes its description to `notify`.
     pub fn lock(&self, notify: impl FnOnce(&str)) -> Result<DirLock, Error> {
         let taken = DirLock::take_within(&self.dir, LOCK_TIMEOUT, notify)?;
         taken.map_err(|held| Error::InUse { path: self.dir.clone(), owner: held.owner })
     }
 
-    /// Tells the trainer whose it is.
+    /// Tells the trainer which member it trains for.
     pub fn write_member(&self, member: PeerId) -> Result<(), Error> {
         // It may have been a member before.
         _ = fs::remove_file(self.dir.join(NO_MEMBER));
         Ok(files::replace(&self.dir.join(MEMBER), member.to_string().as_bytes())?)
     }
 
-    /// Tells the trainer that no round will come any more. Otherwise its job would keep machines for nothing.
+    /// Tells the trainer that no further round will come, so that it releases its machines.
     pub fn end_membership(&self) -> Result<(), Error> {
         Ok(files::replace(&self.dir.join(NO_MEMBER), &[])?)
     }
 
-    /// Whether the member has left the federation, or was excluded.
+    /// Whether the member has left the federation or was ejected.
     pub fn has_membership_ended(&self) -> bool {
         self.refresh(&self.dir);
         self.dir.join(NO_MEMBER).exists()
     }
 
-    /// Whose trainer this is. `None` if the node has not started yet.
+    /// The member's key, or `None` if the node has not started yet.
     pub fn member(&self) -> Option<PeerId> {
         self.refresh(&self.dir);
         fs::read_to_string(self.dir.join(MEMBER)).ok()?.parse().ok()
@@ -112,7 +112,7 @@ impl Spool {
         Some(OsString::from_vec(name).into())
     }
 
-    /// The trainer's update for an exchange. Writing it again changes nothing.
+    /// Writes the trainer's update for an exchange. Idempotent.
     pub fn write_update(
         &self,
         exchange: u64,
@@ -120,10 +120,7 @@ impl Spool {
         bytes: &[u8],
     ) -> Result<(), Error> {
         let path = self.path(UPDATES, exchange);
-        match path.exists() {
-            true => Ok(()),
-            false => Ok(files::replace(&path, &work.to_file(bytes))?),
-        }
+        if path.exists() { Ok(()) } else { Ok(files::replace(&path, &work.to_file(bytes))?) }
     }
 
     /// Reads the trainer's update for an exchange, if there is one. It has at most `max_bytes`. A
@@ -144,13 +141,13 @@ impl Spool {
         numbers(&self.dir.join(UPDATES))
     }
 
-    /// Writes what an exchange came to.
+    /// Writes the result of an exchange.
     pub fn write_result(&self, exchange: u64, result: &ExchangeResult) -> Result<(), Error> {
         Ok(files::replace(&self.path(RESULTS, exchange), &result.to_file())?)
     }
 
-    /// Reads what an exchange came to, if that is known. The fragment has `elements` weights. A damaged
-    /// result is removed.
+    /// Reads the result of an exchange for a fragment of `elements` weights, if there is one. A
+    /// damaged result is removed.
     pub fn read_result(
         &self,
         exchange: u64,
@@ -183,7 +180,7 @@ impl Spool {
         numbers(&self.dir.join(RESULTS))
     }
 
-    /// The newest exchange that has ended of a fragment, where the model has so many.
+    /// The latest completed exchange of `fragment`, in a model with `fragments` fragments.
     pub fn newest(&self, fragment: usize, fragments: usize) -> Result<Option<u64>, Error> {
         let (fragment, fragments) = (fragment as u64, fragments as u64);
         let results = self.results()?;
@@ -209,7 +206,7 @@ impl Spool {
         Ok(found.map(|(_, &assignment)| StepAssignment { since, ..assignment }))
     }
 
-    /// Tells the trainer with the results of which exchanges the model has grown.
+    /// Tells the trainer after which exchanges the model has grown.
     pub fn write_growths(&self, exchanges: &[u64]) -> Result<(), Error> {
         if self.growths().is_ok_and(|known| known == exchanges) {
             return Ok(());
@@ -218,7 +215,7 @@ impl Spool {
         Ok(files::replace(&self.dir.join(GROWTHS), &text)?)
     }
 
-    /// The exchanges with whose results the model has grown, ascending.
+    /// The exchanges after which the model has grown, ascending.
     pub fn growths(&self) -> Result<Vec<u64>, Error> {
         self.refresh(&self.dir);
         let path = self.dir.join(GROWTHS);
@@ -236,7 +233,7 @@ impl Spool {
         Ok(self.growths()?.into_iter().filter(|growth| *growth <= exchange).count())
     }
 
-    /// The same for the newest result.
+    /// How often the model has grown as of the latest result.
     pub fn newest_size(&self) -> Result<usize, Error> {
         self.results()?.last().map_or(Ok(0), |newest| self.size_after(*newest))
     }
@@ -253,7 +250,7 @@ impl Spool {
         Ok(())
     }
 
-    /// The folder with what other members' updates are compared with.
+    /// The directory with audit orders and the states that they need.
     fn audits(&self) -> PathBuf {
         self.dir.join(AUDITS)
     }
@@ -262,8 +259,8 @@ impl Spool {
         self.dir.join(part).join(format!("{exchange:012}"))
     }
 
-    /// Changes the folder that is read next. A network file system may show the files of another
-    /// machine up to a minute late, but a reader that changes the folder itself sees them at once.
+    /// Invalidates the client's cache of `dir`. A network file system may show another machine's
+    /// files up to a minute late, unless the reader has modified the directory itself.
     fn refresh(&self, dir: &Path) {
         let mut last = self.refreshed.lock().unwrap_or_else(PoisonError::into_inner);
         if last.get(dir).is_some_and(|last| last.elapsed() < REFRESH_INTERVAL) {
@@ -278,7 +275,7 @@ impl Spool {
     }
 }
 
-/// The files of a folder whose names are numbers, ascending.
+/// The files of a directory whose names are numbers, ascending.
 fn numbers(dir: &Path) -> Result<Vec<u64>, Error> {
     let names = files::list_names(dir)?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
@@ -286,9 +283,9 @@ fn numbers(dir: &Path) -> Result<Vec<u64>, Error> {
     Ok(numbers)
 }
 
-/// Removes a damaged file, so that it can be written again. An exchange without it ends all the same.
+/// Removes a damaged file so that it can be written again. An exchange can end without it.
 fn discard<T>(path: &Path) -> Option<T> {
-    tracing::warn!("{} is damaged, and removed", path.display());
+    tracing::warn!("{} is damaged and was removed", path.display());
     // If it stays, it is found damaged again.
     _ = fs::remove_file(path);
     None
@@ -300,35 +297,32 @@ fn read(path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error> {
     let mut bytes = Vec::new();
     let read = file.take(max_bytes + 1).read_to_end(&mut bytes);
     read.map_err(|error| files::Error::new("read", path)(error))?;
-    Ok(match bytes.len() as u64 > max_bytes {
-        true => discard(path),
-        false => Some(bytes),
-    })
+    Ok(if bytes.len() as u64 > max_bytes { discard(path) } else { Some(bytes) })
 }
 
-/// The folder that the trainer writes.
+/// The directory that the trainer writes.
 const UPDATES: &str = "updates";
-/// The folder that the node writes.
+/// The directory that the node writes.
 const RESULTS: &str = "results";
-/// The folder for audits; see `audit`.
+/// The directory for audits; see `audit`.
 const AUDITS: &str = "audits";
 /// The file with the member's public key.
 const MEMBER: &str = "member";
 /// The file that is there when the membership has ended.
 const NO_MEMBER: &str = "no-member";
-/// The file with the folder where the trainer keeps its states.
+/// The file with the directory where the trainer keeps its states.
 const TRAINER_FOLDER: &str = "trainer-folder";
-/// Permissions of a folder that others cannot look into.
+/// Permissions of a directory that only its owner can access.
 const OWNER_ONLY: u32 = 0o700;
-/// So often a reader changes the folder that it reads.
+/// How often a reader refreshes a directory.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
-/// So long a trainer waits for the end of another one, which may be saving its state.
+/// How long a trainer waits for a previous one, which may be saving its state.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The file with the data of each round.
 const ASSIGNMENTS: &str = "assignments.json";
 /// The file with the growths of the model.
 const GROWTHS: &str = "growths.json";
-/// More than any list of them.
+/// An upper bound on the size of either list.
 const MAX_ASSIGNMENTS_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]
@@ -402,10 +396,10 @@ mod tests {
     #[test]
     fn a_spool_is_for_one_user_and_one_trainer() {
         let dir = tempfile::tempdir().unwrap();
-        let (around, inside) = (dir.path().to_owned(), dir.path().join("spool"));
+        let (parent, inside) = (dir.path().to_owned(), dir.path().join("spool"));
         let spool = Spool::open(&inside).unwrap();
         spool.check_permissions().unwrap();
-        for (path, change) in [(around, "go-w"), (inside, "go-rwx")] {
+        for (path, change) in [(parent, "go-w"), (inside, "go-rwx")] {
             let before = fs::metadata(&path).unwrap().permissions();
             fs::set_permissions(&path, fs::Permissions::from_mode(0o775)).unwrap();
             let words = spool.check_permissions().unwrap_err().to_string();

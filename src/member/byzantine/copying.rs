@@ -1,4 +1,4 @@
-//! A liar that publishes the update of another member as its own, to test a federation.
+//! The attack `copied_update`: a free rider publishes another member's update as its own.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,12 +17,12 @@ use crate::diloco::Exchange;
 use crate::diloco::RoundResult;
 use crate::files;
 
-/// An exchange that waits until the node has fetched the update of another member, and publishes that one. Nobody can
-/// see it from the bytes alone.
+/// Waits until the node has fetched another member's update, and publishes that. The bytes alone do
+/// not reveal the fraud.
 pub(super) struct CopyingExchange<E> {
-    /// The way to the other members.
+    /// The honest exchange.
     pub inner: E,
-    /// The folder in which the node keeps what it has fetched.
+    /// The directory in which the node keeps what it has fetched.
     pub blobs: PathBuf,
     /// How updates are written.
     pub codec: Arc<dyn Codec>,
@@ -31,8 +31,8 @@ pub(super) struct CopyingExchange<E> {
 }
 
 impl<E> CopyingExchange<E> {
-    fn find_other(&self, about: &UpdateId, own: &[u8]) -> Result<Option<Arc<[u8]>>, diloco::Error> {
-        let layout = &self.layouts[about.fragment as usize];
+    fn find_other(&self, id: &UpdateId, own: &[u8]) -> Result<Option<Arc<[u8]>>, diloco::Error> {
+        let layout = &self.layouts[id.fragment as usize];
         for name in files::list_names(&self.blobs)? {
             // A blob may be removed at any time.
             let path = self.blobs.join(&name);
@@ -40,7 +40,7 @@ impl<E> CopyingExchange<E> {
             let Some(bytes) = fs::read(path).ok().filter(|bytes| is_blob && bytes != own) else {
                 continue;
             };
-            if Update::parse(&bytes, self.codec.as_ref(), layout, about).is_ok() {
+            if Update::parse(&bytes, self.codec.as_ref(), layout, id).is_ok() {
                 return Ok(Some(bytes.into()));
             }
         }
@@ -49,24 +49,24 @@ impl<E> CopyingExchange<E> {
 }
 
 impl<E: Exchange> Exchange for CopyingExchange<E> {
-    fn publish(&mut self, about: &UpdateId, own: &Arc<[u8]>) -> Result<(), diloco::Error> {
+    fn publish(&mut self, id: &UpdateId, own: &Arc<[u8]>) -> Result<(), diloco::Error> {
         let begun = Instant::now();
-        while begun.elapsed() < PATIENCE {
-            if let Some(other) = self.find_other(about, own)? {
-                return self.inner.publish(about, &other);
+        while begun.elapsed() < TIMEOUT {
+            if let Some(other) = self.find_other(id, own)? {
+                return self.inner.publish(id, &other);
             }
             sleep(POLL_PERIOD);
         }
-        self.inner.publish(about, own)
+        self.inner.publish(id, own)
     }
 
-    fn collect(&mut self, about: &UpdateId) -> Result<Option<RoundResult>, diloco::Error> {
-        self.inner.collect(about)
+    fn collect(&mut self, id: &UpdateId) -> Result<Option<RoundResult>, diloco::Error> {
+        self.inner.collect(id)
     }
 }
 
-/// Without another update it publishes its own, and does not lie in this round.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// If no other update arrives within this time, the member publishes its own.
+const TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
@@ -83,8 +83,8 @@ mod tests {
         let codec: Arc<dyn Codec> = codec.codec().unwrap().into();
         let layout = Layout::new([("a", 3)]);
         let encode = |value: f32, round| -> Arc<[u8]> {
-            let about = UpdateId { job: Hash([1; 32]), round, fragment: 0 };
-            codec::encode(codec.as_ref(), &layout, &about, &mut [value; 3]).unwrap().into()
+            let id = UpdateId { job: Hash([1; 32]), round, fragment: 0 };
+            codec::encode(codec.as_ref(), &layout, &id, &mut [value; 3]).unwrap().into()
         };
         let dir = tempfile::tempdir().unwrap();
         let blobs = dir.path().to_owned();
@@ -96,9 +96,9 @@ mod tests {
         let inner = InMemoryExchange::group(&[PeerId::from_index(0)]).remove(0);
         let layouts = vec![layout.clone()];
         let mut exchange = CopyingExchange { inner, blobs, codec: codec.clone(), layouts };
-        let about = UpdateId { job: Hash([1; 32]), round: 4, fragment: 0 };
-        exchange.publish(&about, &own).unwrap();
-        match exchange.collect(&about).unwrap() {
+        let id = UpdateId { job: Hash([1; 32]), round: 4, fragment: 0 };
+        exchange.publish(&id, &own).unwrap();
+        match exchange.collect(&id).unwrap() {
             Some(RoundResult::Updates(received)) => assert_eq!(received[0].bytes, other),
             result => panic!("{result:?}"),
         }

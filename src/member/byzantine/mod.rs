@@ -78,13 +78,13 @@ pub enum TrainingAttack {
     ForgedLoss,
     /// It begins every round with other moments.
     ForgedMoments,
-    /// It leaves out what its last update has not said.
+    /// It drops its residual.
     ForgedResidual,
-    /// It does not show the states from which others could audit it.
+    /// It withholds the states that its auditors need.
     HiddenState,
-    /// It says of every update that it audits that it is false.
+    /// It accuses every member that it audits.
     FalseAccusation,
-    /// It audits nothing, and says that all updates are right.
+    /// It approves every update without replaying it.
     SleepingAuditor,
 }
 

@@ -30,7 +30,7 @@ fn next_update(
                 cluster.train(&job.loader, steps, &mut |_| ()).unwrap();
             }
             NextAction::Apply { fragment } => {
-                cluster.take_over(fragment, agreed.clone(), is_counted).unwrap();
+                cluster.take_over(fragment, agreed.0.clone(), agreed.1, is_counted).unwrap();
             }
             NextAction::Contribute { fragment } => {
                 let (_, bytes) = cluster.contribute(fragment).unwrap();
@@ -99,13 +99,13 @@ fn the_next_update_follows_from_the_own_state_and_the_agreed_weights() {
             }
             let mesh = Mesh::single(job.plan.parallel.shards);
             let resume = resume(&job, &outer, &mesh, 0);
-            let mut other = Cluster::load_own_state(&shared, &resume, (1, hash)).unwrap();
+            let mut other = Cluster::load_own_state(&shared, &resume, 1, hash).unwrap();
             let want = next_update(&mut cluster, &job, &agreed, is_counted);
             let found = next_update(&mut other, &job, &agreed, is_counted);
             assert!(found == want, "{outer:?} {is_counted}");
             // What was removed is not needed for this, but for going on.
             keep_own_state_only(cluster.settings(), &path, 8).unwrap();
-            Cluster::load_own_state(&path, &resume, (1, hash)).unwrap();
+            Cluster::load_own_state(&path, &resume, 1, hash).unwrap();
             Cluster::load(&path, &resume).unwrap_err();
         }
     }
@@ -118,11 +118,11 @@ fn an_own_state_with_another_part_is_refused() {
     let (hash, shared) = (cluster.own_state_hash().unwrap(), temp.path().join("shared"));
     let mesh = Mesh::single(job.plan.parallel.shards);
     let resume = resume(&job, &outer, &mesh, 0);
-    let load = |about| Cluster::load_own_state(&shared, &resume, about);
+    let load = |(round, hash)| Cluster::load_own_state(&shared, &resume, round, hash);
     let verify = || verify_own_state(cluster.settings(), &shared, hash);
     share(&cluster, &path, &shared);
     verify().unwrap();
-    load((1, hash)).unwrap();
+    load(1, hash).unwrap();
     load((0, hash)).expect_err("another round");
     load((1, cluster.state_hash().unwrap())).expect_err("another hash");
 
