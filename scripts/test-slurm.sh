@@ -160,7 +160,7 @@ federated() {
     within 40 grep -qs "^round  *1 " "trainer-$job.ranks.log" &&
     timeout 5 scancel --batch --signal=USR1 "$job" &&
     within 20 grep -q "back into the queue" "trainer-$job.out" && goes_on "$job" &&
-    grep -q "trains for member from step [1-9]" "trainer-$job.ranks.log" &&
+    grep -q "training for member from step [1-9]" "trainer-$job.ranks.log" &&
     grep -q "last step is done" "trainer-$job.ranks.log"
   outcome=$?
   kill $node

@@ -57,7 +57,7 @@ pub struct Args {
     pub threads: usize,
     /// With --node: where the text of a private member is, if this member is the private one or audits it. For an audit, the
     /// folder also has the member's files `privacy-*`. Can be repeated. See docs/PRIVACY.md.
-    #[arg(long, value_name = "NAME=FOLDER", requires = "node")]
+    #[arg(long, value_name = "NAME=DIR", requires = "node")]
     pub private_text: Vec<PrivateText>,
     /// With --node: lies, to test a federation.
     #[arg(long, value_name = "KIND", requires = "node", hide = true)]

@@ -3,8 +3,8 @@
 mod arithmetic;
 mod device;
 mod error;
-mod model;
 pub(crate) mod federation;
+mod model;
 mod ranks;
 mod setup;
 
@@ -12,13 +12,13 @@ pub(crate) use arithmetic::{all_prefer_amx, warn_of_amx};
 pub(crate) use device::open_device;
 pub(crate) use error::Blame;
 pub use error::Error;
+pub use federation::FederationError;
 pub(crate) use model::{CheckpointDiff, ExportedTokenizer, Import, ImportSummary, TensorDiff};
 pub use model::{Completion, EvalOptions, EvalReport, GenerateOptions, Generation};
 pub use model::{GenerationEvent, Model, ModelError, ModelOptions, Score};
 pub(crate) use model::{MAX_TOKENS, check_tokenizer_of, free_bytes, generate_tokens};
 pub(crate) use model::{check_directory, checkpoints_of, explain, find_checkpoint, run_of};
 pub(crate) use model::{did_you_mean, similar_run};
-pub use federation::FederationError;
 pub use ranks::Rank;
 pub(crate) use ranks::RankMesh;
 pub(crate) use setup::{attachments, check_vocab, deadline, plan_for};

@@ -305,7 +305,7 @@ fn a_member_decides_only_what_changes_no_result() {
     refused(member.command(&["optim.lr=0.5"]), "optim.lr was");
     let _trainer = member.start_ranks(1, &[]);
     member.wait("the first trainer", || {
-        fs::read_to_string(member.log()).unwrap().contains("trains for").then_some(())
+        fs::read_to_string(member.log()).unwrap().contains("training for").then_some(())
     });
     refused(member.command(&[]), "is its trainer; stop that one first");
 }
@@ -317,7 +317,7 @@ fn a_trainer_waits_until_its_node_starts_for_the_first_time() {
     fs::rename(&file, &away).unwrap();
     let count = || {
         let log = fs::read_to_string(member.log()).unwrap_or_default();
-        log.matches("waits until the node").count()
+        log.matches("waiting for the node").count()
     };
     let trainer = member.start_ranks(1, &[]);
     member.wait("a line", || (count() == 1).then_some(()));

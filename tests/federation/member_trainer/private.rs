@@ -142,7 +142,7 @@ fn a_private_member_does_no_round_twice_from_two_states() {
     let trainer = start(&member);
     let log = member.log();
     let is_left_out = |round: u64| {
-        let words = format!("round {round:>4}  left out: it may have begun");
+        let words = format!("round {round:>4}  left out: it may have started");
         fs::read_to_string(&log).unwrap().contains(&words).then_some(())
     };
     member.wait("a refusal", || is_left_out(2));
@@ -154,7 +154,7 @@ fn a_private_member_does_no_round_twice_from_two_states() {
     fs::remove_dir_all(&folder).unwrap();
     let mut command = member.command(&[]);
     command.arg(texts.argument("private"));
-    crate::member_trainer::refused(command, "privacy-secret is lost; copy this file back");
+    crate::member_trainer::refused(command, "privacy-secret is lost; restore it from a backup");
     fs::create_dir_all(&folder).unwrap();
     fs::write(folder.join("privacy-secret"), [7; 32]).unwrap();
     let _trainer = start(&member);
@@ -167,12 +167,12 @@ fn a_private_member_does_no_round_twice_from_two_states() {
 fn private_members_need_their_text_and_the_same_tokenizer() {
     let (texts, other) = (Texts::new(), Texts::new());
     let member = texts.member(&[]);
-    crate::member_trainer::refused(member.command(&[]), "--private-text anna=FOLDER");
+    crate::member_trainer::refused(member.command(&[]), "--private-text anna=DIR");
     other.prepare("own", 3, &["--vocab-size", "270"]);
     let mut command = member.command(&[]);
     command.arg(other.argument("own"));
     crate::member_trainer::refused(command, "prepare it again with --tokenizer");
     let mut command = member.command(&[]);
     command.arg("--private-text=berta=x");
-    crate::member_trainer::refused(command, "berta is no private member");
+    crate::member_trainer::refused(command, "berta is not a private member");
 }
