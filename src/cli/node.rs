@@ -328,7 +328,7 @@ fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Fail
 fn open_page(args: &Args, dir: &Path, genesis: &Genesis) -> Option<PageServer> {
     let (folder, genesis) = (dir.to_owned(), genesis.clone());
     let continue_text: ContinueText =
-        Arc::new(move |prompt| continue_prompt(&folder, &genesis, prompt));
+        Arc::new(move |prompt| Ok(continue_prompt(&folder, &genesis, prompt)?));
     let bind = |address| PageServer::bind(address, start_commands(dir), continue_text.clone());
     let opened = match args.page {
         _ if args.no_page => return None,

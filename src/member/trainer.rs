@@ -21,7 +21,6 @@ use crate::diloco;
 use crate::diloco::AdvanceOutcome;
 use crate::diloco::Cluster;
 use crate::diloco::Exchange;
-use crate::diloco::RoundDriver;
 use crate::diloco::RoundHost;
 use crate::diloco::RoundPhase;
 use crate::diloco::RoundRecord;

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use super::error::model_error;
 use super::{FederatedJob, FederationError, federation_settings};
 use crate::backend;
 use crate::data::Batch;
@@ -114,11 +113,11 @@ impl AgreedModel {
     pub fn write_run(&self, out: &Path) -> Result<(), Error> {
         let config = federation_settings(&self.grown, out);
         let config = config.with_absolute_paths().to_toml()?;
-        let staging = export::stage(out).map_err(model_error)?;
+        let staging = export::stage(out).map_err(FederationError::Export)?;
         let checkpoints = RunFolder::new(staging.dir()).checkpoints();
         self.trainer.write_checkpoint(&checkpoints, &config, &attachments(&self.job.dataset))?;
         let written = staging.write("config.toml", config.as_bytes());
         let published = written.and_then(|()| staging.publish());
-        published.map_err(|error| model_error(export::Error::from(error)))
+        Ok(published.map_err(|error| FederationError::Export(error.into()))?)
     }
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use crate::crypto::Hash;
 use crate::data::DataError;
 use crate::diloco;
+use crate::export;
 use crate::job::{Error, ModelError};
 use crate::member;
 use crate::node::RestoreError;
@@ -93,7 +94,10 @@ pub enum FederationError {
         /// The memory that must be free.
         needed_mb: u64,
     },
-    /// The agreed model cannot be run or written.
+    /// The agreed model cannot be written.
+    #[error(transparent)]
+    Export(#[from] export::Error),
+    /// The agreed model cannot be run.
     #[error(transparent)]
     Model(#[from] ModelError),
     /// The spool cannot be used.

@@ -223,7 +223,7 @@ impl Behavior for Byzantine {
 
     fn after_publish(&self, saved_state: &Path) -> Result<(), Error> {
         if self.training_attack() == Some(TrainingAttack::HiddenState) {
-            files::remove_folder(saved_state)?;
+            files::remove_dir(saved_state)?;
         }
         Ok(())
     }
