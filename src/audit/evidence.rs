@@ -12,9 +12,9 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::ResultId;
 use super::trace::MAX_HEAD_BYTES;
 use super::trace::remove_old;
+use super::{Error, ResultId};
 use crate::crypto::Hash;
 use crate::files;
 use crate::metrics::read_json_line;
@@ -105,12 +105,12 @@ impl Evidence {
     }
 
     /// Removes older evidence at `path`, and refuses everything else that is there.
-    pub fn make_room(path: &Path) -> Result<(), String> {
-        remove_old::<Head>(path, "evidence")
+    pub fn make_room(path: &Path) -> Result<(), Error> {
+        remove_old::<Head>(path, "an evidence file")
     }
 
     /// Writes the file at `path`.
-    pub fn write(&self, path: &Path) -> Result<(), String> {
+    pub fn write(&self, path: &Path) -> Result<(), Error> {
         let size = |(id, bytes): (&ResultId, &ResultBytes)| {
             let ResultId { step, call, result } = *id;
             ResultSize { step, call, result, bytes: bytes.size() }
@@ -124,27 +124,27 @@ impl Evidence {
             call: self.call,
             results: self.results.iter().map(size).collect(),
         };
-        let cannot = |error: &dyn std::fmt::Display| format!("cannot write evidence: {error}");
-        let mut text = serde_json::to_vec(&head).map_err(|error| cannot(&error))?;
+        let cannot = || files::Error::new("write", path);
+        let mut text = serde_json::to_vec(&head).map_err(io::Error::from).map_err(cannot())?;
         text.push(b'\n');
         for bytes in self.results.values() {
             let start = text.len();
             text.resize(start + bytes.size(), 0);
-            bytes.read(&mut text[start..]).map_err(|error| cannot(&error))?;
+            bytes.read(&mut text[start..]).map_err(cannot())?;
         }
-        files::replace(path, &text).map_err(|error| cannot(&error))
+        Ok(files::replace(path, &text)?)
     }
 
     /// Opens the file at `path`.
-    pub fn read(path: &Path) -> Result<Self, String> {
-        let wrong = |why: &dyn std::fmt::Display| format!("cannot use {}: {why}", path.display());
+    pub fn read(path: &Path) -> Result<Self, Error> {
+        let wrong = |why: &dyn std::fmt::Display| Error::UnusableFile(path.into(), why.to_string());
         let file = File::open(path).map_err(|error| wrong(&error))?;
         let mut reader = BufReader::new(file);
         let head: Option<Head> =
             read_json_line(&mut reader, MAX_HEAD_BYTES).map_err(|error| wrong(&error))?;
         let head = head.filter(|head| (head.format.as_str(), head.version) == (FORMAT, VERSION));
         let Head { trace, from, step, call, results: sizes, .. } =
-            head.ok_or_else(|| wrong(&"it is no evidence of this version of neuroshard"))?;
+            head.ok_or_else(|| wrong(&"it is not evidence from this version of neuroshard"))?;
         let mut offset = reader.stream_position().map_err(|error| wrong(&error))?;
         let file = Arc::new(reader.into_inner());
         let mut results = BTreeMap::new();
@@ -153,9 +153,9 @@ impl Evidence {
             results.insert(ResultId { step, call, result }, saved);
             offset = offset.saturating_add(size as u64);
         }
-        match file.metadata().map_err(|error| wrong(&error))?.len() == offset {
-            true => Ok(Self { trace, from, step, call, results }),
-            false => Err(wrong(&"it was cut, or something was added")),
+        if file.metadata().map_err(|error| wrong(&error))?.len() != offset {
+            return Err(wrong(&"it is truncated, or has trailing data"));
         }
+        Ok(Self { trace, from, step, call, results })
     }
 }

@@ -13,6 +13,7 @@ use std::sync::MutexGuard;
 use std::sync::PoisonError;
 
 use super::CallObserver;
+use super::Error;
 use super::Evidence;
 use super::ObservedKernels;
 use super::ResultBytes;
@@ -51,18 +52,17 @@ pub enum Verdict {
     OtherOperation(Option<&'static str>),
 }
 
-/// Why there is no verdict.
-#[derive(Debug, thiserror::Error)]
-pub enum JudgeError {
-    /// The evidence does not have these results.
-    #[error("the evidence is not complete: it lacks {} results that the operation needs", .0.len())]
-    Incomplete(BTreeSet<ResultId>),
-    /// The trace cannot be read, or does not fit the evidence.
-    #[error("{0}")]
-    Files(String),
-    /// The training cannot run.
-    #[error(transparent)]
-    Train(#[from] train::Error),
+/// An operation on which this machine disagrees with another one.
+#[derive(Debug)]
+pub struct DisputedCall {
+    /// The other machine's trace, which is right up to this operation.
+    pub trace: TraceReader,
+    /// The optimizer step, from 1.
+    pub step: u64,
+    /// The operation's number in that step, from 0.
+    pub call: usize,
+    /// The results that this machine's [`Tracer`] kept in these steps.
+    pub kept: BTreeMap<ResultId, Vec<u8>>,
 }
 
 /// How far the judge is.
@@ -78,14 +78,13 @@ struct Trial {
     /// Whether it is computed.
     is_computed: bool,
     unknown: UnknownMemory,
-    verdict: Option<Result<Verdict, JudgeError>>,
+    verdict: Option<Result<Verdict, Error>>,
 }
 
 impl Trial {
     /// What the trace says of the next operation.
-    fn next_claim(&mut self) -> Result<TraceLine, JudgeError> {
-        let ended = || "the trace ends before the disputed operation".to_owned();
-        self.trace.next().and_then(|line| line.ok_or_else(ended)).map_err(JudgeError::Files)
+    fn next_claim(&mut self) -> Result<TraceLine, Error> {
+        self.trace.next()?.ok_or(Error::TraceTooShort)
     }
 }
 
@@ -114,7 +113,7 @@ impl Judge {
         &self,
         trial: &mut Trial,
         operands: &[View<'_>],
-    ) -> Result<bool, Result<Verdict, JudgeError>> {
+    ) -> Result<bool, Result<Verdict, Error>> {
         let operation = trial.operation;
         let claim = trial.next_claim().map_err(Err)?;
         let fits = |claim: &TraceLine| {
@@ -131,7 +130,7 @@ impl Judge {
         }
         let is_disputed = (trial.step, trial.call) == self.evidence.place();
         if is_disputed && !missing.is_empty() {
-            return Err(Err(JudgeError::Incomplete(missing)));
+            return Err(Err(Error::Incomplete(missing)));
         }
         // Copies of what is known cost nothing, and need no evidence.
         Ok(is_disputed || missing.is_empty() && operation.starts_with("elementwise::"))
@@ -142,30 +141,22 @@ impl Judge {
         &self,
         trial: &mut Trial,
         results: &mut [ViewMut<'_>],
-    ) -> Result<(), Result<Verdict, JudgeError>> {
+    ) -> Result<(), Result<Verdict, Error>> {
         let Trial { step, call, claim: Some(claim), unknown, .. } = trial else { return Ok(()) };
         for (result, view) in results.iter_mut().enumerate() {
             let id = ResultId { step: *step, call: *call, result };
             let place = place_of(view.as_view()).map_err(Err)?;
             match (self.evidence.results.get(&id), view.mem()) {
                 (Some(bytes), MemMut::Host(memory)) => {
-                    let cannot = |why| {
-                        let name = &claim.operation;
-                        format!(
-                            "cannot use the evidence: step {step}, operation {call} ({name}): {why}"
-                        )
-                    };
-                    let is_read = bytes.read(memory);
-                    let is_read = is_read
-                        .map_err(|error| Err(JudgeError::Files(cannot(error.to_string()))))?;
+                    let bad = |why| Err(Error::BadEvidence(id, claim.operation.clone(), why));
+                    let is_read = bytes.read(memory).map_err(|error| bad(error.to_string()))?;
                     if !is_read || claim.results.get(result) != Some(&hash_result(memory)) {
-                        let why = cannot("the trace has other results".to_owned());
-                        return Err(Err(JudgeError::Files(why)));
+                        return Err(bad("the trace has other results".to_owned()));
                     }
                     unknown.remove(place);
                 }
                 _ if is_read_by_host(&claim.operation, result) => {
-                    return Err(Err(JudgeError::Incomplete([id].into())));
+                    return Err(Err(Error::Incomplete([id].into())));
                 }
                 _ => unknown.add(place, id),
             }
@@ -208,11 +199,9 @@ impl CallObserver for Judge {
             if place == self.evidence.place() {
                 let hashes = views.filter_map(|view| view.host_bytes()).map(hash_result);
                 let claimed = trial.claim.take().map(|claim| claim.results);
-                let verdict = match claimed == Some(hashes.collect()) {
-                    true => Verdict::Right(trial.operation),
-                    false => Verdict::Wrong(trial.operation),
-                };
-                trial.verdict = Some(Ok(verdict));
+                let is_right = claimed == Some(hashes.collect());
+                let verdict = if is_right { Verdict::Right } else { Verdict::Wrong };
+                trial.verdict = Some(Ok(verdict(trial.operation)));
             }
         }
         trial.call += 1;
@@ -231,12 +220,10 @@ pub fn judge(
     trainer: &mut Trainer,
     loader: &Loader,
     kernels: &ObservedKernels<Judge>,
-) -> Result<Verdict, JudgeError> {
+) -> Result<Verdict, Error> {
     let judge = &kernels.observer;
     if judge.evidence.trace != judge.trial().trace.hash {
-        let why =
-            "the evidence is about another trace; make it with `audit --compare` and this one";
-        return Err(JudgeError::Files(why.into()));
+        return Err(Error::OtherTrace);
     }
     while trainer.steps_done() < judge.evidence.step {
         let batch = next_batch(trainer, loader)?;
@@ -248,24 +235,21 @@ pub fn judge(
     }
     // The training has no such operation. Then the trace has one too many, or the evidence names one that nobody has.
     let claim = judge.trial().next_claim()?;
-    match (claim.step, claim.call) == judge.evidence.place() {
-        true => Ok(Verdict::OtherOperation(None)),
-        false => {
-            Err(JudgeError::Files("the evidence names an operation that does not exist".into()))
-        }
-    }
+    let is_in_trace = (claim.step, claim.call) == judge.evidence.place();
+    is_in_trace.then_some(Verdict::OtherOperation(None)).ok_or(Error::NoSuchOperation)
 }
 
-/// The evidence about operation `call` of `step`, if another machine's `trace` is right up to there. `start` gives a
-/// trainer on these kernels with the state before the trace. `kernels` compute the steps once more; a judge needs
-/// those of the CPU. `kept` are the results that a [`Tracer`] has kept in these steps.
+/// Collects the evidence that a judge needs about `disputed`. `start` creates a trainer with the
+/// state before the trace. `kernels` replay the steps once more; the judge runs on `cpu`.
 pub fn collect_evidence(
     start: &dyn Fn(Arc<dyn Kernels>) -> Result<Trainer, train::Error>,
     loader: &Loader,
-    (kernels, cpu): (Arc<dyn Kernels>, Arc<dyn Kernels>),
-    (trace, (from, (step, call))): (TraceReader, (u64, (u64, usize))),
-    kept: BTreeMap<ResultId, Vec<u8>>,
-) -> Result<Evidence, JudgeError> {
+    kernels: Arc<dyn Kernels>,
+    cpu: Arc<dyn Kernels>,
+    disputed: DisputedCall,
+) -> Result<Evidence, Error> {
+    let DisputedCall { trace, step, call, kept } = disputed;
+    let from = trace.from;
     let before = |kept: BTreeMap<ResultId, Vec<u8>>| {
         let before = kept.into_iter().filter(|(id, _)| (id.step, id.call) < (step, call));
         before.map(|(id, bytes)| (id, ResultBytes::Kept(bytes))).collect()
@@ -274,7 +258,7 @@ pub fn collect_evidence(
     // A judge says what is missing.
     let judged = Arc::new(ObservedKernels::new(cpu, Judge::new(trace, evidence.clone())));
     let verdict = judge(&mut start(judged.clone())?, loader, &judged);
-    let Err(JudgeError::Incomplete(missing)) = verdict else {
+    let Err(Error::Incomplete(missing)) = verdict else {
         return verdict.map(|_| evidence);
     };
     let traced = Arc::new(ObservedKernels::new(kernels, Tracer::keeping(missing)));
@@ -288,10 +272,8 @@ pub fn collect_evidence(
 }
 
 /// The addresses of a tensor.
-fn place_of(view: View<'_>) -> Result<Range<usize>, JudgeError> {
-    let bytes = view.host_bytes().ok_or_else(|| {
-        JudgeError::Files("a judge computes on the CPU; give --set device.kind=cpu".into())
-    })?;
+fn place_of(view: View<'_>) -> Result<Range<usize>, Error> {
+    let bytes = view.host_bytes().ok_or(Error::NotOnCpu)?;
     let start = bytes.as_ptr().addr();
     Ok(start..start + bytes.len())
 }

@@ -1,116 +1,124 @@
-//! Checks what a training claims to have computed, by computing a part of it again.
+//! Verifies what a run claims to have computed by replaying part of it (Proof of Neural Work).
 //!
-//! All arithmetic is exact, so the state after a segment must be the claimed one to the last bit, on any
-//! device and any number of ranks. [`ReplayStart`] is a saved state that the claims cover, and
-//! [`replay`] goes on from there.
+//! Training is bitwise deterministic, so the state after a segment must equal the claimed one on
+//! any device and any number of ranks. [`ReplayStart`] is a saved state that the receipts cover,
+//! and [`replay`] continues from there.
 //!
-//! If two machines do not agree, a [`TraceFile`] of one and [`TracedKernels`] on the other name the first
-//! operation that differs. A [`Judge`] then computes only this operation, and says whether the trace is right.
+//! If two machines disagree, a [`TraceFile`] from one and [`TracedKernels`] on the other find the
+//! first operation that differs. A [`Judge`] then runs only that operation to settle the dispute.
 
+mod error;
 mod evidence;
 mod judge;
 mod observed_kernels;
 mod saved_states;
+mod segments;
 mod trace;
 mod tracer;
 mod unknown_memory;
 
-pub use evidence::Evidence;
-pub use evidence::ResultBytes;
-pub use judge::Judge;
-pub use judge::JudgeError;
-pub use judge::Verdict;
-pub use judge::collect_evidence;
-pub use judge::judge;
-pub use observed_kernels::CallObserver;
-pub use observed_kernels::ObservedKernels;
-pub use saved_states::FalseCheckpoint;
-pub use saved_states::SavedStates;
-pub use trace::TraceDifference;
-pub use trace::TraceFile;
-pub use trace::TraceHead;
-pub use trace::TraceReader;
-pub use tracer::ResultId;
-pub use tracer::TracedCall;
-pub use tracer::TracedKernels;
-pub use tracer::Tracer;
+pub use error::Error;
+pub use evidence::{Evidence, ResultBytes};
+pub use judge::{DisputedCall, Judge, Verdict, collect_evidence, judge};
+pub use observed_kernels::{CallObserver, ObservedKernels};
+pub(crate) use saved_states::CheckpointStatus;
+pub use saved_states::{FalseCheckpoint, SavedStates};
+pub(crate) use segments::{ChosenSegments, read_receipts, receipts_file};
+pub use segments::{ReplayStart, Segments};
+pub use trace::{TraceDifference, TraceFile, TraceHead, TraceReader};
+pub use tracer::{ResultId, TracedCall, TracedKernels, Tracer};
 
-use std::ops::ControlFlow;
-use std::path::Path;
-use std::path::PathBuf;
+use std::fmt;
+use std::ops::{ControlFlow, RangeInclusive};
 
-use crate::checkpoint;
-use crate::data::Batch;
-use crate::data::Loader;
+use crate::checkpoint::StateRoots;
+use crate::data::{Batch, Loader};
 use crate::train;
-use crate::train::Parent;
-use crate::train::Receipts;
-use crate::train::StepOutcome;
-use crate::train::Trainer;
+use crate::train::{Receipts, StepOutcome, Trainer};
 
-/// A state from which segments can be replayed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReplayStart {
-    /// The first segment that is replayed.
-    pub segment: usize,
-    /// The checkpoint. `None`: the first weights of the job, which follow from its seed.
-    pub checkpoint: Option<PathBuf>,
-}
-
-impl ReplayStart {
-    /// For each segment the nearest state before it that the receipts have a hash of: a checkpoint among
-    /// those in the folder `checkpoints`, or the beginning. `None` if there is no such state any more.
-    pub fn of_segments(
-        receipts: &Receipts,
-        checkpoints: &Path,
-    ) -> Result<Vec<Option<Self>>, train::Error> {
-        let steps =
-            if checkpoints.is_dir() { checkpoint::list_steps(checkpoints)? } else { Vec::new() };
-        let head = &receipts.head;
-        let is_beginning = head.step == 0 && Parent::from_settings(&head.plan).is_none();
-        let mut nearest = is_beginning.then_some(Self { segment: 0, checkpoint: None });
-        let start = |segment| {
-            let (step, _) = receipts.before(segment);
-            if steps.contains(&step) {
-                let checkpoint = Some(checkpoint::path_for_step(checkpoints, step));
-                nearest = Some(Self { segment, checkpoint });
-            }
-            nearest.clone()
-        };
-        Ok((0..receipts.segments.len()).map(start).collect())
-    }
-}
-
-/// A segment that was computed again.
+/// A replayed segment.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct SegmentAudit {
     /// Steps done before it.
     pub from: u64,
     /// Steps done at its end.
     pub to: u64,
-    /// What is not as claimed: parts of the state, or the loss. Empty if all is.
-    pub differences: Vec<&'static str>,
+    /// What differs from the receipt; empty if the segment matches.
+    pub differences: Vec<Mismatch>,
 }
 
-/// Computes a step, and says whether to go on.
-pub type RunStep<'a> =
-    &'a mut dyn FnMut(&mut Trainer, &Batch) -> Result<ControlFlow<(), StepOutcome>, train::Error>;
+/// What differs between a claim and its replay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Mismatch {
+    /// The weights.
+    Weights,
+    /// The optimizer's first moments.
+    FirstMoments,
+    /// The optimizer's second moments.
+    SecondMoments,
+    /// The step, seed, position in the data, or state of loss-spike skipping.
+    Progress,
+    /// The loss of the segment's last step.
+    Loss,
+    /// The number of tokens read.
+    Tokens,
+    /// The checkpoint cannot be read, for this reason.
+    Unreadable(String),
+}
 
-/// Replays segments `first..=last` with `trainer`, which has the state before them. Ends with the first
-/// one that differs, or if `run_step` says so, which computes every step. Collective.
+impl Mismatch {
+    /// The parts in which two states differ.
+    pub(crate) fn between(a: &StateRoots, b: &StateRoots) -> Vec<Self> {
+        let parts = [
+            (Self::Weights, a.weights != b.weights),
+            (Self::FirstMoments, a.first_moments != b.first_moments),
+            (Self::SecondMoments, a.second_moments != b.second_moments),
+            (Self::Progress, a.progress != b.progress),
+        ];
+        parts.into_iter().filter_map(|(part, differs)| differs.then_some(part)).collect()
+    }
+
+    /// The mismatches, separated by commas.
+    pub(crate) fn list(all: &[Self]) -> String {
+        all.iter().map(Self::to_string).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl fmt::Display for Mismatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Weights => "weights",
+            Self::FirstMoments => "first moments",
+            Self::SecondMoments => "second moments",
+            Self::Progress => "progress",
+            Self::Loss => "loss",
+            Self::Tokens => "tokens",
+            Self::Unreadable(reason) => reason,
+        })
+    }
+}
+
+impl serde::Serialize for Mismatch {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+/// Replays `segments` with `trainer`, which holds the state before them. `run_step` computes each
+/// step. Stops at the first segment that differs, or when `run_step` breaks. Collective.
 ///
-/// The first result is about the state itself: a segment without steps.
-pub fn replay(
+/// The first result is for the starting state itself: a segment without steps.
+pub fn replay<E: From<train::Error>>(
     trainer: &mut Trainer,
     loader: &Loader,
     receipts: &Receipts,
-    (first, last): (usize, usize),
-    run_step: RunStep<'_>,
-) -> Result<Vec<SegmentAudit>, train::Error> {
-    let (from, claimed) = receipts.before(first);
+    segments: RangeInclusive<usize>,
+    mut run_step: impl FnMut(&mut Trainer, &Batch) -> Result<ControlFlow<(), StepOutcome>, E>,
+) -> Result<Vec<SegmentAudit>, E> {
+    let (from, claimed) = receipts.before(*segments.start());
     let mut audits = vec![SegmentAudit { from, to: from, differences: Vec::new() }];
-    let mut differences = trainer.state_roots()?.differences(&claimed);
-    for segment in &receipts.segments[first..=last] {
+    let mut differences = Mismatch::between(&trainer.state_roots()?, &claimed);
+    for segment in &receipts.segments[segments] {
         if !differences.is_empty() {
             break;
         }
@@ -122,12 +130,12 @@ pub fn replay(
                 ControlFlow::Break(()) => return Ok(audits),
             }
         }
-        differences = trainer.state_roots()?.differences(&segment.state);
+        differences = Mismatch::between(&trainer.state_roots()?, &segment.state);
         if loss.to_bits() != segment.loss.to_bits() {
-            differences.push("loss");
+            differences.push(Mismatch::Loss);
         }
         if trainer.plan().tokens(segment.step) != segment.tokens {
-            differences.push("tokens");
+            differences.push(Mismatch::Tokens);
         }
         audits.push(SegmentAudit { from, to: segment.step, differences: Vec::new() });
     }
@@ -137,7 +145,7 @@ pub fn replay(
     Ok(audits)
 }
 
-/// What the next step of `trainer` reads.
+/// This rank's part of the next batch of `trainer`.
 fn next_batch(trainer: &Trainer, loader: &Loader) -> Result<Batch, train::Error> {
     let mine = trainer.sequences();
     Ok(loader.sequences(trainer.steps_done(), mine.start, mine.len())?)

@@ -1,54 +1,93 @@
-//! The checkpoints of a run, compared with the states that its steps lead to.
+//! Compares the checkpoints of a run with its receipts and with replayed states.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use super::Mismatch;
 use crate::checkpoint;
 use crate::checkpoint::SavedCheckpoint;
+use crate::collective;
 use crate::train;
-use crate::train::Trainer;
+use crate::train::{Receipts, Trainer};
 
-/// The checkpoints in a folder. A receipt says nothing about those between two segments, and a model may have been put
-/// in the place of another one.
+/// The checkpoints in a directory. Receipts say nothing about those inside a segment, and any of
+/// them may have been replaced by another model.
 #[derive(Debug)]
 pub struct SavedStates {
-    folder: PathBuf,
+    dir: PathBuf,
     steps: Vec<u64>,
 }
 
 /// A checkpoint that is not the state after its steps.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct FalseCheckpoint {
-    /// Its folder.
+    /// Its directory.
     pub checkpoint: PathBuf,
-    /// The parts that differ, or why it cannot be read.
-    pub differences: Vec<String>,
+    /// The parts that differ.
+    pub differences: Vec<Mismatch>,
+}
+
+/// How a checkpoint relates to the receipts.
+#[derive(Debug)]
+pub(crate) enum CheckpointStatus {
+    Matches,
+    Differs(Vec<Mismatch>),
+    Damaged(checkpoint::Error),
+    /// Only a replay can check it. That matters most for the latest one, the model that is used.
+    InsideSegment {
+        is_latest: bool,
+    },
+    AfterLastReceipt,
 }
 
 impl SavedStates {
-    /// Those in `folder`, which may not exist.
-    pub fn list(folder: &Path) -> Result<Self, checkpoint::Error> {
-        let steps = if folder.is_dir() { checkpoint::list_steps(folder)? } else { Vec::new() };
-        Ok(Self { folder: folder.to_owned(), steps })
+    /// Lists the checkpoints in `dir`, which need not exist.
+    pub fn list(dir: &Path) -> Result<Self, checkpoint::Error> {
+        let steps = if dir.is_dir() { checkpoint::list_steps(dir)? } else { Vec::new() };
+        Ok(Self { dir: dir.to_owned(), steps })
     }
 
-    /// Compares the checkpoint after the last step of `trainer`, if there is one. Collective.
+    /// Compares the state of `trainer` with the checkpoint of its step, if there is one. Collective.
     pub fn compare(&self, trainer: &Trainer) -> Result<Option<FalseCheckpoint>, train::Error> {
         if !self.steps.contains(&trainer.steps_done()) {
             return Ok(None);
         }
         let state = trainer.state_roots()?;
-        let checkpoint = checkpoint::path_for_step(&self.folder, trainer.steps_done());
-        // If one rank could not read it, the others would wait for that one.
+        let checkpoint = checkpoint::path_for_step(&self.dir, trainer.steps_done());
+        // If only one rank failed to read it, the others would wait for that rank.
         let saved =
             SavedCheckpoint::open_on_all_ranks(&checkpoint, trainer.mesh().world().as_ref());
-        let differences: Vec<_> = match saved {
-            Ok(saved) => {
-                state.differences(&saved.state_roots()).into_iter().map(str::to_owned).collect()
-            }
-            Err(error) => vec![error.to_string()],
+        let differences = match saved {
+            Ok(saved) => Mismatch::between(&state, &saved.state_roots()),
+            Err(error) => vec![Mismatch::Unreadable(error.to_string())],
         };
-        let is_right = differences.is_empty();
-        Ok((!is_right).then_some(FalseCheckpoint { checkpoint, differences }))
+        Ok((!differences.is_empty()).then_some(FalseCheckpoint { checkpoint, differences }))
+    }
+
+    /// Reads every byte of each checkpoint in turn, and compares it with `receipts`.
+    pub(crate) fn verify(
+        &self,
+        receipts: &Receipts,
+    ) -> impl Iterator<Item = (PathBuf, CheckpointStatus)> {
+        let (segments, latest) = (receipts.segments.len(), self.steps.iter().max().copied());
+        self.steps.iter().map(move |&step| {
+            let path = checkpoint::path_for_step(&self.dir, step);
+            let claimed = (0..=segments).map(|i| receipts.before(i)).find(|(end, _)| *end == step);
+            let found = SavedCheckpoint::open(&path).and_then(|saved| {
+                saved.verify(collective::single_rank().as_ref())?;
+                Ok(saved.state_roots())
+            });
+            let status = match (claimed, found) {
+                (_, Err(error)) => CheckpointStatus::Damaged(error),
+                (None, _) if step < receipts.before(segments).0 => {
+                    CheckpointStatus::InsideSegment { is_latest: latest == Some(step) }
+                }
+                (None, _) => CheckpointStatus::AfterLastReceipt,
+                (Some((_, claimed)), Ok(found)) if claimed == found => CheckpointStatus::Matches,
+                (Some((_, claimed)), Ok(found)) => {
+                    CheckpointStatus::Differs(Mismatch::between(&found, &claimed))
+                }
+            };
+            (path, status)
+        })
     }
 }

@@ -10,10 +10,11 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::TracedCall;
+use super::{Error, TracedCall};
 use crate::crypto::Domain;
 use crate::crypto::Hash;
 use crate::crypto::Hasher;
+use crate::files;
 use crate::metrics::{StepLog, read_json_line};
 use crate::parallel::Zero;
 use crate::train::Plan;
@@ -56,6 +57,8 @@ pub struct TraceReader {
     file: BufReader<File>,
     /// Hash of the whole file.
     pub(super) hash: Hash,
+    /// Steps done before the first operation.
+    pub(super) from: u64,
 }
 
 /// The first operation that differs from another machine's.
@@ -107,12 +110,13 @@ impl TraceHead {
             return Some("it is not a trace of this version of neuroshard".to_owned());
         }
         if self.plan_hash != mine.plan_hash {
-            return Some("it is of another job".to_owned());
+            return Some("it belongs to another job".to_owned());
         }
         if self.from != mine.from {
             let (theirs, mine) = (self.from, mine.from);
             return Some(format!(
-                "it begins after step {theirs}, not {mine}; both need the same --step and the same checkpoints"
+                "it starts after step {theirs}, not {mine}; both machines need the same --step and \
+                 the same checkpoints"
             ));
         }
         let settings = |head: &Self| {
@@ -124,41 +128,39 @@ impl TraceHead {
         };
         let mut both = settings(self).into_iter().zip(settings(mine));
         let ((key, value), _) = both.find(|(theirs, mine)| theirs != mine)?;
-        Some(format!("it was computed with --set {key}={value}; give the same"))
+        Some(format!("it was computed with --set {key}={value}; pass the same"))
     }
 }
 
 impl TraceReader {
-    /// The file of another machine, which must be about the same steps.
-    pub fn open(path: &Path, head: &TraceHead) -> Result<Self, String> {
-        let cannot = |error: io::Error| format!("cannot read {}: {error}", path.display());
-        let mut file = BufReader::new(File::open(path).map_err(cannot)?);
+    /// Opens another machine's trace, which must cover the same steps.
+    pub fn open(path: &Path, head: &TraceHead) -> Result<Self, Error> {
+        let cannot = || files::Error::new("read", path);
+        let mut file = BufReader::new(File::open(path).map_err(cannot())?);
         let theirs: Option<TraceHead> =
-            read_json_line(&mut file, MAX_LINE_BYTES).map_err(cannot)?;
+            read_json_line(&mut file, MAX_LINE_BYTES).map_err(cannot())?;
         let why =
             theirs.map_or_else(|| Some("it is empty".into()), |theirs| theirs.difference(head));
-        match why {
-            Some(why) => Err(format!("{} cannot be used: {why}", path.display())),
-            None => {
-                Ok(Self { path: path.to_owned(), file, hash: hash_file(path).map_err(cannot)? })
-            }
+        if let Some(why) = why {
+            return Err(Error::UnusableFile(path.to_owned(), why));
         }
+        let hash = hash_file(path).map_err(cannot())?;
+        Ok(Self { path: path.to_owned(), file, hash, from: head.from })
     }
 
-    /// The next operation. `None` at the end.
-    pub(super) fn next(&mut self) -> Result<Option<TraceLine>, String> {
-        read_json_line(&mut self.file, MAX_LINE_BYTES)
-            .map_err(|error| format!("cannot read {}: {error}", self.path.display()))
+    /// The next operation, or `None` at the end.
+    pub(super) fn next(&mut self) -> Result<Option<TraceLine>, Error> {
+        let line = read_json_line(&mut self.file, MAX_LINE_BYTES);
+        Ok(line.map_err(files::Error::new("read", &self.path))?)
     }
 }
 
 impl TraceFile {
-    /// A new file. It replaces an older trace, but nothing else.
-    pub fn create(path: &Path, head: &TraceHead) -> Result<Self, String> {
-        let cannot = |error: io::Error| format!("cannot write {}: {error}", path.display());
-        remove_old::<TraceHead>(path, "trace")?;
-        let mut file = StepLog::create(path).map_err(cannot)?;
-        file.append(head).map_err(cannot)?;
+    /// Creates a trace file. It replaces an older trace, but no other file.
+    pub fn create(path: &Path, head: &TraceHead) -> Result<Self, Error> {
+        remove_old::<TraceHead>(path, "a trace")?;
+        let mut file = StepLog::create(path).map_err(files::Error::new("write", path))?;
+        file.append(head).map_err(files::Error::new("write", path))?;
         Ok(Self::Written(file))
     }
 
@@ -167,7 +169,7 @@ impl TraceFile {
         &mut self,
         step: u64,
         calls: &[TracedCall],
-    ) -> Result<Option<TraceDifference>, String> {
+    ) -> Result<Option<TraceDifference>, Error> {
         let lines = calls.iter().enumerate().map(|(call, traced)| TraceLine {
             step,
             call,
@@ -177,20 +179,14 @@ impl TraceFile {
         match self {
             Self::Written(file) => {
                 for line in lines {
-                    file.append(&line).map_err(|error| {
-                        format!("cannot write {}: {error}", file.path().display())
-                    })?;
+                    file.append(&line).map_err(files::Error::new("write", file.path()))?;
                 }
             }
             Self::Compared(reader) => {
                 for mine in lines {
-                    let theirs = reader.next()?.ok_or_else(|| {
-                        let path = reader.path.display();
-                        format!(
-                            "{path} ends in step {step}, operation {}; up to there, all is equal",
-                            mine.call
-                        )
-                    })?;
+                    let Some(theirs) = reader.next()? else {
+                        return Err(Error::TraceEnds(reader.path.clone(), step, mine.call));
+                    };
                     if theirs != mine {
                         let other = (theirs.step == step).then_some(theirs.operation);
                         let TraceLine { call, operation, .. } = mine;
@@ -204,14 +200,17 @@ impl TraceFile {
 }
 
 /// Removes an older file at `path` that begins with a line `T`. Anything else there is refused: it is no `what`.
-pub(super) fn remove_old<T: DeserializeOwned>(path: &Path, what: &str) -> Result<(), String> {
+pub(super) fn remove_old<T: DeserializeOwned>(
+    path: &Path,
+    what: &'static str,
+) -> Result<(), Error> {
     let Ok(found) = fs::symlink_metadata(path) else { return Ok(()) };
     let read = |file| read_json_line::<T>(&mut BufReader::new(file), MAX_HEAD_BYTES);
     let is_own = found.is_file() && matches!(File::open(path).and_then(read), Ok(Some(_)));
     if !is_own {
-        return Err(format!("{} exists, and is no {what}; choose another name", path.display()));
+        return Err(Error::Occupied(path.to_owned(), what));
     }
-    fs::remove_file(path).map_err(|error| format!("cannot remove {}: {error}", path.display()))
+    Ok(fs::remove_file(path).map_err(files::Error::new("remove", path))?)
 }
 
 fn hash_file(path: &Path) -> io::Result<Hash> {

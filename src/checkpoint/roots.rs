@@ -38,12 +38,6 @@ impl StateRoots {
         ]
     }
 
-    /// The parts that differ from those of `other`.
-    pub fn differences(&self, other: &Self) -> Vec<&'static str> {
-        let pairs = self.parts().into_iter().zip(other.parts());
-        pairs.filter(|(mine, theirs)| mine != theirs).map(|((name, _), _)| name).collect()
-    }
-
     /// One hash for the whole state.
     pub fn root(&self) -> Hash {
         let mut hasher = Hasher::new(Domain::StateRoots);

@@ -1,6 +1,7 @@
 //! `neuroshard train --node`: the trainer of a federation member.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 use std::time::Instant;
@@ -10,13 +11,14 @@ use super::output::{Stdout, print_to_stderr};
 use super::train::Args;
 use super::{CommandStatus, Failure, error_text, ranks, summary};
 use crate::collective;
+use crate::config::RunConfig;
+use crate::job;
 use crate::job::federation::{MemberEvent, MemberRun, federation_settings};
 use crate::member::MemberEnding;
 use crate::member::RoundReport;
 use crate::member::TrainingEvent;
 use crate::node::describe_batches;
 use crate::protocol::AuditFinding;
-use crate::train;
 use crate::train::StopSignal;
 
 /// Trains for the node in `dir` until the federation's last step or a stop request.
@@ -29,15 +31,14 @@ pub fn run(
 ) -> Result<CommandStatus, Failure> {
     wait_for_first_start(dir, stop, out)?;
     // A rank with an error must still meet the others.
-    let member = open(dir, args, stop, started).map_err(|error| error_text(error.as_ref()));
+    let member = open(dir, args, stop, started).map_err(Arc::new);
     ranks::run(args.ranks, &dir.join(STATE), out, |rank, out| {
-        let world = rank.world.as_ref();
-        if !stop.reasons().gather(world)?.is_empty() {
+        if !stop.reasons().gather(rank.world.as_ref()).map_err(job::Error::from)?.is_empty() {
             // The node may never have started, in which case there is nothing to read.
-            world.barrier().map_err(train::Error::from)?;
+            rank.barrier()?;
             return Ok(CommandStatus::Stopped);
         }
-        let member = ranks::agree(rank, member.clone().map_err(Failure::from))?;
+        let member = rank.agree(member.clone())?;
         // Training continues even if nobody reads its output.
         Ok(match member.train(rank, &mut |event| _ = print_event(event, dir, out))? {
             MemberEnding::Stopped(_) => CommandStatus::Stopped,
@@ -51,10 +52,12 @@ fn open(
     args: &Args,
     stop: &StopSignal,
     started: Instant,
-) -> Result<MemberRun, Failure> {
-    let genesis = genesis_of(dir)?;
+) -> Result<MemberRun, job::Error> {
+    let unusable = |error: Failure| job::Error::invalid("--node", error_text(error.as_ref()));
+    let genesis = genesis_of(dir).map_err(unusable)?;
     let federation = federation_settings(&genesis, &dir.join(STATE));
-    let mut config = args.start.settings_over(("the federation", &federation))?;
+    let (base, file) = (("the federation", &federation), args.config.as_deref());
+    let mut config = RunConfig::load_over(base, |_| true, file, &args.overrides)?;
     if args.threads > 0 {
         config.device.threads = args.threads;
     }

@@ -8,14 +8,12 @@ use std::time::Instant;
 use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
-use super::start::{Start, StartArgs, free_name, newest_checkpoint};
 use super::{CommandStatus, Failure};
-use crate::checkpoint;
 use crate::checkpoint::SavedCheckpoint;
 use crate::config::RunConfig;
 use crate::data::Dataset;
 use crate::export;
-use crate::job::plan_for;
+use crate::job::{JobConfig, free_name, newest_checkpoint};
 use crate::job::{attachments, check_vocab};
 use crate::metrics::RunFolder;
 use crate::model::Dims;
@@ -23,7 +21,6 @@ use crate::parallel::RankMemory;
 use crate::parallel::RankPosition;
 use crate::parallel::TrainingJob;
 use crate::train;
-use crate::train::Parent;
 use crate::train::saved_dims;
 
 /// Arguments of `grow`.
@@ -57,8 +54,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         overrides.extend(next_size(&args.checkpoint)?);
     }
     let dir = args.out.clone().unwrap_or_else(|| free_name(&args.checkpoint).into());
-    let start = StartArgs::new_from(&dir, &args.checkpoint, &overrides).resolve()?;
-    let Some(path) = start.other_checkpoint() else { return Err("no checkpoint to grow".into()) };
+    let from = Some(args.checkpoint.clone());
+    let start = JobConfig { from, overrides, ..JobConfig::new(&dir) }.resolve()?;
+    let Some(path) = start.parent_checkpoint() else { return Err("no checkpoint to grow".into()) };
     let config = start.config.clone();
     if config.privacy.is_on() {
         let way =
@@ -69,8 +67,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (then, now) = (saved_dims(&saved)?, dims(&config)?);
     let dataset = Arc::new(Dataset::open(&config.data, now.vocab)?);
     check_vocab(now.vocab, &dataset)?;
-    let plan = plan_for(&config, &dataset)?;
-    let plan = start.with_parent(plan);
+    let plan = start.plan(&config, &dataset)?;
     let Some(growth) = plan.growth else {
         let layers = 2 * then.layers;
         return Err(
@@ -82,7 +79,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         path.display(),
         plan.parent.map_or(0, |parent| parent.step)
     ))?;
-    print_changes((&then, &now), &config, out)?;
+    print_changes(&then, &config, out)?;
     out.line(match (growth.keeps_bits(), now.vocab == then.vocab) {
         (true, true) => "answers     the same, bit for bit",
         (true, false) => "answers     the same logits, bit for bit; the new tokens take a little probability",
@@ -122,38 +119,14 @@ fn next_size(run: &Path) -> Result<Vec<String>, Failure> {
     Ok(extents.map(|(key, value)| format!("model.{key}={value}")).into())
 }
 
-/// Grows the newest checkpoint of a run that plans it. `config` has the settings before the growth.
-pub fn grow_in_place(
-    start: &Start,
-    config: &RunConfig,
-    dataset: &Dataset,
-    out: &mut Stdout,
-) -> Result<(), Failure> {
-    let checkpoints = RunFolder::new(&config.run.dir).checkpoints();
-    let path = checkpoint::path_for_step(&checkpoints, config.growth.at_step);
-    let saved = SavedCheckpoint::open(&path)?;
-    let larger = config.grown()?;
-    let plan = plan_for(&larger, &dataset)?;
-    let parent = Parent::new(saved.manifest(), &plan);
-    let (plan, text) = (plan.with_parent(parent), start.config_text(&larger)?);
-    train::grow(&saved, &plan, &text, saved.attachments()?, &checkpoints)?;
-    out.line("")?;
-    out.line(format_args!("the model grows after step {}", config.growth.at_step))?;
-    print_changes((&dims(config)?, &dims(&larger)?), &larger, out)?;
-    out.line("")
-}
-
 fn dims(config: &RunConfig) -> Result<Dims, Failure> {
     Ok(config.model.dims()?)
 }
 
 /// Prints sizes before and after.
-fn print_changes(
-    (then, now): (&Dims, &Dims),
-    config: &RunConfig,
-    out: &mut Stdout,
-) -> Result<(), Failure> {
+pub fn print_changes(then: &Dims, config: &RunConfig, out: &mut Stdout) -> Result<(), Failure> {
     let job = job_from_config(config)?;
+    let now = &job.dims;
     let memory = |dims: &Dims| {
         let job = TrainingJob { dims: *dims, ..job };
         RankMemory::predict(&job, &RankPosition::single_rank(dims)).total() >> 20

@@ -16,9 +16,9 @@ use super::output::print_to_stderr;
 use super::summary;
 use crate::collective;
 use crate::data::Dataset;
+use crate::job::Job;
 use crate::plot::format_duration;
 use crate::train::Observer;
-use crate::train::Plan;
 use crate::train::TrainEvent;
 use crate::train::Trainer;
 
@@ -43,15 +43,14 @@ pub struct ProgressPrinter {
 }
 
 impl ProgressPrinter {
-    /// For a run of `plan` on `dataset`, which ends at `deadline` at the latest. `starting` is what it
-    /// does before the first event.
-    pub fn new(
-        plan: &Plan,
-        dataset: Arc<Dataset>,
-        deadline: Option<Instant>,
-        starting: &str,
-    ) -> Self {
-        let steps = plan.train.stop_after;
+    /// A printer for `job`, which is about to train.
+    pub fn new(job: &Job) -> Self {
+        let (plan, steps) = (job.plan(), job.plan().train.stop_after);
+        let starting = if job.start.is_from_scratch() {
+            "initializing the weights and running the first step"
+        } else {
+            "loading the checkpoint"
+        };
         let bar = std::io::stderr().is_terminal().then(|| {
             let style = ProgressStyle::with_template(TEMPLATE);
             ProgressBar::new(steps)
@@ -59,22 +58,15 @@ impl ProgressPrinter {
         });
         Self {
             bar,
-            dataset,
+            dataset: job.loader.dataset().clone(),
             steps,
             checkpoint_bytes: BYTES_PER_PARAMETER * plan.dims.parameters(),
             started: Instant::now(),
-            deadline,
+            deadline: job.deadline,
             first: None,
             done: 0,
             last_line: None,
             starting: Some(SlowNotice::new(starting)),
-        }
-    }
-
-    /// Removes the bar.
-    pub fn finish(&self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
         }
     }
 
@@ -153,6 +145,12 @@ impl ProgressPrinter {
             }
             Err(error) => self.line(&format!("warning: no sample: {error}")),
         }
+    }
+}
+
+impl Drop for ProgressPrinter {
+    fn drop(&mut self) {
+        self.bar.iter().for_each(ProgressBar::finish_and_clear);
     }
 }
 

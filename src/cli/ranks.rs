@@ -1,7 +1,5 @@
 //! Runs a command on every rank, and reports a failure exactly once.
 
-use std::error::Error;
-use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,10 +7,8 @@ use super::output::{Stdout, print_to_stderr};
 use super::progress::SlowNotice;
 use super::{CommandStatus, FAILED, Failure, error_lines};
 use crate::collective;
-use crate::collective::RankFailure;
 use crate::job;
 use crate::job::{Blame, Rank};
-use crate::train;
 
 /// Runs `body` on `threads` ranks in this process if given, else as this process's rank of the job
 /// that a launcher started, whose ranks meet in `dir`. Only rank 0 gets `out`.
@@ -31,7 +27,7 @@ pub fn run(
     let outcome =
         if rank.is_rank_zero() { body(&rank, out) } else { body(&rank, &mut Stdout::quiet()) };
     match outcome {
-        Err(error) if rank.world.size() > 1 => Ok(abort_job(&rank, error)),
+        Err(error) if rank.world.size() > 1 => Ok(abort_job(&rank, &error)),
         outcome => outcome,
     }
 }
@@ -42,7 +38,7 @@ fn run_in_threads(
     body: &(impl Fn(&Rank, &mut Stdout) -> Result<CommandStatus, Failure> + Sync),
 ) -> Result<CommandStatus, Failure> {
     // A rank is dropped as soon as its body returns, so that the others notice.
-    let run = |rank: Rank, out: &mut Stdout| body(&rank, out).map_err(as_job_error);
+    let run = |rank: Rank, out: &mut Stdout| body(&rank, out);
     std::thread::scope(|scope| {
         let spawn = |rank| scope.spawn(move || run(rank, &mut Stdout::quiet()));
         let others: Vec<_> = ranks.drain(1..).map(spawn).collect();
@@ -59,8 +55,8 @@ fn run_in_threads(
 
 /// Ends the job after a failure, which one rank prints. If all ranks know of it, they exit
 /// together; otherwise the others may be anywhere, and are aborted.
-fn abort_job(rank: &Rank, error: Failure) -> CommandStatus {
-    let (world, error) = (&rank.world, &as_job_error(error));
+fn abort_job(rank: &Rank, error: &Failure) -> CommandStatus {
+    let world = &rank.world;
     match blame(error) {
         Blame::Shared => {
             print_error(rank, error);
@@ -98,49 +94,9 @@ fn print_error(rank: &Rank, error: &Failure) {
     print_to_stderr(text);
 }
 
-/// A failure to print, the only one that is not the job's, is this rank's own.
+/// Anything but a job's error is a failure to print, which is this rank's own.
 fn blame(error: &Failure) -> Blame {
-    if error.is::<SharedFailure>() {
-        return Blame::Shared;
-    }
     error.downcast_ref().map_or(Blame::ThisRank, job::Error::blame)
-}
-
-fn as_job_error(error: Failure) -> Failure {
-    error.downcast::<train::Error>().map_or_else(|error| error, |e| job::Error::Train(*e).into())
-}
-
-/// `mine`, if no rank failed; else one rank has the error, and the others that it has. Collective.
-pub fn agree<T>(rank: &Rank, mine: Result<T, Failure>) -> Result<T, Failure> {
-    let world = rank.world.as_ref();
-    if world.size() == 1 {
-        return mine;
-    }
-    let failure = |error: &Failure| RankFailure::from_error(world.rank(), error.as_ref());
-    let first = collective::first_failure(world, mine.as_ref().err().map(failure));
-    match (first.map_err(train::Error::from)?, mine) {
-        (None, mine) => mine,
-        (Some(first), Err(mine)) if first.rank == world.rank() => {
-            Err(Box::new(SharedFailure(mine)))
-        }
-        (Some(first), _) => Err(train::Error::OtherRankFailed(first).into()),
-    }
-}
-
-/// A failure of this rank that all others know of.
-#[derive(Debug)]
-struct SharedFailure(Failure);
-
-impl fmt::Display for SharedFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl Error for SharedFailure {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        self.0.source()
-    }
 }
 
 /// How much longer each rank waits before it prints than the rank below it.

@@ -7,9 +7,7 @@ use clap::Subcommand;
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-use crate::checkpoint;
-use crate::checkpoint::SavedCheckpoint;
-use crate::collective;
+use crate::audit::{CheckpointStatus, Mismatch, SavedStates, read_receipts};
 use crate::crypto::Hash;
 use crate::metrics::RunFolder;
 use crate::train::Parent;
@@ -18,22 +16,22 @@ use crate::train::Receipts;
 /// What to do with receipts.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Prints the job, and a line for each segment of the training.
+    /// Print the job and one line per segment.
     Show {
-        /// The folder of a run, or its `receipts.jsonl`.
+        /// Run directory, or its `receipts.jsonl`.
         #[arg(value_name = "RUN")]
         run: PathBuf,
-        /// Prints JSON: the file as one object.
+        /// Print the receipt log as one JSON object.
         #[arg(long)]
         json: bool,
     },
-    /// Checks all that needs no computing again: that the lines belong together, and that the run's
-    /// checkpoints have the states that the receipts say. Reads every byte of them.
+    /// Check everything that needs no replay: that the receipt log is hash-linked, and that the
+    /// run's checkpoints hold the claimed states. Reads every checkpoint in full.
     Verify {
-        /// The folder of a run, or its `receipts.jsonl`.
+        /// Run directory, or its `receipts.jsonl`.
         #[arg(value_name = "RUN")]
         run: PathBuf,
-        /// The last hash of the chain, as it was published.
+        /// The published last hash of the receipt log.
         #[arg(long, value_name = "HASH")]
         chain: Option<Hash>,
     },
@@ -43,45 +41,21 @@ pub enum Command {
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Show { run, json: true } => {
-            let Receipts { head, segments } = read(run, None)?;
+            let Receipts { head, segments } = read_receipts(run, None)?;
             out.json(&serde_json::json!({ "head": head, "segments": segments }))?;
             Ok(CommandStatus::Done)
         }
-        Command::Show { run, .. } => show(&read(run, None)?, out),
-        Command::Verify { run, chain } => verify(run, &read(run, *chain)?, out),
+        Command::Show { run, .. } => show(&read_receipts(run, None)?, out),
+        Command::Verify { run, chain } => verify(run, &read_receipts(run, *chain)?, out),
     }
 }
 
-/// The file of receipts in a run folder, or the file that `path` is.
-pub fn file_of(path: &Path) -> PathBuf {
-    if path.is_dir() { RunFolder::new(path).receipts() } else { path.to_owned() }
-}
-
-/// Reads the receipts of a run, whose chain is `published`, if that is given.
-pub fn read(run: &Path, published: Option<Hash>) -> Result<Receipts, Failure> {
-    let place = file_of(run);
-    if !place.exists() {
-        let place = place.display();
-        return Err(format!("there is no {place}; train with --receipts to get one").into());
-    }
-    let receipts = Receipts::read(&place)?;
-    match published {
-        Some(published) if published != receipts.chain() => Err(format!(
-            "{}: not the published receipts: their chain is {}",
-            place.display(),
-            receipts.chain()
-        )
-        .into()),
-        _ => Ok(receipts),
-    }
-}
-
-/// What the receipts say nothing about: the steps before them, if there were any.
-pub fn before(receipts: &Receipts) -> Option<String> {
+/// Describes the steps before the first receipt, if there are any.
+pub fn uncovered(receipts: &Receipts) -> Option<String> {
     let head = &receipts.head;
     match (Parent::from_settings(&head.plan), head.step) {
         (Some(parent), _) => Some(format!(
-            "another training, up to step {}, which these receipts do not prove; its state was {}",
+            "another run, up to step {}, which these receipts do not prove; its state was {}",
             head.step, parent.state
         )),
         (None, 0) => None,
@@ -95,7 +69,7 @@ fn show(receipts: &Receipts, out: &mut Stdout) -> Result<CommandStatus, Failure>
     for (key, value) in &head.plan {
         out.line(format_args!("         {key} = {value}"))?;
     }
-    out.line(format_args!("begins   after step {}, state {}", head.step, head.state.root()))?;
+    out.line(format_args!("starts   after step {}, state {}", head.step, head.state.root()))?;
     out.line(format_args!("\n{:>9} {:>14} {:>9}  state", "step", "tokens", "loss"))?;
     for segment in &receipts.segments {
         let (step, tokens, loss) = (segment.step, segment.tokens, segment.loss);
@@ -109,43 +83,29 @@ fn verify(run: &Path, receipts: &Receipts, out: &mut Stdout) -> Result<CommandSt
     let segments = receipts.segments.len();
     let (first, last) = (receipts.head.step + 1, receipts.before(segments).0);
     let all = receipts.head.plan.get("train.steps").map_or("?", String::as_str);
-    out.line(format_args!("whole: {segments} segments, steps {first} to {last} of {all}"))?;
-    if let Some(before) = before(receipts) {
+    out.line(format_args!("intact: {segments} segments, steps {first} to {last} of {all}"))?;
+    if let Some(before) = uncovered(receipts) {
         out.line(format_args!("before {before}"))?;
     }
     out.line(format_args!("chain  {}", receipts.chain()))?;
-    let folder = RunFolder::new(run).checkpoints();
-    let steps = if folder.is_dir() { checkpoint::list_steps(&folder)? } else { Vec::new() };
-    let (mut status, alone) = (CommandStatus::Done, collective::single_rank());
-    let newest = steps.iter().copied().max();
-    for step in steps {
-        let path = checkpoint::path_for_step(&folder, step);
-        let claimed = (0..=segments).map(|i| receipts.before(i)).find(|(end, _)| *end == step);
-        let found = SavedCheckpoint::open(&path).and_then(|saved| {
-            saved.verify(alone.as_ref())?;
-            Ok(saved.state_roots())
-        });
-        let words = match (claimed, found) {
-            (_, Err(error)) => format!("DAMAGED: {error}"),
-            (None, _) if step < last && newest != Some(step) => {
-                out.line(format_args!("{}: {BETWEEN}", path.display()))?;
-                continue;
-            }
-            // This is the model that people use.
-            (None, _) if step < last => format!("NOT CHECKED: {BETWEEN}"),
-            (None, _) => "NOT in the receipts".to_owned(),
-            (Some((_, claimed)), Ok(found)) if claimed == found => {
-                out.line(format_args!("{}: the state of the receipts", path.display()))?;
-                continue;
-            }
-            (Some((_, claimed)), Ok(found)) => {
-                format!("NOT the state of the receipts: {}", found.differences(&claimed).join(", "))
+    let mut status = CommandStatus::Done;
+    for (path, found) in SavedStates::list(&RunFolder::new(run).checkpoints())?.verify(receipts) {
+        let (is_fine, text) = match found {
+            CheckpointStatus::Matches => (true, "the state of the receipts".to_owned()),
+            CheckpointStatus::InsideSegment { is_latest: false } => (true, INSIDE.to_owned()),
+            CheckpointStatus::InsideSegment { .. } => (false, format!("NOT CHECKED: {INSIDE}")),
+            CheckpointStatus::AfterLastReceipt => (false, "NOT in the receipts".to_owned()),
+            CheckpointStatus::Damaged(error) => (false, format!("DAMAGED: {error}")),
+            CheckpointStatus::Differs(parts) => {
+                (false, format!("NOT the state of the receipts: {}", Mismatch::list(&parts)))
             }
         };
-        out.line(format_args!("{}: {words}", path.display()))?;
-        status = CommandStatus::Failed;
+        out.line(format_args!("{}: {text}", path.display()))?;
+        if !is_fine {
+            status = CommandStatus::Failed;
+        }
     }
     Ok(status)
 }
 
-const BETWEEN: &str = "between two receipts; `neuroshard audit --step` with its step compares it";
+const INSIDE: &str = "between two receipts; `neuroshard audit --step` with its step checks it";

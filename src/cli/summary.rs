@@ -1,36 +1,48 @@
 //! Prints what `train` reports before and after the training.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::path::Path;
 
+use super::Failure;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
-use super::start::{Start, free_name};
-use super::{Failure, device};
 use crate::backend;
-use crate::config::RunConfig;
 use crate::data::Dataset;
 use crate::data::Loader;
 use crate::job::{GenerateOptions, generate_tokens};
-use crate::job::{Rank, RankMesh};
+use crate::job::{Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons, free_name};
 use crate::metrics::RunFolder;
 use crate::model::PackedModel;
-use crate::ops::Kernels;
 use crate::parallel::Placement;
-use crate::train;
 use crate::train::Plan;
 use crate::train::PrivacyConfig;
-use crate::train::RunOutcome;
 use crate::train::Trainer;
 
-/// Prints the model, the device, the data, and the lowest possible loss.
-pub fn print_start(
-    plan: &Plan,
-    loader: &Loader,
-    kernels: &dyn Kernels,
-    config: &RunConfig,
-    out: &mut Stdout,
-) -> Result<(), Failure> {
+/// Prints what a job is about to train, and on what.
+pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
+    print_inputs(job, out)?;
+    print_plan(job.plan(), out)?;
+    if job.chose_amx {
+        out.line(
+            "profile   chosen for CPUs with AMX; for a run that can move to GPUs or change its \
+             micro-batch, set numerics.profile=bf16",
+        )?;
+    }
+    print_parent(job, out)?;
+    let (shards, batch) = (job.config().parallel.shards, job.plan().train.batch_sequences);
+    if shards != job.start.config.parallel.shards {
+        out.line(format_args!(
+            "shards    {shards}, of a batch of {batch} sequences: one per data-parallel rank"
+        ))?;
+    }
+    print_memory(&job.placement, out)?;
+    print_ranks(&job.ranks, out)
+}
+
+/// Prints the model, the device and the dataset.
+fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
+    let (plan, config, loader, kernels) =
+        (job.plan(), job.config(), &job.loader, &job.device.kernels);
     let (dims, train) = (&plan.dims, &plan.train);
     let name = config.model.preset.as_deref().unwrap_or("nano");
     out.line(format_args!(
@@ -57,11 +69,17 @@ pub fn print_start(
             repetitions(plan, loader)
         ))?,
         (None, Some(floor)) => out.line(format_args!(
-            "data      little stories, generated from seed {}; their entropy is {floor:.4} nats a token",
+            "data      synthetic stories from seed {}; entropy {floor:.4} nats per token",
             config.data.synthetic_seed
         ))?,
         (None, None) => {}
     }
+    Ok(())
+}
+
+/// Prints the batch, the optimizer, the privacy budget and the plan's hash.
+fn print_plan(plan: &Plan, out: &mut Stdout) -> Result<(), Failure> {
+    let train = &plan.train;
     out.line(format_args!(
         "training  {} steps of {} tokens ({} micro-batches of {} x {})",
         train.stop_after,
@@ -83,7 +101,7 @@ pub fn print_start(
         let target =
             epsilon.map_or_else(String::new, |epsilon| format!("epsilon {epsilon} at most, "));
         out.line(format_args!(
-            "privacy   {target}delta {:.1e}: noise {:.4}, gradients of a sequence up to {}",
+            "privacy   {target}delta {:.1e}: noise {:.4}, per-sequence gradients clipped to {}",
             delta.unwrap_or(0.0),
             noise.unwrap_or(0.0),
             plan.privacy.clip()
@@ -101,48 +119,29 @@ fn repetitions(plan: &Plan, loader: &Loader) -> String {
     }
 }
 
-/// Prints where a run begins that has a parent.
-pub fn print_parent(plan: &Plan, start: &Start, out: &mut Stdout) -> Result<(), Failure> {
-    let Some(parent) = &plan.parent else { return Ok(()) };
-    let path = start.other_checkpoint();
+/// Prints the checkpoint that the run started from, if there is one.
+fn print_parent(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
+    let Some(parent) = &job.plan().parent else { return Ok(()) };
+    let path = job.start.parent_checkpoint();
     let place = path.map_or_else(String::new, |path| format!("{}, ", path.display()));
     out.line(format_args!("from      {place}step {}, state {}", parent.step, parent.state))?;
-    let Some(parent) = path.and(plan.parent) else { return Ok(()) };
     match parent.next_sequence {
+        _ if path.is_none() => Ok(()),
         0 if parent.step > 0 => out.line(
-            "          the data begin at their first sequence: they, the seed or train.seq_len changed",
+            "          data restarts at sequence 0: the dataset, seed or train.seq_len changed",
         ),
-        next => out.line(format_args!("          the data go on at sequence {next}")),
+        next => out.line(format_args!("          data continues at sequence {next}")),
     }
 }
 
 /// Prints the predicted memory of the ranks.
-pub fn print_memory(placement: &Placement, out: &mut Stdout) -> Result<(), Failure> {
+fn print_memory(placement: &Placement, out: &mut Stdout) -> Result<(), Failure> {
     let all: Vec<String> = placement.memory.iter().map(|stage| mib(stage.total())).collect();
     match &all[..] {
         [one] if placement.dp_size == 1 => out.line(format_args!("memory    {one} MiB predicted")),
         [one] => out.line(format_args!("memory    {one} MiB predicted, on every rank")),
         all => out.line(format_args!("memory    {} MiB predicted, by stage", all.join(", "))),
     }
-}
-
-/// Peak and predicted memory of every process, as text. Collective.
-pub fn gather_peak_memory(rank: &Rank, placement: &Placement) -> Result<Vec<String>, Failure> {
-    let world = rank.world.as_ref();
-    let mine = device::peak_memory_bytes().unwrap_or(0);
-    let mut all = vec![0u64; world.size()];
-    let bytes = bytemuck::cast_slice_mut(&mut all);
-    world.all_gather(&mine.to_ne_bytes(), bytes).map_err(train::Error::from)?;
-    let planned = |rank: usize| placement.memory[rank / placement.dp_size].total();
-    if rank.in_one_process() {
-        let planned = (0..world.size()).map(planned).sum::<u64>();
-        return Ok(vec![format!("{} MiB ({} predicted)", mib(mine), mib(planned))]);
-    }
-    let words = |(rank, &peak): (usize, &u64)| {
-        let name = if all.len() > 1 { format!("rank {rank}: ") } else { String::new() };
-        format!("{name}{} MiB ({} predicted)", mib(peak), mib(planned(rank)))
-    };
-    Ok(all.iter().enumerate().map(words).collect())
 }
 
 fn mib(bytes: u64) -> String {
@@ -169,16 +168,26 @@ pub fn print_ranks(ranks: &RankMesh, out: &mut Stdout) -> Result<(), Failure> {
     link.as_ref().map_or(Ok(()), |link| out.line(format_args!("gradients {link}")))
 }
 
-/// Prints the final loss, a sample of text, and where the files are.
-pub fn print_end(
-    outcome: &RunOutcome,
-    peaks: &[String],
-    dataset: &Arc<Dataset>,
-    folder: &RunFolder,
-    out: &mut Stdout,
-) -> Result<(), Failure> {
+/// Prints how the run in `dir` ended, and what to do next.
+pub fn print_end(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
+    let RunEnding::Stopped(by) = outcome.ending else {
+        print_result(outcome, &RunFolder::new(dir), out)?;
+        return print_next(outcome, dir, out);
+    };
+    // There is time for a sample, unlike after a signal.
+    if by == StopReasons::TIME_LIMIT && outcome.trainer.plan().train.sample_every > 0 {
+        print_sample(&outcome.trainer, &outcome.dataset, out)?;
+    }
+    out.line(format_args!("stopped by {by} after step {}; continue with --resume", outcome.step))?;
+    let run = dir.display().to_string();
+    next_commands(out, &[("continue", command_line(["train", &run, "--resume"]))])
+}
+
+/// Prints the final loss, a text sample, and where the files are.
+fn print_result(outcome: &JobOutcome, folder: &RunFolder, out: &mut Stdout) -> Result<(), Failure> {
+    let JobOutcome { dataset, peak_memory, .. } = outcome;
     out.line("")?;
-    if let Some(loss) = outcome.last_loss {
+    if let Some(loss) = outcome.loss {
         out.line(format_args!("training loss   {loss:.4}"))?;
     }
     if let Some(eval) = &outcome.evaluation {
@@ -195,16 +204,21 @@ pub fn print_end(
             eval.loss, eval.sequences
         ))?;
     }
-    if outcome.last_loss.is_none() {
-        out.line("nothing was left to do; below is how to train on")?;
+    if outcome.loss.is_none() {
+        out.line("nothing was left to do; see below for how to train further")?;
     }
+    let describe = |(rank, peak): (usize, &PeakMemory)| {
+        let name = if peak_memory.len() > 1 { format!("rank {rank}: ") } else { String::new() };
+        format!("{name}{} MiB ({} predicted)", mib(peak.measured), mib(peak.predicted))
+    };
+    let peaks: Vec<_> = peak_memory.iter().enumerate().map(describe).collect();
     out.line(format_args!("peak memory     {}", peaks.join(", ")))?;
     print_sample(&outcome.trainer, dataset, out)?;
     let decisions = outcome.trainer.kernels().decisions();
     if !decisions.is_empty() {
         let by_library = decisions.iter().filter(|line| line.contains(": cublaslt (")).count();
         out.line(format_args!(
-            "products        {by_library} of {} shapes by cuBLASLt: {}",
+            "matmuls         {by_library} of {} shapes by cuBLASLt: {}",
             decisions.len(),
             folder.device().display()
         ))?;
@@ -214,33 +228,30 @@ pub fn print_end(
     if let Some(path) = &outcome.checkpoint {
         out.line(format_args!("checkpoint      {}", path.display()))?;
     }
-    out.line(format_args!("state hash      {}", outcome.state_hash))?;
-    print_next(outcome, folder, out)
+    out.line(format_args!("state hash      {}", outcome.state_hash))
 }
 
-/// Prints what can be done with a run that has ended.
-fn print_next(outcome: &RunOutcome, folder: &RunFolder, out: &mut Stdout) -> Result<(), Failure> {
-    let (steps, run) = (outcome.trainer.plan().train.steps, folder.path().display().to_string());
-    let more = match outcome.trainer.steps_done() < steps {
-        true => command_line(["train", &run, "--resume", "--set", "train.stop_after=0"]),
-        false => {
-            let (new, steps) = (free_name(folder.path()), format!("train.steps={}", 2 * steps));
-            command_line(["train", &new, "--from", &run, "--set", &steps])
-        }
-    };
+/// Suggests what to do with a run that has finished.
+fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
+    let (plan, run) = (outcome.trainer.plan(), dir.display().to_string());
     let mut commands = vec![
-        ("ask it", command_line(["generate", &run])),
-        ("see its curves", command_line(["report", &run])),
+        ("generate text", command_line(["generate", &run])),
+        ("plot the loss", command_line(["report", &run])),
     ];
-    // A private run that has done all its steps has spent what it may reveal.
-    if steps > outcome.trainer.steps_done() || !outcome.trainer.plan().privacy.is_on() {
-        commands.push(("train on", more));
+    if outcome.step < plan.train.steps {
+        let resume = ["train", &run, "--resume", "--set", "train.stop_after=0"];
+        commands.push(("keep training", command_line(resume)));
+    } else if !plan.privacy.is_on() {
+        // A private run has spent its privacy budget by now.
+        let (new, steps) = (free_name(dir), format!("train.steps={}", 2 * plan.train.steps));
+        let branch = ["train", &new, "--from", &run, "--set", &steps];
+        commands.push(("keep training", command_line(branch)));
     }
     next_commands(out, &commands)
 }
 
 /// Prints some text of the model, if this rank has all of it.
-pub fn print_sample(trainer: &Trainer, dataset: &Dataset, out: &mut Stdout) -> Result<(), Failure> {
+fn print_sample(trainer: &Trainer, dataset: &Dataset, out: &mut Stdout) -> Result<(), Failure> {
     let lines = sample_lines(trainer, dataset)?;
     if !lines.is_empty() {
         out.line(format_args!("sample\n    {}", lines.join("\n    ")))?;

@@ -90,7 +90,7 @@ impl RankFailure {
 }
 
 /// The failure of the first rank that has one; none if all ranks have succeeded. Collective.
-pub fn first_failure(
+pub(super) fn first_failure(
     comm: &dyn Communicator,
     mine: Option<RankFailure>,
 ) -> Result<Option<RankFailure>, Error> {

@@ -52,7 +52,8 @@ pub use device::{
 };
 pub use device::{DeviceConnection, connect_devices, new_device_group};
 pub use error::Error;
-pub use failure::{RankError, RankFailure, agree, agree_after_io, first_failure};
+use failure::first_failure;
+pub use failure::{RankError, RankFailure, agree, agree_after_io};
 pub use group::new_group;
 pub use hosts::Hosts;
 pub(crate) use hosts::host_name;

@@ -4,6 +4,9 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::ModelError;
+use super::model::did_you_mean;
+use crate::audit;
 use crate::backend;
 use crate::checkpoint;
 use crate::collective;
@@ -40,6 +43,46 @@ pub enum Error {
         /// The dataset's directory; `None` for synthetic data.
         data: Option<PathBuf>,
     },
+    /// The directory holds no run to resume. The second field is a run with a similar name.
+    #[error(
+        "there is no run in {} to resume{}\n  --resume-or-start starts one if there is none",
+        .0.display(), did_you_mean(.1.as_deref())
+    )]
+    NothingToResume(PathBuf, Option<PathBuf>),
+    /// The directory to resume is a checkpoint of the run in the second field.
+    #[error("{0} is a checkpoint; resume its run {1}, or start a new run from it with --from")]
+    ResumesCheckpoint(PathBuf, PathBuf),
+    /// The run started from the checkpoint that the second field describes, and has lost its own.
+    #[error(
+        "{0} has no readable checkpoint, and its initial weights were not random: it began from \
+         {1} Start from there again, in a new directory"
+    )]
+    FirstStateLost(PathBuf, String),
+    /// A resumed run has other values for settings that affect results.
+    #[error("{dir} is another job: {}; undo the change{remedy}", .differences.join("; "))]
+    SettingsChanged {
+        /// The run directory.
+        dir: PathBuf,
+        /// One entry per setting, with its old and new value.
+        differences: Vec<String>,
+        /// The end of the message.
+        remedy: String,
+    },
+    /// A new run would start from this checkpoint of a differentially private run.
+    #[error(
+        "{0} is from a private run, and a new run would not account for the privacy budget that it \
+         has spent; resume that run (--resume), or start from a public model"
+    )]
+    PrivateParent(PathBuf),
+    /// The model of this run cannot grow to the requested one.
+    #[error("{0}: its model cannot grow to this one: {1}")]
+    CannotGrow(PathBuf, ValidationErrors),
+    /// The checkpoint to start from does not exist, or has another tokenizer than the dataset.
+    #[error(transparent)]
+    Model(#[from] ModelError),
+    /// The run cannot be audited.
+    #[error(transparent)]
+    Audit(#[from] audit::Error),
     /// The device is not available.
     #[error(transparent)]
     Device(#[from] backend::Unavailable),

@@ -1,32 +1,56 @@
 //! The library API: everything that the command line does, without flags or printing.
+//!
+//! * [`Job`] trains a run that a [`JobConfig`] describes, on one [`Rank`] or on many.
+//! * [`Audit`] replays segments of a run against its receipts; [`judge()`] settles a dispute.
+//! * [`Model`] opens a checkpoint to generate and score text.
+//!
+//! To follow how a run starts, read `resolve.rs` (settings and first state), then `Job::open` in
+//! `train.rs` (device, dataset, plan, placement).
 
 mod arithmetic;
+mod audit;
 mod device;
 mod error;
 pub(crate) mod federation;
+mod growth;
+mod judge;
 mod model;
 mod ranks;
+mod resolve;
 mod setup;
+mod start;
+mod train;
 
 pub(crate) use arithmetic::{all_prefer_amx, warn_of_amx};
+pub use audit::{Audit, AuditOptions, AuditReport, Finding, TraceMode};
 pub(crate) use device::open_device;
 pub(crate) use error::Blame;
 pub use error::Error;
 pub use federation::FederationError;
+pub use judge::{Ruling, judge};
 pub(crate) use model::{CheckpointDiff, ExportedTokenizer, Import, ImportSummary, TensorDiff};
 pub use model::{Completion, EvalOptions, EvalReport, GenerateOptions, Generation};
 pub use model::{GenerationEvent, Model, ModelError, ModelOptions, Score};
-pub(crate) use model::{MAX_TOKENS, check_tokenizer_of, free_bytes, generate_tokens};
-pub(crate) use model::{check_directory, checkpoints_of, explain, find_checkpoint, run_of};
-pub(crate) use model::{did_you_mean, similar_run};
+pub(crate) use model::{MAX_TOKENS, free_bytes, generate_tokens};
+pub(crate) use model::{check_directory, checkpoints_of, find_checkpoint};
 pub use ranks::Rank;
-pub(crate) use ranks::RankMesh;
+pub(crate) use ranks::{PeakMemory, RankMesh};
+pub use resolve::{JobConfig, ResumeMode};
 pub(crate) use setup::{attachments, check_vocab, deadline, plan_for};
 pub(crate) use setup::{memory_of_ranks, place_in_memory, place_layers};
+pub(crate) use start::{free_name, newest_checkpoint};
+pub use train::{Job, JobEvent, JobOptions, JobOutcome};
 
+pub use crate::audit::{Error as AuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments};
+pub use crate::audit::{TraceDifference, Verdict};
 pub use crate::backend::{Config as DeviceConfig, DeviceKind};
+pub use crate::config::{Error as ConfigError, RunConfig};
+pub use crate::crypto::Hash;
+pub use crate::metrics::{EvalRecord, StepRecord};
 pub use crate::model::{DecodingRequest, Dims, Sampling};
-pub use crate::train::Evaluation;
+pub use crate::train::{Error as TrainError, Evaluation, Plan, RunEnding};
+pub use crate::train::{StopReasons, StopSignal, TrainEvent};
+pub use crate::validation::{InvalidSetting, ValidationErrors};
 
 /// A command of this program, as the user invoked it, with every word quoted for the shell.
 pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) -> String {

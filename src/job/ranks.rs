@@ -13,7 +13,7 @@ use crate::config::RunConfig;
 use crate::crypto::{Domain, Hash, hash_file};
 use crate::data::Dataset;
 use crate::ops::Kernels;
-use crate::parallel::Mesh;
+use crate::parallel::{Mesh, Placement};
 use crate::train;
 use crate::train::Plan;
 
@@ -45,6 +45,14 @@ pub(crate) struct RankMesh {
     pub link: Option<String>,
     /// The [`RankDevice::binding`] of every rank.
     pub bindings: Vec<String>,
+}
+
+/// The memory of one process, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PeakMemory {
+    /// 0 if the system does not report it.
+    pub measured: u64,
+    pub predicted: u64,
 }
 
 impl Default for Rank {
@@ -83,9 +91,13 @@ impl Rank {
         self.world.rank() == 0
     }
 
-    /// Whether all ranks are threads of this process.
-    pub(crate) fn in_one_process(&self) -> bool {
-        self.processes.is_none()
+    /// Waits for all ranks. Call it before a process exits: MPI takes the exit of one rank for the
+    /// end of the job.
+    ///
+    /// # Errors
+    /// If a rank has exited, or does not arrive in time.
+    pub fn barrier(&self) -> Result<(), Error> {
+        Ok(self.world.barrier()?)
     }
 
     /// The host name of `rank`, if ranks are processes.
@@ -186,6 +198,27 @@ impl Rank {
         let bindings = all.chunks_exact(BINDING_BYTES).map(text).collect();
         Ok(RankMesh { mesh: mesh.with_devices(devices.group), link: devices.description, bindings })
     }
+
+    /// The peak memory of every process. Collective.
+    pub(super) fn gather_peak_memory(&self, placed: &Placement) -> Result<Vec<PeakMemory>, Error> {
+        let mine = peak_memory_bytes().unwrap_or(0);
+        let mut all = vec![0u64; self.world.size()];
+        self.world.all_gather(&mine.to_ne_bytes(), bytemuck::cast_slice_mut(&mut all))?;
+        let predicted = (0..all.len()).map(|rank| placed.memory[rank / placed.dp_size].total());
+        if self.processes.is_none() {
+            return Ok(vec![PeakMemory { measured: mine, predicted: predicted.sum() }]);
+        }
+        let peak = |(measured, predicted)| PeakMemory { measured, predicted };
+        Ok(all.into_iter().zip(predicted).map(peak).collect())
+    }
+}
+
+/// The peak resident memory of this process, if the system reports it.
+fn peak_memory_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    Some(kib << 10)
 }
 
 /// How long the ranks of a job may take to connect.

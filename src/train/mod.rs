@@ -82,7 +82,7 @@ pub use private::UpdateNoise;
 pub use private::{PoissonSampler, PrivacyConfig, PrivacySecret, PrivacyStatement, PrivateBatch};
 pub use receipts::{ReceiptHead, Receipts, SegmentReceipt};
 pub use resume::{expected_weights, saved_dims};
-pub use run::{RunEnding, RunOutcome, run};
+pub use run::{RunEnding, RunOutcome, check_unused, run};
 pub use setup::{RunSetup, StartMode};
 pub use signals::{StopReasons, StopSignal};
 pub use step::StepOutcome;

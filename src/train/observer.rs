@@ -58,6 +58,12 @@ pub trait Observer {
     fn observe(&mut self, event: &TrainEvent<'_>);
 }
 
+impl<F: FnMut(&TrainEvent<'_>)> Observer for F {
+    fn observe(&mut self, event: &TrainEvent<'_>) {
+        self(event);
+    }
+}
+
 /// Ignores every event.
 #[derive(Clone, Copy, Debug)]
 pub struct SilentObserver;

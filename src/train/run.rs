@@ -459,19 +459,22 @@ fn grow(setup: &RunSetup<'_>, saved: &SavedCheckpoint) -> Result<SavedCheckpoint
     Ok(SavedCheckpoint::open_on_all_ranks(&path, world)?)
 }
 
-/// Makes the folder for a new run. Refuses one that holds a run or anything else.
+/// Checks that a new run may use `folder`: it must not hold a run, or anything else.
+pub fn check_unused(folder: &RunFolder) -> Result<(), Error> {
+    let path = folder.path().to_owned();
+    if folder.has_run() {
+        return Err(Error::RunExists { path });
+    }
+    folder.other_contents().map_or(Ok(()), |name| Err(Error::FolderInUse { path, name }))
+}
+
+/// Creates and locks the directory of a new run.
 fn create_folder(folder: &RunFolder, observer: &mut dyn Observer) -> Result<DirLock, Error> {
-    let path = folder.path();
-    let check = || match (folder.has_run(), folder.other_contents()) {
-        (true, _) => Err(Error::RunExists { path: path.to_owned() }),
-        (false, Some(name)) => Err(Error::FolderInUse { path: path.to_owned(), name }),
-        (false, None) => Ok(()),
-    };
-    check()?;
-    fs::create_dir_all(path).map_err(Error::file("create", path))?;
+    check_unused(folder)?;
+    fs::create_dir_all(folder.path()).map_err(Error::file("create", folder.path()))?;
     let lock = lock(folder, observer)?;
-    // Another process may have begun a run here at the same time.
-    check()?;
+    // Another process may have started a run here at the same time.
+    check_unused(folder)?;
     Ok(lock)
 }
 

@@ -17,7 +17,7 @@ fn a_stranger_checks_a_training() {
     let shown = neuroshard(&["audit", "receipts", "show", run]).ok().stdout;
     assert!(shown.lines().any(|line| line.trim_start().starts_with("25 ")), "{shown}");
     let verified = neuroshard(&["audit", "receipts", "verify", run]).ok().stdout;
-    assert!(verified.contains("whole: 3 segments, steps 1 to 25 of 25"), "{verified}");
+    assert!(verified.contains("intact: 3 segments, steps 1 to 25 of 25"), "{verified}");
     assert_eq!(verified.matches(": the state of the receipts").count(), 3, "{verified}");
     let audited = neuroshard(&["audit", run]).ok().stdout;
     assert!(audited.contains("equal "), "{audited}");
@@ -58,17 +58,17 @@ fn a_stranger_checks_a_training() {
     neuroshard(&[&step[..], &["--compare", trace, "--evidence", evidence]].concat()).ok();
     assert!(neuroshard(&["audit", "judge", run, trace, evidence]).ok().stdout.contains("RIGHT "));
     let other = [&step[..], &["--set", "model.recompute=true", "--compare", trace]].concat();
-    neuroshard(&other).refused(2, &["--set model.recompute=false; give the same"]);
+    neuroshard(&other).refused(2, &["--set model.recompute=false; pass the same"]);
     neuroshard(&["audit", "judge", run, evidence, trace]).refused(2, &["cannot use"]);
 
     fs::write(faulty, "a letter").unwrap();
     let refused = neuroshard(&[&step[..], &["--trace", faulty]].concat());
-    refused.refused(2, &["exists, and is no trace"]);
+    refused.refused(2, &["exists and is not a trace"]);
 
     // Another job, another step, no receipts: each is told.
     for (args, words) in [
         (&["audit", run, "--set", "optim.lr=0.5"][..], "another job: optim.lr was"),
-        (&["audit", run, "--step", "26"], "the receipts are about steps 1 to 25"),
+        (&["audit", run, "--step", "26"], "the receipts cover steps 1 to 25"),
         (&["audit", temp.path().to_str().unwrap()], "train with --receipts"),
     ] {
         neuroshard(args).refused(2, &[words]);
@@ -136,7 +136,7 @@ fn a_stranger_checks_a_training() {
     let from = ["--from", run, "--receipts", "--set", "train.steps=40"];
     neuroshard(&[&["train", longer.to_str().unwrap()], &from[..]].concat()).ok();
     let audited = neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).ok().stdout;
-    assert!(audited.contains("before     another training, up to step 25"), "{audited}");
+    assert!(audited.contains("before     another run, up to step 25"), "{audited}");
     fs::remove_dir_all(longer.join("checkpoints/00000025")).unwrap();
     let ran = neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).refused(1, &[]);
     assert!(ran.stdout.contains("NOT CHECKED  steps 26 to 30"), "{}", ran.stdout);

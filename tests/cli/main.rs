@@ -18,6 +18,7 @@ mod hugging_face_files;
 mod interrupted;
 mod killed_ranks;
 mod launch;
+mod library;
 mod mistakes;
 mod model_handle;
 mod old_run;

@@ -49,12 +49,12 @@ fn a_private_run_has_the_same_bits_on_any_ranks_and_keeps_its_secret() {
     let lost = run_in(dir, &["train", "other", "--resume", "--set", "train.steps=6"]);
     lost.refused(1, &["would reveal more than was promised"]);
     let from = run_in(dir, &["train", "next", "--from", "r", "--set", "train.steps=12"]);
-    from.refused(1, &["nobody would count what it reveals"]);
+    from.refused(1, &["would not account for the privacy budget"]);
     // Not by a detour either.
     run_in(dir, &["export", "r", "--hf", "hf"]).ok();
     run_in(dir, &["import", "--hf", "hf", "--out", "imported"]).ok();
     let from = run_in(dir, &["train", "next", "--from", "imported", "--set", "train.steps=12"]);
-    from.refused(1, &["nobody would count what it reveals"]);
+    from.refused(1, &["would not account for the privacy budget"]);
     for set in ["privacy.epsilon=20", "train.steps=12"] {
         let other = run_in(dir, &["train", "r", "--resume", "--set", set]);
         other.refused(1, &["undo the change: the noise of a private run"]);

@@ -68,7 +68,8 @@ fn resume_needs_a_run_and_names_the_nearest() {
         state_hash(&dir.join("runs/new/checkpoints/00000006")),
         state_hash(&dir.join("runs/books/checkpoints/00000006"))
     );
-    run_in(dir, &["train", "runs/new", "--set", "run.dir=runs/old"]).refused(1, &["two folders"]);
+    run_in(dir, &["train", "runs/new", "--set", "run.dir=runs/old"])
+        .refused(1, &["two directories"]);
 }
 
 #[test]
@@ -125,7 +126,7 @@ fn longer_training_is_a_new_run_by_the_command_that_the_refusal_names() {
     let command = refused.stderr.lines().last().unwrap().trim().to_owned();
     assert!(command.ends_with("train r-2 --from r --set train.steps=12"), "{command}");
     let ran = shell(&format!("cd \"$1\" && {command}"), &[dir.to_str().unwrap()]).ok();
-    assert!(ran.stdout.contains("the data go on at sequence 24"), "{}", ran.stdout);
+    assert!(ran.stdout.contains("data continues at sequence 24"), "{}", ran.stdout);
     // With a constant rate, this is the run that had 12 steps from the start.
     run_in(dir, &train_args(&["whole"], &[&constant[..], &["train.steps=12"]].concat())).ok();
     let end = |run: &str| state_hash(&dir.join(run).join("checkpoints/00000012"));
@@ -167,7 +168,7 @@ fn a_new_run_from_another_takes_other_data_and_settings_but_no_smaller_model() {
     let prepare = ["data", "prepare", "text.txt", "--out", "other"];
     run_in(dir, &[&prepare[..], &tokenizer].concat()).ok();
     let ran = from("b", &[&other[..], &["train.batch_sequences=8"]].concat()).ok();
-    assert!(ran.stdout.contains("begin at their first sequence"), "{}", ran.stdout);
+    assert!(ran.stdout.contains("data restarts at sequence 0"), "{}", ran.stdout);
     let shown = run_in(dir, &["checkpoint", "show", "b"]).ok().stdout;
     assert!(shown.contains("next sequence   24\n"), "{shown}");
     assert!(!dir.join("a").exists());

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use neuroshard::audit;
 use neuroshard::audit::{
-    Evidence, Judge, JudgeError, ObservedKernels, ResultBytes, TraceFile, TraceHead,
+    DisputedCall, Evidence, Judge, ObservedKernels, ResultBytes, TraceFile, TraceHead,
 };
 use neuroshard::audit::{TraceReader, TracedKernels, Tracer, Verdict};
 use neuroshard::backend;
@@ -67,22 +67,19 @@ impl Dispute {
     }
 
     /// The evidence of a machine that has computed all steps too.
-    fn evidence(&self, trace: &Path, place: (u64, usize)) -> Result<Evidence, JudgeError> {
+    fn evidence(&self, trace: &Path, place: (u64, usize)) -> Result<Evidence, audit::Error> {
         let kernels = Arc::new(TracedKernels::new(self.kernels.clone(), Tracer::default()));
         let mut trainer = self.begin(kernels.clone()).unwrap();
         for step in 0..place.0 {
             kernels.observe_step(&mut trainer, &self.loader.batch(step).unwrap()).unwrap();
         }
-        audit::collect_evidence(
-            &|kernels| self.begin(kernels),
-            &self.loader,
-            (self.kernels.clone(), self.portable.clone()),
-            (self.read(trace), (0, place)),
-            kernels.observer.take_kept(),
-        )
+        let ((step, call), kept) = (place, kernels.observer.take_kept());
+        let disputed = DisputedCall { trace: self.read(trace), step, call, kept };
+        let (fast, cpu) = (self.kernels.clone(), self.portable.clone());
+        audit::collect_evidence(&|kernels| self.begin(kernels), &self.loader, fast, cpu, disputed)
     }
 
-    fn judge(&self, trace: &Path, evidence: Evidence) -> Result<Verdict, JudgeError> {
+    fn judge(&self, trace: &Path, evidence: Evidence) -> Result<Verdict, audit::Error> {
         let judge = Judge::new(self.read(trace), evidence);
         let kernels = Arc::new(ObservedKernels::new(self.portable.clone(), judge));
         audit::judge(&mut self.begin(kernels.clone()).unwrap(), &self.loader, &kernels)
@@ -156,7 +153,10 @@ fn false_evidence_does_not_help() {
         smaller.results.remove(id);
         let judged = dispute.judge(&honest, smaller);
         let missing = |ids: &BTreeSet<_>| ids.iter().eq([id]);
-        assert!(matches!(&judged, Err(JudgeError::Incomplete(ids)) if missing(ids)), "{judged:?}");
+        assert!(
+            matches!(&judged, Err(audit::Error::Incomplete(ids)) if missing(ids)),
+            "{judged:?}"
+        );
     }
 
     // A trace with one operation less, one more, or one that the training does not have.
@@ -204,7 +204,7 @@ fn false_evidence_does_not_help() {
     fs::write(&file, &whole).unwrap();
     Evidence::make_room(&file).unwrap();
     assert!(!file.exists());
-    assert!(Evidence::make_room(&honest).unwrap_err().contains("choose another name"));
+    assert!(Evidence::make_room(&honest).unwrap_err().to_string().contains("choose another name"));
     let _socket = UnixListener::bind(&file).unwrap();
     assert!(TraceFile::create(&file, &TraceHead::new(&dispute.plan, 0)).is_err());
     assert!(Evidence::make_room(&file).is_err() && file.exists());

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use neuroshard::audit;
+use neuroshard::audit::Mismatch;
 use neuroshard::audit::ReplayStart;
 use neuroshard::audit::SegmentAudit;
 use neuroshard::backend;
@@ -47,7 +48,8 @@ impl Auditor {
             let go_on = &mut |trainer: &mut Trainer, batch: &Batch| {
                 trainer.step(batch, StopReasons::NONE).map(ControlFlow::Continue)
             };
-            audit::replay(&mut self.trainer, &self.loader, receipts, segments, go_on).unwrap()
+            audit::replay(&mut self.trainer, &self.loader, receipts, segments.0..=segments.1, go_on)
+                .unwrap()
         };
         audits.pop().unwrap()
     }
@@ -120,14 +122,14 @@ fn a_lie_is_found_in_its_segment() {
     run(&dir, &SETS, StartMode::New).unwrap();
     let receipts = Receipts::read(&dir.join("receipts.jsonl")).unwrap();
     let other = receipts.segments[2].state;
-    type Lie<'a> = (&'a str, &'a dyn Fn(&mut SegmentReceipt));
+    type Lie<'a> = (Mismatch, &'a dyn Fn(&mut SegmentReceipt));
     let lies: [Lie; 6] = [
-        ("weights", &|segment| segment.state.weights = other.weights),
-        ("first moments", &|segment| segment.state.first_moments = other.first_moments),
-        ("second moments", &|segment| segment.state.second_moments = other.second_moments),
-        ("progress", &|segment| segment.state.progress = other.progress),
-        ("loss", &|segment| segment.loss = segment.loss.next_down()),
-        ("tokens", &|segment| segment.tokens += 1),
+        (Mismatch::Weights, &|segment| segment.state.weights = other.weights),
+        (Mismatch::FirstMoments, &|segment| segment.state.first_moments = other.first_moments),
+        (Mismatch::SecondMoments, &|segment| segment.state.second_moments = other.second_moments),
+        (Mismatch::Progress, &|segment| segment.state.progress = other.progress),
+        (Mismatch::Loss, &|segment| segment.loss = segment.loss.next_down()),
+        (Mismatch::Tokens, &|segment| segment.tokens += 1),
     ];
     for (what, lie) in lies {
         let forged = forged(&receipts, 1, lie);
@@ -139,7 +141,7 @@ fn a_lie_is_found_in_its_segment() {
     let start = starts[2].clone().unwrap();
     let forged = forged(&receipts, 1, |segment| segment.state.weights = other.weights);
     let audit = Auditor::new(&dir, &SETS, &start).replay(&forged, (2, 2));
-    assert_eq!((audit.from, audit.to, &audit.differences[..]), (6, 6, &["weights"][..]));
+    assert_eq!((audit.from, audit.to, &audit.differences[..]), (6, 6, &[Mismatch::Weights][..]));
 }
 
 /// One step of twelve reads the batch before it again: a state that a real training has, but not this one.
@@ -165,7 +167,15 @@ fn one_false_step_is_found() {
     }
     assert_eq!(claims.segments[1], receipts.segments[1]);
     let audit = Auditor::new(&dir, &SETS, &beginning()).replay(&claims, (0, 3));
-    let expected = ["weights", "first moments", "second moments", "progress", "loss"];
+    let expected = [
+        Mismatch::Weights,
+        Mismatch::FirstMoments,
+        Mismatch::SecondMoments,
+        Mismatch::Progress,
+        Mismatch::Loss,
+    ];
+    let names = ["weights", "first moments", "second moments", "progress", "loss"];
+    assert_eq!(serde_json::json!(expected), serde_json::json!(names));
     assert_eq!((audit.from, audit.to, &audit.differences[..]), (6, 9, &expected[..]));
 }
 

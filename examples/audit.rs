@@ -1,0 +1,17 @@
+//! Replays a random segment of a run: `cargo run --release --example audit -- runs/example`.
+
+use std::process::ExitCode;
+
+use neuroshard::job::{Audit, AuditOptions, Error};
+
+fn main() -> Result<ExitCode, Error> {
+    let dir = std::env::args().nth(1).unwrap_or_else(|| "runs/example".into());
+    let audit = Audit::open(dir, AuditOptions::default())?;
+    println!("replaying steps {:?}", audit.steps());
+    let report = audit.replay()?;
+    match &report.finding {
+        None => println!("the replay is bitwise identical to the receipts"),
+        Some(finding) => println!("the run differs: {finding}"),
+    }
+    Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

@@ -1,0 +1,21 @@
+//! Trains a small model with receipts: `cargo run --release --example train -- runs/example`.
+
+use neuroshard::job::{Error, Job, JobConfig, JobEvent, JobOptions, TrainEvent};
+
+fn main() -> Result<(), Error> {
+    let dir = std::env::args().nth(1).unwrap_or_else(|| "runs/example".into());
+    let config = JobConfig::new(dir)
+        .set("train.steps", 40)
+        .set("train.seq_len", 64)
+        .set("train.checkpoint_every", 20)
+        .set("train.receipt_every", 10);
+    let job = Job::open(&config, JobOptions::default())?;
+    println!("{} parameters", job.plan().dims.parameters());
+    let outcome = job.train(|event| {
+        if let JobEvent::Train(TrainEvent::Step(record)) = event {
+            println!("step {:>2}  loss {:.4}", record.step, record.loss);
+        }
+    })?;
+    println!("state hash after step {}: {}", outcome.step, outcome.state_hash);
+    Ok(())
+}

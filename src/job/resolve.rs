@@ -1,0 +1,286 @@
+//! [`JobConfig`], and how it resolves to the settings and the first state of a run.
+
+use std::fmt::Display;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::growth::{check_growth, check_growth_is_ahead, has_grown};
+use super::model::{explain, run_of, similar_run};
+use super::start::{FirstState, Start, newest_checkpoint};
+use super::{BEGAN_FROM, Error};
+use crate::checkpoint;
+use crate::checkpoint::Manifest;
+use crate::config::RunConfig;
+use crate::files;
+use crate::metrics::RunFolder;
+use crate::model;
+use crate::model::{Dims, Growth};
+use crate::optim::Schedule;
+use crate::train;
+use crate::train::PrivacyStatement;
+
+/// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
+/// `neuroshard train`. docs/CONFIG.md lists all settings.
+///
+/// A setting comes from `overrides`, else from `file`, else from the run that is resumed or started
+/// from, else from its default.
+#[derive(Clone, Debug, Default)]
+pub struct JobConfig {
+    /// The run directory, in place of the setting `run.dir`.
+    pub dir: Option<PathBuf>,
+    /// A config file (TOML). The defaults train a small model on synthetic stories.
+    pub file: Option<PathBuf>,
+    /// Settings as `section.key=value`.
+    pub overrides: Vec<String>,
+    /// Whether to resume the run in the directory.
+    pub resume: ResumeMode,
+    /// Another run, or one of its checkpoints, whose weights, optimizer state, step and position in
+    /// the data a new run starts with. If the model is larger than that run's, it is grown.
+    pub from: Option<PathBuf>,
+    /// Writes a segment receipt every 10 steps, unless `train.receipt_every` is set.
+    pub receipts: bool,
+}
+
+/// Whether a job resumes the run in its directory. Resuming is bitwise exact.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ResumeMode {
+    /// Starts a new run. The directory must be empty or not exist.
+    #[default]
+    Never,
+    /// Resumes from the latest checkpoint. The directory must hold a run.
+    Always,
+    /// Resumes if the directory holds a run, and starts one otherwise.
+    IfPresent,
+}
+
+impl JobConfig {
+    /// A new run in `dir`, with default settings.
+    pub fn new(dir: impl Into<PathBuf>) -> Self {
+        Self { dir: Some(dir.into()), ..Self::default() }
+    }
+
+    /// Overrides the setting `key`, such as `train.steps`. [`Job::open`](super::Job::open)
+    /// validates it.
+    #[must_use]
+    pub fn set(mut self, key: &str, value: impl Display) -> Self {
+        self.overrides.push(format!("{key}={value}"));
+        self
+    }
+
+    /// The run directory. It does not depend on what is in it.
+    ///
+    /// # Errors
+    /// If the settings cannot be read, name two directories, or name none although `from` is set.
+    pub fn run_dir(&self) -> Result<PathBuf, Error> {
+        let given = |file| RunConfig::given_text(file, &self.overrides, "run", "dir");
+        match (&self.dir, given(None)?.map(PathBuf::from)) {
+            (Some(dir), Some(set)) if *dir != set => {
+                let (dir, set) = (dir.display(), set.display());
+                let reason = format!("the run has two directories, {dir} and {set}; give one");
+                Err(Error::invalid("run.dir", reason))
+            }
+            (Some(dir), _) => Ok(dir.clone()),
+            (None, Some(dir)) => Ok(dir),
+            (None, None) => match given(self.file.as_deref())? {
+                Some(dir) => Ok(dir.into()),
+                None if self.from.is_some() => {
+                    Err(Error::invalid("--from", "name the new run too: train NEW --from RUN"))
+                }
+                None => Ok(train::Run::default().dir),
+            },
+        }
+    }
+
+    /// Reads the settings, and checks that the run directory is as expected. Writes nothing.
+    pub(crate) fn resolve(&self) -> Result<Start, Error> {
+        let dir = self.run_dir()?;
+        check_dir_name(&dir)?;
+        let folder = RunFolder::new(&dir);
+        let mut start = match (self.resume, folder.has_run()) {
+            (ResumeMode::Always, false) => return Err(nothing_to_resume(dir)),
+            (ResumeMode::Never, _) | (_, false) => self.new_run(&folder)?,
+            (_, true) => self.resumed_run(&folder)?,
+        };
+        start.config.run.dir = dir;
+        start.check_has_data()?;
+        let is_new = start.is_new();
+        let RunConfig { growth, model, train, .. } = &mut start.config;
+        if self.receipts && train.receipt_every == 0 {
+            train.receipt_every = RECEIPT_EVERY;
+        }
+        let keeps_shape = |dims: Dims| growth.dims(&dims).has_shape_of(&dims);
+        if growth.is_planned() && is_new && model.dims().is_ok_and(keeps_shape) {
+            let reason = "the model has these sizes already; choose larger ones";
+            return Err(Error::invalid("growth.at_step", reason));
+        }
+        if growth.is_planned() && train.receipt_every > 0 {
+            let reason = "receipts are about one model; end the run there with train.stop_after, \
+                          and continue with `neuroshard grow`";
+            return Err(Error::invalid("growth.at_step", reason));
+        }
+        Ok(start)
+    }
+
+    fn new_run(&self, folder: &RunFolder) -> Result<Start, Error> {
+        let start = match &self.from {
+            Some(from) => self.run_from(from)?,
+            None => {
+                let config = RunConfig::load(self.file.as_deref(), &self.overrides)?;
+                self.start(config, FirstState::Random, String::new())
+            }
+        };
+        train::check_unused(folder)?;
+        Ok(start)
+    }
+
+    fn resumed_run(&self, folder: &RunFolder) -> Result<Start, Error> {
+        let newest = newest_checkpoint(folder.path())?.map(|(_, manifest)| Box::new(manifest));
+        let path = folder.config();
+        let text = match (fs::read_to_string(&path), &newest) {
+            (Err(_), Some(manifest)) => manifest.config.clone(),
+            (text, _) => text.map_err(files::Error::new("read", &path))?,
+        };
+        let origin = text.lines().find_map(|line| line.strip_prefix(BEGAN_FROM));
+        if let (None, Some(origin)) = (&newest, origin) {
+            return Err(Error::FirstStateLost(folder.path().to_owned(), origin.to_owned()));
+        }
+        let name = path.display().to_string();
+        let mut own = RunConfig::from_text(&name, &text, &[])?;
+        own.find_inputs(folder.path());
+        // A config file resets what is not part of the job, such as train.stop_after.
+        let inherits = |key: &str| self.file.is_none() || train::is_part_of_job(key);
+        let file = self.file.as_deref();
+        let mut config = RunConfig::load_over((&name, &own), inherits, file, &self.overrides)?;
+        if let Some(manifest) = &newest {
+            if has_grown(manifest, &config.growth) {
+                // A config file has the initial model. The run's own config still has it only if
+                // the run was interrupted while it grew.
+                let own = if own.growth.is_planned() { own.grown()? } else { own };
+                config.model = model::Config { recompute: config.model.recompute, ..own.model };
+                config.growth = own.growth;
+            }
+            check_growth_is_ahead(&config, manifest.progress.step)?;
+        }
+        let comments = text.lines().take_while(|line| line.starts_with('#'));
+        let comments = comments.map(|line| format!("{line}\n")).collect();
+        Ok(self.start(config, FirstState::Resumed(newest), comments))
+    }
+
+    /// A new run that starts from the latest checkpoint of `from`.
+    fn run_from(&self, from: &Path) -> Result<Start, Error> {
+        let missing = || explain(from, checkpoint::Error::NotACheckpoint { path: from.to_owned() });
+        let (path, manifest) = newest_checkpoint(from)?.ok_or_else(missing)?;
+        let (mut config, then) = self.inherit(&path, &manifest)?;
+        let mut now = config.model.dims()?;
+        let (done, steps) = (manifest.progress.step, config.train.steps);
+        check_growth_is_ahead(&config, done)?;
+        if now.width > then.width && !config.given.contains("model.norm_eps") {
+            now.norm_eps = Growth::norm_eps(&then, now.width);
+            config.model.norm_eps = Some(model::shortest_decimal(now.norm_eps));
+        }
+        if !now.has_shape_of(&then) {
+            config.fit_to_grown(&now);
+            Growth::new(then, now, 0).map_err(|why| Error::CannotGrow(from.to_owned(), why))?;
+            check_growth(&config, done)?;
+        }
+        if steps <= done {
+            let reason = format!(
+                "{steps}, but {} has done {done} steps already; give the total, such as --set \
+                 train.steps={}",
+                path.display(),
+                2 * done.max(1)
+            );
+            return Err(Error::invalid("train.steps", reason));
+        }
+        let comments = format!(
+            "{BEGAN_FROM}{}, step {done}.\n# Its state: {}\n# Its plan:  {}\n",
+            std::path::absolute(&path).unwrap_or_else(|_| path.clone()).display(),
+            manifest.state_hash,
+            manifest.plan_hash
+        );
+        Ok(self.start(config, FirstState::Parent(path, Box::new(manifest)), comments))
+    }
+
+    /// These settings over those of the checkpoint in `path`, and the checkpoint's dimensions.
+    fn inherit(&self, path: &Path, manifest: &Manifest) -> Result<(RunConfig, Dims), Error> {
+        let name = format!("{} (its run config)", path.display());
+        let mut parent = RunConfig::from_text(&name, &manifest.config, &[])?;
+        if let Some(run) = run_of(path) {
+            parent.find_inputs(run);
+        }
+        if parent.privacy.is_on() || PrivacyStatement::is_in(manifest) {
+            return Err(Error::PrivateParent(path.to_owned()));
+        }
+        let dims: Dims = serde_json::from_value(manifest.model.clone())
+            .map_err(|error| Error::invalid("model", format!("in {}: {error}", path.display())))?;
+        parent.model.vocab = Some(dims.vocab);
+        let file = self.file.as_deref();
+        let given = |section, key| RunConfig::given_text(file, &self.overrides, section, key);
+        let has_preset = given("model", "preset")?.is_some();
+        let kind = given("optim", "kind")?;
+        let has_other_kind = kind.is_some_and(|kind| kind != parent.optim.kind.name());
+        let mut leaves_linear = false;
+        for (section, key) in NEED_CONSTANT_RATE {
+            leaves_linear |= given(section, key)?.is_some();
+        }
+        leaves_linear &= parent.optim.schedule == Schedule::Linear;
+        let inherits = |key: &str| {
+            // A planned growth refers to the parent's model and steps.
+            let is_own = NOT_FROM_PARENT.contains(&key)
+                || key.starts_with("growth.")
+                || leaves_linear && key == "optim.schedule"
+                || has_other_kind && OF_OPTIMIZER.contains(&key)
+                || has_preset && OF_PRESET.contains(&key);
+            !is_own
+        };
+        let mut config = RunConfig::load_over((&name, &parent), inherits, file, &self.overrides)?;
+        // A model keeps its head size when it grows; it must not follow from a new width.
+        if !has_preset && !config.given.contains("model.head_dim") {
+            config.model.head_dim = Some(dims.head_dim);
+        }
+        Ok((config, dims))
+    }
+
+    fn start(&self, config: RunConfig, state: FirstState, comments: String) -> Start {
+        Start { config, state, comments, request: self.clone() }
+    }
+}
+
+fn check_dir_name(dir: &Path) -> Result<(), Error> {
+    let problem = if dir.to_str().is_none() {
+        "is stored as text, but is not UTF-8; choose another name"
+    } else if dir.starts_with("~") {
+        "is not expanded; write the whole path, without ~"
+    } else if dir.is_file() {
+        "is a file; name a directory for the run"
+    } else {
+        return Ok(());
+    };
+    Err(Error::invalid("run.dir", format!("{} {problem}", dir.display())))
+}
+
+fn nothing_to_resume(dir: PathBuf) -> Error {
+    match run_of(&dir).filter(|_| dir.is_dir()) {
+        Some(run) => Error::ResumesCheckpoint(dir.clone(), run.to_owned()),
+        None => Error::NothingToResume(dir.clone(), similar_run(&dir)),
+    }
+}
+
+/// Steps per segment if receipts are requested without `train.receipt_every`.
+const RECEIPT_EVERY: u64 = 10;
+/// Settings that a new run does not inherit from its parent.
+pub(super) const NOT_FROM_PARENT: [&str; 2] = ["run.dir", "train.stop_after"];
+/// Settings that a new run takes from its preset, if it has one, and not from its parent.
+const OF_PRESET: [&str; 6] =
+    ["model.width", "model.layers", "model.heads", "model.kv_heads", "model.head_dim", "model.ffn"];
+/// Settings with which a new run chooses its own schedule, if its parent's is linear.
+const NEED_CONSTANT_RATE: [(&str, &str); 3] =
+    [("growth", "at_step"), ("growth", "when_flat"), ("optim", "decay_steps")];
+/// Settings whose values suit only one optimizer.
+const OF_OPTIMIZER: [&str; 5] = [
+    "optim.betas",
+    "optim.lr",
+    "optim.min_lr",
+    "optim.embedding_lr_factor",
+    "optim.query_key_lr_factor",
+];

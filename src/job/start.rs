@@ -1,0 +1,193 @@
+//! [`Start`]: the resolved settings of a run and its first state, and the checks between the two.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::model::{checkpoints_of, explain, run_of};
+use super::resolve::NOT_FROM_PARENT;
+use super::{Error, JobConfig, TOKENIZER_FILE, command_line, plan_for};
+use crate::checkpoint;
+use crate::checkpoint::Manifest;
+use crate::config;
+use crate::config::RunConfig;
+use crate::data::Dataset;
+use crate::metrics::RunFolder;
+use crate::model::Dims;
+use crate::train;
+use crate::train::{Parent, Plan, PrivacyStatement, StartMode};
+
+/// What a run starts with.
+#[derive(Clone, Debug)]
+pub struct Start {
+    /// The settings, before they are fitted to the dataset and the ranks.
+    pub config: RunConfig,
+    pub(super) state: FirstState,
+    /// The comments at the top of the run's `config.toml`.
+    pub(super) comments: String,
+    /// What this was resolved from.
+    pub(super) request: JobConfig,
+}
+
+/// Where the first state comes from.
+#[derive(Clone, Debug)]
+pub(super) enum FirstState {
+    /// Randomly initialized weights.
+    Random,
+    /// The run itself: its latest checkpoint, if it has one.
+    Resumed(Option<Box<Manifest>>),
+    /// The checkpoint of another run, in this directory.
+    Parent(PathBuf, Box<Manifest>),
+}
+
+impl Start {
+    /// How the training loop treats the run directory.
+    pub(super) fn mode(&self) -> StartMode<'_> {
+        match &self.state {
+            FirstState::Random => StartMode::New,
+            FirstState::Resumed(_) => StartMode::Resume,
+            FirstState::Parent(path, _) => StartMode::From(path),
+        }
+    }
+
+    /// Whether settings that were not given may follow from the dataset and the ranks.
+    pub(super) fn is_new(&self) -> bool {
+        !matches!(self.state, FirstState::Resumed(_))
+    }
+
+    /// Whether the run starts now, with random weights.
+    pub fn is_from_scratch(&self) -> bool {
+        matches!(self.state, FirstState::Random)
+    }
+
+    /// The checkpoint of another run that this one starts from.
+    pub fn parent_checkpoint(&self) -> Option<&Path> {
+        match &self.state {
+            FirstState::Parent(path, _) => Some(path),
+            FirstState::Random | FirstState::Resumed(_) => None,
+        }
+    }
+
+    /// The text of the run's `config.toml`, for the fitted `config`.
+    pub fn config_text(&self, config: &RunConfig) -> Result<String, config::Error> {
+        Ok(format!("{}{}", self.comments, config.with_absolute_paths().to_toml()?))
+    }
+
+    /// The plan of this run with the fitted `config`. A resumed run must still be the same job.
+    pub fn plan(&self, config: &RunConfig, dataset: &Dataset) -> Result<Plan, Error> {
+        let mut plan = plan_for(config, dataset)?;
+        match &self.state {
+            FirstState::Random | FirstState::Resumed(None) => {}
+            FirstState::Parent(_, manifest) => {
+                let parent = Parent::new(manifest, &plan);
+                plan = plan.with_parent(parent);
+            }
+            FirstState::Resumed(Some(manifest)) => {
+                if let Some(parent) = Parent::from_settings(&manifest.plan) {
+                    plan = plan.with_parent(parent);
+                }
+                self.check_same_plan(manifest, &plan)?;
+            }
+        }
+        Ok(plan)
+    }
+
+    fn check_same_plan(&self, manifest: &Manifest, plan: &Plan) -> Result<(), Error> {
+        let differences = plan.differences(&manifest.plan, manifest.plan_hash);
+        if differences.is_empty() {
+            return Ok(());
+        }
+        let then: Result<Dims, _> = serde_json::from_value(manifest.model.clone());
+        let remedy = if PrivacyStatement::is_in(manifest) {
+            ": the noise of a private run is calibrated to its settings".to_owned()
+        } else if then.is_ok_and(|then| then.has_shape_of(&plan.dims)) {
+            format!(", or continue as a new run:\n  {}", self.command_to_branch(manifest))
+        } else {
+            ", or start a new run in another directory".to_owned()
+        };
+        Err(Error::SettingsChanged { dir: self.config.run.dir.clone(), differences, remedy })
+    }
+
+    /// The command that starts a new run from this one, with the requested settings.
+    fn command_to_branch(&self, manifest: &Manifest) -> String {
+        let run = &self.config.run.dir;
+        let name = run.display().to_string();
+        let mut words = vec!["train".to_owned(), free_name(run), "--from".into(), name];
+        if let Some(file) = &self.request.file {
+            words.extend(["--config".into(), file.display().to_string()]);
+        }
+        let edited = fs::read_to_string(RunFolder::new(run).config()).unwrap_or_default();
+        let edits = config::changes(&manifest.config, &edited, train::is_part_of_job);
+        for set in edits.iter().chain(&self.request.overrides) {
+            let key = set.split('=').next().unwrap_or_default().trim();
+            if !NOT_FROM_PARENT.contains(&key) {
+                words.extend(["--set".into(), set.clone()]);
+            }
+        }
+        command_line(words)
+    }
+
+    /// Checks that a model with a tokenizer has a dataset: the synthetic stories use other tokens,
+    /// and training on them would destroy what the model knows.
+    pub(super) fn check_has_data(&self) -> Result<(), Error> {
+        let (manifest, run) = match &self.state {
+            FirstState::Random | FirstState::Resumed(None) => return Ok(()),
+            FirstState::Resumed(Some(manifest)) => (manifest, self.config.run.dir.as_path()),
+            FirstState::Parent(path, manifest) => (manifest, run_of(path).unwrap_or(path)),
+        };
+        // This includes a tokenizer that an import only kept.
+        let has_tokenizer = manifest.files.iter().any(|file| file.name.ends_with(TOKENIZER_FILE));
+        if self.config.data.dir.is_some() || !has_tokenizer {
+            return Ok(());
+        }
+        let name = run.display().to_string();
+        let command = ["train", &free_name(run), "--from", &name, "--set", "data.dir=data/NAME"];
+        let reason = format!(
+            "{name} has a model with its own tokenizer, and no text to train on; prepare a dataset \
+             with --tokenizer and the model's {TOKENIZER_FILE}, then run:\n  {}",
+            command_line(command)
+        );
+        Err(Error::invalid("data.dir", reason))
+    }
+
+    /// Calibrates the noise of a private run that has not taken a step yet. Its parent must not
+    /// have read the same dataset without noise.
+    pub(super) fn fit_noise(&self, config: &mut RunConfig, dataset: &Dataset) -> Result<(), Error> {
+        let public_steps = match &self.state {
+            FirstState::Resumed(Some(_)) => return Ok(()),
+            FirstState::Random | FirstState::Resumed(None) => 0,
+            FirstState::Parent(path, manifest) => {
+                if manifest.plan.get("data") == Some(&dataset.hash().to_string()) {
+                    let reason = format!(
+                        "{} has read the same text without noise; start from a new model, or from \
+                         one trained on other text",
+                        path.display()
+                    );
+                    return Err(Error::invalid("privacy.epsilon", reason));
+                }
+                manifest.progress.step
+            }
+        };
+        Ok(config.fit_noise(dataset.num_train_sequences(config.train.seq_len)?, public_steps)?)
+    }
+}
+
+/// The latest checkpoint of the run `dir`, or `dir` itself if it is one. Reads no tensors.
+pub fn newest_checkpoint(dir: &Path) -> Result<Option<(PathBuf, Manifest)>, Error> {
+    let Some(checkpoints) = checkpoints_of(dir) else {
+        return match Manifest::read(dir) {
+            Ok(manifest) => Ok(Some((dir.to_owned(), manifest))),
+            Err(checkpoint::Error::NotACheckpoint { .. }) => Ok(None),
+            Err(error) => Err(explain(dir, error).into()),
+        };
+    };
+    let steps = checkpoint::list_steps(&checkpoints)?;
+    let mut paths = steps.iter().rev().map(|&step| checkpoint::path_for_step(&checkpoints, step));
+    Ok(paths.find_map(|path| Some((path.clone(), Manifest::read(&path).ok()?))))
+}
+
+/// An unused directory name next to `run`, for a run that continues it.
+pub fn free_name(run: &Path) -> String {
+    let name = run.display().to_string();
+    let names = (2..).map(|n| format!("{}-{n}", name.trim_end_matches('/')));
+    names.into_iter().find(|name| !Path::new(name).exists()).unwrap_or(name)
+}

@@ -1,0 +1,306 @@
+//! [`Job`]: opens a run and trains it.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::growth::grow_checkpoint;
+use super::model::check_tokenizer_of;
+use super::ranks::{PeakMemory, RankDevice};
+use super::start::{FirstState, Start, newest_checkpoint};
+use super::{Audit, AuditOptions, AuditReport, Error, JobConfig, Rank, RankMesh};
+use super::{all_prefer_amx, attachments, check_vocab, deadline, place_layers};
+use crate::collective;
+use crate::config::RunConfig;
+use crate::crypto::Hash;
+use crate::data::{Dataset, Loader, PASSAGE, RepeatedText};
+use crate::metrics::RunFolder;
+use crate::model::Dims;
+use crate::ops::Kernels;
+use crate::parallel::Placement;
+use crate::train;
+use crate::train::{Evaluation, LossTrend, Plan, RunEnding, RunOutcome, RunSetup};
+use crate::train::{StopSignal, TrainEvent, Trainer};
+
+/// One rank's part of a run, ready to [`train`](Self::train).
+///
+/// A job writes the same files, bit for bit, as `neuroshard train` with the same settings.
+#[derive(Debug)]
+pub struct Job {
+    options: JobOptions,
+    pub(crate) start: Start,
+    config: RunConfig,
+    /// Its `train.stop_after` is the step of the planned growth, if that comes first.
+    plan: Plan,
+    /// The step after which the run ends.
+    last_step: u64,
+    pub(crate) loader: Loader,
+    pub(crate) device: RankDevice,
+    pub(crate) ranks: RankMesh,
+    pub(crate) placement: Placement,
+    /// Whether AMX arithmetic was chosen because no profile was set.
+    pub(crate) chose_amx: bool,
+    pub(crate) deadline: Option<Instant>,
+}
+
+/// How a [`Job`] runs. None of this affects results.
+#[derive(Clone, Debug, Default)]
+pub struct JobOptions {
+    /// This rank. Default: a single one.
+    pub rank: Rank,
+    /// Keep a clone and call [`StopSignal::request`], from any thread or from the observer, to
+    /// write a checkpoint and stop. A request on one rank stops all of them.
+    pub stop: StopSignal,
+    /// The time from which `train.wall_clock_s` counts. Default: when the job is opened.
+    pub started: Option<Instant>,
+}
+
+/// What [`Job::train`] reports to its observer, on every rank.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum JobEvent<'a> {
+    /// Training starts. After [`JobEvent::Grown`] it starts again, with the larger model.
+    Started(&'a Job),
+    /// A step, an evaluation, a checkpoint or a warning.
+    Train(TrainEvent<'a>),
+    /// The model has grown, as the `[growth]` settings plan.
+    Grown {
+        /// The steps done.
+        step: u64,
+        /// The `growth.when_flat` threshold, if a loss plateau triggered the growth.
+        plateau: Option<f64>,
+        /// The smaller model.
+        before: &'a Dims,
+        /// The settings from now on.
+        config: &'a RunConfig,
+    },
+    /// The run has finished without the loss plateau that would have grown its model.
+    NeverGrew,
+}
+
+/// How a job ended; the same on all ranks.
+#[derive(Debug)]
+pub struct JobOutcome {
+    /// Whether the run finished or was stopped. A stopped run can be resumed.
+    pub ending: RunEnding,
+    /// The optimizer steps done, including those before a resume.
+    pub step: u64,
+    /// The training loss of the last step, in nats per token. `None` if this job took no step.
+    pub loss: Option<f64>,
+    /// This job's last evaluation on held-out data.
+    pub evaluation: Option<Evaluation>,
+    /// The hash of the final weights and optimizer state.
+    pub state_hash: Hash,
+    /// The directory of the last checkpoint.
+    pub checkpoint: Option<PathBuf>,
+    pub(crate) trainer: Trainer,
+    pub(crate) dataset: Arc<Dataset>,
+    /// One entry per process.
+    pub(crate) peak_memory: Vec<PeakMemory>,
+}
+
+impl Job {
+    /// Resolves the settings, opens the device and the dataset, and places the model on the ranks.
+    /// Writes nothing. Collective: if one rank fails, all do.
+    ///
+    /// # Errors
+    /// [`Error::Config`] or [`Error::InvalidSettings`] for invalid settings; others if the run
+    /// directory is not as [`JobConfig::resume`] expects, the device or the dataset is unavailable,
+    /// or the model does not fit in memory.
+    pub fn open(config: &JobConfig, mut options: JobOptions) -> Result<Self, Error> {
+        options.started.get_or_insert_with(Instant::now);
+        Self::from_start(options.rank.agree(config.resolve())?, options)
+    }
+
+    fn from_start(start: Start, options: JobOptions) -> Result<Self, Error> {
+        let rank = &options.rank;
+        let device = rank.open_device(&start.config)?;
+        let kernels = device.kernels.as_ref();
+
+        // Fit the settings that were not given to the device, the ranks and the dataset.
+        let mut config = start.config.clone();
+        let chose_amx =
+            all_prefer_amx(rank, kernels)? && start.is_from_scratch() && config.take_amx();
+        let dataset = rank.agree(open_dataset(&start, &mut config, rank.world.size()))?;
+        rank.agree(fit_privacy(&start, &mut config, &dataset, kernels))?;
+
+        let mut plan = rank.agree(start.plan(&config, &dataset))?;
+        let last_step = plan.train.stop_after;
+        if (1..last_step).contains(&config.growth.at_step) {
+            plan.train.stop_after = config.growth.at_step;
+        }
+        rank.check_same_job(&config, &dataset, &plan)?;
+
+        let ranks = rank.connect_mesh(&plan, &device)?;
+        let placement = rank.agree(place_layers(&plan, &ranks.mesh, kernels))?;
+        let loader = plan.loader(dataset)?;
+        let started = options.started.unwrap_or_else(Instant::now);
+        let deadline = deadline(plan.train.wall_clock_s, started);
+        Ok(Self {
+            options,
+            start,
+            config,
+            plan,
+            last_step,
+            loader,
+            device,
+            ranks,
+            placement,
+            chose_amx,
+            deadline,
+        })
+    }
+
+    /// The settings in force, including those that follow from the dataset and the ranks.
+    pub fn config(&self) -> &RunConfig {
+        &self.config
+    }
+
+    /// Everything that is derived from the settings: model dimensions, batch sizes, schedule.
+    pub fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    /// Trains until the last step or a stop request, and writes a final checkpoint. Collective.
+    ///
+    /// # Errors
+    /// [`Error::Train`] if the loss is not finite, a file cannot be written, another process is
+    /// training the run, or a rank fails. Existing checkpoints stay intact.
+    pub fn train(mut self, mut observer: impl FnMut(JobEvent<'_>)) -> Result<JobOutcome, Error> {
+        loop {
+            observer(JobEvent::Started(&self));
+            let mut forward = |event: &TrainEvent<'_>| observer(JobEvent::Train(*event));
+            let outcome = train::run(self.setup()?, &mut forward)?;
+            let (step, is_flat) = (outcome.trainer.steps_done(), outcome.is_flat);
+            let (growth, is_finished) =
+                (&self.config.growth, outcome.ending == RunEnding::Finished);
+            if !(is_finished && step < self.last_step && (step == growth.at_step || is_flat)) {
+                if is_finished && step == self.plan.train.steps && growth.is_planned() {
+                    observer(JobEvent::NeverGrew);
+                }
+                return self.finish(outcome);
+            }
+            // Free the smaller model before the larger one is allocated.
+            drop(outcome);
+            let (start, options) = (self.grow(step)?, self.options.clone());
+            let (plateau, before) = (is_flat.then_some(growth.when_flat), &self.plan.dims);
+            observer(JobEvent::Grown { step, plateau, before, config: &start.config });
+            drop(self);
+            self = Self::from_start(start, options)?;
+        }
+    }
+
+    /// Audits the run in the directory `run`: [`Audit::open`], then [`Audit::replay`]. Collective.
+    ///
+    /// # Errors
+    /// Those of the two. A difference is not an error: see [`AuditReport::finding`].
+    pub fn audit(run: impl AsRef<Path>, options: AuditOptions) -> Result<AuditReport, Error> {
+        Audit::open(run, options)?.replay()
+    }
+
+    fn setup(&self) -> Result<RunSetup<'_>, Error> {
+        let Self { config, plan, loader, start, .. } = self;
+        let (kernels, mesh) = (&self.device.kernels, &self.ranks.mesh);
+        Ok(RunSetup {
+            plan,
+            kernels: kernels.clone(),
+            mesh: mesh.clone(),
+            layers: self.placement.stages[mesh.stage()].clone(),
+            loader,
+            folder: RunFolder::new(&config.run.dir),
+            config: start.config_text(config)?,
+            metrics: config.metrics.clone(),
+            attachments: attachments(loader.dataset()),
+            loss_trend: LossTrend::new(&config.growth, plan),
+            start: start.mode(),
+            peak_flops: Some(kernels.peak_flops(plan.precision)),
+            stop: self.options.stop.clone(),
+            deadline: self.deadline,
+        })
+    }
+
+    /// Grows the checkpoint of `step` on rank 0. Returns the start of the larger model's job.
+    fn grow(&self, step: u64) -> Result<Start, Error> {
+        let (rank, config) = (&self.options.rank, self.config.grown()?);
+        let grow = || grow_checkpoint(&self.start, &config, self.loader.dataset(), step);
+        rank.agree(rank.is_rank_zero().then(grow).transpose())?;
+        let newest = rank.agree(newest_checkpoint(&config.run.dir))?;
+        let state = FirstState::Resumed(newest.map(|(_, manifest)| Box::new(manifest)));
+        Ok(Start { config, state, ..self.start.clone() })
+    }
+
+    fn finish(&self, run: RunOutcome) -> Result<JobOutcome, Error> {
+        Ok(JobOutcome {
+            ending: run.ending,
+            step: run.trainer.steps_done(),
+            loss: run.last_loss,
+            evaluation: run.evaluation,
+            state_hash: run.state_hash,
+            checkpoint: run.checkpoint,
+            trainer: run.trainer,
+            dataset: self.loader.dataset().clone(),
+            peak_memory: self.options.rank.gather_peak_memory(&self.placement)?,
+        })
+    }
+}
+
+impl JobOutcome {
+    /// Whether the run reached its last step, as opposed to being stopped.
+    pub fn is_finished(&self) -> bool {
+        self.ending == RunEnding::Finished
+    }
+}
+
+/// Opens the dataset. A new run first takes its vocabulary from it, and fits its batch to `ranks`.
+fn open_dataset(
+    start: &Start,
+    config: &mut RunConfig,
+    ranks: usize,
+) -> Result<Arc<Dataset>, Error> {
+    if start.is_new() {
+        config.take_vocab_of_data()?;
+        config.fit_to_ranks(ranks);
+    }
+    let vocab = config.model.dims()?.vocab;
+    let dataset = Dataset::open(&config.data, vocab)?;
+    if let (Some(checkpoint), Some(dir)) = (start.parent_checkpoint(), &config.data.dir) {
+        check_tokenizer_of(checkpoint, &dataset, dir)?;
+    }
+    check_vocab(vocab, &dataset)?;
+    Ok(Arc::new(dataset))
+}
+
+/// Checks the `[privacy]` settings, and calibrates the noise.
+fn fit_privacy(
+    start: &Start,
+    config: &mut RunConfig,
+    dataset: &Dataset,
+    kernels: &dyn Kernels,
+) -> Result<(), Error> {
+    if config.privacy.update_noise.is_some() {
+        let reason = "only members of a federation send updates; leave it out";
+        return Err(Error::invalid("privacy.update_noise", reason));
+    }
+    if !config.privacy.is_on() {
+        return Ok(());
+    }
+    if kernels.memory().is_some() {
+        let reason = "private training runs on CPUs only; set device.kind = \"cpu\"";
+        return Err(Error::invalid("privacy.epsilon", reason));
+    }
+    start.fit_noise(config, dataset)?;
+    // Duplicated text is less private than epsilon says.
+    if start.is_new()
+        && collective::is_rank_zero()
+        && dataset.corpus().is_some()
+        && let Some(RepeatedText { sequences, most }) =
+            dataset.repeated_text(config.train.seq_len)?
+    {
+        tracing::warn!(
+            "{sequences} training sequences share passages of {PASSAGE} tokens or more with other \
+             sequences; one passage is in {most} sequences. Text that occurs k times is only \
+             protected with k times epsilon. Deduplicate the text"
+        );
+    }
+    Ok(())
+}

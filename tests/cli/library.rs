@@ -1,0 +1,113 @@
+//! The library API does what the program does, and fails with typed errors.
+
+use std::fs;
+use std::path::Path;
+
+use neuroshard::job::{AuditError, AuditOptions, Finding, Mismatch, Segments};
+use neuroshard::job::{Error, Job, JobConfig, JobEvent, JobOptions, Rank, ResumeMode};
+use neuroshard::job::{RunEnding, StopReasons, TrainError, TrainEvent};
+
+use crate::process::{small_run, state_hash, train};
+
+const SETS: [&str; 3] = ["train.steps=12", "train.receipt_every=4", "train.checkpoint_every=4"];
+
+/// The settings that [`train`] gives to the program.
+fn config(dir: &Path) -> JobConfig {
+    let overrides = small_run(dir, &SETS).into_iter().filter(|word| word.contains('='));
+    JobConfig { overrides: overrides.collect(), ..JobConfig::default() }
+}
+
+fn open(config: &JobConfig) -> Result<Job, Error> {
+    Job::open(config, JobOptions::default())
+}
+
+#[test]
+fn a_job_writes_what_the_program_writes() {
+    let temp = tempfile::tempdir().unwrap();
+    let [program, library, threads] =
+        ["program", "library", "threads"].map(|d| temp.path().join(d));
+    train(&program, &SETS).ok();
+    let mut steps = Vec::new();
+    let outcome = open(&config(&library)).unwrap().train(|event| {
+        if let JobEvent::Train(TrainEvent::Step(record)) = event {
+            steps.push(record.step);
+        }
+    });
+    let outcome = outcome.unwrap();
+    assert_eq!((outcome.ending, outcome.step), (RunEnding::Finished, 12));
+    assert_eq!(steps, Vec::from_iter(1..=12));
+    assert_eq!(outcome.state_hash.to_string(), state_hash(&program));
+    for file in ["config.toml", "receipts.jsonl"] {
+        let read = |dir: &Path| {
+            fs::read_to_string(dir.join(file)).unwrap().replace(dir.to_str().unwrap(), "RUN")
+        };
+        assert_eq!(read(&library), read(&program), "{file}");
+    }
+
+    let config = &config(&threads).set("parallel.oversubscribe", true);
+    std::thread::scope(|scope| {
+        let expected = outcome.state_hash;
+        for rank in Rank::threads(2).unwrap() {
+            scope.spawn(move || {
+                let job = Job::open(config, JobOptions { rank, ..JobOptions::default() });
+                assert_eq!(job.unwrap().train(|_| {}).unwrap().state_hash, expected);
+            });
+        }
+    });
+}
+
+#[test]
+fn a_stopped_job_resumes_and_passes_its_audit() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, other) = (temp.path().join("run"), temp.path().join("other"));
+    let options = JobOptions::default();
+    let stop = options.stop.clone();
+    let stopped = Job::open(&config(&dir), options).unwrap().train(|event| {
+        if matches!(event, JobEvent::Train(TrainEvent::Step(record)) if record.step == 3) {
+            stop.request();
+        }
+    });
+    let stopped = stopped.unwrap();
+    assert_eq!((stopped.ending, stopped.step), (RunEnding::Stopped(StopReasons::REQUESTED), 4));
+    let resume = JobConfig { resume: ResumeMode::Always, ..JobConfig::new(&dir) };
+    assert!(open(&resume).unwrap().train(|_| {}).unwrap().is_finished());
+    let all = AuditOptions { segments: Segments::All, ..AuditOptions::default() };
+    let report = Job::audit(&dir, all.clone()).unwrap();
+    assert!(report.passed() && report.segments.len() == 4, "{report:?}");
+
+    // The final model is replaced by that of another run.
+    let forged = open(&config(&other).set("run.seed", 2)).unwrap().train(|_| {}).unwrap();
+    let forged = forged.checkpoint.unwrap();
+    let last = dir.join(forged.strip_prefix(&other).unwrap());
+    fs::remove_dir_all(&last).unwrap();
+    fs::rename(forged, &last).unwrap();
+    let report = Job::audit(&dir, all).unwrap();
+    let Some(Finding::Checkpoint(found)) = &report.finding else { panic!("{report:?}") };
+    assert!(
+        found.checkpoint == last && found.differences.contains(&Mismatch::Weights),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn bad_input_gives_typed_errors() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("run");
+    let resume = JobConfig { resume: ResumeMode::Always, ..config(&dir) };
+    assert!(matches!(open(&config(&dir).set("train.stepz", 1)), Err(Error::Config(_))));
+    assert!(matches!(open(&resume), Err(Error::NothingToResume(..))));
+    let nowhere = config(&dir).set("data.dir", temp.path().join("none").display());
+    assert!(matches!(open(&nowhere), Err(Error::Data(_))));
+    let Err(Error::InvalidSettings(errors)) = Rank::threads(0) else { panic!("no error") };
+    assert_eq!(errors.iter().count(), 1);
+    let audit = Job::audit(temp.path(), AuditOptions::default());
+    assert!(matches!(audit, Err(Error::Audit(AuditError::NoReceipts(_)))));
+    assert!(!dir.exists());
+
+    open(&config(&dir)).unwrap().train(|_| {}).unwrap();
+    assert!(matches!(open(&config(&dir)), Err(Error::Train(TrainError::RunExists { .. }))));
+    assert!(matches!(open(&resume.set("run.seed", 2)), Err(Error::SettingsChanged { .. })));
+    let beyond = AuditOptions { segments: Segments::Step(13), ..AuditOptions::default() };
+    let audit = Job::audit(&dir, beyond);
+    assert!(matches!(audit, Err(Error::Audit(AuditError::StepNotCovered(13, 1, 12)))));
+}
