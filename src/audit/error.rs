@@ -8,7 +8,8 @@ use crate::crypto::Hash;
 use crate::files;
 use crate::train;
 
-/// Why a run could not be audited, or a dispute not be judged. A mismatch is a result, not an error.
+/// Why a run could not be audited, or a dispute not be judged. A mismatch is a result, not an
+/// error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

@@ -1,4 +1,4 @@
-//! Files with the results that one disputed operation of a training reads.
+//! Evidence files: the earlier results that one disputed operation reads.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -34,7 +34,7 @@ pub struct Evidence {
     pub results: BTreeMap<ResultId, ResultBytes>,
 }
 
-/// The bytes of a result. Those of a file are read only when it is known how many there must be.
+/// The bytes of a result. Those in a file are read only once their expected size is known.
 #[derive(Clone, Debug)]
 pub enum ResultBytes {
     /// In memory.
@@ -104,7 +104,7 @@ impl Evidence {
         (self.step, self.call)
     }
 
-    /// Removes older evidence at `path`, and refuses everything else that is there.
+    /// Removes older evidence at `path`, and rejects everything else that is there.
     pub fn make_room(path: &Path) -> Result<(), Error> {
         remove_old::<Head>(path, "an evidence file")
     }

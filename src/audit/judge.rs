@@ -1,8 +1,9 @@
-//! Decides whether a trace is right about one operation of a training, and computes no other one.
+//! Settles whether a trace is right about one operation, without computing any other.
 //!
-//! The judge runs the training from the same state, but leaves its operations out. So it learns which results the
-//! disputed operation reads, from the same program that trains. The [`Evidence`] has the bytes of these results, and
-//! the trace their hashes. It needs no trust: wrong bytes have another hash, and a result that is missing is noticed.
+//! The judge runs the training step from the same state, but skips its operations. That way it
+//! learns which results the disputed operation reads from the same program that trains. The
+//! [`Evidence`] has the bytes of those results, and the trace has their hashes. Nothing is trusted:
+//! wrong bytes have another hash, and a missing result is detected.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -34,21 +35,22 @@ use crate::tensor::ViewMut;
 use crate::train;
 use crate::train::Trainer;
 
-/// Observes a training that is judged.
+/// Observes the steps of a run to judge one operation.
 #[derive(Debug)]
 pub struct Judge {
     evidence: Evidence,
     trial: Mutex<Trial>,
 }
 
-/// What a judge says of an operation in a trace.
+/// The judge's verdict on an operation in a trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// This operation has these results.
+    /// The trace has the correct results for this operation.
     Right(&'static str),
-    /// It has others.
+    /// It has other results.
     Wrong(&'static str),
-    /// The training has another operation at this place, or at one before it; its name. `None`: it has none.
+    /// The run has another operation at this place, or at one before it; its name. `None`: it has
+    /// none.
     OtherOperation(Option<&'static str>),
 }
 
@@ -65,7 +67,7 @@ pub struct DisputedCall {
     pub kept: BTreeMap<ResultId, Vec<u8>>,
 }
 
-/// How far the judge is.
+/// The judge's progress.
 #[derive(Debug)]
 struct Trial {
     trace: TraceReader,
@@ -215,7 +217,8 @@ impl CallObserver for Judge {
     }
 }
 
-/// Judges the operation that `kernels` are about. `trainer` computes on them, and has the state before the trace.
+/// Judges the operation that `kernels` are about. `trainer` computes on them, and has the state
+/// before the trace.
 pub fn judge(
     trainer: &mut Trainer,
     loader: &Loader,
@@ -233,7 +236,8 @@ pub fn judge(
         }
         stepped?;
     }
-    // The training has no such operation. Then the trace has one too many, or the evidence names one that nobody has.
+    // The run has no such operation. Then the trace has one too many, or the evidence names one
+    // that nobody has.
     let claim = judge.trial().next_claim()?;
     let is_in_trace = (claim.step, claim.call) == judge.evidence.place();
     is_in_trace.then_some(Verdict::OtherOperation(None)).ok_or(Error::NoSuchOperation)

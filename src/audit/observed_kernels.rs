@@ -1,4 +1,4 @@
-//! Kernels that tell an observer of each operation: what it reads, and what it has written.
+//! Kernels that report each operation, with its inputs and outputs, to an observer.
 
 use std::fmt::Debug;
 use std::slice;
@@ -32,17 +32,17 @@ use crate::train::StepOutcome;
 use crate::train::StopReasons;
 use crate::train::Trainer;
 
-/// Is told of each operation of a step, and says which are computed.
+/// Observes each operation of a step, and decides which are computed.
 ///
-/// The operations are the same on every device as long as one rank does all work, with one size of
-/// micro-batches.
+/// The operations are the same on every device, given a single rank and the same micro-batch size.
 pub trait CallObserver: Debug + Send + Sync {
     /// Optimizer step `step` (from 1) begins.
     fn begin_step(&self, step: u64);
-    /// An operation begins, such as `matmul::forward`. It reads `operands`, also if it updates them. Returns
-    /// whether it is to be computed.
+    /// An operation begins, such as `matmul::forward`. It reads `operands`, also if it updates
+    /// them. Returns whether it is to be computed.
     fn begin(&self, operation: &'static str, operands: &[View<'_>]) -> bool;
-    /// The operation that has begun last is done. `results` are what it writes, also if it was not computed.
+    /// The operation that has begun last is done. `results` are what it writes, also if it was not
+    /// computed.
     fn end(&self, kernels: &dyn Kernels, results: &mut [ViewMut<'_>]) -> Result<(), OpError>;
     /// There is a new tensor of zeros.
     fn allocated(&self, _tensor: View<'_>) {}
@@ -63,7 +63,8 @@ impl<O: CallObserver> ObservedKernels<O> {
         Self { inner, is_observed: AtomicBool::new(false), observer }
     }
 
-    /// Runs the next step of `trainer`, which computes on these kernels, and tells the observer of it.
+    /// Runs the next step of `trainer`, which computes on these kernels, and tells the observer of
+    /// it.
     pub fn observe_step(
         &self,
         trainer: &mut Trainer,
@@ -81,8 +82,8 @@ impl<O: CallObserver> ObservedKernels<O> {
     }
 }
 
-/// Methods that tell the observer of an operation: what it writes, what it reads, and what of the results it
-/// reads too.
+/// Methods that tell the observer of an operation: what it writes, what it reads, and what of the
+/// results it reads too.
 macro_rules! observed {
     ($($method:ident($module:ident::$args:ident) = $name:literal:
         ($($operand:ident),*) $(+ $updated:ident)* -> ($($result:ident),+);)*) => {$(
@@ -91,7 +92,8 @@ macro_rules! observed {
                 return self.inner.$method(args);
             }
             if self.observer.begin($name, &[$(args.$operand,)* $(args.$updated.as_view(),)*]) {
-                self.inner.$method($module::$args { $($result: args.$result.reborrow(),)+ ..args })?;
+                let args = $module::$args { $($result: args.$result.reborrow(),)+ ..args };
+                self.inner.$method(args)?;
             }
             self.observer.end(self.inner.as_ref(), &mut [$(args.$result.reborrow()),+])
         }
@@ -268,7 +270,7 @@ impl<O: CallObserver> norm::Kernel for ObservedKernels<O> {
 }
 
 impl<O: CallObserver> digest::Kernel for ObservedKernels<O> {
-    /// Not observed: a hash of a state is no part of a training.
+    /// Not observed: a hash of a state is no part of a run.
     fn digest_subtrees(&self, args: digest::Subtrees<'_>) -> Result<(), OpError> {
         self.inner.digest_subtrees(args)
     }

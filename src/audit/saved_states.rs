@@ -46,7 +46,8 @@ impl SavedStates {
         Ok(Self { dir: dir.to_owned(), steps })
     }
 
-    /// Compares the state of `trainer` with the checkpoint of its step, if there is one. Collective.
+    /// Compares the state of `trainer` with the checkpoint of its step, if there is one.
+    /// Collective.
     pub fn compare(&self, trainer: &Trainer) -> Result<Option<FalseCheckpoint>, train::Error> {
         if !self.steps.contains(&trainer.steps_done()) {
             return Ok(None);

@@ -1,7 +1,7 @@
-//! Files with the hash of every operation's results in some steps of a training. Two machines that do not
-//! agree on a state find with them the first operation that differs.
+//! Trace files: a hash of every operation's results over some steps. Two machines that disagree on
+//! a state use them to find the first operation that differs.
 //!
-//! The first line has the job. Each further line is one operation.
+//! The first line describes the job. Each further line is one operation.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -28,7 +28,8 @@ pub struct TraceHead {
     version: u32,
     /// Hash of the plan.
     plan_hash: Hash,
-    /// Sequences that are computed at once. This and the next two decide which operations there are.
+    /// Sequences that are computed at once. This and the next two decide which operations there
+    /// are.
     micro_batch_sequences: usize,
     recompute: bool,
     zero: Zero,
@@ -199,7 +200,8 @@ impl TraceFile {
     }
 }
 
-/// Removes an older file at `path` that begins with a line `T`. Anything else there is refused: it is no `what`.
+/// Removes an older file at `path` that begins with a line `T`. Anything else there is rejected: it
+/// is no `what`.
 pub(super) fn remove_old<T: DeserializeOwned>(
     path: &Path,
     what: &'static str,

@@ -37,7 +37,7 @@ pub struct TracedCall {
     pub results: Vec<Hash>,
 }
 
-/// Names a result of an operation in a training.
+/// Names a result of an operation in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ResultId {
     /// The optimizer step, from 1.
@@ -107,8 +107,8 @@ pub(super) fn hash_result(bytes: &[u8]) -> Hash {
     Hash::digest(Domain::Bench, bytes)
 }
 
-/// Whether a step computes with this result outside of its operations: the losses, for the guard, and the sums of
-/// squares, for clipping.
+/// Whether a step computes with this result outside of its operations: the losses, for loss-spike
+/// skipping, and the sums of squares, for clipping.
 pub(super) fn is_read_by_host(operation: &str, result: usize) -> bool {
     matches!((operation, result), ("cross_entropy::forward_backward" | "norm::block_sums", 0))
 }

@@ -1,4 +1,4 @@
-//! Prints the progress of a training to stderr: a bar on a terminal, else plain lines with the time.
+//! Prints a run's progress to stderr: a bar on a terminal, otherwise timestamped lines.
 
 use std::io::IsTerminal;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::train::Observer;
 use crate::train::TrainEvent;
 use crate::train::Trainer;
 
-/// Prints the events of a training.
+/// Prints the events of a run.
 #[derive(Debug)]
 pub struct ProgressPrinter {
     bar: Option<ProgressBar>,
@@ -123,7 +123,7 @@ impl ProgressPrinter {
         }
     }
 
-    /// Says how to stop the run without losing it, where `mpirun` would kill it too soon.
+    /// Warns if `mpirun` would kill the ranks before they can write a checkpoint.
     fn check_kill_timeout(&self, step_s: f64) {
         let Some(timeout) = collective::open_mpi_kill_timeout() else { return };
         if let Some(words) = kill_timeout_advice(timeout, step_s, self.checkpoint_bytes) {
@@ -169,7 +169,8 @@ impl Observer for ProgressPrinter {
                 self.step(step.step, step.step_ms, numbers);
             }
             TrainEvent::Skipped { step, what, deviations } => self.line(&format!(
-                "step {step:>6}  left out: {what} is {deviations:.1} deviations above its mean"
+                "step {step:>6}  skipped: {what} is {deviations:.1} standard deviations \
+                 above its mean"
             )),
             TrainEvent::Evaluated(eval) => {
                 let epsilon = eval.epsilon.map(|epsilon| format!(", epsilon {epsilon:.3} so far"));
@@ -194,7 +195,7 @@ impl Observer for ProgressPrinter {
     }
 }
 
-/// Says what is going on, if it takes longer than a second. Ends when it is dropped.
+/// Prints what is happening if it takes longer than a second. Dropping it cancels that.
 #[derive(Debug)]
 pub struct SlowNotice {
     /// The thread ends when this is gone.
@@ -206,12 +207,13 @@ impl SlowNotice {
     pub fn new(what: &str) -> Self {
         let (under_way, end) = mpsc::channel();
         let text = format!("{what} ...");
-        // Without a thread, nothing is said.
+        // If no thread can be started, nothing is printed.
         let _ = thread::Builder::new().name("notice".into()).spawn(move || {
             if end.recv_timeout(NOTICE_DELAY) == Err(mpsc::RecvTimeoutError::Timeout) {
-                match std::io::stderr().is_terminal() {
-                    true => print_to_stderr(text + "\n"),
-                    false => print_to_stderr(format_args!("{}  {text}\n", utc_time())),
+                if std::io::stderr().is_terminal() {
+                    print_to_stderr(text + "\n")
+                } else {
+                    print_to_stderr(format_args!("{}  {text}\n", utc_time()))
                 }
             }
         });
@@ -219,8 +221,8 @@ impl SlowNotice {
     }
 }
 
-/// What to do before the next start, if `mpirun` kills the ranks before a step and its checkpoint can
-/// end.
+/// What to do before the next start, if `mpirun` kills the ranks before a step and its checkpoint
+/// can end.
 fn kill_timeout_advice(timeout: Duration, step_s: f64, checkpoint_bytes: u64) -> Option<String> {
     // It waits twice: before SIGTERM, and before SIGKILL.
     let given = 2.0 * timeout.as_secs_f64();
@@ -228,8 +230,8 @@ fn kill_timeout_advice(timeout: Duration, step_s: f64, checkpoint_bytes: u64) ->
     let seconds = (needed.ceil() as u64).max(60);
     (needed > given).then(|| {
         format!(
-            "warning: mpirun kills the ranks {} after Ctrl-C, but a step and a checkpoint can take {}. \
-             To keep the run, enter this before the next mpirun:\n    \
+            "warning: mpirun kills the ranks {} after Ctrl-C, but a step and a checkpoint can \
+             take {}. To keep the run, set this before the next mpirun:\n    \
              export OMPI_MCA_odls_base_sigkill_timeout={seconds} \
              PRTE_MCA_odls_base_sigkill_timeout={seconds}\n   ",
             format_duration(given),

@@ -1,4 +1,4 @@
-//! How fast this machine trains: a few steps of a small model, in about a second.
+//! Measures this machine's training throughput: a few steps of a small model, in about a second.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,7 +27,7 @@ use crate::train::PrivacyConfig;
 use crate::train::StopReasons;
 use crate::train::Trainer;
 
-/// What each of some ranks has if all of them run on this machine.
+/// The throughput of each rank if all of them run on this machine.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RankSpeed {
     /// FLOP/s in complete training steps.
@@ -91,7 +91,7 @@ fn measure_steps(kernels: &Arc<dyn Kernels>, numerics: &Numerics) -> Result<f64,
     Ok(flops / fastest)
 }
 
-/// A training with one micro-batch in each step.
+/// A run with one micro-batch in each step.
 fn plan(preset: &str, batch_sequences: usize, numerics: &Numerics) -> Result<Plan, Failure> {
     let sections = PlanSections {
         run: &train::Run::default(),

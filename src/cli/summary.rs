@@ -1,4 +1,4 @@
-//! Prints what `train` reports before and after the training.
+//! Prints what `train` reports before and after the run.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -110,7 +110,7 @@ fn print_plan(plan: &Plan, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("plan      {}", plan.hash))
 }
 
-/// How often the training reads its data, if it is at least twice: then it can learn them by heart.
+/// How often the run reads its data, if it is at least twice: then it can learn them by heart.
 fn repetitions(plan: &Plan, loader: &Loader) -> String {
     let read = plan.train.stop_after.saturating_mul(plan.train.batch_sequences as u64);
     match read / loader.num_train().max(1) {

@@ -16,18 +16,18 @@ pub fn all_prefer_amx(rank: &Rank, kernels: &dyn Kernels) -> Result<bool, Error>
     Ok(train::all_reduce_or(rank.world.as_ref(), u64::from(!mine))? == 0)
 }
 
-/// For commands that describe a run without starting it: warns if this CPU would change its profile.
+/// For commands that only describe a run: warns if training on this CPU would change its profile.
 pub fn warn_of_amx(config: &RunConfig) -> Result<(), Error> {
     if prefers_amx()? && config.device.kind != DeviceKind::Cuda && config.clone().take_amx() {
         tracing::warn!(
-            "this is for the profile bf16. On CPUs like this one, `train` chooses numerics.profile=tc and \
-             numerics.tensor_core=amx if neither is set"
+            "this is for the bf16 profile. On CPUs like this one, `train` chooses \
+             numerics.profile=tc and numerics.tensor_core=amx if neither is set"
         );
     }
     Ok(())
 }
 
-/// Whether AMX arithmetic suits this CPU. Independent of `device.level`, which never affects results.
+/// Whether AMX arithmetic suits this CPU. `device.level` has no say: it never affects results.
 fn prefers_amx() -> Result<bool, Error> {
     match std::env::var_os(VARIABLE).filter(|value| !value.is_empty()) {
         None => Ok(SimdLevel::detect_amx().is_ok()),

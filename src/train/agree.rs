@@ -10,8 +10,8 @@ pub fn all_reduce_or(comm: &dyn Communicator, mine: u64) -> Result<u64, Error> {
     Ok(all.into_iter().fold(0, |all, bits| all | bits))
 }
 
-/// Whether `mine` is the same on every rank; if not, [`Error::RanksDiffer`] on all, which names those
-/// that differ from the most frequent value. Collective.
+/// Checks that `mine` is the same on every rank. If not, all ranks get [`Error::RanksDiffer`],
+/// which names those that differ from the most frequent value. Collective.
 pub fn check_equal(
     comm: &dyn Communicator,
     what: &'static str,
@@ -21,7 +21,7 @@ pub fn check_equal(
     comm.all_gather(mine, &mut all)?;
     let values: Vec<&[u8]> = all.chunks_exact(mine.len()).collect();
     let count = |value: &[u8]| values.iter().filter(|v| **v == value).count();
-    // Of equally frequent values the one of the lowest rank counts as the right one.
+    // Ties go to the value of the lowest rank.
     let right = values.iter().rev().max_by_key(|value| count(value)).copied().unwrap_or(mine);
     let odd: Vec<usize> = (0..values.len()).filter(|&rank| values[rank] != right).collect();
     if odd.is_empty() {

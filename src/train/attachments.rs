@@ -1,12 +1,13 @@
-//! Files that travel from checkpoint to checkpoint, also from an imported model to what is trained on.
+//! Files that are carried from checkpoint to checkpoint, including those of an imported model.
 
 use super::Error;
 use crate::checkpoint::{Attachment, SavedCheckpoint};
 use crate::export;
 
-/// Adds the files of `saved`, with which a run begins, to its `own`. Those of `saved` win.
+/// Adds the files of `saved`, the checkpoint that a run starts from, to its `own`. Those of `saved`
+/// win.
 ///
-/// They speak of the tokens of one tokenizer. With another one, nothing is added.
+/// They describe one tokenizer, so nothing is added if the run has another.
 pub fn inherit(own: &mut Vec<Attachment>, saved: &SavedCheckpoint) -> Result<(), Error> {
     let inherited = saved.attachments()?;
     if tokenizer(own) == tokenizer(&inherited) {

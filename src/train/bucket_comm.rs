@@ -1,8 +1,8 @@
-//! Buckets between the data ranks of a stage, while the rank computes.
+//! Bucket collectives among the data-parallel ranks of a stage, overlapped with compute.
 //!
-//! Where the ranks' devices exchange among themselves, a bucket stays in their memory, and the
-//! thread only begins and awaits. Else tensors of a device pass through host memory: the thread
-//! copies them there and back, in order with what computes on the device.
+//! With a direct link between the devices, a bucket stays in device memory and the communication
+//! thread only launches and awaits the collective. Otherwise the thread stages tensors through host
+//! memory, ordered with the device's compute stream.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -32,31 +32,31 @@ use crate::tensor::Tensor;
 use crate::tensor::View;
 use crate::tensor::ViewMut;
 
-/// Sums and gathers buckets over the data ranks of the stage, on a thread of its own.
+/// Reduces and gathers buckets over the stage's data-parallel ranks, on its own thread.
 #[derive(Debug)]
 pub(super) struct BucketComm {
     kernels: Arc<dyn Kernels>,
     comm_thread: Option<CommThread>,
-    /// The ranks' devices, where they exchange among themselves.
+    /// The direct link between the ranks' devices, if there is one.
     devices: Option<Arc<dyn DeviceCommunicator>>,
-    /// Where the thread copies a device's tensors to.
+    /// The host buffer that device tensors are staged in.
     host_buffer: Arc<Mutex<HostBuffer>>,
     division: ZeroLayout,
     /// Time spent waiting for others.
     pub waited: Duration,
 }
 
-/// A bucket that may be on its way.
+/// A bucket that may be in flight.
 #[derive(Debug)]
 pub(super) enum PendingBucket {
-    /// It is here.
+    /// Complete.
     Ready(Box<Bucket<Tensor>>),
-    /// Its exchange is under way.
+    /// Its collective is in flight.
     InFlight(PendingResult<Bucket<Tensor>>),
 }
 
 impl BucketComm {
-    /// Collective over the data ranks of the stage.
+    /// Collective over the data-parallel ranks of the stage.
     pub fn new(
         kernels: Arc<dyn Kernels>,
         mesh: &Mesh,
@@ -64,7 +64,7 @@ impl BucketComm {
     ) -> Result<Self, Error> {
         let comm_thread = match mesh.dp_group().size() {
             1 => None,
-            // All of them: a group of the same ranks, for this thread alone.
+            // A duplicate of the group, for this thread alone.
             _ => Some(CommThread::new(mesh.dp_group().split(0)?)?),
         };
         let host_buffer = Arc::new(Mutex::new(HostBuffer::zeroed(0)));
@@ -72,24 +72,23 @@ impl BucketComm {
         Ok(Self { kernels, comm_thread, devices, host_buffer, division, waited: Duration::ZERO })
     }
 
-    /// The kernels whose tensors it exchanges.
+    /// The kernels that own the tensors.
     pub fn kernels(&self) -> &dyn Kernels {
         self.kernels.as_ref()
     }
 
-    /// Starts to sum a bucket of gradients over the data ranks: afterwards the elements that this
-    /// rank updates are the sum.
+    /// Starts to reduce a gradient bucket over the data-parallel ranks. Afterwards the elements
+    /// that this rank updates hold the sum.
     pub fn reduce(&self, bucket: Bucket<Tensor>) -> PendingBucket {
         let everything = self.division.zero == Zero::Nothing;
         if let Some(devices) = &self.devices {
-            return self.submit_to(
-                devices,
-                bucket,
-                move |devices, after, shares| match everything {
-                    true => devices.all_reduce(after, shares),
-                    false => devices.reduce_scatter(after, shares),
-                },
-            );
+            return self.submit_to(devices, bucket, move |devices, after, shares| {
+                if everything {
+                    devices.all_reduce(after, shares)
+                } else {
+                    devices.reduce_scatter(after, shares)
+                }
+            });
         }
         self.submit(bucket, move |comm, tensor| {
             let len = tensor.len();
@@ -103,8 +102,8 @@ impl BucketComm {
         })
     }
 
-    /// Starts to complete a bucket of whole tensors of which every data rank has filled in what
-    /// it owns.
+    /// Starts to all-gather a bucket of full tensors in which each rank has filled in its
+    /// partition.
     pub fn gather(&self, bucket: Bucket<Tensor>) -> PendingBucket {
         if let Some(devices) = &self.devices {
             return self.submit_to(devices, bucket, |devices, after, shares| {
@@ -120,7 +119,7 @@ impl BucketComm {
         })
     }
 
-    /// The bucket, when it is there.
+    /// Waits for the bucket.
     pub fn wait(&mut self, pending: PendingBucket) -> Result<Bucket<Tensor>, Error> {
         match pending {
             PendingBucket::Ready(bucket) => Ok(*bucket),
@@ -189,7 +188,7 @@ impl BucketComm {
     }
 }
 
-/// A tensor on its way through host memory.
+/// A tensor that is staged through host memory.
 struct StagedTensor<'a> {
     kernels: &'a dyn Kernels,
     host_buffer: &'a mut HostBuffer,
@@ -202,8 +201,8 @@ impl StagedTensor<'_> {
         self.tensor.shape().len()
     }
 
-    /// Runs `work` on the tensor's bytes. Of a device's tensor, elements `out` are copied to host
-    /// memory before, the others being undefined there, and elements `back` to the device after.
+    /// Runs `work` on the tensor's bytes. For a device tensor, the elements `out` are first copied
+    /// to the host (the rest is undefined there), and the elements `back` to the device afterwards.
     fn on_host(
         self,
         out: Range<usize>,

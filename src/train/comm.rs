@@ -1,5 +1,5 @@
-//! What a step exchanges with other ranks: buckets among the data ranks of a stage, activations and
-//! their gradients between stages.
+//! The communication of a step: buckets among the data-parallel ranks of a pipeline stage, and
+//! activations and their gradients between stages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::parallel::ZeroLayout;
 /// All communication of this rank's forward, backward and update.
 #[derive(Debug)]
 pub(super) struct Comm {
-    /// With the data ranks of this stage.
+    /// With the data-parallel ranks of this stage.
     pub buckets: BucketComm,
     /// With the other stages.
     pub peers: PipelinePeers,
@@ -24,7 +24,7 @@ pub(super) struct Comm {
 }
 
 impl Comm {
-    /// Collective over the data ranks of the stage.
+    /// Collective over the data-parallel ranks of the stage.
     pub fn new(
         kernels: Arc<dyn Kernels>,
         mesh: &Mesh,
@@ -37,14 +37,12 @@ impl Comm {
         })
     }
 
-    /// Sets which buckets will be gathered, in order, so that each is on its way before it is
-    /// needed.
+    /// Sets the order in which buckets will be gathered, so that each can be prefetched.
     pub fn set_gather_order(&mut self, order: Vec<usize>) {
         self.gatherer.set_order(order);
     }
 
-    /// Gathers the whole weights of bucket `b` from the data ranks, where each holds slices
-    /// (ZeRO-3).
+    /// All-gathers the full weights of bucket `b` from the ranks' partitions (ZeRO-3).
     pub fn gather_weights(&mut self, state: &mut State, b: usize) -> Result<(), Error> {
         if !state.division.has_whole_weights() {
             state.gathered[b] = Some(self.gatherer.gather(state, &mut self.buckets, b)?);
@@ -65,5 +63,5 @@ impl Comm {
     }
 }
 
-/// Before step times are known.
+/// The timeout until step times are known.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(600);

@@ -1,4 +1,4 @@
-//! The tables `[run]`, `[numerics]` and `[train]` of a run file.
+//! The tables `[run]`, `[numerics]` and `[train]` of a config file.
 
 use std::path::PathBuf;
 
@@ -9,15 +9,15 @@ use crate::model::Dims;
 use crate::ops::{Precision, TensorCore};
 use crate::optim::TrainingExtent;
 
-/// `[run]`: where a run is kept, and its seed.
+/// `[run]`: where a run is stored, and its seed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Run {
-    /// Folder for `config.toml`, `metrics.jsonl` and `checkpoints/`. A run that is there is not
-    /// overwritten: continue it with `--resume`, or name another folder.
+    /// Directory for `config.toml`, `metrics.jsonl` and `checkpoints/`. An existing run is never
+    /// overwritten: continue it with `--resume`, or choose another directory.
     #[schemars(extend("format" = "path"))]
     pub dir: PathBuf,
-    /// Seed of initial weights and of the order of the data; below 2^63.
+    /// Seed of the initial weights and of the data order; below 2^63.
     pub seed: u64,
 }
 
@@ -27,34 +27,34 @@ impl Default for Run {
     }
 }
 
-/// `[numerics]`: the arithmetic of the run. Each has the same bits on every device;
+/// `[numerics]`: the arithmetic of the run. Each profile is bitwise deterministic across devices;
 /// docs/ARITHMETIC.md defines them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Numerics {
-    /// What matrix products round to, and how they sum. If this table is empty and all ranks are CPUs with AMX, `neuroshard train`
-    /// begins a new model with `"tc"` and the tensor core `"amx"`. The variable NEUROSHARD_ARITHMETIC (`amx` or `bf16`) decides that
-    /// for any CPU.
+    /// Input precision and accumulation of matmuls. If this table is empty and all ranks are CPUs
+    /// with AMX, `neuroshard train` starts a new model with `"tc"` and the tensor core `"amx"`. The
+    /// environment variable NEUROSHARD_ARITHMETIC (`amx` or `bf16`) makes that choice for any CPU.
     pub profile: Profile,
-    /// Whose tensor-core sums the `tc` profile means. Other profiles do not look at it.
+    /// Which tensor core's accumulation the `tc` profile reproduces. Other profiles ignore it.
     pub tensor_core: TensorCore,
 }
 
-/// An arithmetic. All are exact to the bit on every device; see docs/ARITHMETIC.md.
+/// A numerics profile. All are bitwise deterministic across devices; see docs/ARITHMETIC.md.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
-    /// Matrix products of f32 inputs.
+    /// Matmuls of f32 inputs.
     F32,
-    /// Matrix products of inputs rounded to bf16, summed in f32; all else f32.
+    /// Mixed precision: matmul inputs rounded to bf16, accumulated in f32; everything else in f32.
     #[default]
     Bf16,
-    /// Matrix products as tensor cores compute them; activations in bf16.
+    /// Matmuls as tensor cores compute them; activations in bf16.
     Tc,
 }
 
 impl Numerics {
-    /// How matrix products round.
+    /// How matmuls round.
     pub fn precision(&self) -> Precision {
         match self.profile {
             Profile::F32 => Precision::F32,
@@ -65,7 +65,7 @@ impl Numerics {
 }
 
 impl Profile {
-    /// Its name in a run file.
+    /// Its name in a config file.
     pub fn name(self) -> &'static str {
         match self {
             Self::F32 => "f32",
@@ -75,59 +75,61 @@ impl Profile {
     }
 }
 
-/// `[train]`: length and rhythm of training.
+/// `[train]`: the length of the run, its batch, and the intervals of periodic work.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// Optimizer steps of the whole schedule; 1 or more.
     pub steps: u64,
-    /// Tokens of the whole training, in place of `steps`. If `batch_sequences` is not set, it follows from this, too. Only for
-    /// run files and `genesis new`, where all first members read them together. Default: what `steps` say.
+    /// Total tokens of the run, instead of `steps`. If `batch_sequences` is not set, it is derived
+    /// from this too. Only in config files and `genesis new`, where it counts the tokens of all
+    /// founding members together. Default: follows from `steps`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tokens: Option<f64>,
-    /// End after this many steps, the schedule unchanged; 0: after all of them.
+    /// Stop after this many steps, without changing the schedule; 0: run all steps.
     pub stop_after: u64,
-    /// Tokens in a sequence; even in the bf16 profile.
+    /// Tokens per sequence; must be even in the bf16 profile.
     pub seq_len: usize,
-    /// Sequences in an optimizer step, over all ranks.
+    /// Global batch size: sequences per optimizer step, over all ranks.
     pub batch_sequences: usize,
-    /// Sequences computed at once, at most: decides memory, and results in the tc profile only,
-    /// where it is part of the job. It is taken down to a divisor of the sequences of a shard
-    /// (`batch_sequences / parallel.shards`). 0: 4, in the tc profile as many as have 16,384 tokens
+    /// Maximum micro-batch size in sequences. It determines memory use, and affects results only in
+    /// the tc profile, where it is part of the job. It is rounded down to a divisor of the batch
+    /// shard (`batch_sequences / parallel.shards`). 0: 4, or in the tc profile 16,384 tokens' worth
     /// if that is more.
     pub micro_batch_sequences: usize,
     /// Steps between evaluations on held-out data; 0: only at the end.
     pub eval_every: u64,
-    /// Held-out sequences per evaluation, from the first on; 0: no evaluation. A number past their
-    /// count means all of them.
+    /// Held-out sequences per evaluation, counted from the first; 0: no evaluation. A larger number
+    /// than there are means all of them.
     pub eval_sequences: u64,
-    /// Steps between samples of the model's text in the output, from before the first step on; 0:
-    /// only at the end. There are none where ranks divide the weights (stages, ZeRO level 3).
+    /// Steps between text samples in the output, starting before the first step; 0: only at the
+    /// end. There are none if the weights are partitioned (pipeline stages, ZeRO-3).
     pub sample_every: u64,
     /// Steps between checkpoints; 0: only at the end.
     pub checkpoint_every: u64,
-    /// How many of the newest checkpoints are kept, older ones are deleted; 0: all are kept.
+    /// How many of the latest checkpoints to keep; older ones are deleted. 0: keep all.
     pub keep_checkpoints: usize,
-    /// Steps between two entries of `receipts.jsonl`, with which anybody can check a part of the
-    /// training (`neuroshard audit`); 0: none.
+    /// Steps per segment receipt in `receipts.jsonl`, with which anyone can verify part of the run
+    /// (`neuroshard audit`); 0: no receipts.
     pub receipt_every: u64,
-    /// Steps between Hugging Face folders in `exports/` of the run folder, each with a checkpoint; the
-    /// last step has one too. 0: none.
+    /// Steps between Hugging Face exports to `exports/` in the run directory, each with a
+    /// checkpoint; the last step is exported too. 0: no exports.
     pub export_every: u64,
-    /// How many of the newest Hugging Face folders are kept, older ones are deleted; 0: all are kept.
+    /// How many of the latest exports to keep; older ones are deleted. 0: keep all.
     pub keep_exports: usize,
-    /// Seconds after which the run writes a checkpoint and ends, as if it had been asked to; the
-    /// margin for that is kept. 0: no limit but that of the scheduler (`SLURM_JOB_END_TIME`).
+    /// Time limit in seconds: the run writes a checkpoint and stops early enough to meet it. 0:
+    /// only the scheduler's limit applies (`SLURM_JOB_END_TIME`).
     pub wall_clock_s: u64,
-    /// A step is left out if its loss or gradient norm lies more than this many deviations above
-    /// the running mean; 0: none ever is.
+    /// Loss-spike skipping: skip the update if the loss or gradient norm is more than this many
+    /// standard deviations above its running mean; 0: never skip.
     pub guard_deviations: f64,
-    /// Steps before the guard trusts its mean.
+    /// Steps before loss-spike skipping starts.
     pub guard_after: u64,
 }
 
 impl Config {
-    /// What the settings of an optimizer should depend on, for the training of a model `dims` that perhaps `grows_to` another one.
+    /// What optimizer defaults depend on, for a run of the model `dims` that perhaps `grows_to`
+    /// another.
     pub fn extent(&self, dims: &Dims, grows_to: Option<Dims>) -> TrainingExtent {
         TrainingExtent {
             width: dims.width,
@@ -139,7 +141,8 @@ impl Config {
         }
     }
 
-    /// The same without everything that depends on single losses and gradients, which have no noise.
+    /// The same without everything that depends on single losses and gradients, which have no
+    /// noise.
     pub fn without_losses(&self) -> Self {
         Self { guard_deviations: 0.0, receipt_every: 0, ..self.clone() }
     }

@@ -1,4 +1,4 @@
-//! Why training ended before its end.
+//! Why a run failed.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,12 +12,12 @@ use crate::files;
 use crate::model::ModelError;
 use crate::ops::OpError;
 
-/// A failure of training. What was saved before stays as it is.
+/// A failure of training. Existing checkpoints stay intact.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A loss or gradient is infinite or not a number.
     #[error(
-        "step {step}: {place}: the first value that is not finite; begin a new run with a \
+        "step {step}: {place}: the first value that is not finite; start a new run with a \
          lower optim.lr or optim.clip. If this one has checkpoints, they are intact: use --from"
     )]
     NonFinite {
@@ -30,7 +30,7 @@ pub enum Error {
     #[error("the model failed")]
     Model(#[from] ModelError),
     /// An operation of the trainer failed: of its optimizer, or a copy from or to the device.
-    #[error("an operation of the trainer failed")]
+    #[error("a trainer operation failed")]
     Optimizer(#[from] OpError),
     /// The data failed.
     #[error("the data cannot be read")]
@@ -40,50 +40,50 @@ pub enum Error {
     Checkpoint(#[from] checkpoint::Error),
     /// A private run has lost its secret.
     #[error(
-        "{} is missing or damaged: without it, steps that are done again would reveal more than was promised; copy it \
-         back, or begin a new run",
+        "{} is missing or damaged: without it, repeated steps would reveal more than was promised; \
+         restore it, or start a new run",
         .path.display()
     )]
     NoPrivacySecret {
         /// The file.
         path: PathBuf,
     },
-    /// The run folder is taken.
+    /// The run directory is taken.
     #[error(
         "{} holds a run already; continue it with --resume, or choose another run.dir",
         .path.display()
     )]
     RunExists {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
     },
     /// Another process trains the run.
     #[error(
-        "{} is being trained by {owner}; stop that one first, or wait for its end; `neuroshard watch` \
-         shows it",
+        "{} is being trained by {owner}; stop that process or wait for it; `neuroshard watch` \
+         shows its progress",
         .path.display()
     )]
     RunBusy {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
         /// Which process, and where.
         owner: String,
     },
-    /// The run folder has other files.
+    /// The run directory has other files.
     #[error(
-        "{} has {name} and no run; choose a folder for the run that is empty or does not exist",
+        "{} has {name} and no run; choose a directory that is empty or does not exist",
         .path.display()
     )]
     FolderInUse {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
         /// One of its files.
         name: String,
     },
     /// The checkpoint belongs to another plan.
     #[error(
-        "{} was made by another plan and cannot be continued with this one: {}; undo the change, \
-         or begin a new run from there with --from",
+        "{} belongs to another plan and cannot be resumed with this one: {}; undo the change, \
+         or start a new run from it with --from",
         .path.display(), .differences.join("; ")
     )]
     PlanMismatch {
@@ -94,30 +94,30 @@ pub enum Error {
     },
     /// No checkpoint of the run can be read, though there are some.
     #[error(
-        "none of the checkpoints in {} is whole; restore one, or remove them all to start anew",
+        "none of the checkpoints in {} is complete; restore one, or remove them all to start over",
         .path.display()
     )]
     NoValidCheckpoint {
-        /// The folder of checkpoints.
+        /// The directory of checkpoints.
         path: PathBuf,
         /// What is wrong with the newest.
         source: checkpoint::Error,
     },
-    /// Ranks could not exchange what they must.
+    /// Communication between ranks failed.
     #[error("step {step}: {source}; the checkpoints are intact: start again with --resume")]
     Exchange {
-        /// The step under way, or the last one, if it came between steps.
+        /// The step in flight, or the last one, if it came between steps.
         step: u64,
-        /// Who, and how.
+        /// The failure.
         source: collective::Error,
     },
-    /// Ranks could not exchange what they must, outside of a step.
+    /// Communication between ranks failed outside of a step.
     #[error(transparent)]
     Collective(#[from] collective::Error),
     /// This rank's own failure, of which all others know.
     #[error(transparent)]
     ThisRankFailed(Box<Error>),
-    /// Another rank failed, the first of those that did; it tells its error itself.
+    /// Another rank failed, the first of those that did; it reports its own error.
     #[error(transparent)]
     OtherRankFailed(#[from] RankFailure),
     /// Ranks of one job differ in what must be the same.
@@ -130,9 +130,9 @@ pub enum Error {
         /// How many others agree among themselves; 0 if no majority does.
         alike: usize,
     },
-    /// Something that only one way of spreading a model over ranks can do so far.
+    /// The operation requires every rank to hold the whole model.
     #[error(
-        "{what} of a model whose weights or moments are divided between ranks is not built yet; \
+        "{what} of a model whose weights or moments are partitioned is not supported yet; \
          use parallel.stages = 1 and parallel.zero = 0"
     )]
     UnsupportedSharding {
@@ -141,8 +141,9 @@ pub enum Error {
     },
     /// The state of a larger model does not fit into this machine.
     #[error(
-        "the larger model needs {} MiB of memory, and {} are free; take a smaller one, or a machine with more \
-         memory", .needed.div_ceil(1 << 20), .free >> 20
+        "the larger model needs {} MiB of memory, and {} are free; choose a smaller one, or a \
+         machine with more memory",
+        .needed.div_ceil(1 << 20), .free >> 20
     )]
     TooLittleMemory {
         /// Bytes of its weights and moments.
@@ -150,7 +151,7 @@ pub enum Error {
         /// Bytes that are free.
         free: u64,
     },
-    /// The receipts of a training are not whole, or not those of this program.
+    /// The receipts of a run are damaged, or from another version.
     #[error("{}, line {line}: {why}", .path.display())]
     Receipts {
         /// The file.
@@ -160,17 +161,17 @@ pub enum Error {
         /// What is wrong.
         why: String,
     },
-    /// A Hugging Face folder could not be written.
+    /// A Hugging Face directory could not be written.
     #[error(transparent)]
     Export(#[from] export::Error),
-    /// A file of the run folder cannot be used.
+    /// A file of the run directory cannot be used.
     #[error("cannot {doing} {}", .path.display())]
     File {
         /// What was being done.
         doing: &'static str,
         /// To what.
         path: PathBuf,
-        /// The system's words.
+        /// The operating system's error.
         source: io::Error,
     },
 }

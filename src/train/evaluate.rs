@@ -17,24 +17,24 @@ use crate::tensor::ViewMut;
 /// Result of an evaluation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Evaluation {
-    /// Mean loss in nats: a chain of f64 additions over the tokens in order, over their number.
+    /// Mean loss in nats per token, accumulated in f64 in token order.
     pub loss: f64,
-    /// Tokens.
+    /// The number of tokens.
     pub tokens: u64,
-    /// Sequences.
+    /// The number of sequences.
     pub sequences: u64,
 }
 
 impl Evaluation {
-    /// `exp(loss)`, in software, so that it is the same everywhere.
+    /// `exp(loss)`, computed in software so that it is bitwise identical everywhere.
     pub fn perplexity(&self) -> f64 {
         libm::exp(self.loss)
     }
 }
 
 impl Evaluation {
-    /// The loss in bits per byte of the text, which has `text_bytes`: this does not depend on the
-    /// vocabulary. None if there is no text.
+    /// The loss in bits per byte for a text of `text_bytes`, which does not depend on the
+    /// vocabulary. `None` if the text is empty.
     pub fn bits_per_byte(&self, text_bytes: u64) -> Option<f64> {
         let bits = self.loss * self.tokens as f64 / std::f64::consts::LN_2;
         (text_bytes > 0).then(|| bits / text_bytes as f64)
@@ -44,7 +44,7 @@ impl Evaluation {
 /// How an evaluation ended.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum EvalOutcome {
-    /// With a result.
+    /// It completed.
     Done(Evaluation),
     /// There are no held-out sequences.
     NoHeldout,
@@ -54,9 +54,9 @@ pub enum EvalOutcome {
 
 /// Mean loss of the first `sequences` held-out sequences (all, if there are fewer). Collective.
 ///
-/// The data ranks take the sequences in turn; `losses` gives the loss of every token of one, on
-/// every rank of the data rank's stages. All ranks then add all losses in order, so the result is
-/// that of one rank.
+/// The data-parallel ranks take sequences round-robin; `losses` returns the per-token losses of
+/// one, on every pipeline stage. All ranks then add all losses in order, so the result equals that
+/// of a single rank.
 pub fn evaluate(
     loader: &Loader,
     sequences: u64,
@@ -71,7 +71,7 @@ pub fn evaluate(
     let dp_size = mesh.dp_group().size() as u64;
     let (mut sum, mut tokens) = (0.0, 0);
     for first in (0..sequences).step_by(dp_size as usize) {
-        // In the last turn some ranks have nothing of their own; they must take part all the same.
+        // In the last turn some ranks have no sequence of their own, but must still take part.
         let index = (first + mesh.dp_group().rank() as u64).min(sequences - 1);
         let (batch, request) = (loader.heldout(index)?, stop.reasons());
         let mine =
@@ -90,7 +90,7 @@ pub fn evaluate(
 }
 
 /// The stop requests and losses of all ranks, in the order of world ranks, which begins
-/// with the data ranks of the first stage.
+/// with the data-parallel ranks of the first stage.
 fn gather(
     world: &dyn Communicator,
     request: StopReasons,
@@ -117,10 +117,11 @@ pub fn evaluate_model(
     kernels: &dyn Kernels,
     model: &NeuroLlm,
     loader: &Loader,
-    (sequences, seq_len): (u64, usize),
+    sequences: u64,
+    seq_len: usize,
     stop: &StopSignal,
 ) -> Result<Option<Evaluation>, Error> {
-    // One at a time: fewer, larger pieces would be hardly faster and need more memory.
+    // One sequence at a time: larger batches are hardly faster and need more memory.
     let (extent, activation_mode) = ((1, seq_len), ActivationMode::ForwardOnly);
     let mut acts =
         Activations::new(kernels, model.dims(), model.precision(), extent, activation_mode)?;

@@ -1,11 +1,11 @@
-//! A trainer's state as flat vectors: what the outer loop between clusters reads and writes.
+//! A trainer's state as flat vectors, which the DiLoCo outer loop reads and writes.
 //!
-//! The flat vector of a model is its tensors one after the other, in the canonical order of
-//! [`Params::shapes`]: the embedding once, also where it serves as head.
+//! The flat vector is the model's tensors concatenated in the canonical order of
+//! [`Params::shapes`]. A tied embedding appears once.
 //!
-//! Every rank reads and writes the whole vector, also where it holds only a part of the weights. There the
-//! functions are collective: all ranks must call them, with the same tensors. Snapshots work only where
-//! every rank has all weights and moments. Other settings are refused with an error that names them.
+//! Every rank reads and writes the whole vector, even if it holds only part of the weights. In that
+//! case the functions are collective: all ranks must call them with the same tensors. Snapshots
+//! require every rank to hold all weights and moments; other settings are rejected.
 
 use std::ops::Range;
 use std::path::Path;
@@ -34,7 +34,7 @@ pub fn weights_layout(dims: &Dims) -> codec::Layout {
     codec::Layout::new(named.into_iter().map(|(name, shape)| (name, shape.iter().product())))
 }
 
-/// All that training changes: in memory, to go back to.
+/// An in-memory copy of everything that training changes, for rolling back.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Snapshot {
     done: u64,
@@ -49,20 +49,18 @@ impl Trainer {
         self.gather(None, out)
     }
 
-    /// Overwrites all weights with `values`, flat, and makes the rounded copies of them anew. All ranks
-    /// must be given the same values.
+    /// Overwrites all weights with the flat `values`, and refreshes their rounded copies. All ranks
+    /// must pass the same values.
     pub fn write_weights(&mut self, values: &[f32]) -> Result<(), Error> {
         self.scatter(None, values)
     }
 
-    /// As [`Self::read_weights`], of the tensors with these numbers in canonical order, which
-    /// ascend; one after the other.
+    /// Like [`Self::read_weights`], for the tensors with these ascending canonical indices.
     pub fn read_tensors(&self, tensors: &[usize], out: &mut [f32]) -> Result<(), Error> {
         self.gather(Some(tensors), out)
     }
 
-    /// As [`Self::write_weights`], of the tensors with these numbers in canonical order, which
-    /// ascend; one after the other.
+    /// Like [`Self::write_weights`], for the tensors with these ascending canonical indices.
     pub fn write_tensors(&mut self, tensors: &[usize], values: &[f32]) -> Result<(), Error> {
         self.scatter(Some(tensors), values)
     }
@@ -112,17 +110,15 @@ impl Trainer {
         Ok(self.state.round(kernels.as_ref(), Rounding::All)?)
     }
 
-    /// The tensors of this rank's buckets, with their numbers in canonical order. A tied head in another
-    /// stage than the embedding is a copy of that, and has its number.
+    /// The tensors of this rank's buckets, with their canonical indices. A tied head on another
+    /// stage is a copy of the embedding, and has its index.
     fn numbered<T>(&self, buckets: impl Iterator<Item = Bucket<T>>) -> Vec<(usize, T)> {
         let layout = self.state.layout;
         let has_copy = layout.is_tied && !layout.has_embedding();
         let named = buckets.flat_map(Bucket::into_named);
         let first = self.first_tensor(self.mesh.stage());
-        let number = |(i, (name, tensor)): (usize, (String, T))| match has_copy && name == "lm_head"
-        {
-            true => (0, tensor),
-            false => (first + i, tensor),
+        let number = |(i, (name, tensor)): (usize, (String, T))| {
+            if has_copy && name == "lm_head" { (0, tensor) } else { (first + i, tensor) }
         };
         named.enumerate().map(number).collect()
     }
@@ -149,7 +145,7 @@ impl Trainer {
         Ok(Snapshot { done: self.done, guard: self.guard.to_words(), tensors })
     }
 
-    /// Goes back to a snapshot of this trainer, or of one with the same plan, to the bit.
+    /// Restores, bitwise, a snapshot of this trainer or of one with the same plan.
     ///
     /// # Panics
     /// If it is of another model (a bug of the caller).
@@ -166,14 +162,14 @@ impl Trainer {
         Ok(())
     }
 
-    /// Counts `steps` steps that are not computed: the schedule goes on, and the guard counts
-    /// them as left out. For a cluster that is late, or that joins later than others.
+    /// Skips `steps` steps: the schedule advances, and they count as skipped updates. For a cluster
+    /// that straggles or joins late.
     pub fn skip(&mut self, steps: u64) {
         self.done += steps;
         self.guard.add_skipped(steps);
     }
 
-    /// Forgets the moments: the optimizer begins anew, the schedule goes on.
+    /// Resets the optimizer's moments; the learning rate schedule continues.
     pub fn reset_moments(&mut self) -> Result<(), Error> {
         self.has_all_moments()?;
         let kernels = self.kernels.clone();
@@ -185,8 +181,8 @@ impl Trainer {
         Ok(())
     }
 
-    /// Gives all trainers the mean of their moments (Local Adam; Cheng and Glasgow 2024, arXiv:2409.13155). They
-    /// must have the same model. The sum is in their order.
+    /// Gives all trainers the mean of their moments (Local Adam; Cheng and Glasgow 2024,
+    /// arXiv:2409.13155). They must have the same model. The sum is in their order.
     pub fn average_moments(trainers: &mut [&mut Self]) -> Result<(), Error> {
         type Moment = fn(&mut State) -> &mut [Bucket<Tensor>];
         let moments: [Moment; 2] = [|s| &mut s.m, |s| &mut s.v];
@@ -206,7 +202,7 @@ impl Trainer {
         Ok(())
     }
 
-    /// Writes a checkpoint of this moment into `checkpoints`; its folder and state hash.
+    /// Writes a checkpoint into `checkpoints`, and returns its directory and state hash.
     /// Collective.
     pub fn save(
         &self,
@@ -235,7 +231,7 @@ impl Trainer {
     }
 }
 
-/// Numbers of the tensors in `which`, or of all, and where they stand in their flat vector, which has
+/// The indices of the tensors in `which` (or of all), and their ranges in a flat vector of
 /// `elements` elements.
 fn places(dims: &Dims, which: Option<&[usize]>, elements: usize) -> Vec<(usize, Range<usize>)> {
     let (mut places, mut end) = (Vec::new(), 0);
@@ -266,7 +262,7 @@ fn named_mut(buckets: &mut [Bucket<Tensor>]) -> Vec<&mut Tensor> {
     tensors.map(|(_, tensor)| tensor).collect()
 }
 
-/// Tensors to `out`, one after the other.
+/// Concatenates tensors into `out`.
 fn read<'a>(
     kernels: &dyn Kernels,
     tensors: impl IntoIterator<Item = &'a Tensor>,
@@ -282,7 +278,7 @@ fn read<'a>(
     Ok(())
 }
 
-/// `values` to tensors, one after the other.
+/// Splits `values` into tensors.
 fn write<'a>(
     kernels: &dyn Kernels,
     tensors: impl IntoIterator<Item = &'a mut Tensor>,

@@ -1,6 +1,6 @@
-//! Gradients of a step while they are summed, bucket by bucket: a chain per shard, the tree over
-//! the shards of this rank (docs/ARITHMETIC.md, section 15), then the rest of the tree over all
-//! ranks.
+//! Gradient accumulation, bucket by bucket: sequentially within a batch shard, then in a binary
+//! tree over this rank's shards (docs/ARITHMETIC.md, section 15), and finally in the rest of that
+//! tree over all ranks.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ use crate::tensor::DType;
 use crate::tensor::Tensor;
 use crate::tensor::ViewMut;
 
-/// Adds up the gradients of this rank's micro-batches, and hands finished sums to the other ranks.
+/// Accumulates the gradients of this rank's micro-batches, and starts reducing finished buckets.
 #[derive(Debug)]
 pub(super) struct GradAccumulator {
     pub(super) kernels: Arc<dyn Kernels>,
@@ -36,30 +36,30 @@ pub(super) struct GradAccumulator {
     /// Which pool a bucket's buffers come from and go back to.
     pub(super) pool_of: Vec<usize>,
     pub(super) pools: Vec<Vec<Bucket<Tensor>>>,
-    /// Chains of the shard under way. In a private step: the gradient of one sequence.
+    /// Running sums of the current batch shard; in a private step, the gradient of one sequence.
     pub(super) current: Vec<Option<Bucket<Tensor>>>,
     /// In a private step: what is done with the gradient of each sequence, ...
     pub(super) clipping: Option<Clipping>,
-    /// ... and their sums over the shard under way.
+    /// ... and their sums over the shard in flight.
     pub(super) shard_sums: Vec<Option<Bucket<Tensor>>>,
-    /// Trees over the shards before it.
+    /// Tree sums of the earlier batch shards.
     trees: Vec<TreeSum<Bucket<Tensor>>>,
-    /// Sums over this rank's shards, while those of the other ranks are added.
+    /// Sums over this rank's shards, while they are being reduced across ranks.
     in_flight: Vec<(usize, PendingBucket)>,
-    /// Sums over all shards: whole tensors, or the slices of this rank.
+    /// Sums over all shards: full tensors, or this rank's partitions.
     pub total: Vec<Option<Bucket<Tensor>>>,
 }
 
 /// How a step is divided into micro-batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MicroBatches {
-    /// Those of each shard.
+    /// Micro-batches per batch shard.
     pub per_shard: usize,
-    /// Those of this rank: of all its shards.
+    /// Micro-batches of this rank, over all its shards.
     pub count: usize,
     /// Tokens of the whole step, on all ranks.
     pub tokens_per_step: u64,
-    /// Gradients are those of the mean loss over so many tokens.
+    /// Gradients are those of the mean loss over this many tokens.
     pub tokens_per_gradient: u64,
 }
 
@@ -83,8 +83,8 @@ impl MicroBatches {
 }
 
 impl GradAccumulator {
-    /// Memory for the gradients of the stage whose weights `state` has: of each bucket, or, where
-    /// ranks keep only slices of the sums (ZeRO-2), one for all blocks.
+    /// Allocates gradient buffers for the stage whose weights `state` holds: one per bucket, or one
+    /// for all blocks if ranks keep only their partitions of the sums (ZeRO-2).
     pub fn new(
         kernels: Arc<dyn Kernels>,
         dims: &Dims,
@@ -103,12 +103,10 @@ impl GradAccumulator {
         let zeros = |shape: &Bucket<Vec<usize>>| Bucket::zeros(k, shape.clone());
         let mut pools = Vec::new();
         for (b, shape) in shapes.iter().enumerate() {
-            // Where blocks share, one more is on its way to the other ranks.
+            // If blocks share a buffer, one more is in flight to the other ranks.
             let away = usize::from(keeps_slices && b == first_block && division.ranks > 1);
-            let count = match pool_of[b] == b {
-                true => tree_values(micro_batches.shards()) + away,
-                false => 0,
-            };
+            let count =
+                if pool_of[b] == b { tree_values(micro_batches.shards()) + away } else { 0 };
             pools.push((0..count).map(|_| zeros(shape)).collect::<Result<_, _>>()?);
         }
         let slices = |shape: &Bucket<Vec<usize>>| {
@@ -117,10 +115,9 @@ impl GradAccumulator {
                 k.zeros(DType::F32, &held_shape(&shape, &range))
             })
         };
-        let total = shapes.iter().map(|shape| match keeps_slices {
-            true => slices(shape).map(Some),
-            false => Ok(None),
-        });
+        let total = shapes
+            .iter()
+            .map(|shape| if keeps_slices { slices(shape).map(Some) } else { Ok(None) });
         Ok(Self {
             current: shapes.iter().map(|_| None).collect(),
             clipping: None,
@@ -137,15 +134,15 @@ impl GradAccumulator {
         })
     }
 
-    /// The chain of bucket `b` over the shard under way, and where the next gradients of matrices
-    /// start: at zero if the chain begins here, for which all else has been cleared.
+    /// The running sum of bucket `b` for the current shard, and whether matrix gradients accumulate
+    /// into it or overwrite it (at the start of a shard, when all other tensors have been cleared).
     pub fn current(&mut self, b: usize) -> Result<(&mut Bucket<Tensor>, AccumulatorInit), Error> {
         let kernels = self.kernels.as_ref();
         let mut start = AccumulatorInit::Existing;
         if self.current[b].is_none() {
             let mut bucket = match self.pools[self.pool_of[b]].pop() {
                 Some(bucket) => bucket,
-                // A step that failed has kept some.
+                // A failed step has kept some buffers.
                 None => Bucket::zeros(kernels, self.shapes[b].clone())?,
             };
             if let (Bucket::Block { layer, .. }, Bucket::Block { layer: here, .. }) =
@@ -163,9 +160,9 @@ impl GradAccumulator {
         }
     }
 
-    /// A micro-batch has added its gradients to bucket `b`. After the last one of a shard the chain
-    /// is a leaf of the tree. After the last one of all, the sum leaves for the other ranks, while
-    /// this rank goes on with other buckets.
+    /// Called when a micro-batch has added its gradients to bucket `b`. After a shard's last
+    /// micro-batch, the running sum becomes a leaf of the tree. After the rank's last, the
+    /// reduction across ranks starts, while this rank continues with other buckets.
     pub fn finish_micro_batch(
         &mut self,
         b: usize,
@@ -173,7 +170,7 @@ impl GradAccumulator {
         buckets: &mut BucketComm,
     ) -> Result<(), Error> {
         if let Some(mut clipping) = self.clipping.take() {
-            let finished = self.finish_sequence(&mut clipping, (b, micro), buckets);
+            let finished = self.finish_sequence(&mut clipping, b, micro, buckets);
             self.clipping = Some(clipping);
             return finished;
         }
@@ -181,7 +178,7 @@ impl GradAccumulator {
             return Ok(());
         }
         match self.current[b].take() {
-            Some(chain) => self.finish_shard((b, micro), chain, buckets),
+            Some(chain) => self.finish_shard(b, micro, chain, buckets),
             None => Ok(()),
         }
     }
@@ -189,7 +186,8 @@ impl GradAccumulator {
     /// The shard whose last micro-batch is `micro` has the gradient `leaf` in bucket `b`.
     pub(super) fn finish_shard(
         &mut self,
-        (b, micro): (usize, usize),
+        b: usize,
+        micro: usize,
         leaf: Bucket<Tensor>,
         buckets: &mut BucketComm,
     ) -> Result<(), Error> {
@@ -202,7 +200,7 @@ impl GradAccumulator {
         let Some(sum) = sum else { return Ok(()) };
         let pending = buckets.reduce(sum);
         if self.keeps_slices() {
-            // There is memory for one bucket on its way, and none for a rank that is alone.
+            // There is memory for one bucket in flight, and for none on a single rank.
             self.wait_for_sums(buckets)?;
             self.in_flight.push((b, pending));
             if self.division.ranks == 1 {
@@ -214,7 +212,7 @@ impl GradAccumulator {
         Ok(())
     }
 
-    /// Waits until the sums that have left are those over all ranks, and keeps them in `total`.
+    /// Waits for the reductions in flight, and stores their results in `total`.
     pub fn wait_for_sums(&mut self, buckets: &mut BucketComm) -> Result<(), Error> {
         for (b, pending) in std::mem::take(&mut self.in_flight) {
             let sum = buckets.wait(pending)?;
@@ -282,7 +280,7 @@ impl GradAccumulator {
         Ok(sums)
     }
 
-    /// Takes back all buffers of the step before, whether it ended or failed.
+    /// Reclaims all buffers of the previous step, whether it finished or failed.
     pub fn reset(&mut self) {
         self.in_flight.clear();
         let keeps_slices = self.keeps_slices();

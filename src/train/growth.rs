@@ -1,4 +1,4 @@
-//! The first state of a training that goes on from a smaller model.
+//! The initial state of a run that continues from a smaller model.
 
 use std::ops::Range;
 use std::path::Path;
@@ -23,16 +23,17 @@ use crate::crypto::Hash;
 use crate::files;
 use crate::model::GrownState;
 use crate::model::Params;
+use crate::model::{Dims, Growth};
 use crate::parallel;
 use crate::tensor::DType;
 use crate::tensor::Tensor;
 
-/// Writes the state of `saved`, grown to the model of `plan`, into the folder `checkpoints`. `saved` is the
-/// checkpoint of the plan's parent, and `config` the text of the new run file. Returns the new checkpoint and the hash
-/// of its state, which follows from `saved`, the shape and the seed.
+/// Writes the state of `saved`, the plan's parent, grown to the model of `plan`, into the directory
+/// `checkpoints`. `config` is the text of the new config file. Returns the new checkpoint and its
+/// state hash, which follows from `saved`, the shape and the seed.
 ///
 /// # Errors
-/// If the plan does not grow that checkpoint, or if memory is too small. Then nothing is written.
+/// If the plan does not grow that checkpoint, or memory is too small. Nothing is written then.
 pub fn grow(
     saved: &SavedCheckpoint,
     plan: &Plan,
@@ -46,15 +47,17 @@ pub fn grow(
         return Err(mismatch("it is not the parent of the run").into());
     }
     if !plan.has_optimizer_of(&saved.manifest().plan) {
-        let why = "it has another optim.kind; grow it with its own, and begin a run with the other one from the result";
+        let why = "it has another optim.kind; grow it with its own optimizer, then start a run \
+                   with the other one from the result";
         return Err(mismatch(why).into());
     }
     write_grown(saved, plan, config, attachments, checkpoints)
 }
 
 impl Trainer {
-    /// The trainer of a larger model that goes on from this one, as `plan` says. The steps until then are left out, if
-    /// this trainer has not done them. `scratch`: a folder that all ranks see, which is replaced and removed. Collective.
+    /// Grows this trainer to the larger model of `plan`, skipping any steps before the growth that
+    /// it has not done. `scratch` is a directory that all ranks see; it is replaced and then
+    /// removed. Collective.
     pub fn grow(
         mut self,
         plan: &Plan,
@@ -70,7 +73,7 @@ impl Trainer {
         };
         remove()?;
         let (before, _) = self.write_checkpoint(&scratch.join("before"), "", &[])?;
-        // There may be memory for one of the two only.
+        // There may be memory for only one of the two models.
         drop(self);
         let (world, after) = (mesh.world().as_ref(), scratch.join("after"));
         let grow = || {
@@ -110,25 +113,8 @@ fn write_grown(
     if let Some(free) = parallel::available_bytes().filter(|&free| free < needed) {
         return Err(Error::TooLittleMemory { needed, free });
     }
-    let mut tensors = Vec::new();
-    for group in TensorGroup::ALL {
-        let state = match group {
-            TensorGroup::Weights => GrownState::Weights,
-            TensorGroup::FirstMoments | TensorGroup::SecondMoments => GrownState::Moments,
-        };
-        let shapes = Params::shapes(&from).into_named();
-        for (name, shape) in Params::shapes(&plan.dims).into_named() {
-            let source = growth.source(&name);
-            let old = shapes.iter().find(|(known, _)| *known == source);
-            let len = old.map_or(0, |(_, shape)| shape.iter().product());
-            let mut old = vec![0.0; len];
-            saved.read_tensor(group, &source, &mut old)?;
-            let mut new = Tensor::zeros(DType::F32, &shape);
-            growth.fill(state, &name, &old, new.host_mut());
-            tensors.push((group, name, new));
-        }
-    }
-    // The usual gradients of the old model say nothing about those of the new one.
+    let tensors = grow_tensors(saved, &growth, &from, &plan.dims)?;
+    // The old model's gradient statistics say nothing about the new one's.
     let guard =
         LossSpikeDetector::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
     let contents = Contents {
@@ -150,6 +136,34 @@ fn write_grown(
         attachments,
     };
     Ok(checkpoint::write(checkpoints, &contents, single_rank().as_ref())?)
+}
+
+/// The weights and moments of `saved`, grown from the dimensions `from` to `to`.
+fn grow_tensors(
+    saved: &SavedCheckpoint,
+    growth: &Growth,
+    from: &Dims,
+    to: &Dims,
+) -> Result<Vec<(TensorGroup, String, Tensor)>, Error> {
+    let mut tensors = Vec::new();
+    for group in TensorGroup::ALL {
+        let state = match group {
+            TensorGroup::Weights => GrownState::Weights,
+            TensorGroup::FirstMoments | TensorGroup::SecondMoments => GrownState::Moments,
+        };
+        let shapes = Params::shapes(from).into_named();
+        for (name, shape) in Params::shapes(to).into_named() {
+            let source = growth.source(&name);
+            let old = shapes.iter().find(|(known, _)| *known == source);
+            let len = old.map_or(0, |(_, shape)| shape.iter().product());
+            let mut old = vec![0.0; len];
+            saved.read_tensor(group, &source, &mut old)?;
+            let mut new = Tensor::zeros(DType::F32, &shape);
+            growth.fill(state, &name, &old, new.host_mut());
+            tensors.push((group, name, new));
+        }
+    }
+    Ok(tensors)
 }
 
 /// A weight and two moments, all f32.

@@ -1,4 +1,4 @@
-//! `[growth]`: when a training gets a larger model, and which.
+//! `[growth]`: when a run's model grows, and to what size.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -11,17 +11,17 @@ use crate::optim;
 use crate::optim::Schedule;
 use crate::validation::ValidationErrors;
 
-/// `[growth]`: a larger model from some step on. docs/GROWTH.md says what it keeps.
+/// `[growth]`: grows the model during the run. docs/GROWTH.md describes what is preserved.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct GrowthConfig {
-    /// The model grows after this step, while the learning rate is constant; 0: never.
+    /// Grow after this step, at which the learning rate must still be constant; 0: never.
     pub at_step: u64,
-    /// The model grows before that as soon as the training loss falls by less than this part of it from one window of
-    /// steps to the next, such as 0.01; below 1. 0: only at `at_step`. It never grows when the learning rate falls
-    /// already.
+    /// Grow earlier at a loss plateau: as soon as the training loss falls by less than this
+    /// fraction from one window of steps to the next, such as 0.01; below 1. 0: only at `at_step`.
+    /// The model never grows once the learning rate decays.
     pub when_flat: f64,
-    /// Steps in a window of `when_flat`; 1 or more. The first one begins after the warm-up.
+    /// Steps per window of `when_flat`; 1 or more. The first window starts after the warm-up.
     pub flat_steps: u64,
     /// `model.layers` from then on. Default: as before.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -61,7 +61,7 @@ impl GrowthConfig {
         self.at_step > 0 || self.when_flat > 0.0
     }
 
-    /// The extents after the growth of a model that has `dims` before.
+    /// The dimensions after the growth of a model that has `dims` before.
     pub fn dims(&self, dims: &Dims) -> Dims {
         let width = self.to_width.unwrap_or(dims.width);
         let norm_eps =
@@ -97,13 +97,13 @@ impl GrowthConfig {
         let mut errors = ValidationErrors::new();
         if !self.is_planned() {
             if is_given {
-                errors.push("growth.at_step", "say after which step the model grows");
+                errors.push("growth.at_step", "set the step after which the model grows");
             }
             return errors.into_result();
         }
         if !is_given {
             let key = if self.at_step > 0 { "at_step" } else { "when_flat" };
-            errors.push(format!("growth.{key}"), "say what grows, such as growth.to_layers");
+            errors.push(format!("growth.{key}"), "set what grows, such as growth.to_layers");
         }
         if self.at_step >= steps {
             errors.push("growth.at_step", format!("there are only {steps} steps"));
@@ -111,8 +111,8 @@ impl GrowthConfig {
             errors.push(
                 "growth.at_step",
                 format!(
-                    "after step {} the learning rate falls already, and new layers would learn \
-                 little; grow earlier{}",
+                    "after step {} the learning rate is already decaying, and new layers would \
+                     learn little; grow earlier{}",
                     self.at_step,
                     or_wsd(optim)
                 ),
@@ -131,7 +131,7 @@ impl GrowthConfig {
         if !(0.0..1.0).contains(&part) {
             errors.push(
                 "growth.when_flat",
-                format!("{part} is not a part of the loss, from 0 to below 1"),
+                format!("{part} is not a fraction of the loss from 0 to below 1"),
             );
         }
         if window == 0 {
@@ -142,7 +142,7 @@ impl GrowthConfig {
         if part > 0.0 && errors.is_empty() && constant.end - constant.start <= needed {
             errors.push("growth.when_flat", format!(
                 "it needs more than {needed} steps (2 growth.flat_steps) with a constant learning \
-                 rate, and there are {}; take fewer growth.flat_steps{}",
+                 rate, and there are {}; use fewer growth.flat_steps{}",
                 constant.end - constant.start,
                 or_wsd(optim)
             ));
@@ -156,7 +156,8 @@ fn or_wsd(optim: &optim::Config) -> &'static str {
     match optim.schedule {
         Schedule::Wsd => "",
         Schedule::Linear => {
-            " with optim.schedule = \"wsd\"; a run that has begun goes on so with `train NEW --from RUN`"
+            " with optim.schedule = \"wsd\"; a run that has started can switch to it with \
+             `train NEW --from RUN`"
         }
         _ => ", or set optim.schedule = \"wsd\"",
     }

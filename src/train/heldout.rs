@@ -1,4 +1,4 @@
-//! Forward only: the losses of held-out sequences, and a closer look at a batch that went wrong.
+//! Forward-only passes: for held-out losses, and to inspect a batch that diverged.
 
 use super::comm::Comm;
 use super::pipeline_peers::MessageKind;
@@ -17,10 +17,10 @@ use crate::tensor::Tensor;
 use crate::tensor::View;
 use crate::tensor::ViewMut;
 
-/// Sees every tensor of a forward pass, in order, with the operation that made it.
+/// Visits every tensor of a forward pass in order, with the operation that produced it.
 pub(super) type Inspector<'a> = &'a mut (dyn FnMut(String, &Tensor) -> Result<(), Error> + Send);
 
-/// Memory for one sequence that only goes forward.
+/// Buffers for the forward pass of one sequence.
 #[derive(Debug)]
 pub(super) struct ForwardOnly {
     acts: MicroBatchActivations,
@@ -41,12 +41,13 @@ impl ForwardOnly {
         Ok(Self { acts, scratch: Scratch::new(kernels, &plan.dims, &spec)? })
     }
 
-    /// The loss of every token, on every stage; with `inspect` layer by layer.
+    /// The per-token losses, on every stage. With `inspect`, runs layer by layer.
     pub fn losses(
         &mut self,
         kernels: &dyn Kernels,
         batch: &Batch,
-        (context, state): (&ModelContext, &mut State),
+        context: &ModelContext,
+        state: &mut State,
         comm: &mut Comm,
         mut inspect: Option<Inspector<'_>>,
     ) -> Result<Vec<f32>, Error> {
@@ -93,7 +94,7 @@ impl ForwardOnly {
         self.share_losses(kernels, layout, comm)
     }
 
-    /// The losses, from the last stage to all others.
+    /// Sends the losses from the last stage to all others.
     fn share_losses(
         &self,
         kernels: &dyn Kernels,

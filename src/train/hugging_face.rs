@@ -1,6 +1,7 @@
-//! Hugging Face folders from checkpoints: one on demand, or many during a run.
+//! Hugging Face exports of checkpoints: on demand, or periodically during a run.
 //!
-//! A run writes them from its complete checkpoints, in a thread of rank 0. Training goes on meanwhile.
+//! A run exports its complete checkpoints in a background thread of rank 0, while training
+//! continues.
 
 use std::path::{Path, PathBuf};
 use std::thread::{Builder, JoinHandle};
@@ -23,18 +24,18 @@ use crate::model::Dims;
 pub struct ExportOptions {
     /// How tokens become text.
     pub text: TextFiles,
-    /// Tokens in a sequence of the training.
+    /// The run's sequence length.
     pub seq_len: usize,
     /// The number format of the weights.
     pub dtype: ExportDtype,
-    /// The most bytes of tensors in a file.
+    /// The maximum bytes of tensors per file.
     pub max_file_bytes: u64,
-    /// Ends the export with an error when somebody asks.
+    /// Cancels the export with an error.
     pub stop: StopSignal,
 }
 
-/// Writes the model of `saved` as the Hugging Face folder `out`, which must be empty or not exist. The
-/// files of the folder from which the model came are in it again.
+/// Exports the model of `saved` to the Hugging Face directory `out`, which must be empty or not
+/// exist. Files that were kept when the model was imported are written again.
 pub fn export_checkpoint(
     saved: &SavedCheckpoint,
     options: &ExportOptions,
@@ -63,13 +64,13 @@ pub fn export_checkpoint(
     Ok(export::write(out, &contents, &mut fill)?)
 }
 
-/// The tokenizer of `dataset`, for a model with extents `dims`.
+/// The tokenizer of `dataset`, for a model with dimensions `dims`.
 fn text_files(dataset: &Dataset, dims: &Dims) -> Option<TextFiles> {
     let language = dataset.synthetic().map(|l| TextFiles::from_language(l, dims.vocab));
     dataset.corpus().map(|corpus| TextFiles::from_tokenizer(corpus.tokenizer())).or(language)
 }
 
-/// Writes the Hugging Face folders of a run, one at a time. No method waits.
+/// Writes the exports of a run, one at a time. No method blocks.
 pub(super) struct Exporter {
     dir: PathBuf,
     every: u64,
@@ -83,8 +84,8 @@ pub(super) struct Exporter {
 }
 
 impl Exporter {
-    /// That of a run, on rank 0. `None` if the run wants no folders. Removes what a killed run left, and
-    /// makes the folder of `saved`, the checkpoint from which the run continues, if it is missing.
+    /// The exporter of a run, on rank 0; `None` if exports are off. Removes what a killed run left,
+    /// and exports `saved`, the checkpoint that the run resumes from, if that export is missing.
     pub fn new(
         setup: &RunSetup<'_>,
         saved: Option<&(u64, PathBuf)>,
@@ -110,8 +111,8 @@ impl Exporter {
         Ok(Some(exporter))
     }
 
-    /// Takes the complete checkpoint of `step`, if a folder is due and not there. If another one still
-    /// waits, that is left out.
+    /// Queues the complete checkpoint of `step` if its export is due and missing, replacing any
+    /// that is still queued.
     pub fn offer(&mut self, step: u64, checkpoint: &Path, observer: &mut dyn Observer) {
         if !self.is_due(step) {
             return;
@@ -128,8 +129,8 @@ impl Exporter {
         self.poll(observer);
     }
 
-    /// Tells how the folder under way has ended, if it has, and begins the next one. Returns whether
-    /// there is one under way.
+    /// Reports the running export if it has finished, and starts the next. Returns whether one is
+    /// running.
     pub fn poll(&mut self, observer: &mut dyn Observer) -> bool {
         if let Some((step, thread)) = self.running.take_if(|(_, thread)| thread.is_finished()) {
             match thread.join() {
@@ -157,7 +158,7 @@ impl Exporter {
         self.running.is_some()
     }
 
-    /// Whether the run wants a folder of `step` that is not there.
+    /// Whether an export of `step` is due and missing.
     fn is_due(&self, step: u64) -> bool {
         let wanted = step > 0 && (step.is_multiple_of(self.every) || step == self.last);
         wanted && !self.path(step).exists()
@@ -168,7 +169,7 @@ impl Exporter {
     }
 }
 
-/// Tells the outcome. Training does not depend on it, so a failure is a warning.
+/// Reports the outcome. Training does not depend on exports, so a failure is a warning.
 fn report(observer: &mut dyn Observer, step: u64, outcome: Result<PathBuf, Error>) {
     match outcome {
         Ok(path) => observer.observe(&TrainEvent::Exported { step, path: &path }),
@@ -180,12 +181,10 @@ fn report(observer: &mut dyn Observer, step: u64, outcome: Result<PathBuf, Error
 }
 
 fn no_folder(step: u64, why: &str) -> String {
-    format!(
-        "no Hugging Face folder of step {step}: {why}; `neuroshard export` makes it from a checkpoint"
-    )
+    format!("step {step} was not exported: {why}; `neuroshard export` can export its checkpoint")
 }
 
-/// Removes all but the newest `keep` folders; 0 keeps all.
+/// Removes all but the newest `keep` directories; 0 keeps all.
 fn remove_old(dir: &Path, keep: usize) -> Result<(), files::Error> {
     let mut names = files::list_names(dir)?;
     names.retain(|name| name.ends_with(SUFFIX) && !name.starts_with('.'));
@@ -194,5 +193,5 @@ fn remove_old(dir: &Path, keep: usize) -> Result<(), files::Error> {
     names[..old].iter().try_for_each(|name| files::retire_dir(&dir.join(name)))
 }
 
-/// Ends the names of the folders.
+/// The suffix of export directories.
 const SUFFIX: &str = "-hf";

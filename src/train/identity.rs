@@ -1,8 +1,8 @@
-//! The identity of a job: a hash of everything that decides its weights.
+//! The identity of a job: a hash of everything that determines its weights.
 //!
-//! The hash covers every key of the run file, with the value that is in force, and the version of
-//! docs/ARITHMETIC.md. Only the keys that are listed here stay out. So a new key is part of the job
-//! until somebody writes down why it need not be.
+//! The hash covers every setting with its effective value, and the version of docs/ARITHMETIC.md.
+//! Only the keys listed here are excluded, so a new key is part of the job until someone writes
+//! down why it need not be.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -18,18 +18,18 @@ use crate::crypto::Hash;
 use crate::crypto::Hasher;
 use crate::model::Dims;
 
-/// Keys that cannot change a result, and why. They may change between a run and its resume.
+/// Keys that cannot affect results, and why. They may change when a run resumes.
 pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
-    ("run.dir", "a place on disk"),
-    ("model.recompute", "activations that are computed again have the same bits"),
-    ("device.kind", "every device computes the same bits"),
-    ("device.level", "every instruction set computes the same bits"),
+    ("run.dir", "a path"),
+    ("model.recompute", "recomputed activations are bitwise identical"),
+    ("device.kind", "results are bitwise identical on every device"),
+    ("device.level", "results are bitwise identical on every instruction set"),
     ("device.threads", "threads divide the outputs, never a sum"),
-    ("device.index", "every device computes the same bits"),
-    ("device.emulator", "a place on disk"),
+    ("device.index", "results are bitwise identical on every device"),
+    ("device.emulator", "a path"),
     ("device.tuning", "launch parameters decide only the speed"),
-    ("parallel.stages", "a layer has the same bits on every rank"),
-    ("parallel.zero", "a weight is updated to the same bits on every rank"),
+    ("parallel.stages", "a layer is bitwise identical on every rank"),
+    ("parallel.zero", "a weight update is bitwise identical on every rank"),
     ("parallel.memory_gib", "decides only which rank has which layer"),
     ("parallel.compare_every", "a comparison changes no weight"),
     ("parallel.oversubscribe", "decides only the speed"),
@@ -44,7 +44,7 @@ pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
     ("train.receipt_every", "a receipt changes no weight"),
     ("train.export_every", "an export changes no weight"),
     ("train.keep_exports", "an export changes no weight"),
-    ("train.wall_clock_s", "a run that was stopped continues with the same bits"),
+    ("train.wall_clock_s", "a stopped run resumes bitwise exactly"),
     ("growth.at_step", "a run that has grown has its parent and its model in its plan"),
     ("growth.when_flat", "as growth.at_step"),
     ("growth.flat_steps", "as growth.at_step"),
@@ -64,21 +64,21 @@ const PART_ONLY_IN_TC: &[(&str, &str)] = &[
 
 /// Keys that are names or places, and what the hash covers instead.
 const COVERED_BY_CONTENT: &[(&str, &str)] = &[
-    ("model.preset", "the extents of the model"),
+    ("model.preset", "the model's dimensions"),
     ("data.dir", "the hash of the data"),
     ("data.synthetic_seed", "the hash of the data"),
 ];
 
-/// Values that were in force before their key existed. They stay out, so that a job of that time has
-/// the same hash today. A new key belongs here if its default changes nothing.
+/// Values that applied before their key existed. They are excluded so that older jobs keep their
+/// hash. A new key belongs here if its default changes nothing.
 const IN_FORCE_BEFORE: &[(&str, &str)] = &[("arithmetic", "1"), ("parallel.shards", "1")];
 
-/// Whether a key of a run file decides results, at least in one profile.
+/// Whether a key of a config file decides results, at least in one profile.
 pub fn is_part_of_job(key: &str) -> bool {
     !is_listed(NOT_PART_OF_THE_JOB, key)
 }
 
-/// What decides the results of a job, by key. `sections` have no value left that is to be derived.
+/// The settings that determine a job's results, by key. All values in `sections` must be resolved.
 pub(super) fn job_settings(
     sections: &PlanSections<'_>,
     dims: &Dims,
@@ -110,8 +110,8 @@ pub(super) fn hash_settings(settings: &BTreeMap<String, String>) -> Hash {
     hasher.finish()
 }
 
-/// The settings that differ between two jobs, in words. A key that one of them does not have yet
-/// counts with the value that was in force then.
+/// Describes the settings that differ between two jobs. A key that the older one lacks counts with
+/// the value that applied then.
 pub fn differing_settings(
     then: &BTreeMap<String, String>,
     now: &BTreeMap<String, String>,
@@ -144,8 +144,8 @@ fn flatten(tables: &Value) -> BTreeMap<String, String> {
     all
 }
 
-/// A value as text. Checkpoints have JSON for `[model]` and `[optim]`; all other tables have strings
-/// without quotes, and whole floats without a point.
+/// A value as text. Checkpoints have JSON for `[model]` and `[optim]`; all other tables have
+/// strings without quotes, and whole floats without a point.
 fn value_text(table: &str, value: &Value) -> String {
     match value {
         _ if ["model", "optim"].contains(&table) => value.to_string(),

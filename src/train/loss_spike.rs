@@ -1,8 +1,8 @@
-//! The outlier guard: leaves out steps whose loss or gradient norm is far above the usual.
+//! Loss-spike skipping: skips the update of a step whose loss or gradient norm is an outlier.
 //!
-//! Mean and variance are exponential averages in f64, started plainly (West 1979), so the decision
-//! is the same on every machine and survives a resume. A step left out changes neither weights
-//! nor moments nor the averages.
+//! Mean and variance are exponential moving averages in f64 that start as plain averages (West
+//! 1979), so the decision is the same on every machine and survives a resume. A skipped step
+//! changes neither weights nor moments nor the averages.
 
 /// Averages of one quantity.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -11,7 +11,7 @@ struct Average {
     variance: f64,
 }
 
-/// The guard and what it remembers.
+/// Detects loss spikes from running statistics.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LossSpikeDetector {
     deviations: f64,
@@ -25,26 +25,26 @@ pub struct LossSpikeDetector {
 /// Whether a step's update is applied.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum SpikeDecision {
-    /// It is.
+    /// Apply it.
     Apply,
-    /// It is left out: the named quantity is so many deviations above its mean.
+    /// Skip it: the named quantity is too far above its mean.
     Skip {
         /// `loss` or `grad_norm`.
         what: &'static str,
-        /// How far.
+        /// The distance from the mean, in standard deviations.
         deviations: f64,
     },
 }
 
 impl LossSpikeDetector {
-    /// A guard that lets pass what is within `deviations` of the mean (0: everything), and
-    /// everything for the first `trusted_after` steps.
+    /// A detector that accepts values within `deviations` of the mean (0: all values), and all
+    /// values in the first `trusted_after` steps.
     pub fn new(deviations: f64, trusted_after: u64) -> Self {
         let (loss, grad_norm) = Default::default();
         Self { deviations, trusted_after, seen: 0, skipped: 0, loss, grad_norm }
     }
 
-    /// Judges a step, and remembers it if it passes.
+    /// Decides on a step, and updates the statistics if it is accepted.
     pub fn judge(&mut self, loss: f64, grad_norm: f64) -> SpikeDecision {
         let observed = [("loss", &self.loss, loss), ("grad_norm", &self.grad_norm, grad_norm)];
         for (what, average, value) in observed {
@@ -62,24 +62,24 @@ impl LossSpikeDetector {
         SpikeDecision::Apply
     }
 
-    /// Steps left out so far.
+    /// The number of steps skipped so far.
     pub fn skipped(&self) -> u64 {
         self.skipped
     }
 
-    /// Counts `steps` steps as left out: they were never computed.
+    /// Counts `steps` steps that were never computed as skipped.
     pub fn add_skipped(&mut self, steps: u64) {
         self.skipped += steps;
     }
 
-    /// What it remembers, for a checkpoint.
+    /// The state, for a checkpoint.
     pub fn to_words(&self) -> Vec<u64> {
         let averages = [self.loss, self.grad_norm];
         let bits = averages.iter().flat_map(|a| [a.mean.to_bits(), a.variance.to_bits()]);
         [self.seen, self.skipped].into_iter().chain(bits).collect()
     }
 
-    /// Takes over what [`Self::to_words`] gave; false if these are not such words.
+    /// Restores the state from [`Self::to_words`]; false if the words are invalid.
     #[must_use]
     pub fn restore(&mut self, words: &[u64]) -> bool {
         let &[seen, skipped, a, b, c, d] = words else { return false };
@@ -106,10 +106,10 @@ impl Average {
     }
 }
 
-/// Least weight of the newest value: an average over some 100 steps.
+/// The minimum weight of the newest value: an average over about 100 steps.
 const NEWEST: f64 = 0.01;
 
-/// A deviation below this part of the mean is taken as this: a flat curve has no outliers.
+/// The minimum deviation, as a fraction of the mean, so that a flat curve has no outliers.
 const FLOOR: f64 = 1e-3;
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! Whether the training loss still falls.
+//! Detects a plateau of the training loss.
 //!
-//! The steps with the full learning rate are divided into windows. The loss is flat if its mean over a window is hardly
-//! below that over the window before. Every rank has the same losses, and `metrics.jsonl` has them to the bit, so an
-//! interruption changes nothing.
+//! The steps at the peak learning rate are divided into windows. The loss is flat if its mean over
+//! a window is hardly below that of the previous window. Every rank has the same losses and
+//! `metrics.jsonl` stores them exactly, so an interruption changes nothing.
 
 use std::fs::File;
 use std::io;
@@ -23,12 +23,13 @@ use crate::metrics::read_json_line;
 pub struct LossTrend {
     /// Steps in a window.
     window: u64,
-    /// The loss is flat if it falls by less than this part of it.
+    /// The loss is flat if it falls by less than this fraction.
     least_fall: f64,
-    /// The first window begins after `steps.start` steps. The loss only counts as flat before `steps.end`.
+    /// The first window begins after `steps.start` steps. The loss only counts as flat before
+    /// `steps.end`.
     steps: Range<u64>,
     done: u64,
-    /// Of the last two whole windows (not a number if there is none), and of the current one.
+    /// Sums of the last two full windows (NaN if there is none), and of the current one.
     sums: [f64; 3],
 }
 
@@ -74,7 +75,8 @@ impl LossTrend {
         steps > 0 && steps.is_multiple_of(self.window)
     }
 
-    /// Adds the losses of the first `done` steps, which rank 0 reads from `metrics.jsonl` at `path`. Collective.
+    /// Adds the losses of the first `done` steps, which rank 0 reads from `metrics.jsonl` at
+    /// `path`. Collective.
     pub(super) fn resume(
         &mut self,
         path: &Path,
@@ -142,7 +144,7 @@ mod tests {
         let falling = |factor: f64| (0..20).map(move |step| factor.powf(f64::from(step) / 3.0));
         assert_eq!(flat_after(falling(0.95)), [8, 11, 14]);
         assert!(flat_after(falling(0.8)).is_empty());
-        // One that rises does not fall.
+        // A rising loss counts as flat.
         assert_eq!(flat_after(falling(1.2)), [8, 11, 14]);
     }
 

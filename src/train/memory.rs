@@ -1,4 +1,4 @@
-//! How much memory the training takes, as it goes.
+//! Measures memory use during training.
 
 use std::fs;
 use std::time::Duration;
@@ -6,23 +6,22 @@ use std::time::Instant;
 
 use crate::ops::Kernels;
 
-/// Asks now and then, since asking takes longer than a small step.
+/// Samples periodically, since a query takes longer than a small step.
 #[derive(Debug)]
 pub(super) struct MemoryGauge {
-    /// What nobody used of the device's own memory when the run began.
+    /// The device memory that was free when the run started.
     free_before: Option<u64>,
     last: Option<(Instant, Option<u64>)>,
 }
 
 impl MemoryGauge {
-    /// Begins now, before the model is there.
+    /// Call this before the model is allocated.
     pub fn new(kernels: &dyn Kernels) -> Self {
         Self { free_before: kernels.memory().map(|memory| memory.free_bytes), last: None }
     }
 
-    /// Bytes in use, at most [`PERIOD`] old: of the device's own memory, those that were free when
-    /// the run began; else the resident bytes of this process, with the data's pages that it has
-    /// touched. None where the system does not tell.
+    /// Bytes in use, at most [`PERIOD`] old: the device memory taken since the run started, or else
+    /// the resident bytes of this process, including touched dataset pages. `None` if unknown.
     pub fn bytes(&mut self, kernels: &dyn Kernels) -> Option<u64> {
         match self.last {
             Some((then, bytes)) if then.elapsed() < PERIOD => return bytes,
@@ -30,14 +29,14 @@ impl MemoryGauge {
         }
         let of_device = self.free_before.zip(kernels.memory());
         let of_device = of_device.map(|(before, now)| before.saturating_sub(now.free_bytes));
-        // A device that tells of no change (the emulator) lives in this process.
+        // A device that reports no change (the emulator) lives in this process.
         let bytes = of_device.filter(|bytes| *bytes > 0).or_else(resident_bytes);
         self.last = Some((Instant::now(), bytes));
         bytes
     }
 }
 
-/// The resident bytes of this process. `None` if the system does not tell.
+/// The resident bytes of this process, if the system reports them.
 pub fn resident_bytes() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;

@@ -1,19 +1,18 @@
 //! The inner loop: steps, evaluation, checkpoints, stop and resume.
 //!
-//! A run is a [`Plan`] (what to compute), a [`Trainer`] (weights, moments, guard; one step at a
-//! time) and [`run()`] (steps, evaluations, checkpoints). It prints nothing: it reports to an
-//! [`Observer`].
+//! A run is a [`Plan`] (what to compute), a [`Trainer`] (weights and optimizer state; one step at a
+//! time) and [`run()`] (the loop). It prints nothing: it reports to an [`Observer`].
 //!
-//! A step, on every rank ([`Trainer::step`] has the same numbers):
+//! A step, on every rank ([`Trainer::step`] uses the same numbers):
 //!
-//! 1. Forward and backward of the rank's micro-batches. The gradients of one shard are added in
-//!    the order of its tokens, those of several shards in a binary tree. As soon as the rank has
-//!    the gradient of a layer, it leaves for the other ranks.
-//! 2. The gradients come back as sums over all ranks, in the order of the same tree.
-//! 3. One small all-gather has the losses, the squared gradient norms, and a flag that asks to
-//!    stop. Every rank then takes the same decisions from the same numbers.
-//! 4. A guard leaves out a step whose loss or gradient norm is far above the usual.
-//! 5. AdamW or Muon updates the weights. With ZeRO, each rank updates only its slices.
+//! 1. Forward and backward of the rank's micro-batches. Gradients accumulate in token order within
+//!    a batch shard, and in a binary tree across shards. Each layer's gradient starts its
+//!    reduction as soon as it is complete.
+//! 2. The reductions finish; they sum over all ranks in the order of the same tree.
+//! 3. One small all-gather carries the losses, the squared gradient norms and the stop requests, so
+//!    every rank makes the same decisions from the same numbers.
+//! 4. The update is skipped if the loss or gradient norm spikes.
+//! 5. AdamW or Muon updates the weights. With ZeRO, each rank updates only its partition.
 //!
 //! To follow a batch to the new weights, read `step.rs` · `schedule/depth_first.rs` ·
 //! `model_stage.rs` · `gradients.rs` · `update.rs`.

@@ -1,5 +1,5 @@
-//! The layers of the model that this rank computes: each function takes one micro-batch a piece
-//! further, forward or backward. `schedule/` calls them in order.
+//! The layers of this rank's pipeline stage. Each function advances one micro-batch by one piece,
+//! forward or backward; `schedule/` calls them in order.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub(super) struct ModelStage {
     kernels: Arc<dyn Kernels>,
     pub context: ModelContext,
     pub gradients: GradAccumulator,
-    /// Of the micro-batches that are under way at a time.
+    /// Activations of the micro-batches in flight.
     activations: Vec<MicroBatchActivations>,
     /// The shape of each of these.
     spec: ActivationSpec,
@@ -38,13 +38,13 @@ pub(super) struct ModelStage {
     /// `(N)` of all micro-batches: losses of the step's tokens, where the head is here.
     losses: Option<Tensor>,
     pub micro_batches: MicroBatches,
-    /// Places of a private batch without a sequence: nothing is computed for them.
+    /// Empty slots of a private batch, for which nothing is computed.
     pub empty_places: Vec<bool>,
 }
 
 impl ModelStage {
-    /// Memory for the passes through the layers whose weights `state` has, with `under_way`
-    /// micro-batches at a time.
+    /// Allocates buffers for the layers whose weights `state` holds, with `under_way` micro-batches
+    /// in flight.
     pub fn new(
         kernels: Arc<dyn Kernels>,
         plan: &Plan,
@@ -57,9 +57,10 @@ impl ModelStage {
             sequences: train.micro_batch_sequences,
             seq_len: train.seq_len,
             layers: layout.layers(),
-            activation_mode: match plan.recompute {
-                true => ActivationMode::Recomputed,
-                false => ActivationMode::Stored,
+            activation_mode: if plan.recompute {
+                ActivationMode::Recomputed
+            } else {
+                ActivationMode::Stored
             },
             precision: plan.precision,
         };
@@ -78,8 +79,7 @@ impl ModelStage {
         })
     }
 
-    /// Makes room for steps of other micro-batches, with `under_way` of them at a time. What steps
-    /// before have written is not kept.
+    /// Reallocates for other micro-batches, with `under_way` of them in flight. Contents are lost.
     pub fn resize(
         &mut self,
         dims: &Dims,
@@ -153,7 +153,7 @@ impl ModelStage {
         Ok(pass.final_norm(state.head_weights().final_norm, acts, &mut self.scratch)?)
     }
 
-    /// LM head and loss, forward and backward at once, because logits are too large to be kept.
+    /// LM head and loss, forward and backward fused, because the logits are too large to keep.
     pub fn head(&mut self, micro: usize, state: &State) -> Result<(), Error> {
         if self.is_empty(micro) {
             return Ok(());
@@ -166,15 +166,15 @@ impl ModelStage {
         let acts = activations_of(&mut self.activations, micro);
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
         let weights = state.head_weights();
-        // Every gradient is that of the mean over the tokens of the whole step; in private training, over those of
-        // its own sequence.
+        // Every gradient is that of the mean over the tokens of the whole step; in private run,
+        // over those of its own sequence.
         let scale = (1.0 / self.micro_batches.tokens_per_gradient as f64) as f32;
         pass.head_forward_backward(weights, scale, acts, &mut self.scratch, grads, start)?;
         let Some(losses) = &mut self.losses else { unreachable!("the head is here") };
         let rows = micro * acts.rows()..(micro + 1) * acts.rows();
         let losses = losses.view_mut().rows(rows);
         elementwise::copy(self.kernels.as_ref(), losses, acts.losses.view())?;
-        self.gradients.keep_head_rows((state.layout.head(), micro), &acts.tokens);
+        self.gradients.keep_head_rows(state.layout.head(), micro, &acts.tokens);
         Ok(())
     }
 
@@ -223,8 +223,8 @@ impl ModelStage {
         }
     }
 
-    /// The loss of every shard of this rank, a chain of additions over its tokens; zeros where the
-    /// head is elsewhere.
+    /// The summed loss of each of this rank's batch shards, in token order; zeros if the head is on
+    /// another stage.
     pub fn shard_losses(&self) -> Result<Vec<f64>, Error> {
         let shards = self.micro_batches.shards();
         let Some(losses) = &self.losses else { return Ok(vec![0.0; shards]) };
@@ -245,7 +245,7 @@ fn zero_losses(
     kernels.zeros(DType::F32, &[micro_batches.count * spec.sequences * spec.seq_len])
 }
 
-/// Where micro-batch `micro` has its activations. Later ones take the place of those that are done.
+/// The activation slot of micro-batch `micro`. Later micro-batches reuse finished slots.
 fn activations_of(all: &mut [MicroBatchActivations], micro: usize) -> &mut MicroBatchActivations {
     let places = all.len();
     &mut all[micro % places]

@@ -1,9 +1,9 @@
-//! One step of Muon for the matrices of the blocks.
+//! One Muon step for the matrices of the blocks.
 //!
-//! A matrix must be whole to be made orthogonal, but with ZeRO a rank has the momentum of slices only. So the data
-//! ranks of a stage take one block after the other. They complete its directions, each makes some of the matrices
-//! orthogonal, and each gets back what it updates. With ZeRO level 0 the first exchange is not needed, and on a single
-//! rank none is.
+//! Orthogonalization needs the full matrix, but with ZeRO a rank holds only its partition of the
+//! momentum. So the data-parallel ranks of a stage go block by block: they all-gather its update
+//! directions, each orthogonalizes some of the matrices, and each gets back the part that it
+//! updates. ZeRO-0 needs no all-gather, and a single rank no communication.
 
 use super::Error;
 use super::Plan;
@@ -32,16 +32,17 @@ use crate::tensor::ViewMut;
 #[derive(Debug)]
 pub(super) struct MuonMemory {
     orthogonalizer: Orthogonalizer,
-    /// The matrices of a block, each with the data rank that makes it orthogonal.
+    /// The matrices of a block, each with the data-parallel rank that orthogonalizes it.
     matrices: Vec<(BlockMatrix, usize)>,
     /// `optim.query_key_lr_factor`.
     query_key_lr_factor: f64,
-    /// What the weights of a block are moved by, whole. Those of norms stay 0.
+    /// The full update directions of a block. Those of norms stay 0.
     directions: Option<Bucket<Tensor>>,
 }
 
 impl MuonMemory {
-    /// For the blocks of a stage with `dp_size` ranks. None if their matrices have another optimizer.
+    /// For the blocks of a stage with `dp_size` ranks. None if their matrices have another
+    /// optimizer.
     pub fn new(
         kernels: &dyn Kernels,
         plan: &Plan,
@@ -76,8 +77,8 @@ impl MuonMemory {
         Ok(directions)
     }
 
-    /// Makes those matrices of a block orthogonal that belong to data rank `rank`. All others become -0, which changes
-    /// no bit of a sum.
+    /// Orthogonalizes the block's matrices that belong to `rank`. All others become -0, which
+    /// changes no bit of a sum.
     fn orthogonalize(
         &mut self,
         kernels: &dyn Kernels,
@@ -106,7 +107,7 @@ impl MuonMemory {
 }
 
 impl State {
-    /// Moves the weights that have Muon by one step. Ranks that hold whole weights do not complete them yet.
+    /// Applies one Muon step. Ranks that hold full weights do not all-gather them yet.
     pub(super) fn update_with_muon(
         &mut self,
         kernels: &dyn Kernels,
@@ -120,7 +121,7 @@ impl State {
             let Some(step) = steps.muon(layer) else { return Ok(()) };
             let mut directions = muon.take_directions(kernels, &self.shapes[b])?;
 
-            // 1. Each rank updates the momentum that it stores. From here on, all need the whole directions.
+            // 1. Each rank updates its momentum. From here on, all need the full directions.
             let slices = self.slices_with_directions(b, gradients, &mut directions);
             let momenta =
                 slices.into_iter().map(|(WeightSlice { m, v, grad, .. }, mut direction)| {
@@ -132,11 +133,11 @@ impl State {
                 directions = buckets.wait(buckets.gather(directions))?;
             }
 
-            // 2. Each rank makes some matrices orthogonal, and gets back what it updates.
+            // 2. Each rank orthogonalizes some matrices, and gets back the part that it updates.
             muon.orthogonalize(kernels, directions.block_mut(), self.division.rank)?;
             directions = buckets.wait(buckets.reduce(directions))?;
 
-            // 3. The weights move.
+            // 3. Update the weights.
             let slices = self.slices_with_directions(b, gradients, &mut directions);
             let weights = slices.into_iter().map(|(slice, direction)| {
                 let WeightSlice { weight, v, grad, copy, .. } = slice;
@@ -150,7 +151,8 @@ impl State {
         moved
     }
 
-    /// What this rank updates of the matrices of block `b`, each with the same elements of `directions`.
+    /// What this rank updates of the matrices of block `b`, each with the same elements of
+    /// `directions`.
     fn slices_with_directions<'a>(
         &'a mut self,
         b: usize,
@@ -158,9 +160,10 @@ impl State {
         directions: &'a mut Bucket<Tensor>,
     ) -> Vec<(WeightSlice<'a>, ViewMut<'a>)> {
         let Self { weights, rounded, m, v, shapes, division, .. } = self;
-        let weights = (&mut weights[b], rounded.as_mut().map(|rounded| &mut rounded[b]));
+        let (weights, copies) = (&mut weights[b], rounded.as_mut().map(|all| &mut all[b]));
         let (moments, grads) = ((&mut m[b], &mut v[b]), &gradients.total[b]);
-        let slices = WeightSlice::from_bucket(division, weights, moments, grads, &shapes[b]);
+        let slices =
+            WeightSlice::from_bucket(division, weights, copies, moments, grads, &shapes[b]);
         let mut slices = slices.into_iter().peekable();
         let mut pairs = Vec::new();
         for (name, direction) in directions.as_mut().into_named() {

@@ -1,8 +1,8 @@
-//! Where the first value that is not finite came from.
+//! Finds where the first NaN or infinity came from.
 //!
-//! Called once, on all ranks, when a step has gone wrong: weights are searched; then every
-//! sequence of the batch runs forward again, alone and layer by layer, and what it computes is
-//! searched in order; then the gradients. All ranks report what they found, and agree on the first.
+//! Called once, on all ranks, after a step has diverged. It searches the weights; then runs every
+//! sequence of the batch forward again, alone and layer by layer, searching the activations in
+//! order; then the gradients. All ranks report their finding and agree on the first.
 
 use super::gradients::GradAccumulator;
 use super::state::{StageLayout, State, slice};
@@ -13,7 +13,7 @@ use crate::ops::Kernels;
 use crate::ops::elementwise;
 use crate::tensor::Tensor;
 
-/// A place, and where it stands in the order of the search.
+/// A location, and its position in the search order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Found {
     key: u64,
@@ -98,7 +98,7 @@ fn position(layout: StageLayout, b: usize, nth: usize) -> u64 {
     (bucket * MOST_TENSORS + nth) as u64
 }
 
-/// Of what all ranks found, what stands first in the order of the search. Collective.
+/// The earliest finding of all ranks, in search order. Collective.
 fn first_of_all(world: &dyn Communicator, mine: Option<Found>) -> Result<Option<String>, Error> {
     let mut note = [0u8; NOTE_BYTES];
     note[..8].fill(0xff);

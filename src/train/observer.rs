@@ -1,4 +1,4 @@
-//! Training prints nothing: it tells an observer.
+//! Training prints nothing: it reports events to an observer.
 
 use std::path::Path;
 
@@ -7,25 +7,25 @@ use crate::crypto::Hash;
 use crate::metrics::EvalRecord;
 use crate::metrics::StepRecord;
 
-/// Something that happened.
+/// An event of the training loop.
 #[derive(Clone, Copy, Debug)]
 pub enum TrainEvent<'a> {
-    /// The run continues from a checkpoint.
+    /// The run resumes from a checkpoint.
     Resuming {
         /// Steps done.
         step: u64,
-        /// The checkpoint's folder.
+        /// The checkpoint's directory.
         path: &'a Path,
     },
-    /// An optimizer step was done.
+    /// An optimizer step has finished.
     Step(&'a StepRecord),
-    /// The guard left out the update of a step.
+    /// The update of a step was skipped as a loss spike.
     Skipped {
         /// The step.
         step: u64,
         /// `loss` or `grad_norm`.
         what: &'static str,
-        /// How far above its mean.
+        /// Its distance from the mean, in standard deviations.
         deviations: f64,
     },
     /// Held-out loss was measured.
@@ -34,27 +34,27 @@ pub enum TrainEvent<'a> {
     Saved {
         /// Steps done.
         step: u64,
-        /// Its folder.
+        /// Its directory.
         path: &'a Path,
         /// Hash of the state.
         hash: Hash,
     },
-    /// A Hugging Face folder was written.
+    /// A Hugging Face export was written.
     Exported {
         /// Steps done.
         step: u64,
-        /// The folder.
+        /// The directory.
         path: &'a Path,
     },
     /// A sample of the model's text is due (`train.sample_every`).
     SampleDue(&'a Trainer),
-    /// Something that the user should know and that does not end the run.
+    /// A warning; the run continues.
     Warning(&'a str),
 }
 
-/// Is told what happens.
+/// Receives the events of a run. Closures implement it.
 pub trait Observer {
-    /// Something happened.
+    /// Handles an event.
     fn observe(&mut self, event: &TrainEvent<'_>);
 }
 

@@ -1,5 +1,5 @@
-//! The checkpoint of another run from which a run began. It is part of the job: two runs with the
-//! same settings and other parents are two jobs.
+//! The checkpoint of another run that a run started from. It is part of the job: the same settings
+//! with another parent are another job.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::crypto::Hash;
 use crate::model::Dims;
 use crate::model::Growth;
 
-/// Where a run continues that began with `train --from`.
+/// The starting point of a run that began with `train --from`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Parent {
     /// Hash of the plan of the other run.
@@ -27,9 +27,9 @@ pub struct Parent {
 }
 
 impl Parent {
-    /// A run with `plan` begins from the checkpoint of `manifest`. Its position in the data stays if
-    /// the sequences have the same order: with the same data, seed and sequence length. Else the
-    /// data begin from the start.
+    /// The parent of a run with `plan` that starts from the checkpoint of `manifest`. It keeps its
+    /// position in the data if the sequence order is the same (same dataset, seed and sequence
+    /// length), and restarts the data otherwise.
     pub fn new(manifest: &Manifest, plan: &Plan) -> Self {
         let (then, now) = (&manifest.plan, &plan.hashed_settings);
         let same_order = ORDER_OF_DATA.iter().all(|key| then.get(*key) == now.get(*key));
@@ -49,8 +49,8 @@ impl Parent {
         }
     }
 
-    /// A training goes on with a larger model after `step` steps of `plan`. Each of its members has a state of its own
-    /// then, so the job names none.
+    /// The parent of a federation's model that grows after `step` steps of `plan`. Each member has
+    /// its own state then, so the job names none.
     pub fn in_training(plan: &Plan, step: u64) -> Self {
         Self {
             plan: plan.hash,

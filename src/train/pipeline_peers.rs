@@ -1,4 +1,4 @@
-//! What stages hand on: activations to the next one, their gradients back.
+//! Point-to-point traffic between pipeline stages: activations forward, their gradients back.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::tensor::ViewMut;
 pub(super) enum MessageKind {
     /// The residual stream, to the next stage.
     Activations = 1,
-    /// Its gradient, to the stage before.
+    /// Its gradient, to the previous stage.
     ActivationGradients = 2,
     /// A tied head's gradient, from the last stage to the first.
     HeadGradient = 3,
@@ -34,7 +34,7 @@ pub(super) enum MessageKind {
     SquaredNorms = 6,
     /// Private steps: the gradient of the embedding's output, from the first stage to the last.
     EmbeddingRows = 7,
-    /// Private steps: by what each sequence's gradient is multiplied, from the last stage to the others.
+    /// Private steps: each sequence's clipping factor, from the last stage to the others.
     ClippingFactors = 8,
 }
 
@@ -45,15 +45,15 @@ pub(super) struct PipelinePeers {
     mesh: Mesh,
     timeout: Duration,
     sent: VecDeque<Request>,
-    /// What the stage before sends in a step, if there is one.
+    /// Receives from the previous stage, if there is one.
     activations: Option<Inbox>,
-    /// What the next stage sends in a step, if there is one.
+    /// Receives from the next stage, if there is one.
     gradients: Option<Inbox>,
     /// Time spent waiting for others.
     pub waited: Duration,
 }
 
-/// Tensors of one shape that come from one rank; the next ones are on their way while one is used.
+/// Same-shaped tensors from one rank; the next ones are prefetched while one is in use.
 #[derive(Debug)]
 struct Inbox {
     world: Arc<dyn Communicator>,
@@ -71,7 +71,7 @@ impl PipelinePeers {
         Self { kernels, mesh, timeout, sent, activations: None, gradients: None, waited }
     }
 
-    /// How long a rank may stay silent from now on.
+    /// Sets how long a rank may stay silent.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
@@ -97,13 +97,13 @@ impl PipelinePeers {
         self.send(self.mesh.stage() + 1, MessageKind::Activations, stream.view())
     }
 
-    /// The residual stream of the next micro-batch, from the stage before.
+    /// The residual stream of the next micro-batch, from the previous stage.
     pub fn receive_activations(&mut self, stream: &mut Tensor) -> Result<(), Error> {
         let Some(inbox) = &mut self.activations else { unreachable!("not the first stage") };
-        inbox.receive(self.kernels.as_ref(), stream.view_mut(), (self.timeout, &mut self.waited))
+        inbox.receive(self.kernels.as_ref(), stream.view_mut(), self.timeout, &mut self.waited)
     }
 
-    /// Sends the gradient of the residual stream before this stage to the stage before.
+    /// Sends the gradient of the residual stream before this stage to the previous stage.
     pub fn send_gradient(&mut self, gradient: &Tensor) -> Result<(), Error> {
         self.send(self.mesh.stage() - 1, MessageKind::ActivationGradients, gradient.view())
     }
@@ -111,7 +111,7 @@ impl PipelinePeers {
     /// The gradient of the residual stream after this stage, from the next one.
     pub fn receive_gradient(&mut self, gradient: &mut Tensor) -> Result<(), Error> {
         let Some(inbox) = &mut self.gradients else { unreachable!("not the last stage") };
-        inbox.receive(self.kernels.as_ref(), gradient.view_mut(), (self.timeout, &mut self.waited))
+        inbox.receive(self.kernels.as_ref(), gradient.view_mut(), self.timeout, &mut self.waited)
     }
 
     /// Starts to send elements to the counterpart in `stage`, as the bytes that they are.
@@ -144,10 +144,10 @@ impl PipelinePeers {
         out: ViewMut<'_>,
     ) -> Result<(), Error> {
         let mut inbox = self.start_receiving(stage, kind, out.as_view().size_bytes(), 1);
-        inbox.receive(self.kernels.as_ref(), out, (self.timeout, &mut self.waited))
+        inbox.receive(self.kernels.as_ref(), out, self.timeout, &mut self.waited)
     }
 
-    /// Waits until everything sent has left.
+    /// Waits until all sends have completed.
     pub fn flush(&mut self) -> Result<(), Error> {
         let started = Instant::now();
         while let Some(request) = self.sent.pop_front() {
@@ -179,7 +179,8 @@ impl Inbox {
         &mut self,
         kernels: &dyn Kernels,
         out: ViewMut<'_>,
-        (timeout, waited): (Duration, &mut Duration),
+        timeout: Duration,
+        waited: &mut Duration,
     ) -> Result<(), Error> {
         let Some(request) = self.started.pop_front() else {
             unreachable!("no more than expected are received")
@@ -199,7 +200,7 @@ impl Inbox {
         Ok(elementwise::copy(kernels, out, View::new(Mem::Host(&bytes), dtype, shape))?)
     }
 
-    /// Keeps as many receives under way as help.
+    /// Posts receives up to the prefetch depth.
     fn start(&mut self) {
         while self.left > 0 && self.started.len() < AHEAD {
             self.started.push_back(self.world.receive(self.from, self.kind as u32, self.bytes));
@@ -219,5 +220,5 @@ fn bytes_of(kernels: &dyn Kernels, view: View<'_>) -> Result<Vec<u8>, OpError> {
     Ok(bytes)
 }
 
-/// One that is waited for, and one behind it.
+/// The receive being awaited, and one behind it.
 const AHEAD: usize = 2;

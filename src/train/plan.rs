@@ -1,6 +1,6 @@
-//! Everything that a run's configuration implies, valid.
+//! Everything that a run's config implies, validated.
 //!
-//! The hash of a plan is the identity of the job: `identity.rs` says what it covers.
+//! The hash of a plan is the identity of the job; `identity.rs` defines what it covers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::optim;
 use crate::parallel;
 use crate::validation::ValidationErrors;
 
-/// The tables of a run file that decide the training. The fields have the names of the tables.
+/// The tables of a config file that decide the run. The fields have the names of the tables.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct PlanSections<'a> {
     /// `[run]`.
@@ -43,7 +43,7 @@ pub struct PlanSections<'a> {
     pub privacy: &'a PrivacyConfig,
 }
 
-/// A valid training, with everything derived.
+/// The validated settings of a run, with all derived values.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// `[train]`, with nothing left to default: `micro_batch_sequences` and `stop_after` are set.
@@ -52,13 +52,13 @@ pub struct Plan {
     pub parallel: parallel::Config,
     /// The optimizer's settings.
     pub optim: optim::Config,
-    /// The model's extents.
+    /// The model's dimensions.
     pub dims: Dims,
-    /// Whether backward recomputes activations.
+    /// Whether activation checkpointing is on.
     pub recompute: bool,
     /// The arithmetic.
     pub precision: Precision,
-    /// Whether and how single sequences are protected.
+    /// The differential privacy settings.
     pub privacy: PrivacyConfig,
     /// Seed of every random number.
     pub seed: u64,
@@ -66,7 +66,7 @@ pub struct Plan {
     pub grad_accum_steps: usize,
     /// Tokens in an optimizer step.
     pub tokens_per_step: u64,
-    /// The checkpoint of another run that this one began with.
+    /// The checkpoint of another run that this one started from.
     pub parent: Option<Parent>,
     /// How the model of the parent becomes that of this run, if it was smaller.
     pub growth: Option<Growth>,
@@ -90,10 +90,8 @@ impl Plan {
             (0, _) => DEFAULT_MICRO_BATCH,
             (sequences, _) => sequences,
         };
-        train.micro_batch_sequences = match parts.privacy.is_on() {
-            true => 1,
-            false => largest_divisor(shard_sequences, at_most),
-        };
+        train.micro_batch_sequences =
+            if parts.privacy.is_on() { 1 } else { largest_divisor(shard_sequences, at_most) };
         train.stop_after = match train.stop_after {
             0 => train.steps,
             steps => steps.min(train.steps),
@@ -128,7 +126,7 @@ impl Plan {
         self
     }
 
-    /// How its weights begin, if it has no parent.
+    /// How the weights are initialized if there is no parent.
     pub fn initialization(&self) -> model::Initialization {
         model::Initialization { seed: self.seed, embedding_scale: self.optim.embedding_scale() }
     }
@@ -157,7 +155,7 @@ impl Plan {
         tokens + steps.saturating_sub(before) * self.tokens_per_step
     }
 
-    /// What it asks of ranks: for predictions of memory and time.
+    /// The job's demands on ranks, for memory and time predictions.
     pub fn job(&self) -> parallel::TrainingJob {
         let train = &self.train;
         parallel::TrainingJob {
@@ -167,9 +165,10 @@ impl Plan {
             seq_len: train.seq_len,
             shards: self.parallel.shards,
             zero: self.parallel.zero,
-            activation_mode: match self.recompute {
-                true => model::ActivationMode::Recomputed,
-                false => model::ActivationMode::Stored,
+            activation_mode: if self.recompute {
+                model::ActivationMode::Recomputed
+            } else {
+                model::ActivationMode::Stored
             },
             precision: self.precision,
             optimizer: self.optim.kind,
@@ -182,8 +181,8 @@ impl Plan {
         then.get(OPTIMIZER) == self.hashed_settings.get(OPTIMIZER)
     }
 
-    /// Why a checkpoint of the job with these settings and this hash is not one of this job: each
-    /// setting that differs. None if it is.
+    /// Describes each setting in which the job with these settings and hash differs from this one.
+    /// Empty if it is the same job.
     pub fn differences(&self, then: &BTreeMap<String, String>, hash: Hash) -> Vec<String> {
         let mut differences = differing_settings(then, &self.hashed_settings);
         if differences.is_empty() && hash != hash_settings(then) {
@@ -199,7 +198,9 @@ impl PlanSections<'_> {
         let train = self.train;
         let mut errors = ValidationErrors::new();
         errors.require(train.steps >= 1, "train.steps", "0 steps train nothing; give at least 1");
-        errors.require(train.tokens.is_none(), "train.tokens", "give 1 to 1e15 and no train.steps; in scenarios and finished genesis files, give train.steps");
+        let tokens = "give 1 to 1e15 and no train.steps; in scenarios and finished genesis files, \
+                      give train.steps";
+        errors.require(train.tokens.is_none(), "train.tokens", tokens);
         errors.require(train.steps < MAX_STEPS, "train.steps", format!("at most {MAX_STEPS}"));
         errors.require_within("train.seq_len", train.seq_len, 1..=MAX_EXTENT);
         errors.require(
@@ -218,9 +219,9 @@ impl PlanSections<'_> {
         errors.require(
             deviations >= 0.0 && deviations.is_finite(),
             "train.guard_deviations",
-            format!("{deviations} is no number from 0 (off) up"),
+            format!("{deviations} is not a finite number >= 0 (0: off)"),
         );
-        errors.require(!self.run.dir.as_os_str().is_empty(), "run.dir", "name a folder");
+        errors.require(!self.run.dir.as_os_str().is_empty(), "run.dir", "name a directory");
         let layers = self.model.dims().map_or(usize::MAX, |dims| dims.layers);
         errors.merge(self.parallel.validate(batch, layers));
         if let Some(dims) = errors.merge(self.model.dims())
@@ -234,7 +235,7 @@ impl PlanSections<'_> {
     }
 }
 
-/// Weights of a model of any valid extents, roughly; cannot overflow.
+/// Weights of a model of any valid dimensions, roughly; cannot overflow.
 fn parameters(dims: &Dims) -> u128 {
     let [c, f, v, layers] = [dims.width, dims.ffn, dims.vocab, dims.layers].map(|x| x as u128);
     let heads = (dims.heads + 2 * dims.kv_heads) as u128 * dims.head_dim as u128;
@@ -248,14 +249,14 @@ fn largest_divisor(n: usize, bound: usize) -> usize {
 
 /// The key of the optimizer. AdamW is left out.
 const OPTIMIZER: &str = "optim.kind";
-/// More steps than anybody takes; a larger number is a typing error. Checkpoints count in f64.
+/// A larger step count is taken for a typo. Checkpoints count in f64.
 pub const MAX_STEPS: u64 = 1 << 40;
 /// More weights than any machine holds.
 const MAX_PARAMETERS: u128 = 1 << 44;
-/// Longer sequences and larger batches are typing errors.
+/// Longer sequences and larger batches are taken for typos.
 const MAX_EXTENT: usize = 1 << 20;
-/// Sequences at once where the run file does not say.
+/// The default micro-batch size, in sequences.
 pub const DEFAULT_MICRO_BATCH: usize = 4;
-/// In the tc profile as many sequences at once as make this many tokens, if that is more: it is part
-/// of the job there, so it suits the device that such a job is for.
+/// The default micro-batch in the tc profile, in tokens, if that is larger. There it is part of the
+/// job, so it is sized for the GPUs that such a job targets.
 const TC_MICRO_BATCH_TOKENS: usize = 16_384;

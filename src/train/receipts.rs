@@ -1,9 +1,9 @@
-//! `receipts.jsonl`: what a training claims to have computed. Anybody can compute a part of it again and
-//! compare (`audit`).
+//! `receipts.jsonl`, the receipt log: what a run claims to have computed. Anyone can replay part of
+//! it and compare (`audit`).
 //!
-//! The first line has the job, and the state with which the receipts begin. Each further line is a
-//! *segment*: some steps, and the state at their end. Its `chain` is a hash of the line and of the
-//! `chain` before it. So the last one stands for the whole file.
+//! The first line describes the job and the starting state. Each further line is the receipt of a
+//! *segment*: some steps, and the state at their end. Its `chain` field hashes the line and the
+//! previous `chain`, so the last one commits to the whole file.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -45,7 +45,7 @@ pub struct ReceiptHead {
     pub chain: Hash,
 }
 
-/// A segment: the steps since the line before.
+/// The receipt of a segment: the steps since the previous line.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SegmentReceipt {
@@ -53,15 +53,15 @@ pub struct SegmentReceipt {
     pub step: u64,
     /// Tokens trained on until then.
     pub tokens: u64,
-    /// Mean loss of its last step, in nats a token.
+    /// Mean loss of its last step, in nats per token.
     pub loss: f64,
     /// The state at its end.
     pub state: StateRoots,
-    /// Hash of all this and of the chain before.
+    /// Hash of these fields and of the previous line's `chain`.
     pub chain: Hash,
 }
 
-/// All receipts of a training, with a whole chain.
+/// The receipt log of a run, with its hash links verified.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Receipts {
     /// The job and its beginning.
@@ -101,7 +101,7 @@ impl ReceiptHead {
 }
 
 impl SegmentReceipt {
-    /// This segment with its place in the chain after `previous`.
+    /// This receipt, linked to the hash `previous`.
     pub fn chained(mut self, previous: Hash) -> Self {
         let mut hasher = Hasher::new(Domain::SegmentReceipt);
         hasher.update(previous.as_bytes());
@@ -114,13 +114,12 @@ impl SegmentReceipt {
 }
 
 impl Receipts {
-    /// Reads the file at `path`, and checks all that needs no computing again.
+    /// Reads the file at `path`, and checks everything that needs no replay.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let mut reader = BufReader::new(File::open(path).map_err(Error::file("open", path))?);
         let wrong = |line, why: String| Error::Receipts { path: path.to_owned(), line, why };
-        let head: ReceiptHead = read_line(&mut reader, path, 1)?.ok_or_else(|| {
-            wrong(1, "there is none; the training has written no receipts".into())
-        })?;
+        let head: ReceiptHead = read_line(&mut reader, path, 1)?
+            .ok_or_else(|| wrong(1, "it is missing; the run has written no receipts".into()))?;
         if head.format != FORMAT {
             return Err(wrong(1, format!("format is {:?}, not {FORMAT:?}", head.format)));
         }
@@ -151,7 +150,7 @@ impl Receipts {
         Ok(Self { head, segments })
     }
 
-    /// The last hash of the chain: it stands for the whole file.
+    /// The last hash of the log, which commits to the whole file.
     pub fn chain(&self) -> Hash {
         self.segments.last().map_or(self.head.chain, |segment| segment.chain)
     }
@@ -172,7 +171,7 @@ fn read_line<T: DeserializeOwned>(
     line: usize,
 ) -> Result<Option<T>, Error> {
     read_json_line(reader, MAX_LINE_BYTES).map_err(|error| {
-        let why = format!("this is no receipt of a training: {error}");
+        let why = format!("not a segment receipt: {error}");
         Error::Receipts { path: path.to_owned(), line, why }
     })
 }
@@ -220,8 +219,8 @@ impl ReceiptWriter {
         Ok(Some(writer))
     }
 
-    /// Adds the segment that ends with the last step of `trainer`, of mean loss `loss`, unless it is there.
-    /// Collective.
+    /// Adds the segment that ends with the last step of `trainer`, of mean loss `loss`, unless it
+    /// is there. Collective.
     pub fn add(&mut self, trainer: &Trainer, loss: f64) -> Result<(), Error> {
         if self.written == trainer.steps_done() {
             return Ok(());
@@ -234,7 +233,7 @@ impl ReceiptWriter {
         self.append(&segment, segment.chain)
     }
 
-    /// Waits until the disk has every line.
+    /// Flushes every line to disk.
     pub fn sync(&mut self) -> Result<(), Error> {
         let Some(log) = &mut self.log else { return Ok(()) };
         log.sync().map_err(Error::file("write", log.path()))
@@ -247,11 +246,11 @@ impl ReceiptWriter {
     }
 }
 
-/// Opens the file of a run that has done `done` steps and has this state. Returns steps and chain of its last
-/// line, if there is one.
+/// Opens the log of a run that has done `done` steps and has this state. Returns the step and hash
+/// of its last line, if there is one.
 ///
-/// A run that was stopped has ended a segment early. This line goes, so that the file becomes the same as
-/// without the interruption.
+/// A stopped run has ended a segment early. That line is dropped, so that the file ends up the same
+/// as without the interruption.
 fn continue_file(
     path: &Path,
     plan: &Plan,
@@ -268,10 +267,9 @@ fn continue_file(
         let (line, (step, claimed)) =
             (receipts.segments.len() + 1, receipts.before(receipts.segments.len()));
         if receipts.head.plan_hash != plan.hash || step == done && claimed != state {
-            let why =
-                "it belongs to another training than the checkpoint; move the file away, and \
+            let why = "it belongs to another run than the checkpoint; move the file away, and \
                        new receipts begin here"
-                    .into();
+                .into();
             return Err(Error::Receipts { path: path.to_owned(), line, why });
         }
     }
@@ -282,6 +280,6 @@ fn continue_file(
     Ok((log, last))
 }
 
-const BROKEN: &str = "its chain is not that of the lines up to it; the file was changed";
+const BROKEN: &str = "its hash does not match the lines up to it; the file was changed";
 /// The first line has the plan, some thousand bytes.
 const MAX_LINE_BYTES: u64 = 1 << 20;

@@ -1,4 +1,4 @@
-//! A trainer's state into a checkpoint, and back.
+//! Saves a trainer's state to a checkpoint, and loads it back.
 
 use std::ops::Range;
 use std::path::Path;
@@ -34,14 +34,14 @@ pub fn expected_weights(dims: &Dims) -> Vec<NamedShape> {
     named.into_iter().map(|(name, shape)| (name, Shape::new(&shape))).collect()
 }
 
-/// The extents of the model in a checkpoint, believed only as far as its tensors bear them out.
+/// The dimensions of the model in a checkpoint, trusted only as far as its tensors confirm them.
 pub fn saved_dims(saved: &SavedCheckpoint) -> Result<Dims, Error> {
     let manifest = saved.manifest();
     let mismatch = |what: String| checkpoint::Error::Mismatch { path: saved.path().into(), what };
     let dims: Dims = serde_json::from_value(manifest.model.clone())
-        .map_err(|e| mismatch(format!("its model is not one of this program: {e}")))?;
+        .map_err(|e| mismatch(format!("this program does not support its model: {e}")))?;
     dims.validate().map_err(|errors| mismatch(errors.to_string()))?;
-    // Products are formed only of extents whose product is known to be small.
+    // Only dimensions whose product is known to be small are multiplied later.
     let elements = manifest.tensors.iter().filter_map(|t| t.size_bytes()).sum::<u64>() / 4;
     let fits = |factors: &[usize]| {
         let product = factors.iter().try_fold(1u64, |n, &x| n.checked_mul(x as u64));
@@ -52,9 +52,10 @@ pub fn saved_dims(saved: &SavedCheckpoint) -> Result<Dims, Error> {
         && fits(&[2, dims.ffn, dims.width])
         && fits(&[all_heads, dims.head_dim, dims.width])
         && dims.layers <= manifest.tensors.len();
-    match borne_out {
-        true => Ok(dims),
-        false => Err(mismatch("its extents are larger than its tensors".into()).into()),
+    if borne_out {
+        Ok(dims)
+    } else {
+        Err(mismatch("its extents are larger than its tensors".into()).into())
     }
 }
 
@@ -77,8 +78,8 @@ impl Trainer {
         }
     }
 
-    /// Writes a checkpoint of this moment into the folder `checkpoints`. `config` is the text of the run
-    /// file. Collective.
+    /// Writes a checkpoint of this moment into the directory `checkpoints`. `config` is the text of
+    /// the run file. Collective.
     pub fn write_checkpoint(
         &self,
         checkpoints: &Path,
@@ -106,28 +107,26 @@ impl Trainer {
         Ok(checkpoint::state_roots(kernels, &self.progress(), &table, &slices, world)?)
     }
 
-    /// Takes over the state of a checkpoint of the same plan.
+    /// Loads a checkpoint of the same plan.
     pub(super) fn load(&mut self, saved: &SavedCheckpoint) -> Result<(), Error> {
         self.load_tensors(saved, &TensorGroup::ALL)?;
         let progress = &saved.manifest().progress;
         let consistent = progress.seed == self.plan.seed
             && progress.next_sequence == self.next_sequence()
             && self.guard.restore(&progress.guard);
-        match consistent {
-            true => Ok(()),
-            false => Err(Error::Checkpoint(checkpoint::Error::Mismatch {
-                path: saved.path().to_owned(),
-                what: "its data cursor, seed or guard are not those of its step".into(),
-            })),
+        if consistent {
+            return Ok(());
         }
+        let what = "its data position, seed or loss-spike state does not match its step".into();
+        Err(checkpoint::Error::Mismatch { path: saved.path().to_owned(), what }.into())
     }
 
-    /// Takes over the state of a checkpoint of the plan's parent. Another optimizer begins without moments.
+    /// Loads a checkpoint of the plan's parent. A different optimizer starts without moments.
     pub(super) fn load_parent(&mut self, saved: &SavedCheckpoint) -> Result<(), Error> {
         let keeps_moments = self.plan.has_optimizer_of(&saved.manifest().plan);
         let groups = if keeps_moments { &TensorGroup::ALL[..] } else { &[TensorGroup::Weights] };
         self.load_tensors(saved, groups)?;
-        // With other settings of the guard, its means begin anew.
+        // With other loss-spike settings, the statistics start over.
         let _ = self.guard.restore(&saved.manifest().progress.guard);
         if !keeps_moments {
             self.guard.add_skipped(self.done - self.guard.skipped());
@@ -214,7 +213,7 @@ impl State {
                     if held.is_empty() {
                         continue;
                     }
-                    // A head that is tied is saved as the table it is a copy of.
+                    // A tied head is saved as the embedding that it copies.
                     let name =
                         if copied && name == "lm_head" { "embedding".to_owned() } else { name };
                     let (shape, first) = (Shape::new(shape), held.start);
@@ -234,7 +233,7 @@ fn held(division: &ZeroLayout, group: TensorGroup, len: usize) -> Range<usize> {
     }
 }
 
-/// Whether a checkpoint can be continued by `plan`; costs nothing.
+/// Checks cheaply that `plan` can resume from a checkpoint.
 pub(super) fn check(saved: &SavedCheckpoint, plan: &Plan) -> Result<(), Error> {
     let manifest = saved.manifest();
     let differences = plan.differences(&manifest.plan, manifest.plan_hash);

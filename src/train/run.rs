@@ -1,4 +1,4 @@
-//! A whole run: steps, evaluations, checkpoints, stop.
+//! The training loop: steps, evaluations, checkpoints and stopping.
 
 use std::fs;
 use std::path::PathBuf;
@@ -42,7 +42,7 @@ pub enum RunEnding {
     Stopped(StopReasons),
 }
 
-/// What a run leaves behind.
+/// The result of a run.
 #[derive(Debug)]
 pub struct RunOutcome {
     /// How it ended.
@@ -61,8 +61,8 @@ pub struct RunOutcome {
     pub is_flat: bool,
 }
 
-/// Trains until the plan's end, or until the loss is flat, or until somebody asks to stop. Collective: every rank runs it,
-/// and all end alike.
+/// Trains until the plan's last step, a loss plateau or a stop request. Collective: all ranks end
+/// the same way.
 pub fn run(setup: RunSetup<'_>, observer: &mut dyn Observer) -> Result<RunOutcome, Error> {
     let mut run = RunLoop::start(setup, observer)?;
     while !run.is_over() && run.stop.is_empty() {
@@ -72,26 +72,26 @@ pub fn run(setup: RunSetup<'_>, observer: &mut dyn Observer) -> Result<RunOutcom
     run.finish()
 }
 
-/// A run under way.
+/// A run in progress.
 struct RunLoop<'a, 'o> {
     setup: RunSetup<'a>,
     world: Arc<dyn Communicator>,
     observer: &'o mut dyn Observer,
     trainer: Trainer,
-    /// If the run protects single sequences.
+    /// Set if the run is differentially private.
     private: Option<PrivateTraining>,
-    /// What it has revealed after some step. Rank 0 computes it.
+    /// The privacy spent up to some step, cached on rank 0.
     revealed: Option<(u64, PrivacyStatement)>,
-    /// Rank 0 has it.
+    /// Only on rank 0.
     log: Option<StepLog>,
-    /// What others can check, if it was asked for.
+    /// Set if receipts are on.
     receipts: Option<ReceiptWriter>,
-    /// The same as the log for TensorBoard, if it was asked for.
+    /// The log's copy for TensorBoard, if it is on.
     events: Option<EventFile>,
     memory: MemoryGauge,
     saver: Saver,
     timeouts: Timeouts,
-    /// Rank 0 has it.
+    /// Only on rank 0.
     _lock: Option<DirLock>,
     /// The stop requests of all ranks so far.
     stop: StopReasons,
@@ -100,23 +100,14 @@ struct RunLoop<'a, 'o> {
 }
 
 impl<'a, 'o> RunLoop<'a, 'o> {
-    /// Makes or finds the folder, the trainer and the log.
+    /// Creates or opens the run directory, the trainer and the logs.
     fn start(mut setup: RunSetup<'a>, observer: &'o mut dyn Observer) -> Result<Self, Error> {
         let (world, mut timeouts) = (setup.mesh.world().clone(), Timeouts::new(setup.deadline));
         world.set_timeout(timeouts.disk_timeout());
         let (found, lock) = open_folder(&setup, observer)?;
-        let parent = agree(world.as_ref(), open_parent(&setup))?;
-        let own = &mut setup.attachments;
-        let inherited = found.as_ref().or(parent.as_ref());
-        let inherited = inherited.map_or(Ok(()), |saved| attachments::inherit(own, saved));
-        agree(world.as_ref(), inherited)?;
-        let (found, parent) = match parent {
-            Some(saved) if setup.plan.growth.is_some() => (Some(grow(&setup, &saved)?), None),
-            parent => (found, parent),
-        };
+        let (found, parent) = open_parent(&mut setup, found)?;
         let (kernels, plan, mesh) = (setup.kernels.clone(), setup.plan, &setup.mesh);
-        let memory = MemoryGauge::new(kernels.as_ref());
-        let layers = setup.layers.clone();
+        let (memory, layers) = (MemoryGauge::new(kernels.as_ref()), setup.layers.clone());
         let trainer = match (&found, &parent) {
             (Some(saved), _) => Trainer::from_saved(kernels, plan, mesh, layers, saved),
             (None, Some(saved)) => Trainer::from_parent(kernels, plan, mesh, layers, saved),
@@ -128,7 +119,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let found = found.map(|saved| (done, saved.path().to_owned()));
         let mut saver = Saver::new(&setup, &trainer, &timeouts, found)?;
         if parent.is_some() {
-            // Before the settings: a run that has them and no checkpoint begins with random weights.
+            // Before config.toml: a run that has it but no checkpoint starts from random weights.
             saver.save(&trainer, &setup, &mut timeouts, observer)?;
             saver.wait(&mut timeouts, observer)?;
         }
@@ -139,7 +130,6 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
         let receipts = ReceiptWriter::open(&setup, &trainer, observer)?;
         let logged = metrics::last_eval_step(&setup.folder.metrics());
-        let (stop, last_loss, evaluation) = (StopReasons::NONE, None, None);
         let mut run = Self {
             setup,
             world,
@@ -154,9 +144,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             saver,
             timeouts,
             _lock: lock,
-            stop,
-            last_loss,
-            evaluation,
+            stop: StopReasons::NONE,
+            last_loss: None,
+            evaluation: None,
         };
         // A signal may have come between this step and its evaluation.
         let mut missing = [u8::from(done > 0 && logged != Some(done))];
@@ -229,7 +219,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         self.append(&MetricsRecord::Step(record))
     }
 
-    /// The line of a step that took so long, reading its batch included.
+    /// The metrics record of a step. `took` includes reading its batch.
     fn record(&mut self, outcome: &StepOutcome, took: Duration) -> StepRecord {
         let (plan, seconds) = (self.setup.plan, took.as_secs_f64());
         let tokens_per_s = plan.tokens_per_step as f64 / seconds;
@@ -252,7 +242,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
     }
 
-    /// Compares the weights that all data ranks must hold alike.
+    /// Checks that the data-parallel replicas have identical weights.
     fn compare_if_due(&mut self) -> Result<(), Error> {
         let (step, data) = (self.trainer.steps_done(), self.setup.mesh.dp_group());
         if data.size() == 1 || !is_due(step, self.setup.plan.parallel.compare_every) {
@@ -262,7 +252,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         check_equal(data.as_ref(), "other weights after the last step", hash.as_bytes())
     }
 
-    /// Writes a receipt after the last step, and after every so many.
+    /// Writes a receipt every `train.receipt_every` steps, and after the last.
     fn add_receipt_if_due(&mut self) -> Result<(), Error> {
         let (step, train) = (self.trainer.steps_done(), &self.setup.plan.train);
         match (&mut self.receipts, self.last_loss) {
@@ -275,7 +265,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
     }
 
-    /// Evaluates after the last step, and after every so many.
+    /// Evaluates every `train.eval_every` steps, and after the last.
     fn evaluate_if_due(&mut self) -> Result<(), Error> {
         let (step, train) = (self.trainer.steps_done(), &self.setup.plan.train);
         let is_last = step == train.stop_after || self.is_flat();
@@ -320,7 +310,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
     }
 
-    /// What the run has revealed so far, on rank 0 of a private one. It takes up to a second.
+    /// The privacy spent so far, on rank 0 of a private run. Takes up to a second.
     fn privacy_statement(&mut self) -> Option<PrivacyStatement> {
         let (step, private) = (self.trainer.steps_done(), self.private.as_ref()?);
         self.log.as_ref()?;
@@ -348,7 +338,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         self.saver.save(&self.trainer, &self.setup, &mut self.timeouts, self.observer)
     }
 
-    /// The last checkpoint, and what the run leaves behind.
+    /// Writes the last checkpoint.
     fn finish(mut self) -> Result<RunOutcome, Error> {
         // The last checkpoint always has a receipt.
         if let (Some(receipts), Some(loss)) = (&mut self.receipts, self.last_loss) {
@@ -380,9 +370,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
     }
 }
 
-/// Makes the run's folder, or finds the latest whole checkpoint in it; the same on all ranks.
-/// Tells of checkpoints that are not whole. None whole though there are some is an error: a
-/// beginning from nothing would surprise. Rank 0 also gets the right to change the folder.
+/// Creates the run directory, or finds its latest complete checkpoint; the same on all ranks. Warns
+/// of incomplete checkpoints. If all are incomplete that is an error, since starting over would be
+/// a surprise. Rank 0 also locks the directory.
 fn open_folder(
     setup: &RunSetup<'_>,
     observer: &mut dyn Observer,
@@ -395,7 +385,7 @@ fn open_folder(
     let prepared = match (setup.mesh.is_rank_zero(), anew[0] == 1) {
         (false, _) => Ok(None),
         (true, true) => create_folder(folder, observer).map(Some),
-        // What another process has not finished must stay.
+        // Lock first: another process's unfinished checkpoint must not be removed.
         (true, false) => lock(folder, observer).and_then(|lock| {
             checkpoint::remove_unfinished(&checkpoints)?;
             Ok(Some(lock))
@@ -427,7 +417,7 @@ fn open_folder(
     Ok((latest.found, lock))
 }
 
-/// Takes the folder for this process. One that is just ending gets some time for it.
+/// Locks the directory, waiting a little for a process that is just exiting.
 fn lock(folder: &RunFolder, observer: &mut dyn Observer) -> Result<DirLock, Error> {
     let path = folder.path();
     let notify = |owner: &str| {
@@ -440,19 +430,34 @@ fn lock(folder: &RunFolder, observer: &mut dyn Observer) -> Result<DirLock, Erro
     taken.map_err(|held| Error::RunBusy { path: path.to_owned(), owner: held.owner })
 }
 
-/// The checkpoint of another run that this one begins with, if it begins with one.
-fn open_parent(setup: &RunSetup<'_>) -> Result<Option<SavedCheckpoint>, Error> {
-    let StartMode::From(path) = setup.start else { return Ok(None) };
-    Ok(Some(SavedCheckpoint::open_on_all_ranks(path, setup.mesh.world().as_ref())?))
+/// Opens the parent's checkpoint, if there is one, and inherits the attachments. Returns the run's
+/// own checkpoint and the parent's; a parent that must grow becomes the run's own.
+fn open_parent(
+    setup: &mut RunSetup<'_>,
+    found: Option<SavedCheckpoint>,
+) -> Result<(Option<SavedCheckpoint>, Option<SavedCheckpoint>), Error> {
+    let world = setup.mesh.world().as_ref();
+    let parent = match setup.start {
+        StartMode::From(path) => SavedCheckpoint::open_on_all_ranks(path, world).map(Some),
+        StartMode::New | StartMode::Resume => Ok(None),
+    };
+    let parent = agree(world, parent.map_err(Error::from))?;
+    let inherit = |saved| attachments::inherit(&mut setup.attachments, saved);
+    agree(world, found.as_ref().or(parent.as_ref()).map_or(Ok(()), inherit))?;
+    Ok(match parent {
+        Some(saved) if setup.plan.growth.is_some() => (Some(grow(setup, &saved)?), None),
+        parent => (found, parent),
+    })
 }
 
 /// Grows the checkpoint of a smaller model into the first one of this run. Collective.
 fn grow(setup: &RunSetup<'_>, saved: &SavedCheckpoint) -> Result<SavedCheckpoint, Error> {
     let (world, checkpoints) = (setup.mesh.world().as_ref(), setup.folder.checkpoints());
     let attachments = setup.attachments.clone();
-    let grown = match setup.mesh.is_rank_zero() {
-        true => growth::grow(saved, setup.plan, &setup.config, attachments, &checkpoints).map(drop),
-        false => Ok(()),
+    let grown = if setup.mesh.is_rank_zero() {
+        growth::grow(saved, setup.plan, &setup.config, attachments, &checkpoints).map(drop)
+    } else {
+        Ok(())
     };
     agree(world, grown)?;
     let path = checkpoint::path_for_step(&checkpoints, saved.manifest().progress.step);
@@ -478,7 +483,7 @@ fn create_folder(folder: &RunFolder, observer: &mut dyn Observer) -> Result<DirL
     Ok(lock)
 }
 
-/// An error of communication, with the step in or after which it came.
+/// Adds the step to a communication error.
 fn in_step(step: u64, error: Error) -> Error {
     match error {
         Error::Collective(source) => Error::Exchange { step, source },
@@ -486,7 +491,7 @@ fn in_step(step: u64, error: Error) -> Error {
     }
 }
 
-/// So long a start waits for another process that has the folder: it may be writing its last checkpoint.
+/// How long to wait for another process that holds the lock: it may be writing its last checkpoint.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether something that happens every `every` steps (0: never) happens after `step`.

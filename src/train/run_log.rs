@@ -1,9 +1,9 @@
-//! What a run writes about its steps, on rank 0.
+//! The files that rank 0 writes about a run's steps.
 
 use super::{Error, RunSetup};
 use crate::metrics::{DeviceRecord, EventFile, StepLog};
 
-/// The settings written, and the log up to step `done`: on rank 0.
+/// Writes the settings, and opens the metrics log truncated to step `done`, on rank 0.
 pub(super) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog>, Error> {
     if !setup.mesh.is_rank_zero() {
         return Ok(None);
@@ -24,7 +24,7 @@ pub(super) fn open_events(setup: &RunSetup<'_>, done: u64) -> Result<Option<Even
     new.map(Some).map_err(Error::file("create an event file in", folder))
 }
 
-/// Writes what this rank computes on, and what its kernels have decided until now.
+/// Records this rank's device, and the kernel choices made so far.
 pub(super) fn write_device(setup: &RunSetup<'_>) -> Result<(), Error> {
     let record = DeviceRecord {
         device: setup.kernels.describe(),

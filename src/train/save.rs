@@ -1,4 +1,4 @@
-//! When checkpoints are written: beside the steps that follow, one at a time.
+//! Asynchronous checkpointing: one checkpoint at a time is written while training continues.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,25 +18,26 @@ use crate::collective::agree;
 /// The checkpoints of a run. Every rank calls the same methods in the same order.
 pub(super) struct Saver {
     background: BackgroundWriter,
-    /// Step and folder of the last checkpoint.
+    /// Step and directory of the last checkpoint.
     saved: Option<(u64, PathBuf)>,
-    /// Step of the one under way, and when it began.
+    /// The step of the checkpoint being written, and when that started.
     begun: Option<(u64, Instant)>,
-    /// On rank 0, if the run wants Hugging Face folders.
+    /// On rank 0, if the run wants Hugging Face directories.
     exporter: Option<Exporter>,
     /// All ranks, if the run wants them.
     exporting: Option<Arc<dyn Communicator>>,
 }
 
 impl Saver {
-    /// None written yet but `saved`. Makes room for the copies of `trainer`'s state; collective.
+    /// `saved` is the existing checkpoint, if any. Allocates staging copies of `trainer`'s state.
+    /// Collective.
     pub fn new(
         setup: &RunSetup<'_>,
         trainer: &Trainer,
         timeouts: &Timeouts,
         saved: Option<(u64, PathBuf)>,
     ) -> Result<Self, Error> {
-        // Files take their own time, while steps go on at theirs.
+        // Disk I/O has its own timeout, independent of the steps'.
         let comm = setup.mesh.world().split_with_own_timeout(0)?;
         comm.set_timeout(timeouts.disk_timeout());
         let keep = setup.plan.train.keep_checkpoints;
@@ -68,7 +69,7 @@ impl Saver {
         Ok(())
     }
 
-    /// Looks whether the checkpoint under way has ended.
+    /// Polls whether the checkpoint being written is complete.
     pub fn poll(
         &mut self,
         setup: &RunSetup<'_>,
@@ -105,8 +106,7 @@ impl Saver {
         Ok(self.saved.map(|(_, path)| path))
     }
 
-    /// Waits for the Hugging Face folders. Rank 0 reports again and again, so that no other rank takes
-    /// it for lost.
+    /// Waits for the Hugging Face exports. Rank 0 keeps reporting, so that no other rank times out.
     fn finish_exports(&mut self, observer: &mut dyn Observer) -> Result<(), Error> {
         let Some(world) = &self.exporting else { return Ok(()) };
         loop {

@@ -1,4 +1,4 @@
-//! What a run needs from outside.
+//! The inputs of the training loop.
 
 use std::ops::Range;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::parallel::Mesh;
 pub struct RunSetup<'a> {
     /// What to compute.
     pub plan: &'a Plan,
-    /// On what.
+    /// The device.
     pub kernels: Arc<dyn Kernels>,
     /// This rank's place among all.
     pub mesh: Mesh,
@@ -28,17 +28,17 @@ pub struct RunSetup<'a> {
     pub layers: Range<usize>,
     /// The order of the data.
     pub loader: &'a Loader,
-    /// Where to keep it; a folder that all ranks see.
+    /// The run directory, which all ranks must see.
     pub folder: RunFolder,
     /// The settings in force, as TOML.
     pub config: String,
     /// What is recorded beside `metrics.jsonl`.
     pub metrics: metrics::Config,
-    /// Files that travel with every checkpoint.
+    /// Files that are stored in every checkpoint.
     pub attachments: Vec<Attachment>,
-    /// Ends the run when its loss is flat. `None`: that does not end it.
+    /// Ends the run at a loss plateau, if set.
     pub loss_trend: Option<LossTrend>,
-    /// What the folder may hold.
+    /// How to treat the run directory.
     pub start: StartMode<'a>,
     /// FLOP/s of one rank that `mfu` is measured against, if known.
     pub peak_flops: Option<f64>,
@@ -48,14 +48,13 @@ pub struct RunSetup<'a> {
     pub deadline: Option<Instant>,
 }
 
-/// What a run does with its folder.
+/// What a run does with its directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartMode<'a> {
-    /// Makes it; it is an error if it holds a run, or anything else.
+    /// Creates it; it must not hold a run or anything else.
     New,
-    /// The same, and begins with the state in this checkpoint of another run, which the plan has as
-    /// its parent.
+    /// The same, and starts from this checkpoint of another run, the plan's parent.
     From(&'a Path),
-    /// Continues from the latest whole checkpoint in it; from the beginning if there is none yet.
+    /// Resumes from its latest complete checkpoint, or starts over if there is none yet.
     Resume,
 }

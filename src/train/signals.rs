@@ -1,7 +1,7 @@
 //! Stop requests from a scheduler, a user or a test.
 //!
 //! SIGTERM, SIGUSR1 (Slurm's preemption warning), SIGHUP (the terminal closed) and SIGINT set a
-//! flag that the training and evaluation loops poll. A second SIGINT kills the process at once.
+//! flag that the run and evaluation loops poll. A second SIGINT kills the process at once.
 
 use std::fmt;
 use std::fs;
@@ -23,18 +23,18 @@ use crate::collective::Communicator;
 /// A flag that asks training to write a checkpoint and stop. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct StopSignal {
-    /// Number of the signal that asked; 0: nobody did.
+    /// The number of the signal that requested the stop; 0 if none has.
     signal: Arc<AtomicUsize>,
 }
 
 impl StopSignal {
-    /// Nobody has asked, and no signal will.
+    /// A flag that no signal sets.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Set by SIGTERM, SIGUSR1, SIGHUP and SIGINT from now on. A SIGHUP that is ignored stays so:
-    /// that is what `nohup` is for.
+    /// A flag that SIGTERM, SIGUSR1, SIGHUP and SIGINT set from now on. An ignored SIGHUP stays
+    /// ignored, for `nohup`.
     pub fn with_signal_handlers() -> io::Result<Self> {
         let stop = Self::default();
         let hang_up = (!ignores_hang_up()).then_some(SIGHUP);
@@ -71,22 +71,22 @@ impl StopSignal {
         Ok(())
     }
 
-    /// Asks.
+    /// Requests a stop.
     pub fn request(&self) {
         self.signal.store(SIGTERM as usize, Ordering::Relaxed);
     }
 
-    /// Asks, because time is up.
+    /// Requests a stop because of the time limit.
     pub fn request_for_time_limit(&self) {
         self.request_once(TIME);
     }
 
-    /// Asks, unless somebody has.
+    /// Requests a stop, unless there is an earlier reason.
     fn request_once(&self, reason: usize) {
         let _ = self.signal.compare_exchange(0, reason, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Whether anybody has asked.
+    /// Whether a stop has been requested.
     pub fn is_requested(&self) -> bool {
         self.signal.load(Ordering::Relaxed) != 0
     }
@@ -174,9 +174,9 @@ fn ignored_signals(status: &str) -> u64 {
 const TIME: usize = 1 << 16;
 /// In place of a signal's number: Open MPI's mpirun ends the job.
 const MPIRUN: usize = 1 << 17;
-/// So soon a SIGCONT is noticed.
+/// How often SIGCONT is polled.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-/// A sleep of [`POLL_PERIOD`] that takes so long was a suspension.
+/// A sleep of [`POLL_PERIOD`] that takes this long was a suspension.
 const SHORTEST_SUSPENSION: Duration = Duration::from_millis(600);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Weights and moments, as far as this rank holds them.
+//! This rank's share of the weights and optimizer moments.
 
 use std::ops::Range;
 
@@ -20,7 +20,7 @@ use crate::tensor::Tensor;
 use crate::tensor::View;
 use crate::tensor::ViewMut;
 
-/// Which buckets a stage has, and where they stand: the embedding's is 0, the head's the last.
+/// The buckets of a stage and their indices: the embedding's is 0, the head's is the last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StageLayout {
     first_layer: usize,
@@ -30,16 +30,15 @@ pub(super) struct StageLayout {
     pub is_tied: bool,
 }
 
-/// What a rank keeps from step to step. Tensors that it holds whole have their own shapes, slices
-/// have one extent.
+/// What a rank keeps between steps. Full tensors have their own shapes; partitions are flat.
 #[derive(Debug)]
 pub(super) struct State {
     /// The weights, f32; of a tied head in another stage than the embedding, a copy.
     pub weights: Vec<Bucket<Tensor>>,
-    /// What passes read of them, where that is rounded and the weights are whole.
+    /// The rounded copies that forward and backward read, if this rank holds full weights.
     pub rounded: Option<Vec<Bucket<Tensor>>>,
-    /// What passes read of them, where this rank holds slices (ZeRO-3): there from
-    /// [`super::comm::Comm::gather_weights`] to `release_weights`.
+    /// The full weights under ZeRO-3, present from [`super::comm::Comm::gather_weights`] to
+    /// `release_weights`.
     pub gathered: Vec<Option<Bucket<Tensor>>>,
     precision: Precision,
     /// First moments.
@@ -54,11 +53,11 @@ pub(super) struct State {
     pub table_shape: [usize; 2],
     /// Which bucket is what.
     pub layout: StageLayout,
-    /// Who has what.
+    /// How tensors are partitioned among the ranks.
     pub division: ZeroLayout,
 }
 
-/// With what weights begin.
+/// How weights are initialized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fill {
     /// The random numbers of the plan's seed.
@@ -218,7 +217,7 @@ impl State {
         compute_dtype(self.precision, name)
     }
 
-    /// Makes the copies that passes read anew, after the weights have changed.
+    /// Refreshes the rounded copies after the weights have changed.
     pub fn round(&mut self, kernels: &dyn Kernels, which: Rounding) -> Result<(), OpError> {
         let Some(rounded) = &mut self.rounded else { return Ok(()) };
         for ((to, from), shapes) in rounded.iter_mut().zip(&self.weights).zip(&self.shapes) {

@@ -13,12 +13,13 @@ use crate::ops;
 use crate::optim;
 
 impl Trainer {
-    /// One optimizer step on the sequences [`Self::sequences`] of its batch. Collective. `stop` is
-    /// sent to all ranks. If a loss or gradient is not finite, all ranks fail alike and the weights are
-    /// those of the last good step.
+    /// Runs one optimizer step on this rank's sequences ([`Self::sequences`]) of the batch, and
+    /// sends `stop` to all ranks. Collective. If a loss or gradient is not finite, all ranks fail
+    /// alike and keep the weights of the last good step.
     ///
-    /// `batch` may also have k times as many sequences, on all ranks alike. Then the step has the bits of
-    /// a plan whose batch is k times as large, with the same shards and micro-batches.
+    /// `batch` may also have k times as many sequences on every rank. The step is then bitwise
+    /// identical to that of a plan with a k times larger batch and the same shards and
+    /// micro-batches.
     pub fn step(&mut self, batch: &Batch, stop: StopReasons) -> Result<StepOutcome, Error> {
         let tokens = self.sequences().len() * self.plan.train.seq_len;
         let batches = batch.inputs.len() / tokens;
@@ -36,11 +37,11 @@ impl Trainer {
         let Self { state, stage, comm, .. } = self;
         comm.take_waited();
 
-        // 1. Forward and backward of this rank's micro-batches. As soon as the gradient of a layer
-        //    is finished, it leaves for the other ranks.
+        // 1. Forward and backward of this rank's micro-batches. Each layer's gradient starts its
+        //    reduction as soon as it is complete.
         self.schedule.forward_backward(batch, state, stage, comm)?;
 
-        // 2. The gradients come back as sums over all ranks.
+        // 2. Wait for the gradient sums over all ranks.
         stage.gradients.wait_for_sums(&mut comm.buckets)?;
         comm.peers.flush()?;
         stage.gradients.add_tied_head(state, &mut comm.peers)?;
@@ -63,8 +64,8 @@ impl Trainer {
             return Err(Error::NonFinite { step, place });
         }
 
-        // 4. The guard leaves out a step that is an outlier. What it remembers is in the hashes that others see, and the
-        //    loss of a private step has no noise.
+        // 4. Skip the update on a loss spike. The detector's state is in hashes that others see,
+        //    so it must not see the loss of a private step, which has no noise.
         let shown = if self.plan.privacy.is_on() { 0.0 } else { loss };
         let decision = self.guard.judge(shown, norm.0);
 
@@ -73,7 +74,7 @@ impl Trainer {
         if decision == SpikeDecision::Apply {
             let updates = self.done - self.guard.skipped();
             let clip = optim::clip_scale(norm, self.plan.optim.clip);
-            let steps = WeightSteps::new(&self.plan, (updates, lr), clip);
+            let steps = WeightSteps::new(&self.plan, updates, lr, clip);
             self.state.update(kernels.as_ref(), &steps, &self.stage.gradients, &mut self.comm)?;
         }
 
@@ -94,7 +95,7 @@ impl Trainer {
     }
 }
 
-/// What a step did; but for the durations the same on all ranks.
+/// The result of a step; the same on all ranks except for the durations.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct StepOutcome {
     /// Its number, from 1.
@@ -105,7 +106,7 @@ pub struct StepOutcome {
     pub lr: f64,
     /// Global norm of the gradient before clipping.
     pub grad_norm: f64,
-    /// What the guard said.
+    /// Whether the update was applied, or skipped as a loss spike.
     pub decision: SpikeDecision,
     /// The stop requests of all ranks.
     pub stop: StopReasons,

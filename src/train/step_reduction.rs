@@ -1,8 +1,8 @@
-//! What all ranks must know of a step before any weight moves: one small all-gather.
+//! The one small all-gather of a step before any weight is updated.
 //!
-//! Every rank sends its stop request, the losses of its shards, and the sums of squares of the blocks of
-//! gradient that it owns. Then every rank adds all of them in canonical order
-//! (docs/ARITHMETIC.md, sections 11 and 15), so all take the same decisions.
+//! Every rank sends its stop request, the losses of its batch shards, and the sums of squares of
+//! the gradient blocks that it owns. Every rank then adds them in canonical order
+//! (docs/ARITHMETIC.md, sections 11 and 15), so all make the same decisions.
 
 use std::ops::Range;
 

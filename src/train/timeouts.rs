@@ -1,7 +1,7 @@
-//! How long things take: how long a rank waits for another, and the wall clock.
+//! Timeouts between ranks, and the wall-clock limit.
 //!
-//! Nobody can know beforehand how long a step takes, so deadlines come from the steps that were
-//! measured. A rank that stays silent for much longer than any step so far hangs, and is named.
+//! Step times are not known in advance, so timeouts adapt to the measured steps. A rank that stays
+//! silent much longer than any step so far is reported as hung.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -27,17 +27,17 @@ impl Timeouts {
         }
     }
 
-    /// From now on a step reads so many batches (1 or more), and takes so much longer.
+    /// From now on a step reads this many batches (1 or more), and takes that much longer.
     pub fn set_batches_per_step(&mut self, batches: u32) {
         self.batches_per_step = batches.max(1);
     }
 
-    /// A step took so long.
+    /// Records the duration of a step.
     pub fn record_step(&mut self, took: Duration) {
         self.longest_batch = self.longest_batch.max(took / self.batches_per_step);
     }
 
-    /// A checkpoint was on the disk after so long.
+    /// Records how long a checkpoint took to reach the disk.
     pub fn record_save(&mut self, took: Duration) {
         self.longest_save = self.longest_save.max(took);
     }
@@ -50,8 +50,7 @@ impl Timeouts {
         }
     }
 
-    /// How long another rank may be silent while files are read or written, whose speed is not
-    /// ours to know.
+    /// How long another rank may be silent during disk I/O, whose speed is unknown.
     pub fn disk_timeout(&self) -> Duration {
         self.step_timeout().max(DISK_TIMEOUT)
     }
@@ -67,14 +66,14 @@ impl Timeouts {
     }
 }
 
-/// Before the first step is measured: memory is first touched there.
+/// Applies until the first step is measured; that step also pages in the memory.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(300);
 /// Ranks on a crowded machine are paused for seconds.
 const LEAST_TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT_FACTOR: u32 = 10;
 /// Longer than any disk takes for what one rank writes.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1800);
-/// What ending takes besides the last step and the checkpoint.
+/// The time needed to exit, besides the last step and the checkpoint.
 const LEAST_MARGIN: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

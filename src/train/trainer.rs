@@ -1,5 +1,5 @@
-//! The state of a training on this rank: what it owns, and how it begins. `step.rs` changes it,
-//! `resume.rs` saves it to checkpoints, `flat.rs` gives it to the outer loop.
+//! The training state of this rank, and how it is initialized. `step.rs` updates it, `resume.rs`
+//! checkpoints it, and `flat.rs` exposes it to the DiLoCo outer loop.
 
 use std::ops::Range;
 use std::path::Path;
@@ -45,15 +45,15 @@ pub struct Trainer {
     pub(super) stage: ModelStage,
     /// The order in which a step fills them.
     pub(super) schedule: Schedule,
-    /// For sequences that only go forward; made when the first one comes.
+    /// Buffers for forward-only passes, allocated on first use.
     heldout: Option<ForwardOnly>,
     pub(super) comm: Comm,
     pub(super) step_reduction: StepReduction,
 }
 
 impl Trainer {
-    /// Random weights, zero moments, for this rank's share of a training: its stage has the
-    /// blocks `layers`. Collective.
+    /// A trainer with random weights and zero moments, whose pipeline stage has the blocks
+    /// `layers`. Collective.
     pub fn new(
         kernels: Arc<dyn Kernels>,
         plan: &Plan,
@@ -63,8 +63,8 @@ impl Trainer {
         Self::filled(kernels, plan, mesh, layers, Fill::Random)
     }
 
-    /// The trainer of the checkpoint in folder `path`, every byte verified. Refuses one of another
-    /// plan, and names what differs. Collective.
+    /// Loads and fully verifies the checkpoint in `path`. Rejects one of another plan, naming what
+    /// differs. Collective.
     pub fn from_checkpoint(
         kernels: Arc<dyn Kernels>,
         plan: &Plan,
@@ -76,8 +76,8 @@ impl Trainer {
         Self::from_saved(kernels, plan, mesh, layers, &saved)
     }
 
-    /// As [`Self::from_checkpoint`], of a checkpoint that is open. Groups of tensors that it lacks are
-    /// zeros.
+    /// As [`Self::from_checkpoint`], of a checkpoint that is open. Groups of tensors that it lacks
+    /// are zeros.
     pub fn from_saved(
         kernels: Arc<dyn Kernels>,
         plan: &Plan,
@@ -85,7 +85,7 @@ impl Trainer {
         layers: Range<usize>,
         saved: &SavedCheckpoint,
     ) -> Result<Self, Error> {
-        // Before any memory is taken.
+        // Check before allocating.
         resume::check(saved, plan)?;
         let mut trainer = Self::filled(kernels, plan, mesh, layers, Fill::Zeros)?;
         trainer.load(saved)?;
@@ -150,7 +150,7 @@ impl Trainer {
         shards.start * each..shards.end * each
     }
 
-    /// Makes room for steps on `batches` batches of the plan, if the last step had another number.
+    /// Reallocates for steps on `batches` batches of the plan, if that number has changed.
     pub(super) fn fit_to_batches(&mut self, batches: usize) -> Result<(), Error> {
         let micro_batches = MicroBatches::new(&self.plan, &self.mesh, batches);
         if micro_batches == self.stage.micro_batches {
@@ -160,8 +160,8 @@ impl Trainer {
         self.stage.resize(&self.plan.dims, micro_batches, under_way)
     }
 
-    /// The loss of every token of one sequence per data rank, in nats; collective over the data
-    /// ranks where weights are divided, and over a data rank's stages, each of which gets it.
+    /// The per-token losses of one sequence per data-parallel rank, in nats, on every stage.
+    /// Collective over the pipeline, and over the data-parallel ranks if weights are partitioned.
     pub fn losses(&mut self, batch: &Batch) -> Result<Vec<f32>, Error> {
         let kernels = self.kernels.clone();
         ops::run_in_pool(kernels.as_ref(), || self.forward_only(batch, None))
@@ -178,8 +178,7 @@ impl Trainer {
             Some(memory) => memory,
             None => self.heldout.insert(ForwardOnly::new(kernels, &self.plan, state.layout)?),
         };
-        let model = (&self.stage.context, state);
-        memory.losses(kernels, batch, model, &mut self.comm, inspect)
+        memory.losses(kernels, batch, &self.stage.context, state, &mut self.comm, inspect)
     }
 
     /// How long another stage may stay silent from now on.
@@ -187,8 +186,8 @@ impl Trainer {
         self.comm.peers.set_timeout(timeout);
     }
 
-    /// Hash of the weights that all data ranks of a stage must hold alike; none where each holds
-    /// its own part.
+    /// Hash of the weights that a stage's data-parallel ranks replicate; `None` if they are
+    /// partitioned.
     pub fn replica_hash(&self) -> Result<Option<Hash>, Error> {
         self.state.weights_hash(self.kernels.as_ref())
     }
@@ -230,8 +229,8 @@ impl Trainer {
     }
 }
 
-/// The blocks of every stage, of which this rank's has `mine`. Collective; refuses what is no
-/// division of all `layers`, on every rank alike.
+/// Gathers the blocks of every stage; this rank's are `mine`. Fails on all ranks unless they
+/// partition the `layers`. Collective.
 fn all_stages(mesh: &Mesh, layers: usize, mine: &Range<usize>) -> Result<Vec<Range<usize>>, Error> {
     let world = mesh.world();
     let note = [mine.start as u64, mine.end as u64];

@@ -1,4 +1,4 @@
-//! From finished gradients to new weights.
+//! The optimizer update: from reduced gradients to new weights.
 
 use std::ops::Range;
 
@@ -33,7 +33,7 @@ pub struct WeightSteps {
     new_layers: Option<(LayerSteps, Growth)>,
 }
 
-/// Steps that begin to count together.
+/// The optimizer steps of layers that share a step count.
 #[derive(Debug)]
 struct LayerSteps {
     /// Of the matrices of blocks, if they have Muon.
@@ -47,10 +47,11 @@ struct LayerSteps {
 }
 
 impl WeightSteps {
-    /// Step `updates` (from 0) with the learning rate `lr`. Gradients are multiplied by `grad_scale`.
+    /// Step `updates` (from 0) with the learning rate `lr`. Gradients are multiplied by
+    /// `grad_scale`.
     ///
     /// New layers begin to count at their growth, and learn a little faster.
-    pub fn new(plan: &Plan, (updates, lr): (u64, f64), grad_scale: f32) -> Self {
+    pub fn new(plan: &Plan, updates: u64, lr: f64, grad_scale: f32) -> Self {
         let config = &plan.optim;
         let steps = |updates, lr| {
             let adamw = |lr| AdamWStep::new(config, updates, lr, grad_scale);
@@ -95,7 +96,7 @@ impl WeightSteps {
     }
 }
 
-/// The elements of a weight that this rank updates, with all that belongs to them.
+/// The elements of a weight that this rank updates, with their moments and gradients.
 #[derive(Debug)]
 pub(super) struct WeightSlice<'a> {
     pub name: String,
@@ -110,10 +111,12 @@ pub(super) struct WeightSlice<'a> {
 }
 
 impl<'a> WeightSlice<'a> {
-    /// Those of a bucket. If passes read rounded weights, and the rank has whole ones, these are `copies`.
+    /// Those of a bucket. If passes read rounded weights, and the rank has whole ones, these are
+    /// `copies`.
     pub fn from_bucket(
         division: &ZeroLayout,
-        (weights, copies): (&'a mut Bucket<Tensor>, Option<&'a mut Bucket<Tensor>>),
+        weights: &'a mut Bucket<Tensor>,
+        copies: Option<&'a mut Bucket<Tensor>>,
         (m, v): (&'a mut Bucket<Tensor>, &'a mut Bucket<Tensor>),
         grads: &'a Option<Bucket<Tensor>>,
         shapes: &Bucket<Vec<usize>>,
@@ -148,7 +151,7 @@ impl<'a> WeightSlice<'a> {
 }
 
 impl State {
-    /// Moves all weights by one step, and completes them where ranks hold them whole.
+    /// Updates all weights, and all-gathers them if ranks hold full weights but update partitions.
     pub fn update(
         &mut self,
         kernels: &dyn Kernels,
@@ -160,25 +163,32 @@ impl State {
         let complete = matches!(self.division.zero, Zero::Moments | Zero::Gradients);
         let mut pending = Vec::new();
         let mut weights = std::mem::take(&mut self.weights);
-        // Buckets that go to other ranks leave one by one, all others move in one call, and are
-        // rounded in it.
+        // Buckets that are all-gathered are updated one by one. Otherwise all are updated and
+        // rounded in one call.
         let mut rounded = self.rounded.take();
         if !complete {
-            let all = (weights.as_mut_slice(), rounded.as_deref_mut());
-            self.update_buckets(kernels, steps, gradients, 0, all)?;
+            self.update_buckets(
+                kernels,
+                steps,
+                gradients,
+                0,
+                &mut weights,
+                rounded.as_deref_mut(),
+            )?;
         }
         self.rounded = rounded;
         for (b, mut bucket) in weights.into_iter().enumerate() {
             if complete {
-                let one = (std::slice::from_mut(&mut bucket), None);
-                self.update_buckets(kernels, steps, gradients, b, one)?;
+                let one = std::slice::from_mut(&mut bucket);
+                self.update_buckets(kernels, steps, gradients, b, one, None)?;
             }
             if self.layout.is_tied {
                 self.copy_tied_table(&mut bucket, &mut comm.peers)?;
             }
-            pending.push(match complete {
-                true => comm.buckets.gather(bucket),
-                false => PendingBucket::Ready(Box::new(bucket)),
+            pending.push(if complete {
+                comm.buckets.gather(bucket)
+            } else {
+                PendingBucket::Ready(Box::new(bucket))
             });
         }
         for pending in pending {
@@ -189,23 +199,25 @@ impl State {
         comm.peers.flush()
     }
 
-    /// Moves the weights of `buckets`, the first of which is bucket `first`, in one call for each learning
-    /// rate. The new weights go to `rounded` too, but for those that passes read in f32.
+    /// Updates `buckets`, which start at index `first`, with one call per learning rate. Also
+    /// writes the new weights to `rounded`, except those that are read in f32.
     fn update_buckets(
         &mut self,
         kernels: &dyn Kernels,
         steps: &WeightSteps,
         gradients: &GradAccumulator,
         first: usize,
-        (buckets, rounded): (&mut [Bucket<Tensor>], Option<&mut [Bucket<Tensor>]>),
+        buckets: &mut [Bucket<Tensor>],
+        rounded: Option<&mut [Bucket<Tensor>]>,
     ) -> Result<(), Error> {
         let moments = self.m.iter_mut().zip(&mut self.v);
         let all = gradients.total.iter().zip(moments).zip(&self.shapes).skip(first);
         let mut rounded = rounded.into_iter().flatten();
         let mut moved: Vec<(&AdamWStep, Vec<_>)> = Vec::new();
         for (bucket, ((grads, moments), shapes)) in buckets.iter_mut().zip(all) {
-            let weights = (bucket, rounded.next());
-            let slices = WeightSlice::from_bucket(&self.division, weights, moments, grads, shapes);
+            let copies = rounded.next();
+            let slices =
+                WeightSlice::from_bucket(&self.division, bucket, copies, moments, grads, shapes);
             for WeightSlice { name, weight, m, v, grad, copy, .. } in slices {
                 let Some(step) = steps.adamw(&name) else { continue };
                 let tensors = step.tensors(&name, weight, m, v, grad, copy);

@@ -1,5 +1,5 @@
-//! Whole weights of one bucket at a time, where every data rank holds slices (ZeRO-3). Where passes
-//! read rounded weights, slices are rounded first, and half the bytes are exchanged.
+//! All-gathers the full weights of one bucket at a time (ZeRO-3). If passes read rounded weights,
+//! partitions are rounded first, which halves the traffic.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use crate::ops::elementwise;
 use crate::tensor::DType;
 use crate::tensor::Tensor;
 
-/// Buffers for whole buckets: the one in use, and the next one on its way.
+/// Buffers for full buckets: the one in use, and the prefetched one.
 #[derive(Debug, Default)]
 pub(super) struct WeightGatherer {
     /// Buffers by the kind of bucket: embedding, block, head.
@@ -29,8 +29,7 @@ impl WeightGatherer {
         self.prefetched = None;
     }
 
-    /// The whole weights of the next bucket, which is `b`; the one after it is on its way
-    /// meanwhile.
+    /// The full weights of the next bucket, `b`. Prefetches the one after it.
     pub fn gather(
         &mut self,
         state: &State,

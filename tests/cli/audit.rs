@@ -128,7 +128,7 @@ fn a_stranger_checks_a_training() {
     let resume = ["train", other.to_str().unwrap(), "--resume", "--set", go_on[0]];
     let own = fs::read(other.join("receipts.jsonl")).unwrap();
     fs::copy(&file, other.join("receipts.jsonl")).unwrap();
-    neuroshard(&resume).refused(1, &["belongs to another training"]);
+    neuroshard(&resume).refused(1, &["belongs to another run"]);
     fs::write(other.join("receipts.jsonl"), own).unwrap();
     neuroshard(&resume).ok();
     neuroshard(&["audit", "receipts", "verify", other.to_str().unwrap()]).ok();

@@ -127,7 +127,7 @@ fn a_run_grows_when_its_loss_is_flat() {
     let out = run_in(dir, &train_args(&["latest"], &sets)).ok().stdout;
     assert!(out.contains("grows after step 6") && !out.contains("has not grown"), "{out}");
     for (set, words) in [
-        ("growth.when_flat=1", "growth.when_flat: 1 is not a part"),
+        ("growth.when_flat=1", "growth.when_flat: 1 is not a fraction"),
         ("growth.flat_steps=0", "growth.flat_steps: 0 steps"),
         ("growth.flat_steps=6", "growth.when_flat: it needs more than 12 steps"),
         ("optim.schedule=cosine", "growth.when_flat: it needs more than 4 steps"),

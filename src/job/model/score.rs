@@ -124,8 +124,8 @@ impl Model {
         }
         let loader = Loader::new(dataset.clone(), self.config.run.seed, seq_len, 1)?;
         let (kernels, model) = (self.kernels.as_ref(), self.load(seq_len)?);
-        let extent = (options.sequences.unwrap_or(u64::MAX), seq_len);
-        let evaluation = evaluate_model(kernels, &model, &loader, extent, &StopSignal::new())?;
+        let (sequences, stop) = (options.sequences.unwrap_or(u64::MAX), StopSignal::new());
+        let evaluation = evaluate_model(kernels, &model, &loader, sequences, seq_len, &stop)?;
         let evaluation = evaluation.ok_or(ModelError::NoHeldout)?;
         if self.config.privacy.is_on() {
             tracing::warn!(

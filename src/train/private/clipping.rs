@@ -1,4 +1,4 @@
-//! Bounds what a single sequence adds to the gradient of a step.
+//! Per-sequence gradient clipping, which bounds what one sequence adds to a step.
 
 use rayon::prelude::*;
 
@@ -18,7 +18,7 @@ use crate::train::pipeline_peers::PipelinePeers;
 pub(in crate::train) struct Clipping {
     /// The largest norm of a sequence's gradient.
     clip: f64,
-    /// What a step has on average, and the sum is divided by.
+    /// The expected batch size, which the sum is divided by.
     batch: usize,
     /// Whether the embedding table is the head, too.
     is_tied: bool,
@@ -45,15 +45,16 @@ pub(in crate::train) enum ClippingPass {
 struct SequenceNorm {
     /// Sums of squares of each bucket's blocks.
     sums: Vec<Vec<f32>>,
-    /// Of a tied head: the rows of its gradient that belong to the tokens of the sequence, `(T, C)`.
+    /// Of a tied head: the rows of its gradient that belong to the tokens of the sequence,
+    /// `(T, C)`.
     head_rows: Vec<f32>,
     /// With a tied head: the gradient of the embedding's output, `(T, C)`.
     embedding_rows: Vec<f32>,
 }
 
 impl Clipping {
-    /// For so many `sequences` on this rank, with the gradients of `buckets` buckets each.
-    pub fn new(plan: &Plan, pass: ClippingPass, (sequences, buckets): (usize, usize)) -> Self {
+    /// For this many `sequences` on this rank, each with gradients in `buckets` buckets.
+    pub fn new(plan: &Plan, pass: ClippingPass, sequences: usize, buckets: usize) -> Self {
         let norm = SequenceNorm { sums: vec![Vec::new(); buckets], ..SequenceNorm::default() };
         Self {
             clip: plan.privacy.clip(),
@@ -74,7 +75,8 @@ impl Clipping {
     pub fn measure(
         &mut self,
         kernels: &dyn Kernels,
-        (b, sequence): (usize, usize),
+        b: usize,
+        sequence: usize,
         gradient: &Bucket<Tensor>,
     ) -> Result<(), Error> {
         let named = gradient.as_ref().into_named();
@@ -145,16 +147,16 @@ impl Clipping {
         peers.flush()
     }
 
-    /// The factor for a gradient whose tensors have this sum of `squares`. The gradient of a tied head is a part of that
-    /// of the embedding; `product` is the dot product of the two.
+    /// The factor for a gradient whose tensors have this sum of `squares`. The gradient of a tied
+    /// head is a part of that of the embedding; `product` is the dot product of the two.
     fn factor(&self, squares: f64, product: f64) -> f32 {
         let norm = (squares * MARGIN + 2.0 * product).max(0.0).sqrt();
         let clipped = if norm > self.clip { self.clip / norm } else { 1.0 };
         (clipped / self.batch as f64) as f32
     }
 
-    /// Scales the gradient of a sequence, and adds it to the sum of its shard. Returns the gradient if its memory is not
-    /// needed any more.
+    /// Scales the gradient of a sequence, and adds it to the sum of its shard. Returns the gradient
+    /// if its memory is not needed any more.
     pub fn add(
         &self,
         sequence: usize,
@@ -178,7 +180,7 @@ impl Clipping {
 }
 
 impl SequenceNorm {
-    /// Goes on with a sum of squares, in the order of the tensors.
+    /// Continues with a sum of squares, in the order of the tensors.
     fn add_to(&self, before: f64) -> f64 {
         self.sums.iter().map(Vec::as_slice).fold(before, norm::add_in_order)
     }

@@ -1,4 +1,4 @@
-//! `[privacy]`: how much others may learn about a single training sequence.
+//! `[privacy]`: the differential privacy settings.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -8,35 +8,37 @@ use super::UpdateNoise;
 use crate::train;
 use crate::validation::ValidationErrors;
 
-/// `[privacy]`: training that does not remember single sequences. docs/PRIVACY.md says what is promised. It is off if
-/// neither `epsilon` nor `noise` is set.
+/// `[privacy]`: differentially private run (DP-SGD), with one sequence as the unit of privacy.
+/// docs/PRIVACY.md states the guarantee. Off unless `epsilon` or `noise` is set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct PrivacyConfig {
-    /// What the whole training may reveal about a sequence, at most: 1 is little, 8 is usual. Default: as `noise` gives.
+    /// The privacy budget of the whole run: 1 is strict, 8 is common. Default: what `noise` gives.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub epsilon: Option<f64>,
-    /// The probability with which more may be revealed. It should be far below 1 / number of sequences. Default: 1 /
-    /// (10 * number of sequences).
+    /// The probability that the `epsilon` bound fails. It should be far below 1 / number of
+    /// sequences. Default: 1 / (10 * number of sequences).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delta: Option<f64>,
-    /// The largest norm of the gradient of a sequence's mean loss. Longer ones are scaled down. Default: 1.
+    /// Clipping norm for the gradient of each sequence's mean loss. Default: 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clip: Option<f64>,
-    /// Standard deviation of the noise, in units of `clip`. Default: as `epsilon` needs.
+    /// Noise multiplier: the standard deviation of the noise, in units of `clip`. Default: what
+    /// `epsilon` requires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub noise: Option<f64>,
-    /// Only in genesis files: private members also add noise to their updates, with this standard deviation in units of
-    /// `update_clip`. It hides their whole text, but is useless below many thousands of members. Default: none.
+    /// Genesis files only: private members also add noise to their updates, with this standard
+    /// deviation in units of `update_clip`. It protects a member's whole dataset, but is only
+    /// useful with many thousands of members. Default: none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update_noise: Option<f64>,
-    /// With `update_noise`: the largest norm of a pseudo-gradient. Longer ones are scaled down. Default: 1.
+    /// With `update_noise`: the clipping norm for a pseudo-gradient. Default: 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update_clip: Option<f64>,
 }
 
 impl PrivacyConfig {
-    /// Training as usual.
+    /// No differential privacy.
     pub const OFF: Self = Self {
         epsilon: None,
         delta: None,
@@ -46,12 +48,12 @@ impl PrivacyConfig {
         update_clip: None,
     };
 
-    /// Whether the training is private.
+    /// Whether the run is private.
     pub fn is_on(&self) -> bool {
         self.epsilon.is_some() || self.noise.is_some()
     }
 
-    /// Whether it says nothing at all.
+    /// Whether no key is set.
     pub fn is_empty(&self) -> bool {
         *self == Self::OFF
     }
@@ -66,7 +68,7 @@ impl PrivacyConfig {
         Some(UpdateNoise { noise: self.update_noise?, clip: self.update_clip.unwrap_or(1.0) })
     }
 
-    /// The probability of `delta`, for data with so many training sequences.
+    /// The value of `delta` for a dataset of this many training sequences.
     pub fn delta(&self, sequences: u64) -> f64 {
         self.delta.unwrap_or(0.1 / sequences.max(1) as f64)
     }
@@ -77,13 +79,13 @@ impl PrivacyConfig {
         let mut check =
             |holds, key: &str, why: &str| errors.require(holds, format!("privacy.{key}"), why);
         let is_positive = |value: Option<f64>| value.is_none_or(|x| x > 0.0 && x.is_finite());
-        check(is_positive(self.epsilon), "epsilon", "it must be a number above 0");
-        check(is_positive(self.noise), "noise", "it must be a number above 0");
-        check(is_positive(self.clip), "clip", "it must be a number above 0");
+        check(is_positive(self.epsilon), "epsilon", "must be a number above 0");
+        check(is_positive(self.noise), "noise", "must be a number above 0");
+        check(is_positive(self.clip), "clip", "must be a number above 0");
         // Their product must be far from the limits of f32.
         let is_usable = |value: Option<f64>| value.is_none_or(|x| (1e-6..=1e6).contains(&x));
-        check(is_usable(self.update_noise), "update_noise", "it must be a number from 1e-6 to 1e6");
-        check(is_usable(self.update_clip), "update_clip", "it must be a number from 1e-6 to 1e6");
+        check(is_usable(self.update_noise), "update_noise", "must be a number from 1e-6 to 1e6");
+        check(is_usable(self.update_clip), "update_clip", "must be a number from 1e-6 to 1e6");
         check(
             self.update_clip.is_none() || self.update_noise.is_some(),
             "update_clip",
@@ -92,12 +94,12 @@ impl PrivacyConfig {
         check(
             self.delta.is_none_or(|delta| delta > 0.0 && delta < 1.0),
             "delta",
-            "it must be a number between 0 and 1",
+            "must be a number between 0 and 1",
         );
         check(
             self.is_on() || self.is_empty(),
             "epsilon",
-            "say how private the training must be, or set privacy.noise",
+            "set the privacy budget, or set privacy.noise",
         );
         if !self.is_on() {
             return errors.into_result();
@@ -105,12 +107,12 @@ impl PrivacyConfig {
         check(
             train.guard_deviations == 0.0,
             "epsilon",
-            "the guard against outliers looks at gradients without noise; set train.guard_deviations = 0",
+            "loss-spike skipping sees gradients without noise; set train.guard_deviations = 0",
         );
         check(
             train.receipt_every == 0,
             "epsilon",
-            "who computes a receipt again must know the noise; set train.receipt_every = 0",
+            "replaying a receipt would require the noise; set train.receipt_every = 0",
         );
         errors.into_result()
     }

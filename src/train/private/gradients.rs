@@ -1,4 +1,4 @@
-//! What a private step does with the gradient of each sequence, instead of adding it as it is.
+//! Gradient accumulation in a private step: each sequence's gradient is clipped before it is added.
 
 use super::Clipping;
 use super::ClippingPass;
@@ -13,26 +13,27 @@ use crate::train::bucket_comm::BucketComm;
 use crate::train::gradients::GradAccumulator;
 
 impl GradAccumulator {
-    /// Takes the place of [`Self::finish_micro_batch`]: bucket `b` has the gradient of a sequence, or none if this place
-    /// of the batch is empty.
+    /// Takes the place of [`Self::finish_micro_batch`]: bucket `b` has the gradient of a sequence,
+    /// or none if this place of the batch is empty.
     pub(in crate::train) fn finish_sequence(
         &mut self,
         clipping: &mut Clipping,
-        (b, sequence): (usize, usize),
+        b: usize,
+        sequence: usize,
         buckets: &mut BucketComm,
     ) -> Result<(), Error> {
         let pass = clipping.pass;
         if let Some(gradient) = self.current[b].as_ref().filter(|_| pass != ClippingPass::Add) {
-            clipping.measure(self.kernels.as_ref(), (b, sequence), gradient)?;
+            clipping.measure(self.kernels.as_ref(), b, sequence, gradient)?;
         }
         match pass {
             ClippingPass::Measure => self.pools[self.pool_of[b]].extend(self.current[b].take()),
-            ClippingPass::Add => self.add_sequence(clipping, (b, sequence), buckets)?,
+            ClippingPass::Add => self.add_sequence(clipping, b, sequence, buckets)?,
             // The embedding comes last.
             ClippingPass::Whole if b == 0 => {
                 clipping.finish_norm(sequence);
                 for b in 0..self.shapes.len() {
-                    self.add_sequence(clipping, (b, sequence), buckets)?;
+                    self.add_sequence(clipping, b, sequence, buckets)?;
                 }
             }
             ClippingPass::Whole => {}
@@ -43,7 +44,8 @@ impl GradAccumulator {
     fn add_sequence(
         &mut self,
         clipping: &Clipping,
-        (b, sequence): (usize, usize),
+        b: usize,
+        sequence: usize,
         buckets: &mut BucketComm,
     ) -> Result<(), Error> {
         if let Some(gradient) = self.current[b].take() {
@@ -58,15 +60,12 @@ impl GradAccumulator {
             // All its places are empty.
             None => Bucket::zeros(self.kernels.as_ref(), self.shapes[b].clone())?,
         };
-        self.finish_shard((b, sequence), sum, buckets)
+        self.finish_shard(b, sequence, sum, buckets)
     }
 
-    /// Keeps the rows of a tied head's gradient that belong to the `tokens` of a sequence, if its norm is measured.
-    pub(in crate::train) fn keep_head_rows(
-        &mut self,
-        (b, sequence): (usize, usize),
-        tokens: &Tensor,
-    ) {
+    /// Keeps the rows of a tied head's gradient that belong to the `tokens` of a sequence, if its
+    /// norm is measured.
+    pub(in crate::train) fn keep_head_rows(&mut self, b: usize, sequence: usize, tokens: &Tensor) {
         let Some(clipping) = self.clipping.as_mut().filter(|clipping| clipping.needs_rows()) else {
             return;
         };
@@ -98,8 +97,8 @@ impl GradAccumulator {
         Ok(())
     }
 
-    /// Adds the noise of a private step to what this rank has of the sums. The gradient of a tied head is a part of that
-    /// of the embedding.
+    /// Adds the noise of a private step to what this rank has of the sums. The gradient of a tied
+    /// head is a part of that of the embedding.
     pub(in crate::train) fn add_noise(
         &mut self,
         secret: PrivacySecret,
@@ -114,7 +113,7 @@ impl GradAccumulator {
                     continue;
                 }
                 let range = self.division.gradient(shape.iter().product());
-                secret.add_noise((step, &name), std, range, sum.host_mut());
+                secret.add_noise(step, &name, std, range, sum.host_mut());
             }
         }
     }

@@ -1,12 +1,13 @@
-//! Private training: DP-SGD (Abadi et al. 2016, arXiv:1607.00133).
+//! Differentially private run: DP-SGD (Abadi et al. 2016, arXiv:1607.00133).
 //!
-//! Each training sequence is in a step by chance, its gradient is scaled to a bounded norm, and noise hides whether it
-//! was there at all. docs/PRIVACY.md says what follows from that, and docs/ARITHMETIC.md, section 18, has the order of
-//! all sums.
+//! Sequences are Poisson-sampled, each one's gradient is clipped, and Gaussian noise hides whether
+//! it took part. docs/PRIVACY.md states the guarantee, and docs/ARITHMETIC.md, section 18, the
+//! summation order.
 //!
-//! The gradient of one sequence after the other is computed as a whole, so that its norm needs no formulas for products.
-//! On a CPU this costs little: products of a few hundred tokens are as fast as larger ones. Where a rank never has a whole
-//! gradient (several stages, ZeRO 2 and 3), a first pass measures the parts, and a second one adds them.
+//! Per-sequence gradients are materialized one at a time, so their norms need no ghost clipping. On
+//! a CPU this costs little: matmuls over a few hundred tokens are as efficient as larger ones. If a
+//! rank never holds a full gradient (pipeline stages, ZeRO-2 and 3), a first pass measures the
+//! norms and a second one accumulates.
 
 mod clipping;
 mod config;

@@ -1,12 +1,12 @@
-//! Noise that nobody can compute without the secret, and that is the same on all ranks.
+//! Noise that is the same on all ranks, and unpredictable without the secret.
 
 use std::ops::Range;
 
 use rayon::prelude::*;
 
-/// The secret of a private training. Who knows it can take the noise away, and learn what it hides.
+/// The secret of a private run. Anyone who knows it can subtract the noise.
 ///
-/// It has no `Debug` output.
+/// Its `Debug` output does not show it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct PrivacySecret(pub [u8; 32]);
 
@@ -33,11 +33,12 @@ impl PrivacySecret {
         SecretNumbers { stream, buffer, used: BUFFER_BYTES }
     }
 
-    /// Adds noise with standard deviation `std` to the elements `range` of the tensor `name`, which are `values`. The
-    /// noise of an element depends on its place alone.
+    /// Adds noise with standard deviation `std` to the elements `range` of the tensor `name`, which
+    /// are `values`. The noise of an element depends on its place alone.
     pub fn add_noise(
         &self,
-        (step, name): (u64, &str),
+        step: u64,
+        name: &str,
         std: f64,
         range: Range<usize>,
         values: &mut [f32],
@@ -100,10 +101,10 @@ mod tests {
         let secret = PrivacySecret([3; 32]);
         let len = 3 * CHUNK + 77;
         let mut whole = vec![0.0; len];
-        secret.add_noise((5, "blocks.0.qkv"), 2.0, 0..len, &mut whole);
+        secret.add_noise(5, "blocks.0.qkv", 2.0, 0..len, &mut whole);
         for range in [0..1, 1..2, 77..CHUNK + 3, CHUNK..2 * CHUNK, 9001..len] {
             let mut part = vec![1.0; range.len()];
-            secret.add_noise((5, "blocks.0.qkv"), 2.0, range.clone(), &mut part);
+            secret.add_noise(5, "blocks.0.qkv", 2.0, range.clone(), &mut part);
             let expected: Vec<f32> = whole[range].iter().map(|noise| 1.0 + noise).collect();
             assert_eq!(part, expected);
         }
@@ -113,7 +114,7 @@ mod tests {
         assert!(mean.abs() < 0.1 && (variance - 4.0).abs() < 0.25, "{mean} {variance}");
         let mut other = vec![0.0; 4];
         for about in [(6, "blocks.0.qkv"), (5, "blocks.1.qkv")] {
-            secret.add_noise(about, 2.0, 0..4, &mut other);
+            secret.add_noise(about.0, about.1, 2.0, 0..4, &mut other);
             assert_ne!(other, whole[..4]);
         }
     }

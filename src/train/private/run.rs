@@ -1,4 +1,4 @@
-//! What a private run needs beside its plan: a secret that its folder keeps.
+//! What a private run needs besides its plan: a secret, kept in its directory.
 
 use super::PrivacySecret;
 use super::PrivateTraining;
@@ -6,8 +6,8 @@ use crate::checkpoint::Attachment;
 use crate::train::Error;
 use crate::train::RunSetup;
 
-/// How a run takes its steps, if it is private. One that has done some steps must still have its secret: with another
-/// one, steps that are done again would reveal more than was promised. Collective.
+/// The private trainer of a run, if it is private. A run that has taken steps must still have its
+/// secret: with another one, repeated steps would reveal more than was promised. Collective.
 pub(in crate::train) fn open_private(
     setup: &mut RunSetup<'_>,
     done: u64,
@@ -18,11 +18,10 @@ pub(in crate::train) fn open_private(
     }
     let begins = plan.parent.map_or(0, |parent| parent.step);
     let path = setup.folder.privacy_secret();
-    let secret = PrivacySecret::share(setup.mesh.world().as_ref(), || match done == begins {
-        true => PrivacySecret::read_or_make(&path),
-        false => PrivacySecret::read(&path),
+    let secret = PrivacySecret::share(setup.mesh.world().as_ref(), || {
+        if done == begins { PrivacySecret::read_or_make(&path) } else { PrivacySecret::read(&path) }
     })?;
-    // Checkpoints say whose they are, without saying the secret.
+    // Checkpoints identify their secret without revealing it.
     let name = secret.name().to_string().into_bytes();
     let known = setup.attachments.iter().find(|file| file.name == NAME_FILE);
     match known.map(|file| file.bytes == name) {

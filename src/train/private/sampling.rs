@@ -1,7 +1,7 @@
-//! Which sequences a private step reads: each one by itself, with the same probability (Poisson sampling).
+//! Poisson sampling: a private step reads each sequence independently, with the same probability.
 //!
-//! The accountant counts on that. A shuffled order, in which each sequence comes exactly once, has no such guarantee
-//! (Chua et al. 2024, arXiv:2403.17673).
+//! The privacy accountant relies on that. Shuffling, where each sequence appears exactly once, has
+//! no such guarantee (Chua et al. 2024, arXiv:2403.17673).
 
 use super::PrivacySecret;
 
@@ -14,7 +14,7 @@ pub struct PoissonSampler {
 }
 
 impl PoissonSampler {
-    /// For data with so many `sequences`, of which a step reads `batch` on average.
+    /// For data with this many `sequences`, of which a step reads `batch` on average.
     pub fn new(secret: PrivacySecret, sequences: u64, batch: usize) -> Self {
         let rate = (batch as f64 / sequences.max(1) as f64).min(1.0);
         Self { secret, sequences, rate }
@@ -32,7 +32,8 @@ impl PoissonSampler {
 
     /// The sequences of a step, ascending.
     ///
-    /// The numbers between two of them have a geometric distribution, so the time depends on their number alone.
+    /// The gaps between them are geometrically distributed, so the cost depends only on their
+    /// number.
     pub fn draw(&self, step: u64) -> Vec<u64> {
         let mut numbers = self.secret.numbers(step, "sampling", 0);
         let (mut drawn, mut next) = (Vec::new(), 0u64);

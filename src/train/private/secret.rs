@@ -1,4 +1,4 @@
-//! Where the secret of a private training is kept.
+//! Storage of a private run's secret.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ impl PrivacySecret {
         bytes.try_into().map(Self).map_err(|_| missing())
     }
 
-    /// The same. If there is no file, it gets a new secret.
+    /// Reads the file `path`, creating it with a new secret if it does not exist.
     pub fn read_or_make(path: &Path) -> Result<Self, Error> {
         if !path.exists() {
             let secret: [u8; 32] = random_bytes().map_err(Error::file("read", RANDOM))?;
@@ -37,12 +37,12 @@ impl PrivacySecret {
         Ok(secret)
     }
 
-    /// A name for the secret, which says nothing about it.
+    /// An identifier of the secret that reveals nothing about it.
     pub fn name(&self) -> Hash {
         Hash(blake3::derive_key(SECRET_NAME, &self.0))
     }
 }
 
 const RANDOM: &str = "/dev/urandom";
-/// For what the hash of a secret is used that checkpoints have.
+/// The domain tag of that identifier.
 const SECRET_NAME: &str = "neuroshard 2026 name of the secret of a private run";

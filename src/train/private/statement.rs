@@ -1,4 +1,4 @@
-//! What a checkpoint says about how private its model is.
+//! The privacy guarantee that a checkpoint states.
 
 use serde::Deserialize;
 use serde::Serialize;
@@ -8,12 +8,12 @@ use crate::checkpoint::Manifest;
 use crate::checkpoint::SavedCheckpoint;
 use crate::train::Error;
 
-/// The file `privacy.json` of a checkpoint: what the model reveals about any single training sequence.
+/// `privacy.json` in a checkpoint: the model's (epsilon, delta) guarantee for any one sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PrivacyStatement {
-    /// At most this. `None`: there is no bound.
+    /// The privacy spent; `None` if it is unbounded.
     pub epsilon: Option<f64>,
-    /// But for this probability.
+    /// The probability that the bound fails.
     pub delta: f64,
 }
 
@@ -23,7 +23,7 @@ impl PrivacyStatement {
         manifest.file(FILE).is_some()
     }
 
-    /// That of a checkpoint. `None` if its training was not private.
+    /// That of a checkpoint. `None` if its run was not private.
     pub fn from_checkpoint(saved: &SavedCheckpoint) -> Result<Option<Self>, Error> {
         let bytes = saved.attachment(FILE)?;
         Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))

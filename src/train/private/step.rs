@@ -31,12 +31,13 @@ pub struct PrivateBatch {
 }
 
 impl PrivateBatch {
-    /// Draws the sequences of a step, and reads those of this rank's shards. Sequence `i` of the step belongs to shard
-    /// `i mod S`.
+    /// Draws the sequences of a step, and reads those of this rank's shards. Sequence `i` of the
+    /// step belongs to shard `i mod S`.
     pub fn read(
         sampler: &PoissonSampler,
         step: u64,
-        (loader, seq_len): (&Loader, usize),
+        loader: &Loader,
+        seq_len: usize,
         mesh: &Mesh,
     ) -> Result<Self, DataError> {
         let drawn = sampler.draw(step);
@@ -57,9 +58,10 @@ impl PrivateBatch {
         for shard in mesh.local_shards() {
             for place in 0..per_shard {
                 let index = place * mesh.shards() + shard;
-                match index < count {
-                    true => tokens.push(&sequence(index)?),
-                    false => tokens.push(&vec![0; seq_len + 1]),
+                if index < count {
+                    tokens.push(&sequence(index)?)
+                } else {
+                    tokens.push(&vec![0; seq_len + 1])
                 }
                 empty.push(index >= count);
             }
@@ -101,8 +103,8 @@ impl Trainer {
                 Schedule::DepthFirst => &[ClippingPass::Whole][..],
                 _ => &[ClippingPass::Measure, ClippingPass::Add],
             };
-            let extents = (micro_batches.count, stage.gradients.shapes.len());
-            let mut clipping = Clipping::new(plan, passes[0], extents);
+            let buckets = stage.gradients.shapes.len();
+            let mut clipping = Clipping::new(plan, passes[0], micro_batches.count, buckets);
             for pass in passes {
                 clipping.pass = *pass;
                 stage.gradients.clipping = Some(clipping);

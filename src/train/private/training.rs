@@ -1,4 +1,4 @@
-//! The steps of a private training, for whoever has its secret.
+//! The steps of a private run, for whoever holds its secret.
 
 use super::PoissonSampler;
 use super::PrivacySecret;
@@ -15,12 +15,12 @@ use crate::train::StepOutcome;
 use crate::train::StopReasons;
 use crate::train::Trainer;
 
-/// Takes the steps of a private training.
+/// Takes the steps of a private run.
 #[derive(Clone, Debug)]
 pub struct PrivateTraining {
     sampler: PoissonSampler,
     secret: PrivacySecret,
-    /// Steps of a public training before it.
+    /// Steps of a public run before it.
     begins: u64,
     noise: f64,
     delta: f64,
@@ -28,7 +28,7 @@ pub struct PrivateTraining {
 }
 
 impl PrivateTraining {
-    /// The training of `plan` on data with so many `sequences`.
+    /// The run of `plan` on data with this many `sequences`.
     pub fn new(secret: PrivacySecret, plan: &Plan, sequences: u64) -> Self {
         // With other settings, the same noise would show what it hides.
         let secret = PrivacySecret(*blake3::keyed_hash(&secret.0, plan.hash.as_bytes()).as_bytes());
@@ -42,20 +42,21 @@ impl PrivateTraining {
         }
     }
 
-    /// The same for steps that follow from the training state with this hash. Steps from two states have different noise, so
-    /// nobody can subtract one from the other.
+    /// The same for steps that follow from the training state with this hash. Steps from two states
+    /// have different noise, so nobody can subtract one from the other.
     pub fn from_state(&self, state: Hash) -> Self {
         let secret =
             PrivacySecret(*blake3::keyed_hash(&self.secret.0, state.as_bytes()).as_bytes());
         Self { sampler: self.sampler.keyed_with(secret), secret, ..self.clone() }
     }
 
-    /// A name for all that its steps depend on, beside the state: text, settings and secret. It says nothing about them.
+    /// An identifier of what its steps depend on besides the state: dataset, settings and secret.
+    /// It reveals nothing about them.
     pub fn name(&self) -> Hash {
         self.secret.name()
     }
 
-    /// What the training has revealed about any sequence after so many steps.
+    /// The epsilon spent after this many steps.
     pub fn epsilon_after(&self, step: u64) -> f64 {
         let steps = step.saturating_sub(self.begins);
         let training = DpSgd::new(self.sampler.rate(), self.noise, steps);
@@ -69,23 +70,23 @@ impl PrivateTraining {
         PrivacyStatement { epsilon, delta: self.delta }
     }
 
-    /// Gives the pseudo-gradient `delta` (flat) of the round that ends with `step` its noise, if updates have any.
+    /// Gives the pseudo-gradient `delta` (flat) of the round that ends with `step` its noise, if
+    /// updates have any.
     pub fn add_update_noise(&self, step: u64, delta: &mut [f32]) {
         if let Some(noise) = self.update_noise {
             noise.apply(&self.secret, step, delta);
         }
     }
 
-    /// The next step, on sequences of `loader`. `stop` is told to all ranks. Collective.
+    /// The next step, on sequences of `loader`. `stop` is sent to all ranks. Collective.
     pub fn step(
         &self,
         loader: &Loader,
         trainer: &mut Trainer,
         stop: StopReasons,
     ) -> Result<StepOutcome, Error> {
-        let source = (loader, trainer.plan().train.seq_len);
-        let batch =
-            PrivateBatch::read(&self.sampler, trainer.steps_done(), source, trainer.mesh())?;
+        let (step, seq_len) = (trainer.steps_done(), trainer.plan().train.seq_len);
+        let batch = PrivateBatch::read(&self.sampler, step, loader, seq_len, trainer.mesh())?;
         let outcome = trainer.private_step(&batch, self.secret, stop)?;
         // A step without sequences has no loss.
         let loss = if batch.is_empty() { f64::NAN } else { outcome.loss };

@@ -1,6 +1,8 @@
-//! Noise on the updates of a member, which hides its whole text (McMahan et al. 2018, arXiv:1710.06963).
+//! Noise on a member's updates, which protects its whole dataset (McMahan et al. 2018,
+//! arXiv:1710.06963).
 //!
-//! There a trusted server adds the noise once, to the mean. Here nobody is trusted, so each member adds all of it.
+//! In that paper a trusted server adds the noise once, to the mean. Here nobody is trusted, so each
+//! member adds all of it.
 
 use super::PrivacySecret;
 use crate::privacy;
@@ -16,7 +18,8 @@ pub struct UpdateNoise {
 }
 
 impl UpdateNoise {
-    /// Scales down the pseudo-gradient `delta` (flat) of the round that ends with `step`, and adds noise to it.
+    /// Scales down the pseudo-gradient `delta` (flat) of the round that ends with `step`, and adds
+    /// noise to it.
     pub fn apply(&self, secret: &PrivacySecret, step: u64, delta: &mut [f32]) {
         // Two pseudo-gradients never have the same noise, so nobody can subtract it.
         let key = blake3::derive_key(KEY_CONTEXT, &secret.0);
@@ -27,10 +30,11 @@ impl UpdateNoise {
             let factor = (self.clip / norm) as f32;
             delta.iter_mut().for_each(|x| *x *= factor);
         }
-        key.add_noise((step, "update"), self.noise * self.clip, 0..delta.len(), delta);
+        key.add_noise(step, "update", self.noise * self.clip, 0..delta.len(), delta);
     }
 
-    /// What the updates of so many rounds reveal at most about which of any two texts the member has.
+    /// What the updates of this many rounds reveal at most about which of any two texts the member
+    /// has.
     ///
     /// # Errors
     /// If `delta` is no probability.
@@ -39,7 +43,8 @@ impl UpdateNoise {
         Ok(privacy::epsilon(&DpSgd::new(1.0, self.noise / 2.0, rounds)?, delta)?.epsilon)
     }
 
-    /// With so many members, the noise in the mean of their updates is only as long as an update may be.
+    /// With this many members, the noise in the mean of their updates is only as long as an update
+    /// may be.
     pub fn members_needed(&self, parameters: u64) -> f64 {
         (self.noise * self.noise * parameters as f64).ceil()
     }
@@ -82,8 +87,8 @@ mod tests {
         }
     }
 
-    /// Together these rounds are one Gaussian mechanism whose noise equals its sensitivity. Balle and Wang 2018, theorem 8,
-    /// gives 4.37718 for it.
+    /// Together these rounds are one Gaussian mechanism whose noise equals its sensitivity. Balle
+    /// and Wang 2018, theorem 8, gives 4.37718 for it.
     #[test]
     fn epsilon_is_that_of_a_replaced_text() {
         let epsilon = UpdateNoise { clip: 3.0, noise: 20.0 }.epsilon(100, 1e-5).unwrap();

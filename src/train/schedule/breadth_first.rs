@@ -1,9 +1,8 @@
-//! One layer after the other: each for all micro-batches.
+//! Layer by layer, each for all micro-batches.
 //!
-//! So the gradient of one bucket is finished before that of the next one begins, and all blocks
-//! share the memory of one gradient (ZeRO-2). The weights of a bucket serve all micro-batches at
-//! once, so each is gathered only twice in a step (ZeRO-3). The price: activations are kept for all
-//! micro-batches of the rank.
+//! One bucket's gradient is complete before the next begins, so all blocks share one gradient
+//! buffer (ZeRO-2). A bucket's weights serve all micro-batches at once, so they are gathered only
+//! twice per step (ZeRO-3). The cost: activations are kept for all of the rank's micro-batches.
 
 use super::super::Error;
 use super::super::comm::Comm;
@@ -29,7 +28,7 @@ pub(super) fn forward_backward(
     backward(state, stage, comm)
 }
 
-/// From the embedding or the stage before, to the next stage.
+/// From the embedding or the previous stage, to the next stage.
 fn forward(
     batch: &Batch,
     state: &mut State,
@@ -81,7 +80,7 @@ fn head(state: &mut State, stage: &mut ModelStage, comm: &mut Comm) -> Result<()
     Ok(())
 }
 
-/// From the head or the next stage, back to the embedding or the stage before.
+/// From the head or the next stage, back to the embedding or the previous stage.
 fn backward(state: &mut State, stage: &mut ModelStage, comm: &mut Comm) -> Result<(), Error> {
     let (layout, micro_batches) = (state.layout, 0..stage.micro_batches.count);
     for layer in layout.layers().rev() {

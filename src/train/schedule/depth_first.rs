@@ -1,4 +1,4 @@
-//! One micro-batch after the other: forward through all layers, and back.
+//! Micro-batch by micro-batch: forward through all layers, then backward.
 
 use super::super::Error;
 use super::super::comm::Comm;
@@ -20,7 +20,7 @@ pub(super) fn forward_backward(
     Ok(())
 }
 
-/// One micro-batch forward through the stage: from the embedding or the stage before, to the next
+/// One micro-batch forward through the stage: from the embedding or the previous stage, to the next
 /// stage or the loss.
 pub(super) fn forward(
     micro: usize,

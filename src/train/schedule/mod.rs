@@ -2,10 +2,10 @@
 //!
 //! A schedule takes every micro-batch through the layers of the rank's stage, forward and backward.
 //! As soon as the last micro-batch has gone backward through a bucket of weights, the gradient of
-//! this bucket leaves for the other ranks, while the rank computes the next bucket.
+//! this bucket starts its reduction, while the rank computes the next bucket.
 //!
 //! All schedules add gradients in the same order: micro-batches ascending in every bucket. So they
-//! give the same bits. They differ in memory and waiting:
+//! give bitwise identical results. They differ in memory and waiting:
 //!
 //! | schedule | used with | order |
 //! |---|---|---|
@@ -37,7 +37,7 @@ pub(super) enum Schedule {
 }
 
 impl Schedule {
-    /// The one for a training.
+    /// The schedule for a plan.
     pub fn new(zero: Zero, stages: usize) -> Self {
         match (zero >= Zero::Gradients, stages) {
             (true, _) => Self::BreadthFirst,
@@ -46,7 +46,7 @@ impl Schedule {
         }
     }
 
-    /// Of how many micro-batches a rank keeps activations at a time, if it computes `count`.
+    /// How many of its `count` micro-batches a rank keeps activations for at a time.
     pub fn micro_batches_under_way(self, mesh: &Mesh, count: usize) -> usize {
         match self {
             Self::DepthFirst => 1,
@@ -55,8 +55,8 @@ impl Schedule {
         }
     }
 
-    /// Forward and backward of all micro-batches of `batch`. Gradients are on their way to the
-    /// other ranks afterwards: see [`super::gradients::GradAccumulator::wait_for_sums`].
+    /// Forward and backward of all micro-batches of `batch`. Gradients are being reduced
+    /// afterwards: see [`super::gradients::GradAccumulator::wait_for_sums`].
     pub fn forward_backward(
         self,
         batch: &Batch,

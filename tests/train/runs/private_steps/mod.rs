@@ -104,7 +104,7 @@ fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
         let private = ["privacy.noise=1e-9", &clip, &shards];
         let (mut trainer, loader) = trainer(&[&sets[..], &private].concat());
         let mesh = trainer.mesh().clone();
-        let batch = PrivateBatch::read(&sampler, step, (&loader, 18), &mesh).unwrap();
+        let batch = PrivateBatch::read(&sampler, step, &loader, 18, &mesh).unwrap();
         let outcome = trainer.private_step(&batch, SECRET, StopReasons::NONE).unwrap();
         let found = gradient(&trainer);
         let error: Vec<_> = found.iter().zip(&expected).map(|(a, b)| a - b).collect();
@@ -120,7 +120,7 @@ fn the_noise_is_as_large_as_promised_also_without_sequences() {
     let sampler = PoissonSampler::new(SECRET, loader.num_train(), 1);
     let step = (0..).find(|&step| sampler.draw(step).is_empty()).unwrap();
     let mesh = trainer.mesh().clone();
-    let batch = PrivateBatch::read(&sampler, step, (&loader, 18), &mesh).unwrap();
+    let batch = PrivateBatch::read(&sampler, step, &loader, 18, &mesh).unwrap();
     let outcome = trainer.private_step(&batch, SECRET, StopReasons::NONE).unwrap();
     let weights = trainer.plan().dims.parameters() as f64;
     let expected = 3.0 * 0.5 / 6.0 * weights.sqrt();
