@@ -20,11 +20,6 @@ pub struct DeviceArgs {
 }
 
 impl DeviceArgs {
-    /// Opens the device.
-    pub fn open(&self) -> Result<Arc<dyn Kernels>, Failure> {
-        open(&self.config(self.threads))
-    }
-
     /// The device with this many threads, as a `[device]` table.
     pub fn config(&self, threads: usize) -> backend::Config {
         backend::Config { level: self.level.clone(), threads, ..backend::Config::cpu() }

@@ -122,7 +122,7 @@ fn an_own_state_with_another_part_is_refused() {
     let verify = || verify_own_state(cluster.settings(), &shared, hash);
     share(&cluster, &path, &shared);
     verify().unwrap();
-    load(1, hash).unwrap();
+    load((1, hash)).unwrap();
     load((0, hash)).expect_err("another round");
     load((1, cluster.state_hash().unwrap())).expect_err("another hash");
 

@@ -57,7 +57,7 @@ impl Dispute {
         let mut file = TraceFile::create(path, &TraceHead::new(&self.plan, 0)).unwrap();
         for step in 0..STEPS {
             kernels.observe_step(&mut trainer, &self.loader.batch(step).unwrap()).unwrap();
-            assert_eq!(file.add(step + 1, &kernels.observer.take_calls()), Ok(None));
+            assert_eq!(file.add(step + 1, &kernels.observer.take_calls()).unwrap(), None);
         }
         fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
     }
