@@ -3,7 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-use super::{Completion, Error, Request};
+use super::{Completer, Error, Request};
 
 /// The messages of one peer.
 #[derive(Debug)]
@@ -18,7 +18,7 @@ pub struct Mailbox {
 struct State {
     arrived: HashMap<u32, VecDeque<Vec<u8>>>,
     arrived_bytes: usize,
-    posted: HashMap<u32, VecDeque<(usize, Completion)>>,
+    posted: HashMap<u32, VecDeque<(usize, Completer)>>,
     posted_count: usize,
     /// The peer is gone, or this rank is ending.
     closed: bool,

@@ -60,7 +60,7 @@ pub(crate) use hosts::host_name;
 pub use open_mpi::{open_mpi_kill_timeout, skip_kill_timeout, skip_kill_timeout_at_exit};
 pub use outcome::{Wire, merge_outcomes, run_on_rank_zero};
 pub use parts::Partition;
-pub use request::{Completion, Request};
+pub use request::{Completer, Request};
 pub use start::{ConnectedRanks, StartOptions, is_rank_zero, start};
 pub use threads::{single_rank, thread_ranks};
 pub(crate) use topology::{format_list, numa_nodes};

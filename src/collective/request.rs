@@ -18,9 +18,9 @@ pub struct Request {
 
 /// The other end of a [`Request`], for the code that does the transfer.
 #[derive(Debug)]
-pub struct Completion(SyncSender<Result<Vec<u8>, Error>>);
+pub struct Completer(SyncSender<Result<Vec<u8>, Error>>);
 
-impl Completion {
+impl Completer {
     /// Ends the transfer with the bytes received, the bytes sent (for reuse), or a failure.
     pub fn finish(self, result: Result<Vec<u8>, Error>) {
         // The receiver may already be dropped.
@@ -30,9 +30,9 @@ impl Completion {
 
 impl Request {
     /// A transfer with rank `peer`, and its other end.
-    pub fn new(peer: usize) -> (Self, Completion) {
+    pub fn new(peer: usize) -> (Self, Completer) {
         let (sender, end) = sync_channel(1);
-        (Self { peer, end }, Completion(sender))
+        (Self { peer, end }, Completer(sender))
     }
 
     /// A transfer that has already ended.

@@ -44,7 +44,7 @@ pub struct KeptFiles {
 }
 
 impl KeptFiles {
-    /// Reads the files of `dir` that only describe the model. Code, weights and directories are left out.
+    /// Reads the auxiliary files of `dir`, skipping code, weights and subdirectories.
     pub(super) fn read(dir: &Path) -> Result<Self, Error> {
         let entries = fs::read_dir(dir).map_err(Error::io("read", dir))?;
         let mut names = Vec::new();

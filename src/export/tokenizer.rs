@@ -35,8 +35,8 @@ impl TextFiles {
     }
 }
 
-/// The text of a `tokenizer.json` for the synthetic language, with `vocab` tokens. A token is a word
-/// or a mark. The end of a story is a line end.
+/// The `tokenizer.json` of the synthetic language, with `vocab` tokens. A token is a word or a
+/// punctuation mark; the end of a story is a newline.
 pub fn synthetic_tokenizer(language: &SyntheticLanguage, vocab: usize) -> String {
     let words: Vec<String> = (0..vocab as u32).map(|token| language.word(token)).collect();
     let tokens: BTreeMap<String, usize> =
@@ -64,8 +64,8 @@ fn split(pattern: &str, behavior: &str) -> Value {
     json!({ "type": "Split", "pattern": pattern, "behavior": behavior, "invert": false })
 }
 
-/// Words with spaces between them, but none before and after some marks. Names and the first words of
-/// sentences get capital letters.
+/// Joins words with spaces, except around some punctuation, and capitalizes names and the first
+/// word of each sentence.
 fn decoder(words: &[String]) -> Value {
     let spaces = json!({ "type": "WordPiece", "prefix": NO_PREFIX, "cleanup": false });
     let mut steps = vec![spaces, json!({ "type": "Fuse" })];

@@ -95,6 +95,9 @@ pub enum Error {
     /// A file cannot be read or written.
     #[error(transparent)]
     File(#[from] files::Error),
+    /// An output directory is occupied or cannot be written.
+    #[error(transparent)]
+    Export(#[from] crate::export::Error),
     /// The model does not fit in the memory of the ranks.
     #[error(transparent)]
     OutOfMemory(#[from] Box<DoesNotFit>),

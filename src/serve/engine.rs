@@ -60,7 +60,7 @@ struct Sequence {
     text: CompletionText,
     count: usize,
     max_tokens: usize,
-    /// Closed when the client disconnects. Holds at limit the completion's tokens.
+    /// Closed when the client disconnects. Holds at most the completion's tokens.
     events: UnboundedSender<Result<CompletionEvent, ApiError>>,
     _permit: OwnedSemaphorePermit,
 }

@@ -22,7 +22,10 @@ pub enum Error {
     #[error("there is no field `neuroshard`: save the whole response, or all events of a stream")]
     NoReceipt,
     /// The receipt has this unsupported version.
-    #[error("`neuroshard` has version {0}, but this program reads {own}", own = CompletionReceipt::VERSION)]
+    #[error(
+        "`neuroshard` has version {0}, but this program reads {own}",
+        own = CompletionReceipt::VERSION
+    )]
     Version(Value),
     /// A choice has this implausible index.
     #[error("choices: the index {0} is too large")]

@@ -26,7 +26,7 @@ fn a_grown_run_answers_as_before_and_learns_on() {
     let larger = ["model.layers=3", "model.ffn=48", "model.kv_heads=3", "train.steps=12"];
     let grow = ["grow", "--checkpoint", "r", "--out", "larger"];
     let shown = with_sets(dir, &[&grow[..], &["--dry-run"]].concat(), &larger).ok().stdout;
-    assert!(shown.contains("layers      1 -> 3") && shown.contains("bit for bit"), "{shown}");
+    assert!(shown.contains("layers      1 -> 3") && shown.contains("bitwise identical"), "{shown}");
     assert!(!dir.join("larger").exists());
     with_sets(dir, &grow, &larger).ok();
     let loss = |run: &str| {

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use neuroshard::collective::{Completion, Error, Link, Request};
+use neuroshard::collective::{Completer, Error, Link, Request};
 
 #[derive(Debug)]
 pub struct UnixLink {
@@ -20,7 +20,7 @@ pub struct UnixLink {
 #[derive(Debug, Default)]
 struct Mailbox {
     come: HashMap<(usize, u32), VecDeque<Vec<u8>>>,
-    awaited: HashMap<(usize, u32), VecDeque<Completion>>,
+    awaited: HashMap<(usize, u32), VecDeque<Completer>>,
     gone: Vec<usize>,
 }
 

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use super::calls::Calls;
 use super::transfer::Transfer;
-use crate::collective::{Completion, Error};
+use crate::collective::{Completer, Error};
 
 /// A command to the owner thread.
 pub enum MpiCommand {
@@ -35,7 +35,7 @@ pub struct Message {
     /// The tag, equal on both ranks.
     pub tag: u32,
     /// Receives the result.
-    pub completion: Completion,
+    pub completion: Completer,
 }
 
 /// The state of the thread.

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::calls::Calls;
 use super::error::MpiError;
-use crate::collective::{Completion, Error};
+use crate::collective::{Completer, Error};
 
 /// A send or receive that was started.
 pub struct Transfer<C: Calls> {
@@ -17,7 +17,7 @@ pub struct Transfer<C: Calls> {
     pieces: Vec<C::Pending>,
     /// Bytes received by the pieces that have ended.
     received: usize,
-    completion: Option<Completion>,
+    completion: Option<Completer>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl<C: Calls> Transfer<C> {
         tag: u32,
         bytes: Vec<u8>,
         piece_bytes: usize,
-        completion: Option<Completion>,
+        completion: Option<Completer>,
     ) -> Result<Self, Error> {
         Self::start(calls, Direction::Send, peer, tag, bytes, piece_bytes, completion)
     }
@@ -46,7 +46,7 @@ impl<C: Calls> Transfer<C> {
         tag: u32,
         len: usize,
         piece_bytes: usize,
-        completion: Option<Completion>,
+        completion: Option<Completer>,
     ) -> Result<Self, Error> {
         // One byte more than expected, so that the count shows a message that is too long: some
         // libraries (Open MPI 4) do not report truncation from MPI_Test.
@@ -61,7 +61,7 @@ impl<C: Calls> Transfer<C> {
         tag: u32,
         bytes: Vec<u8>,
         piece_bytes: usize,
-        completion: Option<Completion>,
+        completion: Option<Completer>,
     ) -> Result<Self, Error> {
         let (pieces, received) = (Vec::new(), 0);
         let mut transfer = Self { direction, peer, tag, bytes, pieces, received, completion };

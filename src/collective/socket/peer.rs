@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::handshake::Token;
 use crate::collective::mailbox::Mailbox;
-use crate::collective::{Completion, Error, Request};
+use crate::collective::{Completer, Error, Request};
 
 /// The connection to another rank.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub struct PeerConnection {
 
 #[derive(Debug)]
 enum Outgoing {
-    Message { tag: u32, bytes: Vec<u8>, completion: Completion },
+    Message { tag: u32, bytes: Vec<u8>, completion: Completer },
     Abort { code: i32 },
 }
 
