@@ -140,7 +140,7 @@ impl Fields<'_> {
 
     fn optional_extent(&self, key: &str) -> Result<Option<usize>, Error> {
         let read = |v: &Value| v.as_u64().and_then(|n| usize::try_from(n).ok());
-        self.read(key, "an integer", read)
+        self.read(key, "a whole number", read)
     }
 
     fn number(&self, key: &str) -> Result<Option<f64>, Error> {
@@ -298,10 +298,10 @@ mod tests {
             ("\"num_key_value_heads\": 2", "\"num_key_value_heads\": 4", "num_key_value_heads: 4"),
             ("\"head_dim\": 4", "\"head_dim\": 3", "head_dim: 3 is odd"),
             ("\"hidden_size\": 20", "\"hidden_size\": 99999999", "hidden_size: 99999999 is not"),
-            ("\"hidden_size\": 20", "\"hidden_size\": -1", "hidden_size: -1 is not an integer"),
+            ("\"hidden_size\": 20", "\"hidden_size\": -1", "hidden_size: -1 is not a whole number"),
             ("\"hidden_size\": 20,", "", "hidden_size is missing"),
             ("\"head_dim\": 4,", "", "num_attention_heads: 6 do not divide hidden_size 20"),
-            ("\"vocab_size\": 37", "\"vocab_size\": \"37\"", "vocab_size: \"37\" is not an int"),
+            ("\"vocab_size\": 37", "\"vocab_size\": \"37\"", "vocab_size: \"37\" is not a whole"),
             (
                 "\"rms_norm_eps\": 0.00001",
                 "\"rms_norm_eps\": 0",
