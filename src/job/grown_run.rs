@@ -38,7 +38,8 @@ impl GrownRun {
         let config = JobConfig { from: Some(from.to_owned()), overrides, ..JobConfig::new(&dir) };
         let start = config.resolve()?;
         if start.config.privacy.is_on() {
-            let remedy = "start a private run with `neuroshard train NEW --from RUN --set privacy.epsilon=...`";
+            let remedy = "start a private run with \
+                          `neuroshard train NEW --from RUN --set privacy.epsilon=...`";
             return Err(Error::invalid("privacy.epsilon", remedy));
         }
         let Some(path) = start.parent_checkpoint() else { unreachable!("`from` is set") };
