@@ -170,8 +170,8 @@ mod tests {
         let record = RoundRecord { round: 7, fragment: 0, step: 80, contributed: None, moved };
         let line = |work| round_line(&RoundReport { exchange: 7, record, work });
         let mut work = UpdateWork { waited_ms: 1200, ..UpdateWork::default() };
-        let expected = "round    7  step     80  took over the agreed weights, waited 1.2 s; its update did \
-                        not count";
+        let expected = "round    7  step     80  took over the agreed weights, waited 1.2 s; \
+                        its update did not count";
         assert_eq!(line(work.clone()), expected);
         (work.steps, work.batches) = (10, 20);
         assert!(line(work).contains("loss 0.0000  computed 0.0 s, waited 1.2 s, 2 batches a step"));

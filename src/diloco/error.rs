@@ -1,7 +1,5 @@
 //! Why a round of the outer loop failed.
 
-use std::io;
-use std::path::Path;
 use std::path::PathBuf;
 
 use crate::aggregate;
@@ -82,17 +80,9 @@ pub enum Error {
     /// Saving or loading failed on all ranks.
     #[error(transparent)]
     Checkpoint(#[from] checkpoint::Error),
-    /// An I/O operation failed.
-    #[error("cannot {doing} {}", .path.display())]
-    Io {
-        /// What was being done.
-        doing: &'static str,
-        /// To what.
-        path: PathBuf,
-        /// The operating system's error.
-        #[source]
-        source: io::Error,
-    },
+    /// A file cannot be read or written.
+    #[error(transparent)]
+    Files(#[from] files::Error),
     /// The exchange of updates failed.
     #[error("cannot exchange updates")]
     Exchange {
@@ -126,12 +116,6 @@ impl Error {
     pub fn exchange(source: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Exchange { source: Box::new(source) }
     }
-
-    /// An [`Error::Io`]; for `map_err`.
-    pub(super) fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        let path = path.to_owned();
-        move |source| Self::Io { doing, path, source }
-    }
 }
 
 impl collective::RankError for Error {}
@@ -145,13 +129,6 @@ impl From<RankFailure> for Error {
 impl From<collective::Error> for Error {
     fn from(error: collective::Error) -> Self {
         Self::Checkpoint(error.into())
-    }
-}
-
-impl From<files::Error> for Error {
-    fn from(error: files::Error) -> Self {
-        let files::Error { doing, path, source } = error;
-        Self::Io { doing, path, source }
     }
 }
 

@@ -13,6 +13,7 @@ use super::Error;
 use super::StepAssignment;
 use crate::checkpoint;
 use crate::crypto::Hash;
+use crate::files;
 
 /// Contents of `outer.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -107,9 +108,11 @@ impl Manifest {
     pub fn read(folder: &Path) -> Result<Self, Error> {
         let path = folder.join(MANIFEST);
         let damaged = |what: String| Error::Damaged { path: path.clone(), what };
-        let file = File::open(&path).map_err(Error::io("open", &path))?;
+        let file = File::open(&path).map_err(files::Error::new("open", &path))?;
         let mut text = Vec::new();
-        file.take(MAX_BYTES + 1).read_to_end(&mut text).map_err(Error::io("read", &path))?;
+        file.take(MAX_BYTES + 1)
+            .read_to_end(&mut text)
+            .map_err(files::Error::new("read", &path))?;
         if text.len() as u64 > MAX_BYTES {
             return Err(damaged(format!("more than {MAX_BYTES} bytes")));
         }

@@ -37,6 +37,7 @@ use crate::collective::agree_after_io;
 use crate::crypto::Domain;
 use crate::crypto::Hash;
 use crate::crypto::Hasher;
+use crate::files;
 use crate::model::Dims;
 use crate::train::Trainer;
 use crate::train::saved_dims;
@@ -60,7 +61,7 @@ pub fn keep_own_state_only(settings: &Settings, path: &Path, step: u64) -> Resul
     for name in [OUTER.into(), weights].iter().filter(|name| !kept.contains(name)) {
         let file = path.join(name);
         if file.exists() {
-            fs::remove_file(&file).map_err(Error::io("remove", &file))?;
+            fs::remove_file(&file).map_err(files::Error::new("remove", &file))?;
         }
     }
     Ok(())

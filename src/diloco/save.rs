@@ -198,7 +198,7 @@ pub(super) fn identity(
 
 /// Creates the temporary directory, replacing an old one.
 fn make(dir: &Path, unfinished: &Path) -> Result<(), Error> {
-    fs::create_dir_all(dir).map_err(Error::io("create", dir))?;
+    fs::create_dir_all(dir).map_err(files::Error::new("create", dir))?;
     files::remove_dir(unfinished)?;
-    fs::create_dir(unfinished).map_err(Error::io("create", unfinished))
+    Ok(fs::create_dir(unfinished).map_err(files::Error::new("create", unfinished))?)
 }

@@ -90,49 +90,28 @@ impl Settings {
         let (steps, parts, tau) = (self.inner_steps, self.fragments, self.overlap_steps);
         errors.require_within("outer.inner_steps", steps, 1..=MAX_INNER_STEPS);
         let most = layers.max(1).min(steps.clamp(1, MAX_INNER_STEPS) as usize);
-        errors.require(
-            (1..=most).contains(&parts),
-            "outer.fragments",
-            format!(
-                "{parts} is not within 1..={most}: each needs a layer, and an \
-                 inner step of its own"
-            ),
+        let why = format!(
+            "{parts} is not within 1..={most}: each needs a layer, and an inner step of its own"
         );
-        errors.require(
-            tau < steps.max(1),
-            "outer.overlap_steps",
-            format!("{tau} is not below outer.inner_steps = {steps}"),
-        );
+        errors.require((1..=most).contains(&parts), "outer.fragments", why);
+        let why = format!("{tau} is not below outer.inner_steps = {steps}");
+        errors.require(tau < steps.max(1), "outer.overlap_steps", why);
         errors.require_positive("outer.lr", self.lr);
-        errors.require(
-            (0.0..1.0).contains(&self.momentum),
-            "outer.momentum",
-            format!("{} is not in [0, 1)", self.momentum),
+        let Self { optimizer, momentum, blend, residual_decay: decay, max_step_norm: norm, .. } =
+            *self;
+        let why = format!("{momentum} is not in [0, 1)");
+        errors.require((0.0..1.0).contains(&momentum), "outer.momentum", why);
+        let why = format!(
+            "sgd has none, but {momentum} was asked for; set outer.optimizer = \"nesterov\" or \
+             \"heavy_ball\""
         );
-        errors.require(
-            self.optimizer != Optimizer::Sgd || self.momentum == 0.0,
-            "outer.momentum",
-            format!(
-                "sgd has none, but {} was asked for; take outer.optimizer = \
-                 \"nesterov\" or \"heavy_ball\"",
-                self.momentum
-            ),
-        );
-        errors.require(
-            (0.0..1.0).contains(&self.blend),
-            "outer.blend",
-            format!("{} is not in [0, 1)", self.blend),
-        );
-        errors.require(
-            (0.0..=1.0).contains(&self.residual_decay),
-            "outer.residual_decay",
-            format!("{} is not within 0 and 1", self.residual_decay),
-        );
-        errors.require(
-            self.max_step_norm.is_finite() && self.max_step_norm >= 0.0,
-            "outer.max_step_norm",
-            format!("{} is no number from 0 (no bound) up", self.max_step_norm),
-        );
+        errors.require(optimizer != Optimizer::Sgd || momentum == 0.0, "outer.momentum", why);
+        let why = format!("{blend} is not in [0, 1)");
+        errors.require((0.0..1.0).contains(&blend), "outer.blend", why);
+        let why = format!("{decay} is not in [0, 1]");
+        errors.require((0.0..=1.0).contains(&decay), "outer.residual_decay", why);
+        let why = format!("{norm} is not a finite number of at least 0 (no clipping)");
+        errors.require(norm.is_finite() && norm >= 0.0, "outer.max_step_norm", why);
         errors.into_result()
     }
 }

@@ -21,6 +21,7 @@ use crate::aggregate::AggregatorState;
 use crate::checkpoint;
 use crate::codec::Codec;
 use crate::codec::Residual;
+use crate::files;
 
 /// A file with tensors, read from front to back as its table says.
 pub(super) struct Tensors {
@@ -41,8 +42,8 @@ impl Tensors {
     /// Opens the file `path` and checks its length and header.
     pub fn open(path: PathBuf, entry: &FileEntry) -> Result<Self, Error> {
         let damaged = |what: &str| Error::Damaged { path: path.clone(), what: what.into() };
-        let mut file = File::open(&path).map_err(Error::io("open", &path))?;
-        let got = file.metadata().map_err(Error::io("inspect", &path))?.len();
+        let mut file = File::open(&path).map_err(files::Error::new("open", &path))?;
+        let got = file.metadata().map_err(files::Error::new("inspect", &path))?.len();
         if got != entry.size_bytes {
             let want = entry.size_bytes;
             return Err(damaged(&format!(
@@ -57,7 +58,7 @@ impl Tensors {
             return Err(damaged("its table does not fit the file"));
         }
         let mut found = vec![0; head.len()];
-        file.read_exact(&mut found).map_err(Error::io("read", &path))?;
+        file.read_exact(&mut found).map_err(files::Error::new("read", &path))?;
         if found != head {
             return Err(damaged("its header is not that of its table"));
         }
@@ -78,7 +79,7 @@ impl Tensors {
         let size_bytes =
             size_bytes.ok_or_else(|| damaged(format!("tensor {name} is none of this model")))?;
         let mut bytes = vec![0; size_bytes];
-        self.file.read_exact(&mut bytes).map_err(Error::io("read", &self.path))?;
+        self.file.read_exact(&mut bytes).map_err(files::Error::new("read", &self.path))?;
         if checkpoint::hash_bytes(&bytes) != entry.hash {
             let what = format!("tensor {name} does not match its hash: bytes have changed");
             return Err(damaged(what));
