@@ -5,8 +5,10 @@ use neuroshard::job::{Error, Job, JobConfig, JobEvent, JobOptions, TrainEvent};
 fn main() -> Result<(), Error> {
     let dir = std::env::args().nth(1).unwrap_or_else(|| "runs/example".into());
     let config = JobConfig::new(dir)
+        .set("model.layers", 2)
+        .set("model.vocab", 512)
         .set("train.steps", 40)
-        .set("train.seq_len", 64)
+        .set("train.seq_len", 32)
         .set("train.checkpoint_every", 20)
         .set("train.receipt_every", 10);
     let job = Job::open(&config, JobOptions::default())?;
