@@ -53,8 +53,9 @@ struct Place {
   const char* file;
   int line;
 };
-#define CUDA_CPU_HERE \
-  cuda_cpu::Place { __builtin_FILE(), __builtin_LINE() }
+// It must be a call: in a braced default argument, g++ gives the line of the declaration, not of the caller.
+inline Place here(const char* file = __builtin_FILE(), int line = __builtin_LINE()) { return {file, line}; }
+#define CUDA_CPU_HERE cuda_cpu::here()
 
 // This fiber's coordinates.
 uint3 thread_index();
