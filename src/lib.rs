@@ -35,6 +35,11 @@
 //! ```
 //!
 //! Modules are listed in layer order; each imports only from those above it. See `ARCHITECTURE.md`.
+//! The default cargo feature `federation` adds everything between clusters: DiLoCo, the node, the
+//! ledger and the simulator.
+
+// Helpers that only the federation calls are unused without it. The default build checks them all.
+#![cfg_attr(not(feature = "federation"), allow(dead_code, unused_imports))]
 
 pub mod crypto;
 pub mod error_chain;
@@ -46,11 +51,14 @@ pub mod rng;
 pub mod tensor;
 pub mod validation;
 
+#[cfg(feature = "federation")]
 pub mod codec;
 pub mod metrics;
 pub mod ops;
+#[cfg(feature = "federation")]
 pub mod protocol;
 
+#[cfg(feature = "federation")]
 pub mod aggregate;
 #[allow(unsafe_code, reason = "SIMD intrinsics; see backend/mod.rs")]
 pub mod backend;
@@ -72,18 +80,25 @@ pub mod parallel;
 pub mod train;
 
 pub mod audit;
+#[cfg(feature = "federation")]
 pub mod diloco;
 
+#[cfg(feature = "federation")]
 pub mod genesis;
 pub mod launch;
+#[cfg(feature = "federation")]
 pub mod p2p;
 pub mod report;
+#[cfg(feature = "federation")]
 pub mod spool;
 pub mod watch;
 
+#[cfg(feature = "federation")]
 pub mod member;
+#[cfg(feature = "federation")]
 pub mod node;
 pub mod serve;
+#[cfg(feature = "federation")]
 pub mod simulate;
 
 pub mod config;

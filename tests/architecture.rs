@@ -43,7 +43,22 @@ const ALSO_ALLOWED: &[(&str, &str, &str)] = &[
 
 /// Where `unsafe` may stand, and `target_arch` or cargo features.
 const UNSAFE: &[&str] = &["src/backend/", "src/collective/", "src/data/shard.rs", "src/crypto/"];
-const CFG: &[&str] = &["src/backend/", "src/collective/", "src/lib.rs"];
+const CFG: &[&str] = &[
+    "src/backend/",
+    "src/collective/",
+    "src/lib.rs",
+    // The boundaries of the feature `federation`.
+    "src/cli/help.rs",
+    "src/cli/mod.rs",
+    "src/cli/serve.rs",
+    "src/cli/train.rs",
+    "src/cli/watch.rs",
+    "src/config/mod.rs",
+    "src/config/reference/mod.rs",
+    "src/job/error.rs",
+    "src/job/mod.rs",
+    "src/serve/mod.rs",
+];
 
 /// Words that only these places may contain, and why.
 const ONLY_IN: &[(&str, &[&str], &str)] = &[
@@ -209,7 +224,7 @@ fn unsafe_and_cfg_stay_where_they_belong() {
             if unsafe_code && !inside(&path, UNSAFE) {
                 wrong.push(format!("{}:{}: unsafe", path.display(), i + 1));
             }
-            let cfg = has("cfg(feature") || has("cfg(not(feature") || has("target_arch");
+            let cfg = (has("cfg") && has("feature = ")) || has("target_arch");
             if cfg && !inside(&path, CFG) {
                 wrong.push(format!("{}:{}: cfg", path.display(), i + 1));
             }

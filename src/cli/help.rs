@@ -32,6 +32,16 @@ pub fn print_usage_error(error: &clap::Error) {
     if let Some((old, new)) = MOVED.iter().find(|(old, _)| name == *old) {
         return print_to_stderr(format_args!("error: `{old}` is now `neuroshard {new}`\n"));
     }
+    if let Some(ContextValue::String(word)) =
+        error.get(ContextKind::InvalidSubcommand).or(error.get(ContextKind::InvalidArg))
+        && !cfg!(feature = "federation")
+        && NEED_FEDERATION.split(' ').any(|needs| needs == word)
+    {
+        return print_to_stderr(format_args!(
+            "error: `{word}` needs the cargo feature `federation`, which this build lacks; rebuild \
+             without --no-default-features: cargo build --release\n"
+        ));
+    }
     let _ = error.print();
     let cli = Cli::command();
     let takes_settings = |c: &clap::Command| c.get_arguments().any(|a| a.get_long() == Some("set"));
@@ -57,6 +67,10 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Cluster and hardware", &["doctor", "plan", "launch", "bench"]),
     ("Shell", &["completions", "man"]),
 ];
+
+/// The commands and flags that a build without the feature `federation` lacks.
+const NEED_FEDERATION: &str =
+    "localnet genesis node ledger simulate proxy --node --encrypted --price --charge-all";
 
 /// Former top-level commands and their replacements.
 const MOVED: [(&str, &str); 4] = [

@@ -14,37 +14,29 @@ mod difference;
 mod doctor;
 mod eval;
 mod export;
-mod federated;
+#[cfg(feature = "federation")]
+mod federation;
 mod generate;
-mod genesis;
-mod genesis_plan;
-mod genesis_rounds;
 mod grow;
 mod help;
 mod import;
-mod join;
 mod judge;
 mod launch;
-mod ledger;
-mod localnet;
 mod logits;
 mod machine;
 mod model;
 mod model_args;
 mod next;
-mod node;
 mod output;
 mod plan;
 mod privacy;
 mod progress;
-mod proxy;
 mod ranks;
 mod receipt;
 mod report;
 mod serve;
 mod settings;
 mod shell;
-mod simulate;
 mod speed;
 mod summary;
 mod train;
@@ -81,21 +73,12 @@ struct Cli {
 enum Command {
     /// Train a model; by default a small one on synthetic stories.
     Train(train::Args),
-    /// Run a local federation, including one Byzantine member.
-    Localnet(localnet::Args),
-    /// Run a member's node: networking, consensus and aggregation.
-    Node(node::Args),
-    /// Create, check or show a federation's genesis file.
-    #[command(subcommand)]
-    Genesis(genesis::Command),
-    /// Show balances, transfer NEURO and verify the chain.
-    #[command(subcommand)]
-    Ledger(ledger::Command),
+    #[cfg(feature = "federation")]
+    #[command(flatten)]
+    Federation(federation::Command),
     /// Tokenize text into shards; inspect, verify and prove datasets.
     #[command(subcommand)]
     Data(data::Command),
-    /// Simulate DiLoCo clusters with network faults and attackers.
-    Simulate(simulate::Args),
     /// Print a model's shapes, parameter count, FLOPs and memory.
     Model(model::Args),
     /// Estimate layer placement, memory per rank and cost per step.
@@ -114,8 +97,6 @@ enum Command {
     Generate(generate::Args),
     /// Serve a model over an OpenAI-compatible HTTP API.
     Serve(serve::Args),
-    /// Expose a remote server locally, through an encrypted tunnel.
-    Proxy(proxy::Args),
     /// Export a checkpoint in the Hugging Face format.
     Export(export::Args),
     /// Import a Hugging Face model for inference or further training.
@@ -236,12 +217,9 @@ pub fn run() -> ExitCode {
 fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Train(args) => train::run(&args, out),
-        Command::Localnet(args) => localnet::run(&args, out),
-        Command::Node(args) => node::run(&args, out),
-        Command::Genesis(command) => genesis::run(&command, out),
-        Command::Ledger(command) => ledger::run(&command, out),
+        #[cfg(feature = "federation")]
+        Command::Federation(command) => federation::run(command, out),
         Command::Data(command) => data::run(&command, out),
-        Command::Simulate(args) => simulate::run(&args, out),
         Command::Model(args) => model::run(&args, out),
         Command::Plan(args) => plan::run(&args, out),
         Command::Privacy(command) => privacy::run(&command, out),
@@ -250,7 +228,6 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Eval(args) => eval::run(&args, out),
         Command::Generate(args) => generate::run(&args, out),
         Command::Serve(args) => serve::run(&args, out),
-        Command::Proxy(args) => proxy::run(&args, out),
         Command::Export(args) => export::run(&args, out),
         Command::Import(args) => import::run(&args, out),
         Command::Grow(args) => grow::run(&args, out),

@@ -5,11 +5,9 @@ use std::time::Instant;
 
 use super::output::Stdout;
 use super::progress::{ProgressPrinter, SlowNotice};
-use super::{CommandStatus, Failure, federated, grow, ranks, summary};
+use super::{CommandStatus, Failure, grow, ranks, summary};
 use crate::collective;
-use crate::job::federation::PrivateText;
 use crate::job::{Job, JobConfig, JobEvent, JobOptions, ResumeMode, StopSignal};
-use crate::member::MemberAttack;
 use crate::train::Observer;
 
 /// Arguments of `train`.
@@ -44,27 +42,12 @@ pub struct Args {
     pub ranks: Option<usize>,
     /// Write a receipt (hashes of the state) every 10 steps, so that anyone can verify the run with
     /// `neuroshard audit`. For another interval, use --set train.receipt_every=N.
-    #[arg(long, conflicts_with = "node")]
+    #[arg(long)]
     receipts: bool,
-    /// Train for the federation member whose node runs in this directory. The federation fixes all
-    /// settings that affect results; the member chooses the rest, such as device.kind or
-    /// parallel.zero. Run the same command again to resume.
-    #[arg(long, value_name = "DIR", conflicts_with_all = NOT_WITH_NODE)]
-    node: Option<PathBuf>,
-    /// With --node: shorthand for --set device.threads=N.
-    #[arg(long, value_name = "N", requires = "node", default_value_t = 0)]
-    pub threads: usize,
-    /// With --node: the dataset of a private member, if this member is that one or audits it. For
-    /// audits, the directory must also hold the member's `privacy-*` files. Repeatable. See
-    /// docs/PRIVACY.md.
-    #[arg(long, value_name = "NAME=DIR", requires = "node")]
-    pub private_text: Vec<PrivateText>,
-    /// With --node: act as a Byzantine member, to test a federation.
-    #[arg(long, value_name = "KIND", requires = "node", hide = true)]
-    pub lie: Option<MemberAttack>,
+    #[cfg(feature = "federation")]
+    #[command(flatten)]
+    member: super::federation::MemberArgs,
 }
-
-const NOT_WITH_NODE: [&str; 4] = ["run", "resume", "resume_or_start", "from"];
 
 const EXAMPLES: &str = "\
 Examples:
@@ -84,13 +67,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         stop.add_open_mpi()?;
     }
     let begun = Instant::now();
-    if let Some(dir) = &args.node {
-        return federated::run(dir, args, &stop, begun, out);
-    }
-    if !args.private_text.is_empty() {
-        return Err("--private-text: only with --node, for a member of a federation; for a \
-                    private run, set data.dir and privacy.epsilon"
-            .into());
+    #[cfg(feature = "federation")]
+    if let Some(dir) = args.member.node()? {
+        return args.member.run(dir, args, &stop, begun, out);
     }
     let config = args.job_config();
     // Even a rank with invalid settings must meet the others; `Job::open` reports the error once.

@@ -8,7 +8,6 @@ use super::next::command_line;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::job::check_directory;
-use crate::node::SPOOL;
 use crate::watch;
 use crate::watch::RunMonitor;
 
@@ -32,7 +31,8 @@ pub struct Args {
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     check_directory(&args.folder)?;
-    if args.folder.join(SPOOL).is_dir() {
+    #[cfg(feature = "federation")]
+    if args.folder.join(crate::node::SPOOL).is_dir() {
         let folder = args.folder.display().to_string();
         let command = command_line(["node", "status", "--dir", &folder]);
         return Err(

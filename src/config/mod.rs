@@ -8,19 +8,25 @@ mod derived;
 mod document;
 mod error;
 mod fields;
+#[cfg(feature = "federation")]
 mod genesis;
+#[cfg(feature = "federation")]
 mod new_genesis;
 mod open_settings;
 mod paths;
 mod reference;
+#[cfg(feature = "federation")]
 mod scenario;
 mod sections;
 
 pub use document::changes;
 pub use error::{Diagnostic, Error};
+#[cfg(feature = "federation")]
 pub use genesis::load_genesis;
+#[cfg(feature = "federation")]
 pub use new_genesis::load_new_genesis;
 pub use reference::reference;
+#[cfg(feature = "federation")]
 pub use scenario::{ScenarioFile, load_scenario};
 pub use sections::settings_named;
 

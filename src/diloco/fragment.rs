@@ -4,6 +4,7 @@
 use crate::codec::Layout;
 use crate::model::Bucket;
 use crate::model::Dims;
+use crate::model::Params;
 use crate::model::TiedHead;
 
 /// Whole tensors of a model, in canonical order.
@@ -15,6 +16,12 @@ pub struct Fragment {
     pub tensors: Vec<usize>,
     /// Its flat vector.
     pub layout: Layout,
+}
+
+/// The tensors of a model's flat vector.
+pub fn weights_layout(dims: &Dims) -> Layout {
+    let named = Params::shapes(dims).into_named();
+    Layout::new(named.into_iter().map(|(name, shape)| (name, shape.iter().product())))
 }
 
 /// The `count` fragments of a model, strided: fragment p has the blocks l with l mod P = p. The
@@ -49,7 +56,6 @@ pub fn fragments(dims: &Dims, count: usize) -> Vec<Fragment> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::train::weights_layout;
 
     fn dims(layers: usize, tied: bool) -> Dims {
         let config = crate::model::Config::default();

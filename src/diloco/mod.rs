@@ -62,7 +62,7 @@ pub use exchange::InMemoryExchange;
 pub use exchange::Received;
 pub use exchange::RoundResult;
 pub use fragment::Fragment;
-pub use fragment::fragments;
+pub use fragment::{fragments, weights_layout};
 pub use inner::InnerTrainer;
 pub use load::Resume;
 pub use outer::OuterState;

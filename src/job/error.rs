@@ -105,6 +105,7 @@ pub enum Error {
     #[error(transparent)]
     Train(#[from] train::Error),
     /// A federation's trainer or agreed model failed.
+    #[cfg(feature = "federation")]
     #[error(transparent)]
     Federation(#[from] super::FederationError),
     /// With several ranks: this rank's own failure, which the other ranks know of.

@@ -11,6 +11,7 @@ mod arithmetic;
 mod audit;
 mod device;
 mod error;
+#[cfg(feature = "federation")]
 pub(crate) mod federation;
 mod grown_run;
 mod growth;
@@ -27,6 +28,7 @@ pub use audit::{Audit, AuditOptions, AuditReport, Finding, TraceMode};
 pub(crate) use device::open_device;
 pub(crate) use error::Blame;
 pub use error::Error;
+#[cfg(feature = "federation")]
 pub use federation::FederationError;
 pub(crate) use grown_run::GrownRun;
 pub use judge::{Ruling, judge};

@@ -28,7 +28,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::ApiError;
-use super::Sales;
 use super::ServedModel;
 use super::ServerOptions;
 use super::engine::Engine;
@@ -42,26 +41,38 @@ use crate::http::ClientAddress;
 use crate::http::is_address;
 use crate::http::is_same_origin;
 
+/// Bills completions to the client that an API key identifies.
+pub trait Billing: Send + Sync {
+    /// Rejects a key whose balance is empty, before any work is done for it.
+    fn check(&self, key: &str) -> Result<(), ApiError>;
+    /// Reserves the cost of a request with at most `tokens` prompt and completion tokens.
+    fn charge(self: Arc<Self>, key: &str, tokens: u64) -> Result<Charge, ApiError>;
+    /// Adds the price and the seller to a model of `/v1/models`.
+    fn describe(&self, model: &mut Value);
+}
+
+/// Bills a number of tokens per call. The rest of its reservation is released on drop.
+pub type Charge = Box<dyn FnMut(u64) + Send + Sync>;
+
 /// The state that request handlers share.
 pub struct Api {
     model: Arc<ServedModel>,
     engine: Engine,
     host_names: Vec<String>,
-    sales: Option<Arc<Sales>>,
+    billing: Option<Arc<dyn Billing>>,
     charge_all: bool,
-    key: Option<Arc<SigningKey>>,
+    pub(super) key: Option<Arc<SigningKey>>,
 }
 
 impl Api {
     /// Creates the handler.
     pub fn new(model: Arc<ServedModel>, engine: Engine, options: ServerOptions) -> Self {
-        let ServerOptions { host_names, sales, charge_all, key, .. } = options;
-        let (sales, key) = (sales.map(Arc::new), key.map(Arc::new));
-        Self { model, engine, host_names, sales, charge_all, key }
+        let ServerOptions { host_names, billing, charge_all, key, .. } = options;
+        Self { model, engine, host_names, billing, charge_all, key: key.map(Arc::new) }
     }
 
     /// Handles a request. Errors become error responses.
-    pub async fn handle(&self, request: Request<Incoming>) -> Response<ResponseBody> {
+    pub async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Response<ResponseBody> {
         match self.route(request).await {
             Ok(body) => {
                 let kind = match body {
@@ -87,9 +98,9 @@ impl Api {
             return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path}: use POST")));
         }
         let payer = self.find_payer(&request);
-        if let Some((sales, key)) = payer.clone() {
+        if let Some((billing, key)) = payer.clone() {
             // Check the balance before reading the body, which may be long.
-            let checked = spawn_blocking(move || sales.check(&key)).await;
+            let checked = spawn_blocking(move || billing.check(&key)).await;
             checked.map_err(|error| ApiError::internal(&error))??;
         }
         let body = read_body(request.into_body()).await?;
@@ -100,9 +111,9 @@ impl Api {
         let request = parsed.map_err(|error| ApiError::internal(&error))??;
         let permits = self.engine.admit(&request)?;
         let charge = match payer {
-            Some((sales, key)) => {
+            Some((billing, key)) => {
                 let tokens = request.max_total_tokens();
-                let reserved = spawn_blocking(move || sales.reserve(&key, tokens)).await;
+                let reserved = spawn_blocking(move || billing.charge(&key, tokens)).await;
                 Some(reserved.map_err(|error| ApiError::internal(&error))??)
             }
             None => None,
@@ -120,8 +131,8 @@ impl Api {
     }
 
     /// The client's API key, if it must pay. Remote and encrypted clients always do.
-    fn find_payer(&self, request: &Request<Incoming>) -> Option<(Arc<Sales>, String)> {
-        let sales = self.sales.clone()?;
+    fn find_payer(&self, request: &Request<Incoming>) -> Option<(Arc<dyn Billing>, String)> {
+        let billing = self.billing.clone()?;
         let client = request.extensions().get::<ClientAddress>();
         let is_here = client.is_some_and(|client| client.0.ip().to_canonical().is_loopback());
         // Most proxies set one of these headers.
@@ -132,7 +143,7 @@ impl Api {
         }
         let key = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
         let key = key.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default();
-        Some((sales, key.to_owned()))
+        Some((billing, key.to_owned()))
     }
 
     fn describe_models(&self, method: &Method, path: &str) -> Result<Value, ApiError> {
@@ -151,9 +162,8 @@ impl Api {
             "id": name, "object": "model", "created": 0, "owned_by": "neuroshard",
             "context_length": context, "hash": hash,
         });
-        if let Some(sales) = &self.sales {
-            model["neuro_per_1000_tokens"] = json!(sales.price());
-            model["pay_to"] = json!(sales.seller());
+        if let Some(billing) = &self.billing {
+            billing.describe(&mut model);
         }
         match rest.strip_prefix('/') {
             Some(wanted) => check_name(wanted, &self.model).map(|()| model),

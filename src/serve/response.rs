@@ -23,12 +23,12 @@ use super::ChoiceReceipt;
 use super::CompletionReceipt;
 use super::ServedModel;
 use super::Usage;
+use super::api::Charge;
 use super::completion_text::FinishReason;
 use super::engine::CompletionEvent;
 use super::engine::CompletionEvents;
 use super::request::ApiEndpoint;
 use super::request::CompletionRequest;
-use super::sales::Charge;
 use crate::crypto::SigningKey;
 use crate::data::DataError;
 
@@ -61,7 +61,7 @@ impl CompletionResponse {
         key: Option<Arc<SigningKey>>,
     ) -> Result<Self, DataError> {
         if let Some(charge) = &mut charge {
-            charge.add_tokens(request.prompt_tokens());
+            charge(request.prompt_tokens());
         }
         let text = |(prompt, _): (&Vec<u32>, u64)| {
             if request.echo { model.prompt_text(prompt) } else { Ok(String::new()) }
@@ -150,7 +150,7 @@ impl CompletionResponse {
         let choice = &mut self.choices[event.choice];
         choice.tokens.extend(event.token);
         if let Some(charge) = &mut self.charge {
-            charge.add_tokens(u64::from(event.token.is_some()));
+            charge(u64::from(event.token.is_some()));
         }
         choice.text.push_str(&event.text);
         choice.finish = event.finish;

@@ -15,7 +15,6 @@ use super::state::{Rounding, State};
 use super::{Error, Trainer};
 use crate::checkpoint;
 use crate::checkpoint::Attachment;
-use crate::codec;
 use crate::crypto::Hash;
 use crate::model::Bucket;
 use crate::model::Dims;
@@ -27,12 +26,6 @@ use crate::parallel::Zero;
 use crate::tensor::Tensor;
 use crate::tensor::View;
 use crate::tensor::ViewMut;
-
-/// The tensors of a model's flat vector.
-pub fn weights_layout(dims: &Dims) -> codec::Layout {
-    let named = Params::shapes(dims).into_named();
-    codec::Layout::new(named.into_iter().map(|(name, shape)| (name, shape.iter().product())))
-}
 
 /// An in-memory copy of everything that training changes, for rolling back.
 #[derive(Clone, Debug, PartialEq)]

@@ -65,7 +65,7 @@ pub use attachments::inherit as inherit_attachments;
 pub use config::{Config, Numerics, Profile, Run};
 pub use error::Error;
 pub use evaluate::{EvalOutcome, Evaluation, evaluate, evaluate_model};
-pub use flat::{Snapshot, weights_layout};
+pub use flat::Snapshot;
 pub use growth::grow;
 pub use growth_config::GrowthConfig;
 pub use hugging_face::{ExportOptions, export_checkpoint};

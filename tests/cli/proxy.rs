@@ -22,7 +22,7 @@ use neuroshard::crypto::PeerId;
 use neuroshard::crypto::SigningKey;
 use neuroshard::http;
 use neuroshard::p2p::StreamListener;
-use neuroshard::serve::CustomerKey;
+use neuroshard::serve::federation::CustomerKey;
 use serde_json::Value;
 use serde_json::json;
 

@@ -46,6 +46,7 @@ fn a_setting_without_effect_is_rejected() {
         let message = format!("--set {key} has no effect {place}");
         run(temp.path(), &format!("{command} --set {set}")).refused(2, &[&message]);
     }
+    run(temp.path(), "train a --threads 2").refused(1, &["--set device.threads=N"]);
     assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
 }
 

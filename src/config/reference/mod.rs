@@ -4,26 +4,17 @@
 //! A default that is not a value of the field's type (because it depends on the preset or the
 //! machine) is given in the last sentence of the doc comment, after `Default: `.
 
+#[cfg(feature = "federation")]
+mod federation;
 mod key;
 
-use std::collections::BTreeMap;
-
-use super::genesis::GENESIS_SECTIONS;
-use super::scenario::SCENARIO_SECTIONS;
 use super::sections::RUN_SECTIONS;
 use super::sections::Section;
-use super::sections::section;
 use crate::model;
 use crate::model::PRESETS;
-use crate::simulate;
-use crate::simulate::attack;
 use crate::train::is_part_of_job;
 use key::Key;
 use key::described;
-
-/// Tables inside `[[clusters]]`, by their key.
-const CLUSTER_SECTIONS: &[Section] =
-    &[section::<simulate::Faults>("faults"), section::<attack::Config>("attack")];
 
 /// The whole reference, in Markdown.
 pub fn reference() -> String {
@@ -38,29 +29,8 @@ pub fn reference() -> String {
             presets(&mut text);
         }
     }
-    let is_shared = |s: &&Section| RUN_SECTIONS.iter().any(|run| run.name() == s.name());
-    let shared: Vec<_> = SCENARIO_SECTIONS.iter().filter(is_shared).map(Section::heading).collect();
-    let own = || SCENARIO_SECTIONS.iter().filter(|s| !is_shared(s));
-    let shared: Vec<_> = shared.iter().map(|s| format!("`{s}`")).collect();
-    let lead = SCENARIO_FILES.replace("SHARED", &shared.join(" "));
-    text.push_str(&format!("\n## Scenario files\n\n{lead}\n{}\n", contents(own())));
-    for section in own() {
-        describe(&mut text, &section.heading(), section, |_| None);
-    }
-    for section in CLUSTER_SECTIONS {
-        let heading = format!("clusters.{}", section.name());
-        describe(&mut text, &heading, section, |_| None);
-    }
-    attacks(&mut text);
-    let is_own = |s: &&Section| ["federation", "economy", "members"].contains(&s.name());
-    let shared = GENESIS_SECTIONS.iter().filter(|s| !is_own(s));
-    let shared: Vec<_> = shared.map(|s| format!("`{}`", s.heading())).collect();
-    let lead = GENESIS_FILES.replace("SHARED", &shared.join(" "));
-    let own = || GENESIS_SECTIONS.iter().filter(is_own);
-    text.push_str(&format!("\n## Genesis files\n\n{lead}\n{}\n", contents(own())));
-    for section in own() {
-        describe(&mut text, &section.heading(), section, |_| None);
-    }
+    #[cfg(feature = "federation")]
+    federation::describe_files(&mut text);
     text
 }
 
@@ -151,22 +121,6 @@ fn grouped(number: u64) -> String {
     text
 }
 
-/// Which attack reads which keys.
-fn attacks(text: &mut String) {
-    text.push_str("\nKeys that each attack uses, in addition to `kind` and `from_round`:\n\n");
-    let mut readers: BTreeMap<&[&str], Vec<&str>> = BTreeMap::new();
-    for kind in attack::AttackKind::ALL {
-        readers.entry(kind.reads()).or_default().push(kind.name());
-    }
-    let coded = |names: &[&str]| {
-        names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
-    };
-    for (keys, kinds) in readers {
-        let keys = if keys.is_empty() { "none".to_owned() } else { coded(keys) };
-        text.push_str(&format!("* {}: {keys}\n", coded(&kinds)));
-    }
-}
-
 const BEFORE: &str = r#"# Configuration reference
 
 This page lists every table and key of config files (`neuroshard train` and others), scenario files
@@ -198,6 +152,10 @@ The file overrides the defaults, and `--set section.key=value` overrides the fil
 repeated (the last one wins), and strings need no quotes there: `--set model.preset=tiny`. Unknown
 keys and tables are errors. All errors are reported at once, each with its file, line and key.
 
+A new `model.preset` discards the sizes that it would otherwise inherit from a file, another run or
+a command's defaults; `train.steps` and `train.tokens` replace each other in the same way. A command
+rejects a `--set` that it does not use, or that one of its flags would override.
+
 `neuroshard config show --config run.toml --set train.steps=1000` validates a config file and prints
 the effective settings. Every run saves them as `config.toml` in its directory, and every simulation
 as `scenario.toml`.
@@ -208,26 +166,12 @@ weights, and a run can be resumed only with the same value. All other keys may c
 They affect time, memory, paths or logging, and the result stays bitwise identical.
 "#;
 
-const SCENARIO_FILES: &str = "\
-A scenario has the tables SHARED
-of a config file, which describe the inner loop of each cluster, and the tables below.
-`train.steps` counts the inner steps of each cluster and must be a multiple of `outer.inner_steps`;
-`train.batch_sequences` is the batch size of one cluster. A simulated cluster is a single rank, so
-`[parallel]` accepts only `shards`. All keys except `scenario.name` and `scenario.replicas` are part
-of the hash that names a result. See [SIMULATE.md](SIMULATE.md).
-";
-
-/// Before the tables of genesis files.
-const GENESIS_FILES: &str = "\
-A genesis file has the tables SHARED
-of config and scenario files, which describe the job that all members train, and the tables below.
-`neuroshard genesis new` creates one.
-";
-
 #[cfg(test)]
 mod tests {
+    use super::federation::CLUSTER_SECTIONS;
     use super::*;
     use crate::config::RunConfig;
+    use crate::config::scenario::SCENARIO_SECTIONS;
     use crate::crypto::Domain;
     use crate::crypto::Hash;
     use crate::data::Dataset;

@@ -332,27 +332,6 @@ pub(super) fn example() -> NodeStatus {
         sent_bytes: 3 << index,
         last_error: route.is_none().then(|| "the peer is silent".into()),
     };
-    let exchange = |exchange: u64| ExchangeStatus {
-        exchange,
-        time: 1_000_000 + exchange,
-        seconds: 2.0,
-        loss: Some(3.0 - exchange as f64),
-        tokens: 9000,
-        own: Some(OwnWork {
-            tokens: 3000,
-            batches_per_step: 2,
-            loss: Some(2.5),
-            epsilon: None,
-            computed_seconds: 1.5,
-            waited_seconds: 0.5,
-        }),
-        counted: vec![id(1), id(2)],
-        refused: vec![(id(3), "it is <b>far</b>".into())],
-        step_norm: 1.0,
-        skipped: None,
-        outer_state: Hash([exchange as u8; 32]),
-        grown_to: None,
-    };
     NodeStatus {
         time: 1_000_003,
         started: 999_990,
@@ -386,6 +365,32 @@ pub(super) fn example() -> NodeStatus {
             amount: Amount(1_000_000),
             reason: "training in round 0".into(),
         }],
-        exchanges: (0..3).map(exchange).collect(),
+        exchanges: (0..3).map(example_exchange).collect(),
+    }
+}
+
+#[cfg(test)]
+fn example_exchange(exchange: u64) -> ExchangeStatus {
+    let id = PeerId::from_index;
+    ExchangeStatus {
+        exchange,
+        time: 1_000_000 + exchange,
+        seconds: 2.0,
+        loss: Some(3.0 - exchange as f64),
+        tokens: 9000,
+        own: Some(OwnWork {
+            tokens: 3000,
+            batches_per_step: 2,
+            loss: Some(2.5),
+            epsilon: None,
+            computed_seconds: 1.5,
+            waited_seconds: 0.5,
+        }),
+        counted: vec![id(1), id(2)],
+        refused: vec![(id(3), "it is <b>far</b>".into())],
+        step_norm: 1.0,
+        skipped: None,
+        outer_state: Hash([exchange as u8; 32]),
+        grown_to: None,
     }
 }

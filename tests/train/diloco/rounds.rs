@@ -19,7 +19,7 @@ use crate::diloco::reference;
 
 /// Outer weights of all fragments, in the model's order.
 fn outer_weights(cluster: &mut Cluster) -> Vec<f32> {
-    let whole = neuroshard::train::weights_layout(&cluster.trainer().plan().dims);
+    let whole = neuroshard::diloco::weights_layout(&cluster.trainer().plan().dims);
     let mut weights = vec![f32::NAN; whole.elements()];
     let read: Result<(), Error> =
         cluster.with_outer_weights(|trainer| Ok(trainer.read_weights(&mut weights)?));
@@ -28,7 +28,7 @@ fn outer_weights(cluster: &mut Cluster) -> Vec<f32> {
 }
 
 fn local_weights(cluster: &Cluster) -> Vec<f32> {
-    let whole = neuroshard::train::weights_layout(&cluster.trainer().plan().dims);
+    let whole = neuroshard::diloco::weights_layout(&cluster.trainer().plan().dims);
     let mut weights = vec![f32::NAN; whole.elements()];
     cluster.trainer().read_weights(&mut weights).unwrap();
     weights

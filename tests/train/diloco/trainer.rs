@@ -1,9 +1,10 @@
 //! A trainer's state as flat vectors.
 
 use neuroshard::collective;
+use neuroshard::diloco::weights_layout;
 use neuroshard::parallel::Mesh;
 use neuroshard::train::StopReasons;
-use neuroshard::train::{Error, Trainer, weights_layout};
+use neuroshard::train::{Error, Trainer};
 
 use crate::diloco::federation::Job;
 

@@ -100,8 +100,7 @@ mod tests {
         let echo: ContinueText = Arc::new(|prompt| Ok(format!("{prompt}!")));
         let page = PageServer::bind(([127, 0, 0, 1], 0).into(), commands, echo).unwrap();
         let (address, (tell, status)) = (page.address(), watch::channel(None));
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let runtime = builder.worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.spawn(page.serve(status));
         let request = |line: &str, head: &str, body: &str| {
             format!("{line} HTTP/1.1\r\nHost: {address}\r\n{head}\r\n{body}")
@@ -118,13 +117,12 @@ mod tests {
 
         // Bytes that are no request, and heads that are too long or not whole.
         let noise = (0..100_000_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8);
-        let noise: Vec<u8> = noise.collect();
         let long = request("GET /", &format!("A: {}\r\n", "b".repeat(1 << 20)), "");
         let many = request("GET /", &"A: b\r\n".repeat(1000), "");
         let half = &request("GET /", "", "")[..20];
-        for bytes in [&noise, long.as_bytes(), many.as_bytes(), half.as_bytes(), b"\0", b"\r\n\r\n"]
-        {
-            assert!(!ask(address, bytes).contains(" 200 "));
+        assert!(!ask(address, &noise.collect::<Vec<_>>()).contains(" 200 "));
+        for text in [long.as_str(), many.as_str(), half, "\0", "\r\n\r\n"] {
+            assert!(!ask(address, text.as_bytes()).contains(" 200 "));
         }
 
         // A site whose name points here, and one that sends a form.
@@ -134,17 +132,12 @@ mod tests {
         let foreign = format!("{length}Origin: http://evil.example\r\n");
         expect(&request("POST /continue", &foreign, body), "403");
         assert!(expect(&request("POST /continue", length, body), "200").ends_with("Once!"));
-        let (body, length) = ("x".repeat(5000), "Content-Length: 5000\r\n");
-        expect(&request("POST /continue", length, &body), "413");
-        for (line, code) in [
-            ("DELETE /", "405"),
-            ("POST /", "405"),
-            ("OPTIONS /continue", "405"),
-            ("GET /../key", "404"),
-            ("GET /key", "404"),
-        ] {
-            expect(&request(line, "", ""), code);
+        expect(&request("POST /continue", "Content-Length: 5000\r\n", &"x".repeat(5000)), "413");
+        for line in ["DELETE /", "POST /", "OPTIONS /continue"] {
+            expect(&request(line, "", ""), "405");
         }
+        expect(&request("GET /../key", "", ""), "404");
+        expect(&request("GET /key", "", ""), "404");
 
         // Whoever says nothing, or only half of it, keeps its place only for some time.
         let slow = request("POST /continue", "Content-Length: 4\r\n", "On");

@@ -1,6 +1,6 @@
 //! How long the rounds of a new federation should be.
 
-use super::Failure;
+use crate::cli::Failure;
 use crate::diloco;
 use crate::genesis::ExchangeForecast;
 use crate::genesis::Genesis;

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use super::device;
-use super::next::{command_line, next_commands};
-use super::output::Stdout;
-use super::{CommandStatus, Failure, genesis, join};
+use super::{genesis, join};
 use crate::backend;
+use crate::cli::device;
+use crate::cli::next::{command_line, next_commands};
+use crate::cli::output::Stdout;
+use crate::cli::{CommandStatus, Failure};
 use crate::crypto::PeerId;
 use crate::data::Dataset;
 use crate::files;
@@ -27,7 +28,6 @@ use crate::node;
 use crate::node::AdmissionRefusal;
 use crate::node::Condition;
 use crate::node::ContinueText;
-pub use crate::node::KEY_FILE;
 use crate::node::MemberList;
 use crate::node::NodeSetup;
 use crate::node::NodeStatus;

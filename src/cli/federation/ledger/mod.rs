@@ -11,8 +11,8 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
-use super::output::Stdout;
-use super::{CommandStatus, Failure};
+use crate::cli::output::Stdout;
+use crate::cli::{CommandStatus, Failure};
 use crate::crypto::PeerId;
 use crate::crypto::SigningKey;
 use crate::genesis::Genesis;

@@ -29,16 +29,7 @@ use serde::Deserialize;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use super::ApiError;
-use super::CustomerKey;
-use super::api::check_origin;
-use super::api::error_response;
-use super::api::read_body;
-use super::api::response;
-use super::server::LIMITS;
-use super::server::close;
-use super::server::new_runtime;
-use super::server::wait_until;
+use super::{CustomerKey, close};
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
 use crate::crypto::SigningKey;
@@ -47,6 +38,14 @@ use crate::http;
 use crate::p2p::PeerAddress;
 use crate::p2p::StreamConnector;
 use crate::protocol::Amount;
+use crate::serve::ApiError;
+use crate::serve::api::check_origin;
+use crate::serve::api::error_response;
+use crate::serve::api::read_body;
+use crate::serve::api::response;
+use crate::serve::server::LIMITS;
+use crate::serve::server::new_runtime;
+use crate::serve::server::wait_until;
 
 /// A server's description of its model.
 #[derive(Clone, Debug, Deserialize)]

@@ -7,9 +7,10 @@ use std::path::PathBuf;
 
 use clap::builder::RangedU64ValueParser;
 
+use crate::cli::Failure;
+use crate::cli::federation::genesis;
 use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
-use crate::cli::{Failure, genesis};
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis};
 use crate::crypto::Hash;
 use crate::crypto::PeerId;
@@ -255,13 +256,15 @@ const MOST_MEMBERS: u64 = 64;
 mod tests {
     use clap::Parser;
 
+    use crate::cli::federation::Command::Localnet;
     use crate::cli::{Cli, Command};
 
     #[test]
     fn the_resume_command_keeps_the_choices() {
         let command = |flags: &[&str]| {
             let words = ["neuroshard", "localnet"].iter().chain(flags);
-            let Command::Localnet(args) = Cli::try_parse_from(words).unwrap().command else {
+            let Command::Federation(Localnet(args)) = Cli::try_parse_from(words).unwrap().command
+            else {
                 panic!("another command");
             };
             args.command("runs/a".as_ref())

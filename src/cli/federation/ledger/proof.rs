@@ -4,8 +4,9 @@ use std::path::PathBuf;
 
 use super::Names;
 use super::signing_key;
+use crate::cli::federation::genesis;
 use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure, genesis};
+use crate::cli::{CommandStatus, Failure};
 use crate::files;
 use crate::genesis::Genesis;
 use crate::node;

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 
-use super::node::KEY_FILE;
-use super::output::{Stdout, print_to_stderr};
-use super::{CommandStatus, Failure};
+use crate::cli::output::{Stdout, print_to_stderr};
+use crate::cli::{CommandStatus, Failure};
 use crate::crypto::SigningKey;
 use crate::http;
+use crate::node::KEY_FILE;
 use crate::p2p::PeerAddress;
-use crate::serve::Proxy;
+use crate::serve::federation::Proxy;
 use crate::train::StopSignal;
 
 /// Arguments of `proxy`.

@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
+use crate::cli::federation::genesis;
 use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure, genesis};
+use crate::cli::{CommandStatus, Failure};
 use crate::genesis::Economics;
 use crate::genesis::Genesis;
 use crate::protocol::Amount;

@@ -5,11 +5,11 @@ use borsh::BorshSerialize;
 use data_encoding::BASE32_NOPAD;
 use hyper::StatusCode;
 
-use super::ApiError;
 use crate::crypto::Domain;
 use crate::crypto::PeerId;
 use crate::crypto::PeerSignature;
 use crate::crypto::SigningKey;
+use crate::serve::ApiError;
 
 /// A bearer token for spending what one account has prepaid to one seller, and nothing else.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

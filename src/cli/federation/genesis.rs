@@ -8,9 +8,9 @@ use clap::Subcommand;
 
 use super::genesis_plan;
 use super::genesis_rounds::SlowestMember;
-use super::next::{command_line, next_commands};
-use super::output::Stdout;
-use super::{CommandStatus, Failure};
+use crate::cli::next::{command_line, next_commands};
+use crate::cli::output::Stdout;
+use crate::cli::{CommandStatus, Failure};
 use crate::config::ScenarioFile;
 use crate::config::load_genesis;
 use crate::config::load_new_genesis;

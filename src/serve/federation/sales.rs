@@ -15,14 +15,15 @@ use std::time::UNIX_EPOCH;
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde::Serialize;
+use serde_json::{Value, json};
 
-use super::ApiError;
 use super::CustomerKey;
 use crate::crypto::PeerId;
 use crate::error_chain::one_line;
 use crate::files;
 use crate::files::DirLock;
 use crate::protocol::Amount;
+use crate::serve::{ApiError, Billing, Charge};
 
 /// Finds the transfers to the seller in the blocks above a height. Returns the latest height, and
 /// the amount from each payer, in atoms.
@@ -81,7 +82,7 @@ struct Customer {
 }
 
 /// A reservation for one request. The unused part is released on drop.
-pub struct Charge {
+struct Reservation {
     sales: Arc<Sales>,
     customer: String,
     reserved: u64,
@@ -118,28 +119,13 @@ impl Sales {
         Ok(sales)
     }
 
-    /// What a thousand tokens cost.
-    pub fn price(&self) -> Amount {
-        Amount(self.price)
-    }
-
-    /// Whom customers pay.
-    pub fn seller(&self) -> PeerId {
-        self.seller
-    }
-
-    /// Rejects the API key `key` if its balance is empty, before any work is done for it.
-    pub fn check(&self, key: &str) -> Result<(), ApiError> {
-        self.find(key, 1).map(|_| ())
-    }
-
     /// Reserves the cost of a request with at most `tokens` prompt and completion tokens.
-    pub fn reserve(self: &Arc<Self>, key: &str, tokens: u64) -> Result<Charge, ApiError> {
+    fn reserve(self: &Arc<Self>, key: &str, tokens: u64) -> Result<Reservation, ApiError> {
         let reserved = self.cost(tokens);
         let (customer, mut book) = self.find(key, reserved)?;
         book.customers.entry(customer.clone()).or_default().used += reserved;
         self.save(&book).map_err(|error| ApiError::internal(&error))?;
-        Ok(Charge { sales: self.clone(), customer, reserved, tokens: 0 })
+        Ok(Reservation { sales: self.clone(), customer, reserved, tokens: 0 })
     }
 
     /// The customer with this API key, whose balance must cover `cost` atoms.
@@ -153,7 +139,7 @@ impl Sales {
         let free = book.free(&customer);
         if free < cost {
             let needed = match free {
-                0 => format!("a thousand tokens cost {}", self.price()),
+                0 => format!("a thousand tokens cost {}", Amount(self.price)),
                 _ => format!("this request can cost {}", Amount(cost)),
             };
             let message = format!(
@@ -179,6 +165,22 @@ impl Sales {
     fn save(&self, book: &Book) -> Result<(), files::Error> {
         let text = serde_json::to_vec_pretty(book).unwrap_or_default();
         files::replace(&self.path, &text)
+    }
+}
+
+impl Billing for Sales {
+    fn check(&self, key: &str) -> Result<(), ApiError> {
+        self.find(key, 1).map(|_| ())
+    }
+
+    fn charge(self: Arc<Self>, key: &str, tokens: u64) -> Result<Charge, ApiError> {
+        let mut reservation = self.reserve(key, tokens)?;
+        Ok(Box::new(move |tokens| reservation.add_tokens(tokens)))
+    }
+
+    fn describe(&self, model: &mut Value) {
+        model["neuro_per_1000_tokens"] = json!(Amount(self.price));
+        model["pay_to"] = json!(self.seller);
     }
 }
 
@@ -208,15 +210,15 @@ impl Book {
     }
 }
 
-impl Charge {
+impl Reservation {
     /// Bills `tokens` more tokens.
-    pub fn add_tokens(&mut self, tokens: u64) {
+    fn add_tokens(&mut self, tokens: u64) {
         self.tokens = self.tokens.saturating_add(tokens);
     }
 }
 
 /// Also runs if the client disconnects: it has received these tokens.
-impl Drop for Charge {
+impl Drop for Reservation {
     fn drop(&mut self) {
         let rest = self.reserved.saturating_sub(self.sales.cost(self.tokens));
         let mut book = self.sales.book();

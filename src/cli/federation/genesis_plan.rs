@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use super::Failure;
 use super::genesis::with_members;
-use super::output::Stdout;
 use crate::aggregate::MAX_PEERS;
+use crate::cli::Failure;
+use crate::cli::output::Stdout;
 use crate::config::{ScenarioFile, load_genesis};
 use crate::crypto::PeerId;
 use crate::diloco;

@@ -22,7 +22,7 @@ use crate::protocol::MemberRecord;
 use crate::protocol::Payload;
 use crate::protocol::RulesUpgrade;
 use crate::protocol::Transaction;
-use crate::serve::CustomerKey;
+use crate::serve::federation::CustomerKey;
 
 /// Who signs, and where.
 #[derive(Debug, clap::Args)]

@@ -112,16 +112,12 @@ impl Outcome {
         for conviction in &self.convictions {
             out.line(format_args!("convicted      {}, {}", conviction.name, conviction.line()))?;
         }
+        let n = self.states.len();
         out.line(match (hash, agree) {
             (Some(hash), true) => {
-                format!(
-                    "weights        {hash}: bitwise identical on all {} members",
-                    self.states.len()
-                )
+                format!("weights        {hash}: bitwise identical on all {n} members")
             }
-            (None, _) => {
-                "weights        no round was completed by all members; raise --minutes".to_owned()
-            }
+            (None, _) => "weights        no round was completed by all; raise --minutes".to_owned(),
             _ => "weights        THE MEMBERS DO NOT AGREE".to_owned(),
         })?;
         if json {

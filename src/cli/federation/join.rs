@@ -7,10 +7,11 @@ use std::thread::sleep;
 use std::time::Duration;
 use std::time::Instant;
 
+use super::node;
 use super::node::set_genesis;
-use super::output::Stdout;
-use super::{Failure, node};
 use crate::backend;
+use crate::cli::Failure;
+use crate::cli::output::Stdout;
 use crate::config::ScenarioFile;
 use crate::config::load_genesis;
 use crate::crypto::{Hash, PeerId};

@@ -1,68 +1,112 @@
 //! `neuroshard train --node`: the trainer of a federation member.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::node::{KEY_FILE, genesis_of, has_genesis};
-use super::output::{Stdout, print_to_stderr};
-use super::train::Args;
-use super::{CommandStatus, Failure, error_text, ranks, summary};
+use super::node::{genesis_of, has_genesis};
+use crate::cli::output::{Stdout, print_to_stderr};
+use crate::cli::train::Args;
+use crate::cli::{CommandStatus, Failure, error_text, ranks, summary};
 use crate::collective;
 use crate::config::RunConfig;
 use crate::job;
-use crate::job::federation::{MemberEvent, MemberRun, federation_settings};
-use crate::member::MemberEnding;
+use crate::job::federation::{MemberEvent, MemberRun, PrivateText, federation_settings};
 use crate::member::RoundReport;
 use crate::member::TrainingEvent;
-use crate::node::describe_batches;
+use crate::member::{MemberAttack, MemberEnding};
+use crate::node::{KEY_FILE, describe_batches};
 use crate::protocol::AuditFinding;
 use crate::train::StopSignal;
 
-/// Trains for the node in `dir` until the federation's last step or a stop request.
-pub fn run(
-    dir: &Path,
-    args: &Args,
-    stop: &StopSignal,
-    started: Instant,
-    out: &mut Stdout,
-) -> Result<CommandStatus, Failure> {
-    wait_for_first_start(dir, stop, out)?;
-    // A rank with an error must still meet the others.
-    let member = open(dir, args, stop, started).map_err(Arc::new);
-    ranks::run(args.ranks, &dir.join(STATE), out, |rank, out| {
-        if !stop.reasons().gather(rank.world.as_ref()).map_err(job::Error::from)?.is_empty() {
-            // The node may never have started, in which case there is nothing to read.
-            rank.barrier()?;
-            return Ok(CommandStatus::Stopped);
-        }
-        let member = rank.agree(member.clone())?;
-        // Training continues even if nobody reads its output.
-        Ok(match member.train(rank, &mut |event| _ = print_event(event, dir, out))? {
-            MemberEnding::Stopped(_) => CommandStatus::Stopped,
-            _ => CommandStatus::Done,
-        })
-    })
+#[derive(Debug, clap::Args)]
+pub struct MemberArgs {
+    /// Train for the federation member whose node runs in this directory. The federation fixes all
+    /// settings that affect results; the member chooses the rest, such as device.kind or
+    /// parallel.zero. Run the same command again to resume.
+    #[arg(long, value_name = "DIR", conflicts_with_all = NOT_WITH_NODE)]
+    node: Option<PathBuf>,
+    /// With --node: shorthand for --set device.threads=N.
+    #[arg(long, value_name = "N", requires = "node", default_value_t = 0)]
+    threads: usize,
+    /// With --node: the dataset of a private member, if this member is that one or audits it. For
+    /// audits, the directory must also hold the member's `privacy-*` files. Repeatable. See
+    /// docs/PRIVACY.md.
+    #[arg(long, value_name = "NAME=DIR", requires = "node")]
+    private_text: Vec<PrivateText>,
+    /// With --node: act as a Byzantine member, to test a federation.
+    #[arg(long, value_name = "KIND", requires = "node", hide = true)]
+    lie: Option<MemberAttack>,
 }
 
-fn open(
-    dir: &Path,
-    args: &Args,
-    stop: &StopSignal,
-    started: Instant,
-) -> Result<MemberRun, job::Error> {
-    let unusable = |error: Failure| job::Error::invalid("--node", error_text(error.as_ref()));
-    let genesis = genesis_of(dir).map_err(unusable)?;
-    let federation = federation_settings(&genesis, &dir.join(STATE));
-    let (base, file) = (("the federation", &federation), args.config.as_deref());
-    let mut config = RunConfig::load_over(base, |_| true, file, &args.overrides)?;
-    if args.threads > 0 {
-        config.device.threads = args.threads;
+const NOT_WITH_NODE: [&str; 5] = ["run", "resume", "resume_or_start", "from", "receipts"];
+
+impl MemberArgs {
+    /// The directory of `--node`. The other flags are rejected without it, which clap omits if a
+    /// flag that conflicts with `--node` is present.
+    pub fn node(&self) -> Result<Option<&Path>, Failure> {
+        let misplaced = if self.node.is_some() {
+            return Ok(self.node.as_deref());
+        } else if !self.private_text.is_empty() {
+            "--private-text: only with --node, for a member of a federation; for a private run, \
+             set data.dir and privacy.epsilon"
+        } else if self.threads > 0 {
+            "--threads: only with --node; for a run, use --set device.threads=N"
+        } else if self.lie.is_some() {
+            "--lie: only with --node"
+        } else {
+            return Ok(None);
+        };
+        Err(misplaced.into())
     }
-    let (private_texts, attack, stop) = (args.private_text.clone(), args.lie, stop.clone());
-    Ok(MemberRun { dir: dir.to_owned(), genesis, config, private_texts, attack, stop, started })
+
+    /// Trains for the node in `dir` until the federation's last step or a stop request.
+    pub fn run(
+        &self,
+        dir: &Path,
+        args: &Args,
+        stop: &StopSignal,
+        started: Instant,
+        out: &mut Stdout,
+    ) -> Result<CommandStatus, Failure> {
+        wait_for_first_start(dir, stop, out)?;
+        // A rank with an error must still meet the others.
+        let member = self.open(dir, args, stop, started).map_err(Arc::new);
+        ranks::run(args.ranks, &dir.join(STATE), out, |rank, out| {
+            if !stop.reasons().gather(rank.world.as_ref()).map_err(job::Error::from)?.is_empty() {
+                // The node may never have started, in which case there is nothing to read.
+                rank.barrier()?;
+                return Ok(CommandStatus::Stopped);
+            }
+            let member = rank.agree(member.clone())?;
+            // Training continues even if nobody reads its output.
+            Ok(match member.train(rank, &mut |event| _ = print_event(event, dir, out))? {
+                MemberEnding::Stopped(_) => CommandStatus::Stopped,
+                _ => CommandStatus::Done,
+            })
+        })
+    }
+
+    fn open(
+        &self,
+        dir: &Path,
+        args: &Args,
+        stop: &StopSignal,
+        started: Instant,
+    ) -> Result<MemberRun, job::Error> {
+        let unusable = |error: Failure| job::Error::invalid("--node", error_text(error.as_ref()));
+        let genesis = genesis_of(dir).map_err(unusable)?;
+        let federation = federation_settings(&genesis, &dir.join(STATE));
+        let (base, file) = (("the federation", &federation), args.config.as_deref());
+        let mut config = RunConfig::load_over(base, |_| true, file, &args.overrides)?;
+        if self.threads > 0 {
+            config.device.threads = self.threads;
+        }
+        let (private_texts, attack, stop) = (self.private_text.clone(), self.lie, stop.clone());
+        Ok(MemberRun { dir: dir.to_owned(), genesis, config, private_texts, attack, stop, started })
+    }
 }
 
 /// If `dir` has a node's key, waits for that node's first start, so that both can be launched at

@@ -7,10 +7,10 @@ use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use super::next::{command_line, next_commands};
-use super::output::Stdout;
-use super::{CommandStatus, Failure, device, error_text};
 use crate::backend;
+use crate::cli::next::{command_line, next_commands};
+use crate::cli::output::Stdout;
+use crate::cli::{CommandStatus, Failure, device, error_text};
 use crate::config;
 use crate::config::ScenarioFile;
 use crate::simulate;

@@ -12,9 +12,10 @@ use std::thread::sleep;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::output::Stdout;
-use super::{CommandStatus, Failure, genesis, node};
+use super::{genesis, node};
+use crate::cli::output::Stdout;
 use crate::cli::summary;
+use crate::cli::{CommandStatus, Failure};
 use crate::genesis::Genesis;
 use crate::job::federation::AgreedModel;
 use crate::job::federation::{PrivateText, check_texts};

@@ -8,9 +8,10 @@ use std::time::Instant;
 use serde_json::json;
 
 use super::Names;
-use crate::cli::node::genesis_of;
+use crate::cli::federation::genesis;
+use crate::cli::federation::node::genesis_of;
 use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure, genesis};
+use crate::cli::{CommandStatus, Failure};
 use crate::config::ScenarioFile;
 use crate::config::load_genesis;
 use crate::crypto::PeerId;

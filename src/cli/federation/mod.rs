@@ -1,0 +1,49 @@
+//! The commands and flags of the cargo feature `federation`.
+
+mod genesis;
+mod genesis_plan;
+mod genesis_rounds;
+mod join;
+mod ledger;
+mod localnet;
+mod node;
+mod proxy;
+mod serve;
+mod simulate;
+mod train;
+
+pub use serve::ServeArgs;
+pub use train::MemberArgs;
+
+use super::output::Stdout;
+use super::{CommandStatus, Failure};
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// Run a local federation, including one Byzantine member.
+    Localnet(localnet::Args),
+    /// Run a member's node: networking, consensus and aggregation.
+    Node(node::Args),
+    /// Create, check or show a federation's genesis file.
+    #[command(subcommand)]
+    Genesis(genesis::Command),
+    /// Show balances, transfer NEURO and verify the chain.
+    #[command(subcommand)]
+    Ledger(ledger::Command),
+    /// Simulate DiLoCo clusters with network faults and attackers.
+    Simulate(simulate::Args),
+    /// Expose a remote server locally, through an encrypted tunnel.
+    Proxy(proxy::Args),
+}
+
+/// Runs the command.
+pub fn run(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    match command {
+        Command::Localnet(args) => localnet::run(&args, out),
+        Command::Node(args) => node::run(&args, out),
+        Command::Genesis(command) => genesis::run(&command, out),
+        Command::Ledger(command) => ledger::run(&command, out),
+        Command::Simulate(args) => simulate::run(&args, out),
+        Command::Proxy(args) => proxy::run(&args, out),
+    }
+}

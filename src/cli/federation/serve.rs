@@ -1,0 +1,67 @@
+//! The flags of `serve` that need a federation: a signing key, encryption and payments.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use crate::cli::Failure;
+use crate::cli::output::Stdout;
+use crate::crypto::SigningKey;
+use crate::node::{self, KEY_FILE};
+use crate::p2p::PeerAddress;
+use crate::protocol::Amount;
+use crate::serve::federation::{EncryptedServer, FindPayments, Sales};
+use crate::serve::{Server, ServerOptions};
+
+#[derive(Debug, clap::Args)]
+pub struct ServeArgs {
+    /// The UDP address for encrypted connections from `neuroshard proxy` on other machines. Without
+    /// --price, anyone who can reach the port can use the model.
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    encrypted: Option<SocketAddr>,
+    /// The directory of a node, or of a key from `neuroshard node key`. The key signs completion
+    /// receipts, which makes a false completion evidence of fraud, and identifies the server with
+    /// --encrypted. Default: unsigned receipts, and a new key at each start.
+    #[arg(long, value_name = "DIR")]
+    node: Option<PathBuf>,
+    /// The price for remote clients, in NEURO per 1000 prompt or completion tokens.
+    #[arg(long, value_name = "AMOUNT", requires = "node")]
+    price: Option<Amount>,
+    /// Charge local clients too, as needed behind a reverse proxy.
+    #[arg(long, requires = "price")]
+    charge_all: bool,
+}
+
+impl ServeArgs {
+    /// Adds the key that signs receipts, and the billing state.
+    pub fn configure(&self, mut options: ServerOptions) -> Result<ServerOptions, Failure> {
+        let Some(dir) = &self.node else { return Ok(options) };
+        let seller = options.key.insert(SigningKey::load(&dir.join(KEY_FILE))?).public_key();
+        let Some(price) = self.price else { return Ok(options) };
+        if price.0 == 0 {
+            return Err("--price 0: omit --price to serve for free".into());
+        }
+        let node_dir = dir.clone();
+        let find: FindPayments = Box::new(move |after| {
+            let found = node::read_received_transfers(&node_dir, seller, after)?;
+            Ok((found.height, found.amounts))
+        });
+        options.billing = Some(Arc::new(Sales::open(&dir.join("sales"), seller, price, find)?));
+        Ok(ServerOptions { charge_all: self.charge_all, ..options })
+    }
+
+    /// Opens the encrypted port, and prints how others pay and connect.
+    pub fn expose(&self, server: Server, out: &mut Stdout) -> Result<EncryptedServer, Failure> {
+        if let (Some(price), Some(dir)) = (self.price, &self.node) {
+            let seller = SigningKey::load(&dir.join(KEY_FILE))?.public_key();
+            out.line(format_args!("price    {price} NEURO for 1000 tokens, paid to {seller}"))?;
+        }
+        let server = EncryptedServer::bind(server, self.encrypted)?;
+        if let Some(PeerAddress { peer, sockets }) = server.address() {
+            for socket in sockets {
+                out.line(format_args!("others   neuroshard proxy {peer}@{socket}"))?;
+            }
+        }
+        Ok(server)
+    }
+}
