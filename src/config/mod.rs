@@ -118,7 +118,8 @@ impl RunConfig {
 
     /// Like [`Self::load`], but unset keys that `takes` accepts are inherited from the run `name`.
     pub fn load_over(
-        (name, other): (&str, &Self),
+        name: &str,
+        other: &Self,
         takes: impl Fn(&str) -> bool,
         path: Option<&Path>,
         overrides: &[String],

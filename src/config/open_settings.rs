@@ -165,7 +165,7 @@ mod tests {
         // Also with another optimizer, for which all its settings are chosen anew.
         let old = RunConfig::from_text("old", "", &[]).unwrap();
         let takes = |key: &str| !key.starts_with("optim.");
-        let later = RunConfig::load_over(("old", &old), takes, None, &[]).unwrap();
+        let later = RunConfig::load_over("old", &old, takes, None, &[]).unwrap();
         assert_eq!(scales(later.optim), (None, 2.0, None));
     }
 

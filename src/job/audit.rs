@@ -286,7 +286,7 @@ pub(super) fn replay_config(
     own.device = device;
     own.parallel = parallel::Config { shards: own.parallel.shards, ..Default::default() };
     let name = RunFolder::new(run).config().display().to_string();
-    Ok(RunConfig::load_over((&name, &own), |_| true, None, overrides)?)
+    Ok(RunConfig::load_over(&name, &own, |_| true, None, overrides)?)
 }
 
 /// Opens the dataset, and checks that `config` describes the job of the receipts.

@@ -150,7 +150,7 @@ impl JobConfig {
         // A config file resets what is not part of the job, such as train.stop_after.
         let inherits = |key: &str| self.file.is_none() || train::is_part_of_job(key);
         let file = self.file.as_deref();
-        let mut config = RunConfig::load_over((&name, &own), inherits, file, &self.overrides)?;
+        let mut config = RunConfig::load_over(&name, &own, inherits, file, &self.overrides)?;
         if let Some(manifest) = &newest {
             if has_grown(manifest, &config.growth) {
                 // A config file has the initial model. The run's own config still has it only if
@@ -233,7 +233,7 @@ impl JobConfig {
                 || has_preset && OF_PRESET.contains(&key);
             !is_own
         };
-        let mut config = RunConfig::load_over((&name, &parent), inherits, file, &self.overrides)?;
+        let mut config = RunConfig::load_over(&name, &parent, inherits, file, &self.overrides)?;
         // A model keeps its head size when it grows; it must not follow from a new width.
         if !has_preset && !config.given.contains("model.head_dim") {
             config.model.head_dim = Some(dims.head_dim);

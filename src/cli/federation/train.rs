@@ -99,8 +99,8 @@ impl MemberArgs {
         let unusable = |error: Failure| job::Error::invalid("--node", error_text(error.as_ref()));
         let genesis = genesis_of(dir).map_err(unusable)?;
         let federation = federation_settings(&genesis, &dir.join(STATE));
-        let (base, file) = (("the federation", &federation), args.config.as_deref());
-        let mut config = RunConfig::load_over(base, |_| true, file, &args.overrides)?;
+        let (name, file) = ("the federation", args.config.as_deref());
+        let mut config = RunConfig::load_over(name, &federation, |_| true, file, &args.overrides)?;
         if self.threads > 0 {
             config.device.threads = self.threads;
         }

@@ -158,7 +158,7 @@ impl Behavior for Byzantine {
             }
             MemberAttack::Training(_) => inner,
             MemberAttack::Update(kind) => {
-                let exchange = AttackingExchange::new(inner, (kind, self.index), codec, layouts);
+                let exchange = AttackingExchange::new(inner, kind, self.index, codec, layouts);
                 Box::new(exchange.map_err(Error::exchange)?)
             }
         })

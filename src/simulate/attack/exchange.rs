@@ -34,7 +34,8 @@ impl<E> AttackingExchange<E> {
     /// alone](AttackKind::is_possible_alone).
     pub fn new(
         inner: E,
-        (kind, number): (AttackKind, usize),
+        kind: AttackKind,
+        number: usize,
         codec: Arc<dyn Codec>,
         layouts: Vec<Layout>,
     ) -> Result<Self, super::Error> {
@@ -119,7 +120,7 @@ mod tests {
             let inner = InMemoryExchange::group(&[PeerId::from_index(0)]).remove(0);
             let layouts = vec![layout.clone()];
             let mut exchange =
-                AttackingExchange::new(inner, (kind, 0), codec.clone(), layouts).unwrap();
+                AttackingExchange::new(inner, kind, 0, codec.clone(), layouts).unwrap();
             exchange.publish(&about, &bytes).unwrap();
             let received = match exchange.collect(&about).unwrap() {
                 Some(RoundResult::Updates(received)) => received[0].bytes.clone(),
