@@ -2,6 +2,8 @@
 
 #[path = "architecture/documents.rs"]
 mod documents;
+#[path = "architecture/style.rs"]
+mod style;
 
 use std::fs;
 use std::path::Path;
