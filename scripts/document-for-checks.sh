@@ -14,4 +14,4 @@ while [ $# -gt 0 ]; do
   esac
   shift
 done
-exec rustdoc "${arguments[@]}" -D warnings --out-dir "${CARGO_TARGET_DIR:-target}/doc"
+exec rustdoc "${arguments[@]}" --cfg internals -D warnings --out-dir "${CARGO_TARGET_DIR:-target}/doc"

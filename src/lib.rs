@@ -34,75 +34,111 @@
 //! # }
 //! ```
 //!
-//! Modules are listed in layer order; each imports only from those above it. See `ARCHITECTURE.md`.
 //! The default cargo feature `federation` adds everything between clusters: DiLoCo, the node, the
 //! ledger and the simulator.
+
+// Modules are listed in layer order (ARCHITECTURE.md). All but `job` are public only for the tests
+// and benchmarks, and are hidden from the docs unless rustdoc gets `--cfg internals`. A plain
+// `#[doc(hidden)]` would also turn off the checks for missing docs and broken links.
 
 // Helpers that only the federation calls are unused without it. The default build checks them all.
 #![cfg_attr(not(feature = "federation"), allow(dead_code, unused_imports))]
 
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod crypto;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod error_chain;
-pub mod files;
+mod files;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod http;
-pub mod nearest;
-pub mod plot;
+mod nearest;
+mod plot;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod rng;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod tensor;
-pub mod validation;
+mod validation;
 
 #[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod codec;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod metrics;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod ops;
 #[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod protocol;
 
 #[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod aggregate;
 #[allow(unsafe_code, reason = "SIMD intrinsics; see backend/mod.rs")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod backend;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod data;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod model;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod privacy;
 
 #[allow(unsafe_code, reason = "foreign functions of MPI, shared memory; see collective/mod.rs")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod collective;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod optim;
 
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod bench;
 
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod checkpoint;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod export;
 
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod parallel;
 
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod train;
 
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod audit;
 #[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod diloco;
 
 #[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod genesis;
-pub mod launch;
+mod launch;
 #[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod p2p;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod report;
 #[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod spool;
-pub mod watch;
+mod watch;
 
 #[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod member;
 #[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod node;
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod serve;
 #[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod simulate;
 
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod config;
 
 pub mod job;
 
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod cli;
