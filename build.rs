@@ -6,16 +6,12 @@
 //! It uses the nvcc of the variable NVCC, else that of `scripts/setup-cuda.sh`, else the one on
 //! PATH. Without nvcc it prints a warning, and the program runs on CPUs only.
 
-use std::env;
 use std::error::Error;
-use std::fs;
-use std::hash::DefaultHasher;
-use std::hash::Hash;
-use std::hash::Hasher;
-use std::path::Path;
-use std::path::PathBuf;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
+use std::{env, fs};
 
 /// Machine code for Ampere (and Ada), and for Hopper (`a`: with wgmma and TMA). All other GPUs get
 /// PTX, which their driver compiles.

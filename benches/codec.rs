@@ -5,21 +5,10 @@
 
 use std::hint::black_box;
 
-use criterion::Criterion;
-use criterion::Throughput;
-use criterion::criterion_group;
-use neuroshard::codec::BLOCK;
-use neuroshard::codec::CodecKind;
-use neuroshard::codec::Codes;
-use neuroshard::codec::Config;
-use neuroshard::codec::Layout;
-use neuroshard::codec::Update;
-use neuroshard::codec::UpdateId;
-use neuroshard::codec::encode;
+use criterion::{Criterion, Throughput, criterion_group};
+use neuroshard::codec::{BLOCK, CodecKind, Codes, Config, Layout, Update, UpdateId, encode};
 use neuroshard::crypto::Hash;
-use neuroshard::rng::Address;
-use neuroshard::rng::Purpose;
-use neuroshard::rng::fill_normal;
+use neuroshard::rng::{Address, Purpose, fill_normal};
 
 /// 16 MiB of f32: more than the L2 cache.
 const BLOCKS: usize = 16;

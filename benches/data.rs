@@ -8,21 +8,11 @@
 #![allow(clippy::unwrap_used, missing_docs, reason = "a bench")]
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use neuroshard::crypto::ByteTree;
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::merkle;
-use neuroshard::data::Config;
-use neuroshard::data::Corpus;
-use neuroshard::data::Dataset;
-use neuroshard::data::Options;
-use neuroshard::data::Subset;
-use neuroshard::data::Tokenizer;
-use neuroshard::data::check_proof;
-use neuroshard::data::prepare;
+use neuroshard::crypto::{ByteTree, Hash, merkle};
+use neuroshard::data::{Config, Corpus, Dataset, Options, Subset, Tokenizer, check_proof, prepare};
 
 /// Median seconds of `a` and of `b`, which run alternately.
 fn by_turns(runs: usize, mut a: impl FnMut(), mut b: impl FnMut()) -> (f64, f64) {

@@ -5,20 +5,12 @@
 
 use std::time::Instant;
 
-use gemmkit::GemmScalar;
-use gemmkit::MatMut;
-use gemmkit::MatRef;
-use gemmkit::Parallelism;
+use gemmkit::{GemmScalar, MatMut, MatRef, Parallelism};
 use half::bf16;
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
-use neuroshard::ops::Precision;
-use neuroshard::ops::matmul;
-use neuroshard::rng::Address;
-use neuroshard::rng::Purpose;
-use neuroshard::rng::fill_normal;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
+use neuroshard::ops::{Precision, matmul};
+use neuroshard::rng::{Address, Purpose, fill_normal};
+use neuroshard::tensor::{View, ViewMut};
 
 /// `[N, I, O]` of `ffn_in` and `ffn_out` in `nano`, `tiny` and `125m`, for 1,024 tokens.
 const SHAPES: [[usize; 3]; 6] = [

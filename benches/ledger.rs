@@ -1,25 +1,11 @@
 //! How fast a ledger replays payments: `ledger verify` does this for a whole chain.
 
-use criterion::BenchmarkId;
-use criterion::Criterion;
-use criterion::Throughput;
-use criterion::criterion_group;
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::SigningKey;
-use neuroshard::protocol::ATOMS_PER_NEURO;
-use neuroshard::protocol::Amount;
-use neuroshard::protocol::AuditSampler;
-use neuroshard::protocol::Block;
-use neuroshard::protocol::Economy;
-use neuroshard::protocol::GrowthRules;
-use neuroshard::protocol::Ledger;
-use neuroshard::protocol::Member;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Quorum;
-use neuroshard::protocol::Receipt;
-use neuroshard::protocol::Rules;
-use neuroshard::protocol::Transaction;
-use neuroshard::protocol::UpdateBlob;
+use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
+use neuroshard::crypto::{Hash, SigningKey};
+use neuroshard::protocol::{
+    ATOMS_PER_NEURO, Amount, AuditSampler, Block, Economy, GrowthRules, Ledger, Member, Payload,
+    Quorum, Receipt, Rules, Transaction, UpdateBlob,
+};
 
 /// Members, each with an account.
 const ACCOUNTS: usize = 200;

@@ -6,17 +6,11 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use criterion::BenchmarkId;
-use criterion::Criterion;
-use criterion::Throughput;
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
-use neuroshard::bench::Bound;
-use neuroshard::bench::Case;
-use neuroshard::bench::Selection;
+use criterion::{BenchmarkId, Criterion, Throughput};
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
+use neuroshard::bench::{Bound, Case, Selection};
 use neuroshard::model::Config;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
+use neuroshard::ops::{Precision, TensorCore};
 
 /// Shapes of these presets, for a micro-batch of this many tokens.
 fn selection() -> Selection {

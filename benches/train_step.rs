@@ -4,28 +4,15 @@
 
 use std::sync::Arc;
 
-use criterion::BenchmarkId;
-use criterion::Criterion;
-use criterion::Throughput;
-use criterion::criterion_group;
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
-use neuroshard::collective;
+use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::crypto::Hash;
-use neuroshard::data;
 use neuroshard::data::Batch;
-use neuroshard::model;
-use neuroshard::optim;
-use neuroshard::parallel;
 use neuroshard::parallel::Mesh;
-use neuroshard::train;
-use neuroshard::train::Numerics;
-use neuroshard::train::Plan;
-use neuroshard::train::PlanSections;
-use neuroshard::train::PrivacyConfig;
-use neuroshard::train::Profile;
-use neuroshard::train::StopReasons;
-use neuroshard::train::Trainer;
+use neuroshard::train::{
+    Numerics, Plan, PlanSections, PrivacyConfig, Profile, StopReasons, Trainer,
+};
+use neuroshard::{collective, data, model, optim, parallel, train};
 
 /// Preset, sequences, tokens in a sequence: as in docs/results/2026-11-24-pytorch-cpu.md. Each
 /// batch is one micro-batch.

@@ -6,8 +6,7 @@ mod documents;
 mod style;
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use neuroshard::ops::TensorCore;
 use neuroshard::ops::attention::{KEY_TILE, QUERY_TILE};

@@ -11,8 +11,7 @@ use neuroshard::checkpoint;
 use neuroshard::checkpoint::{
     BackgroundWriter, Contents, Progress, SavedCheckpoint, TensorSlice, TensorSliceMut, TensorSpec,
 };
-use neuroshard::collective::Communicator;
-use neuroshard::collective::thread_ranks;
+use neuroshard::collective::{Communicator, thread_ranks};
 use neuroshard::crypto::{Domain, Hash};
 use neuroshard::parallel::parts_of;
 use neuroshard::tensor::{Shape, View, ViewMut};

@@ -10,11 +10,8 @@ mod disk;
 
 use std::io::Write;
 
-use criterion::Criterion;
-use criterion::Throughput;
-use criterion::criterion_group;
-use neuroshard::checkpoint::hash_bytes;
-use neuroshard::checkpoint::hash_range;
+use criterion::{Criterion, Throughput, criterion_group};
+use neuroshard::checkpoint::{hash_bytes, hash_range};
 
 fn hashing(criterion: &mut Criterion) {
     let as_test = !std::env::args().any(|arg| arg == "--bench");

@@ -9,9 +9,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use libfuzzer_sys::fuzz_target;
-use neuroshard::codec::Codec;
-use neuroshard::codec::Codes;
-use neuroshard::codec::encode;
+use neuroshard::codec::{Codec, Codes, encode};
 
 thread_local! {
     /// Headers by what they say of their codec: making one takes longer than all else here.

@@ -2,32 +2,16 @@
 
 use std::ops::Range;
 
-use super::AggregationStats;
-use super::AggregatorState;
-use super::Config;
-use super::Contribution;
-use super::Error;
-use super::Gram;
-use super::Input;
-use super::UpdateStats;
-use super::combine::CombineMethod;
-use super::combine::CombineStats;
-use super::combine::combine;
-use super::config::Mix;
-use super::config::Rule;
-use super::coordinate::CoordinateMean;
-use super::coordinate::CoordinateRule;
-use super::points::Points;
-use super::points::clip_factors;
-use super::points::groups;
+use super::combine::{CombineMethod, CombineStats, combine};
+use super::config::{Mix, Rule};
+use super::coordinate::{CoordinateMean, CoordinateRule};
+use super::points::{Points, clip_factors, groups};
 use super::products::Pairs;
-use super::rules::centered_clipping;
-use super::rules::geometric_median;
-use super::rules::krum;
-use super::rules::trust;
-use super::space::Point;
-use super::space::Space;
-use super::space::mean_of;
+use super::rules::{centered_clipping, geometric_median, krum, trust};
+use super::space::{Point, Space, mean_of};
+use super::{
+    AggregationStats, AggregatorState, Config, Contribution, Error, Gram, Input, UpdateStats,
+};
 use crate::codec::Layout;
 use crate::crypto::PeerId;
 

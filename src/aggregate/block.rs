@@ -2,14 +2,9 @@
 
 use std::ops::Range;
 
-use super::Contribution;
-use super::Error;
-use super::Input;
+use super::{Contribution, Error, Input};
 use crate::codec;
-use crate::codec::CHUNK;
-use crate::codec::Chunk;
-use crate::codec::Codes;
-use crate::codec::Layout;
+use crate::codec::{CHUNK, Chunk, Codes, Layout};
 
 /// Buffers for one block of several vectors. Each thread has one and reuses it.
 pub(super) struct Block {

@@ -4,20 +4,11 @@ use std::ops::Range;
 
 use rayon::prelude::*;
 
-use super::Contribution;
-use super::SupportCounts;
-use super::block::Block;
-use super::block::BlockError;
-use super::coordinate::CoordinateBuffers;
-use super::coordinate::CoordinateRule;
-use super::coordinate::for_each_value;
+use super::block::{Block, BlockError};
+use super::coordinate::{CoordinateBuffers, CoordinateRule, for_each_value};
 use super::exact_sum::power_of_two;
-use crate::codec::CHUNK;
-use crate::codec::Chunk;
-use crate::codec::Layout;
-use crate::codec::MAX_CODE;
-use crate::codec::MAX_EXPONENT;
-use crate::codec::Support;
+use super::{Contribution, SupportCounts};
+use crate::codec::{CHUNK, Chunk, Layout, MAX_CODE, MAX_EXPONENT, Support};
 
 /// How an aggregate is made.
 #[derive(Clone, Debug)]

@@ -1,12 +1,10 @@
 //! The `[aggregate]` table.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::Error;
-use super::MAX_PEERS;
 use super::weights::Weights;
+use super::{Error, MAX_PEERS};
 use crate::validation::ValidationErrors;
 
 /// `[aggregate]`: how the clusters' updates are combined by a Byzantine-robust rule (see

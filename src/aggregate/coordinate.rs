@@ -18,12 +18,9 @@ use std::ops::Range;
 
 use super::block::BlockErrorKind;
 use super::exact_sum::power_of_two;
-use super::sorting_network::SortingNetwork;
-use super::sorting_network::TILE;
-use super::weights::Group;
-use super::weights::Weights;
-use crate::codec::Chunk;
-use crate::codec::Support;
+use super::sorting_network::{SortingNetwork, TILE};
+use super::weights::{Group, Weights};
+use crate::codec::{Chunk, Support};
 
 /// What is computed for every element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

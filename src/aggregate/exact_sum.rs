@@ -6,8 +6,7 @@
 //! Addition is exact and associative, so threads or ranks can merge their sums in any order.
 
 use super::Error;
-use crate::codec::MAX_EXPONENT;
-use crate::codec::MIN_EXPONENT;
+use crate::codec::{MAX_EXPONENT, MIN_EXPONENT};
 
 /// A sum of terms `i64 * 2^exponent`, exact. It has room for 2^80 terms of any size.
 #[derive(Clone, Debug)]

@@ -4,13 +4,9 @@ use std::ops::Range;
 
 use rayon::prelude::*;
 
-use super::Contribution;
-use super::Error;
-use super::ExactSum;
-use super::block::Block;
-use super::block::BlockError;
-use super::products::Pairs;
-use super::products::Products;
+use super::block::{Block, BlockError};
+use super::products::{Pairs, Products};
+use super::{Contribution, Error, ExactSum};
 use crate::codec::Layout;
 
 /// The Gram matrix of several vectors, as exact integers. The matrices of different blocks (on

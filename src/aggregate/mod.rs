@@ -28,12 +28,8 @@ mod space;
 mod state;
 mod weights;
 
-pub use aggregator::Aggregator;
-pub use aggregator::Solution;
-pub use config::Clip;
-pub use config::Config;
-pub use config::Mix;
-pub use config::Rule;
+pub use aggregator::{Aggregator, Solution};
+pub use config::{Clip, Config, Mix, Rule};
 pub use coordinate::SupportCounts;
 pub use error::Error;
 pub use exact_sum::ExactSum;
@@ -41,8 +37,7 @@ pub use gram::Gram;
 pub use state::AggregatorState;
 
 use crate::codec;
-use crate::codec::Codes;
-use crate::codec::Update;
+use crate::codec::{Codes, Update};
 use crate::crypto::PeerId;
 
 /// Maximum number of updates in one aggregate. The Gram matrix of a thread then has 5 MB.

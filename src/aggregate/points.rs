@@ -1,16 +1,10 @@
 //! Pre-aggregation: norm clipping, then nearest-neighbour mixing or bucketing.
 
 use super::Config;
-use super::config::Clip;
-use super::config::Mix;
-use super::space::Point;
-use super::space::Space;
-use super::space::mean_of;
-use super::space::nearest;
-use super::weights::Group;
-use super::weights::Weights;
-use crate::rng::Address;
-use crate::rng::Purpose;
+use super::config::{Clip, Mix};
+use super::space::{Point, Space, mean_of, nearest};
+use super::weights::{Group, Weights};
+use crate::rng::{Address, Purpose};
 
 /// The input of a rule. Every point is the mean of some clipped updates.
 pub(super) struct Points {

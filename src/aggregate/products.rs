@@ -12,9 +12,7 @@
 
 use super::ExactSum;
 use super::gram::pair_index;
-use crate::codec::CHUNK;
-use crate::codec::Chunk;
-use crate::codec::Support;
+use crate::codec::{CHUNK, Chunk, Support};
 
 /// Which dot products are wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,10 +202,8 @@ fn dot_narrow(a: &[i16], b: &[i16]) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::Codes;
-    use crate::codec::MAX_CODE;
-    use crate::rng::Address;
-    use crate::rng::Purpose;
+    use crate::codec::{Codes, MAX_CODE};
+    use crate::rng::{Address, Purpose};
 
     /// For every vector: how many elements it contains, and its largest code.
     type Shapes<'a> = &'a [(usize, i32)];

@@ -6,10 +6,8 @@
 //! all vectors share a large component, or when one vector is 10^30 times as long as the others.
 //! All sums are sequential, in the order of the vectors, in f64 without FMA.
 
-use super::ExactSum;
-use super::Gram;
-use super::weights::Group;
-use super::weights::Weights;
+use super::weights::{Group, Weights};
+use super::{ExactSum, Gram};
 
 /// The coefficients of a point: one per vector, then that of the origin.
 pub(super) type Point = Vec<f64>;

@@ -2,15 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::Contribution;
-use super::Error;
-use super::MAX_PEERS;
+use super::{Contribution, Error, MAX_PEERS};
 use crate::codec;
-use crate::codec::CHUNK;
-use crate::codec::Codes;
-use crate::codec::Layout;
-use crate::codec::MAX_EXPONENT;
-use crate::codec::MIN_EXPONENT;
+use crate::codec::{CHUNK, Codes, Layout, MAX_EXPONENT, MIN_EXPONENT};
 use crate::crypto::PeerId;
 
 /// The previous aggregate and the scores of the peers. The bits of the next aggregate depend on it,

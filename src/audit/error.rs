@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use super::ResultId;
 use crate::crypto::Hash;
-use crate::files;
-use crate::train;
+use crate::{files, train};
 
 /// Why a run could not be audited, or a dispute not be judged. A mismatch is a result, not an
 /// error.

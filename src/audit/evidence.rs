@@ -3,17 +3,14 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
-use std::io::BufReader;
-use std::io::Seek;
+use std::io::{BufReader, Seek};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::trace::MAX_HEAD_BYTES;
-use super::trace::remove_old;
+use super::trace::{MAX_HEAD_BYTES, remove_old};
 use super::{Error, ResultId};
 use crate::crypto::Hash;
 use crate::files;

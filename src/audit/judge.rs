@@ -5,33 +5,20 @@
 //! [`Evidence`] has the bytes of those results, and the trace has their hashes. Nothing is trusted:
 //! wrong bytes have another hash, and a missing result is detected.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::CallObserver;
-use super::Error;
-use super::Evidence;
-use super::ObservedKernels;
-use super::ResultBytes;
-use super::ResultId;
-use super::TraceReader;
-use super::Tracer;
-use super::next_batch;
 use super::trace::TraceLine;
-use super::tracer::hash_result;
-use super::tracer::is_read_by_host;
+use super::tracer::{hash_result, is_read_by_host};
 use super::unknown_memory::UnknownMemory;
+use super::{
+    CallObserver, Error, Evidence, ObservedKernels, ResultBytes, ResultId, TraceReader, Tracer,
+    next_batch,
+};
 use crate::data::Loader;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::tensor::MemMut;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::ops::{Kernels, OpError};
+use crate::tensor::{MemMut, View, ViewMut};
 use crate::train;
 use crate::train::Trainer;
 

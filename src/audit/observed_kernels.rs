@@ -3,34 +3,17 @@
 use std::fmt::Debug;
 use std::slice;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::data::Batch;
-use crate::ops::DeviceMemory;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::adamw;
-use crate::ops::attention;
-use crate::ops::cross_entropy;
-use crate::ops::digest;
-use crate::ops::elementwise;
-use crate::ops::embedding;
-use crate::ops::matmul;
-use crate::ops::norm;
-use crate::ops::rmsnorm;
-use crate::ops::rope;
-use crate::ops::swiglu;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::ops::{
+    DeviceMemory, Kernels, OpError, Precision, adamw, attention, cross_entropy, digest,
+    elementwise, embedding, matmul, norm, rmsnorm, rope, swiglu,
+};
+use crate::tensor::{DType, Tensor, View, ViewMut};
 use crate::train;
-use crate::train::StepOutcome;
-use crate::train::StopReasons;
-use crate::train::Trainer;
+use crate::train::{StepOutcome, StopReasons, Trainer};
 
 /// Observes each operation of a step, and decides which are computed.
 ///

@@ -3,11 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use super::Mismatch;
-use crate::checkpoint;
 use crate::checkpoint::SavedCheckpoint;
-use crate::collective;
-use crate::train;
 use crate::train::{Receipts, Trainer};
+use crate::{checkpoint, collective, train};
 
 /// The checkpoints in a directory. Receipts say nothing about those inside a segment, and any of
 /// them may have been replaced by another model.

@@ -3,11 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use super::Error;
-use crate::checkpoint;
 use crate::crypto::Hash;
 use crate::metrics::RunFolder;
-use crate::train;
 use crate::train::{Parent, Receipts};
+use crate::{checkpoint, train};
 
 /// Which segments of a run an audit replays.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,21 +1,13 @@
 //! Keeps a hash of every result of a training step.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Mutex, PoisonError};
 
-use super::CallObserver;
-use super::ObservedKernels;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::elementwise;
-use crate::tensor::HostBuffer;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use super::{CallObserver, ObservedKernels};
+use crate::crypto::{Domain, Hash};
+use crate::ops::{Kernels, OpError, elementwise};
+use crate::tensor::{HostBuffer, View, ViewMut};
 
 /// Kernels with a trace.
 pub type TracedKernels = ObservedKernels<Tracer>;

@@ -1,10 +1,8 @@
 //! Shared libraries loaded at run time (`dlopen`): search paths, versions and function tables.
 
-use std::env;
 use std::error::Error as _;
-use std::fmt;
-use std::fs;
 use std::path::PathBuf;
+use std::{env, fmt, fs};
 
 /// A version: major, minor, patch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

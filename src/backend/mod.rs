@@ -12,19 +12,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use tuning::Launches;
-use tuning::Tuning;
+use tuning::{Launches, Tuning};
 
-use crate::ops::Kernels;
-use crate::ops::TensorCore;
+use crate::ops::{Kernels, TensorCore};
 use cuda::device::CudaError;
-use cuda::driver::Gpu;
-use cuda::driver::detect_gpus;
-use cuda::emulator::Emulator;
-use cuda::emulator::ThreadOrder;
+use cuda::driver::{Gpu, detect_gpus};
+use cuda::emulator::{Emulator, ThreadOrder};
 use cuda::graphs::GraphDevice;
 
 /// `[device]`: the compute device. These settings affect speed, never results.

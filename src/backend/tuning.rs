@@ -6,11 +6,9 @@
 use std::fs;
 use std::path::Path;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::crypto::Domain;
-use crate::crypto::Hash;
+use crate::crypto::{Domain, Hash};
 
 /// The content of a tuning file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,15 +1,11 @@
 //! AdamW over all tensors of a model. It reads four arrays and writes three, and also writes the
 //! bf16 copy that matmuls read.
 
-use super::Case;
-use super::Fill;
-use super::Selection;
 use super::case::{read, read_written, written};
+use super::{Case, Fill, Selection};
 use crate::model::Params;
 use crate::ops::Precision;
-use crate::ops::adamw::Scalars;
-use crate::ops::adamw::Tensors;
-use crate::ops::adamw::update;
+use crate::ops::adamw::{Scalars, Tensors, update};
 use crate::tensor::DType;
 
 const SCALARS: Scalars = Scalars {

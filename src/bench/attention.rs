@@ -1,9 +1,8 @@
 //! Causal attention with grouped queries. Forward needs half of `4·B·H·T²·D` FLOPs (scores and
 //! values), backward 2.5 times as many (scores, dp, dv, dk, dq).
 
-use super::Case;
-use super::Selection;
 use super::case::{read, written};
+use super::{Case, Selection};
 use crate::model::Dims;
 use crate::ops::Precision;
 use crate::ops::attention::*;

@@ -4,17 +4,9 @@ use std::fmt;
 
 use half::bf16;
 
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::elementwise;
-use crate::tensor::DType;
-use crate::tensor::HostBuffer;
-use crate::tensor::Shape;
-use crate::tensor::Tensor;
+use crate::crypto::{Domain, Hash, Hasher};
+use crate::ops::{Kernels, OpError, Precision, elementwise};
+use crate::tensor::{DType, HostBuffer, Shape, Tensor};
 
 /// Calls the operation once with the tensors of the case.
 type Call = Box<dyn Fn(&dyn Kernels, &mut [Tensor]) -> Result<(), OpError>>;

@@ -1,9 +1,7 @@
 //! Cross-entropy: losses, and gradients that overwrite the logits.
 
-use super::Case;
-use super::Fill;
-use super::Selection;
 use super::case::{read, read_written, written};
+use super::{Case, Fill, Selection};
 use crate::ops::Precision;
 use crate::ops::cross_entropy::*;
 use crate::tensor::DType;

@@ -1,8 +1,7 @@
 //! BLAKE3 subtrees. This only reads memory.
 
-use super::Case;
-use super::Selection;
 use super::case::read;
+use super::{Case, Selection};
 use crate::ops::Precision;
 use crate::ops::digest::*;
 use crate::tensor::DType;

@@ -1,8 +1,7 @@
 //! Fill, copy, add, the two conversions, and the search for NaN or infinity.
 
-use super::Case;
-use super::Selection;
 use super::case::{read, read_written, written};
+use super::{Case, Selection};
 use crate::ops::Precision;
 use crate::ops::elementwise::*;
 use crate::tensor::DType;

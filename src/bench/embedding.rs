@@ -1,10 +1,8 @@
 //! Rows of the embedding, and their gradients. Each row of the table counts only once, however many
 //! tokens use it.
 
-use super::Case;
-use super::Fill;
-use super::Selection;
 use super::case::{read, written};
+use super::{Case, Fill, Selection};
 use crate::ops::Precision;
 use crate::ops::embedding::*;
 use crate::tensor::DType;

@@ -2,8 +2,7 @@
 
 use super::Case;
 use crate::crypto::Hash;
-use crate::ops::Kernels;
-use crate::ops::OpError;
+use crate::ops::{Kernels, OpError};
 
 /// The result for one case.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,8 +1,7 @@
 //! Matmuls in their three layouts, at the shapes of a model's layers.
 
-use super::Case;
-use super::Selection;
 use super::case::{read, written};
+use super::{Case, Selection};
 use crate::model::Dims;
 use crate::ops::Precision;
 use crate::ops::matmul::*;

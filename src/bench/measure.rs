@@ -1,16 +1,11 @@
 //! Times a case with cold caches and compares it with the device's roofline.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::Bound;
-use super::Case;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::elementwise;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
+use super::{Bound, Case};
+use crate::ops::{Kernels, OpError, elementwise};
+use crate::tensor::{DType, Tensor};
 
 /// How much time measurements take.
 #[derive(Clone, Copy, Debug)]

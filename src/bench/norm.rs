@@ -1,14 +1,10 @@
 //! The sum of squares of all tensors of a model. This only reads memory.
 
-use super::Case;
-use super::Selection;
-use super::adamw;
 use super::case::read;
+use super::{Case, Selection, adamw};
 use crate::ops::Precision;
-use crate::ops::norm::block_count;
-use crate::ops::norm::block_sums;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
+use crate::ops::norm::{block_count, block_sums};
+use crate::tensor::{DType, Tensor};
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     // Gradients are f32 in every profile.

@@ -1,9 +1,7 @@
 //! RMSNorm: plain, fused with the residual, and backward.
 
-use super::Case;
-use super::Fill;
-use super::Selection;
 use super::case::{read, read_written, written};
+use super::{Case, Fill, Selection};
 use crate::ops::Precision;
 use crate::ops::rmsnorm::*;
 use crate::tensor::DType;

@@ -3,12 +3,9 @@
 
 use std::fmt::Write;
 
-use super::BenchRow;
-use super::CeilingKind;
+use super::{BenchRow, CeilingKind};
 use crate::plot;
-use crate::plot::escape_html;
-use crate::plot::format_si;
-use crate::plot::text;
+use crate::plot::{escape_html, format_si, text};
 
 /// Draws the measured cases and the measured limits. Cases without FLOPs are left out.
 pub fn roofline_svg(rows: &[BenchRow], ceilings: &[(CeilingKind, f64)], title: &str) -> String {

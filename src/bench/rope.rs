@@ -1,9 +1,7 @@
 //! Rotary position embedding for the query and key heads of packed rows.
 
-use super::Case;
-use super::Fill;
-use super::Selection;
 use super::case::{read, read_written};
+use super::{Case, Fill, Selection};
 use crate::model::Dims;
 use crate::ops::Precision;
 use crate::ops::rope::*;

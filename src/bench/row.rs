@@ -2,9 +2,7 @@
 
 use serde::Serialize;
 
-use super::Bound;
-use super::Case;
-use super::Measured;
+use super::{Bound, Case, Measured};
 
 /// The device and the program of a measurement.
 #[derive(Clone, Debug, Serialize)]

@@ -1,11 +1,11 @@
 //! Selects cases by operation, profile and shape. Shapes come from models or from the user.
 
-use super::Case;
-use super::{adamw, attention, cross_entropy, digest, elementwise, embedding};
-use super::{matmul, norm, rmsnorm, rope, swiglu};
+use super::{
+    Case, adamw, attention, cross_entropy, digest, elementwise, embedding, matmul, norm, rmsnorm,
+    rope, swiglu,
+};
 use crate::model::Dims;
-use crate::ops::Precision;
-use crate::ops::TensorCore;
+use crate::ops::{Precision, TensorCore};
 
 /// The selected cases.
 #[derive(Clone, Debug, Default)]

@@ -2,13 +2,9 @@
 
 use std::sync::Arc;
 
-use super::Case;
-use super::Ceilings;
-use super::Effort;
-use super::measure;
+use super::{Case, Ceilings, Effort, measure};
 use crate::crypto::Hash;
-use crate::ops::Kernels;
-use crate::ops::OpError;
+use crate::ops::{Kernels, OpError};
 
 /// The result for one parameter.
 #[derive(Clone, Debug, PartialEq)]

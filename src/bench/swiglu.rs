@@ -1,8 +1,7 @@
 //! SwiGLU.
 
-use super::Case;
-use super::Selection;
 use super::case::{read, written};
+use super::{Case, Selection};
 use crate::ops::Precision;
 use crate::ops::swiglu::*;
 

@@ -7,17 +7,10 @@
 
 use half::bf16;
 
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::TensorCore;
-use crate::ops::elementwise;
 use crate::ops::matmul::*;
-use crate::rng::Address;
-use crate::rng::Purpose;
-use crate::tensor::DType;
-use crate::tensor::HostBuffer;
-use crate::tensor::Tensor;
+use crate::ops::{Kernels, OpError, Precision, TensorCore, elementwise};
+use crate::rng::{Address, Purpose};
+use crate::tensor::{DType, HostBuffer, Tensor};
 
 /// A class of inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

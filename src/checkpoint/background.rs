@@ -1,8 +1,7 @@
 //! Asynchronous checkpointing: training pauses only while its state is copied to host memory.
 
 use std::fmt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
@@ -12,15 +11,8 @@ use super::slice::view_of;
 use super::{Contents, Error, TensorGroup, TensorSlice, folder, write};
 use crate::collective::{Communicator, run_on_rank_zero};
 use crate::crypto::Hash;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
-use crate::tensor::DType;
-use crate::tensor::HostBuffer;
-use crate::tensor::Mem;
-use crate::tensor::MemMut;
-use crate::tensor::Shape;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::ops::{Kernels, elementwise};
+use crate::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
 
 /// Writes checkpoints on a background thread, from a copy of this rank's slices and over its own
 /// communicator. At most one is in flight. All ranks call the same methods in the same order.

@@ -12,14 +12,11 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::slice;
 use super::span::FileSpan;
 use super::subtree::{Duplicates, Tree};
-use super::{Error, TensorSlice, TensorSpec};
+use super::{Error, TensorSlice, TensorSpec, slice};
 use crate::collective::Communicator;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
+use crate::crypto::{Domain, Hash, Hasher};
 use crate::ops::Kernels;
 
 /// The state of a run apart from its tensors.

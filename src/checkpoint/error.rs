@@ -1,13 +1,11 @@
 //! Checkpoint errors, each with its remedy.
 
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::collective;
 use crate::collective::RankFailure;
-use crate::files;
 use crate::ops::OpError;
+use crate::{collective, files};
 
 /// Why a checkpoint could not be written or read.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,6 @@
 //! The checkpoint directory of a run: naming, finding the latest, and retention.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{Error, SavedCheckpoint};
 use crate::collective::{Communicator, run_on_rank_zero};

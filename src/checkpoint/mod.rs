@@ -36,9 +36,7 @@ pub use roots::{StateRoots, state_roots};
 pub use seal::{UNSEALED, is_seal_valid, seal};
 pub use write::{Attachment, Contents, write};
 
-use crate::tensor::Shape;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{Shape, View, ViewMut};
 
 /// The files of a checkpoint without attachments: the manifest, the weights, and both moments.
 pub const FILES: [&str; 3] = [manifest::FILE, "weights.safetensors", "optimizer.safetensors"];

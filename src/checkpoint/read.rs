@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use super::digest;
 use super::manifest::{FileEntry, Manifest, TensorEntry};
-use super::{Attachment, Error, NamedShape, TensorGroup, TensorSpec};
+use super::{Attachment, Error, NamedShape, TensorGroup, TensorSpec, digest};
 use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
 use crate::tensor::Shape;
 

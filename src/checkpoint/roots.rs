@@ -6,10 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::digest::{ARITHMETIC, tensor_hashes};
 use super::{Error, Progress, SavedCheckpoint, TensorGroup, TensorSlice, TensorSpec};
 use crate::collective::Communicator;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
-use crate::crypto::merkle;
+use crate::crypto::{Domain, Hash, Hasher, merkle};
 use crate::ops::Kernels;
 
 /// One hash for each part of a training state. It does not depend on the machine or the ranks.

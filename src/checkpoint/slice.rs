@@ -11,14 +11,8 @@ use super::subtree::{Duplicates, HashPiece, MergeError, Tree};
 use super::{Error, SLICE_ELEMENTS, TensorGroup, TensorSlice, TensorSpec};
 use crate::collective::{Communicator, merge_outcomes};
 use crate::crypto::Hash;
-use crate::ops::Kernels;
-use crate::ops::digest;
-use crate::ops::elementwise;
-use crate::tensor::DType;
-use crate::tensor::HostBuffer;
-use crate::tensor::Mem;
-use crate::tensor::Shape;
-use crate::tensor::View;
+use crate::ops::{Kernels, digest, elementwise};
+use crate::tensor::{DType, HostBuffer, Mem, Shape, View};
 
 /// The table of all tensors, by name.
 pub(super) struct Index<'a> {

@@ -11,9 +11,7 @@ use blake3::hazmat::left_subtree_len;
 use rayon::prelude::*;
 
 use super::span::Span;
-use crate::crypto::ByteTree;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
+use crate::crypto::{ByteTree, Domain, Hash};
 
 /// A subtree over a byte range of a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

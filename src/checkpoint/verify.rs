@@ -3,15 +3,15 @@
 use std::os::unix::fs::FileExt;
 
 use super::blocks::{self, Block, FileBacked};
-use super::digest;
 use super::slice::{self, Index};
 use super::span::{FileSpan, ReadSpan};
 use super::subtree::{Duplicates, HashPiece, Tree};
-use super::{Error, SLICE_ELEMENTS, SavedCheckpoint, TensorGroup, TensorSliceMut, TensorSpec};
+use super::{
+    Error, SLICE_ELEMENTS, SavedCheckpoint, TensorGroup, TensorSliceMut, TensorSpec, digest,
+};
 use crate::collective::Communicator;
 use crate::crypto::Hash;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
+use crate::ops::{Kernels, elementwise};
 use crate::tensor::Tensor;
 
 impl SavedCheckpoint {

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use rustix::fs::{FallocateFlags, fallocate};
@@ -14,10 +13,9 @@ use super::digest::{self, ARITHMETIC};
 use super::flush::{self, Flush};
 use super::layout::{CheckpointLayout, FileLayout};
 use super::manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
-use super::slice;
 use super::span::WriteSpan;
 use super::subtree::{Duplicates, HashPiece, Tree};
-use super::{Error, Progress, TensorSlice, TensorSpec, folder, manifest};
+use super::{Error, Progress, TensorSlice, TensorSpec, folder, manifest, slice};
 use crate::collective::{Communicator, run_on_rank_zero};
 use crate::crypto::Hash;
 use crate::files;

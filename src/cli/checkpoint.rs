@@ -1,20 +1,16 @@
 //! `neuroshard checkpoint show|hash|verify|diff|logits`.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde_json::json;
 
 use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure, difference, logits};
-use crate::checkpoint;
-use crate::checkpoint::SavedCheckpoint;
-use crate::checkpoint::TensorGroup;
-use crate::collective;
+use crate::checkpoint::{SavedCheckpoint, TensorGroup};
 use crate::job::{checkpoints_of, find_checkpoint};
-use crate::train::Parent;
-use crate::train::PrivacyStatement;
+use crate::train::{Parent, PrivacyStatement};
+use crate::{checkpoint, collective};
 
 /// What to do with a checkpoint.
 #[derive(Debug, Subcommand)]

@@ -2,8 +2,7 @@
 
 use std::fs;
 use std::io::Read;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use serde_json::json;
@@ -12,10 +11,7 @@ use super::device::DeviceArgs;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::job::{MAX_TOKENS, Model};
-use crate::serve::CompletionMismatch;
-use crate::serve::SavedCompletion;
-use crate::serve::Usage;
-use crate::serve::verify;
+use crate::serve::{CompletionMismatch, SavedCompletion, Usage, verify};
 
 /// Arguments of `audit completion`.
 #[derive(Debug, clap::Args)]

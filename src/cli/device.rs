@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use super::Failure;
-use crate::backend;
-use crate::job;
 use crate::ops::Kernels;
+use crate::{backend, job};
 
 /// The device flags of commands without a config file.
 #[derive(Clone, Debug, clap::Args)]

@@ -7,22 +7,16 @@ use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::{CommandStatus, Failure, device, machine};
-use crate::backend;
 use crate::backend::cpu::SimdLevel;
-use crate::backend::cuda::cublaslt;
 use crate::backend::cuda::device::CudaError;
-use crate::backend::cuda::driver;
 use crate::backend::cuda::driver::Gpu;
-use crate::backend::cuda::embedded;
-use crate::backend::cuda::emulator::Emulator;
-use crate::backend::cuda::emulator::ThreadOrder;
-use crate::collective::mpi;
-use crate::collective::nccl;
+use crate::backend::cuda::emulator::{Emulator, ThreadOrder};
+use crate::backend::cuda::{cublaslt, driver, embedded};
+use crate::collective::{mpi, nccl};
 use crate::config::RunConfig;
 use crate::ops::TensorCore;
-use crate::parallel;
-use crate::parallel::RankMemory;
-use crate::parallel::RankPosition;
+use crate::parallel::{RankMemory, RankPosition};
+use crate::{backend, parallel};
 
 /// No flags: the command checks everything and changes nothing.
 #[derive(Debug, clap::Args)]

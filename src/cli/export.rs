@@ -6,8 +6,7 @@ use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::export;
-use crate::export::ExportDtype;
-use crate::export::ExportSummary;
+use crate::export::{ExportDtype, ExportSummary};
 use crate::job::{ExportedTokenizer, Model};
 use crate::launch::quote;
 

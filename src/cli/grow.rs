@@ -10,9 +10,7 @@ use super::{CommandStatus, Failure};
 use crate::config::RunConfig;
 use crate::job::GrownRun;
 use crate::model::Dims;
-use crate::parallel::RankMemory;
-use crate::parallel::RankPosition;
-use crate::parallel::TrainingJob;
+use crate::parallel::{RankMemory, RankPosition, TrainingJob};
 
 /// Arguments of `grow`.
 #[derive(Debug, clap::Args)]

@@ -1,7 +1,6 @@
 //! `neuroshard launch`.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
@@ -10,10 +9,8 @@ use super::{CommandStatus, Failure};
 use crate::backend::DeviceKind;
 use crate::backend::cuda::embedded;
 use crate::config::RunConfig;
-use crate::launch;
-use crate::launch::JobArray;
-use crate::launch::SlurmJob;
-use crate::parallel;
+use crate::launch::{JobArray, SlurmJob};
+use crate::{launch, parallel};
 
 /// Supported schedulers.
 #[derive(Debug, clap::Subcommand)]

@@ -2,16 +2,12 @@
 
 use std::fs;
 
-use crate::backend;
 use crate::backend::cpu::SimdLevel;
-use crate::bench::Bound;
-use crate::bench::Ceilings;
-use crate::bench::Effort;
-use crate::collective::format_list;
-use crate::collective::numa_nodes;
+use crate::bench::{Bound, Ceilings, Effort};
+use crate::collective::{format_list, numa_nodes};
 use crate::ops::Precision;
-use crate::parallel;
 use crate::plot::format_si;
+use crate::{backend, parallel};
 
 /// The lines about the machine, each with a heading and a text.
 pub fn describe() -> Vec<(&'static str, String)> {

@@ -48,11 +48,9 @@ use std::error::Error;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use rustix::process::Signal;
-use rustix::process::set_parent_process_death_signal;
+use rustix::process::{Signal, set_parent_process_death_signal};
 
-use crate::collective;
-use crate::error_chain;
+use crate::{collective, error_chain};
 use output::Stdout;
 use warnings::LastLine;
 

@@ -5,15 +5,10 @@ use std::path::PathBuf;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::config::RunConfig;
-use crate::crypto::Domain;
-use crate::crypto::Hasher;
+use crate::crypto::{Domain, Hasher};
 use crate::job::warn_of_amx;
-use crate::model::ActivationMode;
-use crate::model::PRESETS;
-use crate::model::Params;
-use crate::parallel::RankMemory;
-use crate::parallel::RankPosition;
-use crate::parallel::TrainingJob;
+use crate::model::{ActivationMode, PRESETS, Params};
+use crate::parallel::{RankMemory, RankPosition, TrainingJob};
 use crate::train::Plan;
 
 /// Arguments of `model`, which `plan` shares.

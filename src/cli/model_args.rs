@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use super::Failure;
 use super::device::DeviceArgs;
-use crate::job::Model;
-use crate::job::ModelOptions;
+use crate::job::{Model, ModelOptions};
 
 /// A checkpoint and a device.
 #[derive(Clone, Debug, clap::Args)]

@@ -14,12 +14,8 @@ use crate::config::RunConfig;
 use crate::job::warn_of_amx;
 use crate::ops::Kernels;
 use crate::parallel;
-use crate::parallel::FastestPlacement;
-use crate::parallel::MachineSpeeds;
-use crate::parallel::Zero;
-use crate::parallel::find_fastest;
-use crate::plot::format_duration;
-use crate::plot::format_si;
+use crate::parallel::{FastestPlacement, MachineSpeeds, Zero, find_fastest};
+use crate::plot::{format_duration, format_si};
 use crate::train::Numerics;
 
 /// Arguments of `plan`.

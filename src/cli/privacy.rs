@@ -5,9 +5,7 @@ use clap::Subcommand;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::privacy;
-use crate::privacy::Accountant;
-use crate::privacy::DpSgd;
-use crate::privacy::Error;
+use crate::privacy::{Accountant, DpSgd, Error};
 
 /// Subcommands of `privacy`.
 #[derive(Debug, Subcommand)]

@@ -1,16 +1,13 @@
 //! Prints a run's progress to stderr: a bar on a terminal, otherwise timestamped lines.
 
 use std::io::IsTerminal;
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use tracing_subscriber::fmt::format::Writer;
-use tracing_subscriber::fmt::time::FormatTime;
-use tracing_subscriber::fmt::time::SystemTime;
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 use super::output::print_to_stderr;
 use super::summary;
@@ -18,9 +15,7 @@ use crate::collective;
 use crate::data::Dataset;
 use crate::job::Job;
 use crate::plot::format_duration;
-use crate::train::Observer;
-use crate::train::TrainEvent;
-use crate::train::Trainer;
+use crate::train::{Observer, TrainEvent, Trainer};
 
 /// Prints the events of a run.
 #[derive(Debug)]

@@ -1,7 +1,6 @@
 //! `neuroshard audit receipts show|verify`.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
@@ -10,8 +9,7 @@ use super::{CommandStatus, Failure};
 use crate::audit::{CheckpointStatus, Mismatch, SavedStates, read_receipts};
 use crate::crypto::Hash;
 use crate::metrics::RunFolder;
-use crate::train::Parent;
-use crate::train::Receipts;
+use crate::train::{Parent, Receipts};
 
 /// What to do with receipts.
 #[derive(Debug, Subcommand)]

@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-use crate::files;
 use crate::job::check_directory;
 use crate::launch::quote;
-use crate::report;
+use crate::{files, report};
 
 /// Arguments of `report`.
 #[derive(Debug, clap::Args)]

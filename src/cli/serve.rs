@@ -7,8 +7,7 @@ use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
 use crate::http;
 use crate::job::{MAX_TOKENS, free_bytes};
-use crate::serve::Server;
-use crate::serve::ServerOptions;
+use crate::serve::{Server, ServerOptions};
 use crate::train::StopSignal;
 
 /// Arguments of `serve`.

@@ -2,14 +2,12 @@
 //! the clap definitions.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::CommandFactory;
 use clap_complete::Shell;
 use clap_mangen::Man;
-use clap_mangen::roff::Roff;
-use clap_mangen::roff::roman;
+use clap_mangen::roff::{Roff, roman};
 
 use super::output::Stdout;
 use super::{Cli, CommandStatus, Failure};

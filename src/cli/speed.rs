@@ -5,27 +5,13 @@ use std::time::Instant;
 
 use super::Failure;
 use crate::backend::cuda::driver;
-use crate::bench::Bound;
-use crate::bench::Ceilings;
-use crate::bench::Effort;
-use crate::collective;
-use crate::crypto::Domain;
-use crate::crypto::Hasher;
-use crate::data;
+use crate::bench::{Bound, Ceilings, Effort};
+use crate::crypto::{Domain, Hasher};
 use crate::data::Batch;
-use crate::model;
 use crate::ops::Kernels;
-use crate::optim;
-use crate::parallel;
-use crate::parallel::Mesh;
-use crate::parallel::StageCosts;
-use crate::train;
-use crate::train::Numerics;
-use crate::train::Plan;
-use crate::train::PlanSections;
-use crate::train::PrivacyConfig;
-use crate::train::StopReasons;
-use crate::train::Trainer;
+use crate::parallel::{Mesh, StageCosts};
+use crate::train::{Numerics, Plan, PlanSections, PrivacyConfig, StopReasons, Trainer};
+use crate::{collective, data, model, optim, parallel, train};
 
 /// The throughput of each rank if all of them run on this machine.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -7,16 +7,15 @@ use super::Failure;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use crate::backend;
-use crate::data::Dataset;
-use crate::data::Loader;
-use crate::job::{GenerateOptions, generate_tokens};
-use crate::job::{Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons, free_name};
+use crate::data::{Dataset, Loader};
+use crate::job::{
+    GenerateOptions, Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons, free_name,
+    generate_tokens,
+};
 use crate::metrics::RunFolder;
 use crate::model::PackedModel;
 use crate::parallel::Placement;
-use crate::train::Plan;
-use crate::train::PrivacyConfig;
-use crate::train::Trainer;
+use crate::train::{Plan, PrivacyConfig, Trainer};
 
 /// Prints what a job is about to train, and on what.
 pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {

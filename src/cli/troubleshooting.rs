@@ -3,14 +3,10 @@
 use std::error::Error;
 use std::iter;
 
-use crate::backend;
-use crate::checkpoint;
-use crate::collective;
 use crate::data::DataError;
-use crate::job;
 use crate::ops::OpError;
 use crate::parallel::DoesNotFit;
-use crate::train;
+use crate::{backend, checkpoint, collective, job, train};
 
 /// The section about `error` or one of its causes, if there is one.
 pub fn section(error: &(dyn Error + 'static)) -> Option<&'static str> {

@@ -3,21 +3,14 @@
 //! The library reports non-fatal problems through `tracing`. RUST_LOG sets the filter.
 
 use std::collections::HashSet;
-use std::env;
-use std::fmt;
-use std::io;
 use std::io::IsTerminal;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Mutex, PoisonError};
+use std::{env, fmt, io};
 
-use tracing::Event;
-use tracing::Level;
-use tracing::Subscriber;
+use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::fmt::FmtContext;
-use tracing_subscriber::fmt::FormatEvent;
-use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 use super::output::Stderr;

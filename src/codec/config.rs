@@ -1,16 +1,14 @@
 //! The `[codec]` table.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::CHUNK;
-use super::Codec;
 use super::dense::Dense;
 use super::e3m0::E3m0;
 use super::int8::Int8;
 use super::sign::Sign;
 use super::top_k::TopK;
+use super::{CHUNK, Codec};
 use crate::validation::ValidationErrors;
 
 /// `[codec]`: how updates are compressed.

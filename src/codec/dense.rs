@@ -4,18 +4,10 @@
 //! integer times the chunk's power of two. A value is rounded once (to nearest, ties to even), to
 //! the grid or to the resolution of the format, whichever is coarser.
 
-use super::CHUNK;
-use super::Codec;
-use super::Codes;
-use super::Error;
-use super::MAX_CODE;
-use super::MAX_EXPONENT;
-use super::MIN_EXPONENT;
-use super::codes::flushed;
-use super::codes::largest_bits;
-use super::codes::power_of_two;
+use super::codes::{flushed, largest_bits, power_of_two};
 use super::config::CodecKind;
 use super::error::expect_length;
+use super::{CHUNK, Codec, Codes, Error, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT};
 
 /// Floating-point numbers of `BYTES` bytes, which are the upper bytes of an f32: 4 (f32) or 2
 /// (bf16).

@@ -3,18 +3,10 @@
 //! This is the format of Streaming DiLoCo (arXiv:2501.18512), with power-of-two scales. Each run of
 //! [`RUN`] elements has its own scale, at most 2^15 times the chunk's, which keeps the codes small.
 
-use super::CHUNK;
-use super::Codec;
-use super::Codes;
-use super::Error;
-use super::MAX_EXPONENT;
-use super::MIN_EXPONENT;
-use super::codes::flushed;
-use super::codes::largest_bits;
-use super::codes::power_of_two;
+use super::codes::{flushed, largest_bits, power_of_two};
 use super::config::CodecKind;
-use super::error::expect_length;
-use super::error::read_exponent;
+use super::error::{expect_length, read_exponent};
+use super::{CHUNK, Codec, Codes, Error, MAX_EXPONENT, MIN_EXPONENT};
 
 /// The codec with four bits: sign and exponent.
 #[derive(Clone, Copy, Debug)]

@@ -4,8 +4,7 @@ use std::io;
 
 use thiserror::Error;
 
-use super::MAX_EXPONENT;
-use super::MIN_EXPONENT;
+use super::{MAX_EXPONENT, MIN_EXPONENT};
 use crate::crypto::Hash;
 
 /// Why bytes are not a valid update.

@@ -5,18 +5,10 @@
 //! quarter never wins. It would clip the outlier by at least 31.75 steps, a squared error of 1,008,
 //! whereas rounding 4,096 elements costs only 341 on average.
 
-use super::CHUNK;
-use super::Codec;
-use super::Codes;
-use super::Error;
-use super::MAX_EXPONENT;
-use super::MIN_EXPONENT;
-use super::codes::flushed;
-use super::codes::largest_bits;
-use super::codes::power_of_two;
+use super::codes::{flushed, largest_bits, power_of_two};
 use super::config::CodecKind;
-use super::error::expect_length;
-use super::error::read_exponent;
+use super::error::{expect_length, read_exponent};
+use super::{CHUNK, Codec, Codes, Error, MAX_EXPONENT, MIN_EXPONENT};
 
 /// The codec with eight bits.
 #[derive(Clone, Copy, Debug)]

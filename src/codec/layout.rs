@@ -2,9 +2,7 @@
 
 use std::ops::Range;
 
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
+use crate::crypto::{Domain, Hash, Hasher};
 
 /// Elements in a chunk, which share one power of two. Only the last chunk of a tensor may be
 /// shorter.

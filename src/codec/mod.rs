@@ -20,25 +20,13 @@ mod sign;
 mod top_k;
 mod update;
 
-pub use codes::Chunk;
-pub use codes::Codes;
-pub use codes::MAX_CODE;
-pub use codes::MAX_EXPONENT;
-pub use codes::MIN_EXPONENT;
-pub use codes::Support;
-pub use config::CodecKind;
-pub use config::Config;
+pub use codes::{Chunk, Codes, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT, Support};
+pub use config::{CodecKind, Config};
 pub use error::Error;
-pub use layout::BLOCK;
-pub use layout::CHUNK;
-pub use layout::Layout;
-pub use layout::TensorRange;
+pub use layout::{BLOCK, CHUNK, Layout, TensorRange};
 pub use reader::UpdateReader;
 pub use residual::Residual;
-pub use update::Update;
-pub use update::UpdateId;
-pub use update::encode;
-pub use update::encode_to;
+pub use update::{Update, UpdateId, encode, encode_to};
 
 use std::fmt;
 

@@ -3,14 +3,8 @@
 use std::io;
 use std::io::Read;
 
-use super::Codec;
-use super::Codes;
-use super::Error;
-use super::Layout;
-use super::UpdateId;
-use super::update::check_header;
-use super::update::check_length;
-use super::update::header;
+use super::update::{check_header, check_length, header};
+use super::{Codec, Codes, Error, Layout, UpdateId};
 
 /// Reads an update block by block. It never stores more than the bytes of one block.
 #[derive(Debug)]

@@ -3,13 +3,7 @@
 
 use rayon::prelude::*;
 
-use super::Codec;
-use super::Codes;
-use super::Error;
-use super::Layout;
-use super::Update;
-use super::UpdateId;
-use super::encode;
+use super::{Codec, Codes, Error, Layout, Update, UpdateId, encode};
 
 /// The part of a cluster's updates that was not sent yet, as a flat vector.
 #[derive(Clone, Debug, PartialEq)]
@@ -86,8 +80,7 @@ impl Residual {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::CodecKind;
-    use crate::codec::Config;
+    use crate::codec::{CodecKind, Config};
     use crate::crypto::Hash;
 
     const UPDATE_ID: UpdateId = UpdateId { job: Hash([1; 32]), round: 0, fragment: 0 };

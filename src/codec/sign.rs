@@ -3,16 +3,10 @@
 //! The mean magnitude minimizes the squared error (scaled signSGD, Karimireddy et al. 2019,
 //! arXiv:1901.09847); we use the nearest power of two.
 
-use super::CHUNK;
-use super::Codec;
-use super::Codes;
-use super::Error;
-use super::MAX_EXPONENT;
-use super::MIN_EXPONENT;
 use super::codes::flushed;
 use super::config::CodecKind;
-use super::error::expect_length;
-use super::error::read_exponent;
+use super::error::{expect_length, read_exponent};
+use super::{CHUNK, Codec, Codes, Error, MAX_EXPONENT, MIN_EXPONENT};
 
 /// The codec with one bit.
 #[derive(Clone, Copy, Debug)]

@@ -5,10 +5,7 @@ use std::ops::Range;
 
 use rayon::prelude::*;
 
-use super::Codec;
-use super::Codes;
-use super::Error;
-use super::Layout;
+use super::{Codec, Codes, Error, Layout};
 use crate::crypto::Hash;
 
 /// Identifies an update. Readers check it before anything else.

@@ -47,10 +47,9 @@ pub use bind::{BindPreference, Binding, CpuAssignment, Oversubscription, bind};
 pub use channels::thread_links;
 pub use comm_thread::{CommThread, PendingResult};
 pub use device::{
-    DeviceCommunicator, DeviceEvent, DeviceLink, DeviceRange, DeviceTransport, PartitionedTensor,
-    SendRecv,
+    DeviceCommunicator, DeviceConnection, DeviceEvent, DeviceLink, DeviceRange, DeviceTransport,
+    PartitionedTensor, SendRecv, connect_devices, new_device_group,
 };
-pub use device::{DeviceConnection, connect_devices, new_device_group};
 pub use error::Error;
 use failure::first_failure;
 pub use failure::{RankError, RankFailure, agree, agree_after_io};

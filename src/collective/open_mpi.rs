@@ -8,15 +8,13 @@
 
 use std::env;
 use std::os::unix::process::CommandExt;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::getppid;
 
 use super::launcher;
-use super::launcher::Environment;
-use super::launcher::Launcher;
+use super::launcher::{Environment, Launcher};
 
 /// The delay between the signals of the `mpirun` that started this process, if one did.
 pub fn open_mpi_kill_timeout() -> Option<Duration> {

@@ -11,19 +11,16 @@
 //! count. So ranks never connect to those of an earlier start. docs/CLUSTERS.md has the commands
 //! for users.
 
-use std::env;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{env, fmt, thread};
 
 use super::hosts::Hosts;
 use super::launcher::{self, Environment};
 use super::mpi::Mpi;
-use super::panics;
 use super::socket::{Endpoint, Rendezvous, Socket};
-use super::{Communicator, Error, Link, new_group, single_rank};
+use super::{Communicator, Error, Link, new_group, panics, single_rank};
 
 /// The options for [`start`].
 #[derive(Clone, Debug)]

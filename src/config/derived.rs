@@ -3,14 +3,12 @@
 
 use super::RunConfig;
 use crate::backend::DeviceKind;
-use crate::data;
 use crate::ops::TensorCore;
 use crate::parallel::can_divide_shards;
-use crate::privacy;
 use crate::privacy::DpSgd;
-use crate::train;
 use crate::train::Profile;
 use crate::validation::ValidationErrors;
+use crate::{data, privacy, train};
 
 impl RunConfig {
     /// Sets the model's vocabulary size to that of the prepared dataset.

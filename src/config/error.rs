@@ -1,8 +1,7 @@
 //! Config errors, each with its location and remedy.
 
-use std::fmt;
-use std::io;
 use std::path::PathBuf;
+use std::{fmt, io};
 
 /// An invalid setting and its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]

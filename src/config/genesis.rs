@@ -3,17 +3,9 @@
 use super::Error;
 use super::scenario::ScenarioFile;
 use super::sections::{Section, list_section, section};
-use crate::aggregate;
-use crate::codec;
-use crate::data;
-use crate::diloco;
-use crate::genesis;
 use crate::genesis::Genesis;
-use crate::model;
-use crate::optim;
-use crate::parallel;
 use crate::protocol::Economy;
-use crate::train;
+use crate::{aggregate, codec, data, diloco, genesis, model, optim, parallel, train};
 
 /// The tables of a genesis file.
 pub(super) const GENESIS_SECTIONS: &[Section] = &[

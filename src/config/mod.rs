@@ -35,18 +35,10 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backend;
 use crate::backend::DeviceKind;
-use crate::data;
-use crate::metrics;
-use crate::model;
-use crate::optim;
-use crate::parallel;
-use crate::train;
+use crate::{backend, data, metrics, model, optim, parallel, train};
 use document::Document;
-use open_settings::FROM_SCRATCH_KEYS;
-use open_settings::OpenSettings;
-use open_settings::OptimizerDefaults;
+use open_settings::{FROM_SCRATCH_KEYS, OpenSettings, OptimizerDefaults};
 
 /// The settings of a run: `[run] [model] [data] [numerics] [device] [parallel] [train] [optim]
 /// [growth] [privacy] [metrics]`.

@@ -5,16 +5,13 @@ use std::collections::BTreeSet;
 
 use super::Error;
 use super::genesis::GENESIS_SECTIONS;
-use super::open_settings::MAX_TOKENS;
-use super::open_settings::batch_sequences_near;
+use super::open_settings::{MAX_TOKENS, batch_sequences_near};
 use super::scenario::ScenarioFile;
 use crate::codec::CodecKind;
 use crate::diloco::Settings;
 use crate::genesis::Genesis;
 use crate::optim;
-use crate::optim::InnerOptimizer;
-use crate::optim::Schedule;
-use crate::optim::best_batch_tokens;
+use crate::optim::{InnerOptimizer, Schedule, best_batch_tokens};
 
 /// Like [`load_genesis`](super::load_genesis), for a new federation: unset keys are tuned to its
 /// job.

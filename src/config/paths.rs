@@ -1,9 +1,7 @@
 //! Resolves the paths of a run independently of the working directory, even after the run has
 //! moved.
 
-use std::path::Component;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Component, Path, PathBuf};
 
 use super::RunConfig;
 

@@ -8,17 +8,9 @@ use serde::de::DeserializeOwned;
 use super::document::Document;
 use super::sections::{Section, list_section, section, validate};
 use super::{Error, read};
-use crate::aggregate;
-use crate::codec;
-use crate::data;
-use crate::diloco;
-use crate::model;
-use crate::optim;
-use crate::parallel;
-use crate::simulate;
 use crate::simulate::Scenario;
-use crate::train;
 use crate::validation::ValidationErrors;
+use crate::{aggregate, codec, data, diloco, model, optim, parallel, simulate, train};
 
 /// The tables of a scenario file.
 pub(super) const SCENARIO_SECTIONS: &[Section] = &[

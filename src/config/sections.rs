@@ -2,23 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use schemars::JsonSchema;
-use schemars::Schema;
 use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, Schema};
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
 use super::Diagnostic;
 use super::document::{Document, Entry, ValueOrigin, first_line};
 use super::fields::field_names;
-use crate::backend;
-use crate::data;
-use crate::metrics;
-use crate::model;
 use crate::nearest::nearest;
-use crate::optim;
-use crate::parallel;
-use crate::train;
+use crate::{backend, data, metrics, model, optim, parallel, train};
 
 /// A table of a file.
 pub struct Section {

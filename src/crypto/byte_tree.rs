@@ -8,13 +8,13 @@
 
 use std::ops::Range;
 
-use blake3::hazmat::{ChainingValue, ContextKey, HasherExt, Mode};
-use blake3::hazmat::{hash_derive_key_context, left_subtree_len};
-use blake3::hazmat::{merge_subtrees_non_root, merge_subtrees_root};
+use blake3::hazmat::{
+    ChainingValue, ContextKey, HasherExt, Mode, hash_derive_key_context, left_subtree_len,
+    merge_subtrees_non_root, merge_subtrees_root,
+};
 use rayon::prelude::*;
 
-use super::Domain;
-use super::Hash;
+use super::{Domain, Hash};
 
 /// Bytes of a chunk, the smallest part that can be verified alone.
 pub const CHUNK_BYTES: u64 = blake3::CHUNK_LEN as u64;

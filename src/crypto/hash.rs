@@ -2,10 +2,9 @@
 //!
 //! A domain is a context string of BLAKE3's key derivation mode (BLAKE3 paper, section 2.3).
 
-use std::fmt;
-use std::io;
 use std::path::Path;
 use std::str::FromStr;
+use std::{fmt, io};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use serde::{Deserialize, Serialize};

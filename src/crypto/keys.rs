@@ -3,23 +3,16 @@
 //! A key file is one line, `neuroshard key 1 ` and the 64 hexadecimal digits of the secret, and
 //! only its owner may read it.
 
-use std::fs;
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::io;
-use std::io::Read;
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::fs::{File, OpenOptions};
+use std::io::{Read, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use ed25519_dalek::Signer;
 use thiserror::Error;
 
-use super::Domain;
-use super::Hash;
-use super::PeerId;
+use super::{Domain, Hash, PeerId};
 
 /// A secret key. It is wiped from memory when it is dropped, and never printed.
 pub struct SigningKey(ed25519_dalek::SigningKey);

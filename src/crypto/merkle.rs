@@ -5,9 +5,7 @@
 //! node is the hash of its two children in [`Domain::MerkleNode`]. So a leaf is never valid as a
 //! node. The root does not contain the number of leaves, so this must be signed or stored with it.
 
-use super::Domain;
-use super::Hash;
-use super::Hasher;
+use super::{Domain, Hash, Hasher};
 
 /// The hash of a leaf's record.
 pub fn hash_leaf(record: &[u8]) -> Hash {

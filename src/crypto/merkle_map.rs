@@ -7,12 +7,9 @@
 use std::io;
 use std::sync::Arc;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::Domain;
-use super::Hash;
-use super::Hasher;
+use super::{Domain, Hash, Hasher};
 
 /// A map from keys of 32 bytes to values.
 #[derive(Clone, Debug)]

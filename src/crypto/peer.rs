@@ -6,8 +6,7 @@ use std::str::FromStr;
 use borsh::{BorshDeserialize, BorshSerialize};
 use serde::{Deserialize, Serialize};
 
-use super::Hash;
-use super::HashParseError;
+use super::{Hash, HashParseError};
 
 /// The identity of a cluster for other clusters: the 32 bytes of its public signing key. Text form:
 /// 64 lower-case hex digits.

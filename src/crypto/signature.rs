@@ -9,10 +9,7 @@ use std::str::FromStr;
 use borsh::{BorshDeserialize, BorshSerialize};
 use serde::{Deserialize, Serialize};
 
-use super::Domain;
-use super::Hash;
-use super::PeerId;
-use super::SigningKey;
+use super::{Domain, Hash, PeerId, SigningKey};
 
 /// How something was signed. It is the first byte of each signature, so that another one can follow later.
 #[derive(

@@ -1,8 +1,7 @@
 //! Licences and sources of the inputs, as declared by the dataset's creator.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 

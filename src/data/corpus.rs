@@ -1,18 +1,15 @@
 //! Opens a prepared dataset.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rayon::prelude::*;
 
-use super::DataError;
-use super::manifest::Manifest;
-use super::manifest::shard_path;
-use super::proof;
+use super::manifest::{Manifest, shard_path};
 use super::proof::Subset;
 use super::shard::Shard;
 use super::split::Split;
 use super::tokenizer::Tokenizer;
+use super::{DataError, proof};
 
 /// A prepared directory. Opening it checks headers and lengths. The tokens of a shard are checked
 /// when they are first read.

@@ -1,24 +1,17 @@
 //! The tokenization pipeline: one thread reads items in order, all threads tokenize them, and one
 //! writes them to shards in order.
 
-use std::sync::mpsc::SyncSender;
-use std::sync::mpsc::sync_channel;
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 
 use rayon::prelude::*;
 
 use super::DataError;
-use super::input::Input;
-use super::input::Item;
-use super::input::ReadOptions;
-use super::manifest::ShardEntry;
-use super::manifest::shard_name;
-use super::manifest::token_bytes;
-use super::scan::ContentsHasher;
-use super::scan::ScannedInput;
+use super::input::{Input, Item, ReadOptions};
+use super::manifest::{ShardEntry, shard_name, token_bytes};
+use super::scan::{ContentsHasher, ScannedInput};
 use super::shard_writer::ShardWriter;
-use super::staging::FinishedShard;
-use super::staging::Staging;
+use super::staging::{FinishedShard, Staging};
 use super::tokenizer::Tokenizer;
 
 /// The input and the options of the encoding.

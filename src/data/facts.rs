@@ -2,10 +2,7 @@
 //! sequence.
 
 use super::split::SplitRule;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
-use crate::crypto::merkle;
+use crate::crypto::{Domain, Hash, Hasher, merkle};
 
 /// The facts of a dataset. `docs/DATA.md`, section 4, has their encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,8 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::DataError;
-use super::input::Importance;
-use super::input::PassedOver;
+use super::input::{Importance, PassedOver};
 use super::provenance::FilterEntry;
 
 /// What was left out of the inputs.

@@ -2,28 +2,17 @@
 //!
 //! Version 2 adds a root hash over all contents. Version 1 datasets can still be opened.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 use super::DataError;
-use super::facts::Facts;
-use super::facts::shard_leaf;
-use super::provenance::FilterEntry;
-use super::provenance::InputEntry;
-use super::provenance::provenance_hash;
+use super::facts::{Facts, shard_leaf};
+use super::provenance::{FilterEntry, InputEntry, provenance_hash};
 use super::shard::read_bounded;
-use super::split::Split;
-use super::split::SplitRule;
+use super::split::{Split, SplitRule};
 use super::tokenizer::MAX_VOCAB;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
-use crate::crypto::PeerId;
-use crate::crypto::PeerSignature;
-use crate::crypto::SigningKey;
-use crate::crypto::merkle;
+use crate::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, SigningKey, merkle};
 
 /// The contents of `manifest.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,8 +14,7 @@
 //! `2 sqrt(n) + 1` of the `a * a` values are too large, so on average `1 + 2 / sqrt(n)` passes are
 //! enough.
 
-use crate::rng::Address;
-use crate::rng::Purpose;
+use crate::rng::{Address, Purpose};
 
 /// One order of `[0, n)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

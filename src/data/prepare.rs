@@ -5,48 +5,23 @@
 //! either complete or absent. Memory use does not grow with the corpus, except for a few bytes per
 //! document (docs/DATA.md, section 2) and the distinct words needed to train the tokenizer.
 
-use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
-use std::thread;
+use std::{fs, thread};
 
 use super::DataError;
-use super::attribution::Attribution;
-use super::attribution::Attributions;
-use super::encode::EncodeJob;
-use super::encode::encode;
-use super::encode::read_kept_documents;
+use super::attribution::{Attribution, Attributions};
+use super::encode::{EncodeJob, encode, read_kept_documents};
 use super::end_token::TOKENIZER_CONFIG;
-use super::input::DEFAULT_FIELD;
-use super::input::FoundInputs;
-use super::input::Input;
-use super::input::Item;
-use super::input::ReadOptions;
-use super::input::find_inputs;
-use super::left_out::LeftOut;
-use super::left_out::MaxBadRecords;
-use super::manifest::Manifest;
-use super::manifest::ShardEntry;
-use super::manifest::token_bytes;
-use super::provenance::FilterEntry;
-use super::provenance::InputEntry;
-use super::provenance::Origin;
-use super::provenance::provenance_hash;
-use super::scan::ScannedInput;
-use super::scan::scan_inputs;
-use super::split::Split;
-use super::split::SplitRule;
-use super::staging::JournalHeader;
-use super::staging::PreviousWork;
-use super::staging::Staging;
-use super::tokenizer::MAX_VOCAB;
-use super::tokenizer::MIN_VOCAB;
-use super::tokenizer::Tokenizer;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
-use crate::crypto::SigningKey;
+use super::input::{DEFAULT_FIELD, FoundInputs, Input, Item, ReadOptions, find_inputs};
+use super::left_out::{LeftOut, MaxBadRecords};
+use super::manifest::{Manifest, ShardEntry, token_bytes};
+use super::provenance::{FilterEntry, InputEntry, Origin, provenance_hash};
+use super::scan::{ScannedInput, scan_inputs};
+use super::split::{Split, SplitRule};
+use super::staging::{JournalHeader, PreviousWork, Staging};
+use super::tokenizer::{MAX_VOCAB, MIN_VOCAB, Tokenizer};
+use crate::crypto::{Domain, Hash, Hasher, SigningKey};
 use crate::files;
 
 /// The options of a preparation.

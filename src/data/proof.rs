@@ -6,17 +6,11 @@
 use std::ops::Range;
 
 use super::corpus::Corpus;
-use super::facts::Facts;
-use super::facts::shard_leaf;
-use super::manifest::MAX_SHARDS;
-use super::manifest::MAX_TOKENS;
-use super::manifest::token_bytes;
+use super::facts::{Facts, shard_leaf};
+use super::manifest::{MAX_SHARDS, MAX_TOKENS, token_bytes};
 use super::split::Split;
 use super::tokenizer::MAX_VOCAB;
-use crate::crypto::ByteTree;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::merkle;
+use crate::crypto::{ByteTree, Domain, Hash, merkle};
 
 /// The sequences that an index counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

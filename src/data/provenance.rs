@@ -3,9 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
+use crate::crypto::{Domain, Hash, Hasher};
 
 /// An input in the manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

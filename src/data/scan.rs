@@ -4,23 +4,14 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rayon::prelude::*;
 
 use super::DataError;
-use super::input::BadRecord;
-use super::input::FileKind;
-use super::input::Input;
-use super::input::Item;
-use super::input::ReadOptions;
-use super::input::is_damage;
+use super::input::{BadRecord, FileKind, Input, Item, ReadOptions, is_damage};
 use super::left_out::LeftOut;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
-use crate::crypto::hash_file;
+use crate::crypto::{Domain, Hash, Hasher, hash_file};
 
 /// The result for one input.
 #[derive(Debug)]

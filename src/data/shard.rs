@@ -18,20 +18,15 @@ use std::fs::File;
 use std::io;
 use std::io::Read;
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use memmap2::Mmap;
 
 use super::DataError;
 use super::shard_header::ShardHeader;
-use crate::crypto::ByteTree;
-use crate::crypto::Domain;
-use crate::crypto::GROUP_BYTES;
-use crate::crypto::Hash;
+use crate::crypto::{ByteTree, Domain, GROUP_BYTES, Hash};
 
 /// A shard on disk, memory-mapped. Its tokens are verified when they are first read.
 #[derive(Debug)]

@@ -2,17 +2,12 @@
 
 use std::fs::File;
 use std::io;
-use std::io::BufWriter;
-use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
 
 use super::DataError;
 use super::shard_header::ShardHeader;
-use crate::crypto::ByteTree;
-use crate::crypto::Domain;
-use crate::crypto::GROUP_BYTES;
-use crate::crypto::Hash;
+use crate::crypto::{ByteTree, Domain, GROUP_BYTES, Hash};
 use crate::files;
 
 /// Writes a shard under a temporary name. [`ShardWriter::finish`] renames it.

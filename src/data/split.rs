@@ -13,8 +13,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::DataError;
-use crate::rng::Address;
-use crate::rng::Purpose;
+use crate::rng::{Address, Purpose};
 
 /// The rule in the manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

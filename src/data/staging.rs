@@ -4,23 +4,16 @@
 //! preparation and one per completed shard. It is removed on an error; after a kill, the next
 //! preparation of the same output picks it up.
 
-use std::fs;
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::fs::TryLockError;
-use std::io;
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
 use super::DataError;
-use super::manifest::Manifest;
-use super::manifest::ShardEntry;
-use super::manifest::shard_name;
-use super::shard::Shard;
-use super::shard::read_bounded;
+use super::manifest::{Manifest, ShardEntry, shard_name};
+use super::shard::{Shard, read_bounded};
 use crate::crypto::Hash;
 use crate::files;
 

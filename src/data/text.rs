@@ -1,8 +1,7 @@
 //! Splits text into pieces of limited size, and checks it while reading.
 
 use std::io::Read;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::DataError;
 

@@ -1,8 +1,6 @@
 //! Converts between text and a model's tokens, including incrementally during generation.
 
-use super::DataError;
-use super::SyntheticLanguage;
-use super::Tokenizer;
+use super::{DataError, SyntheticLanguage, Tokenizer};
 use crate::crypto::Hash;
 
 /// Converts text to tokens and back.

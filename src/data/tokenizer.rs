@@ -8,31 +8,18 @@ use std::path::Path;
 
 use rayon::prelude::*;
 use serde_json::Value;
-use tokenizers::AddedToken;
-use tokenizers::DecoderWrapper;
-use tokenizers::ModelWrapper;
-use tokenizers::NormalizedString;
-use tokenizers::Normalizer;
-use tokenizers::NormalizerWrapper;
-use tokenizers::OffsetReferential;
-use tokenizers::OffsetType;
-use tokenizers::PaddingParams;
-use tokenizers::PostProcessorWrapper;
-use tokenizers::PreTokenizedString;
-use tokenizers::PreTokenizer;
-use tokenizers::PreTokenizerWrapper;
-use tokenizers::TokenizerImpl;
-use tokenizers::Trainer;
-use tokenizers::models::bpe::BPE;
-use tokenizers::models::bpe::BpeTrainer;
+use tokenizers::models::bpe::{BPE, BpeTrainer};
 use tokenizers::pre_tokenizers::byte_level::ByteLevel;
+use tokenizers::{
+    AddedToken, DecoderWrapper, ModelWrapper, NormalizedString, Normalizer, NormalizerWrapper,
+    OffsetReferential, OffsetType, PaddingParams, PostProcessorWrapper, PreTokenizedString,
+    PreTokenizer, PreTokenizerWrapper, TokenizerImpl, Trainer,
+};
 
-use super::DataError;
-use super::end_token;
 use super::shard::read_bounded;
 use super::text::Pieces;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
+use super::{DataError, end_token};
+use crate::crypto::{Domain, Hash};
 
 /// The token between documents.
 pub const END_OF_TEXT: &str = "<|endoftext|>";

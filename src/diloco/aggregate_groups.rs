@@ -2,19 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::AggregatedRound;
-use super::Error;
-use super::Received;
-use super::aggregate_round;
-use crate::aggregate;
-use crate::aggregate::AggregationStats;
-use crate::aggregate::Aggregator;
-use crate::aggregate::UpdateStats;
-use crate::codec;
-use crate::codec::Codec;
-use crate::codec::Layout;
-use crate::codec::UpdateId;
+use super::{AggregatedRound, Error, Received, aggregate_round};
+use crate::aggregate::{AggregationStats, Aggregator, UpdateStats};
+use crate::codec::{Codec, Layout, UpdateId};
 use crate::crypto::PeerId;
+use crate::{aggregate, codec};
 
 /// As [`aggregate_round`], for members that are divided into `groups`.
 ///

@@ -1,17 +1,10 @@
 //! Validates and aggregates the updates of a round.
 
-use super::Error;
-use super::Received;
-use crate::aggregate;
-use crate::aggregate::AggregationStats;
-use crate::aggregate::Aggregator;
-use crate::aggregate::Input;
-use crate::codec;
-use crate::codec::Codec;
-use crate::codec::Layout;
-use crate::codec::Update;
-use crate::codec::UpdateId;
+use super::{Error, Received};
+use crate::aggregate::{AggregationStats, Aggregator, Input};
+use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::crypto::PeerId;
+use crate::{aggregate, codec};
 
 /// A round's aggregate, and what became of every update.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,7 +1,6 @@
 //! Which part of the data a cluster trains on.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// Place `peer` among `peers` places, over which clusters divide the data's steps.
 ///

@@ -2,30 +2,14 @@
 
 use std::sync::Arc;
 
-use super::ContributionStats;
-use super::Error;
-use super::Fragment;
-use super::InnerTrainer;
-use super::OuterState;
-use super::OuterStepStats;
-use super::RoundRecord;
-use super::RoundSchedule;
-use super::Settings;
-use super::StepAssignment;
-use super::outer_hash;
-use super::reduce;
-use crate::codec::Codec;
-use crate::codec::Residual;
-use crate::codec::UpdateId;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
-use crate::crypto::PeerId;
-use crate::data::Batch;
-use crate::data::Loader;
-use crate::train::StepOutcome;
-use crate::train::StopReasons;
-use crate::train::Trainer;
+use super::{
+    ContributionStats, Error, Fragment, InnerTrainer, OuterState, OuterStepStats, RoundRecord,
+    RoundSchedule, Settings, StepAssignment, outer_hash, reduce,
+};
+use crate::codec::{Codec, Residual, UpdateId};
+use crate::crypto::{Domain, Hash, Hasher, PeerId};
+use crate::data::{Batch, Loader};
+use crate::train::{StepOutcome, StopReasons, Trainer};
 
 /// A DiLoCo worker. It has no network and no clock: its driver asks for the [`Self::next_action`],
 /// carries its updates and supplies the aggregates.

@@ -1,8 +1,7 @@
 //! The `[outer]` table.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// `[outer]`: the schedule and optimizer of DiLoCo's outer loop. Unset values take the published
 /// defaults for the round length, the number of clusters and the codec.

@@ -6,23 +6,16 @@
 
 use std::sync::Arc;
 
-use super::Cluster;
-use super::Error;
-use super::NextAction;
-use super::Rejection;
-use super::RoundRecord;
-use super::RoundResult;
-use super::StepAssignment;
-use super::aggregate_round;
+use super::{
+    Cluster, Error, NextAction, Rejection, RoundRecord, RoundResult, StepAssignment,
+    aggregate_round,
+};
 use crate::aggregate::Aggregator;
 use crate::codec::UpdateId;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
 use crate::data::Loader;
 use crate::protocol::MAX_SEGMENTS;
-use crate::train::PrivateTraining;
-use crate::train::StepOutcome;
-use crate::train::StopReasons;
+use crate::train::{PrivateTraining, StepOutcome, StopReasons};
 
 /// The phases of a round, in order. With fragments or overlap, `Publish` and `Apply` fall between
 /// inner steps.

@@ -2,14 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::aggregate;
-use crate::checkpoint;
-use crate::codec;
-use crate::collective;
 use crate::collective::RankFailure;
 use crate::data::DataError;
-use crate::files;
-use crate::train;
+use crate::{aggregate, checkpoint, codec, collective, files, train};
 
 /// A failure of the outer loop. The cluster is unchanged, apart from inner steps already taken;
 /// after a device failure it must be loaded again.

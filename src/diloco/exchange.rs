@@ -1,14 +1,9 @@
 //! What the outer loop needs of a network.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
 
-use super::Error;
-use super::OuterState;
-use super::OuterStepStats;
+use super::{Error, OuterState, OuterStepStats};
 use crate::codec::UpdateId;
 use crate::crypto::PeerId;
 

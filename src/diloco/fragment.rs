@@ -2,10 +2,7 @@
 //! (Streaming DiLoCo: Douillard et al. 2025, arXiv:2501.18512).
 
 use crate::codec::Layout;
-use crate::model::Bucket;
-use crate::model::Dims;
-use crate::model::Params;
-use crate::model::TiedHead;
+use crate::model::{Bucket, Dims, Params, TiedHead};
 
 /// Whole tensors of a model, in canonical order.
 #[derive(Clone, Debug, PartialEq, Eq)]

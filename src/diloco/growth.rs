@@ -3,17 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::Cluster;
-use super::Error;
-use super::OuterState;
-use super::Resume;
-use super::cluster::FragmentState;
-use super::cluster::InFlight;
-use super::fragments;
+use super::cluster::{FragmentState, InFlight};
+use super::{Cluster, Error, OuterState, Resume, fragments};
 use crate::codec::Residual;
-use crate::model::GrownState;
-use crate::model::Growth;
-use crate::model::Params;
+use crate::model::{GrownState, Growth, Params};
 
 impl OuterState {
     /// The outer state of a larger model: weights and momentum as `growth` carries them. For models with one fragment.

@@ -1,9 +1,6 @@
 //! What the outer loop needs of an inner training.
 
-use super::Cluster;
-use super::ContributionStats;
-use super::Fragment;
-use super::fragments;
+use super::{Cluster, ContributionStats, Fragment, fragments};
 use crate::codec::Residual;
 use crate::train;
 use crate::train::Trainer;

@@ -5,34 +5,20 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::Cluster;
-use super::ClusterSetup;
-use super::Error;
-use super::Fragment;
-use super::Settings;
-use super::StepAssignment;
 use super::cluster::FragmentState;
-use super::fragments;
-use super::manifest::INNER;
-use super::manifest::MANIFEST;
-use super::manifest::Manifest;
-use super::manifest::OUTER;
-use super::manifest::RESIDUALS;
+use super::manifest::{INNER, MANIFEST, Manifest, OUTER, RESIDUALS};
 use super::save::identity;
 use super::tensors::Tensors;
+use super::{Cluster, ClusterSetup, Error, Fragment, Settings, StepAssignment, fragments};
 use crate::aggregate::AggregatorState;
 use crate::checkpoint;
-use crate::codec::Codec;
-use crate::codec::Residual;
+use crate::codec::{Codec, Residual};
 use crate::collective::agree_after_io;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
 use crate::ops::Kernels;
 use crate::parallel::Mesh;
 use crate::protocol::MAX_BATCHES;
-use crate::train::Plan;
-use crate::train::Trainer;
-use crate::train::differing_settings;
+use crate::train::{Plan, Trainer, differing_settings};
 
 /// What a saved cluster must fit.
 #[derive(Clone, Debug)]

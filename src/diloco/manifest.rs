@@ -5,15 +5,11 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::ContributionStats;
-use super::Error;
-use super::StepAssignment;
-use crate::checkpoint;
+use super::{ContributionStats, Error, StepAssignment};
 use crate::crypto::Hash;
-use crate::files;
+use crate::{checkpoint, files};
 
 /// Contents of `outer.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -40,40 +40,22 @@ mod settings;
 mod tensors;
 
 pub use aggregate_groups::aggregate_groups;
-pub use aggregate_round::AggregatedRound;
-pub use aggregate_round::Rejection;
-pub use aggregate_round::aggregate_round;
+pub use aggregate_round::{AggregatedRound, Rejection, aggregate_round};
 pub use assignment::StepAssignment;
-pub use cluster::Cluster;
-pub use cluster::ClusterSetup;
-pub use cluster::NextAction;
-pub use cluster::UnsentWork;
-pub use config::Config;
-pub use config::Optimizer;
-pub use driver::AdvanceOutcome;
-pub use driver::RoundDriver;
-pub use driver::RoundHost;
-pub use driver::RoundPhase;
-pub use driver::StepRecord;
-pub use driver::steps_before_segment;
+pub use cluster::{Cluster, ClusterSetup, NextAction, UnsentWork};
+pub use config::{Config, Optimizer};
+pub use driver::{
+    AdvanceOutcome, RoundDriver, RoundHost, RoundPhase, StepRecord, steps_before_segment,
+};
 pub use error::Error;
-pub use exchange::Exchange;
-pub use exchange::InMemoryExchange;
-pub use exchange::Received;
-pub use exchange::RoundResult;
-pub use fragment::Fragment;
-pub use fragment::{fragments, weights_layout};
+pub use exchange::{Exchange, InMemoryExchange, Received, RoundResult};
+pub use fragment::{Fragment, fragments, weights_layout};
 pub use inner::InnerTrainer;
 pub use load::Resume;
-pub use outer::OuterState;
-pub use outer::OuterStepStats;
-pub use outer::outer_hash;
-pub use own_state::keep_own_state_only;
-pub use own_state::own_state_files;
-pub use own_state::saved_model;
-pub use own_state::saved_own_state_hash;
-pub use own_state::verify_own_state;
-pub use record::ContributionStats;
-pub use record::RoundRecord;
+pub use outer::{OuterState, OuterStepStats, outer_hash};
+pub use own_state::{
+    keep_own_state_only, own_state_files, saved_model, saved_own_state_hash, verify_own_state,
+};
+pub use record::{ContributionStats, RoundRecord};
 pub use schedule::RoundSchedule;
 pub use settings::Settings;

@@ -1,16 +1,10 @@
 //! The outer weights of a fragment and their optimizer.
 
 use rayon::prelude::*;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::Error;
-use super::Optimizer;
-use super::Settings;
-use super::reduce;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
+use super::{Error, Optimizer, Settings, reduce};
+use crate::crypto::{Domain, Hash, Hasher};
 
 /// The state of a fragment that all clusters share: outer weights and momentum, flattened.
 ///

@@ -6,41 +6,23 @@
 //! bytes per weight, all covered by the hash.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::Cluster;
-use super::ContributionStats;
-use super::Error;
-use super::Fragment;
-use super::OuterState;
-use super::Resume;
-use super::RoundSchedule;
-use super::Settings;
-use super::cluster::FragmentState;
-use super::cluster::InFlight;
-use super::load::read_manifest;
-use super::load::read_residuals;
-use super::manifest::INNER;
-use super::manifest::MANIFEST;
-use super::manifest::Manifest;
-use super::manifest::OUTER;
-use super::manifest::RESIDUALS;
+use super::cluster::{FragmentState, InFlight};
+use super::load::{read_manifest, read_residuals};
+use super::manifest::{INNER, MANIFEST, Manifest, OUTER, RESIDUALS};
 use super::tensors::Tensors;
-use crate::checkpoint;
-use crate::checkpoint::SavedCheckpoint;
-use crate::checkpoint::StateRoots;
-use crate::checkpoint::TensorGroup;
+use super::{
+    Cluster, ContributionStats, Error, Fragment, OuterState, Resume, RoundSchedule, Settings,
+};
+use crate::checkpoint::{SavedCheckpoint, StateRoots, TensorGroup};
 use crate::codec::Residual;
 use crate::collective::agree_after_io;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
-use crate::files;
+use crate::crypto::{Domain, Hash, Hasher};
 use crate::model::Dims;
-use crate::train::Trainer;
-use crate::train::saved_dims;
+use crate::train::{Trainer, saved_dims};
+use crate::{checkpoint, files};
 
 /// The files with the own state of a cluster that was saved after `step` inner steps, within its directory.
 pub fn own_state_files(settings: &Settings, step: u64) -> Vec<PathBuf> {

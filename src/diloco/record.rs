@@ -1,7 +1,6 @@
 //! What a round did, for logs.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::OuterStepStats;
 

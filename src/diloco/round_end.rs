@@ -2,15 +2,8 @@
 
 use std::sync::Arc;
 
-use super::Cluster;
-use super::Error;
-use super::InnerTrainer;
-use super::OuterState;
-use super::OuterStepStats;
-use super::RoundRecord;
-use super::UnsentWork;
-use crate::codec::Residual;
-use crate::codec::Update;
+use super::{Cluster, Error, InnerTrainer, OuterState, OuterStepStats, RoundRecord, UnsentWork};
+use crate::codec::{Residual, Update};
 
 impl<I: InnerTrainer> Cluster<I> {
     /// Returns a fragment's update in flight to the residual, because the round continues without

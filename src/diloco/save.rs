@@ -12,32 +12,19 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use super::Cluster;
-use super::Error;
-use super::Settings;
 use super::cluster::FragmentState;
-use super::manifest::Dtype;
-use super::manifest::FORMAT;
-use super::manifest::FileEntry;
-use super::manifest::FragmentEntry;
-use super::manifest::INNER;
-use super::manifest::MANIFEST;
-use super::manifest::Manifest;
-use super::manifest::OUTER;
-use super::manifest::RESIDUALS;
-use super::manifest::TensorEntry;
-use super::manifest::VERSION;
-use super::manifest::stats_to_words;
+use super::manifest::{
+    Dtype, FORMAT, FileEntry, FragmentEntry, INNER, MANIFEST, Manifest, OUTER, RESIDUALS,
+    TensorEntry, VERSION, stats_to_words,
+};
+use super::{Cluster, Error, Settings};
 use crate::aggregate::Aggregator;
-use crate::checkpoint;
 use crate::codec::Codec;
 use crate::collective::run_on_rank_zero;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::files;
+use crate::crypto::{Hash, PeerId};
+use crate::{checkpoint, files};
 
 impl Cluster {
     /// Saves everything that determines the next rounds in a subdirectory of `dir` named after the

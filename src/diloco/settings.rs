@@ -2,12 +2,8 @@
 
 use serde::Serialize;
 
-use super::Config;
-use super::Optimizer;
-use crate::codec::CHUNK;
-use crate::codec::Codec;
-use crate::codec::Codes;
-use crate::codec::Support;
+use super::{Config, Optimizer};
+use crate::codec::{CHUNK, Codec, Codes, Support};
 use crate::validation::ValidationErrors;
 
 /// Validated settings of the outer loop. All clusters of a job must have the same.

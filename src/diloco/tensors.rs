@@ -6,22 +6,13 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::Error;
-use super::Fragment;
-use super::OuterState;
-use super::cluster::FragmentState;
-use super::cluster::InFlight;
-use super::manifest::Dtype;
-use super::manifest::FileEntry;
-use super::manifest::FragmentEntry;
-use super::manifest::TensorEntry;
-use super::manifest::stats_from_words;
+use super::cluster::{FragmentState, InFlight};
+use super::manifest::{Dtype, FileEntry, FragmentEntry, TensorEntry, stats_from_words};
 use super::save::names;
+use super::{Error, Fragment, OuterState};
 use crate::aggregate::AggregatorState;
-use crate::checkpoint;
-use crate::codec::Codec;
-use crate::codec::Residual;
-use crate::files;
+use crate::codec::{Codec, Residual};
+use crate::{checkpoint, files};
 
 /// A file with tensors, read from front to back as its table says.
 pub(super) struct Tensors {

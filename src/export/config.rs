@@ -2,13 +2,10 @@
 
 use std::path::Path;
 
-use serde_json::Map;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
-use super::Error;
-use super::unsupported;
 use super::write::ExportDtype;
+use super::{Error, unsupported};
 use crate::model;
 use crate::model::Dims;
 

@@ -1,9 +1,7 @@
 //! Errors about Hugging Face directories. Each says what is wrong and what to do.
 
-use std::error;
-use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{error, io};
 
 use crate::files;
 

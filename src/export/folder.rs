@@ -1,15 +1,12 @@
 //! Reads a Hugging Face model directory, which may be unsupported, damaged or malicious.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use half::bf16;
-use half::f16;
+use half::{bf16, f16};
 use safetensors::Dtype;
 
 use super::Error;

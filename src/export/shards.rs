@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use safetensors::Dtype;
-use safetensors::tensor::Metadata;
-use safetensors::tensor::TensorInfo;
+use safetensors::tensor::{Metadata, TensorInfo};
 use serde_json::json;
 
 use super::tensors::{HfTensor, Weight};

@@ -3,9 +3,7 @@
 
 use std::convert::Infallible;
 
-use crate::model::BlockParams;
-use crate::model::Dims;
-use crate::model::Params;
+use crate::model::{BlockParams, Dims, Params};
 
 /// A weight of the model and its tensors in a Hugging Face directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

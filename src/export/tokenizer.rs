@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 use std::slice;
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::data::SyntheticLanguage;
-use crate::data::Tokenizer;
+use crate::data::{SyntheticLanguage, Tokenizer};
 
 /// How a model's tokens become text, as a Hugging Face directory has it.
 #[derive(Clone, Debug, PartialEq, Eq)]

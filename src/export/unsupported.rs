@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use serde_json::Map;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::Error;
 use super::config::MODEL_TYPE;

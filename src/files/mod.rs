@@ -133,8 +133,7 @@ const NO_LINK: i32 = OFlags::NOFOLLOW.bits().cast_signed();
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-    use std::os::unix::fs::symlink;
+    use std::os::unix::fs::{PermissionsExt, symlink};
     use std::os::unix::net::UnixListener;
 
     use super::*;

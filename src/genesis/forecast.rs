@@ -3,23 +3,13 @@
 use serde::Serialize;
 
 use super::FederationConfig;
-use crate::codec::BLOCK;
-use crate::codec::Codec;
-use crate::codec::Codes;
-use crate::crypto::Hash;
-use crate::crypto::SigningKey;
-use crate::protocol::MAX_BLOCK_BYTES;
-use crate::protocol::MAX_TRANSACTIONS;
-use crate::protocol::Payload;
-use crate::protocol::Receipt;
-use crate::protocol::Transaction;
-use crate::protocol::UpdateBlob;
-use crate::protocol::consensus::SignedVote;
-use crate::protocol::consensus::Vote;
-use crate::protocol::consensus::VoteStep;
-use crate::rng::Address;
-use crate::rng::Purpose;
-use crate::rng::fill_normal;
+use crate::codec::{BLOCK, Codec, Codes};
+use crate::crypto::{Hash, SigningKey};
+use crate::protocol::consensus::{SignedVote, Vote, VoteStep};
+use crate::protocol::{
+    MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Payload, Receipt, Transaction, UpdateBlob,
+};
+use crate::rng::{Address, Purpose, fill_normal};
 
 /// The most members that exchange updates directly. More are divided into groups, which exchange one
 /// aggregate each. Also the most validators.

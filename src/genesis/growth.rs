@@ -4,12 +4,8 @@ use super::Genesis;
 use crate::crypto::Hash;
 use crate::model;
 use crate::model::Dims;
-use crate::protocol::GrowthRules;
-use crate::protocol::MAX_MODEL_SIZES;
-use crate::protocol::ModelSize;
-use crate::train::Parent;
-use crate::train::Plan;
-use crate::train::PlanSections;
+use crate::protocol::{GrowthRules, MAX_MODEL_SIZES, ModelSize};
+use crate::train::{Parent, Plan, PlanSections};
 use crate::validation::ValidationErrors;
 
 impl Genesis {

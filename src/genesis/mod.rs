@@ -7,37 +7,18 @@ mod private;
 mod update_format;
 mod validate;
 
-pub use economics::Cheat;
-pub use economics::Economics;
-pub use forecast::ExchangeForecast;
-pub use forecast::GROUP_SIZE;
-pub use forecast::usual_update_bytes;
+pub use economics::{Cheat, Economics};
+pub use forecast::{ExchangeForecast, GROUP_SIZE, usual_update_bytes};
 pub use update_format::UpdateFormat;
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::aggregate;
-use crate::checkpoint;
-use crate::codec;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::data;
-use crate::diloco;
-use crate::model;
-use crate::optim;
-use crate::parallel;
-use crate::protocol;
-use crate::protocol::ATOMS_PER_NEURO;
-use crate::protocol::Economy;
-use crate::protocol::MAX_BATCHES;
-use crate::protocol::Quorum;
-use crate::protocol::Rules;
-use crate::train;
+use crate::crypto::{Domain, Hash, PeerId};
+use crate::protocol::{ATOMS_PER_NEURO, Economy, MAX_BATCHES, Quorum, Rules};
 use crate::train::Plan;
 use crate::validation::ValidationErrors;
+use crate::{aggregate, checkpoint, codec, data, diloco, model, optim, parallel, protocol, train};
 
 /// The contents of a genesis file. Its hash is the identity of the federation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

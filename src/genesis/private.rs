@@ -1,10 +1,8 @@
 //! Members that train on their own data with differential privacy.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::Genesis;
-use super::GenesisMember;
+use super::{Genesis, GenesisMember};
 use crate::crypto::PeerId;
 use crate::validation::ValidationErrors;
 

@@ -4,14 +4,9 @@ use std::sync::Arc;
 
 use super::Genesis;
 use crate::codec;
-use crate::codec::Codec;
-use crate::codec::Codes;
-use crate::codec::Layout;
-use crate::codec::Update;
-use crate::codec::UpdateId;
+use crate::codec::{Codec, Codes, Layout, Update, UpdateId};
 use crate::crypto::Hash;
-use crate::diloco::Fragment;
-use crate::diloco::fragments;
+use crate::diloco::{Fragment, fragments};
 use crate::model::Dims;
 use crate::validation::ValidationErrors;
 

@@ -3,18 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::Genesis;
-use super::NO_KEY;
-use crate::aggregate::MAX_PEERS;
-use crate::aggregate::Mix;
-use crate::aggregate::Rule;
+use super::{Genesis, NO_KEY};
+use crate::aggregate::{MAX_PEERS, Mix, Rule};
 use crate::crypto::Hash;
 use crate::genesis::is_plain_name;
-use crate::protocol::ATOMS_PER_NEURO;
-use crate::protocol::Amount;
-use crate::protocol::Economy;
-use crate::protocol::MAX_STAKE;
-use crate::protocol::WEIGHT_ONE;
+use crate::protocol::{ATOMS_PER_NEURO, Amount, Economy, MAX_STAKE, WEIGHT_ONE};
 use crate::validation::ValidationErrors;
 
 impl Genesis {

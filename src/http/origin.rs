@@ -2,8 +2,7 @@
 
 use std::net::IpAddr;
 
-use hyper::header::HeaderMap;
-use hyper::header::ORIGIN;
+use hyper::header::{HeaderMap, ORIGIN};
 
 /// Whether a host, with or without a port, is an IP address or this machine's name for itself. Nobody can
 /// point an address elsewhere, but anybody can point a name of his own here.

@@ -1,28 +1,24 @@
 //! [`Audit`]: replays segments of a run and compares them with its receipts.
 
-use std::fmt;
-use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::{ControlFlow, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, fs};
 
 use super::{Error, Rank, open_device, place_layers, plan_for};
-use crate::audit;
-use crate::audit::{ChosenSegments, DisputedCall, Evidence, FalseCheckpoint, Mismatch};
-use crate::audit::{SavedStates, SegmentAudit, Segments};
-use crate::audit::{TraceDifference, TraceFile, TraceHead, TraceReader, TracedKernels, Tracer};
-use crate::backend;
+use crate::audit::{
+    ChosenSegments, DisputedCall, Evidence, FalseCheckpoint, Mismatch, SavedStates, SegmentAudit,
+    Segments, TraceDifference, TraceFile, TraceHead, TraceReader, TracedKernels, Tracer,
+};
 use crate::config::RunConfig;
 use crate::crypto::Hash;
 use crate::data::{Batch, Dataset, Loader};
-use crate::files;
 use crate::metrics::RunFolder;
 use crate::ops::Kernels;
-use crate::parallel;
 use crate::parallel::Mesh;
-use crate::train;
 use crate::train::{Parent, Plan, Receipts, StopReasons, Trainer};
+use crate::{audit, backend, files, parallel, train};
 
 /// An audit of a run that was trained with receipts, ready to [`replay`](Self::replay).
 #[derive(Debug)]

@@ -6,17 +6,11 @@ use std::sync::Arc;
 
 use super::ModelError;
 use super::model::did_you_mean;
-use crate::audit;
-use crate::backend;
-use crate::checkpoint;
-use crate::collective;
 use crate::collective::RankFailure;
-use crate::config;
 use crate::data::DataError;
-use crate::files;
 use crate::parallel::DoesNotFit;
-use crate::train;
 use crate::validation::ValidationErrors;
+use crate::{audit, backend, checkpoint, collective, config, files, train};
 
 /// Why a job could not be opened, trained or audited. Messages name the file, setting or rank at
 /// fault, and the remedy.

@@ -7,11 +7,10 @@ use super::{Error, JobConfig, attachments, check_vocab, free_name, newest_checkp
 use crate::checkpoint::SavedCheckpoint;
 use crate::crypto::Hash;
 use crate::data::Dataset;
-use crate::export;
 use crate::metrics::RunFolder;
 use crate::model::{Dims, Growth};
-use crate::train;
 use crate::train::{Plan, saved_dims};
+use crate::{export, train};
 
 /// A grown run that has been validated, but not yet written.
 pub struct GrownRun {

@@ -2,15 +2,14 @@
 
 use super::start::Start;
 use super::{Error, plan_for};
-use crate::checkpoint;
 use crate::checkpoint::{Manifest, SavedCheckpoint};
 use crate::config::RunConfig;
 use crate::data::Dataset;
 use crate::metrics::RunFolder;
 use crate::model::Dims;
 use crate::optim::Schedule;
-use crate::train;
 use crate::train::{GrowthConfig, Parent};
+use crate::{checkpoint, train};
 
 /// Whether the run of a checkpoint has already done the planned `growth`.
 pub fn has_grown(manifest: &Manifest, growth: &GrowthConfig) -> bool {

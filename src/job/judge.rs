@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use super::audit::{open_replay, read_run, replay_config};
 use super::{Error, open_device};
-use crate::audit;
-use crate::audit::{Evidence, Judge, Mismatch, ObservedKernels, ReplayStart};
-use crate::audit::{TraceHead, TraceReader, Verdict};
-use crate::backend;
+use crate::audit::{
+    Evidence, Judge, Mismatch, ObservedKernels, ReplayStart, TraceHead, TraceReader, Verdict,
+};
 use crate::metrics::RunFolder;
 use crate::parallel::Mesh;
 use crate::train::Trainer;
+use crate::{audit, backend};
 
 /// The outcome of a dispute.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -32,28 +32,35 @@ pub use error::Error;
 pub use federation::FederationError;
 pub(crate) use grown_run::GrownRun;
 pub use judge::{Ruling, judge};
-pub(crate) use model::{CheckpointDiff, ExportedTokenizer, Import, ImportSummary, TensorDiff};
-pub use model::{Completion, EvalOptions, EvalReport, GenerateOptions, Generation};
-pub use model::{GenerationEvent, Model, ModelError, ModelOptions, Score};
-pub(crate) use model::{MAX_TOKENS, free_bytes, generate_tokens};
-pub(crate) use model::{check_directory, checkpoints_of, find_checkpoint};
+pub(crate) use model::{
+    CheckpointDiff, ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, TensorDiff,
+    check_directory, checkpoints_of, find_checkpoint, free_bytes, generate_tokens,
+};
+pub use model::{
+    Completion, EvalOptions, EvalReport, GenerateOptions, Generation, GenerationEvent, Model,
+    ModelError, ModelOptions, Score,
+};
 pub use ranks::Rank;
 pub(crate) use ranks::{PeakMemory, RankMesh};
 pub use resolve::{JobConfig, ResumeMode};
-pub(crate) use setup::{attachments, check_vocab, deadline, plan_for};
-pub(crate) use setup::{memory_of_ranks, place_in_memory, place_layers};
+pub(crate) use setup::{
+    attachments, check_vocab, deadline, memory_of_ranks, place_in_memory, place_layers, plan_for,
+};
 pub(crate) use start::{free_name, newest_checkpoint};
 pub use train::{Job, JobEvent, JobOptions, JobOutcome};
 
-pub use crate::audit::{Error as AuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments};
-pub use crate::audit::{TraceDifference, Verdict};
+pub use crate::audit::{
+    Error as AuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments, TraceDifference,
+    Verdict,
+};
 pub use crate::backend::{Config as DeviceConfig, DeviceKind};
 pub use crate::config::{Error as ConfigError, RunConfig};
 pub use crate::crypto::Hash;
 pub use crate::metrics::{EvalRecord, StepRecord};
 pub use crate::model::{DecodingRequest, Dims, Sampling};
-pub use crate::train::{Error as TrainError, Evaluation, Plan, RunEnding};
-pub use crate::train::{StopReasons, StopSignal, TrainEvent};
+pub use crate::train::{
+    Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal, TrainEvent,
+};
 pub use crate::validation::{InvalidSetting, ValidationErrors};
 
 /// A command of this program, as the user invoked it, with every word quoted for the shell.

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Error, open_device};
-use crate::backend;
-use crate::collective;
-use crate::collective::{BindPreference, Binding, CpuAssignment, Oversubscription};
-use crate::collective::{Communicator, ConnectedRanks, StartOptions};
+use crate::collective::{
+    BindPreference, Binding, Communicator, ConnectedRanks, CpuAssignment, Oversubscription,
+    StartOptions,
+};
 use crate::config::RunConfig;
 use crate::crypto::{Domain, Hash, hash_file};
 use crate::data::Dataset;
 use crate::ops::Kernels;
 use crate::parallel::{Mesh, Placement};
-use crate::train;
 use crate::train::Plan;
+use crate::{backend, collective, train};
 
 /// One rank of a job. The default is a job with a single rank.
 ///

@@ -8,16 +8,13 @@ use super::growth::{check_growth, check_growth_is_ahead, has_grown};
 use super::model::{explain, run_of, similar_run};
 use super::start::{FirstState, Start, newest_checkpoint};
 use super::{BEGAN_FROM, Error};
-use crate::checkpoint;
 use crate::checkpoint::Manifest;
 use crate::config::RunConfig;
-use crate::files;
 use crate::metrics::RunFolder;
-use crate::model;
 use crate::model::{Dims, Growth};
 use crate::optim::Schedule;
-use crate::train;
 use crate::train::PrivacyStatement;
+use crate::{checkpoint, files, model, train};
 
 /// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
 /// `neuroshard train`. docs/CONFIG.md lists all settings.

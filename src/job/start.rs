@@ -6,15 +6,13 @@ use std::path::{Path, PathBuf};
 use super::model::{checkpoints_of, explain, run_of};
 use super::resolve::NOT_FROM_PARENT;
 use super::{Error, JobConfig, TOKENIZER_FILE, command_line, plan_for};
-use crate::checkpoint;
 use crate::checkpoint::Manifest;
-use crate::config;
 use crate::config::RunConfig;
 use crate::data::Dataset;
 use crate::metrics::RunFolder;
 use crate::model::Dims;
-use crate::train;
 use crate::train::{Parent, Plan, PrivacyStatement, StartMode};
+use crate::{checkpoint, config, train};
 
 /// What a run starts with.
 #[derive(Clone, Debug)]

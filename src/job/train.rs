@@ -8,9 +8,10 @@ use super::growth::grow_checkpoint;
 use super::model::check_tokenizer_of;
 use super::ranks::{PeakMemory, RankDevice};
 use super::start::{FirstState, Start, newest_checkpoint};
-use super::{Audit, AuditOptions, AuditReport, Error, JobConfig, Rank, RankMesh};
-use super::{all_prefer_amx, attachments, check_vocab, deadline, place_layers};
-use crate::collective;
+use super::{
+    Audit, AuditOptions, AuditReport, Error, JobConfig, Rank, RankMesh, all_prefer_amx,
+    attachments, check_vocab, deadline, place_layers,
+};
 use crate::config::RunConfig;
 use crate::crypto::Hash;
 use crate::data::{Dataset, Loader, PASSAGE, RepeatedText};
@@ -18,9 +19,10 @@ use crate::metrics::RunFolder;
 use crate::model::Dims;
 use crate::ops::Kernels;
 use crate::parallel::Placement;
-use crate::train;
-use crate::train::{Evaluation, LossTrend, Plan, RunEnding, RunOutcome, RunSetup};
-use crate::train::{StopSignal, TrainEvent, Trainer};
+use crate::train::{
+    Evaluation, LossTrend, Plan, RunEnding, RunOutcome, RunSetup, StopSignal, TrainEvent, Trainer,
+};
+use crate::{collective, train};
 
 /// One rank's part of a run, ready to [`train`](Self::train).
 ///

@@ -5,8 +5,7 @@
 
 use std::fmt::Write;
 use std::ops::RangeInclusive;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::Error;
 use super::quote::quote;

@@ -2,18 +2,14 @@
 
 use std::time::Instant;
 
-use super::MemberJob;
-use super::MemberTrainer;
-use super::TrainingEvent;
 use super::replay::UpdateAudit;
 use super::trainer::Phase;
+use super::{MemberJob, MemberTrainer, TrainingEvent};
 use crate::crypto::Hash;
 use crate::diloco;
-use crate::diloco::Cluster;
-use crate::diloco::RoundHost;
+use crate::diloco::{Cluster, RoundHost};
 use crate::protocol::AuditFinding;
-use crate::spool::AuditOrder;
-use crate::spool::Spool;
+use crate::spool::{AuditOrder, Spool};
 
 impl MemberTrainer<'_> {
     /// The next phase of a member whose update for `round` is in flight. Collective.

@@ -9,11 +9,9 @@
 //! from that state is bitwise deterministic, so repeating the round from there is safe. From any
 //! other state, or if the record is lost, the trainer waits for the next round.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::Error;
 use crate::crypto::Hash;

@@ -3,12 +3,7 @@
 use std::path::Path;
 
 use super::WorkCounter;
-use crate::diloco::Cluster;
-use crate::diloco::Error;
-use crate::diloco::Exchange;
-use crate::diloco::Resume;
-use crate::diloco::RoundPhase;
-use crate::diloco::StepRecord;
+use crate::diloco::{Cluster, Error, Exchange, Resume, RoundPhase, StepRecord};
 use crate::protocol::AuditFinding;
 
 /// Hooks for testing a federation with a [`Byzantine`](super::Byzantine) member. The defaults do

@@ -2,10 +2,8 @@
 
 use std::path::PathBuf;
 
-use crate::aggregate;
-use crate::diloco;
-use crate::files;
 use crate::validation::ValidationErrors;
+use crate::{aggregate, diloco, files};
 
 /// Why a member's trainer stops.
 #[derive(Debug, thiserror::Error)]

@@ -10,19 +10,11 @@ use serde::de::DeserializeOwned;
 
 use super::WorkCounter;
 use crate::codec::UpdateId;
-use crate::collective::Communicator;
-use crate::collective::Wire;
-use crate::collective::run_on_rank_zero;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
+use crate::collective::{Communicator, Wire, run_on_rank_zero};
+use crate::crypto::{Domain, Hash};
 use crate::diloco;
-use crate::diloco::Cluster;
-use crate::diloco::Exchange;
-use crate::diloco::RoundResult;
-use crate::spool::Error;
-use crate::spool::ExchangeResult;
-use crate::spool::Spool;
-use crate::spool::UpdateFate;
+use crate::diloco::{Cluster, Exchange, RoundResult};
+use crate::spool::{Error, ExchangeResult, Spool, UpdateFate};
 use crate::train::check_equal;
 
 /// A trainer that has missed more rounds than this restarts from the agreed weights. The ledger

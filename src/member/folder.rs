@@ -2,20 +2,14 @@
 
 use std::convert::Infallible;
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::WorkCounter;
-use super::from_rank_zero;
+use super::{WorkCounter, from_rank_zero};
 use crate::aggregate::Aggregator;
-use crate::checkpoint;
 use crate::collective::run_on_rank_zero;
-use crate::diloco;
-use crate::diloco::Cluster;
-use crate::diloco::Resume;
-use crate::files;
-use crate::train;
+use crate::diloco::{Cluster, Resume};
+use crate::{checkpoint, diloco, files, train};
 
 /// A trainer's directory. Without a usable state, the trainer starts from the agreed weights.
 #[derive(Clone, Debug)]

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use super::BegunRounds;
 use crate::crypto::PeerId;
 use crate::data::Loader;
-use crate::diloco::Resume;
-use crate::diloco::RoundDriver;
+use crate::diloco::{Resume, RoundDriver};
 use crate::train::PrivateTraining;
 
 /// What a member trains.

@@ -4,27 +4,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::MemberJob;
-use super::WorkCounter;
 use super::exchange::SpoolExchange;
 use super::folder::is_connection_lost;
+use super::{MemberJob, WorkCounter};
 use crate::codec::UpdateId;
 use crate::crypto::Hash;
-use crate::diloco;
-use crate::diloco::AdvanceOutcome;
-use crate::diloco::Cluster;
-use crate::diloco::RoundHost;
-use crate::diloco::RoundResult;
-use crate::diloco::StepAssignment;
-use crate::diloco::steps_before_segment;
+use crate::diloco::{
+    AdvanceOutcome, Cluster, RoundHost, RoundResult, StepAssignment, steps_before_segment,
+};
 use crate::error_chain::one_line;
 use crate::protocol::AuditFinding;
-use crate::spool::AuditOrder;
-use crate::spool::ExchangeResult;
-use crate::spool::StateBefore;
-use crate::train;
-use crate::train::StopReasons;
-use crate::train::all_reduce_or;
+use crate::spool::{AuditOrder, ExchangeResult, StateBefore};
+use crate::train::{StopReasons, all_reduce_or};
+use crate::{diloco, train};
 
 /// An audit of one update.
 pub(super) struct UpdateAudit<'a> {

@@ -2,41 +2,23 @@
 
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::Behavior;
-use super::Error;
-use super::MemberJobs;
-use super::TrainerFolder;
-use super::WorkCounter;
 use super::exchange::SpoolExchange;
-use super::from_rank_zero;
+use super::{Behavior, Error, MemberJobs, TrainerFolder, WorkCounter, from_rank_zero};
 use crate::aggregate::Aggregator;
 use crate::codec::UpdateId;
-use crate::collective::Communicator;
-use crate::collective::run_on_rank_zero;
+use crate::collective::{Communicator, run_on_rank_zero};
 use crate::crypto::Hash;
 use crate::diloco;
-use crate::diloco::AdvanceOutcome;
-use crate::diloco::Cluster;
-use crate::diloco::Exchange;
-use crate::diloco::RoundHost;
-use crate::diloco::RoundPhase;
-use crate::diloco::RoundRecord;
-use crate::diloco::RoundResult;
-use crate::diloco::StepAssignment;
-use crate::diloco::StepRecord;
-use crate::diloco::saved_own_state_hash;
-use crate::genesis::Genesis;
-use crate::genesis::UpdateFormat;
+use crate::diloco::{
+    AdvanceOutcome, Cluster, Exchange, RoundHost, RoundPhase, RoundRecord, RoundResult,
+    StepAssignment, StepRecord, saved_own_state_hash,
+};
+use crate::genesis::{Genesis, UpdateFormat};
 use crate::protocol::AuditFinding;
-use crate::spool::AuditOrder;
-use crate::spool::Spool;
-use crate::spool::UpdateWork;
-use crate::train::StopReasons;
-use crate::train::StopSignal;
-use crate::train::Timeouts;
+use crate::spool::{AuditOrder, Spool, UpdateWork};
+use crate::train::{StopReasons, StopSignal, Timeouts};
 
 /// The inputs of a [`MemberTrainer`].
 pub struct MemberSetup<'a> {

@@ -1,8 +1,7 @@
 //! The `[metrics]` table of a config file.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// `[metrics]`: what a run logs in addition to `metrics.jsonl`, which is always written. It never
 /// affects results.

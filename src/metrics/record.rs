@@ -3,9 +3,7 @@
 //! Readers tolerate lines from other versions: a missing number, or null (JSON's encoding of
 //! non-finite values), reads as NaN. Everything except timings is deterministic across machines.
 
-use serde::Deserialize;
-use serde::Deserializer;
-use serde::Serialize;
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// One line: a JSON object. Its `kind` says what it is.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

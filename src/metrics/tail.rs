@@ -4,8 +4,7 @@ use std::fs::File;
 use std::io;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::MetricsRecord;
 

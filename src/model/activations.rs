@@ -6,11 +6,8 @@
 use std::ops::Range;
 
 use super::config::Dims;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
+use crate::ops::{Kernels, OpError, Precision};
+use crate::tensor::{DType, Tensor};
 
 /// The activations of one block.
 #[derive(Debug)]

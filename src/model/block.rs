@@ -1,19 +1,12 @@
 //! One transformer block: forward, and backward as its mirror image. Steps have the same numbers in
 //! both.
 
-use super::ModelError;
-use super::WithContext;
-use super::activations::BackwardScratch;
-use super::activations::BlockActivations;
+use super::activations::{BackwardScratch, BlockActivations};
 use super::params::BlockParams;
 use super::pass::Pass;
-use crate::ops::OpError;
-use crate::ops::attention;
-use crate::ops::matmul;
+use super::{ModelError, WithContext};
 use crate::ops::matmul::AccumulatorInit;
-use crate::ops::rmsnorm;
-use crate::ops::rope;
-use crate::ops::swiglu;
+use crate::ops::{OpError, attention, matmul, rmsnorm, rope, swiglu};
 use crate::tensor::Tensor;
 
 /// Runs a block from its normalized input up to SwiGLU. This computes all activations that backward

@@ -8,15 +8,9 @@ use std::ops::Range;
 
 use super::config::Dims;
 use super::head::HeadParams;
-use super::params::BlockParams;
-use super::params::Params;
-use super::params::is_embedding;
-use super::params::is_norm;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::elementwise;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
+use super::params::{BlockParams, Params, is_embedding, is_norm};
+use crate::ops::{Kernels, OpError, elementwise};
+use crate::tensor::{DType, Tensor};
 
 /// One value per weight of a bucket.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,8 +1,7 @@
 //! The model's sizes: presets, and the table `[model]` of a config file.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::validation::ValidationErrors;
 

@@ -8,16 +8,9 @@ use std::collections::VecDeque;
 
 use rayon::prelude::*;
 
-use super::KvCache;
-use super::ModelError;
-use super::NewTokens;
-use super::PackedModel;
-use super::Sampling;
-use super::sample_token;
-use crate::ops::Kernels;
-use crate::ops::run_in_pool;
-use crate::rng::Address;
-use crate::rng::Purpose;
+use super::{KvCache, ModelError, NewTokens, PackedModel, Sampling, sample_token};
+use crate::ops::{Kernels, run_in_pool};
+use crate::rng::{Address, Purpose};
 
 /// A prompt to complete.
 #[derive(Clone, Debug)]

@@ -3,24 +3,14 @@
 
 use std::ops::Range;
 
-use super::ModelError;
-use super::WithContext;
 use super::head::to_host;
 use super::packed::PackedModel;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::attention;
-use crate::ops::elementwise;
-use crate::ops::embedding;
-use crate::ops::matmul;
+use super::{ModelError, WithContext};
 use crate::ops::matmul::PackedWeight;
-use crate::ops::rmsnorm;
-use crate::ops::rope;
-use crate::ops::run_in_pool;
-use crate::ops::swiglu;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::View;
+use crate::ops::{
+    Kernels, OpError, attention, elementwise, embedding, matmul, rmsnorm, rope, run_in_pool, swiglu,
+};
+use crate::tensor::{DType, Tensor, View};
 
 /// The KV cache of one sequence.
 #[derive(Debug)]

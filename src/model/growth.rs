@@ -16,9 +16,7 @@
 use rayon::prelude::*;
 
 use super::config::Dims;
-use super::params::INIT_STD;
-use super::params::Params;
-use super::params::is_norm;
+use super::params::{INIT_STD, Params, is_norm};
 use crate::rng;
 use crate::validation::ValidationErrors;
 

@@ -4,23 +4,12 @@ use std::ops::Range;
 
 use half::bf16;
 
-use super::ModelError;
-use super::WithContext;
-use super::activations::HeadScratch;
-use super::activations::MicroBatchActivations;
-use super::activations::Scratch;
+use super::activations::{HeadScratch, MicroBatchActivations, Scratch};
 use super::pass::Pass;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::cross_entropy;
-use crate::ops::elementwise;
-use crate::ops::matmul;
+use super::{ModelError, WithContext};
 use crate::ops::matmul::AccumulatorInit;
-use crate::ops::rmsnorm;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::ops::{Kernels, OpError, cross_entropy, elementwise, matmul, rmsnorm};
+use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// The weights of the head, or their gradients.
 #[derive(Clone, Copy, Debug)]

@@ -19,47 +19,24 @@ mod pass;
 mod sampling;
 mod size_line;
 
-pub use activations::ActivationMode;
-pub use activations::ActivationSpec;
-pub use activations::Activations;
-pub use activations::BlockActivations;
-pub use activations::MicroBatchActivations;
-pub use activations::Scratch;
-pub use bucket::Bucket;
-pub use bucket::TiedHead;
-pub use config::Config;
-pub use config::Dims;
-pub use config::PRESETS;
-pub use config::Preset;
-pub use config::shortest_decimal;
-pub use decoding_batch::DecodingBatch;
-pub use decoding_batch::DecodingRequest;
-pub use generate::KvCache;
-pub use generate::NewTokens;
-pub use growth::GrownState;
-pub use growth::Growth;
+pub use activations::{
+    ActivationMode, ActivationSpec, Activations, BlockActivations, MicroBatchActivations, Scratch,
+};
+pub use bucket::{Bucket, TiedHead};
+pub use config::{Config, Dims, PRESETS, Preset, shortest_decimal};
+pub use decoding_batch::{DecodingBatch, DecodingRequest};
+pub use generate::{KvCache, NewTokens};
+pub use growth::{GrownState, Growth};
 pub use head::HeadParams;
-pub use memory::ActivationSizes;
-pub use memory::WeightSizes;
-pub use neurollm::Gradients;
-pub use neurollm::MicroBatch;
-pub use neurollm::NeuroLlm;
+pub use memory::{ActivationSizes, WeightSizes};
+pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
 pub use packed::PackedModel;
-pub use params::BlockMatrix;
-pub use params::BlockParams;
-pub use params::Initialization;
-pub use params::MatrixWeight;
-pub use params::Params;
-pub use params::compute_dtype;
-pub use params::initial_weight;
-pub use params::is_block_matrix;
-pub use params::is_embedding;
-pub use params::is_norm;
-pub use params::to_compute_dtype;
-pub use pass::ModelContext;
-pub use pass::Pass;
-pub use sampling::Sampling;
-pub use sampling::sample_token;
+pub use params::{
+    BlockMatrix, BlockParams, Initialization, MatrixWeight, Params, compute_dtype, initial_weight,
+    is_block_matrix, is_embedding, is_norm, to_compute_dtype,
+};
+pub use pass::{ModelContext, Pass};
+pub use sampling::{Sampling, sample_token};
 
 use crate::ops::OpError;
 

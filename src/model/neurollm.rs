@@ -1,20 +1,14 @@
 //! The whole model on one device.
 
-use super::Activations;
-use super::ModelError;
-use super::WithContext;
 use super::activations::ActivationMode;
 use super::config::Dims;
 use super::head::HeadParams;
-use super::params::Params;
-use super::params::to_compute_dtype;
+use super::params::{Params, to_compute_dtype};
 use super::pass::ModelContext;
-use crate::ops::Kernels;
-use crate::ops::Precision;
-use crate::ops::elementwise;
+use super::{Activations, ModelError, WithContext};
 use crate::ops::matmul::AccumulatorInit;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
+use crate::ops::{Kernels, Precision, elementwise};
+use crate::tensor::{DType, Tensor};
 
 /// The weights on a device, and the other data that forward needs.
 #[derive(Debug)]

@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use super::ModelError;
-use super::WithContext;
 use super::neurollm::NeuroLlm;
 use super::params::BlockParams;
 use super::pass::ModelContext;
-use crate::ops::Kernels;
-use crate::ops::matmul;
+use super::{ModelError, WithContext};
 use crate::ops::matmul::PackedWeight;
+use crate::ops::{Kernels, matmul};
 use crate::tensor::Tensor;
 
 /// A model whose weights are packed for matmuls of few rows. Any number of sequences can use it.

@@ -8,13 +8,9 @@
 use std::ops::Range;
 
 use super::config::Dims;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::elementwise;
+use crate::ops::{Kernels, OpError, Precision, elementwise};
 use crate::rng;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
+use crate::tensor::{DType, Tensor};
 
 macro_rules! weights {
     ($(#[$doc:meta])* $name:ident($m:ident) {

@@ -6,25 +6,14 @@
 
 use std::ops::Range;
 
-use super::ModelError;
-use super::WithContext;
-use super::activations::MicroBatchActivations;
-use super::activations::Scratch;
-use super::block;
+use super::activations::{MicroBatchActivations, Scratch};
 use super::config::Dims;
 use super::neurollm::MicroBatch;
 use super::params::BlockParams;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::attention;
-use crate::ops::elementwise;
-use crate::ops::embedding;
+use super::{ModelError, WithContext, block};
 use crate::ops::matmul::AccumulatorInit;
-use crate::ops::rmsnorm;
-use crate::ops::rope;
-use crate::tensor::Tensor;
-use crate::tensor::View;
+use crate::ops::{Kernels, OpError, Precision, attention, elementwise, embedding, rmsnorm, rope};
+use crate::tensor::{Tensor, View};
 
 /// The sizes of a model, its profile, and its rotary tables.
 #[derive(Debug)]

@@ -1,7 +1,6 @@
 //! Chooses the next token from the logits: greedy, temperature, top-k, top-p.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// How to choose the next token.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

@@ -7,20 +7,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Error;
 use super::status::short_id;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::PeerSignature;
-use crate::crypto::SigningKey;
+use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 use crate::files;
-use crate::genesis::Genesis;
-use crate::genesis::GenesisMember;
-use crate::genesis::is_plain_name;
+use crate::genesis::{Genesis, GenesisMember, is_plain_name};
 use crate::p2p::PeerAddress;
 use crate::protocol::Ledger;
 

@@ -2,24 +2,15 @@
 
 use std::fs::File;
 use std::io;
-use std::io::BufReader;
-use std::io::BufWriter;
-use std::io::Read;
-use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::io::{BufReader, BufWriter, Read, Write};
+use std::path::{Path, PathBuf};
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Error;
 use super::store::StoredChain;
 use crate::files;
-use crate::protocol::Block;
-use crate::protocol::Ledger;
-use crate::protocol::MAX_BLOCK_BYTES;
-use crate::protocol::MAX_SNAPSHOT_BYTES;
-use crate::protocol::SnapshotError;
+use crate::protocol::{Block, Ledger, MAX_BLOCK_BYTES, MAX_SNAPSHOT_BYTES, SnapshotError};
 
 /// A file with blocks, being read.
 pub struct ChainFile {

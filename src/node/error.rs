@@ -3,19 +3,12 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::crypto::Hash;
-use crate::crypto::KeyError;
-use crate::crypto::PeerId;
-use crate::diloco;
-use crate::files;
+use crate::crypto::{Hash, KeyError, PeerId};
 use crate::p2p::StartError;
-use crate::protocol::Offence;
-use crate::protocol::Refusal;
-use crate::protocol::SnapshotError;
 use crate::protocol::consensus::ConsensusError;
-use crate::spool;
-use crate::train;
+use crate::protocol::{Offence, Refusal, SnapshotError};
 use crate::validation::ValidationErrors;
+use crate::{diloco, files, spool, train};
 
 /// The remedy if the folder is lost. At once, the node could contradict votes that it does not remember.
 const NEW_FOLDER: &str = "wait until the others have completed a few more rounds, then start with \

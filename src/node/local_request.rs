@@ -3,30 +3,20 @@
 //! A command writes `requests/NUMBER`, and waits for `requests/NUMBER.answer`. The node looks four times a second.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread::sleep;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Error;
 use super::chain_file::write_chain;
 use super::received_transfers::ReceivedTransfers;
 use super::runtime::database;
 use super::store::Store;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::random_bytes;
+use crate::crypto::{Hash, PeerId, random_bytes};
 use crate::files;
-use crate::protocol::Block;
-use crate::protocol::CertifiedLedger;
-use crate::protocol::Ledger;
-use crate::protocol::Refusal;
-use crate::protocol::RefusalReason;
-use crate::protocol::Transaction;
+use crate::protocol::{Block, CertifiedLedger, Ledger, Refusal, RefusalReason, Transaction};
 
 /// What a command wants.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -3,16 +3,13 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::Error;
 use super::address_book::AddressBook;
 use crate::crypto::PeerId;
 use crate::files;
-use crate::protocol::Ledger;
-use crate::protocol::Member;
-use crate::protocol::MemberStanding;
+use crate::protocol::{Ledger, Member, MemberStanding};
 
 /// The members after a block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

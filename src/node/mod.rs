@@ -26,56 +26,27 @@ mod store;
 mod timers;
 
 pub use address_book::SignedContact;
-pub use chain_file::ChainFile;
-pub use chain_file::ChainFileError;
+pub use chain_file::{ChainFile, ChainFileError};
 pub use directory::{KEY_FILE, check_directory, load_or_create_key};
 pub use error::Error;
-pub use join::Entrance;
-pub use join::JoinError;
-pub use join::Newcomer;
-pub use join::admission::AdmissionProgress;
-pub use join::admission::AdmissionRefusal;
-pub use join::admission::Welcome;
-pub use join::invitation::Invitation;
-pub use join::invitation::InvitationError;
+pub use join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
+pub use join::invitation::{Invitation, InvitationError};
 pub use join::preflight::Readiness;
-pub use local_request::export_chain;
-pub use local_request::read_decided_ledger;
-pub use local_request::read_ledger;
-pub use local_request::read_received_transfers;
-pub use local_request::submit_transaction;
-pub use member_list::ListedMember;
-pub use member_list::MemberList;
-pub use outer::OuterModel;
-pub use outer::OuterStep;
-pub use outer::file::RestoreError;
-pub use outer::file::SavedOuter;
+pub use join::{Entrance, JoinError, Newcomer};
+pub use local_request::{
+    export_chain, read_decided_ledger, read_ledger, read_received_transfers, submit_transaction,
+};
+pub use member_list::{ListedMember, MemberList};
+pub use outer::file::{RestoreError, SavedOuter};
 pub use outer::snapshot::OuterSnapshot;
+pub use outer::{OuterModel, OuterStep};
 pub use received_transfers::ReceivedTransfers;
-pub use runtime::BLOBS;
-pub use runtime::NodeSetup;
-pub use runtime::OUTER_STATE;
-pub use runtime::Report;
-pub use runtime::SPOOL;
-pub use runtime::accept_newcomer;
-pub use runtime::invite;
-pub use runtime::run;
-pub use runtime::vote_at_once;
-pub use status::ConvictionStatus;
-pub use status::ExchangeStatus;
-pub use status::FundsStatus;
-pub use status::MemberStatus;
-pub use status::NodePhase;
-pub use status::NodeStatus;
-pub use status::OwnContribution;
-pub use status::OwnWork;
-pub use status::PaymentStatus;
-pub use status::describe_batches;
-pub use status::overview::Condition;
-pub use status::overview::Fact;
-pub use status::overview::StartCommands;
-pub use status::overview::Topic;
-pub use status::page::ContinueText;
-pub use status::page::PageServer;
-pub use status::short_id;
-pub use status::unix_time;
+pub use runtime::{
+    BLOBS, NodeSetup, OUTER_STATE, Report, SPOOL, accept_newcomer, invite, run, vote_at_once,
+};
+pub use status::overview::{Condition, Fact, StartCommands, Topic};
+pub use status::page::{ContinueText, PageServer};
+pub use status::{
+    ConvictionStatus, ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus,
+    OwnContribution, OwnWork, PaymentStatus, describe_batches, short_id, unix_time,
+};

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Error;
 use super::store::StoredChain;

@@ -1,11 +1,9 @@
 //! Requests between nodes, over [`Network::ask`](crate::p2p::Network::ask).
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::address_book::SignedContact;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
 use crate::p2p::MAX_REQUEST_BYTES;
 use crate::protocol::Transaction;
 

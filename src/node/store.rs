@@ -1,22 +1,16 @@
 //! Durable storage: the chain, the consensus write-ahead log, and this member's signed statements.
 
 use std::io;
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
 use borsh::BorshDeserialize;
-use redb::Database;
-use redb::ReadableDatabase;
-use redb::ReadableTable;
-use redb::TableDefinition;
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::Error;
 use crate::crypto::Hash;
-use crate::protocol::Block;
-use crate::protocol::Ledger;
-use crate::protocol::Transaction;
+use crate::protocol::{Block, Ledger, Transaction};
 
 /// Blocks with their certificates, by height.
 const BLOCKS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("blocks");
@@ -292,12 +286,7 @@ const KEPT_STATEMENTS: u64 = 1024;
 mod tests {
     use super::*;
     use crate::crypto::SigningKey;
-    use crate::protocol::Economy;
-    use crate::protocol::GrowthRules;
-    use crate::protocol::Member;
-    use crate::protocol::Payload;
-    use crate::protocol::Quorum;
-    use crate::protocol::Rules;
+    use crate::protocol::{Economy, GrowthRules, Member, Payload, Quorum, Rules};
 
     fn first() -> (SigningKey, Ledger) {
         let key = SigningKey::from_secret(&[1; 32]);

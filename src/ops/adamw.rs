@@ -14,9 +14,7 @@
 //! `inv_sqrt_bias2 = 1 / sqrt(1 - beta2^t)`, `decay = 1 - lr * weight_decay`.
 
 use super::{Kernels, OpError, expect_dtype, expect_shape};
-use crate::tensor::DType;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{DType, View, ViewMut};
 
 /// The scalars of one step. They are the same for all tensors.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -26,8 +26,7 @@
 //! units of log2, and docs/ARITHMETIC.md, 16.7 has the formulas.
 
 use super::{Kernels, OpError, Precision, expect_shape};
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{View, ViewMut};
 
 /// Keys in a tile of the online softmax. Results depend on it.
 pub const KEY_TILE: usize = 128;

@@ -11,9 +11,7 @@
 //! of the logits.
 
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape};
-use crate::tensor::DType;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{DType, View, ViewMut};
 
 /// Arguments of [`forward`].
 #[derive(Debug)]

@@ -4,11 +4,7 @@
 //! even, and subnormal numbers stay.
 
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_shape};
-use crate::tensor::DType;
-use crate::tensor::HostBuffer;
-use crate::tensor::MemMut;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{DType, HostBuffer, MemMut, View, ViewMut};
 
 /// Sets every element to `value`, rounded if the tensor is bf16. `out` is f32 or bf16.
 pub fn fill(kernels: &dyn Kernels, out: ViewMut<'_>, value: f32) -> Result<(), OpError> {

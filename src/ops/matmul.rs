@@ -9,9 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::{Kernels, OpError, Precision, expect_matrix, expect_shape};
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{Tensor, View, ViewMut};
 
 /// Arguments of [`forward`].
 #[derive(Debug)]

@@ -21,17 +21,12 @@ pub mod swiglu;
 
 use std::any::Any;
 use std::fmt::Debug;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::tensor::DType;
-use crate::tensor::Element;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{DType, Element, Tensor, View, ViewMut};
 
 /// All operations of the model, on one device.
 ///

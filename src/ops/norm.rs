@@ -4,8 +4,7 @@
 //! a butterfly). The blocks are added in ascending order in f64.
 
 use super::{Kernels, OpError, expect_dtype, expect_shape};
-use crate::tensor::DType;
-use crate::tensor::View;
+use crate::tensor::{DType, View};
 
 /// Elements in a block.
 pub const BLOCK: usize = 4096;

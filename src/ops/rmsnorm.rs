@@ -11,9 +11,7 @@
 //! docs/ARITHMETIC.md, sections 5 and 16.5.
 
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape};
-use crate::tensor::DType;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{DType, View, ViewMut};
 
 /// With bf16 activations, weight gradients are summed in groups of this many rows.
 pub const GROUP_ROWS: usize = 64;

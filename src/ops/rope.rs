@@ -9,9 +9,7 @@
 //! to the type of `x`.
 
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape};
-use crate::tensor::DType;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{DType, View, ViewMut};
 
 /// The direction of the rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

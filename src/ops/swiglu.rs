@@ -8,8 +8,7 @@
 //! all bf16. bf16 inputs are widened first, and results are rounded at the end.
 
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape};
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{View, ViewMut};
 
 /// Arguments of [`forward`].
 #[derive(Debug)]

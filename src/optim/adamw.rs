@@ -2,11 +2,8 @@
 
 use super::Config;
 use crate::model::is_norm;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::adamw;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::ops::{Kernels, OpError, adamw};
+use crate::tensor::{View, ViewMut};
 
 /// The scalars of one AdamW step. They can be applied to all weights, in parts of any size.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -1,8 +1,6 @@
 //! Default hyperparameters of a new run, derived from the model and batch sizes.
 
-use super::Config;
-use super::InnerOptimizer;
-use super::Schedule;
+use super::{Config, InnerOptimizer, Schedule};
 
 /// The quantities that determine the default hyperparameters.
 #[derive(Clone, Copy, Debug)]

@@ -7,20 +7,13 @@ mod muon;
 mod schedule;
 
 pub use adamw::AdamWStep;
-pub use clip::GradNorm;
-pub use clip::clip_scale;
-pub use defaults::TrainingExtent;
-pub use defaults::best_batch_tokens;
-pub use defaults::suits_query_key_lr_factor;
-pub use muon::MuonStep;
-pub use muon::Orthogonalizer;
-pub use muon::norms;
-pub use schedule::Schedule;
-pub use schedule::new_layer_factor;
+pub use clip::{GradNorm, clip_scale};
+pub use defaults::{TrainingExtent, best_batch_tokens, suits_query_key_lr_factor};
+pub use muon::{MuonStep, Orthogonalizer, norms};
+pub use schedule::{Schedule, new_layer_factor};
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::validation::ValidationErrors;
 

@@ -8,18 +8,9 @@
 use std::collections::BTreeSet;
 
 use super::Config;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::adamw;
-use crate::ops::elementwise;
-use crate::ops::matmul;
 use crate::ops::matmul::AccumulatorInit;
-use crate::ops::norm;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::ops::{Kernels, OpError, Precision, adamw, elementwise, matmul, norm};
+use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// The scalars of one step of Muon. Its two parts are [`Self::update_momentum`] and [`Self::update_weights`]. In
 /// between, [`Orthogonalizer`] needs whole matrices.

@@ -6,8 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use iroh::address_lookup::memory::MemoryLookup;
-use iroh::endpoint::{AfterHandshakeOutcome, BeforeConnectOutcome, EndpointHooks};
-use iroh::endpoint::{Builder, Connection, QuicTransportConfig, VarInt, presets};
+use iroh::endpoint::{
+    AfterHandshakeOutcome, BeforeConnectOutcome, Builder, Connection, EndpointHooks,
+    QuicTransportConfig, VarInt, presets,
+};
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey};
 use noq_proto::congestion::{Bbr3Config, CubicConfig};
 

@@ -25,16 +25,13 @@ mod peer;
 mod requests;
 mod streams;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::Arc;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use iroh::Endpoint;
-use iroh::TransportAddr;
 use iroh::address_lookup::memory::MemoryLookup;
 use iroh::protocol::Router;
+use iroh::{Endpoint, TransportAddr};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 

@@ -7,8 +7,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use iroh::endpoint::{ConnectError, ConnectingError, Connection, ConnectionError, Incoming};
-use iroh::endpoint::{QuicTransportConfig, RecvStream, SendStream};
+use iroh::endpoint::{
+    ConnectError, ConnectingError, Connection, ConnectionError, Incoming, QuicTransportConfig,
+    RecvStream, SendStream,
+};
 use iroh::{Endpoint, EndpointAddr};
 use tokio::io::{Join, join};
 use tokio::sync::Semaphore;

@@ -3,12 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use rustix::process::Resource;
-use rustix::process::getrlimit;
+use rustix::process::{Resource, getrlimit};
 
 use super::config::Config;
-use crate::collective::Communicator;
-use crate::collective::Error;
+use crate::collective::{Communicator, Error};
 use crate::ops::DeviceMemory;
 
 /// Memory that each rank of `world` may use, in bytes, by world rank. Collective.

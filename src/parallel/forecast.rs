@@ -7,8 +7,7 @@
 use serde::Serialize;
 
 use super::config::Zero;
-use super::matrices::muon_flops;
-use super::matrices::muon_traffic;
+use super::matrices::{muon_flops, muon_traffic};
 use super::memory::{Buckets, RankPosition, TensorKind};
 use super::placement::{Placement, PlacementInput, StageCosts};
 use crate::model::ActivationMode;

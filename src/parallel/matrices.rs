@@ -2,13 +2,9 @@
 
 use std::cmp::Reverse;
 
-use super::memory::RankPosition;
-use super::memory::TrainingJob;
-use crate::model::BlockMatrix;
-use crate::model::Dims;
-use crate::model::WeightSizes;
-use crate::optim::InnerOptimizer;
-use crate::optim::Orthogonalizer;
+use super::memory::{RankPosition, TrainingJob};
+use crate::model::{BlockMatrix, Dims, WeightSizes};
+use crate::optim::{InnerOptimizer, Orthogonalizer};
 
 /// The matrices of a block, each with the data-parallel rank that orthogonalizes it.
 pub fn matrix_owners(dims: &Dims, dp_size: usize) -> Vec<(BlockMatrix, usize)> {

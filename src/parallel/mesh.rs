@@ -3,9 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::collective::Communicator;
-use crate::collective::DeviceCommunicator;
-use crate::collective::Error;
+use crate::collective::{Communicator, DeviceCommunicator, Error};
 
 /// The position of this rank. World rank = `stage * dp_size + dp_rank`. So the data-parallel ranks of a
 /// stage, which communicate most, have consecutive numbers and usually share a host.

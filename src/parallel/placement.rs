@@ -14,11 +14,9 @@ use std::ops::Range;
 use serde::Serialize;
 
 use super::memory::{RankMemory, RankPosition, TrainingJob};
-use super::mesh::MeshError;
-use super::mesh::data_parallel_size;
+use super::mesh::{MeshError, data_parallel_size};
 use super::remedy::{self, DoesNotFit};
-use crate::model::ActivationMode;
-use crate::model::WeightSizes;
+use crate::model::{ActivationMode, WeightSizes};
 
 /// A job and its ranks.
 #[derive(Clone, Debug, PartialEq)]

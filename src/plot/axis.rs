@@ -1,7 +1,6 @@
 //! Maps values to axis positions, and chooses tick marks.
 
-use super::number::format_si;
-use super::number::trim_zeros;
+use super::number::{format_si, trim_zeros};
 
 /// The scale of an axis.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -2,16 +2,11 @@
 
 use std::fmt::Write;
 
-use super::axis::AxisRange;
-use super::axis::Scale;
-use super::bucket::Bucket;
-use super::bucket::buckets;
-use super::number::format_number;
-use super::number::format_si;
+use super::axis::{AxisRange, Scale};
+use super::bucket::{Bucket, buckets};
+use super::number::{format_number, format_si};
 use super::style::STYLE;
-use super::svg::escape_html;
-use super::svg::line;
-use super::svg::text;
+use super::svg::{escape_html, line, text};
 
 /// An axis of a chart.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -12,13 +12,8 @@ mod style;
 mod svg;
 
 pub use axis::Scale;
-pub use chart::Axis;
-pub use chart::Chart;
-pub use chart::Series;
-pub use number::format_duration;
-pub use number::format_number;
-pub use number::format_si;
+pub use chart::{Axis, Chart, Series};
+pub use number::{format_duration, format_number, format_si};
 pub use style::STYLE;
 pub use svg::escape_html;
-pub(crate) use svg::line;
-pub(crate) use svg::text;
+pub(crate) use svg::{line, text};

@@ -1,14 +1,9 @@
 //! Audits (Proof of Neural Work): a member replays another's update and reports its finding.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
-use serde::Deserialize;
-use serde::Serialize;
+use borsh::{BorshDeserialize, BorshSerialize};
+use serde::{Deserialize, Serialize};
 
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::SigningKey;
+use crate::crypto::{Domain, Hash, PeerId, SigningKey};
 
 /// An auditor's verdict after replaying an update.
 #[derive(

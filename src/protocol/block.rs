@@ -1,12 +1,10 @@
 //! A block: transactions in consensus order.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Transaction;
 use super::transaction::encode;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
+use crate::crypto::{Domain, Hash};
 
 /// The most transactions in a block.
 pub const MAX_TRANSACTIONS: usize = 1024;

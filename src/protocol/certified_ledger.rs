@@ -6,19 +6,11 @@
 //! one of these is honest. Light clients of Tendermint do the same (Braithwaite et al. 2020,
 //! arXiv:2010.07031).
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 use thiserror::Error;
 
-use super::Block;
-use super::Ledger;
-use super::Member;
-use super::Refusal;
-use super::Rules;
-use super::SnapshotError;
-use super::consensus::CertificateError;
-use super::consensus::signers;
-use super::consensus::verify_certificate;
+use super::consensus::{CertificateError, signers, verify_certificate};
+use super::{Block, Ledger, Member, Refusal, Rules, SnapshotError};
 
 /// A ledger, and the decided block that follows it and proves it.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -3,14 +3,10 @@
 use std::fmt;
 use std::str::FromStr;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Deserializer;
-use serde::Serialize;
-use serde::de;
 use serde::de::Visitor;
+use serde::{Deserialize, Deserializer, Serialize, de};
 use thiserror::Error;
 
 /// One NEURO. Every amount is a whole number of atoms.

@@ -4,25 +4,13 @@
 //! and the root covers all members and the Merkle root of the accounts. As for [`CertifiedLedger`](super::CertifiedLedger),
 //! the signers must have more than a third of the stake that the reader knows.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 use thiserror::Error;
 
-use super::AccountProof;
-use super::Block;
-use super::Conviction;
-use super::Ledger;
-use super::LedgerHead;
-use super::Member;
-use super::MemberRecord;
-use super::Quorum;
-use super::consensus::CertificateError;
-use super::consensus::signers;
-use super::consensus::verify_certificate;
-use super::ledger::root_of_convictions;
-use super::ledger::root_of_members;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use super::consensus::{CertificateError, signers, verify_certificate};
+use super::ledger::{root_of_convictions, root_of_members};
+use super::{AccountProof, Block, Conviction, Ledger, LedgerHead, Member, MemberRecord, Quorum};
+use crate::crypto::{Hash, PeerId};
 
 /// What the ledger says about one key.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -27,68 +27,23 @@ pub mod replica;
 mod rules;
 mod transaction;
 
-pub use audit::AuditChance;
-pub use audit::AuditFinding;
-pub use audit::AuditSampler;
-pub use audit::Offence;
-pub use block::Block;
-pub use block::MAX_BLOCK_BYTES;
-pub use block::MAX_TRANSACTIONS;
-pub use certified_ledger::CertifiedLedger;
-pub use certified_ledger::CertifiedLedgerError;
-pub use economy::ATOMS_PER_NEURO;
-pub use economy::Amount;
-pub use economy::AmountParseError;
-pub use economy::Economy;
-pub use economy::MAX_REWARD_PERCENT;
-pub use economy::MAX_SUPPLY;
-pub use ledger::Account;
-pub use ledger::AccountProof;
-pub use ledger::Conviction;
-pub use ledger::CountedUpdate;
-pub use ledger::DataShare;
-pub use ledger::ExchangePhase;
-pub use ledger::ExchangeRecord;
-pub use ledger::Ledger;
-pub use ledger::LedgerEvent;
-pub use ledger::LedgerHead;
-pub use ledger::LedgerProof;
-pub use ledger::MAX_SNAPSHOT_BYTES;
-pub use ledger::MemberFunds;
-pub use ledger::MemberRecord;
-pub use ledger::MemberStanding;
-pub use ledger::MissingPart;
-pub use ledger::ModelGrowths;
-pub use ledger::NewcomerLimit;
-pub use ledger::PassReason;
-pub use ledger::PayReason;
-pub use ledger::RULES_VERSION;
-pub use ledger::Refusal;
-pub use ledger::RefusalReason;
-pub use ledger::RulesUpgrade;
-pub use ledger::SnapshotError;
-pub use ledger::Supply;
-pub use ledger::UPGRADE_NOTICE;
-pub use ledger::UpdateRecord;
-pub use ledger::UpdateTraffic;
-pub use ledger::WEIGHT_ONE;
-pub use light_proof::LightProof;
-pub use light_proof::LightProofError;
-pub use light_proof::ProvedRecord;
+pub use audit::{AuditChance, AuditFinding, AuditSampler, Offence};
+pub use block::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS};
+pub use certified_ledger::{CertifiedLedger, CertifiedLedgerError};
+pub use economy::{
+    ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_REWARD_PERCENT, MAX_SUPPLY,
+};
+pub use ledger::{
+    Account, AccountProof, Conviction, CountedUpdate, DataShare, ExchangePhase, ExchangeRecord,
+    Ledger, LedgerEvent, LedgerHead, LedgerProof, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord,
+    MemberStanding, MissingPart, ModelGrowths, NewcomerLimit, PassReason, PayReason, RULES_VERSION,
+    Refusal, RefusalReason, RulesUpgrade, SnapshotError, Supply, UPGRADE_NOTICE, UpdateRecord,
+    UpdateTraffic, WEIGHT_ONE,
+};
+pub use light_proof::{LightProof, LightProofError, ProvedRecord};
 pub use quorum::Quorum;
-pub use rules::GrowthRules;
-pub use rules::MAX_BATCHES;
-pub use rules::MAX_KEPT_EXCHANGES;
-pub use rules::MAX_MEMBERS;
-pub use rules::MAX_MODEL_SIZES;
-pub use rules::MAX_OPEN_EXCHANGES;
-pub use rules::MAX_STAKE;
-pub use rules::Member;
-pub use rules::ModelSize;
-pub use rules::Rules;
-pub use rules::RulesError;
-pub use transaction::MAX_SEGMENTS;
-pub use transaction::Payload;
-pub use transaction::Receipt;
-pub use transaction::Transaction;
-pub use transaction::UpdateBlob;
+pub use rules::{
+    GrowthRules, MAX_BATCHES, MAX_KEPT_EXCHANGES, MAX_MEMBERS, MAX_MODEL_SIZES, MAX_OPEN_EXCHANGES,
+    MAX_STAKE, Member, ModelSize, Rules, RulesError,
+};
+pub use transaction::{MAX_SEGMENTS, Payload, Receipt, Transaction, UpdateBlob};

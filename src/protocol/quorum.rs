@@ -1,7 +1,6 @@
 //! Stake-weighted quorums.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 /// The share of the validators' stake that decides. A federation chooses it at its beginning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

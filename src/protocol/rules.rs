@@ -1,17 +1,12 @@
 //! The parameters of the genesis file that the ledger enforces.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 use thiserror::Error;
 
-use super::Economy;
-use super::MAX_REWARD_PERCENT;
-use super::Quorum;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use super::{Economy, MAX_REWARD_PERCENT, Quorum};
+use crate::crypto::{Hash, PeerId};
 
 /// The most members that any federation can have.
 pub const MAX_MEMBERS: u32 = 1024;

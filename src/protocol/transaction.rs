@@ -1,19 +1,10 @@
 //! Transactions: the signed statements of members and accounts.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
-use serde::Deserialize;
-use serde::Serialize;
+use borsh::{BorshDeserialize, BorshSerialize};
+use serde::{Deserialize, Serialize};
 
-use super::Amount;
-use super::AuditFinding;
-use super::Economy;
-use super::RulesUpgrade;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::PeerSignature;
-use crate::crypto::SigningKey;
+use super::{Amount, AuditFinding, Economy, RulesUpgrade};
+use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 
 /// The most segments that a receipt may divide its inner steps into.
 pub const MAX_SEGMENTS: usize = 8;

@@ -1,10 +1,8 @@
 //! Finds the settings that differ between runs.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use toml::Table;
-use toml::Value;
+use toml::{Table, Value};
 
 /// Settings by dotted key, as text.
 pub(super) type FlatSettings = BTreeMap<String, String>;

@@ -4,12 +4,7 @@ use std::collections::BTreeMap;
 
 use super::difference;
 use super::difference::FlatSettings;
-use super::simulation::ATTACK;
-use super::simulation::ATTACKERS;
-use super::simulation::CLUSTERS;
-use super::simulation::HONEST;
-use super::simulation::SEED;
-use super::simulation::SimulationRun;
+use super::simulation::{ATTACK, ATTACKERS, CLUSTERS, HONEST, SEED, SimulationRun};
 use crate::plot::Series;
 
 /// Runs of one setting.

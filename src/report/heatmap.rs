@@ -2,8 +2,7 @@
 
 use std::fmt::Write;
 
-use crate::plot::escape_html;
-use crate::plot::format_number;
+use crate::plot::{escape_html, format_number};
 
 /// A map.
 #[derive(Debug, Default)]

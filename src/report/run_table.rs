@@ -3,14 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::difference;
-use super::page::Cell;
-use super::page::Page;
+use super::page::{Cell, Page};
 use super::training::TrainingRun;
-use crate::metrics::EvalRecord;
-use crate::metrics::StepRecord;
-use crate::plot::format_duration;
-use crate::plot::format_number;
-use crate::plot::format_si;
+use crate::metrics::{EvalRecord, StepRecord};
+use crate::plot::{format_duration, format_number, format_si};
 
 /// A column: its heading, and the value of each run if it is known.
 struct Column {

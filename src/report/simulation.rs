@@ -6,10 +6,9 @@ use std::path::Path;
 use serde_json::Value;
 use toml::Table;
 
-use super::Error;
-use super::difference;
 use super::difference::FlatSettings;
 use super::rounds::Rounds;
+use super::{Error, difference};
 
 /// A result directory.
 #[derive(Debug)]

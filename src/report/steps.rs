@@ -4,9 +4,7 @@ use std::path::Path;
 
 use super::Error;
 use super::lines::JsonLines;
-use crate::metrics::EvalRecord;
-use crate::metrics::MetricsRecord;
-use crate::metrics::StepRecord;
+use crate::metrics::{EvalRecord, MetricsRecord, StepRecord};
 
 /// The metrics of a run, indexed by tokens and by time.
 #[derive(Debug, Default)]

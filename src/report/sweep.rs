@@ -2,30 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::difference;
 use super::difference::FlatSettings;
-use super::groups::MeanMinMax;
-use super::groups::RunGroup;
-use super::groups::group_runs;
-use super::groups::is_attack;
-use super::groups::is_rule;
-use super::heatmap;
+use super::groups::{MeanMinMax, RunGroup, group_runs, is_attack, is_rule};
 use super::heatmap::Heatmap;
-use super::page;
 use super::page::Page;
 use super::rounds::Exchange;
-use super::simulation::ATTACK;
-use super::simulation::ATTACKERS;
-use super::simulation::CLUSTERS;
-use super::simulation::HONEST;
-use super::simulation::SimulationRun;
-use crate::plot::Axis;
-use crate::plot::Chart;
-use crate::plot::Scale;
-use crate::plot::Series;
-use crate::plot::format_duration;
-use crate::plot::format_number;
-use crate::plot::format_si;
+use super::simulation::{ATTACK, ATTACKERS, CLUSTERS, HONEST, SimulationRun};
+use super::{difference, heatmap, page};
+use crate::plot::{Axis, Chart, Scale, Series, format_duration, format_number, format_si};
 
 /// Writes the simulation section.
 pub(super) fn show(runs: &[SimulationRun], page: &mut Page) {

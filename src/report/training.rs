@@ -6,20 +6,12 @@ use std::path::Path;
 use rayon::prelude::*;
 use toml::Table;
 
-use super::Error;
-use super::diagnosis;
-use super::difference;
 use super::difference::FlatSettings;
 use super::page::Page;
-use super::run_table;
 use super::steps::Steps;
-use crate::metrics::EvalRecord;
-use crate::metrics::RunFolder;
-use crate::metrics::StepRecord;
-use crate::plot::Axis;
-use crate::plot::Chart;
-use crate::plot::Scale;
-use crate::plot::Series;
+use super::{Error, diagnosis, difference, run_table};
+use crate::metrics::{EvalRecord, RunFolder, StepRecord};
+use crate::plot::{Axis, Chart, Scale, Series};
 
 /// A run directory.
 #[derive(Debug)]

@@ -3,8 +3,7 @@
 
 use rayon::prelude::*;
 
-use super::Address;
-use super::join;
+use super::{Address, join};
 
 impl Address {
     /// Uniform in `[0, 1)`: the top 24 bits of the first word.

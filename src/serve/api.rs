@@ -3,43 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::BodyExt;
-use http_body_util::LengthLimitError;
-use http_body_util::Limited;
-use hyper::HeaderMap;
-use hyper::Method;
-use hyper::Request;
-use hyper::Response;
-use hyper::StatusCode;
-use hyper::body::Body;
-use hyper::body::Bytes;
-use hyper::body::Incoming;
-use hyper::header::ALLOW;
-use hyper::header::AUTHORIZATION;
-use hyper::header::CACHE_CONTROL;
-use hyper::header::CONTENT_TYPE;
-use hyper::header::FORWARDED;
-use hyper::header::HOST;
-use hyper::header::HeaderValue;
-use hyper::header::RETRY_AFTER;
-use serde_json::Value;
-use serde_json::json;
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::body::{Body, Bytes, Incoming};
+use hyper::header::{
+    ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, FORWARDED, HOST, HeaderValue, RETRY_AFTER,
+};
+use hyper::{HeaderMap, Method, Request, Response, StatusCode};
+use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::ApiError;
-use super::ServedModel;
-use super::ServerOptions;
 use super::engine::Engine;
-use super::request::ApiEndpoint;
-use super::request::CompletionRequest;
-use super::request::check_name;
-use super::response::CompletionResponse;
-use super::response::ResponseBody;
+use super::request::{ApiEndpoint, CompletionRequest, check_name};
+use super::response::{CompletionResponse, ResponseBody};
+use super::{ApiError, ServedModel, ServerOptions};
 use crate::crypto::SigningKey;
-use crate::http::ClientAddress;
-use crate::http::is_address;
-use crate::http::is_same_origin;
+use crate::http::{ClientAddress, is_address, is_same_origin};
 
 /// Bills completions to the client that an API key identifies.
 pub trait Billing: Send + Sync {

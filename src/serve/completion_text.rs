@@ -2,9 +2,7 @@
 
 use std::mem;
 
-use crate::data::DataError;
-use crate::data::TextCodec;
-use crate::data::TextStream;
+use crate::data::{DataError, TextCodec, TextStream};
 
 /// Why a completion ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,26 +1,17 @@
 //! The decoding thread, which serves all requests by continuous batching.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::sync::Arc;
-use std::sync::mpsc;
-use std::thread;
+use std::sync::{Arc, mpsc};
+use std::{io, thread};
 
 use hyper::StatusCode;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
-use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::mpsc::unbounded_channel;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::ApiError;
-use super::ServedModel;
-use super::completion_text::CompletionText;
-use super::completion_text::FinishReason;
+use super::completion_text::{CompletionText, FinishReason};
 use super::request::CompletionRequest;
-use crate::model::DecodingBatch;
-use crate::model::DecodingRequest;
-use crate::model::ModelError;
+use super::{ApiError, ServedModel};
+use crate::model::{DecodingBatch, DecodingRequest, ModelError};
 
 /// A handle to the decoding thread, which exits when this is dropped.
 pub struct Engine {

@@ -1,8 +1,7 @@
 //! API errors in OpenAI's format, and the errors of verifying a completion.
 
 use hyper::StatusCode;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::CompletionReceipt;
 use crate::crypto::Hash;

@@ -6,13 +6,11 @@ use std::ops::RangeInclusive;
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Map;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use super::ApiError;
-use super::ServedModel;
 use super::chat::ChatMessage;
 use super::request::ApiEndpoint;
+use super::{ApiError, ServedModel};
 use crate::model::Sampling;
 
 /// The fields that have not been read yet.

@@ -3,14 +3,10 @@
 use std::sync::Arc;
 
 use super::ChatTemplate;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
+use crate::crypto::{Domain, Hash, Hasher};
 use crate::data::TextCodec;
-use crate::model::Dims;
-use crate::model::PackedModel;
-use crate::ops::Kernels;
-use crate::ops::Precision;
+use crate::model::{Dims, PackedModel};
+use crate::ops::{Kernels, Precision};
 
 /// A model that is ready to serve.
 pub struct ServedModel {

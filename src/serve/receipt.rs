@@ -1,13 +1,8 @@
 //! The completion receipt: what a response carries so that anyone can replay it.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::PeerSignature;
-use crate::crypto::SigningKey;
+use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 use crate::model::Sampling;
 
 /// The `neuroshard` field of a response: everything that determines its text.

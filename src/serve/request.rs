@@ -4,9 +4,8 @@
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 
-use super::ApiError;
-use super::ServedModel;
 use super::fields::Fields;
+use super::{ApiError, ServedModel};
 use crate::model::Sampling;
 
 /// The two completion endpoints.

@@ -6,29 +6,17 @@ use std::hash::BuildHasher;
 use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
+use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
-use hyper::body::Body;
-use hyper::body::Bytes;
-use hyper::body::Frame;
-use hyper::body::SizeHint;
-use serde_json::Value;
-use serde_json::json;
+use hyper::body::{Body, Bytes, Frame, SizeHint};
+use serde_json::{Value, json};
 
-use super::ApiError;
-use super::ChoiceReceipt;
-use super::CompletionReceipt;
-use super::ServedModel;
-use super::Usage;
 use super::api::Charge;
 use super::completion_text::FinishReason;
-use super::engine::CompletionEvent;
-use super::engine::CompletionEvents;
-use super::request::ApiEndpoint;
-use super::request::CompletionRequest;
+use super::engine::{CompletionEvent, CompletionEvents};
+use super::request::{ApiEndpoint, CompletionRequest};
+use super::{ApiError, ChoiceReceipt, CompletionReceipt, ServedModel, Usage};
 use crate::crypto::SigningKey;
 use crate::data::DataError;
 

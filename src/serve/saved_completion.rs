@@ -2,13 +2,10 @@
 
 use std::fmt;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::ChoiceReceipt;
-use super::CompletionReceipt;
-use super::Error;
+use super::{ChoiceReceipt, CompletionReceipt, Error};
 
 /// A response, as the client received it.
 #[derive(Clone, Debug)]

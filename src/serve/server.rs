@@ -8,10 +8,9 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::time::sleep;
 
-use super::Billing;
-use super::ServedModel;
 use super::api::Api;
 use super::engine::Engine;
+use super::{Billing, ServedModel};
 use crate::crypto::SigningKey;
 use crate::http;
 use crate::http::Limits;

@@ -6,18 +6,11 @@
 use rayon::prelude::*;
 use serde::Serialize;
 
-use super::ChoiceReceipt;
-use super::CompletionReceipt;
-use super::Error;
-use super::SavedCompletion;
-use super::ServedModel;
-use super::ShownChoice;
-use super::Usage;
-use super::completion_text::CompletionText;
-use super::completion_text::FinishReason;
-use crate::model::DecodingRequest;
-use crate::model::KvCache;
-use crate::model::NewTokens;
+use super::completion_text::{CompletionText, FinishReason};
+use super::{
+    ChoiceReceipt, CompletionReceipt, Error, SavedCompletion, ServedModel, ShownChoice, Usage,
+};
+use crate::model::{DecodingRequest, KvCache, NewTokens};
 use crate::ops::run_in_pool;
 
 /// Where a completion differs from its replay.

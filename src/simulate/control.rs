@@ -6,21 +6,13 @@
 
 use std::time::Instant;
 
-use super::Error;
-use super::network::ExchangeRng;
-use super::network::Nanos;
-use super::network::from_s;
-use super::network::to_s;
+use super::network::{ExchangeRng, Nanos, from_s, to_s};
 use super::objective::NeuroLlmObjective;
 use super::results::Record;
 use super::scenario::Scenario;
-use super::simulation;
-use super::simulation::Ending;
-use super::simulation::SimulationOutcome;
-use super::simulation::TimeSpent;
-use crate::train::StopReasons;
-use crate::train::StopSignal;
-use crate::train::Trainer;
+use super::simulation::{Ending, SimulationOutcome, TimeSpent};
+use super::{Error, simulation};
+use crate::train::{StopReasons, StopSignal, Trainer};
 
 /// Trains `job`, which contains all clusters of `scenario`. Calls `each` after every `inner_steps`.
 pub fn control(

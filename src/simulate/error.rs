@@ -3,11 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::aggregate;
 use crate::data::DataError;
-use crate::diloco;
-use crate::train;
 use crate::validation::ValidationErrors;
+use crate::{aggregate, diloco, train};
 
 /// A failure of the simulation itself, not a simulated failure.
 #[derive(Debug, thiserror::Error)]

@@ -24,42 +24,14 @@ mod sweep;
 
 pub use error::Error;
 pub use network::ExchangeRng;
-pub use objective::NeuroLlmObjective;
-pub use objective::Objective;
-pub use objective::ToyObjective;
-pub use results::Folder;
-pub use results::MachineStats;
-pub use results::PeerRecord;
-pub use results::PeerStatus;
-pub use results::Record;
-pub use results::RunTotals;
-pub use results::Summary;
-pub use scenario::ClusterGroup;
-pub use scenario::CrashLoss;
-pub use scenario::Faults;
-pub use scenario::Member;
-pub use scenario::NetworkConfig;
-pub use scenario::ObjectiveKind;
-pub use scenario::RoundConfig;
-pub use scenario::Scenario;
-pub use scenario::ScenarioInfo;
-pub use scenario::Topology;
-pub use scenario::Toy;
-pub use scenario::ToyKind;
-pub use simulation::Ending;
-pub use simulation::SimulationOutcome;
-pub use simulation::TimeSpent;
-pub use simulation::run;
-pub use sweep::Cost;
-pub use sweep::GridAxis;
-pub use sweep::GridError;
-pub use sweep::GridRow;
-pub use sweep::Point;
-pub use sweep::SweepCallback;
-pub use sweep::SweepEvent;
-pub use sweep::Worker;
-pub use sweep::expand;
-pub use sweep::rows;
-pub use sweep::simulate;
-pub use sweep::sweep;
-pub use sweep::table;
+pub use objective::{NeuroLlmObjective, Objective, ToyObjective};
+pub use results::{Folder, MachineStats, PeerRecord, PeerStatus, Record, RunTotals, Summary};
+pub use scenario::{
+    ClusterGroup, CrashLoss, Faults, Member, NetworkConfig, ObjectiveKind, RoundConfig, Scenario,
+    ScenarioInfo, Topology, Toy, ToyKind,
+};
+pub use simulation::{Ending, SimulationOutcome, TimeSpent, run};
+pub use sweep::{
+    Cost, GridAxis, GridError, GridRow, Point, SweepCallback, SweepEvent, Worker, expand, rows,
+    simulate, sweep, table,
+};

@@ -3,17 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::Error;
-use super::Spool;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use super::{Error, Spool};
+use crate::crypto::{Hash, PeerId};
 use crate::diloco::StepAssignment;
 use crate::files;
-use crate::protocol::AuditFinding;
-use crate::protocol::Receipt;
+use crate::protocol::{AuditFinding, Receipt};
 
 /// What a trainer needs to replay another member's update.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

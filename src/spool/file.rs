@@ -2,12 +2,10 @@
 
 use std::sync::Arc;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 use crate::crypto::Hash;
-use crate::diloco::OuterState;
-use crate::diloco::OuterStepStats;
+use crate::diloco::{OuterState, OuterStepStats};
 
 /// What a trainer reports about its update.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -8,29 +8,20 @@ mod audit;
 mod error;
 mod file;
 
-pub use audit::AuditOrder;
-pub use audit::StateBefore;
+pub use audit::{AuditOrder, StateBefore};
 pub use error::Error;
-pub use file::ExchangeResult;
-pub use file::UpdateFate;
-pub use file::UpdateWork;
+pub use file::{ExchangeResult, UpdateFate, UpdateWork};
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs;
 use std::fs::File;
 use std::io::Read;
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
-use std::path;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::time::Duration;
-use std::time::Instant;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use std::{fs, path};
 
 use crate::crypto::PeerId;
 use crate::diloco::StepAssignment;
@@ -330,8 +321,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::diloco::OuterState;
-    use crate::diloco::OuterStepStats;
+    use crate::diloco::{OuterState, OuterStepStats};
 
     fn result(round: u64, weights: Vec<f32>) -> ExchangeResult {
         let moved = OuterStepStats { aggregate_lag1: Some(-0.25), ..OuterStepStats::NONE };

@@ -10,27 +10,13 @@ use std::time::{Duration, Instant};
 
 use super::Error;
 use crate::collective;
-use crate::collective::CommThread;
-use crate::collective::Communicator;
-use crate::collective::DeviceCommunicator;
-use crate::collective::DeviceEvent;
-use crate::collective::PartitionedTensor;
-use crate::collective::PendingResult;
+use crate::collective::{
+    CommThread, Communicator, DeviceCommunicator, DeviceEvent, PartitionedTensor, PendingResult,
+};
 use crate::model::Bucket;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::elementwise;
-use crate::parallel::Mesh;
-use crate::parallel::Zero;
-use crate::parallel::ZeroLayout;
-use crate::parallel::parts_of;
-use crate::tensor::HostBuffer;
-use crate::tensor::Mem;
-use crate::tensor::MemMut;
-use crate::tensor::Shape;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::ops::{Kernels, OpError, elementwise};
+use crate::parallel::{Mesh, Zero, ZeroLayout, parts_of};
+use crate::tensor::{HostBuffer, Mem, MemMut, Shape, Tensor, View, ViewMut};
 
 /// Reduces and gathers buckets over the stage's data-parallel ranks, on its own thread.
 #[derive(Debug)]

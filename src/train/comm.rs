@@ -10,8 +10,7 @@ use super::pipeline_peers::PipelinePeers;
 use super::state::State;
 use super::weight_gatherer::WeightGatherer;
 use crate::ops::Kernels;
-use crate::parallel::Mesh;
-use crate::parallel::ZeroLayout;
+use crate::parallel::{Mesh, ZeroLayout};
 
 /// All communication of this rank's forward, backward and update.
 #[derive(Debug)]

@@ -3,14 +3,11 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::checkpoint;
-use crate::collective;
 use crate::collective::RankFailure;
 use crate::data::DataError;
-use crate::export;
-use crate::files;
 use crate::model::ModelError;
 use crate::ops::OpError;
+use crate::{checkpoint, collective, export, files};
 
 /// A failure of training. Existing checkpoints stay intact.
 #[derive(Debug, thiserror::Error)]

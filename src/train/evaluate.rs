@@ -3,14 +3,10 @@
 use super::Error;
 use super::signals::{StopReasons, StopSignal};
 use crate::collective::Communicator;
-use crate::data::Batch;
-use crate::data::Loader;
+use crate::data::{Batch, Loader};
 use crate::model;
-use crate::model::ActivationMode;
-use crate::model::Activations;
-use crate::model::NeuroLlm;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
+use crate::model::{ActivationMode, Activations, NeuroLlm};
+use crate::ops::{Kernels, elementwise};
 use crate::parallel::Mesh;
 use crate::tensor::ViewMut;
 

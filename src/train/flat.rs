@@ -8,24 +8,17 @@
 //! require every rank to hold all weights and moments; other settings are rejected.
 
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::state::{Rounding, State};
 use super::{Error, Trainer};
 use crate::checkpoint;
 use crate::checkpoint::Attachment;
 use crate::crypto::Hash;
-use crate::model::Bucket;
-use crate::model::Dims;
-use crate::model::Params;
-use crate::model::TiedHead;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
+use crate::model::{Bucket, Dims, Params, TiedHead};
+use crate::ops::{Kernels, elementwise};
 use crate::parallel::Zero;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{Tensor, View, ViewMut};
 
 /// An in-memory copy of everything that training changes, for rolling back.
 #[derive(Clone, Debug, PartialEq)]

@@ -9,21 +9,11 @@ use super::pipeline_peers::{MessageKind, PipelinePeers};
 use super::private::Clipping;
 use super::state::{State, held_shape, slice, slice_mut};
 use super::{Error, Plan};
-use crate::model::Bucket;
-use crate::model::Dims;
-use crate::model::TiedHead;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
+use crate::model::{Bucket, Dims, TiedHead};
 use crate::ops::matmul::AccumulatorInit;
-use crate::ops::norm;
-use crate::parallel::Mesh;
-use crate::parallel::TreeSum;
-use crate::parallel::Zero;
-use crate::parallel::ZeroLayout;
-use crate::parallel::tree_values;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::ViewMut;
+use crate::ops::{Kernels, elementwise, norm};
+use crate::parallel::{Mesh, TreeSum, Zero, ZeroLayout, tree_values};
+use crate::tensor::{DType, Tensor, ViewMut};
 
 /// Accumulates the gradients of this rank's micro-batches, and starts reducing finished buckets.
 #[derive(Debug)]

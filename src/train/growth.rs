@@ -1,32 +1,18 @@
 //! The initial state of a run that continues from a smaller model.
 
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use super::Error;
-use super::LossSpikeDetector;
-use super::Plan;
-use super::Trainer;
-use super::resume::expected_weights;
-use super::resume::saved_dims;
-use crate::checkpoint;
-use crate::checkpoint::Attachment;
-use crate::checkpoint::Contents;
-use crate::checkpoint::Progress;
-use crate::checkpoint::SavedCheckpoint;
-use crate::checkpoint::TensorGroup;
-use crate::checkpoint::TensorSlice;
-use crate::collective::agree;
-use crate::collective::single_rank;
+use super::resume::{expected_weights, saved_dims};
+use super::{Error, LossSpikeDetector, Plan, Trainer};
+use crate::checkpoint::{
+    Attachment, Contents, Progress, SavedCheckpoint, TensorGroup, TensorSlice,
+};
+use crate::collective::{agree, single_rank};
 use crate::crypto::Hash;
-use crate::files;
-use crate::model::GrownState;
-use crate::model::Params;
-use crate::model::{Dims, Growth};
-use crate::parallel;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
+use crate::model::{Dims, GrownState, Growth, Params};
+use crate::tensor::{DType, Tensor};
+use crate::{checkpoint, files, parallel};
 
 /// Writes the state of `saved`, the plan's parent, grown to the model of `plan`, into the directory
 /// `checkpoints`. `config` is the text of the new config file. Returns the new checkpoint and its

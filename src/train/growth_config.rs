@@ -1,15 +1,12 @@
 //! `[growth]`: when a run's model grows, and to what size.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::model;
-use crate::model::Dims;
-use crate::model::Growth;
-use crate::optim;
+use crate::model::{Dims, Growth};
 use crate::optim::Schedule;
 use crate::validation::ValidationErrors;
+use crate::{model, optim};
 
 /// `[growth]`: grows the model during the run. docs/GROWTH.md describes what is preserved.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]

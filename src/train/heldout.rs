@@ -6,16 +6,9 @@ use super::state::{StageLayout, State};
 use super::{Error, Plan};
 use crate::data::Batch;
 use crate::model;
-use crate::model::ActivationMode;
-use crate::model::ActivationSpec;
-use crate::model::MicroBatchActivations;
-use crate::model::ModelContext;
-use crate::model::Scratch;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::model::{ActivationMode, ActivationSpec, MicroBatchActivations, ModelContext, Scratch};
+use crate::ops::{Kernels, elementwise};
+use crate::tensor::{Tensor, View, ViewMut};
 
 /// Visits every tensor of a forward pass in order, with the operation that produced it.
 pub(super) type Inspector<'a> = &'a mut (dyn FnMut(String, &Tensor) -> Result<(), Error> + Send);

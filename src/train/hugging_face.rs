@@ -13,11 +13,9 @@ use super::signals::StopSignal;
 use super::{Config, Error};
 use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
 use crate::data::Dataset;
-use crate::error_chain;
-use crate::export;
 use crate::export::{Contents, ExportDtype, ExportSummary, HfConfig, KeptFile, TextFiles, Weight};
-use crate::files;
 use crate::model::Dims;
+use crate::{error_chain, export, files};
 
 /// What an export needs besides the checkpoint.
 #[derive(Clone, Debug)]

@@ -4,18 +4,14 @@
 //! Only the keys listed here are excluded, so a new key is part of the job until someone writes
 //! down why it need not be.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::config::Profile;
 use super::plan::PlanSections;
 use crate::checkpoint::ARITHMETIC;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
+use crate::crypto::{Domain, Hash, Hasher};
 use crate::model::Dims;
 
 /// Keys that cannot affect results, and why. They may change when a run resumes.

@@ -10,13 +10,9 @@ use std::io::BufReader;
 use std::ops::Range;
 use std::path::Path;
 
-use super::Error;
-use super::GrowthConfig;
-use super::Plan;
-use crate::collective::Communicator;
-use crate::collective::agree;
-use crate::metrics::MetricsRecord;
-use crate::metrics::read_json_line;
+use super::{Error, GrowthConfig, Plan};
+use crate::collective::{Communicator, agree};
+use crate::metrics::{MetricsRecord, read_json_line};
 
 /// The losses of a run until now.
 #[derive(Clone, Debug)]
@@ -119,8 +115,7 @@ mod tests {
     use super::*;
     use crate::collective::single_rank;
     use crate::error_chain;
-    use crate::metrics::StepLog;
-    use crate::metrics::StepRecord;
+    use crate::metrics::{StepLog, StepRecord};
 
     fn trend() -> LossTrend {
         let sums = [f64::NAN, f64::NAN, 0.0];

@@ -1,8 +1,7 @@
 //! Measures memory use during training.
 
 use std::fs;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::ops::Kernels;
 

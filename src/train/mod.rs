@@ -76,9 +76,10 @@ pub use memory::resident_bytes;
 pub use observer::{Observer, SilentObserver, TrainEvent};
 pub use parent::Parent;
 pub use plan::{DEFAULT_MICRO_BATCH, MAX_STEPS, Plan, PlanSections};
-pub use private::PrivateTraining;
-pub use private::UpdateNoise;
-pub use private::{PoissonSampler, PrivacyConfig, PrivacySecret, PrivacyStatement, PrivateBatch};
+pub use private::{
+    PoissonSampler, PrivacyConfig, PrivacySecret, PrivacyStatement, PrivateBatch, PrivateTraining,
+    UpdateNoise,
+};
 pub use receipts::{ReceiptHead, Receipts, SegmentReceipt};
 pub use resume::{expected_weights, saved_dims};
 pub use run::{RunEnding, RunOutcome, check_unused, run};

@@ -9,20 +9,12 @@ use super::state::State;
 use super::{Error, Plan};
 use crate::data::Batch;
 use crate::model;
-use crate::model::ActivationMode;
-use crate::model::ActivationSpec;
-use crate::model::Bucket;
-use crate::model::Dims;
-use crate::model::HeadParams;
-use crate::model::MicroBatchActivations;
-use crate::model::ModelContext;
-use crate::model::Scratch;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::elementwise;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::ViewMut;
+use crate::model::{
+    ActivationMode, ActivationSpec, Bucket, Dims, HeadParams, MicroBatchActivations, ModelContext,
+    Scratch,
+};
+use crate::ops::{Kernels, OpError, elementwise};
+use crate::tensor::{DType, Tensor, ViewMut};
 
 /// What forward and backward write: activations, losses and gradients.
 #[derive(Debug)]

@@ -5,28 +5,17 @@
 //! directions, each orthogonalizes some of the matrices, and each gets back the part that it
 //! updates. ZeRO-0 needs no all-gather, and a single rank no communication.
 
-use super::Error;
-use super::Plan;
 use super::bucket_comm::BucketComm;
 use super::gradients::GradAccumulator;
-use super::state::State;
-use super::state::slice_mut;
-use super::update::WeightSlice;
-use super::update::WeightSteps;
-use crate::model::BlockMatrix;
-use crate::model::BlockParams;
-use crate::model::Bucket;
-use crate::model::is_block_matrix;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::elementwise;
-use crate::optim;
-use crate::optim::InnerOptimizer;
-use crate::optim::Orthogonalizer;
-use crate::parallel;
+use super::state::{State, slice_mut};
+use super::update::{WeightSlice, WeightSteps};
+use super::{Error, Plan};
+use crate::model::{BlockMatrix, BlockParams, Bucket, is_block_matrix};
+use crate::ops::{Kernels, OpError, elementwise};
+use crate::optim::{InnerOptimizer, Orthogonalizer};
 use crate::parallel::Zero;
-use crate::tensor::Tensor;
-use crate::tensor::ViewMut;
+use crate::tensor::{Tensor, ViewMut};
+use crate::{optim, parallel};
 
 /// What Muon needs beside weights, moments and gradients.
 #[derive(Debug)]

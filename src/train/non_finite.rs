@@ -9,8 +9,7 @@ use super::state::{StageLayout, State, slice};
 use super::{Error, Trainer};
 use crate::collective::Communicator;
 use crate::data::Batch;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
+use crate::ops::{Kernels, elementwise};
 use crate::tensor::Tensor;
 
 /// A location, and its position in the search order.

@@ -4,8 +4,7 @@ use std::path::Path;
 
 use super::Trainer;
 use crate::crypto::Hash;
-use crate::metrics::EvalRecord;
-use crate::metrics::StepRecord;
+use crate::metrics::{EvalRecord, StepRecord};
 
 /// An event of the training loop.
 #[derive(Clone, Copy, Debug)]

@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use super::Plan;
 use crate::checkpoint::Manifest;
 use crate::crypto::Hash;
-use crate::model::Dims;
-use crate::model::Growth;
+use crate::model::{Dims, Growth};
 
 /// The starting point of a run that began with `train --from`.
 #[derive(Clone, Copy, Debug, PartialEq)]

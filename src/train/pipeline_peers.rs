@@ -5,17 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Error;
-use crate::collective::Communicator;
-use crate::collective::Request;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::elementwise;
+use crate::collective::{Communicator, Request};
+use crate::ops::{Kernels, OpError, elementwise};
 use crate::parallel::Mesh;
-use crate::tensor::Mem;
-use crate::tensor::MemMut;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{Mem, MemMut, Tensor, View, ViewMut};
 
 /// What a message is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

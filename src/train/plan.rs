@@ -7,20 +7,15 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::Parent;
-use super::PrivacyConfig;
 use super::config::{Config, Numerics, Profile, Run};
 use super::identity::{differing_settings, hash_settings, job_settings};
+use super::{Parent, PrivacyConfig};
 use crate::crypto::Hash;
-use crate::data;
 use crate::data::{DataError, Dataset, Loader};
-use crate::model;
-use crate::model::Dims;
-use crate::model::Growth;
+use crate::model::{Dims, Growth};
 use crate::ops::Precision;
-use crate::optim;
-use crate::parallel;
 use crate::validation::ValidationErrors;
+use crate::{data, model, optim, parallel};
 
 /// The tables of a config file that decide the run. The fields have the names of the tables.
 #[derive(Clone, Copy, Debug, Serialize)]

@@ -18,9 +18,7 @@ use super::observer::{Observer, TrainEvent};
 use super::{Error, Plan, RunSetup, Trainer};
 use crate::checkpoint::{ARITHMETIC, StateRoots};
 use crate::collective::agree;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
+use crate::crypto::{Domain, Hash, Hasher};
 use crate::metrics::{StepLog, read_json_line};
 
 /// The first line.

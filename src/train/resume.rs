@@ -1,32 +1,20 @@
 //! Saves a trainer's state to a checkpoint, and loads it back.
 
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::state::{Rounding, State, slice};
 use super::{Error, Plan, Trainer};
 use crate::checkpoint;
-use crate::checkpoint::Contents;
-use crate::checkpoint::NamedShape;
-use crate::checkpoint::Progress;
-use crate::checkpoint::SavedCheckpoint;
-use crate::checkpoint::StateRoots;
-use crate::checkpoint::TensorGroup;
-use crate::checkpoint::TensorSlice;
-use crate::checkpoint::TensorSliceMut;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
-use crate::model::Bucket;
-use crate::model::Dims;
-use crate::model::Params;
-use crate::model::TiedHead;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
+use crate::checkpoint::{
+    Contents, NamedShape, Progress, SavedCheckpoint, StateRoots, TensorGroup, TensorSlice,
+    TensorSliceMut,
+};
+use crate::crypto::{Domain, Hash, Hasher};
+use crate::model::{Bucket, Dims, Params, TiedHead};
+use crate::ops::{Kernels, elementwise};
 use crate::parallel::ZeroLayout;
-use crate::tensor::HostBuffer;
-use crate::tensor::Shape;
+use crate::tensor::{HostBuffer, Shape};
 
 /// Names and shapes of a model's weights, as a checkpoint must have them.
 pub fn expected_weights(dims: &Dims) -> Vec<NamedShape> {

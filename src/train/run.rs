@@ -3,14 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use super::StopReasons;
-use super::attachments;
-use super::check_equal;
 use super::evaluate::{EvalOutcome, Evaluation, evaluate};
-use super::growth;
 use super::loss_spike::SpikeDecision;
 use super::memory::MemoryGauge;
 use super::observer::{Observer, TrainEvent};
@@ -21,17 +16,14 @@ use super::save::Saver;
 use super::setup::{RunSetup, StartMode};
 use super::step::StepOutcome;
 use super::timeouts::Timeouts;
-use super::{Error, LossTrend, Trainer};
-use crate::checkpoint;
+use super::{Error, LossTrend, StopReasons, Trainer, attachments, check_equal, growth};
 use crate::checkpoint::SavedCheckpoint;
-use crate::collective::Communicator;
-use crate::collective::agree;
+use crate::collective::{Communicator, agree};
 use crate::crypto::Hash;
 use crate::data::Batch;
 use crate::files::DirLock;
-use crate::metrics;
-use crate::metrics::{EvalRecord, EventFile, MetricsRecord, StepLog};
-use crate::metrics::{RunFolder, StepRecord};
+use crate::metrics::{EvalRecord, EventFile, MetricsRecord, RunFolder, StepLog, StepRecord};
+use crate::{checkpoint, metrics};
 
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::hugging_face::Exporter;
 use super::observer::{Observer, TrainEvent};
@@ -12,8 +11,7 @@ use super::setup::RunSetup;
 use super::timeouts::Timeouts;
 use super::{Error, Trainer};
 use crate::checkpoint::{BackgroundWriter, WrittenCheckpoint};
-use crate::collective::Communicator;
-use crate::collective::agree;
+use crate::collective::{Communicator, agree};
 
 /// The checkpoints of a run. Every rank calls the same methods in the same order.
 pub(super) struct Saver {

@@ -5,9 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::LossTrend;
-use super::Plan;
 use super::signals::StopSignal;
+use super::{LossTrend, Plan};
 use crate::checkpoint::Attachment;
 use crate::data::Loader;
 use crate::metrics;

@@ -3,17 +3,11 @@
 //! SIGTERM, SIGUSR1 (Slurm's preemption warning), SIGHUP (the terminal closed) and SIGINT set a
 //! flag that the run and evaluation loops poll. A second SIGINT kills the process at once.
 
-use std::fmt;
-use std::fs;
-use std::io;
 use std::ops::{BitOr, BitOrAssign};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+use std::{fmt, fs, io, thread};
 
 use signal_hook::consts::{SIGCONT, SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGXFSZ};
 

@@ -4,21 +4,10 @@ use std::ops::Range;
 
 use super::muon::MuonMemory;
 use super::{Error, Plan};
-use crate::model::Bucket;
-use crate::model::Dims;
-use crate::model::HeadParams;
-use crate::model::TiedHead;
-use crate::model::compute_dtype;
-use crate::model::initial_weight;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::elementwise;
+use crate::model::{Bucket, Dims, HeadParams, TiedHead, compute_dtype, initial_weight};
+use crate::ops::{Kernels, OpError, Precision, elementwise};
 use crate::parallel::ZeroLayout;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// The buckets of a stage and their indices: the embedding's is 0, the head's is the last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

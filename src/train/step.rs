@@ -2,15 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::StopReasons;
 use super::loss_spike::SpikeDecision;
 use super::non_finite::find_non_finite;
 use super::step_reduction::StepTotals;
 use super::update::WeightSteps;
-use super::{Error, Trainer};
+use super::{Error, StopReasons, Trainer};
 use crate::data::Batch;
-use crate::ops;
-use crate::optim;
+use crate::{ops, optim};
 
 impl Trainer {
     /// Runs one optimizer step on this rank's sequences ([`Self::sequences`]) of the batch, and

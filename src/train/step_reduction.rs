@@ -6,16 +6,11 @@
 
 use std::ops::Range;
 
-use super::Error;
-use super::StopReasons;
+use super::{Error, StopReasons};
 use crate::collective::Communicator;
-use crate::model::Bucket;
-use crate::model::Dims;
-use crate::model::TiedHead;
+use crate::model::{Bucket, Dims, TiedHead};
 use crate::optim::GradNorm;
-use crate::parallel::BLOCK_ELEMENTS;
-use crate::parallel::parts_of;
-use crate::parallel::tree_sum;
+use crate::parallel::{BLOCK_ELEMENTS, parts_of, tree_sum};
 
 /// Which rank contributes what.
 #[derive(Debug)]

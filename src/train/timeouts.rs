@@ -3,8 +3,7 @@
 //! Step times are not known in advance, so timeouts adapt to the measured steps. A rank that stays
 //! silent much longer than any step so far is reported as hung.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The longest durations seen so far, and when the run must end.
 #[derive(Clone, Copy, Debug)]

@@ -15,18 +15,13 @@ use super::schedule::Schedule;
 use super::state::{Fill, StageLayout, State};
 use super::step_reduction::StepReduction;
 use super::{Error, Plan, resume};
-use crate::checkpoint::SavedCheckpoint;
-use crate::checkpoint::TensorGroup;
-use crate::collective;
+use crate::checkpoint::{SavedCheckpoint, TensorGroup};
 use crate::crypto::Hash;
 use crate::data::Batch;
-use crate::model::NeuroLlm;
-use crate::model::Params;
-use crate::ops;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
-use crate::parallel::Mesh;
-use crate::parallel::ZeroLayout;
+use crate::model::{NeuroLlm, Params};
+use crate::ops::{Kernels, elementwise};
+use crate::parallel::{Mesh, ZeroLayout};
+use crate::{collective, ops};
 
 /// Everything that training changes on this rank, and what it needs for that.
 #[derive(Debug)]

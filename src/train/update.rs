@@ -2,28 +2,18 @@
 
 use std::ops::Range;
 
-use super::Error;
-use super::Plan;
 use super::bucket_comm::PendingBucket;
 use super::comm::Comm;
 use super::gradients::GradAccumulator;
 use super::pipeline_peers::{MessageKind, PipelinePeers};
 use super::state::{Rounding, State, slice, slice_mut};
-use crate::model::Bucket;
-use crate::model::Growth;
-use crate::model::is_block_matrix;
-use crate::model::is_embedding;
+use super::{Error, Plan};
+use crate::model::{Bucket, Growth, is_block_matrix, is_embedding};
 use crate::ops::Kernels;
 use crate::optim;
-use crate::optim::AdamWStep;
-use crate::optim::InnerOptimizer;
-use crate::optim::MuonStep;
-use crate::parallel::Zero;
-use crate::parallel::ZeroLayout;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::optim::{AdamWStep, InnerOptimizer, MuonStep};
+use crate::parallel::{Zero, ZeroLayout};
+use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// A step of the optimizer for all weights.
 #[derive(Debug)]

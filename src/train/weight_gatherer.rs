@@ -7,10 +7,8 @@ use super::Error;
 use super::bucket_comm::{BucketComm, PendingBucket};
 use super::state::State;
 use crate::model::Bucket;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
+use crate::ops::{Kernels, elementwise};
+use crate::tensor::{DType, Tensor};
 
 /// Buffers for full buckets: the one in use, and the prefetched one.
 #[derive(Debug, Default)]

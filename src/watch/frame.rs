@@ -3,23 +3,15 @@
 use std::time::Duration;
 
 use ratatui::buffer::Buffer;
-use ratatui::layout::Constraint;
-use ratatui::layout::Layout;
-use ratatui::layout::Rect;
-use ratatui::style::Color;
-use ratatui::style::Style;
-use ratatui::style::Stylize;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::{Color, Style, Stylize};
 use ratatui::text::Line;
-use ratatui::widgets::LineGauge;
-use ratatui::widgets::Paragraph;
-use ratatui::widgets::Widget;
+use ratatui::widgets::{LineGauge, Paragraph, Widget};
 
 use super::gpu::Gpu;
 use super::monitor::RunStatus;
 use super::plots;
-use crate::plot::format_duration;
-use crate::plot::format_number;
-use crate::plot::format_si;
+use crate::plot::{format_duration, format_number, format_si};
 
 /// Draws all of it.
 pub(super) fn draw(status: &RunStatus, area: Rect, buffer: &mut Buffer) {

@@ -1,12 +1,8 @@
 //! GPU utilization of this host, from `nvidia-smi`. It is polled on a separate thread, because the
 //! driver can be slow to respond.
 
-use std::process::Command;
-use std::process::Stdio;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::mpsc;
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread;
 use std::time::Duration;
 

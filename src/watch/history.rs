@@ -3,9 +3,7 @@
 use std::collections::VecDeque;
 
 use super::downsample::DownsampledSeries;
-use crate::metrics::EvalRecord;
-use crate::metrics::MetricsRecord;
-use crate::metrics::StepRecord;
+use crate::metrics::{EvalRecord, MetricsRecord, StepRecord};
 
 /// What is known of the steps so far.
 #[derive(Clone, Debug, Default)]

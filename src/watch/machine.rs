@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use super::gpu::Gpu;
-use super::gpu::GpuMonitor;
+use super::gpu::{Gpu, GpuMonitor};
 
 /// Samples the host's load.
 #[derive(Debug)]

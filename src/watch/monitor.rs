@@ -2,19 +2,15 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use toml::Table;
 
 use super::Error;
 use super::history::History;
-use super::machine::MachineMonitor;
-use super::machine::MachineUsage;
+use super::machine::{MachineMonitor, MachineUsage};
 use crate::checkpoint;
-use crate::metrics::FileChange;
-use crate::metrics::RunFolder;
-use crate::metrics::TailReader;
+use crate::metrics::{FileChange, RunFolder, TailReader};
 
 /// A run that is being watched.
 #[derive(Debug)]

@@ -1,23 +1,13 @@
 //! The plots of a frame.
 
 use ratatui::buffer::Buffer;
-use ratatui::layout::Constraint;
-use ratatui::layout::Layout;
-use ratatui::layout::Rect;
-use ratatui::style::Color;
-use ratatui::style::Style;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::{Color, Style};
 use ratatui::symbols::Marker;
-use ratatui::widgets::Axis;
-use ratatui::widgets::Block;
-use ratatui::widgets::Chart;
-use ratatui::widgets::Dataset;
-use ratatui::widgets::GraphType;
-use ratatui::widgets::LegendPosition;
-use ratatui::widgets::Widget;
+use ratatui::widgets::{Axis, Block, Chart, Dataset, GraphType, LegendPosition, Widget};
 
 use super::history::History;
-use crate::plot::format_number;
-use crate::plot::format_si;
+use crate::plot::{format_number, format_si};
 
 /// A line or dots of a plot.
 struct Curve<'a> {

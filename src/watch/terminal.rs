@@ -1,29 +1,20 @@
 //! The live view. The terminal is restored however it ends: on a key press, a signal, an error or a
 //! panic. It also ends when the terminal hangs up.
 
-use std::env;
-use std::io;
 use std::io::IsTerminal;
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+use std::{env, io, thread};
 
 use ratatui::DefaultTerminal;
-use signal_hook::consts::SIGHUP;
-use signal_hook::consts::SIGINT;
-use signal_hook::consts::SIGTERM;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use signal_hook::low_level::emulate_default_handler;
 
-use super::Error;
-use super::RunMonitor;
-use super::frame;
-use super::keys;
 use super::keys::Input;
+use super::{Error, RunMonitor, frame, keys};
 
 /// Shows `monitor` until q, Esc or Ctrl-C, or until the terminal is gone. A signal ends the process
 /// as it would have without us.

@@ -3,8 +3,7 @@
 use ratatui::buffer::Buffer;
 use ratatui::layout::Rect;
 
-use super::RunMonitor;
-use super::frame;
+use super::{RunMonitor, frame};
 
 /// Renders the current state in `width` columns and `height` lines, both clamped to limits.
 pub fn render_text(monitor: &RunMonitor, width: u16, height: u16) -> String {

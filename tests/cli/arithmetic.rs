@@ -3,9 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::Ran;
-use crate::process::shell;
-use crate::process::state_hash;
+use crate::process::{Ran, shell, state_hash};
 use crate::starts::train_args;
 
 /// Trains in `dir`, on a machine that prefers `arithmetic`.

@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use crate::process::neuroshard;
-use crate::process::small_run;
+use crate::process::{neuroshard, small_run};
 
 #[test]
 fn a_stranger_checks_a_training() {

@@ -2,9 +2,7 @@
 
 use std::fs;
 
-use crate::process::neuroshard;
-use crate::process::small_run;
-use crate::process::train;
+use crate::process::{neuroshard, small_run, train};
 
 #[test]
 fn all_errors_come_at_once() {

@@ -3,8 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::neuroshard;
-use crate::process::train;
+use crate::process::{neuroshard, train};
 
 fn prepare(input: &Path, out: &Path) -> crate::process::Ran {
     let (input, out) = (input.to_str().unwrap(), out.to_str().unwrap());

@@ -2,11 +2,7 @@
 
 use std::fs;
 
-use crate::process::metrics;
-use crate::process::neuroshard;
-use crate::process::shell;
-use crate::process::state_hash;
-use crate::process::train;
+use crate::process::{metrics, neuroshard, shell, state_hash, train};
 
 #[test]
 fn a_run_folder_holds_what_the_guide_says() {

@@ -1,12 +1,10 @@
 //! `neuroshard config`: the reference is equal to docs/CONFIG.md, and all settings are printed.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
-use crate::process::neuroshard;
-use crate::process::train;
+use crate::process::{neuroshard, train};
 
 #[test]
 fn the_reference_is_the_one_in_the_docs() {

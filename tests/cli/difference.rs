@@ -3,9 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::Ran;
-use crate::process::neuroshard;
-use crate::process::train;
+use crate::process::{Ran, neuroshard, train};
 
 fn diff(a: &Path, b: &Path, flags: &[&str]) -> Ran {
     let paths = [a.to_str().unwrap(), b.to_str().unwrap()];

@@ -3,8 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::Ran;
-use crate::process::neuroshard;
+use crate::process::{Ran, neuroshard};
 use crate::starts::run_in;
 
 /// Writes a genesis file for one member.

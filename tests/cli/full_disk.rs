@@ -2,12 +2,7 @@
 
 use std::path::Path;
 
-use crate::process::PROGRAM;
-use crate::process::neuroshard;
-use crate::process::shell;
-use crate::process::small_run;
-use crate::process::state_hash;
-use crate::process::train;
+use crate::process::{PROGRAM, neuroshard, shell, small_run, state_hash, train};
 
 /// After a failure, the run folder must be complete: its checkpoints can be verified, and a resumed
 /// run ends with the same bits as a run without a failure.

@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use crate::process::neuroshard;
-use crate::process::train;
+use crate::process::{neuroshard, train};
 
 #[test]
 fn several_texts_are_those_that_each_is_alone() {

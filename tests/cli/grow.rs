@@ -2,11 +2,8 @@
 
 use std::path::Path;
 
-use crate::process::Ran;
-use crate::process::losses;
-use crate::process::state_hash;
-use crate::starts::run_in;
-use crate::starts::train_args;
+use crate::process::{Ran, losses, state_hash};
+use crate::starts::{run_in, train_args};
 
 /// Runs `command` with `sets`.
 fn with_sets(dir: &Path, command: &[&str], sets: &[&str]) -> Ran {

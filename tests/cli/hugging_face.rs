@@ -3,8 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::neuroshard;
-use crate::process::train;
+use crate::process::{neuroshard, train};
 
 /// The hashes of a checkpoint's weights, by name.
 fn weights(run: &Path) -> Vec<(String, String)> {

@@ -2,14 +2,11 @@
 //! that travel through import, training and export. Also folders that are written during a training.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::process::neuroshard;
-use crate::process::train;
+use crate::process::{neuroshard, train};
 
 /// A text, the data made of it, and a model trained on it as a Hugging Face folder.
 struct Model {

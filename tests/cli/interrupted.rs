@@ -2,21 +2,11 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::process::PROGRAM;
-use crate::process::losses;
-use crate::process::metrics;
-use crate::process::neuroshard;
-use crate::process::small_run;
-use crate::process::start;
-use crate::process::state_hash;
-use crate::process::train;
+use crate::process::{PROGRAM, losses, metrics, neuroshard, small_run, start, state_hash, train};
 use crate::watch::new_terminal;
 
 /// Takes about a second, so that signals arrive before the end.

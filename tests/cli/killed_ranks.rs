@@ -3,19 +3,12 @@
 
 use std::fs;
 use std::fs::File;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
 use std::thread::sleep;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::process::PROGRAM;
-use crate::process::losses;
-use crate::process::small_run;
-use crate::process::state_hash;
-use crate::process::train;
+use crate::process::{PROGRAM, losses, small_run, state_hash, train};
 use crate::sweep;
 
 /// Nothing may take longer than this. A rank that does hangs.

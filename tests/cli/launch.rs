@@ -5,8 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::process::PROGRAM;
-use crate::process::neuroshard;
+use crate::process::{PROGRAM, neuroshard};
 
 /// Runs a job script as Slurm would. A replacement for `srun` prints its arguments, one per line,
 /// and ends with `code`. A replacement for `scontrol` says that the job is running.

@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard::job::{AuditError, AuditOptions, Finding, Mismatch, Segments};
-use neuroshard::job::{Error, Job, JobConfig, JobEvent, JobOptions, Rank, ResumeMode};
-use neuroshard::job::{RunEnding, StopReasons, TrainError, TrainEvent};
+use neuroshard::job::{
+    AuditError, AuditOptions, Error, Finding, Job, JobConfig, JobEvent, JobOptions, Mismatch, Rank,
+    ResumeMode, RunEnding, Segments, StopReasons, TrainError, TrainEvent,
+};
 
 use crate::process::{small_run, state_hash, train};
 

@@ -6,9 +6,7 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::process::Command;
 
-use crate::process::PROGRAM;
-use crate::process::neuroshard;
-use crate::process::shell;
+use crate::process::{PROGRAM, neuroshard, shell};
 use crate::starts::{prepare, run_in, train_args};
 
 #[test]

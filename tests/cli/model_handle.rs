@@ -3,8 +3,7 @@
 use neuroshard::job::{EvalOptions, GenerateOptions, Model, ModelError, ModelOptions};
 use serde_json::Value;
 
-use crate::process::neuroshard;
-use crate::process::train;
+use crate::process::{neuroshard, train};
 
 #[test]
 fn generate_and_evaluate_equal_the_commands() {

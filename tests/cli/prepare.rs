@@ -7,8 +7,7 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-use crate::process::neuroshard;
-use crate::process::shell;
+use crate::process::{neuroshard, shell};
 
 /// Lines of JSON with a text in `body`.
 fn records() -> String {

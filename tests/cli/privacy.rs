@@ -4,8 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::process::state_hash;
-use crate::starts::run_in;
-use crate::starts::train_args;
+use crate::starts::{run_in, train_args};
 
 /// Begins the run `r`, which stops early, and goes on alone and, as `other`, on `ranks`.
 fn assert_same_end_on_ranks(dir: &Path, sets: &[&str], ranks: &[&str]) {

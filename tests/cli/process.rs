@@ -1,10 +1,7 @@
 //! Runs the program, and creates a small run for other tests.
 
 use std::path::Path;
-use std::process::Child;
-use std::process::Command;
-use std::process::Output;
-use std::process::Stdio;
+use std::process::{Child, Command, Output, Stdio};
 
 /// The program under test.
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_neuroshard");

@@ -1,36 +1,23 @@
 //! `proxy`, between clients and servers that are real, gone or not what they should be.
 
-use std::io::Read;
-use std::io::Write;
-use std::net::SocketAddr;
-use std::net::TcpStream;
-use std::net::UdpSocket;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use http_body_util::BodyExt;
-use http_body_util::Full;
-use hyper::Request;
-use hyper::Response;
-use hyper::body::Bytes;
-use hyper::body::Incoming;
-use neuroshard::crypto::PeerId;
-use neuroshard::crypto::SigningKey;
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Bytes, Incoming};
+use hyper::{Request, Response};
+use neuroshard::crypto::{PeerId, SigningKey};
 use neuroshard::http;
 use neuroshard::p2p::StreamListener;
 use neuroshard::serve::federation::CustomerKey;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::process::neuroshard;
-use crate::process::train;
-use crate::serve::CHAT;
-use crate::serve::Server;
-use crate::serve::TEXT;
+use crate::process::{neuroshard, train};
+use crate::serve::{CHAT, Server, TEXT};
 
 /// Passes packets on between a client and a server, and keeps them.
 fn record_packets(server: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {

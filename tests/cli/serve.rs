@@ -1,26 +1,15 @@
 //! `serve` and `audit completion`, over real connections.
 
-use std::fs;
-use std::io::BufRead;
-use std::io::BufReader;
-use std::io::Read;
-use std::io::Write;
-use std::net::Shutdown;
-use std::net::TcpStream;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Shutdown, TcpStream};
 use std::path::Path;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
-use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::process::PROGRAM;
-use crate::process::neuroshard;
-use crate::process::train;
+use crate::process::{PROGRAM, neuroshard, train};
 
 /// A server or proxy that runs. It ends with this value.
 pub struct Server {

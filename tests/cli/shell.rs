@@ -2,11 +2,9 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
-use std::process::Output;
+use std::process::{Command, Output};
 
-use crate::process::PROGRAM;
-use crate::process::neuroshard;
+use crate::process::{PROGRAM, neuroshard};
 
 /// Runs a tool if this machine has it. If not, prints that the test was skipped.
 fn tool(name: &str, args: &[&str]) -> Option<Output> {

@@ -1,11 +1,9 @@
 //! `neuroshard simulate`: grids, seeds, jobs, resume, and errors.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::process::Ran;
-use crate::process::neuroshard;
+use crate::process::{Ran, neuroshard};
 
 const TOY: &str = "[scenario]\nname = \"little\"\nobjective = \"toy\"\n[train]\nsteps = 40\n\
                    [outer]\ninner_steps = 10\n[codec]\nkind = \"f32\"\n\

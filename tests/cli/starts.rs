@@ -3,12 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::Ran;
-use crate::process::metrics;
-use crate::process::neuroshard;
-use crate::process::shell;
-use crate::process::state_hash;
-use crate::process::train;
+use crate::process::{Ran, metrics, neuroshard, shell, state_hash, train};
 
 /// Runs the program in folder `dir`.
 pub fn run_in(dir: &Path, args: &[&str]) -> Ran {

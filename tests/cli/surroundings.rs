@@ -4,9 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use crate::process::shell;
-use crate::starts::prepare;
-use crate::starts::run_in;
-use crate::starts::train_args;
+use crate::starts::{prepare, run_in, train_args};
 
 #[test]
 fn purged_checkpoints_are_not_replaced_by_random_weights() {

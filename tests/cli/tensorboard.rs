@@ -2,13 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::process::metrics;
-use crate::process::neuroshard;
-use crate::process::small_run;
-use crate::process::train;
+use crate::process::{metrics, neuroshard, small_run, train};
 
 /// CRC-32C, computed bit by bit.
 fn crc32c(bytes: &[u8]) -> u32 {

@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use crate::process::shell;
-use crate::process::train;
+use crate::process::{shell, train};
 
 #[test]
 fn a_warning_is_printed_in_the_form_of_other_messages() {

@@ -1,33 +1,21 @@
 //! `watch` on a real pseudo-terminal and in a pipe.
 
 use std::fs;
-use std::fs::File;
-use std::fs::OpenOptions;
-use std::io::Read;
-use std::io::Write;
+use std::fs::{File, OpenOptions};
+use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
-use std::process::ExitStatus;
-use std::process::Stdio;
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::{Arc, Mutex};
 use std::thread::sleep;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use rustix::pty;
 use rustix::pty::OpenptFlags;
-use rustix::termios;
-use rustix::termios::Termios;
-use rustix::termios::Winsize;
+use rustix::termios::{Termios, Winsize};
+use rustix::{pty, termios};
 
-use crate::process::PROGRAM;
-use crate::process::neuroshard;
-use crate::process::train;
+use crate::process::{PROGRAM, neuroshard, train};
 
 /// The metrics line of a step.
 fn line(step: u64, loss: f64) -> String {

@@ -5,10 +5,9 @@
 
 use crate::{cases, link_cases};
 
-use std::env;
-use std::process;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{env, process};
 
 use neuroshard::collective::mpi::Mpi;
 use neuroshard::collective::{

@@ -9,14 +9,13 @@ use std::process::{Command, exit};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use neuroshard::backend;
 use neuroshard::backend::cuda::driver;
-use neuroshard::collective;
 use neuroshard::collective::{
     Communicator, DeviceCommunicator, DeviceTransport, Partition, PartitionedTensor, nccl,
 };
 use neuroshard::ops::Kernels;
 use neuroshard::tensor::DType;
+use neuroshard::{backend, collective};
 
 use crate::on_devices::OnDevices;
 use crate::{cases, emulated};

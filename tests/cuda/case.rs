@@ -1,19 +1,11 @@
 //! Runs an operation on two devices with the same inputs. The outputs must have the same bits.
 
 use half::bf16;
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
-use neuroshard::ops::Kernels;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
-use neuroshard::ops::elementwise;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::Tensor;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
+use neuroshard::ops::{Kernels, Precision, TensorCore, elementwise};
+use neuroshard::tensor::{DType, Tensor, View, ViewMut};
 
-use crate::each_device;
-use crate::tensor_core_of;
+use crate::{each_device, tensor_core_of};
 
 /// Rows by columns, with the reason for each.
 pub const SHAPES: &[(usize, usize)] = &[

@@ -5,15 +5,11 @@ use neuroshard::ops::elementwise::*;
 use neuroshard::tensor::DType;
 
 use half::bf16;
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::backend::cuda::Cuda;
 use neuroshard::ops;
 use neuroshard::ops::Kernels;
-use neuroshard::tensor::Element;
-use neuroshard::tensor::Tensor;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::tensor::{Element, Tensor, View, ViewMut};
 
 use crate::case::{SHAPES, paint};
 use crate::each_device;

@@ -14,14 +14,12 @@ mod training;
 mod warp_groups;
 
 use std::env;
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use neuroshard::backend::cuda::Cuda;
 use neuroshard::backend::cuda::device::CudaDevice;
 use neuroshard::backend::cuda::driver::Gpu;
-use neuroshard::backend::cuda::emulator::Emulator;
-use neuroshard::backend::cuda::emulator::ThreadOrder;
+use neuroshard::backend::cuda::emulator::{Emulator, ThreadOrder};
 use neuroshard::backend::cuda::graphs::GraphDevice;
 use neuroshard::ops::TensorCore;
 

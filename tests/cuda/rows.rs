@@ -1,10 +1,6 @@
 //! Operations on rows: RMSNorm, RoPE, SwiGLU, embedding, cross-entropy.
 
-use neuroshard::ops::cross_entropy;
-use neuroshard::ops::embedding;
-use neuroshard::ops::rmsnorm;
-use neuroshard::ops::rope;
-use neuroshard::ops::swiglu;
+use neuroshard::ops::{cross_entropy, embedding, rmsnorm, rope, swiglu};
 use neuroshard::tensor::DType;
 
 use crate::case::{Device, SHAPES, paint, same};

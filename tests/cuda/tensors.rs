@@ -1,12 +1,8 @@
 //! Operations on one or many whole tensors: AdamW, sums of squares, fill, add, round, search for
 //! NaN.
 
-use neuroshard::ops::adamw;
-use neuroshard::ops::digest;
-use neuroshard::ops::elementwise;
-use neuroshard::ops::norm;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::Tensor;
+use neuroshard::ops::{adamw, digest, elementwise, norm};
+use neuroshard::tensor::{DType, Tensor};
 
 use crate::case::{paint, same};
 

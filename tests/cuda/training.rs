@@ -3,19 +3,15 @@
 use std::env;
 use std::sync::Arc;
 
-use neuroshard::backend;
 use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::data::{Dataset, Loader};
-use neuroshard::error_chain;
-use neuroshard::ops::Kernels;
-use neuroshard::ops::TensorCore;
+use neuroshard::ops::{Kernels, TensorCore};
 use neuroshard::parallel::Mesh;
-use neuroshard::train::StopReasons;
-use neuroshard::train::{Plan, Trainer};
+use neuroshard::train::{Plan, StopReasons, Trainer};
+use neuroshard::{backend, error_chain};
 
-use crate::each_device;
-use crate::tensor_core_of;
+use crate::{each_device, tensor_core_of};
 
 /// The smallest model with heads of 32 elements. No size is a multiple of a tile.
 const MICRO: &str = r#"

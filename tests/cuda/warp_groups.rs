@@ -5,10 +5,8 @@
 //! So a launcher that gives the two versions different inputs is detected.
 
 use std::collections::hash_map::DefaultHasher;
-use std::hash::Hash;
-use std::hash::Hasher;
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::hash::{Hash, Hasher};
+use std::sync::{Arc, Mutex};
 
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::backend::cuda::Cuda;
@@ -16,13 +14,8 @@ use neuroshard::backend::cuda::device::{
     Arg, CudaDevice, CudaError, DeviceAddress, Launch, Matrix, Memory,
 };
 use neuroshard::backend::cuda::emulator::{Emulator, ThreadOrder};
-use neuroshard::ops::Kernels;
-use neuroshard::ops::OpError;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
-use neuroshard::ops::attention;
 use neuroshard::ops::attention::Extents;
-use neuroshard::ops::matmul;
+use neuroshard::ops::{Kernels, OpError, Precision, TensorCore, attention, matmul};
 use neuroshard::tensor::DType;
 
 use crate::case::{Device, smooth};

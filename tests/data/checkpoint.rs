@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::checkpoint;
-use neuroshard::checkpoint::{Attachment, Contents, Error, Progress, TensorGroup, TensorSpec};
-use neuroshard::checkpoint::{SavedCheckpoint, TensorSlice, TensorSliceMut};
+use neuroshard::checkpoint::{
+    Attachment, Contents, Error, Progress, SavedCheckpoint, TensorGroup, TensorSlice,
+    TensorSliceMut, TensorSpec,
+};
 use neuroshard::collective::single_rank;
 use neuroshard::crypto::{Domain, Hash};
 use neuroshard::tensor::{DType, Shape, Tensor, View};

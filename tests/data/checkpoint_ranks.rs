@@ -4,18 +4,16 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::checkpoint;
 use neuroshard::checkpoint::{
-    Attachment, BackgroundWriter, Contents, Error, Progress, TensorGroup,
+    Attachment, BackgroundWriter, Contents, Error, Progress, SavedCheckpoint, TensorGroup,
+    TensorSlice, TensorSliceMut, TensorSpec,
 };
-use neuroshard::checkpoint::{SavedCheckpoint, TensorSlice, TensorSliceMut, TensorSpec};
-use neuroshard::collective::Communicator;
-use neuroshard::collective::thread_ranks;
+use neuroshard::collective::{Communicator, thread_ranks};
 use neuroshard::crypto::{Domain, Hash};
 use neuroshard::parallel::parts_of;
 use neuroshard::tensor::{Shape, View, ViewMut};

@@ -4,26 +4,14 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 
-use neuroshard::data::Config;
-use neuroshard::data::Corpus;
-use neuroshard::data::DataError;
-use neuroshard::data::Dataset;
-use neuroshard::data::Loader;
-use neuroshard::data::Manifest;
-use neuroshard::data::Options;
-use neuroshard::data::Permutation;
-use neuroshard::data::PrepareProgress;
-use neuroshard::data::PrepareStage;
-use neuroshard::data::Shard;
-use neuroshard::data::Tokenizer;
-use neuroshard::data::prepare;
-use neuroshard::rng::Address;
-use neuroshard::rng::Purpose;
+use neuroshard::data::{
+    Config, Corpus, DataError, Dataset, Loader, Manifest, Options, Permutation, PrepareProgress,
+    PrepareStage, Shard, Tokenizer, prepare,
+};
+use neuroshard::rng::{Address, Purpose};
 use proptest::prelude::*;
 use tempfile::TempDir;
 

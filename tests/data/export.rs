@@ -5,13 +5,7 @@ use std::path::Path;
 
 use half::bf16;
 use neuroshard::export;
-use neuroshard::export::Contents;
-use neuroshard::export::Error;
-use neuroshard::export::ExportDtype;
-use neuroshard::export::HfConfig;
-use neuroshard::export::HfFolder;
-use neuroshard::export::Weight;
-use neuroshard::export::weights;
+use neuroshard::export::{Contents, Error, ExportDtype, HfConfig, HfFolder, Weight, weights};
 use neuroshard::model::Dims;
 use proptest::prelude::*;
 

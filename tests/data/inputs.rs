@@ -5,31 +5,20 @@
 use std::fs;
 use std::fs::File;
 use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::SigningKey;
-use neuroshard::data::Corpus;
-use neuroshard::data::DataError;
-use neuroshard::data::Manifest;
-use neuroshard::data::MaxBadRecords;
-use neuroshard::data::Options;
-use neuroshard::data::PrepareStage;
-use neuroshard::data::prepare;
+use neuroshard::crypto::{Hash, SigningKey};
+use neuroshard::data::{
+    Corpus, DataError, Manifest, MaxBadRecords, Options, PrepareStage, prepare,
+};
 use parquet::basic::Compression;
-use parquet::data_type::ByteArray;
-use parquet::data_type::ByteArrayType;
-use parquet::data_type::Int64Type;
-use parquet::file::properties::WriterProperties;
-use parquet::file::properties::WriterVersion;
+use parquet::data_type::{ByteArray, ByteArrayType, Int64Type};
+use parquet::file::properties::{WriterProperties, WriterVersion};
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;
-use ruzstd::encoding::CompressionLevel;
-use ruzstd::encoding::compress_to_vec;
+use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use tempfile::TempDir;
 
 /// Documents of many lengths. Some are empty, some occur twice, and one is longer than a piece.

@@ -3,34 +3,14 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use neuroshard::crypto::ByteTree;
-use neuroshard::crypto::Domain;
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::PeerSignature;
-use neuroshard::crypto::SigningKey;
-use neuroshard::data::Assignment;
-use neuroshard::data::BatchShard;
-use neuroshard::data::Config;
-use neuroshard::data::Corpus;
-use neuroshard::data::DataError;
-use neuroshard::data::Dataset;
-use neuroshard::data::FilterEntry;
-use neuroshard::data::InputEntry;
-use neuroshard::data::Loader;
-use neuroshard::data::Manifest;
-use neuroshard::data::Options;
-use neuroshard::data::Origin;
-use neuroshard::data::Sample;
-use neuroshard::data::ShardEntry;
-use neuroshard::data::SplitRule;
-use neuroshard::data::Subset;
-use neuroshard::data::check_proof;
-use neuroshard::data::prepare;
-use neuroshard::rng::Address;
-use neuroshard::rng::Purpose;
+use neuroshard::crypto::{ByteTree, Domain, Hash, PeerSignature, SigningKey};
+use neuroshard::data::{
+    Assignment, BatchShard, Config, Corpus, DataError, Dataset, FilterEntry, InputEntry, Loader,
+    Manifest, Options, Origin, Sample, ShardEntry, SplitRule, Subset, check_proof, prepare,
+};
+use neuroshard::rng::{Address, Purpose};
 use proptest::prelude::*;
 use tempfile::TempDir;
 

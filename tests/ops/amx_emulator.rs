@@ -9,11 +9,9 @@
 #![allow(unsafe_code, reason = "a signal handler reads and changes the state of a thread")]
 
 use std::cell::RefCell;
-use std::ffi::c_int;
-use std::ffi::c_void;
+use std::ffi::{c_int, c_void};
 use std::sync::Once;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use neuroshard::backend::cpu::SimdLevel;
 

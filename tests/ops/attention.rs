@@ -2,11 +2,9 @@
 
 use neuroshard::ops::Precision;
 use neuroshard::ops::attention::*;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::tensor::{View, ViewMut};
 
-use crate::chain::Chain;
-use crate::chain::dot;
+use crate::chain::{Chain, dot};
 use crate::*;
 
 const PRECISIONS: [Precision; 2] = [Precision::F32, Precision::Bf16];

@@ -3,33 +3,16 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
-use neuroshard::bench::BenchRow;
-use neuroshard::bench::Case;
-use neuroshard::bench::CaseTensor;
-use neuroshard::bench::CeilingKind;
-use neuroshard::bench::Ceilings;
-use neuroshard::bench::Effort;
-use neuroshard::bench::Fill;
-use neuroshard::bench::Measured;
-use neuroshard::bench::MeasuredOn;
-use neuroshard::bench::OPERATIONS;
-use neuroshard::bench::Selection;
-use neuroshard::bench::Traffic;
-use neuroshard::bench::equal::BitComparison;
-use neuroshard::bench::equal::check;
-use neuroshard::bench::measure;
-use neuroshard::bench::roofline_svg;
-use neuroshard::bench::sweep::SweepError;
-use neuroshard::bench::sweep::sweep;
-use neuroshard::bench::tensor_core::CLASSES;
-use neuroshard::bench::tensor_core::compare;
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
+use neuroshard::bench::equal::{BitComparison, check};
+use neuroshard::bench::sweep::{SweepError, sweep};
+use neuroshard::bench::tensor_core::{CLASSES, compare};
+use neuroshard::bench::{
+    BenchRow, Case, CaseTensor, CeilingKind, Ceilings, Effort, Fill, Measured, MeasuredOn,
+    OPERATIONS, Selection, Traffic, measure, roofline_svg,
+};
 use neuroshard::model::Config;
-use neuroshard::ops::Kernels;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
-use neuroshard::ops::elementwise;
+use neuroshard::ops::{Kernels, Precision, TensorCore, elementwise};
 use neuroshard::tensor::DType;
 
 const PLAIN: [Precision; 2] = [Precision::F32, Precision::Bf16];

@@ -6,14 +6,11 @@
 //! level (with two rows, its outputs are such lanes).
 #![allow(unsafe_code, reason = "the instruction itself is under test")]
 
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::ops::Precision;
 use neuroshard::ops::matmul::*;
-use neuroshard::rng::Address;
-use neuroshard::rng::Purpose;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::rng::{Address, Purpose};
+use neuroshard::tensor::{View, ViewMut};
 
 use crate::assert_bits;
 use crate::chain::fma_flushed;

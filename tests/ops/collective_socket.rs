@@ -2,14 +2,13 @@
 
 use crate::{cases, link_cases};
 
-use std::env;
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{env, thread};
 
 use neuroshard::collective::socket::{Endpoint, Rendezvous, Socket};
 use neuroshard::collective::{Error, Link, new_group};

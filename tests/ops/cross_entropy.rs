@@ -3,10 +3,7 @@
 use half::bf16;
 use neuroshard::ops::OpError;
 use neuroshard::ops::cross_entropy::*;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::Element;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::tensor::{DType, Element, View, ViewMut};
 
 use crate::*;
 

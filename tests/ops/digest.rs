@@ -1,12 +1,8 @@
 //! BLAKE3 subtrees: merged, they must give the hash of all bytes that the crate computes.
 
-use blake3::hazmat::Mode;
-use blake3::hazmat::hash_derive_key_context;
-use blake3::hazmat::merge_subtrees_non_root;
-use blake3::hazmat::merge_subtrees_root;
-use neuroshard::ops::OpError;
-use neuroshard::ops::digest;
+use blake3::hazmat::{Mode, hash_derive_key_context, merge_subtrees_non_root, merge_subtrees_root};
 use neuroshard::ops::digest::SUBTREE_BYTES;
+use neuroshard::ops::{OpError, digest};
 use neuroshard::tensor::View;
 
 use crate::{each_cpu, paint, refused};

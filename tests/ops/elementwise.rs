@@ -3,11 +3,7 @@
 use half::bf16;
 use neuroshard::ops::OpError;
 use neuroshard::ops::elementwise::*;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::Element;
-use neuroshard::tensor::Tensor;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::tensor::{DType, Element, Tensor, View, ViewMut};
 
 use crate::*;
 

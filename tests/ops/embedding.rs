@@ -3,9 +3,7 @@
 use half::bf16;
 use neuroshard::ops::OpError;
 use neuroshard::ops::embedding::*;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::tensor::{DType, View, ViewMut};
 
 use crate::*;
 

@@ -3,26 +3,17 @@
 use std::path::Path;
 
 use half::bf16;
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
 use neuroshard::backend::cpu::tc::sum;
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::export::HfFolder;
-use neuroshard::model::ActivationMode;
-use neuroshard::model::Activations;
-use neuroshard::model::BlockParams;
-use neuroshard::model::Dims;
-use neuroshard::model::MicroBatch;
-use neuroshard::model::NeuroLlm;
-use neuroshard::model::Params;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::Tensor;
-use safetensors::Dtype;
-use safetensors::SafeTensors;
+use neuroshard::model::{
+    ActivationMode, Activations, BlockParams, Dims, MicroBatch, NeuroLlm, Params,
+};
+use neuroshard::ops::{Precision, TensorCore};
+use neuroshard::tensor::{DType, Tensor};
+use safetensors::{Dtype, SafeTensors};
 
-use crate::reference::compare::assert_close;
-use crate::reference::compare::tolerance;
+use crate::reference::compare::{assert_close, tolerance};
 use crate::reference::neurollm;
 use crate::reference::neurollm::Matrix;
 

@@ -44,9 +44,7 @@ mod reference;
 use std::sync::OnceLock;
 
 use half::bf16;
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
-use neuroshard::backend::cpu::math;
+use neuroshard::backend::cpu::{Cpu, SimdLevel, math};
 use neuroshard::ops::OpError;
 use neuroshard::tensor::Element;
 

@@ -1,14 +1,10 @@
 //! Matrix products in three layouts and two precisions.
 
-use neuroshard::ops::OpError;
-use neuroshard::ops::Precision;
 use neuroshard::ops::matmul::*;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::ops::{OpError, Precision};
+use neuroshard::tensor::{DType, View, ViewMut};
 
-use crate::chain::Chain;
-use crate::chain::bound;
+use crate::chain::{Chain, bound};
 use crate::*;
 
 const PRECISIONS: [Precision; 2] = [Precision::F32, Precision::Bf16];

@@ -2,14 +2,9 @@
 
 use std::sync::Arc;
 
-use neuroshard::ops::OpError;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
 use neuroshard::ops::matmul::*;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::Tensor;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::ops::{OpError, Precision, TensorCore};
+use neuroshard::tensor::{DType, Tensor, View, ViewMut};
 
 use crate::*;
 

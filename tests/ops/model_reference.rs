@@ -1,20 +1,12 @@
 //! The model against its f64 reference: logits, losses, and every weight's gradient.
 
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
-use neuroshard::model::ActivationMode;
-use neuroshard::model::Activations;
-use neuroshard::model::Dims;
-use neuroshard::model::MicroBatch;
-use neuroshard::model::NeuroLlm;
-use neuroshard::model::Params;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
+use neuroshard::model::{ActivationMode, Activations, Dims, MicroBatch, NeuroLlm, Params};
+use neuroshard::ops::{Precision, TensorCore};
 use neuroshard::rng;
 use neuroshard::tensor::Tensor;
 
-use crate::reference::compare::assert_close;
-use crate::reference::compare::tolerance;
+use crate::reference::compare::{assert_close, tolerance};
 use crate::reference::neurollm;
 use crate::reference::neurollm::Matrix;
 

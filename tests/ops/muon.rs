@@ -1,22 +1,13 @@
 //! Muon: matrices that are made orthogonal.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use neuroshard::audit::CallObserver;
-use neuroshard::audit::ObservedKernels;
+use neuroshard::audit::{CallObserver, ObservedKernels};
 use neuroshard::backend::cpu::tc::sum;
-use neuroshard::ops::Kernels;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
-use neuroshard::ops::norm;
-use neuroshard::optim::Config;
-use neuroshard::optim::MuonStep;
-use neuroshard::optim::Orthogonalizer;
-use neuroshard::optim::norms;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::ops::{Kernels, Precision, TensorCore, norm};
+use neuroshard::optim::{Config, MuonStep, Orthogonalizer, norms};
+use neuroshard::tensor::{View, ViewMut};
 
 use crate::chain::dot;
 use crate::*;

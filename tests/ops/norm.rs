@@ -1,10 +1,7 @@
 //! The sum of squares.
 
-use neuroshard::ops::norm::BLOCK;
-use neuroshard::ops::norm::block_sums;
-use neuroshard::ops::norm::sum_squares;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::View;
+use neuroshard::ops::norm::{BLOCK, block_sums, sum_squares};
+use neuroshard::tensor::{DType, View};
 
 use crate::*;
 

@@ -9,15 +9,10 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use half::bf16;
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::model;
-use neuroshard::model::ActivationSizes;
-use neuroshard::model::Dims;
-use neuroshard::ops::Kernels;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
-use neuroshard::ops::matmul;
+use neuroshard::model::{ActivationSizes, Dims};
+use neuroshard::ops::{Kernels, Precision, TensorCore, matmul};
 use neuroshard::tensor::Tensor;
 
 /// Set in the process that runs only this test.

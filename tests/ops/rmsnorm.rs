@@ -1,8 +1,7 @@
 //! RMSNorm and its gradients.
 
 use neuroshard::ops::rmsnorm::*;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::tensor::{View, ViewMut};
 
 use crate::*;
 

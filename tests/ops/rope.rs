@@ -2,10 +2,7 @@
 
 use neuroshard::ops::OpError;
 use neuroshard::ops::rope::*;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::Element;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::tensor::{DType, Element, View, ViewMut};
 
 use crate::*;
 

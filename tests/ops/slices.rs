@@ -6,13 +6,11 @@
 use std::ops::Range;
 
 use half::bf16;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
 use neuroshard::ops::{
-    adamw, attention, cross_entropy, embedding, matmul, norm, rmsnorm, rope, swiglu,
+    Precision, TensorCore, adamw, attention, cross_entropy, embedding, matmul, norm, rmsnorm, rope,
+    swiglu,
 };
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::tensor::{View, ViewMut};
 
 use crate::*;
 

@@ -2,9 +2,7 @@
 
 use neuroshard::ops::OpError;
 use neuroshard::ops::swiglu::*;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::tensor::{DType, View, ViewMut};
 
 use crate::*;
 

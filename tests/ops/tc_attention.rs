@@ -1,16 +1,11 @@
 //! Attention in the profile `tc`: forward, backward, decoding, and the cache in bf16.
 
 use neuroshard::backend::cpu::tc::sum;
-use neuroshard::ops::OpError;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
 use neuroshard::ops::attention::*;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::ops::{OpError, Precision, TensorCore};
+use neuroshard::tensor::{DType, View, ViewMut};
 
-use crate::attention::Inputs;
-use crate::attention::extents;
+use crate::attention::{Inputs, extents};
 use crate::tc_matmul::CORES;
 use crate::*;
 

@@ -2,19 +2,11 @@
 
 use half::bf16;
 use neuroshard::backend::cpu::tc::sum;
-use neuroshard::ops::Kernels;
-use neuroshard::ops::OpError;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
 use neuroshard::ops::matmul::*;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::ops::{Kernels, OpError, Precision, TensorCore};
+use neuroshard::tensor::{DType, View, ViewMut};
 
-use crate::matmul::Inputs;
-use crate::matmul::NAMES;
-use crate::matmul::Products;
-use crate::matmul::assert_products;
+use crate::matmul::{Inputs, NAMES, Products, assert_products};
 use crate::*;
 
 pub const CORES: [TensorCore; 3] = [TensorCore::Hopper, TensorCore::Ampere, TensorCore::Amx];

@@ -3,15 +3,9 @@
 use half::bf16;
 use neuroshard::ops::OpError;
 use neuroshard::ops::rmsnorm::*;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::View;
-use neuroshard::tensor::ViewMut;
+use neuroshard::tensor::{DType, View, ViewMut};
 
-use crate::rmsnorm::EPS;
-use crate::rmsnorm::Inputs;
-use crate::rmsnorm::naive_f64;
-use crate::rmsnorm::run_forward;
-use crate::rmsnorm::run_residual;
+use crate::rmsnorm::{EPS, Inputs, naive_f64, run_forward, run_residual};
 use crate::*;
 
 /// [`SHAPES`], and some near 256 columns (the partials of a row sum) and 64 rows (a group).

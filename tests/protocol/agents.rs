@@ -2,14 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use neuroshard::protocol::ATOMS_PER_NEURO;
-use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::Economy;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Transaction;
+use neuroshard::protocol::{ATOMS_PER_NEURO, AuditFinding, Economy, Payload, Transaction};
 
-use crate::federation::Federation;
-use crate::federation::rules;
+use crate::federation::{Federation, rules};
 use crate::sweep::cases;
 
 /// How a member earns its money.

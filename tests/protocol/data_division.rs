@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use neuroshard::diloco::StepAssignment;
 use neuroshard::protocol::Payload;
 
-use crate::federation::Federation;
-use crate::federation::rules;
+use crate::federation::{Federation, rules};
 
 /// Inner steps of a round.
 const STEPS: u64 = 3;

@@ -1,17 +1,11 @@
 //! Money: who gets it for what, and who loses it. L25 to L29
 
 use neuroshard::crypto::PeerId;
-use neuroshard::protocol::Amount;
-use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::Economy;
-use neuroshard::protocol::Ledger;
-use neuroshard::protocol::LedgerEvent;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Transaction;
+use neuroshard::protocol::{
+    Amount, AuditFinding, Economy, Ledger, LedgerEvent, Payload, Transaction,
+};
 
-use crate::federation::Federation;
-use crate::federation::hash;
-use crate::federation::paying_rules;
+use crate::federation::{Federation, hash, paying_rules};
 
 const ALL: [usize; 4] = [0, 1, 2, 3];
 

@@ -2,24 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::PeerId;
-use neuroshard::crypto::SigningKey;
-use neuroshard::protocol::ATOMS_PER_NEURO;
-use neuroshard::protocol::Amount;
-use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::AuditSampler;
-use neuroshard::protocol::Economy;
-use neuroshard::protocol::GrowthRules;
-use neuroshard::protocol::Ledger;
-use neuroshard::protocol::LedgerEvent;
-use neuroshard::protocol::Member;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Quorum;
-use neuroshard::protocol::Receipt;
-use neuroshard::protocol::Rules;
-use neuroshard::protocol::Transaction;
-use neuroshard::protocol::UpdateBlob;
+use neuroshard::crypto::{Hash, PeerId, SigningKey};
+use neuroshard::protocol::{
+    ATOMS_PER_NEURO, Amount, AuditFinding, AuditSampler, Economy, GrowthRules, Ledger, LedgerEvent,
+    Member, Payload, Quorum, Receipt, Rules, Transaction, UpdateBlob,
+};
 
 pub const GENESIS: Hash = Hash([7; 32]);
 

@@ -5,21 +5,14 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use neuroshard::protocol::Amount;
-use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::Block;
-use neuroshard::protocol::CertifiedLedger;
-use neuroshard::protocol::LightProof;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::RulesUpgrade;
-use neuroshard::protocol::replica::ReplicaEffect;
-use neuroshard::protocol::replica::ReplicaTimer;
-use neuroshard::protocol::replica::decided_message;
-use neuroshard::protocol::replica::separated_message;
+use neuroshard::protocol::replica::{
+    ReplicaEffect, ReplicaTimer, decided_message, separated_message,
+};
+use neuroshard::protocol::{
+    Amount, AuditFinding, Block, CertifiedLedger, LightProof, Payload, RulesUpgrade,
+};
 
-use crate::federation::Federation;
-use crate::federation::hash;
-use crate::federation::rules;
+use crate::federation::{Federation, hash, rules};
 use crate::hostile;
 
 const GOLDEN: &str = include_str!("../golden/protocol.txt");

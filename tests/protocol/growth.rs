@@ -1,13 +1,8 @@
 //! The model grows when enough members have shown that they can train a larger one: L38, L39.
 
-use neuroshard::protocol::GrowthRules;
-use neuroshard::protocol::LedgerEvent;
-use neuroshard::protocol::ModelSize;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Rules;
+use neuroshard::protocol::{GrowthRules, LedgerEvent, ModelSize, Payload, Rules};
 
-use crate::federation::Federation;
-use crate::federation::paying_rules;
+use crate::federation::{Federation, paying_rules};
 
 const EVERYBODY: [usize; 4] = [0, 1, 2, 3];
 

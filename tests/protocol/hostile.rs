@@ -5,14 +5,9 @@ use std::time::Duration;
 
 use neuroshard::protocol::CertifiedLedger;
 use neuroshard::protocol::consensus::Tendermint;
-use neuroshard::protocol::replica::Pace;
-use neuroshard::protocol::replica::Replica;
-use neuroshard::protocol::replica::ReplicaEffect;
+use neuroshard::protocol::replica::{Pace, Replica, ReplicaEffect};
 
-use crate::federation::Federation;
-use crate::federation::GENESIS;
-use crate::federation::key;
-use crate::federation::rules;
+use crate::federation::{Federation, GENESIS, key, rules};
 
 /// A federation with the receipts of all members, and a replica of one of them.
 pub fn replica(member: usize) -> Replica<Tendermint> {

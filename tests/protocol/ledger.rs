@@ -3,25 +3,13 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use neuroshard::protocol::Amount;
-use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::Block;
-use neuroshard::protocol::CountedUpdate;
-use neuroshard::protocol::ExchangePhase;
-use neuroshard::protocol::Ledger;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Quorum;
-use neuroshard::protocol::Rules;
-use neuroshard::protocol::RulesUpgrade;
-use neuroshard::protocol::Transaction;
-use neuroshard::protocol::UPGRADE_NOTICE;
-use neuroshard::protocol::WEIGHT_ONE;
+use neuroshard::protocol::{
+    Amount, AuditFinding, Block, CountedUpdate, ExchangePhase, Ledger, Payload, Quorum, Rules,
+    RulesUpgrade, Transaction, UPGRADE_NOTICE, WEIGHT_ONE,
+};
 use proptest::prelude::*;
 
-use crate::federation::Federation;
-use crate::federation::hash;
-use crate::federation::paying_rules;
-use crate::federation::rules;
+use crate::federation::{Federation, hash, paying_rules, rules};
 use crate::sweep::cases;
 
 /// What a member says: who, what, about which exchange relative to the first open one, and a number.

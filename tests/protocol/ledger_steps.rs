@@ -1,23 +1,11 @@
 //! The rules of docs/protocol/LEDGER.md, step by step.
 
-use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::Block;
-use neuroshard::protocol::Conviction;
-use neuroshard::protocol::ExchangePhase;
-use neuroshard::protocol::Ledger;
-use neuroshard::protocol::LedgerEvent;
-use neuroshard::protocol::MemberStanding;
-use neuroshard::protocol::MissingPart;
-use neuroshard::protocol::Offence;
-use neuroshard::protocol::PassReason;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Refusal;
-use neuroshard::protocol::Transaction;
-use neuroshard::protocol::WEIGHT_ONE;
+use neuroshard::protocol::{
+    AuditFinding, Block, Conviction, ExchangePhase, Ledger, LedgerEvent, MemberStanding,
+    MissingPart, Offence, PassReason, Payload, Refusal, Transaction, WEIGHT_ONE,
+};
 
-use crate::federation::Federation;
-use crate::federation::hash;
-use crate::federation::rules;
+use crate::federation::{Federation, hash, rules};
 
 fn phase(f: &Federation, exchange: u64) -> ExchangePhase {
     f.ledger.exchanges()[&exchange].phase

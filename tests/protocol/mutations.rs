@@ -1,25 +1,14 @@
 //! Receipts, messages and ledgers with other bytes: none is accepted, and none stops a replica.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard::crypto::SigningKey;
-use neuroshard::protocol::Block;
-use neuroshard::protocol::CertifiedLedger;
-use neuroshard::protocol::LightProof;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Supply;
-use neuroshard::protocol::Transaction;
 use neuroshard::protocol::consensus::vote_of;
-use neuroshard::rng::Address;
-use neuroshard::rng::Purpose;
+use neuroshard::protocol::{Block, CertifiedLedger, LightProof, Payload, Supply, Transaction};
+use neuroshard::rng::{Address, Purpose};
 
-use crate::federation::Federation;
-use crate::federation::paying_rules;
-use crate::federation::rules;
-use crate::frozen;
-use crate::hostile;
-use crate::sweep::cases;
-use crate::sweep::seed;
+use crate::federation::{Federation, paying_rules, rules};
+use crate::sweep::{cases, seed};
+use crate::{frozen, hostile};
 
 /// Bytes are changed, left out, repeated or appended, one to four times.
 pub fn mutate(bytes: &mut Vec<u8>, mut choose: impl FnMut(usize) -> usize) {

@@ -1,20 +1,11 @@
 //! Members that train on text of their own. L40
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard::crypto::PeerId;
-use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::Conviction;
-use neuroshard::protocol::LedgerEvent;
-use neuroshard::protocol::Offence;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Transaction;
+use neuroshard::protocol::{AuditFinding, Conviction, LedgerEvent, Offence, Payload, Transaction};
 
-use crate::federation::Federation;
-use crate::federation::key;
-use crate::federation::paying_rules;
-use crate::federation::rules;
+use crate::federation::{Federation, key, paying_rules, rules};
 
 const ALL: [usize; 4] = [0, 1, 2, 3];
 

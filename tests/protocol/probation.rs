@@ -1,17 +1,11 @@
 //! Members that join without an invitation, and newer rules. L34 to L37
 
-use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::LedgerEvent;
-use neuroshard::protocol::MemberStanding;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::RULES_VERSION;
-use neuroshard::protocol::Rules;
-use neuroshard::protocol::RulesUpgrade;
-use neuroshard::protocol::Transaction;
-use neuroshard::protocol::UPGRADE_NOTICE;
+use neuroshard::protocol::{
+    AuditFinding, LedgerEvent, MemberStanding, Payload, RULES_VERSION, Rules, RulesUpgrade,
+    Transaction, UPGRADE_NOTICE,
+};
 
-use crate::federation::Federation;
-use crate::federation::paying_rules;
+use crate::federation::{Federation, paying_rules};
 use crate::ledger::check_money;
 
 const MEMBERS: [usize; 4] = [0, 1, 2, 3];

@@ -5,11 +5,8 @@
 //! `(out, in)` is used as `y = x · wᵀ`. Gradients are called `d` + name. The accuracy is that of
 //! f64, about 1e-15.
 
-use neuroshard::model::BlockParams;
-use neuroshard::model::Dims;
-use neuroshard::model::Params;
-use std::ops::Index;
-use std::ops::IndexMut;
+use neuroshard::model::{BlockParams, Dims, Params};
+use std::ops::{Index, IndexMut};
 
 /// Rows of numbers; a vector is one row.
 #[derive(Clone, Debug)]

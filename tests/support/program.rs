@@ -2,14 +2,10 @@
 
 use std::fs::File;
 use std::path::Path;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use rustix::process::Pid;
-use rustix::process::Signal;
-use rustix::process::kill_process;
+use rustix::process::{Pid, Signal, kill_process};
 
 /// The longest time that anything may take, also on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(120);

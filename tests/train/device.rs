@@ -7,20 +7,16 @@ use std::sync::atomic::Ordering;
 use crate::fake_device::{FakeDevice, FakeDeviceGroup};
 use crate::run_metrics::metrics;
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
-use neuroshard::checkpoint;
-use neuroshard::collective;
 use neuroshard::collective::Communicator;
 use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::metrics::RunFolder;
-use neuroshard::model::KvCache;
-use neuroshard::model::NewTokens;
-use neuroshard::model::PackedModel;
+use neuroshard::model::{KvCache, NewTokens, PackedModel};
 use neuroshard::ops::Kernels;
 use neuroshard::parallel::Mesh;
-use neuroshard::train;
 use neuroshard::train::{Error, Plan, RunOutcome, RunSetup, SilentObserver, StartMode, StopSignal};
+use neuroshard::{checkpoint, collective, train};
 
 /// A model that trains in milliseconds; its tables have several blocks and subtrees of a
 /// hash, so that slices cut them.

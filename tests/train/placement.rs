@@ -1,33 +1,18 @@
 //! Tests the placement of layers on stages against every possible division of small models, and the
 //! predicted memory and time.
 
-use neuroshard::backend;
-use neuroshard::collective;
-use neuroshard::model;
-use neuroshard::model::ActivationMode;
-use neuroshard::model::ActivationSpec;
-use neuroshard::model::BlockActivations;
-use neuroshard::model::Dims;
-use neuroshard::model::Scratch;
-use neuroshard::model::{MicroBatchActivations, WeightSizes};
-use neuroshard::ops::DeviceMemory;
-use neuroshard::ops::{Precision, TensorCore};
-use neuroshard::optim::InnerOptimizer;
-use neuroshard::optim::Orthogonalizer;
-use neuroshard::parallel;
-use neuroshard::parallel::Config;
-use neuroshard::parallel::Forecast;
-use neuroshard::parallel::MachineSpeeds;
-use neuroshard::parallel::PlacementInput;
-use neuroshard::parallel::RankMemory;
-use neuroshard::parallel::RankPosition;
-use neuroshard::parallel::StageCosts;
-use neuroshard::parallel::TrainingJob;
-use neuroshard::parallel::Zero;
-use neuroshard::parallel::find_fastest;
-use neuroshard::parallel::memory_of_ranks;
-use neuroshard::parallel::place;
+use neuroshard::model::{
+    ActivationMode, ActivationSpec, BlockActivations, Dims, MicroBatchActivations, Scratch,
+    WeightSizes,
+};
+use neuroshard::ops::{DeviceMemory, Precision, TensorCore};
+use neuroshard::optim::{InnerOptimizer, Orthogonalizer};
+use neuroshard::parallel::{
+    Config, Forecast, MachineSpeeds, PlacementInput, RankMemory, RankPosition, StageCosts,
+    TrainingJob, Zero, find_fastest, memory_of_ranks, place,
+};
 use neuroshard::tensor::Tensor;
+use neuroshard::{backend, collective, model, parallel};
 use proptest::prelude::*;
 
 fn dims(layers: usize, vocab: usize, tied: bool) -> Dims {

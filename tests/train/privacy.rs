@@ -2,11 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use neuroshard::privacy::Accountant;
-use neuroshard::privacy::DpSgd;
-use neuroshard::privacy::Error;
-use neuroshard::privacy::epsilon;
-use neuroshard::privacy::least_noise;
+use neuroshard::privacy::{Accountant, DpSgd, Error, epsilon, least_noise};
 
 fn bound(rate: f64, noise: f64, steps: u64, delta: f64) -> f64 {
     epsilon(&DpSgd::new(rate, noise, steps).unwrap(), delta).unwrap().epsilon

@@ -4,23 +4,20 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::run_metrics::metrics;
-use neuroshard::backend;
-use neuroshard::checkpoint;
-use neuroshard::collective;
 use neuroshard::collective::Communicator;
 use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::metrics::RunFolder;
 use neuroshard::parallel::Mesh;
-use neuroshard::train;
-use neuroshard::train::StopReasons;
-use neuroshard::train::{Error, Plan, RunEnding, RunOutcome};
-use neuroshard::train::{RunSetup, SilentObserver, StartMode, StopSignal};
+use neuroshard::train::{
+    Error, Plan, RunEnding, RunOutcome, RunSetup, SilentObserver, StartMode, StopReasons,
+    StopSignal,
+};
+use neuroshard::{backend, checkpoint, collective, train};
 
 /// A model that trains in milliseconds, with no round extents; eight sequences a step.
 const MICRO: &str = r#"

@@ -8,14 +8,8 @@ use neuroshard::backend;
 use neuroshard::collective::{self, Link, Request};
 use neuroshard::config::RunConfig;
 use neuroshard::data::{Dataset, Loader};
-use neuroshard::parallel::Forecast;
-use neuroshard::parallel::MachineSpeeds;
-use neuroshard::parallel::Mesh;
-use neuroshard::parallel::Placement;
-use neuroshard::parallel::PlacementInput;
-use neuroshard::parallel::place;
-use neuroshard::train::StopReasons;
-use neuroshard::train::{Plan, Trainer};
+use neuroshard::parallel::{Forecast, MachineSpeeds, Mesh, Placement, PlacementInput, place};
+use neuroshard::train::{Plan, StopReasons, Trainer};
 
 /// A link that counts its bytes.
 #[derive(Debug)]

@@ -1,8 +1,7 @@
 //! Centered clipping (Karimireddy et al. 2021, arXiv:2012.10333, section 4).
 
 use super::super::points::Points;
-use super::super::space::Point;
-use super::super::space::Space;
+use super::super::space::{Point, Space};
 
 /// Repeats `v <- v + (1/n) sum (x_i - v) min(1, tau / |x_i - v|)` for `iterations` iterations.
 ///

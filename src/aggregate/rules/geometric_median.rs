@@ -2,11 +2,7 @@
 //! arXiv:1912.13445, algorithm 2).
 
 use super::super::points::Points;
-use super::super::space::Point;
-use super::super::space::Space;
-use super::super::space::mean_of;
-use super::super::space::medoid;
-use super::super::space::nearest;
+use super::super::space::{Point, Space, mean_of, medoid, nearest};
 
 /// The geometric median of points, of which f may have any value.
 ///

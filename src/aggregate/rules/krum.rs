@@ -5,8 +5,7 @@
 //! authors' own code use `n - f - 1` neighbours.
 
 use super::super::points::Points;
-use super::super::weights::Group;
-use super::super::weights::Weights;
+use super::super::weights::{Group, Weights};
 
 /// The points with the smallest scores over `neighbours` neighbours that have the weight `chosen`
 /// together.

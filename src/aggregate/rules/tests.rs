@@ -1,16 +1,13 @@
 //! Compares the rules with published values. Each test names its variant.
 
-use super::super::Contribution;
-use super::super::Gram;
 use super::super::points::Points;
 use super::super::products::Pairs;
-use super::super::space::Space;
-use super::super::space::mean_of;
+use super::super::space::{Space, mean_of};
 use super::super::weights::Weights;
+use super::super::{Contribution, Gram};
 use super::*;
 use crate::codec;
-use crate::codec::Codes;
-use crate::codec::Layout;
+use crate::codec::{Codes, Layout};
 
 struct Dense(Vec<i32>);
 

@@ -6,8 +6,7 @@
 //! geometric median of the round replaces it.
 
 use super::super::points::Points;
-use super::super::space::Point;
-use super::super::space::Space;
+use super::super::space::{Point, Space};
 
 /// Updates `scores` (`None`: a new peer) with the cosines of `rows` and `reference`.
 pub fn update(

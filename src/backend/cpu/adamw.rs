@@ -7,12 +7,8 @@ use super::Cpu;
 use super::activation::convert;
 use super::lanes::Lanes;
 use super::level::at_level;
-use crate::ops::OpError;
-use crate::ops::adamw::Kernel;
-use crate::ops::adamw::Scalars;
-use crate::ops::adamw::Tensors;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
+use crate::ops::adamw::{Kernel, Scalars, Tensors};
+use crate::ops::{OpError, host_slice, host_slice_mut};
 
 impl Kernel for Cpu {
     fn adamw_update(&self, tensors: &mut [Tensors<'_>], scalars: &Scalars) -> Result<(), OpError> {

@@ -9,16 +9,9 @@ use super::Cpu;
 use super::activation::Activation;
 use super::lanes::Lanes;
 use super::level::at_level;
-use super::math::RowSum;
-use super::math::exp;
-use super::math::log;
-use crate::ops::OpError;
-use crate::ops::cross_entropy::Forward;
-use crate::ops::cross_entropy::ForwardBackward;
-use crate::ops::cross_entropy::Kernel;
-use crate::ops::expect_tokens;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
+use super::math::{RowSum, exp, log};
+use crate::ops::cross_entropy::{Forward, ForwardBackward, Kernel};
+use crate::ops::{OpError, expect_tokens, host_slice, host_slice_mut};
 use crate::tensor::DType;
 
 impl Kernel for Cpu {

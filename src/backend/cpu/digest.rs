@@ -4,9 +4,7 @@ use blake3::hazmat::HasherExt;
 use rayon::prelude::*;
 
 use crate::ops::OpError;
-use crate::ops::digest::Kernel;
-use crate::ops::digest::SUBTREE_BYTES;
-use crate::ops::digest::Subtrees;
+use crate::ops::digest::{Kernel, SUBTREE_BYTES, Subtrees};
 
 impl Kernel for super::Cpu {
     fn digest_subtrees(&self, args: Subtrees<'_>) -> Result<(), OpError> {

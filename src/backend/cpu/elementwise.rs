@@ -3,21 +3,13 @@
 use half::bf16;
 
 use super::Cpu;
-use super::activation::Activation;
-use super::activation::convert;
+use super::activation::{Activation, convert};
 use super::lanes::Lanes;
 use super::level::at_level;
-use super::split::fence;
-use super::split::should_stream;
-use crate::ops::OpError;
+use super::split::{fence, should_stream};
 use crate::ops::elementwise::Kernel;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
-use crate::tensor::DType;
-use crate::tensor::Mem;
-use crate::tensor::MemMut;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::ops::{OpError, host_slice, host_slice_mut};
+use crate::tensor::{DType, Mem, MemMut, View, ViewMut};
 
 impl Kernel for Cpu {
     fn elementwise_fill(&self, out: ViewMut<'_>, value: f32) -> Result<(), OpError> {

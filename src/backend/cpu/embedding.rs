@@ -7,15 +7,9 @@ use super::activation::Activation;
 use super::elementwise::add;
 use super::lanes::Lanes;
 use super::level::at_level;
-use super::split::fence;
-use super::split::should_stream;
-use crate::ops::OpError;
-use crate::ops::embedding::Backward;
-use crate::ops::embedding::Forward;
-use crate::ops::embedding::Kernel;
-use crate::ops::expect_tokens;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
+use super::split::{fence, should_stream};
+use crate::ops::embedding::{Backward, Forward, Kernel};
+use crate::ops::{OpError, expect_tokens, host_slice, host_slice_mut};
 use crate::tensor::DType;
 
 impl Kernel for Cpu {

@@ -4,8 +4,7 @@
 //! without these instructions use FMAs with the bits FTZ and DAZ of the MXCSR register. The portable
 //! level computes the same in software.
 
-use super::level::Isa;
-use super::level::SimdLevel;
+use super::level::{Isa, SimdLevel};
 
 /// Runs `f`. If `level` has FTZ and DAZ, the hardware flushes subnormal numbers meanwhile.
 ///

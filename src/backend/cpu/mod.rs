@@ -36,15 +36,8 @@ pub use level::SimdLevel;
 
 use std::sync::Arc;
 
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::ops::{Kernels, OpError, Precision, host_slice, host_slice_mut};
+use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// The CPU kernels of one instruction-set level, with their own thread pool.
 #[derive(Clone, Debug)]

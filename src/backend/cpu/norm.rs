@@ -4,11 +4,8 @@ use super::Cpu;
 use super::lanes::Lanes;
 use super::level::at_level;
 use super::math::row_sum_squares;
-use crate::ops::OpError;
-use crate::ops::host_slice;
-use crate::ops::norm::BLOCK;
-use crate::ops::norm::Kernel;
-use crate::ops::norm::block_count;
+use crate::ops::norm::{BLOCK, Kernel, block_count};
+use crate::ops::{OpError, host_slice};
 use crate::tensor::View;
 
 impl Kernel for Cpu {

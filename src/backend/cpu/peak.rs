@@ -1,12 +1,10 @@
 //! Measures the peak FLOP/s of one thread with independent FMA chains in registers.
 
 use std::hint::black_box;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::lanes::Lanes;
-use super::level::SimdLevel;
-use super::level::at_level;
+use super::level::{SimdLevel, at_level};
 #[cfg(target_arch = "x86_64")]
 use super::matmul::pairs;
 use super::tc;

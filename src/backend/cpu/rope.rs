@@ -6,12 +6,8 @@ use super::Cpu;
 use super::activation::Activation;
 use super::lanes::Lanes;
 use super::level::at_level;
-use crate::ops::OpError;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
-use crate::ops::rope::Direction;
-use crate::ops::rope::Kernel;
-use crate::ops::rope::Rotate;
+use crate::ops::rope::{Direction, Kernel, Rotate};
+use crate::ops::{OpError, host_slice, host_slice_mut};
 use crate::tensor::DType;
 
 impl Kernel for Cpu {

@@ -7,14 +7,9 @@ use super::activation::Activation;
 use super::lanes::Lanes;
 use super::level::at_level;
 use super::math::exp;
-use super::split::fence;
-use super::split::should_stream;
-use crate::ops::OpError;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
-use crate::ops::swiglu::Backward;
-use crate::ops::swiglu::Forward;
-use crate::ops::swiglu::Kernel;
+use super::split::{fence, should_stream};
+use crate::ops::swiglu::{Backward, Forward, Kernel};
+use crate::ops::{OpError, host_slice, host_slice_mut};
 use crate::tensor::DType;
 
 impl Kernel for Cpu {

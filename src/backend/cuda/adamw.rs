@@ -2,11 +2,8 @@
 
 use super::Cuda;
 use super::device::DeviceAddress;
-use crate::ops::OpError;
-use crate::ops::adamw::Kernel;
-use crate::ops::adamw::Scalars;
-use crate::ops::adamw::Tensors;
-use crate::ops::norm;
+use crate::ops::adamw::{Kernel, Scalars, Tensors};
+use crate::ops::{OpError, norm};
 use crate::tensor::DType;
 
 /// An entry of the table: `Tensors` of kernels/adamw.cu.

@@ -4,15 +4,9 @@ use std::any::Any;
 use std::sync::Arc;
 
 use super::Cuda;
-use super::device::CudaDevice;
-use super::device::DeviceAddress;
+use super::device::{CudaDevice, DeviceAddress};
 use crate::ops::OpError;
-use crate::tensor::DType;
-use crate::tensor::DeviceBuffer;
-use crate::tensor::Mem;
-use crate::tensor::MemMut;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{DType, DeviceBuffer, Mem, MemMut, View, ViewMut};
 
 /// Memory of a device. Freed when dropped.
 #[derive(Debug)]

@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use super::Cuda;
 use super::device::Arg;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::Precision;
+use crate::ops::{Kernels, OpError, Precision};
 
 impl Cuda {
     /// FLOP/s of `mma.sync` in `tc`, else of FMAs. On Hopper, `wgmma` is faster than `mma.sync`, so

@@ -7,9 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::Cuda;
-use super::device::CudaDevice;
-use super::device::CudaError;
-use super::device::DeviceAddress;
+use super::device::{CudaDevice, CudaError, DeviceAddress};
 use super::elementwise::InPlaceAdd;
 use crate::ops::OpError;
 use crate::tensor::ViewMut;

@@ -4,9 +4,7 @@ use super::Cuda;
 use super::device::DeviceAddress;
 use super::rmsnorm::whole_runs;
 use crate::ops::OpError;
-use crate::ops::cross_entropy::Forward;
-use crate::ops::cross_entropy::ForwardBackward;
-use crate::ops::cross_entropy::Kernel;
+use crate::ops::cross_entropy::{Forward, ForwardBackward, Kernel};
 use crate::tensor::DType;
 
 impl Kernel for Cuda {

@@ -1,11 +1,9 @@
 //! BLAKE3 subtrees: one block per subtree, one thread per chunk.
 
 use super::Cuda;
-use super::device::Arg;
-use super::device::DeviceAddress;
+use super::device::{Arg, DeviceAddress};
 use crate::ops::OpError;
-use crate::ops::digest::Kernel;
-use crate::ops::digest::Subtrees;
+use crate::ops::digest::{Kernel, Subtrees};
 
 impl Kernel for Cuda {
     fn digest_subtrees(&self, args: Subtrees<'_>) -> Result<(), OpError> {

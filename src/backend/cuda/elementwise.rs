@@ -5,11 +5,7 @@ use super::device::DeviceAddress;
 use super::rmsnorm::whole_runs;
 use crate::ops::OpError;
 use crate::ops::elementwise::Kernel;
-use crate::tensor::DType;
-use crate::tensor::Mem;
-use crate::tensor::MemMut;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::tensor::{DType, Mem, MemMut, View, ViewMut};
 
 impl Kernel for Cuda {
     fn elementwise_fill(&self, mut out: ViewMut<'_>, value: f32) -> Result<(), OpError> {

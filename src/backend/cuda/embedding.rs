@@ -2,9 +2,7 @@
 
 use super::Cuda;
 use crate::ops::OpError;
-use crate::ops::embedding::Backward;
-use crate::ops::embedding::Forward;
-use crate::ops::embedding::Kernel;
+use crate::ops::embedding::{Backward, Forward, Kernel};
 use crate::tensor::DType;
 
 impl Kernel for Cuda {

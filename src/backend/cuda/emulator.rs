@@ -9,19 +9,12 @@
 //! show.
 
 use std::env;
-use std::ffi::CString;
-use std::ffi::c_char;
-use std::path::Path;
-use std::path::PathBuf;
+use std::ffi::{CString, c_char};
+use std::path::{Path, PathBuf};
 
 use libloading::Library;
 
-use super::device::Arg;
-use super::device::CudaDevice;
-use super::device::CudaError;
-use super::device::DeviceAddress;
-use super::device::Launch;
-use super::device::Memory;
+use super::device::{Arg, CudaDevice, CudaError, DeviceAddress, Launch, Memory};
 use crate::backend::dynamic_library::library_calls;
 use crate::ops::TensorCore;
 

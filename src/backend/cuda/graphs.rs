@@ -15,22 +15,13 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use super::device::CudaDevice;
-use super::device::CudaError;
-use super::device::DeviceAddress;
-use super::device::Event;
-use super::device::GraphId;
-use super::device::Launch;
-use super::device::LibraryCall;
-use super::device::Matrix;
-use super::device::Memory;
-use super::device::Stream;
-use super::device::Work;
+use super::device::{
+    CudaDevice, CudaError, DeviceAddress, Event, GraphId, Launch, LibraryCall, Matrix, Memory,
+    Stream, Work,
+};
 
 /// A device that runs work in batches.
 #[derive(Debug)]

@@ -6,15 +6,12 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Mutex;
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock};
 
 use super::Cuda;
 use super::buffer::Buffer;
-use super::device::DeviceAddress;
-use super::device::Matrix;
-use super::matmul::Gemm;
-use super::matmul::Layout;
+use super::device::{DeviceAddress, Matrix};
+use super::matmul::{Gemm, Layout};
 use crate::ops::OpError;
 use crate::ops::matmul::AccumulatorInit;
 

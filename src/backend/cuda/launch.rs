@@ -7,10 +7,7 @@
 //! ```
 
 use super::Cuda;
-use super::device::Arg;
-use super::device::CudaError;
-use super::device::DeviceAddress;
-use super::device::Launch;
+use super::device::{Arg, CudaError, DeviceAddress, Launch};
 use crate::ops::OpError;
 
 /// Threads in a warp.

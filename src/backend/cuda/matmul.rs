@@ -3,17 +3,11 @@
 //! with mma.sync.
 
 use super::Cuda;
-use super::device::DeviceAddress;
-use super::device::Matrix;
+use super::device::{DeviceAddress, Matrix};
 use super::launch::Call;
 use super::rmsnorm::whole_runs;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::matmul::BackwardInput;
-use crate::ops::matmul::BackwardWeight;
-use crate::ops::matmul::Forward;
-use crate::ops::matmul::Kernel;
+use crate::ops::matmul::{AccumulatorInit, BackwardInput, BackwardWeight, Forward, Kernel};
+use crate::ops::{OpError, Precision};
 use crate::tensor::DType;
 
 impl Kernel for Cuda {

@@ -46,23 +46,15 @@ use std::time::Duration;
 
 use buffer::Buffer;
 pub use comm_stream::CommStream;
-use cublaslt::Plans;
-use cublaslt::WORKSPACE_BYTES;
+use cublaslt::{Plans, WORKSPACE_BYTES};
 use device::CudaDevice;
 pub use elementwise::InPlaceAdd;
 use hopper::Hopper;
 use scratch::Scratch;
 
-use crate::backend::tuning::GemmProvider;
-use crate::backend::tuning::Launches;
-use crate::ops::DeviceMemory;
-use crate::ops::Kernels;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::TensorCore;
-use crate::tensor::DType;
-use crate::tensor::Shape;
-use crate::tensor::Tensor;
+use crate::backend::tuning::{GemmProvider, Launches};
+use crate::ops::{DeviceMemory, Kernels, OpError, Precision, TensorCore};
+use crate::tensor::{DType, Shape, Tensor};
 
 /// The kernels of a CUDA device, all on one stream.
 #[derive(Clone, Debug)]

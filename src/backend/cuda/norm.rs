@@ -2,10 +2,8 @@
 
 use super::Cuda;
 use crate::ops::OpError;
-use crate::ops::norm::Kernel;
-use crate::ops::norm::block_count;
-use crate::tensor::DType;
-use crate::tensor::View;
+use crate::ops::norm::{Kernel, block_count};
+use crate::tensor::{DType, View};
 
 /// An entry of the table: `Summands` of kernels/adamw.cu.
 #[derive(Clone, Copy, bytemuck::Pod, bytemuck::Zeroable)]

@@ -3,12 +3,7 @@
 use super::Cuda;
 use super::device::DeviceAddress;
 use crate::ops::OpError;
-use crate::ops::rmsnorm::Backward;
-use crate::ops::rmsnorm::Forward;
-use crate::ops::rmsnorm::ForwardResidual;
-use crate::ops::rmsnorm::GROUP_PARTIALS;
-use crate::ops::rmsnorm::GROUP_ROWS;
-use crate::ops::rmsnorm::Kernel;
+use crate::ops::rmsnorm::{Backward, Forward, ForwardResidual, GROUP_PARTIALS, GROUP_ROWS, Kernel};
 use crate::tensor::DType;
 
 impl Kernel for Cuda {

@@ -2,9 +2,7 @@
 
 use super::Cuda;
 use crate::ops::OpError;
-use crate::ops::rope::Direction;
-use crate::ops::rope::Kernel;
-use crate::ops::rope::Rotate;
+use crate::ops::rope::{Direction, Kernel, Rotate};
 use crate::tensor::DType;
 
 impl Kernel for Cuda {

@@ -3,9 +3,7 @@
 use super::Cuda;
 use super::rmsnorm::whole_runs;
 use crate::ops::OpError;
-use crate::ops::swiglu::Backward;
-use crate::ops::swiglu::Forward;
-use crate::ops::swiglu::Kernel;
+use crate::ops::swiglu::{Backward, Forward, Kernel};
 use crate::tensor::DType;
 
 impl Kernel for Cuda {

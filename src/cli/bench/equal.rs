@@ -1,8 +1,7 @@
 //! `neuroshard bench equal`: checks that kernels are bitwise deterministic and match the CPU.
 
 use super::{Common, Selection, open_reference, shapes};
-use crate::bench::equal::BitComparison;
-use crate::bench::equal::check;
+use crate::bench::equal::{BitComparison, check};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
 

@@ -1,26 +1,18 @@
 //! `neuroshard bench kernels`: benchmarks every operation against the device's measured roofline.
 
 use std::fs::File;
-use std::io::BufWriter;
-use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
 use super::sweep::SweepOutcome;
 use super::{Common, models, shapes, sweep};
 use crate::backend::DeviceKind;
-use crate::bench::BenchRow;
-use crate::bench::Case;
-use crate::bench::CeilingKind;
-use crate::bench::Ceilings;
-use crate::bench::Effort;
-use crate::bench::Failed;
-use crate::bench::MeasuredOn;
-use crate::bench::Selection;
-use crate::bench::measure;
-use crate::bench::roofline_svg;
+use crate::bench::{
+    BenchRow, Case, CeilingKind, Ceilings, Effort, Failed, MeasuredOn, Selection, measure,
+    roofline_svg,
+};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
 use crate::ops::Kernels;

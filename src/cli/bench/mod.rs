@@ -10,14 +10,11 @@ use std::sync::Arc;
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-use crate::backend;
 use crate::bench::Selection;
 use crate::config::RunConfig;
-use crate::model;
-use crate::ops::Kernels;
-use crate::ops::Precision;
-use crate::train::Numerics;
-use crate::train::Profile;
+use crate::ops::{Kernels, Precision};
+use crate::train::{Numerics, Profile};
+use crate::{backend, model};
 
 /// What to measure or compare.
 #[derive(Debug, clap::Subcommand)]

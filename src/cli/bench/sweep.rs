@@ -3,12 +3,9 @@
 use std::path::Path;
 
 use crate::backend;
-use crate::backend::tuning::LAUNCH_PARAMS;
-use crate::backend::tuning::Launches;
-use crate::backend::tuning::Tuning;
-use crate::bench::Case;
-use crate::bench::Effort;
+use crate::backend::tuning::{LAUNCH_PARAMS, Launches, Tuning};
 use crate::bench::sweep::sweep;
+use crate::bench::{Case, Effort};
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 

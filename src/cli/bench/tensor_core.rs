@@ -1,24 +1,19 @@
 //! `neuroshard bench tensor-core`: checks random matmuls bitwise against the tensor-core model.
 
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use serde::de::value;
 
-use super::Settings;
-use super::open_reference;
+use super::{Settings, open_reference};
 use crate::backend;
-use crate::backend::tuning::GemmProvider;
-use crate::backend::tuning::Launches;
+use crate::backend::tuning::{GemmProvider, Launches};
 use crate::bench::tensor_core::compare;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
-use crate::ops::Kernels;
-use crate::ops::Precision;
-use crate::train::Numerics;
-use crate::train::Profile;
+use crate::ops::{Kernels, Precision};
+use crate::train::{Numerics, Profile};
 
 /// Arguments of `bench tensor-core`.
 #[derive(Debug, clap::Args)]

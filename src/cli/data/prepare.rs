@@ -1,15 +1,11 @@
 //! `neuroshard data prepare`.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Mutex;
-use std::sync::mpsc;
-use std::sync::mpsc::Receiver;
-use std::sync::mpsc::RecvTimeoutError;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::{Mutex, mpsc};
 use std::thread;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 
@@ -17,13 +13,8 @@ use super::super::next::{command_line, next_commands};
 use super::super::output::{Stdout, print_to_stderr};
 use super::super::{CommandStatus, Failure};
 use super::bar::bytes_bar;
-use crate::data;
-use crate::data::Manifest;
-use crate::data::MaxBadRecords;
-use crate::data::Options;
-use crate::data::PrepareProgress;
-use crate::data::PrepareStage;
-use crate::train;
+use crate::data::{Manifest, MaxBadRecords, Options, PrepareProgress, PrepareStage};
+use crate::{data, train};
 
 /// Arguments of `data prepare`.
 #[derive(Debug, clap::Args)]

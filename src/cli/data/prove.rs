@@ -9,11 +9,7 @@ use clap::ArgAction;
 use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
 use crate::crypto::Hash;
-use crate::data::Corpus;
-use crate::data::DataError;
-use crate::data::MAX_PROOF_BYTES;
-use crate::data::Subset;
-use crate::data::check_proof;
+use crate::data::{Corpus, DataError, MAX_PROOF_BYTES, Subset, check_proof};
 use crate::files;
 
 /// Arguments of `data prove`.

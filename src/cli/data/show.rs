@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
-use crate::data::InputEntry;
-use crate::data::Manifest;
+use crate::data::{InputEntry, Manifest};
 
 /// Arguments of `data show`.
 #[derive(Debug, clap::Args)]

@@ -6,8 +6,7 @@ use std::time::Instant;
 use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
 use super::bar::bytes_bar;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
 use crate::data::Corpus;
 
 /// Arguments of `data verify`.

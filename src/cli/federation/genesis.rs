@@ -1,8 +1,7 @@
 //! `neuroshard genesis`.
 
 use std::net::SocketAddr;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
@@ -11,19 +10,12 @@ use super::genesis_rounds::SlowestMember;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::config::ScenarioFile;
-use crate::config::load_genesis;
-use crate::config::load_new_genesis;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::data::Dataset;
-use crate::data::Manifest;
+use crate::config::{ScenarioFile, load_genesis, load_new_genesis};
+use crate::crypto::{Hash, PeerId};
+use crate::data::{Dataset, Manifest};
 use crate::files;
-use crate::genesis::Genesis;
-use crate::genesis::GenesisMember;
-use crate::parallel::RankMemory;
-use crate::parallel::RankPosition;
-use crate::parallel::TrainingJob;
+use crate::genesis::{Genesis, GenesisMember};
+use crate::parallel::{RankMemory, RankPosition, TrainingJob};
 
 /// What to do with a genesis file.
 #[derive(Debug, Subcommand)]

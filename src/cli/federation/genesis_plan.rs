@@ -11,12 +11,8 @@ use crate::cli::output::Stdout;
 use crate::config::{ScenarioFile, load_genesis};
 use crate::crypto::PeerId;
 use crate::diloco;
-use crate::genesis::ExchangeForecast;
-use crate::genesis::GROUP_SIZE;
-use crate::genesis::GenesisMember;
-use crate::genesis::usual_update_bytes;
-use crate::plot::format_duration;
-use crate::plot::format_si;
+use crate::genesis::{ExchangeForecast, GROUP_SIZE, GenesisMember, usual_update_bytes};
+use crate::plot::{format_duration, format_si};
 
 /// Arguments of `genesis plan`.
 #[derive(Debug, clap::Args)]

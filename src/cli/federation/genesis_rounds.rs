@@ -2,9 +2,7 @@
 
 use crate::cli::Failure;
 use crate::diloco;
-use crate::genesis::ExchangeForecast;
-use crate::genesis::Genesis;
-use crate::genesis::usual_update_bytes;
+use crate::genesis::{ExchangeForecast, Genesis, usual_update_bytes};
 
 /// What the slowest member has.
 #[derive(Clone, Copy, Debug, clap::Args)]

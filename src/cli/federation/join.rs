@@ -4,32 +4,23 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::node;
 use super::node::set_genesis;
-use crate::backend;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
-use crate::config::ScenarioFile;
-use crate::config::load_genesis;
+use crate::config::{ScenarioFile, load_genesis};
 use crate::crypto::{Hash, PeerId};
-use crate::genesis::Genesis;
-use crate::genesis::UpdateFormat;
-use crate::genesis::is_plain_name;
+use crate::genesis::{Genesis, UpdateFormat, is_plain_name};
 use crate::job::federation::FederatedJob;
-use crate::model;
-use crate::node::AdmissionProgress;
-use crate::node::Entrance;
-use crate::node::Invitation;
-use crate::node::Newcomer;
-use crate::node::Welcome;
-use crate::node::short_id;
-use crate::node::{KEY_FILE, Readiness, load_or_create_key};
+use crate::node::{
+    AdmissionProgress, Entrance, Invitation, KEY_FILE, Newcomer, Readiness, Welcome,
+    load_or_create_key, short_id,
+};
 use crate::protocol::Amount;
-use crate::train::StopReasons;
-use crate::train::StopSignal;
+use crate::train::{StopReasons, StopSignal};
+use crate::{backend, model};
 
 /// What a newcomer chooses.
 pub struct Choices<'a> {

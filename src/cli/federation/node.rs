@@ -1,43 +1,28 @@
 //! `neuroshard node`.
 
-use std::net::IpAddr;
-use std::net::Ipv4Addr;
-use std::net::SocketAddr;
-use std::path::Path;
-use std::path::PathBuf;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Subcommand;
 
 use super::{genesis, join};
-use crate::backend;
-use crate::cli::device;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure};
+use crate::cli::{CommandStatus, Failure, device};
 use crate::crypto::PeerId;
 use crate::data::Dataset;
-use crate::files;
-use crate::genesis::Admission;
-use crate::genesis::Genesis;
-use crate::job::federation::AgreedModel;
-use crate::job::federation::FederatedJob;
-use crate::job::federation::continue_prompt;
-use crate::node;
-use crate::node::AdmissionRefusal;
-use crate::node::Condition;
-use crate::node::ContinueText;
-use crate::node::MemberList;
-use crate::node::NodeSetup;
-use crate::node::NodeStatus;
-use crate::node::OuterModel;
-use crate::node::PageServer;
-use crate::node::StartCommands;
-use crate::node::unix_time;
+use crate::genesis::{Admission, Genesis};
+use crate::job::federation::{AgreedModel, FederatedJob, continue_prompt};
+use crate::node::{
+    AdmissionRefusal, Condition, ContinueText, MemberList, NodeSetup, NodeStatus, OuterModel,
+    PageServer, StartCommands, unix_time,
+};
 use crate::plot::format_duration;
 use crate::protocol::replica::Pace;
 use crate::train::StopSignal;
+use crate::{backend, files, node};
 
 /// Arguments of `node`.
 #[derive(Debug, clap::Args)]

@@ -1,7 +1,6 @@
 //! `neuroshard proxy`: a local endpoint for a remote server, over an encrypted connection.
 
-use std::net::SocketAddr;
-use std::net::ToSocketAddrs;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
 use crate::cli::output::{Stdout, print_to_stderr};

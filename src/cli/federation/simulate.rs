@@ -1,30 +1,19 @@
 //! `neuroshard simulate`: simulates many clusters and their network in one process.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::backend;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device, error_text};
-use crate::config;
 use crate::config::ScenarioFile;
-use crate::simulate;
-use crate::simulate::Cost;
-use crate::simulate::GridAxis;
-use crate::simulate::Point;
-use crate::simulate::Summary;
-use crate::simulate::SweepEvent;
-use crate::simulate::Worker;
-use crate::simulate::expand;
-use crate::simulate::rows;
-use crate::simulate::sweep;
-use crate::simulate::table;
+use crate::simulate::{
+    Cost, GridAxis, Point, Summary, SweepEvent, Worker, expand, rows, sweep, table,
+};
 use crate::train::StopSignal;
+use crate::{backend, config, simulate};
 
 /// Arguments of `simulate`.
 #[derive(Debug, clap::Args)]

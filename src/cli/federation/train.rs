@@ -3,23 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::node::{genesis_of, has_genesis};
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::train::Args;
 use crate::cli::{CommandStatus, Failure, error_text, ranks, summary};
-use crate::collective;
 use crate::config::RunConfig;
-use crate::job;
 use crate::job::federation::{MemberEvent, MemberRun, PrivateText, federation_settings};
-use crate::member::RoundReport;
-use crate::member::TrainingEvent;
-use crate::member::{MemberAttack, MemberEnding};
+use crate::member::{MemberAttack, MemberEnding, RoundReport, TrainingEvent};
 use crate::node::{KEY_FILE, describe_batches};
 use crate::protocol::AuditFinding;
 use crate::train::StopSignal;
+use crate::{collective, job};
 
 #[derive(Debug, clap::Args)]
 pub struct MemberArgs {
@@ -204,8 +200,7 @@ const POLL_PERIOD: Duration = Duration::from_millis(50);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::diloco::OuterStepStats;
-    use crate::diloco::RoundRecord;
+    use crate::diloco::{OuterStepStats, RoundRecord};
     use crate::spool::UpdateWork;
 
     #[test]

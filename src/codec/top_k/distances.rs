@@ -5,10 +5,8 @@
 //! class and then its offset in the class, suits real updates, whose positions cluster. The encoder
 //! must use the shorter of the two.
 
-use super::super::CHUNK;
-use super::super::Error;
-use super::super::bits::BitReader;
-use super::super::bits::BitWriter;
+use super::super::bits::{BitReader, BitWriter};
+use super::super::{CHUNK, Error};
 
 /// Number of classes. There are two for each octave of `distance + 2`.
 pub(super) const CLASSES: usize = class(CHUNK as u32 - 1).0 + 1;

@@ -4,8 +4,7 @@
 //! minimize the squared error are the means of the magnitudes below and above a threshold (Max
 //! 1960, Lloyd 1982); we try all thresholds. docs/WIRE.md compares the alternatives.
 
-use super::super::MAX_EXPONENT;
-use super::super::MIN_EXPONENT;
+use super::super::{MAX_EXPONENT, MIN_EXPONENT};
 
 /// The levels of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

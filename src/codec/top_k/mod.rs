@@ -9,19 +9,11 @@ mod distances;
 mod levels;
 mod select;
 
-use super::CHUNK;
-use super::Codec;
-use super::Codes;
-use super::Error;
-use super::bits::BitReader;
-use super::bits::BitWriter;
+use super::bits::{BitReader, BitWriter};
 use super::config::CodecKind;
-use distances::Code;
-use distances::DistanceCounts;
-use levels::LEAST;
-use levels::Levels;
-use levels::MAX_LEVEL;
-use levels::MIN_LEVEL;
+use super::{CHUNK, Codec, Codes, Error};
+use distances::{Code, DistanceCounts};
+use levels::{LEAST, Levels, MAX_LEVEL, MIN_LEVEL};
 use select::Selector;
 
 /// The codec that sends the `k` largest elements of every chunk.

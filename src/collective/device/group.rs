@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::tree::{self, DeviceTensor, failed};
 use super::{DeviceCommunicator, DeviceEvent, DeviceLink, PartitionedTensor};
-use crate::backend::cuda::CommStream;
-use crate::backend::cuda::Cuda;
+use crate::backend::cuda::{CommStream, Cuda};
 use crate::collective::call::{Call, Operation};
 use crate::collective::{Communicator, Error};
 use crate::tensor::DType;

@@ -24,9 +24,7 @@ pub use group::new_device_group;
 use std::fmt::Debug;
 
 use super::{Error, Partition};
-use crate::backend::cuda::device::CudaDevice;
-use crate::backend::cuda::device::DeviceAddress;
-use crate::backend::cuda::device::Event;
+use crate::backend::cuda::device::{CudaDevice, DeviceAddress, Event};
 use crate::tensor::ViewMut;
 
 /// The handle of one rank on the collectives in device memory. Every rank must call the same

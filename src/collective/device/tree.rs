@@ -10,9 +10,8 @@
 use std::ops::Range;
 
 use super::{DeviceLink, DeviceRange, SendRecv};
-use crate::backend::cuda::CommStream;
-use crate::backend::cuda::InPlaceAdd;
 use crate::backend::cuda::device::DeviceAddress;
+use crate::backend::cuda::{CommStream, InPlaceAdd};
 use crate::collective::Error;
 use crate::ops::OpError;
 

@@ -7,8 +7,7 @@
 //! zero. Arrays of handles have different layouts and are never passed.
 
 use std::ffi::{c_int, c_void};
-use std::fmt;
-use std::ptr;
+use std::{fmt, ptr};
 
 use libloading::os::unix::Library;
 

@@ -1,20 +1,17 @@
 //! Loads libmpi at run time. So the build needs no headers, and one program runs with every MPI
 //! library whose ABI is known.
 
-use std::env;
 use std::error::Error;
 use std::ffi::{c_char, c_int, c_void};
 use std::path::Path;
-use std::ptr;
+use std::{env, ptr};
 
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
 
 use super::abi::{Abi, Constants, Handle};
 use super::calls::Calls;
-use super::error::MpiError;
-use super::error::read_text;
-use crate::backend::dynamic_library::MissingSymbol;
-use crate::backend::dynamic_library::library_calls;
+use super::error::{MpiError, read_text};
+use crate::backend::dynamic_library::{MissingSymbol, library_calls};
 use crate::collective::launcher::{self, Launcher};
 
 // All handles are passed as `usize`; see abi.rs.

@@ -10,8 +10,7 @@ use std::ptr;
 use ::mpi::ffi;
 
 use super::calls::Calls;
-use super::error::MpiError;
-use super::error::read_text;
+use super::error::{MpiError, read_text};
 
 /// The MPI that the program was built with, initialized.
 pub struct Linked;

@@ -23,14 +23,12 @@ mod linked;
 mod owner;
 mod transfer;
 
-use std::env;
 use std::ffi::c_int;
-use std::fmt;
-use std::process;
 use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle, ThreadId};
 use std::time::{Duration, Instant};
+use std::{env, fmt, process};
 
 use super::request::LARGEST_TAG;
 use super::{Error, Link, Request};

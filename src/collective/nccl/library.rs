@@ -5,9 +5,8 @@ use std::fmt;
 
 use super::calls::{Calls, Comm, IN_PROGRESS, SUCCESS};
 use super::error::Error;
-use crate::backend::dynamic_library::LibrarySpec;
-use crate::backend::dynamic_library::LoadError;
 pub use crate::backend::dynamic_library::Version;
+use crate::backend::dynamic_library::{LibrarySpec, LoadError};
 
 /// NCCL, loaded.
 #[derive(Clone)]

@@ -5,12 +5,11 @@
 //! to the lower ranks and accepts the higher ones. If ranks are missing at the timeout, all others
 //! get their numbers.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::mpsc::{Sender, channel};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use super::addresses;
 use super::handshake::{Failure, Hello, Reply, Token};

@@ -12,11 +12,9 @@ mod handshake;
 mod peer;
 mod rendezvous;
 
-use std::fmt;
-use std::process;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fmt, process, thread};
 
 use super::mailbox::Mailbox;
 use super::{Error, Link, Request};

@@ -8,13 +8,11 @@
 mod federation;
 mod key;
 
-use super::sections::RUN_SECTIONS;
-use super::sections::Section;
+use super::sections::{RUN_SECTIONS, Section};
 use crate::model;
 use crate::model::PRESETS;
 use crate::train::is_part_of_job;
-use key::Key;
-use key::described;
+use key::{Key, described};
 
 /// The whole reference, in Markdown.
 pub fn reference() -> String {
@@ -172,11 +170,9 @@ mod tests {
     use super::*;
     use crate::config::RunConfig;
     use crate::config::scenario::SCENARIO_SECTIONS;
-    use crate::crypto::Domain;
-    use crate::crypto::Hash;
+    use crate::crypto::{Domain, Hash};
     use crate::data::Dataset;
-    use crate::train::NOT_PART_OF_THE_JOB;
-    use crate::train::Plan;
+    use crate::train::{NOT_PART_OF_THE_JOB, Plan};
 
     /// All tables, with the names under which messages know them.
     fn tables() -> impl Iterator<Item = &'static Section> {

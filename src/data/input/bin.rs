@@ -2,12 +2,10 @@
 //! tokens, zeros), then the tokens, two bytes each.
 
 use std::fs::File;
-use std::io::BufReader;
-use std::io::Read;
+use std::io::{BufReader, Read};
 use std::path::Path;
 
-use super::Item;
-use super::Visit;
+use super::{Item, Visit};
 use crate::data::DataError;
 
 /// The first four bytes: 20240520.

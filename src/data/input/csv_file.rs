@@ -2,22 +2,13 @@
 
 use std::cell::Cell;
 use std::io;
-use std::io::Cursor;
-use std::io::Read;
+use std::io::{Cursor, Read};
 use std::path::Path;
 use std::rc::Rc;
 
-use csv::ByteRecord;
-use csv::ErrorKind;
-use csv::Position;
-use csv::ReaderBuilder;
+use csv::{ByteRecord, ErrorKind, Position, ReaderBuilder};
 
-use super::BadRecord;
-use super::Missing;
-use super::Visit;
-use super::end_at_damage;
-use super::read_start;
-use super::visit_document;
+use super::{BadRecord, Missing, Visit, end_at_damage, read_start, visit_document};
 use crate::data::DataError;
 
 /// Finds the column in the first line of a file that begins with `start`, and what stands between

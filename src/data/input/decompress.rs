@@ -1,18 +1,13 @@
 //! Streaming reads of plain or compressed files.
 
-use std::error;
 use std::fs::File;
-use std::io;
-use std::io::BufRead;
-use std::io::BufReader;
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
+use std::{error, io};
 
 use flate2::bufread::MultiGzDecoder;
-use ruzstd::decoding::BlockDecodingStrategy;
-use ruzstd::decoding::FrameDecoder;
-use ruzstd::decoding::errors::FrameDecoderError;
-use ruzstd::decoding::errors::ReadFrameHeaderError;
+use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
+use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use thiserror::Error;
 
 use super::Compression;
@@ -162,8 +157,7 @@ const BUFFER_BYTES: usize = 128 << 10;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ruzstd::encoding::CompressionLevel;
-    use ruzstd::encoding::compress_to_vec;
+    use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
     #[test]
     fn frames_follow_each_other_and_cuts_are_found() {

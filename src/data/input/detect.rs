@@ -3,14 +3,8 @@
 use std::io::Read;
 use std::path::Path;
 
-use super::Compression;
-use super::FileKind;
-use super::ReadOptions;
-use super::bin;
 use super::csv_file::find_column;
-use super::decompress;
-use super::encoding;
-use super::json;
+use super::{Compression, FileKind, ReadOptions, bin, decompress, encoding, json};
 use crate::data::DataError;
 
 /// What a file is.

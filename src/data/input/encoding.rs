@@ -1,8 +1,7 @@
 //! Normalizes text to UTF-8 without a byte order mark, transcoding UTF-16 if necessary.
 
 use std::io;
-use std::io::Cursor;
-use std::io::Read;
+use std::io::{Cursor, Read};
 
 /// The text of `source` in UTF-8. A byte order mark at the start says how it is encoded, and is not
 /// part of the text. Without one, the bytes are passed on as they are.

@@ -4,18 +4,11 @@
 //! skipped.
 
 use std::collections::HashSet;
-use std::fs;
-use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use super::DEFAULT_FIELD;
-use super::FileKind;
-use super::Input;
-use super::ReadOptions;
-use super::detect::Detected;
-use super::detect::FileEnding;
-use super::detect::detect;
+use super::detect::{Detected, FileEnding, detect};
+use super::{DEFAULT_FIELD, FileKind, Input, ReadOptions};
 use crate::data::DataError;
 use crate::data::manifest::Manifest;
 

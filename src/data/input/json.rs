@@ -3,18 +3,11 @@
 //!
 //! An unreadable object is reported, and reading continues with the next.
 
-use std::io::BufRead;
-use std::io::BufReader;
-use std::io::Cursor;
-use std::io::Read;
+use std::io::{BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
-use super::BadRecord;
-use super::Visit;
-use super::end_at_damage;
 use super::json_field::extract_field;
-use super::read_start;
-use super::visit_document;
+use super::{BadRecord, Visit, end_at_damage, read_start, visit_document};
 use crate::data::DataError;
 
 /// Reads the texts of `field`.

@@ -13,18 +13,14 @@ mod parquet_file;
 
 use std::io;
 use std::io::Read;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::DataError;
 use super::text::Pieces;
 use crate::nearest::nearest;
 
 pub(super) use decompress::is_damage;
-pub(super) use find::FoundInputs;
-pub(super) use find::Importance;
-pub(super) use find::PassedOver;
-pub(super) use find::find_inputs;
+pub(super) use find::{FoundInputs, Importance, PassedOver, find_inputs};
 
 /// The format of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

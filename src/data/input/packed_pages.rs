@@ -10,11 +10,8 @@ use std::sync::Arc;
 
 use flate2::bufread::MultiGzDecoder;
 use parquet::basic::Compression;
-use parquet::column::page::Page;
-use parquet::column::page::PageMetadata;
-use parquet::column::page::PageReader;
-use parquet::errors::ParquetError;
-use parquet::errors::Result;
+use parquet::column::page::{Page, PageMetadata, PageReader};
+use parquet::errors::{ParquetError, Result};
 use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::serialized_reader::SerializedPageReader;
 

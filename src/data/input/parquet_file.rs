@@ -1,30 +1,21 @@
 //! Parquet input: reads a string column page by page.
 
 use std::fs::File;
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
-use parquet::basic::Compression;
-use parquet::basic::Type;
+use parquet::basic::{Compression, Type};
 use parquet::column::page::PageReader;
-use parquet::column::reader::ColumnReaderImpl;
-use parquet::column::reader::get_column_reader;
-use parquet::column::reader::get_typed_column_reader;
-use parquet::data_type::ByteArray;
-use parquet::data_type::ByteArrayType;
+use parquet::column::reader::{ColumnReaderImpl, get_column_reader, get_typed_column_reader};
+use parquet::data_type::{ByteArray, ByteArrayType};
 use parquet::errors::ParquetError;
 use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::reader::FileReader;
-use parquet::file::serialized_reader::SerializedFileReader;
-use parquet::file::serialized_reader::SerializedPageReader;
+use parquet::file::serialized_reader::{SerializedFileReader, SerializedPageReader};
 
-use super::BadRecord;
-use super::Missing;
-use super::Visit;
 use super::packed_pages::PackedPages;
-use super::visit_document;
+use super::{BadRecord, Missing, Visit, visit_document};
 use crate::data::DataError;
 
 /// Reads the texts of `column`. A null is an empty text.

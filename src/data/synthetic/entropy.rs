@@ -2,12 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::grammar::END;
-use super::grammar::NONE_CHOSEN;
-use super::grammar::OPEN;
-use super::grammar::Values;
-use super::program::Program;
-use super::program::Step;
+use super::grammar::{END, NONE_CHOSEN, OPEN, Values};
+use super::program::{Program, Step};
 
 /// Reads a text from the beginning of a story, and knows the probability of each token.
 ///
@@ -147,8 +143,7 @@ pub fn mean_story(program: &Program) -> (f64, f64) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::SyntheticLanguage;
-    use super::super::grammar;
+    use super::super::{SyntheticLanguage, grammar};
     use super::*;
 
     /// If two runs of the program can write the same story, the entropy of the choices is not that

@@ -1,11 +1,8 @@
 //! The template grammar of the stories: literal text, slots and passages.
 
-use super::stories::PASSAGES;
-use super::stories::STORIES;
-use super::vocabulary::Vocabulary;
-use super::vocabulary::split;
-use super::words::CATEGORIES;
-use super::words::NUMBERS;
+use super::stories::{PASSAGES, STORIES};
+use super::vocabulary::{Vocabulary, split};
+use super::words::{CATEGORIES, NUMBERS};
 
 /// A place in a story that depends on its variables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

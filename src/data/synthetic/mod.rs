@@ -15,11 +15,8 @@ mod vocabulary;
 mod words;
 
 use super::DataError;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
-use crate::rng::Address;
-use crate::rng::Purpose;
+use crate::crypto::{Domain, Hash, Hasher};
+use crate::rng::{Address, Purpose};
 use entropy::Reader;
 use program::Program;
 use vocabulary::Vocabulary;

@@ -3,27 +3,13 @@
 //! Every choice is uniform, and its number of outcomes does not depend on earlier choices. The
 //! entropy is therefore a sum over the program's positions (see entropy.rs).
 
-use super::grammar::AMOUNTS;
-use super::grammar::CORE_NUMBERS;
-use super::grammar::CORE_ROWS;
-use super::grammar::Count;
-use super::grammar::END;
-use super::grammar::Hole;
-use super::grammar::K;
-use super::grammar::MAX_K;
-use super::grammar::MIN_N;
-use super::grammar::N;
-use super::grammar::NONE_CHOSEN;
-use super::grammar::OPEN;
-use super::grammar::Values;
-use super::grammar::expand;
-use super::grammar::hole;
+use super::grammar::{
+    AMOUNTS, CORE_NUMBERS, CORE_ROWS, Count, END, Hole, K, MAX_K, MIN_N, N, NONE_CHOSEN, OPEN,
+    Values, expand, hole,
+};
 use super::stories::STORIES;
-use super::vocabulary::Vocabulary;
-use super::vocabulary::split;
-use super::words::CATEGORIES;
-use super::words::NAMES;
-use super::words::NUMBERS;
+use super::vocabulary::{Vocabulary, split};
+use super::words::{CATEGORIES, NAMES, NUMBERS};
 
 /// All stories, for a vocabulary of some size.
 #[derive(Clone, Debug)]

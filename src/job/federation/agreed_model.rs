@@ -3,27 +3,16 @@
 use std::path::Path;
 
 use super::{FederatedJob, FederationError, federation_settings};
-use crate::backend;
 use crate::data::Batch;
-use crate::diloco::Fragment;
-use crate::diloco::OuterState;
-use crate::diloco::fragments;
-use crate::export;
-use crate::files;
-use crate::genesis::Genesis;
-use crate::genesis::UpdateFormat;
+use crate::diloco::{Fragment, OuterState, fragments};
+use crate::genesis::{Genesis, UpdateFormat};
 use crate::job::{Error, attachments};
 use crate::metrics::RunFolder;
-use crate::model;
 use crate::model::Dims;
-use crate::node::OUTER_STATE;
-use crate::node::SavedOuter;
+use crate::node::{OUTER_STATE, SavedOuter};
 use crate::parallel::Mesh;
-use crate::train;
-use crate::train::EvalOutcome;
-use crate::train::Evaluation;
-use crate::train::StopSignal;
-use crate::train::Trainer;
+use crate::train::{EvalOutcome, Evaluation, StopSignal, Trainer};
+use crate::{backend, export, files, model, train};
 
 /// The weights on which the members have agreed.
 pub struct AgreedWeights {

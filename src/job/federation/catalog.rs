@@ -1,8 +1,7 @@
 //! The jobs of all members, as far as this machine has their datasets.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use super::member_run::growths_so_far;
@@ -10,17 +9,13 @@ use super::{FederatedJob, FederationError, MemberRun};
 use crate::crypto::PeerId;
 use crate::diloco::Resume;
 use crate::files;
-use crate::genesis::Genesis;
-use crate::genesis::GenesisMember;
+use crate::genesis::{Genesis, GenesisMember};
 use crate::job::{Error, Rank, place_in_memory};
-use crate::member::BegunRounds;
-use crate::member::MemberJob;
-use crate::member::MemberJobs;
+use crate::member::{BegunRounds, MemberJob, MemberJobs};
 use crate::metrics::RunFolder;
 use crate::ops::Kernels;
 use crate::spool::Spool;
-use crate::train::PrivacySecret;
-use crate::train::PrivateTraining;
+use crate::train::{PrivacySecret, PrivateTraining};
 
 /// The location of a private member's dataset.
 #[derive(Clone, Debug)]

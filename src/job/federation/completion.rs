@@ -3,8 +3,7 @@
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::FederationError;
 use super::agreed_model::AgreedWeights;
@@ -13,12 +12,9 @@ use crate::backend;
 use crate::data::Dataset;
 use crate::genesis::Genesis;
 use crate::job::{Error, GenerateOptions, generate_tokens, open_device};
-use crate::model::NeuroLlm;
-use crate::model::PackedModel;
-use crate::model::Params;
+use crate::model::{NeuroLlm, PackedModel, Params};
 use crate::node::OUTER_STATE;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
+use crate::ops::{Kernels, elementwise};
 use crate::parallel::available_bytes;
 use crate::tensor::View;
 

@@ -4,12 +4,9 @@ use std::path::PathBuf;
 
 use crate::crypto::Hash;
 use crate::data::DataError;
-use crate::diloco;
-use crate::export;
 use crate::job::{Error, ModelError};
-use crate::member;
 use crate::node::RestoreError;
-use crate::spool;
+use crate::{diloco, export, member, spool};
 
 /// Why a member cannot train, or the agreed model cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -4,18 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::FederationError;
-use crate::backend;
 use crate::config::RunConfig;
-use crate::data::Dataset;
-use crate::data::Loader;
-use crate::data::Manifest;
+use crate::data::{Dataset, Loader, Manifest};
 use crate::genesis::Genesis;
 use crate::job::{Error, check_vocab, open_device};
 use crate::parallel::Mesh;
-use crate::train;
-use crate::train::Plan;
-use crate::train::PrivateTraining;
-use crate::train::Trainer;
+use crate::train::{Plan, PrivateTraining, Trainer};
+use crate::{backend, train};
 
 /// What the members of a federation train: the same on every member.
 pub struct FederatedJob {

@@ -12,15 +12,15 @@ use crate::crypto::PeerId;
 use crate::diloco::Resume;
 use crate::genesis::{Genesis, UpdateFormat};
 use crate::job::{Error, Rank, RankMesh, deadline, memory_of_ranks, place_in_memory};
-use crate::member::{Behavior, Byzantine, Honest, MemberAttack, MemberEnding, MemberSetup};
-use crate::member::{MemberTrainer, TrainerFolder, TrainingEvent, WorkCounter, from_rank_zero};
+use crate::member::{
+    Behavior, Byzantine, Honest, MemberAttack, MemberEnding, MemberSetup, MemberTrainer,
+    TrainerFolder, TrainingEvent, WorkCounter, from_rank_zero,
+};
 use crate::node::{BLOBS, SPOOL};
-use crate::parallel;
 use crate::parallel::{PlacementInput, TrainingJob};
-use crate::spool;
 use crate::spool::Spool;
-use crate::train;
 use crate::train::{StopSignal, Timeouts};
+use crate::{parallel, spool, train};
 
 /// One invocation of a member's trainer.
 #[derive(Clone)]

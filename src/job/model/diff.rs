@@ -2,17 +2,14 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rayon::prelude::*;
 use serde::Serialize;
 
 use super::{ModelError, checkpoints_of, find_checkpoint};
-use crate::checkpoint;
-use crate::checkpoint::SavedCheckpoint;
-use crate::checkpoint::TensorEntry;
-use crate::train;
+use crate::checkpoint::{SavedCheckpoint, TensorEntry};
+use crate::{checkpoint, train};
 
 /// Two checkpoints and what differs.
 pub struct CheckpointDiff {

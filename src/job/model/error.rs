@@ -1,11 +1,9 @@
 //! Why a model could not be opened or used.
 
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use super::MAX_TOKENS;
-use super::did_you_mean;
+use super::{MAX_TOKENS, did_you_mean};
 use crate::job::command_line;
 
 /// Why a [`Model`](super::Model) could not be opened or used. Messages name the remedy.

@@ -2,16 +2,11 @@
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::{Model, ModelError, POSITION_BLOCK};
-use crate::data::TextCodec;
-use crate::data::TextStream;
-use crate::model::DecodingBatch;
-use crate::model::DecodingRequest;
-use crate::model::PackedModel;
-use crate::model::Sampling;
+use crate::data::{TextCodec, TextStream};
+use crate::model::{DecodingBatch, DecodingRequest, PackedModel, Sampling};
 use crate::ops::Kernels;
 use crate::parallel::available_bytes;
 

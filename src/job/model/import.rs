@@ -1,33 +1,18 @@
 //! Imports a Hugging Face model as a run at step 0.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::checkpoint;
-use crate::checkpoint::Attachment;
-use crate::checkpoint::Contents;
-use crate::checkpoint::Progress;
-use crate::checkpoint::TensorGroup;
-use crate::checkpoint::TensorSlice;
-use crate::collective;
+use crate::checkpoint::{Attachment, Contents, Progress, TensorGroup, TensorSlice};
 use crate::config::RunConfig;
 use crate::crypto::Hash;
-use crate::data::DataError;
-use crate::data::Dataset;
-use crate::data::Tokenizer;
-use crate::export;
-use crate::export::HfFolder;
-use crate::export::KeptFile;
-use crate::export::KeptFiles;
+use crate::data::{DataError, Dataset, Tokenizer};
+use crate::export::{HfFolder, KeptFile, KeptFiles};
 use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
 use crate::metrics::RunFolder;
-use crate::model;
 use crate::model::Dims;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::train::LossSpikeDetector;
-use crate::train::Plan;
-use crate::train::expected_weights;
+use crate::tensor::{DType, Tensor};
+use crate::train::{LossSpikeDetector, Plan, expected_weights};
+use crate::{checkpoint, collective, export, model};
 
 /// What to import, and the settings for training it further.
 pub struct Import<'a> {

@@ -1,17 +1,13 @@
 //! Finds the checkpoint that a path names, and explains what a path holds instead.
 
-use std::fs;
-use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::ModelError;
-use crate::checkpoint;
 use crate::checkpoint::SavedCheckpoint;
-use crate::collective;
-use crate::data;
 use crate::metrics::RunFolder;
 use crate::nearest::nearest;
+use crate::{checkpoint, collective, data};
 
 /// Opens the checkpoint `dir` or, if `dir` is a run directory, its latest complete checkpoint.
 pub fn find_checkpoint(dir: &Path) -> Result<SavedCheckpoint, ModelError> {

@@ -14,30 +14,19 @@ mod score;
 mod serve;
 
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use super::open_device;
-use crate::backend;
-use crate::checkpoint;
-use crate::checkpoint::SavedCheckpoint;
-use crate::checkpoint::TensorGroup;
-use crate::checkpoint::TensorSliceMut;
-use crate::collective;
+use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSliceMut};
 use crate::config::RunConfig;
-use crate::data::Dataset;
-use crate::data::SyntheticLanguage;
-use crate::data::TextCodec;
-use crate::data::Tokenizer;
-use crate::export::{CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE};
-use crate::export::{end_tokens, trained_context};
-use crate::model::Dims;
-use crate::model::NeuroLlm;
-use crate::model::PackedModel;
-use crate::model::Params;
+use crate::data::{Dataset, SyntheticLanguage, TextCodec, Tokenizer};
+use crate::export::{
+    CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens, trained_context,
+};
+use crate::model::{Dims, NeuroLlm, PackedModel, Params};
 use crate::ops::Kernels;
-use crate::train::expected_weights;
-use crate::train::saved_dims;
+use crate::train::{expected_weights, saved_dims};
+use crate::{backend, checkpoint, collective};
 
 pub(crate) use diff::{CheckpointDiff, TensorDiff};
 pub use error::Error as ModelError;

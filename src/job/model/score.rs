@@ -1,25 +1,18 @@
 //! Log-probabilities of a text, and the loss on held-out data.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{Model, ModelError};
 use crate::checkpoint::SavedCheckpoint;
 use crate::config::RunConfig;
 use crate::data;
-use crate::data::Dataset;
-use crate::data::Loader;
-use crate::data::Tokenizer;
+use crate::data::{Dataset, Loader, Tokenizer};
 use crate::export::TOKENIZER_FILE;
-use crate::model::ActivationMode;
-use crate::model::Activations;
-use crate::model::MicroBatch;
+use crate::model::{ActivationMode, Activations, MicroBatch};
 use crate::ops::elementwise;
 use crate::tensor::ViewMut;
-use crate::train::Evaluation;
-use crate::train::StopSignal;
-use crate::train::evaluate_model;
+use crate::train::{Evaluation, StopSignal, evaluate_model};
 
 /// How likely a text is under a model.
 #[derive(Clone, Debug, PartialEq)]

@@ -5,9 +5,7 @@ use std::path::Path;
 use super::{Model, ModelError, run_of};
 use crate::data::TOKENIZER_CONFIG;
 use crate::export;
-use crate::serve::ChatTemplate;
-use crate::serve::ModelIdentity;
-use crate::serve::ServedModel;
+use crate::serve::{ChatTemplate, ModelIdentity, ServedModel};
 
 impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.

@@ -4,18 +4,12 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::codec::Codec;
-use crate::codec::Layout;
-use crate::codec::Update;
-use crate::codec::UpdateId;
+use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::crypto::Hash;
-use crate::diloco;
-use crate::diloco::Exchange;
-use crate::diloco::RoundResult;
-use crate::files;
+use crate::diloco::{Exchange, RoundResult};
+use crate::{diloco, files};
 
 /// Waits until the node has fetched another member's update, and publishes that. The bytes alone do
 /// not reveal the fraud.

@@ -3,28 +3,20 @@
 
 mod copying;
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use copying::CopyingExchange;
 
-use super::Behavior;
-use super::WorkCounter;
+use super::{Behavior, WorkCounter};
 use crate::crypto::PeerId;
-use crate::diloco::Cluster;
-use crate::diloco::Error;
-use crate::diloco::Exchange;
-use crate::diloco::Resume;
-use crate::diloco::RoundPhase;
-use crate::diloco::StepAssignment;
-use crate::diloco::StepRecord;
-use crate::diloco::fragments;
+use crate::diloco::{
+    Cluster, Error, Exchange, Resume, RoundPhase, StepAssignment, StepRecord, fragments,
+};
 use crate::files;
 use crate::genesis::Genesis;
 use crate::protocol::AuditFinding;
-use crate::simulate::attack::AttackKind;
-use crate::simulate::attack::AttackingExchange;
+use crate::simulate::attack::{AttackKind, AttackingExchange};
 
 /// An attack by a member, as `--lie` names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

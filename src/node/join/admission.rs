@@ -1,7 +1,6 @@
 //! The admission handshake: a newcomer's requests and a member's responses.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 use crate::node::address_book::SignedContact;
 use crate::protocol::Member;

@@ -7,19 +7,12 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 use data_encoding::BASE32_NOPAD;
 
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::PeerSignature;
-use crate::crypto::SigningKey;
-use crate::crypto::random_bytes;
+use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, random_bytes};
 use crate::files;
 use crate::node::Error;
 use crate::node::address_book::MAX_SOCKETS;

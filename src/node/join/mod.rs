@@ -10,8 +10,7 @@ pub(super) mod preflight;
 
 use std::cell::Cell;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
@@ -20,38 +19,18 @@ use borsh::BorshDeserialize;
 use tokio::runtime::Runtime;
 
 use super::Error;
-use super::address_book::AddressBook;
-use super::address_book::Contact;
-use super::address_book::MAX_SOCKETS;
-use super::address_book::SignedContact;
+use super::address_book::{AddressBook, Contact, MAX_SOCKETS, SignedContact};
 use super::request::NodeRequest;
-use super::runtime::BLOBS;
-use super::runtime::CONTACTS;
-use super::runtime::database;
-use super::runtime::fetch_ledger;
-use super::runtime::new_runtime;
+use super::runtime::{BLOBS, CONTACTS, database, fetch_ledger, new_runtime};
 use super::status::unix_time;
 use super::store::Store;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::SigningKey;
-use crate::genesis::Genesis;
-use crate::genesis::GenesisMember;
+use crate::crypto::{Hash, PeerId, SigningKey};
+use crate::genesis::{Genesis, GenesisMember};
 use crate::p2p;
-use crate::p2p::BlobStore;
-use crate::p2p::Network;
-use crate::p2p::PeerAddress;
-use crate::p2p::RequestError;
-use crate::p2p::StartError;
-use crate::protocol::Ledger;
-use crate::protocol::Payload;
-use crate::protocol::Rules;
-use crate::protocol::Transaction;
-use admission::AdmissionProgress;
-use admission::AdmissionRefusal;
-use admission::Welcome;
-use invitation::Invitation;
-use invitation::hash_validators;
+use crate::p2p::{BlobStore, Network, PeerAddress, RequestError, StartError};
+use crate::protocol::{Ledger, Payload, Rules, Transaction};
+use admission::{AdmissionProgress, AdmissionRefusal, Welcome};
+use invitation::{Invitation, hash_validators};
 
 /// What a newcomer knows of a federation before it joins.
 #[derive(Clone, Debug, PartialEq, Eq)]

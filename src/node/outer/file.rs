@@ -6,13 +6,10 @@
 use std::io;
 use std::io::Read;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 use crate::aggregate::AggregatorState;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
+use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::OuterState;
 use crate::genesis::UpdateFormat;
 

@@ -6,24 +6,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::OuterStep;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::diloco::OuterStepStats;
-use crate::diloco::Received;
+use crate::crypto::{Hash, PeerId};
+use crate::diloco::{OuterStepStats, Received};
 use crate::error_chain::one_line;
 use crate::files;
-use crate::node::Error;
-use crate::node::OuterModel;
-use crate::node::OuterSnapshot;
+use crate::node::{Error, OuterModel, OuterSnapshot};
 use crate::p2p::BlobStore;
-use crate::protocol::CountedUpdate;
-use crate::protocol::ExchangePhase;
-use crate::protocol::ExchangeRecord;
-use crate::protocol::Ledger;
-use crate::protocol::PassReason;
-use crate::spool::ExchangeResult;
-use crate::spool::Spool;
-use crate::spool::UpdateFate;
+use crate::protocol::{CountedUpdate, ExchangePhase, ExchangeRecord, Ledger, PassReason};
+use crate::spool::{ExchangeResult, Spool, UpdateFate};
 
 /// The outer model before the first exchange that is not done here.
 #[derive(Debug)]

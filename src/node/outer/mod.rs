@@ -8,36 +8,20 @@ use std::io::Read;
 use std::sync::Arc;
 
 use super::Error;
-use crate::aggregate;
-use crate::aggregate::Aggregator;
-use crate::aggregate::UpdateStats;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::Hasher;
-use crate::crypto::PeerId;
-use crate::diloco;
-use crate::diloco::Fragment;
-use crate::diloco::OuterState;
-use crate::diloco::OuterStepStats;
-use crate::diloco::Received;
-use crate::diloco::Rejection;
-use crate::diloco::Settings;
-use crate::diloco::aggregate_round;
-use crate::genesis::Genesis;
-use crate::genesis::UpdateFormat;
-use crate::model::Dims;
-use crate::model::Growth;
-use crate::model::Params;
-use crate::model::initial_weight;
-use crate::ops::Kernels;
-use crate::ops::elementwise;
+use crate::aggregate::{Aggregator, UpdateStats};
+use crate::crypto::{Domain, Hash, Hasher, PeerId};
+use crate::diloco::{
+    Fragment, OuterState, OuterStepStats, Received, Rejection, Settings, aggregate_round,
+};
+use crate::genesis::{Genesis, UpdateFormat};
+use crate::model::{Dims, Growth, Params, initial_weight};
+use crate::ops::{Kernels, elementwise};
 use crate::parallel::available_bytes;
 use crate::tensor::ViewMut;
-use crate::train;
 use crate::train::Plan;
 use crate::validation::ValidationErrors;
-use file::RestoreError;
-use file::SavedOuter;
+use crate::{aggregate, diloco, train};
+use file::{RestoreError, SavedOuter};
 
 /// Outer weights, momentum, and the memory of the aggregation rule, by fragment. A copy shares the
 /// fragments that neither changes.

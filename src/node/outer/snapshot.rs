@@ -1,13 +1,10 @@
 //! Snapshots of the outer state for state sync, and the choice among those on offer.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
 
 /// A saved outer state, as a blob. Members that have the same state save the same bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]

@@ -1,41 +1,20 @@
 //! Membership: tracks the ledger's members and their addresses, and admits newcomers.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::Done;
-use super::Node;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::SigningKey;
+use super::{Done, Node};
+use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::files;
-use crate::genesis::Admission;
-use crate::genesis::Genesis;
-use crate::node::Error;
-use crate::node::Invitation;
-use crate::node::MemberList;
-use crate::node::address_book::AddressBook;
-use crate::node::address_book::Contact;
-use crate::node::address_book::MAX_SOCKETS;
-use crate::node::address_book::SignedContact;
-use crate::node::join::admission::AdmissionProgress;
-use crate::node::join::admission::AdmissionRefusal;
-use crate::node::join::admission::Welcome;
-use crate::node::join::invitation::InvitationRecord;
-use crate::node::join::invitation::Invitations;
-use crate::node::join::invitation::hash_validators;
+use crate::genesis::{Admission, Genesis};
+use crate::node::address_book::{AddressBook, Contact, MAX_SOCKETS, SignedContact};
+use crate::node::join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
+use crate::node::join::invitation::{InvitationRecord, Invitations, hash_validators};
 use crate::node::request::NodeRequest;
-use crate::node::unix_time;
-use crate::protocol::MAX_MEMBERS;
-use crate::protocol::MemberStanding;
-use crate::protocol::Payload;
-use crate::protocol::Refusal;
-use crate::protocol::RefusalReason;
-use crate::protocol::Transaction;
+use crate::node::{Error, Invitation, MemberList, unix_time};
+use crate::protocol::{MAX_MEMBERS, MemberStanding, Payload, Refusal, RefusalReason, Transaction};
 
 /// What a node knows about members and those who want to join.
 #[derive(Debug)]

@@ -2,20 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::duties::DownloadError;
 use super::shared_states::StateFiles;
 use super::state_sync::address;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::diloco;
-use crate::files;
+use crate::crypto::{Hash, PeerId};
 use crate::node::request::NodeRequest;
-use crate::p2p::BlobStore;
-use crate::p2p::Network;
+use crate::p2p::{BlobStore, Network};
+use crate::{diloco, files};
 
 /// Where a member has begun, for those who fetch it.
 pub(super) struct WantedState {
@@ -111,8 +107,7 @@ mod tests {
     use super::*;
     use crate::crypto::SigningKey;
     use crate::genesis::Genesis;
-    use crate::p2p::Config;
-    use crate::p2p::IncomingRequest;
+    use crate::p2p::{Config, IncomingRequest};
 
     async fn node(number: u8, folder: &Path, asked: mpsc::Sender<IncomingRequest>) -> Arc<Network> {
         let mut config = Config::new(Hash([7; 32]), "127.0.0.1:0".parse().unwrap());

@@ -1,30 +1,24 @@
 //! Audits (Proof of Neural Work): fetches what the trainer needs to replay another member's update,
 //! and publishes the finding. Also serves this member's own trainer states.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::Done;
-use super::Node;
-use super::audited_state::WantedState;
-use super::audited_state::fetch_state;
+use super::audited_state::{WantedState, fetch_state};
 use super::duties::DownloadError;
 use super::shared_states::SharedStates;
+use super::{Done, Node};
 use crate::checkpoint;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
 use crate::diloco::own_state_files;
 use crate::error_chain::one_line;
 use crate::node::Error;
 use crate::protocol::AuditFinding;
 use crate::protocol::replica::AuditDuty;
-use crate::spool::AuditOrder;
-use crate::spool::StateBefore;
-use crate::spool::UpdateFate;
+use crate::spool::{AuditOrder, StateBefore, UpdateFate};
 
 /// What a node knows about audits.
 #[derive(Debug, Default)]

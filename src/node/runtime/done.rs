@@ -2,23 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::FollowerState;
-use super::Node;
 use super::duties::DownloadError;
 use super::shared_states::StateFiles;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use super::{FollowerState, Node};
+use crate::crypto::{Hash, PeerId};
 use crate::error_chain::one_line;
-use crate::node::Error;
-use crate::node::OuterSnapshot;
-use crate::node::SignedContact;
-use crate::node::outer::follower::Followed;
-use crate::node::outer::follower::Follower;
-use crate::protocol::Ledger;
-use crate::protocol::UpdateBlob;
-use crate::protocol::replica::Duty;
-use crate::protocol::replica::ReplicaEffect;
-use crate::protocol::replica::UpdateSenders;
+use crate::node::outer::follower::{Followed, Follower};
+use crate::node::{Error, OuterSnapshot, SignedContact};
+use crate::protocol::replica::{Duty, ReplicaEffect, UpdateSenders};
+use crate::protocol::{Ledger, UpdateBlob};
 use crate::spool::UpdateWork;
 
 /// Something that took time.

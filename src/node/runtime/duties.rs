@@ -4,18 +4,13 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::Done;
-use super::Node;
-use crate::codec;
+use super::{Done, Node};
 use crate::crypto::PeerId;
-use crate::diloco;
-use crate::files;
 use crate::node::outer::follower::Follower;
 use crate::p2p::{FetchError, RequestError};
-use crate::protocol::CountedUpdate;
-use crate::protocol::UpdateBlob;
-use crate::protocol::replica::Duty;
-use crate::protocol::replica::UpdateSenders;
+use crate::protocol::replica::{Duty, UpdateSenders};
+use crate::protocol::{CountedUpdate, UpdateBlob};
+use crate::{codec, diloco, files};
 
 /// Why an update or a trainer state could not be obtained from other members.
 #[derive(Debug, thiserror::Error)]

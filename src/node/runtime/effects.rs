@@ -2,13 +2,8 @@
 
 use super::Node;
 use crate::node::Error;
-use crate::protocol::Conviction;
-use crate::protocol::LedgerEvent;
-use crate::protocol::MemberStanding;
-use crate::protocol::RulesUpgrade;
-use crate::protocol::replica::ReplicaEffect;
-use crate::protocol::replica::decided_message;
-use crate::protocol::replica::separated_message;
+use crate::protocol::replica::{ReplicaEffect, decided_message, separated_message};
+use crate::protocol::{Conviction, LedgerEvent, MemberStanding, RulesUpgrade};
 
 impl Node {
     /// Carries out what the replica wants, in this order.

@@ -1,8 +1,7 @@
 //! Serves the file-based requests of local commands.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Node;
@@ -10,16 +9,11 @@ use crate::crypto::Hash;
 use crate::files;
 use crate::node::Error;
 use crate::node::chain_file::write_chain;
-use crate::node::local_request::LocalRequest;
-use crate::node::local_request::SubmitAnswer;
-use crate::node::local_request::answer_path;
-use crate::node::local_request::request_folder;
+use crate::node::local_request::{LocalRequest, SubmitAnswer, answer_path, request_folder};
 use crate::node::received_transfers::ReceivedTransfers;
 use crate::node::request::encode;
 use crate::node::store::StoredChain;
-use crate::protocol::Block;
-use crate::protocol::RefusalReason;
-use crate::protocol::Transaction;
+use crate::protocol::{Block, RefusalReason, Transaction};
 
 /// Commands that wait.
 #[derive(Debug, Default)]

@@ -5,8 +5,7 @@ use tokio::task::JoinSet;
 use crate::crypto::PeerId;
 use crate::node::address_book::AddressBook;
 use crate::p2p::PeerAddress;
-use crate::protocol::Ledger;
-use crate::protocol::Member;
+use crate::protocol::{Ledger, Member};
 
 /// Asks all validators but `own` at once. True if so many say yes that an honest one is among them.
 pub(super) fn is_confirmed<Ask, Answer>(

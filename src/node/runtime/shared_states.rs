@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
 
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
 use crate::node::request::encode;
 use crate::p2p::BlobStore;
 

@@ -2,28 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use super::BLOBS;
-use super::CONTACTS;
-use super::FollowerState;
-use super::Node;
-use super::NodeSetup;
-use super::OUTER_STATE;
-use super::Report;
-use super::SPOOL;
 use super::admission::Membership;
 use super::audits::Audits;
-use super::database;
 use super::key_check::check_key_is_free;
 use super::local_requests::LocalRequests;
 use super::state_sync::StateSync;
-use crate::crypto::random_bytes;
-use crate::crypto::{Hash, PeerId, SigningKey};
-use crate::files;
+use super::{
+    BLOBS, CONTACTS, FollowerState, Node, NodeSetup, OUTER_STATE, Report, SPOOL, database,
+};
+use crate::crypto::{Hash, PeerId, SigningKey, random_bytes};
 use crate::node::Error;
 use crate::node::address_book::AddressBook;
 use crate::node::batch_choice::BatchChoice;
@@ -32,14 +23,12 @@ use crate::node::outer::follower::Follower;
 use crate::node::status::reporter::Reporter;
 use crate::node::store::{Restored, Store};
 use crate::node::timers::Timers;
-use crate::p2p;
-use crate::p2p::BlobStore;
-use crate::p2p::Network;
-use crate::protocol::Conviction;
+use crate::p2p::{BlobStore, Network};
 use crate::protocol::consensus::Tendermint;
 use crate::protocol::replica::{Pace, Replica};
-use crate::protocol::{Ledger, Rules};
+use crate::protocol::{Conviction, Ledger, Rules};
 use crate::spool::Spool;
+use crate::{files, p2p};
 
 impl Node {
     /// Opens everything, and tells the replica that it has started.

@@ -12,25 +12,14 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::Done;
-use super::Node;
-use super::Report;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::node::Error;
-use crate::node::OuterSnapshot;
+use super::{Done, Node, Report};
+use crate::crypto::{Hash, PeerId};
 use crate::node::outer::snapshot::SnapshotChoice;
-use crate::node::request::NodeRequest;
-use crate::node::request::encode;
-use crate::p2p::IncomingRequest;
-use crate::p2p::Network;
-use crate::p2p::PeerAddress;
-use crate::protocol::CertifiedLedger;
-use crate::protocol::Ledger;
-use crate::protocol::MAX_SNAPSHOT_BYTES;
-use crate::protocol::Member;
-use crate::protocol::Rules;
+use crate::node::request::{NodeRequest, encode};
+use crate::node::{Error, OuterSnapshot};
+use crate::p2p::{IncomingRequest, Network, PeerAddress};
 use crate::protocol::replica::ReplicaEffect;
+use crate::protocol::{CertifiedLedger, Ledger, MAX_SNAPSHOT_BYTES, Member, Rules};
 
 /// What a node does to reach the others.
 #[derive(Debug, Default)]

@@ -1,14 +1,11 @@
 //! The node's side of the spool: assignments for its trainer, and updates from it.
 
-use super::Done;
-use super::Node;
+use super::{Done, Node};
 use crate::crypto::PeerId;
 use crate::diloco::StepAssignment;
 use crate::node::Error;
-use crate::protocol::DataShare;
-use crate::protocol::UpdateBlob;
-use crate::protocol::replica::ReplicaEffect;
-use crate::protocol::replica::TrainedUpdate;
+use crate::protocol::replica::{ReplicaEffect, TrainedUpdate};
+use crate::protocol::{DataShare, UpdateBlob};
 use crate::spool::UpdateWork;
 
 impl Node {

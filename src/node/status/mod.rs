@@ -8,15 +8,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::Error;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
 use crate::files;
-use crate::protocol::Amount;
-use crate::protocol::Offence;
+use crate::protocol::{Amount, Offence};
 
 /// The state of a node, as JSON in `status.json`. Times are seconds since 1970.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

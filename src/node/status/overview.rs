@@ -2,16 +2,11 @@
 
 use std::path::Path;
 
-use crate::node::ExchangeStatus;
-use crate::node::FundsStatus;
-use crate::node::MemberStatus;
-use crate::node::NodePhase;
-use crate::node::NodeStatus;
-use crate::node::PaymentStatus;
-use crate::node::describe_batches;
-use crate::plot::format_duration;
-use crate::plot::format_number;
-use crate::plot::format_si;
+use crate::node::{
+    ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus, PaymentStatus,
+    describe_batches,
+};
+use crate::plot::{format_duration, format_number, format_si};
 
 /// Facts under a heading.
 #[derive(Clone, Debug, PartialEq)]

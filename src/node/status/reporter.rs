@@ -1,46 +1,29 @@
 //! Collects what a node does, and writes its status.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::watch;
 
-use super::short_id;
-use super::unix_time;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use super::{short_id, unix_time};
+use crate::crypto::{Hash, PeerId};
 use crate::genesis::Genesis;
-use crate::node::ConvictionStatus;
-use crate::node::Error;
-use crate::node::ExchangeStatus;
-use crate::node::FundsStatus;
-use crate::node::MemberStatus;
-use crate::node::NodePhase;
-use crate::node::NodeStatus;
-use crate::node::OwnContribution;
-use crate::node::OwnWork;
-use crate::node::PaymentStatus;
 use crate::node::outer::follower::DoneExchange;
 use crate::node::runtime::FollowerState;
-use crate::p2p::Network;
-use crate::p2p::PeerInfo;
-use crate::protocol::Amount;
-use crate::protocol::Conviction;
-use crate::protocol::ExchangePhase;
-use crate::protocol::Ledger;
-use crate::protocol::LedgerEvent;
-use crate::protocol::MemberRecord;
-use crate::protocol::MemberStanding;
-use crate::protocol::MissingPart;
+use crate::node::{
+    ConvictionStatus, Error, ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus,
+    OwnContribution, OwnWork, PaymentStatus,
+};
+use crate::p2p::{Network, PeerInfo};
 use crate::protocol::consensus::Consensus;
 use crate::protocol::replica::Replica;
+use crate::protocol::{
+    Amount, Conviction, ExchangePhase, Ledger, LedgerEvent, MemberRecord, MemberStanding,
+    MissingPart,
+};
 use crate::spool::UpdateWork;
 
 /// Collects what a node does, and writes it.

@@ -1,32 +1,18 @@
 //! Commit certificates: a quorum of precommits for a block.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
-use core_types::CommitCertificate;
-use core_types::NilOrVal;
-use core_types::RoundCertificate;
-use core_types::RoundCertificateType;
-use core_types::ThresholdParam;
-use core_types::ThresholdParams;
-use core_types::VoteType;
+use borsh::{BorshDeserialize, BorshSerialize};
+use core_types::{
+    CommitCertificate, NilOrVal, RoundCertificate, RoundCertificateType, ThresholdParam,
+    ThresholdParams, VoteType,
+};
 use thiserror::Error;
 
-use super::SignedVote;
-use super::Vote;
-use super::VoteStep;
-use super::context::Context;
-use super::context::ValidatorSet;
-use super::context::round_number;
-use super::proposal::EngineVote;
-use super::proposal::SignedEngineVote;
-use super::proposal::signed_vote;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::PeerSignature;
-use crate::protocol::Block;
-use crate::protocol::Member;
-use crate::protocol::Quorum;
+use super::context::{Context, ValidatorSet, round_number};
+use super::proposal::{EngineVote, SignedEngineVote, signed_vote};
+use super::{SignedVote, Vote, VoteStep};
+use crate::crypto::{Hash, PeerId, PeerSignature};
 use crate::protocol::transaction::encode;
+use crate::protocol::{Block, Member, Quorum};
 
 type EngineError = core_types::CertificateError<Context>;
 

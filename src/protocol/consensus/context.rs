@@ -4,20 +4,11 @@
 use std::fmt;
 use std::sync::Arc;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
-use core_types::LinearTimeouts;
-use core_types::NilOrVal;
-use core_types::Round;
-use core_types::SigningScheme;
-use core_types::VoteType;
+use borsh::{BorshDeserialize, BorshSerialize};
+use core_types::{LinearTimeouts, NilOrVal, Round, SigningScheme, VoteType};
 
-use super::proposal::EngineProposal;
-use super::proposal::EngineVote;
-use super::proposal::ProposedBlock;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::Signature;
+use super::proposal::{EngineProposal, EngineVote, ProposedBlock};
+use crate::crypto::{Hash, PeerId, Signature};
 use crate::protocol::Member;
 use crate::rng;
 use crate::rng::Purpose;

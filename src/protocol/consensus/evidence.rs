@@ -6,8 +6,7 @@
 use borsh::BorshDeserialize;
 
 use super::SignedVote;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
 use crate::protocol::transaction::encode;
 
 /// The evidence that two contradicting votes make.

@@ -1,45 +1,23 @@
 //! Serves the consensus engine's effects: log, signatures, validation, messages and timers.
 
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use core_consensus::ConsensusMsg;
-use core_consensus::Effect as Request;
-use core_consensus::Input;
-use core_consensus::LivenessMsg;
-use core_consensus::MisbehaviorEvidence;
-use core_consensus::Resumable;
-use core_consensus::Resume;
-use core_consensus::SignedConsensusMsg;
-use core_types::CommitCertificate;
-use core_types::LinearTimeouts;
-use core_types::Round;
-use core_types::SignedMessage;
-use core_types::Timeout;
+use core_consensus::{
+    ConsensusMsg, Effect as Request, Input, LivenessMsg, MisbehaviorEvidence, Resumable, Resume,
+    SignedConsensusMsg,
+};
+use core_types::{CommitCertificate, LinearTimeouts, Round, SignedMessage, Timeout};
 
-use super::Effect;
-use super::SignedVote;
-use super::Timer;
-use super::certificate::precommits;
-use super::certificate::verify_round;
-use super::certificate::verify_votes;
-use super::context::Context;
-use super::context::ValidatorSet;
+use super::certificate::{precommits, verify_round, verify_votes};
+use super::context::{Context, ValidatorSet};
 use super::evidence::new_evidence;
 use super::log::LogEntry;
 use super::message::Message;
-use super::proposal::SignedEngineProposal;
-use super::proposal::SignedEngineVote;
-use super::proposal::signed_proposal;
-use super::proposal::signed_vote;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::PeerSignature;
-use crate::crypto::Signature;
-use crate::crypto::SigningKey;
+use super::proposal::{SignedEngineProposal, SignedEngineVote, signed_proposal, signed_vote};
+use super::{Effect, SignedVote, Timer};
+use crate::crypto::{Domain, Hash, PeerId, PeerSignature, Signature, SigningKey};
 use crate::protocol::Quorum;
 use crate::protocol::transaction::encode;
 

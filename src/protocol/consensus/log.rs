@@ -1,21 +1,12 @@
 //! The write-ahead log of a height, from which a validator recovers its votes after a crash.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
-use core_consensus::Input;
-use core_consensus::ProposedValue;
-use core_types::PolkaCertificate;
-use core_types::Round;
-use core_types::Timeout;
-use core_types::TimeoutKind;
-use core_types::ValueOrigin;
+use borsh::{BorshDeserialize, BorshSerialize};
+use core_consensus::{Input, ProposedValue};
+use core_types::{PolkaCertificate, Round, Timeout, TimeoutKind, ValueOrigin};
 
-use super::Timer;
-use super::TimerKind;
-use super::context::Context;
-use super::context::round_number;
-use super::proposal::SignedEngineProposal;
-use super::proposal::SignedEngineVote;
+use super::context::{Context, round_number};
+use super::proposal::{SignedEngineProposal, SignedEngineVote};
+use super::{Timer, TimerKind};
 use crate::crypto::PeerId;
 use crate::protocol::transaction::encode;
 

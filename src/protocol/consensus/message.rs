@@ -1,17 +1,11 @@
 //! Consensus messages between validators.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
-use core_types::PolkaCertificate;
-use core_types::Round;
-use core_types::RoundCertificate;
+use borsh::{BorshDeserialize, BorshSerialize};
+use core_types::{PolkaCertificate, Round, RoundCertificate};
 
 use super::SignedVote;
 use super::context::Context;
-use super::proposal::SignedEngineProposal;
-use super::proposal::SignedEngineVote;
-use super::proposal::signed_proposal;
-use super::proposal::signed_vote;
+use super::proposal::{SignedEngineProposal, SignedEngineVote, signed_proposal, signed_vote};
 use crate::crypto::PeerId;
 use crate::protocol::MAX_BLOCK_BYTES;
 use crate::protocol::transaction::encode;

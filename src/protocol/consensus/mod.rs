@@ -21,24 +21,18 @@ mod vote;
 
 use std::time::Duration;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 use thiserror::Error;
 
-use super::Block;
-use super::Member;
+use super::{Block, Member};
 use crate::crypto::PeerId;
 
-pub use certificate::CertificateError;
 pub(super) use certificate::signers;
-pub use certificate::verify_certificate;
+pub use certificate::{CertificateError, verify_certificate};
 pub use evidence::convict;
-pub use message::MAX_MESSAGE_BYTES;
-pub use message::vote_of;
+pub use message::{MAX_MESSAGE_BYTES, vote_of};
 pub use tendermint::Tendermint;
-pub use vote::SignedVote;
-pub use vote::Vote;
-pub use vote::VoteStep;
+pub use vote::{SignedVote, Vote, VoteStep};
 
 /// Agreement on the next block.
 ///

@@ -1,26 +1,14 @@
 //! Proposals and votes as the consensus engine sees them.
 
-use std::cmp;
-use std::io;
 use std::sync::Arc;
+use std::{cmp, io};
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
-use core_types::NilOrVal;
-use core_types::Round;
-use core_types::SignedExtension;
-use core_types::SignedMessage;
-use core_types::VoteType;
+use borsh::{BorshDeserialize, BorshSerialize};
+use core_types::{NilOrVal, Round, SignedExtension, SignedMessage, VoteType};
 
-use super::SignedVote;
-use super::Vote;
-use super::VoteStep;
-use super::context::Context;
-use super::context::Height;
-use super::context::round_number;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::PeerSignature;
+use super::context::{Context, Height, round_number};
+use super::{SignedVote, Vote, VoteStep};
+use crate::crypto::{Hash, PeerId, PeerSignature};
 use crate::protocol::Block;
 
 /// A proposal with the signature of the proposer.

@@ -5,42 +5,22 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use core_consensus::Input;
-use core_consensus::LocallyProposedValue;
-use core_consensus::MisbehaviorEvidence;
-use core_consensus::Params;
-use core_consensus::ProposedValue;
-use core_consensus::State;
-use core_consensus::ThresholdParams;
-use core_consensus::ValuePayload;
-use core_consensus::process;
-use core_types::ThresholdParam;
-use core_types::Validity;
-use core_types::ValueOrigin;
-use core_types::VoteExtensionPolicy;
+use core_consensus::{
+    Input, LocallyProposedValue, MisbehaviorEvidence, Params, ProposedValue, State,
+    ThresholdParams, ValuePayload, process,
+};
+use core_types::{ThresholdParam, Validity, ValueOrigin, VoteExtensionPolicy};
 
-use super::Application;
-use super::Consensus;
-use super::ConsensusError;
-use super::Effect;
-use super::Timer;
 use super::certificate::encode_certificate;
-use super::context::Context;
-use super::context::Height;
-use super::context::ValidatorSet;
+use super::context::{Context, Height, ValidatorSet};
 use super::early::EarlyMessages;
 use super::host::Host;
 use super::log::LogEntry;
 use super::message::Message;
-use super::proposal::ProposedBlock;
-use super::proposal::SignedEngineProposal;
-use super::verify_certificate;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::SigningKey;
-use crate::protocol::Block;
-use crate::protocol::Member;
-use crate::protocol::Quorum;
+use super::proposal::{ProposedBlock, SignedEngineProposal};
+use super::{Application, Consensus, ConsensusError, Effect, Timer, verify_certificate};
+use crate::crypto::{Hash, PeerId, SigningKey};
+use crate::protocol::{Block, Member, Quorum};
 
 /// A validator, or a node that only follows.
 pub struct Tendermint {

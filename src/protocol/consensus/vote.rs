@@ -1,12 +1,8 @@
 //! Prevotes and precommits.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::PeerSignature;
-use crate::crypto::SigningKey;
+use crate::crypto::{Domain, Hash, PeerSignature, SigningKey};
 use crate::protocol::transaction::encode;
 
 /// A vote about a block. A proposal is the proposer's vote in the first step of a round.

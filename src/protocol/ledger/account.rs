@@ -1,12 +1,8 @@
 //! Accounts and the NEURO supply. L25, L28
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::Ledger;
-use super::LedgerEvent;
-use super::MemberRecord;
-use super::MemberStanding;
+use super::{Ledger, LedgerEvent, MemberRecord, MemberStanding};
 use crate::crypto::PeerId;
 use crate::protocol::MAX_SUPPLY;
 

@@ -2,22 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::Ledger;
-use super::LedgerEvent;
-use super::MemberRecord;
-use super::RefusalReason;
-use super::UpdateRecord;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::protocol::AuditChance;
-use crate::protocol::AuditFinding;
-use crate::protocol::AuditSampler;
-use crate::protocol::Offence;
-use crate::protocol::Quorum;
-use crate::protocol::Receipt;
+use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, UpdateRecord};
+use crate::crypto::{Hash, PeerId};
+use crate::protocol::{AuditChance, AuditFinding, AuditSampler, Offence, Quorum, Receipt};
 
 /// A member's conviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

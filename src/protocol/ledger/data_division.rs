@@ -1,7 +1,6 @@
 //! Assigns each member its part of the dataset in a round. L20
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 /// The part of the data that a member reads in every inner step of a round. L20
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,12 +1,7 @@
 //! Events that applying a block emits.
 
-use super::Conviction;
-use super::MemberStanding;
-use super::PassReason;
-use super::PayReason;
-use super::RulesUpgrade;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use super::{Conviction, MemberStanding, PassReason, PayReason, RulesUpgrade};
+use crate::crypto::{Hash, PeerId};
 use crate::protocol::Economy;
 
 /// Something that a node acts on or that a page shows.

@@ -1,20 +1,14 @@
 //! What the ledger knows about an exchange.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::data_division::DataDivision;
-use super::member::MemberRecord;
-use super::member::MemberSet;
+use super::member::{MemberRecord, MemberSet};
 use super::traffic::UpdateTraffic;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::protocol::AuditFinding;
-use crate::protocol::Receipt;
-use crate::protocol::UpdateBlob;
+use crate::crypto::{Hash, PeerId};
+use crate::protocol::{AuditFinding, Receipt, UpdateBlob};
 
 /// How far an exchange is. The heights are those of the blocks in which the phase began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

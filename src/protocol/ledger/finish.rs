@@ -2,22 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::CountedUpdate;
-use super::ExchangePhase;
-use super::ExchangeRecord;
-use super::Ledger;
-use super::LedgerEvent;
-use super::MemberRecord;
-use super::MemberStanding;
-use super::PassReason;
-use super::UpdateRecord;
-use super::member::LeaveRequest;
-use super::member::MemberSet;
-use super::weight::Contribution;
-use super::weight::WEIGHT_ONE;
-use super::weight::weigh;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use super::member::{LeaveRequest, MemberSet};
+use super::weight::{Contribution, WEIGHT_ONE, weigh};
+use super::{
+    CountedUpdate, ExchangePhase, ExchangeRecord, Ledger, LedgerEvent, MemberRecord,
+    MemberStanding, PassReason, UpdateRecord,
+};
+use crate::crypto::{Hash, PeerId};
 
 /// What an open exchange still waits for from a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

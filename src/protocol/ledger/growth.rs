@@ -1,12 +1,8 @@
 //! The model grows when its members can train a larger one. L38, L39
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::ExchangePhase;
-use super::Ledger;
-use super::LedgerEvent;
-use super::MemberRecord;
+use super::{ExchangePhase, Ledger, LedgerEvent, MemberRecord};
 use crate::protocol::Receipt;
 
 /// How the model has grown. L39

@@ -1,13 +1,9 @@
 //! What the ledger knows about a member.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::protocol::Economy;
-use crate::protocol::MAX_MEMBERS;
-use crate::protocol::RulesUpgrade;
+use crate::crypto::{Hash, PeerId};
+use crate::protocol::{Economy, MAX_MEMBERS, RulesUpgrade};
 
 /// Whether a member decides with the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

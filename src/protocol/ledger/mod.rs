@@ -37,55 +37,33 @@ mod weight;
 
 use std::collections::BTreeMap;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-pub use account::Account;
-pub use account::MemberFunds;
-pub use account::Supply;
+pub use account::{Account, MemberFunds, Supply};
 pub use audit::Conviction;
 pub use data_division::DataShare;
 pub use event::LedgerEvent;
-pub use exchange::CountedUpdate;
-pub use exchange::ExchangePhase;
-pub use exchange::ExchangeRecord;
-pub use exchange::PassReason;
-pub use exchange::UpdateRecord;
+pub use exchange::{CountedUpdate, ExchangePhase, ExchangeRecord, PassReason, UpdateRecord};
 pub use finish::MissingPart;
 pub use growth::ModelGrowths;
-pub use member::MemberRecord;
-pub use member::MemberStanding;
+pub use member::{MemberRecord, MemberStanding};
 pub use pay::PayReason;
 pub use probation::NewcomerLimit;
-pub use refusal::Refusal;
-pub use refusal::RefusalReason;
-pub use root::AccountProof;
-pub use root::LedgerHead;
-pub use root::LedgerProof;
-pub(super) use root::root_of_convictions;
-pub(super) use root::root_of_members;
-pub use snapshot::MAX_SNAPSHOT_BYTES;
-pub use snapshot::SnapshotError;
+pub use refusal::{Refusal, RefusalReason};
+pub use root::{AccountProof, LedgerHead, LedgerProof};
+pub(super) use root::{root_of_convictions, root_of_members};
+pub use snapshot::{MAX_SNAPSHOT_BYTES, SnapshotError};
 pub use traffic::UpdateTraffic;
-pub use upgrade::RULES_VERSION;
-pub use upgrade::RulesUpgrade;
-pub use upgrade::UPGRADE_NOTICE;
+pub use upgrade::{RULES_VERSION, RulesUpgrade, UPGRADE_NOTICE};
 pub use weight::WEIGHT_ONE;
 
-use super::Block;
-use super::Economy;
-use super::MAX_BLOCK_BYTES;
-use super::MAX_TRANSACTIONS;
-use super::Member;
-use super::Payload;
-use super::Rules;
-use super::Transaction;
 use super::transaction::encode;
+use super::{
+    Block, Economy, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Member, Payload, Rules, Transaction,
+};
 use data_division::DataDivision;
 
-use crate::crypto::Hash;
-use crate::crypto::MerkleMap;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, MerkleMap, PeerId};
 
 /// The state that all members share, after a block.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

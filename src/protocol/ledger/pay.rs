@@ -1,18 +1,11 @@
 //! Rewards and slashing. L27, L29
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::ExchangePhase;
-use super::ExchangeRecord;
-use super::Ledger;
-use super::LedgerEvent;
-use super::MemberRecord;
 use super::traffic::DataPay;
+use super::{ExchangePhase, ExchangeRecord, Ledger, LedgerEvent, MemberRecord};
 use crate::crypto::PeerId;
-use crate::protocol::ATOMS_PER_NEURO;
-use crate::protocol::Economy;
-use crate::protocol::MAX_STAKE;
+use crate::protocol::{ATOMS_PER_NEURO, Economy, MAX_STAKE};
 
 /// For what somebody is paid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

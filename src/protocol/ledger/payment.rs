@@ -1,14 +1,10 @@
 //! Account transactions: transfers, staking and key changes. L26, L28
 
-use super::Ledger;
-use super::MemberRecord;
-use super::RefusalReason;
 use super::account::MAX_ACCOUNTS;
 use super::member::Unlocking;
+use super::{Ledger, MemberRecord, RefusalReason};
 use crate::crypto::PeerId;
-use crate::protocol::Amount;
-use crate::protocol::MAX_STAKE;
-use crate::protocol::Payload;
+use crate::protocol::{Amount, MAX_STAKE, Payload};
 
 impl Ledger {
     /// Whether the owner of an account may do this. L26, L28

@@ -1,23 +1,14 @@
 //! Probation: uninvited members earn their first stake by work, as a Sybil defense. L34 to L36
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::ExchangeRecord;
-use super::Ledger;
-use super::LedgerEvent;
-use super::MemberRecord;
-use super::MemberStanding;
-use super::PayReason;
-use super::RefusalReason;
-use super::UpdateRecord;
-use super::member::LeaveRequest;
-use super::member::MemberSet;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::protocol::Economy;
-use crate::protocol::MAX_STAKE;
-use crate::protocol::Payload;
+use super::member::{LeaveRequest, MemberSet};
+use super::{
+    ExchangeRecord, Ledger, LedgerEvent, MemberRecord, MemberStanding, PayReason, RefusalReason,
+    UpdateRecord,
+};
+use crate::crypto::{Hash, PeerId};
+use crate::protocol::{Economy, MAX_STAKE, Payload};
 
 /// When the next newcomer may join. L34, L36
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

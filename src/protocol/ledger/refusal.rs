@@ -2,15 +2,11 @@
 
 use thiserror::Error;
 
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::protocol::Amount;
-use crate::protocol::MAX_BLOCK_BYTES;
-use crate::protocol::MAX_REWARD_PERCENT;
-use crate::protocol::MAX_SEGMENTS;
-use crate::protocol::MAX_TRANSACTIONS;
-use crate::protocol::RULES_VERSION;
-use crate::protocol::Transaction;
+use crate::crypto::{Hash, PeerId};
+use crate::protocol::{
+    Amount, MAX_BLOCK_BYTES, MAX_REWARD_PERCENT, MAX_SEGMENTS, MAX_TRANSACTIONS, RULES_VERSION,
+    Transaction,
+};
 
 /// What is refused, and why. The ledger stays as it was.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -5,23 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::Account;
-use super::Conviction;
-use super::ExchangeRecord;
-use super::Ledger;
-use super::MemberRecord;
-use super::ModelGrowths;
-use super::NewcomerLimit;
-use super::RulesUpgrade;
-use super::Supply;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::MapProof;
-use crate::crypto::PeerId;
-use crate::crypto::merkle;
+use super::{
+    Account, Conviction, ExchangeRecord, Ledger, MemberRecord, ModelGrowths, NewcomerLimit,
+    RulesUpgrade, Supply,
+};
+use crate::crypto::{Domain, Hash, MapProof, PeerId, merkle};
 use crate::protocol::Economy;
 use crate::protocol::transaction::encode;
 

@@ -2,25 +2,15 @@
 //!
 //! Nothing is decided here. So the order of transactions matters only where one refers to another.
 
-use super::Conviction;
-use super::ExchangePhase;
-use super::ExchangeRecord;
-use super::Ledger;
-use super::LedgerEvent;
-use super::MemberRecord;
-use super::MemberStanding;
-use super::RefusalReason;
-use super::UpdateRecord;
 use super::member::LeaveRequest;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::protocol::AuditFinding;
-use crate::protocol::MAX_REWARD_PERCENT;
-use crate::protocol::MAX_SEGMENTS;
-use crate::protocol::MAX_STAKE;
-use crate::protocol::Payload;
-use crate::protocol::Receipt;
-use crate::protocol::Transaction;
+use super::{
+    Conviction, ExchangePhase, ExchangeRecord, Ledger, LedgerEvent, MemberRecord, MemberStanding,
+    RefusalReason, UpdateRecord,
+};
+use crate::crypto::{Hash, PeerId};
+use crate::protocol::{
+    AuditFinding, MAX_REWARD_PERCENT, MAX_SEGMENTS, MAX_STAKE, Payload, Receipt, Transaction,
+};
 
 const EXCHANGE: &str = "exchange";
 const BLOCK: &str = "block";

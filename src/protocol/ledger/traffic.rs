@@ -2,14 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::ExchangeRecord;
-use super::Ledger;
-use super::MemberRecord;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use super::{ExchangeRecord, Ledger, MemberRecord};
+use crate::crypto::{Hash, PeerId};
 
 /// Updates that a member has fetched from others, and sent to them, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

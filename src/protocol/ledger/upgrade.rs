@@ -1,12 +1,8 @@
 //! Protocol upgrades, activated at a block that the members vote on. L37
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::Ledger;
-use super::LedgerEvent;
-use super::Refusal;
-use super::RefusalReason;
+use super::{Ledger, LedgerEvent, Refusal, RefusalReason};
 
 /// The newest version of the ledger's rules that this program knows. Older ones stay in the program.
 pub const RULES_VERSION: u32 = 1;

@@ -7,8 +7,7 @@
 //! this one and the next three pass.
 
 use crate::crypto::PeerId;
-use crate::protocol::consensus::ConsensusError;
-use crate::protocol::consensus::signers;
+use crate::protocol::consensus::{ConsensusError, signers};
 
 /// From which height on a member votes.
 #[derive(Debug)]

@@ -3,14 +3,10 @@
 use std::mem::take;
 use std::time::Duration;
 
-use super::Outcome;
-use super::Replica;
-use super::ReplicaEffect;
-use super::ReplicaTimer;
 use super::message::Message;
-use crate::protocol::MemberStanding;
-use crate::protocol::Transaction;
+use super::{Outcome, Replica, ReplicaEffect, ReplicaTimer};
 use crate::protocol::consensus::Consensus;
+use crate::protocol::{MemberStanding, Transaction};
 
 impl<O: Consensus> Replica<O> {
     /// Says something new: first to the disk, then to the others.

@@ -6,10 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Outcome;
-use super::Replica;
-use super::ReplicaEffect;
 use super::message::Message;
+use super::{Outcome, Replica, ReplicaEffect};
 use crate::crypto::PeerId;
 use crate::protocol::Block;
 use crate::protocol::consensus::Consensus;

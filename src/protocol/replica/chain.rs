@@ -4,12 +4,8 @@ use std::time::Duration;
 
 use super::mempool::Mempool;
 use crate::crypto::PeerId;
-use crate::protocol::Block;
-use crate::protocol::Ledger;
-use crate::protocol::LedgerEvent;
-use crate::protocol::Refusal;
-use crate::protocol::Transaction;
 use crate::protocol::consensus::Application;
+use crate::protocol::{Block, Ledger, LedgerEvent, Refusal, Transaction};
 
 /// The state after the last block, and what waits for the next one.
 pub(super) struct Chain {

@@ -4,13 +4,9 @@
 //! deceive it. So it sends a challenge: random bytes, new at every start. The others sign their height together with it.
 //! So anybody may pass on the answer.
 
-use super::Replica;
-use super::ReplicaEffect;
 use super::message::Message;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::PeerSignature;
+use super::{Replica, ReplicaEffect};
+use crate::crypto::{Domain, Hash, PeerId, PeerSignature};
 use crate::protocol::consensus::Consensus;
 use crate::protocol::transaction::encode;
 

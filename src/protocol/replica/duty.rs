@@ -1,12 +1,9 @@
 //! What the ledger waits for from this member.
 
 use super::Replica;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::protocol::ExchangePhase;
-use crate::protocol::Transaction;
-use crate::protocol::UpdateBlob;
+use crate::crypto::{Hash, PeerId};
 use crate::protocol::consensus::Consensus;
+use crate::protocol::{ExchangePhase, Transaction, UpdateBlob};
 
 /// Something that only the node can do, because it needs bytes or tensors. Duties follow from the
 /// ledger alone, so a node that starts again finds them again.

@@ -4,16 +4,13 @@
 //! is connected to, and these pass it on. The receiver takes such a message as one of the member that has passed it on.
 //! So only transactions, and what the sender itself has signed, are passed on, and only once.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Replica;
-use super::ReplicaEffect;
 use super::message::Message;
+use super::{Replica, ReplicaEffect};
 use crate::crypto::PeerId;
-use crate::protocol::consensus::Consensus;
-use crate::protocol::consensus::vote_of;
+use crate::protocol::consensus::{Consensus, vote_of};
 
 /// Who passes messages on.
 #[derive(Default)]

@@ -3,13 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::protocol::Ledger;
-use crate::protocol::MAX_BLOCK_BYTES;
-use crate::protocol::Payload;
-use crate::protocol::Transaction;
+use crate::crypto::{Hash, PeerId};
 use crate::protocol::transaction::encode;
+use crate::protocol::{Ledger, MAX_BLOCK_BYTES, Payload, Transaction};
 
 /// The most waiting transactions of one member, and the most in a message. An honest member has a few for each exchange
 /// in flight.

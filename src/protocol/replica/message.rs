@@ -1,16 +1,11 @@
 //! Messages between replicas.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::mempool::MAX_OF_MEMBER;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::PeerSignature;
-use crate::protocol::Block;
-use crate::protocol::MAX_BLOCK_BYTES;
-use crate::protocol::Transaction;
+use crate::crypto::{Hash, PeerId, PeerSignature};
 use crate::protocol::transaction::encode;
+use crate::protocol::{Block, MAX_BLOCK_BYTES, Transaction};
 
 /// The largest message: a block with the signatures of all validators, and some room.
 pub const MAX_MESSAGE_BYTES: usize = 2 * MAX_BLOCK_BYTES;

@@ -31,32 +31,20 @@ mod statements;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::AuditFinding;
-use super::Block;
-use super::Ledger;
-use super::LedgerEvent;
-use super::Payload;
-use super::Transaction;
-use super::consensus;
-use super::consensus::Consensus;
-use super::consensus::ConsensusError;
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::SigningKey;
+use super::consensus::{Consensus, ConsensusError};
+use super::{AuditFinding, Block, Ledger, LedgerEvent, Payload, Transaction, consensus};
+use crate::crypto::{Hash, PeerId, SigningKey};
 use abstention::Abstention;
 use catch_up::CatchUp;
 use chain::Chain;
-pub use duty::AuditDuty;
-pub use duty::Duty;
+pub use duty::{AuditDuty, Duty};
 use forwarding::Forwarding;
 pub use forwarding::separated_message;
-pub use message::MAX_MESSAGE_BYTES;
 use message::Message;
-pub use message::decided_message;
+pub use message::{MAX_MESSAGE_BYTES, decided_message};
 use round_timeout::RoundTimeout;
 use statements::Statements;
-pub use statements::TrainedUpdate;
-pub use statements::UpdateSenders;
+pub use statements::{TrainedUpdate, UpdateSenders};
 
 /// How fast a replica works. The members may have different values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

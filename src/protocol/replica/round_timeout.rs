@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use crate::protocol::Ledger;
-use crate::protocol::MissingPart;
+use crate::protocol::{Ledger, MissingPart};
 
 /// Measures how long exchanges take. Clocks of other members do not matter.
 pub(super) struct RoundTimeout {
@@ -87,13 +86,8 @@ const SHORTEST_WAIT: Duration = Duration::from_secs(1);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::crypto::Hash;
-    use crate::crypto::PeerId;
-    use crate::protocol::Economy;
-    use crate::protocol::GrowthRules;
-    use crate::protocol::Member;
-    use crate::protocol::Quorum;
-    use crate::protocol::Rules;
+    use crate::crypto::{Hash, PeerId};
+    use crate::protocol::{Economy, GrowthRules, Member, Quorum, Rules};
 
     #[test]
     fn who_waited_too_briefly_waits_longer() {

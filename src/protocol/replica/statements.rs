@@ -1,19 +1,12 @@
 //! This member's signed statements. It never signs two receipts or outer states for one exchange.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::SigningKey;
-use crate::protocol::AuditFinding;
-use crate::protocol::AuditSampler;
-use crate::protocol::Ledger;
-use crate::protocol::Payload;
-use crate::protocol::Receipt;
-use crate::protocol::Transaction;
-use crate::protocol::UpdateBlob;
+use crate::crypto::{Hash, PeerId, SigningKey};
+use crate::protocol::{
+    AuditFinding, AuditSampler, Ledger, Payload, Receipt, Transaction, UpdateBlob,
+};
 
 /// An update of this member's trainer.
 #[derive(Clone, Debug, PartialEq, Eq)]

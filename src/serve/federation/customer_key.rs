@@ -1,14 +1,10 @@
 //! Customer keys: the API keys with which clients pay for completions.
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
+use borsh::{BorshDeserialize, BorshSerialize};
 use data_encoding::BASE32_NOPAD;
 use hyper::StatusCode;
 
-use crate::crypto::Domain;
-use crate::crypto::PeerId;
-use crate::crypto::PeerSignature;
-use crate::crypto::SigningKey;
+use crate::crypto::{Domain, PeerId, PeerSignature, SigningKey};
 use crate::serve::ApiError;
 
 /// A bearer token for spending what one account has prepaid to one seller, and nothing else.

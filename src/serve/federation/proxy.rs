@@ -5,47 +5,27 @@
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
-use http_body_util::BodyExt;
-use http_body_util::Either;
-use http_body_util::Full;
-use http_body_util::Limited;
-use hyper::Request;
-use hyper::Response;
-use hyper::StatusCode;
-use hyper::Uri;
-use hyper::body::Bytes;
-use hyper::body::Incoming;
+use http_body_util::{BodyExt, Either, Full, Limited};
+use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::handshake;
-use hyper::header::AUTHORIZATION;
-use hyper::header::CONTENT_TYPE;
-use hyper::header::HOST;
-use hyper::header::HeaderValue;
-use hyper::header::RETRY_AFTER;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue, RETRY_AFTER};
+use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use super::{CustomerKey, close};
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::SigningKey;
+use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::error_chain::one_line;
 use crate::http;
-use crate::p2p::PeerAddress;
-use crate::p2p::StreamConnector;
+use crate::p2p::{PeerAddress, StreamConnector};
 use crate::protocol::Amount;
 use crate::serve::ApiError;
-use crate::serve::api::check_origin;
-use crate::serve::api::error_response;
-use crate::serve::api::read_body;
-use crate::serve::api::response;
-use crate::serve::server::LIMITS;
-use crate::serve::server::new_runtime;
-use crate::serve::server::wait_until;
+use crate::serve::api::{check_origin, error_response, read_body, response};
+use crate::serve::server::{LIMITS, new_runtime, wait_until};
 
 /// A server's description of its model.
 #[derive(Clone, Debug, Deserialize)]

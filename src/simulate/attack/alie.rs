@@ -12,10 +12,8 @@
 //! `knowledge = "colluders"`, as in the authors' own code. As there, the variance is divided by the
 //! number of updates.
 
-use super::AttackerView;
-use super::line_attack::AttackLine;
-use super::line_attack::Line;
-use super::moments;
+use super::line_attack::{AttackLine, Line};
+use super::{AttackerView, moments};
 
 #[derive(Debug)]
 pub(super) struct Alie;
@@ -54,10 +52,8 @@ fn quantile(p: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::AttackKind;
-    use super::super::Config;
-    use super::super::Strength;
     use super::super::testing::TestRound;
+    use super::super::{AttackKind, Config, Strength};
     use super::*;
 
     #[test]

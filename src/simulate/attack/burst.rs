@@ -9,10 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Attack;
-use super::AttackerOutput;
-use super::AttackerView;
-use super::moments;
+use super::{Attack, AttackerOutput, AttackerView, moments};
 
 #[derive(Debug)]
 pub(super) struct Burst {
@@ -49,10 +46,8 @@ impl Attack for Burst {
 
 #[cfg(test)]
 mod tests {
-    use super::super::AttackKind;
-    use super::super::Config;
-    use super::super::Strength;
     use super::super::testing::TestRound;
+    use super::super::{AttackKind, Config, Strength};
     use super::*;
 
     #[test]

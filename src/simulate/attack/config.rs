@@ -1,32 +1,21 @@
 //! The `attack` table of a group of Byzantine clusters.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::Attack;
-use super::AttackKind;
-use super::AttackerOutput;
-use super::AttackerView;
-use super::Error;
-use super::UpdateFault;
 use super::alie::Alie;
 use super::burst::Burst;
 use super::direction::Scaled;
 use super::labels::OwnWork;
-use super::lazy::Copy;
-use super::lazy::FreeRider;
-use super::lazy::Omission;
-use super::lazy::Zero;
+use super::lazy::{Copy, FreeRider, Omission, Zero};
 use super::line_attack::LineAttack;
 use super::mimic::Mimic;
-use super::min_max::Bound;
-use super::min_max::MinMax;
+use super::min_max::{Bound, MinMax};
 use super::noise::Noise;
 use super::replay::Replay;
-use super::support::OneTensor;
-use super::support::Unselected;
+use super::support::{OneTensor, Unselected};
 use super::wire::Wire;
+use super::{Attack, AttackKind, AttackerOutput, AttackerView, Error, UpdateFault};
 use crate::codec::Layout;
 
 /// The behaviour of a group of Byzantine clusters. docs/ATTACKERS.md has formulas and sources.

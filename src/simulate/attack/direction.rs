@@ -1,9 +1,7 @@
 //! Attacks along the mean: sign flipping, inner-product manipulation and norm inflation.
 
-use super::AttackerView;
-use super::line_attack::AttackLine;
-use super::line_attack::Line;
-use super::moments;
+use super::line_attack::{AttackLine, Line};
+use super::{AttackerView, moments};
 
 /// A factor times the mean of the known updates.
 ///

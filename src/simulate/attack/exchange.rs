@@ -2,21 +2,10 @@
 
 use std::sync::Arc;
 
-use super::Attack;
-use super::AttackKind;
-use super::AttackerOutput;
-use super::AttackerView;
-use super::Config;
-use super::KnownUpdate;
-use crate::codec;
-use crate::codec::Codec;
-use crate::codec::Codes;
-use crate::codec::Layout;
-use crate::codec::Update;
-use crate::codec::UpdateId;
-use crate::diloco;
-use crate::diloco::Exchange;
-use crate::diloco::RoundResult;
+use super::{Attack, AttackKind, AttackerOutput, AttackerView, Config, KnownUpdate};
+use crate::codec::{Codec, Codes, Layout, Update, UpdateId};
+use crate::diloco::{Exchange, RoundResult};
+use crate::{codec, diloco};
 
 /// An exchange that replaces its cluster's updates with forged ones. The cluster does not notice,
 /// and continues as if its own update had been included or rejected.
@@ -100,8 +89,7 @@ impl<E: Exchange> Exchange for AttackingExchange<E> {
 mod tests {
     use super::*;
     use crate::codec::CodecKind;
-    use crate::crypto::Hash;
-    use crate::crypto::PeerId;
+    use crate::crypto::{Hash, PeerId};
     use crate::diloco::InMemoryExchange;
 
     #[test]

@@ -1,8 +1,7 @@
 //! The catalogue of attacks, and the knowledge and parameters that each one uses.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::Knowledge;
 

@@ -1,8 +1,6 @@
 //! Label flipping: normal training on corrupted targets.
 
-use super::Attack;
-use super::AttackerOutput;
-use super::AttackerView;
+use super::{Attack, AttackerOutput, AttackerView};
 
 /// Changes each target `y` of a vocabulary of `vocab_size` tokens to `V - 1 - y`, like `9 - y` in
 /// image classification (Fang et al. 2020, arXiv:1911.11815, section 7.1). Tokens outside the

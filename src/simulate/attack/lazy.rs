@@ -1,10 +1,7 @@
 //! Free riders, which send zeros, the previous aggregate, a copy of another update, or nothing.
 
-use super::Attack;
-use super::AttackerOutput;
-use super::AttackerView;
-use crate::rng::Address;
-use crate::rng::Purpose;
+use super::{Attack, AttackerOutput, AttackerView};
+use crate::rng::{Address, Purpose};
 
 /// Zeros in a valid update.
 #[derive(Debug)]
@@ -64,9 +61,8 @@ impl Attack for Omission {
 
 #[cfg(test)]
 mod tests {
-    use super::super::AttackKind;
-    use super::super::Config;
     use super::super::testing::TestRound;
+    use super::super::{AttackKind, Config};
     use super::*;
 
     #[test]

@@ -1,17 +1,11 @@
 //! Attacks along a line: `base + strength * direction`. The strength is fixed, given by a formula,
 //! or tuned against the actual rule.
 
-use super::Attack;
-use super::AttackGoal;
-use super::AttackerOutput;
-use super::AttackerView;
-use super::Config;
-use super::Knowledge;
-use super::KnownUpdate;
-use super::Strength;
 use super::config::Word;
-use super::moments;
-use super::search;
+use super::{
+    Attack, AttackGoal, AttackerOutput, AttackerView, Config, Knowledge, KnownUpdate, Strength,
+    moments, search,
+};
 
 /// The part that differs between line attacks.
 pub(super) trait AttackLine: Send {
@@ -152,10 +146,8 @@ impl<F: AttackLine> Attack for LineAttack<F> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::AggregateFn;
-    use super::super::AttackKind;
-    use super::super::testing::TestRound;
-    use super::super::testing::mean;
+    use super::super::testing::{TestRound, mean};
+    use super::super::{AggregateFn, AttackKind};
     use super::*;
 
     fn sent(test_round: &TestRound, config: &Config, rule: &AggregateFn<'_>) -> Vec<Vec<f32>> {

@@ -16,11 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Attack;
-use super::AttackerOutput;
-use super::AttackerView;
-use super::moments;
-use super::noise;
+use super::{Attack, AttackerOutput, AttackerView, moments, noise};
 use crate::rng;
 
 #[derive(Debug)]
@@ -107,9 +103,8 @@ fn normalize(vector: &mut [f64]) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::AttackKind;
-    use super::super::Config;
     use super::super::testing::TestRound;
+    use super::super::{AttackKind, Config};
     use super::*;
 
     /// Honest updates, of which the one of cluster `odd` has another direction.

@@ -11,11 +11,9 @@
 //! mean. Formula: the largest such gamma. Both conditions are quadratic in gamma, so the code
 //! computes a root. The paper uses bisection.
 
-use super::AttackerView;
 use super::config::Deviation;
-use super::line_attack::AttackLine;
-use super::line_attack::Line;
-use super::moments;
+use super::line_attack::{AttackLine, Line};
+use super::{AttackerView, moments};
 
 /// The distance bound that keeps the attack undetected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,9 +108,8 @@ fn root(a: f64, b: f64, c: f64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::AttackKind;
-    use super::super::Config;
     use super::super::testing::TestRound;
+    use super::super::{AttackKind, Config};
     use super::*;
 
     /// The search of the paper: halve the step, and move inward or outward depending on the bound.

@@ -29,13 +29,7 @@ mod support;
 mod testing;
 mod wire;
 
-pub use config::AttackGoal;
-pub use config::Config;
-pub use config::Deviation;
-pub use config::Knowledge;
-pub use config::Strength;
-pub use config::Training;
-pub use config::Word;
+pub use config::{AttackGoal, Config, Deviation, Knowledge, Strength, Training, Word};
 pub use error::Error;
 pub use exchange::AttackingExchange;
 pub use kind::AttackKind;

@@ -9,14 +9,10 @@
 //! arXiv:2106.11257, with strength 1000) is the same for all attackers and rounds, so it
 //! accumulates.
 
-use super::AttackerView;
-use super::line_attack::AttackLine;
-use super::line_attack::Line;
-use super::line_attack::Scope;
-use super::moments;
+use super::line_attack::{AttackLine, Line, Scope};
+use super::{AttackerView, moments};
 use crate::rng;
-use crate::rng::Address;
-use crate::rng::Purpose;
+use crate::rng::{Address, Purpose};
 
 /// How long the noise stays the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,10 +54,8 @@ pub(super) fn stream(view: &AttackerView<'_>, round: u64, cluster: u64) -> Addre
 
 #[cfg(test)]
 mod tests {
-    use super::super::AttackKind;
-    use super::super::Config;
-    use super::super::Knowledge;
     use super::super::testing::TestRound;
+    use super::super::{AttackKind, Config, Knowledge};
     use super::*;
 
     #[test]

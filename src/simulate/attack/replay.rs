@@ -3,12 +3,9 @@
 //! that old. The update is re-encoded for the current round; for a replay of the original bytes,
 //! see [`super::UpdateFault::OldRound`].
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use super::Attack;
-use super::AttackerOutput;
-use super::AttackerView;
+use super::{Attack, AttackerOutput, AttackerView};
 
 #[derive(Debug)]
 pub(super) struct Replay {
@@ -41,9 +38,8 @@ impl Attack for Replay {
 
 #[cfg(test)]
 mod tests {
-    use super::super::AttackKind;
-    use super::super::Config;
     use super::super::testing::TestRound;
+    use super::super::{AttackKind, Config};
     use super::*;
 
     #[test]

@@ -4,10 +4,8 @@
 //! Both have the norm of an honest update times the strength (formula: 1), so norm clipping does
 //! not detect them. They target sparse updates, where a coordinate may have no honest support.
 
-use super::AttackerView;
-use super::line_attack::AttackLine;
-use super::line_attack::Line;
-use super::moments;
+use super::line_attack::{AttackLine, Line};
+use super::{AttackerView, moments};
 use crate::codec::CHUNK;
 
 /// In every chunk, chooses the elements that the fewest known updates contain; among these the
@@ -95,9 +93,8 @@ impl AttackLine for OneTensor {
 
 #[cfg(test)]
 mod tests {
-    use super::super::AttackKind;
-    use super::super::Config;
     use super::super::testing::TestRound;
+    use super::super::{AttackKind, Config};
     use super::*;
 
     #[test]

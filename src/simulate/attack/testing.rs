@@ -1,13 +1,8 @@
 //! A round for tests of attacks: generated updates, the mean as rule, and the f32 codec.
 
-use super::AggregateFn;
-use super::AttackerOutput;
-use super::AttackerView;
-use super::Config;
-use super::KnownUpdate;
+use super::{AggregateFn, AttackerOutput, AttackerView, Config, KnownUpdate};
 use crate::codec;
-use crate::codec::Layout;
-use crate::codec::UpdateId;
+use crate::codec::{Layout, UpdateId};
 use crate::crypto::Hash;
 
 /// The data that the attackers of a round see.

@@ -2,14 +2,10 @@
 //! none may reach an aggregate.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::Attack;
-use super::AttackerOutput;
-use super::AttackerView;
-use crate::rng::Address;
-use crate::rng::Purpose;
+use super::{Attack, AttackerOutput, AttackerView};
+use crate::rng::{Address, Purpose};
 
 /// How an update's encoding or values are corrupted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -143,9 +139,8 @@ const LONG_BYTES: usize = 4 << 20;
 
 #[cfg(test)]
 mod tests {
-    use super::super::AttackKind;
-    use super::super::Config;
     use super::super::testing::TestRound;
+    use super::super::{AttackKind, Config};
     use super::*;
     use crate::codec;
     use crate::codec::Update;

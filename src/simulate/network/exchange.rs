@@ -1,15 +1,11 @@
 //! Simulates one exchange: broadcasts every update to every cluster until the round closes.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 
-use super::Nanos;
-use super::NetworkModel;
 use super::flows::Flows;
-use super::loss::DrawPurpose;
-use super::loss::ExchangeRng;
-use super::loss::send;
+use super::loss::{DrawPurpose, ExchangeRng, send};
+use super::{Nanos, NetworkModel};
 use crate::simulate::scenario::Topology;
 
 /// An update that is sent in the exchange.

@@ -1,7 +1,6 @@
 //! Packet loss and the cost of retransmission.
 
-use crate::rng::Address;
-use crate::rng::Purpose;
+use crate::rng::{Address, Purpose};
 
 /// The random numbers of one exchange.
 #[derive(Clone, Copy, Debug)]

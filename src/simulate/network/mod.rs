@@ -9,15 +9,10 @@ mod exchange;
 mod flows;
 mod loss;
 
-pub use exchange::CloseCondition;
-pub use exchange::ClosedRound;
-pub use exchange::Upload;
-pub use exchange::exchange;
-pub use loss::DrawPurpose;
-pub use loss::ExchangeRng;
+pub use exchange::{CloseCondition, ClosedRound, Upload, exchange};
+pub use loss::{DrawPurpose, ExchangeRng};
 
-use super::scenario::NetworkConfig;
-use super::scenario::Topology;
+use super::scenario::{NetworkConfig, Topology};
 
 /// Virtual time in nanoseconds, from the start of the simulation.
 pub type Nanos = u64;

@@ -9,8 +9,7 @@ pub use toy::ToyObjective;
 
 use super::Error;
 use super::attack::Training;
-use crate::diloco::Cluster;
-use crate::diloco::InnerTrainer;
+use crate::diloco::{Cluster, InnerTrainer};
 use crate::model::Growth;
 
 /// What clusters train. The results depend only on the scenario, not on threads.

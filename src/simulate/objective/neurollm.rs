@@ -3,25 +3,17 @@
 use std::sync::Arc;
 
 use super::Objective;
-use crate::data::Batch;
-use crate::data::Dataset;
-use crate::data::Loader;
-use crate::diloco::Cluster;
-use crate::diloco::Resume;
+use crate::data::{Batch, Dataset, Loader};
+use crate::diloco::{Cluster, Resume};
 use crate::files::ScratchDir;
 use crate::model::Growth;
 use crate::ops::Kernels;
 use crate::parallel::Mesh;
 use crate::simulate::Error;
-use crate::simulate::attack::Training;
-use crate::simulate::attack::flip_targets;
+use crate::simulate::attack::{Training, flip_targets};
 use crate::simulate::scenario::Scenario;
 use crate::train;
-use crate::train::EvalOutcome;
-use crate::train::Parent;
-use crate::train::Plan;
-use crate::train::StopSignal;
-use crate::train::Trainer;
+use crate::train::{EvalOutcome, Parent, Plan, StopSignal, Trainer};
 use crate::validation::ValidationErrors;
 
 /// The training of a scenario's clusters, all with the same kernels.

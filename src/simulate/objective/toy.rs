@@ -4,18 +4,13 @@ use std::ops::Range;
 
 use super::Objective;
 use crate::codec::Layout;
-use crate::diloco;
-use crate::diloco::Cluster;
-use crate::diloco::Fragment;
+use crate::diloco::{Cluster, Fragment};
 use crate::rng::fill_normal;
 use crate::simulate::Error;
 use crate::simulate::attack::Training;
-use crate::simulate::network::DrawPurpose;
-use crate::simulate::network::ExchangeRng;
-use crate::simulate::scenario::Scenario;
-use crate::simulate::scenario::Toy;
-use crate::simulate::scenario::ToyKind;
-use crate::train;
+use crate::simulate::network::{DrawPurpose, ExchangeRng};
+use crate::simulate::scenario::{Scenario, Toy, ToyKind};
+use crate::{diloco, train};
 
 /// The toy of a scenario.
 ///

@@ -1,17 +1,13 @@
 //! The result directory of one simulation.
 
-use std::fs;
 use std::fs::File;
-use std::io;
-use std::io::BufWriter;
-use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::record::Record;
 use super::summary::Summary;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
+use crate::crypto::{Domain, Hash};
 use crate::files;
 use crate::simulate::Error;
 use crate::simulate::scenario::Scenario;

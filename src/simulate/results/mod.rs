@@ -5,9 +5,5 @@ mod record;
 mod summary;
 
 pub use folder::Folder;
-pub use record::PeerRecord;
-pub use record::PeerStatus;
-pub use record::Record;
-pub use summary::MachineStats;
-pub use summary::RunTotals;
-pub use summary::Summary;
+pub use record::{PeerRecord, PeerStatus, Record};
+pub use summary::{MachineStats, RunTotals, Summary};

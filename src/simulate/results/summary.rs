@@ -1,14 +1,11 @@
 //! `summary.json`: the key results of a simulation.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::record::PeerStatus;
-use super::record::Record;
+use super::record::{PeerStatus, Record};
 use crate::crypto::Hash;
 use crate::simulate::scenario::Scenario;
-use crate::simulate::simulation::Ending;
-use crate::simulate::simulation::SimulationOutcome;
+use crate::simulate::simulation::{Ending, SimulationOutcome};
 
 /// The results of a run. Everything except `machine` is the same on every machine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

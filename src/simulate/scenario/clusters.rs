@@ -1,8 +1,7 @@
 //! The `[[clusters]]` tables: groups of identical clusters.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::network::link;
 use crate::simulate::attack;

@@ -5,32 +5,17 @@ mod network;
 mod toy;
 mod validate;
 
-pub use clusters::ClusterGroup;
-pub use clusters::CrashLoss;
-pub use clusters::Faults;
-pub use network::NetworkConfig;
-pub use network::RoundConfig;
-pub use network::Topology;
-pub use toy::Toy;
-pub use toy::ToyKind;
+pub use clusters::{ClusterGroup, CrashLoss, Faults};
+pub use network::{NetworkConfig, RoundConfig, Topology};
+pub use toy::{Toy, ToyKind};
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::aggregate;
-use crate::checkpoint;
-use crate::codec;
-use crate::crypto::Domain;
-use crate::crypto::Hash;
-use crate::data;
-use crate::diloco;
-use crate::model;
+use crate::crypto::{Domain, Hash};
 use crate::model::Dims;
-use crate::optim;
-use crate::parallel;
-use crate::train;
 use crate::validation::ValidationErrors;
+use crate::{aggregate, checkpoint, codec, data, diloco, model, optim, parallel, train};
 
 /// The contents of a scenario file. docs/CONFIG.md has every field; docs/SIMULATE.md is the guide.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

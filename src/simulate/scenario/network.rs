@@ -1,8 +1,7 @@
 //! The `[network]` and `[round]` tables: how updates travel, and when a round closes.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::aggregate::MAX_PEERS;
 use crate::validation::ValidationErrors;

@@ -1,8 +1,7 @@
 //! The `[toy]` table.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::validation::ValidationErrors;
 

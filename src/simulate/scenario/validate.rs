@@ -1,7 +1,6 @@
 //! Validates a scenario, collecting all errors at once.
 
-use super::ObjectiveKind;
-use super::Scenario;
+use super::{ObjectiveKind, Scenario};
 use crate::diloco::Settings;
 use crate::parallel;
 use crate::validation::ValidationErrors;

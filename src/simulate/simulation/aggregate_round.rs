@@ -2,24 +2,16 @@
 
 use std::sync::Arc;
 
-use super::Decision;
-use super::Entry;
-use super::ExchangeInfo;
-use super::Simulation;
 use super::compute::merge;
-use crate::codec::Codes;
-use crate::codec::Update;
+use super::{Decision, Entry, ExchangeInfo, Simulation};
+use crate::codec::{Codes, Update};
 use crate::crypto::PeerId;
-use crate::diloco;
-use crate::diloco::AggregatedRound;
-use crate::diloco::OuterStepStats;
-use crate::diloco::Received;
-use crate::diloco::aggregate_groups;
-use crate::error_chain;
+use crate::diloco::{AggregatedRound, OuterStepStats, Received, aggregate_groups};
 use crate::simulate::Error;
 use crate::simulate::network::ClosedRound;
 use crate::simulate::objective::Objective;
 use crate::simulate::results::PeerStatus;
+use crate::{diloco, error_chain};
 
 /// The result of an exchange.
 #[derive(Clone, Debug, Default)]

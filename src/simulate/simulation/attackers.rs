@@ -3,24 +3,14 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::Entry;
-use super::ExchangeInfo;
-use super::Simulation;
+use super::{Entry, ExchangeInfo, Simulation};
 use crate::aggregate::Aggregator;
 use crate::codec;
-use crate::codec::Codec;
-use crate::codec::Layout;
-use crate::codec::UpdateId;
+use crate::codec::{Codec, Layout, UpdateId};
 use crate::crypto::PeerId;
-use crate::diloco::Fragment;
-use crate::diloco::Received;
-use crate::diloco::aggregate_groups;
+use crate::diloco::{Fragment, Received, aggregate_groups};
 use crate::simulate::Error;
-use crate::simulate::attack::Attack;
-use crate::simulate::attack::AttackerOutput;
-use crate::simulate::attack::AttackerView;
-use crate::simulate::attack::KnownUpdate;
-use crate::simulate::attack::Training;
+use crate::simulate::attack::{Attack, AttackerOutput, AttackerView, KnownUpdate, Training};
 use crate::simulate::objective::Objective;
 use crate::simulate::results::PeerStatus;
 use crate::simulate::scenario::Scenario;

@@ -3,20 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::Decision;
-use super::Entry;
-use super::ExchangeInfo;
-use super::Simulation;
 use super::membership::destroy;
-use super::peer::Phase;
-use super::peer::SimulatedPeer;
-use super::timing;
-use crate::diloco::Cluster;
-use crate::diloco::InnerTrainer;
+use super::peer::{Phase, SimulatedPeer};
+use super::{Decision, Entry, ExchangeInfo, Simulation, timing};
+use crate::diloco::{Cluster, InnerTrainer};
 use crate::simulate::Error;
 use crate::simulate::attack::Training;
-use crate::simulate::network::Nanos;
-use crate::simulate::network::from_s;
+use crate::simulate::network::{Nanos, from_s};
 use crate::simulate::objective::Objective;
 use crate::simulate::results::PeerStatus;
 

@@ -1,11 +1,7 @@
 //! Encodes the updates that clusters send.
 
-use super::Entry;
-use super::ExchangeInfo;
-use super::Simulation;
-use super::damage;
-use crate::codec::Codes;
-use crate::codec::Update;
+use super::{Entry, ExchangeInfo, Simulation, damage};
+use crate::codec::{Codes, Update};
 use crate::simulate::Error;
 use crate::simulate::objective::Objective;
 use crate::simulate::results::PeerStatus;

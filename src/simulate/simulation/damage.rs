@@ -1,7 +1,6 @@
 //! Injects corruption into updates in transit.
 
-use crate::simulate::network::DrawPurpose;
-use crate::simulate::network::ExchangeRng;
+use crate::simulate::network::{DrawPurpose, ExchangeRng};
 use crate::simulate::scenario::ClusterGroup;
 
 /// The update as it arrives, if it arrives damaged: too short, with extra bytes at its end, or with

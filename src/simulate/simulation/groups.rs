@@ -2,15 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::Entry;
-use super::ExchangeInfo;
-use super::Simulation;
+use super::{Entry, ExchangeInfo, Simulation};
 use crate::crypto::PeerId;
-use crate::simulate::network::CloseCondition;
-use crate::simulate::network::ClosedRound;
-use crate::simulate::network::DrawPurpose;
-use crate::simulate::network::Upload;
-use crate::simulate::network::exchange;
+use crate::simulate::network::{CloseCondition, ClosedRound, DrawPurpose, Upload, exchange};
 use crate::simulate::objective::Objective;
 
 impl<O: Objective> Simulation<'_, O> {

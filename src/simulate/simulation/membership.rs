@@ -2,15 +2,10 @@
 
 use std::sync::Arc;
 
-use super::ExchangeInfo;
-use super::Simulation;
 use super::peer::Phase;
+use super::{ExchangeInfo, Simulation};
 use crate::crypto::PeerId;
-use crate::diloco::Cluster;
-use crate::diloco::ClusterSetup;
-use crate::diloco::InnerTrainer;
-use crate::diloco::OuterStepStats;
-use crate::diloco::StepAssignment;
+use crate::diloco::{Cluster, ClusterSetup, InnerTrainer, OuterStepStats, StepAssignment};
 use crate::simulate::Error;
 use crate::simulate::objective::Objective;
 

@@ -1,13 +1,8 @@
 //! A cluster in virtual time.
 
 use crate::diloco::Cluster;
-use crate::simulate::network::Connection;
-use crate::simulate::network::Nanos;
-use crate::simulate::network::NetworkModel;
-use crate::simulate::network::from_ms;
-use crate::simulate::scenario::ClusterGroup;
-use crate::simulate::scenario::NetworkConfig;
-use crate::simulate::scenario::Scenario;
+use crate::simulate::network::{Connection, Nanos, NetworkModel, from_ms};
+use crate::simulate::scenario::{ClusterGroup, NetworkConfig, Scenario};
 
 /// A cluster of the scenario.
 #[derive(Debug)]

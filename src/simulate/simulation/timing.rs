@@ -1,11 +1,7 @@
 //! Models compute time and crashes.
 
-use crate::simulate::network::DrawPurpose;
-use crate::simulate::network::ExchangeRng;
-use crate::simulate::network::Nanos;
-use crate::simulate::network::from_s;
-use crate::simulate::scenario::ClusterGroup;
-use crate::simulate::scenario::Scenario;
+use crate::simulate::network::{DrawPurpose, ExchangeRng, Nanos, from_s};
+use crate::simulate::scenario::{ClusterGroup, Scenario};
 
 /// Nanoseconds for an inner step of `tokens` tokens in one exchange.
 pub fn step_time(group: &ClusterGroup, tokens: f64, cluster: usize, rng: ExchangeRng) -> Nanos {

@@ -1,13 +1,7 @@
 //! Transmits the updates of an exchange until it closes.
 
-use super::Entry;
-use super::ExchangeInfo;
-use super::Simulation;
-use crate::simulate::network::CloseCondition;
-use crate::simulate::network::ClosedRound;
-use crate::simulate::network::Upload;
-use crate::simulate::network::exchange;
-use crate::simulate::network::from_s;
+use super::{Entry, ExchangeInfo, Simulation};
+use crate::simulate::network::{CloseCondition, ClosedRound, Upload, exchange, from_s};
 use crate::simulate::objective::Objective;
 
 impl<O: Objective> Simulation<'_, O> {

@@ -1,17 +1,13 @@
 //! Estimates how long runs will take.
 
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::Point;
-use super::worker::Datasets;
-use super::worker::simulate;
+use super::worker::{Datasets, simulate};
 use crate::ops::Kernels;
 use crate::simulate::Error;
-use crate::simulate::scenario::ClusterGroup;
-use crate::simulate::scenario::ObjectiveKind;
-use crate::simulate::scenario::Scenario;
+use crate::simulate::scenario::{ClusterGroup, ObjectiveKind, Scenario};
 use crate::train::StopSignal;
 
 /// The measured speed.

@@ -6,25 +6,16 @@ mod table;
 mod worker;
 
 pub use cost::Cost;
-pub use grid::GridAxis;
-pub use grid::GridError;
-pub use grid::expand;
-pub use table::GridRow;
-pub use table::rows;
-pub use table::table;
-pub use worker::Worker;
-pub use worker::simulate;
+pub use grid::{GridAxis, GridError, expand};
+pub use table::{GridRow, rows, table};
+pub use worker::{Worker, simulate};
 
 use std::path::Path;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use super::Error;
-use super::results::Folder;
-use super::results::Record;
-use super::results::Summary;
+use super::results::{Folder, Record, Summary};
 use super::scenario::Scenario;
 use crate::train::StopSignal;
 use worker::Datasets;

@@ -1,29 +1,19 @@
 //! Runs one scenario and writes its result directory.
 
-use std::sync::Arc;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
-use super::Sweep;
-use super::SweepEvent;
-use super::lock;
+use super::{Sweep, SweepEvent, lock};
 use crate::crypto::Hash;
-use crate::data;
 use crate::data::Dataset;
-use crate::ops;
 use crate::ops::Kernels;
-use crate::simulate::Error;
 use crate::simulate::control::control;
-use crate::simulate::objective::NeuroLlmObjective;
-use crate::simulate::objective::ToyObjective;
-use crate::simulate::results::Folder;
-use crate::simulate::results::Record;
-use crate::simulate::results::RunTotals;
-use crate::simulate::results::Summary;
-use crate::simulate::scenario::ObjectiveKind;
-use crate::simulate::scenario::Scenario;
-use crate::simulate::simulation;
+use crate::simulate::objective::{NeuroLlmObjective, ToyObjective};
+use crate::simulate::results::{Folder, Record, RunTotals, Summary};
+use crate::simulate::scenario::{ObjectiveKind, Scenario};
 use crate::simulate::simulation::SimulationOutcome;
+use crate::simulate::{Error, simulation};
 use crate::train::StopSignal;
+use crate::{data, ops};
 
 /// A device for runs.
 #[derive(Clone, Debug)]

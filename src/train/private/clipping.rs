@@ -3,15 +3,10 @@
 use rayon::prelude::*;
 
 use crate::model::Bucket;
-use crate::ops::Kernels;
-use crate::ops::norm;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
-use crate::train::Error;
-use crate::train::Plan;
-use crate::train::pipeline_peers::MessageKind;
-use crate::train::pipeline_peers::PipelinePeers;
+use crate::ops::{Kernels, norm};
+use crate::tensor::{Tensor, View, ViewMut};
+use crate::train::pipeline_peers::{MessageKind, PipelinePeers};
+use crate::train::{Error, Plan};
 
 /// The norms of the sequences' gradients, and the factors that follow from them.
 #[derive(Debug)]

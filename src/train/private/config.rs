@@ -1,8 +1,7 @@
 //! `[privacy]`: the differential privacy settings.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::UpdateNoise;
 use crate::train;

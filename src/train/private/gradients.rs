@@ -1,13 +1,9 @@
 //! Gradient accumulation in a private step: each sequence's gradient is clipped before it is added.
 
-use super::Clipping;
-use super::ClippingPass;
-use super::PrivacySecret;
+use super::{Clipping, ClippingPass, PrivacySecret};
 use crate::model::Bucket;
 use crate::ops::elementwise;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::ViewMut;
+use crate::tensor::{DType, Tensor, ViewMut};
 use crate::train::Error;
 use crate::train::bucket_comm::BucketComm;
 use crate::train::gradients::GradAccumulator;

@@ -21,8 +21,7 @@ mod step;
 mod training;
 mod update_noise;
 
-pub(super) use clipping::Clipping;
-pub(super) use clipping::ClippingPass;
+pub(super) use clipping::{Clipping, ClippingPass};
 pub use config::PrivacyConfig;
 pub use noise::PrivacySecret;
 pub(super) use run::open_private;

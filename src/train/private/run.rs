@@ -1,10 +1,8 @@
 //! What a private run needs besides its plan: a secret, kept in its directory.
 
-use super::PrivacySecret;
-use super::PrivateTraining;
+use super::{PrivacySecret, PrivateTraining};
 use crate::checkpoint::Attachment;
-use crate::train::Error;
-use crate::train::RunSetup;
+use crate::train::{Error, RunSetup};
 
 /// The private trainer of a run, if it is private. A run that has taken steps must still have its
 /// secret: with another one, repeated steps would reveal more than was promised. Collective.

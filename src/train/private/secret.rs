@@ -3,10 +3,8 @@
 use std::path::Path;
 
 use super::PrivacySecret;
-use crate::collective::Communicator;
-use crate::collective::agree;
-use crate::crypto::Hash;
-use crate::crypto::random_bytes;
+use crate::collective::{Communicator, agree};
+use crate::crypto::{Hash, random_bytes};
 use crate::files;
 use crate::train::Error;
 

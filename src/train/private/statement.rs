@@ -1,11 +1,8 @@
 //! The privacy guarantee that a checkpoint states.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::Attachment;
-use crate::checkpoint::Manifest;
-use crate::checkpoint::SavedCheckpoint;
+use crate::checkpoint::{Attachment, Manifest, SavedCheckpoint};
 use crate::train::Error;
 
 /// `privacy.json` in a checkpoint: the model's (epsilon, delta) guarantee for any one sequence.

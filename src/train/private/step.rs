@@ -2,21 +2,13 @@
 
 use std::time::Instant;
 
-use super::Clipping;
-use super::ClippingPass;
-use super::PoissonSampler;
-use super::PrivacySecret;
-use crate::data::Batch;
-use crate::data::DataError;
-use crate::data::Loader;
+use super::{Clipping, ClippingPass, PoissonSampler, PrivacySecret};
+use crate::data::{Batch, DataError, Loader};
 use crate::ops;
 use crate::parallel::Mesh;
-use crate::train::Error;
-use crate::train::StepOutcome;
-use crate::train::StopReasons;
-use crate::train::Trainer;
 use crate::train::gradients::MicroBatches;
 use crate::train::schedule::Schedule;
+use crate::train::{Error, StepOutcome, StopReasons, Trainer};
 
 /// The sequences that a rank reads in a private step. Their number differs from step to step.
 #[derive(Clone, Debug, Default)]

@@ -1,19 +1,11 @@
 //! The steps of a private run, for whoever holds its secret.
 
-use super::PoissonSampler;
-use super::PrivacySecret;
-use super::PrivacyStatement;
-use super::PrivateBatch;
-use super::UpdateNoise;
+use super::{PoissonSampler, PrivacySecret, PrivacyStatement, PrivateBatch, UpdateNoise};
 use crate::crypto::Hash;
 use crate::data::Loader;
 use crate::privacy;
 use crate::privacy::DpSgd;
-use crate::train::Error;
-use crate::train::Plan;
-use crate::train::StepOutcome;
-use crate::train::StopReasons;
-use crate::train::Trainer;
+use crate::train::{Error, Plan, StepOutcome, StopReasons, Trainer};
 
 /// Takes the steps of a private run.
 #[derive(Clone, Debug)]

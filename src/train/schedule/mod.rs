@@ -22,8 +22,7 @@ use super::comm::Comm;
 use super::model_stage::ModelStage;
 use super::state::State;
 use crate::data::Batch;
-use crate::parallel::Mesh;
-use crate::parallel::Zero;
+use crate::parallel::{Mesh, Zero};
 
 /// The order of a step's passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

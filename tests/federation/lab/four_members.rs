@@ -3,12 +3,11 @@
 //! disk fills up. Rounds must continue, and all members must have the same weights.
 
 use std::fs::{self, File};
-use std::io;
 use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, UNIX_EPOCH};
-use std::{env, thread};
+use std::{env, io, thread};
 
 use neuroshard::crypto::PeerId;
 use rustix::process::Signal;

@@ -3,17 +3,10 @@
 use std::fs;
 
 use neuroshard::backend;
-use neuroshard::config::ScenarioFile;
-use neuroshard::config::load_genesis;
-use neuroshard::node::MemberList;
-use neuroshard::node::OUTER_STATE;
-use neuroshard::node::OuterModel;
+use neuroshard::config::{ScenarioFile, load_genesis};
+use neuroshard::node::{MemberList, OUTER_STATE, OuterModel};
 
-use super::Federation;
-use super::Process;
-use super::ok;
-use super::program;
-use super::refused;
+use super::{Federation, Process, ok, program, refused};
 
 /// Nodes keep the updates of few rounds, so a newcomer soon needs the weights of others.
 const KEEPS_LITTLE: &[&str] = &["federation.kept_exchanges=8", "federation.admission=automatic"];

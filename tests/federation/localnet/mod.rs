@@ -11,16 +11,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::thread::sleep;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::program::PATIENCE;
-use crate::program::Process;
-use crate::program::ok;
-use crate::program::program;
+use crate::program::{PATIENCE, Process, ok, program};
 use neuroshard::crypto::PeerId;
-use neuroshard::node::NodePhase;
-use neuroshard::node::NodeStatus;
+use neuroshard::node::{NodePhase, NodeStatus};
 use rustix::process::Signal;
 
 /// A model with some thousand weights, and rounds below a second.

@@ -4,9 +4,7 @@ use std::fs;
 
 use neuroshard::node::NodeStatus;
 
-use super::Federation;
-use super::ok;
-use super::refused;
+use super::{Federation, ok, refused};
 
 /// Everything is audited and little is kept, so money is free after ten rounds.
 const PAYS_SOON: &[&str] = &["federation.audit_percent=100", "federation.kept_exchanges=8"];

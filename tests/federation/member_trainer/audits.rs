@@ -3,28 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use neuroshard::checkpoint;
 use neuroshard::crypto::Hash;
-use neuroshard::diloco::StepAssignment;
-use neuroshard::diloco::own_state_files;
+use neuroshard::diloco::{StepAssignment, own_state_files};
 use neuroshard::member::TrainingAttack;
-use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::Receipt;
-use neuroshard::protocol::UpdateBlob;
-use neuroshard::spool::AuditOrder;
-use neuroshard::spool::StateBefore;
-use neuroshard::spool::UpdateWork;
+use neuroshard::protocol::{AuditFinding, Receipt, UpdateBlob};
+use neuroshard::spool::{AuditOrder, StateBefore, UpdateWork};
 use rustix::process::Signal;
 
-use crate::member_trainer::ADAMW;
-use crate::member_trainer::MUON;
-use crate::member_trainer::Member;
-use crate::member_trainer::batches;
-use crate::member_trainer::first_model_of;
-use crate::member_trainer::stop;
+use crate::member_trainer::{ADAMW, MUON, Member, batches, first_model_of, stop};
 use crate::program::Process;
 
 pub const STEPS: u64 = 4;

@@ -6,33 +6,20 @@ mod private;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::sleep;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use crate::program::PATIENCE;
-use crate::program::Process;
-use crate::program::ok;
-use crate::program::program;
+use crate::program::{PATIENCE, Process, ok, program};
 use neuroshard::backend;
-use neuroshard::config::ScenarioFile;
-use neuroshard::config::load_genesis;
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::PeerId;
+use neuroshard::config::{ScenarioFile, load_genesis};
+use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::data::Dataset;
-use neuroshard::diloco::OuterStepStats;
-use neuroshard::diloco::Received;
-use neuroshard::diloco::Settings;
-use neuroshard::diloco::StepAssignment;
+use neuroshard::diloco::{OuterStepStats, Received, Settings, StepAssignment};
 use neuroshard::genesis::Genesis;
-use neuroshard::node::NodeStatus;
-use neuroshard::node::OuterModel;
-use neuroshard::spool::ExchangeResult;
-use neuroshard::spool::Spool;
-use neuroshard::spool::UpdateFate;
+use neuroshard::node::{NodeStatus, OuterModel};
+use neuroshard::spool::{ExchangeResult, Spool, UpdateFate};
 use rustix::process::Signal;
 
 /// A model with some thousand weights.

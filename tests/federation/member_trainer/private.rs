@@ -1,20 +1,13 @@
 //! The trainer of a member with text of its own, which must not leak.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use neuroshard::protocol::AuditFinding;
 use rustix::process::Signal;
 
-use crate::member_trainer::Member;
-use crate::member_trainer::audits;
-use crate::member_trainer::audits::STEPS;
-use crate::member_trainer::audits::copy_files;
-use crate::member_trainer::audits::findings;
-use crate::member_trainer::audits::train_member;
-use crate::member_trainer::ok;
-use crate::member_trainer::stop;
+use crate::member_trainer::audits::{STEPS, copy_files, findings, train_member};
+use crate::member_trainer::{Member, audits, ok, stop};
 
 /// The text of the federation, and that of its private member.
 struct Texts(tempfile::TempDir);

@@ -1,17 +1,10 @@
 //! Compares with bytes from an independent implementation of docs/WIRE.md
 //! (scripts/golden/make_updates.py).
 
-use neuroshard::codec::CodecKind;
-use neuroshard::codec::Codes;
-use neuroshard::codec::Config;
-use neuroshard::codec::Layout;
-use neuroshard::codec::Update;
-use neuroshard::codec::UpdateId;
-use neuroshard::codec::encode;
+use neuroshard::codec::{CodecKind, Codes, Config, Layout, Update, UpdateId, encode};
 use neuroshard::crypto::Hash;
 
-use super::codec;
-use super::next;
+use super::{codec, next};
 
 fn kind(name: &str) -> CodecKind {
     #[derive(serde::Deserialize)]

@@ -1,20 +1,10 @@
 //! Checks that must hold for any bytes. The fuzz targets (fuzz/) and the tests with mutations use
 //! them.
 
-use neuroshard::codec::BLOCK;
-use neuroshard::codec::Codec;
-use neuroshard::codec::CodecKind;
-use neuroshard::codec::Codes;
-use neuroshard::codec::Config;
-use neuroshard::codec::Layout;
-use neuroshard::codec::MAX_CODE;
-use neuroshard::codec::MAX_EXPONENT;
-use neuroshard::codec::MIN_EXPONENT;
-use neuroshard::codec::Support;
-use neuroshard::codec::Update;
-use neuroshard::codec::UpdateId;
-use neuroshard::codec::UpdateReader;
-use neuroshard::codec::encode;
+use neuroshard::codec::{
+    BLOCK, Codec, CodecKind, Codes, Config, Layout, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT, Support,
+    Update, UpdateId, UpdateReader, encode,
+};
 use neuroshard::crypto::Hash;
 
 /// A number of elements from three bytes. It is usually small.

@@ -9,9 +9,7 @@ mod properties;
 mod sizes;
 mod streams;
 
-use neuroshard::codec::Codec;
-use neuroshard::codec::CodecKind;
-use neuroshard::codec::Config;
+use neuroshard::codec::{Codec, CodecKind, Config};
 
 const KINDS: [CodecKind; 6] = [
     CodecKind::F32,

@@ -2,12 +2,9 @@
 //!
 //! libFuzzer runs the same checks for longer and guided by coverage: see fuzz/README.md.
 
-use neuroshard::codec::Codec;
-use neuroshard::codec::Codes;
-use neuroshard::codec::encode;
+use neuroshard::codec::{Codec, Codes, encode};
 
-use super::hostile;
-use super::next;
+use super::{hostile, next};
 
 /// Number of messages of each kind.
 const BLOCKS: usize = 200_000;

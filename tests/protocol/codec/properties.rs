@@ -1,14 +1,9 @@
 //! Properties that the codecs must have for all values.
 
-use neuroshard::codec::CodecKind;
-use neuroshard::codec::Codes;
-use neuroshard::codec::Config;
-use neuroshard::codec::Support;
+use neuroshard::codec::{CodecKind, Codes, Config, Support};
 use proptest::prelude::*;
 
-use super::KINDS;
-use super::codec;
-use super::hostile;
+use super::{KINDS, codec, hostile};
 
 /// Finite numbers: with random bits, or similar to those of real updates.
 fn values() -> impl Strategy<Value = Vec<f32>> {

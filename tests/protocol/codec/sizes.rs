@@ -1,14 +1,8 @@
 //! Bits per element, including header, lengths of blocks and levels.
 
-use neuroshard::codec::CodecKind;
-use neuroshard::codec::Codes;
-use neuroshard::codec::Layout;
-use neuroshard::codec::Update;
-use neuroshard::codec::UpdateId;
-use neuroshard::codec::encode;
+use neuroshard::codec::{CodecKind, Codes, Layout, Update, UpdateId, encode};
 use neuroshard::crypto::Hash;
-use neuroshard::rng::Address;
-use neuroshard::rng::Purpose;
+use neuroshard::rng::{Address, Purpose};
 
 use super::codec;
 

@@ -2,22 +2,13 @@
 
 use std::io;
 
-use neuroshard::codec::BLOCK;
-use neuroshard::codec::CodecKind;
-use neuroshard::codec::Codes;
-use neuroshard::codec::Error;
-use neuroshard::codec::Layout;
-use neuroshard::codec::Update;
-use neuroshard::codec::UpdateId;
-use neuroshard::codec::UpdateReader;
-use neuroshard::codec::encode;
-use neuroshard::codec::encode_to;
+use neuroshard::codec::{
+    BLOCK, CodecKind, Codes, Error, Layout, Update, UpdateId, UpdateReader, encode, encode_to,
+};
 use neuroshard::crypto::Hash;
 
-use super::KINDS;
-use super::codec;
 use super::hostile::UPDATE_ID;
-use super::next;
+use super::{KINDS, codec, next};
 
 fn values(layout: &Layout) -> Vec<f32> {
     let mut state = 5;

@@ -5,29 +5,15 @@ use std::collections::BTreeSet;
 use borsh::BorshDeserialize;
 use neuroshard::crypto::Hash;
 use neuroshard::protocol::Quorum;
-use neuroshard::protocol::consensus::CertificateError;
-use neuroshard::protocol::consensus::Consensus;
-use neuroshard::protocol::consensus::Effect;
-use neuroshard::protocol::consensus::MAX_MESSAGE_BYTES;
-use neuroshard::protocol::consensus::SignedVote;
-use neuroshard::protocol::consensus::Tendermint;
-use neuroshard::protocol::consensus::Vote;
-use neuroshard::protocol::consensus::VoteStep;
-use neuroshard::protocol::consensus::convict;
-use neuroshard::protocol::consensus::verify_certificate;
-use neuroshard::protocol::consensus::vote_of;
+use neuroshard::protocol::consensus::{
+    CertificateError, Consensus, Effect, MAX_MESSAGE_BYTES, SignedVote, Tendermint, Vote, VoteStep,
+    convict, verify_certificate, vote_of,
+};
 
-use super::AnyBlock;
-use super::Behaviour;
-use super::FEDERATION;
-use super::MINUTE;
-use super::check;
-use super::equal_stake;
-use super::federation;
-use super::honest;
-use super::key;
-use super::members;
-use super::run_to;
+use super::{
+    AnyBlock, Behaviour, FEDERATION, MINUTE, check, equal_stake, federation, honest, key, members,
+    run_to,
+};
 use crate::network::Random;
 
 /// One of four validators runs twice. Two others see one face, the last one sees the other.

@@ -2,16 +2,9 @@
 
 use std::time::Duration;
 
-use super::Behaviour;
-use super::MINUTE;
-use super::check;
-use super::equal_stake;
-use super::federation;
-use super::lengths;
-use super::run_to;
 use super::simulation::Federation;
-use crate::network::Conditions;
-use crate::network::Random;
+use super::{Behaviour, MINUTE, check, equal_stake, federation, lengths, run_to};
+use crate::network::{Conditions, Random};
 use crate::sweep;
 
 /// What a storm did.

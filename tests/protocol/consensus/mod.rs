@@ -9,28 +9,14 @@ mod validator;
 use std::time::Duration;
 
 use neuroshard::crypto::Hash;
-use neuroshard::protocol::Block;
-use neuroshard::protocol::Quorum;
-use neuroshard::protocol::consensus::Application;
-use neuroshard::protocol::consensus::Consensus;
-use neuroshard::protocol::consensus::ConsensusError;
-use neuroshard::protocol::consensus::Effect;
-use neuroshard::protocol::consensus::Tendermint;
-use neuroshard::protocol::consensus::VoteStep;
-use neuroshard::protocol::consensus::verify_certificate;
-use neuroshard::protocol::consensus::vote_of;
-use simulation::check;
-use simulation::equal_stake;
-use simulation::federation;
-use simulation::honest;
-use simulation::key;
-use simulation::lengths;
-use simulation::members;
-use simulation::run_to;
+use neuroshard::protocol::consensus::{
+    Application, Consensus, ConsensusError, Effect, Tendermint, VoteStep, verify_certificate,
+    vote_of,
+};
+use neuroshard::protocol::{Block, Quorum};
+use simulation::{check, equal_stake, federation, honest, key, lengths, members, run_to};
 use solo::Solo;
-use validator::Behaviour;
-use validator::FEDERATION;
-use validator::Schedule;
+use validator::{Behaviour, FEDERATION, Schedule};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -1,21 +1,14 @@
 //! Validators in a network, and what must always hold for them.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::PeerId;
-use neuroshard::crypto::SigningKey;
+use neuroshard::crypto::{Hash, PeerId, SigningKey};
 use neuroshard::protocol::Member;
-use neuroshard::protocol::consensus::convict;
-use neuroshard::protocol::consensus::verify_certificate;
+use neuroshard::protocol::consensus::{convict, verify_certificate};
 
-use super::validator::Behaviour;
-use super::validator::FEDERATION;
-use super::validator::Schedule;
-use super::validator::Validator;
+use super::validator::{Behaviour, FEDERATION, Schedule, Validator};
 use crate::network::Network;
 
 pub type Federation = Network<Validator>;

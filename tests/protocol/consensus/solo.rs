@@ -2,19 +2,11 @@
 
 use std::sync::Arc;
 
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::PeerId;
-use neuroshard::crypto::SigningKey;
-use neuroshard::protocol::Block;
-use neuroshard::protocol::Member;
-use neuroshard::protocol::consensus::Application;
-use neuroshard::protocol::consensus::Consensus;
-use neuroshard::protocol::consensus::ConsensusError;
-use neuroshard::protocol::consensus::Effect;
-use neuroshard::protocol::consensus::SignedVote;
-use neuroshard::protocol::consensus::Timer;
-use neuroshard::protocol::consensus::Vote;
-use neuroshard::protocol::consensus::VoteStep;
+use neuroshard::crypto::{Hash, PeerId, SigningKey};
+use neuroshard::protocol::consensus::{
+    Application, Consensus, ConsensusError, Effect, SignedVote, Timer, Vote, VoteStep,
+};
+use neuroshard::protocol::{Block, Member};
 
 /// The only validator of a federation. Every block is decided when its height begins.
 pub struct Solo {

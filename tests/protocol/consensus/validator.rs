@@ -1,30 +1,17 @@
 //! A validator as the network drives it: a `Consensus`, a disk, and the exchange of decided blocks.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use borsh::BorshDeserialize;
-use borsh::BorshSerialize;
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::PeerId;
-use neuroshard::crypto::SigningKey;
-use neuroshard::protocol::Block;
-use neuroshard::protocol::Member;
-use neuroshard::protocol::Quorum;
-use neuroshard::protocol::consensus::Application;
-use neuroshard::protocol::consensus::Consensus;
-use neuroshard::protocol::consensus::ConsensusError;
-use neuroshard::protocol::consensus::Effect;
-use neuroshard::protocol::consensus::Tendermint;
-use neuroshard::protocol::consensus::Timer;
-use neuroshard::protocol::consensus::VoteStep;
-use neuroshard::protocol::consensus::vote_of;
+use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard::crypto::{Hash, PeerId, SigningKey};
+use neuroshard::protocol::consensus::{
+    Application, Consensus, ConsensusError, Effect, Tendermint, Timer, VoteStep, vote_of,
+};
+use neuroshard::protocol::{Block, Member, Quorum};
 
-use crate::network::Machine;
-use crate::network::Random;
-use crate::network::Request;
+use crate::network::{Machine, Random, Request};
 
 pub const FEDERATION: Hash = Hash([7; 32]);
 /// The time between a decision and the next height.

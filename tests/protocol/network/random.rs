@@ -1,7 +1,6 @@
 //! Random numbers of a simulation.
 
-use neuroshard::rng::Address;
-use neuroshard::rng::Purpose;
+use neuroshard::rng::{Address, Purpose};
 
 /// A stream of random numbers that depends only on its seed.
 #[derive(Clone, Debug)]

@@ -2,28 +2,14 @@
 
 use std::time::Duration;
 
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::SigningKey;
-use neuroshard::protocol::Amount;
-use neuroshard::protocol::Economy;
-use neuroshard::protocol::Ledger;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Transaction;
-use neuroshard::protocol::replica::ReplicaEffect;
-use neuroshard::protocol::replica::ReplicaTimer;
-use neuroshard::protocol::replica::decided_message;
+use neuroshard::crypto::{Hash, SigningKey};
+use neuroshard::protocol::replica::{ReplicaEffect, ReplicaTimer, decided_message};
+use neuroshard::protocol::{Amount, Economy, Ledger, Payload, Transaction};
 
-use super::FEDERATION;
-use super::HONEST;
-use super::SECOND;
-use super::check;
-use super::federation;
-use super::run_to;
-use super::state_sync::history;
-use super::state_sync::replica;
+use super::state_sync::{history, replica};
+use super::{FEDERATION, HONEST, SECOND, check, federation, run_to};
 use crate::mutations::mutate;
-use crate::network::Machine;
-use crate::network::Random;
+use crate::network::{Machine, Random};
 use crate::sweep;
 
 /// What a member sends that says how far it is, asks for blocks, or has transactions.

@@ -4,18 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use neuroshard::crypto::SigningKey;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Transaction;
 use neuroshard::protocol::replica::ReplicaEffect;
+use neuroshard::protocol::{Payload, Transaction};
 
-use super::FEDERATION;
-use super::HONEST;
-use super::SECOND;
-use super::check;
-use super::federation;
 use super::member::Member;
-use super::run_to;
 use super::state_sync::replica;
+use super::{FEDERATION, HONEST, SECOND, check, federation, run_to};
 use crate::network::Network;
 
 /// Two members have no connection, and know that.

@@ -4,35 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use neuroshard::crypto::Domain;
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::Hasher;
-use neuroshard::crypto::PeerId;
-use neuroshard::crypto::SigningKey;
-use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::Block;
-use neuroshard::protocol::Ledger;
-use neuroshard::protocol::LedgerEvent;
-use neuroshard::protocol::Payload;
-use neuroshard::protocol::Rules;
-use neuroshard::protocol::Transaction;
-use neuroshard::protocol::UpdateBlob;
-use neuroshard::protocol::consensus::ConsensusError;
-use neuroshard::protocol::consensus::Tendermint;
-use neuroshard::protocol::replica::AuditDuty;
-use neuroshard::protocol::replica::Duty;
-use neuroshard::protocol::replica::Pace;
-use neuroshard::protocol::replica::Replica;
-use neuroshard::protocol::replica::ReplicaEffect;
-use neuroshard::protocol::replica::ReplicaTimer;
-use neuroshard::protocol::replica::TrainedUpdate;
-use neuroshard::protocol::replica::UpdateSenders;
-use neuroshard::protocol::replica::decided_message;
-use neuroshard::protocol::replica::separated_message;
+use neuroshard::crypto::{Domain, Hash, Hasher, PeerId, SigningKey};
+use neuroshard::protocol::consensus::{ConsensusError, Tendermint};
+use neuroshard::protocol::replica::{
+    AuditDuty, Duty, Pace, Replica, ReplicaEffect, ReplicaTimer, TrainedUpdate, UpdateSenders,
+    decided_message, separated_message,
+};
+use neuroshard::protocol::{
+    AuditFinding, Block, Ledger, LedgerEvent, Payload, Rules, Transaction, UpdateBlob,
+};
 
-use crate::network::Machine;
-use crate::network::Random;
-use crate::network::Request;
+use crate::network::{Machine, Random, Request};
 
 pub const PACE: Pace = Pace {
     block_interval: Duration::from_millis(200),

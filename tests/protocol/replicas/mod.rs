@@ -9,27 +9,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::PeerId;
-use neuroshard::crypto::SigningKey;
+use neuroshard::crypto::{Hash, PeerId, SigningKey};
 use neuroshard::protocol;
-use neuroshard::protocol::ATOMS_PER_NEURO;
-use neuroshard::protocol::Economy;
-use neuroshard::protocol::ExchangePhase;
-use neuroshard::protocol::GrowthRules;
-use neuroshard::protocol::Ledger;
-use neuroshard::protocol::LedgerEvent;
-use neuroshard::protocol::MemberStanding;
-use neuroshard::protocol::ModelSize;
-use neuroshard::protocol::Quorum;
-use neuroshard::protocol::Rules;
+use neuroshard::protocol::{
+    ATOMS_PER_NEURO, Economy, ExchangePhase, GrowthRules, Ledger, LedgerEvent, MemberStanding,
+    ModelSize, Quorum, Rules,
+};
 
-use crate::network::Conditions;
-use crate::network::Network;
-use crate::network::Random;
+use crate::network::{Conditions, Network, Random};
 use crate::sweep;
-use member::Habits;
-use member::Member;
+use member::{Habits, Member};
 
 const FEDERATION: Hash = Hash([9; 32]);
 const SECOND: Duration = Duration::from_secs(1);

@@ -3,27 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::PeerId;
-use neuroshard::crypto::SigningKey;
+use neuroshard::crypto::{Hash, PeerId, SigningKey};
 use neuroshard::protocol;
-use neuroshard::protocol::Block;
-use neuroshard::protocol::CertifiedLedger;
-use neuroshard::protocol::CertifiedLedgerError;
-use neuroshard::protocol::Ledger;
-use neuroshard::protocol::LightProof;
 use neuroshard::protocol::consensus::Tendermint;
-use neuroshard::protocol::replica::Replica;
-use neuroshard::protocol::replica::ReplicaEffect;
-use neuroshard::protocol::replica::ReplicaTimer;
-use neuroshard::protocol::replica::decided_message;
+use neuroshard::protocol::replica::{Replica, ReplicaEffect, ReplicaTimer, decided_message};
+use neuroshard::protocol::{Block, CertifiedLedger, CertifiedLedgerError, Ledger, LightProof};
 
-use super::FEDERATION;
-use super::HONEST;
-use super::SECOND;
-use super::federation;
 use super::member::PACE;
-use super::run_to;
+use super::{FEDERATION, HONEST, SECOND, federation, run_to};
 
 pub type Chain = Vec<(Block, Vec<u8>)>;
 

@@ -3,16 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use neuroshard::aggregate;
 use neuroshard::aggregate::Aggregator;
-use neuroshard::backend;
-use neuroshard::codec;
 use neuroshard::codec::{Codec, UpdateId};
 use neuroshard::config::RunConfig;
-use neuroshard::crypto::Hash;
-use neuroshard::crypto::PeerId;
+use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::data::{Dataset, Loader};
-use neuroshard::diloco;
 use neuroshard::diloco::{
     AdvanceOutcome, Cluster, ClusterSetup, Error, Exchange, InMemoryExchange, RoundDriver,
     RoundHost, RoundPhase, RoundRecord, RoundResult, Settings, StepAssignment,
@@ -20,6 +15,7 @@ use neuroshard::diloco::{
 use neuroshard::ops::Kernels;
 use neuroshard::parallel::Mesh;
 use neuroshard::train::{Plan, StepOutcome, Trainer};
+use neuroshard::{aggregate, backend, codec, diloco};
 
 /// A model that trains in milliseconds, with no round extents.
 const MICRO: &str = r#"

@@ -1,18 +1,16 @@
 //! The own state of a cluster: enough for others to compute its next update, and all of it covered by a hash.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use neuroshard::codec;
 use neuroshard::crypto::Hash;
-use neuroshard::diloco;
 use neuroshard::diloco::{
     Cluster, NextAction, OuterState, OuterStepStats, StepAssignment, keep_own_state_only,
     own_state_files, saved_own_state_hash, verify_own_state,
 };
 use neuroshard::parallel::Mesh;
+use neuroshard::{codec, diloco};
 
 use crate::diloco::federation::{Job, averaging};
 use crate::diloco::resume::resume;

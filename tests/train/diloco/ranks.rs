@@ -1,22 +1,17 @@
 //! Clusters of several ranks: to the bit those of one rank, also across a save.
 
-use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
-use neuroshard::backend;
-use neuroshard::checkpoint;
-use neuroshard::collective;
 use neuroshard::collective::Communicator;
 use neuroshard::crypto::{Hash, PeerId};
-use neuroshard::diloco;
 use neuroshard::diloco::{
     AdvanceOutcome, Cluster, Error, Exchange, InMemoryExchange, Resume, Settings,
 };
 use neuroshard::parallel::Mesh;
+use neuroshard::{backend, checkpoint, collective, diloco};
 
 use crate::diloco::federation::{Federation, Job, advance, averaging};
 

@@ -4,10 +4,8 @@ use neuroshard::aggregate::Input;
 use neuroshard::codec;
 use neuroshard::codec::{Codes, Layout, Update, UpdateId};
 use neuroshard::crypto::PeerId;
-use neuroshard::diloco::weights_layout;
-use neuroshard::diloco::{Optimizer, Settings};
-use neuroshard::train::StopReasons;
-use neuroshard::train::Trainer;
+use neuroshard::diloco::{Optimizer, Settings, weights_layout};
+use neuroshard::train::{StopReasons, Trainer};
 
 use crate::diloco::federation::Job;
 

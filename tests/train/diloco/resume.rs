@@ -1,17 +1,13 @@
 //! Clusters that stop and go on from disk.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use neuroshard::aggregate::AggregatorState;
-use neuroshard::checkpoint;
-use neuroshard::codec;
 use neuroshard::crypto::PeerId;
-use neuroshard::diloco;
 use neuroshard::diloco::{Cluster, Error, Resume};
-use neuroshard::error_chain;
 use neuroshard::parallel::Mesh;
+use neuroshard::{checkpoint, codec, diloco, error_chain};
 
 use crate::diloco::federation::{Federation, Job, averaging};
 

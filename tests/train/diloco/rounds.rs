@@ -2,17 +2,15 @@
 
 use std::sync::Arc;
 
-use neuroshard::aggregate;
 use neuroshard::aggregate::Aggregator;
-use neuroshard::codec;
 use neuroshard::codec::UpdateId;
 use neuroshard::crypto::PeerId;
-use neuroshard::diloco;
 use neuroshard::diloco::{
     AdvanceOutcome, Cluster, Error, Exchange, InMemoryExchange, Optimizer, OuterState,
     OuterStepStats, Received, Rejection, RoundResult, UnsentWork, aggregate_round,
 };
 use neuroshard::train::StopReasons;
+use neuroshard::{aggregate, codec, diloco};
 
 use crate::diloco::federation::{Federation, Job, advance, averaging, ends};
 use crate::diloco::reference;

@@ -3,8 +3,7 @@
 use neuroshard::collective;
 use neuroshard::diloco::weights_layout;
 use neuroshard::parallel::Mesh;
-use neuroshard::train::StopReasons;
-use neuroshard::train::{Error, Trainer};
+use neuroshard::train::{Error, StopReasons, Trainer};
 
 use crate::diloco::federation::Job;
 

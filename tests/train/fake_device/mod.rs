@@ -12,9 +12,10 @@ pub use link::FakeDeviceGroup;
 use std::any::Any;
 
 use neuroshard::backend::cpu::Cpu;
-use neuroshard::ops::{Kernels, OpError, Precision};
-use neuroshard::ops::{adamw, attention, cross_entropy, digest, elementwise, embedding};
-use neuroshard::ops::{matmul, norm, rmsnorm, rope, swiglu};
+use neuroshard::ops::{
+    Kernels, OpError, Precision, adamw, attention, cross_entropy, digest, elementwise, embedding,
+    matmul, norm, rmsnorm, rope, swiglu,
+};
 use neuroshard::tensor::{DType, DeviceBuffer, HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
 
 /// The device.

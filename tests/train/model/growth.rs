@@ -1,23 +1,11 @@
 //! A model that has grown gives the same answers as before, and all its new weights learn.
 
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
-use neuroshard::model::ActivationMode;
-use neuroshard::model::Dims;
-use neuroshard::model::GrownState;
-use neuroshard::model::Growth;
-use neuroshard::model::NeuroLlm;
-use neuroshard::model::Params;
-use neuroshard::ops::Kernels;
-use neuroshard::ops::Precision;
-use neuroshard::tensor::DType;
-use neuroshard::tensor::Tensor;
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
+use neuroshard::model::{ActivationMode, Dims, GrownState, Growth, NeuroLlm, Params};
+use neuroshard::ops::{Kernels, Precision};
+use neuroshard::tensor::{DType, Tensor};
 
-use super::SEQUENCES;
-use super::TC;
-use super::mean;
-use super::model;
-use super::step;
+use super::{SEQUENCES, TC, mean, model, step};
 
 /// The f32 weights of [`model`].
 fn weights(kernels: &dyn Kernels, dims: &Dims) -> Params<Tensor> {

@@ -2,25 +2,12 @@
 
 mod growth;
 
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::backend::cpu::SimdLevel;
-use neuroshard::model::ActivationMode;
-use neuroshard::model::Activations;
-use neuroshard::model::DecodingBatch;
-use neuroshard::model::DecodingRequest;
-use neuroshard::model::Dims;
-use neuroshard::model::Gradients;
-use neuroshard::model::KvCache;
-use neuroshard::model::MicroBatch;
-use neuroshard::model::ModelError;
-use neuroshard::model::NeuroLlm;
-use neuroshard::model::NewTokens;
-use neuroshard::model::PackedModel;
-use neuroshard::model::Params;
-use neuroshard::model::Sampling;
-use neuroshard::ops::Kernels;
-use neuroshard::ops::Precision;
-use neuroshard::ops::TensorCore;
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
+use neuroshard::model::{
+    ActivationMode, Activations, DecodingBatch, DecodingRequest, Dims, Gradients, KvCache,
+    MicroBatch, ModelError, NeuroLlm, NewTokens, PackedModel, Params, Sampling,
+};
+use neuroshard::ops::{Kernels, Precision, TensorCore};
 use neuroshard::rng;
 use neuroshard::tensor::Tensor;
 

@@ -8,9 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::run_metrics::metrics;
-use neuroshard::backend;
 use neuroshard::backend::cpu::SimdLevel;
-use neuroshard::checkpoint;
 use neuroshard::checkpoint::{SavedCheckpoint, TensorGroup};
 use neuroshard::collective::single_rank;
 use neuroshard::config::RunConfig;
@@ -18,10 +16,11 @@ use neuroshard::crypto::Hash;
 use neuroshard::data::Dataset;
 use neuroshard::metrics::RunFolder;
 use neuroshard::parallel::Mesh;
-use neuroshard::train;
-use neuroshard::train::StopReasons;
-use neuroshard::train::{Error, Observer, Parent, Plan, RunEnding, RunOutcome, TrainEvent};
-use neuroshard::train::{RunSetup, SilentObserver, StartMode, StopSignal};
+use neuroshard::train::{
+    Error, Observer, Parent, Plan, RunEnding, RunOutcome, RunSetup, SilentObserver, StartMode,
+    StopReasons, StopSignal, TrainEvent,
+};
+use neuroshard::{backend, checkpoint, train};
 
 /// A model that trains in milliseconds, with no round extents.
 const MICRO: &str = r#"

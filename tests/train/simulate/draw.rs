@@ -1,16 +1,13 @@
 //! Random scenarios by number. Each one can be created again alone.
 
-use neuroshard::aggregate;
 use neuroshard::aggregate::{Clip, Mix, Rule};
-use neuroshard::codec;
-use neuroshard::diloco;
 use neuroshard::rng::{Address, Purpose};
-use neuroshard::simulate::attack;
 use neuroshard::simulate::attack::AttackKind;
 use neuroshard::simulate::{
     ClusterGroup, CrashLoss, Faults, NetworkConfig, ObjectiveKind, RoundConfig, Scenario,
-    ScenarioInfo, Topology, Toy, ToyKind,
+    ScenarioInfo, Topology, Toy, ToyKind, attack,
 };
+use neuroshard::{aggregate, codec, diloco};
 
 /// The random numbers of scenario `seed`, one after the other.
 struct Draw {

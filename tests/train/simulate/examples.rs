@@ -3,8 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use neuroshard::config::ScenarioFile;
-use neuroshard::config::load_scenario;
+use neuroshard::config::{ScenarioFile, load_scenario};
 use neuroshard::simulate::ObjectiveKind;
 
 use crate::simulate::toy;

@@ -2,8 +2,7 @@
 
 use neuroshard::simulate::{PeerStatus, Record};
 
-use crate::simulate::read;
-use crate::simulate::toy;
+use crate::simulate::{read, toy};
 
 /// Four clusters with 100 ms per step of 1,000 tokens, 10 steps per round, and the mean of all
 /// updates.

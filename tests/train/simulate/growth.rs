@@ -2,14 +2,11 @@
 
 use std::thread;
 
-use neuroshard::config::ScenarioFile;
-use neuroshard::config::load_scenario;
+use neuroshard::config::{ScenarioFile, load_scenario};
 use neuroshard::simulate::PeerStatus;
 
-use crate::simulate::bytes;
-use crate::simulate::read;
-use crate::simulate::training::MICRO;
-use crate::simulate::training::trained;
+use crate::simulate::training::{MICRO, trained};
+use crate::simulate::{bytes, read};
 
 /// Two rounds with three layers, and two with five.
 const GROWS: [&str; 3] = ["optim.schedule=constant", "growth.at_step=20", "growth.to_layers=5"];

@@ -7,13 +7,8 @@ mod growth;
 mod toys;
 mod training;
 
-use neuroshard::config::ScenarioFile;
-use neuroshard::config::load_scenario;
-use neuroshard::simulate::Record;
-use neuroshard::simulate::Scenario;
-use neuroshard::simulate::SimulationOutcome;
-use neuroshard::simulate::ToyObjective;
-use neuroshard::simulate::run;
+use neuroshard::config::{ScenarioFile, load_scenario};
+use neuroshard::simulate::{Record, Scenario, SimulationOutcome, ToyObjective, run};
 use neuroshard::train::StopSignal;
 
 /// The scenario of a text, with settings that override it.

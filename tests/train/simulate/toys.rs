@@ -6,10 +6,7 @@ use neuroshard::simulate::{Ending, PeerStatus, Record, Scenario};
 use rayon::ThreadPoolBuilder;
 use rayon::prelude::*;
 
-use crate::simulate::bytes;
-use crate::simulate::draw;
-use crate::simulate::read;
-use crate::simulate::toy;
+use crate::simulate::{bytes, draw, read, toy};
 
 #[test]
 fn a_thousand_scenarios_keep_what_must_hold() {

@@ -8,8 +8,7 @@ use neuroshard::ops::Kernels;
 use neuroshard::simulate::{Record, Scenario, Summary, simulate};
 use neuroshard::train::StopSignal;
 
-use crate::simulate::bytes;
-use crate::simulate::read;
+use crate::simulate::{bytes, read};
 
 /// A scenario with three honest clusters and a plain mean.
 pub const MICRO: &str = r#"

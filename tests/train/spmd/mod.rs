@@ -9,17 +9,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
-use neuroshard::backend;
-use neuroshard::collective;
 use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::data::{Batch, Dataset, Loader};
-use neuroshard::model;
 use neuroshard::model::{ActivationMode, Activations, Gradients, NeuroLlm, Params};
 use neuroshard::ops::{Precision, norm};
 use neuroshard::parallel::Mesh;
-use neuroshard::train::StopReasons;
-use neuroshard::train::{Error, Plan, StepOutcome, Trainer};
+use neuroshard::train::{Error, Plan, StepOutcome, StopReasons, Trainer};
+use neuroshard::{backend, collective, model};
 
 use crate::stages::even_stages;
 

@@ -10,8 +10,7 @@ use neuroshard::rng::{Address, Purpose};
 use neuroshard::train::StopReasons;
 
 use crate::spmd::{Case, batch_of, case, on_mesh};
-use crate::sweep::cases;
-use crate::sweep::seed;
+use crate::sweep::{cases, seed};
 
 /// Steps before and after the stop.
 const HALF: u64 = 10;

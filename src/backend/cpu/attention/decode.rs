@@ -2,18 +2,14 @@
 //! elements, so none is idle. The summation order is that of `forward`.
 
 use super::LANES;
-use super::forward::AttentionParams;
-use super::forward::Outputs;
-use super::gemm::Gemm;
-use super::gemm::Left;
+use super::forward::{AttentionParams, Outputs};
+use super::gemm::{Gemm, Left};
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::at_level;
 use crate::backend::cpu::math;
 use crate::backend::cpu::matmul::chain::ChainKind;
-use crate::backend::cpu::matmul::pack::Operand;
-use crate::backend::cpu::matmul::pack::PanelLayout;
-use crate::backend::cpu::scratch::LINE;
-use crate::backend::cpu::scratch::ScratchArrays;
+use crate::backend::cpu::matmul::pack::{Operand, PanelLayout};
+use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::ops::attention::KEY_TILE;
 
 /// Running values of a head.

@@ -4,23 +4,17 @@
 //! queries of several heads with the same keys.
 
 use super::LANES;
-use super::gemm::Gemm;
-use super::gemm::Left;
-use super::heads::as_panel;
-use super::heads::to_rows;
+use super::gemm::{Gemm, Left};
+use super::heads::{as_panel, to_rows};
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::math;
 use crate::backend::cpu::matmul::chain::ChainKind;
-use crate::backend::cpu::matmul::pack::Operand;
-use crate::backend::cpu::matmul::pack::PanelLayout;
-use crate::backend::cpu::scratch::LINE;
-use crate::backend::cpu::scratch::ScratchArrays;
+use crate::backend::cpu::matmul::pack::{Operand, PanelLayout};
+use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::Precision;
-use crate::ops::attention::Extents;
-use crate::ops::attention::KEY_TILE;
+use crate::ops::attention::{Extents, KEY_TILE};
 
 /// What all groups share.
 pub(super) struct AttentionParams {

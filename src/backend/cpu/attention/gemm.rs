@@ -2,12 +2,8 @@
 
 use super::LANES;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::matmul::chain::Chain;
-use crate::backend::cpu::matmul::chain::ChainKind;
-use crate::backend::cpu::matmul::chain::with_chain;
-use crate::backend::cpu::matmul::kernel::Factors;
-use crate::backend::cpu::matmul::kernel::Outputs;
-use crate::backend::cpu::matmul::kernel::tile;
+use crate::backend::cpu::matmul::chain::{Chain, ChainKind, with_chain};
+use crate::backend::cpu::matmul::kernel::{Factors, Outputs, tile};
 use crate::backend::cpu::matmul::prefetch::Prefetcher;
 
 /// A packed left operand: word `p` of a row is at `row * row_stride + p * k_stride`.

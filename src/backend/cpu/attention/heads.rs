@@ -3,8 +3,7 @@
 use super::LANES;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::matmul::chain::ChainKind;
-use crate::backend::cpu::matmul::pack::Operand;
-use crate::backend::cpu::matmul::pack::PanelLayout;
+use crate::backend::cpu::matmul::pack::{Operand, PanelLayout};
 
 /// The rows `(k, 32)` of `tile` as a right factor. In f32 this is `tile` itself; else they are packed into `to`.
 pub(super) fn as_panel<'a>(kind: ChainKind, tile: &'a [f32], to: &'a mut [f32]) -> &'a [f32] {

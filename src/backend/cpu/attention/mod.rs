@@ -15,20 +15,11 @@ use rayon::prelude::*;
 
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::tc;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::attention::Append;
-use crate::ops::attention::Backward;
-use crate::ops::attention::CachedSequence;
-use crate::ops::attention::Decode;
-use crate::ops::attention::DecodeAll;
-use crate::ops::attention::Extents;
-use crate::ops::attention::Forward;
-use crate::ops::attention::Kernel;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
-use crate::tensor::DType;
-use crate::tensor::Element;
+use crate::ops::attention::{
+    Append, Backward, CachedSequence, Decode, DecodeAll, Extents, Forward, Kernel,
+};
+use crate::ops::{OpError, Precision, host_slice, host_slice_mut};
+use crate::tensor::{DType, Element};
 
 /// Queries (forward) or keys (backward) in lanes: a multiple of every level's vector.
 const LANES: usize = 32;

@@ -4,9 +4,8 @@ use std::arch::x86_64::*;
 
 use half::bf16;
 
-use super::Avx2;
-use super::Lanes;
 use super::avx2::load_rows;
+use super::{Avx2, Lanes};
 
 /// One 512-bit register.
 #[derive(Clone, Copy)]

@@ -117,8 +117,7 @@ pub trait Lanes: Copy {
 
 #[cfg(test)]
 mod tests {
-    use super::super::level::SimdLevel;
-    use super::super::level::at_level;
+    use super::super::level::{SimdLevel, at_level};
     use super::*;
 
     /// Rounds each number, stores it as bf16, and loads it again. It takes `count` lanes at a time,

@@ -1,8 +1,7 @@
 //! The GEMM micro-kernel: a register tile of `MR x 2` output vectors, one FMA chain each.
 
 use super::chain::Chain;
-use super::prefetch::Prefetcher;
-use super::prefetch::TURN_WORDS;
+use super::prefetch::{Prefetcher, TURN_WORDS};
 use crate::backend::cpu::lanes::Lanes;
 
 /// The packed operands of a tile.

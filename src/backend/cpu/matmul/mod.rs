@@ -28,26 +28,14 @@ mod symmetric;
 use std::sync::Arc;
 
 use super::tc;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::expect_shape;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::matmul::BackwardInput;
-use crate::ops::matmul::BackwardWeight;
-use crate::ops::matmul::Forward;
-use crate::ops::matmul::ForwardPacked;
-use crate::ops::matmul::Kernel;
-use crate::ops::matmul::PackedElements;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use gemm::Gemm;
-use gemm::RightFactor;
+use crate::ops::matmul::{
+    AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel, PackedElements,
+};
+use crate::ops::{OpError, Precision, expect_shape, host_slice, host_slice_mut};
+use crate::tensor::{DType, Tensor, View};
+use gemm::{Gemm, RightFactor};
 use pack::Operand;
-use packed::Panels;
-use packed::packed_lines;
+use packed::{Panels, packed_lines};
 
 impl Kernel for super::Cpu {
     fn matmul_forward(&self, args: Forward<'_>) -> Result<(), OpError> {

@@ -2,13 +2,10 @@
 
 use std::ops::Range;
 
-use super::chain::Chain;
-use super::chain::ChainKind;
-use super::chain::with_chain;
+use super::chain::{Chain, ChainKind, with_chain};
 use super::prefetch::Prefetcher;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::scratch::LINE;
-use crate::backend::cpu::scratch::Scratch;
+use crate::backend::cpu::scratch::{LINE, Scratch};
 
 /// An operand: *lines* of k elements. A line of the left operand belongs to a row of outputs, one of the right operand to a
 /// column.

@@ -9,14 +9,11 @@ use std::ops::Range;
 
 use rayon::prelude::*;
 
-use super::chain::Chain;
-use super::chain::ChainKind;
-use super::chain::with_chain;
+use super::chain::{Chain, ChainKind, with_chain};
 use super::pack::PanelLayout;
 use crate::backend::cpu::flush;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::Scratch;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::Precision;

@@ -4,18 +4,12 @@
 //! next panel, so the memory is busy all the time.
 
 use super::chain::ChainKind;
-use super::kernel::Factors;
-use super::kernel::Outputs;
-use super::kernel::tile;
+use super::kernel::{Factors, Outputs, tile};
 use super::pack::Operand;
-use super::packed::Panels;
-use super::packed::WIDTH;
-use super::pairs::Pairs;
-use super::pairs::VdpBf16Token;
-use super::prefetch::Prefetcher;
-use super::prefetch::TURN_WORDS;
-use crate::backend::cpu::scratch::LINE;
-use crate::backend::cpu::scratch::Scratch;
+use super::packed::{Panels, WIDTH};
+use super::pairs::{Pairs, VdpBf16Token};
+use super::prefetch::{Prefetcher, TURN_WORDS};
+use crate::backend::cpu::scratch::{LINE, Scratch};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 
 /// Computes all of `out` on the current rayon pool. `inp` has as many rows, and neither is empty.

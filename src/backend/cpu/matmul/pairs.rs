@@ -8,14 +8,10 @@ use std::arch::x86_64::*;
 use std::hint::black_box;
 use std::mem::transmute;
 
-use super::chain::Chain;
-use super::chain::Plain;
-use crate::backend::cpu::lanes::Avx512;
-use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::Isa;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::peak::CHAINS;
-use crate::backend::cpu::peak::ITERATIONS;
+use super::chain::{Chain, Plain};
+use crate::backend::cpu::lanes::{Avx512, Lanes};
+use crate::backend::cpu::level::{Isa, SimdLevel};
+use crate::backend::cpu::peak::{CHAINS, ITERATIONS};
 
 /// Proves that the CPU has `vdpbf16ps` and that the level uses it.
 #[derive(Clone, Copy)]

@@ -5,11 +5,9 @@
 
 use rayon::prelude::*;
 
-use super::gemm::Gemm;
-use super::gemm::RightFactor;
+use super::gemm::{Gemm, RightFactor};
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::matmul::AccumulatorInit;
 

@@ -1,7 +1,6 @@
 //! Gradients of RMSNorm's input, row by row. Those of its weight are in `chain` and `groups`.
 
-use super::NormElement;
-use super::Terms;
+use super::{NormElement, Terms};
 use crate::backend::cpu::lanes::Lanes;
 
 /// Some rows of all inputs and outputs.

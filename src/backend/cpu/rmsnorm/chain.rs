@@ -7,20 +7,16 @@
 //! the running sums.
 
 use std::iter::Enumerate;
-use std::sync::Mutex;
-use std::sync::PoisonError;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use rayon::prelude::*;
 
 use super::NormElement;
-use super::backward::Rows;
-use super::backward::input_gradients;
+use super::backward::{Rows, input_gradients};
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::split::SMALL_ELEMENTS;
 
 /// Gradients of `rows`. There is at least one row.

@@ -1,7 +1,6 @@
 //! RMSNorm of rows, plain and fused with the residual. Stores of large outputs bypass the caches.
 
-use super::NormElement;
-use super::Terms;
+use super::{NormElement, Terms};
 use crate::backend::cpu::activation::Activation;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::split::fence;

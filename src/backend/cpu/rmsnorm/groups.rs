@@ -2,14 +2,12 @@
 
 use half::bf16;
 
-use super::backward::Rows;
-use super::backward::input_gradients;
+use super::backward::{Rows, input_gradients};
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::elementwise::add;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::at_level;
-use crate::ops::rmsnorm::GROUP_PARTIALS;
-use crate::ops::rmsnorm::GROUP_ROWS;
+use crate::ops::rmsnorm::{GROUP_PARTIALS, GROUP_ROWS};
 
 /// Gradients of `rows`. There is at least one row.
 pub(super) fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, bf16>) {

@@ -13,17 +13,11 @@ use super::lanes::Lanes;
 use super::level::at_level;
 use super::math::RowSum;
 use super::split::should_stream;
-use crate::ops::OpError;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
-use crate::ops::rmsnorm::Backward;
-use crate::ops::rmsnorm::Forward;
-use crate::ops::rmsnorm::ForwardResidual;
-use crate::ops::rmsnorm::Kernel;
+use crate::ops::rmsnorm::{Backward, Forward, ForwardResidual, Kernel};
+use crate::ops::{OpError, host_slice, host_slice_mut};
 use crate::tensor::DType;
 use backward::Rows;
-use forward::normalize_rows;
-use forward::normalize_sums;
+use forward::{normalize_rows, normalize_sums};
 
 impl Kernel for Cpu {
     fn rmsnorm_forward(&self, args: Forward<'_>) -> Result<(), OpError> {

@@ -5,11 +5,8 @@ use half::bf16;
 #[cfg(target_arch = "x86_64")]
 use super::amx;
 use super::encoding::Encoding;
-use super::kernel::Chains;
-use super::kernel::Left;
-use super::kernel::Right;
-use super::pack::Head;
-use super::pack::LeftMut;
+use super::kernel::{Chains, Left, Right};
+use super::pack::{Head, LeftMut};
 use crate::backend::cpu::level::SimdLevel;
 use crate::ops::TensorCore;
 

@@ -8,8 +8,7 @@ use super::kernel::Chains;
 use super::sum::NOT_A_NUMBER;
 use crate::backend::cpu::flush;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::ops::TensorCore;
 
 /// Writes to `out`. Its rows have `2·LEN` values and are `stride` apart. Exponent fields are not read.

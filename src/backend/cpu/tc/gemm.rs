@@ -6,14 +6,11 @@ use rayon::prelude::*;
 #[cfg(target_arch = "x86_64")]
 use super::amx;
 use super::encoding::Encoding;
-use super::kernel::Chains;
-use super::kernel::Left;
-use super::kernel::Right;
+use super::kernel::{Chains, Left, Right};
 use super::lanes::TensorCoreLanes;
 use super::pack;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::Scratch;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::TensorCore;

@@ -25,11 +25,9 @@ use half::bf16;
 #[cfg(target_arch = "x86_64")]
 use super::amx;
 use super::encoding::Encoding;
-use super::fma_chains;
 use super::lanes::TensorCoreLanes;
-use super::sum;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use super::{fma_chains, sum};
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::ops::TensorCore;
 
 /// Rows of a left factor: bf16 numbers kept as f32, and their [`Encoding`].

@@ -6,9 +6,7 @@
 //! addition and one maximum serve two vectors of outputs. The field of a product is the sum of two
 //! fields.
 
-use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::lanes::Portable;
-use crate::backend::cpu::lanes::each_lane;
+use crate::backend::cpu::lanes::{Lanes, Portable, each_lane};
 
 /// Vectors of f32, with vectors of 32-bit integers of the same length.
 ///
@@ -133,8 +131,7 @@ mod x86 {
     use std::arch::x86_64::*;
 
     use super::TensorCoreLanes;
-    use crate::backend::cpu::lanes::Avx2;
-    use crate::backend::cpu::lanes::Avx512;
+    use crate::backend::cpu::lanes::{Avx2, Avx512};
 
     #[allow(clippy::undocumented_unsafe_blocks, reason = "each by the trait's contract alone")]
     impl TensorCoreLanes for Avx2 {

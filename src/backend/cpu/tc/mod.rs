@@ -26,17 +26,9 @@ mod tests;
 pub(super) use burst::Burst;
 
 use super::Cpu;
-use crate::ops::OpError;
-use crate::ops::TensorCore;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::matmul::BackwardInput;
-use crate::ops::matmul::BackwardWeight;
-use crate::ops::matmul::Forward;
-use gemm::Gemm;
-use gemm::Operand;
-use gemm::Output;
+use crate::ops::matmul::{AccumulatorInit, BackwardInput, BackwardWeight, Forward};
+use crate::ops::{OpError, TensorCore, host_slice, host_slice_mut};
+use gemm::{Gemm, Operand, Output};
 
 /// `out = bf(chain from +0)`, with bf16 operands.
 pub(super) fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<(), OpError> {

@@ -5,8 +5,7 @@ use half::bf16;
 use super::encoding::Encoding;
 use super::lanes::TensorCoreLanes;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::ops::attention::KEY_TILE;
 
 /// Widens `count` numbers. Elements from `count` to `total` become zero.

@@ -3,13 +3,10 @@
 use half::bf16;
 
 use super::encoding::Encoding;
-use super::kernel::Chains;
-use super::kernel::Left;
-use super::kernel::Right;
+use super::kernel::{Chains, Left, Right};
 use super::lanes::TensorCoreLanes;
 use super::sum;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::ops::TensorCore;
 
 /// A simple random generator (Marsaglia 2003, xorshift64).

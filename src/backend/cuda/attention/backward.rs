@@ -1,20 +1,14 @@
 //! Backward pass of attention on tensor cores. First the row sums of dout times out, then dk and dv
 //! in blocks of 128 keys, then dq in blocks of 64 or 128 queries.
 
-use super::tensor_cores::extents;
-use super::tensor_cores::of_width;
-use super::tensor_cores::sequences;
+use super::tensor_cores::{extents, of_width, sequences};
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::buffer::Buffer;
-use crate::backend::cuda::device::DeviceAddress;
-use crate::backend::cuda::device::Matrix;
+use crate::backend::cuda::device::{DeviceAddress, Matrix};
 use crate::backend::cuda::hopper::numbers;
 use crate::backend::cuda::launch::Call;
 use crate::ops::OpError;
-use crate::ops::attention::Backward;
-use crate::ops::attention::Extents;
-use crate::ops::attention::KEY_TILE;
-use crate::ops::attention::QUERY_TILE;
+use crate::ops::attention::{Backward, Extents, KEY_TILE, QUERY_TILE};
 use crate::tensor::DType;
 
 /// Addresses of all tensors of one backward pass.

@@ -5,13 +5,8 @@ mod plain;
 mod tensor_cores;
 
 use super::Cuda;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::attention::Append;
-use crate::ops::attention::Backward;
-use crate::ops::attention::Decode;
-use crate::ops::attention::Forward;
-use crate::ops::attention::Kernel;
+use crate::ops::attention::{Append, Backward, Decode, Forward, Kernel};
+use crate::ops::{OpError, Precision};
 use crate::tensor::DType;
 
 impl Kernel for Cuda {

@@ -2,12 +2,8 @@
 
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::launch::Call;
-use crate::ops::OpError;
-use crate::ops::Precision;
-use crate::ops::attention::Backward;
-use crate::ops::attention::Decode;
-use crate::ops::attention::Extents;
-use crate::ops::attention::Forward;
+use crate::ops::attention::{Backward, Decode, Extents, Forward};
+use crate::ops::{OpError, Precision};
 use crate::tensor::DType;
 
 impl Cuda {

@@ -2,16 +2,11 @@
 
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::buffer::Buffer;
-use crate::backend::cuda::device::DeviceAddress;
-use crate::backend::cuda::device::Matrix;
+use crate::backend::cuda::device::{DeviceAddress, Matrix};
 use crate::backend::cuda::hopper::numbers;
 use crate::backend::cuda::launch::Call;
 use crate::ops::OpError;
-use crate::ops::attention::Decode;
-use crate::ops::attention::Extents;
-use crate::ops::attention::Forward;
-use crate::ops::attention::KEY_TILE;
-use crate::ops::attention::QUERY_TILE;
+use crate::ops::attention::{Decode, Extents, Forward, KEY_TILE, QUERY_TILE};
 use crate::tensor::DType;
 
 impl Cuda {

@@ -1,10 +1,7 @@
 //! Decides once for each shape whether cuBLASLt or our kernel computes a matmul, and records why.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::OnceLock;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use super::error::Error;

@@ -2,28 +2,18 @@
 //! kernels.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use half::bf16;
 
-use crate::backend::cpu::Cpu;
-use crate::backend::cpu::SimdLevel;
+use crate::backend::cpu::{Cpu, SimdLevel};
 use crate::backend::cuda::device::{
     CudaDevice, CudaError, DeviceAddress, GraphId, Launch, LibraryCall, Memory, Stream, Work,
 };
-use crate::ops::Precision;
-use crate::ops::TensorCore;
-use crate::ops::digest::Kernel as _;
-use crate::ops::digest::Subtrees;
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::matmul::BackwardInput;
-use crate::ops::matmul::BackwardWeight;
-use crate::ops::matmul::Forward;
-use crate::ops::matmul::Kernel as _;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::ops::digest::{Kernel as _, Subtrees};
+use crate::ops::matmul::{AccumulatorInit, BackwardInput, BackwardWeight, Forward, Kernel as _};
+use crate::ops::{Precision, TensorCore};
+use crate::tensor::{View, ViewMut};
 
 /// The fake device.
 #[derive(Debug)]

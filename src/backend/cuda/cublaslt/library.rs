@@ -1,14 +1,12 @@
 //! Loads libcublasLt at run time. So the program can be built and run without CUDA.
 
-use std::ffi::CStr;
-use std::ffi::c_int;
+use std::ffi::{CStr, c_int};
 use std::fmt;
 
 use super::calls::{Calls, SUCCESS};
 use super::error::Error;
-use crate::backend::dynamic_library::LibrarySpec;
-use crate::backend::dynamic_library::LoadError;
 pub use crate::backend::dynamic_library::Version;
+use crate::backend::dynamic_library::{LibrarySpec, LoadError};
 
 /// The loaded library.
 #[derive(Clone)]

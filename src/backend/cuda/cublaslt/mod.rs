@@ -26,10 +26,7 @@ mod shape;
 #[cfg(test)]
 mod tests;
 
-pub(super) use choice::Plans;
-pub(super) use choice::WORKSPACE_BYTES;
+pub(super) use choice::{Plans, WORKSPACE_BYTES};
 pub use error::Error;
-pub use library::LIBRARY_VARIABLE;
-pub use library::Library;
-pub use library::Version;
+pub use library::{LIBRARY_VARIABLE, Library, Version};
 pub use session::Session;

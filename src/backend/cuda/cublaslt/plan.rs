@@ -8,9 +8,7 @@ use super::calls::{self, HeuristicResult, SUCCESS};
 use super::error::Error;
 use super::session::{MatmulDescription, Session};
 use super::shape::GemmShape;
-use crate::backend::cuda::device::CudaError;
-use crate::backend::cuda::device::DeviceAddress;
-use crate::backend::cuda::device::LibraryWork;
+use crate::backend::cuda::device::{CudaError, DeviceAddress, LibraryWork};
 use crate::ops::matmul::AccumulatorInit;
 
 /// An algorithm for a matmul. Its addresses are those of out, A, B and the workspace.

@@ -1,7 +1,6 @@
 //! cuBLASLt on one device: a handle, and descriptions of matmuls.
 
-use std::ffi::c_int;
-use std::ffi::c_void;
+use std::ffi::{c_int, c_void};
 use std::fmt;
 use std::sync::Arc;
 

@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-use crate::backend::cuda::matmul::Gemm;
-use crate::backend::cuda::matmul::Layout;
+use crate::backend::cuda::matmul::{Gemm, Layout};
 use crate::ops::matmul::AccumulatorInit;
 
 /// Everything about a matmul except its addresses. Inputs are bf16. Outputs are f32 for weight

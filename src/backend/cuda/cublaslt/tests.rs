@@ -13,24 +13,15 @@ use super::library::{LIBRARY_VARIABLE, Library};
 use super::plan::MatmulPlan;
 use super::session::Session;
 use super::shape::GemmShape;
-use crate::backend::cpu::Cpu;
-use crate::backend::cpu::SimdLevel;
+use crate::backend::cpu::{Cpu, SimdLevel};
 use crate::backend::cuda::Cuda;
 use crate::backend::cuda::device::CudaDevice;
 use crate::backend::cuda::graphs::GraphDevice;
 use crate::backend::cuda::matmul::Layout;
-use crate::backend::tuning::GemmProvider;
-use crate::backend::tuning::Launches;
-use crate::ops::Kernels;
-use crate::ops::Precision;
-use crate::ops::TensorCore;
-use crate::ops::elementwise;
-use crate::ops::matmul;
+use crate::backend::tuning::{GemmProvider, Launches};
 use crate::ops::matmul::AccumulatorInit;
-use crate::tensor::DType;
-use crate::tensor::Tensor;
-use crate::tensor::View;
-use crate::tensor::ViewMut;
+use crate::ops::{Kernels, Precision, TensorCore, elementwise, matmul};
+use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// The fake library, which offers `kinds`.
 fn library(kinds: &[Kind]) -> Library {

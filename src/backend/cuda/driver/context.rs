@@ -1,18 +1,13 @@
 //! The context of a GPU, and the kernels loaded into it.
 
 use std::collections::HashMap;
-use std::ffi::CString;
-use std::ffi::c_char;
-use std::ffi::c_int;
+use std::ffi::{CString, c_char, c_int};
 use std::sync::Mutex;
 
-use cudarc::driver::DriverError;
-use cudarc::driver::result;
-use cudarc::driver::sys;
 use cudarc::driver::sys::CUdevice_attribute as Attribute;
+use cudarc::driver::{DriverError, result, sys};
 
-use super::error::error_text;
-use super::error::lock;
+use super::error::{error_text, lock};
 use crate::backend::cuda::device::CudaError;
 use crate::backend::cuda::embedded;
 

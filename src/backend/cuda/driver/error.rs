@@ -1,7 +1,6 @@
 //! Converts the driver's errors to [`CudaError`]. Use it only after the driver was found.
 
-use std::sync::Mutex;
-use std::sync::MutexGuard;
+use std::sync::{Mutex, MutexGuard};
 
 use cudarc::driver::DriverError;
 

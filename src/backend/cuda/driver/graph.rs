@@ -4,14 +4,11 @@
 //! already run once (`LibraryWork::enqueue`), so the library loads and allocates nothing during the
 //! capture.
 
-use cudarc::driver::result;
-use cudarc::driver::sys;
+use cudarc::driver::{result, sys};
 
 use super::Gpu;
 use super::context::Context;
-use crate::backend::cuda::device::CudaDevice;
-use crate::backend::cuda::device::CudaError;
-use crate::backend::cuda::device::Work;
+use crate::backend::cuda::device::{CudaDevice, CudaError, Work};
 
 /// A graph that can be launched.
 #[derive(Debug)]

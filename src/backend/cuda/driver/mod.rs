@@ -11,29 +11,19 @@ mod tensor_map;
 
 use std::collections::HashMap;
 use std::ffi::c_void;
-use std::sync::Arc;
-use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cudarc::driver::result;
 use cudarc::driver::result::stream::StreamKind;
-use cudarc::driver::sys;
+use cudarc::driver::{result, sys};
 
-pub use context::GpuInfo;
-pub use context::detect_gpus;
+pub use context::{GpuInfo, detect_gpus};
 
-use super::device::CudaDevice;
-use super::device::CudaError;
-use super::device::DeviceAddress;
-use super::device::Event;
-use super::device::GraphId;
-use super::device::Launch;
-use super::device::LibraryCall;
-use super::device::Matrix;
-use super::device::Memory;
-use super::device::Stream;
-use super::device::Work;
+use super::device::{
+    CudaDevice, CudaError, DeviceAddress, Event, GraphId, Launch, LibraryCall, Matrix, Memory,
+    Stream, Work,
+};
 use context::Context;
 use error::lock;
 use graph::Graph;

@@ -2,13 +2,11 @@
 
 use std::ffi::c_void;
 
-use cudarc::driver::result;
-use cudarc::driver::sys;
+use cudarc::driver::{result, sys};
 
 use super::DriverEvent;
 use super::context::Context;
-use crate::backend::cuda::device::CudaError;
-use crate::backend::cuda::device::DeviceAddress;
+use crate::backend::cuda::device::{CudaError, DeviceAddress};
 
 /// The two buffers of a stream, allocated at the first use.
 #[derive(Debug, Default)]

@@ -5,8 +5,7 @@ use std::ffi::c_void;
 use cudarc::driver::sys;
 
 use super::context::Context;
-use crate::backend::cuda::device::CudaError;
-use crate::backend::cuda::device::Matrix;
+use crate::backend::cuda::device::{CudaError, Matrix};
 
 /// The map of bf16 matrices, with boxes of 64 by 64 elements swizzled by 128 bytes. Elements
 /// outside of a matrix are zeros.

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use crate::cli::federation::genesis;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::genesis::Economics;
-use crate::genesis::Genesis;
+use crate::genesis::{Economics, Genesis};
 use crate::protocol::Amount;
 
 /// Arguments of `ledger economics`.

@@ -1,8 +1,7 @@
 //! `neuroshard ledger history|export|verify`: the whole chain.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use serde_json::json;
@@ -12,18 +11,13 @@ use crate::cli::federation::genesis;
 use crate::cli::federation::node::genesis_of;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::config::ScenarioFile;
-use crate::config::load_genesis;
+use crate::config::{ScenarioFile, load_genesis};
 use crate::crypto::PeerId;
 use crate::genesis::Genesis;
 use crate::node;
 use crate::node::ChainFile;
-use crate::protocol::Amount;
-use crate::protocol::Block;
-use crate::protocol::Ledger;
-use crate::protocol::LedgerEvent;
-use crate::protocol::Payload;
 use crate::protocol::consensus::verify_certificate;
+use crate::protocol::{Amount, Block, Ledger, LedgerEvent, Payload};
 
 /// Arguments of `ledger history`.
 #[derive(Debug, clap::Args)]

@@ -6,18 +6,15 @@ mod payment;
 mod proof;
 mod show;
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::crypto::PeerId;
-use crate::crypto::SigningKey;
+use crate::crypto::{PeerId, SigningKey};
 use crate::genesis::Genesis;
-use crate::node::MemberList;
-use crate::node::short_id;
+use crate::node::{MemberList, short_id};
 
 /// What to do with the ledger.
 #[derive(Debug, Subcommand)]

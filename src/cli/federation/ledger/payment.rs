@@ -1,28 +1,18 @@
 //! The commands that sign something: transfers, stakes, keys and proposals.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::Names;
-use super::signing_key;
+use super::{Names, signing_key};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
-use crate::crypto::SigningKey;
-use crate::files;
-use crate::node;
-use crate::protocol::Amount;
-use crate::protocol::Economy;
-use crate::protocol::MemberRecord;
-use crate::protocol::Payload;
-use crate::protocol::RulesUpgrade;
-use crate::protocol::Transaction;
+use crate::crypto::{Hash, PeerId, SigningKey};
+use crate::protocol::{Amount, Economy, MemberRecord, Payload, RulesUpgrade, Transaction};
 use crate::serve::federation::CustomerKey;
+use crate::{files, node};
 
 /// Who signs, and where.
 #[derive(Debug, clap::Args)]

@@ -2,18 +2,13 @@
 
 use std::path::PathBuf;
 
-use super::Names;
-use super::signing_key;
+use super::{Names, signing_key};
 use crate::cli::federation::genesis;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::files;
 use crate::genesis::Genesis;
-use crate::node;
-use crate::protocol::Amount;
-use crate::protocol::LightProof;
-use crate::protocol::Member;
-use crate::protocol::Quorum;
+use crate::protocol::{Amount, LightProof, Member, Quorum};
+use crate::{files, node};
 
 /// Arguments of `ledger prove`.
 #[derive(Debug, clap::Args)]

@@ -4,14 +4,11 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use super::Names;
-use super::signing_key;
+use super::{Names, signing_key};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::node;
-use crate::protocol::Amount;
-use crate::protocol::Ledger;
-use crate::protocol::RulesUpgrade;
+use crate::protocol::{Amount, Ledger, RulesUpgrade};
 
 /// Arguments of `ledger show`.
 #[derive(Debug, clap::Args)]

@@ -1,9 +1,7 @@
 //! The flags of `localnet`, and the genesis file that follows from them.
 
-use std::net::SocketAddr;
-use std::net::UdpSocket;
-use std::path::Path;
-use std::path::PathBuf;
+use std::net::{SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
 
 use clap::builder::RangedU64ValueParser;
 
@@ -12,14 +10,11 @@ use crate::cli::federation::genesis;
 use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis};
-use crate::crypto::Hash;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
 use crate::data::Manifest;
 use crate::files;
-use crate::genesis::Genesis;
-use crate::genesis::GenesisMember;
-use crate::job::federation::FederatedJob;
-use crate::job::federation::PrivateText;
+use crate::genesis::{Genesis, GenesisMember};
+use crate::job::federation::{FederatedJob, PrivateText};
 use crate::member::MemberAttack;
 use crate::node::{KEY_FILE, load_or_create_key};
 use crate::parallel::{self, RankMemory, RankPosition};

@@ -6,23 +6,17 @@ mod outcome;
 
 pub use arguments::Args;
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread::sleep;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::{genesis, node};
 use crate::cli::output::Stdout;
-use crate::cli::summary;
-use crate::cli::{CommandStatus, Failure};
+use crate::cli::{CommandStatus, Failure, summary};
 use crate::genesis::Genesis;
-use crate::job::federation::AgreedModel;
-use crate::job::federation::{PrivateText, check_texts};
+use crate::job::federation::{AgreedModel, PrivateText, check_texts};
 use crate::member::MemberAttack;
-use crate::node::NodePhase;
-use crate::node::NodeStatus;
-use crate::node::unix_time;
+use crate::node::{NodePhase, NodeStatus, unix_time};
 use crate::train::StopSignal;
 use member::Member;
 use outcome::Outcome;

@@ -1,25 +1,19 @@
 //! The final report of `localnet`.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
-use crate::cli::summary;
-use crate::cli::{CommandStatus, Failure};
+use crate::cli::{CommandStatus, Failure, summary};
 use crate::crypto::Hash;
 use crate::files;
 use crate::job::federation::AgreedModel;
-use crate::node::ConvictionStatus;
-use crate::node::NodePhase;
-use crate::node::NodeStatus;
-use crate::protocol::Amount;
-use crate::protocol::Offence;
-use crate::train::Evaluation;
-use crate::train::StopSignal;
+use crate::node::{ConvictionStatus, NodePhase, NodeStatus};
+use crate::protocol::{Amount, Offence};
+use crate::train::{Evaluation, StopSignal};
 
 /// The end of a run.
 pub struct Outcome {

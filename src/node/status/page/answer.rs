@@ -3,31 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::BodyExt;
-use http_body_util::Full;
-use http_body_util::Limited;
-use hyper::Method;
-use hyper::Request;
-use hyper::Response;
-use hyper::StatusCode;
-use hyper::body::Bytes;
-use hyper::body::Incoming;
-use hyper::header::ALLOW;
-use hyper::header::HOST;
-use hyper::header::HeaderName;
-use hyper::header::HeaderValue;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{ALLOW, HOST, HeaderName, HeaderValue};
+use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::content;
-use super::metrics;
-use super::writer::Writer;
-use super::writer::WriterError;
-use crate::http::is_address;
-use crate::http::is_same_origin;
-use crate::node::NodeStatus;
-use crate::node::StartCommands;
+use super::writer::{Writer, WriterError};
+use super::{content, metrics};
+use crate::http::{is_address, is_same_origin};
 use crate::node::status::unix_time;
+use crate::node::{NodeStatus, StartCommands};
 
 /// What answers are made from.
 pub(super) struct Site {

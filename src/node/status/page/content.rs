@@ -3,18 +3,9 @@
 use std::fmt::Write;
 
 use super::timeline;
-use crate::node::Condition;
-use crate::node::ExchangeStatus;
-use crate::node::Fact;
-use crate::node::NodeStatus;
-use crate::node::StartCommands;
+use crate::node::{Condition, ExchangeStatus, Fact, NodeStatus, StartCommands};
 use crate::plot;
-use crate::plot::Axis;
-use crate::plot::Chart;
-use crate::plot::Scale;
-use crate::plot::Series;
-use crate::plot::escape_html;
-use crate::plot::format_number;
+use crate::plot::{Axis, Chart, Scale, Series, escape_html, format_number};
 
 /// Keeps the page as new as the node.
 pub(super) const SCRIPT: &str = include_str!("page.js");

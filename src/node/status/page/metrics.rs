@@ -1,11 +1,8 @@
 //! The status for Prometheus, in its text format 0.0.4.
 
-use std::fmt::Display;
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 
-use crate::node::MemberStatus;
-use crate::node::NodePhase;
-use crate::node::NodeStatus;
+use crate::node::{MemberStatus, NodePhase, NodeStatus};
 use crate::train::resident_bytes;
 
 /// The numbers, each with what it means.

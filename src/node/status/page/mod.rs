@@ -15,8 +15,7 @@ mod timeline;
 mod writer;
 
 use std::io;
-use std::net::SocketAddr;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,8 +23,7 @@ use tokio::sync::watch;
 
 use crate::http;
 use crate::http::Limits;
-use crate::node::NodeStatus;
-use crate::node::StartCommands;
+use crate::node::{NodeStatus, StartCommands};
 use answer::Site;
 pub use writer::ContinueText;
 use writer::Writer;
@@ -76,8 +74,7 @@ const MAX_DURATION: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
-    use std::io::Write;
+    use std::io::{Read, Write};
     use std::net::TcpStream;
     use std::time::Instant;
 

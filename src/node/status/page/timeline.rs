@@ -3,13 +3,8 @@
 use std::fmt::Write;
 
 use crate::crypto::PeerId;
-use crate::node::ExchangeStatus;
-use crate::node::NodeStatus;
-use crate::node::OwnWork;
-use crate::plot::escape_html;
-use crate::plot::format_number;
-use crate::plot::line;
-use crate::plot::text;
+use crate::node::{ExchangeStatus, NodeStatus, OwnWork};
+use crate::plot::{escape_html, format_number, line, text};
 
 /// The picture as an HTML figure.
 pub(super) fn figure(status: &NodeStatus) -> String {

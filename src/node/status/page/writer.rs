@@ -1,14 +1,12 @@
 //! Generates completions for the dashboard, one at a time and at the lowest priority.
 
-use std::panic::AssertUnwindSafe;
-use std::panic::catch_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread;
 
 use rustix::process::setpriority_process;
 use rustix::thread::gettid;
-use tokio::sync::Semaphore;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::error_chain::one_line;
 
@@ -68,8 +66,7 @@ const FAILED: &str = "generation failed; see the node's log";
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-    use std::sync::mpsc;
+    use std::sync::{Mutex, mpsc};
 
     use super::*;
 

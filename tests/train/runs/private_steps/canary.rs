@@ -6,10 +6,7 @@ use std::thread;
 
 use neuroshard::data::Batch;
 use neuroshard::privacy::least_noise;
-use neuroshard::train::PoissonSampler;
-use neuroshard::train::PrivacySecret;
-use neuroshard::train::PrivateBatch;
-use neuroshard::train::StopReasons;
+use neuroshard::train::{PoissonSampler, PrivacySecret, PrivateBatch, StopReasons};
 
 use super::Job;
 

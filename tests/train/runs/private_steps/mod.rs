@@ -5,20 +5,12 @@ mod canary;
 use std::sync::Arc;
 
 use neuroshard::backend;
-use neuroshard::checkpoint::SavedCheckpoint;
-use neuroshard::checkpoint::TensorGroup;
-use neuroshard::data::Batch;
-use neuroshard::data::Dataset;
-use neuroshard::data::Loader;
+use neuroshard::checkpoint::{SavedCheckpoint, TensorGroup};
+use neuroshard::data::{Batch, Dataset, Loader};
 use neuroshard::model::Params;
 use neuroshard::ops::Kernels;
 use neuroshard::parallel::Mesh;
-use neuroshard::train::Plan;
-use neuroshard::train::PoissonSampler;
-use neuroshard::train::PrivacySecret;
-use neuroshard::train::PrivateBatch;
-use neuroshard::train::StopReasons;
-use neuroshard::train::Trainer;
+use neuroshard::train::{Plan, PoissonSampler, PrivacySecret, PrivateBatch, StopReasons, Trainer};
 
 use crate::runs::config;
 

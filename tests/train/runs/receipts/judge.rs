@@ -6,17 +6,15 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
 
-use neuroshard::audit;
 use neuroshard::audit::{
-    DisputedCall, Evidence, Judge, ObservedKernels, ResultBytes, TraceFile, TraceHead,
+    DisputedCall, Evidence, Judge, ObservedKernels, ResultBytes, TraceFile, TraceHead, TraceReader,
+    TracedKernels, Tracer, Verdict,
 };
-use neuroshard::audit::{TraceReader, TracedKernels, Tracer, Verdict};
-use neuroshard::backend;
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::ops::Kernels;
 use neuroshard::parallel::Mesh;
-use neuroshard::train;
 use neuroshard::train::{Plan, Trainer};
+use neuroshard::{audit, backend, train};
 
 use crate::runs::config;
 

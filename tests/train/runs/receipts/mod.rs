@@ -7,15 +7,11 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use neuroshard::audit;
-use neuroshard::audit::Mismatch;
-use neuroshard::audit::ReplayStart;
-use neuroshard::audit::SegmentAudit;
-use neuroshard::backend;
+use neuroshard::audit::{Mismatch, ReplayStart, SegmentAudit};
 use neuroshard::data::{Batch, Dataset, Loader};
 use neuroshard::parallel::Mesh;
-use neuroshard::train::StopReasons;
-use neuroshard::train::{Plan, Receipts, SegmentReceipt, StartMode, Trainer};
+use neuroshard::train::{Plan, Receipts, SegmentReceipt, StartMode, StopReasons, Trainer};
+use neuroshard::{audit, backend};
 
 use crate::runs::{config, run};
 

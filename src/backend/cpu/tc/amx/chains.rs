@@ -1,12 +1,9 @@
 //! Chains over small operands, as attention has them. Rows and panels are packed by whoever produces them.
 
 use super::registers::TilePair;
-use super::tiles::SIDE;
-use super::tiles::Tiles;
-use super::tiles::reorder;
+use super::tiles::{SIDE, Tiles, reorder};
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::tc::fma_chains::one_nan;
 use crate::backend::cpu::tc::kernel::Chains;
 

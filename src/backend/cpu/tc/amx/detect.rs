@@ -9,9 +9,7 @@ use half::bf16;
 use super::chains;
 use crate::backend::cpu::lanes::Portable;
 use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::tc::kernel::Chains;
-use crate::backend::cpu::tc::kernel::Left;
-use crate::backend::cpu::tc::kernel::Right;
+use crate::backend::cpu::tc::kernel::{Chains, Left, Right};
 use crate::backend::cpu::tc::rounded_sum;
 use crate::ops::TensorCore;
 

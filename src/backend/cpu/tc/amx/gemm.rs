@@ -6,25 +6,17 @@
 
 use rayon::prelude::*;
 
-use super::pack::Packed;
-use super::pack::STRIP_LINES;
-use super::pack::STRIP_WORDS;
-use super::pack::Side;
-use super::pack::Source;
-use super::pack::blocks;
+use super::pack::{Packed, STRIP_LINES, STRIP_WORDS, Side, Source, blocks};
 use super::tiles::Tiles;
 use crate::backend::cpu::activation::Activation;
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::scratch::Scratch;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::split::fence;
 use crate::backend::cpu::tc::fma_chains::one_nan;
-use crate::backend::cpu::tc::gemm::Gemm;
-use crate::backend::cpu::tc::gemm::Output;
-use crate::backend::cpu::tc::gemm::words;
+use crate::backend::cpu::tc::gemm::{Gemm, Output, words};
 
 /// Computes all of `out`, which is not empty, on the current rayon pool. `level` has tiles.
 pub(in crate::backend::cpu::tc) fn run(product: &Gemm<'_>, level: SimdLevel, out: &Output<'_>) {

@@ -11,5 +11,4 @@ mod registers;
 mod tiles;
 
 pub(in crate::backend::cpu) use detect::detect;
-pub(super) use tiles::burst;
-pub(super) use tiles::has_tiles;
+pub(super) use tiles::{burst, has_tiles};

@@ -11,11 +11,9 @@ use rayon::prelude::*;
 
 use super::gemm::part;
 use super::registers::TilePair;
-use super::tiles::SIDE;
-use super::tiles::reorder;
+use super::tiles::{SIDE, reorder};
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::tc::gemm::Operand;

@@ -6,15 +6,12 @@
 use std::arch::x86_64::*;
 use std::mem::transmute;
 
-use super::registers::TilePair;
-use super::registers::TileRegisters;
+use super::registers::{TilePair, TileRegisters};
 use crate::backend::cpu::flush;
-use crate::backend::cpu::lanes::Avx512;
-use crate::backend::cpu::lanes::Lanes;
+use crate::backend::cpu::lanes::{Avx512, Lanes};
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::matmul::chain::Chain;
-use crate::backend::cpu::matmul::pairs::Pairs;
-use crate::backend::cpu::matmul::pairs::VdpBf16Token;
+use crate::backend::cpu::matmul::pairs::{Pairs, VdpBf16Token};
 
 /// Whether `level` has [`Tiles`].
 pub(in crate::backend::cpu::tc) fn has_tiles(level: SimdLevel) -> bool {

@@ -4,23 +4,17 @@ use half::bf16;
 
 use super::LANE;
 use super::output::HeadRows;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::math;
 use crate::backend::cpu::scratch::ScratchArrays;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::tc::encoding::Encoding;
 use crate::backend::cpu::tc::gemm::words;
-use crate::backend::cpu::tc::kernel::Chains;
-use crate::backend::cpu::tc::kernel::Left;
-use crate::backend::cpu::tc::kernel::Right;
+use crate::backend::cpu::tc::kernel::{Chains, Left, Right};
 use crate::backend::cpu::tc::lanes::TensorCoreLanes;
-use crate::backend::cpu::tc::pack::Head;
-use crate::backend::cpu::tc::pack::LeftMut;
+use crate::backend::cpu::tc::pack::{Head, LeftMut};
 use crate::ops::TensorCore;
-use crate::ops::attention::Extents;
-use crate::ops::attention::KEY_TILE;
-use crate::ops::attention::TILE_PARTIALS;
+use crate::ops::attention::{Extents, KEY_TILE, TILE_PARTIALS};
 
 /// What all groups share.
 pub(super) struct AttentionParams {

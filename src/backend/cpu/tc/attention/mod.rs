@@ -15,13 +15,8 @@ use super::pack::Head;
 use crate::backend::cpu::Cpu;
 use crate::backend::cpu::attention::each_group;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::ops::OpError;
-use crate::ops::TensorCore;
-use crate::ops::attention::Backward;
-use crate::ops::attention::Decode;
-use crate::ops::attention::Forward;
-use crate::ops::host_slice;
-use crate::ops::host_slice_mut;
+use crate::ops::attention::{Backward, Decode, Forward};
+use crate::ops::{OpError, TensorCore, host_slice, host_slice_mut};
 
 /// See `ops::attention::forward`.
 pub fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<(), OpError> {

@@ -3,8 +3,7 @@
 use half::bf16;
 
 use crate::backend::cpu::lanes::Lanes;
-use crate::backend::cpu::level::SimdLevel;
-use crate::backend::cpu::level::at_level;
+use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::tc::fma_chains::one_nan;
 
