@@ -22,7 +22,7 @@ const LAYERS: &[&[&str]] = &[
     &["bench", "checkpoint", "export"],
     &["parallel"],
     &["train"],
-    &["audit", "diloco", "gossip"],
+    &["audit", "diloco"],
     &["genesis", "launch", "p2p", "report", "spool", "watch"],
     &["member", "node", "serve", "simulate"],
     &["config"],
@@ -192,6 +192,16 @@ fn inside(path: &Path, places: &[&str]) -> bool {
     places.iter().any(|p| path.to_str().unwrap().starts_with(p))
 }
 
+/// The modules that the text after `crate::` names: `a` of `a::B`, and both of `{a, b}`.
+fn first_segments(path: &str) -> Vec<&str> {
+    let paths = match path.strip_prefix('{') {
+        Some(group) => group.split(',').map(str::trim).collect(),
+        None => vec![path],
+    };
+    let ends_name = |c: char| !(c.is_alphanumeric() || c == '_');
+    paths.into_iter().filter_map(|path| path.split(ends_name).next()).collect()
+}
+
 #[test]
 fn imports_point_down() {
     let mut wrong = Vec::new();
@@ -201,12 +211,16 @@ fn imports_point_down() {
             let code = line.split("//").next().unwrap();
             // `$crate::` stands in macros that expand within their own module.
             for used in code.replace("$crate::", "").split("crate::").skip(1) {
-                let word = |c: &char| c.is_alphanumeric() || *c == '_';
-                let used: String = used.chars().take_while(word).collect();
-                if used.is_empty() {
-                    wrong.push(format!("{}:{}: one module per import", path.display(), i + 1));
-                } else if used != module && !allowed(&module, &used) {
-                    wrong.push(format!("{}:{}: {module} imports {used}", path.display(), i + 1));
+                for used in first_segments(used) {
+                    if used.is_empty() {
+                        wrong.push(format!("{}:{}: one line per import", path.display(), i + 1));
+                    } else if used != module && !allowed(&module, used) {
+                        wrong.push(format!(
+                            "{}:{}: {module} imports {used}",
+                            path.display(),
+                            i + 1
+                        ));
+                    }
                 }
             }
         }

@@ -3,12 +3,24 @@
 //! The scanner relies on rustfmt's layout: a function ends at the first `}` in the column where
 //! its signature begins.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{read, sources};
 
 const MAX_COLUMNS: usize = 100;
 const MAX_FUNCTION_LINES: usize = 60;
+
+/// SIMD kernels whose loops share many registers and are easier to follow in one piece: (file
+/// under `src/backend/cpu`, function).
+const LONG_KERNELS: &[(&str, &str)] = &[
+    ("attention/decode.rs", "single_query"),
+    ("attention/forward.rs", "group"),
+    ("matmul/gemm.rs", "run_task"),
+    ("tc/amx/gemm.rs", "run_task"),
+    ("tc/attention/backward.rs", "group"),
+    ("tc/attention/backward.rs", "tile"),
+    ("tc/attention/forward.rs", "group"),
+];
 
 /// A function with a body.
 struct Function<'a> {
@@ -56,7 +68,7 @@ fn functions<'a>(lines: &'a [&'a str]) -> Vec<Function<'a>> {
 }
 
 /// Fails with every function of `src/` for which `violation` returns a reason.
-fn check_functions(violation: impl Fn(&Function) -> Option<String>) {
+fn check_functions(violation: impl Fn(&Path, &Function) -> Option<String>) {
     let (mut seen, mut wrong) = (0, Vec::new());
     for path in sources("src", "rs") {
         let text = read(&path);
@@ -64,7 +76,7 @@ fn check_functions(violation: impl Fn(&Function) -> Option<String>) {
         for function in functions(&lines) {
             seen += 1;
             let at = |why| format!("{}:{}: {why}", path.display(), function.line);
-            wrong.extend(violation(&function).map(at));
+            wrong.extend(violation(&path, &function).map(at));
         }
     }
     assert!(seen > 1000, "the scanner found only {seen} functions");
@@ -101,19 +113,25 @@ fn has_tuple_parameter(signature: &str) -> bool {
 
 #[test]
 fn functions_stay_short() {
-    check_functions(too_long);
+    check_functions(|path, function| {
+        let is_listed = LONG_KERNELS.iter().any(|(file, name)| {
+            path == Path::new("src/backend/cpu").join(file)
+                && function.signature.contains(&format!("fn {name}<"))
+        });
+        too_long(function).filter(|_| !is_listed)
+    });
 }
 
 #[test]
 fn errors_are_typed() {
     let why = "return an error enum, or `ValidationErrors`";
-    check_functions(|function| has_string_error(&function.signature).then(|| why.into()));
+    check_functions(|_, function| has_string_error(&function.signature).then(|| why.into()));
 }
 
 #[test]
 fn parameters_are_not_bundled_in_tuples() {
     let why = "use a struct, or separate parameters";
-    check_functions(|function| has_tuple_parameter(&function.signature).then(|| why.into()));
+    check_functions(|_, function| has_tuple_parameter(&function.signature).then(|| why.into()));
 }
 
 /// rustfmt leaves long comments and strings as they are.
