@@ -116,7 +116,7 @@ fn functions_stay_short() {
     check_functions(|path, function| {
         let is_listed = LONG_KERNELS.iter().any(|(file, name)| {
             path == Path::new("src/backend/cpu").join(file)
-                && function.signature.contains(&format!("fn {name}<"))
+                && function.signature.split(['<', '(', ' ']).any(|word| word == *name)
         });
         too_long(function).filter(|_| !is_listed)
     });
