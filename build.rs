@@ -62,7 +62,7 @@ fn nvcc() -> Option<PathBuf> {
     }
     let installed = Path::new("target/cuda/nvidia/cu13/bin/nvcc");
     let on_path = env::var_os("PATH").unwrap_or_default();
-    let on_path = env::split_paths(&on_path).map(|folder| folder.join("nvcc"));
+    let on_path = env::split_paths(&on_path).map(|dir| dir.join("nvcc"));
     [installed.to_owned()].into_iter().chain(on_path).find(|nvcc| nvcc.is_file())
 }
 
@@ -173,10 +173,10 @@ fn embedded(built: &[PathBuf], out: &Path, compiler: &str) -> String {
     )
 }
 
-/// The files of `folder` with `extension`, sorted.
-fn files(folder: &str, extension: &str) -> Result<Vec<PathBuf>, Box<dyn Error>> {
+/// The files of `dir` with `extension`, sorted.
+fn files(dir: &str, extension: &str) -> Result<Vec<PathBuf>, Box<dyn Error>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).map_err(|e| format!("{folder}: {e}"))? {
+    for entry in fs::read_dir(dir).map_err(|e| format!("{dir}: {e}"))? {
         let path = entry?.path();
         if path.extension().is_some_and(|e| e == extension) {
             found.push(path);

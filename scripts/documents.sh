@@ -2,7 +2,7 @@
 
 # Makes the folder $work and enters it. The program is in the PATH, and books/ has a small text of this
 # project's own sentences. The folder is removed at the end.
-enter_folder() {
+enter_work_dir() {
   local file
   program=$(realpath "$program")
   work=$(mktemp -d)

@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 . scripts/documents.sh
 debug_program
 root=$PWD
-enter_folder
+enter_work_dir
 
 # What is not run, and why. If no page has such a command any more, this test fails.
 declare -A NOT_RUN=(

@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 debug_program
 python=$(command -v "${PYTHON:-python3}" || true)
 page=$PWD/docs/GUIDE.md
-enter_folder
+enter_work_dir
 guide=$work/guide.md
 cp "$page" "$guide"
 

@@ -71,13 +71,14 @@ impl Points {
             factors.iter().enumerate().map(|(i, &c)| space.scaled(&space.vector(i), c)).collect();
         if groups.iter().all(|group| group.len() == 1) {
             let of = |i: usize| (groups[i][0].0, factors[groups[i][0].0]);
-            let own = |i: usize| space.squared_of_scaled(of(i), (of(i).0, 0.0));
+            let scaled = |(i, a), (j, b)| space.squared_of_scaled(i, a, j, b);
+            let own = |i: usize| scaled(of(i), (of(i).0, 0.0));
             // An update that became zero must be nobody's neighbour, but the origin is near to all
             // updates. So its distance is set larger than all others.
             let far = 16.0 * (0..groups.len()).map(own).fold(0.0, f64::max);
             let squared = pairs(groups.len(), |i, j| match of(i).1 * of(j).1 {
                 0.0 => far,
-                _ => space.squared_of_scaled(of(i), of(j)),
+                _ => scaled(of(i), of(j)),
             });
             let rows = groups.iter().map(|group| clipped[group[0].0].clone()).collect();
             return Self { rows, squared, weights };

@@ -97,7 +97,7 @@ impl Space {
     /// the exact distance of the vectors. So it is accurate even if the distance is small compared
     /// with their norms. For other factors it uses the norms, because the result must not be the
     /// difference of two huge numbers (a factor of 10^-30, a distance of 10^30).
-    pub fn squared_of_scaled(&self, (i, a): (usize, f64), (j, b): (usize, f64)) -> f64 {
+    pub fn squared_of_scaled(&self, i: usize, a: f64, j: usize, b: f64) -> f64 {
         let apart = self.squared[i * self.vectors + j];
         let squared = if a.max(b) <= 2.0 * a.min(b) {
             a * b * apart + (a - b) * (a * self.squares[i] - b * self.squares[j])

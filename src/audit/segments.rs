@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::Error;
 use crate::crypto::Hash;
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::train::{Parent, Receipts};
 use crate::{checkpoint, train};
 
@@ -103,7 +103,7 @@ impl ReplayStart {
 
 /// The receipt log of the run directory `path`, or `path` itself if it is a file.
 pub(crate) fn receipts_file(path: &Path) -> PathBuf {
-    if path.is_dir() { RunFolder::new(path).receipts() } else { path.to_owned() }
+    if path.is_dir() { RunDir::new(path).receipts() } else { path.to_owned() }
 }
 
 /// Reads the receipts of a run. Their last hash must be `published`, if that is given.

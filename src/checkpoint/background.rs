@@ -8,7 +8,7 @@ use std::thread::{Builder, JoinHandle};
 use rayon::prelude::*;
 
 use super::slice::view_of;
-use super::{Contents, Error, TensorGroup, TensorSlice, folder, write};
+use super::{Contents, Error, TensorGroup, TensorSlice, dir, write};
 use crate::collective::{Communicator, run_on_rank_zero};
 use crate::crypto::Hash;
 use crate::ops::{Kernels, elementwise};
@@ -189,7 +189,7 @@ impl CopiedContents {
             rest = next;
         }
         let (path, hash) = write::write_after(self.outcome, checkpoints, &contents, comm)?;
-        run_on_rank_zero(comm, || folder::remove_old(checkpoints, keep))?;
+        run_on_rank_zero(comm, || dir::remove_old(checkpoints, keep))?;
         Ok(WrittenCheckpoint { step: contents.progress.step, path, hash })
     }
 }

@@ -11,9 +11,9 @@
 mod background;
 mod blocks;
 mod digest;
+mod dir;
 mod error;
 mod flush;
-mod folder;
 mod layout;
 mod manifest;
 mod read;
@@ -28,8 +28,8 @@ mod write;
 
 pub use background::{BackgroundWriter, WrittenCheckpoint};
 pub use digest::{ARITHMETIC, Progress, hash_bytes, hash_range, state_hash};
+pub use dir::{Latest, find_latest, list_steps, path_for_step, remove_old, remove_unfinished};
 pub use error::Error;
-pub use folder::{Latest, find_latest, list_steps, path_for_step, remove_old, remove_unfinished};
 pub use manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
 pub use read::SavedCheckpoint;
 pub use roots::{StateRoots, state_roots};

@@ -15,7 +15,7 @@ use super::layout::{CheckpointLayout, FileLayout};
 use super::manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
 use super::span::WriteSpan;
 use super::subtree::{Duplicates, HashPiece, Tree};
-use super::{Error, Progress, TensorSlice, TensorSpec, folder, manifest, slice};
+use super::{Error, Progress, TensorSlice, TensorSpec, dir, manifest, slice};
 use crate::collective::{Communicator, run_on_rank_zero};
 use crate::crypto::Hash;
 use crate::files;
@@ -137,7 +137,7 @@ fn finish(
     let hashes = slice::hashes(&tree, table, mine, Duplicates::Refused, comm)?;
     let hashes = slice::all(table, hashes)?;
     let hash = digest::combine(&contents.progress, table, &hashes);
-    let path = folder::path_for_step(checkpoints, contents.progress.step);
+    let path = dir::path_for_step(checkpoints, contents.progress.step);
     run_on_rank_zero(comm, || -> Result<(), Error> {
         describe(unfinished, contents, layout, &hashes, hash)?;
         // The commit point.

@@ -7,7 +7,7 @@ use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::checkpoint;
 use crate::job::{Import, ImportSummary};
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 
 /// Arguments of `import`.
 #[derive(Debug, clap::Args)]
@@ -52,7 +52,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     out.line(format_args!("profile     {}", plan.precision.describe()))?;
     out.line(format_args!("sequences   of {} tokens; its own: {positions}", plan.train.seq_len))?;
-    let path = checkpoint::path_for_step(&RunFolder::new(&args.out).checkpoints(), 0);
+    let path = checkpoint::path_for_step(&RunDir::new(&args.out).checkpoints(), 0);
     out.line(format_args!("checkpoint  {}", path.display()))?;
     out.line(format_args!("state hash  {state_hash}"))?;
     let run = args.out.to_string_lossy();

@@ -8,7 +8,7 @@ use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::audit::{CheckpointStatus, Mismatch, SavedStates, read_receipts};
 use crate::crypto::Hash;
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::train::{Parent, Receipts};
 
 /// What to do with receipts.
@@ -87,7 +87,7 @@ fn verify(run: &Path, receipts: &Receipts, out: &mut Stdout) -> Result<CommandSt
     }
     out.line(format_args!("chain  {}", receipts.chain()))?;
     let mut status = CommandStatus::Done;
-    for (path, found) in SavedStates::list(&RunFolder::new(run).checkpoints())?.verify(receipts) {
+    for (path, found) in SavedStates::list(&RunDir::new(run).checkpoints())?.verify(receipts) {
         let (is_fine, text) = match found {
             CheckpointStatus::Matches => (true, "the state of the receipts".to_owned()),
             CheckpointStatus::InsideSegment { is_latest: false } => (true, INSIDE.to_owned()),

@@ -15,7 +15,7 @@ pub struct Args {
     /// Run directories of `train`, result directories of `simulate`, or directories that contain
     /// them.
     #[arg(required = true, value_name = "FOLDER")]
-    folders: Vec<PathBuf>,
+    dirs: Vec<PathBuf>,
     /// The output file, a self-contained HTML page. An existing file is overwritten.
     #[arg(long, value_name = "FILE", default_value = "report.html")]
     out: PathBuf,
@@ -29,8 +29,8 @@ pub struct Args {
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    args.folders.iter().try_for_each(|folder| check_directory(folder))?;
-    let html = report::render_html(&args.folders, &args.title)?;
+    args.dirs.iter().try_for_each(|dir| check_directory(dir))?;
+    let html = report::render_html(&args.dirs, &args.title)?;
     if args.out.is_dir() {
         return Err(format!(
             "--out {} is a directory; name a file, such as {}",
@@ -46,10 +46,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         html.len().div_ceil(1000)
     ))?;
     if let Some(svg) = &args.svg {
-        files::replace(svg, report::render_loss_svg(&args.folders, &args.title)?.as_bytes())?;
+        files::replace(svg, report::render_loss_svg(&args.dirs, &args.title)?.as_bytes())?;
         out.line(format_args!("picture      {}", svg.display()))?;
     }
-    for what in report::diagnose(&args.folders)?.iter().take(MAX_FINDINGS) {
+    for what in report::diagnose(&args.dirs)?.iter().take(MAX_FINDINGS) {
         out.line(format_args!("warning      {what}"))?;
     }
     next_commands(out, &[("open it", format!("xdg-open {}", quote(&args.out.to_string_lossy())))])?;

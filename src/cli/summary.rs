@@ -12,7 +12,7 @@ use crate::job::{
     GenerateOptions, Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons, free_name,
     generate_tokens,
 };
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::model::PackedModel;
 use crate::parallel::Placement;
 use crate::train::{Plan, PrivacyConfig, Trainer};
@@ -170,7 +170,7 @@ pub fn print_ranks(ranks: &RankMesh, out: &mut Stdout) -> Result<(), Failure> {
 /// Prints how the run in `dir` ended, and what to do next.
 pub fn print_end(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
     let RunEnding::Stopped(by) = outcome.ending else {
-        print_result(outcome, &RunFolder::new(dir), out)?;
+        print_result(outcome, &RunDir::new(dir), out)?;
         return print_next(outcome, dir, out);
     };
     // There is time for a sample, unlike after a signal.
@@ -183,7 +183,7 @@ pub fn print_end(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(
 }
 
 /// Prints the final loss, a text sample, and where the files are.
-fn print_result(outcome: &JobOutcome, folder: &RunFolder, out: &mut Stdout) -> Result<(), Failure> {
+fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<(), Failure> {
     let JobOutcome { dataset, peak_memory, .. } = outcome;
     out.line("")?;
     if let Some(loss) = outcome.loss {
@@ -219,11 +219,11 @@ fn print_result(outcome: &JobOutcome, folder: &RunFolder, out: &mut Stdout) -> R
         out.line(format_args!(
             "matmuls         {by_library} of {} shapes by cuBLASLt: {}",
             decisions.len(),
-            folder.device().display()
+            dir.device().display()
         ))?;
     }
-    out.line(format_args!("settings        {}", folder.config().display()))?;
-    out.line(format_args!("metrics         {}", folder.metrics().display()))?;
+    out.line(format_args!("settings        {}", dir.config().display()))?;
+    out.line(format_args!("metrics         {}", dir.metrics().display()))?;
     if let Some(path) = &outcome.checkpoint {
         out.line(format_args!("checkpoint      {}", path.display()))?;
     }

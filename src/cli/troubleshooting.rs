@@ -31,7 +31,7 @@ fn section_of_one(error: &(dyn Error + 'static)) -> Option<&'static str> {
             train::Error::NonFinite { .. } => Some(NAN),
             train::Error::RunExists { .. }
             | train::Error::RunBusy { .. }
-            | train::Error::FolderInUse { .. }
+            | train::Error::DirInUse { .. }
             | train::Error::PlanMismatch { .. }
             | train::Error::NoValidCheckpoint { .. } => Some(RESUME),
             train::Error::OtherRankFailed(_) => Some(RANKS),

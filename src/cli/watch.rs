@@ -16,7 +16,7 @@ use crate::watch::RunMonitor;
 pub struct Args {
     /// The run directory (run.dir of `train`).
     #[arg(value_name = "RUN")]
-    folder: PathBuf,
+    dir: PathBuf,
     /// Print one plain-text snapshot and exit, for pipes and logs.
     #[arg(long)]
     once: bool,
@@ -30,16 +30,16 @@ pub struct Args {
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    check_directory(&args.folder)?;
+    check_directory(&args.dir)?;
     #[cfg(feature = "federation")]
-    if args.folder.join(crate::node::SPOOL).is_dir() {
-        let folder = args.folder.display().to_string();
-        let command = command_line(["node", "status", "--dir", &folder]);
+    if args.dir.join(crate::node::SPOOL).is_dir() {
+        let dir = args.dir.display().to_string();
+        let command = command_line(["node", "status", "--dir", &dir]);
         return Err(
-            format!("{folder} contains a node, not a run; inspect it with:\n  {command}").into()
+            format!("{dir} contains a node, not a run; inspect it with:\n  {command}").into()
         );
     }
-    let mut monitor = RunMonitor::open(&args.folder)?;
+    let mut monitor = RunMonitor::open(&args.dir)?;
     if !args.once {
         watch::run_live(&mut monitor)?;
         return Ok(CommandStatus::Done);

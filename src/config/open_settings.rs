@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_length_on_the_command_line_lies_over_that_in_the_file() {
+    fn the_length_on_the_command_line_overrides_the_file() {
         let steps = |text: &str, set: &str| {
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(file.path(), text).unwrap();

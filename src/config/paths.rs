@@ -16,10 +16,10 @@ impl RunConfig {
         config
     }
 
-    /// Locates the inputs of a run that is now in `folder`: at their original paths, or moved along
+    /// Locates the inputs of a run that is now in `dir`: at their original paths, or moved along
     /// with the run. Older versions may have saved paths relative to their working directory.
-    pub fn find_inputs(&mut self, folder: &Path) {
-        let (then, now) = (self.run.dir.clone(), absolute(folder));
+    pub fn find_inputs(&mut self, dir: &Path) {
+        let (then, now) = (self.run.dir.clone(), absolute(dir));
         for path in self.input_paths() {
             if let Some(found) = candidates(path, &then, &now).into_iter().find(|p| p.exists()) {
                 *path = found;

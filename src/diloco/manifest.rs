@@ -100,9 +100,9 @@ impl Manifest {
         checkpoint::seal(&text)
     }
 
-    /// Reads and checks the file in `folder`.
-    pub fn read(folder: &Path) -> Result<Self, Error> {
-        let path = folder.join(MANIFEST);
+    /// Reads and checks the file in `dir`.
+    pub fn read(dir: &Path) -> Result<Self, Error> {
+        let path = dir.join(MANIFEST);
         let damaged = |what: String| Error::Damaged { path: path.clone(), what };
         let file = File::open(&path).map_err(files::Error::new("open", &path))?;
         let mut text = Vec::new();

@@ -59,7 +59,7 @@ impl Cluster {
     }
 
     /// Writes everything but the inner checkpoint. Runs on one rank.
-    fn write(&self, folder: &Path, state_hash: Hash, rules: &[Aggregator]) -> Result<(), Error> {
+    fn write(&self, dir: &Path, state_hash: Hash, rules: &[Aggregator]) -> Result<(), Error> {
         let memories: Vec<_> = rules.iter().map(|rule| rule.state().to_bytes()).collect();
         let fragment = |part: &FragmentState| FragmentEntry {
             round: part.outer.round(),
@@ -74,11 +74,11 @@ impl Cluster {
             job: identity(&self.settings, self.codec().as_ref(), self.job, self.peer()),
             assignment: self.assignment,
             fragments: self.parts.iter().map(fragment).collect(),
-            outer: write_tensors(&folder.join(OUTER), &self.outer_tensors(&memories))?,
-            residuals: write_tensors(&folder.join(RESIDUALS), &self.residual_tensors())?,
+            outer: write_tensors(&dir.join(OUTER), &self.outer_tensors(&memories))?,
+            residuals: write_tensors(&dir.join(RESIDUALS), &self.residual_tensors())?,
         };
-        files::write_new(&folder.join(MANIFEST), &[manifest.sealed_text().as_bytes()])?;
-        Ok(files::sync_dir(&folder.join(INNER))?)
+        files::write_new(&dir.join(MANIFEST), &[manifest.sealed_text().as_bytes()])?;
+        Ok(files::sync_dir(&dir.join(INNER))?)
     }
 
     fn residual_tensors(&self) -> Vec<NamedBytes<'_>> {

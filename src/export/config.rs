@@ -166,7 +166,7 @@ impl Fields<'_> {
 }
 
 /// An error about dimensions, with the names of `config.json`.
-fn with_hf_names(complaint: &str) -> String {
+fn with_hf_names(message: &str) -> String {
     let names = [
         ("model.width", "hidden_size"),
         ("model.layers", "num_hidden_layers"),
@@ -178,7 +178,7 @@ fn with_hf_names(complaint: &str) -> String {
         ("model.norm_eps", "rms_norm_eps"),
         ("model.rope_base", "rope_theta"),
     ];
-    names.iter().fold(complaint.to_owned(), |text, (ours, theirs)| text.replace(ours, theirs))
+    names.iter().fold(message.to_owned(), |text, (ours, theirs)| text.replace(ours, theirs))
 }
 
 /// The context length that the model with this `config.json` was trained with.
@@ -219,8 +219,8 @@ mod tests {
     use super::*;
     use crate::export::tensors::tests::DIMS;
 
-    fn read(text: &str) -> Result<HfConfig, String> {
-        HfConfig::from_json(Path::new("m/config.json"), text.as_bytes()).map_err(|e| e.to_string())
+    fn read(text: &str) -> Result<HfConfig, Error> {
+        HfConfig::from_json(Path::new("m/config.json"), text.as_bytes())
     }
 
     #[test]
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_extents_are_told_in_the_folders_words() {
+    fn bad_dimensions_are_reported_with_hf_names() {
         let good =
             HfConfig { dims: DIMS, positions: 64, eos_token: None }.to_json(ExportDtype::F32, None);
         for (from, to, words) in [
@@ -307,7 +307,7 @@ mod tests {
             ("{", "", "not a JSON object"),
         ] {
             let text = good.replacen(from, to, 1);
-            let error = read(&text).unwrap_err();
+            let error = read(&text).unwrap_err().to_string();
             assert!(error.contains(words) && error.contains("m/config.json"), "{error}");
         }
     }

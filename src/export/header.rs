@@ -155,12 +155,12 @@ const DAMAGED: &str = "damaged or truncated: get the file again";
 mod tests {
     use super::*;
 
-    fn file(head: &str, length: u64, data: usize) -> Result<BTreeMap<String, TensorEntry>, String> {
+    fn file(head: &str, length: u64, data: usize) -> Result<BTreeMap<String, TensorEntry>, Error> {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("m.safetensors");
         let bytes = [&length.to_le_bytes()[..], head.as_bytes(), &vec![0; data]].concat();
         std::fs::write(&path, bytes).unwrap();
-        read(&path).map_err(|e| e.to_string())
+        read(&path)
     }
 
     #[test]
@@ -192,15 +192,19 @@ mod tests {
             ("[]".into(), "not a safetensors header"),
             ("\u{1}\u{2}".into(), "not a safetensors header"),
         ] {
-            let error = file(&head, head.len() as u64, 8).unwrap_err();
+            let error = file(&head, head.len() as u64, 8).unwrap_err().to_string();
             assert!(error.contains(words) && error.contains("get the file again"), "{error}");
         }
         for length in [len + 9, u64::MAX, MAX_HEADER_BYTES + 1] {
-            let error = file(&good, length, 8).unwrap_err();
+            let error = file(&good, length, 8).unwrap_err().to_string();
             assert!(error.contains(&format!("a header of {length} bytes")), "{error}");
         }
-        assert!(file(&good, len, 7).unwrap_err().contains("take 8 bytes, but 7 are there"));
-        assert!(file(&good, len, 9).unwrap_err().contains("take 8 bytes, but 9 are there"));
+        assert!(
+            file(&good, len, 7).unwrap_err().to_string().contains("take 8 bytes, but 7 are there")
+        );
+        assert!(
+            file(&good, len, 9).unwrap_err().to_string().contains("take 8 bytes, but 9 are there")
+        );
     }
 
     #[test]

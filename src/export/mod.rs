@@ -1,14 +1,14 @@
 //! Exports and imports models in the Hugging Face format.
 //!
 //! [`write()`] creates a directory that `transformers` loads as a `LlamaForCausalLM` with its
-//! tokenizer; [`HfFolder`] reads one. NeuroLLM's weights have Llama's layout, including the RoPE
+//! tokenizer; [`HfDir`] reads one. NeuroLLM's weights have Llama's layout, including the RoPE
 //! pairs, so they are only split into Hugging Face's tensors and never permuted. Input is untrusted
 //! and never executed: sizes, offsets, names and shapes are checked before memory is allocated.
 //! Auxiliary files ([`KeptFiles`]) survive a round trip. docs/HUGGINGFACE.md is the user guide.
 
 mod config;
+mod dir;
 mod error;
-mod folder;
 mod header;
 mod kept;
 mod shards;
@@ -18,8 +18,8 @@ mod unsupported;
 mod write;
 
 pub use config::{CONFIG_FILE, HfConfig, trained_context};
+pub use dir::HfDir;
 pub use error::Error;
-pub use folder::HfFolder;
 pub use kept::{KeptFile, KeptFiles};
 pub use tensors::{HfTensor, Weight, weights};
 pub use tokenizer::{

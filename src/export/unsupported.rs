@@ -34,7 +34,7 @@ pub(super) fn check(path: &Path, config: &Map<String, Value>) -> Result<(), Erro
     let remedy = "only plain RoPE (rope_type default) is supported";
     for key in ["rope_scaling", "rope_parameters"] {
         let Some(value) = non_null(config, key) else { continue };
-        let plain = value.as_object().is_some_and(|o| o.iter().all(is_plain_rope));
+        let plain = value.as_object().is_some_and(|o| o.iter().all(|(k, v)| is_plain_rope(k, v)));
         if !plain {
             return reject(format!("{key}: {}", short_json(value)), remedy);
         }
@@ -113,8 +113,8 @@ fn object<'a>(config: &'a Map<String, Value>, key: &str) -> Option<&'a Map<Strin
 }
 
 /// Whether an entry of the RoPE settings leaves the angles unchanged.
-fn is_plain_rope((key, value): (&String, &Value)) -> bool {
-    match key.as_str() {
+fn is_plain_rope(key: &str, value: &Value) -> bool {
+    match key {
         "rope_type" | "type" => value == "default" || value.is_null(),
         "rope_theta" => value.is_number(),
         "partial_rotary_factor" => value.as_f64() == Some(1.0),

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_is_whole_or_not_there() {
+    fn a_dir_is_complete_or_absent() {
         let temp = tempfile::tempdir().unwrap();
         let out = temp.path().join("model");
         assert!(!is_occupied(&out).unwrap());
@@ -224,9 +224,9 @@ mod tests {
     }
 
     #[test]
-    fn scratch_folders_differ_and_do_not_stay() {
+    fn scratch_dirs_differ_and_do_not_stay() {
         let all = [0; 3].map(|_| ScratchDir::create().unwrap());
-        let paths = all.each_ref().map(|folder| folder.path().to_owned());
+        let paths = all.each_ref().map(|dir| dir.path().to_owned());
         assert!(paths[0] != paths[1] && paths[1] != paths[2] && paths.iter().all(|p| p.is_dir()));
         fs::write(paths[1].join("a"), b"b").unwrap();
         drop(all);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_are_replaced_and_what_a_crash_left_is_removed() {
+    fn dirs_are_replaced_and_what_a_crash_left_is_removed() {
         let temp = tempfile::tempdir().unwrap();
         let (dir, path) = (temp.path(), temp.path().join("7"));
         for text in ["old", "new"] {

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_has_a_folder_until_it_lets_go() {
+    fn a_dir_stays_locked_until_the_guard_drops() {
         let temp = tempfile::tempdir().unwrap();
         let take = |owner: &str| DirLock::take(temp.path(), owner).unwrap();
         let first = take("the first of them").unwrap();

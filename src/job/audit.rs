@@ -14,7 +14,7 @@ use crate::audit::{
 use crate::config::RunConfig;
 use crate::crypto::Hash;
 use crate::data::{Batch, Dataset, Loader};
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::ops::Kernels;
 use crate::parallel::Mesh;
 use crate::train::{Parent, Plan, Receipts, StopReasons, Trainer};
@@ -96,7 +96,7 @@ impl Audit {
     /// left to start from; others if the device or the dataset is unavailable.
     pub fn open(run: impl AsRef<Path>, options: AuditOptions) -> Result<Self, Error> {
         let (run, rank) = (run.as_ref(), &options.rank);
-        let checkpoints = RunFolder::new(run).checkpoints();
+        let checkpoints = RunDir::new(run).checkpoints();
         // All ranks must choose the same segment.
         let mut random = RandomState::new().hash_one(std::process::id()).to_le_bytes();
         rank.world.broadcast(0, &mut random)?;
@@ -265,7 +265,7 @@ pub(super) fn read_run(
     if receipts.segments.is_empty() {
         return Err(audit::Error::NoSegments(audit::receipts_file(run)).into());
     }
-    let path = RunFolder::new(run).config();
+    let path = RunDir::new(run).config();
     let text = fs::read_to_string(&path).map_err(files::Error::new("read", &path))?;
     let mut config = RunConfig::from_text(&path.display().to_string(), &text, &[])?;
     config.find_inputs(run);
@@ -281,7 +281,7 @@ pub(super) fn replay_config(
 ) -> Result<RunConfig, Error> {
     own.device = device;
     own.parallel = parallel::Config { shards: own.parallel.shards, ..Default::default() };
-    let name = RunFolder::new(run).config().display().to_string();
+    let name = RunDir::new(run).config().display().to_string();
     Ok(RunConfig::load_over(&name, &own, |_| true, None, overrides)?)
 }
 

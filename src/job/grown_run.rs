@@ -7,7 +7,7 @@ use super::{Error, JobConfig, attachments, check_vocab, free_name, newest_checkp
 use crate::checkpoint::SavedCheckpoint;
 use crate::crypto::Hash;
 use crate::data::Dataset;
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::model::{Dims, Growth};
 use crate::train::{Plan, saved_dims};
 use crate::{export, train};
@@ -63,7 +63,7 @@ impl GrownRun {
         let mut files = attachments(&self.dataset);
         train::inherit_attachments(&mut files, &self.parent)?;
         let text = self.start.config_text(&self.start.config)?;
-        let checkpoints = RunFolder::new(staging.dir()).checkpoints();
+        let checkpoints = RunDir::new(staging.dir()).checkpoints();
         let (_, hash) = train::grow(&self.parent, &self.plan, &text, files, &checkpoints)?;
         let written = staging.write("config.toml", text.as_bytes());
         written.and_then(|()| staging.publish()).map_err(export::Error::from)?;

@@ -5,7 +5,7 @@ use super::{Error, plan_for};
 use crate::checkpoint::{Manifest, SavedCheckpoint};
 use crate::config::RunConfig;
 use crate::data::Dataset;
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::model::Dims;
 use crate::optim::Schedule;
 use crate::train::{GrowthConfig, Parent};
@@ -53,7 +53,7 @@ pub fn grow_checkpoint(
     dataset: &Dataset,
     step: u64,
 ) -> Result<(), Error> {
-    let checkpoints = RunFolder::new(&larger.run.dir).checkpoints();
+    let checkpoints = RunDir::new(&larger.run.dir).checkpoints();
     let saved = SavedCheckpoint::open(&checkpoint::path_for_step(&checkpoints, step))?;
     let plan = plan_for(larger, dataset)?;
     let parent = Parent::new(saved.manifest(), &plan);

@@ -8,7 +8,7 @@ use super::{Error, open_device};
 use crate::audit::{
     Evidence, Judge, Mismatch, ObservedKernels, ReplayStart, TraceHead, TraceReader, Verdict,
 };
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::parallel::Mesh;
 use crate::train::Trainer;
 use crate::{audit, backend};
@@ -46,7 +46,7 @@ pub fn judge(
     let config = replay_config(run, own, portable, overrides)?;
     let kernels = open_device(&config.device)?;
     let (plan, loader) = open_replay(&config, &receipts)?;
-    let starts = ReplayStart::of_segments(&receipts, &RunFolder::new(run).checkpoints())?;
+    let starts = ReplayStart::of_segments(&receipts, &RunDir::new(run).checkpoints())?;
     let start = starts.into_iter().flatten().find(|start| receipts.before(start.segment).0 == from);
     let start = start.ok_or(audit::Error::MissingState(from))?;
     let trace = TraceReader::open(trace, &TraceHead::new(&plan, from))?;

@@ -10,7 +10,7 @@ use super::start::{FirstState, Start, newest_checkpoint};
 use super::{BEGAN_FROM, Error};
 use crate::checkpoint::Manifest;
 use crate::config::RunConfig;
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::model::{Dims, Growth};
 use crate::optim::Schedule;
 use crate::train::PrivacyStatement;
@@ -92,11 +92,11 @@ impl JobConfig {
     pub(crate) fn resolve(&self) -> Result<Start, Error> {
         let dir = self.run_dir()?;
         check_dir_name(&dir)?;
-        let folder = RunFolder::new(&dir);
-        let mut start = match (self.resume, folder.has_run()) {
+        let run = RunDir::new(&dir);
+        let mut start = match (self.resume, run.has_run()) {
             (ResumeMode::Always, false) => return Err(nothing_to_resume(dir)),
-            (ResumeMode::Never, _) | (_, false) => self.new_run(&folder)?,
-            (_, true) => self.resumed_run(&folder)?,
+            (ResumeMode::Never, _) | (_, false) => self.new_run(&run)?,
+            (_, true) => self.resumed_run(&run)?,
         };
         start.config.run.dir = dir;
         start.check_has_data()?;
@@ -118,7 +118,7 @@ impl JobConfig {
         Ok(start)
     }
 
-    fn new_run(&self, folder: &RunFolder) -> Result<Start, Error> {
+    fn new_run(&self, dir: &RunDir) -> Result<Start, Error> {
         let start = match &self.from {
             Some(from) => self.run_from(from)?,
             None => {
@@ -126,24 +126,24 @@ impl JobConfig {
                 self.start(config, FirstState::Random, String::new())
             }
         };
-        train::check_unused(folder)?;
+        train::check_unused(dir)?;
         Ok(start)
     }
 
-    fn resumed_run(&self, folder: &RunFolder) -> Result<Start, Error> {
-        let newest = newest_checkpoint(folder.path())?.map(|(_, manifest)| Box::new(manifest));
-        let path = folder.config();
+    fn resumed_run(&self, dir: &RunDir) -> Result<Start, Error> {
+        let newest = newest_checkpoint(dir.path())?.map(|(_, manifest)| Box::new(manifest));
+        let path = dir.config();
         let text = match (fs::read_to_string(&path), &newest) {
             (Err(_), Some(manifest)) => manifest.config.clone(),
             (text, _) => text.map_err(files::Error::new("read", &path))?,
         };
         let origin = text.lines().find_map(|line| line.strip_prefix(BEGAN_FROM));
         if let (None, Some(origin)) = (&newest, origin) {
-            return Err(Error::FirstStateLost(folder.path().to_owned(), origin.to_owned()));
+            return Err(Error::FirstStateLost(dir.path().to_owned(), origin.to_owned()));
         }
         let name = path.display().to_string();
         let mut own = RunConfig::from_text(&name, &text, &[])?;
-        own.find_inputs(folder.path());
+        own.find_inputs(dir.path());
         // A config file resets what is not part of the job, such as train.stop_after.
         let inherits = |key: &str| self.file.is_none() || train::is_part_of_job(key);
         let file = self.file.as_deref();

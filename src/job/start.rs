@@ -9,7 +9,7 @@ use super::{Error, JobConfig, TOKENIZER_FILE, command_line, plan_for};
 use crate::checkpoint::Manifest;
 use crate::config::RunConfig;
 use crate::data::Dataset;
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::model::Dims;
 use crate::train::{Parent, Plan, PrivacyStatement, StartMode};
 use crate::{checkpoint, config, train};
@@ -113,7 +113,7 @@ impl Start {
         if let Some(file) = &self.request.file {
             words.extend(["--config".into(), file.display().to_string()]);
         }
-        let edited = fs::read_to_string(RunFolder::new(run).config()).unwrap_or_default();
+        let edited = fs::read_to_string(RunDir::new(run).config()).unwrap_or_default();
         let edits = config::changes(&manifest.config, &edited, train::is_part_of_job);
         for set in edits.iter().chain(&self.request.overrides) {
             let key = set.split('=').next().unwrap_or_default().trim();

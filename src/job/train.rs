@@ -15,7 +15,7 @@ use super::{
 use crate::config::RunConfig;
 use crate::crypto::Hash;
 use crate::data::{Dataset, Loader, PASSAGE, RepeatedText};
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::model::Dims;
 use crate::ops::Kernels;
 use crate::parallel::Placement;
@@ -209,7 +209,7 @@ impl Job {
             mesh: mesh.clone(),
             layers: self.placement.stages[mesh.stage()].clone(),
             loader,
-            folder: RunFolder::new(&config.run.dir),
+            dir: RunDir::new(&config.run.dir),
             config: start.config_text(config)?,
             metrics: config.metrics.clone(),
             attachments: attachments(loader.dataset()),

@@ -57,6 +57,6 @@ pub fn submit(script: &str) -> Result<String, Error> {
         return Err(Error::Rejected { status: output.status, message: text(&output.stderr) });
     }
     // `JOB` or `JOB;CLUSTER`.
-    let answer = text(&output.stdout);
-    Ok(answer.split(';').next().unwrap_or_default().to_owned())
+    let stdout = text(&output.stdout);
+    Ok(stdout.split(';').next().unwrap_or_default().to_owned())
 }

@@ -43,7 +43,7 @@ impl MemberTrainer<'_> {
         let job = self.setup.jobs.audited(order.member).filter(|_| finding.is_none());
         if let Some(job) = &job {
             self.save(&own)?;
-            let saved = self.setup.folder.state(own.steps_done());
+            let saved = self.setup.dir.state(own.steps_done());
             drop(own);
             finding = self.replay(job, receipt, order)?;
             (own, _) = Cluster::load(&saved, self.setup.jobs.own.resume())?;

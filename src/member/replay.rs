@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::dir::is_connection_lost;
 use super::exchange::SpoolExchange;
-use super::folder::is_connection_lost;
 use super::{MemberJob, WorkCounter};
 use crate::codec::UpdateId;
 use crate::crypto::Hash;

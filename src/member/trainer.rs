@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::exchange::SpoolExchange;
-use super::{Behavior, Error, MemberJobs, TrainerFolder, WorkCounter, from_rank_zero};
+use super::{Behavior, Error, MemberJobs, TrainerDir, WorkCounter, from_rank_zero};
 use crate::aggregate::Aggregator;
 use crate::codec::UpdateId;
 use crate::collective::{Communicator, run_on_rank_zero};
@@ -27,7 +27,7 @@ pub struct MemberSetup<'a> {
     /// What this member trains, and what it may have to replay.
     pub jobs: MemberJobs<'a>,
     /// Where the trainer saves its state.
-    pub folder: TrainerFolder,
+    pub dir: TrainerDir,
     /// The work since the last update, which goes into the next receipt.
     pub work: WorkCounter,
     /// [`Honest`](super::Honest), unless the member is testing a federation.
@@ -212,7 +212,7 @@ impl<'a> MemberTrainer<'a> {
         if !matches!(next, RoundPhase::Apply(_)) {
             return Ok(Phase::Advance);
         }
-        Ok(match (self.link.has_grown()?, self.setup.folder.is_audited()) {
+        Ok(match (self.link.has_grown()?, self.setup.dir.is_audited()) {
             // The state was saved together with the update.
             (true, true) => Phase::Exit(MemberEnding::Grown),
             (true, false) => Phase::Finish(MemberEnding::Grown),
@@ -276,11 +276,11 @@ impl<'a> MemberTrainer<'a> {
 
     /// The newest usable saved state, or else a new one, caught up with the agreed weights.
     fn load(&self) -> Result<Cluster, diloco::Error> {
-        let MemberSetup { folder, jobs, work, .. } = &self.setup;
+        let MemberSetup { dir, jobs, work, .. } = &self.setup;
         let is_usable = |cluster: &Cluster, has_work| {
-            Ok(!folder.is_audited() || self.link.is_continued_by(cluster, has_work)?)
+            Ok(!dir.is_audited() || self.link.is_continued_by(cluster, has_work)?)
         };
-        let Some(mut cluster) = folder.load(&jobs.own.resumes, work, &is_usable)? else {
+        let Some(mut cluster) = dir.load(&jobs.own.resumes, work, &is_usable)? else {
             return self.begin_fresh();
         };
         self.link.catch_up(&mut cluster)?;
@@ -304,7 +304,7 @@ impl<'a> MemberTrainer<'a> {
 
     /// Publishes the update in flight, in case the trainer ended between saving and publishing.
     fn republish(&mut self, cluster: &Cluster) -> Result<(), diloco::Error> {
-        let in_flight = cluster.update(0).filter(|_| self.setup.folder.is_audited());
+        let in_flight = cluster.update(0).filter(|_| self.setup.dir.is_audited());
         let Some((id, bytes)) = in_flight else { return Ok(()) };
         if bytes.is_empty() {
             // The model has grown since it was published.
@@ -318,7 +318,7 @@ impl<'a> MemberTrainer<'a> {
     pub(super) fn save(&mut self, cluster: &Cluster) -> Result<(), diloco::Error> {
         let begun = Instant::now();
         self.world().set_timeout(self.setup.timeouts.disk_timeout());
-        self.setup.folder.save(cluster, &self.rules, &self.setup.work)?;
+        self.setup.dir.save(cluster, &self.rules, &self.setup.work)?;
         self.setup.timeouts.record_save(begun.elapsed());
         Ok(())
     }
@@ -390,9 +390,9 @@ impl RoundHost for MemberTrainer<'_> {
         id: &UpdateId,
         bytes: &Arc<[u8]>,
     ) -> Result<(), diloco::Error> {
-        let saved = self.setup.folder.state(cluster.steps_done());
+        let saved = self.setup.dir.state(cluster.steps_done());
         // The audit of the next update starts from this state, so save it first.
-        if self.setup.folder.is_audited() {
+        if self.setup.dir.is_audited() {
             self.save(cluster)?;
             run_on_rank_zero(self.world(), || {
                 saved_own_state_hash(&saved).map(|state| self.setup.work.set_state(state))

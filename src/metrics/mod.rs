@@ -1,18 +1,18 @@
 //! The run directory: the files that `train` writes and other commands read.
 //!
-//! [`RunFolder`] defines the layout. A [`MetricsRecord`] is one line of `metrics.jsonl`;
+//! [`RunDir`] defines the layout. A [`MetricsRecord`] is one line of `metrics.jsonl`;
 //! [`StepLog`] appends lines and [`TailReader`] follows them. `device.json` holds a
 //! [`DeviceRecord`]. [`EventFile`] mirrors the metrics for TensorBoard.
 
 mod config;
-mod folder;
+mod dir;
 mod log;
 mod record;
 mod tail;
 mod tensorboard;
 
 pub use config::Config;
-pub use folder::{DeviceRecord, RunFolder};
+pub use dir::{DeviceRecord, RunDir};
 pub use log::{StepLog, last_eval_step, read_json_line};
 pub use record::{EvalRecord, MetricsRecord, StepRecord};
 pub use tail::{FileChange, NewLines, TailReader};

@@ -43,7 +43,7 @@ pub enum ChainFileError {
 
 /// Writes all blocks that a node has.
 pub(super) fn write_chain(chain: &StoredChain, genesis: &str, path: &Path) -> Result<(), Error> {
-    let base = chain.base()?.ok_or(Error::OldFolder)?;
+    let base = chain.base()?.ok_or(Error::OldDir)?;
     let draft = files::draft_path(path);
     let failed = files::Error::new("write", path);
     let mut file = BufWriter::new(files::create_draft(path)?);

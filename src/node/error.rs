@@ -11,7 +11,7 @@ use crate::validation::ValidationErrors;
 use crate::{diloco, files, spool, train};
 
 /// The remedy if the folder is lost. At once, the node could contradict votes that it does not remember.
-const NEW_FOLDER: &str = "wait until the others have completed a few more rounds, then start with \
+const NEW_DIR: &str = "wait until the others have completed a few more rounds, then start with \
     a new directory and the same key";
 
 /// A failure of a node. It can be started again; what it promised is on its disk.
@@ -80,7 +80,7 @@ pub enum Error {
     #[error(
         "this directory is from an earlier version, which did not record the start of its chain"
     )]
-    OldFolder,
+    OldDir,
     /// Only a running node can send something to the others.
     #[error(
         "the node is not running; start it first. Without a node, sign with --sign, and let a \
@@ -135,16 +135,16 @@ pub enum Error {
         source: Box<redb::Error>,
     },
     /// A file of the node has a wrong content.
-    #[error("the node's database is corrupt; {NEW_FOLDER}")]
+    #[error("the node's database is corrupt; {NEW_DIR}")]
     Damaged {
         /// What is wrong.
         source: io::Error,
     },
     /// The saved ledger is damaged.
-    #[error("the saved ledger cannot be read; {NEW_FOLDER}")]
+    #[error("the saved ledger cannot be read; {NEW_DIR}")]
     Ledger(#[from] SnapshotError),
     /// A stored block does not follow the one before.
-    #[error("a stored block is invalid; {NEW_FOLDER}")]
+    #[error("a stored block is invalid; {NEW_DIR}")]
     Block(#[from] Refusal),
     /// The node must not vote any more.
     #[error(transparent)]

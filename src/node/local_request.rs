@@ -54,21 +54,21 @@ impl SubmitAnswer {
     }
 }
 
-/// The ledger as the node in `folder` has it.
-pub fn read_ledger(folder: &Path) -> Result<Ledger, Error> {
-    match open_store(folder)? {
+/// The ledger as the node in `dir` has it.
+pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
+    match open_store(dir)? {
         Some(store) => {
             let chain = store.chain();
             let base = match chain.base()? {
                 Some(base) => base,
                 // The folder has only a key.
                 None if chain.block(1)?.is_none() => return Err(Error::NotStarted),
-                None => return Err(Error::OldFolder),
+                None => return Err(Error::OldDir),
             };
             Ok(store.restore(base)?.ledger)
         }
         None => {
-            let answer = ask(folder, &LocalRequest::Ledger)?;
+            let answer = ask(dir, &LocalRequest::Ledger)?;
             let bytes = files::read(answer.path())?.unwrap_or_default();
             let (root, snapshot): (Hash, Vec<u8>) =
                 borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })?;
@@ -77,12 +77,12 @@ pub fn read_ledger(folder: &Path) -> Result<Ledger, Error> {
     }
 }
 
-/// The ledger before the last block of the node in `folder`, which runs; that block; and who has decided it.
-pub fn read_decided_ledger(folder: &Path) -> Result<(Ledger, Block, Vec<u8>), Error> {
-    if open_store(folder)?.is_some() {
+/// The ledger before the last block of the node in `dir`, which runs; that block; and who has decided it.
+pub fn read_decided_ledger(dir: &Path) -> Result<(Ledger, Block, Vec<u8>), Error> {
+    if open_store(dir)?.is_some() {
         return Err(Error::NotRunning);
     }
-    let answer = ask(folder, &LocalRequest::DecidedLedger)?;
+    let answer = ask(dir, &LocalRequest::DecidedLedger)?;
     let bytes = files::read(answer.path())?.unwrap_or_default();
     let decided: Option<CertifiedLedger> =
         borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })?;
@@ -90,28 +90,28 @@ pub fn read_decided_ledger(folder: &Path) -> Result<(Ledger, Block, Vec<u8>), Er
     Ok((Ledger::from_snapshot(&snapshot, block.ledger)?, block, certificate))
 }
 
-/// Who has given NEURO to the key `to`, in the blocks above `after` of the node in `folder`.
+/// Who has given NEURO to the key `to`, in the blocks above `after` of the node in `dir`.
 pub fn read_received_transfers(
-    folder: &Path,
+    dir: &Path,
     to: PeerId,
     after: u64,
 ) -> Result<ReceivedTransfers, Error> {
-    match open_store(folder)? {
+    match open_store(dir)? {
         Some(store) => ReceivedTransfers::find(&store.chain(), &to, after),
         None => {
-            let answer = ask(folder, &LocalRequest::Received(to, after))?;
+            let answer = ask(dir, &LocalRequest::Received(to, after))?;
             let bytes = files::read(answer.path())?.unwrap_or_default();
             borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })
         }
     }
 }
 
-/// Writes all blocks that the node in `folder` has into the file `out`. `genesis`: the text of its genesis file.
-pub fn export_chain(folder: &Path, genesis: &str, out: &Path) -> Result<(), Error> {
-    match open_store(folder)? {
+/// Writes all blocks that the node in `dir` has into the file `out`. `genesis`: the text of its genesis file.
+pub fn export_chain(dir: &Path, genesis: &str, out: &Path) -> Result<(), Error> {
+    match open_store(dir)? {
         Some(store) => write_chain(&store.chain(), genesis, out),
         None => {
-            let answer = ask(folder, &LocalRequest::Chain)?;
+            let answer = ask(dir, &LocalRequest::Chain)?;
             // Perhaps `out` is on another disk.
             let mut draft = files::create_draft(out)?;
             let copied = fs::File::open(answer.path())
@@ -122,13 +122,13 @@ pub fn export_chain(folder: &Path, genesis: &str, out: &Path) -> Result<(), Erro
     }
 }
 
-/// Gives a transaction to the node in `folder`, and waits until it is in a block. Returns its height. `None`: it is no
+/// Gives a transaction to the node in `dir`, and waits until it is in a block. Returns its height. `None`: it is no
 /// longer valid, because another one of the same key was in its block.
-pub fn submit_transaction(folder: &Path, transaction: &Transaction) -> Result<Option<u64>, Error> {
-    if open_store(folder)?.is_some() {
+pub fn submit_transaction(dir: &Path, transaction: &Transaction) -> Result<Option<u64>, Error> {
+    if open_store(dir)?.is_some() {
         return Err(Error::NotRunning);
     }
-    let answer = ask(folder, &LocalRequest::Submit(Box::new(transaction.clone())))?;
+    let answer = ask(dir, &LocalRequest::Submit(Box::new(transaction.clone())))?;
     let bytes = files::read(answer.path())?.unwrap_or_default();
     let answer: SubmitAnswer =
         borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })?;
@@ -140,8 +140,8 @@ pub fn submit_transaction(folder: &Path, transaction: &Transaction) -> Result<Op
 }
 
 /// The database of a node that does not run. `None` if it runs.
-fn open_store(folder: &Path) -> Result<Option<Store>, Error> {
-    let path = database(folder);
+fn open_store(dir: &Path) -> Result<Option<Store>, Error> {
+    let path = database(dir);
     if !path.exists() {
         return Err(Error::NotStarted);
     }
@@ -152,8 +152,8 @@ fn open_store(folder: &Path) -> Result<Option<Store>, Error> {
 }
 
 /// The folder in which a node looks for requests.
-pub(super) fn request_folder(folder: &Path) -> PathBuf {
-    folder.join("requests")
+pub(super) fn request_dir(dir: &Path) -> PathBuf {
+    dir.join("requests")
 }
 
 /// The file with the answer to the request in a file.
@@ -176,8 +176,8 @@ impl Drop for AnswerFile {
     }
 }
 
-fn ask(folder: &Path, request: &LocalRequest) -> Result<AnswerFile, Error> {
-    let dir = request_folder(folder);
+fn ask(node_dir: &Path, request: &LocalRequest) -> Result<AnswerFile, Error> {
+    let dir = request_dir(node_dir);
     files::create_dir(&dir, 0o700)?;
     let random = random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?;
     let path = dir.join(Hash(random).to_string());

@@ -60,13 +60,13 @@ impl MemberList {
     }
 
     /// Reads the file in the folder of a node. `None` if the node has not run yet.
-    pub fn read(folder: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(folder.join(FILE)).ok()?).ok()
+    pub fn read(dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&std::fs::read(dir.join(FILE)).ok()?).ok()
     }
 
-    pub(super) fn write(&self, folder: &Path) -> Result<(), Error> {
+    pub(super) fn write(&self, dir: &Path) -> Result<(), Error> {
         let text = serde_json::to_vec_pretty(self).unwrap_or_default();
-        Ok(files::replace(&folder.join(FILE), &text)?)
+        Ok(files::replace(&dir.join(FILE), &text)?)
     }
 }
 

@@ -21,7 +21,7 @@ pub struct ReceivedTransfers {
 impl ReceivedTransfers {
     /// Looks through the blocks above `after`.
     pub(super) fn find(chain: &StoredChain, to: &PeerId, after: u64) -> Result<Self, Error> {
-        let base = chain.base()?.ok_or(Error::OldFolder)?.height();
+        let base = chain.base()?.ok_or(Error::OldDir)?.height();
         let mut found = Self { height: after.max(base), amounts: BTreeMap::new() };
         while let Some((block, _)) = chain.block(found.height + 1)? {
             for transaction in &block.transactions {

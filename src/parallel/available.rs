@@ -54,8 +54,8 @@ fn address_space_left() -> Option<u64> {
 pub fn available_bytes() -> Option<u64> {
     let of_host = available_in(&fs::read_to_string("/proc/meminfo").ok()?)?;
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let of_groups = folders_in(&groups).into_iter().filter_map(|(folder, names)| {
-        let read = |name: &str| fs::read_to_string(Path::new(&folder).join(name)).ok();
+    let of_groups = dirs_in(&groups).into_iter().filter_map(|(dir, names)| {
+        let read = |name: &str| fs::read_to_string(Path::new(&dir).join(name)).ok();
         let [limit, used, stat] = [read(names[0])?, read(names[1])?, read("memory.stat")?];
         left_in(&limit, &used, &stat)
     });
@@ -93,8 +93,8 @@ fn bytes_in(text: &str, label: &str) -> Option<u64> {
 /// The directories of the memory control groups in `/proc/self/cgroup`, also of all parent groups, with
 /// the names of the files for limit, use and statistics. Version 2 has lines `0::/path`, version 1
 /// `9:memory:/path`.
-fn folders_in(groups: &str) -> Vec<(String, [&'static str; 2])> {
-    let mut folders = Vec::new();
+fn dirs_in(groups: &str) -> Vec<(String, [&'static str; 2])> {
+    let mut dirs = Vec::new();
     for line in groups.lines() {
         let mut fields = line.splitn(3, ':');
         let (Some(_), Some(controllers), Some(path)) =
@@ -111,14 +111,14 @@ fn folders_in(groups: &str) -> Vec<(String, [&'static str; 2])> {
         };
         // If the group is outside this process's view, the path begins with `..`.
         let path = path.trim_matches('/').split('/').filter(|part| !part.is_empty());
-        let mut folder = root.to_owned();
-        folders.push((folder.clone(), names));
+        let mut dir = root.to_owned();
+        dirs.push((dir.clone(), names));
         for part in path.take_while(|part| *part != "..") {
-            folder = format!("{folder}/{part}");
-            folders.push((folder.clone(), names));
+            dir = format!("{dir}/{part}");
+            dirs.push((dir.clone(), names));
         }
     }
-    folders
+    dirs
 }
 
 /// What a control group has left: its limit minus its use, without inactive file pages. `None`
@@ -160,17 +160,17 @@ mod tests {
 
     #[test]
     fn groups_of_both_versions_are_found_with_their_ancestors() {
-        let two = folders_in("0::/system.slice/slurm/job_7\n");
+        let two = dirs_in("0::/system.slice/slurm/job_7\n");
         let paths: Vec<_> = two.iter().map(|(path, _)| path.as_str()).collect();
         let root = "/sys/fs/cgroup";
         let want = ["", "/system.slice", "/system.slice/slurm", "/system.slice/slurm/job_7"];
         assert_eq!(paths, want.map(|rest| format!("{root}{rest}")));
         assert!(two.iter().all(|(_, names)| names[0] == "memory.max"));
-        let one = folders_in("11:cpu,cpuacct:/a\n9:memory:/docker/x\nnonsense\n");
+        let one = dirs_in("11:cpu,cpuacct:/a\n9:memory:/docker/x\nnonsense\n");
         assert_eq!(one.len(), 3);
         assert_eq!(one[2].0, "/sys/fs/cgroup/memory/docker/x");
         assert_eq!(one[2].1[0], "memory.limit_in_bytes");
-        assert_eq!(folders_in("0::/../other\n").len(), 1);
+        assert_eq!(dirs_in("0::/../other\n").len(), 1);
     }
 
     #[test]

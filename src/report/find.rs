@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Component, Path, PathBuf};
 
 use super::Error;
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 
 /// A directory with a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ fn search(path: &Path, depth: usize, found: &mut Vec<FoundRun>) -> Result<(), Er
         found.push(FoundRun::Simulation(path.to_owned()));
         return Ok(());
     }
-    if RunFolder::new(path).metrics().is_file() {
+    if RunDir::new(path).metrics().is_file() {
         found.push(FoundRun::Training(path.to_owned()));
         return Ok(());
     }
@@ -63,19 +63,19 @@ impl FoundRun {
 }
 
 /// Removes duplicates, however their paths were spelled.
-pub(super) fn without_repeats(folders: &mut Vec<FoundRun>) {
+pub(super) fn without_repeats(dirs: &mut Vec<FoundRun>) {
     let mut seen = BTreeSet::new();
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    folders.retain(|folder| seen.insert(real(folder.path())));
+    dirs.retain(|dir| seen.insert(real(dir.path())));
 }
 
 /// Names each run by the shortest suffix of its path that is unique.
-pub(super) fn names(folders: &[FoundRun]) -> Vec<String> {
-    let real = |folder: &FoundRun| {
-        let path = folder.path();
+pub(super) fn names(dirs: &[FoundRun]) -> Vec<String> {
+    let real = |dir: &FoundRun| {
+        let path = dir.path();
         path.canonicalize().unwrap_or_else(|_| path.to_owned())
     };
-    let paths: Vec<PathBuf> = folders.iter().map(real).collect();
+    let paths: Vec<PathBuf> = dirs.iter().map(real).collect();
     let mut parts = vec![1; paths.len()];
     loop {
         let names: Vec<_> = paths.iter().zip(&parts).map(|(path, n)| ending(path, *n)).collect();
@@ -138,9 +138,9 @@ mod tests {
         for name in ["x/run", "y/run", "y/other"] {
             fs::create_dir_all(dir.path().join(name)).unwrap();
         }
-        let mut folders = vec![at("x/run"), at("y/run"), at("y/../x/run"), at("y/other")];
-        without_repeats(&mut folders);
-        assert_eq!(names(&folders), ["x/run", "y/run", "other"]);
+        let mut dirs = vec![at("x/run"), at("y/run"), at("y/../x/run"), at("y/other")];
+        without_repeats(&mut dirs);
+        assert_eq!(names(&dirs), ["x/run", "y/run", "other"]);
         assert!(names(&[]).is_empty());
     }
 }

@@ -61,15 +61,15 @@ pub fn diagnose(paths: &[PathBuf]) -> Result<Vec<String>, Error> {
 
 /// Reads the training runs and simulations in `paths`.
 fn read_runs(paths: &[PathBuf]) -> Result<(Vec<TrainingRun>, Vec<SimulationRun>), Error> {
-    let mut folders = Vec::new();
+    let mut dirs = Vec::new();
     for path in paths {
-        find::find_runs(path, &mut folders)?;
+        find::find_runs(path, &mut dirs)?;
     }
-    find::without_repeats(&mut folders);
-    let names = find::names(&folders);
+    find::without_repeats(&mut dirs);
+    let names = find::names(&dirs);
     let (mut trained, mut simulated) = (Vec::new(), Vec::new());
-    for (folder, name) in folders.iter().zip(names) {
-        match folder {
+    for (dir, name) in dirs.iter().zip(names) {
+        match dir {
             FoundRun::Training(path) => trained.push(TrainingRun::read(path, name)?),
             FoundRun::Simulation(path) => simulated.push(SimulationRun::read(path, name)?),
         }

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_with_nothing_but_rounds_says_what_is_missing() {
+    fn a_dir_with_only_rounds_reports_what_is_missing() {
         let dir = tempfile::tempdir().unwrap();
         let row =
             |loss: &str| format!("{{\"time_s\":1,\"train_loss\":{loss},\"eval_loss\":{loss}}}\n");

@@ -10,7 +10,7 @@ use super::difference::FlatSettings;
 use super::page::Page;
 use super::steps::Steps;
 use super::{Error, diagnosis, difference, run_table};
-use crate::metrics::{EvalRecord, RunFolder, StepRecord};
+use crate::metrics::{EvalRecord, RunDir, StepRecord};
 use crate::plot::{Axis, Chart, Scale, Series};
 
 /// A run directory.
@@ -32,11 +32,11 @@ pub(super) struct TrainingRun {
 impl TrainingRun {
     /// Reads what is in the directory, which the page calls `name`.
     pub fn read(path: &Path, name: String) -> Result<Self, Error> {
-        let folder = RunFolder::new(path);
-        let steps = Steps::read(&folder.metrics())?;
+        let dir = RunDir::new(path);
+        let steps = Steps::read(&dir.metrics())?;
         let mut warnings: Vec<String> =
             steps.warnings.iter().map(|why| format!("{name}: {why}")).collect();
-        let text = fs::read_to_string(folder.config());
+        let text = fs::read_to_string(dir.config());
         let table = text.as_ref().map_err(ToString::to_string);
         let table = table.and_then(|t| t.parse::<Table>().map_err(|e| e.message().to_owned()));
         let settings = match table {
@@ -46,7 +46,7 @@ impl TrainingRun {
                 FlatSettings::new()
             }
         };
-        let device = device(&folder);
+        let device = device(&dir);
         Ok(Self { name, steps, device, text: text.ok(), settings, warnings })
     }
 
@@ -58,8 +58,8 @@ impl TrainingRun {
 }
 
 /// The run's device; runs of older versions did not record it.
-fn device(folder: &RunFolder) -> String {
-    let device = folder.read_device().map(|record| record.device);
+fn device(dir: &RunDir) -> String {
+    let device = dir.read_device().map(|record| record.device);
     device.filter(|words| !words.is_empty()).unwrap_or_else(|| difference::NONE.to_owned())
 }
 

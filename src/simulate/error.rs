@@ -45,7 +45,7 @@ pub enum Error {
     File { doing: &'static str, path: PathBuf, source: io::Error },
     /// A directory of results cannot be used.
     #[error("{}: {why}", .path.display())]
-    Folder {
+    ResultDir {
         /// The directory.
         path: PathBuf,
         /// The reason, and what would help.

@@ -25,7 +25,7 @@ mod sweep;
 pub use error::Error;
 pub use network::ExchangeRng;
 pub use objective::{NeuroLlmObjective, Objective, ToyObjective};
-pub use results::{Folder, MachineStats, PeerRecord, PeerStatus, Record, RunTotals, Summary};
+pub use results::{MachineStats, PeerRecord, PeerStatus, Record, ResultDir, RunTotals, Summary};
 pub use scenario::{
     ClusterGroup, CrashLoss, Faults, Member, NetworkConfig, ObjectiveKind, RoundConfig, Scenario,
     ScenarioInfo, Topology, Toy, ToyKind,

@@ -92,14 +92,14 @@ impl Spool {
     }
 
     /// Tells the node where the trainer keeps its states, which other members may want to audit.
-    pub fn write_trainer_folder(&self, folder: &Path) -> Result<(), Error> {
-        let folder = path::absolute(folder).unwrap_or_else(|_| folder.to_owned());
-        Ok(files::replace(&self.dir.join(TRAINER_FOLDER), folder.as_os_str().as_bytes())?)
+    pub fn write_trainer_dir(&self, dir: &Path) -> Result<(), Error> {
+        let dir = path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+        Ok(files::replace(&self.dir.join(TRAINER_DIR), dir.as_os_str().as_bytes())?)
     }
 
     /// Where the trainer keeps its states. `None` if there was none yet.
-    pub fn trainer_folder(&self) -> Option<PathBuf> {
-        let name = fs::read(self.dir.join(TRAINER_FOLDER)).ok()?;
+    pub fn trainer_dir(&self) -> Option<PathBuf> {
+        let name = fs::read(self.dir.join(TRAINER_DIR)).ok()?;
         Some(OsString::from_vec(name).into())
     }
 
@@ -302,7 +302,7 @@ const MEMBER: &str = "member";
 /// The file that is there when the membership has ended.
 const NO_MEMBER: &str = "no-member";
 /// The file with the directory where the trainer keeps its states.
-const TRAINER_FOLDER: &str = "trainer-folder";
+const TRAINER_DIR: &str = "trainer-folder";
 /// Permissions of a directory that only its owner can access.
 const OWNER_ONLY: u32 = 0o700;
 /// How often a reader refreshes a directory.

@@ -71,7 +71,7 @@ pub enum Error {
         "{} has {name} and no run; choose a directory that is empty or does not exist",
         .path.display()
     )]
-    FolderInUse {
+    DirInUse {
         /// The directory.
         path: PathBuf,
         /// One of its files.

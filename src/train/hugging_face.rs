@@ -94,7 +94,7 @@ impl Exporter {
         }
         let text = text_files(setup.loader.dataset(), &setup.plan.dims);
         let Some(text) = text else { return Ok(None) };
-        let dir = setup.folder.exports();
+        let dir = setup.dir.exports();
         for name in files::list_names(&dir)?.iter().filter(|name| name.starts_with('.')) {
             files::remove_dir(&dir.join(name))?;
         }
@@ -119,7 +119,7 @@ impl Exporter {
             Ok(saved) => {
                 if let Some((left_out, _)) = self.waiting.replace((step, saved)) {
                     let why = "writing one takes longer than train.export_every steps";
-                    observer.observe(&TrainEvent::Warning(&no_folder(left_out, why)));
+                    observer.observe(&TrainEvent::Warning(&no_dir(left_out, why)));
                 }
             }
             Err(error) => report(observer, step, Err(error.into())),
@@ -173,12 +173,12 @@ fn report(observer: &mut dyn Observer, step: u64, outcome: Result<PathBuf, Error
         Ok(path) => observer.observe(&TrainEvent::Exported { step, path: &path }),
         Err(error) => {
             let why = error_chain::messages(&error).join(": ");
-            observer.observe(&TrainEvent::Warning(&no_folder(step, &why)));
+            observer.observe(&TrainEvent::Warning(&no_dir(step, &why)));
         }
     }
 }
 
-fn no_folder(step: u64, why: &str) -> String {
+fn no_dir(step: u64, why: &str) -> String {
     format!("step {step} was not exported: {why}; `neuroshard export` can export its checkpoint")
 }
 

@@ -150,9 +150,8 @@ impl State {
     ) -> Vec<(WeightSlice<'a>, ViewMut<'a>)> {
         let Self { weights, rounded, m, v, shapes, division, .. } = self;
         let (weights, copies) = (&mut weights[b], rounded.as_mut().map(|all| &mut all[b]));
-        let (moments, grads) = ((&mut m[b], &mut v[b]), &gradients.total[b]);
-        let slices =
-            WeightSlice::from_bucket(division, weights, copies, moments, grads, &shapes[b]);
+        let (m, v, grads) = (&mut m[b], &mut v[b], &gradients.total[b]);
+        let slices = WeightSlice::from_bucket(division, weights, copies, m, v, grads, &shapes[b]);
         let mut slices = slices.into_iter().peekable();
         let mut pairs = Vec::new();
         for (name, direction) in directions.as_mut().into_named() {

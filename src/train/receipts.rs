@@ -195,7 +195,7 @@ impl ReceiptWriter {
             return Ok(None);
         }
         let (path, done, state) =
-            (setup.folder.receipts(), trainer.steps_done(), trainer.state_roots()?);
+            (setup.dir.receipts(), trainer.steps_done(), trainer.state_roots()?);
         let open = || continue_file(&path, plan, done, state);
         let opened = agree(world, setup.mesh.is_rank_zero().then(open).transpose())?;
         let (log, last) = opened.map_or((None, None), |(log, last)| (Some(log), last));

@@ -22,7 +22,7 @@ use crate::collective::{Communicator, agree};
 use crate::crypto::Hash;
 use crate::data::Batch;
 use crate::files::DirLock;
-use crate::metrics::{EvalRecord, EventFile, MetricsRecord, RunFolder, StepLog, StepRecord};
+use crate::metrics::{EvalRecord, EventFile, MetricsRecord, RunDir, StepLog, StepRecord};
 use crate::{checkpoint, metrics};
 
 /// How a run ended.
@@ -96,7 +96,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
     fn start(mut setup: RunSetup<'a>, observer: &'o mut dyn Observer) -> Result<Self, Error> {
         let (world, mut timeouts) = (setup.mesh.world().clone(), Timeouts::new(setup.deadline));
         world.set_timeout(timeouts.disk_timeout());
-        let (found, lock) = open_folder(&setup, observer)?;
+        let (found, lock) = open_run_dir(&setup, observer)?;
         let (found, parent) = open_parent(&mut setup, found)?;
         let (kernels, plan, mesh) = (setup.kernels.clone(), setup.plan, &setup.mesh);
         let (memory, layers) = (MemoryGauge::new(kernels.as_ref()), setup.layers.clone());
@@ -118,10 +118,10 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let log = agree(world.as_ref(), open_log(&setup, done))?;
         let events = agree(world.as_ref(), open_events(&setup, done))?;
         if let Some(trend) = &mut setup.loss_trend {
-            trend.resume(&setup.folder.metrics(), done, world.as_ref())?;
+            trend.resume(&setup.dir.metrics(), done, world.as_ref())?;
         }
         let receipts = ReceiptWriter::open(&setup, &trainer, observer)?;
-        let logged = metrics::last_eval_step(&setup.folder.metrics());
+        let logged = metrics::last_eval_step(&setup.dir.metrics());
         let mut run = Self {
             setup,
             world,
@@ -365,20 +365,20 @@ impl<'a, 'o> RunLoop<'a, 'o> {
 /// Creates the run directory, or finds its latest complete checkpoint; the same on all ranks. Warns
 /// of incomplete checkpoints. If all are incomplete that is an error, since starting over would be
 /// a surprise. Rank 0 also locks the directory.
-fn open_folder(
+fn open_run_dir(
     setup: &RunSetup<'_>,
     observer: &mut dyn Observer,
 ) -> Result<(Option<SavedCheckpoint>, Option<DirLock>), Error> {
-    let (world, folder) = (setup.mesh.world().as_ref(), &setup.folder);
-    let checkpoints = folder.checkpoints();
-    let anew = setup.start != StartMode::Resume || !folder.has_run();
+    let (world, dir) = (setup.mesh.world().as_ref(), &setup.dir);
+    let checkpoints = dir.checkpoints();
+    let anew = setup.start != StartMode::Resume || !dir.has_run();
     let mut anew = [u8::from(anew)];
     world.broadcast(0, &mut anew)?;
     let prepared = match (setup.mesh.is_rank_zero(), anew[0] == 1) {
         (false, _) => Ok(None),
-        (true, true) => create_folder(folder, observer).map(Some),
+        (true, true) => create_run_dir(dir, observer).map(Some),
         // Lock first: another process's unfinished checkpoint must not be removed.
-        (true, false) => lock(folder, observer).and_then(|lock| {
+        (true, false) => lock(dir, observer).and_then(|lock| {
             checkpoint::remove_unfinished(&checkpoints)?;
             Ok(Some(lock))
         }),
@@ -410,8 +410,8 @@ fn open_folder(
 }
 
 /// Locks the directory, waiting a little for a process that is just exiting.
-fn lock(folder: &RunFolder, observer: &mut dyn Observer) -> Result<DirLock, Error> {
-    let path = folder.path();
+fn lock(dir: &RunDir, observer: &mut dyn Observer) -> Result<DirLock, Error> {
+    let path = dir.path();
     let notify = |owner: &str| {
         let (path, seconds) = (path.display(), LOCK_TIMEOUT.as_secs());
         observer.observe(&TrainEvent::Warning(&format!(
@@ -444,7 +444,7 @@ fn open_parent(
 
 /// Grows the checkpoint of a smaller model into the first one of this run. Collective.
 fn grow(setup: &RunSetup<'_>, saved: &SavedCheckpoint) -> Result<SavedCheckpoint, Error> {
-    let (world, checkpoints) = (setup.mesh.world().as_ref(), setup.folder.checkpoints());
+    let (world, checkpoints) = (setup.mesh.world().as_ref(), setup.dir.checkpoints());
     let attachments = setup.attachments.clone();
     let grown = if setup.mesh.is_rank_zero() {
         growth::grow(saved, setup.plan, &setup.config, attachments, &checkpoints).map(drop)
@@ -456,22 +456,22 @@ fn grow(setup: &RunSetup<'_>, saved: &SavedCheckpoint) -> Result<SavedCheckpoint
     Ok(SavedCheckpoint::open_on_all_ranks(&path, world)?)
 }
 
-/// Checks that a new run may use `folder`: it must not hold a run, or anything else.
-pub fn check_unused(folder: &RunFolder) -> Result<(), Error> {
-    let path = folder.path().to_owned();
-    if folder.has_run() {
+/// Checks that a new run may use `dir`: it must not hold a run, or anything else.
+pub fn check_unused(dir: &RunDir) -> Result<(), Error> {
+    let path = dir.path().to_owned();
+    if dir.has_run() {
         return Err(Error::RunExists { path });
     }
-    folder.other_contents().map_or(Ok(()), |name| Err(Error::FolderInUse { path, name }))
+    dir.other_contents().map_or(Ok(()), |name| Err(Error::DirInUse { path, name }))
 }
 
 /// Creates and locks the directory of a new run.
-fn create_folder(folder: &RunFolder, observer: &mut dyn Observer) -> Result<DirLock, Error> {
-    check_unused(folder)?;
-    fs::create_dir_all(folder.path()).map_err(Error::file("create", folder.path()))?;
-    let lock = lock(folder, observer)?;
+fn create_run_dir(dir: &RunDir, observer: &mut dyn Observer) -> Result<DirLock, Error> {
+    check_unused(dir)?;
+    fs::create_dir_all(dir.path()).map_err(Error::file("create", dir.path()))?;
+    let lock = lock(dir, observer)?;
     // Another process may have started a run here at the same time.
-    check_unused(folder)?;
+    check_unused(dir)?;
     Ok(lock)
 }
 

@@ -8,9 +8,9 @@ pub(super) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog
     if !setup.mesh.is_rank_zero() {
         return Ok(None);
     }
-    setup.folder.write_config(&setup.config)?;
+    setup.dir.write_config(&setup.config)?;
     write_device(setup)?;
-    let path = setup.folder.metrics();
+    let path = setup.dir.metrics();
     StepLog::resume(&path, done).map(Some).map_err(Error::file("open", &path))
 }
 
@@ -19,9 +19,9 @@ pub(super) fn open_events(setup: &RunSetup<'_>, done: u64) -> Result<Option<Even
     if !setup.mesh.is_rank_zero() || !setup.metrics.tensorboard {
         return Ok(None);
     }
-    let folder = setup.folder.path();
-    let new = EventFile::create(folder, done + 1);
-    new.map(Some).map_err(Error::file("create an event file in", folder))
+    let dir = setup.dir.path();
+    let new = EventFile::create(dir, done + 1);
+    new.map(Some).map_err(Error::file("create an event file in", dir))
 }
 
 /// Records this rank's device, and the kernel choices made so far.
@@ -32,5 +32,5 @@ pub(super) fn write_device(setup: &RunSetup<'_>) -> Result<(), Error> {
         version: env!("CARGO_PKG_VERSION").into(),
         decisions: setup.kernels.decisions(),
     };
-    Ok(setup.folder.write_device(&record)?)
+    Ok(setup.dir.write_device(&record)?)
 }

@@ -39,7 +39,7 @@ impl Saver {
         let comm = setup.mesh.world().split_with_own_timeout(0)?;
         comm.set_timeout(timeouts.disk_timeout());
         let keep = setup.plan.train.keep_checkpoints;
-        let mut background = BackgroundWriter::new(&setup.folder.checkpoints(), keep, comm)?;
+        let mut background = BackgroundWriter::new(&setup.dir.checkpoints(), keep, comm)?;
         background.reserve(&trainer.contents(&setup.config, &setup.attachments).slices);
         let exporter = agree(setup.mesh.world().as_ref(), Exporter::new(setup, saved.as_ref()))?;
         let exporting = setup.plan.train.export_every > 0;

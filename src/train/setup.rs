@@ -10,7 +10,7 @@ use super::{LossTrend, Plan};
 use crate::checkpoint::Attachment;
 use crate::data::Loader;
 use crate::metrics;
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::ops::Kernels;
 use crate::parallel::Mesh;
 
@@ -28,7 +28,7 @@ pub struct RunSetup<'a> {
     /// The order of the data.
     pub loader: &'a Loader,
     /// The run directory, which all ranks must see.
-    pub folder: RunFolder,
+    pub dir: RunDir,
     /// The settings in force, as TOML.
     pub config: String,
     /// What is recorded beside `metrics.jsonl`.

@@ -107,7 +107,8 @@ impl<'a> WeightSlice<'a> {
         division: &ZeroLayout,
         weights: &'a mut Bucket<Tensor>,
         copies: Option<&'a mut Bucket<Tensor>>,
-        (m, v): (&'a mut Bucket<Tensor>, &'a mut Bucket<Tensor>),
+        m: &'a mut Bucket<Tensor>,
+        v: &'a mut Bucket<Tensor>,
         grads: &'a Option<Bucket<Tensor>>,
         shapes: &Bucket<Vec<usize>>,
     ) -> Vec<Self> {
@@ -204,10 +205,10 @@ impl State {
         let all = gradients.total.iter().zip(moments).zip(&self.shapes).skip(first);
         let mut rounded = rounded.into_iter().flatten();
         let mut moved: Vec<(&AdamWStep, Vec<_>)> = Vec::new();
-        for (bucket, ((grads, moments), shapes)) in buckets.iter_mut().zip(all) {
+        for (bucket, ((grads, (m, v)), shapes)) in buckets.iter_mut().zip(all) {
             let copies = rounded.next();
             let slices =
-                WeightSlice::from_bucket(&self.division, bucket, copies, moments, grads, shapes);
+                WeightSlice::from_bucket(&self.division, bucket, copies, m, v, grads, shapes);
             for WeightSlice { name, weight, m, v, grad, copy, .. } in slices {
                 let Some(step) = steps.adamw(&name) else { continue };
                 let tensors = step.tensors(&name, weight, m, v, grad, copy);

@@ -32,12 +32,12 @@ impl GpuMonitor {
     pub fn new() -> Self {
         let known = Arc::new(Mutex::new(Vec::new()));
         let (asking, end) = mpsc::channel::<()>();
-        let (answered, first) = mpsc::channel();
+        let (polled, first) = mpsc::channel();
         let shared = known.clone();
         let ask = move || {
             while let Some(found) = query_nvidia_smi() {
                 *shared.lock().unwrap_or_else(PoisonError::into_inner) = found;
-                let _ = answered.send(());
+                let _ = polled.send(());
                 if end.recv_timeout(PERIOD) == Err(mpsc::RecvTimeoutError::Disconnected) {
                     break;
                 }
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_read() {
+    fn responses_are_parsed() {
         let text = "0, NVIDIA H200, 97, 61234, 143771\n1, NVIDIA H200, [N/A], 5, 143771\nno GPU\n";
         let found = parse_gpus(text);
         assert_eq!(found.len(), 2);

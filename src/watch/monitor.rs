@@ -10,12 +10,12 @@ use super::Error;
 use super::history::History;
 use super::machine::{MachineMonitor, MachineUsage};
 use crate::checkpoint;
-use crate::metrics::{FileChange, RunFolder, TailReader};
+use crate::metrics::{FileChange, RunDir, TailReader};
 
 /// A run that is being watched.
 #[derive(Debug)]
 pub struct RunMonitor {
-    folder: RunFolder,
+    dir: RunDir,
     tail: TailReader,
     machine: MachineMonitor,
     pub(super) status: RunStatus,
@@ -43,26 +43,26 @@ pub(super) struct RunStatus {
 }
 
 impl RunMonitor {
-    /// The run of `train` in `folder`, which may just have begun.
-    pub fn open(folder: &Path) -> Result<Self, Error> {
-        fs::metadata(folder).map_err(Error::read(folder))?;
-        let run = RunFolder::new(folder);
+    /// The run of `train` in `dir`, which may just have begun.
+    pub fn open(dir: &Path) -> Result<Self, Error> {
+        fs::metadata(dir).map_err(Error::read(dir))?;
+        let run = RunDir::new(dir);
         if !run.metrics().is_file() && !run.config().is_file() {
-            let remedy = if folder.join("rounds.jsonl").is_file() {
+            let remedy = if dir.join("rounds.jsonl").is_file() {
                 "it is a simulation; `neuroshard report` shows it".to_owned()
             } else {
-                remedy(folder)
+                remedy(dir)
             };
-            return Err(Error::NoRun { path: folder.to_owned(), remedy });
+            return Err(Error::NoRun { path: dir.to_owned(), remedy });
         }
-        let status = RunStatus { name: folder.display().to_string(), ..RunStatus::default() };
+        let status = RunStatus { name: dir.display().to_string(), ..RunStatus::default() };
         let tail = TailReader::new(&run.metrics());
-        Ok(Self { folder: run, tail, machine: MachineMonitor::new(), status })
+        Ok(Self { dir: run, tail, machine: MachineMonitor::new(), status })
     }
 
     /// Reads what is new.
     pub fn refresh(&mut self) -> Result<(), Error> {
-        let path = self.folder.metrics();
+        let path = self.dir.metrics();
         let new_lines = self.tail.read_new().map_err(Error::read(&path))?;
         if new_lines.change == FileChange::Replaced {
             (self.status.history, self.status.unreadable) = (History::default(), 0);
@@ -71,18 +71,18 @@ impl RunMonitor {
         new_lines.lines.into_iter().for_each(|line| self.status.history.add(line));
         self.status.since_last_line = age(&path);
         // A resume may write them anew, with other values.
-        self.status.steps = steps(&self.folder.config());
-        self.status.device = device(&self.folder);
-        self.status.checkpoint = newest_checkpoint(&self.folder.checkpoints());
+        self.status.steps = steps(&self.dir.config());
+        self.status.device = device(&self.dir);
+        self.status.checkpoint = newest_checkpoint(&self.dir.checkpoints());
         self.status.usage = self.machine.measure();
         Ok(())
     }
 }
 
 /// Which directories inside could have been meant.
-fn remedy(folder: &Path) -> String {
-    let inside = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut runs: Vec<_> = inside.filter(|path| RunFolder::new(path).metrics().is_file()).collect();
+fn remedy(dir: &Path) -> String {
+    let inside = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut runs: Vec<_> = inside.filter(|path| RunDir::new(path).metrics().is_file()).collect();
     runs.sort();
     match runs.as_slice() {
         [] => "name the run.dir of a run".to_owned(),
@@ -107,8 +107,8 @@ fn steps(config: &Path) -> Option<[f64; 2]> {
 }
 
 /// What the run computes on, in its own words.
-fn device(folder: &RunFolder) -> String {
-    let Some(record) = folder.read_device() else { return String::new() };
+fn device(dir: &RunDir) -> String {
+    let Some(record) = dir.read_device() else { return String::new() };
     let version = match record.version.as_str() {
         "" => String::new(),
         version => format!("neuroshard {version}"),
@@ -118,9 +118,9 @@ fn device(folder: &RunFolder) -> String {
 }
 
 /// The newest of the checkpoints in a directory.
-fn newest_checkpoint(folder: &Path) -> Option<(String, Duration, usize)> {
-    let steps = checkpoint::list_steps(folder).ok()?;
-    let newest = checkpoint::path_for_step(folder, *steps.last()?);
+fn newest_checkpoint(dir: &Path) -> Option<(String, Duration, usize)> {
+    let steps = checkpoint::list_steps(dir).ok()?;
+    let newest = checkpoint::path_for_step(dir, *steps.last()?);
     let name = newest.file_name()?.to_string_lossy().into_owned();
     Some((name, age(&newest)?, steps.len()))
 }
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn other_folders_are_rejected_with_a_remedy() {
+    fn other_dirs_are_rejected_with_a_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let refused = |path: &Path| RunMonitor::open(path).unwrap_err().to_string();
         assert!(refused(dir.path()).contains("name the run.dir"));

@@ -6,8 +6,8 @@ use crate::process::neuroshard;
 
 #[test]
 fn kernels_are_measured_into_a_table_lines_of_json_and_a_picture() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = |name: &str| folder.path().join(name).display().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str| dir.path().join(name).display().to_string();
     let (json, svg) = (file("rows.jsonl"), file("roof.svg"));
     let mut args = vec!["bench", "kernels", "--quick", "--op", "swiglu,matmul"];
     args.extend(["--shape", "7x40,5x6x7", "--dtype", "f32,bf16", "--json", &json, "--svg", &svg]);

@@ -5,7 +5,7 @@ use std::fs;
 use crate::process::{metrics, neuroshard, shell, state_hash, train};
 
 #[test]
-fn a_run_folder_holds_what_the_guide_says() {
+fn a_run_dir_matches_the_guide() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     let sets = ["train.checkpoint_every=5", "train.keep_checkpoints=2", "train.eval_every=10"];
@@ -51,13 +51,13 @@ fn what_a_machine_decides_never_shows_in_the_state() {
 }
 
 #[test]
-fn the_commands_on_a_checkpoint_answer() {
+fn the_commands_on_a_checkpoint_succeed() {
     for profile in ["bf16", "tc"] {
-        the_commands_answer(profile);
+        the_commands_succeed(profile);
     }
 }
 
-fn the_commands_answer(profile: &str) {
+fn the_commands_succeed(profile: &str) {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     let ran = train(&dir, &["train.steps=20", &format!("numerics.profile={profile}")]).ok();

@@ -15,7 +15,7 @@ fn root_of(stdout: &str) -> &str {
 }
 
 #[test]
-fn a_folder_is_shown_verified_and_proved() {
+fn a_dir_is_shown_verified_and_proved() {
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("a.txt"), text()).unwrap();

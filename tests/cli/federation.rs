@@ -129,10 +129,11 @@ fn a_refused_localnet_writes_nothing() {
 }
 
 #[test]
-fn a_localnet_ends_with_its_training_and_starts_again_without_its_liar() {
+fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
     let temp = tempfile::tempdir().unwrap();
     let again = ["localnet", "--dir", "f", "--minutes", "5", "--lie", "false_step"];
-    let sets = "model.width=16 model.layers=1 model.ffn=32 train.seq_len=16 train.batch_sequences=2 outer.inner_steps=2 \
+    let sets = "model.width=16 model.layers=1 model.ffn=32 train.seq_len=16 \
+                train.batch_sequences=2 outer.inner_steps=2 \
                 train.steps=60 federation.audit_percent=50";
     let sets: Vec<_> = sets.split_whitespace().flat_map(|set| ["--set", set]).collect();
     for args in [[&again[..], &sets].concat(), again.to_vec()] {

@@ -12,7 +12,7 @@ fn with_sets(dir: &Path, command: &[&str], sets: &[&str]) -> Ran {
 }
 
 #[test]
-fn a_grown_run_answers_as_before_and_learns_on() {
+fn a_grown_run_keeps_its_outputs_and_continues_learning() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let constant = ["optim.schedule=constant", "optim.warmup_steps=2"];

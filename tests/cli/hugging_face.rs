@@ -70,7 +70,7 @@ fn a_run_comes_back_to_the_bit() {
 }
 
 #[test]
-fn training_goes_on_from_an_imported_folder() {
+fn training_continues_from_an_imported_model() {
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     let (texts, data, run, hf, back) = (at("t"), at("d"), at("r"), at("hf"), at("b"));
@@ -122,7 +122,7 @@ fn training_goes_on_from_an_imported_folder() {
 }
 
 #[test]
-fn a_bad_folder_leaves_nothing_behind() {
+fn a_bad_dir_leaves_nothing_behind() {
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     let (run, hf, out) = (at("run"), at("hf"), at("out"));

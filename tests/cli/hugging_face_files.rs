@@ -61,7 +61,7 @@ fn read(path: &str) -> Value {
 
 /// Also after more training, and after a resume of that.
 #[test]
-fn what_a_folder_says_comes_back() {
+fn model_metadata_round_trips() {
     let model = Model::new();
     let hf = model.at("hf");
     model.change("config.json", |config| {
@@ -178,7 +178,7 @@ fn documents_end_with_the_token_that_the_files_name() {
 }
 
 #[test]
-fn folders_are_written_during_a_training() {
+fn dirs_are_written_during_a_run() {
     let temp = tempfile::tempdir().unwrap();
     let (run, again) = (temp.path().join("run"), temp.path().join("again"));
     let sets = ["train.steps=8", "train.export_every=3", "train.keep_exports=2"];

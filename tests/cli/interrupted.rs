@@ -94,8 +94,8 @@ fn a_closed_terminal_does_not_lose_the_run() {
     sleep(Duration::from_millis(50));
     send("-HUP", &child);
     assert_eq!(child.wait().unwrap().code(), Some(85));
-    let folder = temp.path().to_str().unwrap();
-    neuroshard(&["checkpoint", "verify", folder]).ok();
+    let dir = temp.path().to_str().unwrap();
+    neuroshard(&["checkpoint", "verify", dir]).ok();
 }
 
 #[test]

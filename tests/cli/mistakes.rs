@@ -10,7 +10,7 @@ use crate::process::{PROGRAM, neuroshard, shell};
 use crate::starts::{prepare, run_in, train_args};
 
 #[test]
-fn a_wrong_folder_is_told_from_a_damaged_one() {
+fn a_wrong_dir_is_distinguished_from_a_damaged_one() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
@@ -26,7 +26,7 @@ fn a_wrong_folder_is_told_from_a_damaged_one() {
         &["export", "--hf=hf"],
         &["train", "more", "--from"],
     ] {
-        let on = |folder: &str| run_in(dir, &[command, &[folder]].concat());
+        let on = |name: &str| run_in(dir, &[command, &[name]].concat());
         on("runs/boks").refused(1, &["no such directory runs/boks", "did you mean runs/books?"]);
         on("text.txt").refused(1, &["text.txt is a file", "expected a run directory"]);
         on("data").refused(1, &["data is a dataset", "train runs/NAME --set data.dir=data"]);

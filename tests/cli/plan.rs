@@ -80,7 +80,8 @@ fn what_does_not_fit_is_refused_with_the_table() {
 
 #[test]
 fn a_remedy_that_changes_the_bits_says_so() {
-    let plan = "plan --preset 125m --ranks 1 --memory 6GiB --micro-batch 16 --set train.seq_len=1024 \
+    let plan = "plan --preset 125m --ranks 1 --memory 6GiB --micro-batch 16 \
+                --set train.seq_len=1024 \
                 --set parallel.shards=1 --set numerics.profile=tc";
     let ran = neuroshard(&plan.split_whitespace().collect::<Vec<_>>());
     ran.refused(1, &["train.micro_batch_sequences = 4 (not for a run that has begun)"]);

@@ -23,25 +23,25 @@ fn gz(text: &str) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-fn prepare(folder: &Path, out: &str, rest: &[&str]) -> crate::process::Ran {
-    let out = folder.with_file_name(out);
-    let args = ["data", "prepare", folder.to_str().unwrap(), "--out", out.to_str().unwrap()];
+fn prepare(dir: &Path, out: &str, rest: &[&str]) -> crate::process::Ran {
+    let out = dir.with_file_name(out);
+    let args = ["data", "prepare", dir.to_str().unwrap(), "--out", out.to_str().unwrap()];
     neuroshard(&[&args[..], &["--vocab-size", "300"], rest].concat())
 }
 
 #[test]
-fn a_folder_of_compressed_json_is_read_and_the_next_command_trains_on_it() {
+fn a_dir_of_compressed_json_is_read_and_the_next_command_trains_on_it() {
     let temp = tempfile::tempdir().unwrap();
-    let folder = temp.path().join("c4");
-    fs::create_dir(&folder).unwrap();
+    let dir = temp.path().join("c4");
+    fs::create_dir(&dir).unwrap();
     let packed = gz(&records());
-    fs::write(folder.join("c4-train.00000-of-00001.json.gz"), &packed).unwrap();
-    fs::write(folder.join("README.txt"), "About the data.").unwrap();
-    fs::write(folder.join("._README.txt"), b"\0\x05\x16\x07").unwrap();
+    fs::write(dir.join("c4-train.00000-of-00001.json.gz"), &packed).unwrap();
+    fs::write(dir.join("README.txt"), "About the data.").unwrap();
+    fs::write(dir.join("._README.txt"), b"\0\x05\x16\x07").unwrap();
     // The README alone is not the data.
-    prepare(&folder, "wrong", &[]).refused(1, &["README.txt", "no field \"text\"", "\"body\""]);
-    prepare(&folder, "wrong", &["--field", "bdy"]).refused(1, &["did you mean \"body\"?"]);
-    let ran = prepare(&folder, "data", &["--field", "body"]).ok();
+    prepare(&dir, "wrong", &[]).refused(1, &["README.txt", "no field \"text\"", "\"body\""]);
+    prepare(&dir, "wrong", &["--field", "bdy"]).refused(1, &["did you mean \"body\"?"]);
+    let ran = prepare(&dir, "data", &["--field", "body"]).ok();
     assert!(ran.stdout.contains("1 jsonl+gz, 1 txt"), "{}", ran.stdout);
     assert!(ran.stderr.contains("skipped 1 file (a hidden"), "{}", ran.stderr);
 
@@ -53,8 +53,8 @@ fn a_folder_of_compressed_json_is_read_and_the_next_command_trains_on_it() {
     shell(&format!("cd \"$1\" && {command} {sets}"), &[temp.path().to_str().unwrap()]).ok();
 
     // A download that broke off.
-    fs::write(folder.join("more.json.gz"), &packed[..packed.len() / 2]).unwrap();
-    prepare(&folder, "cut", &["--field", "body"])
+    fs::write(dir.join("more.json.gz"), &packed[..packed.len() / 2]).unwrap();
+    prepare(&dir, "cut", &["--field", "body"])
         .refused(1, &["more.json.gz, line ", "truncated", "--max-bad-records 1"]);
-    prepare(&folder, "cut", &["--field", "body", "--max-bad-records", "1"]).ok();
+    prepare(&dir, "cut", &["--field", "body", "--max-bad-records", "1"]).ok();
 }

@@ -43,7 +43,7 @@ fn contains(bytes: &[u8], text: &str) -> bool {
 }
 
 #[test]
-fn answers_are_those_of_the_server_and_nobody_on_the_way_reads_them() {
+fn completions_match_the_server_and_are_private_in_transit() {
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("run");
     train(&run, &["train.steps=2"]).ok();
@@ -57,7 +57,10 @@ fn answers_are_those_of_the_server_and_nobody_on_the_way_reads_them() {
     let secret = "He was a secret. ";
     let body = |stream: bool| {
         let messages = json!([{ "role": "user", "content": "She" }]);
-        json!({ "messages": messages, "seed": 3, "max_tokens": 25, "stream": stream, "user": secret.repeat(200) })
+        json!({
+            "messages": messages, "seed": 3, "max_tokens": 25, "stream": stream,
+            "user": secret.repeat(200),
+        })
     };
     let (direct, passed) = (server.ask(CHAT, &body(false)), proxy.ask(CHAT, &body(false)));
     assert_eq!(
@@ -155,15 +158,16 @@ async fn mirror(request: Request<Incoming>) -> Response<Full<Bytes>> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.unwrap().to_bytes();
     let headers = head.headers.iter().map(|(name, value)| (name.as_str(), value.to_str().unwrap()));
-    let answer = match head.uri.path() {
+    let reply = match head.uri.path() {
         "/v1/models" => json!({ "data": [{
-            "id": "a\u{1b}[2Jb", "context_length": 9, "hash": "0".repeat(64), "neuro_per_1000_tokens": "0.5",
+            "id": "a\u{1b}[2Jb", "context_length": 9, "hash": "0".repeat(64),
+            "neuro_per_1000_tokens": "0.5",
         }] }),
         path => {
             json!({ "path": path, "headers": headers.collect::<Vec<_>>(), "length": body.len() })
         }
     };
-    let mut response = Response::new(Full::from(answer.to_string()));
+    let mut response = Response::new(Full::from(reply.to_string()));
     response.headers_mut().insert("content-type", "text/html".parse().unwrap());
     response.headers_mut().insert("set-cookie", "a=b".parse().unwrap());
     response
@@ -182,12 +186,12 @@ fn the_server_learns_who_pays_and_nothing_else() {
 
     let head = "Authorization: Bearer sk-other\r\nCookie: a=b\r\nUser-Agent: me\r\n";
     let ask = |proxy: &Server, head: &str| {
-        let (code, answer) = proxy.send(&proxy.request("POST /v1/completions?a=b", head, b"12345"));
-        assert_eq!(code, "200", "{answer}");
-        let answer = serde_json::from_str::<Value>(&answer).unwrap();
-        assert_eq!((&answer["path"], &answer["length"]), (&json!(TEXT), &json!(5)));
+        let (code, reply) = proxy.send(&proxy.request("POST /v1/completions?a=b", head, b"12345"));
+        assert_eq!(code, "200", "{reply}");
+        let reply = serde_json::from_str::<Value>(&reply).unwrap();
+        assert_eq!((&reply["path"], &reply["length"]), (&json!(TEXT), &json!(5)));
         let headers =
-            serde_json::from_value::<Vec<(String, String)>>(answer["headers"].clone()).unwrap();
+            serde_json::from_value::<Vec<(String, String)>>(reply["headers"].clone()).unwrap();
         let names =
             headers.iter().map(|(name, _)| &name[..]).filter(|name| *name != "authorization");
         assert_eq!(names.collect::<Vec<_>>(), ["host", "content-length"]);
@@ -208,9 +212,9 @@ fn the_server_learns_who_pays_and_nothing_else() {
     // A server must not be able to show pages that belong to this machine.
     let mut stream = TcpStream::connect(&free.address).unwrap();
     stream.write_all(&free.request("GET /page", "", b"")).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    assert!(answer.contains("application/json") && !answer.contains("cookie"), "{answer}");
+    let mut reply = String::new();
+    stream.read_to_string(&mut reply).unwrap();
+    assert!(reply.contains("application/json") && !reply.contains("cookie"), "{reply}");
 }
 
 #[test]

@@ -18,10 +18,11 @@ fn simulation(
     seed: u64,
     losses: &[f64],
 ) {
-    let folder = dir.join(name);
-    fs::create_dir_all(&folder).unwrap();
+    let run = dir.join(name);
+    fs::create_dir_all(&run).unwrap();
     let mut scenario = format!(
-        "[scenario]\nname = \"s\"\nseed = {seed}\n[aggregate]\nrule = \"{rule}\"\n[[clusters]]\ncount = {}\n",
+        "[scenario]\nname = \"s\"\nseed = {seed}\n[aggregate]\nrule = \"{rule}\"\n\
+         [[clusters]]\ncount = {}\n",
         8 - attack.1
     );
     if attack.1 > 0 {
@@ -31,21 +32,23 @@ fn simulation(
             attack.1, attack.0
         );
     }
-    fs::write(folder.join("scenario.toml"), scenario).unwrap();
+    fs::write(run.join("scenario.toml"), scenario).unwrap();
     let mut rounds = String::new();
     for (i, loss) in losses.iter().enumerate() {
         let loss = if loss.is_finite() { loss.to_string() } else { "null".to_owned() };
         let _ = writeln!(
             rounds,
-            "{{\"exchange\":{i},\"tokens\":{},\"time_s\":{},\"bytes_up\":1000,\"train_loss\":{loss},\
-             \"eval_loss\":{loss},\"utilization\":0.9,\"rejected\":1,\"skipped\":null,\"peers\":[]}}",
+            "{{\"exchange\":{i},\"tokens\":{},\"time_s\":{},\"bytes_up\":1000,\
+             \"train_loss\":{loss},\
+             \"eval_loss\":{loss},\"utilization\":0.9,\"rejected\":1,\
+             \"skipped\":null,\"peers\":[]}}",
             1000 * (i + 1),
             10.0 * (i + 1) as f64 + seed as f64
         );
     }
-    fs::write(folder.join("rounds.jsonl"), rounds).unwrap();
+    fs::write(run.join("rounds.jsonl"), rounds).unwrap();
     let ending = if losses.last().is_some_and(|l| l.is_finite()) { "finished" } else { "diverged" };
-    fs::write(folder.join("summary.json"), format!("{{\"ending\":\"{ending}\"}}")).unwrap();
+    fs::write(run.join("summary.json"), format!("{{\"ending\":\"{ending}\"}}")).unwrap();
 }
 
 /// A falling curve that ends at `end`.
@@ -72,17 +75,19 @@ fn sweep(dir: &Path) {
 
 /// A run of `train` with a line for each of `steps`.
 fn training(dir: &Path, name: &str, steps: usize) {
-    let folder = dir.join(name);
-    fs::create_dir_all(&folder).unwrap();
-    fs::write(folder.join("config.toml"), format!("[run]\nseed = {}\n", name.len())).unwrap();
+    let run = dir.join(name);
+    fs::create_dir_all(&run).unwrap();
+    fs::write(run.join("config.toml"), format!("[run]\nseed = {}\n", name.len())).unwrap();
     let mut lines = String::with_capacity(200 * steps);
     for i in 1..=steps {
         let loss = 4.0 + 6.0 / (1.0 + i as f64 / 50.0) + 0.05 * ((i * 37) % 11) as f64;
         let loss = if i % 977 == 500 { "null".to_owned() } else { format!("{loss:.4}") };
         let _ = writeln!(
             lines,
-            "{{\"kind\":\"step\",\"step\":{i},\"loss\":{loss},\"lr\":{:e},\"grad_norm\":{},\"skipped\":false,\
-             \"tokens\":{},\"step_ms\":12.5,\"exchange_ms\":0.0,\"tokens_per_s\":{},\"gflops\":1.0,\"mfu\":null}}",
+            "{{\"kind\":\"step\",\"step\":{i},\"loss\":{loss},\"lr\":{:e},\"grad_norm\":{},\
+             \"skipped\":false,\
+             \"tokens\":{},\"step_ms\":12.5,\"exchange_ms\":0.0,\"tokens_per_s\":{},\
+             \"gflops\":1.0,\"mfu\":null}}",
             1e-3 * (i.min(100) as f64 / 100.0),
             1.0 + (i % 7) as f64,
             8192 * i,
@@ -93,7 +98,7 @@ fn training(dir: &Path, name: &str, steps: usize) {
                 writeln!(lines, "{{\"kind\":\"eval\",\"step\":{i},\"loss\":4.5,\"eval_ms\":5.0}}");
         }
     }
-    fs::write(folder.join("metrics.jsonl"), lines).unwrap();
+    fs::write(run.join("metrics.jsonl"), lines).unwrap();
 }
 
 fn page(paths: &[PathBuf]) -> String {
@@ -119,9 +124,9 @@ fn diagnosis(
     held_out: impl Fn(f64) -> f64,
 ) -> String {
     let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path().join("run");
-    fs::create_dir(&folder).unwrap();
-    fs::write(folder.join("config.toml"), sets).unwrap();
+    let run = dir.path().join("run");
+    fs::create_dir(&run).unwrap();
+    fs::write(run.join("config.toml"), sets).unwrap();
     let mut lines = String::new();
     for i in 1..=200 {
         let done = f64::from(i) / 200.0;
@@ -137,9 +142,9 @@ fn diagnosis(
             let _ = writeln!(lines, "{{\"kind\":\"eval\",\"step\":{i},\"loss\":{loss}}}");
         }
     }
-    fs::write(folder.join("metrics.jsonl"), lines).unwrap();
-    let all = report::diagnose(std::slice::from_ref(&folder)).unwrap();
-    let html = page(&[folder]);
+    fs::write(run.join("metrics.jsonl"), lines).unwrap();
+    let all = report::diagnose(std::slice::from_ref(&run)).unwrap();
+    let html = page(&[run]);
     assert!(all.iter().all(|what| html.contains(&what.replace('"', "&quot;"))), "{all:?}");
     all.join("\n")
 }
@@ -268,17 +273,14 @@ fn tables_begin_with_the_losses_and_name_what_is_common() {
 #[test]
 fn nothing_from_a_file_becomes_markup() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path().join("run <b>&\"' x");
-    fs::create_dir_all(&folder).unwrap();
+    let run = dir.path().join("run <b>&\"' x");
+    fs::create_dir_all(&run).unwrap();
     let quoted = serde_json::to_string(EVIL).unwrap();
-    fs::write(folder.join("rounds.jsonl"), "{\"eval_loss\":3,\"skipped\":\"</p>\"}\n<script>\n")
+    fs::write(run.join("rounds.jsonl"), "{\"eval_loss\":3,\"skipped\":\"</p>\"}\n<script>\n")
         .unwrap();
-    fs::write(
-        folder.join("scenario.toml"),
-        format!("x = {quoted}\n[aggregate]\nrule = {quoted}\n"),
-    )
-    .unwrap();
-    fs::write(folder.join("summary.json"), format!("{{\"scenario\":{quoted}}}")).unwrap();
+    fs::write(run.join("scenario.toml"), format!("x = {quoted}\n[aggregate]\nrule = {quoted}\n"))
+        .unwrap();
+    fs::write(run.join("summary.json"), format!("{{\"scenario\":{quoted}}}")).unwrap();
     let other = dir.path().join("other");
     fs::create_dir_all(&other).unwrap();
     fs::write(other.join("rounds.jsonl"), "{\"eval_loss\":3}\n").unwrap();
@@ -300,7 +302,7 @@ fn nothing_from_a_file_becomes_markup() {
 }
 
 #[test]
-fn folders_with_little_or_nothing_are_told() {
+fn empty_and_incomplete_dirs_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str, file: &str, text: &str| {
         fs::create_dir_all(dir.path().join(name)).unwrap();
@@ -337,11 +339,11 @@ fn the_command_writes_the_page_or_says_why_not() {
     let dir = tempfile::tempdir().unwrap();
     training(dir.path(), "run", 20);
     let out = dir.path().join("page.html");
-    let run = |folder: &str| {
+    let run = |name: &str| {
         Command::new(env!("CARGO_BIN_EXE_neuroshard"))
             .args(["report", "--title", "my page", "--out"])
             .arg(&out)
-            .arg(dir.path().join(folder))
+            .arg(dir.path().join(name))
             .output()
             .expect("the program starts")
     };
@@ -349,13 +351,13 @@ fn the_command_writes_the_page_or_says_why_not() {
         assert!(run("run").status.success());
         assert!(fs::read_to_string(&out).unwrap().contains("<title>my page</title>"));
     }
-    let folder = Command::new(env!("CARGO_BIN_EXE_neuroshard"))
+    let output = Command::new(env!("CARGO_BIN_EXE_neuroshard"))
         .args(["report", "--out"])
         .args([dir.path(), &dir.path().join("run")])
         .output()
         .expect("the program starts");
-    assert_eq!(folder.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&folder.stderr).contains("is a directory; name a file"));
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("is a directory; name a file"));
     let failed = run("missing");
     assert_eq!(failed.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&failed.stderr).contains("missing"));
@@ -384,9 +386,11 @@ fn a_real_browser_shows_the_page() {
         .replace("default-src 'none'; style-src 'unsafe-inline'", "script-src 'unsafe-inline'")
         .replace(
             "</body>",
-            "<script>window.onload=()=>{const flat=[...document.querySelectorAll('.chart > svg')].filter(\
+            "<script>window.onload=()=>{const flat=\
+             [...document.querySelectorAll('.chart > svg')].filter(\
              s=>!s.closest('details:not([open])')&&(s.getBoundingClientRect().width<200||\
-             s.getBoundingClientRect().height<100)).length;const pushed=[...document.querySelectorAll('.scroll')].filter(\
+             s.getBoundingClientRect().height<100)).length;\
+             const pushed=[...document.querySelectorAll('.scroll')].filter(\
              s=>s.clientWidth&&innerWidth>1000&&s.scrollWidth>s.clientWidth).length;\
              document.title='flat '+flat+' pushed '+pushed+' wide '+\
              (document.documentElement.scrollWidth-window.innerWidth)+' svg '+\

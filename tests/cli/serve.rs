@@ -47,10 +47,10 @@ impl Server {
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         // The server may close the connection before it has read everything.
         _ = stream.write_all(bytes);
-        let mut answer = Vec::new();
-        _ = stream.read_to_end(&mut answer);
-        let answer = String::from_utf8(answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
+        let mut reply = Vec::new();
+        _ = stream.read_to_end(&mut reply);
+        let reply = String::from_utf8(reply).unwrap();
+        let (head, body) = reply.split_once("\r\n\r\n").unwrap_or((&reply, ""));
         let code = head.split(' ').nth(1).unwrap_or("").to_owned();
         match head.to_lowercase().contains("transfer-encoding: chunked") {
             true => (code, without_chunks(body)),
@@ -71,9 +71,9 @@ impl Server {
 
     #[track_caller]
     pub fn ask(&self, path: &str, body: &Value) -> Value {
-        let (code, answer) = self.post(path, body);
-        assert_eq!(code, "200", "{body}: {answer}");
-        serde_json::from_str(&answer).unwrap()
+        let (code, reply) = self.post(path, body);
+        assert_eq!(code, "200", "{body}: {reply}");
+        serde_json::from_str(&reply).unwrap()
     }
 }
 
@@ -99,7 +99,7 @@ pub const TEXT: &str = "/v1/completions";
 pub const CHAT: &str = "/v1/chat/completions";
 
 #[test]
-fn answers_are_those_of_generate_and_can_be_verified() {
+fn completions_match_generate_and_can_be_verified() {
     let temp = tempfile::tempdir().unwrap();
     let (run, other) = (temp.path().join("first run"), temp.path().join("other"));
     train(&run, &["train.steps=5"]).ok();
@@ -139,22 +139,25 @@ fn answers_are_those_of_generate_and_can_be_verified() {
             "1",
         ])
     };
-    let body = json!({ "prompt": ["He", "", "Tom"], "n": 2, "echo": true, "max_tokens": 30, "stop": ["."] });
-    let answer = server.ask(TEXT, &body);
-    let choices = answer["choices"].as_array().unwrap();
+    let body = json!({
+        "prompt": ["He", "", "Tom"], "n": 2, "echo": true, "max_tokens": 30, "stop": ["."],
+    });
+    let reply = server.ask(TEXT, &body);
+    let choices = reply["choices"].as_array().unwrap();
     assert_eq!(choices.len(), 6);
     assert!(choices[0]["text"].as_str().unwrap().starts_with("He"));
     assert!(choices.iter().all(|choice| !choice["text"].as_str().unwrap().contains('.')));
-    verify(&answer.to_string(), &run).ok();
+    verify(&reply.to_string(), &run).ok();
     let tokens = server.ask(TEXT, &json!({ "prompt": [[5, 6], [7]] }));
     assert_eq!(tokens["neuroshard"]["choices"][1]["prompt_tokens"], json!([7]));
-    verify(&answer.to_string(), &other).refused(2, &["is from model"]);
+    verify(&reply.to_string(), &other).refused(2, &["is from model"]);
 
     // A chat, at once and in parts.
     let body = |stream: bool| {
         let messages = json!([{ "role": "user", "content": [{ "type": "text", "text": "She" }] }]);
         json!({
-            "messages": messages, "seed": 3, "max_completion_tokens": 25, "temperature": 0.5, "stream": stream,
+            "messages": messages, "seed": 3, "max_completion_tokens": 25, "temperature": 0.5,
+            "stream": stream,
             "stream_options": { "include_usage": true }, "user": "me", "tools": [],
         })
     };
@@ -276,7 +279,7 @@ fn bad_requests_get_errors_and_hurt_nobody() {
 }
 
 #[test]
-fn an_answer_ends_when_its_client_leaves() {
+fn a_completion_ends_when_its_client_disconnects() {
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("run");
     train(&run, &["train.steps=2"]).ok();

@@ -26,7 +26,8 @@ fn said(output: &Output) -> String {
 fn offered(script: &Path, words: &[&str]) -> Option<Vec<String>> {
     let ask = r#"
         source "$1"; shift
-        complete -p neuroshard | grep -q -- '-F _neuroshard' || { echo "nothing is registered" >&2; exit 1; }
+        complete -p neuroshard | grep -q -- '-F _neuroshard' ||
+            { echo "nothing is registered" >&2; exit 1; }
         COMP_WORDS=(neuroshard "$@"); COMP_CWORD=$#
         _neuroshard neuroshard "${COMP_WORDS[COMP_CWORD]}" "${COMP_WORDS[COMP_CWORD - 1]}"
         printf '%s\n' "${COMPREPLY[@]}""#;

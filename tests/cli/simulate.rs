@@ -7,7 +7,8 @@ use crate::process::{Ran, neuroshard};
 
 const TOY: &str = "[scenario]\nname = \"little\"\nobjective = \"toy\"\n[train]\nsteps = 40\n\
                    [outer]\ninner_steps = 10\n[codec]\nkind = \"f32\"\n\
-                   [[clusters]]\ncount = 4\n[[clusters]]\ncount = 1\nattack = { kind = \"noise\" }\n";
+                   [[clusters]]\ncount = 4\n\
+                   [[clusters]]\ncount = 1\nattack = { kind = \"noise\" }\n";
 
 struct Dir(tempfile::TempDir);
 
@@ -98,7 +99,7 @@ fn finished_runs_are_kept_and_others_start_again() {
 }
 
 #[test]
-fn a_run_can_be_run_again_from_its_folder() {
+fn a_run_can_be_repeated_from_its_dir() {
     let dir = Dir::new();
     dir.run("out", &["--set", "clusters.1.attack.kind=zero"]).ok();
     let all = results(&dir.path("out"));

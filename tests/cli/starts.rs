@@ -68,7 +68,7 @@ fn resume_needs_a_run_and_names_the_nearest() {
 }
 
 #[test]
-fn a_folder_with_other_files_is_never_written_into() {
+fn a_dir_with_other_files_is_never_written_into() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
@@ -82,7 +82,7 @@ fn a_folder_with_other_files_is_never_written_into() {
 }
 
 #[test]
-fn a_run_goes_on_from_any_folder_and_after_a_move() {
+fn a_run_resumes_from_any_dir_and_after_a_move() {
     let temp = tempfile::tempdir().unwrap();
     let (home, other) = (temp.path().join("home"), temp.path().join("other"));
     fs::create_dir_all(&home).unwrap();

@@ -83,7 +83,8 @@ fn a_tilde_is_the_home_and_a_limit_on_addresses_is_one_on_memory() {
     assert!(shown.contains("\"/home/anna/r\""), "{shown}");
     let temp = tempfile::tempdir().unwrap();
     run_in(temp.path(), &["train", "~/r"]).refused(1, &["without ~"]);
-    let script = "ulimit -v 1000000; RAYON_NUM_THREADS=1 \"$PROGRAM\" train \"$1\" --set model.preset=125m \
+    let script = "ulimit -v 1000000; RAYON_NUM_THREADS=1 \"$PROGRAM\" train \"$1\" \
+                  --set model.preset=125m \
                   --set device.kind=cpu --set device.threads=1";
     shell(script, &[temp.path().to_str().unwrap()]).refused(1, &["memory"]);
 }

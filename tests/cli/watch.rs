@@ -45,10 +45,10 @@ pub fn new_terminal() -> (OwnedFd, File) {
 }
 
 /// Starts `watch` on a terminal.
-fn start_watch(folder: &Path, tty: &File, errors: Stdio) -> Child {
+fn start_watch(dir: &Path, tty: &File, errors: Stdio) -> Child {
     let end = || Stdio::from(tty.try_clone().unwrap());
     let mut command = Command::new(PROGRAM);
-    command.arg("watch").arg(folder).env("TERM", "xterm-256color");
+    command.arg("watch").arg(dir).env("TERM", "xterm-256color");
     command.stdin(end()).stdout(end()).stderr(errors).spawn().unwrap()
 }
 
@@ -63,10 +63,10 @@ struct OnTerminal {
 }
 
 impl OnTerminal {
-    fn start(folder: &Path) -> Self {
+    fn start(dir: &Path) -> Self {
         let (main, tty) = new_terminal();
         let before = termios::tcgetattr(&tty).unwrap();
-        let child = start_watch(folder, &tty, Stdio::piped());
+        let child = start_watch(dir, &tty, Stdio::piped());
         let (keys, seen) = (File::from(main), Arc::new(Mutex::new(Vec::new())));
         let (mut screen, into) = (keys.try_clone().unwrap(), seen.clone());
         std::thread::spawn(move || {
@@ -227,8 +227,8 @@ fn one_picture_goes_into_a_pipe() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     train(&dir, &["train.eval_every=20"]).ok();
-    let folder = dir.to_str().unwrap();
-    let ran = neuroshard(&["watch", "--once", folder]).ok();
+    let path = dir.to_str().unwrap();
+    let ran = neuroshard(&["watch", "--once", path]).ok();
     for words in [
         "step 40 of 40 (100%), done",
         "held out    loss ",
@@ -239,7 +239,7 @@ fn one_picture_goes_into_a_pipe() {
         assert!(ran.stdout.contains(words), "no `{words}` in\n{}", ran.stdout);
     }
     assert!(!ran.stdout.contains('\u{1b}'), "{}", ran.stdout);
-    let narrow = neuroshard(&["watch", "--once", "--width", "60", "--height", "20", folder]).ok();
+    let narrow = neuroshard(&["watch", "--once", "--width", "60", "--height", "20", path]).ok();
     assert_eq!(narrow.stdout.lines().count(), 20);
     assert!(narrow.stdout.lines().all(|line| line.chars().count() <= 60));
 }
@@ -261,10 +261,10 @@ fn gpus_are_told_where_the_driver_tells() {
 #[test]
 fn without_a_terminal_or_a_run_it_says_what_to_do() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path().to_str().unwrap();
-    neuroshard(&["watch", folder]).refused(1, &["has no run", "name the run.dir"]);
+    let path = dir.path().to_str().unwrap();
+    neuroshard(&["watch", path]).refused(1, &["has no run", "name the run.dir"]);
     neuroshard(&["watch", "--once", "no/such"]).refused(1, &["no such directory no/such"]);
-    neuroshard(&["watch", "--width", "50", folder]).refused(2, &["--once"]);
+    neuroshard(&["watch", "--width", "50", path]).refused(2, &["--once"]);
     made(dir.path(), 1);
-    neuroshard(&["watch", folder]).refused(1, &["not a terminal", "watch --once"]);
+    neuroshard(&["watch", path]).refused(1, &["not a terminal", "watch --once"]);
 }

@@ -264,7 +264,7 @@ fn refused(outcomes: Vec<Result<(PathBuf, Hash), Error>>) -> String {
 }
 
 #[test]
-fn a_folder_that_one_rank_does_not_share_is_named() {
+fn a_dir_that_one_rank_does_not_share_is_named() {
     let (ours, theirs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let way = Way { ranks: 4, stages: 1 };
     State::at(1).write(ours.path(), way);

@@ -448,7 +448,8 @@ proptest! {
         let element = permutation.get(position).unwrap();
         prop_assert!(element < n);
         prop_assert_eq!(permutation.position_of(element), Some(position));
-        prop_assert_eq!(permutation.get(permutation.position_of(position).unwrap()), Some(position));
+        let inverse = permutation.position_of(position).unwrap();
+        prop_assert_eq!(permutation.get(inverse), Some(position));
     }
 
     #[test]
@@ -459,7 +460,9 @@ proptest! {
 
     #[test]
     /// Also of tokens that no story has.
-    fn words_of_the_language_come_back(seed: u64, tokens in prop::collection::vec(0u32..5000, 0..50)) {
+    fn words_of_the_language_come_back(
+        seed: u64, tokens in prop::collection::vec(0u32..5000, 0..50),
+    ) {
         let config = Config { synthetic_seed: seed, ..Config::default() };
         let dataset = Dataset::open(&config, 5000).unwrap();
         let text = dataset.decode(&tokens).unwrap();

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use half::bf16;
 use neuroshard::export;
-use neuroshard::export::{Contents, Error, ExportDtype, HfConfig, HfFolder, Weight, weights};
+use neuroshard::export::{Contents, Error, ExportDtype, HfConfig, HfDir, Weight, weights};
 use neuroshard::model::Dims;
 use proptest::prelude::*;
 
@@ -57,12 +57,12 @@ fn check(dims: Dims, dtype: ExportDtype, max_file_bytes: u64) -> usize {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("hf");
     let files = export(&dir, dims, dtype, max_file_bytes).unwrap();
-    let folder = HfFolder::open(&dir).unwrap();
-    assert_eq!(*folder.model(), HfConfig { dims, positions: 64, eos_token: Some(0) });
-    assert_eq!(folder.weights(), weights(&dims));
-    for weight in folder.weights() {
+    let opened = HfDir::open(&dir).unwrap();
+    assert_eq!(*opened.model(), HfConfig { dims, positions: 64, eos_token: Some(0) });
+    assert_eq!(opened.weights(), weights(&dims));
+    for weight in opened.weights() {
         let mut values = vec![f32::NAN; weight.shape.iter().product()];
-        folder.read(weight, &mut values).unwrap();
+        opened.read(weight, &mut values).unwrap();
         for (i, got) in values.iter().enumerate() {
             let want = match dtype {
                 ExportDtype::F32 => value(weight, i),
@@ -71,7 +71,7 @@ fn check(dims: Dims, dtype: ExportDtype, max_file_bytes: u64) -> usize {
             assert_eq!(got.to_bits(), want.to_bits(), "{} {i}: {got} {want}", weight.name);
         }
     }
-    assert_eq!(folder.tokenizer().unwrap().unwrap().1, b"{}");
+    assert_eq!(opened.tokenizer().unwrap().unwrap().1, b"{}");
     assert_eq!(std::fs::read_dir(temp.path()).unwrap().count(), 1, "something is left behind");
     files
 }
@@ -180,7 +180,7 @@ fn refused(max_file_bytes: u64, change: impl FnOnce(&Path), words: &[&str]) {
     let dir = temp.path().join("hf");
     export(&dir, UNTIED, ExportDtype::F32, max_file_bytes).unwrap();
     change(&dir);
-    let error = HfFolder::open(&dir).unwrap_err().to_string();
+    let error = HfDir::open(&dir).unwrap_err().to_string();
     for word in words {
         assert!(error.contains(word), "no `{word}` in: {error}");
     }
@@ -268,7 +268,7 @@ fn damaged_files_are_refused() {
 }
 
 #[test]
-fn an_index_that_lies_is_refused() {
+fn an_inconsistent_index_is_rejected() {
     let at = |dir: &Path, i: usize| {
         let mut names: Vec<_> =
             std::fs::read_dir(dir).unwrap().map(|e| e.unwrap().path()).collect();
@@ -339,13 +339,13 @@ fn damage_never_panics() {
                 let mut bad = good.clone();
                 bad[i * 37 % good.len().min(2400)] = (i * 101 + 13) as u8;
                 std::fs::write(&path, &bad).unwrap();
-                let Ok(folder) = HfFolder::open(&dir) else {
+                let Ok(opened) = HfDir::open(&dir) else {
                     refusals += 1;
                     continue;
                 };
-                for weight in folder.weights() {
+                for weight in opened.weights() {
                     let mut values = vec![0.0; weight.shape.iter().product()];
-                    let _ = folder.read(weight, &mut values);
+                    let _ = opened.read(weight, &mut values);
                 }
             }
             std::fs::write(&path, &good).unwrap();

@@ -125,25 +125,21 @@ impl Base {
     }
 
     /// Prepares a folder of these files: the manifest, and what is said to be left out.
-    fn prepare_folder(&self, files: &[(&str, &[u8])]) -> Result<(Manifest, String), DataError> {
-        let folder = TempDir::new_in(self.dir.path()).unwrap();
-        let root = folder.path().join("in");
+    fn prepare_dir(&self, files: &[(&str, &[u8])]) -> Result<(Manifest, String), DataError> {
+        let dir = TempDir::new_in(self.dir.path()).unwrap();
+        let root = dir.path().join("in");
         for (name, bytes) in files {
             let path = root.join(name);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, bytes).unwrap();
         }
         let said = Mutex::new(String::new());
-        let manifest = prepare(
-            &[root],
-            &folder.path().join("out"),
-            &options(self.tokenizer()),
-            &|progress| {
+        let manifest =
+            prepare(&[root], &dir.path().join("out"), &options(self.tokenizer()), &|progress| {
                 if let PrepareStage::LeftOut(left_out) = progress.stage {
                     *said.lock().unwrap() = left_out.to_string();
                 }
-            },
-        )?;
+            })?;
         Ok((manifest, said.into_inner().unwrap()))
     }
 
@@ -325,7 +321,7 @@ fn files_are_known_by_their_contents() {
         ("0a1b2c", fs::read(base.path("t")).unwrap()),
     ];
     for (name, bytes) in forms {
-        let (manifest, said) = base.prepare_folder(&[(name, &bytes)]).unwrap();
+        let (manifest, said) = base.prepare_dir(&[(name, &bytes)]).unwrap();
         assert_eq!(manifest.shards, base.manifest.shards, "{name}");
         assert_eq!(said, "", "{name}");
     }
@@ -336,7 +332,7 @@ fn files_are_known_by_their_contents() {
 fn texts_are_read_whatever_their_ending() {
     let base = Base::new();
     let text = documents().join("\n");
-    let want = base.prepare_folder(&[("a.txt", text.as_bytes())]).unwrap().0;
+    let want = base.prepare_dir(&[("a.txt", text.as_bytes())]).unwrap().0;
     let packed = gz(text.as_bytes());
     let marked = ["\u{feff}", &text].concat();
     for (name, bytes) in [
@@ -346,7 +342,7 @@ fn texts_are_read_whatever_their_ending() {
         ("a.txt.gz", &packed),
         ("notepad.txt", marked.as_bytes()),
     ] {
-        let (manifest, _) = base.prepare_folder(&[(name, bytes)]).unwrap();
+        let (manifest, _) = base.prepare_dir(&[(name, bytes)]).unwrap();
         assert_eq!(manifest.shards, want.shards, "{name}");
     }
 }
@@ -356,17 +352,17 @@ fn what_is_no_data_is_passed_over_and_listed() {
     let base = Base::new();
     let lines = lines(&documents());
     let data = ("part-0.jsonl", &lines[..]);
-    let alone = base.prepare_folder(&[data]).unwrap().0;
+    let alone = base.prepare_dir(&[data]).unwrap().0;
     // What a system leaves in one copy of the data and not in another does not change the root.
     let left =
         [data, ("._part-0.jsonl", b"\0\x05\x16\x07"), ("_SUCCESS", b""), ("part-1.jsonl", b"")];
-    let (manifest, said) = base.prepare_folder(&left).unwrap();
+    let (manifest, said) = base.prepare_dir(&left).unwrap();
     assert_eq!(manifest.root, alone.root);
     for words in ["2 files (a hidden", "in/._part-0.jsonl, in/_SUCCESS", "1 file (empty)"] {
         assert!(said.contains(words), "no `{words}` in: {said}");
     }
     let beside = [data, ("README", b"About"), ("x/get.py", b"import os"), ("a.pdf", b"%PDF-1.4")];
-    let (manifest, said) = base.prepare_folder(&beside).unwrap();
+    let (manifest, said) = base.prepare_dir(&beside).unwrap();
     assert_eq!(manifest.shards, alone.shards);
     for words in ["in/README", "get.py", "a.pdf", "metadata of the dataset", "pdftotext"] {
         assert!(said.contains(words), "no `{words}` in: {said}");
@@ -374,7 +370,7 @@ fn what_is_no_data_is_passed_over_and_listed() {
     let filter = manifest.filters.unwrap().pop().unwrap();
     assert_eq!(filter.dropped, 3);
     assert!(filter.name.contains("in/README"), "{}", filter.name);
-    let error = base.prepare_folder(&[("a.pdf", b"%PDF-1.4"), ("b.txt", b"")]).unwrap_err();
+    let error = base.prepare_dir(&[("a.pdf", b"%PDF-1.4"), ("b.txt", b"")]).unwrap_err();
     let error = error.to_string();
     assert!(error.contains("a.pdf: a PDF") && error.contains("b.txt: empty"), "{error}");
 }
@@ -385,7 +381,7 @@ fn records_that_cannot_be_read_are_counted_up_to_a_limit() {
     let good = lines(&documents());
     let bad = b"{\"text\": \"caf\xe9\"}\n{\"txt\": 1}\n{\"text\": [\"a\"]}\n{\"text\": \"cut o";
     let mixed = [&b"{\"score\": NaN, \"text\": \"\"}\n"[..], &good, bad].concat();
-    let (manifest, said) = base.prepare_folder(&[("a.jsonl", &mixed)]).unwrap();
+    let (manifest, said) = base.prepare_dir(&[("a.jsonl", &mixed)]).unwrap();
     assert_eq!(manifest.shards, base.manifest.shards);
     let filter = &manifest.filters.as_ref().unwrap()[2];
     assert_eq!((filter.version, filter.dropped), (1, 4));

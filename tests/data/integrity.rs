@@ -129,7 +129,7 @@ fn downgrade(dir: &Path) {
 }
 
 #[test]
-fn folders_of_version_1_give_the_same_sequences() {
+fn dirs_of_version_1_give_the_same_sequences() {
     let (_dir, out) = prepared();
     let open = || {
         let config = Config { dir: Some(out.clone()), ..Config::default() };
@@ -449,7 +449,8 @@ proptest! {
     #[test]
     fn assignments_invert(
         seed: u64, sequences in 1u64..=1 << 40, peers in 1u64..2000, inner_steps in 1u64..1000,
-        shards in 1u64..32, rows in 1u64..64, first in 0u64..1 << 30, at: [u64; 4], round in 0u64..1 << 20,
+        shards in 1u64..32, rows in 1u64..64, first in 0u64..1 << 30, at: [u64; 4],
+        round in 0u64..1 << 20,
     ) {
         let assignment = Assignment {
             seed, sequences, peers, inner_steps, batch_sequences: shards * rows, shards, first,
@@ -471,7 +472,9 @@ proptest! {
 
     /// Every field that users write changes the root.
     #[test]
-    fn edited_manifests_have_another_root(name in ".{0,20}", licence in ".{0,20}", source in ".{0,20}") {
+    fn edited_manifests_have_another_root(
+        name in ".{0,20}", licence in ".{0,20}", source in ".{0,20}",
+    ) {
         use std::sync::LazyLock;
         static MANIFEST: LazyLock<Manifest> = LazyLock::new(|| {
             let (_dir, out) = prepared();

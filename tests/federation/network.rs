@@ -26,7 +26,7 @@ struct Node {
     id: PeerId,
     network: Network,
     received: mpsc::Receiver<(PeerId, Vec<u8>)>,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Node {
@@ -35,9 +35,9 @@ impl Node {
     }
 
     async fn start_with(number: u8, change: impl FnOnce(&mut Config)) -> Self {
-        let folder = TempDir::new().unwrap();
-        let (network, received) = start(number, folder.path(), change).await;
-        Self { id: network.address().peer, network, received, _folder: folder }
+        let dir = TempDir::new().unwrap();
+        let (network, received) = start(number, dir.path(), change).await;
+        Self { id: network.address().peer, network, received, _dir: dir }
     }
 
     fn peer(&self, id: PeerId) -> PeerInfo {
@@ -55,12 +55,12 @@ impl Node {
 
 async fn start(
     number: u8,
-    folder: &Path,
+    dir: &Path,
     change: impl FnOnce(&mut Config),
 ) -> (Network, mpsc::Receiver<(PeerId, Vec<u8>)>) {
     let mut config = Config::new(FEDERATION, "127.0.0.1:0".parse().unwrap());
     change(&mut config);
-    let store = Arc::new(BlobStore::open(folder).unwrap());
+    let store = Arc::new(BlobStore::open(dir).unwrap());
     Network::start(config, &SigningKey::from_secret(&[number; 32]), store).await.unwrap()
 }
 
@@ -364,8 +364,8 @@ async fn only_members_are_connected() {
 async fn a_taken_port_is_named() {
     let node = Node::start(1).await;
     let port = node.network.address().sockets[0];
-    let (folder, key) = (TempDir::new().unwrap(), SigningKey::from_secret(&[2; 32]));
-    let store = Arc::new(BlobStore::open(folder.path()).unwrap());
+    let (dir, key) = (TempDir::new().unwrap(), SigningKey::from_secret(&[2; 32]));
+    let store = Arc::new(BlobStore::open(dir.path()).unwrap());
     let error = Network::start(Config::new(FEDERATION, port), &key, store).await.unwrap_err();
     let text = error.to_string();
     assert!(text.contains(&port.to_string()) && text.contains("in use"), "{text}");
@@ -443,8 +443,8 @@ async fn a_restarted_node_continues_a_fetch() {
     let holder = Node::start_with(1, slow).await;
     let bytes = blob(12 * MIB);
     let (hash, size) = (holder.add_blob(&bytes).await, bytes.len() as u64);
-    let folder = TempDir::new().unwrap();
-    let (node, _received) = start(2, folder.path(), |_| {}).await;
+    let dir = TempDir::new().unwrap();
+    let (node, _received) = start(2, dir.path(), |_| {}).await;
     let members = [holder.network.address(), node.address()];
     holder.network.set_members(&members);
     node.set_members(&members);
@@ -461,7 +461,7 @@ async fn a_restarted_node_continues_a_fetch() {
     }
     drop(node);
 
-    let (node, _received) = start(2, folder.path(), |_| {}).await;
+    let (node, _received) = start(2, dir.path(), |_| {}).await;
     assert!(node.blobs().list().is_empty());
     assert_eq!(node.blobs().list_partial().unwrap(), [hash]);
     let members = [holder.network.address(), node.address()];
@@ -474,9 +474,9 @@ async fn a_restarted_node_continues_a_fetch() {
     assert!(node.blobs().read(hash).unwrap().unwrap() == bytes);
     drop(node);
 
-    let store = BlobStore::open(folder.path()).unwrap();
+    let store = BlobStore::open(dir.path()).unwrap();
     assert_eq!(store.list(), [(hash, size)]);
     assert!(store.list_partial().unwrap().is_empty());
     store.remove(hash).unwrap();
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }

@@ -70,9 +70,9 @@ fn sockets_keep_the_contract_of_links() {
 #[test]
 fn groups_over_sockets_keep_the_contract_of_communicators() {
     for ranks in [2, 4] {
-        let folder = tempfile::tempdir().unwrap();
-        let links = met(&Endpoint::File(folder.path().join("meet")), ranks);
-        let left = folder.path().read_dir().unwrap().count();
+        let dir = tempfile::tempdir().unwrap();
+        let links = met(&Endpoint::File(dir.path().join("meet")), ranks);
+        let left = dir.path().read_dir().unwrap().count();
         assert_eq!(left, 0, "the rendezvous file goes when all have met");
         run("all", &links, |link| {
             let comm = new_group(link.clone(), (0..ranks as u64).collect()).unwrap();
@@ -83,23 +83,23 @@ fn groups_over_sockets_keep_the_contract_of_communicators() {
 
 #[test]
 fn missing_ranks_are_named_to_all_who_came() {
-    let folder = tempfile::tempdir().unwrap();
-    let endpoints = [Endpoint::Address(free_address()), Endpoint::File(folder.path().join("meet"))];
+    let dir = tempfile::tempdir().unwrap();
+    let endpoints = [Endpoint::Address(free_address()), Endpoint::File(dir.path().join("meet"))];
     for endpoint in endpoints {
         for result in meet(&endpoint, &[0, 2], 4, SHORT) {
             let error = result.unwrap_err().to_string();
             assert!(error.contains("ranks 1, 3 did not connect within 2.0 s"), "{error}");
         }
     }
-    let left = folder.path().read_dir().unwrap().count();
+    let left = dir.path().read_dir().unwrap().count();
     assert_eq!(left, 0, "a rendezvous that failed leaves no file");
 }
 
 #[test]
 fn a_missing_first_rank_is_named_with_the_place() {
     let address = free_address();
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("meet");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("meet");
     let cases = [
         (Endpoint::Address(address.clone()), address),
         (Endpoint::File(file.clone()), format!("a file {}-test", file.display())),
@@ -112,10 +112,10 @@ fn a_missing_first_rank_is_named_with_the_place() {
 
 #[test]
 fn a_dead_file_of_an_earlier_attempt_is_said_to_be_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let endpoint = Endpoint::File(folder.path().join("meet"));
+    let dir = tempfile::tempdir().unwrap();
+    let endpoint = Endpoint::File(dir.path().join("meet"));
     let rendezvous = at(&endpoint, 1, 2);
-    let file = rendezvous.file(&folder.path().join("meet"));
+    let file = rendezvous.file(&dir.path().join("meet"));
     let nobody = free_address().parse().unwrap();
     rendezvous.publish(&file, &[1; 16], vec![nobody]).unwrap();
     let error = meet(&endpoint, &[1], 2, SHORT).remove(0).unwrap_err().to_string();
@@ -126,8 +126,8 @@ fn a_dead_file_of_an_earlier_attempt_is_said_to_be_one() {
 
 #[test]
 fn a_file_of_another_job_stops_every_rank() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("meet");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("meet");
     let other = Rendezvous { job: Some("other".into()), ..at(&Endpoint::File(path.clone()), 0, 2) };
     // The same name, as if a user gave it to two jobs.
     let file = at(&Endpoint::File(path.clone()), 0, 2).file(&path);
@@ -258,8 +258,8 @@ fn spawn(mode: &str, rank: usize, ranks: usize, rendezvous: &str) -> Child {
         .unwrap()
 }
 
-fn processes(mode: &str, folder: &Path) -> Vec<Child> {
-    let rendezvous = format!("file://{}", folder.join("meet").display());
+fn processes(mode: &str, dir: &Path) -> Vec<Child> {
+    let rendezvous = format!("file://{}", dir.join("meet").display());
     (0..3).map(|rank| spawn(mode, rank, 3, &rendezvous)).collect()
 }
 
@@ -273,24 +273,24 @@ fn ends(children: Vec<Child>) -> Vec<(Option<i32>, String)> {
 
 #[test]
 fn an_abort_ends_every_process_with_its_code() {
-    let folder = tempfile::tempdir().unwrap();
-    for (code, text) in ends(processes("abort", folder.path())) {
+    let dir = tempfile::tempdir().unwrap();
+    for (code, text) in ends(processes("abort", dir.path())) {
         assert_eq!(code, Some(9), "{text}");
     }
 }
 
 #[test]
 fn a_panic_ends_every_process() {
-    let folder = tempfile::tempdir().unwrap();
-    for (code, text) in ends(processes("panic", folder.path())) {
+    let dir = tempfile::tempdir().unwrap();
+    for (code, text) in ends(processes("panic", dir.path())) {
         assert_eq!(code, Some(101), "{text}");
     }
 }
 
 #[test]
 fn a_killed_process_is_named_by_the_others() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut children = processes("wait", folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut children = processes("wait", dir.path());
     let mut last = children.pop().unwrap();
     // The rank is killed when it prints that all are connected.
     let mut lines = std::io::BufRead::lines(std::io::BufReader::new(last.stdout.take().unwrap()));

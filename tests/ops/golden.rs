@@ -5,7 +5,7 @@ use std::path::Path;
 use half::bf16;
 use neuroshard::backend::cpu::tc::sum;
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
-use neuroshard::export::HfFolder;
+use neuroshard::export::HfDir;
 use neuroshard::model::{
     ActivationMode, Activations, BlockParams, Dims, MicroBatch, NeuroLlm, Params,
 };
@@ -33,8 +33,8 @@ struct Llama {
 const LLAMAS: [&str; 3] = ["llama-groups-of-three", "llama-tied", "llama-long"];
 
 fn llama(name: &'static str) -> Llama {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let bytes = std::fs::read(folder.join(name).with_extension("safetensors")).unwrap();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
+    let bytes = std::fs::read(dir.join(name).with_extension("safetensors")).unwrap();
     let file = SafeTensors::deserialize(&bytes).unwrap();
     let (_, header) = SafeTensors::read_metadata(&bytes).unwrap();
     let made = &header.metadata().as_ref().unwrap()["made"];
@@ -185,20 +185,20 @@ fn hugging_face_llamas_give_the_references() {
 
 /// A folder that transformers wrote itself: f16, tied, in several files.
 #[test]
-fn a_folder_of_transformers_gives_its_logits() {
+fn a_transformers_model_gives_its_logits() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/hf-folder");
-    let folder = HfFolder::open(&dir).unwrap();
-    let dims = folder.model().dims;
-    assert_eq!(folder.dtypes(), [("f16", 20)]);
+    let opened = HfDir::open(&dir).unwrap();
+    let dims = opened.model().dims;
+    assert_eq!(opened.dtypes(), [("f16", 20)]);
     assert_eq!((dims.heads, dims.kv_heads, dims.tied, dims.rope_base), (6, 2, true, 20_000.0));
-    assert_eq!((folder.model().positions, folder.model().eos_token), (40, Some(3)));
+    assert_eq!((opened.model().positions, opened.model().eos_token), (40, Some(3)));
     let said = std::fs::read_to_string(dir.join("logits.json")).unwrap();
     let said: serde_json::Value = serde_json::from_str(&said).unwrap();
     let tokens: Vec<u32> = serde_json::from_value(said["tokens"].clone()).unwrap();
     let logits: Vec<Vec<f64>> = serde_json::from_value(said["logits"].clone()).unwrap();
-    let mut weights = folder.weights().iter().map(|weight| {
+    let mut weights = opened.weights().iter().map(|weight| {
         let mut tensor = Tensor::zeros(DType::F32, &weight.shape);
-        folder.read(weight, tensor.host_mut()).unwrap();
+        opened.read(weight, tensor.host_mut()).unwrap();
         tensor
     });
     let params = Params::shapes(&dims).map(|_, _| weights.next().unwrap());

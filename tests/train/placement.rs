@@ -117,7 +117,8 @@ proptest! {
                     prop_assert_eq!(range.start, next);
                     prop_assert!(!range.is_empty());
                     next = range.end;
-                    let need = RankMemory::predict(&input.job, &place_at(&input, stage, range.len()));
+                    let place = place_at(&input, stage, range.len());
+                    let need = RankMemory::predict(&input.job, &place);
                     prop_assert_eq!(need, placement.memory[stage]);
                     prop_assert!(need.total() <= placement.available_bytes[stage]);
                 }

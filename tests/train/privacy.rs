@@ -78,7 +78,7 @@ fn the_smallest_noise_has_the_epsilon_that_was_asked_for() {
 }
 
 #[test]
-fn extreme_trainings_have_an_answer() {
+fn extreme_runs_have_a_result() {
     for (rate, noise, steps, delta, low, high) in [
         (0.01, 1.0, 0, 1e-5, 0.0, 0.0),
         (0.0, 0.0, 100, 1e-5, 0.0, 0.0),

@@ -11,7 +11,7 @@ use neuroshard::collective::Communicator;
 use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::data::{Dataset, Loader};
-use neuroshard::metrics::RunFolder;
+use neuroshard::metrics::RunDir;
 use neuroshard::parallel::Mesh;
 use neuroshard::train::{
     Error, Plan, RunEnding, RunOutcome, RunSetup, SilentObserver, StartMode, StopReasons,
@@ -68,7 +68,7 @@ fn run_rank(
         mesh,
         layers,
         loader: &loader,
-        folder: RunFolder::new(dir),
+        dir: RunDir::new(dir),
         config: config.to_toml().unwrap(),
         metrics: config.metrics.clone(),
         attachments: Vec::new(),

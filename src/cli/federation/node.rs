@@ -202,7 +202,7 @@ pub fn first_model(genesis: &Genesis, threads: usize) -> Result<OuterModel, Fail
 /// node has had before. The path is absolute, because jobs begin in other folders.
 fn with_data(mut genesis: Genesis, args: &Args, dir: &Path) -> Result<Genesis, Failure> {
     let named = genesis.data.dir.take();
-    let found = args.data.clone().or(named.clone().filter(|folder| folder.is_dir()));
+    let found = args.data.clone().or(named.clone().filter(|dir| dir.is_dir()));
     let found = found.map(std::path::absolute).transpose()?;
     genesis.data.dir = found.or_else(|| genesis_of(dir).ok()?.data.dir).or(named);
     Ok(genesis)
@@ -289,8 +289,8 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
     let pace = Pace { first_wait: Duration::from_secs(args.first_wait), ..Pace::default() };
     // A terminal that has gone does not end the node.
     let report: node::Report = Arc::new(|text: &str| _ = Stdout::new().line(text));
-    let folder = dir.to_owned();
-    let setup = NodeSetup { folder, genesis, model, key, listen, pace, name, report, page };
+    let setup =
+        NodeSetup { dir: dir.to_owned(), genesis, model, key, listen, pace, name, report, page };
     node::run(setup, || stop.is_requested())?;
     if NodeStatus::read(dir).is_none_or(|status| status.members.iter().any(|m| m.id == id)) {
         out.line("the node has stopped; restart it with the same command")?;
@@ -311,9 +311,9 @@ fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Fail
 
 /// Opens the port of the page. Without it the node runs all the same.
 fn open_page(args: &Args, dir: &Path, genesis: &Genesis) -> Option<PageServer> {
-    let (folder, genesis) = (dir.to_owned(), genesis.clone());
+    let (node_dir, genesis) = (dir.to_owned(), genesis.clone());
     let continue_text: ContinueText =
-        Arc::new(move |prompt| Ok(continue_prompt(&folder, &genesis, prompt)?));
+        Arc::new(move |prompt| Ok(continue_prompt(&node_dir, &genesis, prompt)?));
     let bind = |address| PageServer::bind(address, start_commands(dir), continue_text.clone());
     let opened = match args.page {
         _ if args.no_page => return None,

@@ -88,14 +88,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         .into());
     }
     let default = Path::new("runs").join(&first.scenario.scenario.name);
-    let folder = args.out.clone().unwrap_or(default);
+    let dir = args.out.clone().unwrap_or(default);
     let stop = StopSignal::with_signal_handlers()?;
     let shared_out = Mutex::new(out);
     let watch = |event: SweepEvent<'_>| print_event(&points, event, &shared_out);
-    match sweep(&points, &workers, &folder, args.resume, &stop, &watch) {
+    match sweep(&points, &workers, &dir, args.resume, &stop, &watch) {
         Ok(summaries) => {
             let out = shared_out.into_inner().unwrap_or_else(PoisonError::into_inner);
-            finish(&points, &summaries, &folder, out)
+            finish(&points, &summaries, &dir, out)
         }
         Err(simulate::Error::Stopped) => {
             let out = shared_out.into_inner().unwrap_or_else(PoisonError::into_inner);
@@ -213,7 +213,7 @@ fn name(point: &Point) -> String {
 fn finish(
     points: &[Point],
     summaries: &[Summary],
-    folder: &Path,
+    dir: &Path,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
     let rows = rows(points, summaries);
@@ -224,7 +224,7 @@ fn finish(
         lines.push('\n');
     }
     for (name, text) in [("sweep.txt", &text), ("sweep.jsonl", &lines)] {
-        let path = folder.join(name);
+        let path = dir.join(name);
         fs::write(&path, text).map_err(|e| format!("cannot write {}: {e}", path.display()))?;
     }
     out.line("")?;
@@ -241,8 +241,8 @@ fn finish(
             out.line(format_args!("{}  {why}", summary.ending))?;
         }
     }
-    out.line(format_args!("results   {}", folder.display()))?;
-    let page = command_line(["report", &folder.display().to_string()]);
+    out.line(format_args!("results   {}", dir.display()))?;
+    let page = command_line(["report", &dir.display().to_string()]);
     next_commands(out, &[("see its curves", page)])?;
     Ok(CommandStatus::Done)
 }

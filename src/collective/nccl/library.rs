@@ -120,9 +120,9 @@ mod tests {
     #[test]
     fn a_named_library_is_the_only_one_tried() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().to_string_lossy().into_owned();
-        let named = |name: &str| (name == LIBRARY_VARIABLE).then(|| folder.clone());
-        assert_eq!(SPEC.candidates(&named), [format!("{folder}/{NAME}")]);
+        let path = dir.path().to_string_lossy().into_owned();
+        let named = |name: &str| (name == LIBRARY_VARIABLE).then(|| path.clone());
+        assert_eq!(SPEC.candidates(&named), [format!("{path}/{NAME}")]);
         let file = |name: &str| (name == LIBRARY_VARIABLE).then(|| "/opt/nccl.so".to_owned());
         assert_eq!(SPEC.candidates(&file), ["/opt/nccl.so"]);
     }

@@ -222,8 +222,8 @@ mod tests {
 
     #[test]
     fn what_rank_0_publishes_is_found() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("new/meet");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("new/meet");
         let job = of_job("1");
         assert_eq!(job.look(&path).unwrap(), None);
         job.publish(&path, &[0xa5; 16], addresses()).unwrap();
@@ -237,8 +237,8 @@ mod tests {
 
     #[test]
     fn a_file_of_another_job_is_refused_by_every_rank() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("meet");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("meet");
         of_job("1").publish(&path, &[1; 16], addresses()).unwrap();
         for error in [
             of_job("2").look(&path).unwrap_err(),
@@ -255,8 +255,8 @@ mod tests {
 
     #[test]
     fn files_that_are_no_rendezvous_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("meet");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("meet");
         let cases = [
             ("", "not a rendezvous file"),
             ("[1]", "not a rendezvous file"),

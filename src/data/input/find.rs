@@ -67,7 +67,7 @@ pub fn find_inputs(
         let name = path.file_name().or(full.file_name()).unwrap_or_default();
         let name = name.to_string_lossy().into_owned();
         if full.is_dir() {
-            finder.add_named_folder(path, &name)?;
+            finder.add_named_dir(path, &name)?;
         } else {
             finder.add_named_file(path, name)?;
         }
@@ -126,14 +126,14 @@ impl Finder<'_> {
         Ok(())
     }
 
-    fn add_named_folder(&mut self, path: &Path, name: &str) -> Result<(), DataError> {
+    fn add_named_dir(&mut self, path: &Path, name: &str) -> Result<(), DataError> {
         let (inputs, passed_over) = (self.found.inputs.len(), self.found.passed_over.len());
         if is_prepared(path) {
             let reason =
                 "already prepared; train on it, or pass the texts that it was created from";
             return Err(DataError::Input { path: path.to_path_buf(), reason: reason.into() });
         }
-        self.add_folder(path, name)?;
+        self.add_dir(path, name)?;
         self.pass_over_companions(inputs, passed_over);
         let is_new = |p: &PassedOver| p.reason != AGAIN;
         let passed_over = &self.found.passed_over[passed_over..];
@@ -144,18 +144,18 @@ impl Finder<'_> {
         Ok(())
     }
 
-    fn add_folder(&mut self, folder: &Path, name: &str) -> Result<(), DataError> {
-        let full = fs::canonicalize(folder).map_err(DataError::read(folder))?;
+    fn add_dir(&mut self, dir: &Path, name: &str) -> Result<(), DataError> {
+        let full = fs::canonicalize(dir).map_err(DataError::read(dir))?;
         if !self.dirs.insert(full) {
             self.pass_over(format!("{name}/"), AGAIN, Importance::Incidental);
             return Ok(());
         }
         let entries: io::Result<Vec<_>> =
-            fs::read_dir(folder).map_err(DataError::read(folder))?.collect();
-        let mut entries = entries.map_err(DataError::read(folder))?;
+            fs::read_dir(dir).map_err(DataError::read(dir))?.collect();
+        let mut entries = entries.map_err(DataError::read(dir))?;
         entries.sort_by_key(fs::DirEntry::file_name);
         // In a cache of Hugging Face, the snapshots are links to the blobs, with names.
-        let has_snapshots = folder.join("snapshots").is_dir() && folder.join("blobs").is_dir();
+        let has_snapshots = dir.join("snapshots").is_dir() && dir.join("blobs").is_dir();
         for entry in entries {
             let (path, own_name) = (entry.path(), entry.file_name());
             let own_name = own_name.to_string_lossy();
@@ -169,7 +169,7 @@ impl Finder<'_> {
                 if is_prepared(&path) {
                     self.pass_over(name, "prepared data", Importance::Content)
                 } else {
-                    self.add_folder(&path, &name)?
+                    self.add_dir(&path, &name)?
                 }
             } else {
                 self.add_file(&path, name, &metadata.map_err(|e| unreadable(&path, e))?)?;
@@ -315,8 +315,8 @@ fn describes_others(path: &Path) -> bool {
 }
 
 /// Whether the directory was made by [`prepare`](crate::data::prepare()).
-fn is_prepared(folder: &Path) -> bool {
-    [Manifest::FILE, Manifest::TOKENIZER_FILE].iter().all(|name| folder.join(name).is_file())
+fn is_prepared(dir: &Path) -> bool {
+    [Manifest::FILE, Manifest::TOKENIZER_FILE].iter().all(|name| dir.join(name).is_file())
 }
 
 /// The first files of a list, with their reasons.

@@ -7,7 +7,7 @@ use crate::data::Batch;
 use crate::diloco::{Fragment, OuterState, fragments};
 use crate::genesis::{Genesis, UpdateFormat};
 use crate::job::{Error, attachments};
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::model::Dims;
 use crate::node::{OUTER_STATE, SavedOuter};
 use crate::parallel::Mesh;
@@ -103,7 +103,7 @@ impl AgreedModel {
         let config = federation_settings(&self.grown, out);
         let config = config.with_absolute_paths().to_toml()?;
         let staging = export::stage(out).map_err(FederationError::Export)?;
-        let checkpoints = RunFolder::new(staging.dir()).checkpoints();
+        let checkpoints = RunDir::new(staging.dir()).checkpoints();
         self.trainer.write_checkpoint(&checkpoints, &config, &attachments(&self.job.dataset))?;
         let written = staging.write("config.toml", config.as_bytes());
         let published = written.and_then(|()| staging.publish());

@@ -12,7 +12,7 @@ use crate::files;
 use crate::genesis::{Genesis, GenesisMember};
 use crate::job::{Error, Rank, place_in_memory};
 use crate::member::{BegunRounds, MemberJob, MemberJobs};
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::ops::Kernels;
 use crate::spool::Spool;
 use crate::train::{PrivacySecret, PrivateTraining};
@@ -53,8 +53,7 @@ impl PrivateText {
     pub fn is_for(&self, member: &GenesisMember, genesis: &Genesis) -> bool {
         let owner = genesis.members.iter().find(|owner| owner.name == self.name);
         let is_auditor = owner.is_some_and(|owner| owner.auditors.contains(&member.name));
-        member.name == self.name
-            || (is_auditor && RunFolder::new(&self.dir).privacy_secret().exists())
+        member.name == self.name || (is_auditor && RunDir::new(&self.dir).privacy_secret().exists())
     }
 }
 
@@ -88,7 +87,7 @@ impl JobCatalog {
             if is_own {
                 rank.agree(make_secret(rank, dir, spool))?;
             }
-            let file = RunFolder::new(dir).privacy_secret();
+            let file = RunDir::new(dir).privacy_secret();
             let missing =
                 |file: &Path| FederationError::MissingCopy(file.into(), text.name.clone());
             let is_missing = !is_own && rank.is_rank_zero() && !file.exists();
@@ -193,7 +192,7 @@ pub fn check_texts(genesis: &Genesis, peer: PeerId, texts: &[PrivateText]) -> Re
 
 /// Creates this member's secret in `dir`, unless it has or once had one.
 fn make_secret(rank: &Rank, dir: &Path, spool: &Spool) -> Result<(), Error> {
-    let file = RunFolder::new(dir).privacy_secret();
+    let file = RunDir::new(dir).privacy_secret();
     if !rank.is_rank_zero() || file.exists() {
         return Ok(());
     }

@@ -14,7 +14,7 @@ use crate::genesis::{Genesis, UpdateFormat};
 use crate::job::{Error, Rank, RankMesh, deadline, memory_of_ranks, place_in_memory};
 use crate::member::{
     Behavior, Byzantine, Honest, MemberAttack, MemberEnding, MemberSetup, MemberTrainer,
-    TrainerFolder, TrainingEvent, WorkCounter, from_rank_zero,
+    TrainerDir, TrainingEvent, WorkCounter, from_rank_zero,
 };
 use crate::node::{BLOBS, SPOOL};
 use crate::parallel::{PlacementInput, TrainingJob};
@@ -92,7 +92,7 @@ impl MemberRun {
     ) -> Result<MemberEnding, Error> {
         let Self { genesis, config, stop, .. } = self;
         let device = rank.open_device(config)?;
-        let written = rank.is_rank_zero().then(|| spool.write_trainer_folder(&config.run.dir));
+        let written = rank.is_rank_zero().then(|| spool.write_trainer_dir(&config.run.dir));
         rank.agree(written.transpose())?;
         train::check_equal(rank.world.as_ref(), "another genesis file", genesis.hash().as_bytes())?;
         let byzantine = |attack| Byzantine::new(attack, genesis, peer, self.dir.join(BLOBS));
@@ -126,8 +126,8 @@ impl MemberRun {
                 peer,
             };
             let jobs = catalog.on_ranks(&resume, &memory, rank)?;
-            let (work, folder) = (self.work_counter(job, &memory, report)?, self.folder()?);
-            let setup = MemberSetup { spool, jobs, folder, work, behavior, stop, timeouts };
+            let (work, dir) = (self.work_counter(job, &memory, report)?, self.trainer_dir()?);
+            let setup = MemberSetup { spool, jobs, dir, work, behavior, stop, timeouts };
             let trainer = MemberTrainer::new(genesis, setup)?;
             let ending = trainer.run(&mut |event| report(MemberEvent::Training(event)))?;
             report(MemberEvent::Ended(ending));
@@ -161,12 +161,12 @@ impl MemberRun {
         Ok(WorkCounter::new(fitting as u64).with_largest_size(largest as u64))
     }
 
-    fn folder(&self) -> Result<TrainerFolder, Error> {
+    fn trainer_dir(&self) -> Result<TrainerDir, Error> {
         // Auditors fetch the saved states, and should not see this machine's paths.
         let mut public = federation_settings(&self.genesis, Path::new("federation"));
         public.data.dir = None;
         let is_audited = self.genesis.audit_percent() > 0;
-        Ok(TrainerFolder::new(&self.config.run.dir, public.to_toml()?, is_audited))
+        Ok(TrainerDir::new(&self.config.run.dir, public.to_toml()?, is_audited))
     }
 }
 

@@ -6,9 +6,9 @@ use crate::checkpoint::{Attachment, Contents, Progress, TensorGroup, TensorSlice
 use crate::config::RunConfig;
 use crate::crypto::Hash;
 use crate::data::{DataError, Dataset, Tokenizer};
-use crate::export::{HfFolder, KeptFile, KeptFiles};
+use crate::export::{HfDir, KeptFile, KeptFiles};
 use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::model::Dims;
 use crate::tensor::{DType, Tensor};
 use crate::train::{LossSpikeDetector, Plan, expected_weights};
@@ -26,7 +26,7 @@ pub struct Import<'a> {
 
 /// What an import read and wrote.
 pub struct ImportSummary {
-    pub source: HfFolder,
+    pub source: HfDir,
     pub plan: Plan,
     /// Where the tokenizer came from.
     pub tokenizer: String,
@@ -72,7 +72,7 @@ impl Import<'_> {
     pub fn run(&self) -> Result<ImportSummary, ImportError> {
         // First, so that an occupied output directory is reported at once.
         let staging = export::stage(self.out)?;
-        let source = HfFolder::open(self.source)?;
+        let source = HfDir::open(self.source)?;
         let dims = source.model().dims;
         let config = self.run_config(&dims, source.model().positions)?;
         let dataset = Dataset::open(&config.data, dims.vocab).map_err(Error::from)?;
@@ -124,7 +124,7 @@ impl Import<'_> {
     /// The tokenizer for the checkpoint, and a description of it.
     fn tokenizer(
         &self,
-        source: &HfFolder,
+        source: &HfDir,
         dataset: &Dataset,
     ) -> Result<(Option<Vec<u8>>, String), ImportError> {
         let corpus = dataset.corpus();
@@ -155,7 +155,7 @@ impl Import<'_> {
     }
 
     /// The auxiliary files that an export writes back.
-    fn kept_files(&self, source: &HfFolder, dataset: &Dataset) -> Result<KeptFiles, ImportError> {
+    fn kept_files(&self, source: &HfDir, dataset: &Dataset) -> Result<KeptFiles, ImportError> {
         if self.no_tokenizer && dataset.corpus().is_some() {
             // They describe other tokens than the dataset's.
             return Ok(KeptFiles::default());
@@ -187,7 +187,7 @@ fn check_rows(path: &Path, tokenizer: &Tokenizer, vocab: usize) -> Result<String
 
 /// Writes the checkpoint of step 0 into the run directory `dir`. All optimizer moments are zero.
 fn write(
-    source: &HfFolder,
+    source: &HfDir,
     dir: &Path,
     config: &str,
     plan: &Plan,
@@ -227,7 +227,7 @@ fn write(
         config: config.to_owned(),
         attachments,
     };
-    let checkpoints = RunFolder::new(dir).checkpoints();
+    let checkpoints = RunDir::new(dir).checkpoints();
     let written = checkpoint::write(&checkpoints, &contents, collective::single_rank().as_ref());
     Ok(written.map_err(Error::from)?.1)
 }

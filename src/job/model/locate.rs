@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use super::ModelError;
 use crate::checkpoint::SavedCheckpoint;
-use crate::metrics::RunFolder;
+use crate::metrics::RunDir;
 use crate::nearest::nearest;
 use crate::{checkpoint, collective, data};
 
@@ -56,7 +56,7 @@ pub fn explain(dir: &Path, error: checkpoint::Error) -> ModelError {
         ModelError::IsDataset(dir.to_owned())
     } else if !matches!(error, checkpoint::Error::NotACheckpoint { .. }) {
         error.into()
-    } else if RunFolder::new(dir).has_run() {
+    } else if RunDir::new(dir).has_run() {
         ModelError::NoCheckpointYet(dir.to_owned())
     } else if dir.join("config.json").is_file() {
         ModelError::IsHuggingFace(dir.to_owned())
@@ -82,6 +82,6 @@ pub fn did_you_mean(similar: Option<&Path>) -> String {
 
 fn runs_in(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let runs = entries.filter(|entry| RunFolder::new(&entry.path()).has_run());
+    let runs = entries.filter(|entry| RunDir::new(&entry.path()).has_run());
     runs.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }

@@ -19,10 +19,10 @@ pub struct EventFile {
 }
 
 impl EventFile {
-    /// Creates a file in `folder` for the steps from `step` on. TensorBoard discards those steps
+    /// Creates a file in `dir` for the steps from `step` on. TensorBoard discards those steps
     /// from older event files, as a resume requires.
-    pub fn create(folder: &Path, step: u64) -> io::Result<Self> {
-        let path = folder.join(name(folder, seconds()? as u64)?);
+    pub fn create(dir: &Path, step: u64) -> io::Result<Self> {
+        let path = dir.join(name(dir, seconds()? as u64)?);
         let file = BufWriter::new(File::create_new(&path)?);
         let mut new = Self { path, file };
         let time = seconds()?;
@@ -48,9 +48,9 @@ impl EventFile {
 }
 
 /// Names a new file. TensorBoard reads files in name order, so its timestamp must be the latest.
-fn name(folder: &Path, now: u64) -> io::Result<String> {
+fn name(dir: &Path, now: u64) -> io::Result<String> {
     let mut time = now;
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let found = entry?.file_name();
         let found = found.to_str().and_then(|name| name.strip_prefix(PREFIX));
         let found = found.and_then(|rest| rest.get(..10)?.parse::<u64>().ok());

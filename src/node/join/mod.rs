@@ -64,7 +64,7 @@ impl Entrance {
 /// A node that is no member yet, and its connection to one that is. Its port is open until it is dropped.
 #[derive(Debug)]
 pub struct Newcomer {
-    folder: PathBuf,
+    dir: PathBuf,
     key: Arc<SigningKey>,
     entrance: Entrance,
     /// Which of the known members has answered last.
@@ -121,17 +121,17 @@ fn list(sockets: &[SocketAddr]) -> String {
 impl Newcomer {
     /// Opens the port.
     pub fn start(
-        folder: &Path,
+        dir: &Path,
         key: Arc<SigningKey>,
         entrance: Entrance,
         listen: SocketAddr,
     ) -> Result<Self, JoinError> {
-        let blobs = Arc::new(BlobStore::open(&folder.join(BLOBS)).map_err(Error::from)?);
+        let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS)).map_err(Error::from)?);
         let config = p2p::Config::new(entrance.federation, listen);
         let runtime = new_runtime()?;
         let (network, _) = runtime.block_on(Network::start(config, &key, blobs))?;
-        let (folder, asked) = (folder.to_owned(), Cell::new(0));
-        Ok(Self { folder, key, entrance, asked, network, runtime })
+        let (dir, asked) = (dir.to_owned(), Cell::new(0));
+        Ok(Self { dir, key, entrance, asked, network, runtime })
     }
 
     /// Asks what the federation is. Whoever reads the genesis file must compare its hash with the
@@ -176,12 +176,12 @@ impl Newcomer {
         rules: &Rules,
         welcome: &Welcome,
     ) -> Result<Ledger, JoinError> {
-        let (mut store, restored) = Store::load(&database(&self.folder), Ledger::new(rules))?;
+        let (mut store, restored) = Store::load(&database(&self.dir), Ledger::new(rules))?;
         let known = restored.ledger;
         if known.members().contains_key(&self.key.public_key()) {
             return Ok(known);
         }
-        let mut book = AddressBook::open(self.folder.join(CONTACTS), genesis)?;
+        let mut book = AddressBook::open(self.dir.join(CONTACTS), genesis)?;
         book.merge(welcome.contacts.clone(), |_| true)?;
         let first = self.entrance.members.get(self.asked.get());
         let is_first = |id: PeerId| first.is_some_and(|first| first.peer == id);

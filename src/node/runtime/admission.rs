@@ -98,7 +98,7 @@ impl Node {
             let address = |id: &PeerId| self.membership.book.address(*id);
             self.network
                 .set_members(&self.membership.admitted.keys().map(address).collect::<Vec<_>>());
-            list.write(&self.folder)?;
+            list.write(&self.dir)?;
             self.reporter.set_names(list.members.iter().map(|m| (m.key, m.name.clone())));
             self.membership.published = Some(list);
         }
@@ -177,7 +177,7 @@ impl Node {
         };
         for member in ledger.members().keys().filter(|id| has_joined(id) && self.has_accepted(id)) {
             // The operator has accepted it once, not for ever.
-            _ = fs::remove_file(accepted_path(&self.folder, member));
+            _ = fs::remove_file(accepted_path(&self.dir, member));
         }
         let mut wanted: BTreeSet<PeerId> =
             self.membership.invitations.users(unix_time(), has_joined)?.into_iter().collect();
@@ -216,7 +216,7 @@ impl Node {
 
     /// Whether the operator has accepted this newcomer.
     fn has_accepted(&self, newcomer: &PeerId) -> bool {
-        accepted_path(&self.folder, newcomer).exists()
+        accepted_path(&self.dir, newcomer).exists()
     }
 
     /// Answers somebody that wants to know the federation.
@@ -340,28 +340,28 @@ impl Node {
 }
 
 /// The file with which an operator accepts a newcomer.
-fn accepted_path(folder: &Path, newcomer: &PeerId) -> PathBuf {
-    folder.join("accepted").join(newcomer.to_string())
+fn accepted_path(dir: &Path, newcomer: &PeerId) -> PathBuf {
+    dir.join("accepted").join(newcomer.to_string())
 }
 
 /// Approve a newcomer that another member invited. Without KEY, list those who are waiting.
-pub fn accept_newcomer(folder: &Path, newcomer: &PeerId) -> Result<(), Error> {
-    let path = accepted_path(folder, newcomer);
-    let dir = folder.join("accepted");
+pub fn accept_newcomer(node_dir: &Path, newcomer: &PeerId) -> Result<(), Error> {
+    let path = accepted_path(node_dir, newcomer);
+    let dir = node_dir.join("accepted");
     fs::create_dir_all(&dir).map_err(files::Error::new("create", &dir))?;
     Ok(files::replace(&path, b"")?)
 }
 
-/// Makes an invitation by the member whose node is in `folder`, valid for `hours`. The node must have
+/// Makes an invitation by the member whose node is in `dir`, valid for `hours`. The node must have
 /// run. Returns the text.
 pub fn invite(
-    folder: &Path,
+    dir: &Path,
     genesis: &Genesis,
     key: &SigningKey,
     hours: u64,
 ) -> Result<String, Error> {
     let id = key.public_key();
-    let list = MemberList::read(folder).ok_or(Error::NotStarted)?;
+    let list = MemberList::read(dir).ok_or(Error::NotStarted)?;
     let own = list.members.iter().find(|member| member.key == id).ok_or(Error::NotMember { id })?;
     let (validators, sockets) = (list.validators(), own.sockets.clone());
     let expires = unix_time().saturating_add(hours.saturating_mul(3600));
@@ -370,7 +370,7 @@ pub fn invite(
         expires,
         validators: hash_validators(&validators),
         sockets: sockets.into_iter().take(MAX_SOCKETS).collect(),
-        id: Invitations::open(folder)?.create(expires, validators)?,
+        id: Invitations::open(dir)?.create(expires, validators)?,
     };
     Ok(invitation.to_text(key))
 }

@@ -26,18 +26,18 @@ pub(super) struct WantedState {
     pub holders: Vec<PeerId>,
 }
 
-/// Fetches a state into `folder`. `fetched` gets the blobs that were not here before. They stay, because only the caller
+/// Fetches a state into `dir`. `fetched` gets the blobs that were not here before. They stay, because only the caller
 /// knows whether they are something else too.
 pub(super) async fn fetch_state(
     network: &Arc<Network>,
     wanted: &WantedState,
-    folder: &Path,
+    dir: &Path,
     max_bytes: u64,
     fetched: &mut BTreeSet<Hash>,
 ) -> Result<(), DownloadError> {
     let mut outcome = Err(DownloadError::NoHolder);
     for &holder in &wanted.holders {
-        outcome = fetch_from(holder, network, wanted, folder, max_bytes, fetched).await;
+        outcome = fetch_from(holder, network, wanted, dir, max_bytes, fetched).await;
         if outcome.is_ok() {
             break;
         }
@@ -50,7 +50,7 @@ async fn fetch_from(
     holder: PeerId,
     network: &Arc<Network>,
     wanted: &WantedState,
-    folder: &Path,
+    dir: &Path,
     max_bytes: u64,
     fetched: &mut BTreeSet<Hash>,
 ) -> Result<(), DownloadError> {
@@ -70,12 +70,12 @@ async fn fetch_from(
             network.fetch(*blob, *bytes, &[holder]).await?;
         }
     }
-    let (blobs, folder) = (blobs.clone(), folder.to_owned());
+    let (blobs, dir) = (blobs.clone(), dir.to_owned());
     let (names, outer, hash) = (wanted.files.clone(), wanted.outer.clone(), wanted.hash);
     let unpacked = move || -> Result<(), DownloadError> {
-        unpack(&blobs, files.iter().zip(&names), &folder)?;
+        unpack(&blobs, files.iter().zip(&names), &dir)?;
         // Another auditor's copy may be corrupt. Then the next holder is asked; nobody is accused.
-        Ok(diloco::verify_own_state(&outer, &folder, hash)?)
+        Ok(diloco::verify_own_state(&outer, &dir, hash)?)
     };
     tokio::task::spawn_blocking(unpacked).await?
 }
@@ -84,10 +84,10 @@ async fn fetch_from(
 fn unpack<'a>(
     blobs: &BlobStore,
     files: impl Iterator<Item = (&'a (Hash, u64), &'a PathBuf)>,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<(), DownloadError> {
     for ((blob, _), name) in files {
-        let path = folder.join(name);
+        let path = dir.join(name);
         if let Some(parent) = path.parent() {
             files::create_dir(parent, 0o700)?;
         }
@@ -109,10 +109,10 @@ mod tests {
     use crate::genesis::Genesis;
     use crate::p2p::{Config, IncomingRequest};
 
-    async fn node(number: u8, folder: &Path, asked: mpsc::Sender<IncomingRequest>) -> Arc<Network> {
+    async fn node(number: u8, dir: &Path, asked: mpsc::Sender<IncomingRequest>) -> Arc<Network> {
         let mut config = Config::new(Hash([7; 32]), "127.0.0.1:0".parse().unwrap());
         config.requests = Some(asked);
-        let store = Arc::new(BlobStore::open(&folder.join(number.to_string())).unwrap());
+        let store = Arc::new(BlobStore::open(&dir.join(number.to_string())).unwrap());
         let key = SigningKey::from_secret(&[number; 32]);
         Arc::new(Network::start(config, &key, store).await.unwrap().0)
     }
@@ -139,9 +139,9 @@ mod tests {
             let update = auditor.blobs().add_bytes(b"an update").unwrap();
             let own = attacker.blobs().add_bytes(b"no state").unwrap();
             let mut fetch = async |files: StateFiles| {
-                let (mut fetched, folder) = (BTreeSet::new(), temp.path().join("state"));
+                let (mut fetched, dir) = (BTreeSet::new(), temp.path().join("state"));
                 let wanted = wanted(attacker.address().peer);
-                let fetching = fetch_state(&auditor, &wanted, &folder, 100, &mut fetched);
+                let fetching = fetch_state(&auditor, &wanted, &dir, 100, &mut fetched);
                 let answer = async {
                     asked.recv().await.unwrap().answer.send(borsh::to_vec(&files).unwrap())
                 };

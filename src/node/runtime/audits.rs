@@ -223,12 +223,12 @@ impl Node {
             return Ok(Progress::Done);
         }
         let (network, tell) = (self.network.clone(), self.tell.clone());
-        let (folder, max_bytes) =
+        let (dir, max_bytes) =
             (self.spool.audited_state(duty.receipt), self.max_state_bytes(wanted.exchange));
         let receipt = duty.receipt;
         tokio::spawn(async move {
             let mut blobs = BTreeSet::new();
-            let fetched = fetch_state(&network, &wanted, &folder, max_bytes, &mut blobs).await;
+            let fetched = fetch_state(&network, &wanted, &dir, max_bytes, &mut blobs).await;
             _ = tell.send(Done::AuditedState(receipt, fetched, blobs));
         });
         Ok(Progress::Fetches)
@@ -315,8 +315,8 @@ impl Node {
             return;
         }
         let step = self.step_after(exchange);
-        let folder = match member == self.replica.id() {
-            true => self.spool.trainer_folder().map(|dir| checkpoint::path_for_step(&dir, step)),
+        let dir = match member == self.replica.id() {
+            true => self.spool.trainer_dir().map(|dir| checkpoint::path_for_step(&dir, step)),
             // This node has audited the next update of that member.
             false => {
                 let mut known = self.audits.known.values();
@@ -324,10 +324,10 @@ impl Node {
                 audit.map(|audit| self.spool.audited_state(audit.duty.receipt))
             }
         };
-        let Some(folder) = folder else { return self.audits.shared.finish(about, None) };
+        let Some(dir) = dir else { return self.audits.shared.finish(about, None) };
         let names = own_state_files(&self.outer, step);
         tokio::task::spawn_blocking(move || {
-            let add = |name| blobs.add_file(&folder.join(name));
+            let add = |name| blobs.add_file(&dir.join(name));
             let files = names.iter().map(add).collect::<Result<Vec<_>, _>>();
             let files = files.inspect_err(|error| {
                 tracing::debug!("cannot share a state: {}", one_line(error));

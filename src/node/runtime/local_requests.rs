@@ -9,7 +9,7 @@ use crate::crypto::Hash;
 use crate::files;
 use crate::node::Error;
 use crate::node::chain_file::write_chain;
-use crate::node::local_request::{LocalRequest, SubmitAnswer, answer_path, request_folder};
+use crate::node::local_request::{LocalRequest, SubmitAnswer, answer_path, request_dir};
 use crate::node::received_transfers::ReceivedTransfers;
 use crate::node::request::encode;
 use crate::node::store::StoredChain;
@@ -31,7 +31,7 @@ impl Node {
             return Ok(());
         }
         self.local.looked = now;
-        let dir = request_folder(&self.folder);
+        let dir = request_dir(&self.dir);
         // Nobody has asked yet.
         let Ok(names) = files::list_names(&dir) else { return Ok(()) };
         for name in names.iter().filter(|name| name.parse::<Hash>().is_ok()) {

@@ -58,7 +58,7 @@ pub(super) use state_sync::fetch_ledger;
 /// What a node needs.
 pub struct NodeSetup {
     /// Its folder, which exists.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// The federation.
     pub genesis: Genesis,
     /// The model before the first exchange.
@@ -117,7 +117,7 @@ async fn run_node(mut setup: NodeSetup, stop: impl Fn() -> bool) -> Result<(), E
 
 /// A node that runs.
 struct Node {
-    folder: PathBuf,
+    dir: PathBuf,
     key: Arc<SigningKey>,
     federation: Hash,
     begun: Instant,
@@ -211,14 +211,14 @@ impl Node {
 }
 
 /// The database in the folder of a node.
-pub(super) fn database(folder: &Path) -> PathBuf {
-    folder.join("chain.redb")
+pub(super) fn database(dir: &Path) -> PathBuf {
+    dir.join("chain.redb")
 }
 
 /// The member with the key in this folder votes at once: the key is new, or its owner knows that no other node
 /// uses it.
-pub fn vote_at_once(folder: &Path) -> Result<(), Error> {
-    Store::open(&database(folder))?.set_votes_from(0)
+pub fn vote_at_once(dir: &Path) -> Result<(), Error> {
+    Store::open(&database(dir))?.set_votes_from(0)
 }
 
 /// Names and addresses of the members in the folder of a node.

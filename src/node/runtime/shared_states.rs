@@ -67,8 +67,8 @@ mod tests {
 
     #[test]
     fn a_state_is_copied_once_however_many_ask() {
-        let folder = tempfile::tempdir().unwrap();
-        let blobs = BlobStore::open(folder.path()).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = BlobStore::open(dir.path()).unwrap();
         let (mut shared, about) = (SharedStates::default(), (7, PeerId::from_index(1)));
         let ask = |shared: &mut SharedStates| {
             let (answer, answered) = oneshot::channel();

@@ -33,18 +33,18 @@ use crate::{files, p2p};
 impl Node {
     /// Opens everything, and tells the replica that it has started.
     pub(super) async fn start(setup: NodeSetup) -> Result<Self, Error> {
-        let NodeSetup { folder, genesis, model, key, listen, pace, name, report, page: _ } = setup;
+        let NodeSetup { dir, genesis, model, key, listen, pace, name, report, page: _ } = setup;
         let rules = genesis.rules(model.hash(), &model.format().max_update_bytes());
         let settings = genesis.outer_settings().map_err(Error::Genesis)?;
-        let (store, restored) = Store::load(&database(&folder), Ledger::new(&rules))?;
+        let (store, restored) = Store::load(&database(&dir), Ledger::new(&rules))?;
         let id = key.public_key();
         let requested = requested_batches(&restored.ledger, id)?;
-        let blobs = Arc::new(BlobStore::open(&folder.join(BLOBS))?);
-        let spool = Spool::open(&folder.join(SPOOL))?;
+        let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
+        let spool = Spool::open(&dir.join(SPOOL))?;
         spool.check_permissions()?;
-        let path = folder.join(OUTER_STATE);
+        let path = dir.join(OUTER_STATE);
         let follower = Follower::new(id, model, blobs.clone(), spool.clone(), path)?;
-        let book = AddressBook::open(folder.join(CONTACTS), &genesis)?;
+        let book = AddressBook::open(dir.join(CONTACTS), &genesis)?;
         let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
         let mut config = p2p::Config::new(rules.federation, listen);
         config.requests = Some(asked);
@@ -54,8 +54,8 @@ impl Node {
         let (replica, log) = restore_replica(&key, &rules, restored, pace, &report)?;
         let (tell, done) = mpsc::unbounded_channel();
         let node = Self {
-            membership: Membership::new(book, Invitations::open(&folder)?, &genesis, name),
-            folder: folder.clone(),
+            membership: Membership::new(book, Invitations::open(&dir)?, &genesis, name),
+            dir: dir.clone(),
             key,
             federation: rules.federation,
             audits: Audits::default(),
@@ -68,7 +68,7 @@ impl Node {
             batch_choice: BatchChoice::new(&genesis, settings.inner_steps, requested),
             outer: settings,
             follower_state: FollowerState { next: follower.next(), hash: follower.hash() },
-            reporter: Reporter::new(folder, &genesis, id),
+            reporter: Reporter::new(dir, &genesis, id),
             sync: StateSync::new(follower.snapshots().to_vec()),
             replica,
             store,

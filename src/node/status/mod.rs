@@ -240,14 +240,14 @@ const STATUS_FILE: &str = "status.json";
 
 impl NodeStatus {
     /// Writes the file in the node's folder.
-    pub fn write(&self, folder: &Path) -> Result<(), Error> {
+    pub fn write(&self, dir: &Path) -> Result<(), Error> {
         let text = serde_json::to_vec_pretty(self).unwrap_or_default();
-        Ok(files::replace(&folder.join(STATUS_FILE), &text)?)
+        Ok(files::replace(&dir.join(STATUS_FILE), &text)?)
     }
 
     /// Reads the file in the node's folder. `None` if the node has not written one yet.
-    pub fn read(folder: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(folder.join(STATUS_FILE)).ok()?).ok()
+    pub fn read(dir: &Path) -> Option<Self> {
+        serde_json::from_slice(&std::fs::read(dir.join(STATUS_FILE)).ok()?).ok()
     }
 
     /// Whether a member was convicted of fraud, and so ejected.

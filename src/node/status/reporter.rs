@@ -28,7 +28,7 @@ use crate::spool::UpdateWork;
 
 /// Collects what a node does, and writes it.
 pub(crate) struct Reporter {
-    folder: PathBuf,
+    dir: PathBuf,
     federation: Hash,
     member: PeerId,
     names: BTreeMap<PeerId, String>,
@@ -65,15 +65,15 @@ pub(crate) enum NodeEnd {
 
 impl Reporter {
     /// Goes on with the status in the folder.
-    pub fn new(folder: PathBuf, genesis: &Genesis, member: PeerId) -> Self {
+    pub fn new(dir: PathBuf, genesis: &Genesis, member: PeerId) -> Self {
         let federation = genesis.hash();
-        let earlier = NodeStatus::read(&folder).filter(|status| status.federation == federation);
+        let earlier = NodeStatus::read(&dir).filter(|status| status.federation == federation);
         let (exchanges, contribution) = earlier
             .map(|status| (status.exchanges.into(), status.contribution))
             .unwrap_or_default();
         let names = genesis.members.iter().map(|member| (member.key, member.name.clone()));
         Self {
-            folder,
+            dir,
             federation,
             member,
             names: names.collect(),
@@ -279,7 +279,7 @@ impl Reporter {
             payments: self.payments.iter().cloned().collect(),
             exchanges: self.exchanges.iter().cloned().collect(),
         };
-        let written = status.write(&self.folder);
+        let written = status.write(&self.dir);
         self.latest.send_replace(Some(Arc::new(status)));
         written
     }

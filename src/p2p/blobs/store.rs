@@ -25,7 +25,7 @@ use crate::p2p::lock;
 /// them with `spawn_blocking`.
 #[derive(Debug)]
 pub struct BlobStore {
-    folder: PathBuf,
+    dir: PathBuf,
     /// Sizes of the whole blobs.
     sizes: Mutex<BTreeMap<Hash, u64>>,
     drafts: AtomicU64,
@@ -37,11 +37,11 @@ pub struct BlobStore {
 
 impl BlobStore {
     /// Opens a folder, or creates it.
-    pub fn open(folder: &Path) -> Result<Self, Error> {
-        fs::create_dir_all(folder).map_err(Error::new("create", folder))?;
+    pub fn open(dir: &Path) -> Result<Self, Error> {
+        fs::create_dir_all(dir).map_err(Error::new("create", dir))?;
         let mut sizes = BTreeMap::new();
-        for name in files::list_names(folder)? {
-            let path = folder.join(&name);
+        for name in files::list_names(dir)? {
+            let path = dir.join(&name);
             if name.starts_with(DRAFT_PREFIX) {
                 fs::remove_file(&path).map_err(Error::new("remove", &path))?;
             } else if let Ok(hash) = name.parse::<Hash>() {
@@ -58,7 +58,7 @@ impl BlobStore {
             }
         }
         Ok(Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             sizes: Mutex::new(sizes),
             drafts: AtomicU64::new(0),
             fetching: Mutex::default(),
@@ -119,7 +119,7 @@ impl BlobStore {
 
     /// Blobs that are not whole, because their fetch is running or was cancelled.
     pub fn list_partial(&self) -> Result<Vec<Hash>, Error> {
-        let names = files::list_names(&self.folder)?;
+        let names = files::list_names(&self.dir)?;
         Ok(names.iter().filter_map(|name| name.strip_suffix(".part")?.parse().ok()).collect())
     }
 
@@ -174,7 +174,7 @@ impl BlobStore {
 
     fn add(&self, source: impl Read, size_bytes: u64) -> Result<Hash, Error> {
         let number = self.drafts.fetch_add(1, Ordering::Relaxed);
-        let data_path = self.folder.join(format!("{DRAFT_PREFIX}{number}"));
+        let data_path = self.dir.join(format!("{DRAFT_PREFIX}{number}"));
         let tree_path = tree_path(&data_path);
         let added = self.add_draft(source, size_bytes, &data_path, &tree_path);
         if added.is_err() {
@@ -216,13 +216,13 @@ impl BlobStore {
         let path = self.path_of(hash);
         files::publish_file(tree.0, tree.1, &tree_path(&path))?;
         files::publish_file(data.0, data.1, &path)?;
-        files::sync_dir(&self.folder)?;
+        files::sync_dir(&self.dir)?;
         lock(&self.sizes).insert(hash, size_bytes);
         Ok(())
     }
 
     fn path_of(&self, hash: Hash) -> PathBuf {
-        self.folder.join(hash.to_string())
+        self.dir.join(hash.to_string())
     }
 }
 

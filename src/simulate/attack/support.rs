@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_honest_speaks_of_what_the_liars_choose() {
+    fn attackers_choose_coordinates_without_honest_support() {
         let mut test_round =
             TestRound::with_tensors(4, 3, &[("a", 5000), ("b", 100), ("c", 1), ("d", 0)]);
         for (i, u) in test_round.honest.iter_mut().enumerate() {

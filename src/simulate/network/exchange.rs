@@ -318,14 +318,14 @@ mod tests {
         ((0..n).collect(), sending.collect())
     }
 
-    const PATIENT: CloseCondition =
+    const NO_DEADLINE: CloseCondition =
         CloseCondition { opened: 0, deadline: None, enough: 1, reach: 1 };
 
     #[test]
     fn uplinks_bound_what_goes_direct() {
         let net = net(Topology::Direct, &[[100, 1000]; 5]);
         let (members, sending) = all_send(5, 12_500_000);
-        let closed = exchange(&net, &members, &sending, &PATIENT, RNG);
+        let closed = exchange(&net, &members, &sending, &NO_DEADLINE, RNG);
         // 4 copies of 100 Mbit at 100 Mbit/s, plus 20 ms of delay.
         assert_eq!(closed.at, 4 * SECOND + 20_000_000);
         assert_eq!(closed.counted, members);
@@ -338,7 +338,7 @@ mod tests {
     fn a_store_takes_every_update_once() {
         let net = net(Topology::Store, &[[100, 400]; 5]);
         let (members, sending) = all_send(5, 12_500_000);
-        let closed = exchange(&net, &members, &sending, &PATIENT, RNG);
+        let closed = exchange(&net, &members, &sending, &NO_DEADLINE, RNG);
         // Upload: 1 s and 10 ms. Download: 4 copies at 400 Mbit/s in 1 s and 10 ms.
         assert_eq!(closed.at, 2 * SECOND + 20_000_000);
         assert_eq!(closed.up_bytes, [12_500_000; 5]);
@@ -350,7 +350,7 @@ mod tests {
         for n in 1..12 {
             let net = net(Topology::Tree, &vec![[100, 100]; n]);
             let (members, sending) = all_send(n, 1_000_000);
-            let closed = exchange(&net, &members, &sending, &PATIENT, RNG);
+            let closed = exchange(&net, &members, &sending, &NO_DEADLINE, RNG);
             assert_eq!(closed.counted.len(), n);
             assert_eq!(closed.down_bytes, vec![(n as u64 - 1) * 1_000_000; n]);
             assert_eq!(closed.up_bytes.iter().sum::<u64>(), (n * (n - 1)) as u64 * 1_000_000);
@@ -358,7 +358,7 @@ mod tests {
         // One sender and a chain of two hops: 2 copies, then the last one.
         let net = net(Topology::Tree, &[[8, 8]; 4]);
         let sending = [Upload { cluster: 2, ready: SECOND, bytes: 1_000_000 }];
-        let closed = exchange(&net, &[0, 1, 2, 3], &sending, &PATIENT, RNG);
+        let closed = exchange(&net, &[0, 1, 2, 3], &sending, &NO_DEADLINE, RNG);
         assert_eq!(closed.at, SECOND + 2 * SECOND + 20_000_000 + SECOND + 20_000_000);
     }
 
@@ -368,7 +368,7 @@ mod tests {
         let (members, mut sending) = all_send(4, 1000);
         sending[3].ready = 60 * SECOND;
         let deadline = Some(10 * SECOND);
-        let closing = CloseCondition { deadline, enough: 3, reach: 3, ..PATIENT };
+        let closing = CloseCondition { deadline, enough: 3, reach: 3, ..NO_DEADLINE };
         let closed = exchange(&net, &members, &sending, &closing, RNG);
         assert_eq!((closed.at, &closed.counted[..]), (10 * SECOND, &[0, 1, 2][..]));
         assert_eq!(closed.up_bytes[3], 0);
@@ -386,7 +386,7 @@ mod tests {
     fn who_receives_slowly_gets_what_counts_later() {
         let net = net(Topology::Direct, &[[1000, 1000], [1000, 1000], [1000, 1000], [1000, 3]]);
         let (members, sending) = all_send(4, 1_000_000);
-        let closing = CloseCondition { deadline: Some(SECOND), enough: 3, reach: 3, ..PATIENT };
+        let closing = CloseCondition { deadline: Some(SECOND), enough: 3, reach: 3, ..NO_DEADLINE };
         let closed = exchange(&net, &members, &sending, &closing, RNG);
         assert_eq!((closed.at, closed.counted.len()), (SECOND, 4));
         assert_eq!(closed.complete[0], Some(SECOND));
@@ -397,7 +397,8 @@ mod tests {
     #[test]
     fn nobody_sending_closes_at_once() {
         let net = net(Topology::Direct, &[[1, 1]; 2]);
-        let closed = exchange(&net, &[0, 1], &[], &CloseCondition { opened: 7, ..PATIENT }, RNG);
+        let closed =
+            exchange(&net, &[0, 1], &[], &CloseCondition { opened: 7, ..NO_DEADLINE }, RNG);
         assert_eq!((closed.at, closed.counted), (7, vec![]));
         assert_eq!(closed.complete, [Some(7), Some(7)]);
     }
@@ -406,12 +407,12 @@ mod tests {
     fn loss_costs_bytes_and_time_and_is_the_same_every_time() {
         let mut net = net(Topology::Direct, &[[100, 100]; 3]);
         let (members, sending) = all_send(3, 1_000_000);
-        let clean = exchange(&net, &members, &sending, &PATIENT, RNG);
+        let clean = exchange(&net, &members, &sending, &NO_DEADLINE, RNG);
         net.links.iter_mut().for_each(|link| link.loss = 0.05);
-        let lossy = exchange(&net, &members, &sending, &PATIENT, RNG);
+        let lossy = exchange(&net, &members, &sending, &NO_DEADLINE, RNG);
         assert!(lossy.at > clean.at && lossy.up_bytes[0] > clean.up_bytes[0]);
-        assert_eq!(lossy, exchange(&net, &members, &sending, &PATIENT, RNG));
+        assert_eq!(lossy, exchange(&net, &members, &sending, &NO_DEADLINE, RNG));
         let other = ExchangeRng { exchange: 1, ..RNG };
-        assert_ne!(lossy, exchange(&net, &members, &sending, &PATIENT, other));
+        assert_ne!(lossy, exchange(&net, &members, &sending, &NO_DEADLINE, other));
     }
 }

@@ -1,9 +1,9 @@
 //! The files that a simulation writes.
 
-mod folder;
+mod dir;
 mod record;
 mod summary;
 
-pub use folder::Folder;
+pub use dir::ResultDir;
 pub use record::{PeerRecord, PeerStatus, Record};
 pub use summary::{MachineStats, RunTotals, Summary};

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use super::Error;
-use super::results::{Folder, Record, Summary};
+use super::results::{Record, ResultDir, Summary};
 use super::scenario::Scenario;
 use crate::train::StopSignal;
 use worker::Datasets;
@@ -37,7 +37,7 @@ pub enum SweepEvent<'a> {
         /// The index of its point.
         point: usize,
         /// The directory of its results.
-        folder: &'a Folder,
+        dir: &'a ResultDir,
     },
     /// An exchange of a run is done.
     Exchange {

@@ -8,7 +8,7 @@ use crate::data::Dataset;
 use crate::ops::Kernels;
 use crate::simulate::control::control;
 use crate::simulate::objective::{NeuroLlmObjective, ToyObjective};
-use crate::simulate::results::{Folder, Record, RunTotals, Summary};
+use crate::simulate::results::{Record, ResultDir, RunTotals, Summary};
 use crate::simulate::scenario::{ObjectiveKind, Scenario};
 use crate::simulate::simulation::SimulationOutcome;
 use crate::simulate::{Error, simulation};
@@ -56,27 +56,27 @@ impl Worker {
     ) -> Result<Summary, Error> {
         let Sweep { out, resume, stop, watch, ref datasets } = *sweep;
         let dataset = datasets.open(scenario)?;
-        let folder = Folder::new(out, scenario, dataset.as_deref().map(Dataset::hash));
-        if let Some(summary) = folder.summary()? {
+        let dir = ResultDir::new(out, scenario, dataset.as_deref().map(Dataset::hash));
+        if let Some(summary) = dir.summary()? {
             if !resume {
                 let why = "already contains this run; use --resume to keep it, or another --out";
-                return Err(Error::Folder { path: folder.path().into(), why: why.into() });
+                return Err(Error::ResultDir { path: dir.path().into(), why: why.into() });
             }
             watch(SweepEvent::Kept { point, summary: &summary });
             return Ok(summary);
         }
-        watch(SweepEvent::Begun { point, folder: &folder });
-        let mut rounds = folder.begin(scenario)?;
+        watch(SweepEvent::Begun { point, dir: &dir });
+        let mut rounds = dir.begin(scenario)?;
         let each = &mut |record: &Record| {
             watch(SweepEvent::Exchange { point, record });
             rounds.append(record)
         };
         let named = |source| match source {
             Error::Stopped => Error::Stopped,
-            source => Error::Run { run: folder.name(), source: Box::new(source) },
+            source => Error::Run { run: dir.name(), source: Box::new(source) },
         };
         let summary = simulate(scenario, dataset, &self.kernels, stop, each).map_err(named)?;
-        folder.finish(rounds, &summary)?;
+        dir.finish(rounds, &summary)?;
         watch(SweepEvent::Done { point, summary: &summary });
         Ok(summary)
     }

@@ -15,7 +15,7 @@ pub(in crate::train) fn open_private(
         return Ok(None);
     }
     let begins = plan.parent.map_or(0, |parent| parent.step);
-    let path = setup.folder.privacy_secret();
+    let path = setup.dir.privacy_secret();
     let secret = PrivacySecret::share(setup.mesh.world().as_ref(), || {
         if done == begins { PrivacySecret::read_or_make(&path) } else { PrivacySecret::read(&path) }
     })?;

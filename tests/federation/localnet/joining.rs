@@ -13,7 +13,7 @@ const KEEPS_LITTLE: &[&str] = &["federation.kept_exchanges=8", "federation.admis
 
 impl Federation {
     /// Makes the folder of a further member. Returns its number.
-    fn add_folder(&mut self) -> usize {
+    fn add_dir(&mut self) -> usize {
         let index = self.keys.len();
         let key = ok(&["node", "key", "--dir", &self.dir(index)]);
         self.keys.push(key.trim().parse().unwrap());
@@ -50,13 +50,13 @@ fn later_members_join_with_an_invitation_and_count() {
     federation.wait_for_exchanges(0, 12);
 
     let first = federation.invite(0);
-    let fourth = federation.add_folder();
+    let fourth = federation.add_dir();
     federation.start_newcomer(fourth, &first);
     federation.start_trainer(fourth);
     federation.wait_until_counted(fourth);
     // Its invitation comes from another member.
     let second = federation.invite(1);
-    let fifth = federation.add_folder();
+    let fifth = federation.add_dir();
     federation.start_newcomer(fifth, &second);
     federation.start_trainer(fifth);
     federation.wait_until_counted(fifth);
@@ -85,7 +85,7 @@ fn later_members_join_with_an_invitation_and_count() {
     assert_eq!(MemberList::read(&federation.path(0)).unwrap().members.len(), 4);
 
     // What a stranger cannot do.
-    let (stranger, listen) = (federation.add_folder(), "127.0.0.1:0");
+    let (stranger, listen) = (federation.add_dir(), "127.0.0.1:0");
     let dir = federation.dir(stranger);
     let join = |text: &str, words| {
         refused(&["node", "--dir", &dir, "--join", text, "--listen", listen], words);
@@ -182,7 +182,7 @@ fn a_third_member_with_a_key_from_a_backup_does_not_stop_the_others() {
     let mut federation = Federation::with(10, 2, 0, KEEPS_LITTLE);
     federation.start_all();
     federation.wait_for_exchanges(0, 1);
-    let (invitation, third) = (federation.invite(0), federation.add_folder());
+    let (invitation, third) = (federation.invite(0), federation.add_dir());
     fs::remove_file(federation.path(third).join("chain.redb")).unwrap();
     federation.start_newcomer(third, &invitation);
     federation.start_trainer(third);
@@ -198,7 +198,7 @@ fn operators_accept_a_newcomer() {
     federation.start_all();
     federation.wait_for_exchanges(0, 1);
     let invitation = federation.invite(0);
-    let newcomer = federation.add_folder();
+    let newcomer = federation.add_dir();
     federation.start_joining(newcomer, &invitation);
     let key = federation.keys[newcomer].to_string();
     let accept = |this: &Federation| ok(&["node", "accept", "--dir", &this.dir(1)]);
@@ -217,7 +217,7 @@ fn a_stranger_with_the_genesis_file_joins_and_earns_its_stake() {
     let mut federation = Federation::with(8, 3, 0, &sets);
     federation.start_all();
     federation.wait_for_exchanges(0, 3);
-    let stranger = federation.add_folder();
+    let stranger = federation.add_dir();
     federation.start_node(stranger);
     federation.start_trainer(stranger);
     let shown = |this: &Federation| ok(&["node", "status", "--json", "--dir", &this.dir(0)]);

@@ -117,10 +117,9 @@ pub fn train_member(
         let (work, bytes) = member.wait("an update", look);
         let (hash, size_bytes) = (Hash(*blake3::hash(&bytes).as_bytes()), bytes.len() as u64);
         let step = (exchange + 1) * STEPS;
-        let folder = checkpoint::path_for_step(&member.dir().join("trainer"), step);
+        let dir = checkpoint::path_for_step(&member.dir().join("trainer"), step);
         let names = own_state_files(&member.outer, step).into_iter();
-        let state =
-            names.map(|name| (name.clone(), fs::read(folder.join(name)).unwrap())).collect();
+        let state = names.map(|name| (name.clone(), fs::read(dir.join(name)).unwrap())).collect();
         let update = UpdateBlob { hash, size_bytes };
         published.push(Published { work, update, is_counted, state });
         // One comes too late.

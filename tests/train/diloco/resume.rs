@@ -227,14 +227,14 @@ fn files_that_are_whole_but_do_not_fit_are_refused() {
 }
 
 #[test]
-fn a_manifest_that_lies_allocates_nothing() {
+fn a_forged_manifest_allocates_nothing() {
     let job = Job::new(&[]);
     let temp = tempfile::tempdir().unwrap();
     let path = saved(&job, temp.path());
     let file = path.join("outer.json");
     let honest: serde_json::Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
-    type Lie = fn(&mut serde_json::Value);
-    let lies: [(&str, Lie); 10] = [
+    type Forgery = fn(&mut serde_json::Value);
+    let forgeries: [(&str, Forgery); 10] = [
         ("elements", |m| m["outer"]["tensors"][0]["elements"] = (1u64 << 60).into()),
         ("past counting", |m| m["residuals"]["tensors"][0]["elements"] = u64::MAX.into()),
         ("fewer elements", |m| m["outer"]["tensors"][0]["elements"] = 5.into()),
@@ -250,17 +250,17 @@ fn a_manifest_that_lies_allocates_nothing() {
             }
         }),
     ];
-    for (what, lie) in lies {
+    for (what, forgery) in forgeries {
         let mut manifest = honest.clone();
-        lie(&mut manifest);
+        forgery(&mut manifest);
         manifest["seal"] = checkpoint::UNSEALED.into();
         fs::write(&file, checkpoint::seal(&manifest.to_string())).unwrap();
         let error = load(&job, &streaming(), &path, 0).expect_err(what);
         assert!(matches!(error, Error::Damaged { .. }), "{what}: {error}");
     }
-    for (what, lie) in [("version", 1), ("step", 18)] {
+    for (what, forgery) in [("version", 1), ("step", 18)] {
         let mut manifest = honest.clone();
-        manifest[what] = lie.into();
+        manifest[what] = forgery.into();
         manifest["seal"] = checkpoint::UNSEALED.into();
         fs::write(&file, checkpoint::seal(&manifest.to_string())).unwrap();
         load(&job, &streaming(), &path, 0).expect_err(what);

@@ -186,10 +186,7 @@ fn impossible_growths_are_refused_with_their_keys() {
         (Dims { heads: 7, ..from }, "model.kv_heads: 2 does not divide the 7"),
     ];
     for (to, why) in cases {
-        let complaints = Growth::new(from, to, 0).unwrap_err();
-        assert!(
-            complaints.iter().any(|complaint| complaint.to_string().starts_with(why)),
-            "{complaints:?}"
-        );
+        let errors = Growth::new(from, to, 0).unwrap_err();
+        assert!(errors.iter().any(|error| error.to_string().starts_with(why)), "{errors:?}");
     }
 }

@@ -14,7 +14,7 @@ use neuroshard::collective::single_rank;
 use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::data::Dataset;
-use neuroshard::metrics::RunFolder;
+use neuroshard::metrics::RunDir;
 use neuroshard::parallel::Mesh;
 use neuroshard::train::{
     Error, Observer, Parent, Plan, RunEnding, RunOutcome, RunSetup, SilentObserver, StartMode,
@@ -79,7 +79,7 @@ fn run_with(
         mesh: Mesh::single(plan.parallel.shards),
         layers: 0..plan.dims.layers,
         loader: &loader,
-        folder: RunFolder::new(dir),
+        dir: RunDir::new(dir),
         config: config.to_toml().unwrap(),
         metrics: config.metrics.clone(),
         attachments: Vec::new(),
@@ -337,7 +337,7 @@ fn a_finished_run_has_nothing_left_to_do() {
 }
 
 #[test]
-fn a_taken_folder_is_refused() {
+fn an_occupied_dir_is_rejected() {
     let temp = tempfile::tempdir().unwrap();
     run(temp.path(), &["train.stop_after=1"], StartMode::New).unwrap();
     let refused = run(temp.path(), &[], StartMode::New).unwrap_err();
@@ -423,21 +423,21 @@ fn damaged_checkpoints_are_passed_over_and_told() {
     let temp = tempfile::tempdir().unwrap();
     let sets = ["train.checkpoint_every=4", "train.keep_checkpoints=0"];
     let want = run(temp.path(), &sets, StartMode::New).unwrap().state_hash;
-    let folders = temp.path().join("checkpoints");
-    fs::write(folders.join("00000012/weights.safetensors"), b"gone").unwrap();
-    fs::create_dir(folders.join(".unfinished-00000013")).unwrap();
+    let dirs = temp.path().join("checkpoints");
+    fs::write(dirs.join("00000012/weights.safetensors"), b"gone").unwrap();
+    fs::create_dir(dirs.join(".unfinished-00000013")).unwrap();
     let mut observer = StopAfter { left: 1000, stop: StopSignal::new(), seen: Vec::new() };
     let again = run_with(temp.path(), &sets, (StartMode::Resume, StopSignal::new()), &mut observer)
         .unwrap();
     assert_eq!(again.state_hash, want);
     assert!(observer.seen[0].contains("Warning") && observer.seen[0].contains("truncated"));
     assert!(observer.seen[1].contains("step: 8"), "{}", observer.seen[1]);
-    let latest = checkpoint::find_latest(&folders, single_rank().as_ref()).unwrap();
+    let latest = checkpoint::find_latest(&dirs, single_rank().as_ref()).unwrap();
     assert!(latest.broken.is_empty());
-    assert_eq!(fs::read_dir(&folders).unwrap().count(), 3);
+    assert_eq!(fs::read_dir(&dirs).unwrap().count(), 3);
     // With none left whole, it does not begin from nothing by itself.
     for step in [4, 8, 12] {
-        fs::write(checkpoint::path_for_step(&folders, step).join("manifest.json"), b"{}").unwrap();
+        fs::write(checkpoint::path_for_step(&dirs, step).join("manifest.json"), b"{}").unwrap();
     }
     let refused = run(temp.path(), &sets, StartMode::Resume).unwrap_err();
     assert!(matches!(refused, Error::NoValidCheckpoint { .. }), "{refused}");

@@ -148,7 +148,7 @@ fn too_few_for_the_rule_is_a_round_without_a_step() {
 }
 
 #[test]
-fn a_mean_follows_liars_and_the_default_does_not() {
+fn a_mean_follows_attackers_and_the_default_does_not() {
     let attacker = "clusters.1.attack={kind=\"sign_flip\",strength=10.0}";
     let last = |sets: &[&str]| records(sets).last().unwrap().eval_loss.unwrap();
     let (honest, mean) = (last(&[]), last(&[attacker]));

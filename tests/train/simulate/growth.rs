@@ -42,7 +42,8 @@ fn clusters_that_are_away_or_late_go_on_with_the_larger_model() {
         "growth.at_step=40",
         "codec.kind=sign",
         "clusters.0.count=5",
-        "clusters.0.faults={slow_rate=0.3,slow_factor=20.0,crashes_per_hour=10000.0,recover_s=0.15}",
+        "clusters.0.faults={slow_rate=0.3,slow_factor=20.0,\
+         crashes_per_hour=10000.0,recover_s=0.15}",
         "round.deadline_s=0.1",
         "round.quorum=0.3",
         "clusters.1.join_round=6",

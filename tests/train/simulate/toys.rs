@@ -108,7 +108,7 @@ fn check(seed: u64, scenario: &Scenario, record: &Record, before: Option<&Record
     }
 }
 
-const LIARS: &str = r#"
+const ATTACKERS: &str = r#"
 scenario = { objective = "toy", replicas = true, eval_every = 0 }
 toy = { parameters = 64 }
 train = { steps = 60, batch_sequences = 4, seq_len = 32 }
@@ -125,7 +125,7 @@ attack = { kind = "sign_flip", strength = 5.0 }
 
 /// The last loss as a part of the first one.
 fn loss_left(sets: &[&str]) -> f64 {
-    let (outcome, records) = toy(&read(LIARS, sets));
+    let (outcome, records) = toy(&read(ATTACKERS, sets));
     assert!(records.iter().all(|record| record.skipped.is_none()));
     records.last().unwrap().eval_loss.unwrap() / outcome.first_loss.unwrap()
 }

@@ -115,7 +115,7 @@ fn the_control_is_plain_training_on_the_same_tokens() {
 }
 
 #[test]
-fn streaming_faults_and_liars_run_on_real_training() {
+fn streaming_faults_and_attackers_run_on_real_training() {
     let sets = [
         "outer.fragments=3",
         "outer.overlap_steps=2",

@@ -96,9 +96,9 @@ mod tests {
     #[test]
     fn a_named_library_is_the_only_one_tried() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().to_string_lossy().into_owned();
-        let named = |name: &str| (name == LIBRARY_VARIABLE).then(|| folder.clone());
-        assert_eq!(SPEC.candidates(&named), [format!("{folder}/libcublasLt.so.13")]);
+        let path = dir.path().to_string_lossy().into_owned();
+        let named = |name: &str| (name == LIBRARY_VARIABLE).then(|| path.clone());
+        assert_eq!(SPEC.candidates(&named), [format!("{path}/libcublasLt.so.13")]);
         let file = |name: &str| (name == LIBRARY_VARIABLE).then(|| "/opt/lt.so".to_owned());
         assert_eq!(SPEC.candidates(&file), ["/opt/lt.so"]);
     }

@@ -36,10 +36,10 @@ impl Member {
         first_wait: Duration,
         choices: &[String],
     ) -> Result<Self, Failure> {
-        let folder = dir.display().to_string();
+        let path = dir.display().to_string();
         let wait = first_wait.as_secs().to_string();
-        let node = ["node", "--dir", &folder, "--listen", address, "--first-wait", &wait];
-        let mut trainer = vec!["train", "--node", &folder, "--threads", "1"];
+        let node = ["node", "--dir", &path, "--listen", address, "--first-wait", &wait];
+        let mut trainer = vec!["train", "--node", &path, "--threads", "1"];
         trainer.extend(choices.iter().map(String::as_str));
         Ok(Self {
             name: name.to_owned(),

@@ -101,7 +101,7 @@ fn forged(line: &str) -> String {
 #[test]
 fn a_judge_is_right_about_every_kind_of_operation() {
     let temp = tempfile::tempdir().unwrap();
-    let (honest, liar) = (temp.path().join("honest"), temp.path().join("liar"));
+    let (honest, attacker) = (temp.path().join("honest"), temp.path().join("liar"));
     for sets in [
         &["numerics.profile=f32"][..],
         &["numerics.profile=bf16", "model.recompute=true", "parallel.shards=3"],
@@ -117,12 +117,12 @@ fn a_judge_is_right_about_every_kind_of_operation() {
             if !seen.insert(operation.clone()) {
                 continue;
             }
-            let mut lie = lines.clone();
-            lie[i] = forged(line);
-            fs::write(&liar, lie.join("\n") + "\n").unwrap();
-            let evidence = dispute.evidence(&liar, (step, call)).unwrap();
+            let mut forgery = lines.clone();
+            forgery[i] = forged(line);
+            fs::write(&attacker, forgery.join("\n") + "\n").unwrap();
+            let evidence = dispute.evidence(&attacker, (step, call)).unwrap();
             let about = format!("{sets:?}: {operation}, {} results", evidence.results.len());
-            let verdict = dispute.judge(&liar, evidence.clone()).unwrap();
+            let verdict = dispute.judge(&attacker, evidence.clone()).unwrap();
             assert!(matches!(verdict, Verdict::Wrong(name) if name == operation), "{about}");
             let evidence = dispute.evidence(&honest, (step, call)).unwrap();
             let verdict = dispute.judge(&honest, evidence).unwrap();
@@ -135,7 +135,7 @@ fn a_judge_is_right_about_every_kind_of_operation() {
 #[test]
 fn false_evidence_does_not_help() {
     let temp = tempfile::tempdir().unwrap();
-    let (honest, liar) = (temp.path().join("honest"), temp.path().join("liar"));
+    let (honest, attacker) = (temp.path().join("honest"), temp.path().join("liar"));
     let dispute = Dispute::new(&["numerics.profile=f32"]);
     let lines = dispute.trace(&honest);
     let disputed = lines.iter().rposition(|line| line.contains("swiglu::backward")).unwrap();
@@ -165,12 +165,12 @@ fn false_evidence_does_not_help() {
             lines[disputed] = lines[disputed].replace("swiglu", "matmul")
         }),
     ] {
-        let mut lie = lines.clone();
-        change(&mut lie);
-        fs::write(&liar, lie.join("\n") + "\n").unwrap();
+        let mut forgery = lines.clone();
+        change(&mut forgery);
+        fs::write(&attacker, forgery.join("\n") + "\n").unwrap();
         let last = if what == "more" { call + 1 } else { call };
-        let trace = dispute.evidence(&liar, (1, 0)).unwrap().trace;
-        let verdict = dispute.judge(&liar, Evidence { trace, call: last, ..evidence.clone() });
+        let trace = dispute.evidence(&attacker, (1, 0)).unwrap().trace;
+        let verdict = dispute.judge(&attacker, Evidence { trace, call: last, ..evidence.clone() });
         let is_other = matches!(verdict, Ok(Verdict::OtherOperation(Some(_))));
         assert!(is_other, "{what}: {verdict:?}");
     }
@@ -180,14 +180,14 @@ fn false_evidence_does_not_help() {
         let error = dispute.judge(trace, evidence).unwrap_err().to_string();
         assert!(error.contains(words), "{error}");
     };
-    fails(&liar, evidence.clone(), "about another trace");
+    fails(&attacker, evidence.clone(), "about another trace");
     for (step, call) in [(0, 0), (step, 10_000), (STEPS, usize::MAX)] {
         fails(&honest, Evidence { step, call, ..evidence.clone() }, "the evidence");
     }
     fails(&honest, Evidence { step: 1 << 60, ..evidence.clone() }, "the evidence");
-    fs::write(&liar, lines[..disputed].join("\n") + "\n").unwrap();
-    let trace = dispute.evidence(&liar, (1, 0)).unwrap().trace;
-    fails(&liar, Evidence { trace, ..evidence.clone() }, "ends before");
+    fs::write(&attacker, lines[..disputed].join("\n") + "\n").unwrap();
+    let trace = dispute.evidence(&attacker, (1, 0)).unwrap().trace;
+    fails(&attacker, Evidence { trace, ..evidence.clone() }, "ends before");
 
     let file = temp.path().join("evidence");
     evidence.write(&file).unwrap();

@@ -112,14 +112,14 @@ fn every_segment_is_equal_when_it_is_computed_again() {
 }
 
 #[test]
-fn a_lie_is_found_in_its_segment() {
+fn a_forgery_is_found_in_its_segment() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     run(&dir, &SETS, StartMode::New).unwrap();
     let receipts = Receipts::read(&dir.join("receipts.jsonl")).unwrap();
     let other = receipts.segments[2].state;
-    type Lie<'a> = (Mismatch, &'a dyn Fn(&mut SegmentReceipt));
-    let lies: [Lie; 6] = [
+    type Forgery<'a> = (Mismatch, &'a dyn Fn(&mut SegmentReceipt));
+    let forgeries: [Forgery; 6] = [
         (Mismatch::Weights, &|segment| segment.state.weights = other.weights),
         (Mismatch::FirstMoments, &|segment| segment.state.first_moments = other.first_moments),
         (Mismatch::SecondMoments, &|segment| segment.state.second_moments = other.second_moments),
@@ -127,8 +127,8 @@ fn a_lie_is_found_in_its_segment() {
         (Mismatch::Loss, &|segment| segment.loss = segment.loss.next_down()),
         (Mismatch::Tokens, &|segment| segment.tokens += 1),
     ];
-    for (what, lie) in lies {
-        let forged = forged(&receipts, 1, lie);
+    for (what, forgery) in forgeries {
+        let forged = forged(&receipts, 1, forgery);
         let audit = Auditor::new(&dir, &SETS, &beginning()).replay(&forged, (0, 3));
         assert_eq!((audit.from, audit.to, &audit.differences[..]), (3, 6, &[what][..]));
     }
@@ -147,17 +147,18 @@ fn one_false_step_is_found() {
     let dir = temp.path().join("run");
     run(&dir, &SETS, StartMode::New).unwrap();
     let receipts = Receipts::read(&dir.join("receipts.jsonl")).unwrap();
-    let mut liar = Auditor::new(&dir, &SETS, &beginning());
+    let mut attacker = Auditor::new(&dir, &SETS, &beginning());
     let mut claims = receipts.clone();
     let mut chain = claims.head.chain;
     for segment in &mut claims.segments {
-        while liar.trainer.steps_done() < segment.step {
-            let step = liar.trainer.steps_done();
+        while attacker.trainer.steps_done() < segment.step {
+            let step = attacker.trainer.steps_done();
             let read = if step == 7 { 6 } else { step };
-            let batch = liar.loader.sequences(read, 0, liar.plan.train.batch_sequences).unwrap();
-            segment.loss = liar.trainer.step(&batch, StopReasons::NONE).unwrap().loss;
+            let batch =
+                attacker.loader.sequences(read, 0, attacker.plan.train.batch_sequences).unwrap();
+            segment.loss = attacker.trainer.step(&batch, StopReasons::NONE).unwrap().loss;
         }
-        segment.state = liar.trainer.state_roots().unwrap();
+        segment.state = attacker.trainer.state_roots().unwrap();
         *segment = segment.chained(chain);
         chain = segment.chain;
     }

@@ -10,11 +10,11 @@ use crate::files;
 
 /// Where a run is kept.
 #[derive(Clone, Debug)]
-pub struct RunFolder {
+pub struct RunDir {
     path: PathBuf,
 }
 
-impl RunFolder {
+impl RunDir {
     /// The directory at `path`, which may not exist yet.
     pub fn new(path: &Path) -> Self {
         Self { path: path.to_owned() }

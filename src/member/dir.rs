@@ -13,7 +13,7 @@ use crate::{checkpoint, diloco, files, train};
 
 /// A trainer's directory. Without a usable state, the trainer starts from the agreed weights.
 #[derive(Clone, Debug)]
-pub struct TrainerFolder {
+pub struct TrainerDir {
     dir: PathBuf,
     /// The effective config, saved for reference.
     config: String,
@@ -21,7 +21,7 @@ pub struct TrainerFolder {
     has_audits: bool,
 }
 
-impl TrainerFolder {
+impl TrainerDir {
     /// The directory `dir`, which need not exist yet. With audits, several states are kept, because
     /// an update is replayed from the state before it.
     pub fn new(dir: &Path, config: String, has_audits: bool) -> Self {

@@ -20,7 +20,7 @@ use super::tokenizer::TOKENIZER_FILE;
 /// A directory with a supported model. All tensors exist and have the right shapes; their values
 /// have not been read yet.
 #[derive(Debug)]
-pub struct HfFolder {
+pub struct HfDir {
     dir: PathBuf,
     model: HfConfig,
     weights: Vec<Weight>,
@@ -34,7 +34,7 @@ struct TensorLocation {
     entry: TensorEntry,
 }
 
-impl HfFolder {
+impl HfDir {
     /// Opens the directory `dir`. Only names and dimensions are kept in memory.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(CONFIG_FILE);
@@ -53,9 +53,9 @@ impl HfFolder {
             return Err(Error::rejected(&path, what, OTHER_MODEL));
         }
         let weights = weights(&model.dims);
-        let folder = Self { dir: dir.to_owned(), model, weights, tensors };
-        folder.check_tensors()?;
-        Ok(folder)
+        let this = Self { dir: dir.to_owned(), model, weights, tensors };
+        this.check_tensors()?;
+        Ok(this)
     }
 
     /// The model that it describes.

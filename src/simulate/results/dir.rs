@@ -15,11 +15,11 @@ use crate::simulate::scenario::Scenario;
 /// `NAME-HASH` with `scenario.toml`, `rounds.jsonl` and `summary.json`. The summary is written
 /// last.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Folder {
+pub struct ResultDir {
     path: PathBuf,
 }
 
-impl Folder {
+impl ResultDir {
     /// The directory for `scenario` under `out`. `data` is the identity of the data.
     pub fn new(out: &Path, scenario: &Scenario, data: Option<Hash>) -> Self {
         let mut both = scenario.hash().as_bytes().to_vec();
@@ -47,7 +47,7 @@ impl Folder {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(Error::file("read", path)(error)),
         };
-        let unread = |why: String| Error::Folder {
+        let unread = |why: String| Error::ResultDir {
             path: path.clone(),
             why: format!("{why}; remove the directory to run it again"),
         };
