@@ -1,7 +1,7 @@
 //! Federations of real processes on this machine: members that are killed, frozen and stopped lose
 //! nothing, and go on together.
 //!
-//! Nothing here depends on speed: each test waits until something has happened, up to [`PATIENCE`].
+//! Nothing here depends on speed: each test waits until something has happened, up to [`TIMEOUT`].
 
 mod dashboard;
 mod joining;
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::program::{PATIENCE, Process, ok, program};
+use crate::program::{Process, TIMEOUT, ok, program};
 use neuroshard::crypto::PeerId;
 use neuroshard::node::{NodePhase, NodeStatus};
 use rustix::process::Signal;
@@ -142,7 +142,7 @@ impl Federation {
     fn wait(&self, what: &str, is_so: impl Fn(&Self) -> bool) {
         let begun = Instant::now();
         while !is_so(self) {
-            assert!(begun.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}\n{}", self.logs());
+            assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}\n{}", self.logs());
             sleep(Duration::from_millis(50));
         }
     }
