@@ -2,8 +2,7 @@
 
 use std::error::Error;
 
-/// The messages of an error and of its causes, the cause of all last. What a message already says is
-/// not repeated.
+/// The messages of an error and its causes, root cause last, without repetitions.
 pub fn messages(error: &dyn Error) -> Vec<String> {
     let causes = std::iter::successors(Some(error), |&error| <dyn Error>::source(error));
     let mut messages: Vec<String> = Vec::new();

@@ -10,7 +10,6 @@ use super::exact_sum::power_of_two;
 use super::{Contribution, SupportCounts};
 use crate::codec::{CHUNK, Chunk, Layout, MAX_CODE, MAX_EXPONENT, Support};
 
-/// How an aggregate is made.
 #[derive(Clone, Debug)]
 pub(super) enum CombineMethod {
     /// A sum with one weight per vector.

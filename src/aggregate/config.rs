@@ -231,7 +231,7 @@ impl Config {
         }
     }
 
-    /// The weights of the points that the rule gets for updates of these weights.
+    /// The weights of the rule's input points, given the weights of the updates.
     pub(super) fn weights_of_points(&self, weights: &Weights) -> Weights {
         match self.mix {
             Mix::Buckets => weights.of_buckets(weights.len().div_ceil(self.bucket_size.max(1))),

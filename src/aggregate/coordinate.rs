@@ -22,7 +22,7 @@ use super::sorting_network::{SortingNetwork, TILE};
 use super::weights::{Group, Weights};
 use crate::codec::{Chunk, Support};
 
-/// What is computed for every element.
+/// The per-coordinate statistic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CoordinateMean {
     /// The median. For an even count, the mean of the two middle values.
@@ -31,7 +31,7 @@ pub(super) enum CoordinateMean {
     Trimmed,
 }
 
-/// The rule, and how its points are made: each is the mean of some clipped updates.
+/// A coordinate-wise rule and its points, each the mean of some clipped updates.
 #[derive(Clone, Debug)]
 pub(super) struct CoordinateRule {
     pub middle: CoordinateMean,

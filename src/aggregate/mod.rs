@@ -89,7 +89,7 @@ pub struct UpdateStats {
     pub norm: f64,
     /// Its clip factor; 1 if it was not clipped.
     pub clip: f64,
-    /// What the rule multiplies it with, including the clip factor, if the rule is a weighted sum.
+    /// Its coefficient, including the clip factor, if the rule is a weighted sum.
     pub weight: Option<f64>,
     /// Distance of the update (before clipping) to the aggregate. For weighted sums, to the
     /// aggregate before it is rounded to f32. Use it for logs only: for coordinate-wise rules its

@@ -12,7 +12,7 @@ pub(super) struct Points {
     pub rows: Vec<Point>,
     /// Row-major `(P, P)`: squared distances.
     pub squared: Vec<f64>,
-    /// How much every point counts.
+    /// The weight of each point.
     pub weights: Weights,
 }
 
@@ -73,8 +73,8 @@ impl Points {
             let of = |i: usize| (groups[i][0].0, factors[groups[i][0].0]);
             let scaled = |(i, a), (j, b)| space.squared_of_scaled(i, a, j, b);
             let own = |i: usize| scaled(of(i), (of(i).0, 0.0));
-            // An update that became zero must be nobody's neighbour, but the origin is near to all
-            // updates. So its distance is set larger than all others.
+            // A zeroed update must not be anyone's neighbour, but the origin is close to all
+            // updates, so its distance is set above all others.
             let far = 16.0 * (0..groups.len()).map(own).fold(0.0, f64::max);
             let squared = pairs(groups.len(), |i, j| match of(i).1 * of(j).1 {
                 0.0 => far,

@@ -14,7 +14,7 @@ use super::ExactSum;
 use super::gram::pair_index;
 use crate::codec::{CHUNK, Chunk, Support};
 
-/// Which dot products are wanted.
+/// The pairs whose dot products are needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pairs {
     /// The squares only.
@@ -105,9 +105,9 @@ impl Products {
                 }
             }
         }
-        // For one pair, a step in a list costs about 16 times as much as a dot product. But a list
-        // has only entries / union of the vectors, while a dot product includes all. This counts
-        // squared, for both vectors of a pair.
+        // Per pair, a list step costs about 16 times as much as a dot product. But a list holds
+        // only entries / union of the vectors, whereas a dot product covers all. That ratio applies
+        // to both vectors of a pair, so it is squared.
         if 6 * entries >= chunks.len() * union as usize {
             self.rows(chunks, union as usize)
         } else {

@@ -164,13 +164,13 @@ mod tests {
         }
         assert_eq!(weights(&[1000, 1001, 999, 1000], None).faulty(), 1333.0);
         assert_eq!(weights(&[5, 9, 1, 2], Some(2)).faulty(), 14.0);
-        // Whoever splits itself does not change what others may lie.
+        // Splitting a stake does not change the tolerated Byzantine weight.
         assert_eq!(weights(&[6, 6, 6, 3, 3], Some(1)).faulty() / 8.0, 0.25);
     }
 
     #[test]
     fn absent_updates_were_honest() {
-        // Of 4 members one may lie, of 7 two, whoever is absent.
+        // 4 members tolerate one attacker and 7 two, regardless of who is absent.
         for (n, absent, spare, f) in [
             (3, 1, 1, 1.0),
             (2, 2, 1, 0.0),

@@ -1,4 +1,4 @@
-//! Why an audit reached no result.
+//! Audit errors.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -40,9 +40,7 @@ pub enum ResultBytes {
     Saved {
         /// The file.
         file: Arc<File>,
-        /// Where they begin.
         offset: u64,
-        /// How many.
         size: usize,
     },
 }
@@ -101,7 +99,7 @@ impl Evidence {
         (self.step, self.call)
     }
 
-    /// Removes older evidence at `path`, and rejects everything else that is there.
+    /// Removes older evidence at `path`; fails if anything else exists there.
     pub fn make_room(path: &Path) -> Result<(), Error> {
         remove_old::<Head>(path, "an evidence file")
     }

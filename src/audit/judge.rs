@@ -62,7 +62,7 @@ struct Trial {
     call: usize,
     /// The operation that has begun.
     operation: &'static str,
-    /// What the trace says of it.
+    /// The trace's claim about it.
     claim: Option<TraceLine>,
     /// Whether it is computed.
     is_computed: bool,
@@ -71,14 +71,14 @@ struct Trial {
 }
 
 impl Trial {
-    /// What the trace says of the next operation.
+    /// The trace's claim about the next operation.
     fn next_claim(&mut self) -> Result<TraceLine, Error> {
         self.trace.next()?.ok_or(Error::TraceTooShort)
     }
 }
 
 impl Judge {
-    /// Judges `trace` with `evidence`, which says about which operation.
+    /// Judges the operation of `trace` that `evidence` names.
     pub fn new(trace: TraceReader, evidence: Evidence) -> Self {
         let trial = Trial {
             trace,
@@ -125,7 +125,7 @@ impl Judge {
         Ok(is_disputed || missing.is_empty() && operation.starts_with("elementwise::"))
     }
 
-    /// What the evidence has goes where the operation would have written it. The rest is unknown.
+    /// Copies the evidence to where the operation would have written it. The rest is unknown.
     fn fill(
         &self,
         trial: &mut Trial,
@@ -223,8 +223,8 @@ pub fn judge(
         }
         stepped?;
     }
-    // The run has no such operation. Then the trace has one too many, or the evidence names one
-    // that nobody has.
+    // The run has no such operation: either the trace has one too many, or the evidence names one
+    // that exists in neither.
     let claim = judge.trial().next_claim()?;
     let is_in_trace = (claim.step, claim.call) == judge.evidence.place();
     is_in_trace.then_some(Verdict::OtherOperation(None)).ok_or(Error::NoSuchOperation)
@@ -246,7 +246,7 @@ pub fn collect_evidence(
         before.map(|(id, bytes)| (id, ResultBytes::Kept(bytes))).collect()
     };
     let mut evidence = Evidence { trace: trace.hash, from, step, call, results: before(kept) };
-    // A judge says what is missing.
+    // The judge reports what is missing.
     let judged = Arc::new(ObservedKernels::new(cpu, Judge::new(trace, evidence.clone())));
     let verdict = judge(&mut start(judged.clone())?, loader, &judged);
     let Err(Error::Incomplete(missing)) = verdict else {

@@ -46,8 +46,7 @@ impl<O: CallObserver> ObservedKernels<O> {
         Self { inner, is_observed: AtomicBool::new(false), observer }
     }
 
-    /// Runs the next step of `trainer`, which computes on these kernels, and tells the observer of
-    /// it.
+    /// Runs the next step of `trainer`, which uses these kernels, and reports it to the observer.
     pub fn observe_step(
         &self,
         trainer: &mut Trainer,
@@ -65,8 +64,8 @@ impl<O: CallObserver> ObservedKernels<O> {
     }
 }
 
-/// Methods that tell the observer of an operation: what it writes, what it reads, and what of the
-/// results it reads too.
+/// Generates methods that report an operation to the observer: its outputs, its inputs, and which
+/// outputs it also reads.
 macro_rules! observed {
     ($($method:ident($module:ident::$args:ident) = $name:literal:
         ($($operand:ident),*) $(+ $updated:ident)* -> ($($result:ident),+);)*) => {$(

@@ -7,8 +7,8 @@ use crate::checkpoint::SavedCheckpoint;
 use crate::train::{Receipts, Trainer};
 use crate::{checkpoint, collective, train};
 
-/// The checkpoints in a directory. Receipts say nothing about those inside a segment, and any of
-/// them may have been replaced by another model.
+/// The checkpoints in a directory. Receipts do not cover those inside a segment, and any of them
+/// may have been replaced by another model.
 #[derive(Debug)]
 pub struct SavedStates {
     dir: PathBuf,

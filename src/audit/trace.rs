@@ -17,7 +17,7 @@ use crate::metrics::{StepLog, read_json_line};
 use crate::parallel::Zero;
 use crate::train::Plan;
 
-/// What a trace is about. Traces of the same job can be compared.
+/// The header of a trace. Traces of the same job are comparable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TraceHead {
@@ -103,7 +103,7 @@ impl TraceHead {
         }
     }
 
-    /// Why a trace that begins like this cannot be compared with one of `mine`.
+    /// Why a trace with this header is not comparable with `mine`.
     fn difference(&self, mine: &Self) -> Option<String> {
         if (&self.format, self.version) != (&mine.format, mine.version) {
             return Some("it is not a trace of this version of neuroshard".to_owned());

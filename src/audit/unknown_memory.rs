@@ -18,7 +18,7 @@ impl UnknownMemory {
         }
     }
 
-    /// What is at `place` is known from now on.
+    /// Marks `place` as known.
     pub fn remove(&mut self, place: Range<usize>) {
         let cut: Vec<_> = self.overlapping(&place).collect();
         for (start, end, id) in cut {

@@ -22,7 +22,7 @@ pub(super) struct Block<S> {
     pub tensor: usize,
     /// Bytes of the whole tensor.
     pub total: u64,
-    /// Where the span starts in the tensor.
+    /// The span's offset in the tensor.
     pub first: u64,
     pub span: S,
 }

@@ -6,7 +6,7 @@ use super::{Error, SavedCheckpoint};
 use crate::collective::{Communicator, run_on_rank_zero};
 use crate::files;
 
-/// What [`find_latest`] found.
+/// The result of [`find_latest`].
 #[derive(Debug)]
 pub struct Latest {
     /// The newest intact checkpoint.
@@ -37,7 +37,7 @@ pub fn find_latest(checkpoints: &Path, comm: &dyn Communicator) -> Result<Latest
         let opened = SavedCheckpoint::open_on_all_ranks(&path, comm);
         match opened.and_then(|saved| saved.verify(comm).map(|_| saved)) {
             Ok(saved) => return Ok(Latest { found: Some(saved), broken }),
-            // This says nothing about the checkpoint.
+            // This error does not mean that the checkpoint is bad.
             Err(error @ Error::Collective(_)) => return Err(error),
             Err(error) => broken.push(error),
         }

@@ -39,7 +39,7 @@ pub enum Error {
     Malformed {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The reason.
         why: String,
     },
     /// The checkpoint was written by a program with another format.
@@ -104,12 +104,12 @@ pub enum Error {
     /// Communication between the ranks failed.
     #[error("communication failed during a checkpoint; earlier checkpoints are untouched")]
     Collective(#[from] collective::Error),
-    /// The slices of a tensor do not make up the tensor.
+    /// The slices do not cover the tensor exactly.
     #[error("tensor {name}: {why}: this is a bug")]
     InvalidSlices {
         /// The tensor.
         name: String,
-        /// What is wrong with them.
+        /// The reason.
         why: &'static str,
     },
     /// A tensor cannot be saved as it is.

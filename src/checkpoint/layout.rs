@@ -7,7 +7,7 @@ use super::{Error, TensorGroup, TensorSpec};
 pub(super) struct CheckpointLayout {
     /// In the order of the manifest.
     pub files: Vec<FileLayout>,
-    /// Where each tensor of the table starts in its file, in bytes.
+    /// The byte offset of each tensor of the table in its file.
     pub offsets: Vec<u64>,
     /// Bytes of each tensor of the table.
     pub sizes: Vec<u64>,

@@ -12,7 +12,7 @@ use super::seal::{UNSEALED, is_seal_valid, seal};
 use super::{Error, Progress, TensorGroup};
 use crate::crypto::Hash;
 
-/// What the `format` field says.
+/// The value of the `format` field.
 pub const FORMAT: &str = "neuroshard checkpoint";
 
 /// The version that is written.
@@ -56,7 +56,7 @@ pub struct FileEntry {
     pub name: String,
     /// Its length.
     pub size_bytes: u64,
-    /// How many bytes from the start `head_hash` covers: up to the first tensor, or all.
+    /// The number of leading bytes that `head_hash` covers: up to the first tensor, or all.
     pub head_bytes: u64,
     /// BLAKE3 of those.
     pub head_hash: Hash,
@@ -74,7 +74,7 @@ pub struct TensorEntry {
     pub dtype: String,
     /// Extents.
     pub shape: Vec<usize>,
-    /// Where its bytes start in the file.
+    /// Its byte offset in the file.
     pub offset: u64,
     /// BLAKE3 of its bytes.
     pub hash: Hash,

@@ -104,8 +104,7 @@ pub struct TensorSlice<'a> {
     pub name: String,
     /// Extents of the whole tensor.
     pub shape: Shape,
-    /// Where the slice starts in the flattened tensor, in elements: a multiple of
-    /// [`SLICE_ELEMENTS`].
+    /// The slice's offset in the flattened tensor, in elements: a multiple of [`SLICE_ELEMENTS`].
     pub first: usize,
     /// The f32 elements, of any shape: in host memory for writing, on any device for hashing or
     /// copying. The slice ends at a multiple of [`SLICE_ELEMENTS`] or at the end of the tensor.
@@ -128,8 +127,7 @@ pub struct TensorSliceMut<'a> {
     pub name: String,
     /// Extents of the whole tensor.
     pub shape: Shape,
-    /// Where the slice starts in the flattened tensor, in elements: a multiple of
-    /// [`SLICE_ELEMENTS`].
+    /// The slice's offset in the flattened tensor, in elements: a multiple of [`SLICE_ELEMENTS`].
     pub first: usize,
     /// Overwritten; f32, of any extents. It ends at a multiple of [`SLICE_ELEMENTS`] or with the
     /// tensor.

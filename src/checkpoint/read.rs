@@ -23,8 +23,8 @@ pub struct SavedCheckpoint {
 }
 
 impl SavedCheckpoint {
-    /// Opens the checkpoint in directory `path`: checks the manifest's seal, and that every file has
-    /// the length, the header and the tensors that the manifest says.
+    /// Opens the checkpoint in directory `path`. Checks the manifest's seal, and each file's
+    /// length, header and tensors against the manifest.
     pub fn open(path: &Path) -> Result<Self, Error> {
         Self::open_groups(path, &TensorGroup::ALL)
     }

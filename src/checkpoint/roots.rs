@@ -13,8 +13,9 @@ use crate::ops::Kernels;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StateRoots {
-    /// Merkle root over the weights, in canonical order. A leaf is the name of a tensor (its length as
-    /// u64 before it), the number of its extents, the extents (u64 each), and BLAKE3 of its bytes.
+    /// Merkle root over the weights, in canonical order. A leaf is the name of a tensor (its length
+    /// as u64 before it), the number of its extents, the extents (u64 each), and BLAKE3 of its
+    /// bytes.
     pub weights: Hash,
     /// The same over AdamW's first moments.
     pub first_moments: Hash,
@@ -61,14 +62,16 @@ impl StateRoots {
 }
 
 impl SavedCheckpoint {
-    /// The roots of the saved state, from the manifest. Its tensors are verified when they are read.
+    /// The roots of the saved state, from the manifest. Its tensors are verified when they are
+    /// read.
     pub fn state_roots(&self) -> StateRoots {
         let hashes: Vec<_> = self.manifest().tensors.iter().map(|entry| entry.hash).collect();
         StateRoots::combine(&self.manifest().progress, self.table(), &hashes)
     }
 }
 
-/// The roots of a state in memory; see [`super::state_hash`]. Collective, and the same on all ranks.
+/// The roots of a state in memory; see [`super::state_hash`]. Collective, and the same on all
+/// ranks.
 pub fn state_roots(
     kernels: &dyn Kernels,
     progress: &Progress,

@@ -186,7 +186,7 @@ pub(super) fn hashes(
     Ok(hashes)
 }
 
-/// The hashes of all tensors, if all are there.
+/// The hashes of all tensors, if none is missing.
 pub(super) fn all(table: &[TensorSpec], hashes: Vec<Option<Hash>>) -> Result<Vec<Hash>, Error> {
     let one = |(row, hash): (&TensorSpec, Option<Hash>)| {
         hash.ok_or_else(|| Error::InvalidSlices { name: row.name.clone(), why: "no rank has it" })

@@ -18,7 +18,7 @@ use crate::crypto::{ByteTree, Domain, Hash};
 pub(super) struct HashPiece {
     /// Which tensor of the table.
     pub tensor: u32,
-    /// Where its bytes start in the tensor.
+    /// Its byte offset in the tensor.
     pub offset: u64,
     pub len: u64,
     /// Its chaining value; for the whole tensor, the hash.
@@ -145,8 +145,8 @@ impl Tree {
         }
     }
 
-    /// The chaining value of the subtree over `span` at byte `offset`; for the root, the hash. Loads
-    /// at most [`Span::PIECE_BYTES`] at a time on each thread.
+    /// The chaining value of the subtree over `span` at byte `offset`; for the root, the hash.
+    /// Loads at most [`Span::PIECE_BYTES`] at a time on each thread.
     fn subtree<S: Span>(&self, offset: u64, span: S, is_root: bool) -> io::Result<[u8; 32]> {
         if span.len() <= S::PIECE_BYTES {
             return span.visit(|bytes| self.0.leaf(offset, bytes, is_root));

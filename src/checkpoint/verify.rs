@@ -31,7 +31,8 @@ impl SavedCheckpoint {
         loaded.into_iter().try_for_each(|(i, hash)| self.compare(i, hash))
     }
 
-    /// Reads a weight or a moment of the weight `name`, and verifies it. Needs no kernels and no other rank.
+    /// Reads a weight or a moment of the weight `name`, and verifies it. Needs no kernels and no
+    /// other rank.
     ///
     /// # Errors
     /// Also if `values` has another length than the weight.
@@ -70,7 +71,8 @@ impl SavedCheckpoint {
         Ok(hash)
     }
 
-    /// Reads and verifies every tensor whose file is open (see [`Self::open_groups`]). Needs no other rank.
+    /// Reads and verifies every tensor whose file is open (see [`Self::open_groups`]). Needs no
+    /// other rank.
     pub fn verify_open(&self) -> Result<(), Error> {
         let mut bytes = Vec::new();
         for (i, row) in self.table().iter().enumerate().filter(|(_, row)| self.has(row.group)) {
@@ -125,7 +127,7 @@ impl SavedCheckpoint {
         pieces
     }
 
-    /// What is to be read for a target; nothing for one without elements.
+    /// The slice to read for a target; none if it is empty.
     fn slice_of<'a>(
         &'a self,
         index: &Index<'_>,

@@ -20,7 +20,7 @@ use crate::collective::{Communicator, run_on_rank_zero};
 use crate::crypto::Hash;
 use crate::files;
 
-/// What a checkpoint holds.
+/// The contents of a checkpoint.
 #[derive(Debug)]
 pub struct Contents<'a> {
     /// Step, data position, seed and loss-spike statistics.

@@ -63,7 +63,7 @@ Exit codes: 0 the replay matches, 1 the run did not compute what it claims, 2 ca
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    // The ranks meet in the working directory: the audited one may belong to somebody else.
+    // The ranks rendezvous in the working directory: the audited one may belong to another user.
     ranks::run(args.ranks, ".".as_ref(), out, |rank, out| {
         let audit = Audit::open(&args.run, args.options(rank))?;
         if !args.json {

@@ -6,8 +6,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use super::Cli;
 use super::output::print_to_stderr;
 
-/// Makes the help of `cli` list its commands by group, which clap cannot do itself. A group whose
-/// commands are all absent from this build is omitted.
+/// Groups the commands in the help of `cli`, which clap cannot do itself. Groups with no command in
+/// this build are omitted.
 pub fn grouped(cli: clap::Command) -> clap::Command {
     let (header, literal) = (cli.get_styles().get_header(), cli.get_styles().get_literal());
     let width = cli.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);

@@ -193,7 +193,7 @@ pub fn run() -> ExitCode {
         _ => LastLine::Text,
     });
     if cli.with_parent {
-        // Where the system has no such signal, the process stays until somebody stops it.
+        // On systems without this signal, the process runs until it is killed.
         _ = set_parent_process_death_signal(Some(Signal::TERM));
     }
     let code = match dispatch(cli.command, &mut Stdout::new()) {
@@ -265,7 +265,7 @@ fn error_lines(error: &(dyn Error + 'static)) -> String {
     format!("error: {messages}\n{page}")
 }
 
-/// Something went wrong; stderr says what.
+/// An error; details are on stderr.
 const FAILED: u8 = 1;
 
 /// A usage error.

@@ -216,8 +216,7 @@ impl SlowNotice {
     }
 }
 
-/// What to do before the next start, if `mpirun` kills the ranks before a step and its checkpoint
-/// can end.
+/// Advice for the next start, if `mpirun` kills the ranks before a step and its checkpoint finish.
 fn kill_timeout_advice(timeout: Duration, step_s: f64, checkpoint_bytes: u64) -> Option<String> {
     // It waits twice: before SIGTERM, and before SIGKILL.
     let given = 2.0 * timeout.as_secs_f64();
@@ -248,11 +247,11 @@ fn utc_time() -> String {
 
 /// The shortest time between two plain lines.
 const SECONDS_PER_LINE: u64 = 2;
-/// What takes longer is announced.
+/// Phases that take longer are announced.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// A weight and its two moments, in f32.
 const BYTES_PER_PARAMETER: u64 = 12;
-/// What a busy network file system writes.
+/// The write throughput of a busy network file system.
 const SLOW_DISK_BYTES_PER_S: f64 = 100e6;
 
 const TEMPLATE: &str = "{bar:24} {pos}/{len}  {msg}  eta {eta}";

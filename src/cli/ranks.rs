@@ -98,7 +98,7 @@ fn blame(error: &Failure) -> Blame {
     error.downcast_ref().map_or(Blame::ThisRank, job::Error::blame)
 }
 
-/// How much longer each rank waits before it prints than the rank below it.
+/// Each rank delays its report by this much more than the rank below it.
 const REPORT_DELAY: Duration = Duration::from_millis(150);
 const MAX_DELAYS: usize = 20;
 /// The longest that the rank at fault may take to print its error and end the job.

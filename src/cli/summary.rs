@@ -109,7 +109,7 @@ fn print_plan(plan: &Plan, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("plan      {}", plan.hash))
 }
 
-/// How often the run reads its data, if it is at least twice: then it can learn them by heart.
+/// The number of epochs, if it is at least two: the model can then memorize the data.
 fn repetitions(plan: &Plan, loader: &Loader) -> String {
     let read = plan.train.stop_after.saturating_mul(plan.train.batch_sequences as u64);
     match read / loader.num_train().max(1) {

@@ -83,7 +83,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let mut printer = Printer { out, progress: None, reopening: None };
         let outcome = job.train(|event| {
             if rank.is_rank_zero() {
-                // Training continues even if nobody reads the output any more.
+                // Training continues even if stdout is closed.
                 let _ = printer.print(event);
             }
         });

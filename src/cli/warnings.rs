@@ -16,7 +16,7 @@ use tracing_subscriber::registry::LookupSpan;
 use super::output::Stderr;
 use crate::collective;
 
-/// What may be on the terminal's last line when a warning arrives.
+/// The state of the terminal's last line when a warning arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LastLine {
     /// A progress bar. It is drawn again below the warning.
@@ -55,7 +55,7 @@ fn filter() -> EnvFilter {
 /// `warning: ` and the message. Each warning is printed once, also if many ranks are threads of
 /// this process.
 struct MessageFormat {
-    /// What comes before each line.
+    /// The prefix of each line.
     start: &'static str,
     printed: Mutex<HashSet<String>>,
 }

@@ -53,7 +53,8 @@ impl RunConfig {
             return false;
         }
         self.numerics = train::Numerics { profile: Profile::Tc, tensor_core: TensorCore::Amx };
-        // No GPU has these sums. So the run stays on CPUs also where it goes on beside GPUs.
+        // No GPU has this accumulation, so the run stays on CPUs even if it resumes on a GPU
+        // machine.
         self.device.kind = DeviceKind::Cpu;
         // The default of this profile is for GPUs, and needs far more memory.
         if self.train.micro_batch_sequences == 0 {
@@ -140,7 +141,7 @@ const MAX_SHARDS: usize = 1 << 16;
 mod tests {
     use super::*;
 
-    /// Shards and batch of a run with these settings on so many ranks.
+    /// Batch shards and batch size of a run with these settings on `ranks` ranks.
     fn fitted(sets: &[&str], ranks: usize) -> (usize, usize) {
         let sets: Vec<_> = sets.iter().map(ToString::to_string).collect();
         let mut config = RunConfig::from_text("test", "", &sets).unwrap();
@@ -170,7 +171,7 @@ mod tests {
         assert_eq!(fitted(&[], 64), (64, 64));
         assert_eq!(fitted(&["parallel.stages=3"], 24), (0, 16));
         assert_eq!(fitted(&["train.batch_sequences=48"], 24), (24, 48));
-        // What the user has set stays, also if these ranks cannot train it.
+        // Explicit settings are kept, even if these ranks cannot train with them.
         assert_eq!(fitted(&["train.batch_sequences=16"], 24), (0, 16));
         assert_eq!(fitted(&["parallel.shards=8"], 24), (8, 16));
         assert_eq!(fitted(&["parallel.shards=32"], 1), (32, 32));

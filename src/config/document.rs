@@ -76,7 +76,7 @@ impl Document {
                 DeValue::Array(all) if is_list_of_tables(all) => {
                     let DeValue::Array(all) = value.into_inner() else { continue };
                     for (i, one) in all.into_iter().enumerate() {
-                        // A table's own line is not known where it stands in a list.
+                        // A table inside an array has no line number of its own.
                         read.section(format!("{name}.{i}"), line, one)?;
                     }
                 }

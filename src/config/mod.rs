@@ -243,7 +243,7 @@ mod tests {
         let sets = ["device.kind=emulator".to_owned(), "device.emulator=/a.so".to_owned()];
         let own = RunConfig::from_text("none", "", &sets).unwrap();
         assert_eq!(own.device.emulator.as_deref(), Some(Path::new("/a.so")));
-        // A run folder keeps what its own commands were given, but not this.
+        // A run directory keeps the settings of its own commands, except this one.
         let kept = RunConfig::from_text("run", &own.to_toml().unwrap(), &[]).unwrap();
         assert_eq!((kept.device.kind, kept.device.emulator), (DeviceKind::Auto, None));
         for text in ["kind = \"emulator\"", "kind = \"emulator\"\nemulator = \"a.so\""] {

@@ -100,7 +100,7 @@ fn averages_often(genesis: &Genesis) -> bool {
 
 /// Short rounds have fewer steps.
 const SHORT_ROUND_STEPS: u64 = 30;
-/// Larger federations get the settings of so many members, because no more were tried.
+/// Larger federations use the settings for this size, the largest one measured.
 const MEASURED_MEMBERS: usize = 8;
 /// For two members and more: the fourth root of their number (docs/results/2026-12-25-recipe.md).
 const OUTER_LR: [f64; MEASURED_MEMBERS - 1] = [1.2, 1.3, 1.4, 1.5, 1.6, 1.6, 1.7];

@@ -94,7 +94,7 @@ impl RunConfig {
                 .growth
                 .is_planned()
                 .then(|| self.growth.model(&self.model).and_then(|model| model.dims()));
-            // Sizes that cannot be are refused later.
+            // Invalid sizes are rejected later.
             let grows_to = grown.map(|grown| grown.unwrap_or(dims));
             self.optim = self.optim.fitted(self.train.extent(&dims, grows_to), is_open);
         }

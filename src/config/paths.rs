@@ -34,13 +34,13 @@ impl RunConfig {
     }
 }
 
-/// Where `path` may be, most likely first, for a run that was in `then` and is in `now`.
+/// Candidates for `path`, most likely first, for a run that moved from `then` to `now`.
 fn candidates(path: &Path, then: &Path, now: &Path) -> Vec<PathBuf> {
     if path.is_absolute() {
         return [Some(path.to_owned()), moved(path, then, now)].into_iter().flatten().collect();
     }
-    // Where the program was started, if the run's path was relative too. Else one of the
-    // directories around the run.
+    // The original working directory, if the run's path was relative too; otherwise an ancestor of
+    // the run.
     let started = now.ancestors().find(|base| then.is_relative() && base.join(then) == *now);
     let around = now.ancestors().skip(1).map(|base| base.join(path));
     started.map(|base| base.join(path)).into_iter().chain([absolute(path)]).chain(around).collect()
@@ -51,7 +51,7 @@ fn moved(path: &Path, then: &Path, now: &Path) -> Option<PathBuf> {
     let common = path.components().zip(then.components()).take_while(|(a, b)| a == b).count();
     let up = then.components().count().checked_sub(common)?;
     let rest: PathBuf = path.components().skip(common).collect();
-    // If only the root is common, nothing says that the two belong together.
+    // Sharing only the root does not imply that the two are related.
     (common > 1).then(|| now.ancestors().nth(up).map(|base| base.join(rest)))?
 }
 

@@ -63,8 +63,9 @@ impl ScenarioFile {
         self
     }
 
-    /// The settings in this file overlaid by `overrides`, or all diagnostics at once: those about single
-    /// values, and those that `check` finds. Before that, `fit` may change what is not among the keys that are set.
+    /// The settings in this file overlaid by `overrides`, or all diagnostics at once: those about
+    /// single values, and those that `check` finds. Before that, `fit` may change what is not among
+    /// the keys that are set.
     pub(super) fn load<T: DeserializeOwned>(
         &self,
         overrides: &[String],
@@ -87,8 +88,8 @@ impl ScenarioFile {
     }
 }
 
-/// The scenario of a file overlaid by `overrides` (`section.key=value`, `clusters.0.key=value`), or all
-/// diagnostics about it at once.
+/// The scenario of a file overlaid by `overrides` (`section.key=value`, `clusters.0.key=value`), or
+/// all diagnostics about it at once.
 pub fn load_scenario(file: &ScenarioFile, overrides: &[String]) -> Result<Scenario, Error> {
     file.load(overrides, SCENARIO_SECTIONS, |_, _| {}, Scenario::validate)
 }

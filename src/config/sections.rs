@@ -112,7 +112,7 @@ pub fn validate(
 /// Checks a value against the section's type.
 fn accept(section: &Section, key: &str, entry: &Entry) -> Result<Value, toml::de::Error> {
     let Err(error) = (section.probe)(key, &entry.value) else { return Ok(entry.value.clone()) };
-    // What reads as TOML of another type may be meant as text: `--set run.dir=2026`.
+    // A value that parses as another TOML type may be meant as a string: `--set run.dir=2026`.
     if let ValueOrigin::Set(text) = &entry.origin {
         let text = Value::String(text.clone());
         if (section.probe)(key, &text).is_ok() {

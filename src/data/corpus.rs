@@ -79,8 +79,8 @@ impl Corpus {
         &self.shards
     }
 
-    /// Verifies all shards on all threads. An error names the first wrong bytes. `progress` gets
-    /// the bytes of finished shards.
+    /// Verifies all shards in parallel. An error names the first corrupt bytes. `progress` receives
+    /// the size of each finished shard.
     pub fn verify(&self, progress: &(dyn Fn(u64) + Sync)) -> Result<(), DataError> {
         let first = self.shards.par_iter().find_map_first(|shard| {
             let failed = shard.verify().err();

@@ -23,7 +23,7 @@ pub(super) struct EncodeJob<'a> {
     pub tokenizer: &'a Tokenizer,
     /// The most tokens in a shard.
     pub shard_tokens: u64,
-    /// Gets the number of processed bytes of text.
+    /// Receives the number of text bytes processed.
     pub progress: &'a (dyn Fn(u64) + Sync),
 }
 

@@ -27,7 +27,7 @@ pub(super) fn read_settings(tokenizer: &Path) -> Result<Vec<SettingsFile>, DataE
     Ok(found)
 }
 
-/// The token that ends a document. The error says what to do if none is known.
+/// The end-of-document token. If none is known, the error names the remedy.
 pub(super) fn find(tokenizer: &Tokenizer, settings: &[SettingsFile]) -> Result<u32, Unusable> {
     for (name, bytes) in settings {
         let value: Value =
@@ -56,7 +56,7 @@ fn named_in(tokenizer: &Tokenizer, settings: &Value) -> Option<u32> {
         .or_else(|| number.filter(|&id| tokenizer.id_to_token(id).is_some()))
 }
 
-/// The token whose name says that it ends a document.
+/// Finds the end-of-document token by its name.
 fn by_name(tokenizer: &Tokenizer) -> Option<u32> {
     let exact = NAMES.iter().find_map(|name| tokenizer.token_to_id(name));
     let alike = || {

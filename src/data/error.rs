@@ -77,7 +77,7 @@ pub enum DataError {
     /// The key cannot be used.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// A reader was told to stop. This never leaves the module.
+    /// A reader was cancelled. Never leaves the module.
     #[error("stopped")]
     Stopped,
     /// No input has any text.

@@ -17,8 +17,8 @@ pub struct LeftOut {
     pub(super) bad_records: u64,
     /// Number of text files that cannot be read.
     pub(super) bad_texts: u64,
-    /// Number of files of other kinds that cannot be read, or not to their end. Nobody knows how
-    /// many records are lost with them.
+    /// Number of files of other kinds that are unreadable or truncated, each losing an unknown
+    /// number of records.
     pub(super) lost_parts: u64,
     /// The first of all these.
     pub(super) first_bad: Vec<BadPlace>,

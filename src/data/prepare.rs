@@ -31,8 +31,7 @@ pub struct Options {
     pub vocab_size: usize,
     /// A `tokenizer.json` to use instead. Default none.
     pub tokenizer: Option<PathBuf>,
-    /// The text of its token that ends a document. Default: as the files beside it say, or its
-    /// name.
+    /// The text of its end-of-document token. Default: from the files next to it, or found by name.
     pub end_token: Option<String>,
     /// The field of JSON that holds the text, such as `text`, which is the default, or `meta.body`.
     pub field: String,
@@ -293,7 +292,7 @@ fn preparation(
     match tokenizer {
         Some(tokenizer) => {
             hasher.update(&[1]).update(tokenizer.hash().as_bytes());
-            // Only if the tokenizer alone does not say it.
+            // Only if the tokenizer alone does not determine it.
             hasher.update(&tokenizer.settings_json().unwrap_or_default())
         }
         None => hasher.update(&[0]).update(&(options.vocab_size as u64).to_le_bytes()),

@@ -67,8 +67,8 @@ impl BitVec {
     }
 }
 
-/// Reads all inputs. Adds what cannot be read to `left_out`. `progress` gets the bytes of finished
-/// files.
+/// Reads all inputs, adding unreadable parts to `left_out`. `progress` receives the size of each
+/// finished file.
 pub(super) fn scan_inputs(
     inputs: &[Input],
     read_options: ReadOptions<'_>,
@@ -179,7 +179,7 @@ struct ReadInput {
     /// Number of records that cannot be read.
     bad_records: u64,
     first_bad: Vec<BadRecord>,
-    /// Whether the last of them stands for the rest of the file.
+    /// Whether the last one represents the rest of the file.
     loses_rest: bool,
 }
 
@@ -200,7 +200,7 @@ fn read(
             Err(record) => {
                 bad_records += 1;
                 loses_rest |= record.loses_rest;
-                // What loses most is always named.
+                // The largest loss is always reported.
                 first_bad.truncate(MAX_FIRST_BAD - usize::from(record.loses_rest));
                 if first_bad.len() < MAX_FIRST_BAD {
                     first_bad.push(record);
@@ -257,7 +257,7 @@ fn check_any(
     }
 }
 
-/// After so many records that cannot be read, without one that can, the rest is not tried.
+/// A file is abandoned after this many bad records without a good one.
 const HOPELESS_RECORDS: u64 = 1000;
 /// The most of these records that are remembered for an input.
 const MAX_FIRST_BAD: usize = 10;

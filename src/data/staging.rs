@@ -46,7 +46,7 @@ pub(super) struct FinishedShard {
     pub tokens: u64,
 }
 
-/// What an earlier preparation left.
+/// The leftovers of an earlier preparation.
 pub(super) enum PreviousWork {
     /// Nothing, or nothing of use.
     Nothing,
@@ -84,7 +84,7 @@ impl Staging {
         &self.dir
     }
 
-    /// Begins the journal. The tokenizer's file stands.
+    /// Starts the journal. The tokenizer file is already written.
     pub fn begin_journal(&self, head: &JournalHeader) -> Result<(), DataError> {
         self.append(head)
     }

@@ -47,8 +47,8 @@ impl Tokenizer {
         })
     }
 
-    /// Parses the bytes of the `tokenizer.json` at `path`. The files beside it say which token ends
-    /// a document.
+    /// Parses the bytes of the `tokenizer.json` at `path`. The files next to it determine the
+    /// end-of-document token.
     pub fn from_json(path: &Path, json: Vec<u8>) -> Result<Self, DataError> {
         let settings = end_token::read_settings(path)?;
         Self::build(path, json, |inner| end_token::find(inner, &settings))
@@ -82,8 +82,8 @@ impl Tokenizer {
         }
     }
 
-    /// What a text becomes by the Unicode normalization of the tokenizer, such as NFC in Qwen's. It
-    /// means the same. Other normalizers are no excuse.
+    /// The text after the tokenizer's Unicode normalization (NFC in Qwen's), which preserves
+    /// meaning. Other normalizers are not applied.
     fn normalized(&self, text: &str) -> tokenizers::Result<String> {
         let mut text = NormalizedString::from(text);
         let normalizer = self.inner.get_normalizer();
@@ -139,8 +139,8 @@ impl Tokenizer {
         self.hash
     }
 
-    /// Whether both make the same tokens of every text, even if their files differ in layout or in
-    /// what is not used.
+    /// Whether both tokenize every text identically, even if their files differ in layout or in
+    /// unused parts.
     pub fn is_equivalent(&self, other: &Self) -> bool {
         let used = |tokenizer: &Self| tokenizer.inner.to_string(false).ok();
         self.hash == other.hash || used(self).is_some_and(|own| Some(own) == used(other))
@@ -162,8 +162,8 @@ impl Tokenizer {
         end_token::settings_json(&self.inner, self.end_of_text)
     }
 
-    /// One more than the largest token that a prepared text can have. [`Self::vocab_size`] may be
-    /// larger: special tokens such as `[PAD]` never stand for text.
+    /// One more than the largest token in prepared text. [`Self::vocab_size`] may be larger:
+    /// special tokens such as `[PAD]` never encode text.
     pub fn text_vocab_size(&self) -> usize {
         let added = self.inner.get_added_tokens_decoder().into_iter();
         let of_text = added.filter(|(_, token)| !token.special).map(|(id, _)| id);
@@ -250,7 +250,7 @@ fn split_words(
         }
         let mut rest = word;
         while !rest.is_empty() {
-            // A character stands for a byte of the text here, and has one or two bytes itself.
+            // Here a character represents one byte of the text, and itself takes one or two bytes.
             let mut end = rest.len().min(MAX_TRAINED_WORD_BYTES);
             end -= usize::from(!rest.is_char_boundary(end));
             let (part, later) = rest.split_at(end);
@@ -280,8 +280,8 @@ pub(super) const MIN_VOCAB: usize = 257;
 /// The most tokens a vocabulary may have.
 pub(super) const MAX_VOCAB: usize = 1 << 24;
 const MAX_FILE_BYTES: u64 = 256 << 20;
-/// The longest word that the trainer gets. Words of ordinary text are much shorter, also in scripts
-/// without white space, where a word is a run of letters between two punctuation marks.
+/// The longest word passed to the BPE trainer. Ordinary words are much shorter, even in scripts
+/// without whitespace, where a word is a run of letters between punctuation marks.
 const MAX_TRAINED_WORD_BYTES: usize = 2048;
 
 /// Why a `tokenizer.json` cannot be used.
@@ -313,7 +313,7 @@ pub(super) enum Unusable {
     Settings(&'static str, serde_json::Error),
 }
 
-/// Checks that a model is a byte-level BPE, as far as its type says.
+/// Checks that the model's type is byte-level BPE.
 fn check_model(model: &ModelWrapper) -> Result<(), Unusable> {
     let other = match model {
         ModelWrapper::BPE(bpe) if bpe.dropout.is_some_and(|p| p != 0.0) => {

@@ -222,7 +222,7 @@ fn find_sharded(dir: &Path, index: &Path) -> Result<BTreeMap<String, TensorLocat
     Ok(tensors)
 }
 
-/// The error for a directory without safetensors. It says what to do.
+/// The error for a directory without safetensors.
 fn no_weights(dir: &Path) -> Error {
     let names = fs::read_dir(dir).into_iter().flatten().flatten();
     let pickle = names

@@ -1,4 +1,4 @@
-//! Errors about Hugging Face directories. Each says what is wrong and what to do.
+//! Errors about Hugging Face directories. Each names the problem and the remedy.
 
 use std::path::{Path, PathBuf};
 use std::{error, io};
@@ -32,7 +32,7 @@ pub enum Error {
         path: PathBuf,
         /// The field or tensor, its value, and what is wrong with it.
         what: String,
-        /// What to do.
+        /// The remedy.
         remedy: String,
     },
     /// The weights for the directory are not available.
@@ -64,7 +64,7 @@ impl From<files::Error> for Error {
     }
 }
 
-/// What to do about an error of the operating system.
+/// The remedy for an OS error.
 fn remedy(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {

@@ -19,7 +19,7 @@ pub(super) struct TensorEntry {
     pub dtype: safetensors::Dtype,
     /// Its dimensions.
     pub shape: Vec<usize>,
-    /// Where its bytes start in the file.
+    /// Its byte offset in the file.
     pub offset: u64,
 }
 
@@ -67,8 +67,7 @@ pub(super) fn read(path: &Path) -> Result<BTreeMap<String, TensorEntry>, Error> 
     Ok(metadata.tensors().into_iter().map(entry).collect())
 }
 
-/// The file for every tensor, as the index at `path` says. Only files in the same directory are
-/// allowed.
+/// Maps each tensor to its file, from the index at `path`. Files must be in the same directory.
 pub(super) fn read_index(path: &Path) -> Result<BTreeMap<String, String>, Error> {
     let text = read_bounded(path, MAX_HEADER_BYTES)?;
     let rejected = |what: String| Error::rejected(path, what, DAMAGED);
@@ -148,7 +147,6 @@ impl<'de, V: Deserialize<'de>> Visitor<'de> for Entries<V> {
 
 /// A header has some hundred bytes per tensor. A longer one is an attack or a mistake.
 const MAX_HEADER_BYTES: u64 = 64 << 20;
-/// What to do about a damaged file.
 const DAMAGED: &str = "damaged or truncated: get the file again";
 
 #[cfg(test)]

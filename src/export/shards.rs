@@ -128,7 +128,7 @@ fn size_of(part: &HfTensor, dtype: Dtype) -> Result<u64, LayoutError> {
 
 /// Name of the file if the model has only one.
 pub(super) const SINGLE_FILE: &str = "model.safetensors";
-/// Name of the file that says which tensor is in which file.
+/// The index that maps tensors to files.
 pub(super) const INDEX_FILE: &str = "model.safetensors.index.json";
 /// Larger than any tensor that fits a machine. With this limit, sums of sizes cannot overflow.
 const MAX_TENSOR_BYTES: usize = 1 << 45;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::data::{SyntheticLanguage, Tokenizer};
 
-/// How a model's tokens become text, as a Hugging Face directory has it.
+/// The tokenizer files of a Hugging Face directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TextFiles {
     /// The bytes of `tokenizer.json`.
@@ -19,14 +19,14 @@ pub struct TextFiles {
 }
 
 impl TextFiles {
-    /// Those of a tokenizer, unchanged.
+    /// The files of a tokenizer, unchanged.
     pub fn from_tokenizer(tokenizer: &Tokenizer) -> Self {
         let eos_token = tokenizer.end_of_text();
         let (eos_text, tokenizer) = (tokenizer.token_text(eos_token), tokenizer.json().to_vec());
         Self { tokenizer, eos_token, eos_text }
     }
 
-    /// Those of the synthetic language, for a model with `vocab` tokens.
+    /// The files for the synthetic language, for a model with `vocab` tokens.
     pub fn from_language(language: &SyntheticLanguage, vocab: usize) -> Self {
         let tokenizer = synthetic_tokenizer(language, vocab).into_bytes();
         Self { tokenizer, eos_token: SyntheticLanguage::END, eos_text: None }

@@ -75,7 +75,7 @@ pub(super) fn default_kv_heads(config: &Map<String, Value>) -> Option<usize> {
     supported_type(config).and_then(|of| of.kv_heads)
 }
 
-/// The longest sequence if the configuration does not say it.
+/// The context length if the config omits it.
 pub(super) fn default_positions(config: &Map<String, Value>) -> usize {
     supported_type(config).map_or(LLAMA.positions, |of| of.positions)
 }

@@ -119,7 +119,7 @@ fn write_descriptions(staging: &StagedDir, contents: &Contents<'_>) -> Result<()
         (TOKENIZER_CONFIG, tokenizer_config(contents.eos_text, model.positions).into_bytes()),
         (GENERATION_CONFIG, generation_config(model.eos_token).into_bytes()),
     ];
-    // An empty file stands for a directory that had no tokenizer.
+    // An empty file marks a directory that had no tokenizer.
     let has_tokenizer = kept::find(kept, TOKENIZER_FILE).is_none_or(|bytes| !bytes.is_empty());
     for (name, bytes) in own {
         if has_tokenizer && kept::find(kept, name).is_none() {

@@ -176,7 +176,7 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"mine");
         write_new(&dir.path().join("b"), &[b"in ", b"parts"]).unwrap();
         assert_eq!(fs::read(dir.path().join("b")).unwrap(), b"in parts");
-        // Where a directory is in the way.
+        // A directory is in the way.
         fs::create_dir_all(dir.path().join("c/d")).unwrap();
         assert!(replace(&dir.path().join("c"), b"").is_err());
         // Nor is a device replaced.

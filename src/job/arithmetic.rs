@@ -27,7 +27,7 @@ pub fn warn_of_amx(config: &RunConfig) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether AMX arithmetic suits this CPU. `device.level` has no say: it never affects results.
+/// Whether AMX arithmetic suits this CPU. `device.level` is ignored: it never affects results.
 fn prefers_amx() -> Result<bool, Error> {
     match std::env::var_os(VARIABLE).filter(|value| !value.is_empty()) {
         None => Ok(SimdLevel::detect_amx().is_ok()),
@@ -41,5 +41,5 @@ fn prefers_amx() -> Result<bool, Error> {
     }
 }
 
-/// Makes all hosts of a site choose alike, whatever their CPU.
+/// Forces the same choice on all hosts of a site, regardless of CPU.
 const VARIABLE: &str = "NEUROSHARD_ARITHMETIC";

@@ -71,7 +71,7 @@ pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) ->
     std::iter::once(crate::launch::quote(&program)).chain(words).collect::<Vec<_>>().join(" ")
 }
 
-/// Starts the comment in a run's `config.toml` that says where its first weights came from.
+/// Prefix of the comment in a run's `config.toml` that records the origin of its initial weights.
 pub(crate) const BEGAN_FROM: &str = "# Began from ";
 /// Name of the tokenizer file in a checkpoint.
 pub(crate) const TOKENIZER_FILE: &str = "tokenizer.json";

@@ -26,7 +26,7 @@ pub struct Start {
     pub(super) request: JobConfig,
 }
 
-/// Where the first state comes from.
+/// The source of the initial state.
 #[derive(Clone, Debug)]
 pub(super) enum FirstState {
     /// Randomly initialized weights.

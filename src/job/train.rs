@@ -291,7 +291,7 @@ fn fit_privacy(
         return Err(Error::invalid("privacy.epsilon", reason));
     }
     start.fit_noise(config, dataset)?;
-    // Duplicated text is less private than epsilon says.
+    // Duplicated text is less private than epsilon implies.
     if start.is_new()
         && collective::is_rank_zero()
         && dataset.corpus().is_some()

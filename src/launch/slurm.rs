@@ -225,7 +225,7 @@ mod tests {
         let script = render_script(&job).unwrap();
         assert!(script.contains("\nLAUNCH=${LAUNCH:-}\n"), "{script}");
         assert!(script.contains("\nON_STOP=${ON_STOP:-requeue}\n"), "{script}");
-        // The job has its own name and folder.
+        // The job has its own name and directory.
         for line in directives(&job).unwrap().iter().skip(1) {
             assert!(TEMPLATE.contains(&format!("#SBATCH --{line}\n")), "{line}");
         }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::files;
 
-/// Where a run is kept.
+/// The paths in a run directory.
 #[derive(Clone, Debug)]
 pub struct RunDir {
     path: PathBuf,
@@ -114,7 +114,7 @@ const RENDEZVOUS: &str = "rendezvous";
 pub struct DeviceRecord {
     /// The device's description of itself.
     pub device: String,
-    /// Profile of its products.
+    /// The numerics profile of its matmuls.
     pub profile: String,
     /// Version of this program.
     pub version: String,

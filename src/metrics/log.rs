@@ -38,7 +38,7 @@ impl StepLog {
         Ok(Self { path: path.to_owned(), file: BufWriter::new(file) })
     }
 
-    /// Where it is.
+    /// The path of the file.
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -18,7 +18,7 @@ pub struct TailReader {
     last: Vec<u8>,
 }
 
-/// What is new.
+/// The lines appended since the last call.
 #[derive(Debug)]
 pub struct NewLines {
     /// What happened to the file since the last call.
@@ -129,7 +129,7 @@ const PIECE_BYTES: u64 = 8 << 20;
 /// A longer line is none.
 const MAX_LINE_BYTES: usize = 32 << 20;
 
-/// How much of the last line is kept. It includes full-precision timings, so it is unique.
+/// Bytes kept of the last line. It includes full-precision timings, so it is unique.
 const MARK_BYTES: usize = 1024;
 
 #[cfg(test)]

@@ -70,5 +70,5 @@ fn find_noise(start: f64, excess: impl Fn(f64) -> Result<f64, Error>) -> Result<
     Ok(high)
 }
 
-/// How exact the result is, relative to epsilon.
+/// The tolerance, relative to epsilon.
 const TOLERANCE: f64 = 1e-8;

@@ -73,8 +73,8 @@ impl Fourier {
         Self { roots: (0..length / 2).map(root).collect() }
     }
 
-    /// At least the error of each result, relative to the sum of the absolute values of the input:
-    /// in every round that of a product, of a sum and of a root.
+    /// An upper bound on the error of each result, relative to the input's L1 norm: each pass
+    /// rounds a product, a sum and a root of unity.
     pub fn rounding(length: usize) -> f64 {
         5.0 * f64::EPSILON * f64::from(length.ilog2())
     }
@@ -86,8 +86,7 @@ impl Fourier {
         if frequency < length as i64 / 2 { frequency } else { frequency - length as i64 }
     }
 
-    /// Transforms `values` in place. [`frequency`](Self::frequency) says in which order the results
-    /// are.
+    /// Transforms `values` in place. [`frequency`](Self::frequency) gives the order of the results.
     pub fn forward(&self, values: &mut [Complex]) {
         let mut half = values.len() / 2;
         while half > 0 {

@@ -20,8 +20,8 @@ pub struct LossDistribution {
 }
 
 impl LossDistribution {
-    /// The losses of a step. Those of results more than `deviations` standard deviations out move
-    /// up, the largest ones to infinity. `None` if the spacing is too small for so many losses.
+    /// The privacy losses of a step. Losses of outputs beyond `deviations` standard deviations are
+    /// rounded up, the largest to infinity. `None` if the spacing would need too many points.
     pub fn new(
         training: &DpSgd,
         neighbour: Neighbour,
@@ -44,7 +44,7 @@ impl LossDistribution {
         masses[0] = tails.0;
         for (i, cell) in (lowest..highest).zip(0..) {
             if i == 0 {
-                // Of the two tails, the smaller one has more digits.
+                // The smaller tail has more significant digits.
                 side = Side::Larger;
                 tails = step.tails(0.0, side);
                 masses[cell] += 4.0 * rounding;

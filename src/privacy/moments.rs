@@ -37,7 +37,7 @@ pub fn log_moment(training: &DpSgd, neighbour: Neighbour, order: f64) -> f64 {
     }
 }
 
-/// The integrand is negligible so many standard deviations from its peaks.
+/// The integrand is negligible this many standard deviations from its peaks.
 const DEVIATIONS: f64 = 14.0;
 
 /// A point of the integral.

@@ -72,7 +72,7 @@ impl Window {
         let high = |gap| (moment(tilt + gap) + budget + NEGLIGIBLE) / gap;
         let gap = minimize(least / 10.0, most, high);
         let (tail_order, high) = (tilt + gap, high(gap));
-        // What wraps around to the top of the window is tilted back there.
+        // Mass that wraps around to the top of the window is tilted back there.
         let low_budget = (budget + NEGLIGIBLE - tilt * high).max(1.0);
         let low = |order: f64| (moment(-order) + low_budget) / order;
         let low = -low(minimize(least, 10.0 * most, low));
@@ -118,7 +118,7 @@ fn tilt(step: &LossDistribution, spacing: f64, tilt: f64, log_scale: f64) -> Vec
 /// Number of losses in a window.
 const LENGTH: usize = 1 << 18;
 
-/// What is less likely than delta times `exp(-NEGLIGIBLE)` may be counted too high.
+/// Probabilities below delta times `exp(-NEGLIGIBLE)` may be overestimated.
 const NEGLIGIBLE: f64 = 20.0;
 
 /// `exp` of a larger loss overflows.

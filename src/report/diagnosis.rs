@@ -45,7 +45,7 @@ impl<'a> Curve<'a> {
         curve
     }
 
-    /// Of the steps in these parts.
+    /// The median over the steps in `parts`.
     fn median(&self, parts: Range<usize>, of: impl Fn(&StepRecord) -> f64) -> f64 {
         let steps = &self.steps.steps;
         let at = |part: usize| part * steps.len() / PARTS;
@@ -190,7 +190,7 @@ const LEAST_STEPS: usize = 10;
 const RISE: f64 = 1.05;
 /// Held-out losses are means over the same text each time.
 const HELD_OUT_RISE: f64 = 1.01;
-/// One step of so many.
+/// One step in this many.
 const MOST_SKIPPED: usize = 50;
 const NOT_LEARNT: f64 = 0.97;
 const FLAT: f64 = 0.003;

@@ -54,7 +54,7 @@ pub(super) fn value<'a>(run: &'a FlatSettings, key: &str) -> &'a str {
     run.get(key).map_or(NONE, String::as_str)
 }
 
-/// `a=1 b=2` for the given keys, by the last part of each that tells them apart.
+/// `a=1 b=2` for the given keys, each shortened to its distinguishing suffix.
 pub(super) fn label(run: &FlatSettings, keys: &[String]) -> String {
     let name = |key: &String| {
         let last = short(key);

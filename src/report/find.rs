@@ -100,7 +100,6 @@ fn ending(path: &Path, count: usize) -> String {
     parts[parts.len().saturating_sub(count)..].join("/")
 }
 
-/// How many directory levels are searched.
 const MAX_DEPTH: usize = 4;
 
 /// Runs of a page at most.

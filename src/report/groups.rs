@@ -67,7 +67,7 @@ pub(super) fn group_runs(runs: &[SimulationRun]) -> (Vec<RunGroup<'_>>, Vec<Stri
     (groups, keys)
 }
 
-/// Whether a key only tells one run from another.
+/// Whether a key only names a run.
 fn is_name(key: &str) -> bool {
     [SEED, "scenario.name", "run.dir", "run.seed"].contains(&key)
 }

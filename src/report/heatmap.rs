@@ -7,7 +7,7 @@ use crate::plot::{escape_html, format_number};
 /// A map.
 #[derive(Debug, Default)]
 pub(super) struct Heatmap {
-    /// What stands above.
+    /// The heading.
     pub title: String,
     /// Names of the rows.
     pub rows: Vec<String>,

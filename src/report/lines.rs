@@ -9,10 +9,10 @@ use serde::de::DeserializeOwned;
 
 use super::Error;
 
-/// What a file of lines has.
+/// The contents of a JSON Lines file.
 #[derive(Debug)]
 pub(super) struct JsonLines<T> {
-    /// What could be read, in order.
+    /// The valid rows, in order.
     pub rows: Vec<T>,
     /// Lines that could not.
     pub unreadable: usize,

@@ -15,7 +15,7 @@ pub(super) struct Page {
 /// A cell of a table.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Cell {
-    /// What it says.
+    /// The text.
     pub words: String,
     /// Its CSS class (never from a file), or empty.
     pub class: &'static str,
@@ -54,7 +54,7 @@ impl Page {
         let _ = writeln!(self.body, "<p>{}</p>", escape_html(words));
     }
 
-    /// What is missing or cannot be read; nothing if there is none.
+    /// Writes the warnings, if any.
     pub fn warnings(&mut self, words: &[String]) {
         if words.is_empty() {
             return;

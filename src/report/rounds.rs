@@ -28,7 +28,7 @@ pub(super) struct RoundLine {
     pub skipped: Option<serde::de::IgnoredAny>,
 }
 
-/// What an exchange adds up to.
+/// The totals of an exchange.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Exchange {
     /// Tokens that all have trained on.
@@ -54,7 +54,7 @@ pub(super) struct Rounds {
     pub rejected: f64,
     /// Exchanges without an outer step.
     pub skipped: usize,
-    /// What could not be read.
+    /// Problems found while reading.
     pub warnings: Vec<String>,
 }
 
@@ -82,7 +82,7 @@ impl Rounds {
         Ok(all)
     }
 
-    /// Says which columns no line has.
+    /// Warns about columns that no line has.
     fn missing(&mut self, rows: &[RoundLine]) {
         if rows.is_empty() {
             self.warnings.push("rounds.jsonl: has no exchange".to_owned());

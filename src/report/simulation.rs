@@ -13,7 +13,7 @@ use super::{Error, difference};
 /// A result directory.
 #[derive(Debug)]
 pub(super) struct SimulationRun {
-    /// What its directory is called on the page.
+    /// The display name of its directory.
     pub name: String,
     /// Its exchanges.
     pub rounds: Rounds,
@@ -23,9 +23,9 @@ pub(super) struct SimulationRun {
     pub settings: FlatSettings,
     /// Clusters, and attackers among them.
     pub peers: [u64; 2],
-    /// What `summary.json` says.
+    /// The contents of `summary.json`.
     pub summary: serde_json::Map<String, Value>,
-    /// What is missing or cannot be read.
+    /// Missing or unreadable parts.
     pub warnings: Vec<String>,
 }
 
@@ -52,8 +52,8 @@ impl SimulationRun {
         Ok(Self { name, rounds, text: text.ok(), settings, peers, summary, warnings })
     }
 
-    /// Held-out loss at the end (training loss where none was measured): infinite where the run
-    /// diverged, none where it says nothing.
+    /// Final held-out loss (training loss if none was measured): infinite if the run diverged,
+    /// `None` if it recorded none.
     pub fn final_loss(&self) -> Option<f64> {
         let given = |key: &str| self.summary.get(key).and_then(Value::as_f64);
         let ending = self.summary.get("ending").and_then(Value::as_str);

@@ -13,7 +13,7 @@ pub(super) struct Steps {
     pub steps: Vec<(StepRecord, f64)>,
     /// Evaluations, with tokens trained on and seconds before each.
     pub evals: Vec<(EvalRecord, f64, f64)>,
-    /// What could not be read.
+    /// Problems found while reading.
     pub warnings: Vec<String>,
 }
 

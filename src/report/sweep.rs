@@ -323,7 +323,7 @@ fn scenarios(runs: &[SimulationRun], page: &mut Page) {
 
 /// Rows of a summary that is not folded away, at most.
 const MAX_OPEN: usize = 24;
-/// Columns about the loss, which stand before the settings.
+/// The number of loss columns, which precede the settings.
 const NUM_LOSSES: usize = 3;
 /// Columns of settings at most.
 const MAX_COLUMNS: usize = 10;

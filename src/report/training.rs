@@ -20,7 +20,7 @@ pub(super) struct TrainingRun {
     pub name: String,
     /// Its metrics.
     pub steps: Steps,
-    /// What it ran on.
+    /// The device it ran on.
     pub device: String,
     /// Text of `config.toml`.
     text: Option<String>,
@@ -50,7 +50,7 @@ impl TrainingRun {
         Ok(Self { name, steps, device, text: text.ok(), settings, warnings })
     }
 
-    /// What looks wrong, each with the name of the run.
+    /// Suspected problems, each with the name of the run.
     pub fn diagnosis(&self) -> Vec<String> {
         let all = diagnosis::diagnose(&self.steps, &self.settings);
         all.iter().map(|what| format!("{}: {what}", self.name)).collect()

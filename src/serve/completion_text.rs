@@ -71,7 +71,7 @@ mod tests {
     use super::*;
     use crate::data::SyntheticLanguage;
 
-    /// The parts of a text that a client gets, and whether a stop string ended it.
+    /// The chunks that a client receives, and whether a stop string ended the text.
     fn parts(stop: &[&str], pieces: &[&str]) -> (Vec<String>, bool) {
         let language = SyntheticLanguage::new(64, 1).unwrap();
         let codec = TextCodec::Synthetic(Box::new(language));

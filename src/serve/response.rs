@@ -27,7 +27,7 @@ pub struct CompletionResponse {
     id: String,
     created: u64,
     choices: Vec<Choice>,
-    /// What the client pays.
+    /// The client's charge.
     charge: Option<Charge>,
     /// Signs the receipt.
     key: Option<Arc<SigningKey>>,

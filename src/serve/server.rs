@@ -1,4 +1,4 @@
-//! Accepts connections until it is told to stop.
+//! Accepts connections until shutdown.
 
 use std::io;
 use std::net::TcpListener;

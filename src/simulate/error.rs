@@ -57,7 +57,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Makes an [`Error::File`], for `map_err`.
+    /// Creates an [`Error::File`], for `map_err`.
     pub(super) fn file(
         doing: &'static str,
         path: impl Into<PathBuf>,

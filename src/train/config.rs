@@ -54,7 +54,7 @@ pub enum Profile {
 }
 
 impl Numerics {
-    /// How matmuls round.
+    /// The precision of matmuls.
     pub fn precision(&self) -> Precision {
         match self.profile {
             Profile::F32 => Precision::F32,

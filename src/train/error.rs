@@ -1,4 +1,4 @@
-//! Why a run failed.
+//! Training errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -97,7 +97,7 @@ pub enum Error {
     NoValidCheckpoint {
         /// The directory of checkpoints.
         path: PathBuf,
-        /// What is wrong with the newest.
+        /// The error of the newest one.
         source: checkpoint::Error,
     },
     /// Communication between ranks failed.
@@ -133,7 +133,7 @@ pub enum Error {
          use parallel.stages = 1 and parallel.zero = 0"
     )]
     UnsupportedSharding {
-        /// What was asked for.
+        /// The requested operation.
         what: &'static str,
     },
     /// The state of a larger model does not fit into this machine.
@@ -155,7 +155,7 @@ pub enum Error {
         path: PathBuf,
         /// The line, from 1.
         line: usize,
-        /// What is wrong.
+        /// The reason.
         why: String,
     },
     /// A Hugging Face directory could not be written.
@@ -164,7 +164,7 @@ pub enum Error {
     /// A file of the run directory cannot be used.
     #[error("cannot {doing} {}", .path.display())]
     File {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
         /// To what.
         path: PathBuf,

@@ -51,7 +51,7 @@ impl Trainer {
         self.scatter(Some(tensors), values)
     }
 
-    /// Copies what this rank holds, and gets the rest from the others.
+    /// Copies this rank's part, and gathers the rest from the other ranks.
     fn gather(&self, which: Option<&[usize]>, out: &mut [f32]) -> Result<(), Error> {
         let places = places(&self.plan.dims, which, out.len());
         let (kernels, division) = (self.kernels(), &self.state.division);

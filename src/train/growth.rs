@@ -100,7 +100,7 @@ fn write_grown(
         return Err(Error::TooLittleMemory { needed, free });
     }
     let tensors = grow_tensors(saved, &growth, &from, &plan.dims)?;
-    // The old model's gradient statistics say nothing about the new one's.
+    // The old model's gradient statistics do not apply to the new one.
     let guard =
         LossSpikeDetector::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
     let contents = Contents {

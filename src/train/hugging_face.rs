@@ -20,7 +20,7 @@ use crate::{error_chain, export, files};
 /// What an export needs besides the checkpoint.
 #[derive(Clone, Debug)]
 pub struct ExportOptions {
-    /// How tokens become text.
+    /// The tokenizer files.
     pub text: TextFiles,
     /// The run's sequence length.
     pub seq_len: usize,

@@ -16,7 +16,7 @@ use crate::model::{
 use crate::ops::{Kernels, OpError, elementwise};
 use crate::tensor::{DType, Tensor, ViewMut};
 
-/// What forward and backward write: activations, losses and gradients.
+/// The buffers of the forward and backward passes: activations, losses and gradients.
 #[derive(Debug)]
 pub(super) struct ModelStage {
     kernels: Arc<dyn Kernels>,

@@ -17,7 +17,7 @@ use crate::parallel::Zero;
 use crate::tensor::{Tensor, ViewMut};
 use crate::{optim, parallel};
 
-/// What Muon needs beside weights, moments and gradients.
+/// Muon's scratch memory, besides weights, moments and gradients.
 #[derive(Debug)]
 pub(super) struct MuonMemory {
     orthogonalizer: Orthogonalizer,
@@ -140,7 +140,7 @@ impl State {
         moved
     }
 
-    /// What this rank updates of the matrices of block `b`, each with the same elements of
+    /// This rank's slices of the matrices of block `b`, each paired with the same slice of
     /// `directions`.
     fn slices_with_directions<'a>(
         &'a mut self,

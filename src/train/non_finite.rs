@@ -91,7 +91,7 @@ fn search_gradients(
     Ok(None)
 }
 
-/// Where tensor `nth` of bucket `b` stands among all of the model.
+/// The model-wide index of tensor `nth` of bucket `b`.
 fn position(layout: StageLayout, b: usize, nth: usize) -> u64 {
     let bucket = layout.layers().start + b + usize::from(!layout.has_embedding());
     (bucket * MOST_TENSORS + nth) as u64

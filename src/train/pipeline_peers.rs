@@ -10,7 +10,6 @@ use crate::ops::{Kernels, OpError, elementwise};
 use crate::parallel::Mesh;
 use crate::tensor::{Mem, MemMut, Tensor, View, ViewMut};
 
-/// What a message is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MessageKind {
     /// The residual stream, to the next stage.
@@ -58,7 +57,7 @@ struct Inbox {
 }
 
 impl PipelinePeers {
-    /// Those of `mesh`. A rank may stay silent for `timeout`.
+    /// The pipeline peers in `mesh`. A rank may stay silent for `timeout`.
     pub fn new(kernels: Arc<dyn Kernels>, mesh: Mesh, timeout: Duration) -> Self {
         let (sent, waited) = Default::default();
         Self { kernels, mesh, timeout, sent, activations: None, gradients: None, waited }

@@ -63,7 +63,7 @@ pub struct Plan {
     pub tokens_per_step: u64,
     /// The checkpoint of another run that this one started from.
     pub parent: Option<Parent>,
-    /// How the model of the parent becomes that of this run, if it was smaller.
+    /// The growth from the parent's model, if that was smaller.
     pub growth: Option<Growth>,
     /// What the hash covers, by key.
     pub hashed_settings: BTreeMap<String, String>,

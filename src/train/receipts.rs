@@ -68,7 +68,7 @@ pub struct Receipts {
     pub segments: Vec<SegmentReceipt>,
 }
 
-/// What the `format` field says.
+/// The value of the `format` field.
 const FORMAT: &str = "neuroshard receipts";
 /// The version that is written.
 const VERSION: u32 = 1;

@@ -48,7 +48,7 @@ pub fn saved_dims(saved: &SavedCheckpoint) -> Result<Dims, Error> {
 }
 
 impl Trainer {
-    /// What a checkpoint of this moment holds.
+    /// The checkpoint contents of the current state.
     pub(super) fn contents(
         &self,
         config: &str,
@@ -66,8 +66,8 @@ impl Trainer {
         }
     }
 
-    /// Writes a checkpoint of this moment into the directory `checkpoints`. `config` is the text of
-    /// the run file. Collective.
+    /// Writes a checkpoint of the current state into the directory `checkpoints`. `config` is the
+    /// text of the config file. Collective.
     pub fn write_checkpoint(
         &self,
         checkpoints: &Path,

@@ -49,7 +49,7 @@ pub struct RunOutcome {
     pub last_loss: Option<f64>,
     /// The last evaluation that was done here.
     pub evaluation: Option<Evaluation>,
-    /// Whether its loss was flat at the end, which [`RunSetup::loss_trend`] says.
+    /// Whether its loss was flat at the end, according to [`RunSetup::loss_trend`].
     pub is_flat: bool,
 }
 

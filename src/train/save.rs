@@ -136,5 +136,5 @@ impl Saver {
     }
 }
 
-/// How often rank 0 looks whether an export has ended.
+/// How often rank 0 polls for the end of an export.
 const EXPORT_POLL: Duration = Duration::from_millis(20);

@@ -31,7 +31,7 @@ pub struct RunSetup<'a> {
     pub dir: RunDir,
     /// The settings in force, as TOML.
     pub config: String,
-    /// What is recorded beside `metrics.jsonl`.
+    /// The outputs besides `metrics.jsonl`.
     pub metrics: metrics::Config,
     /// Files that are stored in every checkpoint.
     pub attachments: Vec<Attachment>,

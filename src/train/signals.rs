@@ -55,7 +55,7 @@ impl StopSignal {
             loop {
                 thread::sleep(POLL_PERIOD);
                 let (continued, now) = (continued.swap(false, Ordering::Relaxed), Instant::now());
-                // A process that was suspended gets SIGCONT too, but it has slept for longer.
+                // A suspended process also receives SIGCONT, but after a longer sleep.
                 if continued && now - before < SHORTEST_SUSPENSION {
                     stop.request_once(MPIRUN);
                 }
@@ -168,7 +168,6 @@ fn ignored_signals(status: &str) -> u64 {
 const TIME: usize = 1 << 16;
 /// In place of a signal's number: Open MPI's mpirun ends the job.
 const MPIRUN: usize = 1 << 17;
-/// How often SIGCONT is polled.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// A sleep of [`POLL_PERIOD`] that takes this long was a suspension.
 const SHORTEST_SUSPENSION: Duration = Duration::from_millis(600);

@@ -55,13 +55,13 @@ pub(super) enum Fill {
     Zeros,
 }
 
-/// Which rounded copies are to be made.
+/// Which rounded copies to refresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rounding {
     /// All.
     All,
-    /// Those that an update has not written along with the weights: of norms, which are no
-    /// matrices, and of a head that is the copy of another stage's table.
+    /// The copies that the update did not write with the weights: norms, which are not matrices,
+    /// and a head that copies another stage's table.
     NotUpdated,
 }
 
@@ -92,12 +92,12 @@ impl StageLayout {
         self.end_layer == self.all_layers
     }
 
-    /// Where the bucket of block `layer` stands.
+    /// The bucket index of block `layer`.
     pub fn block(self, layer: usize) -> usize {
         usize::from(self.has_embedding()) + layer - self.first_layer
     }
 
-    /// Where the head's bucket stands.
+    /// The bucket index of the head.
     pub fn head(self) -> usize {
         self.len() - 1
     }
@@ -230,13 +230,13 @@ pub(super) fn held_shape(shape: &[usize], range: &Range<usize>) -> Vec<usize> {
     if whole { shape.to_vec() } else { vec![range.len()] }
 }
 
-/// Elements `wanted` of a tensor of which `held` are there.
+/// Elements `wanted` of a tensor of which this rank holds `held`.
 pub(super) fn slice<'a>(view: View<'a>, held: &Range<usize>, wanted: &Range<usize>) -> View<'a> {
     let from = wanted.start - held.start;
     view.reshape(&[held.len()]).rows(from..from + wanted.len())
 }
 
-/// Elements `wanted` of a tensor of which `held` are there, to write.
+/// The mutable form of `slice`.
 pub(super) fn slice_mut<'a>(
     view: ViewMut<'a>,
     held: &Range<usize>,

@@ -108,8 +108,8 @@ pub struct StepOutcome {
     pub decision: SpikeDecision,
     /// The stop requests of all ranks.
     pub stop: StopReasons,
-    /// How long it took.
+    /// The duration of the step.
     pub duration: Duration,
-    /// How much of that was spent waiting for other ranks.
+    /// The part of it spent waiting for other ranks.
     pub exchange: Duration,
 }

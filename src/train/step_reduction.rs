@@ -58,7 +58,7 @@ impl StepReduction {
         Self { order, blocks, shards, last_stage }
     }
 
-    /// Sends this rank's numbers to all ranks and sums everybody's. Collective over the world.
+    /// All-gathers every rank's numbers and sums them. Collective over the world.
     pub fn reduce(
         &self,
         world: &dyn Communicator,
@@ -99,7 +99,7 @@ fn put<const N: usize>(to: &mut [u8], words: impl Iterator<Item = [u8; N]>) {
     to.chunks_exact_mut(N).zip(words).for_each(|(to, word)| to.copy_from_slice(&word));
 }
 
-/// The first bytes of `bytes`, which are there.
+/// The first `N` bytes, which must exist.
 fn word<const N: usize>(bytes: &[u8]) -> [u8; N] {
     let mut word = [0; N];
     word.copy_from_slice(&bytes[..N]);

@@ -19,18 +19,18 @@ use crate::tensor::{DType, Tensor, View, ViewMut};
 #[derive(Debug)]
 pub struct WeightSteps {
     all: LayerSteps,
-    /// Those of the layers that a growth has added.
+    /// The steps of layers added by growth.
     new_layers: Option<(LayerSteps, Growth)>,
 }
 
 /// The optimizer steps of layers that share a step count.
 #[derive(Debug)]
 struct LayerSteps {
-    /// Of the matrices of blocks, if they have Muon.
+    /// For block matrices, if they use Muon.
     muon: Option<MuonStep>,
-    /// Of the matrices of blocks, if they have AdamW.
+    /// For block matrices, if they use AdamW.
     matrices: AdamWStep,
-    /// That of `others`, times `optim.embedding_scale`.
+    /// `others`, scaled by `optim.embedding_scale`.
     embedding: AdamWStep,
     /// Of all other weights.
     others: AdamWStep,
@@ -90,7 +90,7 @@ impl WeightSteps {
 #[derive(Debug)]
 pub(super) struct WeightSlice<'a> {
     pub name: String,
-    /// Where they stand in the weight.
+    /// Their position in the weight.
     pub range: Range<usize>,
     pub weight: ViewMut<'a>,
     pub m: ViewMut<'a>,
@@ -101,8 +101,8 @@ pub(super) struct WeightSlice<'a> {
 }
 
 impl<'a> WeightSlice<'a> {
-    /// Those of a bucket. If passes read rounded weights, and the rank has whole ones, these are
-    /// `copies`.
+    /// The slices of a bucket. `copies` are the rounded weights, if the passes read those and the
+    /// rank holds them in full.
     pub fn from_bucket(
         division: &ZeroLayout,
         weights: &'a mut Bucket<Tensor>,
@@ -125,7 +125,7 @@ impl<'a> WeightSlice<'a> {
                 continue;
             }
             let (flat, held) = ([range.len()], division.weights(len));
-            // Those of norms are f32, and made later.
+            // The copies of norms are f32, and are refreshed later.
             let copy = copy.filter(|copy| copy.dtype() == DType::Bf16);
             slices.push(Self {
                 name,
@@ -224,8 +224,8 @@ impl State {
         Ok(())
     }
 
-    /// Where embedding and tied head are in different stages: sends the table's new elements from
-    /// the first stage to the copy in the last one.
+    /// If embedding and tied head are in different stages, sends the table's new elements from the
+    /// first stage to the copy in the last.
     fn copy_tied_table(
         &self,
         bucket: &mut Bucket<Tensor>,

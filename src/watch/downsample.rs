@@ -4,7 +4,7 @@
 #[derive(Clone, Debug)]
 pub(super) struct DownsampledSeries {
     points: Vec<(f64, f64)>,
-    /// How many values a point is the mean of.
+    /// The number of values averaged per point.
     each: usize,
     /// The point under way: sums, and how many values.
     sum: (f64, f64),
@@ -49,7 +49,7 @@ impl DownsampledSeries {
     }
 }
 
-/// So many points at most: more than a terminal has dots. Even.
+/// More points than a terminal has dots. Must be even.
 const MAX_POINTS: usize = 4096;
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub(super) fn draw(status: &RunStatus, area: Rect, buffer: &mut Buffer) {
     Paragraph::new(words.into_iter().map(Line::from).collect::<Vec<_>>()).render(foot, buffer);
 }
 
-/// How far it is.
+/// Draws the progress bar.
 fn gauge(status: &RunStatus, area: Rect, buffer: &mut Buffer) {
     let done = status.history.steps_done();
     let Some([steps, eval_every]) = status.steps.filter(|steps| steps[0] > 0.0) else {
@@ -165,7 +165,7 @@ fn gpu(gpu: &Gpu) -> String {
     )
 }
 
-/// What stands for a number that is not known.
+/// Placeholder for an unknown number.
 const NONE: &str = "–";
 
 const GIB: f64 = (1u64 << 30) as f64;

@@ -28,7 +28,7 @@ pub(super) struct GpuMonitor {
 }
 
 impl GpuMonitor {
-    /// Begins to ask; waits for the first answer for a while.
+    /// Starts polling, and waits briefly for the first response.
     pub fn new() -> Self {
         let known = Arc::new(Mutex::new(Vec::new()));
         let (asking, end) = mpsc::channel::<()>();
@@ -51,13 +51,13 @@ impl GpuMonitor {
         Self { known, _asking: asking }
     }
 
-    /// What was answered last.
+    /// The latest response.
     pub fn latest(&self) -> Vec<Gpu> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// One answer; none where there is no driver or it fails.
+/// Queries once; `None` if there is no driver or the query fails.
 fn query_nvidia_smi() -> Option<Vec<Gpu>> {
     let fields = "index,name,utilization.gpu,memory.used,memory.total";
     let mut command = Command::new("nvidia-smi");
@@ -87,7 +87,7 @@ fn parse_gpus(text: &str) -> Vec<Gpu> {
 
 /// Between two questions.
 const PERIOD: Duration = Duration::from_secs(2);
-/// So long the first answer is waited for.
+/// How long to wait for the first response.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(3);
 /// More GPUs than a host has.
 const MAX_GPUS: usize = 64;

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::downsample::DownsampledSeries;
 use crate::metrics::{EvalRecord, MetricsRecord, StepRecord};
 
-/// What is known of the steps so far.
+/// The steps read so far.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
     /// Loss, over steps.
@@ -29,7 +29,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Adds a line. A step that was told already (by a line of before a resume) is left out.
+    /// Adds a line. Steps already seen (logged before a resume) are skipped.
     pub fn add(&mut self, line: MetricsRecord) {
         match line {
             MetricsRecord::Step(step) => self.add_step(step),
@@ -53,7 +53,7 @@ impl History {
         self.skipped += usize::from(line.skipped);
         if !line.step_ms.is_nan() {
             self.seconds += line.seconds();
-            // NaN, which stands for an unknown number, counts as 0.
+            // NaN (unknown) counts as 0.
             self.recent.push_back([line.step_ms, line.exchange_ms.max(0.0)]);
             if self.recent.len() > RECENT {
                 self.recent.pop_front();
@@ -88,7 +88,7 @@ impl History {
     }
 }
 
-/// Steps that tell the speed of now.
+/// The number of steps over which the current speed is measured.
 const RECENT: usize = 50;
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ pub struct RunMonitor {
     pub(super) status: RunStatus,
 }
 
-/// What is known at a time.
+/// A snapshot of a run.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RunStatus {
     /// The directory, as it was named.
@@ -30,7 +30,7 @@ pub(super) struct RunStatus {
     pub device: String,
     /// Steps that the run will do, and between evaluations.
     pub steps: Option<[f64; 2]>,
-    /// What its lines add up to.
+    /// The accumulated metrics.
     pub history: History,
     /// Lines that could not be read.
     pub unreadable: usize,
@@ -90,7 +90,7 @@ fn remedy(dir: &Path) -> String {
     }
 }
 
-/// How long ago a file or directory was changed.
+/// The time since a file or directory was modified.
 fn age(path: &Path) -> Option<Duration> {
     let changed = fs::metadata(path).ok()?.modified().ok()?;
     // A clock of another host may be ahead.
@@ -106,7 +106,7 @@ fn steps(config: &Path) -> Option<[f64; 2]> {
     Some([end.min(all), of("eval_every").unwrap_or(0.0)])
 }
 
-/// What the run computes on, in its own words.
+/// The device, as the run recorded it.
 fn device(dir: &RunDir) -> String {
     let Some(record) = dir.read_device() else { return String::new() };
     let version = match record.version.as_str() {

@@ -81,7 +81,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // Where the terminal is gone, there is nothing to give back.
+        // If the terminal is gone, there is nothing to restore.
         let _ = self.0.show_cursor();
         let _ = ratatui::try_restore();
     }
@@ -97,7 +97,7 @@ fn show(monitor: &mut RunMonitor, screen: &mut Screen, signal: &AtomicUsize) -> 
         let draw =
             |f: &mut ratatui::Frame<'_>| frame::draw(&monitor.status, f.area(), f.buffer_mut());
         if let Err(error) = screen.0.draw(draw) {
-            // Of a terminal that is gone there is nobody to tell.
+            // If the terminal is gone, there is nowhere to report the error.
             return if keys::is_gone() { Ok(()) } else { Err(Error::Terminal(error)) };
         }
         let until = Instant::now() + PERIOD;

@@ -42,7 +42,7 @@ fn prose(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// What `#...` can name in a page, as GitHub makes it from the headings.
+/// The anchors of a page, as GitHub derives them from the headings.
 fn anchors(text: &str) -> BTreeSet<String> {
     let headings = prose(text).filter(|line| line.starts_with('#'));
     let anchor = |line: &str| {
@@ -53,7 +53,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
     headings.map(anchor).collect()
 }
 
-/// Where the links of a page lead, without those to other hosts: a file, and an anchor in it or nothing.
+/// The targets of a page's local links: a file and an optional anchor.
 fn links(page: &Path) -> Vec<(PathBuf, String)> {
     let text = read(page);
     let targets = prose(&text).flat_map(|line| line.split("](").skip(1));
@@ -101,7 +101,7 @@ fn every_page_can_be_reached_from_the_readme() {
     assert_eq!(lost, [Path::new("CHANGELOG.md")]);
 }
 
-/// Whoever writes a second implementation connects with the version of the page.
+/// A second implementation would connect with the documented version.
 #[test]
 fn the_version_of_the_network_is_that_of_the_code() {
     let code = read(Path::new("src/p2p/endpoint.rs"));

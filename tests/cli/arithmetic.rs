@@ -1,4 +1,5 @@
-//! Which arithmetic a new run takes by itself. The variable stands in for a CPU with AMX, whose sums every CPU can compute.
+//! The default arithmetic of a new run. The variable simulates a CPU with AMX, whose accumulation
+//! every CPU can emulate.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! `neuroshard train --receipts`, `receipt` and `audit`, as somebody uses them who was not there.
+//! `neuroshard train --receipts`, `audit receipts` and `audit`, as a third party uses them.
 
 use std::fs;
 
@@ -64,7 +64,7 @@ fn a_stranger_checks_a_training() {
     let refused = neuroshard(&[&step[..], &["--trace", faulty]].concat());
     refused.refused(2, &["exists and is not a trace"]);
 
-    // Another job, another step, no receipts: each is told.
+    // Another job, another step and missing receipts are each reported.
     for (args, words) in [
         (&["audit", run, "--set", "optim.lr=0.5"][..], "another job: optim.lr was"),
         (&["audit", run, "--step", "26"], "the receipts cover steps 1 to 25"),
@@ -91,7 +91,7 @@ fn a_stranger_checks_a_training() {
     assert!(ran.stdout.contains("00000025: NOT in the receipts"), "{}", ran.stdout);
     fs::write(&file, text).unwrap();
 
-    // A model of another training stands where a receipt says nothing, or at the end.
+    // A model from another run is placed inside a segment, or at the end.
     let foreign = temp.path().join("foreign");
     let args = small_run(
         &foreign,
@@ -118,7 +118,8 @@ fn a_stranger_checks_a_training() {
         }
     }
 
-    // Without the first states, not all can be checked. The receipts of another training are not continued.
+    // Without the first states, not all segments can be checked. Another run's receipts are not
+    // continued.
     let other = temp.path().join("other");
     let (begin, go_on) = (["train.stop_after=12", "run.seed=3"], ["train.stop_after=0"]);
     let args = small_run(&other, &[&sets[..], &begin].concat());

@@ -106,13 +106,13 @@ fn a_loss_that_is_no_number_names_place_and_remedy() {
     let sets = ["optim.lr=1e30", "optim.warmup_steps=0", "train.checkpoint_every=1"];
     train(&dir, &sets).refused(1, &["step", "optim.lr"]);
     neuroshard(&["checkpoint", "verify", dir.to_str().unwrap()]).ok();
-    // The folder is in use. Without --resume, nothing is overwritten.
+    // The directory is in use. Without --resume, nothing is overwritten.
     let args = small_run(&dir, &[]);
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
     neuroshard(&args).refused(1, &["--resume"]);
 }
 
-/// A run that somebody has sent may have a library beside it, and name it as its device.
+/// An untrusted run may ship a library and name it as its device.
 #[test]
 fn a_run_of_somebody_else_runs_no_code() {
     let temp = tempfile::tempdir().unwrap();

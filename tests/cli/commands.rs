@@ -116,7 +116,7 @@ fn doctor_looks_at_everything_and_says_what_lacks_cost() {
     let missing = ran.stdout.lines().filter(|line| line.contains("missing: ")).count();
     let costs = ran.stdout.lines().filter(|line| line.contains("costs: ")).count();
     assert_eq!(missing, costs, "{}", ran.stdout);
-    // If the MPI library does not exist, one line has the loader's message and says what to do.
+    // If the MPI library does not exist, one line has the loader's message and the remedy.
     let ran = shell("NEUROSHARD_MPI_LIB=/nonexistent/libmpi.so $PROGRAM doctor", &[]).ok();
     let line = ran.stdout.lines().find(|line| line.starts_with("MPI ")).unwrap();
     for word in ["missing: ", "/nonexistent/libmpi.so", "NEUROSHARD_RENDEZVOUS"] {
@@ -161,7 +161,8 @@ fn predicted_memory_is_what_is_used() {
         let numbers: Vec<f64> = numbers.map(|w| w.parse().unwrap()).collect();
         (numbers[0], numbers[1])
     };
-    // The prediction is for a release build. This one has more code, and the system decides how much of it is resident.
+    // The prediction is for a release build. This one has more code, and the system decides how
+    // much of it is resident.
     let (used, predicted) =
         used_and_predicted(&["model.layers=1", "model.width=12", "model.ffn=8", "model.vocab=32"]);
     let more_code = (used - predicted).max(0.0);

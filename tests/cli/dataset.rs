@@ -1,4 +1,4 @@
-//! Prepared folders as an agreed dataset: show, verify, prove.
+//! Prepared directories as an agreed dataset: show, verify, prove.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! `neuroshard checkpoint diff`: 0 for equal, 1 for different, 2 if it cannot tell.
+//! `neuroshard checkpoint diff`: exit code 0 if equal, 1 if different, 2 on error.
 
 use std::fs;
 use std::path::Path;

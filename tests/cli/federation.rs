@@ -1,4 +1,4 @@
-//! Mistakes before a federation begins: the error says what to do, and nothing is left on the disk.
+//! Setup mistakes in a federation: the error names the remedy, and nothing is left on disk.
 
 use std::fs;
 use std::path::Path;
@@ -61,7 +61,7 @@ fn rounds_are_as_long_as_the_slowest_member_needs() {
         ran.ok();
         assert!(genesis.contains(&format!("inner_steps = {steps}\n")), "{args:?}: {genesis}");
     }
-    // What nobody has set suits what somebody has set.
+    // Defaults adapt to explicit settings.
     for (set, kept) in [
         ("optim.min_lr=1e-3", "min_lr = 0.001\n"),
         ("optim.lr=1e-5", "min_lr = 0.000001"),
@@ -121,7 +121,7 @@ fn a_refused_localnet_writes_nothing() {
     fs::write(dir.join("letters/anna.txt"), "Dear Ben").unwrap();
     let words = ["letters has files, but no federation", "new or an empty --dir"];
     run_in(dir, &["localnet", "--dir", "letters"]).refused(1, &words);
-    // The folder of a node of another federation.
+    // The directory of a node of another federation.
     let key = run_in(dir, &["node", "key", "--dir", "node"]).ok().stdout;
     new_genesis(dir, "node/genesis.toml", &format!("a={}@10.0.0.1:1", key.trim())).ok();
     run_in(dir, &["localnet", "--dir", "node"]).refused(1, &["node has files, but no federation"]);
@@ -145,8 +145,8 @@ fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
     }
 }
 
-/// The chain of a run of `scripts/two-universities.sh short`. Every block names the root of the ledger before it, so no rule
-/// that this run has used can change unnoticed.
+/// The chain of a run of `scripts/two-universities.sh short`. Every block names the root of the
+/// ledger before it, so no rule that this run has used can change unnoticed.
 #[test]
 fn a_chain_of_version_1_is_still_right() {
     let chain = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/chain-version-1");

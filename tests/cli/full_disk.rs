@@ -4,8 +4,8 @@ use std::path::Path;
 
 use crate::process::{PROGRAM, neuroshard, shell, small_run, state_hash, train};
 
-/// After a failure, the run folder must be complete: its checkpoints can be verified, and a resumed
-/// run ends with the same bits as a run without a failure.
+/// After a failure the run directory must be intact: its checkpoints verify, and a resumed run is
+/// bitwise identical to an undisturbed one.
 fn whole_again(dir: &Path, sets: &[&str], want: &str) {
     neuroshard(&["checkpoint", "verify", dir.to_str().unwrap()]).ok();
     let args = small_run(dir, sets);

@@ -1,4 +1,4 @@
-//! A run goes on as a larger model.
+//! A run continues as a larger model.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! The commands for export to a Hugging Face folder, and for import.
+//! The commands that export and import Hugging Face directories.
 
 use std::fs;
 use std::path::Path;
@@ -112,7 +112,7 @@ fn training_continues_from_an_imported_model() {
     // 5.7.
     assert!(steps[0].1 < before + 0.5 && before < 5.4, "{steps:?}, {before}");
 
-    // Data of another tokenizer is refused, and so are other extents than those of the folder.
+    // Data from another tokenizer is rejected, as are dimensions that differ from the model's.
     let (other, out) = (at("other"), at("o"));
     neuroshard(&["data", "prepare", &texts, "--out", &other, "--vocab-size", "290"]).ok();
     let import = |set: &str| neuroshard(&["import", "--hf", &hf, "--out", &out, "--set", set]);
@@ -149,7 +149,7 @@ fn a_bad_dir_leaves_nothing_behind() {
     left.sort();
     assert_eq!(left, ["hf", "run"]);
     neuroshard(&["import", "--hf", &hf, "--out", &out, "--no-tokenizer"]).ok();
-    // Existing output is not changed. If a folder is not a run, the error names it.
+    // Existing output is not changed. If a directory is not a run, the error names it.
     import().refused(1, &[&out, "exists"]);
     neuroshard(&["export", &run, "--hf", &hf]).refused(1, &[&hf, "exists"]);
     neuroshard(&["import", "--hf", &run, "--out", &x]).refused(1, &[&run, "no config.json"]);

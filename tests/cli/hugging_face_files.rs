@@ -1,5 +1,5 @@
-//! What a Hugging Face folder says beside its weights: tokenizers of other models, end tokens, and files
-//! that travel through import, training and export. Also folders that are written during a training.
+//! The other files of a Hugging Face directory: foreign tokenizers, end tokens, and files that
+//! survive import, training and export. Also exports during a run.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::process::{neuroshard, train};
 
-/// A text, the data made of it, and a model trained on it as a Hugging Face folder.
+/// A text, its dataset, and a model trained on it, as a Hugging Face directory.
 struct Model {
     temp: tempfile::TempDir,
     vocab: u64,
@@ -37,7 +37,7 @@ impl Model {
         neuroshard(&[&["import", "--hf", &hf, "--out", &out][..], more].concat())
     }
 
-    /// Adds a token to the tokenizer of the folder, after all others.
+    /// Appends a token to the directory's tokenizer.
     fn add_token(&self, text: &str, special: bool) {
         self.change("tokenizer.json", |tokenizer| {
             tokenizer["added_tokens"].as_array_mut().unwrap().push(json!({

@@ -144,8 +144,8 @@ fn killed_at_any_moment_it_ends_at_the_same_bits() {
         kills += u32::from(!done);
         let checkpoints = dir.join("checkpoints");
         if checkpoints.exists() && fs::read_dir(&checkpoints).unwrap().count() > 0 {
-            // Every folder with the name of a checkpoint must be complete, and the newest must not
-            // be older than before.
+            // Every directory named like a checkpoint must be complete, and the newest must not be
+            // older than before.
             let names = fs::read_dir(&checkpoints).unwrap();
             let names = names.map(|e| e.unwrap().file_name().into_string().unwrap());
             let steps: Vec<u64> = names.filter_map(|n| n.parse().ok()).collect();

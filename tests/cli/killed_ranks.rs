@@ -1,5 +1,5 @@
-//! Jobs of two processes that are killed with SIGKILL at any time. No rank may hang, and a resumed
-//! run must end with the same bits as an undisturbed run.
+//! Two-process jobs killed with SIGKILL at any time. No rank may hang, and a resumed run must be
+//! bitwise identical to an undisturbed one.
 
 use std::fs;
 use std::fs::File;
@@ -121,8 +121,8 @@ fn kills_change_nothing() {
             }
         }
         sleep(Duration::from_millis(next(60)));
-        // Kills one rank, the other, or both. Before the ranks are connected, it kills both: only a
-        // launcher could tell the other rank.
+        // Kills one rank, the other, or both. Before the ranks connect it kills both: only a
+        // launcher could notify the other rank.
         let met = fs::read_to_string(&job.words).unwrap().contains("ranks     2");
         let victims = match next(3) {
             0 if met => vec![0],

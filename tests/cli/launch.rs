@@ -1,4 +1,4 @@
-//! `neuroshard launch`: the scripts do what the arguments say, and invalid arguments are refused.
+//! `neuroshard launch`: the scripts follow the arguments, and invalid arguments are rejected.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -7,8 +7,8 @@ use std::process::Command;
 
 use crate::process::{PROGRAM, neuroshard};
 
-/// Runs a job script as Slurm would. A replacement for `srun` prints its arguments, one per line,
-/// and ends with `code`. A replacement for `scontrol` says that the job is running.
+/// Runs a job script as Slurm would. A fake `srun` prints its arguments, one per line, and exits
+/// with `code`. A fake `scontrol` reports the job as running.
 fn run_script(script: &str, dir: &Path, variables: &[(&str, &str)], code: i32) -> (i32, String) {
     let bin = dir.join("bin");
     fs::create_dir_all(&bin).unwrap();
@@ -174,7 +174,7 @@ fn what_cannot_run_is_refused_before_it_is_queued() {
         .refused(1, &["--nodes 3", "8 shards", "parallel.shards", "start 2 ranks"]);
     let shards = ["--nodes", "2", "--tasks-per-node", "8", "--set", "parallel.shards=8"];
     launch(&shards).refused(1, &["16 ranks", "start 8 ranks", "with 16 shards"]);
-    // Where the user has not set them, shards and batch follow from the ranks.
+    // Unless set, batch shards and batch size follow from the ranks.
     for nodes in ["3", "5", "8"] {
         launch(&["--nodes", nodes, "--tasks-per-node", "8"]).ok();
     }

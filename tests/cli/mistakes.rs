@@ -1,5 +1,5 @@
-//! Wrong folders, wrong data and wrong flags: the error names what was meant, and no wrong result comes
-//! out.
+//! Wrong directories, data and flags: the error suggests what was meant, and no wrong result is
+//! produced.
 
 use std::ffi::OsStr;
 use std::fs;

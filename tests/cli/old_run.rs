@@ -15,7 +15,8 @@ fn data() -> String {
     format!("data.dir={RUN}/data")
 }
 
-/// Hashes of jobs as the program of that time printed them: with these settings over those of the run.
+/// Hashes of jobs as the program of that time printed them: with these settings over those of the
+/// run.
 const JOBS: [(&[&str], &str); 5] = [
     (&[], "389a2c346ee087a41376521e64fd153858b79f9378d610d5e3aee112944452af"),
     (

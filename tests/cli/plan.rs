@@ -1,4 +1,4 @@
-//! `neuroshard plan`: answers immediately for any size, and refuses invalid arguments.
+//! `neuroshard plan`: responds immediately for any size, and rejects invalid arguments.
 
 use crate::process::neuroshard;
 
@@ -126,6 +126,6 @@ fn without_arguments_it_is_about_this_machine() {
     let plan: serde_json::Value = serde_json::from_str(&ran.stdout).unwrap();
     let speed = plan["machine"]["flops_per_s"].as_f64().unwrap();
     assert!((1e7..1e16).contains(&speed), "{speed}");
-    // What is too large for it says that another machine can be meant.
+    // If the model does not fit, the error suggests planning for another machine.
     neuroshard(&["plan", "--preset", "70b"]).refused(1, &["does not fit", "use --memory"]);
 }

@@ -1,4 +1,4 @@
-//! `data prepare` with the folders and files that users have.
+//! `data prepare` on real-world directories and files.
 
 use std::fs;
 use std::io::Write;

@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::process::state_hash;
 use crate::starts::{run_in, train_args};
 
-/// Begins the run `r`, which stops early, and goes on alone and, as `other`, on `ranks`.
+/// Starts run `r`, stops it early, and resumes it on one rank and, as `other`, on `ranks`.
 fn assert_same_end_on_ranks(dir: &Path, sets: &[&str], ranks: &[&str]) {
     run_in(dir, &train_args(&["r"], sets)).ok();
     let copy =

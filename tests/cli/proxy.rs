@@ -75,7 +75,7 @@ fn completions_match_the_server_and_are_private_in_transit() {
         events.map(|event: Value| event["choices"].clone()).collect::<Vec<_>>()
     };
     assert_eq!(stream(&server), stream(&proxy));
-    // The two soon find the way without the recorder. But the first connection begins here, and has the first request.
+    // The two soon bypass the recorder, but the first connection and request pass through it.
     let packets = packets.lock().unwrap().clone();
     assert!(packets.len() > 2400, "only {} bytes came by", packets.len());
     for text in ["/v1/models", "context_length", "max_tokens", secret] {
@@ -117,14 +117,14 @@ fn completions_match_the_server_and_are_private_in_transit() {
         thread::sleep(Duration::from_millis(10));
     }
 
-    // What the proxy itself refuses.
+    // Requests that the proxy itself rejects.
     let origin = "Origin: http://evil.example\r\n";
     assert_eq!(proxy.send(&proxy.request("POST /v1/completions", origin, b"{}")).0, "403");
     let long = String::from_utf8(proxy.request("POST /v1/completions", "", b"")).unwrap();
     let long = long.replace("Length: 0", "Length: 5000000");
     assert_eq!(proxy.send(long.as_bytes()).0, "413");
 
-    // Ctrl-C ends both. Then clients are told.
+    // Ctrl-C stops both, after which clients receive an error.
     interrupt(&mut server);
     let (code, error) = proxy.post(TEXT, &short);
     assert!(
@@ -140,7 +140,7 @@ fn interrupt(server: &mut Server) {
     assert_eq!(server.process.wait().unwrap().code(), Some(0));
 }
 
-/// Serves with `key` on the loopback interface, and answers with what it was sent.
+/// An echo server with `key` on the loopback interface.
 fn start_mirror(key: &SigningKey) -> (tokio::runtime::Runtime, SocketAddr) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let address = "127.0.0.1:0".parse().unwrap();
@@ -205,7 +205,7 @@ fn the_server_learns_who_pays_and_nothing_else() {
 
     let free = Server::start_command(&["proxy", &place]);
     assert_eq!(ask(&free, head), None);
-    // A key that somebody has made with `ledger customer-key`.
+    // A key created with `ledger customer-key`.
     let own = format!("Bearer {key}");
     assert_eq!(ask(&free, &format!("Authorization: {own}\r\n")), Some(own));
 

@@ -1,4 +1,4 @@
-//! `neuroshard report`: pages from folders that tests write, and what a real browser makes of them.
+//! `neuroshard report`: pages from synthetic run directories, and how a real browser renders them.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -9,7 +9,7 @@ use neuroshard::report;
 
 const EVIL: &str = "</script><script>alert(1)</script>&\"'<b>";
 
-/// A result of `simulate`: `clusters` of which `liars` follow `attack`, under `rule`.
+/// A result of `simulate`: `clusters`, some of which follow `attack`, under `rule`.
 fn simulation(
     dir: &Path,
     name: &str,
@@ -116,8 +116,8 @@ fn one_evaluation_at_the_end_leaves_the_curve_to_the_training_loss() {
     assert!(page(&paths).contains(">Training loss<"));
 }
 
-/// What `report` says about a run of 200 steps: the loss, learning rate and `"key":value,` of each, from the part that is
-/// done. Every 20 steps there is an evaluation with the loss `held_out`.
+/// The diagnosis of a 200-step run whose loss, learning rate and `"key":value,` are functions of
+/// its progress. Every 20 steps there is an evaluation with the loss `held_out`.
 fn diagnosis(
     sets: &str,
     step: impl Fn(f64) -> (f64, f64, &'static str),
@@ -231,7 +231,7 @@ fn training_runs_are_compared() {
     ] {
         assert!(html.contains(words), "no {words}");
     }
-    // Nobody logged these.
+    // These were not logged.
     assert!(!html.contains("Model FLOP utilization") && !html.contains("Memory</figcaption>"));
     assert!(!html.contains("NaN"));
 }
@@ -369,8 +369,8 @@ fn browser() -> Option<&'static str> {
     names.into_iter().find(|name| Command::new(name).arg("--version").output().is_ok())
 }
 
-/// Loads the page in headless Chromium: every picture has an extent, nothing sticks out to the side, and
-/// the screenshot is no empty sheet.
+/// Loads the page in headless Chromium: every chart has a size, nothing overflows sideways, and the
+/// screenshot is not blank.
 #[test]
 fn a_real_browser_shows_the_page() {
     let Some(browser) = browser() else {

@@ -15,7 +15,7 @@ use crate::process::{PROGRAM, neuroshard, train};
 pub struct Server {
     pub process: Child,
     pub address: String,
-    /// How a proxy reaches it.
+    /// The address for a proxy.
     pub encrypted: Option<String>,
 }
 
@@ -84,7 +84,7 @@ impl Drop for Server {
     }
 }
 
-/// The body of an answer that came in chunks, which may end anywhere.
+/// The body of a chunked response, which may be truncated anywhere.
 fn without_chunks(mut body: &str) -> String {
     let mut whole = Vec::new();
     while let Some((length, rest)) = body.split_once("\r\n") {
@@ -173,7 +173,7 @@ fn completions_match_generate_and_can_be_verified() {
     let last = parts.last().unwrap();
     assert_eq!((&last["usage"], &last["neuroshard"]), (&whole["usage"], &whole["neuroshard"]));
 
-    // A liar is caught, whatever it changes.
+    // Every forged field is detected.
     let forged = |path: &str, value: Value| {
         let mut forged = whole.clone();
         *forged.pointer_mut(path).unwrap() = value;
@@ -307,7 +307,7 @@ fn a_completion_ends_when_its_client_disconnects() {
                 assert!(refusal.contains("try again"), "{refusal}");
                 return client;
             }
-            // The short answer before may not have made room yet, so that the long one was refused.
+            // The long request may be rejected if the previous short one still holds its slot.
             assert!(begun.elapsed() < Duration::from_secs(10), "the long answer does not begin");
         }
     };

@@ -23,7 +23,7 @@ impl Dir {
         self.0.path().join(name)
     }
 
-    /// Simulates, with results in folder `out`.
+    /// Simulates, with results in directory `out`.
     fn run(&self, out: &str, more: &[&str]) -> Ran {
         let (scenario, out) = (self.path("little.toml"), self.path(out));
         let fixed = ["simulate", scenario.to_str().unwrap(), "--out", out.to_str().unwrap()];
@@ -31,8 +31,7 @@ impl Dir {
     }
 }
 
-/// The results of all runs in a folder, by name. Summaries are without the values that depend on
-/// the machine.
+/// The results of all runs in a directory, by name, without machine-dependent values.
 fn results(dir: &Path) -> Vec<(String, String)> {
     let mut all = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {

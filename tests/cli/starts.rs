@@ -1,11 +1,11 @@
-//! How a training begins: anew, where its run has stopped, or from a checkpoint of another run.
+//! How a run starts: fresh, resumed, or from another run's checkpoint.
 
 use std::fs;
 use std::path::Path;
 
 use crate::process::{Ran, metrics, neuroshard, shell, state_hash, train};
 
-/// Runs the program in folder `dir`.
+/// Runs the program in `dir`.
 pub fn run_in(dir: &Path, args: &[&str]) -> Ran {
     let script = "cd \"$1\" && shift && exec \"$PROGRAM\" \"$@\"";
     shell(script, &[&[dir.to_str().unwrap()], args].concat())
@@ -54,7 +54,7 @@ fn resume_needs_a_run_and_names_the_nearest() {
     }
     run_in(dir, &["train", "--resume"]).refused(1, &["no run in runs/default"]);
     assert_eq!(fs::read_dir(dir.join("runs")).unwrap().count(), 1);
-    // For job scripts: begins once, then goes on.
+    // For job scripts: starts once, then resumes.
     let begun = train_args(&["runs/new", "--resume-or-start"], &["train.stop_after=2"]);
     run_in(dir, &begun).ok();
     let ran = run_in(dir, &["train", "runs/new", "--resume-or-start", "--set=train.stop_after=0"]);
@@ -130,12 +130,12 @@ fn longer_training_is_a_new_run_by_the_command_that_the_refusal_names() {
     let tokens = |line: &serde_json::Value| (line["step"].as_u64(), line["tokens"].as_u64());
     let first = lines.iter().find(|line| line["kind"] == "step").unwrap();
     assert_eq!(tokens(first), (Some(7), Some(7 * 4 * 16)));
-    // It is another job, and says from which state it began.
+    // It is a different job, and records its initial state.
     let state = state_hash(&dir.join("r/checkpoints/00000006"));
     let shown = run_in(dir, &["checkpoint", "show", "r-2"]).ok().stdout;
     assert!(shown.contains(&format!("step 6, state {state}")), "{shown}");
     assert!(fs::read_to_string(dir.join("r-2/config.toml")).unwrap().contains(&state));
-    // Stopped and resumed, it ends at the same bits. A second child has another parent's checkpoint.
+    // Stopped and resumed, it is bitwise identical. A second child has another parent's checkpoint.
     let sets = ["--set", "train.steps=12", "--set", "train.stop_after=8"];
     run_in(dir, &[&["train", "cut", "--from", "r"][..], &sets].concat()).ok();
     run_in(dir, &["train", "cut", "--resume", "--set", "train.stop_after=0"]).ok();

@@ -1,4 +1,4 @@
-//! What shells, editors, other programs and the rules of a cluster do to the files of a user.
+//! How shells, editors, other programs and cluster policies affect a user's files.
 
 use std::fs;
 use std::os::unix::fs::symlink;

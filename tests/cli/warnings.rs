@@ -1,4 +1,4 @@
-//! Warnings reach the user, unless RUST_LOG says otherwise.
+//! Warnings reach the user, unless RUST_LOG filters them.
 
 use std::fs;
 

@@ -22,7 +22,7 @@ fn line(step: u64, loss: f64) -> String {
     format!("{{\"kind\":\"step\",\"step\":{step},\"loss\":{loss},\"step_ms\":10.0}}\n")
 }
 
-/// A run folder whose metrics the test writes.
+/// A run directory with synthetic metrics.
 fn made(dir: &Path, steps: u64) -> PathBuf {
     fs::write(dir.join("config.toml"), "[train]\nsteps = 50\neval_every = 0\n").unwrap();
     let lines: String = (1..=steps).map(|step| line(step, 555.55)).collect();
@@ -149,7 +149,7 @@ fn signals_end_it_as_they_would_and_the_terminal_is_as_it_was() {
     }
 }
 
-/// A closed SSH session leaves a terminal that nobody is on, and not every program there gets SIGHUP.
+/// A closed SSH session leaves an orphaned terminal, and not every program on it receives SIGHUP.
 #[test]
 fn it_ends_when_its_terminal_is_gone() {
     let dir = tempfile::tempdir().unwrap();

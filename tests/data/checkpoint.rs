@@ -1,4 +1,4 @@
-//! Checkpoints: what was written comes back, and nothing else passes for it.
+//! Checkpoints round-trip, and anything altered is rejected.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -343,7 +343,7 @@ fn the_newest_are_kept_and_leftovers_removed() {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
 }
 
-/// A small tmpfs stands for a full disk; mounting one takes root.
+/// A small tmpfs simulates a full disk; mounting one requires root.
 #[test]
 fn a_full_disk_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();

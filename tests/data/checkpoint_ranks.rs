@@ -37,7 +37,8 @@ fn table() -> Vec<TensorSpec> {
     checkpoint::tensor_specs(&WEIGHTS.map(|(name, dims)| (name.to_owned(), Shape::new(dims))))
 }
 
-/// Who has what: `stages` groups of ranks, each with every `stages`-th tensor, cut within.
+/// A partitioning: `stages` groups of ranks, each with every `stages`-th tensor, split among its
+/// ranks.
 #[derive(Clone, Copy, Debug)]
 struct Way {
     ranks: usize,
@@ -85,7 +86,7 @@ impl State {
         Self { tensors, progress }
     }
 
-    /// What rank `rank` has of it.
+    /// The slices that `rank` holds.
     fn slices<'a>(&'a self, way: Way, rank: usize) -> Vec<TensorSlice<'a>> {
         let rows = table().into_iter().zip(&self.tensors).enumerate();
         let slice = |(i, (row, data)): (usize, (TensorSpec, &'a Vec<f32>))| {
@@ -135,7 +136,7 @@ fn on<T: Send>(ranks: usize, body: impl Fn(Arc<dyn Communicator>) -> T + Sync) -
     })
 }
 
-/// What all ranks returned.
+/// The value that all ranks returned.
 fn same<T: PartialEq + std::fmt::Debug>(all: Vec<T>) -> T {
     let mut all = all.into_iter();
     let first = all.next().unwrap();
@@ -143,7 +144,7 @@ fn same<T: PartialEq + std::fmt::Debug>(all: Vec<T>) -> T {
     first
 }
 
-/// Every file of a folder.
+/// Every file of a directory.
 fn files(dir: &Path) -> Vec<(String, Vec<u8>)> {
     let mut files: Vec<_> = fs::read_dir(dir)
         .unwrap()
@@ -303,7 +304,7 @@ fn a_rank_that_fails_fails_all_alike() {
     State::at(1).write(dir.path(), way);
     let state = State::at(2);
     let integers = [0u32; 5];
-    // What rank 3 does to its slices, and what all must hear.
+    // How rank 3 corrupts its slices, and the error that all ranks must see.
     type Deed<'a> = &'a (dyn Fn(&mut Vec<TensorSlice<'a>>) + Sync);
     let cases: [(Deed<'_>, &str); 5] = [
         (&|slices| slices[0].view = View::from_slice(&integers[..], &[5]), "is not f32"),
@@ -349,7 +350,7 @@ fn a_rank_that_is_gone_keeps_nobody_waiting() {
     }
 }
 
-/// A small tmpfs stands for a full disk; mounting one takes root.
+/// A small tmpfs simulates a full disk; mounting one requires root.
 #[test]
 fn a_full_disk_is_told_to_all() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Prepared folders for users: complete, damaged, hostile and impossible ones.
+//! Prepared datasets: complete, corrupt, hostile and impossible ones.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -57,7 +57,7 @@ fn open(dir: &Path) -> Result<Arc<Dataset>, DataError> {
     Dataset::open(&config, 0).map(Arc::new)
 }
 
-/// Opens a folder and reads every token.
+/// Opens a dataset and reads every token.
 fn read_all(dir: &Path) -> Result<(), DataError> {
     let dataset = open(dir)?;
     for index in 0..dataset.num_train_sequences(64)? {

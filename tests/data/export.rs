@@ -1,5 +1,4 @@
-//! Exports models to Hugging Face folders and imports them again: every bit of every weight stays
-//! the same.
+//! Export to Hugging Face directories and import round-trip every weight bitwise.
 
 use std::path::Path;
 
@@ -173,7 +172,7 @@ fn a_failed_export_leaves_nothing() {
     assert!(matches!(error, Error::Occupied { .. }), "{error}");
 }
 
-/// Changes a good folder with `change`. It must be refused, and the error must contain all `words`.
+/// Applies `change` to a valid directory. It must be rejected with all `words` in the error.
 #[track_caller]
 fn refused(max_file_bytes: u64, change: impl FnOnce(&Path), words: &[&str]) {
     let temp = tempfile::tempdir().unwrap();
@@ -186,8 +185,7 @@ fn refused(max_file_bytes: u64, change: impl FnOnce(&Path), words: &[&str]) {
     }
 }
 
-/// Replaces a text in a file of the folder. If both have the same length, the length in a header
-/// stays right.
+/// Replaces text in a file of the directory. Equal lengths keep a header's length valid.
 fn replace(dir: &Path, name: &str, from: &str, to: &str) {
     let bytes = std::fs::read(dir.join(name)).unwrap();
     let at = bytes.windows(from.len()).position(|w| w == from.as_bytes());
@@ -220,7 +218,7 @@ fn other_models_are_refused() {
     refused(ONE, config("\"vocab_size\": 37", "\"vocab_size\": 38"), &words);
     let words = ["q_proj.weight is [24, 20], should be [48, 20]"];
     refused(ONE, config("\"num_attention_heads\": 6", "\"num_attention_heads\": 12"), &words);
-    // Extents whose product overflows are compared before they are multiplied.
+    // Dimensions whose product overflows are compared before they are multiplied.
     let huge = config("\"intermediate_size\": 28", "\"intermediate_size\": 1048576");
     refused(ONE, huge, &["mlp.gate_proj.weight is [28, 20], should be [1048576, 20]"]);
     let tied = config("\"tie_word_embeddings\": false", "\"tie_word_embeddings\": true");

@@ -91,7 +91,7 @@ fn options(tokenizer: Option<PathBuf>) -> Options {
     }
 }
 
-/// Prepares a folder from the documents as JSON lines.
+/// Prepares a dataset from the documents as JSON Lines.
 struct Base {
     dir: TempDir,
     manifest: Manifest,
@@ -124,7 +124,7 @@ impl Base {
         prepare(&inputs, &self.path(out), &options(self.tokenizer()), &|_| {})
     }
 
-    /// Prepares a folder of these files: the manifest, and what is said to be left out.
+    /// Prepares a directory of these files; returns the manifest and the report of skipped input.
     fn prepare_dir(&self, files: &[(&str, &[u8])]) -> Result<(Manifest, String), DataError> {
         let dir = TempDir::new_in(self.dir.path()).unwrap();
         let root = dir.path().join("in");
@@ -143,7 +143,7 @@ impl Base {
         Ok((manifest, said.into_inner().unwrap()))
     }
 
-    /// Writes a file and prepares it: what the error says. Nothing may be left.
+    /// Writes a file, prepares it, and returns the error. Nothing may be left behind.
     fn refused(&self, name: &str, bytes: &[u8]) -> String {
         fs::write(self.path(name), bytes).unwrap();
         let before = fs::read_dir(self.dir.path()).unwrap().count();
@@ -353,7 +353,7 @@ fn what_is_no_data_is_passed_over_and_listed() {
     let lines = lines(&documents());
     let data = ("part-0.jsonl", &lines[..]);
     let alone = base.prepare_dir(&[data]).unwrap().0;
-    // What a system leaves in one copy of the data and not in another does not change the root.
+    // Incidental OS files do not change the root.
     let left =
         [data, ("._part-0.jsonl", b"\0\x05\x16\x07"), ("_SUCCESS", b""), ("part-1.jsonl", b"")];
     let (manifest, said) = base.prepare_dir(&left).unwrap();
@@ -402,7 +402,7 @@ fn records_that_cannot_be_read_are_counted_up_to_a_limit() {
         let error = run(max).unwrap_err().to_string();
         assert!(error.contains("4 of 605 records") && error.contains("line 603"), "{error}");
     }
-    // A whole text is left out only if somebody says so.
+    // A whole text is skipped only on request.
     fs::write(base.path("latin1.txt"), b"caf\xe9").unwrap();
     let paths = ["a.jsonl", "latin1.txt"].map(|name| base.path(name));
     let run = |max_bad_records, out: &str| {
@@ -415,7 +415,7 @@ fn records_that_cannot_be_read_are_counted_up_to_a_limit() {
     assert_eq!((manifest.inputs.len(), &manifest.shards), (1, &base.manifest.shards));
 }
 
-/// A download that broke off: its records are used only if somebody says so.
+/// The records of a truncated download are used only on request.
 #[test]
 fn records_before_damage_can_be_used() {
     let base = Base::new();
@@ -447,8 +447,8 @@ fn records_before_damage_can_be_used() {
     assert!((10..base.manifest.documents).contains(&manifest.documents), "{}", manifest.documents);
 }
 
-/// A text without white space takes as long as another one, and `tokenizer.json` says it all: the
-/// `tokenizers` crate gives the same tokens.
+/// Text without whitespace takes no longer than other text, and `tokenizer.json` is self-contained:
+/// the `tokenizers` crate yields the same tokens.
 #[test]
 fn long_runs_without_spaces_take_linear_time() {
     let base = Base::new();
@@ -466,7 +466,7 @@ fn long_runs_without_spaces_take_linear_time() {
     assert!(want.len() < text.len() / 3, "{} tokens", want.len());
 }
 
-/// Tables are read by a crate of many parts: whatever one bit makes of a file, the file is read or refused.
+/// Tables are parsed by a large crate: after any bit flip, the file is either read or rejected.
 #[test]
 fn tables_with_a_wrong_bit_are_read_or_refused() {
     let base = Base::new();

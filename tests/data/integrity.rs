@@ -1,4 +1,4 @@
-//! The dataset as an agreed thing: roots, damage that must be found, and folders of version 1.
+//! Dataset integrity: roots, detection of corruption, and version 1 directories.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -106,7 +106,7 @@ fn ten_thousand_flipped_bits_are_found_and_located() {
     flips_are_found(10_000, 2);
 }
 
-/// Turns a folder into one of version 1, as earlier versions of the program wrote it.
+/// Converts a dataset to version 1, as earlier releases wrote it.
 fn downgrade(dir: &Path) {
     let path = dir.join(Manifest::FILE);
     let mut json: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
@@ -166,8 +166,8 @@ fn a_shard_of_another_place_is_refused() {
     assert!(message.contains("shard-000000.tokens") && message.contains("manifest"), "{message}");
 }
 
-/// Of a large shard, only the groups that are read are hashed, and a changed group is refused
-/// before its use. A small shard is refused completely.
+/// In a large shard only the groups read are hashed, and a changed group is rejected before use. A
+/// small shard is rejected as a whole.
 #[test]
 fn training_meets_changes_when_it_touches_them() {
     let change = |out: &Path, at: usize| {
@@ -487,7 +487,7 @@ proptest! {
         prop_assert_eq!(edited.compute_root() == MANIFEST.root, edited.inputs == MANIFEST.inputs);
     }
 
-    /// Any bytes, with and without the start of a proof, are refused without a panic.
+    /// Arbitrary bytes, with or without a proof prefix, are rejected without a panic.
     #[test]
     fn arbitrary_bytes_prove_nothing(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         prop_assert!(check_proof(&bytes).is_err());

@@ -1,5 +1,6 @@
 //! The requirements for every communicator, with any transport. Each rank runs these functions at
-//! the same time. `tests/ops/collective_threads.rs` runs them on threads, other test programs on processes.
+//! the same time. `tests/ops/collective_threads.rs` runs them on threads, other test programs on
+//! processes.
 #![allow(dead_code, reason = "each target runs some of the lists")]
 
 use std::sync::Arc;
@@ -247,7 +248,7 @@ fn a_comm_thread_sums_at_the_same_time(comm: &Arc<dyn Communicator>) {
     }
 }
 
-/// The call is refused before anything is sent, so the group can still be used.
+/// The call is rejected before anything is sent, so the group stays usable.
 fn own_mistakes_are_refused(comm: &Arc<dyn Communicator>) {
     let size = comm.size();
     let group = |result| assert!(matches!(result, Err(Error::Group { .. })), "{result:?}");

@@ -3,8 +3,8 @@
 use std::env;
 use std::time::SystemTime;
 
-/// `whole` if NEUROSHARD_TEST_FULL is set (`scripts/test.sh --full`), else `sample`. NEUROSHARD_TEST_CASES is another
-/// number.
+/// `whole` if NEUROSHARD_TEST_FULL is set (`scripts/test.sh --full`), else `sample`.
+/// NEUROSHARD_TEST_CASES is another number.
 pub fn cases(whole: usize, sample: usize) -> usize {
     if let Ok(cases) = env::var("NEUROSHARD_TEST_CASES") {
         return cases.parse().expect("NEUROSHARD_TEST_CASES must be a number");
@@ -12,7 +12,8 @@ pub fn cases(whole: usize, sample: usize) -> usize {
     if env::var_os("NEUROSHARD_TEST_FULL").is_some() { whole } else { sample }
 }
 
-/// The seed of the cases: NEUROSHARD_TEST_SEED, else a new number each time. The output of a failed test shows it.
+/// The seed of the cases: NEUROSHARD_TEST_SEED, else a new number each time. The output of a failed
+/// test shows it.
 pub fn seed() -> u64 {
     let given = env::var("NEUROSHARD_TEST_SEED").ok();
     let given = given.map(|seed| seed.parse().expect("NEUROSHARD_TEST_SEED must be a number"));

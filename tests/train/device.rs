@@ -234,7 +234,7 @@ fn a_model_on_a_device_gives_the_hosts_logits() {
     }
 }
 
-/// What is no number is found on the device too.
+/// NaN is located on the device too.
 #[test]
 fn a_value_that_is_no_number_is_located_on_a_device() {
     let temp = tempfile::tempdir().unwrap();

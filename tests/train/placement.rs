@@ -591,7 +591,7 @@ fn muon_needs_what_it_exchanges_and_multiplies() {
         let more = with.traffic[0].all_gather - without.traffic[0].all_gather;
         assert_eq!(more, 3 * 4 * block, "{zero:?}");
         assert!(with.exposed_s > without.exposed_s, "{zero:?}");
-        // A rank that is alone makes all matrices of its blocks orthogonal.
+        // A single rank orthogonalizes all matrices of its blocks.
         let [without, with] = forecasts(2);
         let all = parallel::matrix_owners(&adamw.dims, 1);
         let flops = all.iter().map(|(matrix, _)| Orthogonalizer::flops(matrix.shape()));

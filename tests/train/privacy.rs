@@ -1,4 +1,4 @@
-//! The accountant against exact values and other accountants, and what must hold for all trainings.
+//! The accountant against exact values and other accountants, and properties of all runs.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -8,7 +8,8 @@ fn bound(rate: f64, noise: f64, steps: u64, delta: f64) -> f64 {
     epsilon(&DpSgd::new(rate, noise, steps).unwrap(), delta).unwrap().epsilon
 }
 
-/// Exact values, by scripts/golden/make_privacy.py. Steps that read everything are one step with less noise.
+/// Exact values, by scripts/golden/make_privacy.py. Steps that read everything are one step with
+/// less noise.
 #[test]
 fn bounds_are_just_above_exact_values() {
     for (rate, noise, steps, delta, exact) in [
@@ -28,8 +29,8 @@ fn bounds_are_just_above_exact_values() {
     }
 }
 
-/// prv_accountant 0.2.0 with an error of 0.001 says between which numbers epsilon is. The last column is the upper bound
-/// of dp-accounting 0.6.0 with a grid of 1e-5.
+/// prv_accountant 0.2.0, with an error of 0.001, brackets epsilon. The last column is the upper
+/// bound of dp-accounting 0.6.0 with a grid of 1e-5.
 #[test]
 fn bounds_agree_with_other_accountants() {
     for (rate, noise, steps, delta, low, high, other) in [
@@ -63,7 +64,7 @@ fn epsilon_grows_with_steps_and_rate_and_falls_with_noise_and_delta() {
     // Also where a sequence is hardly ever read.
     let rare = [20, 100, 400].map(|steps| bound(4e-12, 0.4, steps, 1e-13));
     assert!(rare.is_sorted() && rare[2] < 0.1, "{rare:?}");
-    // A training is at most as bad as its parts together.
+    // A run leaks at most the sum of its parts.
     assert!(bound(rate, noise, 2 * steps, 2.0 * delta) < 2.0 * middle);
 }
 

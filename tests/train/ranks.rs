@@ -1,4 +1,4 @@
-//! Whole runs on many ranks: the same bits and files as on one, whatever stops them.
+//! Whole runs on many ranks: bitwise identical to one rank, however they are interrupted.
 
 use std::fs;
 use std::path::Path;
@@ -112,7 +112,8 @@ fn hash(outcomes: &[RunOutcome]) -> Hash {
     outcomes[0].state_hash
 }
 
-/// Runs with the settings `job` end with the same files on one rank and on many. They begin together if `start` says so.
+/// Runs with the settings `job` produce the same files on one rank and on many. `start` selects
+/// whether they begin together.
 fn assert_ranks_leave_no_trace(job: &[&str], start: StartMode) {
     let temp = tempfile::tempdir().unwrap();
     let begun = temp.path().join("begun");

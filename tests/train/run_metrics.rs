@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-/// Lines of the metrics file without what tells of the machine.
+/// The lines of the metrics file, without machine-dependent fields.
 pub fn metrics(dir: &Path) -> Vec<String> {
     let timed =
         ["step_ms", "exchange_ms", "tokens_per_s", "gflops", "mfu", "memory_bytes", "eval_ms"];

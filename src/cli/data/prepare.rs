@@ -126,7 +126,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 struct Printer {
     bar: Option<ProgressBar>,
     begun: Instant,
-    /// What is being done, and how far it is.
+    /// The current phase and its progress.
     current: Mutex<(&'static str, Option<(u64, u64)>)>,
 }
 
@@ -191,7 +191,7 @@ fn megabytes(bytes: u64) -> f64 {
     bytes as f64 / 1e6
 }
 
-/// Prints what was made, and the command that trains on it.
+/// Prints a summary of the dataset, and the command that trains on it.
 fn print_result(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
     let tokens = manifest.tokens;
     let bytes: u64 = manifest.inputs.iter().map(|i| i.bytes).sum();
@@ -236,5 +236,5 @@ fn train_command(manifest: &Manifest, dir: &Path) -> String {
     command_line(["train", &run].into_iter().chain(settings))
 }
 
-/// How often there is a line where there is no terminal.
+/// The interval between progress lines without a terminal.
 const TIME_PER_LINE: Duration = Duration::from_secs(10);

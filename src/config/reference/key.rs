@@ -24,7 +24,7 @@ impl Key {
             kinds.push("keyword".to_owned());
         }
         let text = described(schema);
-        // Where a default is no value of the type, the last sentence of the documentation has it.
+        // A default that is not a value of the type is in the doc comment's last sentence.
         let (meaning, said) = match text.split_once(" Default: ") {
             Some((meaning, said)) => (meaning, said.strip_suffix('.').unwrap_or(said)),
             None => (&text[..], ""),
@@ -71,7 +71,7 @@ fn collect(schema: &Value, kinds: &mut Vec<String>, words: &mut Vec<(String, Str
     }
 }
 
-/// What a list has in it, and how many where that is fixed.
+/// The element type of a list, and its length if fixed.
 fn list(schema: &Value) -> String {
     let (mut kinds, mut words) = (Vec::new(), Vec::new());
     collect(&schema["items"], &mut kinds, &mut words);

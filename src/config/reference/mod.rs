@@ -72,7 +72,7 @@ fn describe(
     }
 }
 
-/// What a table's documentation says after its name.
+/// A table's doc comment without the leading name.
 fn about(documentation: &str) -> String {
     let named = documentation.starts_with("`[");
     let said = documentation.split_once(": ").filter(|_| named).map_or(documentation, |(_, s)| s);
@@ -191,7 +191,7 @@ mod tests {
                 assert!(!key.kind.is_empty(), "{place}: what does it take? {schema}");
                 assert!(key.meaning.ends_with('.'), "{place}: {}", key.meaning);
                 assert!(!key.default.is_empty(), "{place}: what holds where it is not given?");
-                // A default in the documentation as well as in the code would be told twice.
+                // A default in both the doc comment and the code would appear twice.
                 let told_twice = key.meaning.contains("Default")
                     || !schema["default"].is_null() && described(schema).contains("Default");
                 assert!(!told_twice, "{place}: {}", described(schema));
@@ -221,11 +221,11 @@ mod tests {
         assert!(row("nano").ends_with("| 3,934,656 |"), "{}", row("nano"));
     }
 
-    /// The hash of the job of a run file with these settings, if they are valid.
+    /// The job hash of a config with these settings, if they are valid.
     fn job_hash(sets: &[String]) -> Option<Hash> {
         let config = RunConfig::from_text("test", "", sets).ok()?;
         let data = match &config.data.dir {
-            // Stands for a folder with other data.
+            // Stands in for a directory with different data.
             Some(dir) => Hash::digest(Domain::Dataset, dir.to_str()?.as_bytes()),
             None => Dataset::open(&config.data, config.model.dims().ok()?.vocab).ok()?.hash(),
         };

@@ -11,8 +11,8 @@ use csv::{ByteRecord, ErrorKind, Position, ReaderBuilder};
 use super::{BadRecord, Missing, Visit, end_at_damage, read_start, visit_document};
 use crate::data::DataError;
 
-/// Finds the column in the first line of a file that begins with `start`, and what stands between
-/// the columns. The error says which columns there are.
+/// Finds the column and the delimiter in the header of a file that begins with `start`. The error
+/// lists the available columns.
 pub(super) fn find_column(start: &[u8], column: &str) -> Result<(u8, usize), Missing> {
     let mut known = Vec::new();
     for delimiter in DELIMITERS {
@@ -89,8 +89,7 @@ pub fn read(
     }
 }
 
-/// If the first line has no separator, only the name of the file says that commas are a part of the
-/// texts.
+/// If the header has no delimiter, only the file name indicates that commas are part of the text.
 fn is_tsv_of_one_column(path: &Path, start: &[u8]) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let mut first_line = start.iter().take_while(|byte| !b"\r\n".contains(byte));
@@ -109,9 +108,9 @@ fn quotes_enclose_values(start: &[u8]) -> bool {
         })
 }
 
-/// Whether quotes are a part of the texts in a TSV file that begins with `start`: lines are whole
-/// rows, and values have quotes that no writer of quoted values would make. Otherwise a speech that
-/// begins in one row would swallow the next.
+/// Whether quotes are literal in a TSV file that begins with `start`: lines are whole rows, and
+/// values contain quotes that no quoting writer would emit. Otherwise a quotation that opens in one
+/// row would swallow the next.
 fn has_literal_quotes(start: &[u8]) -> bool {
     let text = String::from_utf8_lossy(start);
     let whole =
@@ -151,7 +150,7 @@ impl<R: Read> Read for BoundedReader<R> {
     }
 }
 
-/// What may stand between the columns. The first one that gives the wanted column counts.
+/// Candidate delimiters. The first that yields the requested column is used.
 const DELIMITERS: [u8; 4] = *b",\t;|";
 /// The longest row. It is kept in memory.
 const MAX_ROW_BYTES: u64 = 64 << 20;

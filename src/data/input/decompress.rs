@@ -41,7 +41,7 @@ pub fn is_damage(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<Damage>())
 }
 
-/// A decoder that says what is damaged.
+/// A decoder whose errors name what is corrupt.
 struct Decoder<R> {
     format: &'static str,
     inner: R,

@@ -7,7 +7,7 @@ use super::csv_file::find_column;
 use super::{Compression, FileKind, ReadOptions, bin, decompress, encoding, json};
 use crate::data::DataError;
 
-/// What a file is.
+/// The detected file type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Detected {
     /// Data that can be read.
@@ -16,7 +16,7 @@ pub enum Detected {
     Other(String),
     /// Records without the field or column that has the texts: which they have.
     WithoutText(String),
-    /// Its name says data, but its contents are none: why, and what to do.
+    /// The name suggests data, but the contents are invalid: the reason and the remedy.
     Damaged(String),
 }
 
@@ -115,7 +115,7 @@ fn detect_contents(
     Detected::Data(kind, compression)
 }
 
-/// The start as UTF-8, if a byte order mark says what it is.
+/// The start as UTF-8, if a byte order mark identifies the encoding.
 fn decode_start(start: &[u8]) -> Vec<u8> {
     let mut text = Vec::new();
     let source = Box::new(std::io::Cursor::new(start.to_vec()));
@@ -168,7 +168,7 @@ fn find_field(text: &[u8], field: &str) -> Records {
     }
 }
 
-/// What bytes are that are not text in UTF-8.
+/// Describes bytes that are not UTF-8 text.
 fn describe_bytes(bytes: &[u8]) -> &'static str {
     let nuls = bytes.iter().filter(|&&b| b == 0).count();
     let in_odd = bytes.iter().skip(1).step_by(2).filter(|&&b| b == 0).count();
@@ -182,7 +182,7 @@ fn describe_bytes(bytes: &[u8]) -> &'static str {
     }
 }
 
-/// What the name of a file says.
+/// The format implied by a file's extension.
 pub struct FileEnding {
     /// The last part of the name, in lower case, before that of the compression. Empty if there is
     /// none, or only a number.

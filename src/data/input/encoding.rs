@@ -3,8 +3,8 @@
 use std::io;
 use std::io::{Cursor, Read};
 
-/// The text of `source` in UTF-8. A byte order mark at the start says how it is encoded, and is not
-/// part of the text. Without one, the bytes are passed on as they are.
+/// Decodes `source` to UTF-8 according to its byte order mark, which is stripped. Without one, the
+/// bytes pass through unchanged.
 pub fn decode(mut source: Box<dyn Read + Send>) -> io::Result<Box<dyn Read + Send>> {
     let mut start = Vec::new();
     source.by_ref().take(3).read_to_end(&mut start)?;

@@ -80,7 +80,7 @@ fn read_lines(
     Ok(())
 }
 
-/// Visits the document of a record, or says what is wrong with it.
+/// Visits the document of a record, or reports why it is invalid.
 fn visit_record(
     path: &Path,
     record: &str,
@@ -88,7 +88,7 @@ fn visit_record(
     bad: &dyn Fn(String) -> BadRecord,
     visit: Visit<'_>,
 ) -> Result<(), DataError> {
-    // Where files were joined, there can be a byte order mark within them.
+    // Concatenated files may have a byte order mark in the middle.
     let record = record.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
     if record.is_empty() {
         return Ok(());
@@ -142,7 +142,7 @@ fn read_values(
         _ => "truncated, or a quote or bracket is missing: the value that begins here does not end",
     };
     let bad = BadRecord::new("line", finder.place(), reason);
-    // What is longer than all others are many records.
+    // A record longer than all others is really many records.
     visit(Err(BadRecord { loses_rest: finder.value.len() > longest, ..bad }))
 }
 

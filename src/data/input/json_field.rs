@@ -22,8 +22,7 @@ pub(super) enum FieldError {
     Syntax(String),
 }
 
-/// The text of `field` of an object, or a string as it is. A null is an empty text. The error says
-/// why there is none.
+/// The text of `field` of an object, or a bare string. Null is the empty text.
 pub(super) fn extract_field(record: &str, field: &str) -> Result<String, FieldError> {
     let found = match parse(record, field) {
         // Few records need this, and only they pay for it.
@@ -60,9 +59,8 @@ fn parse(record: &str, field: &str) -> serde_json::Result<Option<String>> {
     reader.end().map(|()| found)
 }
 
-/// Makes JSON of what other programs write and read, though it is not JSON: NaN and infinities
-/// become null, control characters within strings are kept, and `\u` escapes that are half a
-/// character become U+FFFD.
+/// Repairs the near-JSON that other programs accept: NaN and infinities become null, control
+/// characters in strings are kept, and unpaired surrogates in `\u` escapes become U+FFFD.
 fn repair(record: &str) -> Cow<'_, str> {
     let mut out = String::new();
     let (mut kept, mut at, mut in_string) = (0, 0, false);
@@ -109,7 +107,7 @@ fn half_character(rest: &[u8]) -> (usize, Option<String>) {
     }
 }
 
-/// What Python writes for numbers that JSON does not have. The longer one comes first.
+/// Python's literals for non-finite numbers, longest first.
 const NUMBERS: [&str; 3] = ["-Infinity", "Infinity", "NaN"];
 
 /// The field names of an object. Fields of objects within it are named as `--field` takes them.

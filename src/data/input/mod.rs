@@ -87,7 +87,7 @@ pub(super) struct BadRecord {
     pub number: u64,
     /// What is wrong.
     pub reason: String,
-    /// Whether the rest of the file is lost with it. Nobody knows how many records that are.
+    /// Whether the rest of the file, an unknown number of records, is lost too.
     pub loses_rest: bool,
 }
 
@@ -228,7 +228,7 @@ impl std::fmt::Display for Missing {
 
 /// The most names in an error message.
 const MAX_NAMES: usize = 20;
-/// The field and the column that are read if nobody names one.
+/// The default field and column.
 pub(super) const DEFAULT_FIELD: &str = "text";
 
 /// Calls `visit` with the items of a document that is in memory.

@@ -1,8 +1,8 @@
 //! Decompresses zstd and gzip pages of Parquet files, up to a size limit.
 //!
-//! The parquet crate would use the zstd library, which is written in C, and would decompress gzip
-//! pages without a limit. If the metadata says that a column is not compressed, the crate returns
-//! its pages unchanged. This module then decompresses them.
+//! The parquet crate would use the C zstd library, and decompress gzip pages without a limit. If
+//! the metadata marks a column as uncompressed, the crate returns its pages unchanged, and this
+//! module decompresses them.
 
 use std::fs::File;
 use std::io::Read;

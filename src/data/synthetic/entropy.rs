@@ -98,8 +98,8 @@ impl<'a> Run<'a> {
 
 /// The mean entropy of a story in nats, and its mean length in tokens.
 ///
-/// Goes through the program from the first step to the last, with the probability of getting to
-/// each step. The state also says which variables have chosen (bit v for variable v).
+/// Propagates the probability of reaching each step, from the first to the last. The state also
+/// records which variables are bound (bit v for variable v).
 pub fn mean_story(program: &Program) -> (f64, f64) {
     let (mut entropy, mut length) = (0.0, 0.0);
     let mut visits = BTreeMap::from([((0, 0u64), 1.0)]);

@@ -30,7 +30,7 @@ pub struct Program {
 pub enum Step {
     /// Writes a word.
     Say(u32),
-    /// Writes what a hole stands for.
+    /// Writes the value of a hole.
     Fill(Hole),
     /// Writes "a" or "an" before a hole.
     Article(Hole),
@@ -181,7 +181,7 @@ impl Program {
         }
     }
 
-    /// What a hole stands for, if its variables have chosen.
+    /// The value of a hole, if its variables are bound.
     pub fn phrase(&self, hole: Hole, values: &Values) -> &[u32] {
         match hole {
             Hole::Number(amount) => std::slice::from_ref(&self.numbers[amount.value(values) - 1]),
@@ -198,7 +198,7 @@ impl Program {
         std::slice::from_ref(self.article(self.phrase(hole, values)[0]))
     }
 
-    /// The mean length of what a hole stands for.
+    /// The mean length of a hole's value.
     pub fn mean_tokens(&self, hole: Hole) -> f64 {
         let Hole::Word { variable, column, .. } = hole else { return 1.0 };
         let rows = &self.phrases[variable / 2];

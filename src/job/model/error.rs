@@ -1,4 +1,4 @@
-//! Why a model could not be opened or used.
+//! Model errors.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -7,7 +7,7 @@
 //! SessionLog 1 status: 1 is START
 //! ```
 
-/// What a file begins with.
+/// The first event of a file.
 pub(super) fn version(time: f64) -> Vec<u8> {
     let mut event = Message::default();
     event.double(1, time).bytes(3, b"brain.Event:2");

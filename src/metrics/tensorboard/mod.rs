@@ -31,7 +31,7 @@ impl EventFile {
         Ok(new)
     }
 
-    /// Where it is.
+    /// The path of the file.
     pub fn path(&self) -> &Path {
         &self.path
     }

@@ -39,7 +39,7 @@ impl EncryptedServer {
         Ok(Self { port: Some(port.map_err(io::Error::other)?), server })
     }
 
-    /// Where a [`Proxy`] reaches it.
+    /// The address for a [`Proxy`] to connect to.
     pub fn address(&self) -> Option<PeerAddress> {
         self.port.as_ref().map(StreamListener::address)
     }

@@ -148,7 +148,7 @@ impl RemoteServer {
         let stream = stream.map_err(|error| bad_gateway(&one_line(&error)))?;
         let failed = |error: hyper::Error| bad_gateway(&one_line(&error));
         let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(failed)?;
-        // The task ends with the response, or when nobody awaits it any more.
+        // The task ends with the response, or when the caller is dropped.
         tokio::spawn(connection);
         sender.send_request(request).await.map_err(failed)
     }

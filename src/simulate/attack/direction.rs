@@ -24,10 +24,9 @@ impl Scaled {
     pub const SIGN_FLIP: Self = Self { sign: -1.0, formula: 1.0 };
 
     /// Inner-product manipulation (Xie, Koyejo and Gupta 2019, arXiv:1903.03936, section 4). The
-    /// update points so little against the mean that distances do not show it. But with enough
-    /// attackers, the dot product of mean and aggregate becomes negative. Formula: epsilon 0.1, as
-    /// in the experiments of Karimireddy et al. 2021, arXiv:2012.10333. The authors also use up to
-    /// 10.
+    /// update opposes the mean too slightly for distances to reveal it, but with enough attackers
+    /// the dot product of mean and aggregate turns negative. Formula: epsilon 0.1, as in the
+    /// experiments of Karimireddy et al. 2021, arXiv:2012.10333. The authors also use up to 10.
     pub const INNER_PRODUCT: Self = Self { sign: -1.0, formula: 0.1 };
 
     /// Norm inflation: the right direction, but far too long. Formula: 100.

@@ -114,8 +114,7 @@ impl AttackKind {
         needs_none || self.knowledge() == Some(Knowledge::Own)
     }
 
-    /// Whose updates the attack uses if the scenario does not say it. `None` if the attack uses
-    /// none.
+    /// Whose updates the attack sees by default. `None` if it uses none.
     pub(super) fn knowledge(self) -> Option<Knowledge> {
         match self {
             Self::SignFlip | Self::Noise | Self::FixedDirection | Self::NormInflation => {

@@ -232,7 +232,7 @@ mod tests {
             let (formula, tuned) = (harm(&Config::from_kind(kind)), harm(&tuned(kind)));
             assert!(tuned > 1.05 * formula, "{kind:?}: {tuned} {formula}");
         }
-        // The rule refuses inflation by 100. The tuned attack stays below the limit.
+        // The rule rejects inflation by 100. The tuned attack stays below the limit.
         assert!(harm(&Config::from_kind(AttackKind::NormInflation)) < 1e-9);
         let inflated = sent(&test_round, &tuned(AttackKind::NormInflation), &clipped);
         let limit = 2.0 * moments::norm(&test_round.honest[0]);

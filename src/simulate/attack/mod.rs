@@ -57,8 +57,8 @@ pub struct AttackerView<'a> {
     pub layout: &'a Layout,
     /// All honest updates of the round, decoded as the other clusters decode them, by cluster.
     pub honest: &'a [KnownUpdate<'a>],
-    /// The members of the group, by cluster, each with its honest update before encoding. This is
-    /// zeros if [`Config::training`] says that the member trains nothing.
+    /// The members of the group, by cluster, each with its honest update before encoding: zeros if
+    /// the member does not train (see [`Config::training`]).
     pub colluders: &'a [KnownUpdate<'a>],
     /// The previous aggregate of this fragment.
     pub previous: Option<&'a [f32]>,

@@ -59,8 +59,8 @@ impl TestRound {
         self.view_under(&mean, look)
     }
 
-    /// Calls `look` with a view whose rule is `rule`. It gets the honest updates, then those of the
-    /// attackers.
+    /// Calls `look` with a view whose rule is `rule`, which receives the honest updates, then the
+    /// attackers'.
     pub fn view_under<T>(
         &self,
         rule: &AggregateFn<'_>,

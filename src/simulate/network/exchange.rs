@@ -26,7 +26,7 @@ pub struct CloseCondition {
     pub opened: Nanos,
     /// After this time the round closes if enough updates have arrived. `None`: it waits for all.
     pub deadline: Option<Nanos>,
-    /// How many updates are enough.
+    /// The number of updates that suffices.
     pub enough: usize,
     /// An update has arrived when this many clusters have it, including its sender.
     pub reach: usize,
@@ -176,7 +176,7 @@ impl<'a> Running<'a> {
         self.close_if_due();
     }
 
-    /// `node` now has the complete update, and starts to forward it as the topology says.
+    /// `node` now has the complete update, and starts to forward it along the topology.
     fn hold(&mut self, update: usize, node: usize) {
         self.holders[update].insert(node, self.now);
         let origin = self.sending[update].cluster;

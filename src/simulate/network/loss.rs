@@ -47,7 +47,7 @@ impl ExchangeRng {
 pub struct Transmission {
     /// Number of bits sent, including repeated packets.
     pub bits: u64,
-    /// How often lost packets were sent again. Each time costs a round trip.
+    /// The number of retransmissions. Each costs a round trip.
     pub repeats: u64,
 }
 

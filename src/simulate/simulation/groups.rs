@@ -44,8 +44,8 @@ impl<O: Objective> Simulation<'_, O> {
     /// Sends every update to the members of its group, and then every group's aggregate to all
     /// others.
     ///
-    /// All members of a group have its aggregate. So the i-th members of all groups exchange these
-    /// among themselves, and nobody sends more than others. An aggregate has the size of an update.
+    /// All members of a group have its aggregate, which has the size of an update. The i-th members
+    /// of all groups exchange these, so the load is even.
     pub(super) fn transmit_in_groups(
         &self,
         info: &ExchangeInfo,

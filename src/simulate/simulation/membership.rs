@@ -64,7 +64,7 @@ impl<O: Objective> Simulation<'_, O> {
         })?)
     }
 
-    /// Size of the outer state in bytes. A cluster that comes back must download it.
+    /// Size of the outer state in bytes. A rejoining cluster must download it.
     pub(super) fn state_bytes(&self) -> u64 {
         let weights: usize = self.fragments.iter().map(|part| part.layout.elements()).sum();
         let copies = if self.settings.momentum > 0.0 { 2 } else { 1 };

@@ -62,7 +62,7 @@ pub enum SweepEvent<'a> {
     },
 }
 
-/// A function that gets the events of a sweep.
+/// A callback for sweep events.
 pub type SweepCallback<'a> = dyn Fn(SweepEvent<'_>) + Sync + 'a;
 
 /// The state that the workers of a sweep share.

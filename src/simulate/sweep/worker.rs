@@ -110,7 +110,7 @@ fn simulate_in_pool(
         }
         None => None,
     };
-    // Of the model that trained until `step`.
+    // The weights of the model that trained until `step`.
     let weights = |step: u64| match scenario.dims(step.saturating_sub(1)) {
         Ok(dims) if about.objective == ObjectiveKind::NeuroLlm => dims.parameters(),
         _ => scenario.toy.parameters as u64,

@@ -24,7 +24,7 @@ pub(in crate::train) struct Clipping {
     factors: Vec<f32>,
 }
 
-/// What a pass through all sequences is for.
+/// The purpose of a pass over all sequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::train) enum ClippingPass {
     /// The whole gradient of a sequence is there at once: it is measured and added.
@@ -35,7 +35,7 @@ pub(in crate::train) enum ClippingPass {
     Add,
 }
 
-/// What the norm of one gradient is made of.
+/// The components of one sequence's gradient norm.
 #[derive(Clone, Debug, Default)]
 struct SequenceNorm {
     /// Sums of squares of each bucket's blocks.
@@ -82,12 +82,12 @@ impl Clipping {
         Ok(norm::block_sums(kernels, sums, &views)?)
     }
 
-    /// Where the rows of a tied head's gradient are kept.
+    /// The buffer for the rows of a tied head's gradient.
     pub fn head_rows(&mut self, sequence: usize) -> &mut Vec<f32> {
         &mut self.norms[sequence].head_rows
     }
 
-    /// Where the gradient of the embedding's output is kept, if the head is tied.
+    /// The buffer for the gradient of the embedding's output, if the head is tied.
     pub fn embedding_rows(&mut self, sequence: usize) -> &mut Vec<f32> {
         &mut self.norms[sequence].embedding_rows
     }

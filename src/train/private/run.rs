@@ -1,4 +1,4 @@
-//! What a private run needs besides its plan: a secret, kept in its directory.
+//! The secret of a private run, kept in its directory.
 
 use super::{PrivacySecret, PrivateTraining};
 use crate::checkpoint::Attachment;

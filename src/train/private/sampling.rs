@@ -5,7 +5,7 @@
 
 use super::PrivacySecret;
 
-/// Draws the sequences of each step. Nobody may know the draw, so it depends on the secret.
+/// Samples the sequences of each step. The sample must stay private, so it derives from the secret.
 #[derive(Clone, Debug)]
 pub struct PoissonSampler {
     secret: PrivacySecret,
@@ -73,7 +73,7 @@ mod tests {
         let (mean, expected) = (sum / steps, batch as f64);
         let variance = squares / steps - mean * mean;
         assert!((mean - expected).abs() < 0.2, "{mean}");
-        // That of a binomial distribution. A batch of fixed size would have none.
+        // The binomial variance. A fixed-size batch would have none.
         assert!((variance - expected * (1.0 - rate)).abs() < 1.0, "{variance}");
         assert!((pairs / steps - rate * rate).abs() < 0.002, "{pairs}");
         // Five standard deviations.

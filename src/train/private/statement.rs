@@ -20,7 +20,7 @@ impl PrivacyStatement {
         manifest.file(FILE).is_some()
     }
 
-    /// That of a checkpoint. `None` if its run was not private.
+    /// The statement of a checkpoint. `None` if its run was not private.
     pub fn from_checkpoint(saved: &SavedCheckpoint) -> Result<Option<Self>, Error> {
         let bytes = saved.attachment(FILE)?;
         Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))

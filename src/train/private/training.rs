@@ -1,4 +1,4 @@
-//! The steps of a private run, for whoever holds its secret.
+//! The steps of a private run, given its secret.
 
 use super::{PoissonSampler, PrivacySecret, PrivacyStatement, PrivateBatch, UpdateNoise};
 use crate::crypto::Hash;
@@ -34,8 +34,8 @@ impl PrivateTraining {
         }
     }
 
-    /// The same for steps that follow from the training state with this hash. Steps from two states
-    /// have different noise, so nobody can subtract one from the other.
+    /// The same for steps that follow the training state with this hash. Steps from two states have
+    /// different noise, so subtracting them does not cancel it.
     pub fn from_state(&self, state: Hash) -> Self {
         let secret =
             PrivacySecret(*blake3::keyed_hash(&self.secret.0, state.as_bytes()).as_bytes());

@@ -1,8 +1,8 @@
 //! Noise on a member's updates, which protects its whole dataset (McMahan et al. 2018,
 //! arXiv:1710.06963).
 //!
-//! In that paper a trusted server adds the noise once, to the mean. Here nobody is trusted, so each
-//! member adds all of it.
+//! In that paper a trusted server adds the noise once, to the mean. Here no party is trusted, so
+//! each member adds all of it.
 
 use super::PrivacySecret;
 use crate::privacy;
@@ -21,7 +21,7 @@ impl UpdateNoise {
     /// Scales down the pseudo-gradient `delta` (flat) of the round that ends with `step`, and adds
     /// noise to it.
     pub fn apply(&self, secret: &PrivacySecret, step: u64, delta: &mut [f32]) {
-        // Two pseudo-gradients never have the same noise, so nobody can subtract it.
+        // Two pseudo-gradients never share noise, so subtracting them does not cancel it.
         let key = blake3::derive_key(KEY_CONTEXT, &secret.0);
         let key = PrivacySecret(*blake3::keyed_hash(&key, bytemuck::cast_slice(delta)).as_bytes());
         let squares = delta.iter().fold(0.0, |sum, &x| sum + f64::from(x) * f64::from(x));
@@ -33,8 +33,8 @@ impl UpdateNoise {
         key.add_noise(step, "update", self.noise * self.clip, 0..delta.len(), delta);
     }
 
-    /// What the updates of this many rounds reveal at most about which of any two texts the member
-    /// has.
+    /// An upper bound on what the updates of `rounds` rounds reveal about which of any two texts
+    /// the member has.
     ///
     /// # Errors
     /// If `delta` is no probability.

@@ -102,7 +102,7 @@ impl Job {
         }
     }
 
-    /// The plain mean: of two clusters nothing else can be made.
+    /// The plain mean, the only rule for two clusters.
     pub fn aggregator(&self) -> Aggregator {
         use aggregate::{Clip, Mix, Rule};
         let (rule, clip, mix, faulty) = (Rule::Mean, Clip::None, Mix::None, Some(0));

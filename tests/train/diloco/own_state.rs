@@ -1,4 +1,4 @@
-//! The own state of a cluster: enough for others to compute its next update, and all of it covered by a hash.
+//! A cluster's own state suffices to replay its next update, and a hash covers all of it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -38,8 +38,8 @@ fn next_update(
     }
 }
 
-/// A cluster after its second update; what this round ends with; and the folder where it is saved. `place` says what
-/// it reads.
+/// A cluster after its second update, the round's result, and the directory where it is saved.
+/// `place` selects its data.
 fn trained(
     job: &Job,
     outer: &diloco::Config,
@@ -59,7 +59,7 @@ fn trained(
     (cluster, agreed, path)
 }
 
-/// Copies the own state to a new folder.
+/// Copies the own state to a new directory.
 fn share(cluster: &Cluster, from: &Path, to: &Path) {
     for name in own_state_files(cluster.settings(), cluster.steps_done()) {
         fs::create_dir_all(to.join(&name).parent().unwrap()).unwrap();
@@ -101,7 +101,7 @@ fn the_next_update_follows_from_the_own_state_and_the_agreed_weights() {
             let want = next_update(&mut cluster, &job, &agreed, is_counted);
             let found = next_update(&mut other, &job, &agreed, is_counted);
             assert!(found == want, "{outer:?} {is_counted}");
-            // What was removed is not needed for this, but for going on.
+            // The removed parts are needed only to resume.
             keep_own_state_only(cluster.settings(), &path, 8).unwrap();
             Cluster::load_own_state(&path, &resume, 1, hash).unwrap();
             Cluster::load(&path, &resume).unwrap_err();

@@ -1,4 +1,4 @@
-//! Clusters of several ranks: to the bit those of one rank, also across a save.
+//! Multi-rank clusters are bitwise identical to single-rank ones, also across a save.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,7 +18,6 @@ use crate::diloco::federation::{Federation, Job, advance, averaging};
 const PEERS: u64 = 2;
 const STEPS: u64 = 24;
 
-/// What a rank does.
 struct Rank<'a> {
     job: &'a Job,
     outer: &'a diloco::Config,
@@ -206,7 +205,7 @@ fn a_rank_that_fails_fails_all() {
     });
     assert!(told[1].contains("outer.lr was 1.0, is 0.25"), "{told:?}");
     assert!(told[0].contains("rank 1") && told[0].contains("outer.lr"), "{told:?}");
-    // Damage is found by all; a folder that nobody can make, by the first.
+    // All ranks detect corruption; the first detects a directory that cannot be created.
     let whole = fs::read(saved(temp.path(), 0, 6).join("outer.safetensors")).unwrap();
     for peer in 0..PEERS {
         fs::write(saved(temp.path(), peer, 6).join("outer.safetensors"), &whole[1..]).unwrap();

@@ -1,4 +1,4 @@
-//! Clusters that stop and go on from disk.
+//! Clusters that stop and resume from disk.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ fn streaming() -> diloco::Config {
     }
 }
 
-/// What a saved cluster of two must fit.
+/// The settings that a saved cluster of two must match.
 pub fn resume<'a>(job: &'a Job, outer: &diloco::Config, mesh: &'a Mesh, peer: u64) -> Resume<'a> {
     Resume {
         kernels: job.kernels.clone(),
@@ -139,7 +139,7 @@ fn saving_again_replaces_and_leaves_nothing_else() {
     load(&job, &streaming(), &path, 0).unwrap();
     let inner = checkpoint::SavedCheckpoint::open(&path.join("inner/00000019")).unwrap();
     assert_eq!(inner.manifest().config, "second");
-    // Where nothing can be written, what is there stays.
+    // A failed write leaves existing files intact.
     let blocked = temp.path().join("blocked");
     fs::write(&blocked, "a file").unwrap();
     let refused = cluster.save(&blocked, "", rules).unwrap_err().to_string();

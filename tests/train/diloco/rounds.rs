@@ -167,9 +167,9 @@ fn neither_the_order_of_clusters_nor_of_messages_shows() {
 
 #[test]
 fn alone_with_averaging_it_is_plain_training_to_rounding() {
-    // `outer - (outer - local)` is not `local`: the difference is rounded, and the codec rounds it to
-    // 24 bits below the largest of its chunk. What that leaves is a residual, and enters the next
-    // round. Seeds and data are the same, so all else is.
+    // `outer - (outer - local)` is not `local`: the difference is rounded, and the codec rounds it
+    // to 24 bits below the largest of its chunk. What that leaves is a residual, and enters the
+    // next round. Seeds and data are the same, so all else is.
     let job = Job::new(&["numerics.profile=f32"]);
     let mut alone = Federation::new(&job, &averaging(5), 1);
     let mut plain = job.trainer();
@@ -410,7 +410,7 @@ fn a_cluster_that_was_away_goes_on_with_the_others() {
     assert_eq!(second.steps_done(), 8);
     same_bits(&local_weights(&second), &local_weights(&first), "local weights");
     assert_eq!(second.next_action(12), Some(diloco::NextAction::Train { steps: 4 }));
-    // A round that is over is refused, and so are calls out of turn.
+    // A finished round is rejected, as are out-of-order calls.
     assert!(second.adopt(0, first.outer(0).clone(), moved).is_err());
     assert!(second.take_back(0).is_err());
     second.train(&job.loader, 4, &mut |_| ()).unwrap();

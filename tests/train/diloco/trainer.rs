@@ -23,7 +23,7 @@ fn weights_come_back_as_they_were_written() {
         let mut weights = vec![f32::NAN; layout.elements()];
         a.read_weights(&mut weights).unwrap();
         b.write_weights(&weights).unwrap();
-        // What passes read was rounded anew: the loss of the same sequence is the same.
+        // The rounded weights were refreshed: the same sequence has the same loss.
         let batch = job.loader.heldout(0).unwrap();
         assert_eq!(a.losses(&batch).unwrap(), b.losses(&batch).unwrap(), "{sets:?}");
         assert_eq!(a.replica_hash().unwrap(), b.replica_hash().unwrap());

@@ -77,7 +77,7 @@ impl DeviceCommunicator for FakeDeviceGroup {
             assert_eq!(dtype, DType::F32);
             let data: &mut [f32] = bytemuck::cast_slice_mut(bytes);
             self.comm.reduce_scatter(data, &share.parts)?;
-            // The elements of other ranks are undefined afterwards, and nobody may use them.
+            // The elements of other ranks are undefined afterwards and must not be used.
             let own = share.parts.range_of(self.comm.rank());
             data[..own.start].fill(f32::NAN);
             data[own.end..].fill(f32::NAN);

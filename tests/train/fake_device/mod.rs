@@ -1,9 +1,9 @@
 //! A device whose memory is hidden: the kernels are those of the CPU, but only they can open its
 //! buffers.
 //!
-//! This finds code that uses a device tensor as host memory. Operations refuse tensors in host
-//! memory, where a GPU would fault. Only copies may read or write host memory. Copies do not use
-//! the threads of the kernels, because other threads may call them.
+//! This finds code that uses a device tensor as host memory. Operations reject host tensors, where
+//! a GPU would fault. Only copies may access host memory, and they avoid the kernels' thread pool,
+//! because other threads may call them.
 
 mod link;
 

@@ -1,4 +1,4 @@
-//! A model that has grown gives the same answers as before, and all its new weights learn.
+//! A grown model computes the same outputs as before, and all its new weights learn.
 
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::model::{ActivationMode, Dims, GrownState, Growth, NeuroLlm, Params};
@@ -27,7 +27,7 @@ fn small(tied: bool) -> Dims {
     Dims { width: 32, head_dim: 16, ..super::dims(tied) }
 }
 
-/// What grows, with the new extents.
+/// The kinds of growth, with their new dimensions.
 fn targets(from: &Dims) -> Vec<(&'static str, Dims)> {
     let (heads, kv_heads) = (from.heads, from.kv_heads);
     vec![
@@ -67,7 +67,7 @@ fn growth_does_not_change_a_bit_of_the_losses() {
     for tied in [false, true] {
         let from = small(tied);
         for precision in [Precision::F32, Precision::Bf16, TC] {
-            // All levels have the same bits, so one of them has to see every growth.
+            // All SIMD levels are bitwise identical, so only one has to cover every growth.
             keeps_losses(SimdLevel::best(), precision, &from, &targets(&from));
         }
     }

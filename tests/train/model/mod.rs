@@ -268,8 +268,8 @@ fn sequences_that_come_and_go_have_the_logits_that_they_have_alone() {
 
 const TEXTS: usize = 11;
 
-/// Sequence `i` begins in turn `i / 3`, takes some tokens in each turn, misses some turns, and ends when
-/// it is full.
+/// Sequence `i` begins in turn `i / 3`, takes some tokens in each turn, misses some turns, and ends
+/// when it is full.
 fn come_and_go(cpu: &Cpu, model: &PackedModel, want: &[Vec<f32>]) {
     let texts: Vec<_> = (0..TEXTS).map(|text| tokens(text as u64)).collect();
     let mut sequences = Vec::new();
@@ -313,7 +313,7 @@ fn a_duplicate_goes_on_as_the_sequence_itself() {
         let want = grow(&mut first, &text[6..]).unwrap();
         grow(&mut second, &text[6..8]).unwrap();
         assert_eq!(bits(&grow(&mut second, &text[8..]).unwrap()), bits(&want));
-        // A refused call changes nothing.
+        // A rejected call changes nothing.
         assert!(matches!(
             grow(&mut second, &[1]),
             Err(ModelError::TooLong { tokens: 10, room: 9 })

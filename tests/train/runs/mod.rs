@@ -1,4 +1,4 @@
-//! Runs: the same bits however they are cut up, and nothing lost whatever ends them.
+//! Runs are bitwise identical however they are split, and lose nothing however they end.
 
 mod private_steps;
 mod receipts;
@@ -47,7 +47,8 @@ lr = 3e-3
 warmup_steps = 4
 "#;
 
-/// The state of a run with Muon at its end, in the profile `f32`. It changes only with the arithmetic.
+/// The state of a run with Muon at its end, in the profile `f32`. It changes only with the
+/// arithmetic.
 const MUON: &str = "38dedc6b1f4b1fec47a1928bd79b52958a33804a35112e7c6eb453986410f9e2";
 /// The same with scales and a linear schedule.
 const SCALED_MUON: &str = "dafe9807b2af1574baa41bf8cc9be296913b4a99067659c1766172c9ac036a52";
@@ -244,7 +245,7 @@ fn a_run_with_muon_is_always_the_same() {
     let scaled =
         ["optim.embedding_scale=3", "optim.query_key_lr_factor=1.5", "optim.schedule=linear"];
     assert_eq!(fresh(&with(&scaled)).to_string(), SCALED_MUON);
-    // What the factor of the others does.
+    // The effect of the factor for the other weights.
     assert_eq!(fresh(&with(&["optim.embedding_lr_factor=2"])), want);
     assert_ne!(fresh(&with(&["optim.embedding_lr_factor=1"])), want);
 }
@@ -267,7 +268,8 @@ fn scales_change_their_own_weights_only() {
         saved.read_tensor(TensorGroup::Weights, name, &mut values).unwrap();
         values
     };
-    // How far the weights move, as a multiple of the learning rate of the first step, and where they begin.
+    // How far the weights move, as a multiple of the learning rate of the first step, and where
+    // they begin.
     let moved_and_first = |set: &str, name: &str, len: usize| {
         let first = after_a_step(&[set, "optim.lr=1e-30", "optim.min_lr=0"], name, len);
         let moved =
@@ -291,8 +293,8 @@ fn scales_change_their_own_weights_only() {
     }
 }
 
-/// The first step of AdamW moves no weight by more than the learning rate. With the moments of another optimizer, it
-/// would.
+/// The first step of AdamW moves no weight by more than the learning rate. With the moments of
+/// another optimizer, it would.
 #[test]
 fn another_optimizer_begins_without_moments() {
     let temp = tempfile::tempdir().unwrap();

@@ -141,7 +141,8 @@ fn too_few_for_the_rule_is_a_round_without_a_step() {
         assert_eq!((record.aggregate_norm, record.counted), (None, 0));
     }
     assert!(all[2..].iter().all(|r| r.skipped.is_none() && r.counted == 4));
-    // The weights stay, and the next update is no longer than others: from there it learns the same again.
+    // The weights stay, and the next update is no longer than others: from there it learns the same
+    // again.
     assert_eq!(all[0].eval_loss, all[1].eval_loss);
     let norms: Vec<f64> = all[2].peers.iter().filter_map(|p| p.norm).collect();
     assert!(norms[3] < 1.1 * norms[0], "{norms:?}");

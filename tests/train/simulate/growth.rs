@@ -29,7 +29,7 @@ fn a_growth_changes_no_loss_and_jobs_do_not_show() {
     assert!(grown.weights > plain.weights && grown.totals.time_s > plain.totals.time_s);
     assert!(grown.eval_loss < large[1].eval_loss, "{grown:?}");
     assert_eq!((bytes(&again), other.outer_hash), (bytes(&large), grown.outer_hash));
-    // Every cluster computes the aggregate itself: the same bits.
+    // Every cluster computes the aggregate itself, bitwise identically.
     let (other, again) =
         trained(&read(MICRO, &[&GROWS[..], &["scenario.replicas=true"]].concat()), 2);
     assert_eq!((bytes(&again), other.outer_hash), (bytes(&large), grown.outer_hash));

@@ -1,4 +1,4 @@
-//! Simulations: a thousand toys that use every part of the protocol, and small real trainings.
+//! Simulations: a thousand toys that use every part of the protocol, and small real runs.
 
 mod draw;
 mod examples;

@@ -130,7 +130,7 @@ fn loss_left(sets: &[&str]) -> f64 {
     records.last().unwrap().eval_loss.unwrap() / outcome.first_loss.unwrap()
 }
 
-/// Four groups of eight, new ones in every exchange. Every cluster computes the same bits.
+/// Four groups of eight, redrawn in every exchange. All clusters are bitwise identical.
 #[test]
 fn clusters_learn_in_groups() {
     assert!(loss_left(&["round.group_size=8"]) < 0.2);
@@ -138,7 +138,7 @@ fn clusters_learn_in_groups() {
     assert!(loss_left(&[&["round.group_size=8"][..], &bare].concat()) > 0.2);
 }
 
-/// Most clusters are liars, but they have less than a third of the stake.
+/// Most clusters are attackers, but they hold less than a third of the stake.
 #[test]
 fn stake_counts_and_not_heads() {
     let few = ["clusters.0.count=5", "clusters.1.count=9"];

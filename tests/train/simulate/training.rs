@@ -46,7 +46,7 @@ fn kernels(threads: usize) -> Arc<dyn Kernels> {
     backend::select(&backend::Config { threads, ..backend::Config::cpu() }).unwrap()
 }
 
-/// Simulates a real training on so many threads. Returns the summary and the records.
+/// Simulates a real run on `threads` threads. Returns the summary and the records.
 pub fn trained(scenario: &Scenario, threads: usize) -> (Summary, Vec<Record>) {
     let vocab = scenario.model.dims().unwrap().vocab;
     let dataset = Arc::new(Dataset::open(&scenario.data, vocab).unwrap());
@@ -72,7 +72,7 @@ fn clusters_learn_and_threads_do_not_show() {
     let (other, again) = trained(&scenario, 3);
     assert_eq!(bytes(&again), bytes(&records));
     assert_eq!(other.outer_hash, summary.outer_hash);
-    // Every cluster computes the aggregate itself: the same bits.
+    // Every cluster computes the aggregate itself, bitwise identically.
     let (other, again) = trained(&read(MICRO, &["scenario.replicas=true"]), 2);
     assert_eq!(bytes(&again), bytes(&records));
     assert_eq!(other.outer_hash, summary.outer_hash);

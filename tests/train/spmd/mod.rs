@@ -1,4 +1,4 @@
-//! One training on any mesh of ranks: the same bits.
+//! A run is bitwise identical on any mesh of ranks.
 //!
 //! Ranks are threads of this process, each with kernels of its own.
 
@@ -56,7 +56,7 @@ fn case(dp_size: usize, stages: usize, sets: &[&str]) -> Case {
     Case { dp_size, stages: even_stages(3, stages), sets }
 }
 
-/// What a rank tells at its end.
+/// A rank's final report.
 struct Reported {
     outcomes: Vec<StepOutcome>,
     heldout: Vec<f32>,
@@ -110,7 +110,7 @@ fn batch_of(trainer: &Trainer, loader: &Loader) -> Batch {
 
 const STEPS: usize = 2;
 
-/// Trains on the mesh; every rank's word, after checks of what all must say alike.
+/// Trains on the mesh, checks that the ranks agree, and returns their reports.
 fn train(case: &Case) -> Vec<Reported> {
     let reported = on_mesh(case, None, |trainer, mesh, loader| {
         let stop = StopReasons(1 << mesh.world().rank());
@@ -247,7 +247,7 @@ fn by_definition(sets: &[&str]) -> (f64, f64) {
     let params = Params::random(k, &dims, plan.seed).unwrap();
     let model = NeuroLlm::new(k, dims, precision, params, seq_len).unwrap();
     let each = plan.train.batch_sequences / plan.parallel.shards;
-    // Where micro-batches do not show, a whole shard at once.
+    // If micro-batches do not affect the result, a whole batch shard at once.
     let at_once = match precision {
         Precision::Tc(_) => plan.train.micro_batch_sequences,
         _ => each,

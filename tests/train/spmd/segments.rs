@@ -1,5 +1,5 @@
-//! Random jobs on random machines, which are stopped in the middle and go on elsewhere: after every step, the state is
-//! that of one rank. So nobody who trains as agreed can be accused of a lie.
+//! Random jobs on random machines, stopped midway and resumed elsewhere: after every step, the
+//! state equals that of one rank. So an honest member cannot be convicted of fraud.
 
 use std::fs;
 use std::path::Path;

@@ -1,6 +1,7 @@
-//! Looks for a canary: one sequence that was in the data of half of many trainings. Who has the final model asks it for
-//! the canary's loss, and guesses. The guesses are right much more often than chance if the training remembers, and no
-//! more often than epsilon allows if it is private (Jagielski et al. 2020, arXiv:2006.07709).
+//! A membership inference attack on a canary: one sequence that is in the data of half of many
+//! runs. The attacker guesses from the final model's loss on the canary. The guesses beat chance by
+//! far if the model memorizes, and by no more than epsilon allows if the run is private (Jagielski
+//! et al. 2020, arXiv:2006.07709).
 
 use std::thread;
 
@@ -16,10 +17,10 @@ const BATCH: usize = 4;
 const STEPS: u64 = 5;
 const SEQ_LEN: usize = 18;
 const DELTA: f64 = 1e-5;
-/// Trainings with the canary, and as many without it.
+/// Runs with the canary, and as many without it.
 const TRAININGS: u64 = 120;
 
-/// The loss of the canary after a training.
+/// The loss of the canary after a run.
 fn canary_loss(job: &Job, number: u64, has_canary: bool) -> f64 {
     let (mut trainer, loader) = (job.trainer(), &job.loader);
     let mut secret = [u8::from(has_canary); 32];
@@ -48,7 +49,7 @@ fn binomial_tail(successes: u64, trials: u64, p: f64) -> f64 {
     sum
 }
 
-/// The largest probability with which so few successes are not surprising, at 99% (Clopper and Pearson 1934).
+/// The 99% upper confidence bound on the success rate (Clopper and Pearson 1934).
 fn largest_rate(successes: u64, trials: u64) -> f64 {
     let (mut low, mut high) = (0.0, 1.0);
     for _ in 0..50 {

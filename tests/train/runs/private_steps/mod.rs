@@ -1,4 +1,4 @@
-//! Private steps against explicit gradients of every sequence, and against somebody who looks for a sequence.
+//! Private steps against explicit per-sequence gradients, and against membership inference.
 
 mod canary;
 
@@ -16,7 +16,7 @@ use crate::runs::config;
 
 const SECRET: PrivacySecret = PrivacySecret([9; 32]);
 
-/// What many trainings share.
+/// The setup shared by many runs.
 struct Job {
     kernels: Arc<dyn Kernels>,
     plan: Plan,

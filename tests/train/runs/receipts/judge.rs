@@ -1,4 +1,4 @@
-//! Two machines disagree about one operation. A judge computes only this one, and says who is right.
+//! Two machines disagree about one operation. A judge replays only that one, and decides.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -175,7 +175,7 @@ fn false_evidence_does_not_help() {
         assert!(is_other, "{what}: {verdict:?}");
     }
 
-    // No answer is no verdict.
+    // An error is not a verdict.
     let fails = |trace: &Path, evidence: Evidence, words: &str| {
         let error = dispute.judge(trace, evidence).unwrap_err().to_string();
         assert!(error.contains(words), "{error}");
@@ -198,7 +198,7 @@ fn false_evidence_does_not_help() {
         fs::write(&file, &whole[..cut]).unwrap();
         assert!(Evidence::read(&file).is_err(), "{cut} of {} bytes", whole.len());
     }
-    // What is not its own is not replaced.
+    // Foreign files are not overwritten.
     fs::write(&file, &whole).unwrap();
     Evidence::make_room(&file).unwrap();
     assert!(!file.exists());

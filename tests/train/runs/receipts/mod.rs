@@ -1,4 +1,4 @@
-//! Receipts: the same whatever computes, equal when they are computed again, and no lie passes.
+//! Receipts are independent of the machine, match their replay, and cannot be forged.
 
 mod judge;
 
@@ -57,7 +57,8 @@ fn beginning() -> ReplayStart {
     ReplayStart { segment: 0, checkpoint: None }
 }
 
-/// The same receipts, with `change` made to segment `i` and a whole chain: what a liar would publish.
+/// The receipts with `change` applied to segment `i` and the log relinked, as an attacker would
+/// publish them.
 fn forged(receipts: &Receipts, i: usize, change: impl Fn(&mut SegmentReceipt)) -> Receipts {
     let mut forged = receipts.clone();
     change(&mut forged.segments[i]);
@@ -140,7 +141,7 @@ fn a_forgery_is_found_in_its_segment() {
     assert_eq!((audit.from, audit.to, &audit.differences[..]), (6, 6, &[Mismatch::Weights][..]));
 }
 
-/// One step of twelve reads the batch before it again: a state that a real training has, but not this one.
+/// One step in twelve rereads the previous batch: a plausible state, but not this run's.
 #[test]
 fn one_false_step_is_found() {
     let temp = tempfile::tempdir().unwrap();
@@ -176,7 +177,7 @@ fn one_false_step_is_found() {
     assert_eq!((audit.from, audit.to, &audit.differences[..]), (6, 9, &expected[..]));
 }
 
-/// Whatever byte is changed: the file is refused, or it says the same.
+/// After any byte is changed, the file is rejected or has the same meaning.
 #[test]
 fn changed_files_are_refused() {
     let temp = tempfile::tempdir().unwrap();
