@@ -66,9 +66,9 @@ impl Aggregator {
     /// Overwrites `out` (flat, of `layout`) with the aggregate of `inputs`, one per peer, in any
     /// order.
     ///
-    /// If an update cannot be decoded, the error names its peer (the first one by identity). The
-    /// caller can then leave this peer out and try again. After an error the state is unchanged,
-    /// and `out` has no defined content.
+    /// If an update cannot be decoded, the error names its peer (the first by ID), so the caller
+    /// can drop that peer and retry. After an error the state is unchanged, and `out` is
+    /// unspecified.
     ///
     /// # Panics
     /// If `out` does not have as many elements as `layout`.
@@ -244,7 +244,7 @@ impl Aggregator {
         Ok(())
     }
 
-    /// Whether the rule uses the previous aggregate. One of another layout is ignored.
+    /// Whether the rule uses the previous aggregate. It is ignored if its layout differs.
     fn uses_previous(&self, layout: &Layout) -> bool {
         let needs_previous =
             matches!(self.config.rule, Rule::CenteredClipping | Rule::TrustWeighted);
@@ -289,7 +289,7 @@ impl Solution {
     }
 }
 
-/// The inputs with a weight, sorted by identity. Two inputs of one peer are an error.
+/// The weighted inputs, sorted by peer ID. Two inputs from one peer are an error.
 fn sorted_by_peer<'a>(inputs: &[Input<'a>]) -> Result<Vec<Input<'a>>, Error> {
     let mut inputs = inputs.to_vec();
     inputs.sort_by_key(|input| input.peer);

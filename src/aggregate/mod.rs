@@ -40,7 +40,7 @@ use crate::codec;
 use crate::codec::{Codes, Update};
 use crate::crypto::PeerId;
 
-/// Maximum number of updates in one aggregate. The Gram matrix of a thread then has 5 MB.
+/// Maximum number of updates in one aggregate. Each thread's Gram matrix then takes 5 MB.
 pub const MAX_PEERS: usize = 256;
 
 /// The update of a peer, or the previous aggregate.

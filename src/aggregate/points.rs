@@ -65,7 +65,7 @@ pub(super) fn groups(config: &Config, n: usize, round: u64) -> Vec<Group> {
 }
 
 impl Points {
-    /// The clipped updates, or the means of groups of them, and how much each of these counts.
+    /// The clipped updates, or the means of groups of them, with their weights.
     pub fn new(space: &Space, factors: &[f64], groups: &[Group], weights: Weights) -> Self {
         let clipped: Vec<Point> =
             factors.iter().enumerate().map(|(i, &c)| space.scaled(&space.vector(i), c)).collect();

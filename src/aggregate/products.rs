@@ -45,7 +45,7 @@ struct Entry {
     next: u32,
 }
 
-/// The number of a vector, and one of its chunks.
+/// A vector's index, and one of its chunks.
 type Numbered<'a> = (usize, Chunk<'a>);
 
 impl Products {

@@ -117,7 +117,6 @@ impl Space {
     }
 }
 
-/// The mean of some points.
 pub(super) fn mean_of(points: &[Point], chosen: &[(usize, f64)]) -> Point {
     let mut mean = vec![0.0; points[chosen[0].0].len()];
     for (i, weight) in chosen {
@@ -139,8 +138,8 @@ pub(super) fn medoid(squared: &[f64], weights: &Weights) -> usize {
     (0..n).min_by(|i, j| sum(i).total_cmp(&sum(j))).unwrap_or(0)
 }
 
-/// The points nearest to point `i` that have the weight `weight` together, beginning with `i`. Of
-/// equally near points, the first ones.
+/// The points nearest to point `i`, starting with `i`, up to a total weight of `weight`. Ties go to
+/// the lower index.
 pub(super) fn nearest(squared: &[f64], weights: &Weights, i: usize, weight: f64) -> Group {
     let n = weights.len();
     let row = &squared[i * n..][..n];

@@ -7,8 +7,8 @@ use crate::codec;
 use crate::codec::{CHUNK, Codes, Layout, MAX_EXPONENT, MIN_EXPONENT};
 use crate::crypto::PeerId;
 
-/// The previous aggregate and the scores of the peers. The bits of the next aggregate depend on it,
-/// so it must be in checkpoints. It stays empty for rules that do not use it.
+/// The previous aggregate and the peers' scores. The next aggregate depends on it, so it must be
+/// checkpointed. Empty for stateless rules.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AggregatorState {
     /// Flat, in the order of the layout. Empty before the first round.

@@ -20,10 +20,10 @@ pub(super) struct Weights {
 }
 
 impl Weights {
-    /// These weights, all above zero. Attackers may have those of the `faulty` heaviest updates,
-    /// or, without a number, less than a third of all. `absent` is the weight of updates that have
-    /// not come. These may all be honest, so attackers may have more of the others, but at most as
-    /// much as leaves `spare` more for the honest.
+    /// Takes positive weights. The Byzantine weight is that of the `faulty` heaviest updates or, by
+    /// default, less than a third of the total. `absent` is the weight of missing updates. Those
+    /// may all be honest, so attackers may hold more of the rest, but the honest updates must still
+    /// outweigh them by `spare`.
     pub fn new(each: &[u64], faulty: Option<usize>, absent: u64, spare: u8) -> Result<Self, Error> {
         let divisor = each.iter().copied().fold(0, greatest_common_divisor).max(1);
         let total: u128 = each.iter().map(|weight| u128::from(weight / divisor)).sum();
@@ -95,8 +95,7 @@ impl Weights {
         self.each.iter().copied().enumerate().collect()
     }
 
-    /// The first updates of `order` that have the weight `weight` together. The last one may count
-    /// in part.
+    /// The prefix of `order` with total weight `weight`. The last update may count partially.
     pub fn first(&self, order: &[usize], weight: f64) -> Group {
         let mut left = weight;
         let mut group = Group::new();
@@ -118,8 +117,7 @@ impl Weights {
         self.value_after(values, &order, ((self.total - 1.0) / 2.0).floor())
     }
 
-    /// The largest value, without counting those of the updates that have the largest ones and the
-    /// weight `weight` together.
+    /// The largest value after dropping the largest ones up to a total weight of `weight`.
     pub fn largest_after(&self, values: &[f64], weight: f64) -> f64 {
         let mut order: Vec<usize> = (0..values.len()).collect();
         order.sort_by(|&a, &b| values[b].total_cmp(&values[a]));

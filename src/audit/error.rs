@@ -18,7 +18,7 @@ pub enum Error {
     /// The receipt log does not exist.
     #[error("{0} does not exist; train with --receipts to get one")]
     NoReceipts(PathBuf),
-    /// The receipt log does not end with the published hash, but with this one.
+    /// The receipt log ends with this hash, not the published one.
     #[error("{0}: not the published receipts: their last hash is {1}")]
     NotPublished(PathBuf, Hash),
     /// The receipt log has no segments.

@@ -1,4 +1,4 @@
-//! Settles whether a trace is right about one operation, without computing any other.
+//! Decides whether a trace is right about one operation, replaying only that one.
 //!
 //! The judge runs the training step from the same state, but skips its operations. That way it
 //! learns which results the disputed operation reads from the same program that trains. The
@@ -36,7 +36,7 @@ pub enum Verdict {
     Right(&'static str),
     /// It has other results.
     Wrong(&'static str),
-    /// The run has another operation at this place, or at one before it; its name. `None`: it has
+    /// The name of the run's differing operation, at or before this position. `None` if it has
     /// none.
     OtherOperation(Option<&'static str>),
 }
@@ -60,7 +60,7 @@ struct Trial {
     trace: TraceReader,
     step: u64,
     call: usize,
-    /// The operation that has begun.
+    /// The current operation.
     operation: &'static str,
     /// The trace's claim about it.
     claim: Option<TraceLine>,
@@ -97,7 +97,7 @@ impl Judge {
         self.trial.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the operation that begins is computed.
+    /// Whether the starting operation must be computed.
     fn computes(
         &self,
         trial: &mut Trial,
@@ -121,7 +121,7 @@ impl Judge {
         if is_disputed && !missing.is_empty() {
             return Err(Err(Error::Incomplete(missing)));
         }
-        // Copies of what is known cost nothing, and need no evidence.
+        // Copies of known data are free, and need no evidence.
         Ok(is_disputed || missing.is_empty() && operation.starts_with("elementwise::"))
     }
 

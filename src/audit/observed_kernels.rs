@@ -21,11 +21,10 @@ use crate::train::{StepOutcome, StopReasons, Trainer};
 pub trait CallObserver: Debug + Send + Sync {
     /// Optimizer step `step` (from 1) begins.
     fn begin_step(&self, step: u64);
-    /// An operation begins, such as `matmul::forward`. It reads `operands`, also if it updates
-    /// them. Returns whether it is to be computed.
+    /// An operation such as `matmul::forward` begins. `operands` are its inputs, including those
+    /// updated in place. Returns whether to compute it.
     fn begin(&self, operation: &'static str, operands: &[View<'_>]) -> bool;
-    /// The operation that has begun last is done. `results` are what it writes, also if it was not
-    /// computed.
+    /// The current operation ends. `results` are its outputs, even if it was not computed.
     fn end(&self, kernels: &dyn Kernels, results: &mut [ViewMut<'_>]) -> Result<(), OpError>;
     /// There is a new tensor of zeros.
     fn allocated(&self, _tensor: View<'_>) {}
@@ -170,7 +169,7 @@ impl<O: CallObserver> matmul::Kernel for ObservedKernels<O> {
 }
 
 impl<O: CallObserver> adamw::Kernel for ObservedKernels<O> {
-    /// Each tensor is an operation of its own, so that a small one stays small.
+    /// Each tensor is a separate operation, so that a small one stays small.
     fn adamw_update(
         &self,
         tensors: &mut [adamw::Tensors<'_>],
@@ -194,7 +193,7 @@ impl<O: CallObserver> adamw::Kernel for ObservedKernels<O> {
     }
 }
 
-/// As `observed`, for operations whose arguments are no struct.
+/// Like `observed`, for operations without an argument struct.
 macro_rules! observed_elementwise {
     ($($method:ident = $name:literal: ($out:ident, $inp:ident) reads ($($read:expr),*);)*) => {$(
         fn $method(&self, mut $out: ViewMut<'_>, $inp: View<'_>) -> Result<(), OpError> {
@@ -231,7 +230,7 @@ impl<O: CallObserver> elementwise::Kernel for ObservedKernels<O> {
 }
 
 impl<O: CallObserver> norm::Kernel for ObservedKernels<O> {
-    /// Each tensor is an operation of its own, as in AdamW.
+    /// Each tensor is a separate operation, as in AdamW.
     fn norm_block_sums(&self, sums: &mut [f32], tensors: &[View<'_>]) -> Result<(), OpError> {
         if !self.is_observed() {
             return self.inner.norm_block_sums(sums, tensors);
@@ -252,7 +251,7 @@ impl<O: CallObserver> norm::Kernel for ObservedKernels<O> {
 }
 
 impl<O: CallObserver> digest::Kernel for ObservedKernels<O> {
-    /// Not observed: a hash of a state is no part of a run.
+    /// Not observed: hashing the state is not part of a run.
     fn digest_subtrees(&self, args: digest::Subtrees<'_>) -> Result<(), OpError> {
         self.inner.digest_subtrees(args)
     }

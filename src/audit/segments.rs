@@ -56,7 +56,8 @@ impl Segments {
             let start = starts.swap_remove(last).ok_or(Error::NoStartState)?;
             return Ok(ChosenSegments { start, last, candidates: None });
         }
-        // A checkpoint inside a segment is no starting point, so the next one may be further away.
+        // A replay cannot start inside a segment, so the next usable checkpoint may be further
+        // away.
         let reach = match train.checkpoint_every {
             0 => u64::MAX,
             steps => least_common_multiple(steps, train.receipt_every.max(1)),

@@ -26,8 +26,7 @@ pub struct TraceHead {
     version: u32,
     /// Hash of the plan.
     plan_hash: Hash,
-    /// Sequences that are computed at once. This and the next two decide which operations there
-    /// are.
+    /// Sequences per micro-batch. This and the next two determine the list of operations.
     micro_batch_sequences: usize,
     recompute: bool,
     zero: Zero,
@@ -49,7 +48,7 @@ pub(super) struct TraceLine {
     pub results: Vec<Hash>,
 }
 
-/// The operations in a file, one after the other.
+/// Reads the operations of a trace file in order.
 #[derive(Debug)]
 pub struct TraceReader {
     path: PathBuf,
@@ -90,7 +89,7 @@ const MAX_LINE_BYTES: u64 = 64 << 10;
 pub(super) const MAX_HEAD_BYTES: u64 = 64 << 20;
 
 impl TraceHead {
-    /// Of a trace of `plan` that begins after `from` steps.
+    /// The header for a trace of `plan` that starts after `from` steps.
     pub fn new(plan: &Plan, from: u64) -> Self {
         Self {
             format: FORMAT.to_owned(),
@@ -198,8 +197,8 @@ impl TraceFile {
     }
 }
 
-/// Removes an older file at `path` that begins with a line `T`. Anything else there is rejected: it
-/// is no `what`.
+/// Removes an older file at `path` whose first line is a `T`. Any other file is rejected as not
+/// being a `what`.
 pub(super) fn remove_old<T: DeserializeOwned>(
     path: &Path,
     what: &'static str,

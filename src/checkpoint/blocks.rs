@@ -110,7 +110,7 @@ mod tests {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&bytes).unwrap();
         let tree = Tree::new();
-        // Cut nowhere, at odd places, just beside the border of a batch.
+        // No split, splits at odd offsets, and one next to a batch boundary.
         for cut in [0, slice, 7 * slice, BATCH_BYTES - slice, BATCH_BYTES + slice] {
             let (mut slices, mut at) = (Vec::new(), 0);
             for (tensor, &total) in totals.iter().enumerate() {

@@ -84,7 +84,7 @@ pub struct TensorSpec {
     pub group: TensorGroup,
     /// The weight's name.
     pub name: String,
-    /// Extents of the whole tensor.
+    /// The shape of the full tensor.
     pub shape: Shape,
 }
 
@@ -102,7 +102,7 @@ pub struct TensorSlice<'a> {
     pub group: TensorGroup,
     /// The weight's name.
     pub name: String,
-    /// Extents of the whole tensor.
+    /// The shape of the full tensor.
     pub shape: Shape,
     /// The slice's offset in the flattened tensor, in elements: a multiple of [`SLICE_ELEMENTS`].
     pub first: usize,
@@ -125,11 +125,11 @@ pub struct TensorSliceMut<'a> {
     pub group: TensorGroup,
     /// The weight's name.
     pub name: String,
-    /// Extents of the whole tensor.
+    /// The shape of the full tensor.
     pub shape: Shape,
     /// The slice's offset in the flattened tensor, in elements: a multiple of [`SLICE_ELEMENTS`].
     pub first: usize,
-    /// Overwritten; f32, of any extents. It ends at a multiple of [`SLICE_ELEMENTS`] or with the
+    /// Overwritten; f32, of any shape. It ends at a multiple of [`SLICE_ELEMENTS`] or with the
     /// tensor.
     pub view: ViewMut<'a>,
 }
@@ -145,5 +145,5 @@ impl<'a> TensorSliceMut<'a> {
 /// the last block of a tensor may be shorter.
 pub const SLICE_ELEMENTS: usize = 4096;
 
-/// Name and extents of a weight that a model expects.
+/// Name and shape of a weight that a model expects.
 pub type NamedShape = (String, Shape);

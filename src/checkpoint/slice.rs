@@ -61,8 +61,8 @@ pub(super) fn bytes_of<'a>(source: &TensorSlice<'a>) -> Result<&'a [u8], Error> 
     bytes.ok_or_else(|| Error::NotHostF32 { name: source.name.clone() })
 }
 
-/// Calls `each` with every slice that has elements, on all threads of the current pool: its place
-/// in the table, where it starts in its tensor, and its bytes.
+/// Calls `each` in parallel for every non-empty slice, with its table index, its offset in its
+/// tensor, and its bytes.
 pub(super) fn pieces_of(
     table: &[TensorSpec],
     slices: &[TensorSlice<'_>],

@@ -17,7 +17,7 @@ pub(super) trait Span: Sized + Send {
     fn len(&self) -> u64;
     /// The first `at` bytes, and the others.
     fn split_at(self, at: u64) -> (Self, Self);
-    /// Brings the bytes, at most [`Self::PIECE_BYTES`], into memory and calls `look` with them.
+    /// Loads the bytes, at most [`Self::PIECE_BYTES`], and passes them to `look`.
     fn visit<R>(self, look: impl FnOnce(&[u8]) -> R) -> io::Result<R>;
 }
 

@@ -41,7 +41,7 @@ pub struct Contents<'a> {
     pub attachments: Vec<Attachment>,
 }
 
-/// A small file that travels with a checkpoint.
+/// A small file stored with a checkpoint.
 #[derive(Clone, Debug)]
 pub struct Attachment {
     /// Name within the directory.
@@ -53,9 +53,8 @@ pub struct Attachment {
 /// Writes a checkpoint into `checkpoints`, as a directory named after its step. Collective: every
 /// rank writes its slices; the bytes on disk do not depend on who wrote what.
 ///
-/// A checkpoint of that step that is already there is replaced, and only once the new one is
-/// whole. On failure of any rank all get the same error, nothing is left behind, and other
-/// checkpoints are untouched.
+/// An existing checkpoint of that step is replaced only once the new one is complete. If any rank
+/// fails, all return the same error, nothing is left behind, and other checkpoints are untouched.
 pub fn write(
     checkpoints: &Path,
     contents: &Contents<'_>,

@@ -136,7 +136,7 @@ fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> 
 /// message starts with `place`.
 fn check_ranks(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure> {
     let ranks = args.nodes * args.tasks_per_node;
-    // As the ranks will do it, when the run begins.
+    // As the ranks will when the run starts.
     let mut config = config.clone();
     config.fit_to_ranks(ranks);
     let shards = config.parallel.shards(config.train.batch_sequences);

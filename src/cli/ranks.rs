@@ -93,7 +93,7 @@ fn print_error(rank: &Rank, error: &Failure) {
     print_to_stderr(text);
 }
 
-/// Anything but a job's error is a failure to print, which is this rank's own.
+/// Any error but a job's is an output failure, local to this rank.
 fn blame(error: &Failure) -> Blame {
     error.downcast_ref().map_or(Blame::ThisRank, job::Error::blame)
 }

@@ -258,8 +258,8 @@ fn print_sample(trainer: &Trainer, dataset: &Dataset, out: &mut Stdout) -> Resul
     Ok(())
 }
 
-/// Some text that the model generates as a new document, always with the same random numbers. No
-/// line if this rank does not have the whole model.
+/// A sample document from the model, with a fixed seed. Empty if this rank does not hold the whole
+/// model.
 pub fn sample_lines(trainer: &Trainer, dataset: &Dataset) -> Result<Vec<String>, Failure> {
     let max_tokens = SAMPLE_TOKENS.min(trainer.plan().train.seq_len.saturating_sub(1));
     let options = GenerateOptions { max_tokens, seed: trainer.plan().seed, ..Default::default() };
@@ -274,7 +274,7 @@ pub fn sample_lines(trainer: &Trainer, dataset: &Dataset) -> Result<Vec<String>,
 /// At most this many ranks are listed.
 const MAX_LISTED: usize = 64;
 
-/// The lines of a text, cut into lines of at most 76 characters.
+/// Wraps a text at 76 characters.
 fn wrapped(text: &str) -> Vec<String> {
     text.trim().lines().flat_map(wrapped_line).collect()
 }

@@ -19,7 +19,7 @@ use crate::collective;
 /// The state of the terminal's last line when a warning arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LastLine {
-    /// A progress bar. It is drawn again below the warning.
+    /// A progress bar, redrawn below the warning.
     ProgressBar,
     /// Text that must stay.
     Text,

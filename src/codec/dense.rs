@@ -43,8 +43,7 @@ impl<const BYTES: usize> Dense<BYTES> {
     fn code(units: f32) -> i32 {
         const WHOLE: f32 = (1 << 23) as f32;
         let magnitude = units.abs();
-        // For small values the grid is coarser. Adding and subtracting WHOLE rounds to whole
-        // numbers.
+        // For small values the grid is coarser. Adding and subtracting WHOLE rounds to integers.
         let on_grid = (magnitude + WHOLE) - WHOLE;
         let is_fine = magnitude < (1u32 << (23 - Self::DROPPED)) as f32;
         let rounded = if is_fine { on_grid } else { Self::shortened(magnitude) };

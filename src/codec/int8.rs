@@ -10,14 +10,14 @@ use super::config::CodecKind;
 use super::error::{expect_length, read_exponent};
 use super::{CHUNK, Codec, Codes, Error, MAX_EXPONENT, MIN_EXPONENT};
 
-/// The codec with eight bits.
+/// The 8-bit codec.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Int8;
 
 const LARGEST: f32 = 127.0;
 
-/// Adding and subtracting this number rounds magnitudes below 2^22 to whole numbers, ties to even.
-/// The bits of the sum are the bits of this number plus the whole number.
+/// Adding and subtracting this number rounds magnitudes below 2^22 to integers, ties to even. The
+/// bits of the sum are the bits of this number plus the integer.
 const WHOLE: f32 = (3 << 22) as f32;
 
 impl Codec for Int8 {

@@ -21,8 +21,7 @@ pub struct TensorRange {
     pub range: Range<usize>,
 }
 
-/// The tensors of an update in their defined order. They are stored one after the other in a flat
-/// f32 vector.
+/// The tensors of an update in canonical order, concatenated in a flat f32 vector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
     tensors: Vec<TensorRange>,

@@ -8,7 +8,7 @@ use super::config::CodecKind;
 use super::error::{expect_length, read_exponent};
 use super::{CHUNK, Codec, Codes, Error, MAX_EXPONENT, MIN_EXPONENT};
 
-/// The codec with one bit.
+/// The 1-bit codec.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sign;
 

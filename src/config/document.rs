@@ -245,7 +245,7 @@ fn split(path: &str) -> Option<(&str, &str)> {
     }
 }
 
-/// Sets the value at `path` inside a table; what is in the way is replaced.
+/// Sets the value at `path` inside a table, replacing any conflicting value.
 fn insert(table: &mut Value, path: &str, value: Value) {
     if !table.is_table() {
         *table = Value::Table(Table::new());

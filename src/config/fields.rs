@@ -4,10 +4,10 @@ use serde::Deserialize;
 use serde::de::value::Error;
 use serde::de::{self, Visitor};
 
-/// The fields that `T` accepts; none if it is no struct.
+/// The fields that `T` accepts; none if it is not a struct.
 pub fn field_names<T: for<'de> Deserialize<'de>>() -> &'static [&'static str] {
     let mut names: &'static [&'static str] = &[];
-    // It ends in an error by design: the names are what it leaves behind.
+    // Fails by design, after recording the names.
     let _ = T::deserialize(FieldNameCollector { names: &mut names });
     names
 }

@@ -141,7 +141,7 @@ impl RunConfig {
     ) -> Result<Self, Error> {
         let mut diagnostics = Vec::new();
         let table = sections::validate(&document, sections::RUN_SECTIONS, &mut diagnostics);
-        // Every entry was tried alone; whatever is left wrong concerns the whole.
+        // Every entry was checked alone, so any remaining error concerns their combination.
         let mut config = Self::deserialize(toml::Value::Table(table))
             .map_err(|e| Error::invalid_file(name, e.message().to_owned()))?;
         if document.text("train", "batch_sequences").is_none() {
@@ -187,7 +187,7 @@ impl RunConfig {
 
     /// The tables that determine the training plan.
     pub fn parts(&self) -> train::PlanSections<'_> {
-        // A table may stay out if all its keys are in `train::NOT_PART_OF_THE_JOB`.
+        // A table may be omitted if all its keys are in `train::NOT_PART_OF_THE_JOB`.
         let Self {
             run,
             model,

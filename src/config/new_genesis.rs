@@ -68,18 +68,18 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     let mut extent = genesis.train.extent(&dims, grows_to);
     let mut optim = genesis.optim.fitted(extent, is_open);
     if optim.kind == InnerOptimizer::Muon && averages_often(genesis) {
-        // They learn nearly as one trainer with all their tokens. But their steps partly cancel in
+        // They learn almost like one trainer on all their tokens. But their steps partly cancel in
         // the mean, so the outer step is longer. Their weight decay does not cancel
         // (docs/results/2026-12-25-clusters.md).
         let members = genesis.members.len().clamp(1, MEASURED_MEMBERS);
         extent.batch_tokens = extent.batch_tokens.saturating_mul(members as u64);
-        // Each member has moments of its own.
+        // Each member has its own moments.
         optim = optim::Config { betas: optim.betas, ..genesis.optim.fitted(extent, is_open) };
         if is_open("weight_decay") {
             optim.weight_decay /= members as f64;
         }
         let is_whole = genesis.outer.fragments == 1 && genesis.outer.overlap_steps == 0;
-        // A complete file has `betas`, and means what it meant before.
+        // A complete file has `betas`, and keeps its earlier meaning.
         if genesis.outer.lr.is_none() && is_open("betas") && is_whole && members > 1 {
             genesis.outer.lr = Some(OUTER_LR[members - 2]);
         }

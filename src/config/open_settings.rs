@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(scales(grown.optim), (Some(7.0), 1.0, None));
         let imported = RunConfig::load_for_trained(None, &[]).unwrap();
         assert_eq!(scales(imported.optim), (None, 2.0, None));
-        // Also with another optimizer, for which all its settings are chosen anew.
+        // Also with another optimizer, whose settings are all derived afresh.
         let old = RunConfig::from_text("old", "", &[]).unwrap();
         let takes = |key: &str| !key.starts_with("optim.");
         let later = RunConfig::load_over("old", &old, takes, None, &[]).unwrap();

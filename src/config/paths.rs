@@ -46,7 +46,7 @@ fn candidates(path: &Path, then: &Path, now: &Path) -> Vec<PathBuf> {
     started.map(|base| base.join(path)).into_iter().chain([absolute(path)]).chain(around).collect()
 }
 
-/// The path that leads from `now` to where `path` was from `then`.
+/// Rebases the relative `path` from `then` to `now`.
 fn moved(path: &Path, then: &Path, now: &Path) -> Option<PathBuf> {
     let common = path.components().zip(then.components()).take_while(|(a, b)| a == b).count();
     let up = then.components().count().checked_sub(common)?;
@@ -55,7 +55,7 @@ fn moved(path: &Path, then: &Path, now: &Path) -> Option<PathBuf> {
     (common > 1).then(|| now.ancestors().nth(up).map(|base| base.join(rest)))?
 }
 
-/// An absolute path to the same place. Symbolic links keep their names where that is possible.
+/// The absolute path, without resolving symlinks where possible.
 fn absolute(path: &Path) -> PathBuf {
     let leads_up = path.components().any(|part| part == Component::ParentDir);
     let real = if leads_up { path.canonicalize().ok() } else { None };

@@ -68,7 +68,7 @@ pub(super) fn read_kept_documents(
     for (input, found) in inputs.iter().zip(found) {
         let (mut contents, mut document) = (ContentsHasher::new(), 0);
         input.read(read_options, &mut |item| {
-            // The first reading has counted what cannot be read.
+            // The first pass has already counted unreadable items.
             let Ok(item) = item else { return Ok(()) };
             contents.add(&item);
             let kept = found.kept.get(document);

@@ -12,7 +12,7 @@ use super::DataError;
 use super::shard::read_bounded;
 use super::tokenizer::Unusable;
 
-/// A file of settings beside a `tokenizer.json`: its name and its bytes.
+/// A config file next to a `tokenizer.json`: its name and its bytes.
 pub(super) type SettingsFile = (&'static str, Vec<u8>);
 
 /// Reads the [`SETTINGS_FILES`] that are in the directory of `tokenizer`.
@@ -87,7 +87,7 @@ pub(super) fn settings_json(tokenizer: &Tokenizer, token: u32) -> Option<Vec<u8>
 /// The files that may name the end of a document, the first choice first.
 const SETTINGS_FILES: [&str; 4] =
     [TOKENIZER_CONFIG, "special_tokens_map.json", "generation_config.json", "config.json"];
-/// Name of the file that has the class of a tokenizer, and what its special tokens mean.
+/// The file that names a tokenizer's class and special tokens.
 pub const TOKENIZER_CONFIG: &str = "tokenizer_config.json";
 /// Names of the token in different tokenizers. The first one found is used.
 const NAMES: &[&str] = &[super::END_OF_TEXT, "<|end_of_text|>", "<|eot_id|>", "</s>"];

@@ -149,7 +149,7 @@ pub enum DataError {
     Shard {
         /// The file.
         path: PathBuf,
-        /// The wrong bytes of the file, if known.
+        /// The corrupt byte range, if known.
         bytes: Option<Range<u64>>,
         /// What is wrong.
         reason: String,

@@ -76,8 +76,8 @@ impl LeftOut {
         text
     }
 
-    /// The entries of the manifest. Files that another copy of the same data could lack are not in
-    /// it, so that both have the same root. For the same reason there are no messages.
+    /// The manifest entries. They omit messages, and files that another copy of the data could
+    /// lack, so that both copies have the same root.
     pub(super) fn filters(&self) -> Vec<FilterEntry> {
         let files = self.files.iter().filter(|file| file.importance == Importance::Content);
         let files: Vec<_> = files.map(|file| &file.name[..]).collect();
@@ -135,10 +135,10 @@ fn list(names: &[&str], count: u64) -> String {
 /// text files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MaxBadRecords {
-    /// One of a hundred, or ten if that is more, but no whole file, and no rest of a file.
+    /// 1% or ten records, whichever is more, but never a whole file or the rest of one.
     #[default]
     Few,
-    /// This many. A file that cannot be read, or not to its end, counts as one.
+    /// This many. An unreadable or truncated file counts as one.
     Count(u64),
     /// This many of a million, but no rest of a file.
     PerMillion(u64),

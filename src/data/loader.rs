@@ -119,15 +119,15 @@ impl Dataset {
         Ok((count > 0).then(|| sum / count as f64))
     }
 
-    /// Bytes of the text that a model predicts in the first `count` held-out sequences. The ends of
-    /// documents are no text.
+    /// Bytes of text that a model predicts in the first `count` held-out sequences, excluding
+    /// end-of-document tokens.
     pub fn heldout_bytes(&self, count: u64, seq_len: usize) -> Result<u64, DataError> {
         let (mut bytes, end) = (0, self.end_of_text());
         for index in 0..count {
             let tokens = self.heldout_sequence(index, seq_len)?;
             for part in tokens[1..].split(|&token| token == end) {
                 let text = self.decode(part)?;
-                // A character that was cut has at least one byte here.
+                // A truncated character counts as at least one byte.
                 let cut = text.matches(char::REPLACEMENT_CHARACTER).count();
                 bytes += (text.len() - 2 * cut) as u64;
             }

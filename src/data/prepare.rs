@@ -37,7 +37,7 @@ pub struct Options {
     pub field: String,
     /// The column of Parquet and CSV that holds the text. Default `text`.
     pub column: String,
-    /// The most records that may be left out because they cannot be read.
+    /// The maximum number of unreadable records to skip.
     pub max_bad_records: MaxBadRecords,
     /// The licence of all inputs, for the manifest. Default empty.
     pub licence: String,
@@ -51,7 +51,7 @@ pub struct Options {
     pub shard_tokens: u64,
     /// Tokens per block, see [`SplitRule`]. Default none: depends on the size of the corpus.
     pub block_tokens: Option<u64>,
-    /// One of this many blocks is held out. Default 64.
+    /// One in this many blocks is held out. Default 64.
     pub heldout_one_in: u64,
     /// Key for the choice of held-out blocks. Default 1.
     pub seed: u64,
@@ -83,7 +83,7 @@ impl Default for Options {
 pub enum PrepareStage {
     /// Reading, checking and hashing the inputs.
     Check,
-    /// Reported once after the check if something of the inputs is left out.
+    /// Reported once after the check if any input was skipped.
     LeftOut(LeftOut),
     /// Reported once when an interrupted preparation continues. The bytes are of tokens that are
     /// kept.

@@ -26,7 +26,7 @@ pub struct InputEntry {
 pub struct Origin {
     /// `txt`, `jsonl`, `parquet` or `bin`, with `+gz` or `+zst` if it was compressed.
     pub kind: String,
-    /// The field of JSON lines or column of Parquet that was read; else empty.
+    /// The JSON field or Parquet column that was read; otherwise empty.
     pub field: String,
     /// Number of its documents that are in the dataset.
     pub documents: u64,

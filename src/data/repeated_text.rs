@@ -18,9 +18,9 @@ pub struct RepeatedText {
 }
 
 impl Dataset {
-    /// Looks for passages of [`PASSAGE`] tokens in the first billion tokens, in shorter sequences
-    /// for those of half their length. In large texts it compares only some passages, so copies of
-    /// less than a few hundred tokens may be missed. `None` if there is none.
+    /// Searches the first billion tokens for repeated passages of [`PASSAGE`] tokens (half the
+    /// sequence length for shorter sequences). Large texts are sampled, so copies under a few
+    /// hundred tokens may be missed. `None` if there is none.
     pub fn repeated_text(&self, seq_len: usize) -> Result<Option<RepeatedText>, DataError> {
         let passage = PASSAGE.min(seq_len.div_ceil(2));
         let sequences = self.num_train_sequences(seq_len)?.min(MAX_TOKENS / seq_len as u64);
@@ -44,7 +44,7 @@ impl Dataset {
     }
 }
 
-/// A hash of each `len` tokens that follow one another (Karp and Rabin 1987).
+/// A rolling hash of each window of `len` tokens (Karp and Rabin 1987).
 fn window_hashes(tokens: &[u32], len: usize) -> impl Iterator<Item = u64> {
     let push =
         |hash: u64, token: u32| hash.wrapping_mul(MULTIPLIER).wrapping_add(u64::from(token) + 1);

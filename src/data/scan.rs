@@ -20,7 +20,7 @@ pub(super) struct ScannedInput {
     pub file_bytes: u64,
     /// Hash of the file's bytes, domain `InputText`.
     pub file_hash: Hash,
-    /// Hash of all items in order. A second reading must give the same.
+    /// Hash of all items in order. A second pass must reproduce it.
     pub contents: Hash,
     /// Bytes of text.
     pub text_bytes: u64,
@@ -35,7 +35,7 @@ pub(super) struct ScannedInput {
 pub(super) struct Scan {
     /// In the order of the inputs. `None` for a file that cannot be read.
     pub inputs: Vec<Option<ScannedInput>>,
-    /// Number of records, also of those that cannot be read.
+    /// Number of records, including unreadable ones.
     pub records: u64,
     /// Number of documents without text.
     pub empty: u64,

@@ -153,7 +153,7 @@ impl Shard {
         }
     }
 
-    /// Verifies all tokens and values, on all threads. An error names the first wrong bytes.
+    /// Verifies all tokens and values in parallel. An error names the first corrupt bytes.
     pub fn verify(&self) -> Result<(), DataError> {
         let values = self.tree.group_values(self.payload());
         let whole = self.tree.root(&values) == Some(self.header.hash);

@@ -21,7 +21,7 @@ use crate::rng::{Address, Purpose};
 pub struct SplitRule {
     /// Number of tokens in a block. Sequences are shorter.
     pub block_tokens: u64,
-    /// One of this many blocks is held out.
+    /// One in this many blocks is held out.
     pub heldout_one_in: u64,
     /// Key for the choice of held-out blocks.
     pub seed: u64,

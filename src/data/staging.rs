@@ -52,12 +52,12 @@ pub(super) enum PreviousWork {
     Nothing,
     /// Work of another command line or of other inputs, which was removed.
     Outdated,
-    /// Its tokenizer is in the directory, and these shards, which are whole.
+    /// Its tokenizer and these complete shards are in the directory.
     Resumable(JournalHeader, Vec<FinishedShard>),
 }
 
 impl Staging {
-    /// Takes the directory for `out`, and what is left there of `preparation`.
+    /// Claims the staging directory for `out`, with any leftovers of `preparation`.
     pub fn open(out: &Path, preparation: Hash) -> Result<(Self, PreviousWork), DataError> {
         let mut name = std::ffi::OsString::from(".");
         name.push(out.file_name().unwrap_or_default());
@@ -94,7 +94,7 @@ impl Staging {
         self.append(finished)
     }
 
-    /// Gives the directory its name. Everything in it is complete.
+    /// Renames the completed directory to `out`.
     pub fn publish(self, out: &Path) -> Result<(), DataError> {
         for name in [JOURNAL, LOCK] {
             let path = self.dir.join(name);
@@ -115,7 +115,7 @@ impl Staging {
         write().map_err(DataError::write(&path))
     }
 
-    /// Reads the journal; shards from the first one on that is not whole are forgotten.
+    /// Reads the journal, dropping the first incomplete shard and all later ones.
     fn read_journal(&self, preparation: Hash) -> Result<PreviousWork, DataError> {
         let path = self.dir.join(JOURNAL);
         if !path.exists() {
@@ -173,7 +173,7 @@ impl Staging {
 
 impl Drop for Staging {
     fn drop(&mut self) {
-        // After a rename there is nothing to remove; else the error that led here is the news.
+        // After a rename there is nothing to remove; otherwise the original error matters more.
         let _ = fs::remove_dir_all(&self.dir);
     }
 }

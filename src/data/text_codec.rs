@@ -98,8 +98,7 @@ fn certain_part(mut text: String) -> String {
     text
 }
 
-/// With more tokens, the first ones are forgotten. So the time for a token does not grow with the
-/// text.
+/// Older tokens are dropped, so the time per token does not grow with the text.
 const MAX_RECENT: usize = 64;
 /// More than the text of a token depends on.
 const CONTEXT: usize = 16;

@@ -156,8 +156,8 @@ impl Tokenizer {
         self.end_of_text
     }
 
-    /// The text of a `tokenizer_config.json` that has to be beside the tokenizer, so that
-    /// [`Self::load`] finds the same end of a document. `None` if its name is enough.
+    /// The `tokenizer_config.json` that [`Self::load`] needs next to the tokenizer to find the same
+    /// end-of-document token. `None` if its name suffices.
     pub fn settings_json(&self) -> Option<Vec<u8>> {
         end_token::settings_json(&self.inner, self.end_of_text)
     }
@@ -225,10 +225,10 @@ impl Tokenizer {
 /// The words of a piece, for the training of a tokenizer. Longer ones are cut, and of their parts
 /// one of `long_parts_one_in` is used.
 ///
-/// The trainer's time for a word grows with the square of its length, so a text without white space
-/// would take hours. And it needs over a hundred bytes of memory for each byte of words that
-/// differ, as those parts do. Encoding does not cut words: its time is linear, and the tokens are
-/// those that `tokenizer.json` gives in other programs.
+/// The trainer's time is quadratic in word length, so text without whitespace would take hours. It
+/// also needs over 100 bytes of memory per byte of distinct words, which those parts are. Encoding
+/// does not split words: it takes linear time, and yields the same tokens as `tokenizer.json` does
+/// in other programs.
 fn split_words(
     byte_level: ByteLevel,
     piece: &str,

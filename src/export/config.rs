@@ -128,7 +128,7 @@ struct Fields<'a> {
 }
 
 impl Fields<'_> {
-    /// A required whole number.
+    /// A required integer.
     fn extent(&self, key: &str) -> Result<usize, Error> {
         self.optional_extent(key)?.ok_or_else(|| {
             Error::rejected(self.path, format!("{key} is missing"), "add the model's value")

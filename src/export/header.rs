@@ -145,7 +145,7 @@ impl<'de, V: Deserialize<'de>> Visitor<'de> for Entries<V> {
     }
 }
 
-/// A header has some hundred bytes per tensor. A longer one is an attack or a mistake.
+/// A header takes a few hundred bytes per tensor; a longer one is corrupt or malicious.
 const MAX_HEADER_BYTES: u64 = 64 << 20;
 const DAMAGED: &str = "damaged or truncated: get the file again";
 

@@ -84,7 +84,7 @@ pub(super) const LM_HEAD: &str = "lm_head.weight";
 pub(super) mod tests {
     use super::*;
 
-    /// Extents without common factors, where this is possible.
+    /// Pairwise coprime dimensions, where possible.
     pub const DIMS: Dims = Dims {
         width: 20,
         layers: 2,

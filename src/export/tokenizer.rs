@@ -51,7 +51,7 @@ pub fn synthetic_tokenizer(language: &SyntheticLanguage, vocab: usize) -> String
         ] },
         "post_processor": null,
         "decoder": decoder(&words),
-        // The language has no token for what is not its word: such a text is an error.
+        // The language has no unknown token: out-of-vocabulary text is an error.
         "model": { "type": "WordLevel", "vocab": tokens, "unk_token": UNKNOWN },
     });
     format!("{value:#}\n")

@@ -85,7 +85,7 @@ pub(super) fn rope_base(config: &Map<String, Value>) -> Option<f64> {
     bases(config).next()
 }
 
-/// A value as JSON, cut if it is long.
+/// A value as JSON, truncated if long.
 pub(super) fn short_json(value: &Value) -> String {
     let text = value.to_string();
     match text.char_indices().nth(MAX_SHOWN) {

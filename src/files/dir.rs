@@ -217,7 +217,7 @@ mod tests {
         for occupied in [&out, &out.join("a"), Path::new("/")] {
             assert!(is_occupied(occupied).unwrap(), "{}", occupied.display());
         }
-        // It does not replace what came there meanwhile.
+        // It does not replace a directory created in the meantime.
         let staged = StagedDir::create(&out).unwrap();
         assert!(staged.publish().is_err());
         assert_eq!(fs::read(out.join("a")).unwrap(), b"b");

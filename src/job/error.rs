@@ -46,7 +46,7 @@ pub enum Error {
     /// The directory to resume is a checkpoint of the run in the second field.
     #[error("{0} is a checkpoint; resume its run {1}, or start a new run from it with --from")]
     ResumesCheckpoint(PathBuf, PathBuf),
-    /// The run started from the checkpoint that the second field describes, and has lost its own.
+    /// The run started from the checkpoint in the second field, and has lost its own checkpoints.
     #[error(
         "{0} has no readable checkpoint, and its initial weights were not random: it began from \
          {1} Start from there again, in a new directory"

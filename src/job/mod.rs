@@ -65,7 +65,7 @@ pub use crate::validation::{InvalidSetting, ValidationErrors};
 
 /// A command of this program, as the user invoked it, with every word quoted for the shell.
 pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) -> String {
-    // The program need not be in PATH, but the name that started it works again.
+    // The program may not be in PATH, but the name that started it works.
     let program = std::env::args().next().unwrap_or_else(|| "neuroshard".to_owned());
     let words = words.into_iter().map(|word| crate::launch::quote(word.as_ref()));
     std::iter::once(crate::launch::quote(&program)).chain(words).collect::<Vec<_>>().join(" ")

@@ -64,7 +64,7 @@ impl JobConfig {
         self
     }
 
-    /// The run directory. It does not depend on what is in it.
+    /// The run directory, regardless of its contents.
     ///
     /// # Errors
     /// If the settings cannot be read, name two directories, or name none although `from` is set.

@@ -51,7 +51,7 @@ pub fn place_in_memory(plan: &Plan, memory: Vec<u64>) -> Result<Placement, Error
     Ok(parallel::place(&input).map_err(Box::new)?)
 }
 
-/// When a run that `started` then must have ended, by its own time limit or by Slurm's.
+/// The deadline of a run that `started` then: its own time limit or Slurm's.
 pub fn deadline(wall_clock_s: u64, started: Instant) -> Option<Instant> {
     let own = (wall_clock_s > 0).then(|| started + Duration::from_secs(wall_clock_s));
     let end = std::env::var("SLURM_JOB_END_TIME").ok().and_then(|text| text.parse().ok());

@@ -83,7 +83,7 @@ pub fn last_eval_step(path: &Path) -> Option<u64> {
     })
 }
 
-/// Length of the whole lines at the start of a file that belong to steps up to `step`.
+/// Length of the leading complete lines that belong to steps up to `step`.
 fn bytes_up_to(file: File, step: u64) -> io::Result<u64> {
     #[derive(Deserialize)]
     struct Line {

@@ -12,7 +12,7 @@ use super::MetricsRecord;
 #[derive(Debug)]
 pub struct TailReader {
     path: PathBuf,
-    /// Bytes of the whole lines that were read.
+    /// Bytes of the complete lines read so far.
     offset: u64,
     /// The last line read, or its last bytes, to detect that the file was rewritten.
     last: Vec<u8>,
@@ -176,7 +176,7 @@ mod tests {
         let whole: String = (1..=5).map(|i| line(i, i as f64)).collect();
         append(&path, &whole);
         assert_eq!(steps(&tail.read_new().unwrap()).len(), 5);
-        // Cut to 2 steps, then 8 written, before anybody looked.
+        // Truncated to 2 steps, then 8 written, between two polls.
         let kept = (line(1, 1.0) + &line(2, 2.0)).len();
         fs::write(&path, &whole[..kept]).unwrap();
         append(&path, &(3..=8).map(|i| line(i, 0.25 + i as f64)).collect::<String>());
@@ -185,7 +185,7 @@ mod tests {
             (steps(&new_lines), new_lines.change),
             ((1..=8).collect(), FileChange::Replaced)
         );
-        // Cut, and nothing written.
+        // Truncated, and nothing written.
         fs::write(&path, &whole[..kept]).unwrap();
         let new_lines = tail.read_new().unwrap();
         assert_eq!((steps(&new_lines), new_lines.change), (vec![1, 2], FileChange::Replaced));

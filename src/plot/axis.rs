@@ -91,7 +91,7 @@ impl AxisRange {
     }
 }
 
-/// `high / low`, finite also where the values are too far apart for that.
+/// `high / low`, kept finite even if the ratio overflows.
 fn ratio(low: f64, high: f64) -> f64 {
     (high / low).min(f64::MAX)
 }

@@ -64,8 +64,7 @@ pub struct Chart {
     pub series: Vec<Series>,
     /// Horizontal lines with a name.
     pub horizontal_lines: Vec<(String, f64)>,
-    /// The most points of a line. If there are more, it shows means and a band from the smallest to
-    /// the largest value. 0: 400.
+    /// The maximum points per line. Longer lines show means with a min-max band. 0 means 400.
     pub max_points: usize,
 }
 
@@ -99,7 +98,7 @@ impl Chart {
         out
     }
 
-    /// The chart as an SVG file, which needs nothing else.
+    /// The chart as a self-contained SVG file.
     pub fn svg(&self) -> String {
         let top = HEAD + LEGEND_LINE * self.series.len() as f64;
         let height = top + HEIGHT;

@@ -47,8 +47,7 @@ fn find_noise(start: f64, excess: impl Fn(f64) -> Result<f64, Error>) -> Result<
         high *= 2.0;
         at_high = excess(high)?;
     }
-    // Regula falsi on a logarithmic scale. An end that stays twice counts half, as in the Illinois
-    // method.
+    // Regula falsi on a log scale. An endpoint retained twice is halved (the Illinois method).
     let mut last_sign = 0.0;
     while high / low > 1.0 + 1e-12 {
         let share = at_low / (at_low - at_high);

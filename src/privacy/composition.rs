@@ -4,12 +4,12 @@ use std::f64::consts::PI;
 
 use super::fourier::{Complex, Fourier};
 
-/// The distribution of a sum. Sums are whole numbers.
+/// The distribution of an integer-valued sum.
 #[derive(Debug)]
 pub struct SumDistribution {
     /// Upper bounds of the probabilities of some sums, divided by `exp(log_scale)`.
     pub masses: Vec<f64>,
-    /// At least the logarithm of the probability of all sums.
+    /// An upper bound on the log probability of all sums.
     pub log_scale: f64,
 }
 

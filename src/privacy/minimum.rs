@@ -1,7 +1,7 @@
 //! Minimizes a unimodal function.
 
-/// The place in `low..high`, both above 0, where `function` is smallest, by golden-section search
-/// on a logarithmic scale. Its relative error is about 1e-5.
+/// The minimizer of `function` in `low..high` (both positive), by golden-section search on a log
+/// scale. The relative error is about 1e-5.
 pub fn minimize(low: f64, high: f64, function: impl Fn(f64) -> f64) -> f64 {
     let at = |position: f64| function(libm::exp(position));
     let (mut low, mut high) = (libm::log(low), libm::log(high));

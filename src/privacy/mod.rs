@@ -62,9 +62,9 @@ pub fn epsilon(training: &DpSgd, delta: f64) -> Result<EpsilonBound, Error> {
     Ok(by_pld.fold(bound, |best, next| if next.epsilon < best.epsilon { next } else { best }))
 }
 
-/// The sum of the bounds of all steps, each with its part of delta (Dwork and Roth 2014, theorem
-/// 3.16). Only where a sequence is hardly ever read, the rounding errors of the distribution of all
-/// steps are larger than what this loses.
+/// The sum of the per-step bounds, each with its share of delta (Dwork and Roth 2014, theorem
+/// 3.16). It wins only if a sequence is hardly ever sampled: the rounding errors of the composed
+/// distribution then exceed what this bound loses.
 fn simple_composition(training: &DpSgd, delta: f64) -> Option<f64> {
     let steps = training.steps() as f64;
     if training.steps() < 2 || training.use_probability() > RARE {

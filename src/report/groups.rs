@@ -83,7 +83,7 @@ pub(super) fn is_attack(key: &str) -> bool {
 }
 
 impl RunGroup<'_> {
-    /// Loss at the end over the seeds; none where no run has one.
+    /// The final loss over the seeds; `None` if no run has one.
     pub fn final_loss(&self) -> Option<MeanMinMax> {
         MeanMinMax::from_values(self.runs.iter().filter_map(|run| run.final_loss()))
     }

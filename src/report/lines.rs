@@ -33,7 +33,7 @@ impl<T: DeserializeOwned + Send> JsonLines<T> {
             let end = match (is_end, buffer[had..].iter().rposition(|b| *b == b'\n')) {
                 (true, _) => buffer.len(),
                 (false, Some(last)) => had + last + 1,
-                // A line longer than a piece; one longer than the limit is no line.
+                // A line may span several reads; one above the limit is invalid.
                 (false, None) if buffer.len() < MAX_LINE_BYTES => continue,
                 (false, None) => buffer.len(),
             };
@@ -83,7 +83,7 @@ impl<T: DeserializeOwned + Send> JsonLines<T> {
 /// Bytes read at a time.
 const PIECE_BYTES: u64 = 32 << 20;
 
-/// Longer lines are cut (and then cannot be read).
+/// Longer lines are truncated, and so fail to parse.
 const MAX_LINE_BYTES: usize = 64 << 20;
 
 #[cfg(test)]

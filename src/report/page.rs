@@ -69,7 +69,7 @@ impl Page {
         self.body.push_str("</ul>\n");
     }
 
-    /// Figures (ready HTML) side by side where there is room.
+    /// Figures (rendered HTML), side by side if they fit.
     pub fn figures(&mut self, figures: &[String]) {
         self.body.push_str("<div class=\"charts\">\n");
         figures.iter().for_each(|figure| self.body.push_str(figure));

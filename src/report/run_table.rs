@@ -120,7 +120,7 @@ fn seconds(run: &TrainingRun) -> Option<f64> {
     run.steps.steps.last().map(|step| step.1)
 }
 
-/// `64 sequences of 256 tokens`: what a loss is the mean of.
+/// The evaluation set, such as `64 sequences of 256 tokens`.
 fn evaluated_on(run: &TrainingRun, eval: EvalRecord) -> Option<String> {
     let seq_len: u64 = difference::value(&run.settings, "train.seq_len").parse().ok()?;
     let sequences = eval.eval_tokens.checked_div(seq_len).filter(|count| *count > 0)?;

@@ -19,7 +19,7 @@ pub(super) struct SimulationRun {
     pub rounds: Rounds,
     /// Text of `scenario.toml`.
     pub text: Option<String>,
-    /// Its settings, but those of the clusters, with `attack` and `clusters` in their place.
+    /// Its settings, with `attack` and `clusters` in place of the per-cluster ones.
     pub settings: FlatSettings,
     /// Clusters, and attackers among them.
     pub peers: [u64; 2],
@@ -30,7 +30,7 @@ pub(super) struct SimulationRun {
 }
 
 impl SimulationRun {
-    /// Reads what is in the directory, which the page calls `name`.
+    /// Reads the directory; `name` is its display name.
     pub fn read(path: &Path, name: String) -> Result<Self, Error> {
         let rounds = Rounds::read(&path.join("rounds.jsonl"))?;
         let mut warnings = rounds.warnings.clone();

@@ -161,7 +161,7 @@ fn rule(group: &RunGroup<'_>, keys: &[String]) -> String {
 
 /// Loss over tokens, time and bytes; many groups are divided by their attack.
 fn curves(groups: &[RunGroup<'_>], keys: &[String], page: &mut Page) {
-    // A single held-out loss, at the end, is no curve.
+    // A single final held-out loss is not a curve.
     let has_curve = |run: &SimulationRun| {
         let count = |loss: fn(&Exchange) -> Option<f64>| {
             run.rounds.exchanges.iter().filter_map(loss).count()
@@ -229,7 +229,7 @@ fn curve(
     let points = |run: &SimulationRun| -> Vec<[f64; 2]> {
         let all = run.rounds.exchanges.iter();
         let mut points: Vec<_> = all.filter_map(|e| Some([x(e), y(e)?])).collect();
-        // A run that ended in nothing shows where.
+        // A diverged run shows where it diverged.
         if run.final_loss() == Some(f64::INFINITY) {
             points.extend(run.rounds.exchanges.last().map(|e| [x(e), f64::NAN]));
         }
@@ -329,7 +329,7 @@ const NUM_LOSSES: usize = 3;
 const MAX_COLUMNS: usize = 10;
 /// Maps at most.
 const MAX_MAPS: usize = 24;
-/// Lines of all groups in one chart at most; more are divided.
+/// The maximum lines per chart; more are split over several charts.
 const MAX_LINES: usize = 12;
 /// Lines of a chart at most.
 const MAX_DRAWN: usize = 32;

@@ -30,7 +30,7 @@ pub(super) struct TrainingRun {
 }
 
 impl TrainingRun {
-    /// Reads what is in the directory, which the page calls `name`.
+    /// Reads the directory; `name` is its display name.
     pub fn read(path: &Path, name: String) -> Result<Self, Error> {
         let dir = RunDir::new(path);
         let steps = Steps::read(&dir.metrics())?;

@@ -127,7 +127,7 @@ fn all_reduce(net: &super::network::NetworkModel, bytes: u64) -> Exchange {
     let slowest = net.links.iter().map(|link| link.up.min(link.down)).min().unwrap_or(1).max(1);
     let lost = net.links.iter().map(|link| link.loss).fold(0.0, f64::max);
     let delay = net.links.iter().map(|link| link.delay).max().unwrap_or(0);
-    // A packet passes two connections, and is sent again until it arrives.
+    // A packet crosses two links, and is retransmitted until it arrives.
     let again = 1.0 / ((1.0 - lost) * (1.0 - lost));
     let passing = from_s(part as f64 * 8.0 * again / slowest as f64) + 2 * delay;
     let passings = 2 * (n - 1);

@@ -26,8 +26,8 @@ pub enum Error {
     /// The rule does not exist.
     #[error("invalid aggregation rule")]
     Aggregate(#[from] aggregate::Error),
-    /// Clusters have different values where they must be equal: a bug in the outer loop, its codec
-    /// or its rule.
+    /// Clusters disagree on values that must be equal: a bug in the outer loop, its codec or its
+    /// rule.
     #[error("exchange {exchange}: cluster {cluster} has {what} that differs from the others'")]
     Differs {
         /// The number of the exchange, from 0.

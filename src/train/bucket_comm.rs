@@ -130,7 +130,7 @@ impl BucketComm {
         };
         let (kernels, host_buffer) = (self.kernels.clone(), self.host_buffer.clone());
         PendingBucket::InFlight(comm_thread.submit(move |comm| {
-            // Only this thread takes it; what a panic left in it is overwritten.
+            // Only this thread locks it, and anything a panic left in it is overwritten.
             let mut host_buffer = host_buffer.lock().unwrap_or_else(PoisonError::into_inner);
             bucket.as_mut().try_map(|_, tensor| {
                 each(
@@ -146,7 +146,7 @@ impl BucketComm {
         }))
     }
 
-    /// All tensors of the bucket at once, as the computing stream will have left them.
+    /// All tensors of the bucket at once, after the pending work on the compute stream.
     fn submit_to(
         &self,
         devices: &Arc<dyn DeviceCommunicator>,

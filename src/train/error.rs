@@ -117,10 +117,10 @@ pub enum Error {
     /// Another rank failed, the first of those that did; it reports its own error.
     #[error(transparent)]
     OtherRankFailed(#[from] RankFailure),
-    /// Ranks of one job differ in what must be the same.
+    /// The ranks of a job disagree on something that must be equal.
     #[error("{}", differs(what, ranks, *alike))]
     RanksDiffer {
-        /// In what, and what to do.
+        /// The difference, and the remedy.
         what: &'static str,
         /// Which.
         ranks: Vec<usize>,

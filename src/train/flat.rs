@@ -167,8 +167,8 @@ impl Trainer {
         Ok(())
     }
 
-    /// Gives all trainers the mean of their moments (Local Adam; Cheng and Glasgow 2024,
-    /// arXiv:2409.13155). They must have the same model. The sum is in their order.
+    /// Replaces each trainer's moments with their mean, summed in the given order (Local Adam;
+    /// Cheng and Glasgow 2024, arXiv:2409.13155). All must have the same model.
     pub fn average_moments(trainers: &mut [&mut Self]) -> Result<(), Error> {
         type Moment = fn(&mut State) -> &mut [Bucket<Tensor>];
         let moments: [Moment; 2] = [|s| &mut s.m, |s| &mut s.v];

@@ -291,7 +291,7 @@ impl GradAccumulator {
     }
 }
 
-/// Copies what this rank owns of the sum `whole`.
+/// Copies this rank's partition of the sum `whole`.
 fn copy_slices(
     kernels: &dyn Kernels,
     division: &ZeroLayout,
@@ -307,8 +307,8 @@ fn copy_slices(
     Ok(())
 }
 
-/// The gradient of the embedding table or of a tied head, of `len` elements: those that this rank
-/// updates.
+/// The elements that this rank updates of the gradient (`len` elements) of the embedding table or a
+/// tied head.
 fn updated_elements<'a>(
     bucket: &'a mut Option<Bucket<Tensor>>,
     division: &ZeroLayout,

@@ -25,12 +25,12 @@ pub struct LossTrend {
     /// `steps.end`.
     steps: Range<u64>,
     done: u64,
-    /// Sums of the last two full windows (NaN if there is none), and of the current one.
+    /// Sums of the last two full windows (NaN if absent), and of the current one.
     sums: [f64; 3],
 }
 
 impl LossTrend {
-    /// The trend that `growth.when_flat` asks for in a run of `plan`. `None` if it asks for none.
+    /// The trend for `growth.when_flat` in a run of `plan`; `None` if that is not set.
     pub fn new(growth: &GrowthConfig, plan: &Plan) -> Option<Self> {
         if growth.when_flat == 0.0 {
             return None;

@@ -27,7 +27,7 @@ pub(super) struct ModelStage {
     /// The shape of each of these.
     spec: ActivationSpec,
     scratch: Scratch,
-    /// `(N)` of all micro-batches: losses of the step's tokens, where the head is here.
+    /// `(N)` over all micro-batches: the step's per-token losses, if this stage has the head.
     losses: Option<Tensor>,
     pub micro_batches: MicroBatches,
     /// Empty slots of a private batch, for which nothing is computed.
@@ -117,7 +117,7 @@ impl ModelStage {
         Ok(pass.embed(state.compute_weights(0).embedding(), acts)?)
     }
 
-    /// The blocks `layers`, forward; with `final_norm` the norm after the last block, too.
+    /// The forward pass of the blocks `layers`, plus the final norm if `final_norm` is set.
     pub fn forward(
         &mut self,
         micro: usize,
@@ -135,7 +135,7 @@ impl ModelStage {
         Ok(pass.forward(layers, &blocks, final_norm, acts, &mut self.scratch)?)
     }
 
-    /// The norm after the last block, where [`Self::forward`] has not computed it.
+    /// The final norm, if [`Self::forward`] has not computed it.
     pub fn final_norm(&mut self, micro: usize, state: &State) -> Result<(), Error> {
         if self.is_empty(micro) {
             return Ok(());
@@ -158,8 +158,8 @@ impl ModelStage {
         let acts = activations_of(&mut self.activations, micro);
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
         let weights = state.head_weights();
-        // Every gradient is that of the mean over the tokens of the whole step; in private run,
-        // over those of its own sequence.
+        // Gradients are of the mean loss over the step's tokens or, in a private run, over each
+        // sequence's own.
         let scale = (1.0 / self.micro_batches.tokens_per_gradient as f64) as f32;
         pass.head_forward_backward(weights, scale, acts, &mut self.scratch, grads, start)?;
         let Some(losses) = &mut self.losses else { unreachable!("the head is here") };

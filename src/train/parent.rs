@@ -21,7 +21,7 @@ pub struct Parent {
     pub next_sequence: u64,
     /// Tokens that were trained on until then.
     pub tokens: u64,
-    /// The model of that run, if this one has a larger one.
+    /// The parent's model, if this run's is larger.
     pub model: Option<Dims>,
 }
 

@@ -217,8 +217,8 @@ impl ReceiptWriter {
         Ok(Some(writer))
     }
 
-    /// Adds the segment that ends with the last step of `trainer`, of mean loss `loss`, unless it
-    /// is there. Collective.
+    /// Appends the segment that ends with the last step of `trainer`, with mean loss `loss`, unless
+    /// it is already logged. Collective.
     pub fn add(&mut self, trainer: &Trainer, loss: f64) -> Result<(), Error> {
         if self.written == trainer.steps_done() {
             return Ok(());

@@ -153,7 +153,7 @@ impl Trainer {
 }
 
 impl State {
-    /// Hash of the weights of a stage, where this rank has them whole.
+    /// Hash of a stage's weights, if this rank holds them in full.
     pub fn weights_hash(&self, kernels: &dyn Kernels) -> Result<Option<Hash>, Error> {
         if !self.division.has_whole_weights() {
             return Ok(None);

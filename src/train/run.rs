@@ -312,7 +312,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         self.revealed.map(|(_, statement)| statement)
     }
 
-    /// Begins to write a checkpoint of this step, unless there is one.
+    /// Starts a checkpoint of this step, unless one exists.
     fn save(&mut self) -> Result<(), Error> {
         if self.log.is_some() {
             write_device(&self.setup)?;

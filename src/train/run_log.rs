@@ -14,7 +14,7 @@ pub(super) fn open_log(setup: &RunSetup<'_>, done: u64) -> Result<Option<StepLog
     StepLog::resume(&path, done).map(Some).map_err(Error::file("open", &path))
 }
 
-/// A TensorBoard file for the steps after `done`: on rank 0, if it is asked for.
+/// A TensorBoard file for the steps after `done`, on rank 0 and if enabled.
 pub(super) fn open_events(setup: &RunSetup<'_>, done: u64) -> Result<Option<EventFile>, Error> {
     if !setup.mesh.is_rank_zero() || !setup.metrics.tensorboard {
         return Ok(None);

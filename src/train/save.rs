@@ -47,7 +47,7 @@ impl Saver {
         Ok(Self { background, saved, begun: None, exporter, exporting })
     }
 
-    /// Begins to write the state of `trainer`, unless its step is written already.
+    /// Starts writing the state of `trainer`, unless its step is already saved.
     pub fn save(
         &mut self,
         trainer: &Trainer,

@@ -15,7 +15,7 @@ pub(super) struct StageLayout {
     first_layer: usize,
     end_layer: usize,
     all_layers: usize,
-    /// Whether the embedding table is the LM head, too.
+    /// Whether the LM head is tied to the embedding table.
     pub is_tied: bool,
 }
 
@@ -32,7 +32,7 @@ pub(super) struct State {
     precision: Precision,
     /// First moments.
     pub m: Vec<Bucket<Tensor>>,
-    /// Second moments. Those of weights that have Muon stay 0.
+    /// Second moments. They stay 0 for weights that use Muon.
     pub v: Vec<Bucket<Tensor>>,
     /// For the weights that have Muon.
     pub muon: Option<MuonMemory>,
@@ -102,7 +102,7 @@ impl StageLayout {
         self.len() - 1
     }
 
-    /// The buckets whose weights the head reads: the embedding's too, if it is tied to that.
+    /// The buckets whose weights the head reads, including the embedding's if it is tied.
     pub fn head_buckets(self) -> impl Iterator<Item = usize> {
         let table = (self.is_tied && self.has_embedding()).then_some(0);
         table.into_iter().chain([self.head()])
@@ -182,8 +182,8 @@ impl State {
         Ok(state)
     }
 
-    /// The whole weights of bucket `b` as passes read them. Where this rank holds slices, they must
-    /// have been gathered.
+    /// The full weights of bucket `b`, as the passes read them. Partitioned weights must have been
+    /// gathered.
     pub fn compute_weights(&self, b: usize) -> &Bucket<Tensor> {
         match &self.gathered[b] {
             Some(whole) => whole,
@@ -224,7 +224,7 @@ impl State {
     }
 }
 
-/// The shape of a tensor of which elements `range` are held: its own if that is all.
+/// The shape of the elements `range` of a tensor: the tensor's own if that is all of it.
 pub(super) fn held_shape(shape: &[usize], range: &Range<usize>) -> Vec<usize> {
     let whole = range.len() == shape.iter().product::<usize>();
     if whole { shape.to_vec() } else { vec![range.len()] }

@@ -23,7 +23,7 @@ use crate::ops::{Kernels, elementwise};
 use crate::parallel::{Mesh, ZeroLayout};
 use crate::{collective, ops};
 
-/// Everything that training changes on this rank, and what it needs for that.
+/// This rank's training state and buffers.
 #[derive(Debug)]
 pub struct Trainer {
     pub(super) kernels: Arc<dyn Kernels>,
@@ -187,7 +187,7 @@ impl Trainer {
         self.state.weights_hash(self.kernels.as_ref())
     }
 
-    /// A copy of the model, where this rank has all of it.
+    /// A copy of the model, if this rank holds all of it.
     pub fn model(&self) -> Result<Option<NeuroLlm>, Error> {
         let whole = self.mesh.stages() == 1 && self.state.division.has_whole_weights();
         if !whole {

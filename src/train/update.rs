@@ -40,7 +40,7 @@ impl WeightSteps {
     /// Step `updates` (from 0) with the learning rate `lr`. Gradients are multiplied by
     /// `grad_scale`.
     ///
-    /// New layers begin to count at their growth, and learn a little faster.
+    /// New layers count steps from their growth, and use a slightly higher learning rate.
     pub fn new(plan: &Plan, updates: u64, lr: f64, grad_scale: f32) -> Self {
         let config = &plan.optim;
         let steps = |updates, lr| {

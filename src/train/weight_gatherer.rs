@@ -79,11 +79,11 @@ impl WeightGatherer {
     }
 }
 
-/// Zeros for the whole of bucket `b`.
+/// A zeroed full-size bucket `b`.
 fn whole_like(kernels: &dyn Kernels, state: &State, b: usize) -> Result<Bucket<Tensor>, Error> {
     let zeros = |name: &str, shape: &[usize]| kernels.zeros(state.compute_dtype(name), shape);
     let whole = state.shapes[b].clone().try_map(|name, shape| zeros(name, &shape))?;
-    // The copy of a tied head has the shape of the table, which is no weight of this stage.
+    // The copy of a tied head has the shape of the table, which is not a weight of this stage.
     Ok(match (whole, &state.weights[b]) {
         (Bucket::Head { final_norm, lm_head: None }, Bucket::Head { lm_head: Some(_), .. }) => {
             let head = zeros("lm_head", &state.table_shape)?;

@@ -1,12 +1,12 @@
 //! Downsamples a long series in bounded memory.
 
-/// Points of which each is the mean of as many as needed, so that there are never many.
+/// A series with a bounded number of points, each the mean of consecutive values.
 #[derive(Clone, Debug)]
 pub(super) struct DownsampledSeries {
     points: Vec<(f64, f64)>,
     /// The number of values averaged per point.
     each: usize,
-    /// The point under way: sums, and how many values.
+    /// The incomplete point: sums and count.
     sum: (f64, f64),
     count: usize,
 }

@@ -16,7 +16,7 @@ pub enum Error {
         .path.display()
     )]
     NoRun { path: PathBuf, remedy: String },
-    /// Standard input or output is no terminal that could be drawn on.
+    /// Standard input or output is not a terminal.
     #[error("{why}; `neuroshard watch --once` prints a plain-text snapshot")]
     NoTerminal { why: &'static str },
     /// The terminal failed.

@@ -43,8 +43,8 @@ impl GpuMonitor {
                 }
             }
         };
-        // Without a thread there is nothing to show. One that finds no GPU ends, and is not waited
-        // for.
+        // Without the thread there is nothing to show. It is detached, and exits if it finds no
+        // GPU.
         if thread::Builder::new().name("nvidia-smi".into()).spawn(ask).is_ok() {
             let _ = first.recv_timeout(FIRST_TIMEOUT);
         }
@@ -66,7 +66,7 @@ fn query_nvidia_smi() -> Option<Vec<Gpu>> {
     output.status.success().then(|| parse_gpus(&String::from_utf8_lossy(&output.stdout)))
 }
 
-/// One GPU a line; what it does not know, it writes as words in brackets, which are no numbers.
+/// One GPU per line. Unknown values are bracketed words, which do not parse as numbers.
 fn parse_gpus(text: &str) -> Vec<Gpu> {
     let gpu = |line: &str| {
         let [index, name, busy, used, total] =

@@ -20,7 +20,7 @@ pub(super) struct History {
     pub last: Option<StepRecord>,
     /// The last evaluation.
     pub evaluated: Option<EvalRecord>,
-    /// Steps whose update was left out.
+    /// Steps whose update was skipped.
     pub skipped: usize,
     /// Seconds of training, evaluations included.
     pub seconds: f64,
@@ -67,7 +67,7 @@ impl History {
         self.last.map_or(0.0, |line| line.step as f64)
     }
 
-    /// Milliseconds of a step now, and of its exchange: the mean of the newest.
+    /// Recent mean milliseconds per step, and per exchange.
     pub fn step_ms(&self) -> Option<[f64; 2]> {
         let count = self.recent.len() as f64;
         let sum = |i: usize| self.recent.iter().map(|ms| ms[i]).sum::<f64>();

@@ -70,7 +70,7 @@ impl RunMonitor {
         self.status.unreadable += new_lines.unreadable;
         new_lines.lines.into_iter().for_each(|line| self.status.history.add(line));
         self.status.since_last_line = age(&path);
-        // A resume may write them anew, with other values.
+        // A resume may rewrite them with other values.
         self.status.steps = steps(&self.dir.config());
         self.status.device = device(&self.dir);
         self.status.checkpoint = newest_checkpoint(&self.dir.checkpoints());

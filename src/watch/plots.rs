@@ -17,7 +17,7 @@ struct Curve<'a> {
     kind: GraphType,
 }
 
-/// Losses above, speed and gradient below where there is room.
+/// Losses on top; speed and gradient below if they fit.
 pub(super) fn draw(history: &History, area: Rect, buffer: &mut Buffer) {
     let loss = curve("training", history.loss.points(), Color::Cyan);
     let held_out = Curve {
@@ -82,7 +82,7 @@ fn plot(
         .render(area, buffer);
 }
 
-/// The least and the greatest value, with some room where they are equal.
+/// The minimum and maximum, padded if they are equal.
 fn around(values: impl Iterator<Item = f64>) -> [f64; 2] {
     let (least, greatest) =
         values.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), x| (low.min(x), high.max(x)));

@@ -62,13 +62,13 @@ fn check() -> Result<(), Error> {
     Err(Error::NoTerminal { why })
 }
 
-/// The terminal while it is ours. Dropping ratatui's terminal prints an error if the terminal is
-/// gone, and that panics where standard error was the same terminal; so it is never dropped.
+/// The terminal in raw mode. Dropping ratatui's terminal prints an error if the terminal is gone,
+/// which panics if stderr was that terminal, so it is never dropped.
 struct Screen(ManuallyDrop<DefaultTerminal>);
 
 impl Screen {
     fn take() -> io::Result<Self> {
-        // A panic gives the terminal back before it prints.
+        // A panic restores the terminal before it prints.
         match ratatui::try_init() {
             Ok(terminal) => Ok(Self(ManuallyDrop::new(terminal))),
             Err(error) => {

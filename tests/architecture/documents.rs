@@ -1,10 +1,10 @@
-//! Links of the pages lead somewhere, and what pages repeat from the code is still true.
+//! Links in the docs resolve, and facts copied from the code are still true.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-/// README.md, the other pages beside it, and all under docs/.
+/// All Markdown files in the root and under docs/.
 fn pages() -> Vec<PathBuf> {
     let mut found = Vec::new();
     for dir in [".", "docs", "docs/protocol", "docs/results"] {

@@ -141,7 +141,7 @@ fn a_stranger_checks_a_training() {
     let ran = neuroshard(&["audit", longer.to_str().unwrap(), "--all"]).refused(1, &[]);
     assert!(ran.stdout.contains("NOT CHECKED  steps 26 to 30"), "{}", ran.stdout);
 
-    // A checkpoint of another training under the name of this one.
+    // Another run's checkpoint under the name of this one.
     fs::remove_dir_all(checkpoints.join("00000020")).unwrap();
     fs::rename(checkpoints.join("00000010"), checkpoints.join("00000020")).unwrap();
     let ran = neuroshard(&["audit", "receipts", "verify", run]).refused(1, &[]);

@@ -126,8 +126,8 @@ fn doctor_looks_at_everything_and_says_what_lacks_cost() {
 
 #[test]
 fn every_preset_is_described() {
-    // Exact numbers from the extents: V C (twice if untied) + C + L (2 C + (H + 2 K) D C + C C + 3
-    // C F).
+    // Exact counts from the dimensions: V C (twice if untied) + C + L (2 C + (H + 2 K) D C + C C +
+    // 3 C F).
     for (preset, parameters) in [("nano", 3934656u64), ("tiny", 15733632), ("125m", 124668672)] {
         let ran = neuroshard(&["model", "--preset", preset]).ok();
         let line = ran.stdout.lines().find(|l| l.starts_with("parameters")).unwrap().to_owned();

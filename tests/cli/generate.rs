@@ -1,4 +1,4 @@
-//! `generate` with several texts: each is the one that it is alone.
+//! Batched `generate`: each completion equals the unbatched one.
 
 use std::fs;
 

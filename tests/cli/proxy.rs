@@ -1,4 +1,4 @@
-//! `proxy`, between clients and servers that are real, gone or not what they should be.
+//! `proxy` with real, absent and impersonating servers.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -94,7 +94,8 @@ fn completions_match_the_server_and_are_private_in_transit() {
     });
     assert_eq!(alone, together);
 
-    // A stream comes as it grows: this one would take minutes. It ends when its client leaves.
+    // Tokens are streamed as generated: this would take minutes, but ends when the client
+    // disconnects.
     let long =
         json!({ "prompt": "He", "max_tokens": 199_000, "temperature": 0, "n": 4, "stream": true });
     let long = proxy.request("POST /v1/completions", "", long.to_string().as_bytes());

@@ -112,7 +112,7 @@ fn completions_match_generate_and_can_be_verified() {
         let line = neuroshard(&[&["generate", run][..], &text, &generate].concat()).ok().stdout;
         serde_json::from_str::<Value>(&line).unwrap()["continuation"].clone()
     };
-    // Many at once, each with its own length. They are what each is alone.
+    // Concurrent requests of different lengths equal the same requests sent alone.
     let ask = |seed: u64| {
         let body =
             json!({ "model": "first-run", "prompt": "He", "seed": seed, "max_tokens": 10 + seed });
@@ -152,7 +152,7 @@ fn completions_match_generate_and_can_be_verified() {
     assert_eq!(tokens["neuroshard"]["choices"][1]["prompt_tokens"], json!([7]));
     verify(&reply.to_string(), &other).refused(2, &["is from model"]);
 
-    // A chat, at once and in parts.
+    // A chat, unstreamed and streamed.
     let body = |stream: bool| {
         let messages = json!([{ "role": "user", "content": [{ "type": "text", "text": "She" }] }]);
         json!({

@@ -122,7 +122,7 @@ fn longer_training_is_a_new_run_by_the_command_that_the_refusal_names() {
     assert!(command.ends_with("train r-2 --from r --set train.steps=12"), "{command}");
     let ran = shell(&format!("cd \"$1\" && {command}"), &[dir.to_str().unwrap()]).ok();
     assert!(ran.stdout.contains("data continues at sequence 24"), "{}", ran.stdout);
-    // With a constant rate, this is the run that had 12 steps from the start.
+    // With a constant learning rate, this equals a run that had 12 steps from the start.
     run_in(dir, &train_args(&["whole"], &[&constant[..], &["train.steps=12"]].concat())).ok();
     let end = |run: &str| state_hash(&dir.join(run).join("checkpoints/00000012"));
     assert_eq!(end("r-2"), end("whole"));
@@ -202,7 +202,7 @@ fn shards_and_batch_of_a_new_run_follow_from_its_ranks() {
     let chosen = train("six", "6", &[]);
     let kept = fs::read_to_string(dir.join("six/config.toml")).unwrap();
     assert!(kept.contains("shards = 6\n") && kept.contains("batch_sequences = 18\n"), "{kept}");
-    // The bits depend on the shards, not on the ranks.
+    // The result depends on the batch shards, not on the ranks.
     let explicit = ["parallel.shards=6", "train.batch_sequences=18"];
     for ranks in ["1", "3"] {
         assert_eq!(train(ranks, ranks, &explicit), chosen, "{ranks}");

@@ -9,7 +9,7 @@ fn a_warning_is_printed_in_the_form_of_other_messages() {
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("run");
     train(&run, &["train.steps=4", "train.checkpoint_every=2"]).ok();
-    // The older checkpoint is whole, so the command succeeds.
+    // The older checkpoint is intact, so the command succeeds.
     fs::write(run.join("checkpoints/00000004/weights.safetensors"), "").unwrap();
     let hash = |variable: &str| {
         let script = format!("env -u RUST_LOG {variable} \"$PROGRAM\" checkpoint hash \"$1\"");

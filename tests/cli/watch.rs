@@ -30,7 +30,7 @@ fn made(dir: &Path, steps: u64) -> PathBuf {
     dir.join("metrics.jsonl")
 }
 
-/// Both ends of a terminal: the one of its window, and the one of its programs.
+/// Both ends of a pseudoterminal.
 pub fn new_terminal() -> (OwnedFd, File) {
     let main = pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
     pty::grantpt(&main).unwrap();

@@ -1,4 +1,4 @@
-//! Checkpoints of many ranks: the ranks do not show in them, and one that fails fails all alike.
+//! Multi-rank checkpoints do not depend on the ranks, and if one rank fails, all do.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -524,7 +524,7 @@ fn writers_that_are_killed_leave_whole_checkpoints() {
             .stdout(std::process::Stdio::null())
             .spawn()
             .unwrap();
-        // Until there is something to lose, then on to some moment of the next ones.
+        // Wait for the first checkpoint, then until some point during the next ones.
         while checkpoint::list_steps(dir.path()).unwrap().len() < 2 {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }

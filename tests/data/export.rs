@@ -8,7 +8,7 @@ use neuroshard::export::{Contents, Error, ExportDtype, HfConfig, HfDir, Weight, 
 use neuroshard::model::Dims;
 use proptest::prelude::*;
 
-/// Extents without common factors, where this is possible.
+/// Pairwise coprime dimensions, where possible.
 const UNTIED: Dims = Dims {
     width: 20,
     layers: 2,
@@ -87,7 +87,7 @@ fn weights_come_back_bit_by_bit() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
-    /// With any extents and any size of files.
+    /// With any dimensions and any file size.
     #[test]
     fn weights_of_any_extents_come_back(
         (width, layers, groups, kv_heads) in (1usize..9, 1usize..3, 1usize..4, 1usize..4),

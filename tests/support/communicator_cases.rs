@@ -86,8 +86,7 @@ fn sums_of_every_length(comm: &Arc<dyn Communicator>) {
     }
 }
 
-/// Divisions of some elements among `ranks`: even, in blocks, all at one rank, every second part
-/// empty.
+/// Partitions among `ranks`: even, in blocks, all on one rank, every second one empty.
 fn divisions(ranks: usize) -> Vec<Partition> {
     let mut found = Vec::new();
     for len in [0, 5, 4_097, 150_001, 1_000_000] {

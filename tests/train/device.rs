@@ -47,7 +47,7 @@ warmup_steps = 2
 enum Device {
     Host,
     Fake,
-    /// Fake ones that exchange among themselves.
+    /// Fake devices with a direct link.
     Linked,
 }
 

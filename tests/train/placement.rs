@@ -402,7 +402,7 @@ fn generation_needs_weights_and_keys_and_values() {
     let dims = dims(6, 4096, false);
     let need = RankMemory::predict_generation(&dims, Precision::F32, 256);
     assert_eq!(need.weights, 4 * dims.parameters());
-    // One more layer only adds its keys and values.
+    // One more layer only adds its KV cache.
     let deeper = RankMemory::predict_generation(&Dims { layers: 7, ..dims }, Precision::F32, 256);
     let kept = 4 * 256 * (2 * dims.kv_heads * dims.head_dim) as u64;
     assert_eq!(deeper.activations - need.activations, kept);

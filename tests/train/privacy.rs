@@ -116,7 +116,7 @@ fn wrong_numbers_are_refused() {
     }
 }
 
-/// Numbers become part of what others check.
+/// These numbers are part of what others verify.
 #[test]
 fn the_bits_are_the_same_on_every_machine() {
     let training = DpSgd::new(0.01, 1.0, 1000).unwrap();

@@ -19,7 +19,7 @@ use neuroshard::train::{
 };
 use neuroshard::{backend, checkpoint, collective, train};
 
-/// A model that trains in milliseconds, with no round extents; eight sequences a step.
+/// A model with odd dimensions that trains in milliseconds; eight sequences per step.
 const MICRO: &str = r#"
 [model]
 width = 48

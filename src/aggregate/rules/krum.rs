@@ -21,7 +21,7 @@ pub fn select(points: &Points, neighbours: f64, chosen: f64) -> Group {
     group
 }
 
-/// A point of weight w is w equal points, and all but one of them are neighbours at distance 0.
+/// A point of weight w counts as w equal points, w - 1 of them neighbours at distance 0.
 fn score(row: &[f64], weights: &Weights, own: usize, neighbours: f64) -> f64 {
     let mut others: Vec<usize> = (0..row.len()).filter(|j| *j != own).collect();
     others.sort_by(|&a, &b| row[a].total_cmp(&row[b]));

@@ -55,7 +55,7 @@ impl Settings {
     }
 }
 
-/// Opens the reference for a device: the portable kernels for a CPU, the fastest CPU kernels else.
+/// Opens the reference kernels: portable ones for a CPU, otherwise the fastest CPU kernels.
 fn open_reference(config: &backend::Config) -> Result<Arc<dyn Kernels>, Failure> {
     let level = if config.kind == backend::DeviceKind::Cpu { "portable" } else { "auto" };
     Ok(backend::select(&backend::Config { level: level.into(), ..backend::Config::cpu() })?)

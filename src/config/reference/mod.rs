@@ -81,7 +81,7 @@ fn about(documentation: &str) -> String {
     first + letters.as_str()
 }
 
-/// The presets, with their extents.
+/// The presets, with their dimensions.
 fn presets(text: &mut String) {
     text.push_str(
         "\nPresets:\n\n| preset | width | layers | heads | kv_heads | head_dim | ffn | vocab | \
@@ -174,7 +174,7 @@ mod tests {
     use crate::data::Dataset;
     use crate::train::{NOT_PART_OF_THE_JOB, Plan};
 
-    /// All tables, with the names under which messages know them.
+    /// All tables, with the names used in messages.
     fn tables() -> impl Iterator<Item = &'static Section> {
         RUN_SECTIONS.iter().chain(SCENARIO_SECTIONS).chain(CLUSTER_SECTIONS)
     }

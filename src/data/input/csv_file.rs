@@ -123,11 +123,12 @@ fn has_literal_quotes(start: &[u8]) -> bool {
     };
     let (rows, others): (Vec<_>, Vec<_>) =
         lines().partition(|line| Some(line.split('\t').count()) == columns);
-    // Lines that are no rows continue a quoted value. With one column, every line looks like a row.
+    // Lines that are not rows continue a quoted value. With one column, every line looks like a
+    // row.
     if (!others.is_empty() || columns == Some(1)) && quotes_enclose_values(start) {
         return false;
     }
-    // A few damaged lines do not decide.
+    // Tolerate a few corrupt lines.
     rows.iter().filter(|row| row.split('\t').any(is_literal)).count() > others.len()
 }
 

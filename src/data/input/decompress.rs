@@ -28,7 +28,7 @@ pub fn open(path: &Path, compression: Compression) -> Result<Box<dyn Read + Send
     })
 }
 
-/// Compressed data are damaged from here on. What was read before is right.
+/// The compressed stream is corrupt from here on. Earlier data is valid.
 #[derive(Clone, Debug, Error)]
 #[error("its {format} stream is corrupt or truncated here, and the rest is lost: {reason}")]
 struct Damage {
@@ -36,7 +36,7 @@ struct Damage {
     reason: String,
 }
 
-/// Whether the file is damaged, in contrast to a disk that cannot be read.
+/// Whether the error is file corruption rather than an I/O failure.
 pub fn is_damage(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<Damage>())
 }
@@ -45,7 +45,7 @@ pub fn is_damage(error: &io::Error) -> bool {
 struct Decoder<R> {
     format: &'static str,
     inner: R,
-    /// Set where the data end. Every later read gives it again.
+    /// Set where the data ends. Every later read returns it.
     damage: Option<Damage>,
 }
 
@@ -76,7 +76,7 @@ fn is_of_system(error: &io::Error) -> bool {
     false
 }
 
-/// One or more zstd frames, one after the other.
+/// A sequence of zstd frames.
 pub struct ZstdFrames<R> {
     source: R,
     decoder: FrameDecoder,

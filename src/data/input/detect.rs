@@ -12,7 +12,7 @@ use crate::data::DataError;
 pub enum Detected {
     /// Data that can be read.
     Data(FileKind, Compression),
-    /// Something else: what it is, and what to do to have it read.
+    /// Another file type: a description, and how to have it read.
     Other(String),
     /// Records without the field or column that has the texts: which they have.
     WithoutText(String),
@@ -20,7 +20,7 @@ pub enum Detected {
     Damaged(String),
 }
 
-/// Detects what `path` is.
+/// Detects the file type of `path`.
 pub fn detect(path: &Path, read_options: &ReadOptions<'_>) -> Result<Detected, DataError> {
     let start = read_start(path, Compression::Plain)?;
     let ending = FileEnding::new(path);
@@ -71,7 +71,7 @@ fn read_start(path: &Path, compression: Compression) -> Result<Vec<u8>, DataErro
     }
 }
 
-/// Detects what the uncompressed contents are that begin with `start`.
+/// Detects the type of the uncompressed contents that begin with `start`.
 fn detect_contents(
     start: &[u8],
     ending: &FileEnding,
@@ -205,10 +205,10 @@ impl FileEnding {
     }
 }
 
-/// Bytes that show what a file is.
+/// The number of bytes used for detection.
 const START_BYTES: u64 = 64 << 10;
 
-/// The first bytes of files that are often among data, and what to do with them.
+/// Magic numbers of files often found among data, with a remedy for each.
 const KNOWN: [(&[u8], &str); 18] = [
     (b"BZh9", "compressed with bzip2; unpack it, or compress it with gzip or zstd"),
     (b"\xfd7zXZ\0", "compressed with xz; unpack it, or compress it with gzip or zstd"),
@@ -265,7 +265,7 @@ mod tests {
         check("a.csv", b"id,text\n1,a\n", FileKind::Csv);
         check("a.TSV", b"\xef\xbb\xbftext\turl\na\tb\n", FileKind::Csv);
         check("x.bin", &bin::MAGIC, FileKind::Bin);
-        // A first record that is longer than what is looked at.
+        // A first record longer than the detection window.
         let long = format!("{{\"text\": \"{}\"}}", "a".repeat(100_000));
         check("part-1", long.as_bytes(), FileKind::Json);
     }

@@ -293,7 +293,7 @@ fn is_incidental(name: &str) -> bool {
         || names.contains(&&lower[..])
 }
 
-/// Whether a file of this name is usually about the files beside it.
+/// Whether files of this name usually describe their neighbours.
 fn describes_others(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     let stem = name.split('.').next().unwrap_or_default();

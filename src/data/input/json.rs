@@ -72,7 +72,7 @@ fn read_lines(
                 continue;
             }
         };
-        // No string of JSON contains a carriage return, so it ends a line too.
+        // A JSON string cannot contain a carriage return, so it ends a line too.
         for text in text.split('\r') {
             visit_record(path, text, field, &bad, visit)?;
         }
@@ -163,7 +163,7 @@ struct ValueFinder {
 }
 
 impl ValueFinder {
-    /// The line of what is not finished yet.
+    /// The line of the unfinished record.
     fn place(&self) -> u64 {
         if self.value.is_empty() { self.line } else { self.first_line }
     }

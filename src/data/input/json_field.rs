@@ -93,7 +93,8 @@ fn repair(record: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// The length of the escape at the start of `rest`, and what replaces it if it is half a character.
+/// The length of the escape at the start of `rest`, and its replacement if it is an unpaired
+/// surrogate.
 fn half_character(rest: &[u8]) -> (usize, Option<String>) {
     let unit = |at: usize| {
         let digits = rest.get(at..at + 6)?.strip_prefix(b"\\u")?;
@@ -195,7 +196,7 @@ mod tests {
     fn what_python_writes_is_read() {
         let text = |record: &str| extract_field(record, "text").unwrap();
         assert_eq!(text(r#"{"a": NaN, "b": [-Infinity, {"c": Infinity}], "text": "x"}"#), "x");
-        // Within strings these are words, and a missing text is no text.
+        // Inside strings these are ordinary words, and a missing text is not a text.
         assert_eq!(text(r#"{"a": NaN, "text": "NaN \" Infinity \\"}"#), "NaN \" Infinity \\");
         assert_eq!(text(r#"{"text": NaN}"#), "");
         assert_eq!(

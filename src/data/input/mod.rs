@@ -175,8 +175,8 @@ impl Input {
     }
 }
 
-/// Visits what was read before the damage of a compressed file as it is, and the damage as a record
-/// that is lost with the rest. Other errors are returned.
+/// Visits the data before the corruption in a compressed file, then one bad record for the rest.
+/// Other errors are returned.
 fn end_at_damage(
     path: &Path,
     line: u64,
@@ -190,7 +190,7 @@ fn end_at_damage(
     visit(Err(BadRecord { loses_rest: true, ..bad }))
 }
 
-/// Reads the first bytes of a stream, or those before its damage. Later reads report that again.
+/// Reads the first bytes of a stream, stopping at corruption, which later reads report.
 fn read_start(path: &Path, source: &mut impl Read, bytes: u64) -> Result<Vec<u8>, DataError> {
     let mut start = Vec::new();
     match source.by_ref().take(bytes).read_to_end(&mut start) {

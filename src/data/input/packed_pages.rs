@@ -23,7 +23,7 @@ pub struct PackedPages {
     open: Open,
 }
 
-/// Reads what was compressed.
+/// Opens a decompressor.
 type Open = fn(&[u8]) -> Box<dyn Read + '_>;
 
 impl PackedPages {

@@ -188,8 +188,8 @@ mod tests {
             let mut tokens = vec![0; 400_000];
             language.sequence(1, &mut tokens);
             let mean = language.sequence_entropy(&tokens);
-            // The surprise of a token has a deviation of about one nat. Five deviations of the
-            // mean.
+            // A token's surprisal has a standard deviation of about one nat. Allow five standard
+            // errors.
             let tolerance = 5.0 / (tokens.len() as f64).sqrt();
             assert!((mean - language.entropy()).abs() < tolerance, "{mean} {vocab_size}");
         }

@@ -24,7 +24,7 @@ pub struct CheckpointDiff {
 pub struct TensorDiff {
     /// Its name in the files.
     pub name: String,
-    /// Hash and shape in each checkpoint. `None` where there is none of this name.
+    /// Hash and shape in each checkpoint; `None` where the tensor is missing.
     pub found: [Option<(String, Vec<usize>)>; 2],
     /// How the elements differ, if the shapes are equal.
     pub elements: Option<ElementDiff>,
@@ -102,7 +102,7 @@ struct TensorBytes {
     size_bytes: u64,
 }
 
-/// Opens the file of a tensor, and checks that its bytes are those that were written.
+/// Opens the file of a tensor, and verifies its bytes.
 fn open(saved: &SavedCheckpoint, entry: &TensorEntry) -> Result<TensorBytes, ModelError> {
     let path = saved.path().join(entry.group.file());
     let cannot = |error| ModelError::Read(path.clone(), error);

@@ -247,6 +247,6 @@ impl Model {
     }
 }
 
-/// Cached weights get a multiple of this many positions, so that a slightly longer input does not
-/// load them again.
+/// Cached weights are sized to a multiple of this many positions, so that a slightly longer input
+/// does not reload them.
 const POSITION_BLOCK: usize = 1024;

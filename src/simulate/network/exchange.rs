@@ -256,8 +256,7 @@ impl<'a> Running<'a> {
             there.iter().map(|update| self.sending[*update].cluster).collect();
         counted.sort_unstable();
         self.closed = Some((self.now, counted));
-        // Updates that do not count are not sent any further. Their bits that were not sent yet do
-        // not count as sent.
+        // Excluded updates are not forwarded, and their unsent bits are not counted.
         let out: Vec<_> = (0..self.sending.len()).map(|update| self.is_out(update)).collect();
         let transfers = &self.transfers;
         self.flows.cancel(|transfer| out[transfers[transfer].update]);

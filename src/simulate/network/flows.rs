@@ -79,7 +79,7 @@ impl Flows {
         ended
     }
 
-    /// Computes all rates again, if they are not those of the running transfers.
+    /// Recomputes all rates if they are stale.
     fn share(&mut self) {
         if !std::mem::take(&mut self.is_stale) {
             return;

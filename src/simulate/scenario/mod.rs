@@ -132,7 +132,7 @@ impl Scenario {
         each.enumerate().map(|(cluster, (group, config))| Member { cluster, group, config })
     }
 
-    /// The inner training of a cluster, or of all clusters as one job.
+    /// The inner run of a cluster, or of all clusters as one job.
     pub fn parts<'a>(&'a self, run: &'a train::Run) -> train::PlanSections<'a> {
         train::PlanSections {
             run,
@@ -164,7 +164,7 @@ impl Scenario {
         (self.train.batch_sequences as u64).saturating_mul(self.train.seq_len as u64)
     }
 
-    /// The model's extents in the inner step `step`, from 0.
+    /// The model's dimensions at inner step `step`, from 0.
     pub fn dims(&self, step: u64) -> Result<Dims, ValidationErrors> {
         let dims = self.model.dims()?;
         let has_grown = self.growth.at_step > 0 && step >= self.growth.at_step;
@@ -196,6 +196,6 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Results of another version are others. Add 1 for each change of the simulation: the version of
-/// the arithmetic only rises too, so no sum occurs twice.
+/// Results differ between versions. Add 1 for each change to the simulation: the arithmetic version
+/// also only increases, so no sum occurs twice.
 const VERSION: u32 = checkpoint::ARITHMETIC;

@@ -162,5 +162,5 @@ fn clusters(scenario: &Scenario) -> Result<(), ValidationErrors> {
 }
 
 const MAX_NAME: usize = 64;
-/// One process cannot hold more, and the addresses of random numbers have no room for more.
+/// The limit of one process, and of the RNG's address space.
 const MAX_CLUSTERS: usize = 1000;

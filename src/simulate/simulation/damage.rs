@@ -3,8 +3,8 @@
 use crate::simulate::network::{DrawPurpose, ExchangeRng};
 use crate::simulate::scenario::ClusterGroup;
 
-/// The update as it arrives, if it arrives damaged: too short, with extra bytes at its end, or with
-/// a wrong bit (which may give another valid update).
+/// The corrupted form of an update, if any: truncated, padded, or with a flipped bit (which may
+/// yield another valid update).
 pub fn damaged(
     group: &ClusterGroup,
     cluster: usize,

@@ -10,8 +10,8 @@ use crate::simulate::Error;
 use crate::simulate::objective::Objective;
 
 impl<O: Objective> Simulation<'_, O> {
-    /// Grows the model of all clusters, also of those that are away. Rules and attackers begin
-    /// anew: what they remember is about the smaller model.
+    /// Grows the model of all clusters, including absent ones. Rules and attackers are reset: their
+    /// state is about the smaller model.
     pub(super) fn grow(&mut self) -> Result<(), Error> {
         let Some(growth) = self.objective.growth() else { return Ok(()) };
         for peer in &mut self.peers {

@@ -15,23 +15,23 @@ pub(in crate::train) struct Clipping {
     clip: f64,
     /// The expected batch size, which the sum is divided by.
     batch: usize,
-    /// Whether the embedding table is the head, too.
+    /// Whether the head is tied to the embedding table.
     is_tied: bool,
     pub pass: ClippingPass,
     /// Of each sequence of this rank.
     norms: Vec<SequenceNorm>,
-    /// Each gradient is multiplied by one.
+    /// The clip factor of each gradient.
     factors: Vec<f32>,
 }
 
 /// The purpose of a pass over all sequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::train) enum ClippingPass {
-    /// The whole gradient of a sequence is there at once: it is measured and added.
+    /// A sequence's full gradient is available at once, so it is measured and added.
     Whole,
     /// Only some layers have memory for a gradient, or are on this rank. So norms come first, ...
     Measure,
-    /// ... and a second pass computes the gradients again, and adds them.
+    /// ... and a second pass recomputes the gradients and adds them.
     Add,
 }
 
@@ -181,10 +181,10 @@ impl SequenceNorm {
     }
 }
 
-/// In f64, one element after the other.
+/// Accumulated sequentially in f64.
 fn dot(a: &[f32], b: &[f32]) -> f64 {
     a.iter().zip(b).fold(0.0, |sum, (&a, &b)| sum + f64::from(a) * f64::from(b))
 }
 
-/// More than all roundings, of sums of squares with 4096 elements each and of the factor.
+/// Exceeds all rounding errors: of the 4096-element sums of squares, and of the factor.
 const MARGIN: f64 = 1.0 + 2e-5;

@@ -93,8 +93,8 @@ impl GradAccumulator {
         Ok(())
     }
 
-    /// Adds the noise of a private step to what this rank has of the sums. The gradient of a tied
-    /// head is a part of that of the embedding.
+    /// Adds the noise of a private step to this rank's part of the sums. The gradient of a tied
+    /// head is part of the embedding's.
     pub(in crate::train) fn add_noise(
         &mut self,
         secret: PrivacySecret,

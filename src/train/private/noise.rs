@@ -19,7 +19,7 @@ impl std::fmt::Debug for PrivacySecret {
 /// Random numbers from a cipher (BLAKE3 with a key, as a stream).
 pub(super) struct SecretNumbers {
     stream: blake3::OutputReader,
-    /// Many blocks at once are much faster than one after the other.
+    /// Generating many blocks at once is much faster.
     buffer: [u8; BUFFER_BYTES],
     used: usize,
 }
@@ -87,9 +87,8 @@ impl SecretNumbers {
     }
 }
 
-/// Bytes that are computed at once.
 const BUFFER_BYTES: usize = 1024;
-/// Elements with a stream of their own. An even number.
+/// Elements per RNG stream. Must be even.
 const CHUNK: usize = 4096;
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ impl PoissonSampler {
         let log_missed = libm::log1p(-self.rate);
         loop {
             let missed = libm::log(numbers.uniform()) / log_missed;
-            // A conversion to whole numbers rounds down, and has no overflow.
+            // The cast rounds down and saturates.
             next = next.saturating_add(missed as u64);
             if next >= self.sequences {
                 return drawn;

@@ -25,7 +25,7 @@ impl PrivacySecret {
         Self::read(path)
     }
 
-    /// Gives what `read` returns on rank 0 to all ranks. Collective.
+    /// Broadcasts the result of `read` on rank 0. Collective.
     pub fn share(
         world: &dyn Communicator,
         read: impl FnOnce() -> Result<Self, Error>,

@@ -26,7 +26,7 @@ impl PrivacyStatement {
         Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     }
 
-    /// Puts it among the files of the next checkpoint, in place of an older one.
+    /// Attaches it to the next checkpoint, replacing an older one.
     pub(in crate::train) fn attach(&self, files: &mut Vec<Attachment>) {
         let Ok(bytes) = serde_json::to_vec(self) else { unreachable!("two numbers are JSON") };
         files.retain(|file| file.name != FILE);

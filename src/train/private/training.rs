@@ -22,7 +22,7 @@ pub struct PrivateTraining {
 impl PrivateTraining {
     /// The run of `plan` on data with this many `sequences`.
     pub fn new(secret: PrivacySecret, plan: &Plan, sequences: u64) -> Self {
-        // With other settings, the same noise would show what it hides.
+        // Reusing the noise with other settings would reveal what it hides.
         let secret = PrivacySecret(*blake3::keyed_hash(&secret.0, plan.hash.as_bytes()).as_bytes());
         Self {
             sampler: PoissonSampler::new(secret, sequences, plan.train.batch_sequences),
@@ -62,8 +62,8 @@ impl PrivateTraining {
         PrivacyStatement { epsilon, delta: self.delta }
     }
 
-    /// Gives the pseudo-gradient `delta` (flat) of the round that ends with `step` its noise, if
-    /// updates have any.
+    /// Adds noise, if configured, to the flat pseudo-gradient `delta` of the round that ends with
+    /// `step`.
     pub fn add_update_noise(&self, step: u64, delta: &mut [f32]) {
         if let Some(noise) = self.update_noise {
             noise.apply(&self.secret, step, delta);

@@ -43,8 +43,8 @@ impl UpdateNoise {
         Ok(privacy::epsilon(&DpSgd::new(1.0, self.noise / 2.0, rounds)?, delta)?.epsilon)
     }
 
-    /// With this many members, the noise in the mean of their updates is only as long as an update
-    /// may be.
+    /// The number of members at which the noise in their mean update is no larger than the clip
+    /// norm.
     pub fn members_needed(&self, parameters: u64) -> f64 {
         (self.noise * self.noise * parameters as f64).ceil()
     }

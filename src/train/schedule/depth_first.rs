@@ -6,7 +6,7 @@ use super::super::model_stage::ModelStage;
 use super::super::state::State;
 use crate::data::Batch;
 
-/// All micro-batches, where one stage has all layers.
+/// Runs all micro-batches, without a pipeline.
 pub(super) fn forward_backward(
     batch: &Batch,
     state: &State,

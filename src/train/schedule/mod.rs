@@ -27,7 +27,7 @@ use crate::parallel::{Mesh, Zero};
 /// The order of a step's passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Schedule {
-    /// Every bucket has memory for a gradient of its own.
+    /// Every bucket has its own gradient buffer.
     DepthFirst,
     /// As depth first, in several stages.
     Pipeline,

@@ -1,8 +1,7 @@
 //! Depth first in several stages, in the order 1F1B (Narayanan et al. 2019, arXiv:1806.03377).
 //!
-//! A stage computes some micro-batches forward before its first backward pass, as many as there are
-//! stages after it. Then it computes one forward and one backward in turn. Three stages and four
-//! micro-batches:
+//! A stage warms up with one forward pass per later stage, then alternates forward and backward
+//! passes (1F1B). Three stages and four micro-batches:
 //!
 //! ```text
 //! stage 0   F0 F1 F2 B0 F3 B1 B2 B3

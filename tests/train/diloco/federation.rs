@@ -1,4 +1,4 @@
-//! Clusters of one process that exchange through memory.
+//! Clusters in one process that exchange updates in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use neuroshard::parallel::Mesh;
 use neuroshard::train::{Plan, StepOutcome, Trainer};
 use neuroshard::{aggregate, backend, codec, diloco};
 
-/// A model that trains in milliseconds, with no round extents.
+/// A model with odd dimensions that trains in milliseconds.
 const MICRO: &str = r#"
 [model]
 width = 48
@@ -71,7 +71,7 @@ impl Job {
         self.trainer_on(&Mesh::single(self.plan.parallel.shards), &self.kernels)
     }
 
-    /// A rank's, whose kernels must be its own: ranks wait for each other on their threads.
+    /// A rank's trainer. It needs its own kernels: ranks wait for each other on their threads.
     pub fn trainer_on(&self, mesh: &Mesh, kernels: &Arc<dyn Kernels>) -> Trainer {
         let layers = 0..self.plan.dims.layers;
         Trainer::new(kernels.clone(), &self.plan, mesh, layers).unwrap()

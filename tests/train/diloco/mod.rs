@@ -1,5 +1,5 @@
-//! The outer loop on real training of a very small model: against a plain reference, between
-//! clusters, and through what can go wrong.
+//! The outer loop on a tiny real model: against a plain reference, between clusters, and under
+//! faults.
 
 mod federation;
 mod golden;

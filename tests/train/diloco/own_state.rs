@@ -124,7 +124,7 @@ fn an_own_state_with_another_part_is_refused() {
     load((0, hash)).expect_err("another round");
     load((1, cluster.state_hash().unwrap())).expect_err("another hash");
 
-    // The same job, member and step, but other data. Each file is whole, and fits its manifest.
+    // The same job, member and step, but other data. Each file is intact and matches its manifest.
     let (_, _, other) = trained(&job, &outer, 1, &temp.path().join("other"));
     let names = own_state_files(cluster.settings(), 8);
     let [manifest, residuals, inner, moments] = &names[..] else { panic!("{names:?}") };

@@ -1,4 +1,4 @@
-//! DiLoCo and Streaming DiLoCo in plain loops over whole flat vectors, to compare with in bits.
+//! DiLoCo and Streaming DiLoCo as plain loops over flat vectors, for bitwise comparison.
 
 use neuroshard::aggregate::Input;
 use neuroshard::codec;

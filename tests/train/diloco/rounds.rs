@@ -153,7 +153,7 @@ fn neither_the_order_of_clusters_nor_of_messages_shows() {
     }
     let (about, layout) = (about.unwrap(), &clusters[0].fragment(0).layout);
     let settled = |order: [usize; 4]| {
-        // One of them comes twice.
+        // One of them is duplicated.
         let received: Vec<_> = order.iter().map(|&i| received[i].clone()).collect();
         let with = (job.codec.as_ref(), layout);
         aggregate_round(&mut job.aggregator(), &about, with, &received).unwrap()
@@ -215,7 +215,7 @@ impl Exchange for Tampered {
     }
 }
 
-/// An exchange of clusters that have gone on without this one.
+/// An exchange whose other clusters have moved ahead of this one.
 struct Ahead(Arc<OuterState>);
 
 impl Exchange for Ahead {

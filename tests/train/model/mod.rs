@@ -1,4 +1,4 @@
-//! The model: gradients against differences of the loss, and the bits that must not change.
+//! The model: gradients against finite differences, and results that must stay bitwise identical.
 
 mod growth;
 
@@ -11,7 +11,7 @@ use neuroshard::ops::{Kernels, Precision, TensorCore};
 use neuroshard::rng;
 use neuroshard::tensor::Tensor;
 
-/// Extents that share no factor, three query heads per key/value head.
+/// Coprime dimensions, three query heads per key/value head.
 fn dims(tied: bool) -> Dims {
     Dims {
         width: 30,

@@ -22,7 +22,7 @@ use neuroshard::train::{
 };
 use neuroshard::{backend, checkpoint, train};
 
-/// A model that trains in milliseconds, with no round extents.
+/// A model with odd dimensions that trains in milliseconds.
 const MICRO: &str = r#"
 [model]
 width = 48
@@ -186,7 +186,7 @@ fn a_run_in_tc_resumes_with_its_micro_batch_only() {
     let other = [&sets[..], &["train.micro_batch_sequences=3"]].concat();
     let refused = run(&cut, &other, StartMode::Resume).unwrap_err().to_string();
     assert!(refused.contains("train.micro_batch_sequences was 1, is 3"), "{refused}");
-    // Two at once is taken down to one, the divisor of a shard's three.
+    // A micro-batch of two is reduced to one, which divides a batch shard's three.
     let same = [&sets[..], &["train.micro_batch_sequences=1", "device.threads=2"]].concat();
     let last = run(&cut, &same, StartMode::Resume).unwrap();
     assert_eq!(last.state_hash, want.state_hash);
@@ -437,7 +437,7 @@ fn damaged_checkpoints_are_passed_over_and_told() {
     let latest = checkpoint::find_latest(&dirs, single_rank().as_ref()).unwrap();
     assert!(latest.broken.is_empty());
     assert_eq!(fs::read_dir(&dirs).unwrap().count(), 3);
-    // With none left whole, it does not begin from nothing by itself.
+    // With no intact checkpoint left, it does not silently restart from scratch.
     for step in [4, 8, 12] {
         fs::write(checkpoint::path_for_step(&dirs, step).join("manifest.json"), b"{}").unwrap();
     }

@@ -1,4 +1,4 @@
-//! Random scenarios by number. Each one can be created again alone.
+//! Random scenarios, each reproducible from its number.
 
 use neuroshard::aggregate::{Clip, Mix, Rule};
 use neuroshard::rng::{Address, Purpose};

@@ -123,7 +123,7 @@ count = 4
 attack = { kind = "sign_flip", strength = 5.0 }
 "#;
 
-/// The last loss as a part of the first one.
+/// The last loss as a fraction of the first.
 fn loss_left(sets: &[&str]) -> f64 {
     let (outcome, records) = toy(&read(ATTACKERS, sets));
     assert!(records.iter().all(|record| record.skipped.is_none()));

@@ -1,6 +1,6 @@
 //! A run is bitwise identical on any mesh of ranks.
 //!
-//! Ranks are threads of this process, each with kernels of its own.
+//! Ranks are threads of this process, each with its own kernels.
 
 mod segments;
 
@@ -20,8 +20,8 @@ use neuroshard::{backend, collective, model};
 
 use crate::stages::even_stages;
 
-/// A model that trains in milliseconds, with no round extents; its tables have several blocks of
-/// 4,096 elements, so that slices cut them.
+/// A model with odd dimensions that trains in milliseconds. Its tables span several blocks of 4,096
+/// elements, so slices split them.
 const MICRO: &str = r#"
 [model]
 width = 48
@@ -138,7 +138,7 @@ fn train(case: &Case) -> Vec<Reported> {
     reported
 }
 
-/// That `case` gives the state, losses and held-out losses of one rank.
+/// Asserts that `case` yields the state, losses and held-out losses of a single rank.
 fn assert_same(want: &Reported, case: &Case) {
     let got = train(case).remove(0);
     let bits = |x: &[f32]| x.iter().map(|x| x.to_bits()).collect::<Vec<_>>();

@@ -157,7 +157,7 @@ fn false_evidence_does_not_help() {
         );
     }
 
-    // A trace with one operation less, one more, or one that the training does not have.
+    // A trace with a missing, an extra, or a foreign operation.
     for (what, change) in [
         ("less", &(|lines: &mut Vec<String>| drop(lines.remove(disputed))) as &dyn Fn(&mut _)),
         ("more", &|lines: &mut Vec<String>| lines.insert(disputed, lines[disputed].clone())),

@@ -15,7 +15,7 @@ use neuroshard::{audit, backend};
 
 use crate::runs::{config, run};
 
-/// A job that computes the segments of a run again.
+/// Replays the segments of a run.
 struct Auditor {
     plan: Plan,
     loader: Loader,
@@ -133,7 +133,7 @@ fn a_forgery_is_found_in_its_segment() {
         let audit = Auditor::new(&dir, &SETS, &beginning()).replay(&forged, (0, 3));
         assert_eq!((audit.from, audit.to, &audit.differences[..]), (3, 6, &[what][..]));
     }
-    // A state that is not the claimed one is no start.
+    // A replay cannot start from a state other than the claimed one.
     let starts = ReplayStart::of_segments(&receipts, &dir.join("checkpoints")).unwrap();
     let start = starts[2].clone().unwrap();
     let forged = forged(&receipts, 1, |segment| segment.state.weights = other.weights);
