@@ -44,8 +44,8 @@ pub struct Args {
     /// Bandwidth between ranks on different hosts, in GB/s.
     #[arg(long, value_name = "GB/S", default_value_t = 45.0)]
     bandwidth: f64,
-    /// Bandwidth between ranks on the same host, in GB/s. Default: that of this machine's memory, or
-    /// 360 with --memory.
+    /// Bandwidth between ranks on the same host, in GB/s. Default: that of this machine's memory,
+    /// or 360 with --memory.
     #[arg(long, value_name = "GB/S")]
     host_bandwidth: Option<f64>,
     /// Number of ranks on a host. Default: all, or 8 with --memory.

@@ -10,7 +10,7 @@ pub use dir::{
     ScratchDir, StagedDir, create_dir, follow_link, is_occupied, list_names, publish_dir,
     remove_dir, remove_unfinished, replace_dir, retire_dir, sync_dir, unfinished_path,
 };
-pub use lock::{DirLock, Locked};
+pub use lock::DirLock;
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};

@@ -145,7 +145,7 @@ fn refused(path: &Path) -> String {
     });
     let error = outcome.expect_err("a damaged checkpoint was accepted");
     let text = error.to_string();
-    assert!(text.contains(&path.display().to_string()), "does not name the folder: {text}");
+    assert!(text.contains(&path.display().to_string()), "does not name the directory: {text}");
     text
 }
 

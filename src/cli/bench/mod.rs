@@ -42,7 +42,8 @@ struct Settings {
     /// Read [device], [numerics] and [model] from this config file.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Override a setting, such as device.kind=cuda or numerics.tensor_core=ampere. Can be repeated.
+    /// Override a setting, such as device.kind=cuda or numerics.tensor_core=ampere. Can be
+    /// repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
 }

@@ -24,7 +24,7 @@ fn every_example_is_a_scenario_and_toys_run() {
         let scenario = load_scenario(&setting, &[]);
         let scenario = scenario.unwrap_or_else(|e| panic!("{}: {e}", path.display()));
         let stem = path.file_stem().unwrap().to_str().unwrap();
-        assert_eq!(scenario.scenario.name, stem, "a folder is named as its scenario");
+        assert_eq!(scenario.scenario.name, stem, "a directory is named as its scenario");
         // The written scenario can be read again.
         let text = scenario.to_toml();
         let again =
