@@ -150,8 +150,8 @@ fn proving(out: &Path) {
     let begun = Instant::now();
     merkle::root(&leaves).unwrap();
     println!(
-        "at 10^9 sequences ({shards} shards): proofs of {} bytes (median), {} (largest of {}); 2050 are \
-         the tokens; root over the shards in {:.1} ms",
+        "at 10^9 sequences ({shards} shards): proofs of {} bytes (median), {} (largest of {}); \
+         2050 are the tokens; root over the shards in {:.1} ms",
         sizes[sizes.len() / 2],
         sizes[sizes.len() - 1],
         sizes.len(),

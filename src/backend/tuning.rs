@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_and_impossible_values_are_refused() {
+    fn unknown_keys_and_impossible_values_are_rejected() {
         let text = tuning().to_toml().unwrap();
         let wrong = Tuning::from_toml(&text.replace("rope_threads", "rope_thread")).unwrap_err();
         assert!(wrong.to_string().contains("rope_thread"), "{wrong}");
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn who_computes_products_is_a_word() {
+    fn the_gemm_provider_is_parsed() {
         let file = |line: &str| {
             Tuning::from_toml(&format!("device = \"x\"\nversion = \"1\"\n[launch]\n{line}\n"))
         };

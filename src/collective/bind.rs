@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn more_threads_than_cores_are_refused_with_the_remedy() {
+    fn more_threads_than_cores_are_rejected_with_the_remedy() {
         let checked = |requests: &[CpuRequest]| {
             let ranks: Vec<_> = (4..4 + requests.len()).collect();
             let requests: Vec<_> = requests.iter().collect();

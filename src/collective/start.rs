@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_rendezvous_is_refused() {
+    fn half_a_rendezvous_is_rejected() {
         let tcp = ("NEUROSHARD_RENDEZVOUS", "tcp://n1:4000");
         let (rank, ranks) = (("NEUROSHARD_RANK", "2"), ("NEUROSHARD_RANKS", "2"));
         let cases: [(&[(&str, &str)], &str); 5] = [

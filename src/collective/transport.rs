@@ -273,10 +273,10 @@ fn share_memory(
         }
     };
     let ready = Offer { ready: u64::from(joined.is_ok()), ..Offer::zeroed() };
-    let answers = exchange_offers(group_link, &Call { sequence: 1, ..call }, ready)?;
+    let responses = exchange_offers(group_link, &Call { sequence: 1, ..call }, ready)?;
     // All ranks have opened the file now, or have failed.
     drop(file_guard);
-    match answers.iter().position(|answer| answer.ready == 0) {
+    match responses.iter().position(|response| response.ready == 0) {
         None => Ok(joined.map(Some)),
         Some(other) => Ok(Err(joined.err().unwrap_or(NoSharedMemory::OtherRank(members[other])))),
     }

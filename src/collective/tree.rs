@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_with_a_wrong_count_is_refused() {
+    fn a_sum_with_a_wrong_count_is_rejected() {
         std::thread::scope(|scope| {
             for link in thread_links(2) {
                 scope.spawn(|| {

@@ -192,7 +192,7 @@ impl PackedModel {
         let n = stream.shape()[0];
         let zeros =
             |width: usize| k.zeros(self.context.precision().activation_dtype(), &[n, width]);
-        let product = |inp: &Tensor, weight: &PackedWeight| -> Result<Tensor, OpError> {
+        let matmul = |inp: &Tensor, weight: &PackedWeight| -> Result<Tensor, OpError> {
             let mut out = zeros(weight.shape()[0])?;
             let args = matmul::ForwardPacked { out: out.view_mut(), inp: inp.view(), weight };
             matmul::forward_packed(k, args)?;
@@ -207,10 +207,10 @@ impl PackedModel {
             eps: dims.norm_eps,
         };
         rmsnorm::forward(k, args)?;
-        let qkv = product(&normed, &weights.qkv)?;
+        let qkv = matmul(&normed, &weights.qkv)?;
         let mut heads = zeros(dims.heads_width())?;
         self.attention(k, layer, qkv, &mut heads, pieces)?;
-        let sublayer_out = product(&heads, &weights.attn_out)?;
+        let sublayer_out = matmul(&heads, &weights.attn_out)?;
         let mut residual_mid = zeros(dims.width)?;
         let args = rmsnorm::ForwardResidual {
             out: normed.view_mut(),
@@ -222,10 +222,10 @@ impl PackedModel {
             eps: dims.norm_eps,
         };
         rmsnorm::forward_residual(k, args)?;
-        let gates = product(&normed, &weights.ffn_in)?;
+        let gates = matmul(&normed, &weights.ffn_in)?;
         let mut hidden = zeros(dims.ffn)?;
         swiglu::forward(k, swiglu::Forward { out: hidden.view_mut(), inp: gates.view() })?;
-        let sublayer_out = product(&hidden, &weights.ffn_out)?;
+        let sublayer_out = matmul(&hidden, &weights.ffn_out)?;
         elementwise::add(k, residual_mid.view_mut(), sublayer_out.view())?;
         Ok(residual_mid)
     }

@@ -70,8 +70,8 @@ impl ActivationSizes {
         let at_once = logit_rows(dims, precision, rows) as u128;
         let each = precision.activation_dtype().size_bytes() as u128;
         // The left operands of all matmuls, as rows by k. Each is packed, some rows at a time.
-        let products = [(at_once, v), (v, at_once), (n, 2 * f), (2 * f, n), (n, w), (w, n)];
-        let packed = products.iter().map(|&(rows, k)| packed_bytes(precision, rows, k)).max();
+        let matmuls = [(at_once, v), (v, at_once), (n, 2 * f), (2 * f, n), (n, w), (w, n)];
+        let packed = matmuls.iter().map(|&(rows, k)| packed_bytes(precision, rows, k)).max();
         Self {
             block: n * (each * (2 * c + w + hd + 3 * f) + F32_BYTES * (2 + heads)),
             residual: each * n * c,

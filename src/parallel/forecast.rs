@@ -282,8 +282,8 @@ impl<'a> Stage<'a> {
             dtype => dtype.size_bytes() as f64,
         };
         let bytes = 12.0 * sums * self.gradients + (28.0 + rounded) * self.weights / owned;
-        let products = muon_flops(&self.input.job, &self.position) as f64;
-        bytes / self.machine.memory_bytes_per_s + products / self.machine.flops_per_s
+        let matmul_flops = muon_flops(&self.input.job, &self.position) as f64;
+        bytes / self.machine.memory_bytes_per_s + matmul_flops / self.machine.flops_per_s
     }
 }
 

@@ -186,9 +186,9 @@ impl StageCosts {
         let dims = &job.dims;
         let sizes = WeightSizes::new(dims);
         // Norms are not matmuls; everything else in a block is.
-        let products: u128 = sizes.block.iter().sum::<u128>() - 2 * dims.width as u128;
+        let matmuls: u128 = sizes.block.iter().sum::<u128>() - 2 * dims.width as u128;
         let attention = dims.heads_width() as u128 * job.seq_len as u128;
-        let forward = 2 * (products + attention);
+        let forward = 2 * (matmuls + attention);
         let passes = match job.activation_mode {
             ActivationMode::ForwardOnly => 1,
             ActivationMode::Stored => 3,

@@ -96,8 +96,8 @@ pub fn same(what: &str, run: impl Fn(&Device<'_>) -> Bits) {
             if let Some(i) = wrong {
                 let count = want.iter().zip(&got).filter(|(want, got)| want != got).count();
                 panic!(
-                    "{device_name}: {what}: {name}[{i}] is {:08x}, the CPU has {:08x}; {count} of {} \
-                     elements differ",
+                    "{device_name}: {what}: {name}[{i}] is {:08x}, the CPU has {:08x}; {count} of \
+                     {} elements differ",
                     got[i],
                     want[i],
                     want.len()

@@ -52,7 +52,7 @@ fn ranges_of_rows_are_copied_alone() {
 }
 
 #[test]
-fn other_memory_and_other_types_are_refused() {
+fn other_memory_and_other_types_are_rejected() {
     each_device(|cuda, name| {
         let (want, got) = (DType::F32, DType::U32);
         let mut tokens = cuda.zeros(DType::U32, &[4]).unwrap();

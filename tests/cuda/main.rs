@@ -7,7 +7,7 @@
 mod attention;
 mod case;
 mod elementwise;
-mod products;
+mod matmul;
 mod rows;
 mod tensors;
 mod training;

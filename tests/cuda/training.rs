@@ -96,7 +96,7 @@ fn steps_in_tc_are_those_of_the_cpu() {
 
 /// A device has only one kind of tensor core. A job for the other kind is an error.
 #[test]
-fn the_tensor_cores_of_another_kind_are_refused() {
+fn the_tensor_cores_of_another_kind_are_rejected() {
     each_device(|cuda, device_name| {
         let other = match tensor_core_of(cuda) {
             TensorCore::Ampere => "hopper",

@@ -41,7 +41,7 @@ fn on_the_emulator_they_give_the_cpus_bits() {
         let [forward, keys, queries] = kernels("wgmma", head_dim);
         assert_eq!(names, [forward, delta, keys, queries]);
     }
-    let products = |kernels: &dyn Kernels| {
+    let matmuls = |kernels: &dyn Kernels| {
         let device = Device(kernels, TensorCore::Hopper);
         let precision = Precision::Tc(TensorCore::Hopper);
         let [n, i, o] = [136, 72, 264];
@@ -63,7 +63,7 @@ fn on_the_emulator_they_give_the_cpus_bits() {
         matmul::backward_weight(kernels, args).unwrap();
         [out, dinp, dweight].map(|x| device.bits(&x))
     };
-    assert!(products(&cuda) == products(&cpu));
+    assert!(matmuls(&cuda) == matmuls(&cpu));
     let names: Vec<_> = launched.lock().unwrap().drain(..).collect();
     let want = ["matmul_forward", "matmul_backward_input", "matmul_backward_weight"];
     assert_eq!(names, want.map(|name| format!("{name}_wgmma")));

@@ -164,7 +164,7 @@ fn many_tensors_move_as_each_alone() {
 }
 
 #[test]
-fn wrong_shapes_and_types_are_refused() {
+fn wrong_shapes_and_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let x = paint(8, 7);
     let run = |lens: [usize; 3], grad: View<'_>, copy: Option<ViewMut<'_>>| {

@@ -39,11 +39,11 @@ pub fn level() -> Option<SimdLevel> {
 }
 
 /// Number of tile products so far.
-pub fn products() -> u64 {
-    PRODUCTS.load(Ordering::Relaxed)
+pub fn matmuls() -> u64 {
+    MATMULS.load(Ordering::Relaxed)
 }
 
-static PRODUCTS: AtomicU64 = AtomicU64::new(0);
+static MATMULS: AtomicU64 = AtomicU64::new(0);
 
 /// 16 rows of 64 bytes.
 type Tile = [[u32; 16]; 16];
@@ -116,7 +116,7 @@ fn execute(code: &[u8], registers: &[i64; 23], tiles: &mut Option<[Tile; 8]>) ->
             let (a, b) = (tiles[rm], tiles[third]);
             // SAFETY: `level` has checked that the CPU has these features.
             unsafe { multiply(&mut tiles[reg], &a, &b) };
-            PRODUCTS.fetch_add(1, Ordering::Relaxed);
+            MATMULS.fetch_add(1, Ordering::Relaxed);
         }
         _ => return None,
     }

@@ -185,20 +185,20 @@ impl Inputs {
         let mut out = vec![0.0; self.dout.len()];
         let mut lse = Vec::new();
         let mut dqkv = vec![0.0; self.qkv.len()];
-        let product = |a: &[f32], b: &[f32]| -> f64 {
+        let dot_f64 = |a: &[f32], b: &[f32]| -> f64 {
             a.iter().zip(b).map(|(&a, &b)| f64::from(a) * f64::from(b)).sum()
         };
         for (b, h) in (0..e.sequences).flat_map(|b| (0..e.heads).map(move |h| (b, h))) {
             let (kh, vh) = self.kv(h);
             for t in 0..e.seq_len {
                 let q = self.at(b, t, h);
-                let s: Vec<_> = (0..=t).map(|j| product(q, self.at(b, j, kh)) * scale).collect();
+                let s: Vec<_> = (0..=t).map(|j| dot_f64(q, self.at(b, j, kh)) * scale).collect();
                 let m = s.iter().fold(f64::NEG_INFINITY, |m, &s| m.max(s));
                 let log_sum = m + s.iter().map(|s| (s - m).exp()).sum::<f64>().ln();
                 lse.push(log_sum);
                 let p: Vec<_> = s.iter().map(|s| (s - log_sum).exp()).collect();
                 let dout = &self.dout[self.out_at(b, t, h)];
-                let dp: Vec<_> = (0..=t).map(|j| product(dout, self.at(b, j, vh))).collect();
+                let dp: Vec<_> = (0..=t).map(|j| dot_f64(dout, self.at(b, j, vh))).collect();
                 let delta: f64 = p.iter().zip(&dp).map(|(p, dp)| p * dp).sum();
                 for j in 0..=t {
                     let ds = p[j] * (dp[j] - delta) * scale;
@@ -366,12 +366,12 @@ fn numbers_that_are_none_show() {
 }
 
 #[test]
-fn wrong_extents_and_shapes_are_refused() {
+fn wrong_extents_and_shapes_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let precision = Precision::F32;
     let run = |e: Extents, out: &[usize], lse: &[usize]| {
         let qkv = vec![0.0; e.rows() * e.qkv_width()];
-        let (mut o, mut l) = (nans(out.iter().product()), nans(lse.iter().product()));
+        let (mut o, mut l) = (nans(out.iter().dot_f64()), nans(lse.iter().dot_f64()));
         let (out, lse) = (ViewMut::from_slice(&mut o, out), ViewMut::from_slice(&mut l, lse));
         let qkv = View::from_slice(&qkv, &[e.rows(), e.qkv_width()]);
         forward(&cpu, Forward { out, lse, qkv, extents: e, precision })
@@ -393,7 +393,7 @@ fn wrong_extents_and_shapes_are_refused() {
         assert!(result.as_ref().is_err_and(extent), "{bad:?}: {result:?}");
     }
     let x = vec![0.0; 400];
-    let view = |shape: &[usize]| View::from_slice(&x[..shape.iter().product()], shape);
+    let view = |shape: &[usize]| View::from_slice(&x[..shape.iter().dot_f64()], shape);
     let mut d = nans(288);
     let args = Backward {
         dqkv: ViewMut::from_slice(&mut d, &[6, 48]),

@@ -65,8 +65,8 @@ fn bytes_and_flops_follow_the_conventions() {
     let forward = 4 * 2 * 6 * 64 * 64 * 32 / 2;
     assert_eq!(one("attention", "forward", &shape).flops, forward);
     assert_eq!(one("attention", "backward", &shape).flops, forward * 5 / 2);
-    let product = one("matmul", "backward_weight", &[10, 20, 30]);
-    assert_eq!((product.flops, product.bytes()), (12_000, 4 * (200 + 300 + 600)));
+    let matmul = one("matmul", "backward_weight", &[10, 20, 30]);
+    assert_eq!((matmul.flops, matmul.bytes()), (12_000, 4 * (200 + 300 + 600)));
     // Input and output, one weight a column, one root a row.
     assert_eq!(one("rmsnorm", "forward", &[10, 20]).bytes(), 4 * (2 * 200 + 20 + 10));
     // Parameter and both moments are read and written, the gradient is read.
@@ -74,7 +74,7 @@ fn bytes_and_flops_follow_the_conventions() {
 }
 
 #[test]
-fn unknown_operations_and_shapes_are_refused() {
+fn unknown_operations_and_shapes_are_rejected() {
     let named = Selection { ops: vec!["matmull".into()], ..nano(2) };
     assert!(named.cases().unwrap_err().to_string().contains("matmul (NxIxO)"));
     let shaped = Selection { shapes: vec![vec![1; 4]], ..nano(2) };
@@ -167,7 +167,7 @@ fn a_sweep_chooses_among_equals_and_finds_others() {
 }
 
 #[test]
-fn random_products_follow_the_model_and_another_core_does_not() {
+fn random_matmuls_follow_the_model_and_another_core_does_not() {
     let (best, portable) = (cpu(SimdLevel::best()), cpu(SimdLevel::PORTABLE));
     let (hopper, ampere) = (TensorCore::Hopper, TensorCore::Ampere);
     for core in [hopper, ampere, TensorCore::Amx] {

@@ -139,7 +139,7 @@ fn a_file_of_another_job_stops_every_rank() {
 }
 
 #[test]
-fn strangers_are_refused_and_the_job_goes_on() {
+fn strangers_are_rejected_and_the_job_continues() {
     let address = free_address();
     let endpoint = Endpoint::Address(address.clone());
     thread::scope(|scope| {
@@ -175,7 +175,7 @@ fn connect(address: &str) -> TcpStream {
 }
 
 #[test]
-fn a_second_process_of_the_same_rank_is_refused() {
+fn a_second_process_of_the_same_rank_is_rejected() {
     let endpoint = Endpoint::Address(free_address());
     thread::scope(|scope| {
         let start = |rank| {

@@ -194,7 +194,7 @@ fn a_target_outside_the_vocabulary_changes_nothing() {
 }
 
 #[test]
-fn wrong_shapes_are_refused() {
+fn wrong_shapes_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (logits, targets) = inputs(3, 4);
     let mut losses = nans(2);

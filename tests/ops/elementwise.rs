@@ -179,7 +179,7 @@ fn the_first_bf16_that_is_no_number_is_found() {
 }
 
 #[test]
-fn wrong_shapes_and_types_are_refused() {
+fn wrong_shapes_and_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (mut out, inp) = (nans(6), paint(6, 7));
     let result = add(&cpu, ViewMut::from_slice(&mut out, &[6]), View::from_slice(&inp, &[2, 3]));

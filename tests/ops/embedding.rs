@@ -168,7 +168,7 @@ fn types_are_checked() {
 }
 
 #[test]
-fn wrong_shapes_are_refused() {
+fn wrong_shapes_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (mut out, table) = (nans(6), paint(20, 7));
     let args = Forward {

@@ -40,7 +40,7 @@ pub struct Inputs<E> {
 }
 
 /// `out`, `dinp`, `dweight`, as f32.
-pub type Products = [Vec<f32>; 3];
+pub type Outputs = [Vec<f32>; 3];
 pub const NAMES: [&str; 3] = ["forward", "backward_input", "backward_weight"];
 
 impl<E: Number> Inputs<E> {
@@ -52,7 +52,7 @@ impl<E: Number> Inputs<E> {
     }
 
     /// Runs all three products. `start` is the start value of the weight gradient.
-    pub fn run(&self, cpu: &Cpu, precision: Precision, start: AccumulatorInit) -> Products {
+    pub fn run(&self, cpu: &Cpu, precision: Precision, start: AccumulatorInit) -> Outputs {
         let [n, i, o] = self.extents;
         let (mut out, mut dinp) = (vec![E::NAN; n * o], vec![E::NAN; n * i]);
         let mut dweight = self.dweight.clone();
@@ -70,18 +70,18 @@ impl<E: Number> Inputs<E> {
     }
 
     /// Number of outputs of a product.
-    pub fn len(&self, product: usize) -> usize {
+    pub fn len(&self, matmul: usize) -> usize {
         let [n, i, o] = self.extents;
-        [n * o, n * i, o * i][product]
+        [n * o, n * i, o * i][matmul]
     }
 
     /// All factors of output `at` of a product, in order.
-    pub fn factors(&self, product: usize, at: usize) -> (Vec<E>, Vec<E>) {
+    pub fn factors(&self, matmul: usize, at: usize) -> (Vec<E>, Vec<E>) {
         let [n, i, o] = self.extents;
         let (inp, weight, dout) = (&self.inp, &self.weight, &self.dout);
-        let width = if product == 0 { o } else { i };
+        let width = if matmul == 0 { o } else { i };
         let (row, column) = (at / width, at % width);
-        match product {
+        match matmul {
             0 => (0..i).map(|k| (inp[row * i + k], weight[column * i + k])).unzip(),
             1 => (0..o).map(|k| (dout[row * o + k], weight[k * i + column])).unzip(),
             _ => (0..n).map(|k| (dout[k * o + row], inp[k * i + column])).unzip(),
@@ -91,38 +91,38 @@ impl<E: Number> Inputs<E> {
 
 impl Inputs<f32> {
     /// The start value and all factors of output `at` of a product, in order.
-    fn terms(&self, product: usize, at: usize) -> (f32, Vec<(f32, f32)>) {
-        let start = if product == 2 { self.dweight[at] } else { 0.0 };
-        let (a, b) = self.factors(product, at);
+    fn terms(&self, matmul: usize, at: usize) -> (f32, Vec<(f32, f32)>) {
+        let start = if matmul == 2 { self.dweight[at] } else { 0.0 };
+        let (a, b) = self.factors(matmul, at);
         (start, a.into_iter().zip(b).collect())
     }
 
-    fn naive(&self, precision: Precision, product: usize, at: usize) -> f32 {
-        let (start, terms) = self.terms(product, at);
+    fn naive(&self, precision: Precision, matmul: usize, at: usize) -> f32 {
+        let (start, terms) = self.terms(matmul, at);
         let mut chain = Chain::new(precision, start);
         terms.into_iter().for_each(|(a, b)| chain.add(a, b));
         chain.end()
     }
 
-    fn all_naive(&self, precision: Precision) -> Products {
+    fn all_naive(&self, precision: Precision) -> Outputs {
         let all = |p| (0..self.len(p)).map(|at| self.naive(precision, p, at)).collect();
         [all(0), all(1), all(2)]
     }
 
     /// Compares output `at` with the sum in f64.
-    fn assert_near(&self, precision: Precision, product: usize, at: usize, got: f32) {
-        let (start, terms) = self.terms(product, at);
+    fn assert_near(&self, precision: Precision, matmul: usize, at: usize, got: f32) {
+        let (start, terms) = self.terms(matmul, at);
         let terms = || terms.iter().map(|&(a, b)| f64::from(a) * f64::from(b));
         let exact = f64::from(start) + terms().sum::<f64>();
         let sum_abs = f64::from(start).abs() + terms().map(f64::abs).sum::<f64>();
         let (bound, off) = (bound(precision, terms().count(), sum_abs), f64::from(got) - exact);
-        let (name, extents) = (NAMES[product], self.extents);
+        let (name, extents) = (NAMES[matmul], self.extents);
         let place = format!("{name}, {precision:?}, {extents:?} [{at}]");
         assert!(off.abs() <= bound, "{place}: {got:e}, not {exact:e}: off by {off:e} of {bound:e}");
     }
 }
 
-pub fn assert_products(what: &str, got: &Products, want: &Products) {
+pub fn assert_outputs(what: &str, got: &Outputs, want: &Outputs) {
     for (name, (got, want)) in NAMES.iter().zip(got.iter().zip(want)) {
         assert_bits(&format!("{name}, {what}"), got, want);
     }
@@ -130,10 +130,10 @@ pub fn assert_products(what: &str, got: &Products, want: &Products) {
 
 /// Only a half is computed if both factors are the same memory.
 #[test]
-fn a_matrix_times_itself_has_the_bits_of_the_product_with_a_copy() {
+fn a_matrix_times_itself_has_the_bits_of_the_matmul_with_a_copy() {
     for [n, k] in [[1, 5], [16, 16], [33, 7], [75, 515], [96, 96], [1100, 3]] {
         let x = paint_wild(n * k, 251, 1e3);
-        let products = |cpu: &Cpu, precision, other: &[f32]| -> Products {
+        let matmuls = |cpu: &Cpu, precision, other: &[f32]| -> Outputs {
             let mut outs = [0; 3].map(|_| paint(n * n, 233));
             let [out, new, added] = outs.each_mut().map(|out| ViewMut::from_slice(out, &[n, n]));
             let (inp, weight) = (View::from_slice(&x, &[n, k]), View::from_slice(other, &[n, k]));
@@ -155,7 +155,7 @@ fn a_matrix_times_itself_has_the_bits_of_the_product_with_a_copy() {
         for precision in PRECISIONS {
             each_cpu(|cpu, name| {
                 let [got, want] =
-                    [&x, &x.clone()].map(|other| products(cpu, precision, other).concat());
+                    [&x, &x.clone()].map(|other| matmuls(cpu, precision, other).concat());
                 assert_bits(&format!("{n} x {k}, {precision:?}, {name}"), &got, &want);
             });
         }
@@ -163,18 +163,18 @@ fn a_matrix_times_itself_has_the_bits_of_the_product_with_a_copy() {
 }
 
 #[test]
-fn products_keep_the_contract() {
+fn matmuls_keep_the_contract() {
     for &extents in EXTENTS {
         let inputs = Inputs::<f32>::new(extents, 1e3);
         for precision in PRECISIONS {
             let want = inputs.all_naive(precision);
             each_cpu(|cpu, name| {
                 let got = inputs.run(cpu, precision, AccumulatorInit::Existing);
-                assert_products(&format!("{extents:?}, {precision:?}, {name}"), &got, &want);
+                assert_outputs(&format!("{extents:?}, {precision:?}, {name}"), &got, &want);
             });
-            for (product, want) in want.iter().enumerate() {
+            for (matmul, want) in want.iter().enumerate() {
                 for (at, &want) in want.iter().enumerate() {
-                    inputs.assert_near(precision, product, at, want);
+                    inputs.assert_near(precision, matmul, at, want);
                 }
             }
         }
@@ -182,10 +182,10 @@ fn products_keep_the_contract() {
 }
 
 #[test]
-fn products_larger_than_any_block_keep_it() {
+fn matmuls_larger_than_any_block_keep_it() {
     for (&extents, precision) in LARGE.iter().flat_map(|e| PRECISIONS.map(|p| (e, p))) {
         let inputs = Inputs::<f32>::new(extents, 10.0);
-        let mut first: Option<Products> = None;
+        let mut first: Option<Outputs> = None;
         // Skip the portable level, which would take seconds.
         for level in SimdLevel::available().into_iter().skip(1) {
             for threads in [1, 3] {
@@ -196,17 +196,17 @@ fn products_larger_than_any_block_keep_it() {
                 );
                 let name = format!("{extents:?}, {precision:?}, {level}, {threads} threads");
                 match &first {
-                    Some(first) => assert_products(&name, &got, first),
+                    Some(first) => assert_outputs(&name, &got, first),
                     None => first = Some(got),
                 }
             }
         }
-        for (product, got) in first.iter().flatten().enumerate() {
+        for (matmul, got) in first.iter().flatten().enumerate() {
             for at in (0..got.len()).step_by(got.len() / 199).chain([got.len() - 1]) {
-                let want = inputs.naive(precision, product, at);
-                let place = format!("{}, {extents:?}, {precision:?} [{at}]", NAMES[product]);
+                let want = inputs.naive(precision, matmul, at);
+                let place = format!("{}, {extents:?}, {precision:?} [{at}]", NAMES[matmul]);
                 assert_bits(&place, &got[at..=at], &[want]);
-                inputs.assert_near(precision, product, at, want);
+                inputs.assert_near(precision, matmul, at, want);
             }
         }
     }
@@ -232,9 +232,9 @@ fn special_values_keep_it() {
             let want = inputs.all_naive(precision);
             each_cpu(|cpu, name| {
                 let got = inputs.run(cpu, precision, AccumulatorInit::Existing);
-                assert_products(&format!("{special:e}, {precision:?}, {name}"), &got, &want);
+                assert_outputs(&format!("{special:e}, {precision:?}, {name}"), &got, &want);
             });
-            let shows = want.iter().all(|product| product.iter().any(|x| x.is_nan()));
+            let shows = want.iter().all(|matmul| matmul.iter().any(|x| x.is_nan()));
             assert!(
                 shows || !special.is_nan(),
                 "{special:e} does not change the result, {precision:?}"
@@ -253,9 +253,9 @@ fn subnormal_numbers_that_round_to_a_normal_one_count() {
     inputs.weight.iter_mut().chain(&mut inputs.dout).for_each(|x| *x *= 1e18);
     inputs.dweight.fill(0.0);
     let want = inputs.all_naive(Precision::Bf16);
-    assert!([&want[0], &want[2]].iter().all(|product| product.iter().any(|&x| x != 0.0)));
+    assert!([&want[0], &want[2]].iter().all(|matmul| matmul.iter().any(|&x| x != 0.0)));
     each_cpu(|cpu, name| {
-        assert_products(name, &inputs.run(cpu, Precision::Bf16, AccumulatorInit::Existing), &want);
+        assert_outputs(name, &inputs.run(cpu, Precision::Bf16, AccumulatorInit::Existing), &want);
     });
 }
 
@@ -303,7 +303,7 @@ fn a_weight_gradient_in_two_halves_is_that_of_the_whole() {
 }
 
 #[test]
-fn wrong_shapes_and_types_are_refused() {
+fn wrong_shapes_and_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (mut out, x, precision) = (nans(12), paint(12, 7), Precision::F32);
     let view = |shape: &[usize]| View::from_slice(&x[..shape.iter().product()], shape);

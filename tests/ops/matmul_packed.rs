@@ -85,7 +85,7 @@ fn tensor_cores_use_the_plain_weight() {
 }
 
 #[test]
-fn wrong_shapes_and_types_are_refused() {
+fn wrong_shapes_and_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (mut out, x) = (nans(6), paint(12, 7));
     let weight = pack_slice(&cpu, &x[..8], [4, 2], Precision::Bf16);

@@ -26,7 +26,7 @@ const CASES: &[Case] = &[
     Case { name: "groups of two", extents: [48, 2, 4, 2, 32, 52, 41], sequences: 3, seq_len: 11 },
     Case { name: "groups of three", extents: [96, 1, 3, 1, 64, 70, 61], sequences: 2, seq_len: 33 },
     Case { name: "nano's shape", extents: [42, 3, 6, 2, 32, 44, 67], sequences: 2, seq_len: 16 },
-    Case { name: "two tiles of keys", extents: [30, 1, 3, 1, 32, 22, 23], sequences: 1, seq_len: 149 },
+    Case { name: "two key tiles", extents: [30, 1, 3, 1, 32, 22, 23], sequences: 1, seq_len: 149 },
 ];
 
 impl Case {

@@ -46,7 +46,7 @@ unsafe impl GlobalAlloc for Counting {
 static ALLOCATOR: Counting = Counting;
 
 /// Every product of a training step: rows of its left factor, and k.
-fn products(dims: &Dims, n: usize, at_once: usize) -> Vec<(usize, usize)> {
+fn matmuls(dims: &Dims, n: usize, at_once: usize) -> Vec<(usize, usize)> {
     let Dims { width: c, ffn: f, vocab: v, .. } = *dims;
     let (w, hd) = (dims.qkv_width(), dims.heads_width());
     let forward = [(n, c), (n, hd), (n, c), (n, f), (at_once, c)];
@@ -56,7 +56,7 @@ fn products(dims: &Dims, n: usize, at_once: usize) -> Vec<(usize, usize)> {
 }
 
 /// What stays allocated after a product of every kind, on the one thread of `cpu`.
-fn measured(cpu: &Cpu, precision: Precision, products: &[(usize, usize)]) -> usize {
+fn measured(cpu: &Cpu, precision: Precision, matmuls: &[(usize, usize)]) -> usize {
     let tensor = |rows: usize, columns: usize| match precision {
         Precision::Tc(_) => Tensor::from_slice(&vec![bf16::ONE; rows * columns], &[rows, columns]),
         _ => Tensor::from_slice(&vec![1.0f32; rows * columns], &[rows, columns]),
@@ -68,7 +68,7 @@ fn measured(cpu: &Cpu, precision: Precision, products: &[(usize, usize)]) -> usi
         cpu.synchronize().unwrap();
     };
     let before = ALLOCATED.load(Ordering::Relaxed);
-    products.iter().for_each(|&(rows, k)| run(rows, k, 8));
+    matmuls.iter().for_each(|&(rows, k)| run(rows, k, 8));
     if !matches!(precision, Precision::Tc(_)) {
         // These profiles pack a block of the right factor. This one fills it.
         run(12, 512, 2048);
@@ -77,11 +77,11 @@ fn measured(cpu: &Cpu, precision: Precision, products: &[(usize, usize)]) -> usi
 }
 
 #[test]
-fn what_products_pack_is_what_the_plan_says() {
+fn what_matmuls_pack_is_what_the_plan_says() {
     // The counter is global, so the test runs in a process where nothing else allocates.
     if env::var_os(ALONE).is_none() {
         let mut alone = Command::new(env::current_exe().unwrap());
-        alone.args(["--exact", "packing::what_products_pack_is_what_the_plan_says"]);
+        alone.args(["--exact", "packing::what_matmuls_pack_is_what_the_plan_says"]);
         let output = alone.env(ALONE, "1").output().unwrap();
         let report = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && report.contains(" 1 passed"), "{report}");
@@ -98,7 +98,7 @@ fn what_products_pack_is_what_the_plan_says() {
             let row_bytes = dims.vocab * precision.activation_dtype().size_bytes();
             let at_once = (sizes.logits / row_bytes as u128) as usize;
             let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-            let got = measured(&cpu, precision, &products(&dims, n, at_once));
+            let got = measured(&cpu, precision, &matmuls(&dims, n, at_once));
             let want = sizes.packing as usize;
             cpus.push(cpu);
             // The sizes of panels depend a little on the level.

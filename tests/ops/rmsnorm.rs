@@ -220,7 +220,7 @@ fn backward_in_two_halves_is_backward() {
 }
 
 #[test]
-fn wrong_shapes_are_refused() {
+fn wrong_shapes_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (mut out, mut rstd, inp) = (nans(12), nans(3), paint(12, 7));
     let mut run = |rstd_len: usize, weight: &[f32]| {

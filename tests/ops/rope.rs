@@ -198,7 +198,7 @@ fn tables_are_f32() {
 }
 
 #[test]
-fn bad_extents_are_refused() {
+fn bad_extents_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (mut x, table) = (paint(6 * 10, 7), paint(4 * 2, 5));
     let mut run = |heads, seq_len, first_position| {

@@ -70,7 +70,7 @@ fn machines() -> [Cpu; 2] {
 const ROWS: Range<usize> = 11..30;
 const COLUMNS: Range<usize> = 3..40;
 
-fn products<E: Number>(precision: Precision) {
+fn matmuls<E: Number>(precision: Precision) {
     let [whole, judge] = machines();
     let (n, inner, outer) = (61, 70, 90);
     let (inp, weight, dout) = (
@@ -279,25 +279,25 @@ fn rows<E: Number>() {
 }
 
 #[test]
-fn slices_of_products_and_attention_have_the_same_bits() {
+fn slices_of_matmuls_and_attention_are_bitwise_identical() {
     for precision in [Precision::F32, Precision::Bf16] {
-        products::<f32>(precision);
+        matmuls::<f32>(precision);
         attention_of_a_group::<f32>(precision);
     }
     for core in [TensorCore::Hopper, TensorCore::Ampere, TensorCore::Amx] {
-        products::<bf16>(Precision::Tc(core));
+        matmuls::<bf16>(Precision::Tc(core));
         attention_of_a_group::<bf16>(Precision::Tc(core));
     }
 }
 
 #[test]
-fn slices_of_rows_have_the_same_bits() {
+fn slices_of_rows_are_bitwise_identical() {
     rows::<f32>();
     rows::<bf16>();
 }
 
 #[test]
-fn slices_of_an_update_and_of_a_norm_have_the_same_bits() {
+fn slices_of_an_update_and_of_a_norm_are_bitwise_identical() {
     let [whole, judge] = machines();
     let n = 3 * norm::BLOCK + 17;
     let [grad, param, m, v] = [251, 241, 239, 233].map(|period| paint(n, period));

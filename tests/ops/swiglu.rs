@@ -115,7 +115,7 @@ fn bf16_is_widened_and_rounded() {
 }
 
 #[test]
-fn types_that_differ_are_refused() {
+fn types_that_differ_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (mut out, inp) = (nans(6), narrow(&paint(12, 7)));
     let inp = View::from_slice(&inp, &[3, 4]);
@@ -154,7 +154,7 @@ fn special_values_keep_the_contract() {
 }
 
 #[test]
-fn wrong_shapes_are_refused() {
+fn wrong_shapes_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (mut out, inp) = (nans(6), paint(12, 7));
     let args = Forward {

@@ -301,7 +301,7 @@ fn numbers_that_are_none_show() {
 }
 
 #[test]
-fn other_types_are_refused() {
+fn other_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let extents = extents([1, 2, 1, 1, 4]);
     let (qkv, mut out, mut lse) = (nans(24), bf16_nans(8), nans(2));

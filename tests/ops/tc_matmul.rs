@@ -6,7 +6,7 @@ use neuroshard::ops::matmul::*;
 use neuroshard::ops::{Kernels, OpError, Precision, TensorCore};
 use neuroshard::tensor::{DType, View, ViewMut};
 
-use crate::matmul::{Inputs, NAMES, Products, assert_products};
+use crate::matmul::{Inputs, NAMES, Outputs, assert_outputs};
 use crate::*;
 
 pub const CORES: [TensorCore; 3] = [TensorCore::Hopper, TensorCore::Ampere, TensorCore::Amx];
@@ -32,17 +32,17 @@ const EXTENTS: &[[usize; 3]] = &[
 const LARGE: &[[usize; 3]] = &[[1100, 130, 70], [70, 1031, 300], [33, 520, 1201], [34, 1090, 66]];
 
 impl Inputs<bf16> {
-    fn naive(&self, core: TensorCore, start: AccumulatorInit, product: usize, at: usize) -> f32 {
-        let (a, b) = self.factors(product, at);
+    fn naive(&self, core: TensorCore, start: AccumulatorInit, matmul: usize, at: usize) -> f32 {
+        let (a, b) = self.factors(matmul, at);
         let chain = sum::chain(core, 0.0, &a, &b);
-        match (product, start) {
+        match (matmul, start) {
             (0 | 1, _) => bf16::from_f32(chain).to_f32(),
             (_, AccumulatorInit::Zero) => chain,
             (_, AccumulatorInit::Existing) => self.dweight[at] + chain,
         }
     }
 
-    fn all_naive(&self, core: TensorCore, start: AccumulatorInit) -> Products {
+    fn all_naive(&self, core: TensorCore, start: AccumulatorInit) -> Outputs {
         let all = |p| (0..self.len(p)).map(|at| self.naive(core, start, p, at)).collect();
         [all(0), all(1), all(2)]
     }
@@ -53,26 +53,26 @@ impl Inputs<bf16> {
     /// one of 2^-23, relative to the largest exponent. This exponent belongs to at most the sum of
     /// all magnitudes so far. A bf16 result has another error of 2^-8. AMX rounds each partial sum to
     /// the nearest, which can lose 2^-24.
-    fn assert_near(&self, core: TensorCore, product: usize, at: usize, got: f32) {
-        let (a, b) = self.factors(product, at);
+    fn assert_near(&self, core: TensorCore, matmul: usize, at: usize, got: f32) {
+        let (a, b) = self.factors(matmul, at);
         let terms = || a.iter().zip(&b).map(|(a, b)| f64::from(*a) * f64::from(*b));
-        let start = if product == 2 { f64::from(self.dweight[at]) } else { 0.0 };
+        let start = if matmul == 2 { f64::from(self.dweight[at]) } else { 0.0 };
         let exact = start + terms().sum::<f64>();
         let sum_abs = start.abs() + terms().map(f64::abs).sum::<f64>();
         let groups = terms().count().div_ceil(core.group()) as f64;
         let cuts = (core.group() + 1) as f64
             * 0.5f64.powi(core.fraction_bits().map_or(24, |bits| bits as i32))
             + 0.5f64.powi(23);
-        let rounding = if product == 2 { 0.5f64.powi(24) } else { 0.5f64.powi(8) };
+        let rounding = if matmul == 2 { 0.5f64.powi(24) } else { 0.5f64.powi(8) };
         let bound = (1.01 * groups * cuts + rounding) * sum_abs + groups * 1e-36;
         let off = (f64::from(got) - exact).abs();
-        let place = format!("{}, {core:?}, {:?} [{at}]", NAMES[product], self.extents);
+        let place = format!("{}, {core:?}, {:?} [{at}]", NAMES[matmul], self.extents);
         assert!(off <= bound, "{place}: {got:e}, not {exact:e}: off by {off:e} of {bound:e}");
     }
 }
 
 #[test]
-fn products_keep_the_contract() {
+fn matmuls_keep_the_contract() {
     for (i, &extents) in EXTENTS.iter().enumerate() {
         let inputs = Inputs::<bf16>::new(extents, 1e3);
         let start = if i % 2 == 0 { AccumulatorInit::Existing } else { AccumulatorInit::Zero };
@@ -80,12 +80,12 @@ fn products_keep_the_contract() {
             let want = inputs.all_naive(core, start);
             each_tensor_core_cpu(|cpu, name| {
                 let got = inputs.run(cpu, Precision::Tc(core), start);
-                assert_products(&format!("{extents:?}, {core:?}, {name}"), &got, &want);
+                assert_outputs(&format!("{extents:?}, {core:?}, {name}"), &got, &want);
             });
             let existing = inputs.all_naive(core, AccumulatorInit::Existing);
-            for (product, got) in existing.iter().enumerate() {
+            for (matmul, got) in existing.iter().enumerate() {
                 for (at, &got) in got.iter().enumerate() {
-                    inputs.assert_near(core, product, at, got);
+                    inputs.assert_near(core, matmul, at, got);
                 }
             }
         }
@@ -110,32 +110,32 @@ fn wide_exponents_keep_it() {
             let want = inputs.all_naive(core, AccumulatorInit::Zero);
             each_tensor_core_cpu(|cpu, name| {
                 let got = inputs.run(cpu, Precision::Tc(core), AccumulatorInit::Zero);
-                assert_products(&format!("{low:e}..{high:e}, {core:?}, {name}"), &got, &want);
+                assert_outputs(&format!("{low:e}..{high:e}, {core:?}, {name}"), &got, &want);
             });
         }
     }
 }
 
 #[test]
-fn products_larger_than_any_block_keep_it() {
+fn matmuls_larger_than_any_block_keep_it() {
     for (&extents, core) in LARGE.iter().flat_map(|e| CORES.map(|core| (e, core))) {
         let inputs = Inputs::<bf16>::new(extents, 10.0);
-        let mut first: Option<Products> = None;
+        let mut first: Option<Outputs> = None;
         for level in SimdLevel::available().into_iter().chain(emulated_amx()) {
             for threads in [1, 3] {
                 let cpu = Cpu::new(level, threads).unwrap();
                 let got = inputs.run(&cpu, Precision::Tc(core), AccumulatorInit::Existing);
                 let name = format!("{extents:?}, {core:?}, {level}, {threads} threads");
                 match &first {
-                    Some(first) => assert_products(&name, &got, first),
+                    Some(first) => assert_outputs(&name, &got, first),
                     None => first = Some(got),
                 }
             }
         }
-        for (product, got) in first.iter().flatten().enumerate() {
+        for (matmul, got) in first.iter().flatten().enumerate() {
             for at in (0..got.len()).step_by(got.len() / 199).chain([got.len() - 1]) {
-                let want = inputs.naive(core, AccumulatorInit::Existing, product, at);
-                let place = format!("{}, {extents:?}, {core:?} [{at}]", NAMES[product]);
+                let want = inputs.naive(core, AccumulatorInit::Existing, matmul, at);
+                let place = format!("{}, {extents:?}, {core:?} [{at}]", NAMES[matmul]);
                 assert_bits(&place, &got[at..=at], &[want]);
             }
         }
@@ -150,9 +150,9 @@ fn wide_outputs_keep_it() {
     let run =
         |level, threads| inputs.run(&Cpu::new(level, threads).unwrap(), Precision::Tc(core), start);
     let one = run(SimdLevel::best(), 1);
-    assert_products("one thread and three", &one, &run(SimdLevel::best(), 3));
+    assert_outputs("one thread and three", &one, &run(SimdLevel::best(), 3));
     if let Some(level) = emulated_amx() {
-        assert_products("emulated AMX", &one, &run(level, 3));
+        assert_outputs("emulated AMX", &one, &run(level, 3));
     }
     for at in (0..one[0].len()).step_by(100_003) {
         assert_bits("forward", &one[0][at..=at], &[inputs.naive(core, start, 0, at)]);
@@ -170,9 +170,9 @@ fn special_values_keep_it() {
             let want = inputs.all_naive(core, AccumulatorInit::Existing);
             each_tensor_core_cpu(|cpu, name| {
                 let got = inputs.run(cpu, Precision::Tc(core), AccumulatorInit::Existing);
-                assert_products(&format!("{special}, {core:?}, {name}"), &got, &want);
+                assert_outputs(&format!("{special}, {core:?}, {name}"), &got, &want);
             });
-            let shows = want.iter().all(|product| product.iter().any(|x| x.is_nan()));
+            let shows = want.iter().all(|matmul| matmul.iter().any(|x| x.is_nan()));
             assert!(shows || !special.is_nan(), "{special} does not change the result, {core:?}");
         }
     }
@@ -197,24 +197,24 @@ fn cores_differ() {
 /// Emulated instructions show that the kernels use AMX where it is.
 #[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
 #[test]
-fn products_use_amx() {
+fn matmuls_use_amx() {
     let Some(level) = emulated_amx() else { return };
-    let before = crate::amx_emulator::products();
+    let before = crate::amx_emulator::matmuls();
     let inputs = Inputs::<bf16>::new([64, 32, 32], 1.0);
     let precision = Precision::Tc(TensorCore::Amx);
     let cpu = Cpu::new(level, 1).unwrap();
     inputs.run(&cpu, precision, AccumulatorInit::Zero);
     // Other tests run at the same time.
-    let products = crate::amx_emulator::products();
-    assert!(products - before >= 3 * 2 * 4, "three products of tiles");
+    let matmuls = crate::amx_emulator::matmuls();
+    assert!(matmuls - before >= 3 * 2 * 4, "three products of tiles");
     assert!(
-        cpu.peak_flops(precision) > 0.0 && crate::amx_emulator::products() > products,
+        cpu.peak_flops(precision) > 0.0 && crate::amx_emulator::matmuls() > matmuls,
         "the peak"
     );
 }
 
 #[test]
-fn other_types_are_refused() {
+fn other_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (x, mut out) = (paint(12, 7), nans(6));
     let precision = Precision::Tc(TensorCore::Hopper);

@@ -11,15 +11,15 @@ impl Cuda {
     /// kernels that use it can exceed this value.
     pub(super) fn measure_multiply_adds(&self, precision: Precision) -> Result<f64, OpError> {
         const OP: &str = "measure_flops";
-        let products = matches!(precision, Precision::Tc(_));
+        let mma = matches!(precision, Precision::Tc(_));
         self.with_scratch(OP, BLOCKS * size_of::<f32>(), |out| {
             let mut turns = 1;
             loop {
                 let launch = &mut || {
-                    let kernel = if products { "ceiling_mma" } else { "ceiling_fma" };
+                    let kernel = if mma { "ceiling_mma" } else { "ceiling_fma" };
                     let call = self.kernel(OP, kernel).grid([BLOCKS, 1, 1]).block([THREADS, 1, 1]);
                     let call = call.pointer(out).extent(turns);
-                    if products {
+                    if mma {
                         call.arg(Arg::U32(TWO_QUARTERS)).launch()
                     } else {
                         call.f32(0.5).f32(1.0).launch()
@@ -27,7 +27,7 @@ impl Cuda {
                 };
                 let took = self.time(launch)?;
                 if took >= ENOUGH || turns >= MOST_TURNS {
-                    let each = if products { MMA_FLOPS / 32 } else { 2 };
+                    let each = if mma { MMA_FLOPS / 32 } else { 2 };
                     let flops = BLOCKS * THREADS * CHAINS * each * turns;
                     return Ok(flops as f64 / took.as_secs_f64());
                 }

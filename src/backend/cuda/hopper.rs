@@ -31,15 +31,15 @@ struct Maps {
 }
 
 impl Cuda {
-    /// Tensor maps for `product`, if the kernel with warpgroups should be used.
+    /// Tensor maps for `gemm`, if the kernel with warpgroups should be used.
     pub(super) fn wgmma_maps(
         &self,
         op: &'static str,
         layout: Layout,
-        product: &Gemm,
+        gemm: &Gemm,
     ) -> Result<Option<DeviceAddress>, OpError> {
         if self.passes_probe(op, layout as usize, || self.probe(op, layout))? {
-            self.tensor_maps(op, &product.operands())
+            self.tensor_maps(op, &gemm.operands())
         } else {
             Ok(None)
         }
@@ -125,7 +125,7 @@ impl Cuda {
             Ok(buffer)
         };
         let (a, b) = (operand(m * k, 1)?, operand(n * k, 2)?);
-        let product = |out| Gemm {
+        let gemm = |out| Gemm {
             out,
             a: a.address(),
             b: b.address(),
@@ -133,8 +133,7 @@ impl Cuda {
             layout,
             start: AccumulatorInit::Zero,
         };
-        let Some(maps) = self.tensor_maps(op, &product(DeviceAddress::default()).operands())?
-        else {
+        let Some(maps) = self.tensor_maps(op, &gemm(DeviceAddress::default()).operands())? else {
             return Ok(None);
         };
         let bytes = m * n * if layout == Layout::BackwardWeight { 4 } else { 2 };
@@ -142,8 +141,8 @@ impl Cuda {
         for (warp_groups, result) in results.iter_mut().enumerate() {
             let out = memory(bytes)?;
             match warp_groups {
-                0 => product(out.address()).run_mma(self, op, true)?,
-                _ => product(out.address()).run_wgmma(self, op, maps)?,
+                0 => gemm(out.address()).run_mma(self, op, true)?,
+                _ => gemm(out.address()).run_wgmma(self, op, maps)?,
             }
             self.device.read(result, out.address()).map_err(failed)?;
         }

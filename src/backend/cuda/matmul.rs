@@ -14,7 +14,7 @@ impl Kernel for Cuda {
     fn matmul_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
         let t = args.precision.activation_dtype();
         let (n, i, o) = (args.inp.shape()[0], args.inp.shape()[1], args.weight.shape()[0]);
-        let product = Gemm {
+        let gemm = Gemm {
             out: self.tensor_address_mut("matmul::forward out", &mut args.out, t)?,
             a: self.tensor_address("matmul::forward inp", args.inp, t)?,
             b: self.tensor_address("matmul::forward weight", args.weight, t)?,
@@ -22,13 +22,13 @@ impl Kernel for Cuda {
             layout: Layout::Forward,
             start: AccumulatorInit::Zero,
         };
-        product.run(self, "matmul::forward", args.precision)
+        gemm.run(self, "matmul::forward", args.precision)
     }
 
     fn matmul_backward_input(&self, mut args: BackwardInput<'_>) -> Result<(), OpError> {
         let t = args.precision.activation_dtype();
         let (n, o, i) = (args.dout.shape()[0], args.dout.shape()[1], args.weight.shape()[1]);
-        let product = Gemm {
+        let gemm = Gemm {
             out: self.tensor_address_mut("matmul::backward_input dinp", &mut args.dinp, t)?,
             a: self.tensor_address("matmul::backward_input dout", args.dout, t)?,
             b: self.tensor_address("matmul::backward_input weight", args.weight, t)?,
@@ -36,13 +36,13 @@ impl Kernel for Cuda {
             layout: Layout::BackwardInput,
             start: AccumulatorInit::Zero,
         };
-        product.run(self, "matmul::backward_input", args.precision)
+        gemm.run(self, "matmul::backward_input", args.precision)
     }
 
     fn matmul_backward_weight(&self, mut args: BackwardWeight<'_>) -> Result<(), OpError> {
         let t = args.precision.activation_dtype();
         let (n, o, i) = (args.dout.shape()[0], args.dout.shape()[1], args.inp.shape()[1]);
-        let product = Gemm {
+        let gemm = Gemm {
             out: self.tensor_address_mut(
                 "matmul::backward_weight dweight",
                 &mut args.dweight,
@@ -54,7 +54,7 @@ impl Kernel for Cuda {
             layout: Layout::BackwardWeight,
             start: args.start,
         };
-        product.run(self, "matmul::backward_weight", args.precision)
+        gemm.run(self, "matmul::backward_weight", args.precision)
     }
 }
 

@@ -143,13 +143,13 @@ impl Kernels for Cuda {
     /// NVIDIA's numbers for the SXM versions, without sparsity (data sheets of A100, H100, H200 and
     /// B200). NaN for other GPUs.
     fn peak_flops(&self, precision: Precision) -> f64 {
-        let (products, fmas) = match self.device.compute_capability() {
+        let (mma, fmas) = match self.device.compute_capability() {
             (8, 0) => (312e12, 19.5e12),
             (9, 0) => (989.4e12, 66.9e12),
             (10, 0) => (2250e12, 75e12),
             _ => (f64::NAN, f64::NAN),
         };
-        if matches!(precision, Precision::Tc(_)) { products } else { fmas }
+        if matches!(precision, Precision::Tc(_)) { mma } else { fmas }
     }
 
     fn decisions(&self) -> Vec<String> {

@@ -171,7 +171,7 @@ fn a_failure_of_the_link_ends_the_group() {
 }
 
 #[test]
-fn own_mistakes_are_refused_and_the_group_lives_on() {
+fn own_mistakes_are_rejected_and_the_group_lives_on() {
     on_devices(2, |rank| {
         let after = rank.devices.record_event().unwrap();
         let mut data = rank.upload(&[1.0f32; 64]);
@@ -192,7 +192,7 @@ fn own_mistakes_are_refused_and_the_group_lives_on() {
 }
 
 #[test]
-fn numbers_of_ranks_that_make_no_tree_are_refused() {
+fn numbers_of_ranks_that_make_no_tree_are_rejected() {
     std::thread::scope(|scope| {
         for comm in thread_ranks(3) {
             scope.spawn(move || {

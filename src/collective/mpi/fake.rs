@@ -206,7 +206,7 @@ fn lengths_that_differ_are_errors() {
 }
 
 #[test]
-fn the_librarys_words_come_back_and_the_owner_goes_on() {
+fn the_librarys_words_come_back_and_the_owner_continues() {
     let world = Arc::default();
     let (a, b) = (Rank::start(&world, 0, Some("no route")), Rank::start(&world, 1, None));
     let error = a.send(1, &[1; 20]).wait(LONG).unwrap_err().to_string();

@@ -84,7 +84,7 @@ fn who_is_never_ready_is_not_waited_for() {
 }
 
 #[test]
-fn a_refused_send_ends_its_group_and_tells_why() {
+fn a_rejected_send_ends_its_group_and_reports_why() {
     let communicator = alone(Behavior::SendFails).unwrap();
     let gpu = fake_gpu(vec![0; 64], "0");
     let exchange = SendRecv { peer: 0, sends: &[span(0, 4)], receives: &[] };
@@ -150,7 +150,7 @@ fn two_ranks_on_one_gpu_are_told_what_to_set() {
 }
 
 #[test]
-fn an_old_library_is_refused() {
+fn an_old_library_is_rejected() {
     unsafe extern "C" fn old(version: *mut std::ffi::c_int) -> std::ffi::c_int {
         // SAFETY: the caller's result.
         unsafe { *version = 21_701 };
@@ -163,7 +163,7 @@ fn an_old_library_is_refused() {
 
 /// Where there is a real NCCL its functions are found, and say what they do.
 #[test]
-fn the_library_that_is_here_answers() {
+fn the_installed_library_responds() {
     let library = match super::probe() {
         Ok(library) => library,
         Err(why) => return println!("SKIPPED LOUDLY: no NCCL was asked. {why}"),

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_is_refused_without_allocating_what_it_says() {
+    fn garbage_is_rejected_without_allocating_what_it_says() {
         let hello = Hello { token: [7; 16], rank: 3, ranks: 4, addresses: String::new() };
         let bytes_of = |change: fn(&mut Vec<u8>)| {
             let mut bytes = start();

@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_of_other_jobs_versions_and_sizes_are_refused() {
+    fn headers_of_other_jobs_versions_and_sizes_are_rejected() {
         let mut good = [0; HEADER_BYTES];
         good[0..4].copy_from_slice(MAGIC);
         good[4] = 1;

@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_another_job_is_refused_by_every_rank() {
+    fn a_file_of_another_job_is_rejected_by_every_rank() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("meet");
         of_job("1").publish(&path, &[1; 16], addresses()).unwrap();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_no_rendezvous_are_refused() {
+    fn files_that_are_no_rendezvous_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("meet");
         let cases = [

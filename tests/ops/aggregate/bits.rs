@@ -101,7 +101,7 @@ fn shards_do_not_show() {
 }
 
 #[test]
-fn a_resumed_rule_goes_on_to_the_bit() {
+fn a_resumed_rule_continues_to_the_bit() {
     let layout = Layout::new([("a", CHUNK + 7)]);
     let vectors = dense(&layout, &honest(&layout, 7, 3));
     let inputs = inputs(&vectors);

@@ -17,7 +17,7 @@ fn sparse(elements: usize, exponent: i32, entries: &[(u16, i32)]) -> Vector {
 
 /// n = 7, f = 2. Element 0 has two voters, element 1 four, element 2 five, element 3 all.
 #[test]
-fn an_element_needs_more_voters_than_liars_can_sway() {
+fn an_element_needs_more_voters_than_attackers_can_sway() {
     let layout = Layout::new([("a", 5)]);
     let vectors: Vec<Vector> = (0..7)
         .map(|i| {
@@ -43,7 +43,7 @@ fn an_element_needs_more_voters_than_liars_can_sway() {
 
 /// Only attackers vote for an element. Whatever they send, it stays zero.
 #[test]
-fn liars_alone_never_set_an_element() {
+fn attackers_alone_never_set_an_element() {
     let layout = Layout::new([("a", CHUNK)]);
     for (n, f) in [(3, 1), (5, 2), (16, 5), (16, 7)] {
         for rule in [Rule::Median, Rule::TrimmedMean] {
@@ -68,7 +68,7 @@ fn liars_alone_never_set_an_element() {
 
 /// Without attackers, the trimmed mean of sparse updates is their mean.
 #[test]
-fn without_liars_sparse_updates_have_their_mean() {
+fn without_attackers_sparse_updates_have_their_mean() {
     let layout = Layout::new([("a", CHUNK + 50)]);
     let vectors: Vec<Vector> =
         honest(&layout, 6, 77).iter().map(|v| Vector::top_k(&layout, v, 300)).collect();

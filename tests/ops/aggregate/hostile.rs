@@ -194,7 +194,8 @@ proptest! {
                     }
                 }
                 let bare = config.clip == Clip::None && config.mix == Mix::None;
-                prop_assert!(!(bare && config.rule == Rule::Mean) || out.iter().all(|x| !x.is_nan()));
+                let bare_mean = bare && config.rule == Rule::Mean;
+                prop_assert!(!bare_mean || out.iter().all(|x| !x.is_nan()));
             }
         }
     }

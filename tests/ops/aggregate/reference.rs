@@ -242,7 +242,7 @@ fn trust_is_an_average_of_cosines_and_its_sum_as_long_as_the_median() {
 
 /// Without attackers, all rules that average give the mean of the (clipped) updates.
 #[test]
-fn without_liars_the_default_is_the_mean() {
+fn without_attackers_the_default_is_the_mean() {
     let layout = Layout::new([("a", 400)]);
     let vectors = dense(&layout, &honest(&layout, 8, 5));
     let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();

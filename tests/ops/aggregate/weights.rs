@@ -105,14 +105,14 @@ fn only_proportions_count_and_equal_weights_are_none() {
 
 /// Many small identities with less than a third of the weight do not own the model.
 #[test]
-fn a_crowd_of_small_liars_weighs_little() {
+fn a_crowd_of_small_attackers_weighs_little() {
     let layout = Layout::new([("a", 60)]);
     let values = honest(&layout, 5, 400);
     let centre = mean(&values.iter().collect::<Vec<_>>());
     let spread = values.iter().map(|v| distance(v, &centre)).fold(0.0, f64::max);
-    let lie: Vec<f64> = centre.iter().map(|x| -3.0 * x).collect();
+    let attack: Vec<f64> = centre.iter().map(|x| -3.0 * x).collect();
     let mut vectors = dense(&layout, &values);
-    vectors.extend((0..40).map(|i| Vector::dense(&layout, &lie, i % 3)));
+    vectors.extend((0..40).map(|i| Vector::dense(&layout, &attack, i % 3)));
     let mut weights = vec![1000; 5];
     weights.extend([50; 40]);
     for config in configs().iter().filter(|config| config.rule != Rule::Mean) {

@@ -117,7 +117,7 @@ impl<'a> AttentionParams<'a> {
             self.load_queries(&layout, (sequence, head), &mut queries);
             let sums = dk.chunks_exact_mut(d * LANES).zip(dv.chunks_exact_mut(d * LANES));
             for (block, (dk, dv)) in sums.enumerate() {
-                self.block(&layout, (&keys, block), &queries, Gradients { dq, dk, dv }, tiles);
+                self.block(&layout, &keys, block, &queries, Gradients { dq, dk, dv }, tiles);
             }
             write(head, dq);
         }
@@ -178,7 +178,8 @@ impl<'a> AttentionParams<'a> {
     fn block(
         &self,
         layout: &Layout,
-        (keys, block): (&Keys<'_>, usize),
+        keys: &Keys<'_>,
+        block: usize,
         queries: &Queries<'_>,
         Gradients { dq, dk, dv }: Gradients<'_>,
         tiles: &mut [f32],
@@ -215,8 +216,8 @@ impl<'a> AttentionParams<'a> {
                 let (a, lanes) = (Left::rows(packed, LANES), LANES.min(d - column));
                 let b = &keys.k_elements
                     [panel * layout.elements.stride + kind.words(first_key) * LANES..];
-                let product = Gemm { rows, lanes, k, a, b, out_stride: w, load: block > 0 };
-                product.run(kind, &mut dq[first * w + column..]);
+                let gemm = Gemm { rows, lanes, k, a, b, out_stride: w, load: block > 0 };
+                gemm.run(kind, &mut dq[first * w + column..]);
             }
         }
     }

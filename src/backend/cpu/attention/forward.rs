@@ -132,7 +132,7 @@ impl AttentionParams {
                 }
                 Operand::lines_by_k(rows, [heads * queries, d], w).pack_panels(kind, q, q_layout);
                 let block = Block { first: self.first_position + first, queries, heads };
-                let softmax = &self.block(&keys, q, o, (s, p), block);
+                let softmax = &self.block(&keys, q, o, s, p, block);
                 let lse = at_level!(self.level, finish(
                     o: &[f32], softmax: &Softmax, rows: &mut [f32]
                 ) -> [f32; LANES]);
@@ -155,7 +155,8 @@ impl AttentionParams {
         &Keys { kind, k, k_stride, v }: &Keys<'_>,
         q: &[f32],
         o: &mut [f32],
-        (s, p): (&mut [f32], &mut [f32]),
+        s: &mut [f32],
+        p: &mut [f32],
         Block { first, queries, heads }: Block,
     ) -> Softmax {
         let (level, d) = (self.level, self.extents.head_dim);

@@ -49,25 +49,25 @@ impl Gemm<'_> {
         if self.rows == 0 || self.k == 0 {
             return;
         }
-        let (product, last, words) = (self, self.rows - 1, kind.words(self.k));
+        let (gemm, last, words) = (self, self.rows - 1, kind.words(self.k));
         let Left { words: a, row_stride, k_stride } = self.a;
         assert!(a.len() > last * row_stride + (words - 1) * k_stride, "left factor");
         assert!(self.b.len() >= words * LANES && self.lanes <= LANES, "right factor");
         assert!(out.len() >= last * self.out_stride + LANES, "output");
-        with_chain!(kind, all_rows(product: &Gemm<'_>, words: usize, out: &mut [f32]));
+        with_chain!(kind, all_rows(gemm: &Gemm<'_>, words: usize, out: &mut [f32]));
     }
 }
 
 /// # Safety
 /// The requirements of `C`; extents as `Gemm::run` checks.
 #[inline(always)]
-unsafe fn all_rows<C: Chain>(product: &Gemm<'_>, words: usize, out: &mut [f32]) {
-    let Gemm { a, out_stride: stride, load, .. } = *product;
+unsafe fn all_rows<C: Chain>(gemm: &Gemm<'_>, words: usize, out: &mut [f32]) {
+    let Gemm { a, out_stride: stride, load, .. } = *gemm;
     let columns = 2 * C::V::LEN;
-    for lane in (0..product.lanes).step_by(columns) {
+    for lane in (0..gemm.lanes).step_by(columns) {
         let mut row = 0;
-        while row < product.rows {
-            let rows = match (C::V::LEN, product.rows - row) {
+        while row < gemm.rows {
+            let rows = match (C::V::LEN, gemm.rows - row) {
                 (16, 8..) => 8,
                 // Two FMA units with a latency of five cycles need ten chains. But 8 rows are twice 4.
                 (8, 6 | 7 | 9..) => 6,
@@ -79,7 +79,7 @@ unsafe fn all_rows<C: Chain>(product: &Gemm<'_>, words: usize, out: &mut [f32]) 
                 a: a.words[row * a.row_stride..].as_ptr(),
                 a_row: a.row_stride,
                 a_k: a.k_stride,
-                b: product.b[lane..].as_ptr(),
+                b: gemm.b[lane..].as_ptr(),
                 b_k: LANES,
             };
             let at = out[row * stride + lane..].as_mut_ptr();

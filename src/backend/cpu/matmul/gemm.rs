@@ -116,7 +116,7 @@ impl Gemm<'_> {
                 };
                 let block = &Block {
                     next,
-                    product: self,
+                    gemm: self,
                     a,
                     b,
                     panel_stride: panels.stride,
@@ -133,7 +133,7 @@ impl Gemm<'_> {
 
 /// Packed parts of both operands.
 struct Block<'a> {
-    product: &'a Gemm<'a>,
+    gemm: &'a Gemm<'a>,
     /// Rows of [`ROW`] words if k is adjacent in the source, else a panel with space for so many words for each tile.
     a: &'a [f32],
     /// A panel for each tile.
@@ -153,8 +153,8 @@ struct Block<'a> {
 #[inline(always)]
 unsafe fn multiply<C: Chain>(block: &Block<'_>, out: &SharedMatrix<'_>) {
     let [height, width] = const { tile_extents(C::V::LEN) };
-    let Block { product, columns, words, load, .. } = block;
-    let (stride, is_triangle) = (out.width(), product.is_symmetric());
+    let Block { gemm, columns, words, load, .. } = block;
+    let (stride, is_triangle) = (out.width(), gemm.is_symmetric());
     let next = &mut { block.next };
     for (i, row) in block.rows.clone().step_by(height).enumerate() {
         let rows = height.min(block.rows.end - row);
@@ -184,7 +184,7 @@ unsafe fn multiply<C: Chain>(block: &Block<'_>, out: &SharedMatrix<'_>) {
                     }
                 }
                 // Each branch has its strides as constants.
-                if product.a.k_is_adjacent() {
+                if gemm.a.k_is_adjacent() {
                     any_tile::<C>(factors(&block.a[i * height * ROW..], ROW, 1), out, next);
                 } else {
                     let a = &block.a[i * PanelLayout::new(height, ROW).stride..];

@@ -45,8 +45,8 @@ impl Kernel for super::Cpu {
         let a = lines_by_k("matmul::forward inp", args.inp)?;
         let b = RightFactor::Plain(lines_by_k("matmul::forward weight", args.weight)?);
         let out = host_slice_mut("matmul::forward out", args.out)?;
-        let product = Gemm { a, b, precision: args.precision, start: AccumulatorInit::Zero };
-        self.run(|| product.run(self.level(), out));
+        let gemm = Gemm { a, b, precision: args.precision, start: AccumulatorInit::Zero };
+        self.run(|| gemm.run(self.level(), out));
         Ok(())
     }
 
@@ -99,8 +99,8 @@ impl Kernel for super::Cpu {
         }
         let a = Operand::lines_by_k(inp, [out.len() / outer, inner], inner);
         let b = RightFactor::Packed(panels);
-        let product = Gemm { a, b, precision, start: AccumulatorInit::Zero };
-        self.run(|| product.run(self.level(), out));
+        let gemm = Gemm { a, b, precision, start: AccumulatorInit::Zero };
+        self.run(|| gemm.run(self.level(), out));
         Ok(())
     }
 
@@ -112,8 +112,8 @@ impl Kernel for super::Cpu {
         let b = lines_by_k("matmul::backward_input weight", args.weight)?;
         let b = RightFactor::Plain(b.transposed());
         let out = host_slice_mut("matmul::backward_input dinp", args.dinp)?;
-        let product = Gemm { a, b, precision: args.precision, start: AccumulatorInit::Zero };
-        self.run(|| product.run(self.level(), out));
+        let gemm = Gemm { a, b, precision: args.precision, start: AccumulatorInit::Zero };
+        self.run(|| gemm.run(self.level(), out));
         Ok(())
     }
 
@@ -125,8 +125,8 @@ impl Kernel for super::Cpu {
         let b =
             RightFactor::Plain(lines_by_k("matmul::backward_weight inp", args.inp)?.transposed());
         let out = host_slice_mut("matmul::backward_weight dweight", args.dweight)?;
-        let product = Gemm { a, b, precision: args.precision, start: args.start };
-        self.run(|| product.run(self.level(), out));
+        let gemm = Gemm { a, b, precision: args.precision, start: args.start };
+        self.run(|| gemm.run(self.level(), out));
         Ok(())
     }
 }

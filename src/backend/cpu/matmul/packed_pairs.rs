@@ -28,7 +28,7 @@ pub(super) fn multiply_rows(
     Operand::lines_by_k(inp, [out.rows(), k], k).pack_rows(ChainKind::Pairs(token), rows, stride);
     weight.for_each_task(|words, first| {
         // SAFETY: the token proves that the features are available, and tasks have different columns.
-        unsafe { multiply((rows, stride), words.chunks_exact(depth * WIDTH), first, out) }
+        unsafe { multiply(rows, stride, words.chunks_exact(depth * WIDTH), first, out) }
     });
 }
 
@@ -37,7 +37,8 @@ pub(super) fn multiply_rows(
 /// a panel.
 #[target_feature(enable = "avx2,fma,avx512f,avx512bw,avx512dq,avx512vl,avx512bf16")]
 unsafe fn multiply(
-    (rows, a_row): (&[f32], usize),
+    rows: &[f32],
+    a_row: usize,
     panels: std::slice::ChunksExact<'_, u32>,
     first: usize,
     out: &SharedMatrix<'_>,

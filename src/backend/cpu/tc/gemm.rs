@@ -75,7 +75,7 @@ pub(super) struct Gemm<'a> {
 
 /// Some packed rows of the left operand.
 struct Rows<'a> {
-    product: &'a Gemm<'a>,
+    gemm: &'a Gemm<'a>,
     first: usize,
     count: usize,
     /// `(blocks, count, DEPTH)`.
@@ -115,8 +115,8 @@ impl Gemm<'_> {
             let (data, rest) = scratch.elements().split_at_mut(blocks * count * DEPTH);
             let (fields, rest) = words(rest).split_at_mut(blocks * count * DEPTH);
             let largest = &mut rest[..blocks * count];
-            self.pack_rows(level, (first, count), (data, fields, largest));
-            let rows = Rows { product: self, first, count, data, fields, largest };
+            self.pack_rows(level, (first, count), data, fields, largest);
+            let rows = Rows { gemm: self, first, count, data, fields, largest };
             let panels = n.div_ceil(width);
             let tasks = panels.min(TASKS_PER_THREAD * rayon::current_num_threads());
             // Rows are divided only if there are few columns, because each part packs the panels
@@ -138,7 +138,9 @@ impl Gemm<'_> {
         &self,
         level: SimdLevel,
         (first, count): (usize, usize),
-        (data, fields, largest): (&mut [f32], &mut [u32], &mut [u32]),
+        data: &mut [f32],
+        fields: &mut [u32],
+        largest: &mut [u32],
     ) {
         let some = count.div_ceil(4 * rayon::current_num_threads()).next_multiple_of(MIN_ROWS);
         let blocks = data.par_chunks_mut(count * DEPTH).zip(fields.par_chunks_mut(count * DEPTH));
@@ -147,10 +149,10 @@ impl Gemm<'_> {
             let parts = data.par_chunks_mut(some * DEPTH).zip(fields.par_chunks_mut(some * DEPTH));
             let parts = parts.zip(largest.par_chunks_mut(some)).enumerate();
             parts.for_each(|(i, ((data, fields), largest))| {
-                let (product, row, k) = (self, first + i * some, block * DEPTH);
+                let (gemm, row, k) = (self, first + i * some, block * DEPTH);
                 let encoding = Encoding::new(self.core, level);
                 at_level!(level, pack_left(
-                    product: &Gemm<'_>,
+                    gemm: &Gemm<'_>,
                     encoding: Encoding,
                     row: usize,
                     k: usize,
@@ -188,7 +190,7 @@ impl Rows<'_> {
         let this = self;
         for first in panels.clone().step_by(at_once) {
             let panels = first..panels.end.min(first + at_once);
-            for block in 0..self.product.k.div_ceil(DEPTH).max(1) {
+            for block in 0..self.gemm.k.div_ceil(DEPTH).max(1) {
                 for (i, sums) in panels.clone().zip(sums.chunks_exact_mut(size)) {
                     let (at, rows) = ((block, i), rows.clone());
                     at_level!(level, multiply_block(
@@ -226,14 +228,14 @@ unsafe fn multiply_block<V: TensorCoreLanes>(
     sums: &mut [f32],
     out: &Output<'_>,
 ) {
-    let Rows { product, count, .. } = rows;
+    let Rows { gemm, count, .. } = rows;
     let width = 2 * V::LEN;
     let columns = width.min(out.extents().1 - index * width);
-    let (_, k) = product.block(block * DEPTH);
+    let (_, k) = gemm.block(block * DEPTH);
     // SAFETY: as this function.
     let largest = unsafe {
-        pack_panel::<V>(product, (index * width, columns), block * DEPTH, panel.data);
-        Encoding::new(product.core, level).panel::<V>(
+        pack_panel::<V>(gemm, (index * width, columns), block * DEPTH, panel.data);
+        Encoding::new(gemm.core, level).panel::<V>(
             panel.data.as_ptr(),
             panel.fields.as_mut_ptr(),
             k,
@@ -247,7 +249,7 @@ unsafe fn multiply_block<V: TensorCoreLanes>(
         largest: &rows.largest[block * count..][range],
     };
     let right = Right { data: panel.data, fields: panel.fields, largest };
-    Chains { core: product.core, left, right, k, load: block > 0 }.run(level, sums, width);
+    Chains { core: gemm.core, left, right, k, load: block > 0 }.run(level, sums, width);
 }
 
 /// Writes the sums `(rows, 2·LEN)` of a panel.
@@ -286,7 +288,7 @@ unsafe fn write<V: Lanes>(
 /// `V`'s instruction set is available.
 #[inline(always)]
 unsafe fn pack_left<V: TensorCoreLanes>(
-    product: &Gemm<'_>,
+    gemm: &Gemm<'_>,
     encoding: Encoding,
     row: usize,
     k: usize,
@@ -294,8 +296,8 @@ unsafe fn pack_left<V: TensorCoreLanes>(
     fields: &mut [u32],
     largest: &mut [u32],
 ) {
-    let (count, padded) = product.block(k);
-    let Operand { data: source, row_stride, k_stride } = product.a;
+    let (count, padded) = gemm.block(k);
+    let Operand { data: source, row_stride, k_stride } = gemm.a;
     let rows = largest.len();
     let last = (row + rows - 1) * row_stride + (k + count).saturating_sub(1) * k_stride;
     assert!(count == 0 || last < source.len(), "left factor");
@@ -326,14 +328,14 @@ unsafe fn pack_left<V: TensorCoreLanes>(
 /// `V`'s instruction set is available.
 #[inline(always)]
 unsafe fn pack_panel<V: Lanes>(
-    product: &Gemm<'_>,
+    gemm: &Gemm<'_>,
     (first, columns): (usize, usize),
     k: usize,
     panel: &mut [f32],
 ) {
-    let (count, padded) = product.block(k);
+    let (count, padded) = gemm.block(k);
     let width = 2 * V::LEN;
-    let Operand { data: source, row_stride, k_stride } = product.b;
+    let Operand { data: source, row_stride, k_stride } = gemm.b;
     let last = (first + columns - 1) * row_stride + (k + count).saturating_sub(1) * k_stride;
     assert!(count == 0 || last < source.len(), "right factor");
     assert!(panel.len() >= padded * width, "panel");

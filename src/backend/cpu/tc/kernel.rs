@@ -294,10 +294,12 @@ unsafe fn redo_in_integers<V: TensorCoreLanes>(
         let b = std::slice::from_raw_parts(b, (core.group() - 1) * 2 * V::LEN + V::LEN);
         sum_in_integers(
             core,
-            (&c, &mut sums),
+            &c,
+            &mut sums,
             lanes & ((1u64 << V::LEN) - 1) as u32,
             a,
-            (b, 2 * V::LEN),
+            b,
+            2 * V::LEN,
         );
         V::load(sums.as_ptr())
     }
@@ -309,10 +311,12 @@ unsafe fn redo_in_integers<V: TensorCoreLanes>(
 #[inline(never)]
 fn sum_in_integers(
     core: TensorCore,
-    (c, sums): (&[f32; 16], &mut [f32; 16]),
+    c: &[f32; 16],
+    sums: &mut [f32; 16],
     lanes: u32,
     a: &[f32],
-    (b, stride): (&[f32], usize),
+    b: &[f32],
+    stride: usize,
 ) {
     // No nonzero product and no accumulator give +0. This is the usual reason for this function.
     let mut nonzero = [0u32; 16];

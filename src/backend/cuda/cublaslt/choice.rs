@@ -114,19 +114,19 @@ impl Plans {
 }
 
 impl Cuda {
-    /// The call of cuBLASLt for `product`, if it should be used. All operands consist of whole,
+    /// The call of cuBLASLt for `gemm`, if it should be used. All operands consist of whole,
     /// aligned runs of 16 bytes.
     pub(in crate::backend::cuda) fn cublaslt_call(
         &self,
         op: &'static str,
-        product: &Gemm,
+        gemm: &Gemm,
     ) -> Result<Option<LibraryCall>, OpError> {
         let preference = self.launches.product;
-        if preference == GemmProvider::Ours || !product.out.0.is_multiple_of(16) {
+        if preference == GemmProvider::Ours || !gemm.out.0.is_multiple_of(16) {
             return Ok(None);
         }
         let Some(opened) = self.plans.opened(self) else { return Ok(None) };
-        let shape = GemmShape::from_gemm(product);
+        let shape = GemmShape::from_gemm(gemm);
         let mut decisions = self.plans.decisions();
         let name = shape.to_string();
         let decision = match decisions.get(&name) {
@@ -138,7 +138,7 @@ impl Cuda {
                 decision
             }
         };
-        let Gemm { out, a, b, .. } = *product;
+        let Gemm { out, a, b, .. } = *gemm;
         let addresses = [out, a, b, opened.workspace.address()];
         Ok(decision.plan(preference).map(|plan| LibraryCall { work: plan.clone(), addresses }))
     }

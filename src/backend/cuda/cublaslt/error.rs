@@ -16,10 +16,10 @@ pub enum Error {
         device: String,
     },
     /// The library has no algorithm that is allowed here.
-    #[error("no algorithm for {product}: {refused} split k or reduce between blocks")]
+    #[error("no algorithm for {matmul}: {refused} split k or reduce between blocks")]
     NoAlgorithm {
         /// The matmul.
-        product: String,
+        matmul: String,
         /// Number of algorithms with another summation order.
         refused: usize,
     },

@@ -265,7 +265,7 @@ unsafe extern "C" fn config_get(
     // SAFETY: the caller's object, which lives during this call.
     let number = unsafe { (*algorithm).0[0] };
     let kind = Kind::ALL[number as usize];
-    let answer = match attribute {
+    let response = match attribute {
         0 => number as u32,
         2 => 1 + 3 * u32::from(kind == Kind::Splits),
         3 => 2 * u32::from(kind == Kind::Reduces),
@@ -276,7 +276,7 @@ unsafe extern "C" fn config_get(
     }
     // SAFETY: the caller has space for four bytes and for their count.
     unsafe {
-        value.cast::<u32>().write_unaligned(answer);
+        value.cast::<u32>().write_unaligned(response);
         *written = 4;
     }
     SUCCESS

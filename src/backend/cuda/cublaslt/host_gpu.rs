@@ -57,7 +57,7 @@ impl HostGpu {
         self.state().log.push(line.into());
     }
 
-    fn product(&self, launch: &Launch<'_>) {
+    fn gemm(&self, launch: &Launch<'_>) {
         let word = |i: usize| launch.args[i].word() as usize;
         let [m, n, k] = [word(3), word(4), word(5)];
         let precision = Precision::Tc(TensorCore::Hopper);
@@ -144,7 +144,7 @@ impl CudaDevice for HostGpu {
         self.note(launch.kernel);
         match launch.kernel {
             "digest_subtrees" => self.digest(launch),
-            name if name.starts_with("matmul") && name.contains("_tc") => self.product(launch),
+            name if name.starts_with("matmul") && name.contains("_tc") => self.gemm(launch),
             other => return Err(CudaError::NoKernel(other.into())),
         }
         Ok(())

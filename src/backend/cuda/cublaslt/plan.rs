@@ -14,7 +14,7 @@ use crate::ops::matmul::AccumulatorInit;
 /// An algorithm for a matmul. Its addresses are those of out, A, B and the workspace.
 pub struct MatmulPlan {
     session: Arc<Session>,
-    product: Arc<MatmulDescription>,
+    matmul: Arc<MatmulDescription>,
     found: HeuristicResult,
     /// The factor (beta) of the old output: 0 or 1.
     beta: f32,
@@ -30,8 +30,8 @@ impl MatmulPlan {
         shape: &GemmShape,
         workspace_bytes: usize,
     ) -> Result<Vec<Self>, Error> {
-        let product = Arc::new(MatmulDescription::new(session.lt(), shape)?);
-        let all = session.heuristics(&product, workspace_bytes)?;
+        let matmul = Arc::new(MatmulDescription::new(session.lt(), shape)?);
+        let all = session.heuristics(&matmul, workspace_bytes)?;
         let beta = if shape.start == AccumulatorInit::Existing { 1.0 } else { 0.0 };
         let mut plans = Vec::new();
         for found in &all {
@@ -39,25 +39,25 @@ impl MatmulPlan {
                 && found.workspace_bytes <= workspace_bytes
                 && is_one_chain(session, found)?
             {
-                let (session, product) = (session.clone(), product.clone());
+                let (session, matmul) = (session.clone(), matmul.clone());
                 let words = describe_algorithm(&session, found)?;
-                plans.push(Self { session, product, found: *found, beta, words });
+                plans.push(Self { session, matmul, found: *found, beta, words });
             }
         }
         if plans.is_empty() {
-            let product = shape.to_string();
-            return Err(Error::NoAlgorithm { product, refused: all.len() });
+            let matmul = shape.to_string();
+            return Err(Error::NoAlgorithm { matmul, refused: all.len() });
         }
         Ok(plans)
     }
 
     fn try_enqueue(&self, stream: u64, at: &[DeviceAddress; 4]) -> Result<(), Error> {
         let [out, a, b, workspace] = at.map(|address| pointer(address.0));
-        let (operation, [x, y, layout]) = self.product.objects();
+        let (operation, [x, y, layout]) = self.matmul.objects();
         let one = 1.0f32;
         let lt = self.session.lt();
         // SAFETY: all objects are alive. By the contract of `CudaDevice::call_library`, the
-        // addresses are those of matrices with the sizes in `product`, and of a workspace as large
+        // addresses are those of matrices with the sizes in `matmul`, and of a workspace as large
         // as `candidates` was given. C and D may be the same matrix with the same layout.
         let status = unsafe {
             (lt.calls.matmul)(

@@ -61,7 +61,7 @@ impl<'a> Probe<'a> {
     }
 
     /// The matmul, with the addresses of this memory.
-    fn product(&self) -> Gemm {
+    fn gemm(&self) -> Gemm {
         let (out, a, b) = (self.out.address(), self.a.address(), self.b.address());
         Gemm {
             out,
@@ -74,7 +74,7 @@ impl<'a> Probe<'a> {
     }
 
     fn call(&self, plan: &Arc<MatmulPlan>) -> LibraryCall {
-        let Gemm { out, a, b, .. } = self.product();
+        let Gemm { out, a, b, .. } = self.gemm();
         LibraryCall { work: plan.clone(), addresses: [out, a, b, self.workspace] }
     }
 
@@ -87,7 +87,7 @@ impl<'a> Probe<'a> {
                 break;
             }
             self.fill(numbers)?;
-            self.product().run_mma(self.cuda, self.op, true)?;
+            self.gemm().run_mma(self.cuda, self.op, true)?;
             let want = self.hash_and_restore()?;
             let mut right = Vec::new();
             for plan in left {
@@ -104,7 +104,7 @@ impl<'a> Probe<'a> {
 
     /// Writes new operands, and the old content of `out`.
     fn fill(&self, numbers: Numbers) -> Result<(), OpError> {
-        let [a, b] = self.product().operands();
+        let [a, b] = self.gemm().operands();
         let [along_a, along_b] = self.shape.layout.along();
         for (factor, matrix, along) in [(Factor::A, a, along_a), (Factor::B, b, along_b)] {
             let bytes = numbers.fill(factor, &matrix, along);
@@ -158,7 +158,7 @@ impl<'a> Probe<'a> {
                 let mut outcome = Ok(());
                 let took = self.cuda.device.time(&mut || {
                     outcome = match which {
-                        0 => self.product().run_own_kernel(self.cuda, self.op),
+                        0 => self.gemm().run_own_kernel(self.cuda, self.op),
                         _ => {
                             let issued = self.cuda.device.call_library(&self.call(plan));
                             issued.map_err(|error| self.cuda.op_error(self.op, error))

@@ -49,17 +49,17 @@ impl Session {
         self.handle
     }
 
-    /// The algorithms that the library recommends for `product`, best first. They use at most
+    /// The algorithms that the library recommends for `matmul`, best first. They use at most
     /// `workspace_bytes` bytes of workspace, and only one block sums each output.
     pub(super) fn heuristics(
         &self,
-        product: &MatmulDescription,
+        matmul: &MatmulDescription,
         workspace_bytes: usize,
     ) -> Result<Vec<HeuristicResult>, Error> {
         let preference = preferences(&self.lt, workspace_bytes)?;
         let mut found = [HeuristicResult::default(); ASKED_FOR];
         let mut count: c_int = 0;
-        let (operation, [x, y, out]) = product.objects();
+        let (operation, [x, y, out]) = matmul.objects();
         // SAFETY: all objects are alive, and there is space for the requested number of results.
         let status = unsafe {
             let (results, requested) = (found.as_mut_ptr(), ASKED_FOR as c_int);

@@ -18,9 +18,9 @@ pub(in crate::backend::cuda) struct GemmShape {
 }
 
 impl GemmShape {
-    /// The shape of `product`.
-    pub fn from_gemm(product: &Gemm) -> Self {
-        Self { layout: product.layout, extents: product.extents, start: product.start }
+    /// The shape of `gemm`.
+    pub fn from_gemm(gemm: &Gemm) -> Self {
+        Self { layout: gemm.layout, extents: gemm.extents, start: gemm.start }
     }
 
     /// Whether outputs are f32.

@@ -44,7 +44,7 @@ fn called() -> Vec<Kind> {
 
 /// Bits of all matmuls for these numbers of rows, inputs and outputs: forward, input gradient, and
 /// weight gradient (overwritten and added to).
-fn products(kernels: &dyn Kernels, [n, i, o]: [usize; 3]) -> Vec<Vec<u32>> {
+fn matmuls(kernels: &dyn Kernels, [n, i, o]: [usize; 3]) -> Vec<Vec<u32>> {
     let precision = Precision::Tc(TensorCore::Hopper);
     let number = |j: usize| ((j * 7919 % 1009) as f32 - 504.0) * f32::exp2((j % 23) as f32 - 11.0);
     let factor = |rows: usize, columns: usize, from: usize| {
@@ -105,14 +105,14 @@ const SHAPE: [usize; 3] = [48, 64, 40];
 
 /// The bits that a CPU computes.
 fn right(shape: [usize; 3]) -> Vec<Vec<u32>> {
-    products(&Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), shape)
+    matmuls(&Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), shape)
 }
 
 #[test]
 fn a_plan_that_gives_our_bits_serves_in_every_layout() {
     for shape in [SHAPE, [24, 128, 8]] {
         let device = cuda(Arc::new(HostGpu::new()), &[Kind::Exact], GemmProvider::Cublaslt);
-        assert_eq!(products(&device, shape), right(shape));
+        assert_eq!(matmuls(&device, shape), right(shape));
         let lines = device.decisions();
         assert_eq!(lines.len(), 4, "{lines:?}");
         for line in &lines {
@@ -121,7 +121,7 @@ fn a_plan_that_gives_our_bits_serves_in_every_layout() {
         }
         // A decision is not made again.
         CALLED.take();
-        assert_eq!(products(&device, shape), right(shape));
+        assert_eq!(matmuls(&device, shape), right(shape));
         assert_eq!(called(), [Kind::Exact; 4]);
         CALLED.with_borrow(|called| assert!(called.iter().all(|(_, s)| *s == STREAM as usize)));
         drop(device);
@@ -130,8 +130,8 @@ fn a_plan_that_gives_our_bits_serves_in_every_layout() {
 }
 
 #[test]
-fn plans_that_lie_are_refused_whatever_they_do() {
-    let liars = [
+fn faulty_plans_are_rejected_whatever_they_do() {
+    let faulty_kinds = [
         Kind::OneBit,
         Kind::Shared,
         Kind::Downward,
@@ -140,16 +140,16 @@ fn plans_that_lie_are_refused_whatever_they_do() {
         Kind::Otherwise,
         Kind::Fails,
     ];
-    for liar in liars {
+    for faulty in faulty_kinds {
         let gpu = Arc::new(HostGpu::new());
-        let device = cuda(gpu.clone(), &[liar], GemmProvider::Cublaslt);
-        assert_eq!(products(&device, SHAPE), right(SHAPE), "{liar:?}");
+        let device = cuda(gpu.clone(), &[faulty], GemmProvider::Cublaslt);
+        assert_eq!(matmuls(&device, SHAPE), right(SHAPE), "{faulty:?}");
         let lines = device.decisions();
-        assert!(lines.iter().all(|line| line.contains(": ours (")), "{liar:?}: {lines:?}");
+        assert!(lines.iter().all(|line| line.contains(": ours (")), "{faulty:?}: {lines:?}");
         gpu.log();
         CALLED.take();
-        assert_eq!(products(&device, SHAPE), right(SHAPE), "{liar:?}");
-        assert!(called().is_empty(), "{liar:?}");
+        assert_eq!(matmuls(&device, SHAPE), right(SHAPE), "{faulty:?}");
+        assert!(called().is_empty(), "{faulty:?}");
         let kernels = gpu.log();
         assert_eq!(kernels.len(), 4, "{kernels:?}");
         assert!(kernels.iter().all(|kernel| kernel.ends_with("_tc")), "{kernels:?}");
@@ -168,48 +168,48 @@ fn the_first_right_one_serves_and_the_others_are_not_even_called_if_they_tell() 
         Kind::Exact,
     ];
     let device = cuda(Arc::new(HostGpu::new()), &offered, GemmProvider::Cublaslt);
-    assert_eq!(products(&device, SHAPE), right(SHAPE));
+    assert_eq!(matmuls(&device, SHAPE), right(SHAPE));
     let lines = device.decisions();
     assert!(lines.iter().all(|line| line.contains("cublaslt (")), "{lines:?}");
     CALLED.take();
-    products(&device, SHAPE);
+    matmuls(&device, SHAPE);
     assert_eq!(called(), [Kind::Exact; 4]);
 }
 
 #[test]
-fn nothing_offered_no_handle_or_no_memory_leaves_the_product_to_us() {
+fn nothing_offered_no_handle_or_no_memory_leaves_the_matmul_to_us() {
     let device = cuda(Arc::new(HostGpu::new()), &[], GemmProvider::Cublaslt);
-    assert_eq!(products(&device, SHAPE), right(SHAPE));
+    assert_eq!(matmuls(&device, SHAPE), right(SHAPE));
     let lines = device.decisions();
     assert!(lines[0].contains("no algorithm for matmul backward_input 48 x 64 x 40"), "{lines:?}");
     let device = cuda(Arc::new(HostGpu::new()), &[Kind::Splits], GemmProvider::Cublaslt);
-    products(&device, SHAPE);
+    matmuls(&device, SHAPE);
     assert!(device.decisions()[0].contains("1 split k or reduce"), "{:?}", device.decisions());
     STARTS.set(false);
     let device = cuda(Arc::new(HostGpu::new()), &[Kind::Exact], GemmProvider::Auto);
-    assert_eq!(products(&device, SHAPE), right(SHAPE));
+    assert_eq!(matmuls(&device, SHAPE), right(SHAPE));
     assert!(called().is_empty() && device.decisions().is_empty());
     STARTS.set(true);
     // There is not even memory for the workspace.
     let gpu = HostGpu::new().with_limits(4 << 20, true);
     let device = cuda(Arc::new(gpu), &[Kind::Exact], GemmProvider::Auto);
-    assert_eq!(products(&device, SHAPE), right(SHAPE));
+    assert_eq!(matmuls(&device, SHAPE), right(SHAPE));
     assert!(called().is_empty());
 }
 
 #[test]
 fn who_asks_for_ours_gets_ours_and_rows_of_any_length_are_ours() {
     let device = cuda(Arc::new(HostGpu::new()), &[Kind::Exact], GemmProvider::Ours);
-    assert_eq!(products(&device, SHAPE), right(SHAPE));
+    assert_eq!(matmuls(&device, SHAPE), right(SHAPE));
     let odd = [7, 9, 5];
     let device =
         device.with_launches(Launches { product: GemmProvider::Cublaslt, ..Launches::default() });
-    assert_eq!(products(&device, odd), right(odd));
+    assert_eq!(matmuls(&device, odd), right(odd));
     assert!(called().is_empty());
     // The faster one is used; both are right.
     let device = device.with_launches(Launches::default());
     for _ in 0..3 {
-        assert_eq!(products(&device, SHAPE), right(SHAPE));
+        assert_eq!(matmuls(&device, SHAPE), right(SHAPE));
     }
     let lines = device.decisions();
     assert!(lines.iter().all(|line| line.contains("bits equal")), "{lines:?}");
@@ -270,7 +270,7 @@ fn the_real_library_tells_its_version_and_takes_our_descriptions() {
 }
 
 #[test]
-fn the_real_library_refuses_a_handle_where_there_is_no_driver() {
+fn the_real_library_rejects_a_handle_where_there_is_no_driver() {
     let Some(lt) = real() else { return };
     match Session::on_bound_device(lt) {
         Err(Error::Call { call: "cublasLtCreate", status, cause }) => {

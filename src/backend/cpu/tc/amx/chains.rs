@@ -43,8 +43,15 @@ unsafe fn all_rows<V: Lanes>(
         let mut tiles = Tiles::new(level);
         let whole = rows / SIDE * SIDE;
         for row in (0..whole).step_by(SIDE) {
-            let left = (&left.fields[row * left.stride..], left.stride);
-            square(&mut tiles, chains, left, out.as_mut_ptr().add(row * stride), stride);
+            let words = &left.fields[row * left.stride..];
+            square(
+                &mut tiles,
+                chains,
+                words,
+                left.stride,
+                out.as_mut_ptr().add(row * stride),
+                stride,
+            );
         }
         if whole < rows {
             let (mut words, mut sums) = (vec![0; SIDE * k / 2], [[0.0f32; SIDE]; SIDE]);
@@ -54,7 +61,7 @@ unsafe fn all_rows<V: Lanes>(
                     sums.copy_from_slice(&out[row * stride..][..SIDE]);
                 }
             }
-            square(&mut tiles, chains, (&words, k / 2), sums.as_mut_ptr().cast(), SIDE);
+            square(&mut tiles, chains, &words, k / 2, sums.as_mut_ptr().cast(), SIDE);
             for (row, sums) in (whole..rows).zip(&sums) {
                 out[row * stride..][..SIDE].copy_from_slice(sums);
             }
@@ -76,7 +83,8 @@ unsafe fn all_rows<V: Lanes>(
 unsafe fn square(
     tiles: &mut Tiles,
     chains: &Chains<'_>,
-    (left, row_words): (&[u32], usize),
+    left: &[u32],
+    row_words: usize,
     out: *mut f32,
     stride: usize,
 ) {

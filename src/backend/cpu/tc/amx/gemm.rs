@@ -19,8 +19,8 @@ use crate::backend::cpu::tc::fma_chains::one_nan;
 use crate::backend::cpu::tc::gemm::{Gemm, Output, words};
 
 /// Computes all of `out`, which is not empty, on the current rayon pool. `level` has tiles.
-pub(in crate::backend::cpu::tc) fn run(product: &Gemm<'_>, level: SimdLevel, out: &Output<'_>) {
-    let (k, (rows, columns)) = (product.k, out.extents());
+pub(in crate::backend::cpu::tc) fn run(gemm: &Gemm<'_>, level: SimdLevel, out: &Output<'_>) {
+    let (k, (rows, columns)) = (gemm.k, out.extents());
     let strips = [rows, columns].map(|lines| lines.div_ceil(STRIP_LINES));
     // Each operand has at most so many words packed at a time.
     let strip_words = blocks(k) * STRIP_WORDS;
@@ -29,8 +29,8 @@ pub(in crate::backend::cpu::tc) fn run(product: &Gemm<'_>, level: SimdLevel, out
     let mut scratch = Scratch::take(left_words + right_words);
     let (left_words, rest) = words(scratch.elements()).split_at_mut(left_words);
     let right_words = &mut rest[..right_words];
-    let left = Source { operand: product.a, side: Side::Left, lines: rows, k, first: 0 };
-    let right = Source { operand: product.b, side: Side::Right, lines: columns, k, first: 0 };
+    let left = Source { operand: gemm.a, side: Side::Left, lines: rows, k, first: 0 };
+    let right = Source { operand: gemm.b, side: Side::Right, lines: columns, k, first: 0 };
     let mut row = 0;
     while row < strips[0] {
         let left = Packed::new(level, Source { first: row, ..left }, left_words);

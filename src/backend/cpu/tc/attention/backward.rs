@@ -270,11 +270,11 @@ impl AttentionParams<'_> {
         let (panels, at_once) = (d.div_ceil(width), self.queries_at_once());
         let blocks = place.query / width..(place.query + at_once) / width;
         let rows = place.key..place.key + KEY_TILE;
-        let products = [
+        let matmuls = [
             (&keys.k, &queries.q, &mut *tile.p.data),
             (&keys.v, &queries.dout, &mut *tile.ds.data),
         ];
-        for (left, right, out) in products {
+        for (left, right, out) in matmuls {
             let left = left.left(place.key * z, z, rows.clone());
             for (i, block) in blocks.clone().enumerate() {
                 let right = right.right(block, 0, z, width);

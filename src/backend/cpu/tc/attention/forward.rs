@@ -50,9 +50,11 @@ impl AttentionParams {
     pub fn group(
         &self,
         qkv: &[bf16],
-        (keys, values): (Head<'_>, Head<'_>),
+        keys: Head<'_>,
+        values: Head<'_>,
         (sequence, kv_head): (usize, usize),
-        (out, lse): (&SharedMatrix<'_, bf16>, &SharedMatrix<'_>),
+        out: &SharedMatrix<'_, bf16>,
+        lse: &SharedMatrix<'_>,
     ) {
         let (e, d, level) = (self.extents, self.extents.head_dim, self.level);
         let width = 2 * level.lanes();

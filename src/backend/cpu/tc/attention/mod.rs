@@ -41,7 +41,7 @@ pub fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<(), OpE
             };
             let keys = head(e.heads + kv_head);
             let values = head(e.heads + e.kv_heads + kv_head);
-            params.group(qkv, (keys, values), (sequence, kv_head), (&out, &lse));
+            params.group(qkv, keys, values, (sequence, kv_head), &out, &lse);
         });
     });
     Ok(())
@@ -87,8 +87,8 @@ pub fn decode(cpu: &Cpu, core: TensorCore, args: Decode<'_>) -> Result<(), OpErr
                 width: e.head_dim,
                 encoding: Encoding::new(core, cpu.level()),
             };
-            let heads = (head(kv_head), head(e.kv_heads + kv_head));
-            params.group(qkv, heads, (sequence, kv_head), (&out, &lse));
+            let (keys, values) = (head(kv_head), head(e.kv_heads + kv_head));
+            params.group(qkv, keys, values, (sequence, kv_head), &out, &lse);
         });
     });
     Ok(())

@@ -20,7 +20,7 @@ const SHAPES: &[(usize, usize, usize)] = &[
 const PROFILES: [Profile; 3] = [Profile::F32, Profile::Bf16, Profile::Tc];
 
 #[test]
-fn products_are_the_same() {
+fn matmuls_are_the_same() {
     for profile in PROFILES {
         for &(n, i, o) in SHAPES {
             same(&format!("matmul {profile:?} {n} x {i} x {o}"), |device| {
