@@ -1,5 +1,5 @@
-//! Speed of aggregation: `cargo bench --bench suite -- aggregate`. It runs on one thread, so a time is
-//! core-seconds. It includes decoding.
+//! Aggregation throughput, including decoding: `cargo bench --bench suite -- aggregate`. It is
+//! single-threaded, so times are core-seconds.
 //!
 //! Updates are encoded as peers send them. To save memory, a few blocks are repeated; this does not
 //! change the work. As a test (`cargo test --benches`) every case runs once, with a tiny model.
@@ -31,7 +31,7 @@ impl Contribution for Repeated<'_> {
 struct Case {
     name: &'static str,
     codec: codec::CodecKind,
-    /// How large the part is that only this update has, relative to the part that all have.
+    /// Magnitude of this update's own component, relative to the shared one.
     own: f32,
     peers: usize,
     blocks: usize,

@@ -67,8 +67,7 @@ fn blocks(criterion: &mut Criterion) {
     }
 }
 
-/// Whole updates, with the check for non-finite values and the residual: on one thread, then on
-/// all.
+/// Whole updates, with the finiteness check and the residual: on one thread, then on all.
 fn updates(criterion: &mut Criterion) {
     let values = values();
     let layout = Layout::new([("w", values.len())]);

@@ -1,9 +1,8 @@
 //! Collectives on 100 MB of f32. Ranks are threads, or processes that share memory. Under mpirun it
 //! also measures `MPI_Allreduce` of the MPI library.
 //!
-//! `cargo bench --bench suite -- collective`, or
-//! `mpirun -np 4 target/release/deps/suite-… collective --bench`.
-//! As a test (`cargo test --benches`) a small shape runs once, on two ranks.
+//! `cargo bench --bench suite -- collective`, or `mpirun -np 4 target/release/deps/suite-…
+//! collective --bench`. As a test (`cargo test --benches`) a small shape runs once, on two ranks.
 //!
 //! An all-reduce of M bytes moves at least M bytes from main memory and M bytes to it per rank,
 //! because M is larger than the caches. The column `GB/s` is this minimum divided by the time.

@@ -1,9 +1,9 @@
 //! Speed of the dataset: `cargo bench --bench suite -- data [FILE.txt...]`.
 //!
-//! The two sides of a ratio run alternately in one process, and the medians are compared. It
-//! measures encoding against `encode_batch` of the crate `tokenizers` (same text, same threads;
-//! needs files), checking a cached shard against BLAKE3 of its bytes on all threads, the check of
-//! one sequence at its first use, and the size and time of proofs.
+//! Each ratio compares the medians of interleaved runs in one process. Measures encoding against
+//! `encode_batch` of the crate `tokenizers` (same text, same threads; needs files), checking a
+//! cached shard against BLAKE3 of its bytes on all threads, the check of one sequence at its first
+//! use, and the size and time of proofs.
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "a bench")]
 
@@ -14,7 +14,6 @@ use std::time::Instant;
 use neuroshard::crypto::{ByteTree, Hash, merkle};
 use neuroshard::data::{Config, Corpus, Dataset, Options, Subset, Tokenizer, check_proof, prepare};
 
-/// Median seconds of `a` and of `b`, which run alternately.
 fn by_turns(runs: usize, mut a: impl FnMut(), mut b: impl FnMut()) -> (f64, f64) {
     let time = |f: &mut dyn FnMut()| {
         let begun = Instant::now();
@@ -71,7 +70,7 @@ fn is_measured() -> bool {
     std::env::args().any(|arg| arg == "--bench")
 }
 
-/// A folder with large shards. They repeat one text with small differences.
+/// A directory with large shards. They repeat one text with small differences.
 fn large(dir: &tempfile::TempDir) -> PathBuf {
     let input = dir.path().join("large.txt");
     let words = if is_measured() { 4_000_000u64 } else { 20_000 };

@@ -1,7 +1,8 @@
-//! Our forward product beside the GEMM library gemmkit: `cargo bench --bench suite -- gemm`. One thread; the sides take turns, and
-//! the table has medians. As a test (`cargo test --benches`) it runs once with a tiny shape.
+//! Our forward GEMM against gemmkit: `cargo bench --bench suite -- gemm`. Reports medians of
+//! interleaved single-threaded runs. As a test (`cargo test --benches`) it runs one tiny shape.
 //!
-//! It does not promise the same order of sums on all machines, so it cannot replace our kernel. It shows what our order costs.
+//! gemmkit guarantees no summation order across machines, so it cannot replace our kernel. It shows
+//! the cost of our fixed order.
 
 use std::time::Instant;
 
@@ -66,7 +67,6 @@ impl Gemm<f32> {
     }
 }
 
-/// The median seconds of each side.
 fn take_turns<const N: usize>(mut sides: [&mut dyn FnMut(); N], turns: usize) -> [f64; N] {
     let mut seconds = [const { Vec::new() }; N];
     for _ in 0..turns {

@@ -1,4 +1,4 @@
-//! How fast a ledger replays payments: `ledger verify` does this for a whole chain.
+//! Transfer replay throughput, which bounds `ledger verify`.
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
 use neuroshard::crypto::{Hash, SigningKey};
@@ -7,7 +7,6 @@ use neuroshard::protocol::{
     Quorum, Receipt, Rules, Transaction, UpdateBlob,
 };
 
-/// Members, each with an account.
 const ACCOUNTS: usize = 200;
 const FEDERATION: Hash = Hash([7; 32]);
 
@@ -38,7 +37,7 @@ fn rules(keys: &[SigningKey]) -> Rules {
     }
 }
 
-/// A ledger in which everybody has earned some money.
+/// A ledger in which every member has a balance.
 fn rich(keys: &[SigningKey]) -> Ledger {
     let mut ledger = Ledger::new(&rules(keys));
     while ledger.accounts().filter(|(_, account)| account.balance > 1).count() < keys.len() {
@@ -79,7 +78,7 @@ fn say(ledger: Ledger, keys: &[SigningKey], payload: impl Fn(usize) -> Payload) 
     ledger.apply(&ledger.next_block(&pool)).unwrap().0
 }
 
-/// Everybody pays the next one.
+/// Each member pays the next.
 fn payments(ledger: &Ledger, keys: &[SigningKey]) -> Block {
     let pay = |(index, key): (usize, &SigningKey)| {
         let to = keys[(index + 1) % keys.len()].public_key();

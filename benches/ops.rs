@@ -1,7 +1,6 @@
-//! Speed of every operation: `cargo bench --bench suite -- ops` runs `op/pass/dtype/shape` at the shapes of
-//! presets, on one thread and on all. A filter selects cases. `neuroshard bench kernels` has the
-//! same cases and compares them with the machine's limits. As a test (`cargo test --benches`)
-//! everything runs once with tiny shapes.
+//! Kernel benchmarks: `cargo bench --bench suite -- ops` runs `op/pass/dtype/shape` at preset
+//! shapes, on one thread and on all. A filter selects cases. `neuroshard bench kernels` compares
+//! the same cases with the roofline. As a test (`cargo test --benches`) each runs once, tiny.
 
 use std::sync::OnceLock;
 use std::time::Duration;

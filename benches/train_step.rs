@@ -1,6 +1,6 @@
 //! Whole optimizer steps: forward, backward, clipping, AdamW; tokens per second as throughput.
 //!
-//! `cargo bench --bench suite -- train_step`. As a test (`cargo test --benches`) one step of `nano` runs.
+//! `cargo bench --bench suite -- train_step`. As a test it runs one step of `nano`.
 
 use std::sync::Arc;
 

@@ -18,7 +18,6 @@ use neuroshard::tensor::{Shape, View, ViewMut};
 use rayon::prelude::*;
 use rustix::fs::{Advice, fadvise};
 
-/// CPU kernels, with one thread.
 fn kernels() -> Cpu {
     Cpu::new(SimdLevel::PORTABLE, 1).unwrap()
 }
@@ -86,8 +85,7 @@ pub fn run(full: bool) {
     for group in GROUPS {
         let mut times = vec![Vec::new(); group.len()];
         for round in 0..rounds {
-            // The order changes in every round, so that a case does not always follow the same
-            // other one.
+            // Rotate the order each round, so that no case always follows the same one.
             for case in (0..group.len()).map(|i| (i + round) % group.len()) {
                 // Finish the disk writes of the previous case first.
                 rustix::fs::sync();
@@ -195,7 +193,7 @@ fn load(state: &State, dir: &Path, ranks: usize) -> f64 {
     for entry in fs::read_dir(&path).unwrap() {
         fadvise(File::open(entry.unwrap().path()).unwrap(), 0, None, Advice::DontNeed).unwrap();
     }
-    // The memory was written before, as in a running training.
+    // Pre-fault the memory, as in a live run.
     let cut = |rank| {
         let range = move |t: &Vec<f32>| parts_of(t.len(), ranks).range_of(rank);
         state.tensors.iter().map(|t| (range(t).start, vec![1.0f32; range(t).len()])).collect()

@@ -1,6 +1,5 @@
-//! Speed of checkpoints, compared with the machine: writing and reading with the sequential speed
-//! of the disk, the pause of the training with a copy in memory, and hashing with BLAKE3 itself on
-//! the same threads.
+//! Checkpoint performance against hardware limits: reads and writes against sequential disk
+//! bandwidth, the training stall against a memory copy, and hashing against plain BLAKE3.
 //!
 //! `cargo bench --bench suite -- checkpoint`; add `disk` or `checkpoint_hash` for one part. As a
 //! test (`cargo test --benches`) it runs with a small state.

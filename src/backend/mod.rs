@@ -28,8 +28,8 @@ use cuda::graphs::GraphDevice;
 pub struct Config {
     /// Device type. `auto`: one GPU per rank if this host has enough, otherwise the CPU.
     pub kind: DeviceKind,
-    /// Instruction set for kind `cpu`: `auto` (the fastest available), `portable`, `avx2`, `avx512`,
-    /// `avx512bf16` or `amx`.
+    /// Instruction set for kind `cpu`: `auto` (the fastest available), `portable`, `avx2`,
+    /// `avx512`, `avx512bf16` or `amx`.
     pub level: String,
     /// Threads per rank. 0: one per available core.
     pub threads: usize,
@@ -110,7 +110,7 @@ fn usable_gpus() -> Result<usize, CudaError> {
 pub struct Unavailable {
     /// The configuration key that requested it.
     pub key: &'static str,
-    /// The reason, and what to do.
+    /// The cause and the remedy.
     pub reason: String,
 }
 

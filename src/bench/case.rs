@@ -120,8 +120,7 @@ impl CaseTensor {
         moved as u64
     }
 
-    /// Creates the tensor in the memory of `kernels`. `nth` gives each tensor of a case another
-    /// content.
+    /// Creates the tensor on the device of `kernels`. `nth` varies the content between tensors.
     fn make(&self, kernels: &dyn Kernels, nth: usize) -> Result<Tensor, OpError> {
         let host = self.on_host(nth);
         let mut tensor = kernels.zeros(self.dtype, &self.shape)?;
@@ -177,7 +176,7 @@ impl Case {
         Self::with_tensors(op, pass, precision, shape, tensors.into(), named(call))
     }
 
-    /// The same as [`Self::new`], for any number of tensors.
+    /// Like [`Self::new`], for any number of tensors.
     pub fn with_tensors(
         op: &'static str,
         pass: &'static str,
@@ -197,7 +196,7 @@ impl Case {
         Self { flops: flops as u64, ..self }
     }
 
-    /// Marks it as limited by arithmetic.
+    /// Marks it as compute-bound.
     pub fn compute_bound(self) -> Self {
         Self { bound: Bound::Matmul(self.precision), ..self }
     }

@@ -7,14 +7,14 @@ use crate::ops::{Kernels, OpError};
 /// The result for one case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BitComparison {
-    /// All runs gave the same bits.
+    /// All runs were bitwise identical.
     Equal(Hash),
-    /// Two runs on one device gave different bits.
+    /// Two runs on one device differed.
     Nondeterministic {
         /// The first run that differs, counted from 1.
         run: u64,
     },
-    /// All runs gave the same bits, but the other device gave different ones.
+    /// All runs were bitwise identical, but the other device differed.
     Differs,
 }
 

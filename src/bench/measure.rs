@@ -53,7 +53,7 @@ impl Effort {
     };
 }
 
-/// The measured limits of the device.
+/// The device's measured roofline.
 #[derive(Debug)]
 pub struct Ceilings {
     /// Two buffers, together at least twice as large as the largest cache. They are copied to
@@ -127,7 +127,7 @@ impl Ceilings {
         measured.map(|(kind, rates)| (*kind, median(rates.clone()))).collect()
     }
 
-    /// Clears the caches. It uses an addition, because a copy might bypass the caches.
+    /// Flushes the caches with an addition, because a copy might bypass them.
     fn flush(&mut self, kernels: &dyn Kernels) -> Result<(), OpError> {
         let [out, inp] = &mut self.room;
         elementwise::add(kernels, out.view_mut(), inp.view())

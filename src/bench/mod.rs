@@ -1,15 +1,14 @@
 //! Kernel benchmarks against the measured roofline of a device.
 //!
-//! A [`Case`] is one call of an operation with one shape: its tensors, and the number of bytes and
-//! FLOPs that it needs. [`measure()`] measures its time with cold caches. Just before, it measures
-//! the limit of the device: its fastest copy, or its multiply-adds in registers. [`equal`] tests
-//! whether the bits are the same every time and on another device. [`sweep`] finds the fastest
-//! launch parameters. [`tensor_core`] tests whether matmuls follow docs/ARITHMETIC.md 16.2.
-//! `neuroshard bench` and the benchmarks in benches/ops.rs use these functions.
+//! A [`Case`] is one call of an operation at one shape, with its tensors and its byte and FLOP
+//! counts. [`measure()`] times it with cold caches, right after measuring the device's copy
+//! bandwidth or peak FLOP/s. [`equal`] checks bitwise determinism across runs and devices,
+//! [`sweep`] autotunes launch parameters, and [`tensor_core`] checks matmuls against
+//! docs/ARITHMETIC.md 16.2. They back `neuroshard bench` and benches/ops.rs.
 //!
-//! How we count. Bytes: every input is read once, every output is written once. FLOPs: a
-//! multiplication and an addition count as two; an exponential, a root or a division as one; causal
-//! attention has half of `4·B·H·T²·D` in forward, and 2.5 times that in backward.
+//! Bytes: every input is read once, every output is written once. FLOPs: a multiplication and an
+//! addition count as two; an exponential, a root or a division as one; causal attention has half of
+//! `4·B·H·T²·D` in forward, and 2.5 times that in backward.
 
 mod adamw;
 mod attention;

@@ -82,8 +82,7 @@ impl Axes {
         text(out, (18.0, TOP + PLOT_HEIGHT / 2.0), "middle", &at, "attained FLOP/s");
     }
 
-    /// Draws the limit of memory up to the highest limit of arithmetic, and a horizontal line for
-    /// each precision.
+    /// Draws the bandwidth roof up to the highest compute roof, and one compute roof per precision.
     fn roofs(&self, out: &mut String, ceilings: &[(CeilingKind, f64)]) {
         let copy =
             ceilings.iter().find(|(kind, _)| *kind == CeilingKind::Copy).map(|(_, rate)| *rate);
@@ -168,12 +167,11 @@ fn intensity(row: &BenchRow) -> f64 {
     row.flops as f64 / row.bytes as f64
 }
 
-/// Draws a line.
 fn line(out: &mut String, a: (f64, f64), b: (f64, f64), colour: &str, more: &str) {
     plot::line(out, a, b, &format!("stroke=\"{colour}\" {more}"));
 }
 
-/// Colours that colour-blind people can distinguish (the palette of Okabe and Ito, and two greys).
+/// A colour-blind-safe palette (Okabe and Ito, plus two greys).
 fn colour(op: &str) -> &'static str {
     match op {
         "matmul" => "#0072b2",

@@ -94,7 +94,7 @@ impl Selection {
     }
 
     /// The shapes of an operation: those given by the user, else those of `model_extents` for each
-    /// model. The strings say which part of which model has the shape.
+    /// model. Each label names the model and the part.
     pub(super) fn extents<const N: usize>(
         &self,
         model_extents: impl Fn(&Dims) -> Vec<(&'static str, [usize; N])>,

@@ -18,7 +18,7 @@ pub struct SweepResult {
 /// Why a sweep failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SweepError {
-    /// A value changed the bits. This is a bug of the kernel.
+    /// A value changed the result, which is a kernel bug.
     #[error("{case}: the results with {value} and {default} differ; this is a bug in the kernel")]
     Unequal {
         /// The case.

@@ -19,7 +19,7 @@ pub enum InputClass {
     Wide,
     /// Exponents that differ by less than 16, so that every term changes the sum.
     Near,
-    /// Like `Near`, with some zeros of both signs and subnormal numbers.
+    /// Like `Near`, with some zeros of both signs and subnormals.
     Small,
     /// The rows of one factor are pairs: the second is the negative of the first. In the other
     /// factor both rows are equal, except for some last bits.
@@ -174,7 +174,6 @@ impl Gemm {
         Ok(elementwise::copy_to_host(kernels, out.view(), &mut buffer)?.to_vec())
     }
 
-    /// Bytes per output.
     fn width(&self) -> usize {
         if self.layout == Layout::Weight { 4 } else { 2 }
     }
@@ -199,7 +198,7 @@ fn numbers(class: InputClass, step: u64, count: usize) -> Vec<bf16> {
     numbers
 }
 
-/// Makes a number of a class from 16 random bits.
+/// Creates a number of a class from 16 random bits.
 fn number(class: InputClass, bits: u16) -> bf16 {
     const EXPONENT: u16 = 0x7f80;
     let finite = |bits: u16| if bits & EXPONENT == EXPONENT { bits ^ 0x4000 } else { bits };

@@ -82,7 +82,7 @@ struct CpuRequest {
     /// Where it may run now; empty if unknown.
     cpus: Cpus,
     threads: usize,
-    /// As many cores' time its container or control group gives to all its processes; 0: no limit.
+    /// The cgroup CPU quota in cores, shared by all its processes; 0: no limit.
     quota: usize,
 }
 
@@ -115,7 +115,7 @@ fn union(requests: &[&CpuRequest]) -> Cpus {
     all
 }
 
-/// The smallest quota of these ranks, which share it as they share a container.
+/// The smallest quota among these ranks, which share it if they share a container.
 fn shared_quota(requests: &[&CpuRequest]) -> usize {
     let quotas = requests.iter().map(|request| request.quota).filter(|quota| *quota > 0);
     quotas.min().unwrap_or(usize::MAX)
@@ -126,7 +126,7 @@ fn share_all(requests: &[&CpuRequest]) -> bool {
     requests.windows(2).all(|pair| pair[0].cpus == pair[1].cpus)
 }
 
-/// Refuses more threads than cores, for a host and for a rank that its launcher has bound.
+/// Rejects oversubscription of a host, or of a rank that its launcher has bound.
 fn check(host: &str, ranks: &[usize], requests: &[&CpuRequest]) -> Result<(), Error> {
     let cores = union(requests).len().min(shared_quota(requests));
     if cores == 0 {
@@ -158,7 +158,7 @@ fn check(host: &str, ranks: &[usize], requests: &[&CpuRequest]) -> Result<(), Er
     Ok(())
 }
 
-/// Where a rank computes, and why there.
+/// A rank's CPU placement, and the reason for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Decision {
     cpus: Cpus,
@@ -236,14 +236,13 @@ impl Decision {
     }
 }
 
-/// Where this thread may run; empty if the kernel does not report it (more than 1024 processors).
+/// This thread's affinity mask; empty if unavailable (more than 1024 processors).
 fn allowed_cpus() -> Cpus {
     let set = sched_getaffinity(None);
     set.map(|set| (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()).unwrap_or_default()
 }
 
-/// What the CPU quota (`docker --cpus`, `resources.limits.cpu`) leaves of `cpus` processors, in whole
-/// ones; 0: all of them.
+/// How many of `cpus` the CPU quota (`docker --cpus`, `resources.limits.cpu`) allows; 0: all.
 fn quota(cpus: usize) -> usize {
     let usable = std::thread::available_parallelism().map_or(0, usize::from);
     if usable < cpus { usable } else { 0 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// A failure of communication. The job cannot continue after it, but can resume from a checkpoint.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// Some ranks did not answer in time.
+    /// Some ranks did not respond in time.
     #[error(
         "rank {} silent for {:.1} s: it hangs, or the network to it is cut",
         list(.ranks), .waited.as_secs_f64()
@@ -23,8 +23,7 @@ pub enum Error {
         /// This rank.
         rank: usize,
     },
-    /// A rank sent something that the others do not expect: it runs other code or another
-    /// configuration, or is at another step.
+    /// A rank sent an unexpected message: its code, configuration or step differs.
     #[error("rank {rank} is out of step: {what}")]
     OutOfStep {
         /// This rank.
@@ -43,13 +42,13 @@ pub enum Error {
     /// These ranks cannot form the group.
     #[error("{what}")]
     Group {
-        /// The reason, and what to do.
+        /// The cause and the remedy.
         what: String,
     },
     /// The job could not be started.
     #[error("cannot start the ranks: {what}")]
     Start {
-        /// The reason, and what to do.
+        /// The cause and the remedy.
         what: String,
     },
     /// The library or the operating system reported a failure.
@@ -65,7 +64,7 @@ pub enum Error {
     File {
         /// This file.
         path: PathBuf,
-        /// The reason, and what to do.
+        /// The cause and the remedy.
         why: String,
     },
 }

@@ -55,7 +55,7 @@ pub struct RankFailure {
     pub rank: usize,
     /// The name of its host.
     pub host: String,
-    /// Its error and the causes of that, on one line.
+    /// Its error and causes, on one line.
     pub cause: String,
 }
 
@@ -70,7 +70,7 @@ impl RankFailure {
         Self::new(rank, error_chain::one_line(error))
     }
 
-    /// As bytes, at most [`MAX_BYTES`]; what is longer is cut.
+    /// Serializes it, truncated to [`MAX_BYTES`].
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         let host = start_of(&self.host, MAX_HOST_BYTES);
         let cause = start_of(&self.cause, MAX_BYTES - HEAD_BYTES - host.len());
@@ -78,7 +78,7 @@ impl RankFailure {
         [&head, host.as_bytes(), cause.as_bytes()].concat()
     }
 
-    /// From bytes; `None` if they are no failure.
+    /// Deserializes a failure; `None` if `bytes` hold none.
     pub(super) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (numbers, text) = bytes.split_at_checked(HEAD_BYTES)?;
         let [rank, host_len] = bytemuck::pod_read_unaligned::<[[u8; 4]; 2]>(numbers)
@@ -114,19 +114,19 @@ pub(super) fn first_failure(
     Ok(None)
 }
 
-/// The longest start of `text` of at most `max` bytes that ends between characters.
+/// The longest prefix of `text` within `max` bytes that ends on a character boundary.
 fn start_of(text: &str, max: usize) -> &str {
     let ends = (0..=max.min(text.len())).rev().find(|&end| text.is_char_boundary(end));
     &text[..ends.unwrap_or(0)]
 }
 
-/// Of a failure between two ranks.
+/// Maximum size of a serialized failure.
 const MAX_BYTES: usize = 2044;
-/// Longer than Linux allows a host's name to be.
+/// Exceeds Linux's limit for host names.
 const MAX_HOST_BYTES: usize = 64;
-/// The numbers before the texts.
+/// Size of the fixed fields before the strings.
 const HEAD_BYTES: usize = 8;
-/// Of one rank: a length, and a failure.
+/// One rank's record: a length and a failure.
 const RECORD_BYTES: usize = 4 + MAX_BYTES;
 
 #[cfg(test)]
@@ -144,7 +144,7 @@ mod tests {
                     let mine = RankFailure::new(rank, format!("no GPU {rank}"));
                     let first = first_failure(comm.as_ref(), (rank >= 2).then_some(mine)).unwrap();
                     assert_eq!(first, Some(RankFailure::new(2, "no GPU 2".into())));
-                    // A failure without words is still one.
+                    // An empty message is still a failure.
                     let mine = (rank == 3).then(|| RankFailure::new(3, String::new()));
                     assert_eq!(first_failure(comm.as_ref(), mine).unwrap().unwrap().rank, 3);
                 });

@@ -95,7 +95,7 @@ impl Frame {
     }
 }
 
-/// An error in the form in which it is sent to the other ranks, so that they stop waiting.
+/// The wire form of an error, sent to the other ranks so that they stop waiting.
 pub(super) struct FailureReport {
     /// Above 0.
     pub kind: u32,

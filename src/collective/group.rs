@@ -10,7 +10,7 @@ use super::group_link::World;
 use super::transport::{GroupTransport, Tags};
 use super::{Communicator, Error, Link, Partition, Request};
 
-/// Makes one group of all ranks of `link`. Collective. `hosts[r]` is the host of rank r: equal
+/// Creates one group of all ranks of `link`. Collective. `hosts[r]` is the host of rank r: equal
 /// numbers mean the same host. Errors name ranks by their numbers in `link`, also in split groups.
 pub fn new_group(link: Arc<dyn Link>, hosts: Vec<u64>) -> Result<Arc<dyn Communicator>, Error> {
     let size = link.size();
@@ -44,7 +44,7 @@ struct Group {
 struct State {
     /// Number of the next call.
     sequence: u64,
-    /// Why the group cannot be used any more.
+    /// Why the group is no longer usable.
     broken: Option<Error>,
 }
 
@@ -66,8 +66,7 @@ impl Group {
         Ok(Self { world, members, rank, context, transport, state })
     }
 
-    /// Makes one call. If it fails, this rank reports the failure to the others and the group
-    /// cannot be used any more.
+    /// Runs one collective. On failure, notifies the other ranks and poisons the group.
     fn make<T>(
         &self,
         mut call: Call,
@@ -121,7 +120,7 @@ impl Group {
 
     /// [`Communicator::split`] into groups that share `world`.
     fn split_into(&self, color: usize, world: Arc<World>) -> Result<Arc<dyn Communicator>, Error> {
-        // The new number must be new to every member. So it is the highest that a member proposes.
+        // The group id must be unused by every member, so take the highest proposal.
         let proposal = self.world.next_context.fetch_add(1, Ordering::Relaxed);
         let mine = [color as u64, proposal];
         let mut all = vec![[0u64; 2]; self.members.len()];

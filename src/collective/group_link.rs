@@ -1,7 +1,6 @@
 //! Messages between the ranks of one group, for its collectives: a header, then the payload.
 //!
-//! The payload is sent in pieces, several at once. So the receiver adds one piece while the next
-//! ones arrive.
+//! The payload is pipelined in pieces, so the receiver reduces one while the next arrive.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,7 +12,7 @@ use super::call::Call;
 use super::frame::{FRAME, Frame};
 use super::{Error, Link, Request, sum};
 
-/// What the groups of a job share on this rank.
+/// Per-rank state shared by all groups of a job.
 #[derive(Debug)]
 pub(super) struct World {
     /// Carries the bytes.
@@ -39,13 +38,13 @@ impl World {
         Self { link, hosts, next_context: self.next_context.clone(), timeout_ns }
     }
 
-    /// How long a rank may take to answer.
+    /// How long a rank may take to respond.
     pub fn timeout(&self) -> Duration {
         Duration::from_nanos(self.timeout_ns.load(Ordering::Relaxed))
     }
 
-    /// The timeout of a rank that waits for others, which may themselves wait, up to `depth`
-    /// levels. It grows with the depth, so the rank next to a silent rank reports it first.
+    /// The timeout for a wait that depends on up to `depth` other waits. It grows with the depth,
+    /// so the rank next to a silent rank reports it first.
     pub fn timeout_at_depth(&self, depth: u32) -> Duration {
         let timeout = self.timeout();
         timeout.saturating_add((timeout / 4).min(GRACE) * depth)
@@ -58,7 +57,6 @@ impl World {
     }
 }
 
-/// Messages between the ranks of one group, for its collectives.
 #[derive(Debug)]
 pub(super) struct GroupLink {
     world: Arc<World>,
@@ -204,8 +202,7 @@ impl GroupLink {
         let frame = Frame::failure(self.context, call, error);
         for (index, peer) in self.members.iter().enumerate() {
             if index != self.rank {
-                // This rank does not wait for the send. If a rank does not get the message, its
-                // timeout ends its wait.
+                // Best effort: a rank that misses the message times out instead.
                 let bytes = bytemuck::bytes_of(&frame).to_vec();
                 drop(self.world.link.send(*peer, self.tag, bytes));
             }
@@ -234,7 +231,8 @@ impl GroupLink {
     /// before.
     fn reason(&self, call: &Call, error: Error) -> Error {
         let Error::Lost { rank } = error else { return error };
-        // A message that is no header has another length, which is an error and ends the loop.
+        // Any message other than a header has a different length, which ends the loop with an
+        // error.
         while let Some(Ok(bytes)) = self.world.link.receive(rank, self.tag, FRAME).poll() {
             if let Err(reason) = Frame::parse(&bytes, rank, self.context, call) {
                 return reason;

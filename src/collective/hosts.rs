@@ -181,7 +181,7 @@ mod tests {
         for other in [identity("n2", "b", 1), identity("n1", "c", 1), identity("n1", "b", 2)] {
             assert_ne!(record, other.record());
         }
-        // A name that is too long is cut, not rejected.
+        // An over-long name is truncated, not rejected.
         assert_eq!(identity(&"x".repeat(300), "b", 1).record()[NAME_BYTES], 0);
     }
 }

@@ -69,9 +69,8 @@ impl Mailbox {
         }
     }
 
-    /// Waits while too many bytes are unread, so that a fast peer cannot fill this rank's memory.
-    /// Does not wait if a receive is posted: its message may be the next one. Returns false if the
-    /// mailbox was closed.
+    /// Backpressure: blocks while too many bytes are unread, unless a receive is posted, whose
+    /// message may be next. Returns false if the mailbox was closed.
     pub fn wait_for_room(&self) -> bool {
         let mut state = self.lock();
         while !state.closed && state.posted_count == 0 && state.arrived_bytes > MAX_UNWANTED_BYTES {
@@ -108,7 +107,7 @@ impl Mailbox {
     }
 }
 
-/// If more bytes than this wait for a receive, this rank stops reading from the connection.
+/// Above this many unread bytes, this rank stops reading from the connection.
 const MAX_UNWANTED_BYTES: usize = 256 << 20;
 
 #[cfg(test)]

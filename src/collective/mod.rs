@@ -6,7 +6,7 @@
 //! reductions of MPI and other libraries are not used, so the result does not depend on the
 //! transport.
 //!
-//! `start` finds the ranks and opens a `Link`. `group` makes a communicator from it. Ranks of one
+//! `start` finds the ranks and opens a `Link`. `group` builds a communicator on it. Ranks of one
 //! host that form an aligned block of 2^k ranks share memory, and add the lower levels of the tree
 //! there. Ranks with the same local rank on different hosts add the upper levels over the link.
 //!
@@ -69,7 +69,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The handle of one rank on its group. Every rank must call the same methods in the same order
-/// with the same sizes. If a rank does not, or does not answer before the timeout, the error names
+/// with the same sizes. If a rank does not, or does not respond before the timeout, the error names
 /// it.
 pub trait Communicator: Debug + Send + Sync {
     /// This rank, from 0.
@@ -104,13 +104,13 @@ pub trait Communicator: Debug + Send + Sync {
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request;
     /// Starts to receive exactly `len` bytes from rank `from`.
     fn receive(&self, from: usize, tag: u32, len: usize) -> Request;
-    /// Makes a new group of the ranks that give the same `color`, in rank order. A rank must not
+    /// Creates a new group of the ranks that give the same `color`, in rank order. A rank must not
     /// split groups from two threads at once. The new groups may be used at the same time.
     fn split(&self, color: usize) -> Result<Arc<dyn Communicator>, Error>;
     /// Like [`Self::split`], but the new group has its own timeout, for work that takes longer or
     /// shorter.
     fn split_with_own_timeout(&self, color: usize) -> Result<Arc<dyn Communicator>, Error>;
-    /// How long a rank may take to answer.
+    /// How long a rank may take to respond.
     fn timeout(&self) -> Duration;
     /// Sets the timeout of this group and of the groups split from it.
     fn set_timeout(&self, timeout: Duration);

@@ -1,10 +1,9 @@
 //! Works with the kill timeout of Open MPI's `mpirun`, so that a stopped run can save its state.
 //!
-//! It sends SIGCONT, SIGTERM and SIGKILL to the ranks, and waits for its kill timeout between them.
-//! This is one second unless its user sets it. A run needs more if writing its checkpoint takes longer.
-//! `mpirun` waits for the whole time twice, even if all ranks have ended, and also if a rank only ended
-//! with another exit code than 0. But each signal that it gets ends the second that has begun, and
-//! SIGCHLD does nothing else to it.
+//! `mpirun` sends SIGCONT, SIGTERM and SIGKILL, separated by its kill timeout: one second by
+//! default, which may be too short to write a checkpoint. It waits out the full timeout twice, even
+//! if all ranks have exited, and also after any non-zero exit code. But each signal it receives
+//! cuts the current second short, and SIGCHLD has no other effect on it.
 
 use std::env;
 use std::os::unix::process::CommandExt;
@@ -48,8 +47,7 @@ pub fn skip_kill_timeout() {
     let _ = shell.spawn();
 }
 
-/// Until `mpirun` has ended, but not for ever. It misses signals that come while it handles one, so there
-/// are many.
+/// Bounded, until `mpirun` exits. It misses signals while handling one, so send many.
 const SEND_SIGNALS: &str = "\
     i=0
     while [ $i -lt 1000 ] && kill -s CHLD \"$1\"; do
@@ -57,7 +55,7 @@ const SEND_SIGNALS: &str = "\
       sleep 0.005
       i=$((i + 1))
     done";
-/// Of Open MPI 4 and 5.
+/// The default in Open MPI 4 and 5.
 const TIMEOUT_VARIABLES: [&str; 2] =
     ["OMPI_MCA_odls_base_sigkill_timeout", "PRTE_MCA_odls_base_sigkill_timeout"];
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);

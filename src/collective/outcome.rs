@@ -1,22 +1,22 @@
-//! The common outcome of a step that takes long, such as writing to a disk. All ranks succeed, or all
-//! end with the same error; a rank that fails keeps nobody waiting.
+//! Agreement on the outcome of a slow operation, such as disk I/O. All ranks succeed or all return
+//! the same error, and a failed rank blocks no other.
 //!
-//! All goes from rank to rank, up and down a binary tree, with a timeout of its own: collectives have
-//! the timeout of a training step.
+//! It uses point-to-point messages along a binary tree, with its own timeout, because that of
+//! collectives is tuned to a training step.
 
 use std::time::Duration;
 
 use super::{Communicator, Error, RankFailure};
 
-/// What ranks can send each other.
+/// A value that ranks can exchange.
 pub trait Wire: Sized {
-    /// As bytes.
+    /// Serializes the value.
     fn encode(&self) -> Vec<u8>;
-    /// From bytes; `None` if they are no such thing.
+    /// Deserializes a value; `None` if the bytes are invalid.
     fn decode(bytes: &[u8]) -> Option<Self>;
 }
 
-/// Calls `job` on rank 0 and gives its result to all; nobody returns before it has ended.
+/// Runs `job` on rank 0 and broadcasts its result. No rank returns before it finishes.
 pub fn run_on_rank_zero<T, E>(
     comm: &dyn Communicator,
     job: impl FnOnce() -> Result<T, E>,
@@ -32,8 +32,7 @@ where
     broadcast(comm, outcome)?.into_result()
 }
 
-/// Merges what every rank has, in the order of the ranks, and gives it to all. If some have failed,
-/// all get the failure of the first of them.
+/// Merges all ranks' values in rank order and broadcasts the result, or the lowest rank's failure.
 pub fn merge_outcomes<T, E>(
     comm: &dyn Communicator,
     mine: Result<T, E>,
@@ -47,11 +46,11 @@ where
         return mine;
     }
     let mut outcome = Outcome::from_result(comm, mine);
-    // Up a binary tree, so that pieces of neighbours merge on the way and messages stay short.
+    // Reduce up a binary tree: neighbouring pieces merge early, which keeps messages short.
     let (rank, mut step) = (comm.rank(), 1);
     while step < comm.size() {
         if rank % (2 * step) == step {
-            // If that fails, so does waiting for the answer, in `broadcast`.
+            // If this fails, so does the receive in `broadcast`.
             let _ = send(comm, rank - step, outcome.encode());
             break;
         }
@@ -66,13 +65,13 @@ where
     broadcast(comm, Some(outcome))?.into_result()
 }
 
-/// Whether a rank has succeeded, and what it has.
+/// A rank's value or failure.
 #[derive(Debug, PartialEq)]
 enum Outcome<T> {
     Done(T),
-    /// A rank failed on its own.
+    /// A local failure.
     Failed(RankFailure),
-    /// A rank can no longer talk to some other.
+    /// A communication failure.
     Lost(RankFailure),
 }
 
@@ -115,7 +114,7 @@ impl<T: Wire> Outcome<T> {
     }
 }
 
-/// Gives rank 0's outcome to all, down the same tree.
+/// Broadcasts rank 0's outcome down the same tree.
 fn broadcast<T: Wire>(
     comm: &dyn Communicator,
     outcome: Option<Outcome<T>>,
@@ -124,7 +123,7 @@ fn broadcast<T: Wire>(
     let (mut step, outcome) = match (rank, outcome) {
         (0, Some(outcome)) => (size.next_power_of_two(), outcome),
         (0, None) => return Err(unexpected(rank)),
-        // A rank that hears nothing tells that to those below it.
+        // A failed receive is itself forwarded to the children.
         _ => {
             let step = 1 << rank.trailing_zeros();
             (step, receive(comm, rank - step))
@@ -134,7 +133,7 @@ fn broadcast<T: Wire>(
     while step > 1 {
         step /= 2;
         if rank + step < size {
-            // The others shall hear it though one is gone.
+            // One dead child must not keep the outcome from the others.
             sent = sent.and(send(comm, rank + step, outcome.encode()));
         }
     }
@@ -151,13 +150,12 @@ fn send(comm: &dyn Communicator, to: usize, bytes: Vec<u8>) -> Result<(), Error>
     Ok(())
 }
 
-/// The outcome that rank `from` sends. A rank that cannot be heard is one too, of which the others
-/// shall hear.
+/// Receives the outcome of rank `from`. A failed receive is an outcome too, and is propagated.
 fn receive<T: Wire>(comm: &dyn Communicator, from: usize) -> Outcome<T> {
     let received = || -> Result<Outcome<T>, Error> {
         let len = comm.receive(from, TAG, 8).wait(TIMEOUT)?;
         let len = u64::from_le_bytes(len.try_into().map_err(|_| unexpected(from))?);
-        // Bounded before memory is taken.
+        // Check the bound before allocating.
         if len > MAX_MESSAGE_BYTES {
             return Err(unexpected(from));
         }
@@ -205,14 +203,14 @@ const DONE: u8 = 0;
 const FAILED: u8 = 1;
 const LOST: u8 = 2;
 
-/// Of these messages between two ranks.
+/// The tag of these messages.
 const TAG: u32 = 4_000;
 
-/// How long a rank may write or read alone. That has nothing to do with the time of a step, to
-/// which the communicator's own timeout is fit. A rank that dies is noticed at once all the same.
+/// How long a rank's own I/O may take, independent of the communicator's per-step timeout. A dead
+/// rank is still detected immediately.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Pieces of hashes of ten thousand tensors are some 30 MB; more is a mistake.
+/// Hash pieces for ten thousand tensors take about 30 MB; more indicates a bug.
 const MAX_MESSAGE_BYTES: u64 = 1 << 30;
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ impl Partition {
     /// elements. The last block may be shorter.
     ///
     /// # Panics
-    /// If `ranks` or `block` is 0 (a bug of the caller).
+    /// If `ranks` or `block` is 0 (a caller bug).
     pub fn even(len: usize, ranks: usize, block: usize) -> Self {
         assert!(ranks > 0 && block > 0, "parts of nothing");
         let blocks = len.div_ceil(block);

@@ -2,13 +2,13 @@
 //!
 //! | found | transport |
 //! |---|---|
-//! | `NEUROSHARD_RENDEZVOUS` (`tcp://host:port` or `file:///path`) | sockets, even under an MPI launcher |
+//! | `NEUROSHARD_RENDEZVOUS` (`tcp://host:port` or `file:///path`) | sockets, even under mpirun |
 //! | variables of an MPI launcher (mpirun, `srun --mpi=pmix` or `pmi2`) | MPI |
 //! | a step of several Slurm tasks without MPI | sockets, with a file in the run's directory |
 //! | none of these | one rank |
 //!
 //! A Slurm step without MPI uses a file whose name contains the job, the step and the restart
-//! count. So ranks never connect to those of an earlier start. docs/CLUSTERS.md has the commands
+//! count, so ranks never connect to those of an earlier start. docs/CLUSTERS.md has the commands
 //! for users.
 
 use std::path::{Path, PathBuf};

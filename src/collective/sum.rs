@@ -7,7 +7,7 @@
 /// `into[i] += bytes[i]`. `bytes` are f32 in this machine's byte order, perhaps unaligned.
 ///
 /// # Panics
-/// If the lengths differ (a bug of the caller).
+/// If the lengths differ (a caller bug).
 pub(super) fn add_bytes(into: &mut [f32], bytes: &[u8]) {
     assert_eq!(into.len() * 4, bytes.len(), "a sum of unequal lengths");
     for (sum, word) in into.iter_mut().zip(bytes.chunks_exact(4)) {
@@ -18,10 +18,10 @@ pub(super) fn add_bytes(into: &mut [f32], bytes: &[u8]) {
 /// `out[i] = sum over r of terms[r][i]`, in tree order.
 ///
 /// # Panics
-/// If there are no terms or the lengths differ (a bug of the caller).
+/// If there are no terms or the lengths differ (a caller bug).
 pub(super) fn tree(out: &mut [f32], terms: &[&[f32]]) {
     assert!(terms.iter().all(|term| term.len() == out.len()), "a sum of unequal lengths");
-    // The partial sums of a block stay in the first-level cache.
+    // The partial sums of a block stay in the L1 cache.
     for (block, out) in out.chunks_mut(BLOCK).enumerate() {
         let start = block * BLOCK;
         add_block(out, terms, start);

@@ -13,7 +13,7 @@ pub fn single_rank() -> Arc<dyn Communicator> {
 /// its last handle, the others get [`Error::Lost`](super::Error::Lost).
 ///
 /// # Panics
-/// If `ranks` is 0 (a bug of the caller).
+/// If `ranks` is 0 (a caller bug).
 pub fn thread_ranks(ranks: usize) -> Vec<Arc<dyn Communicator>> {
     assert!(ranks > 0, "a group without ranks");
     let form = |link| move || new_group(link, vec![0; ranks]);

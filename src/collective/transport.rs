@@ -242,7 +242,7 @@ fn share_memory(
     local: usize,
 ) -> Result<Result<Option<SharedMemoryGroup>, NoSharedMemory>, Error> {
     let rank = group_link.rank();
-    // Every message contains this digest. So the ranks check that they know the same hosts.
+    // Every message contains this digest, so the ranks check that they know the same hosts.
     let layout = hosts.iter().map(|host| 0..*host as usize);
     let call = Call::new(Operation::NewGroup, members.len()).with_ranges(layout);
     if local == 1 {

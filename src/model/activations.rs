@@ -131,7 +131,7 @@ pub enum ActivationMode {
     ForwardOnly,
     /// All.
     Stored,
-    /// Only the residual stream. Backward computes the activations of each block again.
+    /// Only the residual stream; backward recomputes each block (activation checkpointing).
     Recomputed,
 }
 
@@ -225,10 +225,9 @@ impl Activations {
     }
 }
 
-/// How many rows of logits are computed at a time. Few rows limit the memory, many rows make
-/// matmuls fast. In most profiles the results do not depend on it, because a weight gradient is
-/// one chain over all rows. The tc profile adds one sum per call, so there the number is defined in
-/// docs/ARITHMETIC.md.
+/// Rows of logits per chunk, trading memory against matmul speed. In most profiles it does not
+/// affect results, because a weight gradient is one chain over all rows. The tc profile adds one
+/// sum per call, so docs/ARITHMETIC.md fixes the number there.
 pub fn logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
     let at_most = match precision {
         Precision::F32 | Precision::Bf16 => (LOGIT_ELEMENTS / dims.vocab).max(MIN_LOGIT_ROWS),

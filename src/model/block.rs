@@ -58,8 +58,8 @@ pub fn forward(
     swiglu::forward(k, args).with_context(in_block("swiglu"))
 }
 
-/// The down projection of a block. Writes to `sublayer_out (N, C)` what the feed-forward adds to the
-/// residual stream.
+/// The down projection of a block. Writes to `sublayer_out (N, C)` what the feed-forward adds to
+/// the residual stream.
 pub fn forward_ffn_out(
     pass: &Pass<'_>,
     layer: usize,
@@ -81,9 +81,9 @@ pub struct Saved<'a> {
     pub acts: &'a BlockActivations,
 }
 
-/// Gradients of one block. `dresidual (N, C)` is first the gradient of the block's output, and
-/// becomes that of its input. `start` says whether gradients of matrices are overwritten or added
-/// to. Gradients of norms are always added to.
+/// Backward pass of one block. `dresidual (N, C)` holds the output gradient on entry and the input
+/// gradient on exit. `start` selects whether matrix gradients are overwritten or accumulated; norm
+/// gradients always accumulate.
 pub fn backward(
     pass: &Pass<'_>,
     layer: usize,
@@ -158,7 +158,7 @@ fn linear(pass: &Pass<'_>, out: &mut Tensor, inp: &Tensor, weight: &Tensor) -> R
     matmul::forward(pass.kernels, args)
 }
 
-/// Gradients of [`linear`]. Overwrites `dinp`; `start` says whether `dweight` is added to.
+/// Gradients of [`linear`]. Overwrites `dinp`; `start` selects whether `dweight` accumulates.
 fn linear_backward(
     pass: &Pass<'_>,
     dinp: &mut Tensor,

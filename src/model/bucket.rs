@@ -36,8 +36,8 @@ pub enum Bucket<T> {
 /// Whether a tied LM head has its own tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TiedHead {
-    /// Yes. This is so for gradients, because the head's gradient is summed separately. It is also
-    /// so for weights if the embedding is in another stage.
+    /// Yes: for gradients, which are summed separately, and for weights if another stage has the
+    /// embedding.
     Separate,
     /// No: the embedding table is used.
     Shared,
@@ -172,8 +172,8 @@ impl Bucket<Tensor> {
         shapes.try_map(|_, shape| kernels.zeros(DType::F32, &shape))
     }
 
-    /// Prepares gradients for a new sum. Clears those that are always added to. Those of matrices
-    /// stay, because the first matmul overwrites them (`matmul::AccumulatorInit::Zero`).
+    /// Resets gradients for a new sum. Matrices are skipped, because the first matmul overwrites
+    /// them (`matmul::AccumulatorInit::Zero`).
     pub fn start_accumulation(&mut self, kernels: &dyn Kernels) -> Result<(), OpError> {
         self.as_mut().try_map(|name, x| {
             if is_norm(name) || is_embedding(name) {

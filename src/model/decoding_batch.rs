@@ -21,7 +21,7 @@ pub struct DecodingRequest {
     pub seed: u64,
     /// The rule by which tokens are chosen.
     pub sampling: Sampling,
-    /// The most new tokens, at least one.
+    /// Maximum number of new tokens, at least one.
     pub max_tokens: usize,
 }
 
@@ -33,7 +33,7 @@ impl DecodingRequest {
         sample_token(logits, self.sampling, address.uniform_f64())
     }
 
-    /// The most tokens that the text can have.
+    /// Maximum length of the sequence.
     fn positions(&self) -> usize {
         self.prompt.len().saturating_add(self.max_tokens)
     }

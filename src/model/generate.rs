@@ -30,7 +30,7 @@ pub struct NewTokens<'a> {
 }
 
 impl NewTokens<'_> {
-    /// Checks that there are some, and that the sequence has space for them.
+    /// Checks that there is at least one token, and that the cache has room.
     fn check(&self) -> Result<(), ModelError> {
         let (tokens, room) = (self.sequence.position + self.tokens.len(), self.sequence.room());
         if self.tokens.is_empty() {
@@ -46,7 +46,7 @@ struct Piece<'a> {
     tokens: &'a [u32],
     /// Their rows among those of all sequences.
     rows: Range<usize>,
-    /// Those of them after which the caller wants the logits.
+    /// The rows for which logits are requested.
     wanted: Range<usize>,
 }
 
@@ -101,11 +101,11 @@ impl KvCache {
 }
 
 impl PackedModel {
-    /// Appends the new tokens to their sequences. Returns the logits `(S, V)` after the last token of
-    /// each sequence, in the order of `new`.
+    /// Appends the new tokens to their sequences. Returns the logits `(S, V)` after the last token
+    /// of each sequence, in the order of `new`.
     ///
-    /// The matmuls read each weight once for all sequences. After an error of the device, a sequence
-    /// may have a part of its new tokens.
+    /// Each weight is read once for all sequences. After a device error, a cache may hold only some
+    /// of its new tokens.
     pub fn append(
         &self,
         kernels: &dyn Kernels,
@@ -136,8 +136,8 @@ impl PackedModel {
         Ok(logits)
     }
 
-    /// Appends the new tokens to one sequence. Returns the logits `(T, V)` after each of them. They have
-    /// the bits that they have if the tokens come one by one, in much less time.
+    /// Prefills one sequence. Returns the logits `(T, V)` after each new token, bitwise identical
+    /// to decoding token by token.
     pub fn append_with_all_logits(
         &self,
         kernels: &dyn Kernels,
@@ -230,7 +230,7 @@ impl PackedModel {
         Ok(residual_mid)
     }
 
-    /// Attention of each sequence to its own cache, which gets the new keys and values.
+    /// Appends the new keys and values to each sequence's KV cache, and attends to it.
     fn attention(
         &self,
         k: &dyn Kernels,
@@ -279,7 +279,7 @@ impl PackedModel {
         attention::decode_all(k, args)
     }
 
-    /// The logits after the rows that the caller wants.
+    /// The logits of the requested rows.
     fn wanted_logits(
         &self,
         k: &dyn Kernels,
@@ -322,5 +322,5 @@ fn cache_width(model: &PackedModel) -> usize {
     2 * dims.kv_heads * dims.head_dim
 }
 
-/// Rows that are computed at a time. More would not be faster, and take memory.
+/// Rows per chunk. More would only cost memory.
 const MAX_ROWS: usize = 1024;

@@ -6,11 +6,11 @@
 //!
 //! | what grows | how |
 //! |---|---|
-//! | layers | each new one is directly after the one that it is a copy of; its `attn_out` and `ffn_out` are zero |
+//! | layers | a copy of the preceding layer, with `attn_out` and `ffn_out` zeroed |
 //! | feed-forward | random rows in `ffn_in`, zero columns in `ffn_out` |
 //! | heads | random rows in `qkv`, zero columns in `attn_out` |
 //! | key/value heads for the same queries | copies |
-//! | width | zero columns in the embedding, zero rows in `attn_out` and `ffn_out`, random columns elsewhere |
+//! | width | zero embedding columns, zero `attn_out` and `ffn_out` rows, random other columns |
 //! | vocabulary | in the head, a new token has the mean of all rows |
 
 use rayon::prelude::*;
@@ -20,7 +20,7 @@ use super::params::{INIT_STD, Params, is_norm};
 use crate::rng;
 use crate::validation::ValidationErrors;
 
-/// From a smaller model to a larger one. A pure function of the old weights, both shapes and the seed.
+/// A growth step: a pure function of the old weights, both shapes and the seed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Growth {
     from: Dims,
@@ -89,10 +89,10 @@ impl Growth {
         errors.into_result().map(|()| Self { from, to, seed })
     }
 
-    /// The growth after `step` steps of a run, if there is one. Its random numbers differ from those of others.
+    /// The growth after `step` steps of a run, if any. Each has its own random stream.
     pub fn at_step(from: Dims, to: Dims, seed: u64, step: u64) -> Option<Self> {
         let purpose = rng::Purpose::Growth;
-        // No tensor has this step, so these bits are not among the new weights.
+        // No tensor uses this step, so the new weights never reuse these bits.
         let seed = rng::Address { seed, purpose, step: u64::MAX, index: step }.bits64();
         Self::new(from, to, seed).ok()
     }
@@ -107,8 +107,8 @@ impl Growth {
         &self.to
     }
 
-    /// The `norm_eps` with which a model of `width` has the same norms: the new coordinates are 0, so the mean
-    /// square is smaller.
+    /// The `norm_eps` that preserves the norms at `width`, where the new zero coordinates lower the
+    /// mean square.
     pub fn norm_eps(from: &Dims, width: usize) -> f32 {
         (f64::from(from.norm_eps) * from.width as f64 / width as f64) as f32
     }
@@ -120,7 +120,7 @@ impl Growth {
         rest == 0 && factor.is_power_of_two() && factor.trailing_zeros().is_multiple_of(2)
     }
 
-    /// The layer of the smaller model that a layer begins with, and whether it is a copy.
+    /// The source layer in the smaller model, and whether this layer is a copy of it.
     pub fn source_layer(&self, layer: usize) -> (usize, bool) {
         let source = |layer: usize| layer * self.from.layers / self.to.layers;
         (source(layer), layer > 0 && source(layer - 1) == source(layer))
@@ -185,14 +185,15 @@ impl Growth {
         });
     }
 
-    /// The first values of the new elements of a weight that reads from the residual stream, or is a table.
+    /// Initial values for the new elements of a table, or of a weight that reads the residual
+    /// stream.
     fn fill_new(&self, name: &str, weight: &str, rows: &Axis, old: &[f32], new: &mut [f32]) {
         let (width, columns) = (self.from.width, self.to.width);
         let (is_embedding, is_head) = (weight == "embedding", weight == "lm_head");
         let names = Params::shapes(&self.to).into_named();
         let step = names.iter().position(|(known, _)| known == name).unwrap_or(0) as u64;
         let first = rng::Address { seed: self.seed, purpose: rng::Purpose::Growth, step, index: 0 };
-        // Other logits of new tokens would take most of the probability from the old ones.
+        // Otherwise new tokens would take most of the probability mass from the old ones.
         let mean = (is_head || is_embedding && self.to.tied).then(|| mean_row(old, width));
         let lines = new.par_chunks_mut(columns).zip(&rows.0).enumerate();
         lines.for_each(|(index, (line, row))| {
@@ -250,7 +251,7 @@ impl Axis {
         Self(self.0.into_iter().flat_map(block).collect())
     }
 
-    /// The same again, for a second part that began at `offset`.
+    /// Repeats the mapping for a second part that began at `offset`.
     fn twice(self, offset: usize) -> Self {
         let second = self.0.iter().map(|source| source.map(|s| s + offset));
         Self(self.0.iter().copied().chain(second).collect())
@@ -275,7 +276,7 @@ impl Heads {
         Self { groups, copies: (groups.0 / groups.1).max(1) }
     }
 
-    /// Whether each old query head finds its keys again.
+    /// Whether each old query head keeps its key head.
     fn is_possible(&self, from: &Dims, to: &Dims) -> bool {
         let (then, now) = self.groups;
         (now >= then || then.is_multiple_of(now)) && to.kv_heads >= from.kv_heads * self.copies

@@ -76,8 +76,8 @@ impl Pass<'_> {
     }
 
     /// Computes the loss of each token from the normalized stream, and the gradients of `scale`
-    /// times their sum. Adds them to `grads`; `start` says whether the matrix is overwritten
-    /// instead. The last stream becomes its own gradient.
+    /// times their sum. Adds them to `grads`, unless `start` overwrites the matrix. The last stream
+    /// becomes its own gradient.
     pub fn head_forward_backward(
         &self,
         weights: HeadParams<&Tensor>,

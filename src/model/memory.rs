@@ -1,7 +1,7 @@
 //! Predicts the memory of the parts of a model from its sizes.
 //!
-//! Weights are counted in elements, activations in bytes. The numbers have 128 bits, so that no
-//! sizes in a config file can overflow them. `parallel::RankMemory` knows which parts a rank stores.
+//! Weights are counted in elements, activations in bytes, both as u128 so that no config can
+//! overflow them. `parallel::RankMemory` determines which parts a rank stores.
 
 use super::activations::logit_rows;
 use super::config::Dims;
@@ -83,11 +83,11 @@ impl ActivationSizes {
     }
 }
 
-/// Bytes that one thread of the CPU packs, if the left factor is `rows` by `k`. Each further thread needs at most
-/// [`BLOCK_BYTES`]. A GPU packs nothing.
+/// Bytes that one CPU thread packs for a `rows` by `k` left operand. Each further thread needs at
+/// most [`BLOCK_BYTES`]. GPUs pack nothing.
 fn packed_bytes(precision: Precision, rows: u128, k: u128) -> u128 {
     let Precision::Tc(_) = precision else { return BLOCK_BYTES };
-    // Some rows at a time, in whole blocks of k. The exponent of each element is stored too, and the largest of each row.
+    // Whole blocks of k, with the exponent of each element and the maximum of each row.
     let depth = 128;
     let blocks = k.div_ceil(depth).max(1);
     let at_once = (PACKED_ELEMENTS / (blocks * depth)).clamp(16, 1024).min(rows);

@@ -73,7 +73,7 @@ pub enum ModelError {
         /// The memory for all caches.
         free_bytes: u64,
     },
-    /// A sequence was to grow by no token.
+    /// An append had no tokens.
     #[error("a sequence needs at least one new token")]
     NoTokens,
 }

@@ -40,7 +40,7 @@ impl PackedModel {
     pub fn new(kernels: &dyn Kernels, model: NeuroLlm) -> Result<Self, ModelError> {
         let (context, params) = model.into_parts();
         let embedding = Arc::new(params.embedding);
-        // In the order of their use, so that the device reads them from one end to the other.
+        // Pack in order of use, so that the device reads them sequentially.
         let (mut norms, mut weights) = (Vec::new(), Vec::new());
         for BlockParams { attn_norm, qkv, attn_out, ffn_norm, ffn_in, ffn_out } in params.blocks {
             norms.push([attn_norm, ffn_norm]);
@@ -65,7 +65,7 @@ impl PackedModel {
         Ok(Self { context, embedding, blocks, final_norm: params.final_norm, lm_head: next() })
     }
 
-    /// Number of tokens that it knows (V).
+    /// Vocabulary size (V).
     pub fn vocab(&self) -> usize {
         self.context.dims().vocab
     }

@@ -1,7 +1,7 @@
 //! Defines the weights of the model. Each has one line with its field, shape and Hugging Face
 //! names.
 //!
-//! Weights, gradients, moments and names are all [`Params<T>`] for some `T`. So a new weight needs
+//! Weights, gradients, moments and names are all [`Params<T>`] for some `T`, so a new weight needs
 //! only one new line here. The canonical order is: embedding, blocks ascending, final norm, LM
 //! head.
 
@@ -77,7 +77,7 @@ weights! {
     }
 }
 
-/// A matrix of a transformer block. Some weights consist of several, one below the other.
+/// A matrix of a transformer block. Some weights stack several.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockMatrix {
     /// The weight that has it.
@@ -86,11 +86,11 @@ pub struct BlockMatrix {
     pub rows: Range<usize>,
     /// Number of columns.
     pub columns: usize,
-    /// Whether it makes queries or keys.
+    /// Whether it is the query or key projection.
     pub is_query_or_key: bool,
 }
 
-/// A field of [`BlockParams`] that is no norm.
+/// A matrix field of [`BlockParams`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MatrixWeight {
     /// `qkv`.
@@ -243,10 +243,10 @@ impl Params<Tensor> {
     }
 }
 
-/// What the initial weights of a model depend on, beside its sizes.
+/// The inputs of weight initialization, besides the model's sizes.
 #[derive(Clone, Copy, Debug)]
 pub struct Initialization {
-    /// Of the random numbers.
+    /// The random seed.
     pub seed: u64,
     /// The standard deviation of the embedding is multiplied by this.
     pub embedding_scale: f64,
@@ -256,7 +256,7 @@ pub struct Initialization {
 ///
 /// Norms are 1. All other weights are normally distributed with standard deviation 0.02. For the
 /// two projections back to the residual stream this is divided by sqrt(2L). Tensor `i` in canonical
-/// order uses the random numbers of step `i` of the stream `Init`. So any rank can create any part.
+/// order uses the random numbers of step `i` of the stream `Init`, so any rank can create any part.
 pub fn initial_weight(
     kernels: &dyn Kernels,
     dims: &Dims,

@@ -1,8 +1,8 @@
 //! Runs a micro-batch through parts of the model: embedding, blocks, head, and backward.
 //!
-//! The caller provides the weights of a part. It may have all weights, those of a stage, or only
-//! one block at a time. The bits do not depend on how the model is divided. Some operations are
-//! fused within a range of blocks (residual and norm), and are bitwise identical to the separate ones.
+//! The caller provides the weights: all of them, a stage's, or one block at a time. Results do not
+//! depend on the split, because the fused residual add and norm is bitwise identical to the
+//! separate operations.
 
 use std::ops::Range;
 
@@ -193,9 +193,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Adds the gradients of block `layer` to `grads`; `start` says whether those of matrices are
-    /// overwritten instead. The last stream is first the gradient of the block's output, and
-    /// becomes that of its input.
+    /// Adds the gradients of block `layer` to `grads`, unless `start` overwrites the matrices. The
+    /// last stream holds the block's output gradient on entry and its input gradient on exit.
     pub fn backward(
         &self,
         layer: usize,

@@ -32,7 +32,7 @@ pub fn sample_token(logits: &[f32], sampling: Sampling, uniform: f64) -> u32 {
     })
 }
 
-/// The choice among all tokens that have a chance, in order of rank.
+/// Exact sampling over all eligible tokens, in rank order.
 fn sample_ranked(logits: &[f32], ranked: &[u64], sampling: Sampling, uniform: f64) -> u32 {
     let Some(&first) = ranked.first() else { return 0 };
     let weights = weights(logits, ranked, f64::from(logits[token_of(first) as usize]), sampling);
@@ -56,14 +56,14 @@ fn sample_ranked(logits: &[f32], ranked: &[u64], sampling: Sampling, uniform: f6
     token_of(ranked[count - 1])
 }
 
-/// The same choice without the unlikely tokens, several times as fast. It uses bounds for the sum of
-/// all weights. `None` if these do not decide, which is rare.
+/// A fast path with the same result, which skips unlikely tokens by bounding the total weight.
+/// `None` in the rare case that the bounds are inconclusive.
 fn sample_likely(logits: &[f32], sampling: Sampling, uniform: f64) -> Option<u32> {
     if sampling.top_k > 0 {
         return None;
     }
     let best = largest(logits);
-    // Sums of all weights by their exponent. The last one is for what is no number.
+    // Weights summed by exponent. The last bin is for NaN.
     let mut sums = [0.0; 128];
     for weight in approximate_weights(logits, best, sampling.temperature) {
         let exponent = (weight.to_bits() >> 52) as usize;
@@ -98,7 +98,7 @@ fn sample_likely(logits: &[f32], sampling: Sampling, uniform: f64) -> Option<u32
             return None;
         }
     }
-    // Rounding never changes the order of two numbers. So the exact value stays between the two.
+    // Rounding is monotonic, so the exact value stays between the bounds.
     let (mut least_left, mut most_left) = match count {
         Some(_) => (uniform * kept, uniform * kept),
         None => (uniform * (sampling.top_p * low), uniform * high),
@@ -121,7 +121,7 @@ fn weights(logits: &[f32], ranked: &[u64], best: f64, sampling: Sampling) -> Vec
     ranked.iter().map(|rank| libm::exp((logit(rank) - best) / sampling.temperature)).collect()
 }
 
-/// The largest logit. It takes eight at a time, which the compiler can vectorize.
+/// The largest logit, eight at a time so that it vectorizes.
 fn largest(logits: &[f32]) -> f32 {
     let mut best = [f32::NEG_INFINITY; 8];
     for eight in logits.chunks(8) {
@@ -138,8 +138,7 @@ fn approximate_weights(logits: &[f32], best: f32, temperature: f64) -> Vec<f64> 
     logits.iter().map(|&x| approximate_exp((f64::from(x) - best) * scale)).collect()
 }
 
-/// `exp(x)` for `x <= 0`, or about 1e-37 for very small ones. NaN stays NaN. It has no branches, so the
-/// compiler can vectorize loops over it.
+/// Branch-free `exp(x)` for `x <= 0`, clamped at about 1e-37. NaN is preserved.
 fn approximate_exp(x: f64) -> f64 {
     let x = if x < -85.0 { -85.0 } else { x };
     // Adding 1.5 * 2^52 rounds to an integer, which is then in the lowest bits.
@@ -158,8 +157,8 @@ fn ranks(logits: &[f32]) -> impl Iterator<Item = u64> {
     logits.iter().zip(0..).map(|(&logit, token)| rank(logit, token))
 }
 
-/// A number that is smaller for tokens of higher rank. Numbers are sorted several times as fast as
-/// tokens whose logits are looked up.
+/// A sort key that is smaller for likelier tokens. Sorting keys is several times faster than an
+/// indirect sort.
 fn rank(logit: f32, token: u32) -> u64 {
     // As `f32::total_cmp`: negative numbers are in reverse order.
     let bits = logit.to_bits();
@@ -172,7 +171,8 @@ fn token_of(rank: u64) -> u32 {
     rank as u32
 }
 
-/// A bound for the relative error of the sum of [`approximate_weights`]. That of the exact sum is much smaller.
+/// A bound for the relative error of the sum of [`approximate_weights`]. That of the exact sum is
+/// much smaller.
 const TOTAL_ERROR: f64 = 1e-9;
 
 #[cfg(test)]

@@ -4,8 +4,9 @@ use super::config::Dims;
 use super::growth::Growth;
 
 impl Dims {
-    /// The next larger model. First layers are added, then feed-forward units and heads, and then the width: depth
-    /// gains most (Du et al. 2024, arXiv:2405.15319). A step has at most about twice the weights in its blocks.
+    /// The next larger model. Layers grow first, since depth gains most (Du et al. 2024,
+    /// arXiv:2405.15319), then feed-forward units and heads, then width. A step at most roughly
+    /// doubles the block weights.
     ///
     /// The sequence passes through models with one layer per 64 of width, one head per `head_dim`,
     /// and a feed-forward width of 8/3 of the width. Other shapes converge to it.

@@ -48,8 +48,7 @@ pub struct Tensors<'a> {
     pub v: ViewMut<'a>,
     /// The gradient, f32.
     pub grad: View<'a>,
-    /// Overwritten with the new weights, rounded to bf16 (nearest even, subnormal numbers stay), if
-    /// products read them from there.
+    /// If matmuls read a bf16 copy, it receives the new weights (nearest even, subnormals kept).
     pub copy: Option<ViewMut<'a>>,
     /// The old weights are multiplied by this: `1 - lr * weight_decay`, or 1.
     pub decay: f32,
@@ -79,7 +78,7 @@ pub fn update(
     kernels.adamw_update(tensors, &scalars)
 }
 
-/// Each backend implements this. Shapes and types are already checked.
+/// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
     /// See [`update`].
     fn adamw_update(&self, tensors: &mut [Tensors<'_>], scalars: &Scalars) -> Result<(), OpError>;

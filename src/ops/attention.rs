@@ -5,8 +5,7 @@
 //! elements. Groups of `G = H / K` consecutive query heads share one key/value head.
 //!
 //! For the query at position `t` of one head, the keys `0..=t` are used in tiles of [`KEY_TILE`],
-//! ascending. `dot` and `acc` are matmuls as in [`Precision`]. Other sums are chains of
-//! additions.
+//! ascending. `dot` and `acc` are matmuls as in [`Precision`]. Other sums are chains of additions.
 //!
 //! ```text
 //! s[j]  = dot_d(q[d], k[j][d]) * scale
@@ -19,7 +18,7 @@
 //!
 //! Keys after `t` are ignored. A kernel may also include them with `p = 0`. Adding these exact
 //! zeros can only change the sign of a zero, and the final `+ 0` removes that. In
-//! [`Precision::Bf16`], q, k, p and v are rounded before each product; `l` is the sum of unrounded
+//! [`Precision::Bf16`], q, k, p and v are rounded before each matmul; `l` is the sum of unrounded
 //! p.
 //!
 //! In [`Precision::Tc`], `qkv`, `out`, their gradients and the cache are bf16, `lse` is f32 in
@@ -85,7 +84,7 @@ pub struct Forward<'a> {
     pub qkv: View<'a>,
     /// The sizes.
     pub extents: Extents,
-    /// Rounding and order of the products.
+    /// Rounding and summation order of the matmuls.
     pub precision: Precision,
 }
 
@@ -104,7 +103,7 @@ pub struct Backward<'a> {
     pub qkv: View<'a>,
     /// The sizes.
     pub extents: Extents,
-    /// Rounding and order of the products.
+    /// Rounding and summation order of the matmuls.
     pub precision: Precision,
 }
 
@@ -121,7 +120,7 @@ pub struct Decode<'a> {
     pub first_position: usize,
     /// `sequences` is 1 and `seq_len` is N.
     pub extents: Extents,
-    /// Rounding and order of the products.
+    /// Rounding and summation order of the matmuls.
     pub precision: Precision,
 }
 
@@ -140,7 +139,7 @@ pub struct DecodeAll<'a> {
     pub kv_heads: usize,
     /// Head width (D), even.
     pub head_dim: usize,
-    /// Rounding and order of the products.
+    /// Rounding and summation order of the matmuls.
     pub precision: Precision,
 }
 
@@ -183,7 +182,7 @@ pub fn forward(kernels: &dyn Kernels, args: Forward<'_>) -> Result<(), OpError> 
     kernels.attention_forward(args)
 }
 
-/// Gradients of [`forward`]. Computes the probabilities again from `lse`.
+/// Gradients of [`forward`]. Recomputes the probabilities from `lse`.
 ///
 /// ```text
 /// delta[t] = chain_d dout[t][d] * out[t][d]        (fma from 0, d ascending, unrounded)
@@ -194,8 +193,8 @@ pub fn forward(kernels: &dyn Kernels, args: Forward<'_>) -> Result<(), OpError> 
 /// ```
 ///
 /// Each chain starts at 0, and there is a `+ 0` at the end. In [`Precision::Bf16`], pairs are
-/// counted from t = 0 and j = 0 of each head. So a chain may begin with a zero for a masked
-/// partner. p, ds, q, k, v and dout are rounded before each product.
+/// counted from t = 0 and j = 0 of each head, so a chain may begin with a zero for a masked
+/// partner. p, ds, q, k, v and dout are rounded before each matmul.
 pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError> {
     let e = check_extents("attention::backward extents", args.extents)?;
     let width = e.heads * e.head_dim;
@@ -208,7 +207,7 @@ pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError
     kernels.attention_backward(args)
 }
 
-/// Attention of new tokens to a cache of keys and values. The bits are those of [`forward`].
+/// Attention of new tokens to a KV cache, bitwise identical to [`forward`].
 pub fn decode(kernels: &dyn Kernels, args: Decode<'_>) -> Result<(), OpError> {
     check_decode(&args)?;
     kernels.attention_decode(args)
@@ -263,7 +262,7 @@ impl DecodeAll<'_> {
     }
 }
 
-/// Each backend implements this. Shapes are already checked.
+/// Implemented by each backend. Shapes are already checked.
 pub trait Kernel {
     /// See [`forward`].
     fn attention_forward(&self, args: Forward<'_>) -> Result<(), OpError>;

@@ -59,7 +59,7 @@ pub fn forward_backward(kernels: &dyn Kernels, args: ForwardBackward<'_>) -> Res
     kernels.cross_entropy_forward_backward(args)
 }
 
-/// Each backend implements this. Shapes and types are already checked. A target outside the
+/// Implemented by each backend. Shapes and types are already checked. A target outside the
 /// vocabulary is an error.
 pub trait Kernel {
     /// See [`forward`].

@@ -35,7 +35,7 @@ pub fn subtrees(kernels: &dyn Kernels, args: Subtrees<'_>) -> Result<(), OpError
     kernels.digest_subtrees(args)
 }
 
-/// Each backend implements this. Shapes are already checked.
+/// Implemented by each backend. Shapes are already checked.
 pub trait Kernel {
     /// See [`subtrees`].
     fn digest_subtrees(&self, args: Subtrees<'_>) -> Result<(), OpError>;

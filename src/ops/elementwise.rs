@@ -1,7 +1,7 @@
 //! Fill, copy, add, convert between f32 and bf16, and search for NaN or infinity.
 //!
 //! Each element is independent. bf16 inputs are widened. bf16 results are rounded once to nearest
-//! even, and subnormal numbers stay.
+//! even, and subnormals are preserved.
 
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_shape};
 use crate::tensor::{DType, HostBuffer, MemMut, View, ViewMut};
@@ -68,7 +68,7 @@ pub fn first_non_finite(kernels: &dyn Kernels, inp: View<'_>) -> Result<Option<u
     kernels.elementwise_first_non_finite(inp)
 }
 
-/// Each backend implements this. Shapes and types are already checked.
+/// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
     /// See [`fill`].
     fn elementwise_fill(&self, out: ViewMut<'_>, value: f32) -> Result<(), OpError>;

@@ -20,7 +20,7 @@ pub struct Forward<'a> {
 /// Arguments of [`backward`].
 #[derive(Debug)]
 pub struct Backward<'a> {
-    /// `(V, C)`, f32, added to.
+    /// `(V, C)`, f32, accumulated into.
     pub dtable: ViewMut<'a>,
     /// `(N)` of `u32`, each below `V`.
     pub tokens: View<'a>,
@@ -52,7 +52,7 @@ pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError
     kernels.embedding_backward(args)
 }
 
-/// Each backend implements this. Shapes and types are already checked. A token outside the table is
+/// Implemented by each backend. Shapes and types are already checked. A token outside the table is
 /// an error.
 pub trait Kernel {
     /// See [`forward`].

@@ -20,11 +20,11 @@ pub struct Forward<'a> {
     pub inp: View<'a>,
     /// `(O, I)`.
     pub weight: View<'a>,
-    /// Rounding and order.
+    /// Rounding and summation order.
     pub precision: Precision,
 }
 
-/// A weight that a device has packed once, for many matmuls of few rows. See [`pack`].
+/// A weight pre-packed for many matmuls of few rows. See [`pack`].
 #[derive(Debug)]
 pub struct PackedWeight {
     elements: PackedElements,
@@ -33,7 +33,7 @@ pub struct PackedWeight {
     precision: Precision,
 }
 
-/// The elements of a packed weight, in the layout of the device. Several weights may share a tensor.
+/// A packed weight's elements in the device's layout. Weights may share a tensor.
 #[derive(Clone, Debug)]
 pub struct PackedElements {
     /// The tensor.
@@ -49,7 +49,7 @@ pub struct ForwardPacked<'a> {
     pub out: ViewMut<'a>,
     /// `(N, I)`.
     pub inp: View<'a>,
-    /// `(O, I)`, packed by the same device. It decides about rounding and order.
+    /// `(O, I)`, packed by the same device. It determines rounding and summation order.
     pub weight: &'a PackedWeight,
 }
 
@@ -62,20 +62,20 @@ pub struct BackwardInput<'a> {
     pub dout: View<'a>,
     /// `(O, I)`.
     pub weight: View<'a>,
-    /// Rounding and order.
+    /// Rounding and summation order.
     pub precision: Precision,
 }
 
 /// Arguments of [`backward_weight`].
 #[derive(Debug)]
 pub struct BackwardWeight<'a> {
-    /// `(O, I)`, overwritten or added to; see `start`.
+    /// `(O, I)`, overwritten or accumulated into; see `start`.
     pub dweight: ViewMut<'a>,
     /// `(N, O)`.
     pub dout: View<'a>,
     /// `(N, I)`.
     pub inp: View<'a>,
-    /// Rounding and order.
+    /// Rounding and summation order.
     pub precision: Precision,
     /// The start value of the chains.
     pub start: AccumulatorInit,
@@ -99,9 +99,8 @@ pub fn forward(kernels: &dyn Kernels, args: Forward<'_>) -> Result<(), OpError> 
     kernels.matmul_forward(args)
 }
 
-/// Packs `weights`, each `(O, I)`, for [`forward_packed`]. Weights that are used one after the other
-/// should be neighbours. A device without a layout of its own shares the tensors. Else each tensor is
-/// dropped when it is packed.
+/// Packs `weights`, each `(O, I)`, for [`forward_packed`]; pass them in order of use. A device
+/// without a packed layout shares the tensors. Otherwise each is dropped once packed.
 pub fn pack(
     kernels: &dyn Kernels,
     weights: Vec<Arc<Tensor>>,
@@ -166,7 +165,7 @@ pub fn backward_weight(kernels: &dyn Kernels, args: BackwardWeight<'_>) -> Resul
     kernels.matmul_backward_weight(args)
 }
 
-/// Each backend implements this. Shapes are already checked.
+/// Implemented by each backend. Shapes are already checked.
 pub trait Kernel {
     /// See [`forward`].
     fn matmul_forward(&self, args: Forward<'_>) -> Result<(), OpError>;

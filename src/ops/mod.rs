@@ -88,14 +88,13 @@ pub trait Kernels:
         128 << 20
     }
     /// Bytes read plus bytes written per second by the fastest copy from `inp` to `out`. Both are
-    /// f32 and have the same shape. This is the limit for operations that memory limits.
+    /// f32 and have the same shape. This is the roof for memory-bound operations.
     fn measure_copy_bandwidth(&self, mut out: ViewMut<'_>, inp: View<'_>) -> Result<f64, OpError> {
         let bytes = 2 * inp.size_bytes();
         let copy = &mut || self.elementwise_copy(out.reborrow(), inp);
         Ok(bytes as f64 / self.time(copy)?.as_secs_f64())
     }
-    /// FLOP/s of multiply-adds in registers, with the instruction of `precision`. This is the limit
-    /// for matmuls.
+    /// In-register multiply-add FLOP/s for `precision`: the roof for matmuls.
     fn measure_flops(&self, precision: Precision) -> Result<f64, OpError> {
         Ok(self.peak_flops(precision))
     }
@@ -213,7 +212,7 @@ impl TensorCore {
         }
     }
 
-    /// Products are computed in steps of so many elements of k. The last step is completed with zeros.
+    /// The step size along k. The last step is zero-padded.
     pub const fn step(self) -> usize {
         match self {
             Self::Hopper | Self::Ampere => 16,

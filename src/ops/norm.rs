@@ -41,7 +41,7 @@ pub fn add_in_order(before: f64, sums: &[f32]) -> f64 {
     sums.iter().fold(before, |total, &sum| total + f64::from(sum))
 }
 
-/// Each backend implements this. Shapes and types are already checked.
+/// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
     /// See [`block_sums`].
     fn norm_block_sums(&self, sums: &mut [f32], tensors: &[View<'_>]) -> Result<(), OpError>;

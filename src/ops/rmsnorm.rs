@@ -55,10 +55,10 @@ pub struct ForwardResidual<'a> {
 /// Arguments of [`backward`].
 #[derive(Debug)]
 pub struct Backward<'a> {
-    /// `(N, C)`, added to: the gradient of the residual stream.
+    /// `(N, C)`, accumulated into: the gradient of the residual stream.
     pub dinp: ViewMut<'a>,
-    /// `(C)`, added to: in f32 row by row in ascending order, in bf16 by groups of [`GROUP_ROWS`]
-    /// rows.
+    /// `(C)`, accumulated into: in f32 row by row in ascending order, in bf16 by groups of
+    /// [`GROUP_ROWS`] rows.
     pub dweight: ViewMut<'a>,
     /// `(N, C)`.
     pub dout: View<'a>,
@@ -85,7 +85,7 @@ pub fn forward(kernels: &dyn Kernels, args: Forward<'_>) -> Result<(), OpError> 
 
 /// Adds `inp` to the residual stream and normalizes the sum, in one pass.
 ///
-/// The bits are those of an addition followed by [`forward`].
+/// Bitwise identical to an addition followed by [`forward`].
 pub fn forward_residual(kernels: &dyn Kernels, args: ForwardResidual<'_>) -> Result<(), OpError> {
     let [n, c] = expect_matrix("rmsnorm::forward_residual inp", &args.inp.shape())?;
     expect_shape("rmsnorm::forward_residual residual", &args.residual.shape(), &[n, c])?;
@@ -131,7 +131,7 @@ pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError
     kernels.rmsnorm_backward(args)
 }
 
-/// Each backend implements this. Shapes and types are already checked.
+/// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
     /// See [`forward`].
     fn rmsnorm_forward(&self, args: Forward<'_>) -> Result<(), OpError>;

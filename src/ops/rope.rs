@@ -64,7 +64,7 @@ pub fn rotate(kernels: &dyn Kernels, args: Rotate<'_>) -> Result<(), OpError> {
     kernels.rope_rotate(args)
 }
 
-/// Each backend implements this. Shapes and types are already checked.
+/// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
     /// See [`rotate`].
     fn rope_rotate(&self, args: Rotate<'_>) -> Result<(), OpError>;

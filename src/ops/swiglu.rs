@@ -39,7 +39,7 @@ pub fn forward(kernels: &dyn Kernels, args: Forward<'_>) -> Result<(), OpError> 
     kernels.swiglu_forward(args)
 }
 
-/// Gradients of [`forward`]. Computes the gate's sigmoid again.
+/// Gradients of [`forward`]. Recomputes the gate's sigmoid.
 ///
 /// ```text
 /// silu  = gate * s
@@ -56,7 +56,7 @@ pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError
     kernels.swiglu_backward(args)
 }
 
-/// Each backend implements this. Shapes and types are already checked.
+/// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
     /// See [`forward`].
     fn swiglu_forward(&self, args: Forward<'_>) -> Result<(), OpError>;

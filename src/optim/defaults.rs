@@ -90,13 +90,14 @@ impl TrainingExtent {
     /// The beta2 that keeps the second moments' horizon constant in tokens (Marek et al. 2025,
     /// arXiv:2507.07101).
     ///
-    /// With a short memory, the LM head forgets how large the gradients of a rare token are, and pushes it down with full steps
-    /// until it occurs again. That costs members of a federation most, since each sees only a part of the text
-    /// (docs/results/2026-12-25-rare-tokens.md).
+    /// With a short horizon, the LM head forgets a rare token's gradient magnitude and pushes it
+    /// down at full step size until it recurs. This hurts federation members most, since each sees
+    /// only part of the text (docs/results/2026-12-25-rare-tokens.md).
     fn beta2(&self, kind: InnerOptimizer) -> f64 {
         let most_steps = match kind {
             InnerOptimizer::Muon => 1000,
-            // The blocks have second moments too, and must soon forget the large gradients of the first steps.
+            // The blocks have second moments too, and must soon forget the large gradients of the
+            // first steps.
             InnerOptimizer::AdamW => (self.steps / 10).min(100),
         };
         let steps = (REMEMBERED_TOKENS / self.batch_tokens.max(1)).min(most_steps).max(20);
@@ -118,12 +119,13 @@ pub fn suits_query_key_lr_factor(block_parameters: u64) -> bool {
 
 /// A good learning rate for the blocks, with Muon.
 ///
-/// The number of steps hardly matters. From 76 million weights on, the rates are those of the trainings that Li et al. have
-/// published (AdamW; Muon's steps are as long). Below, they are ours (docs/results/2026-12-24-learning-rate.md).
+/// Nearly independent of the step count. From 76 million weights up, the values follow the runs
+/// published by Li et al. (AdamW; Muon's updates have the same size). Below that, they are ours
+/// (docs/results/2026-12-24-learning-rate.md).
 fn best_lr(block_parameters: f64, batch_tokens: f64, schedule: Schedule) -> f64 {
     let parameters = block_parameters.max(1.0);
     let of_large = 17.4 * libm::pow(parameters, -0.665);
-    // Ours were found with `wsd`, whose mean rate is higher.
+    // Ours were tuned with `wsd`, whose mean learning rate is higher.
     let of_small =
         if schedule == Schedule::Linear { 0.033 } else { 0.0277 } * libm::pow(parameters, -0.31);
     of_large.min(of_small) * libm::pow(batch_tokens.max(1.0), 0.314)

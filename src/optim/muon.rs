@@ -1,9 +1,9 @@
 //! Muon (Jordan et al. 2024, <https://kellerjordan.github.io/posts/muon>): the momentum of a weight
 //! matrix is orthogonalized by Newton-Schulz iteration before it is applied.
 //!
-//! docs/ARITHMETIC.md, section 11.1, has the formulas. Matmuls do nearly all of the work. What is left are
-//! sums like `fma(a, x, b * y)`. AdamW's operation computes these if its denominator is 1, so Muon runs on every
-//! device.
+//! docs/ARITHMETIC.md, section 11.1, has the formulas. Besides matmuls, it needs only sums like
+//! `fma(a, x, b * y)`, which the AdamW kernel computes with a denominator of 1. So Muon runs on
+//! every device.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ use crate::ops::matmul::AccumulatorInit;
 use crate::ops::{Kernels, OpError, Precision, adamw, elementwise, matmul, norm};
 use crate::tensor::{DType, Tensor, View, ViewMut};
 
-/// The scalars of one step of Muon. Its two parts are [`Self::update_momentum`] and [`Self::update_weights`]. In
-/// between, [`Orthogonalizer`] needs whole matrices.
+/// The scalars of one step of Muon. Its two parts are [`Self::update_momentum`] and
+/// [`Self::update_weights`]. In between, [`Orthogonalizer`] needs whole matrices.
 #[derive(Clone, Copy, Debug)]
 pub struct MuonStep {
     grad_scale: f32,
@@ -28,8 +28,8 @@ impl MuonStep {
         Self { grad_scale, lr: lr as f32, decay: (1.0 - lr * config.weight_decay) as f32 }
     }
 
-    /// Some elements of a weight, for [`Self::update_momentum`]: `direction` is a copy of their gradient, `m` their
-    /// momentum. `v` does not change. All views have the same elements.
+    /// Some elements of a weight, for [`Self::update_momentum`]: `direction` is a copy of their
+    /// gradient, `m` their momentum. `v` does not change. All views have the same elements.
     pub fn momentum_tensors<'a>(
         &self,
         direction: ViewMut<'a>,
@@ -56,8 +56,8 @@ impl MuonStep {
         adamw::update(kernels, tensors, scalars)
     }
 
-    /// Some elements of a weight, for [`Self::update_weights`]. `v` does not change, and `grad`
-    /// decides only about the sign of zeros. If there is a `copy` (bf16), it gets the new weights for matmuls.
+    /// Some elements of a weight, for [`Self::update_weights`]. `v` is unchanged, and `grad`
+    /// affects only the sign of zeros. A bf16 `copy`, if any, receives the new weights.
     pub fn weight_tensors<'a>(
         &self,
         param: ViewMut<'a>,
@@ -83,13 +83,13 @@ impl MuonStep {
 #[derive(Debug)]
 pub struct Orthogonalizer {
     precision: Precision,
-    /// Elements of the present iterate and of the next one, as matmuls read them.
+    /// The current and the next iterate, in the matmul input type.
     iterates: [Tensor; 2],
     /// One for each distinct shorter side.
     factors: Vec<Factor>,
 }
 
-/// What an iterate is multiplied by, and memory to compute it.
+/// The polynomial factor applied to an iterate, and its scratch memory.
 #[derive(Debug)]
 struct Factor {
     /// The Gram matrix of an iterate.
@@ -166,11 +166,11 @@ impl Orthogonalizer {
             DType::F32 => elementwise::copy(kernels, from.reborrow(), matrix.as_view())?,
             _ => elementwise::round(kernels, from.reborrow(), matrix.as_view())?,
         }
-        // `compute` reads it once before it is written. An audit compares all that is read.
+        // `compute` reads it before writing it, and an audit compares all inputs.
         elementwise::fill(kernels, factor.factor.f32.view_mut(), 0.0)?;
         let length = STEP_LENGTH * (rows.max(columns) as f64).sqrt() * lr_factor;
         for iteration in 0..ITERATIONS {
-            // The first iterate is the matrix divided by its norm, and the last one has the length of a step.
+            // The first iterate is normalized, and the last is scaled to the update size.
             let before = if iteration == 0 { 1.0 / (norm + NORM_EPS) } else { 1.0 };
             let after = if iteration + 1 == ITERATIONS { length } else { 1.0 };
             let inp = from.as_view();
@@ -193,7 +193,7 @@ impl Orthogonalizer {
     }
 }
 
-/// The shorter sides of matrices, each once.
+/// The distinct shorter sides of the matrices.
 fn extents(shapes: &[[usize; 2]]) -> BTreeSet<usize> {
     shapes.iter().map(|[rows, columns]| *rows.min(columns)).collect()
 }
@@ -226,8 +226,8 @@ impl Factor {
         self.gram.f32.shape()[0]
     }
 
-    /// What `x` is multiplied by: `a + b A + c A²`, times `before * after`, where A is the product of `before * x` with
-    /// itself. It is computed as `c (A + b/2c)² + (a - b²/4c)`.
+    /// The factor applied to `x`: `(a + b A + c A²) * before * after`, where A is the Gram matrix
+    /// of `before * x`. It is computed as `c (A + b/2c)² + (a - b²/4c)`.
     fn compute(
         &mut self,
         kernels: &dyn Kernels,
@@ -269,7 +269,7 @@ impl Square {
         self.rounded.as_ref().unwrap_or(&self.f32).view()
     }
 
-    /// Becomes the product of `x` and its transpose.
+    /// Sets it to the Gram matrix of `x`.
     fn multiply(
         &mut self,
         kernels: &dyn Kernels,
@@ -305,8 +305,8 @@ impl Square {
     }
 }
 
-/// Scalars with which AdamW's operation computes `param = fma(factor, m, param * decay)` and leaves both moments as
-/// they are: the new denominator is `sqrt(v) * 0 + 1`.
+/// Scalars that make the AdamW kernel compute `param = fma(factor, m, param * decay)` and leave
+/// both moments unchanged: the denominator is `sqrt(v) * 0 + 1`.
 fn add_multiple(factor: f32) -> adamw::Scalars {
     adamw::Scalars {
         grad_scale: 1.0,

@@ -60,7 +60,7 @@ impl Config {
         }
     }
 
-    /// Those of `steps` steps that have the learning rate `lr`, from 0. `cosine` and `linear` have none.
+    /// The steps that run at the peak `lr`, from 0. `cosine` and `linear` have none.
     pub fn constant_steps(&self, steps: u64) -> Range<u64> {
         let end = match self.schedule {
             Schedule::Constant => steps,
@@ -79,15 +79,15 @@ impl Config {
         }
     }
 
-    /// Whether the learning rate falls after `step` of `steps`, or has fallen before.
+    /// Whether the decay has begun after `step` of `steps`.
     pub fn is_decaying(&self, step: u64, steps: u64) -> bool {
         step >= self.warmup_steps && self.learning_rate(step, steps) < self.lr
             || matches!(self.schedule, Schedule::Cosine | Schedule::Linear)
     }
 }
 
-/// The learning rate of a layer that was added to a model, as a multiple of that of all others. `updates` is the
-/// number of steps since then (arXiv:2602.02472, section on the learning rate).
+/// The learning-rate multiplier of a layer added `updates` steps ago (arXiv:2602.02472, section on
+/// the learning rate).
 pub fn new_layer_factor(updates: u64) -> f64 {
     1.0 + 0.3 * updates.min(250) as f64 / 250.0
 }

@@ -9,10 +9,9 @@ use super::config::Config;
 use crate::collective::{Communicator, Error};
 use crate::ops::DeviceMemory;
 
-/// Memory that each rank of `world` may use, in bytes, by world rank. Collective.
-/// `parallel.memory_gib` comes first. Without it, the ranks on one device with its own memory
-/// (`device`), or on one host, share what is free now. So call this before large allocations.
-/// [`u64::MAX`] if the system does not report it.
+/// Each rank's memory budget in bytes, by world rank. Collective. `parallel.memory_gib` takes
+/// precedence. Otherwise the ranks on one `device` or host share what is free now, so call this
+/// before large allocations. [`u64::MAX`] if unknown.
 pub fn memory_of_ranks(
     world: &dyn Communicator,
     config: &Config,
@@ -42,15 +41,14 @@ pub fn memory_of_ranks(
     Ok(shares(&ranks).into_iter().zip(limits).map(|(share, limit)| share.min(limit)).collect())
 }
 
-/// Bytes that this process may still map, if it has such a limit (`ulimit -v`), as on many login nodes.
+/// Remaining address space in bytes, if limited (`ulimit -v`), as on many login nodes.
 fn address_space_left() -> Option<u64> {
     let limit = getrlimit(Resource::As).current?;
     let used = bytes_in(&fs::read_to_string("/proc/self/status").ok()?, "VmSize:")?;
     Some(limit.saturating_sub(used))
 }
 
-/// Memory of this host that is free for this process and its control group, in bytes. `None` if the
-/// system does not report it.
+/// Free host memory within this process's cgroup limits, in bytes. `None` if unknown.
 pub fn available_bytes() -> Option<u64> {
     let of_host = available_in(&fs::read_to_string("/proc/meminfo").ok()?)?;
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
@@ -90,9 +88,8 @@ fn bytes_in(text: &str, label: &str) -> Option<u64> {
     kib.checked_mul(1024)
 }
 
-/// The directories of the memory control groups in `/proc/self/cgroup`, also of all parent groups, with
-/// the names of the files for limit, use and statistics. Version 2 has lines `0::/path`, version 1
-/// `9:memory:/path`.
+/// The memory cgroup directories in `/proc/self/cgroup` and their ancestors, with the names of
+/// their accounting files. Lines are `0::/path` in v2 and `9:memory:/path` in v1.
 fn dirs_in(groups: &str) -> Vec<(String, [&'static str; 2])> {
     let mut dirs = Vec::new();
     for line in groups.lines() {

@@ -52,7 +52,7 @@ impl MachineSpeeds {
 pub struct StageTraffic {
     /// To sum the gradients: reduce-scatter.
     pub reduce_scatter: u64,
-    /// To copy summed gradients (zero 0) or updated weights from their owners to all: all-gather.
+    /// To copy summed gradients (ZeRO-0) or updated weights from their owners to all: all-gather.
     pub all_gather: u64,
     /// The residual stream to the next stage, and its gradient to the previous one.
     pub pipeline: u64,
@@ -69,7 +69,7 @@ pub struct Forecast {
     pub compute_s: f64,
     /// The fraction of this time in which ranks wait for other stages.
     pub bubble: f64,
-    /// Seconds of communication between the data-parallel ranks that do not overlap with computation.
+    /// Seconds of exposed (not overlapped) data-parallel communication.
     pub exposed_s: f64,
     /// Seconds of all communication between the data-parallel ranks, on the slowest stage.
     #[serde(rename = "exchange_s")]
@@ -97,7 +97,7 @@ impl Forecast {
         // stage.
         let mut passes_s = all + (micro_batches - 1.0) * slowest;
         if job.is_breadth_first() {
-            // A stage sends its results only after its last layer. So only this layer overlaps with
+            // A stage sends its results only after its last layer, so only this layer overlaps with
             // the next stage.
             let layers = placement.stages.iter().map(|layers| layers.len() as f64);
             let mut before = times.iter().zip(layers);
@@ -129,7 +129,6 @@ impl Forecast {
     }
 }
 
-/// One stage of the pipeline on a given machine.
 struct Stage<'a> {
     input: &'a PlacementInput,
     machine: &'a MachineSpeeds,
@@ -138,8 +137,7 @@ struct Stage<'a> {
     weights: f64,
     /// Number of elements in their gradients.
     gradients: f64,
-    /// Bytes that all data-parallel ranks gather in a step: summed gradients, or weights. With zero 3, the
-    /// weights of the blocks are gathered twice.
+    /// Bytes all-gathered per step: summed gradients, or weights. ZeRO-3 gathers the blocks twice.
     gathered: f64,
     /// Number of buckets, which are exchanged one by one.
     buckets: f64,
@@ -216,7 +214,8 @@ impl<'a> Stage<'a> {
         flops as f64 * self.input.job.rows() as f64 / self.machine.flops_per_s
     }
 
-    /// Seconds to sum the gradients of all data-parallel ranks. Each level halves what a rank keeps.
+    /// Seconds to sum the gradients of all data-parallel ranks. Each level halves what a rank
+    /// keeps.
     fn reduce_s(&self) -> f64 {
         self.communication_s(4.0 * self.gradients)
     }
@@ -270,9 +269,8 @@ impl<'a> Stage<'a> {
         }
     }
 
-    /// Seconds for reading and writing all gradients or moments once: the sums of local shards (two
-    /// reads, one write), then AdamW on the elements that the rank owns (four reads, three writes,
-    /// and the rounded weights). Then Muon's matmuls.
+    /// Seconds for the memory-bound passes: local shard sums (two reads, one write) and AdamW on
+    /// the owned elements (four reads, three writes, the rounded weights). Includes Muon's matmuls.
     fn update_s(&self) -> f64 {
         let ranks = self.position.dp_size as f64;
         let sums = (self.input.job.shards as f64 / ranks - 1.0).max(0.0);

@@ -34,7 +34,7 @@ pub struct TrainingJob {
     pub precision: Precision,
     /// The optimizer of the block matrices.
     pub optimizer: InnerOptimizer,
-    /// Whether steps are private. Then the gradient of a sequence is apart from the sum of its shard.
+    /// Whether steps use DP-SGD, which keeps a sequence's gradient apart from its shard's sum.
     pub is_private: bool,
 }
 
@@ -58,7 +58,7 @@ pub struct RankMemory {
     pub weights: u64,
     /// Rounded copies of the weights for forward and backward, if the rank stores all weights.
     pub rounded: u64,
-    /// Complete weights of the layers that compute now, if the rank stores only parts (zero 3).
+    /// Complete weights of the layers that compute now, if the rank stores only parts (ZeRO-3).
     pub gathered: u64,
     /// f32 gradients of all weights, or of parts of them. A tied head has its own.
     pub gradients: u64,
@@ -67,7 +67,7 @@ pub struct RankMemory {
     pub tree: u64,
     /// Two f32 moments. Muon does not use the second ones.
     pub moments: u64,
-    /// The directions of a block's weights, and memory to make them orthogonal, with Muon.
+    /// With Muon, a block's directions and the orthogonalizer's scratch.
     pub muon: u64,
     /// Activations that forward keeps for all micro-batches in flight.
     pub activations: u64,
@@ -119,8 +119,8 @@ impl TrainingJob {
         each * self.rows() * self.dims.width as u128
     }
 
-    /// Whether every layer computes all micro-batches before the next layer begins. Then only one
-    /// layer needs complete gradients at a time.
+    /// Whether the schedule is breadth-first: each layer runs all micro-batches before the next, so
+    /// only one layer needs full gradients at a time.
     pub fn is_breadth_first(&self) -> bool {
         self.zero >= Zero::Gradients
     }
@@ -277,8 +277,7 @@ impl RankMemory {
         Self {
             // The rounded weights were read as f32 first.
             weights: bytes(weights.elements()),
-            // The KV cache. For the prompt, also the activations of one block at a
-            // time.
+            // The KV cache. For the prompt, also the activations of one block at a time.
             activations: bounded(
                 layers * positions as u128 * kv * each + acts.block + 2 * acts.residual,
             ),
@@ -300,8 +299,8 @@ impl RankMemory {
         let weights = buckets(TensorKind::Weights);
         self.weights = bytes(held(&weights, Zero::Weights));
         if job.zero == Zero::Weights && ranks > 1 {
-            // One bucket computes while the next one arrives, and each kind has its own memory. If
-            // a stage without a head has only one block, the block is needed twice in a row.
+            // One bucket computes while the next is prefetched, and each kind has its own buffer. A
+            // stage with one block and no head needs that block twice in a row.
             let again = if position.layers == 1 && !position.is_last() {
                 weights.compute_weight_bytes_of_block(&job.dims, job.precision)
             } else {
@@ -407,8 +406,7 @@ impl fmt::Display for RankMemory {
     }
 }
 
-/// The most memory for the pieces of a collective: those that are sent or received now, and as many
-/// that wait for reuse.
+/// Upper bound for a collective's pieces: those in flight, and as many pooled for reuse.
 const PIECES_BYTES: u64 = 16 << 20;
 /// Measured with a model of some thousand weights: code, libraries and stacks.
 const PROGRAM_BYTES: u64 = 20 << 20;

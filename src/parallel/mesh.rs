@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::collective::{Communicator, DeviceCommunicator, Error};
 
-/// The position of this rank. World rank = `stage * dp_size + dp_rank`. So the data-parallel ranks of a
-/// stage, which communicate most, have consecutive numbers and usually share a host.
+/// This rank's position. World rank = `stage * dp_size + dp_rank`, so a stage's data-parallel
+/// ranks, which communicate most, are consecutive and usually share a host.
 #[derive(Clone, Debug)]
 pub struct Mesh {
     world: Arc<dyn Communicator>,
@@ -17,7 +17,7 @@ pub struct Mesh {
 }
 
 impl Mesh {
-    /// Makes the mesh of all ranks of `world`. Collective. Every rank gets the same error if the
+    /// Creates the mesh of all ranks of `world`. Collective. Every rank gets the same error if the
     /// numbers do not match.
     pub fn new(world: Arc<dyn Communicator>, stages: usize, shards: usize) -> Result<Self, Error> {
         let ranks = world.size();
@@ -50,7 +50,8 @@ impl Mesh {
         Self { devices, ..self }
     }
 
-    /// Collectives of [`Self::dp_group`] in device memory. `None` if tensors go through host memory.
+    /// Collectives of [`Self::dp_group`] in device memory. `None` if tensors go through host
+    /// memory.
     pub fn devices(&self) -> Option<&Arc<dyn DeviceCommunicator>> {
         self.devices.as_ref()
     }

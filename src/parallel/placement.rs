@@ -1,11 +1,9 @@
 //! Assigns layers to pipeline stages: the fastest split that fits the memory of every rank.
 //!
-//! A stage has a contiguous range of blocks. The first stage also has the embedding, the last one
-//! the final norm and the LM head. A pipeline is as fast as its slowest stage, so we take a
-//! division whose slowest stage is fastest. All blocks have the same cost, so only their number per
-//! stage counts. The method adds one block after another, each to the stage that is then fastest.
-//! This is optimal, because every block adds the same time. If stages are equal, the earlier one
-//! gets the block.
+//! A stage is a contiguous range of blocks; the first also has the embedding, the last the final
+//! norm and LM head. The goal is to minimize the time of the slowest stage. All blocks cost the
+//! same, so it is optimal to add each greedily to the stage that is then fastest. Ties go to the
+//! earlier stage.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -44,8 +42,8 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// How many batches of `job` a step can have at once on these ranks, from 1 to `most`. Only where
-    /// ranks keep activations for all micro-batches, the memory is a limit.
+    /// How many batches of `job` fit in one step on these ranks, from 1 to `most`. Memory limits
+    /// this only where ranks keep activations for all micro-batches.
     pub fn fitting_batches(&self, job: &TrainingJob, most: usize) -> usize {
         let (stages, dp_size) = (self.stages.len(), self.dp_size);
         let fits = |batches: &usize| {
@@ -61,8 +59,7 @@ impl Placement {
     }
 }
 
-/// Divides the layers of `input` among its stages. If they do not fit, the error says what would
-/// help.
+/// Assigns the layers of `input` to its stages. If they do not fit, the error suggests fixes.
 pub fn place(input: &PlacementInput) -> Result<Placement, DoesNotFit> {
     input.fitting().ok_or_else(|| remedy::explain(input))
 }

@@ -123,7 +123,7 @@ fn changes(from: &PlacementInput, to: &PlacementInput) -> Vec<String> {
     }
     let micro = to.job.micro_batch_sequences;
     if micro != from.job.micro_batch_sequences {
-        // In the `tc` profile, it decides the bits.
+        // In the `tc` profile it affects results.
         let when = match to.job.precision {
             Precision::Tc(_) => " (not for a run that has begun)",
             _ => "",
@@ -148,7 +148,7 @@ fn needed(input: &PlacementInput) -> u64 {
     enough
 }
 
-/// The most ranks that are proposed.
+/// Maximum number of ranks to suggest.
 const MOST_RANKS: usize = 4096;
-/// The most changes that are listed.
+/// Maximum number of suggestions.
 const MOST_REMEDIES: usize = 4;

@@ -1,7 +1,7 @@
 //! Counter-based random numbers: a stateless function of (seed, purpose, step, index).
 //!
-//! So anyone can compute any number again, in any order and on any machine. The generator uses
-//! integer arithmetic. The distributions use only exact floating-point operations or software.
+//! Any value can be recomputed in any order on any machine. The generator uses integer arithmetic;
+//! the distributions use only exact or software floating-point operations.
 
 mod distribution;
 mod philox;
@@ -19,7 +19,7 @@ pub enum Purpose {
     Permutation = 2,
     /// Choice of the held-out blocks of a corpus.
     HeldOut = 3,
-    /// The tables of the first synthetic language, which is gone.
+    /// Reserved: the tables of a removed synthetic language.
     SyntheticTables = 4,
     /// The text of the synthetic language. The step is the sequence.
     SyntheticText = 5,

@@ -17,7 +17,7 @@ pub enum Buffer {
 /// Device memory. Only the backend that allocated it can access it, by downcasting.
 pub trait DeviceBuffer: Any + Debug + Send + Sync {}
 
-/// Host memory of whole, aligned cache lines. So an aligned vector load never needs two lines.
+/// Cache-line-aligned host memory, so that an aligned vector load never straddles two lines.
 pub struct HostBuffer(Memory);
 
 /// Where the bytes are.
@@ -37,18 +37,17 @@ impl HostBuffer {
         Self(Memory::Lines(bytemuck::zeroed_vec(size_bytes.div_ceil(size_of::<Line>()))))
     }
 
-    /// The same as [`Self::zeroed`]. `None` if the system does not have so much memory.
+    /// Like [`Self::zeroed`]. `None` if the system does not have enough memory.
     pub fn try_zeroed(size_bytes: usize) -> Option<Self> {
         let lines = bytemuck::try_zeroed_vec(size_bytes.div_ceil(size_of::<Line>()));
         Some(Self(Memory::Lines(lines.ok()?)))
     }
 
-    /// The same as [`Self::try_zeroed`], in huge pages where the system has them. Long reads are then
-    /// faster, because the CPU looks up fewer addresses.
+    /// Like [`Self::try_zeroed`], but in huge pages if available, which reduces TLB misses.
     pub fn try_in_huge_pages(size_bytes: usize) -> Option<Self> {
         let whole = size_bytes.checked_next_multiple_of(size_of::<Line>())?.max(size_of::<Line>());
         let pages = MmapMut::map_anon(whole).ok()?;
-        // Without huge pages it is the same memory.
+        // Best effort: normal pages work too.
         let _ = pages.advise(Advice::HugePage);
         Some(Self(Memory::Pages(pages)))
     }

@@ -30,15 +30,14 @@ impl Tensor {
         Self::from_host(buffer, dtype, shape)
     }
 
-    /// A host tensor of zeros. `None` if the system does not have so much memory.
+    /// A host tensor of zeros. `None` if the system does not have enough memory.
     pub fn try_zeros(dtype: DType, shape: &[usize]) -> Option<Self> {
         let shape = Shape::new(shape);
         let buffer = HostBuffer::try_zeroed(shape.len() * dtype.size_bytes())?;
         Some(Self::from_host(buffer, dtype, shape))
     }
 
-    /// The same as [`Self::try_zeros`], in huge pages where the system has them: for large tensors
-    /// that are read as a whole, many times.
+    /// Like [`Self::try_zeros`], but in huge pages if available, for large, often streamed tensors.
     pub fn try_zeros_in_huge_pages(dtype: DType, shape: &[usize]) -> Option<Self> {
         let shape = Shape::new(shape);
         let buffer = HostBuffer::try_in_huge_pages(shape.len() * dtype.size_bytes())?;

@@ -1,4 +1,4 @@
-//! Ranks whose devices are emulated GPUs: the schedule of exchanges, with the kernels that GPUs run.
+//! The device collectives on emulated GPUs, with the real CUDA kernels.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use neuroshard::ops::{Kernels, TensorCore};
 use crate::cases;
 use crate::on_devices::OnDevices;
 
-/// The contract of communicators; says loudly if there is no emulator.
+/// Checks the communicator contract. Warns if there is no emulator.
 pub fn cases() {
     let path = Emulator::default_path();
     if let Err(why) = Emulator::open(&path, TensorCore::default(), ThreadOrder::default()) {
@@ -50,7 +50,7 @@ pub fn cases() {
 /// The cases that touch devices come first.
 const SUMS_AND_GATHERS: usize = 4;
 
-/// Two streams of an emulator, which does everything in the order of asking.
+/// Two streams of an emulator, which runs all work in submission order.
 #[derive(Clone, Debug)]
 struct InOrder(Arc<Emulator>);
 
@@ -93,7 +93,7 @@ impl CudaDevice for InOrder {
     }
 }
 
-/// Bytes from device to device by way of the host.
+/// Moves bytes between devices through the host.
 #[derive(Debug)]
 struct ByHost(Arc<dyn Communicator>);
 

@@ -46,7 +46,6 @@ pub fn main(arguments: &[String]) {
     println!("test result: ok");
 }
 
-/// Number of GPUs.
 fn gpus() -> usize {
     driver::detect_gpus().map_or(0, |(_, gpus)| gpus.len())
 }

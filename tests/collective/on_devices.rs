@@ -1,5 +1,5 @@
 //! A communicator whose sums and gathers of f32 go through device memory. All other calls use host
-//! memory. So the requirements for communicators can also be tested with devices.
+//! memory, so the requirements for communicators can also be tested with devices.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +10,10 @@ use neuroshard::collective::{
 use neuroshard::ops::{Kernels, elementwise};
 use neuroshard::tensor::{DType, View, ViewMut};
 
-/// Ranks that have devices.
 #[derive(Debug)]
 pub struct OnDevices {
-    /// Their group in host memory.
     pub comm: Arc<dyn Communicator>,
-    /// This rank's device.
     pub kernels: Arc<dyn Kernels>,
-    /// The group's devices.
     pub devices: Arc<dyn DeviceCommunicator>,
 }
 

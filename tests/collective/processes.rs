@@ -1,6 +1,5 @@
-//! The requirements for communicators, tested with processes of one host that share memory, and
-//! with ranks that are killed or stopped. Without libtest: this program starts itself as every
-//! rank.
+//! The communicator contract, tested with processes of one host that share memory, and with ranks
+//! that are killed or stopped. Without libtest: this program starts itself as every rank.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -97,7 +96,7 @@ fn one_is_killed(comm: &Arc<dyn Communicator>) {
     assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
 }
 
-/// If ranks cannot share memory, all use the link, and the description says so.
+/// If ranks cannot share memory, all use the link, and the description reports it.
 fn falls_back(comm: &Arc<dyn Communicator>) {
     let described = comm.describe();
     assert!(described.contains("warning: no shared memory: rank 1"), "{described}");

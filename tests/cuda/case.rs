@@ -1,4 +1,4 @@
-//! Runs an operation on two devices with the same inputs. The outputs must have the same bits.
+//! Runs an operation on two devices and checks that the outputs are bitwise identical.
 
 use half::bf16;
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
@@ -35,7 +35,7 @@ pub enum Profile {
 pub type Bits = Vec<(&'static str, Vec<u32>)>;
 
 impl Device<'_> {
-    /// The precision of matrix products of a profile on this device.
+    /// The precision of matmuls of a profile on this device.
     pub fn precision(&self, profile: Profile) -> Precision {
         match profile {
             Profile::F32 => Precision::F32,
@@ -56,7 +56,6 @@ impl Device<'_> {
         tensor
     }
 
-    /// A tensor of tokens.
     pub fn tokens(&self, tokens: &[u32]) -> Tensor {
         let mut tensor = self.0.zeros(DType::U32, &[tokens.len()]).unwrap();
         elementwise::copy(self.0, tensor.view_mut(), View::from_slice(tokens, &[tokens.len()]))
@@ -69,7 +68,6 @@ impl Device<'_> {
         self.put(dtype, shape, &vec![f32::NAN; shape.iter().product()])
     }
 
-    /// The bits of all elements.
     pub fn bits(&self, tensor: &Tensor) -> Vec<u32> {
         let (shape, len) = (tensor.shape(), tensor.shape().len());
         if tensor.dtype() == DType::Bf16 {
@@ -123,7 +121,7 @@ pub fn paint(n: usize, period: usize) -> Vec<f32> {
     (0..n).map(number).collect()
 }
 
-/// The same as [`paint`], but only normal numbers.
+/// Like [`paint`], but only normal numbers.
 pub fn smooth(n: usize, period: usize) -> Vec<f32> {
     (0..n).map(|i| ((i * 7919 % period) as f32 + 0.5) / period as f32 * 2.0 - 1.0).collect()
 }

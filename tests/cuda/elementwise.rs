@@ -71,14 +71,12 @@ fn other_memory_and_other_types_are_rejected() {
     });
 }
 
-/// A tensor on the device with the elements `data`.
 fn upload<E: Element>(cuda: &Cuda, data: &[E], shape: &[usize]) -> Tensor {
     let mut tensor = cuda.zeros(E::DTYPE, shape).unwrap();
     ops::elementwise::copy(cuda, tensor.view_mut(), View::from_slice(data, shape)).unwrap();
     tensor
 }
 
-/// The elements of a tensor on the device.
 fn download<E: Element>(cuda: &Cuda, tensor: &Tensor) -> Vec<E> {
     let shape = tensor.shape();
     let mut data = vec![E::zeroed(); shape.len()];

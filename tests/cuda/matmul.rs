@@ -1,4 +1,4 @@
-//! Matrix products in all profiles and layouts.
+//! Matmuls in all profiles and layouts.
 
 use neuroshard::ops::matmul;
 use neuroshard::ops::matmul::AccumulatorInit;

@@ -1,8 +1,8 @@
 //! Kernels with Hopper's warp groups: their results in the emulator, and when they are used instead
 //! of the versions with mma.sync.
 //!
-//! The second part uses a fake device in host memory. Its kernels write a hash of all their inputs.
-//! So a launcher that gives the two versions different inputs is detected.
+//! The second part uses a fake device in host memory. Its kernels write a hash of all their inputs,
+//! so a launcher that gives the two versions different inputs is detected.
 
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
@@ -25,7 +25,7 @@ fn on_the_emulator_they_give_the_cpus_bits() {
     // Sequences, tokens, query heads, key/value heads, head width.
     let shapes = [
         [2, 17, 3, 1, 64],  // groups of three heads, less than a tile
-        [1, 140, 2, 1, 64], // incomplete tiles, stages that are used again, both halves of a block
+        [1, 140, 2, 1, 64], // incomplete tiles, reused stages, both halves of a block
         [1, 70, 2, 2, 128], // the widest heads
     ];
     let open = Emulator::open(&Emulator::default_path(), TensorCore::Hopper, ThreadOrder::Random);
@@ -173,9 +173,8 @@ fn run(kernels: &dyn Kernels, extents: Extents) -> Result<Vec<Vec<u32>>, OpError
     Ok([&out, &lse, &dqkv].map(|x| device.bits(x)).into())
 }
 
-/// The emulator with tensor maps. It records all launches. The launches of tests at the first use
-/// would take long, so they do nothing. Then both versions have equal outputs, and the kernels with
-/// warp groups are used.
+/// The emulator with tensor maps, recording all launches. The slow first-use probes are skipped, so
+/// both versions appear equal and the warpgroup kernels are used.
 #[derive(Debug)]
 struct Mapped(Emulator, Arc<Mutex<Vec<&'static str>>>);
 
@@ -226,7 +225,6 @@ impl CudaDevice for Mapped {
     }
 }
 
-/// A fake device.
 #[derive(Debug)]
 struct Pretender {
     memory: Arc<Mutex<Vec<u8>>>,
@@ -253,7 +251,6 @@ impl Default for Pretender {
 }
 
 impl Pretender {
-    /// Kernels for this device.
     fn cuda(&self) -> Cuda {
         Cuda::new(Arc::new(Self {
             memory: self.memory.clone(),
@@ -268,7 +265,6 @@ impl Pretender {
         std::mem::take(&mut self.launched.lock().unwrap())
     }
 
-    /// The kernel of that name.
     fn known(name: &str) -> &'static str {
         KERNELS.iter().find(|(kernel, _)| *kernel == name).expect(name).0
     }

@@ -1,10 +1,8 @@
-//! Executes the instructions of AMX in software, so that the kernels that use them are tested on every
-//! x86-64 CPU with Linux.
+//! Emulates AMX instructions, so that their kernels are tested on any x86-64 Linux machine.
 //!
-//! A CPU without AMX stops at such an instruction, and Linux sends the thread SIGILL. The handler computes
-//! what the instruction does, for the registers and memory of that thread, and continues after it. The
-//! encodings and results are those of Intel's Software Developer's Manual, volume 2. Anything else that is
-//! illegal ends the process, as it would without the handler.
+//! On a CPU without AMX they raise SIGILL. The handler executes the instruction on the thread's
+//! registers and memory, and resumes after it. Encodings and semantics follow Intel's Software
+//! Developer's Manual, volume 2. Any other illegal instruction still kills the process.
 
 #![allow(unsafe_code, reason = "a signal handler reads and changes the state of a thread")]
 
@@ -15,15 +13,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use neuroshard::backend::cpu::SimdLevel;
 
-/// The best level of this CPU, with AMX that is emulated. `None` if it has no AVX2, which this needs.
+/// This CPU's best level, with emulated AMX. `None` without AVX2, which the emulator needs.
 pub fn level() -> Option<SimdLevel> {
     if SimdLevel::best() == SimdLevel::PORTABLE {
         return None;
     }
     static INSTALL: Once = Once::new();
     INSTALL.call_once(|| {
-        // SAFETY: an action without a mask is valid when it is zero, and the handler has the type that
-        // SA_SIGINFO asks for.
+        // SAFETY: an action without a mask is valid when it is zero, and the handler has the type
+        // that SA_SIGINFO asks for.
         unsafe {
             let mut action: libc::sigaction = std::mem::zeroed();
             action.sa_sigaction = on_illegal_instruction as *const () as usize;
@@ -38,7 +36,7 @@ pub fn level() -> Option<SimdLevel> {
     Some(unsafe { vectors.assume_amx() })
 }
 
-/// Number of tile products so far.
+/// Number of tile matmuls so far.
 pub fn matmuls() -> u64 {
     MATMULS.load(Ordering::Relaxed)
 }
@@ -57,7 +55,7 @@ extern "C" fn on_illegal_instruction(_: c_int, _: *mut libc::siginfo_t, context:
     // SAFETY: Linux passes the state of the thread, which stays valid until this function returns.
     let registers = unsafe { &mut (*context.cast::<libc::ucontext_t>()).uc_mcontext.gregs };
     let at = registers[libc::REG_RIP as usize] as *const u8;
-    // SAFETY: the longest of these instructions has 10 bytes. Code goes on after each.
+    // SAFETY: the longest of these instructions has 10 bytes. More code follows each.
     let code = unsafe { std::slice::from_raw_parts(at, 10) };
     match TILES.with_borrow_mut(|tiles| execute(code, registers, tiles)) {
         Some(length) => registers[libc::REG_RIP as usize] += length as i64,
@@ -68,7 +66,7 @@ extern "C" fn on_illegal_instruction(_: c_int, _: *mut libc::siginfo_t, context:
     }
 }
 
-/// Executes an instruction and returns its length. `None` if it is not one of AMX, or if it is wrong here.
+/// Executes an instruction and returns its length. `None` unless it is valid AMX.
 fn execute(code: &[u8], registers: &[i64; 23], tiles: &mut Option<[Tile; 8]>) -> Option<usize> {
     // Three bytes of a VEX prefix with the map 0F38, and W = L = 0.
     let &[0xc4, map, prefix, opcode, modrm, ..] = code else { return None };
@@ -194,8 +192,8 @@ fn multiply(sums: &mut Tile, a: &Tile, b: &Tile) {
 
 /// `c += a * b`, rounded once. Subnormal inputs and results are zeros with their signs.
 ///
-/// The limit for a result is below 2^-126 by half a step of 24 bits, since it is rounded as if exponents
-/// had no lower bound. There, the product and the sum are exact in f64.
+/// Rounding assumes an unbounded exponent, so the flush threshold is half a 24-bit ulp below
+/// 2^-126. In that range the product and the sum are exact in f64.
 #[target_feature(enable = "avx2,fma")]
 fn fma(a: &[f32; 16], b: &[f32; 16], c: &mut [f32; 16]) {
     let (mut a, mut b, mut old) = (*a, *b, *c);

@@ -371,7 +371,7 @@ fn wrong_extents_and_shapes_are_rejected() {
     let precision = Precision::F32;
     let run = |e: Extents, out: &[usize], lse: &[usize]| {
         let qkv = vec![0.0; e.rows() * e.qkv_width()];
-        let (mut o, mut l) = (nans(out.iter().dot_f64()), nans(lse.iter().dot_f64()));
+        let (mut o, mut l) = (nans(out.iter().product()), nans(lse.iter().product()));
         let (out, lse) = (ViewMut::from_slice(&mut o, out), ViewMut::from_slice(&mut l, lse));
         let qkv = View::from_slice(&qkv, &[e.rows(), e.qkv_width()]);
         forward(&cpu, Forward { out, lse, qkv, extents: e, precision })
@@ -393,7 +393,7 @@ fn wrong_extents_and_shapes_are_rejected() {
         assert!(result.as_ref().is_err_and(extent), "{bad:?}: {result:?}");
     }
     let x = vec![0.0; 400];
-    let view = |shape: &[usize]| View::from_slice(&x[..shape.iter().dot_f64()], shape);
+    let view = |shape: &[usize]| View::from_slice(&x[..shape.iter().product()], shape);
     let mut d = nans(288);
     let args = Backward {
         dqkv: ViewMut::from_slice(&mut d, &[6, 48]),

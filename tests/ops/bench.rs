@@ -1,4 +1,4 @@
-//! The cases of `neuroshard bench`: that all run, count what they should, and find what is wrong.
+//! The cases of `neuroshard bench`: all run, count bytes and FLOPs correctly, and detect faults.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -90,7 +90,7 @@ fn ragged_shapes_give_equal_bits_on_two_levels() {
     }
 }
 
-/// A case whose call writes what `value` says.
+/// A case whose call writes the result of `value`.
 fn planted(value: impl Fn(&dyn Kernels) -> f32 + 'static) -> Case {
     let spec = CaseTensor {
         dtype: DType::F32,
@@ -146,11 +146,11 @@ fn the_roofline_has_axes_roofs_and_points() {
         let (open, close) = (format!("<{tag}"), format!("</{tag}>"));
         assert_eq!(picture.matches(&open).count(), picture.matches(&close).count(), "{tag}");
     }
-    // Nothing measured is a picture too.
+    // An empty chart is still valid.
     assert!(roofline_svg(&[], &[], "empty").ends_with("</svg>\n"));
 }
 
-/// Kernels of so many threads, as if that were a launch parameter.
+/// Uses the thread count as a stand-in launch parameter.
 fn of_threads(threads: usize) -> Arc<dyn Kernels> {
     Arc::new(Cpu::new(SimdLevel::PORTABLE, threads).unwrap())
 }

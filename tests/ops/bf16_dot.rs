@@ -1,5 +1,5 @@
-//! Checks that `vdpbf16ps` computes what docs/ARITHMETIC.md says: two FMAs per pair, the odd
-//! element first, with subnormal inputs and results flushed. The profile bf16 depends on this.
+//! Checks that `vdpbf16ps` matches docs/ARITHMETIC.md: two FMAs per pair, the odd element first,
+//! with subnormal inputs and results flushed. The `bf16` profile depends on this.
 //!
 //! It compares millions of random lanes with all exponents: the instruction, hardware FMAs with the
 //! bits FTZ and DAZ of the MXCSR register, scalar code, and `matmul::backward_weight` of every
@@ -26,7 +26,7 @@ struct Lane {
 /// The kinds of exponents in a lane.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
-    /// Random bits, including subnormal numbers, infinities and NaN.
+    /// Random bits, including subnormals, infinities and NaN.
     Any,
     /// Products and accumulator of similar size, to test rounding and cancellation.
     Near,
@@ -168,7 +168,7 @@ fn same(what: &str, lanes: &[Lane], got: &[f32]) {
     }
 }
 
-/// A product with two rows. Its outputs are lanes, each with its own factors and accumulator.
+/// A matmul with two rows. Its outputs are lanes, each with its own factors and accumulator.
 #[test]
 fn every_level_multiplies_so() {
     const O: usize = 257;

@@ -1,9 +1,9 @@
-//! The chains of matrix products (docs/ARITHMETIC.md, section 4), element by element.
+//! The chains of matmuls (docs/ARITHMETIC.md, section 4), element by element.
 
 use half::bf16;
 use neuroshard::ops::Precision;
 
-/// One output of a product: `start`, then a chain over pairs of factors.
+/// One output of a matmul: `start`, then a chain over pairs of factors.
 pub struct Chain {
     precision: Precision,
     value: f32,
@@ -40,7 +40,7 @@ impl Chain {
     }
 }
 
-/// The product of two vectors, from 0.
+/// The dot product of two vectors, from 0.
 pub fn dot(precision: Precision, a: &[f32], b: &[f32]) -> f32 {
     let mut chain = Chain::new(precision, 0.0);
     a.iter().zip(b).for_each(|(&a, &b)| chain.add(a, b));

@@ -15,7 +15,7 @@ use neuroshard::collective::{Error, Link, new_group};
 
 /// Longer than a busy machine needs.
 const LONG: Duration = Duration::from_secs(60);
-/// Timeout for tests in which it must pass.
+/// Timeout for tests that expect it to expire.
 const SHORT: Duration = Duration::from_secs(2);
 
 /// An address of this host without a listener.

@@ -1,4 +1,4 @@
-//! The requirements for communicators, tested on threads.
+//! The communicator contract, tested on threads.
 
 use std::sync::Arc;
 

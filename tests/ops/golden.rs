@@ -1,4 +1,4 @@
-//! Golden files: what others computed, kept. See tests/golden/README.md.
+//! Golden files computed by other implementations. See tests/golden/README.md.
 
 use std::path::Path;
 
@@ -17,7 +17,7 @@ use crate::reference::compare::{assert_close, tolerance};
 use crate::reference::neurollm;
 use crate::reference::neurollm::Matrix;
 
-/// A Llama of Hugging Face's transformers, and what PyTorch made of it in f32.
+/// A Hugging Face Llama, and PyTorch's f32 outputs for it.
 struct Llama {
     name: &'static str,
     dims: Dims,
@@ -163,7 +163,7 @@ fn hugging_face_llamas_give_the_same() {
     }
 }
 
-/// Two independent witnesses agree: the f64 reference, and PyTorch.
+/// The two independent references agree: f64 and PyTorch.
 #[test]
 fn hugging_face_llamas_give_the_references() {
     for name in LLAMAS {
@@ -183,7 +183,7 @@ fn hugging_face_llamas_give_the_references() {
     }
 }
 
-/// A folder that transformers wrote itself: f16, tied, in several files.
+/// A directory written by transformers itself: f16, tied, in several files.
 #[test]
 fn a_transformers_model_gives_its_logits() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/hf-folder");
@@ -209,7 +209,7 @@ fn a_transformers_model_gives_its_logits() {
     assert_close("logits of the folder", &got, &logits.concat(), tolerance);
 }
 
-/// Sums of a tensor core, made by rational arithmetic.
+/// Tensor-core sums computed with rational arithmetic.
 #[test]
 fn tensor_core_sums_are_the_files() {
     let mut counts = [0; 3];

@@ -1,8 +1,8 @@
-//! Tests all operations on all levels and with several numbers of threads. Results must have the
-//! bits of plain scalar code that follows docs/ARITHMETIC.md, and be close to formulas in f64.
+//! Tests all operations at all levels and several thread counts. Results must be bitwise identical
+//! to scalar code that follows docs/ARITHMETIC.md, and close to the formulas in f64.
 //!
-//! The checks compile this binary with optimization, so it also holds the other tests that compute
-//! much themselves: the whole model against its reference, aggregation, and collectives.
+//! This binary is built with optimization, so it also holds the other compute-heavy tests: the
+//! model against its reference, aggregation, and collectives.
 
 mod adamw;
 #[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
@@ -77,7 +77,7 @@ fn each_cpu(test: impl Fn(&Cpu, &str)) {
     CPUS.get_or_init(start).iter().for_each(|(cpu, name)| test(cpu, name));
 }
 
-/// The same as [`each_cpu`], and also with AMX: emulated if this CPU has none.
+/// Like [`each_cpu`], and also with AMX: emulated if this CPU has none.
 fn each_tensor_core_cpu(test: impl Fn(&Cpu, &str)) {
     each_cpu(&test);
     for (threads, level) in [1, 3].into_iter().flat_map(|t| emulated_amx().map(|l| (t, l))) {
@@ -115,7 +115,7 @@ fn paint(n: usize, period: usize) -> Vec<f32> {
     (0..n).map(number).collect()
 }
 
-/// The same as [`paint`], but some numbers are as large as `largest`.
+/// Like [`paint`], but some numbers are as large as `largest`.
 fn paint_wild(n: usize, period: usize, largest: f32) -> Vec<f32> {
     let mut x = paint(n, period);
     for (i, x) in x.iter_mut().enumerate() {
@@ -134,7 +134,6 @@ trait Number: Element {
     const NAN: Self;
     /// The nearest value to `x`.
     fn near(x: f32) -> Self;
-    /// The value as f32.
     fn wide(self) -> f32;
 }
 
@@ -163,12 +162,10 @@ fn near<E: Number>(x: Vec<f32>) -> Vec<E> {
     x.into_iter().map(E::near).collect()
 }
 
-/// The values as f32.
 fn as_f32<E: Number>(x: &[E]) -> Vec<f32> {
     x.iter().map(|x| x.wide()).collect()
 }
 
-/// The values as f64.
 fn as_f64<E: Number>(x: &[E]) -> Vec<f64> {
     x.iter().map(|x| f64::from(x.wide())).collect()
 }
@@ -208,12 +205,11 @@ fn refused(what: &'static str, want: &[usize], got: &[usize]) -> Result<(), OpEr
     Err(OpError::Shape { what, want: want.to_vec(), got: got.to_vec() })
 }
 
-/// The values as f64.
 fn wide(x: &[f32]) -> Vec<f64> {
     x.iter().map(|&x| f64::from(x)).collect()
 }
 
-/// Rounds to bf16, to nearest even. Subnormal numbers stay.
+/// Rounds to bf16, to nearest even. Subnormals are preserved.
 fn narrow(x: &[f32]) -> Vec<bf16> {
     x.iter().map(|&x| bf16::from_f32(x)).collect()
 }
@@ -239,7 +235,7 @@ fn row_sum(count: usize, step: impl Fn(usize, f32) -> f32) -> f32 {
     row_sum_of(128, count, step)
 }
 
-/// The same as [`row_sum`], with another number of partials.
+/// Like [`row_sum`], with another number of partials.
 fn row_sum_of(partials: usize, count: usize, step: impl Fn(usize, f32) -> f32) -> f32 {
     let mut sums = vec![0.0f32; partials];
     for i in 0..count {

@@ -1,4 +1,4 @@
-//! Matrix products in three layouts and two precisions.
+//! Matmuls in three layouts and two precisions.
 
 use neuroshard::ops::matmul::*;
 use neuroshard::ops::{OpError, Precision};
@@ -30,7 +30,7 @@ const EXTENTS: &[[usize; 3]] = &[
 /// Larger than any block of the kernels. Only some outputs are checked.
 const LARGE: &[[usize; 3]] = &[[259, 1031, 771], [640, 384, 512], [37, 2051, 4099]];
 
-/// The inputs of the three products, and the gradient that the third product adds to.
+/// The inputs of the three matmuls, and the gradient that the third accumulates into.
 pub struct Inputs<E> {
     pub extents: [usize; 3],
     pub inp: Vec<E>,
@@ -51,7 +51,7 @@ impl<E: Number> Inputs<E> {
         Self { extents, inp, weight, dout: near(paint(n * o, 239)), dweight: paint(o * i, 233) }
     }
 
-    /// Runs all three products. `start` is the start value of the weight gradient.
+    /// Runs all three matmuls. `start` is the start value of the weight gradient.
     pub fn run(&self, cpu: &Cpu, precision: Precision, start: AccumulatorInit) -> Outputs {
         let [n, i, o] = self.extents;
         let (mut out, mut dinp) = (vec![E::NAN; n * o], vec![E::NAN; n * i]);
@@ -69,13 +69,12 @@ impl<E: Number> Inputs<E> {
         [as_f32(&out), as_f32(&dinp), dweight]
     }
 
-    /// Number of outputs of a product.
     pub fn len(&self, matmul: usize) -> usize {
         let [n, i, o] = self.extents;
         [n * o, n * i, o * i][matmul]
     }
 
-    /// All factors of output `at` of a product, in order.
+    /// All factors of output `at` of a matmul, in order.
     pub fn factors(&self, matmul: usize, at: usize) -> (Vec<E>, Vec<E>) {
         let [n, i, o] = self.extents;
         let (inp, weight, dout) = (&self.inp, &self.weight, &self.dout);
@@ -90,7 +89,7 @@ impl<E: Number> Inputs<E> {
 }
 
 impl Inputs<f32> {
-    /// The start value and all factors of output `at` of a product, in order.
+    /// The start value and all factors of output `at` of a matmul, in order.
     fn terms(&self, matmul: usize, at: usize) -> (f32, Vec<(f32, f32)>) {
         let start = if matmul == 2 { self.dweight[at] } else { 0.0 };
         let (a, b) = self.factors(matmul, at);
@@ -213,7 +212,7 @@ fn matmuls_larger_than_any_block_keep_it() {
 }
 
 /// NaN with different payloads, infinities, zero times infinity, numbers that round to infinity in
-/// bf16, and subnormal numbers.
+/// bf16, and subnormals.
 #[test]
 fn special_values_keep_it() {
     let specials =

@@ -1,4 +1,4 @@
-//! Products with weights that are packed once have the bits of `matmul::forward`.
+//! Matmuls with pre-packed weights are bitwise identical to `matmul::forward`.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ fn packed_weights_give_the_bits_of_plain_ones() {
     }
 }
 
-/// Numbers that are no numbers, infinite, round to infinity in bf16, or are subnormal.
+/// NaN, infinities, values that overflow bf16, and subnormals.
 #[test]
 fn special_values_too() {
     let [i, o] = [35, 37];
@@ -66,7 +66,7 @@ fn special_values_too() {
     }
 }
 
-/// The profile `tc` has no layout of its own, and shares the tensor.
+/// The `tc` profile has no layout of its own, and shares the tensor.
 #[test]
 fn tensor_cores_use_the_plain_weight() {
     let (cpu, precision) =

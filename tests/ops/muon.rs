@@ -1,4 +1,4 @@
-//! Muon: matrices that are made orthogonal.
+//! Muon's orthogonalization.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -56,7 +56,7 @@ impl Matrix {
         Self { columns: rows, x: x.map(|(i, j)| self.x[i * columns + j]).collect() }
     }
 
-    /// The product with the transpose of `other`.
+    /// `self · otherᵀ`.
     fn times(&self, other: &Self, dot: &dyn Fn(&[f32], &[f32]) -> f32) -> Self {
         let rows = self.x.chunks(self.columns);
         let x = rows.flat_map(|a| other.x.chunks(other.columns).map(|b| dot(a, b)));
@@ -125,7 +125,8 @@ fn orthogonalize(kernels: &dyn Kernels, matrix: &Matrix, precision: Precision) -
     x
 }
 
-/// Singular values: square roots of the eigenvalues of the smaller Gram matrix, by Jacobi's rotations.
+/// Singular values: square roots of the eigenvalues of the smaller Gram matrix, by Jacobi's
+/// rotations.
 fn singular_values(matrix: &Matrix) -> Vec<f64> {
     let tall = if matrix.rows() < matrix.columns { matrix.transposed() } else { matrix.clone() };
     let n = tall.columns;
@@ -173,7 +174,7 @@ fn directions_keep_their_planes_and_lose_their_lengths() {
             let result = Matrix { columns: shape[1], x };
             let mut after: Vec<_> = singular_values(&result).iter().map(|s| s / length).collect();
             after.sort_by(f64::total_cmp);
-            // What Newton-Schulz makes of each singular value, in f64.
+            // Newton-Schulz applied to a singular value, in f64.
             let [a, b, c] = ABC;
             let step = |s: f64, _| a * s + b * s.powi(3) + c * s.powi(5);
             let mut want: Vec<_> = before.iter().map(|s| (0..5).fold(s / norm, step)).collect();
@@ -186,7 +187,7 @@ fn directions_keep_their_planes_and_lose_their_lengths() {
             let small = before.iter().filter(|s| **s < largest / 100.0).count();
             let near = after[small..].iter().all(|s| (0.6..1.3).contains(s));
             assert!(near, "{what}: {after:?}");
-            // As long as AdamW's steps.
+            // The update RMS matches AdamW's.
             let squares = result.x.iter().map(|x| f64::from(*x).powi(2)).sum::<f64>();
             let size = (squares / result.x.len() as f64).sqrt();
             assert!((0.12..0.26).contains(&size), "{what}: {size}");
@@ -202,7 +203,6 @@ fn nothing_becomes_of_zeros() {
     }
 }
 
-/// Counts bytes.
 #[derive(Debug, Default)]
 struct Allocated(AtomicUsize);
 

@@ -1,5 +1,4 @@
-//! What matrix products allocate to pack their factors, measured, against the class `packed
-//! operands` of the memory plan.
+//! Compares the packing memory of matmuls with the `packed operands` class of the memory plan.
 
 #![allow(unsafe_code, reason = "an allocator that counts")]
 
@@ -45,7 +44,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Every product of a training step: rows of its left factor, and k.
+/// Every matmul of a training step: rows of its left operand, and k.
 fn matmuls(dims: &Dims, n: usize, at_once: usize) -> Vec<(usize, usize)> {
     let Dims { width: c, ffn: f, vocab: v, .. } = *dims;
     let (w, hd) = (dims.qkv_width(), dims.heads_width());
@@ -55,7 +54,7 @@ fn matmuls(dims: &Dims, n: usize, at_once: usize) -> Vec<(usize, usize)> {
     [forward, inputs, weights].concat()
 }
 
-/// What stays allocated after a product of every kind, on the one thread of `cpu`.
+/// What stays allocated after a matmul of every kind, on the one thread of `cpu`.
 fn measured(cpu: &Cpu, precision: Precision, matmuls: &[(usize, usize)]) -> usize {
     let tensor = |rows: usize, columns: usize| match precision {
         Precision::Tc(_) => Tensor::from_slice(&vec![bf16::ONE; rows * columns], &[rows, columns]),
@@ -89,7 +88,7 @@ fn what_matmuls_pack_is_what_the_plan_says() {
     }
     let nano = model::Config::default().dims().unwrap();
     let small = Dims { width: 24, heads: 3, kv_heads: 1, head_dim: 8, ffn: 32, vocab: 64, ..nano };
-    // A thread that ends gives back what it has packed; so none ends before all is measured.
+    // An exiting thread frees its packing buffers, so keep all alive until the end.
     let mut cpus = Vec::new();
     // Rows of a micro-batch: below a block of k, a model's, more than are packed at a time.
     for (dims, n) in [(small, 64), (nano, 256), (small, 3000)] {
@@ -111,5 +110,5 @@ fn what_matmuls_pack_is_what_the_plan_says() {
     }
 }
 
-/// Of one thread, and what the threads themselves take.
+/// One thread's packing buffer, plus the threads' own overhead.
 const PANEL_BYTES: usize = 200 << 10;

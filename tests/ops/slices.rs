@@ -1,7 +1,7 @@
-//! A slice of an operation's result can be computed from slices of its operands, with the same bits.
+//! A slice of an operation's result can be recomputed bitwise from slices of its operands.
 //!
-//! So a dispute about a training ends with one small operation, and its judge needs no code of its own: it
-//! runs the portable kernels on the slices.
+//! A dispute thus reduces to one small operation, which the judge checks by running the portable
+//! kernels on the slices.
 
 use std::ops::Range;
 
@@ -14,7 +14,6 @@ use neuroshard::tensor::{View, ViewMut};
 
 use crate::*;
 
-/// A matrix.
 #[derive(Clone)]
 struct Matrix<E> {
     data: Vec<E>,
@@ -259,7 +258,7 @@ fn rows<E: Number>() {
     let part = embedding(&judge, &mine, &Matrix { data, rows: some.len(), width: c }, 5);
     embedding(&whole, &tokens, &x, 17).assert_has(&part, 4..9, 0..c);
 
-    // A row knows its position.
+    // RoPE depends on the row's position.
     let angles = |shift: usize| Matrix::<f32>::new(n, 16, 61 + shift);
     let rotate = |cpu: &Cpu, x: &Matrix<E>, first_position: usize| {
         let (seq_len, mut x, cos, sin) = (x.rows, x.clone(), angles(0), angles(6));

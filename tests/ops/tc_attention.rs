@@ -1,4 +1,4 @@
-//! Attention in the profile `tc`: forward, backward, decoding, and the cache in bf16.
+//! Attention in the `tc` profile: forward, backward, decoding, and the cache in bf16.
 
 use neuroshard::backend::cpu::tc::sum;
 use neuroshard::ops::attention::*;
@@ -212,8 +212,8 @@ fn assert_formulas(what: &str, got: &Results, x: &Inputs) {
 fn attention_keeps_the_contract() {
     for (i, &extents) in EXTENTS.iter().enumerate() {
         let inputs = inputs(extents, 8.0);
-        // The reference takes seconds, so the other kinds of tensor cores are tested only with every
-        // third shape.
+        // The reference takes seconds, so the other kinds of tensor cores are tested only with
+        // every third shape.
         for core in [CORES[0], CORES[i % 3]].into_iter().take(1 + (i % 3).min(1)) {
             let want = naive(&inputs, core);
             let what = format!("{extents:?}, {core:?}");

@@ -1,4 +1,4 @@
-//! Matrix products in the profile `tc`: chains of tensor-core sums.
+//! Matmuls in the `tc` profile: chains of tensor-core sums.
 
 use half::bf16;
 use neuroshard::backend::cpu::tc::sum;
@@ -27,8 +27,8 @@ const EXTENTS: &[[usize; 3]] = &[
     [35, 100, 103], // sizes without a common factor
 ];
 
-/// Larger than what is packed at a time. Only some outputs are checked. Long rows of even length are packed in other ways than
-/// those of odd length.
+/// Larger than what is packed at a time. Only some outputs are checked. Long rows of even length
+/// are packed in other ways than those of odd length.
 const LARGE: &[[usize; 3]] = &[[1100, 130, 70], [70, 1031, 300], [33, 520, 1201], [34, 1090, 66]];
 
 impl Inputs<bf16> {
@@ -51,8 +51,8 @@ impl Inputs<bf16> {
     ///
     /// A group truncates each term and the sum. Each term can lose one unit of 2^-F, and the sum
     /// one of 2^-23, relative to the largest exponent. This exponent belongs to at most the sum of
-    /// all magnitudes so far. A bf16 result has another error of 2^-8. AMX rounds each partial sum to
-    /// the nearest, which can lose 2^-24.
+    /// all magnitudes so far. A bf16 result has another error of 2^-8. AMX rounds each partial sum
+    /// to the nearest, which can lose 2^-24.
     fn assert_near(&self, core: TensorCore, matmul: usize, at: usize, got: f32) {
         let (a, b) = self.factors(matmul, at);
         let terms = || a.iter().zip(&b).map(|(a, b)| f64::from(*a) * f64::from(*b));
@@ -194,7 +194,7 @@ fn cores_differ() {
     assert!(hopper != fma && ampere != fma && amx != fma);
 }
 
-/// Emulated instructions show that the kernels use AMX where it is.
+/// The emulator shows that the kernels use AMX when it is available.
 #[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
 #[test]
 fn matmuls_use_amx() {

@@ -11,15 +11,15 @@ use neuroshard::ops::Precision;
 ///
 /// * f32: an operation sums up to K terms in a chain. Each addition has a rounding error of 2^-24,
 ///   relative to a growing sum: about `sqrt(K / 2) · 2^-24`.
-/// * bf16: each input of a product has a rounding error of at most 2^-9, and 2^-9 / sqrt(3) on
+/// * bf16: each input of a matmul has a rounding error of at most 2^-9, and 2^-9 / sqrt(3) on
 ///   average: `sqrt(2 / 3) · 2^-9` of the result, for sums of any length.
 /// * tc: an operation rounds its result, a weight or gradient, and the activation that its backward
 ///   pass reads. These are three roundings: `sqrt(3 / 3) · 2^-9`.
 ///
 /// The tolerance is twice this, because norms, softmax and cancellation make errors larger. In tc
 /// it is three times this, because the residual stream and its gradient are rounded too, and norms
-/// and softmax use small differences of them. The largest errors in tests/ops/model_reference.rs are
-/// 0.3 of the tolerance in f32, 0.82 in bf16 and 0.87 in tc.
+/// and softmax use small differences of them. The largest errors in tests/ops/model_reference.rs
+/// are 0.3 of the tolerance in f32, 0.82 in bf16 and 0.87 in tc.
 pub fn tolerance(precision: Precision, dims: &Dims, rows: usize) -> f64 {
     let longest = dims.width.max(2 * dims.ffn).max(dims.vocab).max(rows) as f64;
     let (allowed, each) = match precision {

@@ -1,6 +1,5 @@
-//! Types of activations in memory: f32, or bf16 that is widened when it is loaded and rounded when
-//! it is stored (docs/ARITHMETIC.md, section 16.1). Operations are generic over them, so one body
-//! serves all profiles.
+//! Activation storage types: f32, or bf16 widened on load and rounded on store (docs/ARITHMETIC.md,
+//! section 16.1). Kernels are generic over them, so one body serves all profiles.
 
 use half::bf16;
 
@@ -15,7 +14,7 @@ use crate::tensor::Element;
 /// for the elements that the method names. No alignment is needed.
 #[allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
 pub(super) trait Activation: Element {
-    /// Whether large outputs of operations on rows bypass the caches.
+    /// Whether row operations use non-temporal stores for large outputs.
     const STREAMS: bool;
     /// The value of this type that is nearest to `x`.
     fn nearest(x: f32) -> Self;
@@ -31,8 +30,8 @@ pub(super) trait Activation: Element {
     unsafe fn store<V: Lanes>(x: V, dst: *mut Self);
     /// Writes the first `count <= V::LEN` lanes.
     unsafe fn store_first<V: Lanes>(x: V, dst: *mut Self, count: usize);
-    /// Writes `V::LEN` elements. With `STREAM` the store bypasses the caches. Then `dst` must be aligned
-    /// to the bytes written, and [`super::split::fence`] must follow.
+    /// Writes `V::LEN` elements. With `STREAM` the store is non-temporal: `dst` must be aligned to
+    /// the bytes written, and [`super::split::fence`] must follow.
     unsafe fn put<V: Lanes, const STREAM: bool>(x: V, dst: *mut Self);
 }
 

@@ -1,5 +1,4 @@
-//! AdamW in one pass over the four arrays of every tensor. For each element, seven f32 numbers are
-//! read or written; with a bf16 copy, half a number more.
+//! Fused single-pass AdamW. It moves seven f32 per element, plus two bytes for a bf16 copy.
 
 use half::bf16;
 
@@ -40,7 +39,6 @@ impl Kernel for Cpu {
     }
 }
 
-/// A part of one tensor.
 struct Part<'a> {
     param: &'a mut [f32],
     m: &'a mut [f32],
@@ -54,7 +52,7 @@ struct Part<'a> {
 /// `V`'s instruction set is available.
 #[inline(always)]
 unsafe fn update<V: Lanes>(part: &mut Part<'_>, scalars: &Scalars) {
-    // The copy is made while the new weights are still in the L1 cache.
+    // Round the copy while the new weights are still in L1.
     let pieces = part.param.chunks_mut(PIECE).zip(part.m.chunks_mut(PIECE));
     let pieces = pieces.zip(part.v.chunks_mut(PIECE).zip(part.grad.chunks(PIECE)));
     let mut copies = part.copy.as_mut().map(|copy| copy.chunks_mut(PIECE));
@@ -110,7 +108,7 @@ unsafe fn step<V: Lanes>(
     }
 }
 
-/// The scalars, each in all lanes.
+/// The scalars, broadcast to all lanes.
 struct Broadcast<V> {
     grad_scale: V,
     beta1: V,

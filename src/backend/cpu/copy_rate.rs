@@ -15,7 +15,7 @@ use super::split::fence;
 enum Stores {
     /// Through the caches.
     Plain,
-    /// With stores that bypass the caches.
+    /// With non-temporal stores.
     Streaming,
     /// With the system's `memcpy`.
     Library,
@@ -80,7 +80,7 @@ unsafe fn streaming<V: Lanes>(to: &mut [f32], from: &[f32]) {
     to[whole..].copy_from_slice(&from[whole..]);
 }
 
-/// Size of the first core's largest cache according to Linux, else a size that few CPUs exceed.
+/// Size of the first core's last-level cache as Linux reports it, or a generous default.
 pub(super) fn cache_bytes() -> usize {
     let size = |index: usize| {
         let path = format!("/sys/devices/system/cpu/cpu0/cache/index{index}/size");

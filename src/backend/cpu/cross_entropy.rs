@@ -1,7 +1,7 @@
-//! Softmax and cross-entropy. A row is read once from memory, then it stays in the L2 cache.
+//! Softmax cross-entropy. Each row is read from memory once and then stays in L2.
 //!
 //! In f32 the exponentials overwrite the logits until their sum is known. bf16 is too coarse for
-//! this, so there the exponentials are recomputed.
+//! that, so they are recomputed.
 
 use half::bf16;
 
@@ -208,8 +208,7 @@ unsafe fn sum_exp<V: Lanes, E: Activation, const N: usize>(
         let max = V::splat(max);
         let mut sum: RowSum<V, N> = RowSum::zero();
         let mut i = 0;
-        // The number of additions per iteration is constant, so that few partials stay in
-        // registers.
+        // A constant trip count keeps a small number of partials in registers.
         while i + RowSum::<V, N>::PARTIALS <= len {
             for k in 0..RowSum::<V, N>::REGISTERS {
                 let at = i + k * V::LEN;

@@ -173,8 +173,7 @@ unsafe fn first_non_finite<V: Lanes, E: Activation>(inp: &[E]) -> Option<usize> 
     None
 }
 
-/// Whether every element is finite. Zero times NaN or infinity is NaN, and a sum with NaN stays
-/// NaN.
+/// Whether every element is finite: 0 times NaN or infinity is NaN, which survives the sum.
 ///
 /// # Safety
 /// `V`'s instruction set is available.

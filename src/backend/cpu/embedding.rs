@@ -99,7 +99,7 @@ unsafe fn gather<V: Lanes, E: Activation>(
 
 /// Some columns of one row of the table, and the positions of its token.
 struct Run<'a> {
-    /// Columns from `first` on, added to.
+    /// Columns from `first` on, accumulated into.
     dtable: &'a mut [f32],
     /// The first column.
     first: usize,
@@ -109,7 +109,7 @@ struct Run<'a> {
 
 /// The runs of equal tokens in `order`, as tasks of about `task` elements of `dout`.
 ///
-/// If a token alone has more elements, its columns are divided among several tasks.
+/// A token with more elements than that is split by columns.
 fn tasks<'a>(
     mut dtable: &'a mut [f32],
     order: &'a [(u32, usize)],

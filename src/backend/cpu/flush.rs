@@ -1,12 +1,12 @@
-//! Flushes subnormal numbers to zero. Matmuls of the bf16 profile and of AMX need this.
+//! Flush-to-zero, for the matmuls of the bf16 profile and of AMX.
 //!
 //! `vdpbf16ps` and `tdpbf16ps` read subnormal inputs as zero and flush subnormal results. Levels
-//! without these instructions use FMAs with the bits FTZ and DAZ of the MXCSR register. The portable
-//! level computes the same in software.
+//! without these instructions use FMAs with FTZ and DAZ set in MXCSR. The portable level emulates
+//! this.
 
 use super::level::{Isa, SimdLevel};
 
-/// Runs `f`. If `level` has FTZ and DAZ, the hardware flushes subnormal numbers meanwhile.
+/// Runs `f` with FTZ and DAZ set, if `level` has them.
 ///
 /// `f` must do its arithmetic in functions that are not inlined here, so that no instruction moves
 /// across the switch. The functions of a level are never inlined, because they have their own
@@ -22,7 +22,7 @@ pub(super) fn with_ftz<R>(level: SimdLevel, f: impl FnOnce() -> R) -> R {
     }
 }
 
-/// Restores the old value of the register when dropped, also during unwinding.
+/// Restores MXCSR on drop, including during unwinding.
 #[cfg(target_arch = "x86_64")]
 struct Mxcsr(u32);
 
@@ -50,11 +50,11 @@ impl Drop for Mxcsr {
     }
 }
 
-/// `x * a + acc` in software. Subnormal numbers and results become zeros with the same sign.
+/// `x * a + acc` in software. Subnormals and results become zeros with the same sign.
 ///
-/// The hardware decides after rounding to 24 bits without a limit for the exponent. So a sum is
-/// also flushed if IEEE rounds it up to the smallest normal number, but it is more than half a step
-/// below. Near there, the sum is exact in f64.
+/// The hardware detects tininess after rounding to 24 bits with an unbounded exponent. So it also
+/// flushes a sum that IEEE rounds up to the smallest normal from more than half an ulp below. In
+/// that range the sum is exact in f64.
 #[inline]
 pub(super) fn fma(x: f32, a: f32, acc: f32) -> f32 {
     let (x, a, acc) = (zero_if_subnormal(x), zero_if_subnormal(a), zero_if_subnormal(acc));
@@ -78,8 +78,8 @@ pub(super) fn zero_if_subnormal(x: f32) -> f32 {
     if x.abs() < f32::MIN_POSITIVE { 0.0f32.copysign(x) } else { x }
 }
 
-/// `x` rounded to bf16, to nearest even, and kept as f32. Subnormal numbers become zeros with the
-/// same sign, and NaN stays NaN. It has no branches, so the compiler can vectorize loops over it.
+/// Rounds `x` to bf16 (nearest even), kept as f32. Subnormals flush to signed zero; NaN is
+/// preserved. Branch-free, so that loops over it vectorize.
 #[inline(always)]
 pub(super) fn bf16(x: f32) -> f32 {
     let bits = x.to_bits();

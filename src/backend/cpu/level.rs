@@ -8,8 +8,7 @@ use super::tc::amx;
 #[cfg(target_arch = "x86_64")]
 use crate::ops::Precision;
 
-/// An instruction set this machine has: a value is proof of that. The flag tells whether `tc` matmuls
-/// also use the tiles of AMX.
+/// Proof that this machine supports an instruction set. The flag enables AMX for `tc` matmuls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SimdLevel(pub(super) Isa, bool);
 
@@ -51,10 +50,9 @@ impl SimdLevel {
         levels
     }
 
-    /// The fastest of [`Self::available`]: the last one, but `avx512bf16` only where its matmuls
-    /// are faster than those of `avx512`: measured, since some CPUs run as many `vdpbf16ps` a cycle
-    /// as FMAs (Zen 4) and some a quarter (Sapphire Rapids). Takes about a millisecond there. With AMX,
-    /// it uses both.
+    /// The fastest of [`Self::available`], with AMX if present. `avx512bf16` is chosen only if a 1
+    /// ms measurement shows it beats `avx512`: per cycle, some CPUs issue as many `vdpbf16ps` as
+    /// FMAs (Zen 4), others a quarter (Sapphire Rapids).
     pub fn best() -> Self {
         let mut levels = Self::available();
         let has_amx = levels.last().is_some_and(|level| level.1);
@@ -75,7 +73,7 @@ impl SimdLevel {
         best
     }
 
-    /// Whether matmuls of the `tc` profile can use AMX. An error says what is missing.
+    /// Whether matmuls of the `tc` profile can use AMX. The error names what is missing.
     pub fn detect_amx() -> Result<(), &'static str> {
         #[cfg(target_arch = "x86_64")]
         return if std::is_x86_feature_detected!("avx512f") { amx::detect() } else { Err(NO_AMX) };
@@ -86,8 +84,8 @@ impl SimdLevel {
     /// This level, with AMX.
     ///
     /// # Safety
-    /// The instructions of AMX can be executed. A test can catch them and compute them itself, so that
-    /// their users are tested on all CPUs.
+    /// AMX instructions must be executable. A test may trap and emulate them, to cover their users
+    /// on any CPU.
     pub unsafe fn assume_amx(self) -> Self {
         Self(self.0, true)
     }
@@ -152,10 +150,9 @@ const NAMES: [&str; 5] = ["portable", "avx2", "avx512", "avx512bf16", AMX];
 const AMX: &str = "amx";
 const NO_AMX: &str = "this CPU has no AMX";
 
-/// Calls the generic kernel `$f::<V>`, or `$f::<V, E>` with types `E` of the caller that the
-/// arguments name (written `$f<E: Bound>`), compiled for `$level`; `$f` is an `unsafe fn` that requires
-/// only that `V`'s instruction set is available (and what its own SAFETY section names, which the
-/// caller of this macro states). May return a value.
+/// Calls the generic kernel `$f::<V>`, compiled for `$level`, and returns its value. `$f<E: Bound>`
+/// forwards the caller's type parameters as `$f::<V, E>`. `$f` is an `unsafe fn` that requires
+/// `V`'s instruction set; the caller must justify any other requirement in its safety section.
 macro_rules! at_level {
     (
         $level:expr,

@@ -34,7 +34,7 @@ pub unsafe fn exp<V: Lanes>(x: V) -> V {
     }
 }
 
-/// [`exp`] of one number, in plain Rust. It gives the same bits.
+/// Scalar [`exp`], bitwise identical to it.
 pub fn exp_scalar(x: f32) -> f32 {
     // SAFETY: plain Rust has no requirement on the CPU.
     unsafe { exp(super::lanes::Portable::splat(x)).first() }
@@ -67,8 +67,7 @@ pub unsafe fn exp2<V: Lanes>(x: V) -> V {
 /// Natural logarithm of a positive normal number. Infinity and NaN return themselves.
 ///
 /// `x = m * 2^e` with m in [sqrt(1/2), sqrt(2)), then Cephes' polynomial in m - 1 with FMAs. Its
-/// FMAs are instructions only if it is inlined into a function of a level; elsewhere they are
-/// calls.
+/// FMAs compile to library calls unless it is inlined into `at_level!`.
 #[inline(always)]
 pub fn log(x: f32) -> f32 {
     if x.is_nan() || x == f32::INFINITY {

@@ -1,13 +1,12 @@
 //! The CPU backend: one generic body per operation, compiled once per instruction set.
 //!
 //! Bodies are generic over [`lanes::Lanes`] and `#[inline(always)]`; `level::at_level!` wraps each
-//! in a shell per instruction set. rayon splits independent outputs; no sum is ever split.
+//! in a function per instruction set. rayon splits independent outputs; no sum is ever split.
 //!
-//! A `SimdLevel` can only be made by detection. So a value proves that the CPU has the
-//! instructions. Elementwise results do not depend on the number of lanes. A row sum always has
-//! 128 partial sums (256 in the `tc` profile), as docs/ARITHMETIC.md says. Row operations are
-//! also generic over the type of the activations: f32, or bf16 that is widened when it is loaded
-//! and rounded when it is stored. So one body serves the profiles `f32`, `bf16` and `tc`.
+//! A `SimdLevel` can only be obtained by detection, so it proves that the CPU has the instructions.
+//! Elementwise results do not depend on the vector width, and a row sum always has 128 partials
+//! (256 in `tc`; docs/ARITHMETIC.md). Row operations are also generic over the activation type (f32
+//! or bf16), so one body serves all three profiles.
 
 mod activation;
 mod adamw;
@@ -118,8 +117,7 @@ impl Kernels for Cpu {
         Tensor::try_zeros(dtype, shape).ok_or_else(|| self.out_of_memory(dtype, shape))
     }
 
-    /// The peak speed of registers, measured on all threads at once. With more threads than cores,
-    /// only as many as there are cores count.
+    /// Peak in-register FLOP/s, measured on all threads at once (at most one per core).
     fn peak_flops(&self, precision: Precision) -> f64 {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let rates = self.pool.broadcast(|_| peak::flops_per_s(self.level, precision));

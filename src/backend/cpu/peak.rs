@@ -10,11 +10,11 @@ use super::matmul::pairs;
 use super::tc;
 use crate::ops::Precision;
 
-/// FLOP/s of this thread at `level`, with the instruction that products of `precision` use; for
-/// `tc`, which has no such instruction, with its inner loop on packed factors in the first cache.
+/// This thread's FLOP/s at `level` with the matmul instruction of `precision`. `tc` has no single
+/// instruction, so its inner loop runs on L1-resident packed operands.
 ///
-/// The fastest of many bursts of some microseconds: whoever else uses the CPU slows down some
-/// of them, seldom all. Takes about a millisecond.
+/// Takes the best of many microsecond bursts, since other load rarely disturbs them all. Runs for
+/// about a millisecond.
 pub(super) fn flops_per_s(level: SimdLevel, precision: Precision) -> f64 {
     #[cfg(target_arch = "x86_64")]
     if precision == Precision::Bf16
@@ -44,7 +44,7 @@ fn best(bursts: usize, mut work: impl FnMut() -> usize) -> f64 {
     (0..bursts).map(|_| once()).fold(0.0, f64::max)
 }
 
-/// Some FMAs; their FLOPs.
+/// Runs a burst of FMAs and returns their FLOPs.
 ///
 /// # Safety
 /// `V`'s instruction set is available.

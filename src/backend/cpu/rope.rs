@@ -126,7 +126,7 @@ unsafe fn rotate_head<V: Lanes, E: Activation>(
 unsafe fn rotated<V: Lanes>([a, b]: [V; 2], [cos, sin]: [V; 2]) -> [V; 2] {
     // SAFETY: by this function's contract.
     unsafe {
-        // A product with -1 also negates zeros; a difference from 0 would not.
+        // Multiplying by -1 also negates zeros; subtracting from 0 would not.
         let minus = b.mul(sin).mul(V::splat(-1.0));
         [a.fma(cos, minus), b.fma(cos, a.mul(sin))]
     }

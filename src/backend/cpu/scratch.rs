@@ -2,7 +2,7 @@
 
 use crate::tensor::HostBuffer;
 
-/// Memory for packed operands and tiles. Its thread keeps it for the next kernel.
+/// Thread-local memory for packed operands and tiles, reused across kernels.
 pub(super) struct Scratch(Option<HostBuffer>);
 
 impl Scratch {
@@ -19,7 +19,6 @@ impl Scratch {
         }
     }
 
-    /// All elements.
     pub fn elements(&mut self) -> &mut [f32] {
         self.0.as_mut().map_or(&mut [], |b| bytemuck::cast_slice_mut(b.bytes_mut()))
     }
@@ -36,7 +35,7 @@ impl Drop for Scratch {
 pub(super) struct ScratchArrays(Option<Scratch>);
 
 impl ScratchArrays {
-    /// One array for each entry of `sizes`, with that many elements (of undefined value). Each begins a cache line.
+    /// One cache-line-aligned array of unspecified values for each entry of `sizes`.
     pub fn split<const N: usize>(&mut self, sizes: [usize; N]) -> [&mut [f32]; N] {
         let whole = |size: usize| size.next_multiple_of(LINE);
         let scratch = Scratch::take(sizes.into_iter().map(whole).sum());

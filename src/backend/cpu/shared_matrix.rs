@@ -21,7 +21,7 @@ impl<'a, E> SharedMatrix<'a, E> {
         Self { data: data.as_mut_ptr(), len: data.len(), width, _owner: PhantomData }
     }
 
-    /// Distance between rows.
+    /// Row stride.
     #[inline]
     pub fn width(&self) -> usize {
         self.width

@@ -1,4 +1,4 @@
-//! Divides operations without sums across rows into tasks. Results do not depend on it.
+//! Splits row-independent operations into tasks. This does not affect results.
 
 use rayon::prelude::*;
 
@@ -9,8 +9,8 @@ use super::lanes::Lanes;
 impl Cpu {
     /// Number of rows in one task, at least 1. There are `rows` rows of `row_elements` elements.
     ///
-    /// A thread gets several tasks, so that all threads end at about the same time even if one is
-    /// delayed. But a task is never so small that starting it costs more than running it.
+    /// Each thread gets several tasks for load balance, but no task is so small that scheduling it
+    /// costs more than running it.
     pub(super) fn rows_per_task(&self, rows: usize, row_elements: usize) -> usize {
         let threads = self.threads();
         let worthwhile = (rows * row_elements / MIN_TASK_ELEMENTS).max(1);
@@ -35,9 +35,8 @@ impl Cpu {
     }
 }
 
-/// Whether stores to `out`, with rows of `row` elements, should bypass the caches. This needs
-/// aligned rows. It helps if `out` is so large that the next operation would not find it in a cache
-/// anyway.
+/// Whether to use non-temporal stores for `out`, with rows of `row` elements. They need aligned
+/// rows, and help when `out` is too large to stay cached until the next operation.
 pub(super) fn should_stream<E: Activation>(out: &[E], row: usize) -> bool {
     let aligned = out.as_ptr().addr().is_multiple_of(ALIGN_BYTES);
     let whole = (row * size_of::<E>()).is_multiple_of(ALIGN_BYTES);
@@ -45,7 +44,7 @@ pub(super) fn should_stream<E: Activation>(out: &[E], row: usize) -> bool {
     can && aligned && whole && size_of_val(out) >= STREAM_BYTES
 }
 
-/// Writes `x` to `dst`. With `STREAM` the store bypasses the caches, and [`fence`] must follow.
+/// Writes `x` to `dst`. With `STREAM` the store is non-temporal, and [`fence`] must follow.
 ///
 /// # Safety
 /// `V`'s instruction set is available; `dst` has space for `V::LEN` elements; with `STREAM` it is
@@ -68,7 +67,7 @@ pub(super) fn fence(streamed: bool) {
     let _ = streamed;
 }
 
-/// Up to this size, one thread finishes sooner than another one could be woken.
+/// Up to this size, waking another thread costs more than it saves.
 pub(super) const SMALL_ELEMENTS: usize = 16 << 10;
 const MIN_TASK_ELEMENTS: usize = 8 << 10;
 const TASKS_PER_THREAD: usize = 4;

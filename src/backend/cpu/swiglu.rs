@@ -1,4 +1,4 @@
-//! SwiGLU in one pass over packed rows. Stores of large outputs bypass the caches.
+//! Single-pass SwiGLU over packed rows. Large outputs use non-temporal stores.
 
 use half::bf16;
 

@@ -36,8 +36,8 @@ impl Drop for Buffer {
 impl DeviceBuffer for Buffer {}
 
 impl Cuda {
-    /// The address of a tensor's first element. It must have the type `want` and be in this device's
-    /// memory.
+    /// The address of a tensor's first element. It must have the type `want` and be in this
+    /// device's memory.
     pub(super) fn tensor_address(
         &self,
         what: &'static str,
@@ -53,7 +53,7 @@ impl Cuda {
         }
     }
 
-    /// The same as [`Self::tensor_address`], for a tensor that will be written.
+    /// Like [`Self::tensor_address`], for a tensor that will be written.
     pub(super) fn tensor_address_mut(
         &self,
         what: &'static str,

@@ -46,6 +46,6 @@ const CHAINS: usize = 8;
 const MMA_FLOPS: usize = 2 * 16 * 8 * 16;
 /// Two bf16 numbers with the value 0.25.
 const TWO_QUARTERS: u32 = 0x3e80_3e80;
-/// Much longer than the start of a kernel.
+/// Much longer than a kernel launch.
 const ENOUGH: Duration = Duration::from_millis(2);
 const MOST_TURNS: usize = 1 << 20;

@@ -1,7 +1,6 @@
 //! The communication stream of a device, which overlaps collectives with the compute stream.
 //!
-//! It works with addresses of tensors that belong to the computing stream. An event says when
-//! their content is ready.
+//! Its tensors belong to the compute stream. An event signals when they are ready.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use crate::tensor::ViewMut;
 
 /// A second stream of the device of a [`Cuda`].
 pub struct CommStream {
-    /// The computing stream, which owns the tensors.
+    /// The compute stream, which owns the tensors.
     compute: Cuda,
     /// The same device, but on the second stream.
     comm: Cuda,
@@ -34,7 +33,7 @@ impl CommStream {
         &self.comm.device
     }
 
-    /// DeviceAddress of a tensor that belongs to the computing stream.
+    /// The address of a tensor of the compute stream.
     pub fn tensor_address(&self, mut view: ViewMut<'_>) -> Result<DeviceAddress, OpError> {
         let dtype = view.dtype();
         self.compute.tensor_address_mut("communication between ranks", &mut view, dtype)

@@ -122,11 +122,10 @@ pub enum Work {
     Library(LibraryCall),
 }
 
-/// Work that an NVIDIA library puts on a stream itself.
+/// Work that an NVIDIA library enqueues itself.
 pub trait LibraryWork: Debug + Send + Sync {
-    /// Puts the work on the stream with this handle ([`Stream::handle`]) and does not wait. The
-    /// stream belongs to the device of the calling thread. After a first call, it can also be
-    /// called while the stream is captured into a graph.
+    /// Enqueues the work on the stream with this handle ([`Stream::handle`]), which belongs to the
+    /// calling thread's device. After the first call, it may also be called during graph capture.
     fn enqueue(&self, stream: u64, at: &[DeviceAddress; 4]) -> Result<(), CudaError>;
 }
 
@@ -208,7 +207,7 @@ pub trait CudaDevice: Debug + Send + Sync {
         let cause = format!("this device has no stream for {:?}", call.work);
         Err(CudaError::Driver { call: "a library call", cause })
     }
-    /// Makes a graph of `work` without running it. Returns `None` if the device has no graphs.
+    /// Creates a graph of `work` without running it. Returns `None` if the device has no graphs.
     fn capture_graph(&self, work: &[Work]) -> Result<Option<GraphId>, CudaError> {
         let _ = work;
         Ok(None)
@@ -228,7 +227,7 @@ pub trait CudaDevice: Debug + Send + Sync {
         let cause = "this device has no second stream".to_owned();
         Err(CudaError::Driver { call: "new_stream", cause })
     }
-    /// An event after all work of this stream so far.
+    /// Records an event after all work enqueued so far.
     fn record_event(&self) -> Result<Event, CudaError> {
         Ok(Event::default())
     }
@@ -237,7 +236,7 @@ pub trait CudaDevice: Debug + Send + Sync {
     fn wait_event(&self, _event: &Event) -> Result<(), CudaError> {
         Ok(())
     }
-    /// Whether `event` has happened. Returns an error if work before it failed.
+    /// Whether `event` has completed. Fails if earlier work failed.
     fn query_event(&self, _event: &Event) -> Result<bool, CudaError> {
         self.synchronize().map(|()| true)
     }

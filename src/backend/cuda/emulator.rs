@@ -1,12 +1,11 @@
 //! Runs the CUDA kernels on the CPU, with the emulator of `emulator/`. It is loaded at run time.
 //!
 //! It runs the same `.cu` files, compiled by g++ (`scripts/build-emulator.sh`), one thread at a
-//! time, and gives the same bits. It exists for tests; it is not fast.
+//! time, with bitwise identical results. It is slow and meant for tests.
 //!
 //! Threads are fibers. Barriers, shuffles, asynchronous copies and `mma.sync` are C++ functions.
-//! Shared memory starts as NaN, and a copy arrives only when the kernel waits for it. So a
-//! missing barrier or wait changes the result. docs/KERNELS.md says what the emulator cannot
-//! show.
+//! Shared memory starts as NaN, and a copy arrives only when the kernel waits for it, so a missing
+//! barrier or wait changes the result. docs/KERNELS.md lists what the emulator cannot show.
 
 use std::env;
 use std::ffi::{CString, c_char};
@@ -59,7 +58,8 @@ impl Emulator {
         })?;
         // SAFETY: the library's initializers only fill its own table of kernels.
         let library = unsafe { Library::new(&file) }.map_err(|e| refused(e.to_string()))?;
-        // SAFETY: the types are those of library.cc, whose version is checked before any other call.
+        // SAFETY: the types are those of library.cc, whose version is checked before any other
+        // call.
         let calls = unsafe { Calls::find(&library) }
             .map_err(|e| refused(format!("{e}; build it again")))?;
         // SAFETY: the function takes no arguments and returns a constant.
@@ -96,7 +96,7 @@ impl Emulator {
         if failed == 0 { Ok(()) } else { Err(self.error(words.text())) }
     }
 
-    /// `kind` says whether `to` and `from` are device or host addresses.
+    /// `kind` selects whether `to` and `from` are device or host addresses.
     fn transfer(&self, kind: Transfer, to: u64, from: u64, bytes: usize) -> Result<(), CudaError> {
         let mut words = MessageBuffer::new();
         // SAFETY: the library checks device addresses. Host addresses are slices of `bytes` bytes

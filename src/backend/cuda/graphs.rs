@@ -1,17 +1,14 @@
 //! Collects the work for a device in batches, and runs repeated batches as CUDA graphs.
 //!
-//! Launches, copies and clears are recorded first. When somebody waits for a result (a read, a
-//! write, `synchronize`), the batch runs. When the same batch comes a second time, it becomes a
-//! graph, and then needs only one call. The steps of a run repeat the same work, so from the
-//! third step on they run as graphs. Other work runs as usual. Callers see no difference, and no
-//! result changes.
+//! Launches, copies and clears are recorded, and run when the host waits for a result (a read, a
+//! write, `synchronize`). A batch that occurs a second time is captured as a graph, which needs
+//! only one driver call. Training steps repeat the same work, so they run as graphs from the third
+//! step on. This is invisible to callers.
 //!
-//! A matmul of cuBLASLt is a call of a library, not a launch of one of our kernels. A batch stores
-//! it as a `LibraryCall` (the plan and four addresses) and compares it like other work. When the
-//! batch becomes a graph, the library is called while the stream is captured, so its kernels are in
-//! the graph too. The library loads and allocates nothing at that time, because the plan has
-//! already run in its test, and the batch has run once. If CUDA rejects the capture, this batch
-//! runs without a graph.
+//! A cuBLASLt matmul is recorded as a `LibraryCall` (the plan and four addresses) and compared like
+//! other work. The library is called during stream capture, so its kernels join the graph. It loads
+//! and allocates nothing then, because both the plan and the batch have already run. If CUDA
+//! rejects the capture, the batch runs without a graph.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -44,21 +41,21 @@ struct State {
 #[derive(Debug)]
 struct Batch {
     work: Vec<Work>,
-    /// `None` until the batch comes a second time.
+    /// `None` until the batch occurs a second time.
     graph: Option<GraphId>,
-    /// CUDA refused to capture a library call in it.
+    /// CUDA rejected to capture a library call in it.
     capture_refused: bool,
     last_used: u64,
 }
 
 impl GraphDevice {
-    /// Puts batches in front of `device`.
+    /// Wraps `device` with batching.
     pub fn new(device: Arc<dyn CudaDevice>) -> Self {
         Self { device, state: Mutex::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // The list is valid even after a panic of another thread.
+        // The list is valid even if the mutex is poisoned.
         self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
@@ -258,8 +255,7 @@ fn is_refused_capture(error: &CudaError, work: &[Work]) -> bool {
 
 /// Shorter batches run call by call, because a graph would not be faster.
 const MIN_BATCH_LEN: usize = 8;
-/// A batch runs when it has this many calls. So the device is not idle while a long list is
-/// recorded.
+/// Flush threshold, so that the device does not idle while a long batch is recorded.
 const MAX_BATCH_LEN: usize = 512;
 /// Maximum number of stored batches.
 const MAX_KNOWN_BATCHES: usize = 256;
@@ -271,7 +267,6 @@ mod tests {
     use super::super::device::Arg;
     use super::*;
 
-    /// Records all calls.
     #[derive(Debug, Default)]
     struct CallLog {
         lines: Mutex<Vec<String>>,

@@ -1,8 +1,7 @@
 //! Uses the kernels with Hopper's warpgroups (kernels/*_wgmma.cu), after a test on this device.
 //!
-//! Before the first use of such a kernel, it and the version with mma.sync compute the same inputs,
-//! with numbers of many sizes. If one bit differs, the version with mma.sync stays in use, and
-//! there is a warning.
+//! Before its first use, each such kernel is compared with the mma.sync version on inputs of many
+//! magnitudes. If any bit differs, mma.sync stays in use and a warning is logged.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -31,7 +30,7 @@ struct Maps {
 }
 
 impl Cuda {
-    /// Tensor maps for `gemm`, if the kernel with warpgroups should be used.
+    /// Tensor maps for `gemm`, if the warpgroup kernel should be used.
     pub(super) fn wgmma_maps(
         &self,
         op: &'static str,
@@ -45,9 +44,9 @@ impl Cuda {
         }
     }
 
-    /// Whether kernel number `nth` gives the bits of the version with mma.sync on this device.
-    /// `probe` runs both and compares them; `None` means that the device has no tensor maps. It
-    /// runs only once, unless it fails.
+    /// Whether kernel `nth` is bitwise identical to the mma.sync version on this device. `probe`
+    /// compares them, and returns `None` if the device has no tensor maps. Its result is cached
+    /// unless it fails.
     pub(super) fn passes_probe(
         &self,
         op: &'static str,
@@ -109,7 +108,7 @@ impl Cuda {
         Ok(Some(address))
     }
 
-    /// Whether both versions give the same bits in this layout, with incomplete tiles in all
+    /// Whether both versions are bitwise identical in this layout, with partial tiles in all
     /// dimensions.
     fn probe(&self, op: &'static str, layout: Layout) -> Result<Option<bool>, OpError> {
         let failed = |error| self.op_error(op, error);
@@ -163,8 +162,8 @@ pub(super) fn numbers(count: usize, sizes: Range<u32>, seed: u32) -> Vec<u8> {
     (0..count).flat_map(|_| number().to_le_bytes()).collect()
 }
 
-/// Number of kernels with warpgroups: three layouts of matmuls, and attention's forward and
-/// backward pass with heads of 64 and of 128.
+/// Number of warpgroup kernels: three layouts of matmuls, and attention's forward and backward pass
+/// with heads of 64 and of 128.
 const KERNELS: usize = 7;
 /// Size of a pair of maps, in bytes.
 const PAIR_BYTES: usize = 2 * 128;

@@ -1,4 +1,4 @@
-//! Builds a kernel launch step by step: computes the grid, and checks CUDA's limits.
+//! A builder for kernel launches, which computes the grid and checks CUDA's limits.
 //!
 //! ```text
 //! self.kernel("rmsnorm::forward", "rmsnorm_forward_f32")

@@ -1,6 +1,5 @@
-//! Matmuls. `f32` and `bf16` use plain FMAs, `tc` uses tensor cores: with cuBLASLt
-//! (`cublaslt`) or Hopper's warpgroups (`hopper`) if they passed their tests on this device, else
-//! with mma.sync.
+//! Matmuls. `f32` and `bf16` use plain FMAs, `tc` uses tensor cores: with cuBLASLt (`cublaslt`) or
+//! Hopper's warpgroups (`hopper`) if they passed their tests on this device, else with mma.sync.
 
 use super::Cuda;
 use super::device::{DeviceAddress, Matrix};

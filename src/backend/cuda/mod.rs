@@ -1,16 +1,13 @@
 //! NVIDIA GPUs: launchers of the kernels in `kernels/*.cu`, one file per operation.
 //!
-//! A launcher checks types and devices of the tensors, and gives addresses and sizes to a
-//! [`CudaDevice`]. This is the driver of a GPU, or the emulator, which runs the same kernels on a
-//! CPU.
+//! A launcher checks tensor types and devices, and passes addresses and sizes to a [`CudaDevice`]:
+//! the GPU driver, or the emulator, which runs the same kernels on a CPU.
 //!
-//! From source to GPU: `build.rs` compiles each file of `kernels/` with nvcc to a fatbin, which
-//! is part of the program. A launcher hands its work to `graphs`, which collects launches, copies
-//! and clears, and gives them to the device together. Code outside of this module sees none of
-//! this.
+//! `build.rs` compiles each file of `kernels/` with nvcc to an embedded fatbin. Launchers submit
+//! through `graphs`, which transparently batches launches, copies and clears.
 //!
-//! The host waits for the device once a step, for the losses and the gradient norm. The outlier
-//! guard and gradient clipping compute in f64 on the host.
+//! The host synchronizes once per step, for the losses and the gradient norm. Loss-spike skipping
+//! and gradient clipping run in f64 on the host.
 //!
 //! Kernels for Hopper (`hopper`) and matmuls of cuBLASLt (`cublaslt`) are used only after a test
 //! on the device itself: they must be bitwise identical to our `mma.sync` kernels. docs/KERNELS.md

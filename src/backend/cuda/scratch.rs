@@ -21,12 +21,12 @@ impl Cuda {
         bytes: usize,
         launches: impl FnOnce(DeviceAddress) -> Result<R, OpError>,
     ) -> Result<R, OpError> {
-        // The allocation is valid even after a panic of another thread.
+        // The allocation is valid even if the mutex is poisoned.
         let mut kept = self.scratch.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let address = match &*kept {
             Some((room, buffer)) if *room >= bytes => buffer.address(),
             _ => {
-                // Free the old allocation first, so that both never exist at the same time.
+                // Free the old allocation first, to limit peak memory.
                 *kept = None;
                 let address = self.device.alloc(bytes).map_err(|error| self.op_error(op, error))?;
                 *kept = Some((bytes, Buffer::new(self.device.clone(), address)));

@@ -1,5 +1,5 @@
-//! Devices in host memory, for tests. Each has two streams, which run their work as late as
-//! possible. So a missing wait changes the result. A link connects the devices.
+//! Fake devices in host memory. Their two streams run work as late as possible, so a missing wait
+//! changes the result.
 
 use std::collections::VecDeque;
 use std::fmt;

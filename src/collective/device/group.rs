@@ -59,7 +59,7 @@ struct State {
     comm_stream: CommStream,
     /// Number of the next call.
     sequence: u64,
-    /// Why the group cannot be used any more.
+    /// Why the group is no longer usable.
     broken: Option<Error>,
 }
 

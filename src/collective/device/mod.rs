@@ -1,11 +1,11 @@
 //! Collectives on device tensors, with the summation order of the fixed reduction tree.
 //!
-//! A [`DeviceLink`] (NCCL) only carries bytes from device to device. [`new_device_group`] makes
-//! sums with it. It adds with the backend's own kernel, in the order of docs/ARITHMETIC.md, section
-//! 15. All this runs on a second stream, beside the computation.
+//! A [`DeviceLink`] (NCCL) only moves bytes between devices. [`new_device_group`] builds reductions
+//! on it with the backend's own kernel, in tree order (docs/ARITHMETIC.md, section 15). All of this
+//! runs on a second stream, overlapped with computation.
 //!
-//! Before a device starts to send, the ranks compare the call in host memory. So if a rank is late,
-//! gone or makes another call, the others name it there, and no GPU waits for it.
+//! The ranks compare each call on the host before any device sends. A rank that is slow, dead or in
+//! a different call is thus named in an error, and no GPU waits for it.
 //!
 //! Without a GPU, tests run the same code on devices in host memory. Their streams run their work
 //! as late as possible, so a missing wait changes the result.
@@ -36,8 +36,7 @@ pub trait DeviceCommunicator: Debug + Send + Sync {
     fn size(&self) -> usize;
     /// The transport, for logs: `NCCL 2.30.3`.
     fn describe(&self) -> String;
-    /// An event after all work that the device was asked to compute so far. The computing thread
-    /// records it, and passes it to the communication thread.
+    /// Records an event after all compute work enqueued so far, for the communication thread.
     fn record_event(&self) -> Result<DeviceEvent, Error>;
     /// In place, after the event `after`: of each f32 tensor, `tensor.parts.range_of(rank)` becomes
     /// its sum over all ranks, in tree order. The other elements are undefined afterwards.
@@ -89,8 +88,7 @@ pub trait DeviceLink: Debug + Send + Sync {
     fn exchange(&self, stream: &dyn CudaDevice, exchange: &SendRecv<'_>) -> Result<(), Error>;
     /// Returns a failure that happened since the last call and was not yet reported.
     fn check(&self) -> Result<(), Error>;
-    /// Ends all running transfers as failed. The stream is free afterwards; the link cannot be used
-    /// any more.
+    /// Aborts all transfers in flight. This frees the stream and makes the link unusable.
     fn abort(&self);
 }
 

@@ -3,9 +3,10 @@
 //!
 //! At level l, a rank still has some parts. It keeps those whose index agrees with its own rank in
 //! the bits 0 to l, sends the others to the rank that differs in bit l, and adds what it receives.
-//! So after level l every kept element is the sum of an aligned block of 2^(l+1) ranks. A rank adds
+//! After level l every kept element is the sum of an aligned block of 2^(l+1) ranks. A rank adds
 //! its own value and the received one, its partner in the other order. IEEE addition is
-//! commutative, so both get the same bits. All tensors of a call go through each level together.
+//! commutative, so the results are bitwise identical. All tensors of a call go through each level
+//! together.
 
 use std::ops::Range;
 
@@ -29,8 +30,8 @@ pub(super) fn reduce_scatter(
     all: &[DeviceTensor],
 ) -> Result<(), Error> {
     let (rank, size) = (link.rank(), link.size());
-    // One buffer for all levels: to allocate it waits for the stream, and now the stream waits for
-    // no other rank. The first level needs the most.
+    // Allocate once, up front: allocation synchronizes the stream, which is not yet waiting for any
+    // rank. The first level needs the most.
     let bytes = aligned_ranges(&matching_parts(all, rank, 0)).1.min(ROOM_BYTES);
     let room = comm_stream.recv_buffer(bytes).map_err(|error| failed(&error))?;
     for level in 0..size.ilog2() {
@@ -149,8 +150,8 @@ fn refused(error: OpError) -> Error {
 
 /// Alignment of received data: more than the widest load of a kernel.
 const ALIGNMENT: usize = 256;
-/// The most bytes that are received at once, a multiple of [`ALIGNMENT`]: enough to use any link
-/// fully. Small in tests, so that ranges are split.
+/// Maximum bytes received at once, a multiple of [`ALIGNMENT`]: enough to saturate any link. Small
+/// in tests, so that ranges are split.
 const ROOM_BYTES: usize = if cfg!(test) { 2048 } else { 64 << 20 };
 
 #[cfg(test)]

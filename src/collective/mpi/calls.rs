@@ -45,11 +45,10 @@ pub trait Calls: Sized {
     /// Lets the library make progress. Returns the number of received bytes when the transfer has
     /// ended (any number for a send). Must not be called again after that.
     fn test(&self, pending: &mut Self::Pending) -> Result<Option<usize>, MpiError>;
-    /// In place: the sum over the world in the library's own order. At most 2^31 - 1 elements.
+    /// In-place all-reduce in the library's own order. At most 2^31 - 1 elements.
     fn all_reduce(&self, data: &mut [f32]) -> Result<(), MpiError>;
     /// Ends MPI in this process. All ranks must call it.
     fn finalize(&self) -> Result<(), MpiError>;
-    /// A function that ends all ranks with an exit code. Other threads may call it when the owner
-    /// thread does not answer any more.
+    /// A function that aborts the job. Other threads may call it if the owner thread hangs.
     fn aborter(&self) -> Box<dyn Fn(c_int) + Send + Sync>;
 }

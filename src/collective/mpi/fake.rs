@@ -1,5 +1,4 @@
-//! An MPI within one process, and tests of the owner thread with it: pieces, lengths, failures,
-//! ends.
+//! An in-process fake MPI, and tests of the owner thread: pieces, lengths, failures, shutdown.
 
 use std::collections::HashMap;
 use std::ffi::c_int;
@@ -101,7 +100,7 @@ impl Calls for Fake {
             return Ok(None);
         };
         let bytes = slot.take().unwrap();
-        // Like Open MPI 4: a message that is too long is cut, without an error.
+        // Like Open MPI 4, silently truncate a message that is too long.
         let len = bytes.len().min(*room);
         // SAFETY: the code that started the receive keeps `room` bytes there until this returns.
         unsafe { slice::from_raw_parts_mut(*at, len) }.copy_from_slice(&bytes[..len]);

@@ -1,5 +1,4 @@
-//! Loads libmpi at run time. So the build needs no headers, and one program runs with every MPI
-//! library whose ABI is known.
+//! Loads libmpi at run time: the build needs no headers, and one binary supports every known ABI.
 
 use std::error::Error;
 use std::ffi::{c_char, c_int, c_void};
@@ -221,7 +220,8 @@ impl Calls for Loaded {
 
     fn test(&self, pending: &mut Handle) -> Result<Option<usize>, MpiError> {
         let (mut ended, mut status) = (0, Status([0; 16]));
-        // SAFETY: a request of this library that has not ended; the status is larger than any ABI's.
+        // SAFETY: a request of this library that has not ended; the status is larger than any
+        // ABI's.
         self.check(unsafe { (self.api.test)(pending, &mut ended, &mut status) })?;
         if ended == 0 {
             return Ok(None);

@@ -159,8 +159,8 @@ impl Drop for Mpi {
         if let Some(owner) = owner
             && owner.thread().id() != thread::current().id()
         {
-            // All ranks have said goodbye or will be ended. MPICH 4.0 over UCX sometimes never
-            // returns from Finalize: one rank waits for messages that the other no longer answers.
+            // All ranks have said goodbye or will be killed. MPICH 4.0 over UCX sometimes hangs in
+            // Finalize, with one rank waiting for a peer that no longer responds.
             let asked = Instant::now();
             while !owner.is_finished() && asked.elapsed() < END_TIMEOUT {
                 thread::sleep(Duration::from_millis(1));

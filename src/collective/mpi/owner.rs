@@ -1,12 +1,12 @@
 //! The thread that makes all MPI calls, from Init to Finalize.
 //!
-//! MPI makes progress only inside its calls. This thread starts the requested transfers and polls
-//! them. Between polls it sleeps for a 64th of the time it has waited so far (20 us to 1 ms). So it
-//! adds little to any wait and leaves the cores to the computation.
+//! MPI makes progress only inside its calls, so this thread starts transfers and polls them.
+//! Between polls it sleeps for 1/64 of the time waited so far (20 us to 1 ms), which adds little
+//! latency and leaves the cores to the computation.
 //!
-//! A rank that ends sends an empty message, its goodbye, to every other rank. So no rank waits in
-//! MPI_Finalize, which would use a core and hide failures. A rank that waits for a message from a
-//! rank that said goodbye gets [`Error::Lost`].
+//! An exiting rank sends an empty *goodbye* message to all others, so that none spins in
+//! MPI_Finalize, which would burn a core and hide failures. Waiting for a rank that has said
+//! goodbye fails with [`Error::Lost`].
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread;
@@ -174,7 +174,7 @@ impl<C: Calls> Owner<C> {
             thread::sleep(LONGEST_PAUSE);
         }
         if !clean {
-            // The memory of these transfers belongs to MPI until the process ends.
+            // Leaked: MPI owns the memory of these transfers until the process exits.
             std::mem::forget(self);
             return Ok(());
         }
@@ -224,7 +224,7 @@ impl Pause {
 const GOODBYE: u32 = 0;
 /// How often to check for goodbyes.
 const GOODBYE_CHECK: Duration = Duration::from_millis(20);
-/// How long a message may still be on its way after its sender has ended.
+/// How long a message may remain in flight after its sender has exited.
 const GRACE: Duration = Duration::from_secs(2);
 /// Polls before the first sleep.
 const YIELDS: u32 = 50;

@@ -48,8 +48,8 @@ impl<C: Calls> Transfer<C> {
         piece_bytes: usize,
         completion: Option<Completer>,
     ) -> Result<Self, Error> {
-        // One byte more than expected, so that the count shows a message that is too long: some
-        // libraries (Open MPI 4) do not report truncation from MPI_Test.
+        // One spare byte exposes an over-long message: some libraries (Open MPI 4) do not report
+        // truncation from MPI_Test.
         let bytes = vec![0; len + 1];
         Self::start(calls, Direction::Receive, peer, tag, bytes, piece_bytes, completion)
     }
@@ -75,8 +75,8 @@ impl<C: Calls> Transfer<C> {
             let (peer, tag) = (peer as c_int, tag as c_int);
             let at = start.wrapping_add(piece.start);
             // SAFETY: the bytes are the transfer's own. They stay on the heap where they are, and
-            // nobody reads or writes them, until `poll` has seen the end of every piece; a transfer that
-            // does not get there is leaked (see `Drop`).
+            // nobody reads or writes them, until `poll` has seen the end of every piece; a transfer
+            // that does not get there is leaked (see `Drop`).
             let pending = unsafe {
                 match direction {
                     Direction::Send => calls.send(at, len, peer, tag),
@@ -186,7 +186,7 @@ impl<C: Calls> Drop for Transfer<C> {
     }
 }
 
-/// The pieces of a message of `len` bytes. At least one, because an empty message is a message too.
+/// The pieces of a message of `len` bytes. An empty message has one.
 fn pieces_of(len: usize, piece_bytes: usize) -> impl Iterator<Item = Range<usize>> {
     let count = len.div_ceil(piece_bytes).max(1);
     (0..count).map(move |i| i * piece_bytes..((i + 1) * piece_bytes).min(len))

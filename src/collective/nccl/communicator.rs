@@ -12,7 +12,6 @@ use super::library::{Library, pointer};
 use crate::backend::cuda::device::CudaDevice;
 use crate::collective::device::SendRecv;
 
-/// The communicator of one rank.
 pub(super) struct NcclCommunicator {
     nccl: Library,
     /// The device that it works on.

@@ -9,16 +9,16 @@ use super::calls::{Calls, Comm, Config, IN_PROGRESS, Id, SUCCESS};
 use crate::backend::cuda::device::{CudaDevice, DeviceAddress, Stream};
 use crate::collective::device::fake::FakeStream;
 
-/// How the communicators behave that a thread makes from now on.
+/// The behavior of communicators that this thread creates from now on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Behavior {
-    /// As they should.
+    /// They work correctly.
     Normal,
     /// They are never ready.
     NeverReady,
     /// A send is rejected.
     SendFails,
-    /// What an exchange began fails in the background.
+    /// An exchange fails asynchronously.
     FailsLater,
     /// Finalize fails.
     FinalizeFails,
@@ -27,7 +27,7 @@ pub enum Behavior {
 thread_local! {
     /// Of this thread.
     pub static BEHAVIOR: Cell<Behavior> = const { Cell::new(Behavior::Normal) };
-    /// What this thread has asked for, in order, but for looks.
+    /// This thread's calls in order, excluding polls.
     pub static LOG: RefCell<Vec<&'static str>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -38,7 +38,7 @@ pub fn was_called(call: &str) -> bool {
 
 #[derive(Default)]
 struct World {
-    /// Names are given once.
+    /// The source of unique ids.
     next: usize,
     members: BTreeMap<usize, Member>,
     /// By group, sender and receiver.
@@ -50,7 +50,7 @@ struct Member {
     group: usize,
     rank: c_int,
     behavior: Behavior,
-    /// Looks until what continues in the background has ended.
+    /// Polls left until the asynchronous operation completes.
     looks: usize,
     failed: bool,
     /// Sender, device, place and length.

@@ -8,7 +8,7 @@ use super::error::Error;
 use super::library::Version;
 use crate::collective::Communicator;
 
-/// What a rank tells the others.
+/// What a rank sends to the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct GpuLocation {
     /// The rank's number in errors.
@@ -30,7 +30,7 @@ impl GpuLocation {
         text
     }
 
-    /// What [`Self::record`] made.
+    /// Parses the output of [`Self::record`].
     pub fn parse(record: &[u8]) -> Result<Self, Error> {
         let wrong = || {
             Error::Ranks("a rank's location cannot be read; do all run the same program?".into())
@@ -97,7 +97,7 @@ pub(super) fn max_ctas(
     Ok(setting("NCCL_MAX_CTAS").is_empty().then_some(FEW_CTAS))
 }
 
-/// Of one rank.
+/// Size of one rank's record.
 const LOCATION_BYTES: usize = 192;
 /// The first version that supports several ranks on a GPU.
 const SHARES_GPUS: Version = Version(2, 30, 0);

@@ -8,12 +8,11 @@ use super::error::Error;
 pub use crate::backend::dynamic_library::Version;
 use crate::backend::dynamic_library::{LibrarySpec, LoadError};
 
-/// NCCL, loaded.
+/// The loaded NCCL library.
 #[derive(Clone)]
 pub struct Library {
     pub(super) calls: Calls,
     version: Version,
-    /// Where it was found.
     path: String,
 }
 

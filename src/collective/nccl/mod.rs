@@ -4,9 +4,9 @@
 //! (MPI, sockets, threads), so NCCL needs no rendezvous of its own. NCCL's reductions are not used,
 //! because their summation order is unspecified (docs/ARITHMETIC.md, section 15).
 //!
-//! **It has not run on a GPU yet.** Without a GPU, the tests use a fake with NCCL's C
-//! functions. With the real library (2.30.3, no driver) we have seen: loading, the version, a
-//! group id, and the refusal to start.
+//! **It has not run on a GPU yet.** Tests use a fake with NCCL's C interface. With the real library
+//! (2.30.3, no driver), only loading, the version, the unique id and the failure to initialize have
+//! been exercised.
 
 mod calls;
 mod communicator;
@@ -38,8 +38,8 @@ pub fn probe() -> Result<Library, Error> {
     Library::load()
 }
 
-/// A link between the devices of the ranks of `comm`; collective, and all ranks fail alike. `name` is
-/// this rank's number in errors.
+/// A link between the devices of the ranks of `comm`; collective, and all ranks fail alike. `name`
+/// is this rank's number in errors.
 pub fn connect(
     comm: &dyn Communicator,
     device: &Arc<dyn CudaDevice>,

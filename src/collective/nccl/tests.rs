@@ -22,12 +22,12 @@ fn span(at: u64, bytes: usize) -> DeviceRange {
     DeviceRange { at: DeviceAddress(at), bytes }
 }
 
-/// One rank that is alone, that behaves like this.
+/// A single rank with the given behavior.
 fn alone(behavior: Behavior) -> Result<NcclCommunicator, Error> {
     BEHAVIOR.set(behavior);
     let gpu = fake_gpu(vec![0; 64], "0");
     let id = NcclCommunicator::new_id(&library()?)?;
-    // Only who is never ready is waited for; the others must have enough time on a busy machine.
+    // Only the never-ready case waits out its timeout; the others need slack on a busy machine.
     let timeout = match behavior {
         Behavior::NeverReady => Duration::from_millis(50),
         _ => Duration::from_secs(30),
@@ -161,7 +161,7 @@ fn an_old_library_is_rejected() {
     assert!(matches!(error, Error::Load(LoadError::TooOld(_, _, Version(2, 17, 1)))), "{error}");
 }
 
-/// Where there is a real NCCL its functions are found, and say what they do.
+/// If a real NCCL is installed, its symbols resolve and behave as expected.
 #[test]
 fn the_installed_library_responds() {
     let library = match super::probe() {
@@ -170,7 +170,7 @@ fn the_installed_library_responds() {
     };
     let id = NcclCommunicator::new_id(&library).unwrap();
     assert!(id.0.iter().any(|byte| *byte != 0));
-    // Without a GPU this fails, in NCCL's own words; with one it is a group of one rank.
+    // Without a GPU this fails with NCCL's message; with one it creates a single-rank group.
     let gpu = fake_gpu(vec![0; 64], "0");
     let started = NcclCommunicator::start(&library, gpu, id, 0, 1, None, Duration::from_secs(60));
     match started {

@@ -19,16 +19,16 @@ pub(super) struct HostBarrier {
     /// The ranks' numbers in the link, for errors.
     ranks: Vec<usize>,
     rank: usize,
-    /// How a rank waits before it sleeps. Known once all ranks have written their cores.
+    /// The wait strategy, chosen once all ranks have published their cores.
     waiting: OnceLock<Waiting>,
 }
 
 /// How a rank waits at first, before it sleeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Waiting {
-    /// Keeps its core most of the time: every rank has its own.
+    /// Spins, because every rank has its own core.
     Spin,
-    /// Gives its core to the other ranks.
+    /// Yields to the other ranks.
     Yield,
 }
 
@@ -52,7 +52,7 @@ impl HostBarrier {
         self.ranks[self.rank]
     }
 
-    /// Writes for the others which call this rank makes.
+    /// Publishes this rank's current call.
     pub fn announce(&self, region: &Region, call: &Call, turn: u64, contributors: usize) {
         let (slot, turn) = (region.slot(self.rank), (turn % 2) as usize);
         store(&slot.calls[turn], call);
@@ -67,7 +67,7 @@ impl HostBarrier {
         let slots = || (0..self.ranks.len()).map(|rank| region.slot(rank));
         let calls: Vec<Call> = slots().map(|slot| load(&slot.calls[turn])).collect();
         let count = slots().map(|slot| slot.contributors[turn].load(Ordering::Relaxed));
-        // The call of the majority is right. With two ranks, each rank takes its own call as right.
+        // The majority's call is taken as correct. With two ranks, each trusts its own.
         let votes = |of: &Call| (calls.iter().filter(|c| *c == of).count(), of == call);
         let right = calls.iter().max_by_key(|of| votes(of)).unwrap_or(call);
         for (rank, theirs) in self.ranks.iter().zip(&calls) {
@@ -153,7 +153,7 @@ impl HostBarrier {
         }
     }
 
-    /// Returns an error if a rank has failed or cannot come any more.
+    /// Fails if a rank has failed or can no longer arrive.
     fn anybody_missing(&self, region: &Region, call: &Call, meeting: u32) -> Result<(), Error> {
         for (rank, number) in self.ranks.iter().enumerate() {
             if let Some(failure) = failure(region, rank) {
@@ -184,7 +184,7 @@ impl HostBarrier {
         if absent.is_empty() { others().collect() } else { absent }
     }
 
-    /// Writes for the others that this rank failed, and why.
+    /// Publishes this rank's failure.
     pub fn report_failure(&self, region: &Region, call: &Call, error: &Error) {
         let failure = FailureReport::from_error(error);
         let slot = region.slot(self.rank);
@@ -199,7 +199,7 @@ impl HostBarrier {
         wake_all(region);
     }
 
-    /// Writes for the others that this rank will not come any more.
+    /// Publishes that this rank has left.
     pub fn leave(&self, region: &Region) {
         region.slot(self.rank).left.store(1, Ordering::Release);
         wake_all(region);
@@ -231,9 +231,8 @@ fn failure(region: &Region, rank: usize) -> Option<FailureReport> {
     (kind != 0).then_some(FailureReport { kind, rank, what })
 }
 
-/// The start time of a running process, in ticks since boot. Together with the process id it
-/// identifies the process. `None` for a process that has ended, also if its parent has not waited
-/// for it.
+/// A process's start time in ticks since boot, which guards against PID reuse. `None` if it has
+/// exited, even as a zombie.
 fn start_of(pid: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The name is in brackets and may contain any character.
@@ -247,14 +246,13 @@ fn start_of(pid: u32) -> Option<u64> {
     fields.nth(18)?.parse().ok()
 }
 
-/// How often a rank with its own core checks the barrier number before it sleeps.
+/// Spins before sleeping, for a rank with its own core.
 const SPINS: u32 = 2000;
 
-/// Every 64th check, a rank gives its core to others. If another program or thread needs the core,
-/// spinning alone made an all-reduce much slower.
+/// Yield on every 64th spin: under contention, pure spinning made all-reduce much slower.
 const YIELD_EVERY: u32 = 64;
 
-/// How often a rank without its own core gives it to others before it sleeps.
+/// Yields before sleeping, for a rank that shares a core.
 const YIELDS: u32 = 4;
 
 /// A sleeping rank wakes this often to check whether the others are alive.

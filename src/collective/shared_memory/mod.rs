@@ -1,10 +1,9 @@
 //! Collectives among the ranks of one host.
 //!
-//! The buffer is processed in steps of one chunk per part, small enough for the cache. In each step
-//! a rank does three things. It copies its terms of the others' chunks into shared memory. It sums
-//! its own chunk of the previous step in tree order. It copies out the others' sums of the step
-//! before that. Then all ranks meet at a barrier. So there is one barrier per step, and two sets of
-//! buffers alternate.
+//! The buffer is processed in cache-sized steps of one chunk per part. In each step a rank copies
+//! its terms of the others' chunks into shared memory, sums its own chunk of the previous step in
+//! tree order, and copies out the others' sums of the step before that. Buffers are
+//! double-buffered, so one barrier per step suffices.
 //!
 //! For a buffer of M bytes, an all-reduce reads and writes M bytes of each rank's memory once,
 //! which is the minimum. The rest is traffic between caches: M (1 - 1/n) copied in, as much read
@@ -356,10 +355,10 @@ impl ActiveCall<'_> {
 /// the last-level cache. The best value depends on the machine, but only a little.
 const STEP: usize = 512 << 10;
 
-/// Number of f32 summed at once: 8 KiB, which fits the first-level cache.
+/// Number of f32 summed at once: 8 KiB, which fits the L1 cache.
 const BLOCK: usize = 2048;
 
-/// Up to this number of ranks, the list of terms needs no heap memory.
+/// Up to this many ranks, the list of terms stays on the stack.
 const FEW: usize = 8;
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Memory that the ranks of one host share: an anonymous file that each rank maps.
 //!
-//! The first rank makes an anonymous file (memfd), and the others open it under `/proc/PID/fd/N`.
-//! So no file is left behind, however the job ends, and no size limit of a mount applies. If the
-//! path opens, process ids also mean the same to all these ranks.
+//! The first rank creates a memfd, and the others open it as `/proc/PID/fd/N`. No file is ever left
+//! behind, and no mount's size limit applies. If the path opens, these ranks also share a PID
+//! namespace.
 
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
@@ -91,7 +91,7 @@ impl Region {
         let file = File::from(memfd_create("neuroshard", MemfdFlags::CLOEXEC)?);
         ftruncate(&file, layout.bytes() as u64)?;
         let region = Self::map(&file, layout)?;
-        // Random. So another rank notices if the process id means another process there.
+        // A random nonce, to detect that a PID refers to a different process in another namespace.
         let nonce = RandomState::new().hash_one(std::process::id());
         region.shared().nonce.store(nonce, Ordering::Release);
         let fd = file.as_raw_fd() as u32;

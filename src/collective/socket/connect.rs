@@ -1,9 +1,9 @@
 //! Builds a full mesh of TCP connections from a rendezvous.
 //!
 //! Rank 0 listens. The others connect to it and send the addresses at which they listen. When all
-//! ranks have connected, rank 0 sends the table of addresses to everybody. Then every rank connects
-//! to the lower ranks and accepts the higher ones. If ranks are missing at the timeout, all others
-//! get their numbers.
+//! ranks have connected, rank 0 sends the table of addresses to all. Then every rank connects to
+//! the lower ranks and accepts the higher ones. If ranks are missing at the timeout, all others get
+//! their numbers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -49,7 +49,6 @@ pub fn connect_ranks(
     }
 }
 
-/// A rank that is connecting.
 struct JoiningRank {
     rank: usize,
     ranks: usize,
@@ -82,8 +81,8 @@ impl JoiningRank {
         }
     }
 
-    /// Waits for all higher ranks and reads their hellos. A rejected caller gets the reason, and the
-    /// wait continues.
+    /// Waits for all higher ranks and reads their hellos. A rejected caller gets the reason, and
+    /// the wait continues.
     fn gather(
         &self,
         listener: &TcpListener,
@@ -183,7 +182,7 @@ fn connect_as_other_rank(
     Ok((connections, token))
 }
 
-/// Connects to rank 0, and repeats this until rank 0 answers with the table.
+/// Connects to rank 0, retrying until it responds with the table.
 fn call_rank_zero(
     rendezvous: &Rendezvous,
     joining: &impl Fn(Token) -> JoiningRank,
@@ -361,5 +360,5 @@ const RETRY: Duration = Duration::from_millis(100);
 const CONNECT: Duration = Duration::from_secs(2);
 /// Timeout for a caller's hello.
 const GREETING: Duration = Duration::from_secs(5);
-/// How much longer than its own timeout a rank waits for what rank 0 says about missing ranks.
+/// Grace period beyond the timeout, for rank 0's report of missing ranks.
 const SLACK: Duration = Duration::from_secs(5);

@@ -1,5 +1,4 @@
-//! The first messages of a connection between two ranks. They show whether the ranks belong
-//! together.
+//! The connection handshake, which checks that two ranks belong to the same job.
 //!
 //! Hello: `NSRK`, version, token (16 bytes), rank, ranks, length and text of the caller's
 //! addresses. Reply: `NSRK`, version, status, length and text. Numbers are 32-bit little-endian.
@@ -26,7 +25,7 @@ pub struct Hello {
     pub addresses: String,
 }
 
-/// The answer to a hello.
+/// The response to a hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// The caller belongs to this job. Contains rank 0's table of addresses, one line per rank, or
@@ -143,9 +142,9 @@ fn text(stream: &mut TcpStream, most: usize) -> Result<String, Failure> {
 
 const MAGIC: &[u8; 4] = b"NSRK";
 const VERSION: u32 = 1;
-/// Most bytes of one rank's addresses.
+/// Maximum bytes of one rank's addresses.
 pub const MAX_ADDRESSES: usize = 4096;
-/// Most bytes of the table of all ranks' addresses.
+/// Maximum bytes of the table of all ranks' addresses.
 const MAX_TABLE: usize = 16 << 20;
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! Ranks find each other at a TCP address, or by a file on a file system that all ranks see
 //! (rendezvous.rs, connect.rs). If a rank dies, its connections close, and ranks that wait for it
 //! get [`Error::Lost`]. If the network fails, a rank is only silent, and the communicator's timeout
-//! ends the wait. Each connection has two threads, which mostly sleep. So this transport is for
+//! ends the wait. Each connection has two threads, which mostly sleep, so this transport is for
 //! some hundred ranks; use MPI for more.
 
 mod addresses;

@@ -15,7 +15,6 @@ use super::handshake::Token;
 use crate::collective::mailbox::Mailbox;
 use crate::collective::{Completer, Error, Request};
 
-/// The connection to another rank.
 #[derive(Debug)]
 pub struct PeerConnection {
     rank: usize,
@@ -141,7 +140,7 @@ fn write_frame(
     header[12..16].copy_from_slice(&tag.to_le_bytes());
     header[16..24].copy_from_slice(&(bytes.len() as u64).to_le_bytes());
     if bytes.len() <= SMALL {
-        // Sends one packet instead of two.
+        // One write avoids a second packet.
         return stream.write_all(&[&header, bytes].concat());
     }
     stream.write_all(&header)?;
@@ -168,7 +167,7 @@ fn read_all(
             eprintln!("rank {rank} ended the job with code {code}");
             process::exit(code);
         }
-        // The buffer grows as data arrives, so a wrong length alone takes no memory.
+        // Grow the buffer as data arrives, so that a bogus length allocates little.
         let mut bytes = Vec::with_capacity(len.min(FIRST_BYTES) as usize);
         (&mut stream).take(len).read_to_end(&mut bytes)?;
         if bytes.len() as u64 != len {

@@ -82,7 +82,7 @@ impl Rendezvous {
         token
     }
 
-    /// Rank 0 writes the file with its addresses. A rename makes it appear complete.
+    /// Publishes rank 0's addresses, atomically by rename.
     pub fn publish(
         &self,
         path: &Path,
@@ -229,7 +229,7 @@ mod tests {
         job.publish(&path, &[0xa5; 16], addresses()).unwrap();
         let (token, contents) = job.look(&path).unwrap().unwrap();
         assert_eq!((token, contents.addresses), ([0xa5; 16], addresses()));
-        // Again, as after a crash of the same attempt.
+        // Republish, as after a crash of the same attempt.
         job.publish(&path, &[1; 16], addresses()).unwrap();
         assert_eq!(job.look(&path).unwrap().unwrap().0, [1; 16]);
         assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 1, "temporary file left");

@@ -1,4 +1,4 @@
-//! The bits must not depend on the order, on threads, on shards or on an interruption.
+//! Results must not depend on order, threads, sharding or interruption.
 
 use neuroshard::aggregate::{Aggregator, AggregatorState, Clip, Config, Gram, Input, Mix, Rule};
 use neuroshard::codec::{BLOCK, CHUNK, Layout};

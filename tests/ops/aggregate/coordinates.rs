@@ -82,8 +82,8 @@ fn without_attackers_sparse_updates_have_their_mean() {
     assert_eq!((support.supported, support.counted), (spoken, spoken));
 }
 
-/// Dense rows use a sorting network, single elements another sort. Both must give the same result.
-/// So an update with all elements may be encoded as dense or as sparse.
+/// Dense rows use a sorting network, single elements another sort. Both must give the same result,
+/// so an update with all elements may be encoded as dense or as sparse.
 #[test]
 fn dense_and_sparse_forms_agree() {
     let layout = Layout::new([("a", 333)]);

@@ -1,4 +1,4 @@
-//! Tests of aggregation: equal bits, comparison with references, attackers, malicious updates.
+//! Aggregation tests: determinism, references, attacks and malformed updates.
 
 mod attacks;
 mod bits;

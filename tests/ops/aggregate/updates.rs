@@ -67,7 +67,6 @@ impl Vector {
         Self::of_blocks(layout.blocks().iter().map(block).collect())
     }
 
-    /// Its values.
     pub fn values(&self, layout: &Layout) -> Vec<f64> {
         let mut all = vec![0.0f32; layout.elements()];
         for (codes, range) in self.blocks.iter().zip(layout.blocks()) {

@@ -24,7 +24,7 @@ fn run(config: &Config, layout: &Layout, inputs: &[Input<'_>]) -> (Vec<f32>, Agg
     (out, stats.unwrap_or_else(|error| panic!("{config:?}: {error}")))
 }
 
-/// Each vector as often as its weight says.
+/// Repeats each vector by its weight.
 fn copies<T: Clone>(of: &[T], weights: &[u64]) -> Vec<T> {
     let copies = |(one, &weight): (&T, &u64)| vec![one.clone(); weight as usize];
     of.iter().zip(weights).flat_map(copies).collect()
@@ -103,7 +103,7 @@ fn only_proportions_count_and_equal_weights_are_none() {
     }
 }
 
-/// Many small identities with less than a third of the weight do not own the model.
+/// Many Sybil identities with less than a third of the weight cannot control the model.
 #[test]
 fn a_crowd_of_small_attackers_weighs_little() {
     let layout = Layout::new([("a", 60)]);
@@ -121,7 +121,7 @@ fn a_crowd_of_small_attackers_weighs_little() {
         let reach = 3.0 * spread;
         let with = found(&weighted(&vectors, &weights));
         assert!(with < reach, "{config:?}: {with} of {reach}");
-        // The control: if heads counted, the liars would win.
+        // The control: with equal weights, the attackers would win.
         let without = found(&inputs(&vectors));
         assert!(without > distance(&centre, &vec![0.0; 60]), "{config:?}: {without}");
     }
@@ -150,7 +150,8 @@ proptest! {
         let layout = Layout::new([("a", 40)]);
         let mut values = honest(&layout, weights.len(), seed);
         values[who].iter_mut().for_each(|x| *x *= -2.0);
-        // No two groups have the same weight. If mixing makes two points of them, Krum's scores would be equal.
+        // No two groups have the same weight. If mixing makes two points of them, Krum's scores
+        // would be equal.
         let untied = |(i, weight): (usize, &u64)| 256 * weight + (2 << i);
         let weights: Vec<u64> = weights.iter().enumerate().map(untied).collect();
         let mut parts: Vec<u64> = parts.iter().map(|part| 256 * part).collect();

@@ -13,7 +13,6 @@ use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::Precision;
 use crate::ops::attention::Extents;
 
-/// What all groups share.
 pub(super) struct AttentionParams<'a> {
     pub extents: Extents,
     pub precision: Precision,
@@ -59,7 +58,7 @@ struct Queries<'a> {
     delta: &'a mut [f32],
 }
 
-/// Where a block of 32 keys puts its results. All are added to.
+/// Accumulators for a block of 32 keys.
 struct Gradients<'a> {
     /// `(T, W)`.
     dq: &'a mut [f32],
@@ -174,7 +173,7 @@ impl<'a> AttentionParams<'a> {
         to.lse = &self.lse[(sequence * e.heads + head) * t..][..t];
     }
 
-    /// 32 keys against all queries from them on.
+    /// A block of 32 keys against all queries at or after it.
     fn block(
         &self,
         layout: &Layout,
@@ -223,7 +222,8 @@ impl<'a> AttentionParams<'a> {
     }
 }
 
-/// `delta[t] = chain over d of dout[t][d] * out[t][d]`, with rows in lanes. The rows of both are `stride` apart.
+/// `delta[t] = chain over d of dout[t][d] * out[t][d]`, with rows in lanes. The rows of both are
+/// `stride` apart.
 ///
 /// # Safety
 /// `V`'s instruction set is available.
@@ -239,7 +239,8 @@ unsafe fn deltas_of<V: Lanes>(
     assert!(dout.len() >= len && out.len() >= len, "rows");
     let mut blocks = [[0.0f32; 256]; 2];
     for (i, delta) in delta.chunks_mut(V::LEN).enumerate() {
-        // SAFETY: the assertion covers these rows and columns; a block holds a square of the widest vector.
+        // SAFETY: the assertion covers these rows and columns; a block holds a square of the widest
+        // vector.
         unsafe {
             let mut sum = V::splat(0.0);
             for first in (0..d).step_by(V::LEN) {
@@ -258,8 +259,8 @@ unsafe fn deltas_of<V: Lanes>(
     }
 }
 
-/// From products to `p` (in `s`) and `ds` (in `dp`); rows are queries, lanes keys. On the
-/// diagonal block, lanes after the row are masked.
+/// Converts the GEMM outputs to `p` (in `s`) and `ds` (in `dp`); rows are queries, lanes keys. On
+/// the diagonal block, lanes after the row are masked.
 ///
 /// # Safety
 /// `V`'s instruction set is available; both tiles have a row of 32 lanes for each `lse`.
@@ -293,7 +294,7 @@ unsafe fn softmax_backward<V: Lanes>(
     }
 }
 
-/// Queries that meet a block of keys at a time. Their tiles fit the L1 cache.
+/// Queries per tile, sized for L1.
 const QUERIES: usize = 64;
-/// Elements of such a tile, also if it is packed.
+/// Elements of such a tile, packed or not.
 const TILE: usize = PanelLayout::new(LANES, QUERIES).stride;

@@ -12,18 +12,18 @@ use crate::backend::cpu::matmul::pack::{Operand, PanelLayout};
 use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::ops::attention::KEY_TILE;
 
-/// Running values of a head.
+/// Online softmax state of a head.
 #[derive(Clone, Copy)]
 struct Softmax {
     max: f32,
     sum: f32,
-    /// Factor for the sums of earlier tiles.
+    /// Rescales the sums of earlier tiles.
     alpha: f32,
 }
 
 impl AttentionParams {
-    /// All heads of the query that share `kv_head`. `query` is its row; `keys` and `values` start at the
-    /// first head of the first position.
+    /// All heads of the query that share `kv_head`. `query` is its row; `keys` and `values` start
+    /// at the first head of the first position.
     pub fn single_query(
         &self,
         query: &[f32],
@@ -106,8 +106,7 @@ impl AttentionParams {
     }
 }
 
-/// Turns the first `count` products into probabilities, and the others into 0. Updates the running
-/// values.
+/// Softmax update: the first `count` scores become probabilities, the rest 0.
 ///
 /// # Safety
 /// `V`'s instruction set is available; `s` has [`KEY_TILE`] elements.

@@ -16,7 +16,6 @@ use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::Precision;
 use crate::ops::attention::{Extents, KEY_TILE};
 
-/// What all groups share.
 pub(super) struct AttentionParams {
     pub extents: Extents,
     pub precision: Precision,
@@ -27,7 +26,6 @@ pub(super) struct AttentionParams {
     pub level: SimdLevel,
 }
 
-/// Where results go.
 pub(super) struct Outputs<'a> {
     out: SharedMatrix<'a>,
     lse: SharedMatrix<'a>,
@@ -60,7 +58,6 @@ struct Block {
     first: usize,
     /// Queries of each head.
     queries: usize,
-    /// Heads.
     heads: usize,
 }
 
@@ -69,13 +66,13 @@ struct Keys<'a> {
     kind: ChainKind,
     /// A row for each key.
     k: &'a [f32],
-    /// Distance between these rows.
+    /// Row stride.
     k_stride: usize,
     /// A panel with a line for each element of the values.
     v: &'a [f32],
 }
 
-/// Running values of 32 queries.
+/// Online softmax state of 32 queries.
 struct Softmax {
     max: [f32; LANES],
     sum: [f32; LANES],
@@ -149,7 +146,7 @@ impl AttentionParams {
         }
     }
 
-    /// The queries in `q` against all their keys; leaves sums in `o`. `s` and `p` are memory for a tile.
+    /// Attends the queries in `q` to their keys, accumulating in `o`. `s` and `p` are tile scratch.
     fn block(
         &self,
         &Keys { kind, k, k_stride, v }: &Keys<'_>,
@@ -162,7 +159,7 @@ impl AttentionParams {
         let (level, d) = (self.level, self.extents.head_dim);
         let mut state =
             Softmax { max: [f32::NEG_INFINITY; LANES], sum: [0.0; LANES], alpha: [0.0; LANES] };
-        // Half of the lanes are enough for the heads of most models, if there is one query.
+        // With a single query, half the lanes hold the heads of most models.
         let lanes = (heads * queries).next_multiple_of(LANES / 2);
         let offsets: [f32; LANES] = std::array::from_fn(|lane| (lane % queries) as f32);
         let offsets = &offsets[..lanes];
@@ -205,7 +202,7 @@ impl AttentionParams {
     }
 }
 
-/// Turns products into probabilities in place and updates the running values.
+/// Converts scores to probabilities in place and updates the softmax state.
 ///
 /// Key `j` of the tile is masked for lane `l` where `offsets[l] < j - diagonal`.
 ///
@@ -286,7 +283,7 @@ unsafe fn rescale<V: Lanes>(o: &mut [f32], alpha: &[f32; LANES]) {
     }
 }
 
-/// The number of each lane.
+/// Lane indices.
 pub(super) const LANE: [f32; LANES] = {
     let mut lanes = [0.0; LANES];
     let mut i = 0;

@@ -26,25 +26,22 @@ impl<'a> Left<'a> {
     }
 }
 
-/// One matmul of a tile.
 pub(super) struct Gemm<'a> {
-    /// Rows of the output.
     pub rows: usize,
     /// Lanes that are needed; the others may be undefined.
     pub lanes: usize,
-    /// Elements of k.
     pub k: usize,
     pub a: Left<'a>,
     /// The right operand: a panel of 32 lanes.
     pub b: &'a [f32],
     /// Distance between the output's rows.
     pub out_stride: usize,
-    /// Whether the chains start at the values there, else at 0.
+    /// Whether to accumulate into the output instead of starting at 0.
     pub load: bool,
 }
 
 impl Gemm<'_> {
-    /// Computes it. The operands are packed for `kind`.
+    /// Runs the GEMM. The operands must be packed for `kind`.
     pub fn run(&self, kind: ChainKind, out: &mut [f32]) {
         if self.rows == 0 || self.k == 0 {
             return;
@@ -69,7 +66,7 @@ unsafe fn all_rows<C: Chain>(gemm: &Gemm<'_>, words: usize, out: &mut [f32]) {
         while row < gemm.rows {
             let rows = match (C::V::LEN, gemm.rows - row) {
                 (16, 8..) => 8,
-                // Two FMA units with a latency of five cycles need ten chains. But 8 rows are twice 4.
+                // Two FMA units with five-cycle latency need ten chains, but 8 rows split as 4 + 4.
                 (8, 6 | 7 | 9..) => 6,
                 (_, 4..) => 4,
                 (_, rest) => rest,

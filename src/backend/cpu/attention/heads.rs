@@ -5,7 +5,7 @@ use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::matmul::chain::ChainKind;
 use crate::backend::cpu::matmul::pack::{Operand, PanelLayout};
 
-/// The rows `(k, 32)` of `tile` as a right factor. In f32 this is `tile` itself; else they are packed into `to`.
+/// `tile (k, 32)` as a right operand: `tile` itself in f32, otherwise packed into `to`.
 pub(super) fn as_panel<'a>(kind: ChainKind, tile: &'a [f32], to: &'a mut [f32]) -> &'a [f32] {
     if let ChainKind::Plain(_) = kind {
         return tile;
@@ -15,9 +15,11 @@ pub(super) fn as_panel<'a>(kind: ChainKind, tile: &'a [f32], to: &'a mut [f32]) 
     to
 }
 
-/// Transposes `lanes (D, 32)` to `rows (32, W)`, where W is D rounded up to 32. Each lane is multiplied by its factor.
+/// Transposes `lanes (D, 32)` to `rows (32, W)`, scaling each lane by its factor. W is D rounded up
+/// to 32.
 ///
-/// Adding zero then removes the sign of a zero, which depends on the masked keys (docs/ARITHMETIC.md, section 7).
+/// Adding zero then removes the sign of a zero, which depends on the masked keys
+/// (docs/ARITHMETIC.md, section 7).
 ///
 /// # Safety
 /// `V`'s instruction set is available.
@@ -30,7 +32,8 @@ pub(super) unsafe fn to_rows<V: Lanes>(lanes: &[f32], factors: &[f32; LANES], ro
     for lane in (0..LANES).step_by(V::LEN) {
         for first in (0..d).step_by(V::LEN) {
             let count = V::LEN.min(d - first);
-            // SAFETY: whole vectors within rows of 32 lanes and of W elements; `block` holds a square of the widest one.
+            // SAFETY: whole vectors within rows of 32 lanes and of W elements; `block` holds a
+            // square of the widest one.
             unsafe {
                 let factor = V::load(factors.as_ptr().add(lane));
                 for i in 0..count {

@@ -127,8 +127,8 @@ impl Lanes for Avx2 {
     #[inline(always)]
     unsafe fn odd_mask() -> Self {
         let mut upper = 0xffff_0000u32;
-        // The compiler must not know the value. Else it makes a blend of the `and`, which on some CPUs
-        // (Zen 1) competes with the FMAs of a product, and that takes a third longer.
+        // Hide the value from the compiler, or it turns the `and` into a blend, which on some CPUs
+        // (Zen 1) competes with the FMAs and makes a matmul take a third longer.
         unsafe {
             std::arch::asm!("/* {0:e} */", inout(reg) upper, options(pure, nomem, nostack));
             Self(_mm256_castsi256_ps(_mm256_set1_epi32(upper as i32)))

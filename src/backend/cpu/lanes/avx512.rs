@@ -227,7 +227,7 @@ impl Lanes for Avx512 {
 
 impl Avx512 {
     /// Words whose upper half is `x` as bf16, rounded to nearest even. NaN stays NaN.
-    /// (`vcvtneps2bf16` would read subnormal numbers as zero.)
+    /// (`vcvtneps2bf16` would read subnormals as zero.)
     ///
     /// # Safety
     /// avx512f is available.

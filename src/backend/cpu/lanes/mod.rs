@@ -1,9 +1,8 @@
 //! One trait for f32 vectors of all instruction sets.
 //!
-//! Results of elementwise operations do not depend on the number of lanes. Sums use `math::RowSum`,
-//! whose order does not depend on it either. Methods are `#[inline(always)]` without
-//! `#[target_feature]`, so that they can be inlined into a function that has the features (see
-//! `level::at_level!`). Closures cannot, so write loops.
+//! Elementwise results do not depend on the vector width, nor does the order of `math::RowSum`.
+//! Methods are `#[inline(always)]` without `#[target_feature]`, so that they inline into a function
+//! that has the features (see `level::at_level!`). Closures do not, so write loops.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
@@ -30,7 +29,7 @@ use half::bf16;
 pub trait Lanes: Copy {
     /// Number of lanes: 8 or 16.
     const LEN: usize;
-    /// All lanes equal to `x`.
+    /// Broadcasts `x`.
     unsafe fn splat(x: f32) -> Self;
     /// Loads `LEN` elements from `src` on.
     unsafe fn load(src: *const f32) -> Self;
@@ -40,7 +39,7 @@ pub trait Lanes: Copy {
     unsafe fn store(self, dst: *mut f32);
     /// Writes the first `count <= LEN` lanes.
     unsafe fn store_first(self, dst: *mut f32, count: usize);
-    /// Writes `LEN` elements with a store that bypasses the caches. `dst` is aligned to the vector.
+    /// Non-temporal store of `LEN` elements. `dst` must be vector-aligned.
     unsafe fn stream(self, dst: *mut f32);
     /// Sum.
     unsafe fn add(self, rhs: Self) -> Self;
@@ -52,9 +51,9 @@ pub trait Lanes: Copy {
     unsafe fn div(self, rhs: Self) -> Self;
     /// `self * a + b`, rounded once.
     unsafe fn fma(self, a: Self, b: Self) -> Self;
-    /// `self * a + b`, rounded once, with subnormal inputs and a subnormal result replaced by zero, as
-    /// in `vdpbf16ps`. Use it only within `flush::with_ftz`, because the vector types rely on the MXCSR
-    /// register.
+    /// `self * a + b`, rounded once, with subnormal inputs and a subnormal result replaced by zero,
+    /// as in `vdpbf16ps`. Use it only within `flush::with_ftz`, because the vector types rely on
+    /// the MXCSR register.
     #[inline(always)]
     unsafe fn fma_flushed(self, a: Self, b: Self) -> Self {
         // SAFETY: by the trait's contract.
@@ -68,7 +67,7 @@ pub trait Lanes: Copy {
     unsafe fn select_less(a: Self, b: Self, yes: Self, no: Self) -> Self;
     /// For lanes `1.5 * 2^23 + n`: `2^n`, with n in -126..=127.
     unsafe fn exponent_of_shifted(self) -> Self;
-    /// Sum of the lanes in a butterfly: lane l with l + LEN/2, then LEN/4, … 1.
+    /// Butterfly sum of the lanes: lane l with l + LEN/2, then LEN/4, … 1.
     unsafe fn butterfly(self) -> f32;
     /// The largest lane. No lane may be NaN.
     unsafe fn max_lane(self) -> f32;
@@ -85,13 +84,13 @@ pub trait Lanes: Copy {
     unsafe fn odd_mask() -> Self;
     /// Loads `LEN` pairs of bf16, widened: the even elements (the lower halves), then the odd ones.
     unsafe fn load_pairs(src: *const u32, odd_mask: Self) -> [Self; 2];
-    /// The opposite of [`Self::load_pairs`]. The lanes of both are bf16 numbers.
+    /// The inverse of [`Self::load_pairs`]. All lanes must hold bf16 values.
     unsafe fn store_pairs(even: Self, odd: Self, dst: *mut u32);
     /// Loads `count <= LEN` elements from `src` on, widened. The other lanes are zero.
     unsafe fn load_bf16_first(src: *const bf16, count: usize) -> Self;
     /// Writes `LEN` elements, rounded as in [`Self::nearest_bf16`].
     unsafe fn store_bf16(self, dst: *mut bf16);
-    /// As [`Self::store_bf16`], with a store that bypasses the caches. `dst` is aligned to `2·LEN` bytes.
+    /// Non-temporal [`Self::store_bf16`]. `dst` must be aligned to `2·LEN` bytes.
     #[inline(always)]
     unsafe fn stream_bf16(self, dst: *mut bf16) {
         // SAFETY: by the trait's contract.
@@ -120,8 +119,7 @@ mod tests {
     use super::super::level::{SimdLevel, at_level};
     use super::*;
 
-    /// Rounds each number, stores it as bf16, and loads it again. It takes `count` lanes at a time,
-    /// or whole vectors if `count` is 0.
+    /// Round-trips each value through bf16, `count` lanes at a time (0: whole vectors).
     ///
     /// # Safety
     /// `V`'s instruction set is available.
@@ -156,8 +154,7 @@ mod tests {
 
     #[test]
     fn bf16_is_that_of_half_at_every_level() {
-        // Ties, subnormal numbers, infinities, NaN with payloads, and the next numbers above and
-        // below.
+        // Ties, subnormals, infinities, NaN with payloads, and the next numbers above and below.
         let upper =
             (0..=0xffffu32).step_by(3).chain([0x7f80, 0x7f7f, 0xff80, 0x7fc0, 0, 1, 0x8000]);
         let lower = [0, 1, 0x7fff, 0x8000, 0x8001, 0xffff];

@@ -10,21 +10,18 @@ use crate::backend::cpu::flush;
 pub struct Portable([f32; 16]);
 
 impl Portable {
-    /// These lanes.
     #[inline(always)]
     pub(in crate::backend::cpu) fn from_array(lanes: [f32; 16]) -> Self {
         Self(lanes)
     }
 
-    /// The lanes.
     #[inline(always)]
     pub(in crate::backend::cpu) fn to_array(self) -> [f32; 16] {
         self.0
     }
 }
 
-/// An array with a value for each lane. Without closures, since those of `from_fn` and `map` are not inlined
-/// in development builds.
+/// Builds a lane array. The closures of `from_fn` and `map` are not inlined in dev builds.
 macro_rules! each_lane {
     (|$i:ident| $value:expr) => {{
         let mut lanes = [Default::default(); 16];
@@ -213,11 +210,11 @@ impl Lanes for Portable {
     }
 }
 
-/// `x * a + b` of each lane, and whether all have the bits of [`f32::mul_add`]. Without FMA instructions,
-/// that is a call for each lane, and takes ten times as long.
+/// Lane-wise `x * a + b`, and whether all lanes match [`f32::mul_add`] bitwise. Without FMA
+/// instructions, `mul_add` is a call per lane and ten times slower.
 ///
-/// The product is exact in f64. The sum is rounded to 53 bits, and then to 24. The second rounding can
-/// only go wrong where the first one gave a tie, or where a small result has fewer bits.
+/// The product is exact in f64. Double rounding (to 53 bits, then 24) can only differ where the
+/// first rounding yields a tie, or where a tiny result has fewer bits.
 #[inline(always)]
 fn fma_in_f64(x: &[f32; 16], a: &[f32; 16], b: &[f32; 16]) -> ([f32; 16], bool) {
     let (mut sums, mut uncertain) = ([0.0; 16], 0);
@@ -232,8 +229,8 @@ fn fma_in_f64(x: &[f32; 16], a: &[f32; 16], b: &[f32; 16]) -> ([f32; 16], bool) 
     (sums, uncertain == 0)
 }
 
-/// Bits whose upper half is `x` as bf16, rounded to nearest even. NaN stays NaN. It has no
-/// branches, so the compiler can vectorize loops over it.
+/// Bits whose upper half is `x` as bf16, rounded to nearest even. NaN stays NaN. Branch-free, so it
+/// vectorizes.
 #[inline(always)]
 fn upper_half(x: f32) -> u32 {
     let bits = x.to_bits();

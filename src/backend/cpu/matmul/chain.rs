@@ -1,6 +1,6 @@
-//! The three ways in which a chain of the profiles `f32` and `bf16` is packed and continued.
+//! The three packing and accumulation schemes of the `f32` and `bf16` profiles.
 //!
-//! Packed operands consist of *words* of 32 bits, which are kept as f32. A word has one element of k, or two.
+//! Packed operands consist of 32-bit *words*, stored as f32, each with one or two elements of k.
 
 use std::marker::PhantomData;
 
@@ -10,26 +10,25 @@ use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::ops::Precision;
 
-/// How elements become words, and how a chain continues with words.
+/// How elements are packed into words, and how words are accumulated.
 ///
 /// # Safety
 ///
-/// The contract of every method: the instruction sets of `V` and of the implementor are available, and the elements
-/// that it names can be read.
+/// The contract of every method: the instruction sets of `V` and of the implementor are available,
+/// and the elements that it names can be read.
 #[allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
 pub(in crate::backend::cpu) trait Chain {
-    /// The vectors.
     type V: Lanes;
     /// Elements of k in a word.
     const PER_WORD: usize = 1;
-    /// Whether the odd word of each two comes first. Then there is an even number of words.
+    /// Whether the odd word of each pair comes first. If so, the word count is even.
     const ODD_FIRST: bool = false;
-    /// Continues the chain in each lane of `acc`.
+    /// Accumulates one word into each lane of `acc`.
     unsafe fn step(a: Self::V, b: Self::V, acc: Self::V) -> Self::V;
     /// The words of `count <= LEN * PER_WORD` adjacent elements of k, then zeros.
     unsafe fn along_k(from: *const f32, count: usize) -> Self::V;
-    /// One word for each of `lines <= LEN` adjacent lines, then zeros. If the word has a second element and this exists,
-    /// it is `next` elements further.
+    /// One word for each of `lines <= LEN` adjacent lines, zero-padded. A word's second element, if
+    /// any, is at offset `next`.
     #[inline(always)]
     unsafe fn across_k(from: *const f32, lines: usize, next: Option<usize>) -> Self::V {
         let _ = next;
@@ -41,8 +40,8 @@ pub(in crate::backend::cpu) trait Chain {
 /// FMAs of f32 elements, in ascending order of k.
 pub(in crate::backend::cpu) struct Plain<V>(PhantomData<V>);
 
-/// FMAs of elements that are rounded to bf16 and kept as f32. The odd element of each pair comes
-/// first, and subnormal numbers are flushed to zero. Must run within `flush::with_ftz`.
+/// FMAs of bf16-rounded elements stored as f32, odd element of each pair first, with subnormals
+/// flushed. Must run within `flush::with_ftz`.
 pub(in crate::backend::cpu) struct Flushed<V>(PhantomData<V>);
 
 #[allow(clippy::missing_safety_doc, reason = "see the trait")]
@@ -112,7 +111,7 @@ impl ChainKind {
         }
     }
 
-    /// Words for `k` elements. In bf16 a zero completes the last pair.
+    /// Words for `k` elements. In bf16 the last pair is zero-padded.
     pub fn words(self, k: usize) -> usize {
         match self {
             Self::Plain(_) => k,
@@ -121,8 +120,9 @@ impl ChainKind {
     }
 }
 
-/// Calls the generic kernel `$f::<C>` with the [`Chain`] of `$kind`, compiled for its level. `$f` is an `unsafe fn` that
-/// requires only what `C` does (and what its own SAFETY section names, which the caller of this macro states).
+/// Calls the generic kernel `$f::<C>` with the [`Chain`] of `$kind`, compiled for its level. `$f`
+/// is an `unsafe fn` with the requirements of `C`; the caller must justify any others in its safety
+/// section.
 macro_rules! with_chain {
     ($kind:expr, $f:ident($($arg:ident: $ty:ty),* $(,)?)) => {{
         use $crate::backend::cpu::lanes::Lanes;

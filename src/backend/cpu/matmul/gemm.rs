@@ -1,7 +1,8 @@
 //! Cache blocking for GEMM (Goto and van de Geijn 2008). It does not affect results.
 //!
-//! A task packs a block of the right operand, which stays in the L2 cache. Then it goes down the left operand: it packs some
-//! rows, and multiplies each tile of them by all panels of the block. So outputs are written along their rows.
+//! A task packs an L2-resident block of the right operand, then walks down the left operand,
+//! packing a few rows at a time and multiplying each tile by all panels of the block. Outputs are
+//! thus written row-wise.
 
 use std::ops::Range;
 
@@ -26,7 +27,7 @@ use crate::ops::matmul::AccumulatorInit;
 pub(super) enum RightFactor<'a> {
     /// As the caller stores it.
     Plain(Operand<'a>),
-    /// Packed before, for this precision.
+    /// Pre-packed for this precision.
     Packed(Panels<'a>),
 }
 
@@ -99,7 +100,8 @@ impl Gemm<'_> {
                 let left = left_of(first, block);
                 if left.k_is_adjacent() {
                     left.pack_rows(kind, a, ROW);
-                    // Missing rows of the last tile: old numbers could be subnormal, and so slow.
+                    // Clear the padding rows of the last tile: stale values could be subnormal, and
+                    // slow.
                     a[left.lines() * ROW..left.lines().next_multiple_of(height) * ROW].fill(0.0);
                 } else {
                     left.pack_panels(kind, a, tiles);
@@ -134,7 +136,7 @@ impl Gemm<'_> {
 /// Packed parts of both operands.
 struct Block<'a> {
     gemm: &'a Gemm<'a>,
-    /// Rows of [`ROW`] words if k is adjacent in the source, else a panel with space for so many words for each tile.
+    /// Rows of [`ROW`] words if k is contiguous in the source, else a panel of that depth per tile.
     a: &'a [f32],
     /// A panel for each tile.
     b: &'a [f32],
@@ -142,9 +144,9 @@ struct Block<'a> {
     words: usize,
     rows: Range<usize>,
     columns: Range<usize>,
-    /// Whether the chains start from the old outputs, else from 0.
+    /// Whether to accumulate into the output instead of starting at 0.
     load: bool,
-    /// What is packed after this.
+    /// The next part to pack.
     next: Prefetcher,
 }
 
@@ -176,7 +178,8 @@ unsafe fn multiply<C: Chain>(block: &Block<'_>, out: &SharedMatrix<'_>) {
                 b,
                 b_k: width,
             };
-            // SAFETY: by this function's contract; a tile with fewer rows is packed like a full one.
+            // SAFETY: by this function's contract; a tile with fewer rows is packed like a full
+            // one.
             unsafe {
                 for r in 0..height {
                     for line in (0..width).step_by(LINE) {
@@ -208,7 +211,7 @@ unsafe fn any_tile<C: Chain>(factors: Factors, out: Outputs, next: &mut Prefetch
         } else if out.rows <= 8 {
             tile::<C, 8>(factors, out, next);
         } else if (out.rows, out.columns) == (12, 32) {
-            // Nearly all tiles. With constants, no row and no column is checked.
+            // The common case: constant extents remove all row and column checks.
             tile::<C, 12>(factors, Outputs { rows: 12, columns: 32, ..out }, next);
         } else {
             tile::<C, 12>(factors, out, next);
@@ -216,18 +219,18 @@ unsafe fn any_tile<C: Chain>(factors: Factors, out: Outputs, next: &mut Prefetch
     }
 }
 
-/// Rows and columns of the outputs that fit the registers, if these have so many lanes.
+/// Rows and columns of the register tile for this vector width.
 const fn tile_extents(lanes: usize) -> [usize; 2] {
     [if lanes == 16 { 12 } else { 6 }, 2 * lanes]
 }
 
 /// Words of a block of the right operand (512 KiB).
 const BLOCK_WORDS: usize = 128 << 10;
-/// Words of k in a block. With fewer, loading and storing the outputs takes much of the time.
+/// Words of k per block. With fewer, output loads and stores dominate.
 const MIN_DEPTH: usize = 128;
-/// With more words, a tile of the left operand leaves the L1 cache.
+/// With more words, a tile of the left operand no longer fits L1.
 const MAX_DEPTH: usize = 256;
-/// Distance between packed rows. A power of two would put all into the same sets of the cache.
+/// Stride of packed rows. A power of two would map all rows to the same cache sets.
 const ROW: usize = MAX_DEPTH + LINE;
 /// Rows of the left operand that are packed at a time.
 const ROWS: usize = 96;

@@ -1,7 +1,6 @@
 //! Splits the output of a GEMM into tasks. This does not affect results.
 //!
-//! Each task packs its parts of both operands on its own, so threads never wait for each other. Fewer and squarer tasks pack
-//! less.
+//! Each task packs its own operands, so threads never synchronize. Fewer, squarer tasks pack less.
 
 use std::ops::Range;
 
@@ -12,7 +11,7 @@ pub(super) struct Extents {
     pub outputs: [usize; 2],
     /// Rows and columns.
     pub tile: [usize; 2],
-    /// Whether only the outputs from the diagonal down are computed.
+    /// Whether only the lower triangle is computed.
     pub is_triangle: bool,
 }
 
@@ -24,8 +23,8 @@ pub(super) struct Grid {
 }
 
 impl Grid {
-    /// The division with which `threads` threads finish first. A task packs its rows again for every `max_columns`
-    /// columns, so dividing wider ones costs nothing.
+    /// The fastest split for `threads` threads. A task repacks its rows every `max_columns` columns
+    /// anyway, so splitting wider ranges is free.
     pub fn new(extents: Extents, max_columns: usize, threads: usize) -> Self {
         let Extents { outputs, tile, is_triangle } = extents;
         let tiles = [0, 1].map(|i| outputs[i].div_ceil(tile[i]));
@@ -45,7 +44,6 @@ impl Grid {
         Self { extents, parts: parts.unwrap_or([1, 1]) }
     }
 
-    /// Number of tasks.
     pub fn tasks(&self) -> usize {
         self.parts[0] * self.parts[1]
     }
@@ -60,7 +58,7 @@ impl Grid {
                 part(0..n, width, column, self.parts[1]),
             );
         }
-        // The columns from a part on are a smaller triangle. Its area goes with the square of its side.
+        // The remaining columns form a smaller triangle, whose area is quadratic in its side.
         let begin = |part: usize| {
             let rest = (1.0 - part as f64 / self.parts[1] as f64).sqrt();
             let panels = n.div_ceil(width) as f64;
@@ -77,7 +75,7 @@ pub(super) fn part(all: Range<usize>, step: usize, i: usize, of: usize) -> Range
     begin(i)..begin(i + 1)
 }
 
-/// Packing an element takes about as long as so many multiplications.
+/// The approximate cost of packing one element, in multiplications.
 const PACKING_COST: usize = 16;
 
 #[cfg(test)]

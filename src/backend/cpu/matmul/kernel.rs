@@ -11,35 +11,30 @@ pub(in crate::backend::cpu) struct Factors {
     pub words: usize,
     /// The left operand: word `p` of row `i` is at `a + i * a_row + p * a_k`.
     pub a: *const f32,
-    /// See `a`.
     pub a_row: usize,
-    /// See `a`.
     pub a_k: usize,
     /// The right operand: word `p` of `2·LEN` columns is at `b + p * b_k`.
     pub b: *const f32,
-    /// See `b`.
     pub b_k: usize,
 }
 
 /// A tile of outputs, at most `MR` rows by `2·LEN` columns.
 #[derive(Clone, Copy)]
 pub(in crate::backend::cpu) struct Outputs {
-    /// The first element.
     pub at: *mut f32,
-    /// Distance between rows.
+    /// Row stride.
     pub stride: usize,
-    /// Rows.
     pub rows: usize,
-    /// Columns.
     pub columns: usize,
-    /// Whether the chains start from the old values, else from 0.
+    /// Whether to accumulate into the output instead of starting at 0.
     pub load: bool,
 }
 
-/// Continues the chains of a tile of outputs. `next` advances once for every [`TURN_WORDS`] words.
+/// Accumulates a tile of outputs. Advances `next` once per [`TURN_WORDS`] words.
 ///
 /// # Safety
-/// The requirements of `C`. The operands hold `MR` rows and `2·LEN` columns. `out` is valid for its rows and columns.
+/// The requirements of `C`. The operands hold `MR` rows and `2·LEN` columns. `out` is valid for its
+/// rows and columns.
 #[inline(always)]
 pub(in crate::backend::cpu) unsafe fn tile<C: Chain, const MR: usize>(
     mut factors: Factors,
@@ -90,8 +85,7 @@ pub(in crate::backend::cpu) unsafe fn tile<C: Chain, const MR: usize>(
     }
 }
 
-/// Continues all chains with the first two words, and moves on. With one at a time, the instructions of the loop itself would
-/// delay the FMAs.
+/// Accumulates two words and advances. Without this unrolling, loop overhead would delay the FMAs.
 ///
 /// # Safety
 /// As [`tile`].
@@ -106,7 +100,7 @@ unsafe fn two_steps<C: Chain, const MR: usize>(factors: &mut Factors, acc: &mut 
     factors.b = factors.b.wrapping_add(2 * factors.b_k);
 }
 
-/// Continues all chains with word `p`.
+/// Accumulates word `p` into all chains.
 ///
 /// # Safety
 /// As [`tile`].

@@ -4,11 +4,11 @@
 //! also uses `pack`, `chain` and `kernel`.
 //!
 //! The bf16 profile uses the same kernel as f32. Packing rounds to bf16 (kept as f32), each chain
-//! takes the odd element of a pair first, and subnormal numbers are flushed to zero. The level
+//! takes the odd element of a pair first, and subnormals are flushed to zero. The level
 //! `avx512bf16` packs pairs of bf16 instead, and `vdpbf16ps` continues a chain by two elements at
-//! once (see `pairs`). Results are bitwise identical. On some CPUs this is twice as fast as FMAs, on others
-//! half as fast, so the level `auto` measures both. The module `tc` has the matmuls of the `tc`
-//! profile.
+//! once (see `pairs`). Results are bitwise identical. On some CPUs this is twice as fast as FMAs,
+//! on others half as fast, so the level `auto` measures both. The module `tc` has the matmuls of
+//! the `tc` profile.
 //!
 //! A weight may also be packed once, for many matmuls (see `packed`).
 
@@ -50,8 +50,7 @@ impl Kernel for super::Cpu {
         Ok(())
     }
 
-    /// All weights are in one stretch of memory, because those of small models would not fill huge
-    /// pages.
+    /// One allocation for all weights: those of small models would not fill huge pages.
     fn matmul_pack(
         &self,
         weights: Vec<Arc<Tensor>>,

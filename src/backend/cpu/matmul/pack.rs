@@ -1,4 +1,4 @@
-//! Packs operands into words, for matmuls and attention. The source is always read in the order of its memory.
+//! Operand packing for matmuls and attention. The source is always read in memory order.
 
 use std::ops::Range;
 
@@ -7,8 +7,7 @@ use super::prefetch::Prefetcher;
 use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::scratch::{LINE, Scratch};
 
-/// An operand: *lines* of k elements. A line of the left operand belongs to a row of outputs, one of the right operand to a
-/// column.
+/// An operand as *lines* of k elements: one per output row (left operand) or column (right).
 #[derive(Clone, Copy)]
 pub(in crate::backend::cpu) struct Operand<'a> {
     /// Begins with the first element of the first line.
@@ -20,7 +19,7 @@ pub(in crate::backend::cpu) struct Operand<'a> {
     stride: usize,
 }
 
-/// Where panels are in their memory. A panel has some lines side by side: word `p` of its line `i` is at `p * width + i`.
+/// Panel layout. A panel interleaves its lines: word `p` of line `i` is at `p * width + i`.
 #[derive(Clone, Copy)]
 pub(in crate::backend::cpu) struct PanelLayout {
     /// Lines of a panel.
@@ -49,7 +48,6 @@ impl<'a> Operand<'a> {
         Self::lines_by_k(data, [k, lines], stride).transposed()
     }
 
-    /// Number of lines.
     pub fn lines(self) -> usize {
         self.lines
     }
@@ -64,7 +62,7 @@ impl<'a> Operand<'a> {
         self.k_is_adjacent
     }
 
-    /// The same elements, with lines and k exchanged.
+    /// The transposed view.
     pub fn transposed(self) -> Self {
         Self { lines: self.k, k: self.lines, k_is_adjacent: !self.k_is_adjacent, ..self }
     }
@@ -78,20 +76,20 @@ impl<'a> Operand<'a> {
         Self { data, lines: lines.len(), k: k.len(), ..self }
     }
 
-    /// Whether both are the same memory, read in the same way.
+    /// Whether both are the same view of the same memory.
     pub fn is_same(self, other: Self) -> bool {
         std::ptr::eq(self.data, other.data)
             && (self.lines, self.k_is_adjacent) == (other.lines, other.k_is_adjacent)
     }
 
-    /// Prefetches its elements during so many calls of [`Prefetcher::advance`].
+    /// Spreads prefetches of its elements over this many calls of [`Prefetcher::advance`].
     pub fn prefetcher(self, turns: usize) -> Prefetcher {
         let shape = if self.k_is_adjacent { [self.lines, self.k] } else { [self.k, self.lines] };
         Prefetcher::new(self.data.as_ptr(), shape, self.stride, turns)
     }
 
-    /// Writes the words of each line to a row of `to`. Rows are `stride` apart, and have space for whole vectors of 16.
-    /// `k_is_adjacent` must hold.
+    /// Writes the words of each line to a row of `to`. Rows are `stride` apart, and have space for
+    /// whole vectors of 16. `k_is_adjacent` must hold.
     pub fn pack_rows(self, kind: ChainKind, to: &mut [f32], stride: usize) {
         let (from, words) = (self, kind.words(self.k));
         assert!(self.k_is_adjacent && stride >= words.next_multiple_of(LINE), "packed rows");
@@ -99,8 +97,8 @@ impl<'a> Operand<'a> {
         with_chain!(kind, rows(from: Operand<'_>, to: &mut [f32], stride: usize));
     }
 
-    /// Writes the lines to panels. Missing lines of the last one are zero. If `k_is_adjacent`, the width must be a multiple
-    /// of the lanes of a vector.
+    /// Packs the lines into panels, zero-padding the last. If `k_is_adjacent`, the width must be a
+    /// multiple of the vector width.
     pub fn pack_panels(self, kind: ChainKind, to: &mut [f32], layout: PanelLayout) {
         let (from, words) = (self, kind.words(self.k));
         assert!(layout.stride >= PanelLayout::new(layout.width, words).stride, "a panel");
@@ -124,7 +122,8 @@ unsafe fn rows<C: Chain>(from: Operand<'_>, to: &mut [f32], stride: usize) {
     let at_once = C::V::LEN * C::PER_WORD;
     let ahead = (AHEAD / from.k.max(1) + 1) * from.stride;
     for line in 0..from.lines {
-        // SAFETY: the elements of a line, and whole vectors of its row. The zero that completes a pair is in the last one.
+        // SAFETY: the elements of a line, and whole vectors of its row. The zero that completes a
+        // pair is in the last one.
         unsafe {
             let mut at = from.data.as_ptr().wrapping_add(line * from.stride);
             let mut to = to.as_mut_ptr().add(line * stride);
@@ -142,7 +141,7 @@ unsafe fn rows<C: Chain>(from: Operand<'_>, to: &mut [f32], stride: usize) {
     }
 }
 
-/// Panels from `(lines, k)`. Some lines at a time become rows in the L1 cache, and these are transposed.
+/// Panels from `(lines, k)`: stages a few lines at a time in L1, then transposes them.
 ///
 /// # Safety
 /// The requirements of `C`, and what [`Operand::pack_panels`] asserts.
@@ -159,8 +158,8 @@ unsafe fn transpose<C: Chain>(
     let block = &mut scratch.elements()[..len * stride];
     for first in (0..from.lines.next_multiple_of(width)).step_by(len) {
         let lines = len.min(from.lines.saturating_sub(first));
-        // SAFETY: `block` has `len` rows with whole vectors, and the panel has `words` rows with `len` lines from here on.
-        // Vectors of f32 keep all bits when they are only moved.
+        // SAFETY: `block` has `len` rows with whole vectors, and the panel has `words` rows with
+        // `len` lines from here on. Vectors of f32 keep all bits when they are only moved.
         unsafe {
             if lines > 0 {
                 rows::<C>(from.part(first..first + lines, 0..from.k), block, stride);
@@ -192,15 +191,15 @@ unsafe fn interleave<C: Chain>(
     let (len, width) = (C::V::LEN, layout.width);
     let ahead = (AHEAD / from.lines.max(1) + C::PER_WORD) * from.stride;
     let (panels, vectors) = (from.lines.div_ceil(width), width.div_ceil(len));
-    // Panels whose vectors have only lines that exist. A vector may be wider than its panel.
+    // Panels that need no padding. A vector may be wider than its panel.
     let whole = (from.lines + width).saturating_sub(vectors * len) / width;
     for p in 0..words {
         let k = p * C::PER_WORD;
         let row = from.data.as_ptr().wrapping_add(k * from.stride);
         let next = (k + C::PER_WORD <= from.k).then_some(from.stride);
         let whole = if next.is_some() && vectors <= 2 { whole } else { 0 };
-        // SAFETY: only elements that exist are read. A vector that ends after the width of its panel is overwritten because
-        // `p` ascends, and the layout has space for the last one.
+        // SAFETY: only elements that exist are read. A vector that ends after the width of its
+        // panel is overwritten because `p` ascends, and the layout has space for the last one.
         unsafe {
             let to = to.as_mut_ptr().add(p * width);
             for panel in 0..whole {
@@ -230,5 +229,5 @@ unsafe fn interleave<C: Chain>(
     }
 }
 
-/// How many elements ahead to prefetch. The CPU does not foresee the next row of a part of a matrix.
+/// Prefetch distance in elements. The hardware prefetcher misses the next row of a submatrix.
 const AHEAD: usize = 768;

@@ -1,9 +1,9 @@
 //! Weights that are packed once and reused by many matmuls, for inference.
 //!
-//! A matmul with few rows reads every weight once, so the memory limits it. A panel has 32 columns
-//! of the right operand (rows of the weight) side by side, and k ascends. So each thread reads one
-//! long stretch of memory in order. In the bf16 profile, a word is a pair of elements that are
-//! already rounded: half the bytes. The layout is the same at all levels.
+//! A matmul with few rows reads every weight once and is memory-bound. A panel interleaves 32
+//! columns of the right operand (rows of the weight) in ascending k, so each thread streams one
+//! contiguous range. In the bf16 profile a word is a pre-rounded pair, which halves the bytes. The
+//! layout is the same at all levels.
 
 use std::ops::Range;
 
@@ -21,7 +21,6 @@ use crate::ops::Precision;
 /// A packed weight, `(panels, depth, 32)` words. A line is the 32 words of a depth.
 #[derive(Clone, Copy)]
 pub(super) struct Panels<'a> {
-    /// All words.
     pub words: &'a [u32],
     /// Words in a column.
     pub depth: usize,
@@ -37,8 +36,7 @@ pub(super) fn depth(i: usize, precision: Precision) -> usize {
     i.div_ceil(per_word(precision))
 }
 
-/// Packs a weight with rows of `i` elements. The words of columns that do not exist stay as they
-/// are.
+/// Packs a weight with rows of `i` elements. Padding columns are left untouched.
 pub(super) fn pack(weight: &[f32], i: usize, precision: Precision, words: &mut [u32]) {
     if weight.is_empty() {
         return;
@@ -74,7 +72,7 @@ impl Panels<'_> {
             return out.fill(0.0);
         }
         let k = inp.len() / (out.len() / n);
-        // One row only waits for the memory, which the loop below keeps busier.
+        // A single row is memory-bound, and the loop below uses the bandwidth better.
         #[cfg(target_arch = "x86_64")]
         if let ChainKind::Pairs(token) = ChainKind::new(level, precision)
             && out.len() > n
@@ -107,7 +105,7 @@ impl Panels<'_> {
         });
     }
 
-    /// Divides the panels among the threads. `task` gets the words of some, and their first column.
+    /// Splits the panels among threads. `task` receives a range of panels and its first column.
     pub fn for_each_task(self, task: impl Fn(&[u32], usize) + Sync) {
         let panels = self.words.len() / (self.depth * WIDTH);
         let some = panels.div_ceil(TASKS_PER_THREAD * rayon::current_num_threads());
@@ -115,7 +113,8 @@ impl Panels<'_> {
         tasks.with_max_len(1).for_each(|(i, words)| task(words, i * some * WIDTH));
     }
 
-    /// Copies some elements of some columns to panels of `2·LEN` columns. `columns` begins with such a panel, and `k` with a pair.
+    /// Copies some elements of some columns to panels of `2·LEN` columns. `columns` begins with
+    /// such a panel, and `k` with a pair.
     pub fn unpack(
         self,
         kind: ChainKind,
@@ -247,11 +246,11 @@ unsafe fn tile<V: Lanes, const MR: usize, const N: usize, const BF16: bool>(
     let per_word = if BF16 { 2 } else { 1 };
     let mut at = [rows.elements.as_ptr(); MR];
     for (r, at) in at.iter_mut().enumerate() {
-        // Rows that do not exist repeat the last one.
+        // Padding rows repeat the last row.
         *at = rows.elements[(row + r).min(last) * rows.k..][..rows.k].as_ptr();
     }
-    // SAFETY: a line has `N` vectors, and a row has `per_word` elements for each line; prefetching is
-    // harmless anywhere; the rest is this function's contract.
+    // SAFETY: a line has `N` vectors, and a row has `per_word` elements for each line; prefetching
+    // is harmless anywhere; the rest is this function's contract.
     unsafe {
         let mask = V::odd_mask();
         let mut acc = [[V::splat(0.0); N]; MR];
@@ -297,7 +296,7 @@ unsafe fn tile<V: Lanes, const MR: usize, const N: usize, const BF16: bool>(
     MR
 }
 
-/// Element `k` of each row, in all lanes. A closure would not have the instruction set.
+/// Broadcasts element `k` of each row. A closure would not inherit the target features.
 ///
 /// # Safety
 /// `V`'s instruction set is available, and the rows have this element.
@@ -317,11 +316,11 @@ unsafe fn elements<V: Lanes, const MR: usize>(rows: [*const f32; MR], k: usize) 
 pub(super) const WIDTH: usize = 32;
 /// Lines that are packed at a time.
 const LINES: usize = 16;
-/// With more rows, the left operand leaves the caches, and blocks of k pay off.
+/// With more rows, the left operand spills from the caches and blocking over k pays off.
 pub(super) const MAX_ROWS: usize = 64;
 /// Words in a cache line.
 const LINE_WORDS: usize = 16;
 /// How many lines of a panel to prefetch ahead.
 const AHEAD: usize = 16;
-/// So all threads end at about the same time, even if one is delayed.
+/// For load balance when a thread is delayed.
 const TASKS_PER_THREAD: usize = 2;

@@ -1,7 +1,7 @@
-//! A few rows times a packed weight with `vdpbf16ps`, which reads its words as they are.
+//! A few rows times a packed weight, using `vdpbf16ps` directly on the packed words.
 //!
-//! A panel comes from memory once, and then serves one tile of rows after the other. All of these prefetch the
-//! next panel, so the memory is busy all the time.
+//! Each panel is loaded once and reused by every row tile. All tiles prefetch the next panel, which
+//! keeps the memory bus busy.
 
 use super::chain::ChainKind;
 use super::kernel::{Factors, Outputs, tile};
@@ -24,17 +24,18 @@ pub(super) fn multiply_rows(
     let len = out.rows().next_multiple_of(HEIGHT) * stride;
     let mut scratch = Scratch::take(len);
     let rows = &mut scratch.elements()[..len];
-    // The instruction is not slower with subnormal numbers, so missing rows may have any.
+    // Subnormals do not slow this instruction, so padding rows may hold anything.
     Operand::lines_by_k(inp, [out.rows(), k], k).pack_rows(ChainKind::Pairs(token), rows, stride);
     weight.for_each_task(|words, first| {
-        // SAFETY: the token proves that the features are available, and tasks have different columns.
+        // SAFETY: the token proves that the features are available, and tasks have different
+        // columns.
         unsafe { multiply(rows, stride, words.chunks_exact(depth * WIDTH), first, out) }
     });
 }
 
 /// # Safety
-/// No other thread has the columns of `panels`, which begin with `first`. `rows` has whole tiles, with a word for each line of
-/// a panel.
+/// No other thread has the columns of `panels`, which begin with `first`. `rows` has whole tiles,
+/// with a word for each line of a panel.
 #[target_feature(enable = "avx2,fma,avx512f,avx512bw,avx512dq,avx512vl,avx512bf16")]
 unsafe fn multiply(
     rows: &[f32],

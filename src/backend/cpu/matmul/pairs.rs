@@ -1,8 +1,8 @@
 //! Chains with `vdpbf16ps`. A word is a pair of bf16, with the even one in the low half.
 //!
 //! The instruction adds the product of the odd elements, then that of the even ones, each with an
-//! FMA. It flushes subnormal inputs and results to zero, whatever the MXCSR register says
-//! (tests/ops/bf16_dot.rs). So its bits are those of the other levels.
+//! FMA. It flushes subnormal inputs and results to zero, regardless of MXCSR
+//! (tests/ops/bf16_dot.rs). Results are bitwise identical to the other levels.
 
 use std::arch::x86_64::*;
 use std::hint::black_box;
@@ -24,7 +24,8 @@ impl VdpBf16Token {
     }
 }
 
-/// The chain. It needs avx512bf16. It must not pack within `flush::with_ftz`, where [`narrow`] would not see subnormal numbers.
+/// The chain. It needs avx512bf16. It must not pack within `flush::with_ftz`, where [`narrow`]
+/// would not see subnormals.
 pub(in crate::backend::cpu) struct Pairs;
 
 #[allow(clippy::missing_safety_doc, reason = "see the trait")]
@@ -74,7 +75,7 @@ impl Chain for Pairs {
 unsafe fn narrow(mut low: Avx512, mut high: Avx512) -> __m512i {
     // SAFETY: by this function's contract.
     unsafe {
-        // The instruction reads subnormal numbers as zero, but the largest of them round up to a normal one.
+        // The instruction flushes subnormal inputs, but the largest must round up to a normal.
         let (of_low, of_high) = (
             _mm512_fpclass_ps_mask::<SUBNORMAL>(low.0),
             _mm512_fpclass_ps_mask::<SUBNORMAL>(high.0),
@@ -108,7 +109,7 @@ pub(in crate::backend::cpu) fn burst(_: VdpBf16Token) -> usize {
 
 /// The class of `vfpclassps`.
 const SUBNORMAL: i32 = 0x20;
-/// Takes the elements of the two halves of a register in turn.
+/// Interleaves the two halves of a register.
 const INTERLEAVED: [u16; 32] = [
     0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23, 8, 24, 9, 25, 10, 26, 11, 27, 12, 28,
     13, 29, 14, 30, 15, 31,

@@ -2,26 +2,25 @@
 
 use crate::backend::cpu::scratch::LINE;
 
-/// Prefetches the rows of a part of a matrix into the L2 cache, some lines at a time. The default has no rows.
+/// Incrementally prefetches the rows of a submatrix into L2. The default is empty.
 #[derive(Clone, Copy, Default)]
 pub(in crate::backend::cpu) struct Prefetcher {
-    /// Address of the present row. It is never read, so it need not be valid.
+    /// Address of the current row. Never dereferenced, so it need not be valid.
     row: usize,
     /// Bytes between rows.
     stride: usize,
     /// Bytes of a row.
     length: usize,
-    /// Bytes of the present row that are done.
+    /// Bytes of the current row already prefetched.
     done: usize,
-    /// Rows that are left.
     rows: usize,
     /// Cache lines in a turn.
     at_once: usize,
 }
 
 impl Prefetcher {
-    /// For `rows` rows of `length` elements from `first` on, `stride` apart. They are spread over `turns` calls of
-    /// [`Self::advance`]; what does not fit into these is left out.
+    /// Spreads `rows` rows of `length` elements at `first`, `stride` apart, over `turns` calls of
+    /// [`Self::advance`]. Any excess is skipped.
     #[inline]
     pub fn new<E>(
         first: *const E,
@@ -65,5 +64,5 @@ impl Prefetcher {
 /// Words of k that the kernel computes between two turns.
 pub(super) const TURN_WORDS: usize = 16;
 const LINE_BYTES: usize = LINE * size_of::<f32>();
-/// With more lines in a turn, the loads of the kernel wait for them.
+/// More lines per turn would stall the kernel's loads.
 const MAX_LINES: usize = 32;

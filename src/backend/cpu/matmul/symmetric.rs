@@ -1,7 +1,7 @@
 //! A matrix times its own transpose (SYRK in BLAS), as in two of Muon's three matmuls.
 //!
-//! The operands of an FMA commute, so the chains of the outputs `(i, j)` and `(j, i)` are bitwise identical. A panel is
-//! computed from the diagonal down, and the rest is copied.
+//! FMA operands commute, so outputs `(i, j)` and `(j, i)` are bitwise identical. Each panel is
+//! computed from the diagonal down, and the rest is mirrored.
 
 use rayon::prelude::*;
 
@@ -12,14 +12,14 @@ use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::matmul::AccumulatorInit;
 
 impl Gemm<'_> {
-    /// Whether both operands are the same memory, read in the same way, and nothing is added to their product.
+    /// Whether both operands are the same view of the same memory, and the output is overwritten.
     pub(super) fn is_symmetric(&self) -> bool {
         matches!(self.b, RightFactor::Plain(b) if self.a.is_same(b))
             && self.start == AccumulatorInit::Zero
     }
 }
 
-/// Completes `out (n, n)`, of which each panel of `width` columns is computed from the row of its first column down.
+/// Mirrors `out (n, n)`, whose panels of `width` columns were computed from the diagonal down.
 pub(super) fn mirror(level: SimdLevel, out: &mut [f32], n: usize, width: usize) {
     let out = &SharedMatrix::new(out, n);
     (0..n / width).into_par_iter().for_each(|panel| {

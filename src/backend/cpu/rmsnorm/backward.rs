@@ -3,9 +3,8 @@
 use super::{NormElement, Terms};
 use crate::backend::cpu::lanes::Lanes;
 
-/// Some rows of all inputs and outputs.
 pub(super) struct Rows<'a, E> {
-    /// `(n, C)`, added to.
+    /// `(n, C)`, accumulated into.
     pub dinp: &'a mut [E],
     /// `(n, C)`.
     pub dout: &'a [E],

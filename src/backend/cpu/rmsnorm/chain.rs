@@ -1,10 +1,9 @@
 //! Gradients of RMSNorm in f32. Each array is read from memory only once.
 //!
-//! `dweight` is a chain over all rows, so threads cannot divide the rows and add their sums.
-//! Instead, each thread takes the next block of rows. While this block is still in its cache, the
-//! thread continues the chain of one range of columns after the other. It starts a range when the
-//! previous block has finished it. So threads follow each other through the columns, and share only
-//! the running sums.
+//! `dweight` is a single chain over all rows, so threads cannot sum rows independently. They form a
+//! pipeline instead: each takes the next block of rows and, while it is in cache, extends the
+//! chains of one column range after another, each as soon as the previous block has finished it.
+//! Threads share only the running sums.
 
 use std::iter::Enumerate;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,7 +40,7 @@ struct Chain<'a, I> {
 }
 
 struct Columns<'a> {
-    /// The running sums. The lock is always free, because `turn` says which thread may use them.
+    /// The running sums. The lock is uncontended, because `turn` selects their only user.
     dweight: Mutex<&'a mut [f32]>,
     /// How many blocks have finished.
     turn: AtomicUsize,
@@ -145,5 +144,5 @@ const COLUMNS: usize = 128;
 const UNROLL: usize = 8;
 /// Elements of each of the two inputs in a block (256 KiB each).
 const BLOCK_ELEMENTS: usize = 64 << 10;
-/// How often a thread checks for its turn before it yields its core.
+/// Spins before a thread yields.
 const SPINS: u32 = 1 << 10;

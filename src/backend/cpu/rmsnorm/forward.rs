@@ -1,4 +1,4 @@
-//! RMSNorm of rows, plain and fused with the residual. Stores of large outputs bypass the caches.
+//! RMSNorm, plain and fused with the residual add. Large outputs use non-temporal stores.
 
 use super::{NormElement, Terms};
 use crate::backend::cpu::activation::Activation;
@@ -111,7 +111,6 @@ trait Row: Copy {
     unsafe fn input<V: Lanes, const STREAM: bool>(self, i: usize) -> V;
     /// Elements `i..i + count`; the other lanes are zero.
     unsafe fn input_first<V: Lanes>(self, i: usize, count: usize) -> V;
-    /// The output.
     fn out(self) -> *mut Self::Element;
 }
 
@@ -139,7 +138,7 @@ impl<E: Activation> Row for Plain<E> {
     }
 }
 
-/// Adds both parts again instead of storing their sum in between; both are still in the cache.
+/// Recomputes the sum instead of storing it; both inputs are still in cache.
 #[derive(Clone, Copy)]
 struct Fused<E> {
     terms: SquaredSum<E>,

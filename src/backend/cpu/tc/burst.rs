@@ -20,7 +20,7 @@ pub(in crate::backend::cpu) struct Burst {
 }
 
 impl Burst {
-    /// Fills the factors with numbers as large as a model's activations.
+    /// Fills the operands with values of typical activation magnitude.
     pub fn new(level: SimdLevel, core: TensorCore) -> Self {
         let width = 2 * level.lanes();
         let number = |i: usize| bf16::from_f32((i * 7919 % 1021) as f32 / 510.5 - 0.999);

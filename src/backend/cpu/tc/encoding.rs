@@ -12,7 +12,8 @@ use crate::ops::TensorCore;
 pub(super) enum Encoding {
     /// The exponent fields, for the tensor cores of GPUs.
     Exponents,
-    /// The numbers as pairs of bf16, for the tiles of this level. They take the first half of the words of a row.
+    /// The numbers as pairs of bf16, for the tiles of this level. They take the first half of the
+    /// words of a row.
     #[cfg(target_arch = "x86_64")]
     Tiles(SimdLevel),
     /// Nothing, for FMAs.
@@ -31,10 +32,12 @@ impl Encoding {
         }
     }
 
-    /// Encodes one row of a left factor, or a piece of it. Returns the largest exponent field, if these are needed.
+    /// Encodes one row of a left factor, or a piece of it. Returns the largest exponent field, if
+    /// these are needed.
     ///
     /// # Safety
-    /// `V`'s instruction set is available; both have `count` elements, a multiple of [`TensorCore::step`].
+    /// `V`'s instruction set is available; both have `count` elements, a multiple of
+    /// [`TensorCore::step`].
     #[inline(always)]
     pub unsafe fn row<V: TensorCoreLanes>(
         self,
@@ -53,11 +56,12 @@ impl Encoding {
         0
     }
 
-    /// Encodes a panel `(count, 2·LEN)` of a right factor. Returns the largest exponent field, if these are needed.
+    /// Encodes a panel `(count, 2·LEN)` of a right factor. Returns the largest exponent field, if
+    /// these are needed.
     ///
     /// # Safety
-    /// `V`'s instruction set is available; `data` has `count * 2·LEN` elements, `fields` half as many; `count` is a multiple of
-    /// [`TensorCore::step`].
+    /// `V`'s instruction set is available; `data` has `count * 2·LEN` elements, `fields` half as
+    /// many; `count` is a multiple of [`TensorCore::step`].
     #[inline(always)]
     pub unsafe fn panel<V: TensorCoreLanes>(
         self,

@@ -1,8 +1,8 @@
-//! Chains of the sums of AMX, with FMAs: the same bits on CPUs without it.
+//! Bitwise exact emulation of AMX accumulation with FMAs.
 //!
-//! A sum of 32 products has one chain over the even places and one over the odd ones. Registers hold
-//! one of the two at a time, for many rows. Speed: 32 FMAs a vector of outputs are followed by two
-//! additions, and by a load and a store of the chains so far.
+//! A sum of 32 products has one chain over even and one over odd indices. Registers hold one of the
+//! two at a time, for many rows. Cost per output vector: 32 FMAs, two additions, and a load and a
+//! store of the accumulators.
 
 use super::kernel::Chains;
 use super::sum::NOT_A_NUMBER;
@@ -11,7 +11,8 @@ use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::ops::TensorCore;
 
-/// Writes to `out`. Its rows have `2·LEN` values and are `stride` apart. Exponent fields are not read.
+/// Writes to `out`. Its rows have `2·LEN` values and are `stride` apart. Exponent fields are not
+/// read.
 pub(super) fn run(level: SimdLevel, chains: &Chains<'_>, out: &mut [f32], stride: usize) {
     flush::with_ftz(level, || {
         at_level!(level, all_rows(chains: &Chains<'_>, out: &mut [f32], stride: usize));
@@ -30,7 +31,7 @@ unsafe fn all_rows<V: Lanes>(chains: &Chains<'_>, out: &mut [f32], stride: usize
     let mut row = 0;
     while row < rows {
         let rest = rows - row;
-        // SAFETY: the sizes were checked above, and there are so many rows.
+        // SAFETY: the sizes were checked above, and there are that many rows.
         row += unsafe {
             match (V::LEN, rest) {
                 (16, 12..) => tile::<V, 12>(chains, row, out, stride),
@@ -94,7 +95,7 @@ unsafe fn tile<V: Lanes, const ROWS: usize>(
     ROWS
 }
 
-/// `x`, but every NaN is the one of tensor cores.
+/// `x`, with NaNs replaced by the tensor cores' canonical NaN.
 ///
 /// # Safety
 /// `V`'s instruction set is available.

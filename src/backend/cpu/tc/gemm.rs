@@ -37,7 +37,7 @@ impl<'a> Operand<'a> {
     }
 }
 
-/// The output of a product.
+/// The output of a matmul.
 pub(super) enum Output<'a> {
     /// Rounded to bf16.
     Bf16(SharedMatrix<'a, bf16>),
@@ -119,8 +119,7 @@ impl Gemm<'_> {
             let rows = Rows { gemm: self, first, count, data, fields, largest };
             let panels = n.div_ceil(width);
             let tasks = panels.min(TASKS_PER_THREAD * rayon::current_num_threads());
-            // Rows are divided only if there are few columns, because each part packs the panels
-            // again.
+            // Split rows only if there are few columns, because each part repacks the panels.
             let cuts = match rayon::current_num_threads() {
                 1 => 1,
                 threads => (2 * threads).div_ceil(tasks).min(count.div_ceil(MIN_ROWS)),
@@ -164,7 +163,7 @@ impl Gemm<'_> {
         });
     }
 
-    /// Number of elements in a block of k, without and with the zeros that complete the last group.
+    /// Length of a block of k, without and with the last group's zero padding.
     fn block(&self, k: usize) -> (usize, usize) {
         let (count, step) = (self.k.saturating_sub(k).min(DEPTH), self.core.step());
         (count, count.next_multiple_of(step).max(step))
@@ -382,16 +381,15 @@ pub(super) fn words(elements: &mut [f32]) -> &mut [u32] {
     bytemuck::cast_slice_mut(elements)
 }
 
-/// Products of a chain that are computed at a time. A panel of this depth fits the L1 cache.
+/// Depth of a block of k. A panel of this depth fits L1.
 const DEPTH: usize = 128;
 /// Maximum number of packed rows at a time.
 const MAX_ROWS: usize = 1024;
-/// A part of the rows has at least this many rows, if there are so many.
+/// Minimum rows per task.
 const MIN_ROWS: usize = 16;
 /// Maximum number of packed elements of the left operand at a time (16 MiB with their fields).
 const PACKED_ELEMENTS: usize = 2 << 20;
 /// Maximum number of sums that a task keeps between blocks of k (4 MiB), unless one panel has more.
 const MAX_SUMS: usize = 1 << 20;
-/// Columns are divided into this many tasks per thread, so that all threads end at about the same
-/// time.
+/// Column tasks per thread, for load balance.
 const TASKS_PER_THREAD: usize = 8;

@@ -6,8 +6,8 @@
 //! 254 - M)` are below 2^27. So a conversion to integers truncates them, and the sum of sixteen
 //! fits 31 bits.
 //!
-//! This is not correct for all numbers. These cases are detected, and their lanes are computed
-//! again in integers ([`redo_in_integers`]):
+//! This fast path fails in the following cases, which are detected and recomputed in integers
+//! ([`redo_in_integers`]):
 //!
 //! * Units below 2^-126 (all terms below 2^-100): a product could lose bits in f32, or the result
 //!   could be subnormal. Groups that have only zeros belong here, and are fast.
@@ -35,9 +35,9 @@ use crate::ops::TensorCore;
 pub(super) struct Left<'a> {
     /// Element `(row, k)` is at `row * stride + k`.
     pub data: &'a [f32],
-    /// The exponent fields, in the same order and twice in each word, or what else the [`Encoding`] says.
+    /// The exponent fields, in the same order and twice per word, or as [`Encoding`] specifies.
     pub fields: &'a [u32],
-    /// Distance between rows.
+    /// Row stride.
     pub stride: usize,
     /// The largest exponent field of each row.
     pub largest: &'a [u32],
@@ -49,7 +49,7 @@ pub(super) struct Right<'a> {
     /// `(k, 2·LEN)`, bf16 kept as f32.
     pub data: &'a [f32],
     /// `(k, LEN)`: the fields of columns `j` in the lower halves, and of `j + LEN` in the upper
-    /// ones. Or what else the [`Encoding`] says.
+    /// ones. Other [`Encoding`]s differ.
     pub fields: &'a [u32],
     /// The largest exponent field of the panel.
     pub largest: u32,
@@ -62,7 +62,7 @@ pub(super) struct Chains<'a> {
     pub right: Right<'a>,
     /// Number of products in a chain, a multiple of the group.
     pub k: usize,
-    /// Whether the chains start from the old output, else from 0.
+    /// Whether to accumulate into the output instead of starting at 0.
     pub load: bool,
 }
 
@@ -318,7 +318,7 @@ fn sum_in_integers(
     b: &[f32],
     stride: usize,
 ) {
-    // No nonzero product and no accumulator give +0. This is the usual reason for this function.
+    // The common case: all products and the accumulator are zero, which gives +0.
     let mut nonzero = [0u32; 16];
     for (k, a) in a.iter().enumerate().filter(|(_, a)| **a != 0.0) {
         let _ = a;
@@ -330,7 +330,7 @@ fn sum_in_integers(
     let (mut factors, mut column) = ([bf16::ZERO; 16], [bf16::ZERO; 16]);
     factors.iter_mut().zip(a).for_each(|(to, &a)| *to = narrow(a));
     for lane in (0..16).filter(|lane| lanes >> lane & 1 == 1) {
-        // A factor that is not finite gives NaN also with a zero.
+        // A non-finite factor gives NaN even when multiplied by zero.
         sums[lane] = if nonzero[lane] == 0 && c[lane] == 0.0 && a.iter().all(|a| a.is_finite()) {
             0.0
         } else {

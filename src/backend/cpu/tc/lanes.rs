@@ -1,10 +1,9 @@
 //! Vector operations that the tensor-core sum needs beyond [`Lanes`]: exponents, truncation, and
 //! sums of integers.
 //!
-//! Exponents are kept as the *fields* of binary32 (exponent + 127; 1 for zero and subnormal
-//! numbers), in pairs of 16 bits. One word has the fields of columns `j` and `j + LEN`. So one
-//! addition and one maximum serve two vectors of outputs. The field of a product is the sum of two
-//! fields.
+//! Exponents are kept as the *fields* of binary32 (exponent + 127; 1 for zero and subnormals), in
+//! pairs of 16 bits. One word has the fields of columns `j` and `j + LEN`, so one addition and one
+//! maximum serve two vectors of outputs. The field of a product is the sum of two fields.
 
 use crate::backend::cpu::lanes::{Lanes, Portable, each_lane};
 

@@ -1,11 +1,10 @@
 //! The `tc` profile: matmuls and attention with the sums of tensor cores
 //! (docs/ARITHMETIC.md, section 16).
 //!
-//! [`sum`] is the definition in integers. The kernels compute the same bits for 8 or 16 outputs at
-//! a time. For the tensor cores of GPUs, operands are packed together with their exponents. The
-//! largest exponent of a group of products gives the unit of each output. Products are scaled by
-//! it, truncated to integers, and added. The sums of AMX are its instruction (`amx`), or FMAs
-//! (`fma_chains`).
+//! [`sum`] is the definition in integers; the kernels match it bitwise, 8 or 16 outputs at a time.
+//! For GPU tensor cores, operands are packed with their exponents. The largest exponent in a group
+//! of products sets the unit to which they are scaled, truncated and added as integers. AMX sums
+//! use the instruction (`amx`) or FMAs (`fma_chains`).
 
 #[cfg(target_arch = "x86_64")]
 pub(super) mod amx;

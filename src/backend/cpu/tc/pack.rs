@@ -78,11 +78,9 @@ pub(super) unsafe fn transpose<V: Lanes>(
 pub(super) struct Head<'a> {
     pub data: &'a [bf16],
     pub stride: usize,
-    /// Number of rows.
     pub rows: usize,
     /// Elements of a row (D).
     pub width: usize,
-    /// How it is packed.
     pub encoding: Encoding,
 }
 
@@ -105,8 +103,8 @@ impl<'a> Head<'a> {
         at_level!(level, left(head: Head<'_>, to: LeftMut<'_>));
     }
 
-    /// Packs the transposed rows as a left operand `(D, to_stride)`. `largest` is `(pieces, D)`: one
-    /// value for each piece of [`KEY_TILE`] elements.
+    /// Packs the transposed rows as a left operand `(D, to_stride)`. `largest` is `(pieces, D)`:
+    /// one value for each piece of [`KEY_TILE`] elements.
     pub fn left_transposed(self, level: SimdLevel, to: LeftMut<'_>) {
         let head = self;
         at_level!(level, left_transposed(head: Head<'_>, to: LeftMut<'_>));

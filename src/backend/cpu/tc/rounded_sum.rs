@@ -47,8 +47,7 @@ impl Exact {
         Self { significand, exponent: (bits >> 52 & 0x7ff) as i32 - 1075 }
     }
 
-    /// The sum. Of a number far below the other one only the sign is kept, which changes the rounding
-    /// in the same way.
+    /// The sum. A negligible term keeps only its sign, as a sticky bit for rounding.
     fn plus(self, other: Self) -> Self {
         if self.significand == 0 || other.significand == 0 {
             return if self.significand == 0 { other } else { self };
@@ -69,8 +68,8 @@ fn rounded(exact: Exact) -> f32 {
     if size == 0 {
         return 0.0;
     }
-    // Products and `c` have at most 24 of the 53 bits. So the lowest 29 bits of every sum are zeros,
-    // and it has more than 24.
+    // Products and `c` have at most 24 of the 53 bits. So the lowest 29 bits of every sum are
+    // zeros, and it has more than 24.
     let cut = 128 - size.leading_zeros() - 24;
     let (kept, rest, half) = (size >> cut, size & ((1 << cut) - 1), 1 << (cut - 1));
     let up = rest > half || rest == half && kept & 1 == 1;
@@ -86,5 +85,5 @@ fn rounded(exact: Exact) -> f32 {
     f32::from_bits(magnitude | u32::from(exact.significand < 0) << 31)
 }
 
-/// Shifted by so much, 53 bits still fit.
+/// The largest shift at which 53 bits still fit.
 const FAR: i32 = 70;

@@ -15,7 +15,7 @@ pub const NOT_A_NUMBER: u32 = 0x7fff_ffff;
 
 /// `T(c; a, b)`: `c` plus one group of products.
 ///
-/// A group shorter than the core's is completed with zeros, which does not change the sum.
+/// A short group is zero-padded, which does not change the sum.
 ///
 /// # Panics
 /// If `a` and `b` differ in length, or are longer than a group.
@@ -90,8 +90,8 @@ fn accumulator(x: f32) -> Term {
     term(field, fraction, bits >> 31 == 1, 23, TINY_ACCUMULATOR_EXPONENT)
 }
 
-/// A term from the fields of a number with `width` fraction bits. Zero and subnormal numbers count
-/// with the exponent `tiny`.
+/// A term from the fields of a number with `width` fraction bits. Zero and subnormals count with
+/// the exponent `tiny`.
 fn term(field: i32, fraction: i64, negative: bool, width: u32, tiny: i32) -> Term {
     let normal = field > 0;
     let size = fraction | i64::from(normal) << width;

@@ -40,7 +40,7 @@ impl Cuda {
         self.backward_at(&at, maps)
     }
 
-    /// If there are `maps` (of qkv and dout), the kernels with warpgroups run.
+    /// If there are `maps` (of qkv and dout), the warpgroup kernels run.
     fn backward_at(&self, at: &Places, maps: Option<DeviceAddress>) -> Result<(), OpError> {
         let rows = at.e.rows() * at.e.heads;
         let deltas = ["attention_delta_tc_32", "attention_delta_tc_64", "attention_delta_tc_128"];
@@ -71,7 +71,7 @@ impl Cuda {
         inputs(self.kernel(OP, queries).grid(grid).block([128, 1, 1]).shared(tiles))
     }
 
-    /// The kernels with warpgroups, for Hopper.
+    /// The warpgroup kernels, for Hopper.
     fn gradients_by_warp_groups(
         &self,
         at: &Places,
@@ -94,7 +94,7 @@ impl Cuda {
         Ok(())
     }
 
-    /// The tensor maps of qkv and dout, if the kernels with warpgroups should run.
+    /// The tensor maps of qkv and dout, if the warpgroup kernels should run.
     fn backward_maps(&self, at: &Places) -> Result<Option<DeviceAddress>, OpError> {
         let nth = match at.e.head_dim {
             64 => 5,
@@ -115,7 +115,7 @@ impl Cuda {
     /// Whether both versions are bitwise identical, for heads as wide as those of `e`.
     fn probe_backward(&self, e: Extents) -> Result<Option<bool>, OpError> {
         let failed = |error| self.op_error(OP, error);
-        // An incomplete tile, more than two tiles of keys, and stages that are used again.
+        // Covers a partial tile, more than two key tiles, and reuse of pipeline stages.
         let e = Extents { sequences: 2, seq_len: 458, heads: 3, kv_heads: 1, ..e };
         let memory = |bytes| -> Result<Buffer, OpError> {
             Ok(Buffer::new(self.device.clone(), self.device.alloc(bytes).map_err(failed)?))

@@ -38,7 +38,7 @@ impl Cuda {
         extents(call, e).f32(e.log2_scale()).launch()
     }
 
-    /// The kernel with warpgroups, for Hopper. `map` is the tensor map of qkv.
+    /// The warpgroup kernel, for Hopper. `map` is the tensor map of qkv.
     fn forward_by_warp_groups(
         &self,
         e: Extents,
@@ -57,7 +57,7 @@ impl Cuda {
         extents(call, e).f32(e.log2_scale()).launch()
     }
 
-    /// The tensor map of qkv, if the kernel with warpgroups should run.
+    /// The tensor map of qkv, if the warpgroup kernel should run.
     fn forward_map(
         &self,
         e: Extents,

@@ -20,11 +20,11 @@ use crate::ops::OpError;
 /// The decisions for one device.
 #[derive(Debug, Default)]
 pub(in crate::backend::cuda) struct Plans {
-    /// A given library, so that none is searched.
+    /// An injected library, which disables the search.
     given: Option<Library>,
     /// Opened for the first matmul. `None` if cuBLASLt is not available.
     opened: OnceLock<Option<Opened>>,
-    /// By the text of the shape, so that the records are sorted.
+    /// Keyed by the shape's text, so that the records are sorted.
     decisions: Mutex<BTreeMap<String, Decision>>,
 }
 
@@ -71,7 +71,6 @@ impl Decision {
 }
 
 impl Plans {
-    /// With a given library.
     #[cfg(test)]
     pub(super) fn given(lt: Library) -> Self {
         Self { given: Some(lt), ..Self::default() }
@@ -114,8 +113,8 @@ impl Plans {
 }
 
 impl Cuda {
-    /// The call of cuBLASLt for `gemm`, if it should be used. All operands consist of whole,
-    /// aligned runs of 16 bytes.
+    /// The cuBLASLt call for `gemm`, if it should be used. All operands must consist of whole,
+    /// aligned 16-byte runs.
     pub(in crate::backend::cuda) fn cublaslt_call(
         &self,
         op: &'static str,

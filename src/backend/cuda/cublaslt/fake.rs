@@ -18,7 +18,7 @@ pub(super) enum Kind {
     Exact,
     /// One bit of one output is wrong, if that output is not zero.
     OneBit,
-    /// Two blocks share k, but the library does not say so (stream-K).
+    /// Two blocks split k, but the library does not report it (stream-K).
     Shared,
     /// It sums in descending order.
     Downward,
@@ -30,9 +30,9 @@ pub(super) enum Kind {
     Otherwise,
     /// The call fails.
     Fails,
-    /// It says that it splits k. It must not be called.
+    /// It reports split-k, and must not be called.
     Splits,
-    /// It says that blocks add to the output. It must not be called.
+    /// It reports that blocks add to the output, and must not be called.
     Reduces,
     /// It needs too much workspace. It must not be called.
     Large,

@@ -15,7 +15,6 @@ use crate::ops::matmul::{AccumulatorInit, BackwardInput, BackwardWeight, Forward
 use crate::ops::{Precision, TensorCore};
 use crate::tensor::{View, ViewMut};
 
-/// The fake device.
 #[derive(Debug)]
 pub(super) struct HostGpu {
     cpu: Cpu,
@@ -180,7 +179,6 @@ impl CudaDevice for HostGpu {
     }
 }
 
-/// The handle of its stream.
 pub(super) const STREAM: u64 = 0x57;
 
 /// `len` values at an address of this device.

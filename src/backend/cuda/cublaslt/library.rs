@@ -1,4 +1,4 @@
-//! Loads libcublasLt at run time. So the program can be built and run without CUDA.
+//! Loads libcublasLt at run time, so the program builds and runs without CUDA.
 
 use std::ffi::{CStr, c_int};
 use std::fmt;
@@ -36,7 +36,7 @@ impl Library {
         Ok(Self { calls, version, path })
     }
 
-    /// Its version.
+    /// The library version.
     pub fn version(&self) -> Version {
         self.version
     }

@@ -5,11 +5,11 @@ use crate::backend::cuda::device::Matrix;
 /// A kind of numbers, used for both operands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Numbers {
-    /// Their sizes differ by up to 2^24, as in a run.
+    /// Magnitudes differ by up to 2^24, as in training.
     Near,
-    /// All sizes whose sums are finite, including subnormal numbers.
+    /// All magnitudes whose sums are finite, including subnormals.
     Wide,
-    /// Their sums are as small as f32 can store, or smaller.
+    /// The sums underflow f32, or nearly so.
     Tiny,
     /// The next product cancels each product, completely or almost.
     CancelAtOnce,
@@ -20,14 +20,11 @@ pub(super) enum Numbers {
 /// One of the two operands of a matmul.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Factor {
-    /// The first.
     A,
-    /// The second.
     B,
 }
 
 impl Numbers {
-    /// All kinds.
     pub const ALL: [Self; 5] =
         [Self::Near, Self::Wide, Self::Tiny, Self::CancelAtOnce, Self::CancelAtLast];
 
@@ -98,7 +95,7 @@ pub(super) fn old_output(bytes: usize) -> Vec<u8> {
     (0..bytes.div_ceil(4)).flat_map(word).take(bytes).collect()
 }
 
-/// A random number from its address: SplitMix64's output function (Steele, Lea and Flood 2014).
+/// A counter-based random number: SplitMix64's output function (Steele, Lea and Flood 2014).
 fn mixed(first: usize, second: usize, stream: u64) -> u64 {
     let mut z = (first as u64) << 8 ^ (second as u64) << 44 ^ stream;
     z = z.wrapping_mul(0x9e37_79b9_7f4a_7c15);

@@ -107,8 +107,8 @@ impl fmt::Debug for MatmulPlan {
     }
 }
 
-/// Whether only one block sums each output, as far as the library says. Some algorithms share k
-/// among blocks without saying so (stream-K). The test finds those, because their bits differ.
+/// Whether the library reports that one block sums each output. Stream-K algorithms split k without
+/// reporting it; the probe catches those.
 fn is_one_chain(session: &Session, found: &HeuristicResult) -> Result<bool, Error> {
     let splits = i32::from_ne_bytes(session.config(found, calls::CONFIG_SPLIT_K)?);
     let reduction = u32::from_ne_bytes(session.config(found, calls::CONFIG_REDUCTION)?);

@@ -1,5 +1,4 @@
-//! Tests whether a plan gives the bits of our own kernel, on the same device and with the same
-//! sizes.
+//! Checks that a plan is bitwise identical to our own kernel, on the same device and shape.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +20,7 @@ pub(super) struct Probe<'a> {
     shape: GemmShape,
     a: Buffer,
     b: Buffer,
-    /// The content of `out` before each test, so that results of the previous one are never there.
+    /// The initial content of `out`, restored before each test to erase earlier results.
     before: Buffer,
     out: Buffer,
     workspace: DeviceAddress,
@@ -29,7 +28,7 @@ pub(super) struct Probe<'a> {
 
 /// The result of a test.
 pub(super) struct ProbeResult {
-    /// The first plan with the right bits.
+    /// The first plan that matches bitwise.
     pub plan: Option<Arc<MatmulPlan>>,
     /// Why the plans before it (or all plans) failed.
     pub refused: Vec<String>,
@@ -78,7 +77,7 @@ impl<'a> Probe<'a> {
         LibraryCall { work: plan.clone(), addresses: [out, a, b, self.workspace] }
     }
 
-    /// Tests `plans` with all kinds of numbers. The first one that is always right is returned.
+    /// Returns the first of `plans` that matches on all kinds of inputs.
     pub fn run(&self, plans: Vec<MatmulPlan>) -> Result<ProbeResult, OpError> {
         let mut left: Vec<Arc<MatmulPlan>> = plans.into_iter().map(Arc::new).collect();
         let mut refused = Vec::new();
@@ -136,7 +135,7 @@ impl<'a> Probe<'a> {
         plan: &Arc<MatmulPlan>,
     ) -> Result<Result<Vec<[u8; 32]>, CudaError>, OpError> {
         let device = &self.cuda.device;
-        // Wait here, so that a failure belongs to this plan.
+        // Synchronize here, so that a failure is attributed to this plan.
         let issued = device.call_library(&self.call(plan)).and_then(|()| device.synchronize());
         match issued {
             Ok(()) => self.hash_and_restore().map(Ok),

@@ -134,8 +134,8 @@ pub(super) fn preferences(lt: &Library, workspace_bytes: usize) -> Result<OwnedO
 }
 
 /// Describes a matmul to cuBLASLt, which stores matrices by columns. There `out` has N rows and M
-/// columns, and is `op(B) · op(A)`. So its first operand X is our B, and its second operand Y is our
-/// A.
+/// columns, and is `op(B) · op(A)`. So its first operand X is our B, and its second operand Y is
+/// our A.
 pub(super) struct MatmulDescription {
     operation: OwnedObject,
     /// X, Y and out.

@@ -119,7 +119,7 @@ fn a_plan_that_gives_our_bits_serves_in_every_layout() {
             assert!(line.contains("cublaslt (cuBLASLt 13.0.2, algorithm 0, tile 20"), "{line}");
             assert!(line.contains("bits equal"), "{line}");
         }
-        // A decision is not made again.
+        // The decision is cached.
         CALLED.take();
         assert_eq!(matmuls(&device, shape), right(shape));
         assert_eq!(called(), [Kind::Exact; 4]);

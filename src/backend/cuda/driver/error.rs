@@ -26,7 +26,6 @@ impl Context {
     }
 }
 
-/// The driver's text for an error.
 pub(super) fn error_text(error: DriverError) -> String {
     let text = error.error_string().map(|text| text.to_string_lossy().into_owned());
     let text = text.unwrap_or_else(|_| "unknown error".into());
@@ -39,7 +38,7 @@ fn is_sticky(error: DriverError) -> bool {
     matches!(error.0 as u32, 214 | 700 | 702 | 709 | 710 | 714..=720)
 }
 
-/// Locks the mutex, also after a panic of another thread.
+/// Locks the mutex, ignoring poisoning.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }

@@ -18,7 +18,7 @@ pub(super) struct Graph(sys::CUgraphExec);
 unsafe impl Send for Graph {}
 
 impl Graph {
-    /// Makes a graph of `work`, without running it.
+    /// Creates a graph of `work`, without running it.
     pub fn capture(gpu: &Gpu, work: &[Work]) -> Result<Self, CudaError> {
         // Find all kernels first, because a capture does not allow calls that load something.
         for work in work {
@@ -32,7 +32,7 @@ impl Graph {
         let begun = unsafe { result::stream::begin_capture(stream, mode) };
         begun.map_err(|e| context.error("cuStreamBeginCapture", e))?;
         let outcome = gpu.run(work);
-        // End the capture also after an error, because the stream accepts no other work before.
+        // End the capture even after an error: until then the stream accepts no other work.
         // SAFETY: the stream is alive, and in capture.
         let captured = unsafe { result::stream::end_capture(stream) };
         outcome?;

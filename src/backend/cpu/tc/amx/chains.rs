@@ -1,4 +1,4 @@
-//! Chains over small operands, as attention has them. Rows and panels are packed by whoever produces them.
+//! Small AMX matmuls for attention. Producers pack their own rows and panels.
 
 use super::registers::TilePair;
 use super::tiles::{SIDE, Tiles, reorder};
@@ -7,8 +7,8 @@ use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::tc::fma_chains::one_nan;
 use crate::backend::cpu::tc::kernel::Chains;
 
-/// Writes to `out`. Its rows have 32 values and are `stride` apart. `level` has tiles, and the `fields` of the operands are
-/// from [`pack_row`] and [`pack_panel`] for it.
+/// Writes to `out`. Its rows have 32 values and are `stride` apart. `level` has tiles, and the
+/// `fields` of the operands are from [`pack_row`] and [`pack_panel`] for it.
 pub(in crate::backend::cpu::tc) fn run(
     level: SimdLevel,
     chains: &Chains<'_>,
@@ -78,7 +78,8 @@ unsafe fn all_rows<V: Lanes>(
 /// Computes 32 by 32 chains. The rows of `out` are `stride` elements apart.
 ///
 /// # Safety
-/// `left` has 32 packed rows, `row_words` apart, and the right operand is whole. `out` has 32 rows of 32 elements.
+/// `left` has 32 packed rows, `row_words` apart, and the right operand is whole. `out` has 32 rows
+/// of 32 elements.
 #[inline(always)]
 unsafe fn square(
     tiles: &mut Tiles,
@@ -119,7 +120,8 @@ unsafe fn square(
 /// Narrows a row of a left operand.
 ///
 /// # Safety
-/// `V`'s instruction set is available. `from` has `k` bf16 numbers, a multiple of 32, and `to` space for half as many words.
+/// `V`'s instruction set is available. `from` has `k` bf16 numbers, a multiple of 32, and `to`
+/// space for half as many words.
 #[inline(always)]
 pub(in crate::backend::cpu::tc) unsafe fn pack_row<V: Lanes>(
     level: SimdLevel,
@@ -139,8 +141,8 @@ pub(in crate::backend::cpu::tc) unsafe fn pack_row<V: Lanes>(
 /// Narrows a panel `(k, 32)` of a right operand, and joins pairs of rows.
 ///
 /// # Safety
-/// `V`'s instruction set is available. `from` has bf16 numbers, `k` is a multiple of 32, and `to` has space for half as many
-/// words.
+/// `V`'s instruction set is available. `from` has bf16 numbers, `k` is a multiple of 32, and `to`
+/// has space for half as many words.
 #[inline(always)]
 pub(in crate::backend::cpu::tc) unsafe fn pack_panel<V: Lanes>(
     level: SimdLevel,

@@ -13,7 +13,7 @@ use crate::backend::cpu::tc::kernel::{Chains, Left, Right};
 use crate::backend::cpu::tc::rounded_sum;
 use crate::ops::TensorCore;
 
-/// Asks the CPU and the system, once. An error says what is missing.
+/// Queries the CPU and the OS once. The error names what is missing.
 ///
 /// The CPU must have AVX-512, which all CPUs with AMX have.
 pub(in crate::backend::cpu) fn detect() -> Result<(), &'static str> {
@@ -34,7 +34,7 @@ pub(in crate::backend::cpu) fn detect() -> Result<(), &'static str> {
     })
 }
 
-/// Asks Linux for the state of the tiles, which all threads of this process may then use.
+/// Requests permission from Linux to use the tile state, for all threads of this process.
 #[cfg(target_os = "linux")]
 fn is_permitted() -> bool {
     let error: i64;
@@ -58,9 +58,9 @@ fn is_permitted() -> bool {
     false
 }
 
-/// Compares some sums of the tiles of `level` with the definition in integers. A different CPU could round differently.
+/// Checks the tile sums of `level` against the integer definition: CPUs could round differently.
 fn sums_are_as_defined(level: SimdLevel) -> bool {
-    // bf16 numbers with different exponents, so that every other order or rounding shows.
+    // Varied exponents expose any other summation order or rounding.
     let number = |i: usize| {
         let bits = (i as u32 + 1).wrapping_mul(0x9e37_79b9);
         f32::from_bits(bits & 0x83ff_0000 | 0x3c00_0000)
@@ -107,7 +107,7 @@ mod tests {
     use super::super::has_tiles;
     use super::*;
 
-    /// A mistake in the comparison itself would turn AMX off on every CPU, and nothing else would show it.
+    /// A bug in the self-check would silently disable AMX on every CPU.
     #[test]
     fn right_tiles_pass_the_comparison() {
         let mut levels = SimdLevel::available();

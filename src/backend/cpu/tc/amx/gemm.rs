@@ -1,8 +1,7 @@
 //! Cache blocking and task partitioning for GEMM on AMX.
 //!
-//! A task has some strips of the left operand, which stay in the L2 cache. Strips of the right operand pass
-//! by: a part of a strip stays in the L1 cache, while all those of the left operand are multiplied by it.
-//! The sums of one block are written to the output while the tiles compute the next one.
+//! A task keeps some strips of the left operand in L2 and streams the right operand through L1, one
+//! piece at a time. The sums of one block are written out while the tiles compute the next.
 
 use rayon::prelude::*;
 
@@ -22,7 +21,7 @@ use crate::backend::cpu::tc::gemm::{Gemm, Output, words};
 pub(in crate::backend::cpu::tc) fn run(gemm: &Gemm<'_>, level: SimdLevel, out: &Output<'_>) {
     let (k, (rows, columns)) = (gemm.k, out.extents());
     let strips = [rows, columns].map(|lines| lines.div_ceil(STRIP_LINES));
-    // Each operand has at most so many words packed at a time.
+    // Packs at most this many words of each operand at a time.
     let strip_words = blocks(k) * STRIP_WORDS;
     let [left_words, right_words] =
         strips.map(|strips| strips.min((MAX_WORDS / strip_words).max(1)) * strip_words);
@@ -60,7 +59,7 @@ struct Factors<'a> {
 struct Task {
     rows: std::ops::Range<usize>,
     columns: std::ops::Range<usize>,
-    /// Number of parts that k is divided into. All sums wait in memory between two parts.
+    /// Number of parts of k. Sums are spilled to memory between parts.
     parts: usize,
 }
 
@@ -120,7 +119,7 @@ struct Place<E> {
     columns: usize,
 }
 
-/// Finished sums `(32, 32)` that are not yet in the output.
+/// Finished sums `(32, 32)` not yet written to the output.
 #[derive(Clone, Copy)]
 struct Waiting<E> {
     sums: *const f32,
@@ -148,8 +147,8 @@ unsafe fn run_task<V: Lanes, E: Activation>(
     let slots = scratch.elements().as_mut_ptr();
     let streams = !add && streams(out);
     let mut waiting: Option<Waiting<E>> = None;
-    // SAFETY: by this function's contract. All strips and blocks are within the operands, and there is a
-    // slot for each sum.
+    // SAFETY: by this function's contract. All strips and blocks are within the operands, and there
+    // is a slot for each sum.
     unsafe {
         let mut tiles = Tiles::new(level);
         for k in 0..task.parts {
@@ -201,7 +200,7 @@ unsafe fn run_task<V: Lanes, E: Activation>(
 }
 
 impl<E> Place<E> {
-    /// Fetches the cache lines. The CPU does not foresee the next row.
+    /// Prefetches the rows, which the hardware prefetcher would miss.
     #[inline(always)]
     fn prefetch(&self) {
         Prefetcher::new(self.to, [self.rows, self.columns], self.stride, 1).finish();
@@ -270,5 +269,5 @@ const MAX_WORDS: usize = 1 << 21;
 const MAX_SUMS: usize = 1 << 10;
 /// Larger outputs bypass the caches.
 const STREAM_BYTES: usize = 8 << 20;
-/// So all threads end at about the same time.
+/// For load balance.
 const TASKS_PER_THREAD: usize = 4;

@@ -1,5 +1,5 @@
-//! Matmuls with the instruction `tdpbf16ps` of AMX, which computes the sums of
-//! docs/ARITHMETIC.md, 16.2. CPUs with `vdpbf16ps` emulate it (`tiles`). On all others, `fma_chains` computes the same bits.
+//! Matmuls with AMX's `tdpbf16ps` (docs/ARITHMETIC.md, 16.2). CPUs with `vdpbf16ps` emulate it
+//! (`tiles`); all others use `fma_chains`. Results are bitwise identical.
 //!
 //! [`gemm`] multiplies matrices; [`chains`] multiplies the small blocks of attention.
 

@@ -1,8 +1,8 @@
 //! Packs operands into AMX tiles.
 //!
-//! A packed operand has strips of 32 rows (of the left operand) or columns (of the right one). A strip has
-//! two tiles for each 32 elements of k, one after the other. Missing elements are zero. The words of a
-//! tile are pairs of k: `(row, pair)` for the left operand, and `(pair, column)` for the right one.
+//! A packed operand consists of zero-padded strips of 32 rows (left operand) or columns (right). A
+//! strip has two consecutive tiles per 32 elements of k. Tile words are pairs of k, indexed
+//! `(row, pair)` on the left and `(pair, column)` on the right.
 
 use std::ops::Range;
 
@@ -31,7 +31,6 @@ pub(super) struct Packed<'a> {
     words: &'a [u32],
     /// Blocks of 32 elements of k.
     pub blocks: usize,
-    /// Number of strips.
     pub strips: usize,
 }
 
@@ -43,7 +42,6 @@ pub(super) struct Source<'a> {
     /// Rows or columns.
     pub lines: usize,
     pub k: usize,
-    /// The first strip.
     pub first: usize,
 }
 
@@ -86,8 +84,8 @@ pub(super) fn blocks(k: usize) -> usize {
     k.div_ceil(BLOCK).max(1)
 }
 
-/// Some strips of an operand, as they are in memory. Each *square* of 32 by 32 elements becomes two tiles. A *piece* is some
-/// squares side by side.
+/// Some strips of an operand, as they are in memory. Each *square* of 32 by 32 elements becomes two
+/// tiles. A *piece* is some squares side by side.
 struct StoredFactor<'a> {
     data: &'a [bf16],
     /// Rows and columns.
@@ -118,7 +116,8 @@ impl<'a> StoredFactor<'a> {
         self.squares[0] * self.squares[1].div_ceil(PIECE_SQUARES)
     }
 
-    /// The row and the columns of the squares of a piece. Pieces are numbered in the order of memory.
+    /// The row and the columns of the squares of a piece. Pieces are numbered in the order of
+    /// memory.
     fn piece(&self, piece: usize) -> (usize, Range<usize>) {
         let across = self.squares[1].div_ceil(PIECE_SQUARES);
         let first = piece % across * PIECE_SQUARES;
@@ -131,7 +130,7 @@ impl<'a> StoredFactor<'a> {
         self.data.as_ptr().wrapping_add((row * self.stride + column) * SIDE)
     }
 
-    /// Copies the elements of a square that exist, and makes the others zero.
+    /// Copies a partial square and zero-pads it.
     fn copy_square(&self, row: usize, column: usize, to: &mut [bf16]) {
         to.fill(bf16::ZERO);
         let columns = self.shape[1].saturating_sub(column * SIDE).min(SIDE);
@@ -142,7 +141,7 @@ impl<'a> StoredFactor<'a> {
     }
 }
 
-/// Packs some pieces. Meanwhile the next one is prefetched along its rows: the CPU does not foresee 32 rows at once.
+/// Packs some pieces while prefetching the next: the hardware cannot track 32 rows at once.
 ///
 /// # Safety
 /// `V`'s instruction set is available. No other task has these pieces.
@@ -172,7 +171,8 @@ unsafe fn pack<V: Lanes>(
             };
             let at =
                 if k_is_adjacent { row * squares[1] + column } else { column * squares[0] + row };
-            // SAFETY: a whole square, which `StoredFactor::new` has checked, and its two tiles; the rest is this function's contract.
+            // SAFETY: a whole square, which `StoredFactor::new` has checked, and its two tiles; the
+            // rest is this function's contract.
             unsafe {
                 let tiles = to.row(at, 0, STRIP_WORDS);
                 let (to, pairs) = (tiles.as_mut_ptr(), pairs.as_mut_ptr());
@@ -191,7 +191,8 @@ unsafe fn pack<V: Lanes>(
     }
 }
 
-/// Copies two tiles whose rows are `stride` apart. (Vectors of f32 keep all bits when they are only moved.)
+/// Copies two tiles whose rows are `stride` apart. (Vectors of f32 keep all bits when they are only
+/// moved.)
 ///
 /// # Safety
 /// `V`'s instruction set is available. 32 rows of 16 words can be read, and two tiles written.
@@ -253,5 +254,5 @@ const BLOCK: usize = 32;
 const TILE_ROWS: usize = 16;
 /// With the next one, a piece takes a small part of the L2 cache.
 const PIECE_SQUARES: usize = 32;
-/// So all threads end at about the same time.
+/// For load balance.
 const TASKS_PER_THREAD: usize = 4;

@@ -1,7 +1,7 @@
-//! The tile registers of AMX. Stable Rust has no intrinsics for them, but `asm!` knows them.
+//! The AMX tile registers, through `asm!`: stable Rust has no intrinsics for them.
 //!
-//! Compilers use no tiles, and Linux keeps them for each thread. So they keep their values between one
-//! `asm!` and the next one, while a [`TileRegisters`] lives.
+//! The compiler never uses tiles and Linux saves them per thread, so their values persist between
+//! `asm!` blocks while a [`TileRegisters`] is alive.
 
 use std::arch::asm;
 use std::marker::PhantomData;
@@ -12,8 +12,8 @@ pub(super) struct TileRegisters(PhantomData<*const ()>);
 /// Two tiles of an operand: rows (or columns) 0 to 15, and 16 to 31.
 #[derive(Clone, Copy)]
 pub(super) struct TilePair {
-    /// The first tile: 16 rows of 64 bytes. For a left operand a row has 32 elements of k. For a right
-    /// operand it has two elements of k of each of 16 columns.
+    /// The first tile: 16 rows of 64 bytes. For a left operand a row has 32 elements of k. For a
+    /// right operand it has two elements of k of each of 16 columns.
     pub first: *const u32,
     /// The second tile.
     pub second: *const u32,
@@ -70,7 +70,7 @@ impl TileRegisters {
 
     /// Adds 32 products to each sum.
     ///
-    /// The left operand passes by the first cache, so that it does not evict the right one.
+    /// The left operand bypasses L1, so that it does not evict the right one.
     ///
     /// # Safety
     /// The tiles of both operands can be read.

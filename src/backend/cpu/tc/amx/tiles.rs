@@ -1,7 +1,8 @@
-//! The sums of 32 by 32 outputs: in the tile registers of AMX, or in memory where `vdpbf16ps` computes the same bits.
+//! 32 by 32 accumulators: AMX tile registers, or a bitwise identical emulation with `vdpbf16ps`.
 //!
-//! `vdpbf16ps` continues a chain by the upper half of a word, then by the lower half. So it computes both chains of a sum of AMX
-//! if each word has two successive elements of one chain ([`reorder`]). That takes half the instructions of `fma_chains`.
+//! `vdpbf16ps` accumulates the upper half of a word, then the lower. It can thus compute both
+//! chains of an AMX sum if each word holds two successive elements of one chain ([`reorder`]), in
+//! half the instructions of `fma_chains`.
 
 use std::arch::x86_64::*;
 use std::mem::transmute;
@@ -106,9 +107,10 @@ impl Tiles {
     }
 }
 
-/// Prepares packed words for the [`Tiles`] of `level`. Successive pairs of k are `distance` words apart: 1, or a multiple of 16.
+/// Prepares packed words for the [`Tiles`] of `level`. Successive pairs of k are `distance` words
+/// apart: 1, or a multiple of 16.
 ///
-/// If they are emulated, the elements `(0, 1), (2, 3)` become `(2, 0), (3, 1)`, each with the lower half first.
+/// Under emulation, `(0, 1), (2, 3)` become `(2, 0), (3, 1)`, lower half first.
 #[inline(always)]
 pub(super) fn reorder(level: SimdLevel, words: &mut [u32], distance: usize) {
     #[target_feature(enable = "avx512f,avx512bw")]
@@ -147,7 +149,7 @@ pub(super) fn reorder(level: SimdLevel, words: &mut [u32], distance: usize) {
     }
 }
 
-/// What `tdpbf16ps` does to the four tiles of `sums`, with operands that are reordered.
+/// Emulates `tdpbf16ps` on the four tiles of `sums`, with reordered operands.
 ///
 /// # Safety
 /// Within `flush::with_ftz`; the tiles of both operands can be read.
@@ -181,8 +183,8 @@ unsafe fn emulate(sums: &mut [[Avx512; 2]; SIDE], left: TilePair, right: TilePai
     }
 }
 
-/// Multiplies tiles of `numbers` again and again, which stay in the L1 cache. Returns the FLOPs: this is how fast the
-/// [`Tiles`] of `level` can be.
+/// Repeatedly multiplies L1-resident tiles of `numbers` to measure the peak speed of [`Tiles`] at
+/// `level`. Returns the FLOPs.
 pub(in crate::backend::cpu::tc) fn burst(level: SimdLevel, numbers: &[f32]) -> usize {
     assert!(numbers.len() >= 4 * TILE_WORDS, "four tiles");
     let pair = |first: usize| {

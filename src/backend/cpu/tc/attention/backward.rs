@@ -1,8 +1,8 @@
 //! Backward: probabilities recomputed from `lse`, block by block of queries.
 //!
-//! For a key the chains of `dk` and `dv` run over the heads of its group, in each over tiles of
-//! queries from the last one down; for a query `dq` adds up the chains of tiles of keys from the
-//! first one on. So heads are the outer loop, tiles of keys the next, tiles of queries the inner.
+//! A key's `dk` and `dv` chains run over the heads of its group and, within each, over query tiles
+//! in descending order. A query's `dq` sums the chains of key tiles in ascending order. Hence the
+//! loop nest: heads, key tiles, query tiles.
 
 use half::bf16;
 
@@ -22,7 +22,6 @@ use crate::backend::cpu::tc::pack::{Head, LeftMut};
 use crate::ops::TensorCore;
 use crate::ops::attention::{Extents, KEY_TILE, QUERY_TILE};
 
-/// What all groups share.
 pub(super) struct AttentionParams<'a> {
     pub core: TensorCore,
     pub extents: Extents,
@@ -102,7 +101,7 @@ struct Queries<'a> {
     delta: &'a mut [f32],
 }
 
-/// Where a head's gradients add up. `W` is D rounded up to panels.
+/// A head's gradient accumulators. `W` is D rounded up to panels.
 struct Gradients<'a> {
     /// Blocks of `(D, 2·LEN)`.
     dq: &'a mut [f32],
@@ -126,7 +125,7 @@ struct Tile<'a> {
     dq: &'a mut [f32],
 }
 
-/// Positions, and numbers that go with them.
+/// The position of a tile, and its scale factors.
 #[derive(Clone, Copy)]
 struct TilePosition {
     /// Of lane 0's query.
@@ -135,7 +134,7 @@ struct TilePosition {
     key: usize,
     /// Queries of the sequence.
     queries: usize,
-    /// From scores to exponents of two.
+    /// Converts scores to base-2 exponents.
     c: f32,
 }
 
@@ -335,7 +334,7 @@ unsafe fn deltas<V: Lanes>(dout: Head<'_>, out: Head<'_>, delta: &mut [f32]) {
         unsafe {
             let mut sum: RowSum<V> = RowSum::zero();
             for first in (0..d).step_by(RowSum::<V>::PARTIALS) {
-                // With a constant number of turns, the partial sums stay in registers.
+                // A constant trip count keeps the partial sums in registers.
                 for i in 0..RowSum::<V>::REGISTERS {
                     let at = first + i * V::LEN;
                     if at < d {
@@ -351,8 +350,8 @@ unsafe fn deltas<V: Lanes>(dout: Head<'_>, out: Head<'_>, delta: &mut [f32]) {
     }
 }
 
-/// From products to `p` and `ds`, rounded and encoded; masked pairs become zeros. Returns the
-/// largest field of `ds`.
+/// Converts the GEMM outputs to `p` and `ds`, rounded and encoded; masked pairs become zeros.
+/// Returns the largest field of `ds`.
 ///
 /// # Safety
 /// `V`'s instruction set is available; the tile is `(128, Q)`, `lse` and `delta` have Q elements, a
@@ -373,7 +372,7 @@ unsafe fn softmax_backward<V: TensorCoreLanes>(
             let delta = V::load(delta.as_ptr().add(lane));
             let numbers = V::load(LANE.as_ptr().add(lane));
             let (zero, c) = (V::splat(0.0), V::splat(place.c));
-            // Queries that are not there are masked, too.
+            // Padding queries are masked too.
             let there = V::splat(place.queries as f32 - place.query as f32);
             for j in 0..KEY_TILE {
                 let at = j * width + lane;

@@ -16,7 +16,6 @@ use crate::backend::cpu::tc::pack::{Head, LeftMut};
 use crate::ops::TensorCore;
 use crate::ops::attention::{Extents, KEY_TILE, TILE_PARTIALS};
 
-/// What all groups share.
 pub(super) struct AttentionParams {
     pub core: TensorCore,
     pub extents: Extents,
@@ -25,7 +24,7 @@ pub(super) struct AttentionParams {
     pub level: SimdLevel,
 }
 
-/// Running values of a block's queries, of which the first `2·LEN` lanes are in use.
+/// Online softmax state of a block's queries. The first `2·LEN` lanes are used.
 struct Softmax {
     max: [f32; 32],
     /// Largest score times c.
@@ -34,14 +33,14 @@ struct Softmax {
     sums: [[f32; 32]; TILE_PARTIALS],
 }
 
-/// Where the queries of a block stand, and which keys they see.
+/// The position of a query block relative to a key tile.
 #[derive(Clone, Copy)]
 struct TilePosition {
     /// Position of lane 0.
     first: usize,
     /// The tile's first key.
     tile: usize,
-    /// From scores to exponents of two.
+    /// Converts scores to base-2 exponents.
     c: f32,
 }
 
@@ -123,7 +122,8 @@ impl AttentionParams {
                     let load = tile > 0;
                     Chains { core: self.core, left, right, k: KEY_TILE, load }.run(level, o, width);
                 }
-                // SAFETY: each head's columns of a row, and each (head, query) of lse, belong to one group.
+                // SAFETY: each head's columns of a row, and each (head, query) of lse, belong to
+                // one group.
                 let (out, lse) = unsafe {
                     let first = [sequence * e.seq_len + row, head * d];
                     (
@@ -165,7 +165,8 @@ impl Softmax {
     }
 }
 
-/// Writes `lse` of the first lanes, and returns the inverses of their sums. Outside `at_level!`, each FMA would be a call.
+/// Writes `lse` of the first lanes, and returns the inverses of their sums. Outside `at_level!`,
+/// each FMA would be a call.
 ///
 /// # Safety
 /// Always safe: it uses no vectors.
@@ -181,7 +182,7 @@ unsafe fn lse_and_inverses<V: TensorCoreLanes>(softmax: &Softmax, lse: &mut [f32
     inverses
 }
 
-/// Turns scores `(128, 2·LEN)` into rounded probabilities in place, updates the running values and
+/// Turns scores `(128, 2·LEN)` into rounded probabilities in place, updates the softmax state and
 /// scales `o`; encodes the probabilities and returns the largest field.
 ///
 /// # Safety

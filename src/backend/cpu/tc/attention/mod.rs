@@ -1,8 +1,8 @@
 //! Attention as tensor cores compute it (docs/ARITHMETIC.md, 16.7).
 //!
-//! A block of `2·LEN` queries lies in lanes, so that maxima, exponentials and sums run down the keys
-//! without leaving a lane, and probabilities are a panel of the next product as they stand. Heads
-//! are packed once, in the orders that their products read them.
+//! A block of `2·LEN` queries occupies the lanes, so maxima, exponentials and sums run down the
+//! keys within a lane, and the probabilities already form a panel of the next matmul. Heads are
+//! packed once, in the layouts that their matmuls read.
 
 mod backward;
 mod forward;
@@ -94,7 +94,7 @@ pub fn decode(cpu: &Cpu, core: TensorCore, args: Decode<'_>) -> Result<(), OpErr
     Ok(())
 }
 
-/// The number of each lane.
+/// Lane indices.
 const LANE: [f32; 32] = {
     let mut lanes = [0.0; 32];
     let mut i = 0;

@@ -1,4 +1,4 @@
-//! Writes the sums of a head to its columns, rounded to bf16. NaN has one value.
+//! Writes a head's sums to its columns, rounded to bf16, with canonical NaNs.
 
 use half::bf16;
 
@@ -78,7 +78,8 @@ unsafe fn write_transposed<V: Lanes>(to: HeadRows<'_>, sums: &[f32], factors: &[
     for first in (0..rows).step_by(V::LEN) {
         for column in (0..d).step_by(V::LEN) {
             let count = V::LEN.min(d - column);
-            // SAFETY: the assertion, and `square` holds a square of the widest vector; the rest is this function's contract.
+            // SAFETY: the assertion, and `square` holds a square of the widest vector; the rest is
+            // this function's contract.
             unsafe {
                 let from = sums.as_ptr().add(column * width + first);
                 V::transpose(from, width, (count, V::LEN), square.as_mut_ptr(), V::LEN);
