@@ -94,7 +94,7 @@ pub enum Domain {
     /// The key with which somebody pays for answers.
     CustomerKey,
     /// An answer of a model, for the signature of who has served it.
-    Answer,
+    Completion,
 }
 
 impl Domain {
@@ -141,7 +141,7 @@ impl Domain {
             Self::MapBranch => "neuroshard 2026 v1 map branch",
             Self::Model => "neuroshard 2026 v1 model",
             Self::CustomerKey => "neuroshard 2026 v1 customer key",
-            Self::Answer => "neuroshard 2026 v1 answer",
+            Self::Completion => "neuroshard 2026 v1 answer",
         }
     }
 }

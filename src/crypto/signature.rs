@@ -169,7 +169,7 @@ mod tests {
 
     /// Members that disagree about a signature would disagree about a block.
     #[test]
-    fn signatures_on_which_implementations_differ_have_one_answer() {
+    fn edge_case_signatures_have_one_verdict() {
         let cases = include_str!("../../tests/inputs/ed25519-cases.txt").lines();
         let cases: Vec<Vec<_>> = cases
             .filter(|line| !line.starts_with('#'))
@@ -177,11 +177,11 @@ mod tests {
             .collect();
         assert_eq!(cases.len(), 12);
         for case in cases {
-            let [answer, message, signer, signature] = case[..] else { panic!("{case:?}") };
+            let [response, message, signer, signature] = case[..] else { panic!("{case:?}") };
             let message: Hash = message.parse().unwrap();
             let (signer, signature) = (signer.parse().unwrap(), signature.parse().unwrap());
             let signed = PeerSignature::from_parts(signer, signature);
-            assert_eq!(signed.covers(message.as_bytes()), answer == "valid", "{message}");
+            assert_eq!(signed.covers(message.as_bytes()), response == "valid", "{message}");
         }
     }
 

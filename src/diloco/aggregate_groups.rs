@@ -19,12 +19,13 @@ use crate::{aggregate, codec};
 pub fn aggregate_groups(
     aggregator: &mut Aggregator,
     about: &UpdateId,
-    (codec, layout): (&dyn Codec, &Layout),
+    codec: &dyn Codec,
+    layout: &Layout,
     received: &[Received],
     groups: &[BTreeSet<PeerId>],
 ) -> Result<AggregatedRound, Error> {
     if groups.len() < 2 {
-        return aggregate_round(aggregator, about, (codec, layout), received);
+        return aggregate_round(aggregator, about, codec, layout, received);
     }
     let (mut aggregates, mut parts, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
     let mut first_failure = None;
@@ -32,7 +33,7 @@ pub fn aggregate_groups(
         let updates = received.iter().filter(|update| group.contains(&update.peer));
         let updates: Vec<Received> = updates.cloned().collect();
         let mut rule = aggregator.clone();
-        let part = match aggregate_round(&mut rule, about, (codec, layout), &updates) {
+        let part = match aggregate_round(&mut rule, about, codec, layout, &updates) {
             Ok(part) => part,
             Err(Error::Aggregate { source, .. }) => {
                 first_failure.get_or_insert(source);
@@ -49,7 +50,7 @@ pub fn aggregate_groups(
         aggregates.push(Received { peer, weight, bytes: bytes.into() });
         parts.push((peer, part.outcome));
     }
-    let whole = aggregate_round(aggregator, about, (codec, layout), &aggregates);
+    let whole = aggregate_round(aggregator, about, codec, layout, &aggregates);
     let whole = whole.map_err(|error| match (error, first_failure) {
         // The reason why the first group failed is more useful than "no updates".
         (Error::Aggregate { round, source: aggregate::Error::NoUpdates, .. }, Some(source)) => {

@@ -33,7 +33,8 @@ pub enum Rejection {
 pub fn aggregate_round(
     aggregator: &mut Aggregator,
     about: &UpdateId,
-    (codec, layout): (&dyn Codec, &Layout),
+    codec: &dyn Codec,
+    layout: &Layout,
     received: &[Received],
 ) -> Result<AggregatedRound, Error> {
     let mut received: Vec<_> = received.iter().collect();

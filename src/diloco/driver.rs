@@ -236,16 +236,20 @@ fn apply(
         }
     };
     let codec = cluster.codec().clone();
-    let with = (codec.as_ref(), &cluster.fragment(fragment).layout);
-    let aggregated = match aggregate_round(&mut host.rules()[fragment], &id, with, &received) {
-        Ok(aggregated) => aggregated,
-        // All clusters received the same updates, so all of them skip.
-        Err(Error::Aggregate { rejected, source, .. }) => {
-            let why = format!("{source} ({rejected} updates were rejected)");
-            return Ok(AdvanceOutcome::Skipped { record: cluster.skip_outer_step(fragment)?, why });
-        }
-        Err(error) => return Err(error),
-    };
+    let (codec, layout) = (codec.as_ref(), &cluster.fragment(fragment).layout);
+    let aggregated =
+        match aggregate_round(&mut host.rules()[fragment], &id, codec, layout, &received) {
+            Ok(aggregated) => aggregated,
+            // All clusters received the same updates, so all of them skip.
+            Err(Error::Aggregate { rejected, source, .. }) => {
+                let why = format!("{source} ({rejected} updates were rejected)");
+                return Ok(AdvanceOutcome::Skipped {
+                    record: cluster.skip_outer_step(fragment)?,
+                    why,
+                });
+            }
+            Err(error) => return Err(error),
+        };
     let me = cluster.peer();
     if !aggregated.outcome.peers.iter().any(|share| share.peer == me) {
         cluster.take_back(fragment)?;

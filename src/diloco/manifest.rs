@@ -100,7 +100,7 @@ impl Manifest {
         checkpoint::seal(&text)
     }
 
-    /// Reads and checks the file in `dir`.
+    /// Reads and checks the file in `folder`.
     pub fn read(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(MANIFEST);
         let damaged = |what: String| Error::Damaged { path: path.clone(), what };

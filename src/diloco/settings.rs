@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn every_complaint_comes_at_once() {
+    fn all_errors_are_reported_at_once() {
         let wrong = settings(
             |c| {
                 (c.inner_steps, c.lr, c.momentum) = (0, Some(f64::NAN), Some(1.0));

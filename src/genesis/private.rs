@@ -115,8 +115,8 @@ mod tests {
         for (words, change) in changes {
             let mut wrong = private();
             change(&mut wrong);
-            let complaints = wrong.validate().unwrap_err().to_string();
-            assert!(complaints.contains(words), "no {words} in {complaints}");
+            let errors = wrong.validate().unwrap_err().to_string();
+            assert!(errors.contains(words), "no {words} in {errors}");
         }
     }
 }

@@ -152,14 +152,14 @@ mod tests {
         genesis.economy.round_pay = Amount(ATOMS_PER_NEURO / 100);
         assert_eq!(genesis.validate(), Ok(()));
         genesis.economy.round_pay.0 += 1;
-        let complaints = genesis.validate().unwrap_err().to_string();
-        assert!(complaints.contains("a round pays 0.01 at most"), "{complaints}");
+        let errors = genesis.validate().unwrap_err().to_string();
+        assert!(errors.contains("a round pays 0.01 at most"), "{errors}");
         genesis.members.iter_mut().for_each(|member| member.stake = 2);
         assert_eq!(genesis.validate(), Ok(()));
     }
 
     #[test]
-    fn every_complaint_comes_at_once() {
+    fn all_errors_are_reported_at_once() {
         assert_eq!(genesis().validate(), Ok(()));
         let mut wrong = genesis();
         wrong.members[0].key = NO_KEY;
@@ -167,7 +167,7 @@ mod tests {
         wrong.federation.name = String::new();
         wrong.outer.inner_steps = 0;
         wrong.federation.max_members = 257;
-        let complaints = wrong.validate().unwrap_err().to_string();
+        let errors = wrong.validate().unwrap_err().to_string();
         for words in [
             "members.key: m1",
             "\"example.org\" of m2",
@@ -175,13 +175,13 @@ mod tests {
             "inner_steps",
             "max_members: 257",
         ] {
-            assert!(complaints.contains(words), "no {words} in\n{complaints}");
+            assert!(errors.contains(words), "no {words} in\n{errors}");
         }
     }
 
     #[test]
     fn rules_that_cannot_outvote_anybody_are_refused() {
-        let complaints = |stakes: &[u64], aggregate: &aggregate::Config| {
+        let errors = |stakes: &[u64], aggregate: &aggregate::Config| {
             let member = |(stake, index): (&u64, u64)| GenesisMember {
                 name: format!("m{index}"),
                 key: PeerId::from_index(index),
@@ -207,7 +207,7 @@ mod tests {
             (&[1 << 30, 1 << 29, (1 << 29) + 1, 1 << 29], faulty(None)),
             (&[1; 5], krum.clone()),
         ] {
-            assert_eq!(complaints(stakes, &aggregate), "", "{stakes:?} {aggregate:?}");
+            assert_eq!(errors(stakes, &aggregate), "", "{stakes:?} {aggregate:?}");
         }
         for (stakes, aggregate, words) in [
             (&[2, 1][..], faulty(None), "members.stake: m1 has 66% of the stake"),
@@ -217,7 +217,7 @@ mod tests {
             (&[40, 20, 20, 20], faulty(Some(2)), "leave aggregate.faulty out"),
             (&[1; 4], krum, "use geometric_median"),
         ] {
-            let found = complaints(stakes, &aggregate);
+            let found = errors(stakes, &aggregate);
             assert!(found.contains(words), "no {words} in {found}");
         }
     }

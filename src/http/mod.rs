@@ -45,7 +45,7 @@ pub fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
 }
 
 /// Answers requests until the runtime ends. If a client goes away, its answer is dropped.
-pub async fn serve<A, F, B>(listener: TcpListener, limits: Limits, answer: A) -> io::Result<()>
+pub async fn serve<A, F, B>(listener: TcpListener, limits: Limits, handler: A) -> io::Result<()>
 where
     A: Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
     F: Future<Output = Response<B>> + Send + 'static,
@@ -56,15 +56,15 @@ where
     while let Ok(slot) = slots.clone().acquire_owned().await {
         match listener.accept().await {
             Ok((stream, client)) => {
-                let answer = answer.clone();
+                let handler = handler.clone();
                 tokio::spawn(async move {
                     // Parts of an answer are sent at once.
                     _ = stream.set_nodelay(true);
-                    let answer = |mut request: Request<Incoming>| {
+                    let handler = |mut request: Request<Incoming>| {
                         request.extensions_mut().insert(ClientAddress(client));
-                        answer(request)
+                        handler(request)
                     };
-                    serve_stream(stream, limits.duration, answer).await;
+                    serve_stream(stream, limits.duration, handler).await;
                     drop(slot);
                 });
             }
@@ -79,7 +79,7 @@ where
 }
 
 /// Answers the one request of a connection, within `duration`.
-pub async fn serve_stream<S, A, F, B>(stream: S, duration: Duration, answer: A)
+pub async fn serve_stream<S, A, F, B>(stream: S, duration: Duration, handler: A)
 where
     S: AsyncRead + AsyncWrite + Unpin,
     A: Fn(Request<Incoming>) -> F,
@@ -87,8 +87,8 @@ where
     B: Body<Data = Bytes, Error: Into<BoxError>> + 'static,
 {
     let service = service_fn(|request| {
-        let answer = answer(request);
-        async move { Ok::<_, Infallible>(answer.await) }
+        let response = handler(request);
+        async move { Ok::<_, Infallible>(response.await) }
     });
     let connection = http1::Builder::new()
         .keep_alive(false)

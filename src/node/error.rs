@@ -101,7 +101,7 @@ pub enum Error {
         "the node has not responded for {seconds} s; without a quorum no block is committed, and \
          `node status` shows who is missing. The transaction may still be committed later"
     )]
-    NoAnswer {
+    NoResponse {
         /// How long the command has waited.
         seconds: u64,
     },

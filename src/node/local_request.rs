@@ -35,7 +35,7 @@ pub(super) enum LocalRequest {
 
 /// What became of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(super) enum SubmitAnswer {
+pub(super) enum SubmitResponse {
     /// It is in the block with this height.
     Done(u64),
     /// Another one of the same key was in its block. It can be signed again for a later one.
@@ -44,7 +44,7 @@ pub(super) enum SubmitAnswer {
     Refused(String),
 }
 
-impl SubmitAnswer {
+impl SubmitResponse {
     pub fn from_refusal(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Transaction { reason: RefusalReason::TooLate { .. }, .. } => Self::Busy,
@@ -54,7 +54,7 @@ impl SubmitAnswer {
     }
 }
 
-/// The ledger as the node in `dir` has it.
+/// The ledger as the node in `folder` has it.
 pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
     match open_store(dir)? {
         Some(store) => {
@@ -68,8 +68,8 @@ pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
             Ok(store.restore(base)?.ledger)
         }
         None => {
-            let answer = ask(dir, &LocalRequest::Ledger)?;
-            let bytes = files::read(answer.path())?.unwrap_or_default();
+            let response = ask(dir, &LocalRequest::Ledger)?;
+            let bytes = files::read(response.path())?.unwrap_or_default();
             let (root, snapshot): (Hash, Vec<u8>) =
                 borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })?;
             Ok(Ledger::from_snapshot(&snapshot, root)?)
@@ -77,13 +77,13 @@ pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
     }
 }
 
-/// The ledger before the last block of the node in `dir`, which runs; that block; and who has decided it.
+/// The ledger before the last block of the node in `folder`, which runs; that block; and who has decided it.
 pub fn read_decided_ledger(dir: &Path) -> Result<(Ledger, Block, Vec<u8>), Error> {
     if open_store(dir)?.is_some() {
         return Err(Error::NotRunning);
     }
-    let answer = ask(dir, &LocalRequest::DecidedLedger)?;
-    let bytes = files::read(answer.path())?.unwrap_or_default();
+    let response = ask(dir, &LocalRequest::DecidedLedger)?;
+    let bytes = files::read(response.path())?.unwrap_or_default();
     let decided: Option<CertifiedLedger> =
         borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })?;
     let CertifiedLedger { snapshot, block, certificate } = decided.ok_or(Error::NoBlock)?;
@@ -99,22 +99,22 @@ pub fn read_received_transfers(
     match open_store(dir)? {
         Some(store) => ReceivedTransfers::find(&store.chain(), &to, after),
         None => {
-            let answer = ask(dir, &LocalRequest::Received(to, after))?;
-            let bytes = files::read(answer.path())?.unwrap_or_default();
+            let response = ask(dir, &LocalRequest::Received(to, after))?;
+            let bytes = files::read(response.path())?.unwrap_or_default();
             borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })
         }
     }
 }
 
-/// Writes all blocks that the node in `dir` has into the file `out`. `genesis`: the text of its genesis file.
+/// Writes all blocks that the node in `folder` has into the file `out`. `genesis`: the text of its genesis file.
 pub fn export_chain(dir: &Path, genesis: &str, out: &Path) -> Result<(), Error> {
     match open_store(dir)? {
         Some(store) => write_chain(&store.chain(), genesis, out),
         None => {
-            let answer = ask(dir, &LocalRequest::Chain)?;
+            let response = ask(dir, &LocalRequest::Chain)?;
             // Perhaps `out` is on another disk.
             let mut draft = files::create_draft(out)?;
-            let copied = fs::File::open(answer.path())
+            let copied = fs::File::open(response.path())
                 .and_then(|mut chain| std::io::copy(&mut chain, &mut draft));
             copied.map_err(files::Error::new("write", out))?;
             Ok(files::publish_file(&draft, &files::draft_path(out), out)?)
@@ -128,14 +128,14 @@ pub fn submit_transaction(dir: &Path, transaction: &Transaction) -> Result<Optio
     if open_store(dir)?.is_some() {
         return Err(Error::NotRunning);
     }
-    let answer = ask(dir, &LocalRequest::Submit(Box::new(transaction.clone())))?;
-    let bytes = files::read(answer.path())?.unwrap_or_default();
-    let answer: SubmitAnswer =
+    let response = ask(dir, &LocalRequest::Submit(Box::new(transaction.clone())))?;
+    let bytes = files::read(response.path())?.unwrap_or_default();
+    let response: SubmitResponse =
         borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })?;
-    match answer {
-        SubmitAnswer::Done(height) => Ok(Some(height)),
-        SubmitAnswer::Busy => Ok(None),
-        SubmitAnswer::Refused(reason) => Err(Error::Refused { reason }),
+    match response {
+        SubmitResponse::Done(height) => Ok(Some(height)),
+        SubmitResponse::Busy => Ok(None),
+        SubmitResponse::Refused(reason) => Err(Error::Refused { reason }),
     }
 }
 
@@ -157,41 +157,41 @@ pub(super) fn request_dir(dir: &Path) -> PathBuf {
 }
 
 /// The file with the answer to the request in a file.
-pub(super) fn answer_path(request: &Path) -> PathBuf {
+pub(super) fn response_path(request: &Path) -> PathBuf {
     request.with_extension("answer")
 }
 
 /// A file that is removed when it has been read.
-struct AnswerFile(PathBuf);
+struct ResponseFile(PathBuf);
 
-impl AnswerFile {
+impl ResponseFile {
     fn path(&self) -> &Path {
         &self.0
     }
 }
 
-impl Drop for AnswerFile {
+impl Drop for ResponseFile {
     fn drop(&mut self) {
         _ = fs::remove_file(&self.0);
     }
 }
 
-fn ask(node_dir: &Path, request: &LocalRequest) -> Result<AnswerFile, Error> {
-    let dir = request_dir(node_dir);
+fn ask(dir: &Path, request: &LocalRequest) -> Result<ResponseFile, Error> {
+    let dir = request_dir(dir);
     files::create_dir(&dir, 0o700)?;
     let random = random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?;
     let path = dir.join(Hash(random).to_string());
     let bytes = borsh::to_vec(request).unwrap_or_default();
     files::replace_private(&path, &bytes)?;
-    let (answer, begun) = (AnswerFile(answer_path(&path)), Instant::now());
-    while !answer.path().exists() {
+    let (response, begun) = (ResponseFile(response_path(&path)), Instant::now());
+    while !response.path().exists() {
         if begun.elapsed() > LONGEST_WAIT {
             _ = fs::remove_file(&path);
-            return Err(Error::NoAnswer { seconds: LONGEST_WAIT.as_secs() });
+            return Err(Error::NoResponse { seconds: LONGEST_WAIT.as_secs() });
         }
         sleep(LOOK_INTERVAL);
     }
-    Ok(answer)
+    Ok(response)
 }
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);

@@ -156,7 +156,7 @@ impl Network {
     /// Whether a node with the key of this one is connected to a member. False if the member does not
     /// answer.
     pub async fn is_connected_to(&self, member: &PeerAddress) -> bool {
-        self.ask(member, &[], 1).await.is_ok_and(|answer| answer == [1])
+        self.ask(member, &[], 1).await.is_ok_and(|response| response == [1])
     }
 
     /// Where others reach this node, for its entry in the list of members.

@@ -32,7 +32,7 @@ pub struct IncomingRequest {
     /// The question, at most [`MAX_REQUEST_BYTES`].
     pub request: Vec<u8>,
     /// Takes the answer. If it is dropped, there is none.
-    pub answer: oneshot::Sender<Vec<u8>>,
+    pub response: oneshot::Sender<Vec<u8>>,
 }
 
 /// A question was not answered.
@@ -43,7 +43,7 @@ pub enum RequestError {
     Unreachable(String),
     /// The node closed the connection.
     #[error("no response: {0}")]
-    NoAnswer(String),
+    NoResponse(String),
     /// The answer is longer than the limit of the caller.
     #[error("its response exceeds {limit} bytes")]
     TooLong {
@@ -78,18 +78,18 @@ impl RequestHandler {
         peer.is_some_and(|peer| peer.is_connected())
     }
 
-    async fn answer(&self, from: PeerId, connection: &Connection) -> Option<()> {
+    async fn respond(&self, from: PeerId, connection: &Connection) -> Option<()> {
         let (mut send, mut receive) = connection.accept_bi().await.ok()?;
         let request = receive.read_to_end(MAX_REQUEST_BYTES).await.ok()?;
-        let answer = match request.is_empty() {
+        let response = match request.is_empty() {
             true => vec![u8::from(self.is_connected(from))],
             false => {
-                let (answer, answered) = oneshot::channel();
-                self.inbox.send(IncomingRequest { from, request, answer }).await.ok()?;
-                answered.await.ok()?
+                let (response, responded) = oneshot::channel();
+                self.inbox.send(IncomingRequest { from, request, response }).await.ok()?;
+                responded.await.ok()?
             }
         };
-        for part in answer.chunks(PART_BYTES) {
+        for part in response.chunks(PART_BYTES) {
             timeout(STALL_TIMEOUT, send.write_all(part)).await.ok()?.ok()?;
         }
         send.finish().ok()?;
@@ -108,9 +108,9 @@ impl ProtocolHandler for RequestHandler {
             CloseReason::BUSY.close(&connection);
             return Ok(());
         };
-        let longest = if is_member { LONGEST_ANSWER } else { LONGEST_ANSWER_TO_STRANGERS };
+        let longest = if is_member { MAX_RESPONSE_TIME } else { MAX_STRANGER_RESPONSE_TIME };
         // Without an answer the connection is closed, and the other side sees that.
-        _ = timeout(longest, self.answer(from, &connection)).await;
+        _ = timeout(longest, self.respond(from, &connection)).await;
         Ok(())
     }
 }
@@ -128,12 +128,12 @@ pub(super) async fn ask(
     let connection = timeout(CONNECT_TIMEOUT, endpoint.connect(address, protocol)).await;
     let connection = connection.map_err(|_| unreachable("no answer"))?;
     let connection = connection.map_err(|error| unreachable(&one_line(&error)))?;
-    let answer = receive_answer(&connection, request, limit).await;
+    let response = receive_response(&connection, request, limit).await;
     connection.close(VarInt::from_u32(0), b"answered");
-    answer
+    response
 }
 
-async fn receive_answer(
+async fn receive_response(
     connection: &Connection,
     request: &[u8],
     limit: usize,
@@ -141,20 +141,20 @@ async fn receive_answer(
     // The reason of the other side says more than a broken stream.
     let failed = |error: &dyn std::error::Error| {
         let reason = connection.close_reason();
-        RequestError::NoAnswer(reason.map_or_else(|| one_line(error), |reason| describe(&reason)))
+        RequestError::NoResponse(reason.map_or_else(|| one_line(error), |reason| describe(&reason)))
     };
     let (mut send, mut receive) = connection.open_bi().await.map_err(|e| failed(&e))?;
     send.write_all(request).await.map_err(|e| failed(&e))?;
     send.finish().map_err(|e| failed(&e))?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     loop {
-        let part = timeout(ANSWER_TIMEOUT, receive.read_chunk(PART_BYTES)).await;
+        let part = timeout(RESPONSE_TIMEOUT, receive.read_chunk(PART_BYTES)).await;
         match part.map_err(|e| failed(&e))?.map_err(|e| failed(&e))? {
-            None => return Ok(answer),
-            Some(part) if answer.len() + part.len() > limit => {
+            None => return Ok(response),
+            Some(part) if response.len() + part.len() > limit => {
                 return Err(RequestError::TooLong { limit });
             }
-            Some(part) => answer.extend_from_slice(&part),
+            Some(part) => response.extend_from_slice(&part),
         }
     }
 }
@@ -164,12 +164,12 @@ const MEMBERS_AT_ONCE: usize = 16;
 /// The same for nodes that are no members.
 const STRANGERS_AT_ONCE: usize = 4;
 /// A question and its answer take at most this time.
-const LONGEST_ANSWER: Duration = Duration::from_secs(300);
+const MAX_RESPONSE_TIME: Duration = Duration::from_secs(300);
 /// See [`LONGEST_ANSWER`].
-const LONGEST_ANSWER_TO_STRANGERS: Duration = Duration::from_secs(20);
+const MAX_STRANGER_RESPONSE_TIME: Duration = Duration::from_secs(20);
 /// A node that reads nothing for this time gets no more.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the next part of an answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Bytes that are sent or taken at once.
 const PART_BYTES: usize = 64 << 10;

@@ -46,13 +46,13 @@ impl CompletionReceipt {
 
     /// Signs all other fields.
     pub fn sign(&mut self, key: &SigningKey) {
-        self.signature = Some(PeerSignature::new(key, Domain::Answer, &self.signed()));
+        self.signature = Some(PeerSignature::new(key, Domain::Completion, &self.signed()));
     }
 
     /// The signer, or `Some(None)` if it is unsigned. `None` if the signature is invalid.
     pub fn signer(&self) -> Option<Option<PeerId>> {
         let Some(signature) = &self.signature else { return Some(None) };
-        let is_valid = signature.verify(Domain::Answer, &self.signed());
+        let is_valid = signature.verify(Domain::Completion, &self.signed());
         is_valid.then_some(Some(signature.signer))
     }
 

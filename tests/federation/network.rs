@@ -250,14 +250,14 @@ async fn a_blob_completes_though_one_holder_dies_and_one_freezes() {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Lie {
+enum Attack {
     FlippedBit,
     MoreBytes,
     FewerBytes,
 }
 
 /// Answers requests for ranges of `data` with a lie.
-async fn lie(endpoint: Endpoint, data: Arc<Vec<u8>>, lie: Lie) {
+async fn misbehave(endpoint: Endpoint, data: Arc<Vec<u8>>, attack: Attack) {
     while let Some(incoming) = endpoint.accept().await {
         let Ok(connection) = incoming.await else { continue };
         let data = data.clone();
@@ -269,14 +269,14 @@ async fn lie(endpoint: Endpoint, data: Arc<Vec<u8>>, lie: Lie) {
                     |at: usize| u64::from_le_bytes(request[at..at + 8].try_into().unwrap());
                 let Range { start, end } = number(40)..number(48);
                 let chunks = ChunkNum::full_chunks(start)..ChunkNum::chunks(end);
-                let mut answer = vec![0];
-                encode_ranges(&data[..], &tree, &ChunkRanges::from(chunks), &mut answer).unwrap();
-                match lie {
-                    Lie::FlippedBit => answer[500_000] ^= 1,
-                    Lie::MoreBytes => answer.push(0),
-                    Lie::FewerBytes => answer.truncate(500_000),
+                let mut response = vec![0];
+                encode_ranges(&data[..], &tree, &ChunkRanges::from(chunks), &mut response).unwrap();
+                match attack {
+                    Attack::FlippedBit => response[500_000] ^= 1,
+                    Attack::MoreBytes => response.push(0),
+                    Attack::FewerBytes => response.truncate(500_000),
                 }
-                _ = send.write_all(&answer).await;
+                _ = send.write_all(&response).await;
                 _ = send.finish();
             }
         });
@@ -289,11 +289,12 @@ async fn holders_that_send_wrong_bytes_are_named() {
     let (honest, node) = (Node::start(1).await, Node::start(2).await);
     let mut members = vec![honest.network.address(), node.network.address()];
     let mut holders = vec![honest.id];
-    for (number, kind) in [(3, Lie::FlippedBit), (4, Lie::MoreBytes), (5, Lie::FewerBytes)] {
+    for (number, kind) in [(3, Attack::FlippedBit), (4, Attack::MoreBytes), (5, Attack::FewerBytes)]
+    {
         let endpoint = raw_endpoint(number, &["blobs"]).await;
         members.push(address_of(&endpoint));
         holders.push(address_of(&endpoint).peer);
-        tokio::spawn(lie(endpoint, bytes.clone(), kind));
+        tokio::spawn(misbehave(endpoint, bytes.clone(), kind));
     }
     honest.network.set_members(&members);
     node.network.set_members(&members);

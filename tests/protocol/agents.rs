@@ -177,9 +177,9 @@ impl Game {
     /// counts too.
     fn profit(&self, member: usize) -> f64 {
         let id = self.f.id(member);
-        let money = self.f.ledger.member_funds(&id).map(|money| money.earned());
-        let money = money.unwrap_or_else(|| self.f.balance(member));
-        (money as f64 - (self.worked[member] * COST) as f64) / ROUND_PAY as f64
+        let funds = self.f.ledger.member_funds(&id).map(|funds| funds.earned());
+        let funds = funds.unwrap_or_else(|| self.f.balance(member));
+        (funds as f64 - (self.worked[member] * COST) as f64) / ROUND_PAY as f64
     }
 }
 

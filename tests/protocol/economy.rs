@@ -100,7 +100,7 @@ fn transfers_that_cannot_be_are_refused_and_cost_nothing() {
 
 /// L4: an account that was empty begins again, and old transfers do not.
 #[test]
-fn an_old_transfer_is_not_valid_again_when_the_account_has_money_again() {
+fn an_old_transfer_cannot_be_replayed_on_a_refilled_account() {
     let mut f = rich();
     f.block(vec![transfer(&f, 0, f.id(8), 1000)]);
     let old = transfer(&f, 8, f.id(1), 998);
@@ -153,7 +153,7 @@ fn who_leaves_takes_along_what_it_has_earned_and_nothing_else() {
 
 /// L29
 #[test]
-fn a_liar_loses_everything_and_those_who_found_it_get_a_little() {
+fn fraud_is_slashed_and_its_finders_are_rewarded() {
     let mut f = rich();
     let exchange = f.ledger.first_open();
     f.exchange(&ALL);
@@ -304,7 +304,7 @@ fn the_owner_replaces_a_stolen_key_and_nothing_is_lost() {
 
 /// L16, L25: the owner of an invited key may add money before its node says anything.
 #[test]
-fn an_invitation_that_lapses_loses_no_money() {
+fn an_expired_invitation_loses_no_funds() {
     let mut f = rich();
     let newcomer = f.id(8);
     f.block(vec![transfer(&f, 0, newcomer, 4000)]);

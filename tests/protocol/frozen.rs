@@ -65,8 +65,8 @@ fn decide(f: &Federation) -> (Vec<Vec<u8>>, Block, Vec<u8>) {
         match effects.pop_front().expect("they decide without a timeout") {
             (from, ReplicaEffect::Broadcast(message)) => {
                 for to in (0..4).filter(|to| *to != from) {
-                    let answers = replicas[to].receive(now, f.id(from), &message).unwrap();
-                    effects.extend(answers.into_iter().map(|effect| (to, effect)));
+                    let responses = replicas[to].receive(now, f.id(from), &message).unwrap();
+                    effects.extend(responses.into_iter().map(|effect| (to, effect)));
                 }
                 messages.push(message);
             }

@@ -67,7 +67,7 @@ fn payment(f: &Federation, (member, what, number): (usize, u8, u64), height: u64
 }
 
 /// L25: every atom is somewhere, and nobody has less than none.
-pub fn check_money(ledger: &Ledger) {
+pub fn check_supply(ledger: &Ledger) {
     let supply = ledger.supply();
     let sum = supply.liquid + supply.staked + supply.escrowed + supply.burnt;
     assert_eq!(supply.minted, sum, "{supply:?}");
@@ -79,7 +79,7 @@ pub fn check_money(ledger: &Ledger) {
 
 /// What must hold after every block.
 fn check_invariants(before: &Ledger, after: &Ledger) {
-    check_money(after);
+    check_supply(after);
     let rules = after.rules();
     let (open, pending) = (after.first_open(), after.first_pending());
     assert!(pending <= open && open <= pending + rules.open_exchanges);
@@ -115,7 +115,9 @@ proptest! {
 
     /// L2, L3, L17, L18
     #[test]
-    fn any_statements_leave_a_sound_ledger(blocks in proptest::collection::vec(actions(14), 1..25)) {
+    fn any_statements_leave_a_sound_ledger(
+        blocks in proptest::collection::vec(actions(14), 1..25),
+    ) {
         let mut f = Federation::new(&Rules { is_open: true, ..paying_rules(4) });
         let mut replica = f.ledger.clone();
         for actions in blocks {
@@ -160,40 +162,40 @@ proptest! {
     fn honest_members_always_settle(
         members in 1..8usize,
         seed in any::<u64>(),
-        lies in proptest::collection::vec(actions(6), 120),
+        attacks in proptest::collection::vec(actions(6), 120),
     ) {
-        let liars = (members - 1) / 3;
+        let attackers = (members - 1) / 3;
         let mut rules = rules(members);
         rules.invited_stake = None;
         rules.settle_blocks = 50;
         let mut f = Federation::new(&rules);
         let mut random = seed | 1;
-        for lies in lies {
+        for attacks in attacks {
             let mut pool = Vec::new();
-            for member in liars..members {
+            for member in attackers..members {
                 // Statements reach the proposer of this block, or a later one.
                 random ^= random << 13;
                 random ^= random >> 7;
                 random ^= random << 17;
                 if random % 3 > 0 {
-                    pool.extend(honest(&f, member, liars..members));
+                    pool.extend(honest(&f, member, attackers..members));
                 }
             }
-            let lies = lies.into_iter().filter(|(member, ..)| *member < liars);
-            pool.extend(lies.map(|lie| transaction(&f, lie)));
+            let attacks = attacks.into_iter().filter(|(member, ..)| *member < attackers);
+            pool.extend(attacks.map(|attack| transaction(&f, attack)));
             let (next, _) = f.ledger.apply(&f.ledger.next_block(&pool)).unwrap();
             check_invariants(&f.ledger, &next);
             for exchange in next.exchanges().values() {
                 let passed = matches!(exchange.phase, ExchangePhase::Passed { .. });
                 prop_assert!(!passed);
-                let known = exchange.is_open() || exchange.counted.len() >= members - liars;
+                let known = exchange.is_open() || exchange.counted.len() >= members - attackers;
                 prop_assert!(known, "an honest update is missing");
             }
             f.ledger = next;
         }
         prop_assert!(f.ledger.first_pending() >= 5, "only {}", f.ledger.first_pending());
         prop_assert_eq!(f.ledger.outer_state(), hash(f.ledger.first_pending()));
-        let mut honest = (liars..members).map(|member| &f.ledger.members()[&f.id(member)]);
+        let mut honest = (attackers..members).map(|member| &f.ledger.members()[&f.id(member)]);
         prop_assert!(honest.all(|member| member.is_validator()));
     }
 

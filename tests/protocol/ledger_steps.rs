@@ -202,7 +202,7 @@ fn silent_members_go_away_while_two_thirds_remain() {
 
 /// L21, L22
 #[test]
-fn who_lies_about_an_update_is_excluded_and_who_confirms_it_too() {
+fn a_fraudulent_member_and_its_accomplice_are_ejected() {
     let mut f = Federation::new(&rules(7));
     f.block(all(7, |m| f.receipt(m, 0, m as u64)));
     let receipt = *f.ledger.exchanges()[&0].update_from(&f.id(6)).unwrap().0;
@@ -213,9 +213,9 @@ fn who_lies_about_an_update_is_excluded_and_who_confirms_it_too() {
     f.block(all(4, |m| f.audited(m, 0, 6, AuditFinding::Update)));
     assert!(is_disputed(&f));
     let events = f.block(vec![f.audited(4, 0, 6, AuditFinding::Training { right_steps: 20 })]);
-    let caught =
+    let convicted =
         |member, offence| Conviction { member: f.id(member), exchange: 0, receipt, offence };
-    let all = [caught(6, Offence::Update), caught(5, Offence::FalseAudit)];
+    let all = [convicted(6, Offence::Update), convicted(5, Offence::FalseAudit)];
     assert_eq!(events, all.map(LedgerEvent::Convicted));
     assert_eq!((f.ledger.convictions(), f.ledger.members().len()), (&all[..], 5));
     let height = f.ledger.height() + 1;
@@ -292,16 +292,16 @@ fn a_false_accusation_and_a_hidden_state_cost_many_rounds() {
     f.block(vec![f.audited(6, 0, 0, AuditFinding::Update)]);
     let events = f.block((1..6).map(|m| f.audited(m, 0, 0, AuditFinding::Equal)).collect());
     let receipt = |f: &Federation, m| *f.ledger.exchanges()[&0].update_from(&f.id(m)).unwrap().0;
-    let caught = |f: &Federation, m, about, offence| {
+    let convicted = |f: &Federation, m, about, offence| {
         // 20 of 100 updates are audited.
         assert_eq!(f.ledger.members()[&f.id(m)].counts_from, 10);
         let (member, receipt) = (f.id(m), receipt(f, about));
         [LedgerEvent::Convicted(Conviction { member, exchange: 0, receipt, offence })]
     };
-    assert_eq!(events, caught(&f, 6, 0, Offence::FalseAccusation));
+    assert_eq!(events, convicted(&f, 6, 0, Offence::FalseAccusation));
     assert!(refusal(&f, &f.audited(6, 0, 1, AuditFinding::Update)).contains("suspended"));
     let events = f.block((0..5).map(|m| f.audited(m, 0, 5, AuditFinding::NoState)).collect());
-    assert_eq!(events, caught(&f, 5, 5, Offence::NoState));
+    assert_eq!(events, convicted(&f, 5, 5, Offence::NoState));
     // Who cannot get a state that others can may not dispute the next one at once.
     f.block(vec![f.audited(4, 0, 1, AuditFinding::NoState)]);
     let right = |m: usize| f.audited(m, 0, 1, AuditFinding::Equal);
@@ -316,7 +316,7 @@ fn a_false_accusation_and_a_hidden_state_cost_many_rounds() {
 
 /// L24
 #[test]
-fn an_auditor_that_sleeps_is_caught_by_a_planted_mistake() {
+fn a_forced_error_convicts_a_sleeping_auditor() {
     use AuditFinding::{Equal, ForcedError};
     // The member knows whether there is a mistake, and the others compute it.
     for (truth, wrong) in [(ForcedError, Equal), (Equal, ForcedError)] {
@@ -329,7 +329,9 @@ fn an_auditor_that_sleeps_is_caught_by_a_planted_mistake() {
         let events = f.block(vec![f.audited(3, 0, 0, truth)]);
         let is_false_audit =
             |c: &Conviction| (c.member, c.exchange, c.offence) == (f.id(2), 0, Offence::FalseAudit);
-        assert!(matches!(&events[..], [LedgerEvent::Convicted(caught)] if is_false_audit(caught)));
+        assert!(
+            matches!(&events[..], [LedgerEvent::Convicted(convicted)] if is_false_audit(convicted))
+        );
         assert_eq!(f.ledger.members().len(), 3);
     }
 }

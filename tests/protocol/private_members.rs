@@ -93,7 +93,5 @@ fn two_auditors_must_agree_before_a_private_member_is_excluded() {
     f.exchange(&ALL);
     assert_eq!(f.block(vec![f.audited(0, 0, 3, AuditFinding::Update)]), []);
     let events = f.block(vec![f.audited(1, 0, 3, AuditFinding::Update)]);
-    assert!(
-        matches!(events[..], [LedgerEvent::Convicted(Conviction { member, .. })] if member == f.id(3))
-    );
+    assert!(matches!(events[..], [LedgerEvent::Convicted(found)] if found.member == f.id(3)));
 }

@@ -6,7 +6,7 @@ use neuroshard::protocol::{
 };
 
 use crate::federation::{Federation, paying_rules};
-use crate::ledger::check_money;
+use crate::ledger::check_supply;
 
 const MEMBERS: [usize; 4] = [0, 1, 2, 3];
 const STRANGER: usize = 4;
@@ -62,7 +62,7 @@ fn round(f: &mut Federation, newcomers: &[usize], finding: AuditFinding) -> Vec<
     let counted = &f.ledger.exchanges()[&exchange].counted;
     assert!(newcomers.iter().all(|m| counted.iter().all(|c| c.member != f.id(*m))));
     f.block(members.iter().map(|&m| f.state(m, exchange, exchange + 1)).collect());
-    check_money(&f.ledger);
+    check_supply(&f.ledger);
     drawn
 }
 
@@ -172,14 +172,14 @@ fn who_does_nothing_useful_loses_its_place_and_what_it_has_earned() {
     }
     assert!((3..10).contains(&rounds), "{rounds}");
     assert!(f.ledger.supply().burnt > burnt);
-    check_money(&f.ledger);
+    check_supply(&f.ledger);
     // The next one finds the place free at once.
     assert_eq!(f.ledger.check(&join(&f, 5)), Ok(()));
 }
 
 /// L35, L36
 #[test]
-fn a_lying_newcomer_loses_everything_and_others_do_not_come_at_once() {
+fn a_fraudulent_newcomer_is_slashed_and_joins_are_paused() {
     let mut f = with_newcomer();
     while !matches!(standing(&f, STRANGER), Some(MemberStanding::Newcomer { earned: 2000.. })) {
         round(&mut f, &[STRANGER], AuditFinding::Equal);
@@ -188,7 +188,7 @@ fn a_lying_newcomer_loses_everything_and_others_do_not_come_at_once() {
     f.block([0, 1, 2, 3, STRANGER].map(|m| f.receipt(m, exchange, m as u64)).to_vec());
     f.block([0, 1, 2].map(|m| f.audited(m, exchange, STRANGER, AuditFinding::Update)).to_vec());
     assert_eq!((standing(&f, STRANGER), f.balance(STRANGER)), (None, 0));
-    check_money(&f.ledger);
+    check_supply(&f.ledger);
     assert!(refusal(&f, &join(&f, STRANGER)).contains("convicted of fraud and ejected"));
     // Another key would be as good for the next lie.
     assert!(refusal(&f, &join(&f, 5)).contains(&format!("from round {}", exchange + 10)));

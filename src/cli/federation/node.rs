@@ -289,8 +289,8 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
     let pace = Pace { first_wait: Duration::from_secs(args.first_wait), ..Pace::default() };
     // A terminal that has gone does not end the node.
     let report: node::Report = Arc::new(|text: &str| _ = Stdout::new().line(text));
-    let setup =
-        NodeSetup { dir: dir.to_owned(), genesis, model, key, listen, pace, name, report, page };
+    let node_dir = dir.to_owned();
+    let setup = NodeSetup { dir: node_dir, genesis, model, key, listen, pace, name, report, page };
     node::run(setup, || stop.is_requested())?;
     if NodeStatus::read(dir).is_none_or(|status| status.members.iter().any(|m| m.id == id)) {
         out.line("the node has stopped; restart it with the same command")?;

@@ -96,9 +96,9 @@ pub(crate) struct Invitations {
 }
 
 impl Invitations {
-    /// Those of the node in `dir`.
-    pub fn open(node_dir: &Path) -> Result<Self, Error> {
-        let dir = node_dir.join("invitations");
+    /// Those of the node in `folder`.
+    pub fn open(dir: &Path) -> Result<Self, Error> {
+        let dir = dir.join("invitations");
         fs::create_dir_all(&dir).map_err(files::Error::new("create", &dir))?;
         Ok(Self { dir })
     }

@@ -204,14 +204,14 @@ impl Newcomer {
 
     fn ask<T: BorshDeserialize>(&self, request: &NodeRequest) -> Result<T, JoinError> {
         let (members, mut tries) = (&self.entrance.members, 0);
-        let answer = loop {
+        let response = loop {
             let Some(member) = members.get(self.asked.get()) else {
                 return Err(JoinError::NoAddress);
             };
             let request = request.encode();
-            let answer = self.network.ask(member, &request, MAX_ANSWER_BYTES);
-            match self.runtime.block_on(answer) {
-                Ok(answer) => break answer,
+            let response = self.network.ask(member, &request, MAX_RESPONSE_BYTES);
+            match self.runtime.block_on(response) {
+                Ok(response) => break response,
                 Err(source) if tries >= MAX_TRIES.max(members.len()) => {
                     let sockets = members.iter().flat_map(|m| m.sockets.clone()).collect();
                     return Err(JoinError::Unreachable { sockets, source });
@@ -221,9 +221,9 @@ impl Newcomer {
             self.asked.set((self.asked.get() + 1) % members.len());
             sleep(PAUSE);
         };
-        let answer: Result<T, AdmissionRefusal> =
-            borsh::from_slice(&answer).map_err(|_| JoinError::Other("a malformed response"))?;
-        Ok(answer?)
+        let response: Result<T, AdmissionRefusal> =
+            borsh::from_slice(&response).map_err(|_| JoinError::Other("a malformed response"))?;
+        Ok(response?)
     }
 }
 
@@ -242,4 +242,4 @@ const MAX_TRIES: usize = 5;
 /// How often all members are asked for the ledger.
 const MAX_LEDGER_TRIES: u32 = 30;
 /// A genesis file and the contacts of all members.
-const MAX_ANSWER_BYTES: usize = 2 << 20;
+const MAX_RESPONSE_BYTES: usize = 2 << 20;

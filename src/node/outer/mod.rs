@@ -154,10 +154,10 @@ impl OuterModel {
     ) -> Result<OuterStep, Error> {
         let (id, index) = (self.format.id(exchange), self.fragment_of(exchange));
         let part = &mut self.parts[index];
-        let with = (self.format.codec.as_ref(), &part.fragment.layout);
+        let (codec, layout) = (self.format.codec.as_ref(), &part.fragment.layout);
         let outer = Arc::make_mut(&mut part.outer);
         part.aggregator.set_absent(absent);
-        match aggregate_round(&mut part.aggregator, &id, with, updates) {
+        match aggregate_round(&mut part.aggregator, &id, codec, layout, updates) {
             Ok(aggregated) => {
                 let moved = match outer.step(&self.settings, &aggregated.aggregate) {
                     Ok(moved) => moved,

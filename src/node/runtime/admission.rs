@@ -148,8 +148,8 @@ impl Node {
         tokio::spawn(async move {
             let request = NodeRequest::Contacts.encode();
             let to = super::state_sync::address(peer);
-            if let Ok(answer) = network.ask(&to, &request, MAX_CONTACTS_BYTES).await
-                && let Ok(contacts) = borsh::from_slice(&answer)
+            if let Ok(response) = network.ask(&to, &request, MAX_CONTACTS_BYTES).await
+                && let Ok(contacts) = borsh::from_slice(&response)
             {
                 _ = tell.send(Done::Contacts(contacts));
             }
@@ -345,9 +345,9 @@ fn accepted_path(dir: &Path, newcomer: &PeerId) -> PathBuf {
 }
 
 /// Approve a newcomer that another member invited. Without KEY, list those who are waiting.
-pub fn accept_newcomer(node_dir: &Path, newcomer: &PeerId) -> Result<(), Error> {
-    let path = accepted_path(node_dir, newcomer);
-    let dir = node_dir.join("accepted");
+pub fn accept_newcomer(dir: &Path, newcomer: &PeerId) -> Result<(), Error> {
+    let path = accepted_path(dir, newcomer);
+    let dir = dir.join("accepted");
     fs::create_dir_all(&dir).map_err(files::Error::new("create", &dir))?;
     Ok(files::replace(&path, b"")?)
 }

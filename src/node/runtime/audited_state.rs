@@ -55,7 +55,7 @@ async fn fetch_from(
     fetched: &mut BTreeSet<Hash>,
 ) -> Result<(), DownloadError> {
     let request = NodeRequest::TrainerState { member: wanted.member, exchange: wanted.exchange };
-    let response = network.ask(&address(holder), &request.encode(), MAX_ANSWER_BYTES).await?;
+    let response = network.ask(&address(holder), &request.encode(), MAX_RESPONSE_BYTES).await?;
     let files: StateFiles = borsh::from_slice(&response).unwrap_or_default();
     let size = files.iter().fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes));
     let blobs = network.blobs();
@@ -98,7 +98,7 @@ fn unpack<'a>(
 }
 
 /// More than the hashes and sizes of the files of a state.
-const MAX_ANSWER_BYTES: usize = 1024;
+const MAX_RESPONSE_BYTES: usize = 1024;
 
 #[cfg(test)]
 mod tests {
@@ -142,10 +142,10 @@ mod tests {
                 let (mut fetched, dir) = (BTreeSet::new(), temp.path().join("state"));
                 let wanted = wanted(attacker.address().peer);
                 let fetching = fetch_state(&auditor, &wanted, &dir, 100, &mut fetched);
-                let answer = async {
-                    asked.recv().await.unwrap().answer.send(borsh::to_vec(&files).unwrap())
+                let serving = async {
+                    asked.recv().await.unwrap().response.send(borsh::to_vec(&files).unwrap())
                 };
-                let (outcome, _) = tokio::join!(fetching, answer);
+                let (outcome, _) = tokio::join!(fetching, serving);
                 (outcome.unwrap_err(), fetched)
             };
             let (why, fetched) = fetch(vec![(update, 9), (own, 8)]).await;

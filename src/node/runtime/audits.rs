@@ -307,11 +307,11 @@ impl Node {
         &mut self,
         member: PeerId,
         exchange: u64,
-        answer: oneshot::Sender<Vec<u8>>,
+        response: oneshot::Sender<Vec<u8>>,
     ) {
         let (blobs, tell) = (self.network.blobs().clone(), self.tell.clone());
         let about = (exchange, member);
-        if !self.audits.shared.ask(about, answer, &blobs) {
+        if !self.audits.shared.ask(about, response, &blobs) {
             return;
         }
         let step = self.step_after(exchange);

@@ -35,7 +35,7 @@ impl Node {
                 ReplicaEffect::Store { block, certificate } => {
                     self.store.store(&block, &certificate, self.replica.ledger())?;
                     self.write_assignments()?;
-                    self.answer_submitted(&block)?;
+                    self.confirm_submitted(&block)?;
                 }
                 ReplicaEffect::SendBlocks { to, heights: (first, last) } => {
                     for height in first..=last {

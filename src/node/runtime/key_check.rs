@@ -23,8 +23,8 @@ pub(super) async fn check_key_is_free(
     let is_connected = |address| {
         let network = network.clone();
         async move {
-            let answer = timeout(ANSWER_TIMEOUT, network.is_connected_to(&address)).await;
-            answer.is_ok_and(|is_connected| is_connected)
+            let response = timeout(RESPONSE_TIMEOUT, network.is_connected_to(&address)).await;
+            response.is_ok_and(|is_connected| is_connected)
         }
     };
     let begun = Instant::now();
@@ -40,7 +40,7 @@ pub(super) async fn check_key_is_free(
 }
 
 /// A member that cannot be reached delays the start by this time.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a crash of this node, the others notice within this time that it is gone.
 const LONGEST_GOODBYE: Duration = Duration::from_secs(5);
 /// Between two questions.

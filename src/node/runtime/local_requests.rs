@@ -9,7 +9,7 @@ use crate::crypto::Hash;
 use crate::files;
 use crate::node::Error;
 use crate::node::chain_file::write_chain;
-use crate::node::local_request::{LocalRequest, SubmitAnswer, answer_path, request_dir};
+use crate::node::local_request::{LocalRequest, SubmitResponse, request_dir, response_path};
 use crate::node::received_transfers::ReceivedTransfers;
 use crate::node::request::encode;
 use crate::node::store::StoredChain;
@@ -25,7 +25,7 @@ pub(super) struct LocalRequests {
 
 impl Node {
     /// Looks for requests, at most four times a second.
-    pub(super) fn answer_commands(&mut self) -> Result<(), Error> {
+    pub(super) fn serve_commands(&mut self) -> Result<(), Error> {
         let now = self.now();
         if now < self.local.looked + LOOK_INTERVAL {
             return Ok(());
@@ -40,27 +40,27 @@ impl Node {
             let is_request = fs::symlink_metadata(&path)
                 .is_ok_and(|file| file.is_file() && file.len() <= MAX_REQUEST_BYTES);
             if is_request && !self.local.submitted.iter().any(|(_, known)| *known == path) {
-                self.answer_command(&path)?;
+                self.serve_command(&path)?;
             }
         }
         Ok(())
     }
 
-    fn answer_command(&mut self, path: &Path) -> Result<(), Error> {
+    fn serve_command(&mut self, path: &Path) -> Result<(), Error> {
         let bytes = files::read(path)?.unwrap_or_default();
         match borsh::from_slice(&bytes) {
             Ok(LocalRequest::Ledger) => {
                 let ledger = self.replica.ledger();
-                answer(path, &encode(&(ledger.root(), ledger.to_snapshot())))
+                respond(path, &encode(&(ledger.root(), ledger.to_snapshot())))
             }
-            Ok(LocalRequest::DecidedLedger) => answer(path, &encode(&self.certified_ledger()?)),
+            Ok(LocalRequest::DecidedLedger) => respond(path, &encode(&self.certified_ledger()?)),
             Ok(LocalRequest::Chain) => {
                 let genesis = self.membership.genesis.clone();
-                self.answer_later(path, move |chain, path| write_chain(&chain, &genesis, path));
+                self.respond_later(path, move |chain, path| write_chain(&chain, &genesis, path));
                 Ok(())
             }
             Ok(LocalRequest::Received(to, after)) => {
-                self.answer_later(path, move |chain, path| {
+                self.respond_later(path, move |chain, path| {
                     let found = ReceivedTransfers::find(&chain, &to, after)?;
                     Ok(files::replace_private(path, &encode(&found))?)
                 });
@@ -68,7 +68,7 @@ impl Node {
             }
             Ok(LocalRequest::Submit(transaction)) => {
                 if let Some(refused) = self.refuse(&transaction) {
-                    return answer(path, &encode(&refused));
+                    return respond(path, &encode(&refused));
                 }
                 self.local.submitted.push((*transaction.clone(), path.to_owned()));
                 let effects = self.replica.submit(self.now(), *transaction)?;
@@ -80,36 +80,36 @@ impl Node {
     }
 
     /// Why a transaction cannot be sent to the others now.
-    fn refuse(&self, transaction: &Transaction) -> Option<SubmitAnswer> {
+    fn refuse(&self, transaction: &Transaction) -> Option<SubmitResponse> {
         if !transaction.verify(self.federation) {
-            return Some(SubmitAnswer::Refused(RefusalReason::Signature.to_string()));
+            return Some(SubmitResponse::Refused(RefusalReason::Signature.to_string()));
         }
         if self.replica.is_withholding() && !transaction.payload.is_payment() {
             let why =
                 "this node abstains for a few blocks before it signs anything; see `node status`";
-            return Some(SubmitAnswer::Refused(why.into()));
+            return Some(SubmitResponse::Refused(why.into()));
         }
         // The same payment twice is one payment: the second one needs a later block.
         if self.local.submitted.iter().any(|(other, _)| other == transaction) {
-            return Some(SubmitAnswer::Busy);
+            return Some(SubmitResponse::Busy);
         }
         match self.replica.ledger().check_content(transaction) {
-            Err(refusal) => Some(SubmitAnswer::from_refusal(refusal)),
+            Err(refusal) => Some(SubmitResponse::from_refusal(refusal)),
             Ok(()) if !self.replica.has_room(transaction) => {
-                Some(SubmitAnswer::Refused(FULL.into()))
+                Some(SubmitResponse::Refused(FULL.into()))
             }
             Ok(()) => None,
         }
     }
 
     /// Writes an answer that needs many blocks. It may take long, and the node must go on.
-    fn answer_later(
+    fn respond_later(
         &self,
         request: &Path,
         write: impl FnOnce(StoredChain, &Path) -> Result<(), Error> + Send + 'static,
     ) {
         _ = fs::remove_file(request);
-        let (chain, path) = (self.store.chain(), answer_path(request));
+        let (chain, path) = (self.store.chain(), response_path(request));
         tokio::task::spawn_blocking(move || {
             if let Err(error) = write(chain, &path) {
                 tracing::warn!("cannot answer a command: {error}");
@@ -118,15 +118,15 @@ impl Node {
     }
 
     /// Tells the commands whose transactions are in a block.
-    pub(super) fn answer_submitted(&mut self, block: &Block) -> Result<(), Error> {
+    pub(super) fn confirm_submitted(&mut self, block: &Block) -> Result<(), Error> {
         if self.local.submitted.is_empty() {
             return Ok(());
         }
         for (transaction, path) in std::mem::take(&mut self.local.submitted) {
             let is_done = block.transactions.contains(&transaction);
             let outcome = match self.replica.ledger().check_content(&transaction) {
-                _ if is_done => SubmitAnswer::Done(block.height),
-                Err(refusal) if !refusal.is_early() => SubmitAnswer::from_refusal(refusal),
+                _ if is_done => SubmitResponse::Done(block.height),
+                Err(refusal) if !refusal.is_early() => SubmitResponse::from_refusal(refusal),
                 _ => {
                     // Its command may have given up.
                     if path.exists() {
@@ -135,15 +135,15 @@ impl Node {
                     continue;
                 }
             };
-            answer(&path, &encode(&outcome))?;
+            respond(&path, &encode(&outcome))?;
         }
         Ok(())
     }
 }
 
 /// Writes an answer, and removes the request.
-fn answer(request: &Path, bytes: &[u8]) -> Result<(), Error> {
-    files::replace_private(&answer_path(request), bytes)?;
+fn respond(request: &Path, bytes: &[u8]) -> Result<(), Error> {
+    files::replace_private(&response_path(request), bytes)?;
     _ = fs::remove_file(request);
     Ok(())
 }

@@ -184,7 +184,7 @@ impl Node {
                 }
                 Some(done) = self.done.recv() => self.take_done(done)?,
                 Some(request) = self.requests.recv() => {
-                    self.answer(request)?;
+                    self.respond(request)?;
                     Vec::new()
                 }
                 () = sleep(pause) => Vec::new(),
@@ -201,7 +201,7 @@ impl Node {
                 self.update_audits()?;
                 self.reporter.write_if_due(&self.replica, &self.follower_state, &self.network)?;
                 self.update_members()?;
-                self.answer_commands()?;
+                self.serve_commands()?;
             }
             self.begin_duties();
             self.dismiss_trainer()?;

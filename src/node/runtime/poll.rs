@@ -8,22 +8,22 @@ use crate::p2p::PeerAddress;
 use crate::protocol::{Ledger, Member};
 
 /// Asks all validators but `own` at once. True if so many say yes that an honest one is among them.
-pub(super) fn is_confirmed<Ask, Answer>(
+pub(super) fn is_confirmed<Ask, Reply>(
     ledger: &Ledger,
     book: &AddressBook,
     own: PeerId,
     ask: Ask,
-) -> impl Future<Output = bool> + use<Ask, Answer>
+) -> impl Future<Output = bool> + use<Ask, Reply>
 where
-    Ask: Fn(PeerAddress) -> Answer,
-    Answer: Future<Output = bool> + Send + 'static,
+    Ask: Fn(PeerAddress) -> Reply,
+    Reply: Future<Output = bool> + Send + 'static,
 {
     let (quorum, validators) = (ledger.rules().quorum, ledger.validators());
     let all = validators.iter().fold(0, |sum: u64, member| sum.saturating_add(member.stake));
     let mut asked = JoinSet::new();
     for &Member { id, stake } in validators.iter().filter(|member| member.id != own) {
-        let answer = ask(book.address(id));
-        asked.spawn(async move { if answer.await { stake } else { 0 } });
+        let response = ask(book.address(id));
+        asked.spawn(async move { if response.await { stake } else { 0 } });
     }
     async move {
         let agreeing = asked.join_all().await.into_iter().fold(0, u64::saturating_add);

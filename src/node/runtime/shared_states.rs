@@ -25,18 +25,18 @@ impl SharedStates {
     pub fn ask(
         &mut self,
         about: (u64, PeerId),
-        answer: oneshot::Sender<Vec<u8>>,
+        response: oneshot::Sender<Vec<u8>>,
         blobs: &BlobStore,
     ) -> bool {
         if let Some(files) = self.ready.get(&about)
             && files.iter().all(|(blob, _)| blobs.size_bytes(*blob).is_some())
         {
             // The other node may have gone.
-            _ = answer.send(encode(files));
+            _ = response.send(encode(files));
             return false;
         }
         let waiting = self.waiting.entry(about).or_default();
-        waiting.push(answer);
+        waiting.push(response);
         waiting.len() == 1
     }
 
@@ -44,7 +44,7 @@ impl SharedStates {
     pub fn finish(&mut self, about: (u64, PeerId), files: Option<StateFiles>) {
         let waiting = self.waiting.remove(&about).unwrap_or_default();
         let Some(files) = files else { return };
-        waiting.into_iter().for_each(|answer| _ = answer.send(encode(&files)));
+        waiting.into_iter().for_each(|response| _ = response.send(encode(&files)));
         self.ready.insert(about, files);
     }
 
@@ -71,15 +71,15 @@ mod tests {
         let blobs = BlobStore::open(dir.path()).unwrap();
         let (mut shared, about) = (SharedStates::default(), (7, PeerId::from_index(1)));
         let ask = |shared: &mut SharedStates| {
-            let (answer, answered) = oneshot::channel();
-            (shared.ask(about, answer, &blobs), answered)
+            let (response, responded) = oneshot::channel();
+            (shared.ask(about, response, &blobs), responded)
         };
         let asked: Vec<_> = (0..16).map(|_| ask(&mut shared)).collect();
         assert_eq!(asked.iter().filter(|(must_copy, _)| *must_copy).count(), 1);
         let files = vec![(blobs.add_bytes(b"state").unwrap(), 5)];
         shared.finish(about, Some(files.clone()));
-        for (_, mut answered) in asked.into_iter().chain([ask(&mut shared)]) {
-            assert_eq!(answered.try_recv().unwrap(), encode(&files));
+        for (_, mut responded) in asked.into_iter().chain([ask(&mut shared)]) {
+            assert_eq!(responded.try_recv().unwrap(), encode(&files));
         }
         assert!(shared.take_before(7).is_empty());
         assert_eq!(shared.take_before(8), [files[0].0]);

@@ -44,8 +44,8 @@ impl StateSync {
 
 impl Node {
     /// Answers another node.
-    pub(super) fn answer(&mut self, request: IncomingRequest) -> Result<(), Error> {
-        let IncomingRequest { from, request, answer } = request;
+    pub(super) fn respond(&mut self, request: IncomingRequest) -> Result<(), Error> {
+        let IncomingRequest { from, request, response } = request;
         let is_member = self.replica.ledger().members().contains_key(&from);
         let bytes = match NodeRequest::decode(&request) {
             Some(NodeRequest::Ledger) if is_member => {
@@ -56,7 +56,7 @@ impl Node {
                 if is_member && self.replica.ledger().may_audit(&from, &member) =>
             {
                 // Reading it takes long.
-                self.share_state(member, exchange, answer);
+                self.share_state(member, exchange, response);
                 return Ok(());
             }
             Some(NodeRequest::Contacts) if is_member => Some(encode(&self.membership.book.all())),
@@ -76,7 +76,7 @@ impl Node {
         };
         if let Some(bytes) = bytes {
             // The other node may have gone.
-            _ = answer.send(bytes);
+            _ = response.send(bytes);
         }
         Ok(())
     }
@@ -193,9 +193,9 @@ pub(in crate::node) async fn fetch_ledger(
 ) -> Option<Ledger> {
     for member in members {
         let request = NodeRequest::Ledger.encode();
-        let answer = network.ask(member, &request, MAX_LEDGER_ANSWER).await;
-        let Ok(answer) = answer else { continue };
-        let ledger = match borsh::from_slice::<CertifiedLedger>(&answer) {
+        let response = network.ask(member, &request, MAX_LEDGER_BYTES).await;
+        let Ok(response) = response else { continue };
+        let ledger = match borsh::from_slice::<CertifiedLedger>(&response) {
             Ok(certified) => certified.verify(rules, trusted).map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
@@ -219,8 +219,8 @@ async fn fetch_snapshot(
         let network = network.clone();
         asked.spawn(async move {
             let request = NodeRequest::OuterSnapshots.encode();
-            let answer = network.ask(&address(id), &request, MAX_OFFERS_ANSWER).await.ok()?;
-            Some((id, stake, borsh::from_slice::<Vec<OuterSnapshot>>(&answer).ok()?))
+            let response = network.ask(&address(id), &request, MAX_OFFERS_BYTES).await.ok()?;
+            Some((id, stake, borsh::from_slice::<Vec<OuterSnapshot>>(&response).ok()?))
         });
     }
     let offers: Vec<_> = asked.join_all().await.into_iter().flatten().collect();
@@ -275,8 +275,8 @@ const LONG_PAUSE: Duration = Duration::from_secs(60);
 /// How often the operator hears how far it is.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The largest ledger with its block and certificate.
-const MAX_LEDGER_ANSWER: usize = MAX_SNAPSHOT_BYTES + (4 << 20);
+const MAX_LEDGER_BYTES: usize = MAX_SNAPSHOT_BYTES + (4 << 20);
 /// More than any list of saved states.
-const MAX_OFFERS_ANSWER: usize = 1024;
+const MAX_OFFERS_BYTES: usize = 1024;
 /// Wrong states that a node remembers.
 const MAX_WRONG: usize = 256;

@@ -150,7 +150,7 @@ impl Fetch {
                     // A few holders that only pretend to send cannot keep the others out.
                     let stalled = self.state().last_progress.elapsed();
                     max_sources += if stalled > STALL_TIMEOUT { MAX_SOURCES } else { 0 };
-                    stalled > PATIENCE
+                    stalled > PROGRESS_TIMEOUT
                 }
             };
             if let Some(error) = self.state().error.take() {
@@ -254,4 +254,4 @@ const MAX_SOURCES: usize = 8;
 /// Without a new range for this time, more holders are asked. On a slow link a range may take as long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A fetch without a new range for this time has failed.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
-use super::request::{Answer, REQUEST_BYTES, RangeRequest};
+use super::request::{REQUEST_BYTES, RangeRequest, RangeStatus};
 use super::store::BlobStore;
 use super::upload_limit::UploadLimit;
 use crate::crypto::PeerId;
@@ -73,17 +73,17 @@ impl ProtocolHandler for BlobHandler {
             return Ok(());
         }
         peer.set_reached_us();
-        let mut answers = JoinSet::new();
+        let mut responses = JoinSet::new();
         // QUIC bounds the number of open streams.
         while let Ok((send, receive)) = connection.accept_bi().await {
-            while answers.try_join_next().is_some() {}
-            answers.spawn(answer(self.provider.clone(), peer.clone(), send, receive));
+            while responses.try_join_next().is_some() {}
+            responses.spawn(respond(self.provider.clone(), peer.clone(), send, receive));
         }
         Ok(())
     }
 }
 
-async fn answer(
+async fn respond(
     provider: Arc<BlobProvider>,
     peer: Arc<Peer>,
     mut send: SendStream,
@@ -107,15 +107,15 @@ async fn send_range(
     peer: &Peer,
     request: &RangeRequest,
     send: &mut SendStream,
-) -> Result<(), Answer> {
+) -> Result<(), RangeStatus> {
     let hash = request.hash;
-    let range = request.range().ok_or(Answer::Invalid)?;
-    let size_bytes = provider.store.size_bytes(hash).ok_or(Answer::Unknown)?;
+    let range = request.range().ok_or(RangeStatus::Invalid)?;
+    let size_bytes = provider.store.size_bytes(hash).ok_or(RangeStatus::Unknown)?;
     if size_bytes != request.size_bytes {
-        return Err(Answer::Invalid);
+        return Err(RangeStatus::Invalid);
     }
-    let _peer_permit = peer.uploads.try_acquire().map_err(|_| Answer::Busy)?;
-    let _permit = provider.uploads.try_acquire().map_err(|_| Answer::Busy)?;
+    let _peer_permit = peer.uploads.try_acquire().map_err(|_| RangeStatus::Busy)?;
+    let _permit = provider.uploads.try_acquire().map_err(|_| RangeStatus::Busy)?;
     let store = provider.store.clone();
     let encoded = spawn_blocking(move || match store.verified(hash)? {
         Some(blob) => blob.encode(&range),
@@ -125,15 +125,15 @@ async fn send_range(
         Ok(Ok(Some(encoded))) => encoded,
         Ok(Ok(None)) => {
             tracing::error!("blob {hash} is corrupt on this node's disk, or was just removed");
-            return Err(Answer::Unknown);
+            return Err(RangeStatus::Unknown);
         }
         Ok(Err(error)) => {
             tracing::error!("cannot read blob {hash}: {error}");
-            return Err(Answer::Unknown);
+            return Err(RangeStatus::Unknown);
         }
-        Err(_) => return Err(Answer::Busy),
+        Err(_) => return Err(RangeStatus::Busy),
     };
-    let first = [Answer::Range as u8];
+    let first = [RangeStatus::Range as u8];
     for part in std::iter::once(&first[..]).chain(encoded.chunks(PART_BYTES)) {
         provider.limit.wait(part.len()).await;
         if !matches!(timeout(SEND_TIMEOUT, send.write_all(part)).await, Ok(Ok(()))) {

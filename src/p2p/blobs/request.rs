@@ -48,7 +48,7 @@ impl RangeRequest {
 /// First byte of an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Answer {
+pub(super) enum RangeStatus {
     /// The range follows.
     Range = 0,
     /// The holder does not have the blob.
@@ -59,12 +59,12 @@ pub(super) enum Answer {
     Busy = 3,
 }
 
-impl Answer {
+impl RangeStatus {
     /// The answer of a byte.
     pub(super) fn from_byte(byte: u8) -> Option<Self> {
         [Self::Range, Self::Unknown, Self::Invalid, Self::Busy]
             .into_iter()
-            .find(|answer| *answer as u8 == byte)
+            .find(|response| *response as u8 == byte)
     }
 }
 

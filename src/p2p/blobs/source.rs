@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::fetch::Fetch;
-use super::request::{Answer, RangeRequest};
+use super::request::{RangeRequest, RangeStatus};
 use super::schedule::Next;
 use super::verified::{DecodeFailure, encoded_bytes};
 use crate::error_chain::one_line;
@@ -144,7 +144,7 @@ async fn request(
     send.finish().map_err(|e| failed(&e))?;
 
     let expected = encoded_bytes(size_bytes, range);
-    let mut answer = None;
+    let mut response = None;
     let mut encoded = Vec::new();
     // One byte more than expected is enough to know that the answer is wrong.
     while encoded.len() <= expected {
@@ -153,23 +153,23 @@ async fn request(
         let Some(part) = part.map_err(|e| failed(&e))? else { break };
         peer.add_received(part.len());
         let mut part = &part[..];
-        if answer.is_none()
+        if response.is_none()
             && let Some((first, rest)) = part.split_first()
         {
-            match Answer::from_byte(*first) {
-                Some(Answer::Range) => encoded.reserve_exact(expected),
-                Some(Answer::Busy) => return Ok(None),
+            match RangeStatus::from_byte(*first) {
+                Some(RangeStatus::Range) => encoded.reserve_exact(expected),
+                Some(RangeStatus::Busy) => return Ok(None),
                 Some(refused) => return Err(End::Refused(format!("{refused:?}"))),
                 None => return Err(End::Wrong(format!("unknown response {first}"))),
             }
-            answer = Some(*first);
+            response = Some(*first);
             part = rest;
         }
         encoded.extend_from_slice(part);
     }
     // A holder that cannot go on resets the stream. Only a wrong one finishes too early or too late.
     match encoded.len() {
-        _ if answer.is_none() => Err(End::Failed("an empty response".to_owned())),
+        _ if response.is_none() => Err(End::Failed("an empty response".to_owned())),
         bytes if bytes == expected => Ok(Some(encoded)),
         bytes => Err(End::Wrong(format!("{bytes} bytes instead of {expected}"))),
     }

@@ -88,7 +88,7 @@ impl Host {
     }
 
     /// Answers a question of the engine, or carries out what it asks for.
-    pub fn answer(&mut self, request: Request<Context>) -> Resume<Context> {
+    pub fn respond(&mut self, request: Request<Context>) -> Resume<Context> {
         match request {
             Request::SignVote(vote, r) => {
                 let signed = SignedVote::new(&self.key, self.federation, vote.to_vote());

@@ -115,7 +115,7 @@ impl Tendermint {
             input: input,
             state: engine,
             metrics: &(),
-            with: request => Ok::<_, Infallible>(host.answer(request))
+            with: request => Ok::<_, Infallible>(host.respond(request))
         );
         let reason = match result {
             Ok(()) if !host.is_confused => return Ok(()),

@@ -23,7 +23,7 @@ pub(super) struct CatchUp {
     /// How far the others have said they are.
     heights: BTreeMap<PeerId, u64>,
     /// When this replica last sent blocks to each member.
-    answered: BTreeMap<PeerId, Duration>,
+    responded: BTreeMap<PeerId, Duration>,
     /// See [`Replica::is_current`].
     is_current: bool,
 }
@@ -57,13 +57,13 @@ struct Request {
 /// The most blocks that a member sends for one request.
 const BLOCKS_OF_REQUEST: u64 = 64;
 /// After this time without a useful answer, another member is asked.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this time, another member is asked too, though blocks still come.
-const LONGEST_ANSWER: Duration = Duration::from_secs(3);
+const MAX_RESPONSE_TIME: Duration = Duration::from_secs(3);
 /// Room for blocks of one member that cannot be judged yet. More come again later.
 const MAX_EARLY_BYTES: usize = 16 << 20;
 /// A member gets blocks no more often. Reading them takes much longer than asking for them.
-const ANSWER_INTERVAL: Duration = Duration::from_millis(10);
+const RESPONSE_INTERVAL: Duration = Duration::from_millis(10);
 
 impl<O: Consensus> Replica<O> {
     /// How many more blocks than this replica others have. At least one honest member says so.
@@ -124,10 +124,10 @@ impl<O: Consensus> Replica<O> {
             request.highest = request.highest.max(height);
         }
         let waits = |request: &Request| (request.first..=request.last).contains(&next);
-        let helps = |request: &Request| waits(request) && now < request.at + LONGEST_ANSWER;
-        let has_time = now < *moved + ANSWER_TIMEOUT && requests.values().any(helps);
+        let helps = |request: &Request| waits(request) && now < request.at + MAX_RESPONSE_TIME;
+        let has_time = now < *moved + RESPONSE_TIMEOUT && requests.values().any(helps);
         // In this time, each of the others can be asked.
-        let turns = LONGEST_ANSWER + ANSWER_TIMEOUT.saturating_mul(members);
+        let turns = MAX_RESPONSE_TIME + RESPONSE_TIMEOUT.saturating_mul(members);
         let had_turn = |request: &Request| waits(request) && now < request.at + turns;
         if height < next || has_time || requests.get(&from).is_some_and(had_turn) {
             return Vec::new();
@@ -141,7 +141,7 @@ impl<O: Consensus> Replica<O> {
     }
 
     /// Sends blocks to a member that has asked for them.
-    pub(super) fn answer_request(
+    pub(super) fn serve_blocks(
         &mut self,
         now: Duration,
         to: PeerId,
@@ -149,11 +149,11 @@ impl<O: Consensus> Replica<O> {
     ) -> Vec<ReplicaEffect> {
         let first = height.max(1);
         let last = self.ledger().height().min(first.saturating_add(BLOCKS_OF_REQUEST - 1));
-        let answered = &mut self.catch_up.answered;
-        if first > last || answered.get(&to).is_some_and(|at| now < *at + ANSWER_INTERVAL) {
+        let responded = &mut self.catch_up.responded;
+        if first > last || responded.get(&to).is_some_and(|at| now < *at + RESPONSE_INTERVAL) {
             return Vec::new();
         }
-        answered.insert(to, now);
+        responded.insert(to, now);
         vec![ReplicaEffect::SendBlocks { to, heights: (first, last) }]
     }
 

@@ -25,7 +25,7 @@ impl<O: Consensus> Replica<O> {
     }
 
     /// Answers the challenge of `from`, which `forwarder` has passed on.
-    pub(super) fn answer_challenge(
+    pub(super) fn serve_challenge(
         &self,
         forwarder: PeerId,
         from: PeerId,

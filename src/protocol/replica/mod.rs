@@ -221,13 +221,13 @@ impl<O: Consensus> Replica<O> {
                 self.hear_height(from, height);
                 Ok(self.request_blocks(now, from, height))
             }
-            Message::Request { height } => Ok(self.answer_request(now, from, height)),
+            Message::Request { height } => Ok(self.serve_blocks(now, from, height)),
             Message::Decided { block, certificate } => {
                 self.receive_decided(now, from, block, certificate)
             }
             Message::Forward { to, message } => Ok(self.pass_on(from, to, message)),
             Message::Challenge { from: asker, challenge } => {
-                Ok(self.answer_challenge(from, asker, challenge))
+                Ok(self.serve_challenge(from, asker, challenge))
             }
             Message::SignedHeight { height, signature } => {
                 self.receive_signed_height(height, &signature);

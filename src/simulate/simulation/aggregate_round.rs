@@ -41,10 +41,10 @@ impl<O: Objective> Simulation<'_, O> {
         let all = self.received(there);
         let before = self.aggregators[info.fragment].clone();
         let (codec, about) = (self.codec.clone(), self.update_id(info));
-        let with = (codec.as_ref(), &self.fragments[info.fragment].layout);
+        let (codec, layout) = (codec.as_ref(), &self.fragments[info.fragment].layout);
         let groups = self.group_identities(info, entries);
         let aggregator = &mut self.aggregators[info.fragment];
-        let aggregated = aggregate_groups(aggregator, &about, with, &all, &groups);
+        let aggregated = aggregate_groups(aggregator, &about, codec, layout, &all, &groups);
         let mut result = OuterStepOutcome::default();
         let mut outer = Arc::clone(&self.outers[info.fragment]);
         let (mut moved, mut aggregate) = (OuterStepStats::NONE, None);
@@ -90,14 +90,14 @@ impl<O: Objective> Simulation<'_, O> {
         if !self.scenario.scenario.replicas {
             return Ok(());
         }
-        let with = (self.codec.as_ref(), &self.fragments[info.fragment].layout);
+        let (codec, layout) = (self.codec.as_ref(), &self.fragments[info.fragment].layout);
         let groups = self.group_identities(info, entries);
         for entry in entries.iter().filter(|entry| entry.is_member()) {
             let mut order = all.to_vec();
             order.rotate_left(entry.peer % all.len().max(1));
             let mut aggregator = before.clone();
             let about = self.update_id(info);
-            let own = aggregate_groups(&mut aggregator, &about, with, &order, &groups)?;
+            let own = aggregate_groups(&mut aggregator, &about, codec, layout, &order, &groups)?;
             let bits = |aggregated: &AggregatedRound| -> Vec<u32> {
                 aggregated.aggregate.iter().map(|x| x.to_bits()).collect()
             };

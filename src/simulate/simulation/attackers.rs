@@ -75,10 +75,16 @@ impl Trial<'_> {
             received.push(Received { peer, weight, bytes });
         }
         let mut aggregator = self.aggregator.clone();
-        let with = (self.codec, self.layout);
-        aggregate_groups(&mut aggregator, &self.about, with, &received, &self.groups)
-            .ok()
-            .map(|aggregated| aggregated.aggregate)
+        aggregate_groups(
+            &mut aggregator,
+            &self.about,
+            self.codec,
+            self.layout,
+            &received,
+            &self.groups,
+        )
+        .ok()
+        .map(|aggregated| aggregated.aggregate)
     }
 }
 

@@ -5,7 +5,7 @@
 
 mod dashboard;
 mod joining;
-mod money;
+mod rewards;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::program::{Process, TIMEOUT, ok, program};
+use crate::program::{PROGRESS_TIMEOUT, Process, ok, program};
 use neuroshard::crypto::PeerId;
 use neuroshard::node::{NodePhase, NodeStatus};
 use rustix::process::Signal;
@@ -103,12 +103,12 @@ impl Federation {
     }
 
     fn start_trainer(&mut self, index: usize) {
-        self.start_liar(index, &[]);
+        self.start_attacker(index, &[]);
     }
 
-    fn start_liar(&mut self, index: usize, lie: &[&str]) {
+    fn start_attacker(&mut self, index: usize, attack: &[&str]) {
         let dir = self.dir(index);
-        let args = [&["train", "--node", &dir, "--threads", "1"], lie].concat();
+        let args = [&["train", "--node", &dir, "--threads", "1"], attack].concat();
         self.trainers[index] =
             Some(Process::start(&self.path(index).join("trainer.log"), program(&args)));
     }
@@ -142,7 +142,11 @@ impl Federation {
     fn wait(&self, what: &str, is_so: impl Fn(&Self) -> bool) {
         let begun = Instant::now();
         while !is_so(self) {
-            assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}\n{}", self.logs());
+            assert!(
+                begun.elapsed() < PROGRESS_TIMEOUT,
+                "not within {PROGRESS_TIMEOUT:?}: {what}\n{}",
+                self.logs()
+            );
             sleep(Duration::from_millis(50));
         }
     }
@@ -255,13 +259,14 @@ fn a_member_that_trains_less_than_it_says_is_excluded_and_the_others_go_on() {
     let mut federation = Federation::with(6, 4, 1, &["federation.audit_percent=50"]);
     (0..4).for_each(|index| federation.start_node(index));
     (0..3).for_each(|index| federation.start_trainer(index));
-    federation.start_liar(3, &["--lie", "fewer_steps"]);
+    federation.start_attacker(3, &["--lie", "fewer_steps"]);
     let status = |this: &Federation, index| NodeStatus::read(&this.path(index));
     federation.wait("the liar is excluded", |this| {
         (0..3).all(|index| status(this, index).is_some_and(|status| !status.convictions.is_empty()))
     });
-    let caught = status(&federation, 0).unwrap().convictions;
-    let found: Vec<_> = caught.iter().map(|caught| (caught.id, caught.offence.name())).collect();
+    let convicted = status(&federation, 0).unwrap().convictions;
+    let found: Vec<_> =
+        convicted.iter().map(|convicted| (convicted.id, convicted.offence.name())).collect();
     assert_eq!(found, [(federation.keys[3], "training")]);
     (0..3).for_each(|index| federation.wait_for_exchanges(index, 2));
     federation.check_agreement();

@@ -90,12 +90,12 @@ impl Published {
 
 /// Trains some rounds with Muon. `each` may change the trainer after an update. Returns what it has published.
 fn train(
-    lie: Option<&str>,
+    attack: Option<&str>,
     rounds: u64,
     each: impl FnMut(&mut Member, u64, &mut Vec<Process>),
 ) -> (Member, Vec<Published>) {
-    let lie: Vec<_> = lie.iter().flat_map(|lie| ["--lie", *lie]).collect();
-    train_member(Member::new(&[SETS, &[MUON]].concat()), &lie, rounds, each)
+    let attack: Vec<_> = attack.iter().flat_map(|attack| ["--lie", *attack]).collect();
+    train_member(Member::new(&[SETS, &[MUON]].concat()), &attack, rounds, each)
 }
 
 /// The same for a member whose trainer gets these arguments.
@@ -125,7 +125,7 @@ pub fn train_member(
         // One comes too late.
         is_counted = exchange != 2;
         if is_counted {
-            member.answer(&bytes)
+            member.respond(&bytes)
         } else {
             member.pass()
         }
@@ -204,11 +204,11 @@ fn a_state_with_another_part_is_no_state() {
 }
 
 #[test]
-fn every_lie_of_a_trainer_is_found() {
+fn every_training_attack_is_detected() {
     use AuditFinding::{Equal, Update, Work};
     // A short round has one segment.
     const TRAINING: AuditFinding = AuditFinding::Training { right_steps: 0 };
-    for (lie, expected) in [
+    for (attack, expected) in [
         ("sign_flip", [Update; 3]),
         (TrainingAttack::FewerSteps.name(), [TRAINING; 3]),
         (TrainingAttack::SameBatch.name(), [TRAINING; 3]),
@@ -218,6 +218,6 @@ fn every_lie_of_a_trainer_is_found() {
         (TrainingAttack::ForgedMoments.name(), [Equal, TRAINING, TRAINING]),
         (TrainingAttack::ForgedResidual.name(), [Equal, Update, Update]),
     ] {
-        assert_eq!(audit(train(Some(lie), 3, |_, _, _| ()), 1), expected, "{lie}");
+        assert_eq!(audit(train(Some(attack), 3, |_, _, _| ()), 1), expected, "{attack}");
     }
 }

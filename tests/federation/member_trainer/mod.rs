@@ -11,7 +11,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::program::{Process, TIMEOUT, ok, program};
+use crate::program::{PROGRESS_TIMEOUT, Process, ok, program};
 use neuroshard::backend;
 use neuroshard::config::{ScenarioFile, load_genesis};
 use neuroshard::crypto::{Hash, PeerId};
@@ -144,7 +144,11 @@ impl Member {
                 return found;
             }
             let log = || fs::read_to_string(self.log()).unwrap_or_default();
-            assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}\n{}", log());
+            assert!(
+                begun.elapsed() < PROGRESS_TIMEOUT,
+                "not within {PROGRESS_TIMEOUT:?}: {what}\n{}",
+                log()
+            );
             sleep(Duration::from_millis(5));
         }
     }
@@ -159,7 +163,7 @@ impl Member {
     }
 
     /// Ends the next exchange as a node does.
-    fn answer(&mut self, bytes: &[u8]) {
+    fn respond(&mut self, bytes: &[u8]) {
         let step = self
             .model
             .step(self.next, &[Received { peer: self.key, weight: 1, bytes: bytes.into() }], 0)
@@ -188,7 +192,7 @@ impl Member {
     fn exchange(&mut self, exchanges: u64) -> Vec<Published> {
         let one = |_| {
             let update = self.update();
-            self.answer(&update.3);
+            self.respond(&update.3);
             update
         };
         (0..exchanges).map(one).collect()
@@ -274,7 +278,7 @@ fn a_trainer_goes_on_from_the_newest_agreed_state() {
     // This federation gives everybody one batch.
     assert_eq!((steps, read), (3, 3));
     // It was late in one exchange, and the others have done three more.
-    member.answer(&update);
+    member.respond(&update);
     (0..3).for_each(|_| member.pass());
     member.update();
     // So it is after a death in the middle of a round.
@@ -282,7 +286,7 @@ fn a_trainer_goes_on_from_the_newest_agreed_state() {
     (0..5).for_each(|_| member.pass());
     let _trainer = member.start_ranks(1, &[]);
     let update = member.update().3;
-    member.answer(&update);
+    member.respond(&update);
     member.update();
 }
 
@@ -343,7 +347,7 @@ fn who_was_away_takes_over_a_model_that_has_grown() {
     };
     let before = member.model.hash();
     member.grows_with = Some(0);
-    member.answer(&update);
+    member.respond(&update);
     let (bytes, agreed) = (member.model.to_bytes(1), member.model.hash());
     assert!(away.restore_agreed(&bytes, 1, Some(before)).is_err());
     assert_eq!((away.size(), away.hash()), (0, before));

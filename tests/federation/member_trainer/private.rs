@@ -16,7 +16,7 @@ impl Texts {
     fn new() -> Self {
         let texts = Self(tempfile::tempdir().unwrap());
         texts.prepare("public", 1, &["--vocab-size", "270"]);
-        let tokenizer = texts.subdir("public").join("tokenizer.json");
+        let tokenizer = texts.dir("public").join("tokenizer.json");
         texts.prepare("private", 2, &["--tokenizer", tokenizer.to_str().unwrap()]);
         texts
     }
@@ -27,24 +27,23 @@ impl Texts {
         let number = |i: u64| (i * i * 31 + i * seed * 7) % 9973;
         let words: Vec<_> = (0..6000).map(|i| format!("word{}", number(i))).collect();
         fs::write(&file, words.join(" ")).unwrap();
-        let subdir = self.subdir(name);
-        let prepare =
-            ["data", "prepare", file.to_str().unwrap(), "--out", subdir.to_str().unwrap()];
+        let dir = self.dir(name);
+        let prepare = ["data", "prepare", file.to_str().unwrap(), "--out", dir.to_str().unwrap()];
         ok(&[&prepare, args].concat());
     }
 
-    fn subdir(&self, name: &str) -> PathBuf {
+    fn dir(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
     /// The argument for the trainer of the private member.
     fn argument(&self, name: &str) -> String {
-        format!("--private-text=anna={}", self.subdir(name).display())
+        format!("--private-text=anna={}", self.dir(name).display())
     }
 
     /// A member of a federation that trains on the public text. It is private itself.
     fn member(&self, sets: &[&str]) -> Member {
-        let data = format!("data.dir={}", self.subdir("public").display());
+        let data = format!("data.dir={}", self.dir("public").display());
         let private = ["members.0.private=true", "privacy.epsilon=8", "train.steps=80"];
         Member::new(&[audits::SETS, &["model.vocab=270", &data], &private, sets].concat())
     }
@@ -79,20 +78,20 @@ fn who_has_text_and_secret_can_audit_a_private_member_and_nobody_else() {
     let spent: Vec<_> = spent.collect();
     assert!(spent.len() >= 2 && spent.is_sorted() && spent.iter().all(|e| *e > 0.0 && *e <= 8.0));
     assert_eq!(findings(&trained, &[]), [None; 4]);
-    let copy = texts.subdir("copy");
+    let copy = texts.dir("copy");
     fs::create_dir(&copy).unwrap();
-    copy_files(&texts.subdir("private"), &copy);
+    copy_files(&texts.dir("private"), &copy);
     copy_secret(&trained.0, &copy);
     let expected = [Equal, Equal, ForcedError, Equal].map(Some);
     assert_eq!(findings(&trained, &[&texts.argument("copy")]), expected);
 }
 
 #[test]
-fn lies_of_a_private_member_are_found() {
+fn attacks_by_a_private_member_are_detected() {
     let texts = Texts::new();
     let args = [&texts.argument("private")[..], "--lie", "false_step"];
     let trained = train_member(texts.member(&[]), &args, 2, |_, _, _| ());
-    copy_secret(&trained.0, &texts.subdir("private"));
+    copy_secret(&trained.0, &texts.dir("private"));
     let training = AuditFinding::Training { right_steps: 0 };
     assert_eq!(findings(&trained, &[&texts.argument("private")]), [Some(training); 2]);
 }
@@ -103,7 +102,7 @@ fn auditors_compute_the_noise_of_updates_and_the_epsilon_of_receipts() {
     let member = texts.member(&["privacy.update_noise=10", "privacy.update_clip=0.1"]);
     let args = [&texts.argument("private")[..]];
     let mut trained = train_member(member, &args, 2, |_, _, _| ());
-    copy_secret(&trained.0, &texts.subdir("private"));
+    copy_secret(&trained.0, &texts.dir("private"));
     let weights = trained.0.model.outer(0).weights();
     // Without noise, only the weights of norms are so large.
     assert!(weights.iter().filter(|weight| weight.abs() > 0.4).count() > weights.len() / 4);
@@ -125,8 +124,8 @@ fn a_private_member_does_no_round_twice_from_two_states() {
     member.update();
     stop(trainer, Signal::KILL);
     // Its states are lost, and its last update.
-    let subdir = member.dir().join("trainer");
-    for entry in fs::read_dir(&subdir).unwrap().map(Result::unwrap) {
+    let dir = member.dir().join("trainer");
+    for entry in fs::read_dir(&dir).unwrap().map(Result::unwrap) {
         if entry.path().is_dir() {
             fs::remove_dir_all(entry.path()).unwrap();
         }
@@ -144,12 +143,12 @@ fn a_private_member_does_no_round_twice_from_two_states() {
     assert_eq!(member.spool.updates().unwrap(), [0, 1, 3]);
     stop(trainer, Signal::KILL);
     // Without its secret, it needs another one, which its auditors know.
-    fs::remove_dir_all(&subdir).unwrap();
+    fs::remove_dir_all(&dir).unwrap();
     let mut command = member.command(&[]);
     command.arg(texts.argument("private"));
     crate::member_trainer::refused(command, "privacy-secret is lost; restore it from a backup");
-    fs::create_dir_all(&subdir).unwrap();
-    fs::write(subdir.join("privacy-secret"), [7; 32]).unwrap();
+    fs::create_dir_all(&dir).unwrap();
+    fs::write(dir.join("privacy-secret"), [7; 32]).unwrap();
     let _trainer = start(&member);
     member.wait("a refusal", || is_left_out(3));
     member.pass();

@@ -53,14 +53,14 @@ fn control(ctl: &Path, command: &str) -> Result<(), Box<dyn Error>> {
     let own = ctl.with_extension(format!("{}", std::process::id()));
     let socket = UnixDatagram::bind(&own)?;
     socket.set_read_timeout(Some(Duration::from_secs(5)))?;
-    let mut answer = [0; 4096];
-    let received = socket.send_to(command.as_bytes(), ctl).and_then(|_| socket.recv(&mut answer));
+    let mut response = [0; 4096];
+    let received = socket.send_to(command.as_bytes(), ctl).and_then(|_| socket.recv(&mut response));
     fs::remove_file(&own)?;
-    let answer = String::from_utf8_lossy(&answer[..received?]).into_owned();
-    if let Some(why) = answer.strip_prefix("error: ") {
+    let response = String::from_utf8_lossy(&response[..received?]).into_owned();
+    if let Some(why) = response.strip_prefix("error: ") {
         return Err(why.into());
     }
-    print!("{answer}");
+    print!("{response}");
     Ok(())
 }
 
@@ -83,11 +83,11 @@ fn run(ctl: &Path, max_seconds: &str, hosts: &[&str]) -> Result<(), Box<dyn Erro
         let mut buffer = [0; 4096];
         while let Ok((len, sender)) = socket.recv_from(&mut buffer) {
             let text = String::from_utf8_lossy(&buffer[..len]).into_owned();
-            let answer = command::apply(&text, &mut switch);
-            let answer = answer.unwrap_or_else(|why| format!("error: {why}"));
+            let response = command::apply(&text, &mut switch);
+            let response = response.unwrap_or_else(|why| format!("error: {why}"));
             if let Some(path) = sender.as_pathname() {
                 // The sender of the command may be gone.
-                let _ = socket.send_to(answer.as_bytes(), path);
+                let _ = socket.send_to(response.as_bytes(), path);
             }
         }
         switch.take_in();

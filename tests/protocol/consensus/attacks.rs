@@ -49,13 +49,14 @@ fn a_double_vote_is_logged_and_passed_on_once() {
     let proposal = |index| broadcast(&start(index).1, false);
     let proposer = (0..4).find(|&index| proposal(index).is_some()).unwrap();
     let proposal = proposal(proposer).unwrap();
-    let (liar, witness) = ((proposer + 1) % 4, (proposer + 2) % 4);
-    let from = key(liar).public_key();
+    let (attacker, witness) = ((proposer + 1) % 4, (proposer + 2) % 4);
+    let from = key(attacker).public_key();
 
     // One face has seen the proposal, the other waits in vain.
-    let for_block = start(liar).0.receive(key(proposer).public_key(), &proposal, &mut AnyBlock(1));
+    let for_block =
+        start(attacker).0.receive(key(proposer).public_key(), &proposal, &mut AnyBlock(1));
     let for_block = broadcast(&for_block.unwrap(), true).unwrap();
-    let (mut other_face, effects) = start(liar);
+    let (mut other_face, effects) = start(attacker);
     let timers = effects.iter().filter_map(|effect| match effect {
         Effect::SetTimer(timer, _) => Some(*timer),
         _ => None,

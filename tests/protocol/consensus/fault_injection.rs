@@ -28,7 +28,7 @@ fn draw_behaviours(random: &mut Random, count: usize) -> Vec<Behaviour> {
     behaviours
 }
 
-fn storm(network: &mut Federation, validators: usize) {
+fn inject_faults(network: &mut Federation, validators: usize) {
     let mut random = Random::new(network.random.bits64());
     let slowest = Duration::from_millis(20 + random.below(1500));
     network.conditions = Conditions {
@@ -58,11 +58,11 @@ fn storm(network: &mut Federation, validators: usize) {
     }
 }
 
-fn run_storm(seed: u64, validators: usize) -> Outcome {
+fn run_with_faults(seed: u64, validators: usize) -> Outcome {
     println!("{validators} validators, seed {seed}");
     let behaviours = draw_behaviours(&mut Random::new(!seed), validators);
     let mut network = federation(seed, equal_stake(validators), &behaviours);
-    storm(&mut network, validators);
+    inject_faults(&mut network, validators);
     network.set_links(|_, _| true);
     network.conditions = Conditions::good();
     (0..network.machines.len()).for_each(|node| network.set_crash(node, None));
@@ -75,12 +75,12 @@ fn run_storm(seed: u64, validators: usize) -> Outcome {
 }
 
 #[test]
-fn no_storm_makes_a_fork_or_a_double_vote() {
+fn random_faults_cause_no_fork_or_double_vote() {
     let first = sweep::seed();
     for (validators, whole, sample) in [(4, 2000, 24), (7, 200, 2), (10, 50, 1)] {
         let mut outcomes = Vec::new();
         for seed in first..first + sweep::cases(whole, sample) as u64 {
-            outcomes.push(run_storm(seed, validators));
+            outcomes.push(run_with_faults(seed, validators));
         }
         let crashes: u64 = outcomes.iter().map(|o| o.crashes).sum();
         let convicted: usize = outcomes.iter().map(|o| o.convicted).sum();
@@ -88,7 +88,11 @@ fn no_storm_makes_a_fork_or_a_double_vote() {
         println!("{validators} validators: {crashes} crashes, {convicted} convicted, {slowest:?}");
         assert!(crashes > 0);
     }
-    assert_eq!(run_storm(first, 4), run_storm(first, 4), "a seed does not repeat its run");
+    assert_eq!(
+        run_with_faults(first, 4),
+        run_with_faults(first, 4),
+        "a seed does not repeat its run"
+    );
 }
 
 /// The same storms must find double votes when validators lose their logs. Otherwise the test above
@@ -97,7 +101,7 @@ fn no_storm_makes_a_fork_or_a_double_vote() {
 fn without_the_log_validators_vote_twice() {
     let double_votes = |seed| {
         let mut network = federation(seed, equal_stake(4), &[Behaviour::ForgetsLog; 4]);
-        storm(&mut network, 4);
+        inject_faults(&mut network, 4);
         network.machines.iter().map(|validator| validator.notes.double_votes).sum::<u64>()
     };
     assert!((0..20).any(|seed| double_votes(seed) > 0));

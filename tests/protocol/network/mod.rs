@@ -228,12 +228,12 @@ impl<M: Machine> Network<M> {
                 None => {}
             }
             for request in self.machines[node].perform(effect) {
-                self.answer(node, request);
+                self.respond(node, request);
             }
         }
     }
 
-    fn answer(&mut self, node: usize, request: Request<M::Timer>) {
+    fn respond(&mut self, node: usize, request: Request<M::Timer>) {
         match request {
             Request::Broadcast(message) => {
                 let others: Vec<usize> = (0..self.nodes.len())

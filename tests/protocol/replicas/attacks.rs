@@ -31,19 +31,19 @@ fn sign(member: u8, payload: Payload) -> Transaction {
 
 /// Time until a replica has all blocks, of which a liar says that it has them too. The liar speaks before everybody else,
 /// and answers with `answer` for the next block, once in 900 ms.
-fn catch_up(answer: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
+fn catch_up(respond: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
     let (chain, ledgers) = history();
     let last = ledgers.len() - 1;
     let mut behind = replica(3, ledgers[1].clone());
     let ids = [0, 1].map(|index| replica(index, ledgers[last].clone()).id());
-    let (honest, liar) = (ids[0], ids[1]);
+    let (honest, attacker) = (ids[0], ids[1]);
     for tick in 0..6000 {
         let now = SECOND + tick * Duration::from_millis(10);
-        let mut effects = behind.receive(now, liar, &height(u64::MAX)).unwrap();
+        let mut effects = behind.receive(now, attacker, &height(u64::MAX)).unwrap();
         if tick % 90 == 0
-            && let Some(message) = answer(behind.ledger().height())
+            && let Some(message) = respond(behind.ledger().height())
         {
-            effects.extend(behind.receive(now, liar, &message).unwrap());
+            effects.extend(behind.receive(now, attacker, &message).unwrap());
         }
         if tick % 100 == 50 {
             effects.extend(behind.receive(now, honest, &height(last as u64)).unwrap());
@@ -69,7 +69,7 @@ fn catch_up(answer: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
 }
 
 #[test]
-fn a_liar_does_not_keep_a_member_from_the_blocks() {
+fn an_attacker_cannot_stall_block_sync() {
     let (chain, _) = history();
     let silent = catch_up(|_| None);
     let wrong = catch_up(|height| {
@@ -102,7 +102,7 @@ fn statements_about_a_far_future_take_little_room_and_stop_no_repeats() {
     let (_, ledgers) = history();
     let ledger: &Ledger = &ledgers[1];
     let mut replica = replica(0, ledger.clone());
-    let liar = replica_id(1, ledger);
+    let attacker = replica_id(1, ledger);
     // The liar fills its room, also with some that are as long as a block.
     let far = |exchange, bytes: usize| {
         let receipts = vec![Hash([0xff; 32]); bytes / 32];
@@ -111,7 +111,7 @@ fn statements_about_a_far_future_take_little_room_and_stop_no_repeats() {
     for exchange in 0..130 {
         let bytes = if exchange < 4 { 1 << 20 } else { 16 << 10 };
         let message = transactions(&[far(u64::MAX - exchange, bytes)]);
-        replica.receive(SECOND, liar, &message).unwrap();
+        replica.receive(SECOND, attacker, &message).unwrap();
     }
     let honest = transactions(&[sign(2, Payload::Late { exchange: 0 })]);
     replica.receive(SECOND, replica_id(2, ledger), &honest).unwrap();
@@ -151,12 +151,12 @@ fn blocks_are_not_read_for_every_request() {
     let (_, ledgers) = history();
     let ledger = &ledgers[ledgers.len() - 1];
     let mut replica = replica(0, ledger.clone());
-    let (liar, mut answers) = (replica_id(1, ledger), 0);
+    let (attacker, mut responses) = (replica_id(1, ledger), 0);
     for i in 0..1000 {
         let now = SECOND + i * Duration::from_micros(100);
-        answers += replica.receive(now, liar, &request(1)).unwrap().len();
+        responses += replica.receive(now, attacker, &request(1)).unwrap().len();
     }
-    assert_eq!(answers, 10);
+    assert_eq!(responses, 10);
     assert_eq!(replica.receive(2 * SECOND, replica_id(2, ledger), &request(1)).unwrap().len(), 1);
 }
 
@@ -165,7 +165,7 @@ fn blocks_are_not_read_for_every_request() {
 fn no_bytes_of_a_member_stop_the_others() {
     let mut network = federation(7, &[HONEST; 4]);
     assert!(run_to(&mut network, 3, 60 * SECOND));
-    let (liar, mut random) = (network.machines[3].id(), Random::new(sweep::seed()));
+    let (attacker, mut random) = (network.machines[3].id(), Random::new(sweep::seed()));
     let heard = std::mem::take(&mut network.machines[3].heard);
     for i in 0..sweep::cases(1_000_000, 20_000) {
         let mut bytes = heard[random.below(heard.len() as u64) as usize].clone();
@@ -173,7 +173,7 @@ fn no_bytes_of_a_member_stop_the_others() {
             mutate(&mut bytes, |among| random.below(among.max(1) as u64) as usize);
         }
         let to = random.below(3) as usize;
-        network.act(to, |member, now| member.receive(now, liar, &bytes));
+        network.act(to, |member, now| member.receive(now, attacker, &bytes));
         if i % 50 == 0 {
             network.run_for(Duration::from_millis(20));
         }

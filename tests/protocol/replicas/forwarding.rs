@@ -87,9 +87,9 @@ fn a_member_passes_on_only_what_the_sender_has_signed() {
                 assert_eq!((*from, inner), (member.id(), &message));
                 passed += 1;
                 // Nobody can bring a vote of another member, nor wrap twice.
-                let liar = ids[if sender == 0 { 2 } else { 0 }];
+                let attacker = ids[if sender == 0 { 2 } else { 0 }];
                 refused +=
-                    usize::from(forwarder.receive(SECOND, liar, &wrapped).unwrap().is_empty());
+                    usize::from(forwarder.receive(SECOND, attacker, &wrapped).unwrap().is_empty());
                 assert!(member.forward(SECOND, &wrapped, &connected).is_empty());
             }
         }

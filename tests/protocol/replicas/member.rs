@@ -28,7 +28,7 @@ pub struct Habits {
     /// Time for the inner steps of an exchange. `None`: it has no trainer.
     pub training: Option<Duration>,
     /// Whether it computes a wrong outer state.
-    pub lies: bool,
+    pub is_byzantine: bool,
     /// Whether it audits the updates that it has drawn.
     pub audits: bool,
 }
@@ -193,7 +193,7 @@ impl Member {
         for update in &ledger.exchanges()[&exchange].counted {
             hasher.update(update.update.hash.as_bytes());
         }
-        if self.habits.lies {
+        if self.habits.is_byzantine {
             hasher.update(&self.key.public_key().0);
         }
         hasher.finish()

@@ -23,7 +23,7 @@ use member::{Habits, Member};
 const FEDERATION: Hash = Hash([9; 32]);
 const SECOND: Duration = Duration::from_secs(1);
 const HONEST: Habits =
-    Habits { training: Some(Duration::from_secs(2)), lies: false, audits: false };
+    Habits { training: Some(Duration::from_secs(2)), is_byzantine: false, audits: false };
 
 fn federation(seed: u64, habits: &[Habits]) -> Network<Member> {
     federation_of(habits.len(), seed, habits)
@@ -174,9 +174,9 @@ fn a_slow_member_counts_again_and_a_dead_trainer_costs_one_wait() {
 }
 
 #[test]
-fn a_liar_and_a_member_that_is_cut_off_change_nothing() {
-    let liar = Habits { lies: true, ..HONEST };
-    let mut network = federation(3, &[HONEST, HONEST, HONEST, HONEST, HONEST, HONEST, liar]);
+fn an_attacker_and_a_partitioned_member_change_nothing() {
+    let attacker = Habits { is_byzantine: true, ..HONEST };
+    let mut network = federation(3, &[HONEST, HONEST, HONEST, HONEST, HONEST, HONEST, attacker]);
     assert!(run_to(&mut network, 3, 60 * SECOND));
     (1..7).for_each(|other| network.set_link(0, other, false));
     network.run_for(60 * SECOND);
@@ -230,7 +230,7 @@ fn a_member_without_its_files_does_not_vote_twice() {
 
 /// What a storm came to.
 #[derive(Debug, PartialEq)]
-struct Storm {
+struct FaultRun {
     crashes: u64,
     /// Time from the end of the storm to the next block.
     next_block: Duration,
@@ -240,12 +240,12 @@ struct Storm {
 
 /// Crashes at any effect, partitions, loss, slow disks, a liar, a newcomer, and a member that loses its disk; then
 /// everything heals.
-fn storm(seed: u64) -> Storm {
+fn inject_faults(seed: u64) -> FaultRun {
     println!("seed {seed}");
     let mut random = Random::new(!seed);
     let mut habits = [HONEST; 5];
     if random.chance(0.5) {
-        habits[random.below(4) as usize].lies = true;
+        habits[random.below(4) as usize].is_byzantine = true;
     }
     // The last one is no member yet.
     let mut network = federation_of(4, seed, &habits);
@@ -301,7 +301,7 @@ fn storm(seed: u64) -> Storm {
     assert!(network.run(600 * SECOND, done), "not all count again:\n{}", describe(&network));
     check(&network);
     assert!(network.machines.iter().all(|member| member.evidence == 0), "a double vote");
-    Storm { crashes: network.crashes, next_block, all_count: network.now - healed }
+    FaultRun { crashes: network.crashes, next_block, all_count: network.now - healed }
 }
 
 /// What each member knows, for failed runs.
@@ -335,10 +335,10 @@ fn height(network: &Network<Member>) -> u64 {
 }
 
 #[test]
-fn no_storm_stops_or_splits_a_federation() {
+fn random_faults_never_stop_or_split_a_federation() {
     let first = sweep::seed();
-    let runs: Vec<_> = (first..first + sweep::cases(1000, 8) as u64).map(storm).collect();
-    let median_and_longest = |time: fn(&Storm) -> Duration| {
+    let runs: Vec<_> = (first..first + sweep::cases(1000, 8) as u64).map(inject_faults).collect();
+    let median_and_longest = |time: fn(&FaultRun) -> Duration| {
         let mut times: Vec<_> = runs.iter().map(time).collect();
         times.sort();
         (times[times.len() / 2], times[times.len() - 1])
@@ -349,5 +349,5 @@ fn no_storm_stops_or_splits_a_federation() {
         median_and_longest(|run| run.next_block)
     );
     println!("until all members count again: {:?}", median_and_longest(|run| run.all_count));
-    assert_eq!(storm(first), storm(first), "a seed does not repeat its run");
+    assert_eq!(inject_faults(first), inject_faults(first), "a seed does not repeat its run");
 }

@@ -155,8 +155,8 @@ fn neither_the_order_of_clusters_nor_of_messages_shows() {
     let settled = |order: [usize; 4]| {
         // One of them is duplicated.
         let received: Vec<_> = order.iter().map(|&i| received[i].clone()).collect();
-        let with = (job.codec.as_ref(), layout);
-        aggregate_round(&mut job.aggregator(), &about, with, &received).unwrap()
+        let codec = job.codec.as_ref();
+        aggregate_round(&mut job.aggregator(), &about, codec, layout, &received).unwrap()
     };
     let want = settled([0, 1, 2, 2]);
     for order in [[2, 1, 0, 2], [1, 2, 0, 0], [1, 0, 1, 2]] {
@@ -370,12 +370,13 @@ fn two_updates_of_one_cluster_do_not_count() {
         weight: 1,
         bytes: sent[i].1.clone(),
     });
-    let with = (job.codec.as_ref(), &clusters[0].fragment(0).layout);
-    let settled = aggregate_round(&mut job.aggregator(), &sent[0].0, with, &received).unwrap();
+    let (codec, layout) = (job.codec.as_ref(), &clusters[0].fragment(0).layout);
+    let settled =
+        aggregate_round(&mut job.aggregator(), &sent[0].0, codec, layout, &received).unwrap();
     assert_eq!(settled.rejected, [(b, Rejection::Several)]);
     assert_eq!(settled.outcome.peers.len(), 1);
-    let none =
-        aggregate_round(&mut job.aggregator(), &sent[0].0, with, &received[..0]).unwrap_err();
+    let none = aggregate_round(&mut job.aggregator(), &sent[0].0, codec, layout, &received[..0])
+        .unwrap_err();
     assert!(none.to_string().contains("round 0"), "{none}");
 }
 

@@ -75,9 +75,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (path, names) = match (&args.chain, &args.dir) {
         (Some(file), _) => (file.clone(), Names(Vec::new())),
         (None, Some(dir)) => {
-            let temp = tempfile_beside(dir);
-            node::export_chain(dir, &genesis_of(dir)?.to_toml(), &temp.0)?;
-            (exported.insert(temp).0.clone(), Names::read(dir))
+            let file = tempfile_beside(dir);
+            node::export_chain(dir, &genesis_of(dir)?.to_toml(), &file.0)?;
+            (exported.insert(file).0.clone(), Names::read(dir))
         }
         (None, None) => return Err("--dir: name the directory of a node".into()),
     };

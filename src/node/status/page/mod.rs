@@ -8,9 +8,9 @@
 //! * `content`: the status as HTML. `metrics`: the status for Prometheus.
 //! * `writer`: lets the model continue a text.
 
-mod answer;
 mod content;
 mod metrics;
+mod routes;
 mod timeline;
 mod writer;
 
@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use crate::http;
 use crate::http::Limits;
 use crate::node::{NodeStatus, StartCommands};
-use answer::Site;
+use routes::Site;
 pub use writer::ContinueText;
 use writer::Writer;
 
@@ -56,12 +56,12 @@ impl PageServer {
     pub(crate) async fn serve(self, status: watch::Receiver<Option<Arc<NodeStatus>>>) {
         let writer = Writer::new(self.continue_text);
         let site = Arc::new(Site { status, commands: self.commands, writer });
-        let answer = move |request| {
+        let respond = move |request| {
             let site = site.clone();
-            async move { site.answer(request).await }
+            async move { site.respond(request).await }
         };
         let limits = Limits { connections: MAX_CONNECTIONS, duration: MAX_DURATION };
-        if let Err(error) = http::serve(self.listener, limits, answer).await {
+        if let Err(error) = http::serve(self.listener, limits, respond).await {
             tracing::warn!("the dashboard is unavailable: {error}");
         }
     }
@@ -86,9 +86,9 @@ mod tests {
         let mut stream = TcpStream::connect(address).unwrap();
         // The server may close the connection before it has read everything.
         _ = stream.write_all(bytes);
-        let mut answer = Vec::new();
-        _ = stream.read_to_end(&mut answer);
-        String::from_utf8_lossy(&answer).into_owned()
+        let mut response = Vec::new();
+        _ = stream.read_to_end(&mut response);
+        String::from_utf8_lossy(&response).into_owned()
     }
 
     #[test]
@@ -103,9 +103,9 @@ mod tests {
             format!("{line} HTTP/1.1\r\nHost: {address}\r\n{head}\r\n{body}")
         };
         let expect = |request: &str, code: &str| {
-            let answer = ask(address, request.as_bytes());
-            assert!(answer.starts_with(&format!("HTTP/1.1 {code} ")), "{request}\n{answer}");
-            answer
+            let response = ask(address, request.as_bytes());
+            assert!(response.starts_with(&format!("HTTP/1.1 {code} ")), "{request}\n{response}");
+            response
         };
         expect(&request("GET /", "", ""), "503");
         tell.send_replace(Some(Arc::new(example())));

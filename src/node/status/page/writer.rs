@@ -40,7 +40,7 @@ impl Writer {
         let Ok(turn) = self.turn.clone().try_acquire_owned() else {
             return Err(WriterError::Busy);
         };
-        let (tell, answer) = oneshot::channel();
+        let (tell, response) = oneshot::channel();
         let continue_text = self.continue_text.clone();
         let work = move || {
             // The threads that it starts have the same priority. The trainer may run on this machine.
@@ -54,7 +54,7 @@ impl Writer {
         // Not one of the runtime's threads: a priority cannot be raised again.
         let started = thread::Builder::new().name("page-writer".into()).spawn(work);
         started.map_err(|error| WriterError::Failed(format!("cannot start a thread: {error}")))?;
-        match answer.await {
+        match response.await {
             Ok(text) => text.map_err(|error| WriterError::Failed(one_line(error.as_ref()))),
             Err(_) => Err(WriterError::Failed(FAILED.into())),
         }

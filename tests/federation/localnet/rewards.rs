@@ -10,7 +10,7 @@ use super::{Federation, ok, refused};
 const PAYS_SOON: &[&str] = &["federation.audit_percent=100", "federation.kept_exchanges=8"];
 
 #[test]
-fn earned_money_is_spent_proved_and_counted_to_the_atom() {
+fn rewards_are_spent_proved_and_counted_to_the_atom() {
     let mut federation = Federation::with(7, 1, 0, PAYS_SOON);
     federation.start_all();
     federation.wait("free money", |this| {

@@ -23,11 +23,11 @@ pub(super) struct Site {
     pub writer: Writer,
 }
 
-type Answer = Response<Full<Bytes>>;
+type HttpResponse = Response<Full<Bytes>>;
 
 impl Site {
     /// The answer to a request. It never fails.
-    pub async fn answer(&self, request: Request<Incoming>) -> Answer {
+    pub async fn respond(&self, request: Request<Incoming>) -> HttpResponse {
         let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
         // A page of another site could have its own name point here, and then read everything. An
         // address cannot be pointed anywhere.
@@ -45,26 +45,28 @@ impl Site {
             }
             (&Method::GET | &Method::HEAD, _) => self.show(&path),
             _ => {
-                let mut answer =
+                let mut response =
                     plain(StatusCode::METHOD_NOT_ALLOWED, "The dashboard is read-only.\n");
                 let allowed = if path == "/continue" { "POST" } else { "GET, HEAD" };
-                answer.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
-                answer
+                response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+                response
             }
         }
     }
 
-    fn show(&self, path: &str) -> Answer {
+    fn show(&self, path: &str) -> HttpResponse {
         let fixed = match path {
             "/page.css" => Some(("text/css; charset=utf-8", content::style())),
             "/page.js" => Some(("text/javascript; charset=utf-8", content::SCRIPT.to_owned())),
             // Browsers ask for it.
-            "/favicon.ico" => return answer(StatusCode::NO_CONTENT, "image/x-icon", String::new()),
+            "/favicon.ico" => {
+                return respond(StatusCode::NO_CONTENT, "image/x-icon", String::new());
+            }
             "/" | "/now" | "/status.json" | "/metrics" => None,
             _ => return plain(StatusCode::NOT_FOUND, "There is no such page.\n"),
         };
         if let Some((kind, text)) = fixed {
-            return answer(StatusCode::OK, kind, text);
+            return respond(StatusCode::OK, kind, text);
         }
         // A copy, so that the node can go on.
         let Some(status) = self.status.borrow().clone() else {
@@ -81,10 +83,10 @@ impl Site {
             "/now" => (HTML, content::sections(&status, &self.commands, unix_time())),
             _ => (HTML, content::page(&status, &self.commands, unix_time())),
         };
-        answer(StatusCode::OK, kind, text)
+        respond(StatusCode::OK, kind, text)
     }
 
-    async fn continue_text(&self, body: Incoming) -> Answer {
+    async fn continue_text(&self, body: Incoming) -> HttpResponse {
         let body = timeout(BODY_TIMEOUT, Limited::new(body, MAX_PROMPT_BYTES).collect()).await;
         let Ok(body) = body else {
             return plain(StatusCode::REQUEST_TIMEOUT, "The request timed out.\n");
@@ -106,18 +108,18 @@ impl Site {
     }
 }
 
-fn plain(status: StatusCode, text: impl Into<String>) -> Answer {
-    answer(status, "text/plain; charset=utf-8", text.into())
+fn plain(status: StatusCode, text: impl Into<String>) -> HttpResponse {
+    respond(status, "text/plain; charset=utf-8", text.into())
 }
 
-fn answer(status: StatusCode, kind: &'static str, text: String) -> Answer {
-    let mut answer = Response::new(Full::new(Bytes::from(text)));
-    *answer.status_mut() = status;
-    let headers = answer.headers_mut();
+fn respond(status: StatusCode, kind: &'static str, text: String) -> HttpResponse {
+    let mut response = Response::new(Full::new(Bytes::from(text)));
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
     for (name, value) in [("content-type", kind)].iter().chain(HEADERS) {
         headers.insert(HeaderName::from_static(name), HeaderValue::from_static(value));
     }
-    answer
+    response
 }
 
 /// Nothing comes from outside, no other site may show or read this one, and nothing is stored.
