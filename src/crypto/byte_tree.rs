@@ -49,13 +49,13 @@ impl ByteTree {
         start..(start + GROUP_BYTES).min(len)
     }
 
-    /// The value of group `index`, whose bytes are `group`, in a string of `len` bytes. If the
-    /// string has only one group, this value is the hash of the string.
+    /// The chaining value of group `index`, with contents `group`, in a string of `len` bytes. For
+    /// a single group, this is the string's hash.
     pub fn group_value(&self, index: u64, group: &[u8], len: u64) -> [u8; 32] {
         self.subtree(index * GROUP_BYTES, group, len)
     }
 
-    /// The values of all groups of `bytes`, on all threads.
+    /// The chaining values of all groups of `bytes`, computed in parallel.
     pub fn group_values(&self, bytes: &[u8]) -> Vec<[u8; 32]> {
         let len = bytes.len() as u64;
         if bytes.is_empty() {
@@ -77,14 +77,14 @@ impl ByteTree {
         start..part.end.div_ceil(CHUNK_BYTES).saturating_mul(CHUNK_BYTES).min(len)
     }
 
-    /// The values beside the path of the chunks `slice` (from [`Self::slice_range`]), in the order
-    /// that [`Self::slice_root`] expects. `values` are those of the groups of `bytes`.
+    /// The sibling values on the path of the chunks `slice` (from [`Self::slice_range`]), in the
+    /// order that [`Self::slice_root`] expects. `values` are the group values of `bytes`.
     pub fn prove(&self, bytes: &[u8], values: &[[u8; 32]], slice: &Range<u64>) -> Vec<[u8; 32]> {
         let siblings = Self::cover(bytes.len() as u64, slice, false);
         siblings.iter().map(|node| self.node(bytes, values, node)).collect()
     }
 
-    /// The number of values beside the path of `slice` in a string of `len` bytes.
+    /// The number of siblings on the path of `slice` in a string of `len` bytes.
     pub fn sibling_count(len: u64, slice: &Range<u64>) -> usize {
         Self::cover(len, slice, false).len()
     }
@@ -107,10 +107,9 @@ impl ByteTree {
     }
 
     /// The hash of a string of `len` bytes that has `data` at `slice`, a range of whole chunks.
-    /// `siblings` are the values beside its path. `None` if `data` does not have the length of the
-    /// slice, or if the number of values is wrong. If the slice does not contain the last chunk,
-    /// the result depends only on the number of chunks, not on `len` itself. So the caller must
-    /// know `len` from elsewhere.
+    /// `None` if `data` or `siblings` has the wrong length. Unless the slice contains the last
+    /// chunk, the result depends only on the number of chunks, so the caller must authenticate
+    /// `len` itself.
     pub fn slice_root(
         &self,
         len: u64,
@@ -132,7 +131,7 @@ impl ByteTree {
         Some(Hash(value))
     }
 
-    /// The value of a node that is in the slice, beside it, or partly in it.
+    /// The value of a node inside, outside or overlapping the slice.
     fn rebuild(
         &self,
         node: Range<u64>,
@@ -206,7 +205,7 @@ impl ByteTree {
     }
 }
 
-/// For fewer groups, the work is too small for another thread.
+/// Fewer groups are not worth another thread.
 const PARALLEL_GROUPS: usize = 4096;
 
 #[cfg(test)]

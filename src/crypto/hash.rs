@@ -47,11 +47,11 @@ pub enum Domain {
     Provenance,
     /// The whole contents of a manifest: the root of a dataset.
     DatasetRoot,
-    /// The root of a dataset, for the maker's signature.
+    /// The root of a dataset, as signed by its publisher.
     SignedDataset,
-    /// A document, to find its copies.
+    /// A document, for deduplication.
     Document,
-    /// The inputs and options of a preparation, so that an interrupted one can continue.
+    /// The inputs and options of a data preparation, so that it can resume.
     Preparation,
     /// A transaction of the ledger.
     Transaction,
@@ -63,37 +63,37 @@ pub enum Domain {
     Vote,
     /// A genesis file.
     Genesis,
-    /// What a node says about itself: name and addresses.
+    /// A node's name and addresses.
     Contact,
     /// An invitation to a federation.
     Invitation,
     /// A list of validators.
     Validators,
-    /// How many blocks a node has, for one that asks.
+    /// A node's height, in response to a challenge.
     Height,
-    /// Step, seed, position in the data and guard of a run.
+    /// Step, seed, data position and loss-spike state of a run.
     Progress,
     /// The roots of all parts of a training state.
     StateRoots,
-    /// A segment of a run, after all segments before it.
+    /// A segment receipt, linked to all earlier ones.
     SegmentReceipt,
     /// Which updates a member audits.
     AuditLot,
-    /// The secrets from which a member's audits follow.
+    /// The secrets that seed a member's audit sampling.
     AuditSecret,
-    /// Which receipts of a member have a planted mistake.
+    /// Which receipts of a member have a forced error.
     PlantedMistake,
-    /// What a member of a federation takes along to its next round, beside the agreed weights.
+    /// A member's own state: what it carries into its next round besides the agreed weights.
     OwnState,
     /// A value in a Merkle map, with its key.
     MapLeaf,
     /// A branch of a Merkle map.
     MapBranch,
-    /// Everything of a model that decides its answers.
+    /// Everything in a model that determines its completions.
     Model,
-    /// The key with which somebody pays for answers.
+    /// The API key that pays for completions.
     CustomerKey,
-    /// An answer of a model, for the signature of who has served it.
+    /// A completion, as signed by its server.
     Completion,
 }
 

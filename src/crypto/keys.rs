@@ -14,17 +14,17 @@ use thiserror::Error;
 
 use super::{Domain, Hash, PeerId};
 
-/// A secret key. It is wiped from memory when it is dropped, and never printed.
+/// A secret key. It is zeroized on drop and never printed.
 pub struct SigningKey(ed25519_dalek::SigningKey);
 
-/// Numbers of the system that nobody can guess.
+/// Cryptographically secure random bytes from the operating system.
 pub fn random_bytes() -> io::Result<[u8; 32]> {
     let mut bytes = [0; 32];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
     Ok(bytes)
 }
 
-/// Errors about key files.
+/// Why a key file cannot be used.
 #[derive(Debug, Error)]
 pub enum KeyError {
     /// The file could not be read or written.
@@ -46,7 +46,7 @@ pub enum KeyError {
 }
 
 impl SigningKey {
-    /// A new key, from the system's random numbers.
+    /// Generates a key from the operating system's randomness.
     pub fn generate() -> io::Result<Self> {
         Ok(Self::from_secret(&random_bytes()?))
     }
@@ -56,7 +56,7 @@ impl SigningKey {
         Self(ed25519_dalek::SigningKey::from_bytes(secret))
     }
 
-    /// Makes a new key and writes its file, which must not exist.
+    /// Generates a key and writes it to a file, which must not exist.
     pub fn create(path: &Path) -> Result<Self, KeyError> {
         let fail = |source| KeyError::File { path: path.to_path_buf(), source };
         let key = Self::generate().map_err(fail)?;
@@ -93,13 +93,13 @@ impl SigningKey {
         PeerId(self.0.verifying_key().to_bytes())
     }
 
-    /// Passes the secret to `use_secret`. Only for the transport of a node, which proves with it who
-    /// the node is; tests/architecture.rs rejects other callers.
+    /// Passes the secret to `use_secret`. Only for the node's transport, which authenticates with
+    /// it; tests/architecture.rs rejects other callers.
     pub(crate) fn with_secret<T>(&self, use_secret: impl FnOnce(&[u8; 32]) -> T) -> T {
         use_secret(self.0.as_bytes())
     }
 
-    /// A secret that follows from the key. It says nothing about the key, nor about the others.
+    /// Derives a secret that reveals nothing about the key or about other derived secrets.
     pub fn derive(&self, domain: Domain, about: &[u8]) -> Hash {
         Hash::digest(domain, &[self.0.as_bytes(), about].concat())
     }

@@ -24,8 +24,7 @@ pub fn root(leaves: &[Hash]) -> Option<Hash> {
     }
 }
 
-/// The hashes beside the path from leaf `index` to the root, starting at the leaf. `None` if the
-/// leaf does not exist.
+/// The sibling hashes from leaf `index` up to the root. `None` if the leaf does not exist.
 pub fn prove(leaves: &[Hash], index: usize) -> Option<Vec<Hash>> {
     if index >= leaves.len() {
         return None;
@@ -44,8 +43,8 @@ pub fn prove(leaves: &[Hash], index: usize) -> Option<Vec<Hash>> {
     Some(path)
 }
 
-/// The root over `count` leaves if the one at `index` is `leaf`. `path` has the hashes beside the
-/// path of the leaf. `None` if its length is wrong.
+/// The root of `count` leaves, given `leaf` at `index` and its sibling hashes `path`. `None` if
+/// `path` has the wrong length.
 pub fn root_from_path(leaf: Hash, index: u64, count: u64, path: &[Hash]) -> Option<Hash> {
     if index >= count || path.len() != path_len(index, count) {
         return None;
@@ -66,7 +65,7 @@ pub fn root_from_path(leaf: Hash, index: u64, count: u64, path: &[Hash]) -> Opti
     }))
 }
 
-/// Number of hashes beside the path of leaf `index` of `count`.
+/// The number of siblings on the path of leaf `index` of `count`.
 pub fn path_len(index: u64, count: u64) -> usize {
     let (mut index, mut count, mut depth) = (index, count, 0);
     while count > 1 {
@@ -83,8 +82,7 @@ fn node(left: &Hash, right: &Hash) -> Hash {
     hasher.finish()
 }
 
-/// Number of leaves in the left subtree of `count` leaves, at least two: the largest power of two
-/// below.
+/// Leaves in the left subtree: the largest power of two below `count` (at least 2).
 fn left_leaves(count: u64) -> u64 {
     1 << (count - 1).ilog2()
 }

@@ -1,8 +1,8 @@
 //! An authenticated map (a Merkle radix tree) with inclusion and exclusion proofs.
 //!
-//! It is a binary radix tree over the bits of the keys (Morrison 1968, "PATRICIA"): a branch names the first
-//! bit in which the keys below it differ. So its shape follows from the keys alone, whatever came first.
-//! Clones share their memory, and a change costs as many hashes as the path is long.
+//! The tree is binary over the key bits (Morrison 1968, "PATRICIA"): a branch stores the first bit
+//! in which its keys differ, so the shape is independent of insertion order. Clones share memory,
+//! and an update costs one hash per level.
 
 use std::io;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ enum Node<V> {
         hash: Hash,
     },
     Branch {
-        /// Keys below agree in all bits before this one. The highest bit of the first byte is bit 0.
+        /// Keys below agree in all earlier bits. Bit 0 is the first byte's highest bit.
         bit: u8,
-        /// Where the bit is 0, and where it is 1.
+        /// The children for bit values 0 and 1.
         children: [Arc<Node<V>>; 2],
         hash: Hash,
     },
@@ -40,7 +40,7 @@ enum Node<V> {
 pub struct MapProof<V> {
     /// The leaf's key and value. In an exclusion proof, the key differs from the requested one.
     leaf: ([u8; 32], V),
-    /// The bit of each branch above the leaf, and the hash of its other child. The last one is the root.
+    /// The bit and sibling hash of each branch, from the leaf up to the root.
     path: Vec<(u8, Hash)>,
 }
 
@@ -135,7 +135,7 @@ impl<V: BorshSerialize + Clone> MapProof<V> {
         let mut hash = hash_leaf(found, value);
         let mut below = None;
         for &(bit, other) in &self.path {
-            // A search for either key goes the same way, and each branch names a later bit than the one above.
+            // Both keys must follow the same path, and bit indices must increase downward.
             if is_set(key, bit) != is_set(found, bit) || below.is_some_and(|below| below <= bit) {
                 return None;
             }
@@ -181,7 +181,7 @@ impl<V: BorshSerialize> Node<V> {
     }
 }
 
-/// The tree with a leaf. `differs`: the first bit in which its key differs from the nearest one in the tree.
+/// Inserts a leaf whose key first differs from the nearest key in bit `differs`.
 fn insert<V: BorshSerialize>(
     node: &Arc<Node<V>>,
     key: &[u8; 32],
@@ -205,7 +205,6 @@ fn insert<V: BorshSerialize>(
     }
 }
 
-/// The tree without a key that it has.
 fn remove<V: BorshSerialize>(node: &Arc<Node<V>>, key: &[u8; 32]) -> Option<Arc<Node<V>>> {
     let Node::Branch { bit, children: [zero, one], .. } = &**node else { return None };
     let is_one = is_set(key, *bit);
@@ -319,7 +318,7 @@ mod tests {
                 let proof = map.prove(&key).unwrap();
                 prop_assert_eq!(proof.verify(root, &key), Some(plain.get(&key)));
                 prop_assert_eq!(map.get(&key), plain.get(&key));
-                // The same proof never says something false about another key.
+                // A proof is never valid for a false claim about another key.
                 if let Some(found) = proof.verify(root, &other) {
                     prop_assert_eq!(found, plain.get(&other));
                 }
@@ -347,7 +346,7 @@ mod tests {
         let mut bytes = borsh::to_vec(&map).unwrap();
         bytes.copy_within(8..42, 42);
         assert!(borsh::from_slice::<MerkleMap<u16>>(&bytes).is_err(), "a key is there twice");
-        // Nothing is allocated for a number that is too high.
+        // An oversized count allocates nothing.
         assert!(borsh::from_slice::<MerkleMap<u16>>(&[255; 8]).is_err());
     }
 }

@@ -35,7 +35,7 @@ impl PeerId {
         Self(bytes)
     }
 
-    /// Whether somebody can have the secret key of this public key. Most wrong digits give none, but not all.
+    /// Whether this is a valid Ed25519 public key. Catches many typos, but not all.
     pub fn is_valid_key(&self) -> bool {
         ed25519_dalek::VerifyingKey::from_bytes(&self.0).is_ok_and(|key| !key.is_weak())
     }

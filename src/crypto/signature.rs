@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Domain, Hash, PeerId, SigningKey};
 
-/// How something was signed. It is the first byte of each signature, so that another one can follow later.
+/// The signature scheme. It is the first byte of a signature, so that others can be added.
 #[derive(
     Clone,
     Copy,
@@ -35,7 +35,7 @@ pub enum SignatureScheme {
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerSignature {
-    /// How it was made.
+    /// The scheme.
     #[serde(default, skip_serializing_if = "is_usual")]
     pub scheme: SignatureScheme,
     /// The signer's public key.
@@ -51,13 +51,13 @@ impl PeerSignature {
         Self::from_parts(key.public_key(), Signature(key.sign(message.as_bytes())))
     }
 
-    /// An Ed25519 signature that came without its signer.
+    /// Pairs an Ed25519 signature with its signer.
     pub fn from_parts(signer: PeerId, signature: Signature) -> Self {
         Self { scheme: SignatureScheme::Ed25519, signer, signature }
     }
 
-    /// Whether the signer signed `payload` in `domain`. The check is strict: it rejects weak keys
-    /// and a second form of the same signature.
+    /// Whether the signer signed `payload` in `domain`. Strict: rejects weak keys and malleable
+    /// signatures.
     pub fn verify(&self, domain: Domain, payload: &[u8]) -> bool {
         self.covers(Hash::digest(domain, payload).as_bytes())
     }
@@ -71,7 +71,7 @@ impl PeerSignature {
     }
 }
 
-/// Files that were signed before there was a choice do not name it.
+/// Files that predate the field omit it.
 fn is_usual(scheme: &SignatureScheme) -> bool {
     *scheme == SignatureScheme::Ed25519
 }

@@ -68,7 +68,6 @@ pub fn aggregate_groups(
     Ok(AggregatedRound { aggregate: whole.aggregate, outcome, rejected })
 }
 
-/// The weight of the updates that count.
 fn weight_of(updates: &[Received], outcome: &AggregationStats) -> u64 {
     let counts = |peer: &PeerId| outcome.peers.binary_search_by_key(peer, |of| of.peer).is_ok();
     let counted = updates.iter().filter(|update| counts(&update.peer));

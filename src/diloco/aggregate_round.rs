@@ -6,7 +6,7 @@ use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::crypto::PeerId;
 use crate::{aggregate, codec};
 
-/// A round's aggregate, and what became of every update.
+/// A round's aggregate, and the outcome for every update.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AggregatedRound {
     /// The aggregate, flat.
@@ -20,10 +20,10 @@ pub struct AggregatedRound {
 /// Why an update does not count.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// It is not an update, or not of this round.
+    /// It is malformed, or belongs to another round.
     #[error(transparent)]
     Update(#[from] codec::Error),
-    /// The same cluster has sent several that differ; none of them counts.
+    /// The cluster has sent conflicting updates; none of them counts.
     #[error("one cluster has sent several updates that differ")]
     Several,
 }

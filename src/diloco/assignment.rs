@@ -2,25 +2,23 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Place `peer` among `peers` places, over which clusters divide the data's steps.
+/// Slot `peer` of the `peers` slots over which clusters divide the data loader's steps.
 ///
-/// With M places, the cluster at place p reads for inner step `since + t` what a single trainer's
-/// loader has at step `first + t·M + p`: no two clusters, and no two steps, read the same batch (within
-/// an epoch). A fast cluster has several places, one after the other, and reads a batch for each in
-/// every inner step. When clusters come or go, [`Self::next`] continues behind everything that was
-/// assigned before.
+/// With M slots, slot p reads loader step `first + t·M + p` in inner step `since + t`, so no batch
+/// is read twice within an epoch. A fast cluster has several consecutive slots and reads one batch
+/// for each. When clusters join or leave, [`Self::next`] continues after all assigned data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StepAssignment {
-    /// The first place of this cluster, from 0. Clusters are in the order of identities.
+    /// This cluster's first slot, from 0. Clusters are ordered by identity.
     pub peer: u64,
-    /// All places.
+    /// The total number of slots.
     pub peers: u64,
-    /// The inner step from which on this holds.
+    /// The inner step from which this applies.
     pub since: u64,
     /// The first loader step of that inner step.
     pub first: u64,
-    /// The places of this cluster: how many batches it reads in an inner step.
+    /// This cluster's slots: the batches that it reads per inner step.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub batches: u64,
 }
@@ -34,24 +32,24 @@ fn is_one(batches: &u64) -> bool {
 }
 
 impl StepAssignment {
-    /// From the beginning of a run.
+    /// The assignment at the start of a run.
     ///
     /// # Panics
-    /// If `peer` is none of the `peers` (a bug of the caller).
+    /// If `peer` is not below `peers`.
     pub fn new(peer: u64, peers: u64) -> Self {
         assert!(peer < peers, "cluster {peer} of {peers}");
         Self { peer, peers, since: 0, first: 0, batches: 1 }
     }
 
-    /// The loader step that is read for inner step `step` (0 is the first), or the first one of
-    /// several. None before the assignment holds, or past what can be counted.
+    /// The first loader step of inner step `step` (from 0). `None` before the assignment applies,
+    /// or on overflow.
     pub fn loader_step(&self, step: u64) -> Option<u64> {
         let rows = step.checked_sub(self.since)?.checked_mul(self.peers)?;
         self.first.checked_add(rows)?.checked_add(self.peer)
     }
 
-    /// The assignment from inner step `since` on, for cluster `peer` of `peers`. All clusters must
-    /// change at the same inner step. None if that lies before this one, or past what can be counted.
+    /// The assignment from inner step `since`, for cluster `peer` of `peers`. All clusters must
+    /// switch at the same step. `None` if `since` precedes this assignment, or on overflow.
     pub fn next(&self, since: u64, peer: u64, peers: u64) -> Option<Self> {
         let rows = since.checked_sub(self.since)?.checked_mul(self.peers)?;
         let first = self.first.checked_add(rows)?;

@@ -14,9 +14,9 @@ use crate::train::{StepOutcome, StopReasons, Trainer};
 /// A DiLoCo worker. It has no network and no clock: its driver asks for the [`Self::next_action`],
 /// carries its updates and supplies the aggregates.
 ///
-/// A round of a fragment: [`Self::step`] for H inner steps, [`Self::contribute`], and, tau inner steps
-/// later, [`Self::apply`]. The outer weights that this leaves are the base of the next
-/// pseudo-gradient, whatever local weights were blended with.
+/// A fragment's round is H calls of [`Self::step`], [`Self::contribute`], and tau inner steps later
+/// [`Self::apply`]. The next pseudo-gradient is relative to the resulting outer weights, however
+/// the local weights were blended.
 #[derive(Debug)]
 pub struct Cluster<I = Trainer> {
     pub(super) trainer: I,
@@ -29,10 +29,10 @@ pub struct Cluster<I = Trainer> {
     pub(super) parts: Vec<FragmentState>,
 }
 
-/// What a cluster is made of.
+/// The inputs of a [`Cluster`].
 #[derive(Debug)]
 pub struct ClusterSetup<I = Trainer> {
-    /// The inner training. All clusters of a job begin with the same weights.
+    /// The inner trainer. All clusters of a job start from the same weights.
     pub trainer: I,
     /// The same for all clusters of a job.
     pub settings: Settings,
@@ -40,13 +40,12 @@ pub struct ClusterSetup<I = Trainer> {
     pub codec: Arc<dyn Codec>,
     /// Identity of the job; the same for all.
     pub job: Hash,
-    /// Who this cluster is.
+    /// This cluster's identity.
     pub peer: PeerId,
-    /// What it reads.
+    /// Its data assignment.
     pub assignment: StepAssignment,
 }
 
-/// A fragment, as a cluster keeps it.
 #[derive(Debug)]
 pub(super) struct FragmentState {
     pub fragment: Fragment,
@@ -67,19 +66,19 @@ pub(super) struct InFlight {
 /// What a cluster does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextAction {
-    /// Inner steps, until something else is due.
+    /// Take inner steps until something else is due.
     Train {
         /// How many.
         steps: u64,
     },
-    /// Its update of a fragment.
+    /// Publish the update of a fragment.
     Contribute {
-        /// Which.
+        /// The fragment.
         fragment: usize,
     },
     /// The outer step of a fragment, for which it needs the aggregate.
     Apply {
-        /// Which.
+        /// The fragment.
         fragment: usize,
     },
 }
@@ -94,7 +93,7 @@ pub enum UnsentWork {
 }
 
 impl<I: InnerTrainer> Cluster<I> {
-    /// A cluster at the beginning: the trainer's weights are the outer weights.
+    /// A new cluster, whose outer weights are the trainer's weights.
     pub fn new(setup: ClusterSetup<I>) -> Result<Self, Error> {
         let mut parts = Vec::new();
         for fragment in setup.trainer.fragments(setup.settings.fragments) {
@@ -282,7 +281,7 @@ impl<I: InnerTrainer> Cluster<I> {
         self.update_local_weights(fragment, moved)
     }
 
-    /// Makes local weights follow outer weights that have moved.
+    /// Moves the local weights after an outer step.
     pub(super) fn update_local_weights(
         &mut self,
         fragment: usize,
@@ -349,12 +348,12 @@ impl Cluster {
         Ok(hasher.finish())
     }
 
-    /// The inner training.
+    /// The inner trainer.
     pub fn trainer(&self) -> &Trainer {
         &self.trainer
     }
 
-    /// The inner training, to evaluate with.
+    /// The inner trainer, for evaluation.
     pub fn trainer_mut(&mut self) -> &mut Trainer {
         &mut self.trainer
     }
@@ -372,7 +371,7 @@ impl<I: InnerTrainer> Cluster<I> {
         UpdateId { job: self.job, round, fragment: fragment as u32 }
     }
 
-    /// Inner steps done, those left out included.
+    /// Inner steps done, including skipped ones.
     pub fn steps_done(&self) -> u64 {
         self.trainer.steps_done()
     }
@@ -402,17 +401,17 @@ impl<I: InnerTrainer> Cluster<I> {
         &self.settings
     }
 
-    /// How updates are encoded.
+    /// The update codec.
     pub fn codec(&self) -> &Arc<dyn Codec> {
         &self.codec
     }
 
-    /// Who it is.
+    /// This cluster's identity.
     pub fn peer(&self) -> PeerId {
         self.peer
     }
 
-    /// What it reads.
+    /// Its data assignment.
     pub fn assignment(&self) -> StepAssignment {
         self.assignment
     }

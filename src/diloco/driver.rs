@@ -42,7 +42,7 @@ pub enum AdvanceOutcome {
     Waiting,
     /// The host has just forbidden training this round from the current state.
     LeftOut(u64),
-    /// Nothing: the current round was left out earlier.
+    /// Nothing: the current round is being skipped.
     SittingOut,
     /// Took an inner step.
     Trained(StepRecord),
@@ -94,8 +94,7 @@ pub trait RoundHost {
         round: u64,
     ) -> Result<Option<StepAssignment>, Error>;
 
-    /// Root of the state from which a private round starts, which seeds its noise. `None` leaves
-    /// the round out.
+    /// Root of the state from which a private round starts, which seeds its noise. `None` skips it.
     fn start_state(&mut self, cluster: &Cluster, _round: u64) -> Result<Option<Hash>, Error> {
         Ok(Some(cluster.trainer().state_roots()?.root()))
     }
@@ -127,7 +126,7 @@ pub struct RoundDriver<'a> {
     round: Option<u64>,
     /// `private`, seeded for that round.
     private_round: Option<PrivateTraining>,
-    /// The last round that was left out.
+    /// The last round that was skipped.
     left_out: Option<u64>,
     steps: u64,
 }
@@ -142,7 +141,7 @@ impl<'a> RoundDriver<'a> {
     pub fn phase(&self, cluster: &Cluster) -> RoundPhase {
         let round = cluster.steps_done() / cluster.settings().inner_steps;
         match cluster.next_action(self.steps) {
-            // The data is divided anew in every round, because members come and go.
+            // The data is reassigned every round, because members join and leave.
             Some(NextAction::Train { .. }) if self.round != Some(round) => RoundPhase::Begin(round),
             Some(NextAction::Train { .. }) => RoundPhase::Train,
             Some(NextAction::Contribute { fragment }) => RoundPhase::Publish(fragment),

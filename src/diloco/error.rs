@@ -10,20 +10,20 @@ use crate::{aggregate, checkpoint, codec, collective, files, train};
 /// after a device failure it must be loaded again.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The inner training failed.
+    /// The inner trainer failed.
     #[error(transparent)]
     Train(#[from] train::Error),
-    /// The data failed.
+    /// The data loader failed.
     #[error("cannot read the training data")]
     Data(#[from] DataError),
-    /// An update of this cluster cannot be written.
+    /// This cluster's update cannot be encoded.
     #[error("cannot encode the update of fragment {fragment} in round {round}")]
     Update {
         /// Which round, from 0.
         round: u64,
         /// Which fragment, from 0.
         fragment: usize,
-        /// Why.
+        /// The cause.
         source: codec::Error,
     },
     /// The updates of a round cannot be aggregated.
@@ -33,13 +33,13 @@ pub enum Error {
         round: u64,
         /// How many updates did not count.
         rejected: usize,
-        /// Why.
+        /// The cause.
         source: aggregate::Error,
     },
     /// A value is infinite or NaN.
     #[error("round {round}: {what} has a value that is not finite; nothing was applied")]
     NonFinite {
-        /// What.
+        /// The affected quantity.
         what: &'static str,
         /// In which round, from 0.
         round: u64,
@@ -51,7 +51,7 @@ pub enum Error {
         fragment: usize,
         /// Its round, from 0.
         round: u64,
-        /// What is not possible.
+        /// What was attempted.
         what: &'static str,
     },
     /// An outer state of another model, or of another division into fragments.
@@ -81,7 +81,7 @@ pub enum Error {
     /// The exchange of updates failed.
     #[error("cannot exchange updates")]
     Exchange {
-        /// Why.
+        /// The cause.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// A saved cluster that cannot be used.
@@ -101,7 +101,7 @@ pub enum Error {
     OtherJob {
         /// The file.
         path: PathBuf,
-        /// What differs: then, now.
+        /// The differences: saved and current values.
         differences: String,
     },
 }

@@ -1,4 +1,4 @@
-//! What the outer loop needs of a network.
+//! The network interface of the outer loop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,9 +10,9 @@ use crate::crypto::PeerId;
 /// A cluster's update as received.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Received {
-    /// Who sent it.
+    /// The sender.
     pub peer: PeerId,
-    /// How much it counts, in any unit: only the proportions matter.
+    /// Its weight, in any unit: only proportions matter.
     pub weight: u64,
     /// The update.
     pub bytes: Arc<[u8]>,
@@ -45,8 +45,7 @@ pub enum RoundResult {
     Updates(Vec<Received>),
     /// The outer step was taken elsewhere.
     OuterState {
-        /// The outer state of the fragment after this round, or after a later one if the cluster was
-        /// away.
+        /// The fragment's outer state after this round, or a later one if the cluster was away.
         outer: Arc<OuterState>,
         /// What the outer step did.
         moved: OuterStepStats,
@@ -63,7 +62,6 @@ pub struct InMemoryExchange {
     table: Arc<Mutex<Table>>,
 }
 
-/// Updates by round, fragment and cluster.
 type Table = BTreeMap<(u64, u32), BTreeMap<PeerId, Arc<[u8]>>>;
 
 impl InMemoryExchange {

@@ -1,5 +1,5 @@
-//! The parts of a model that are exchanged at different times
-//! (Streaming DiLoCo: Douillard et al. 2025, arXiv:2501.18512).
+//! Model fragments that are exchanged at different times (Streaming DiLoCo: Douillard et al. 2025,
+//! arXiv:2501.18512).
 
 use crate::codec::Layout;
 use crate::model::{Bucket, Dims, Params, TiedHead};
@@ -22,11 +22,11 @@ pub fn weights_layout(dims: &Dims) -> Layout {
 }
 
 /// The `count` fragments of a model, strided: fragment p has the blocks l with l mod P = p. The
-/// embedding goes with fragment 0, final norm and head with the last one. One fragment is the
-/// whole model in its canonical order.
+/// embedding goes with fragment 0, final norm and head with the last one. A single fragment is the
+/// whole model in canonical order.
 ///
 /// # Panics
-/// If `count` is 0 or more than the blocks (settings with that are not valid).
+/// If `count` is 0 or exceeds the number of blocks.
 pub fn fragments(dims: &Dims, count: usize) -> Vec<Fragment> {
     assert!((1..=dims.layers.max(1)).contains(&count), "{count} fragments");
     let mut members = vec![Vec::new(); count];

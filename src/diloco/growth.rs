@@ -9,7 +9,7 @@ use crate::codec::Residual;
 use crate::model::{GrownState, Growth, Params};
 
 impl OuterState {
-    /// The outer state of a larger model: weights and momentum as `growth` carries them. For models with one fragment.
+    /// Maps weights and momentum to a larger model with `growth`. Requires a single fragment.
     pub fn grow(&self, growth: &Growth) -> Self {
         let momentum = if self.momentum.is_empty() {
             Vec::new()
@@ -28,7 +28,7 @@ impl Cluster {
     /// removed. Collective.
     ///
     /// # Panics
-    /// If the plan does not grow the model, or if that has several fragments (a bug of the caller).
+    /// If the plan does not grow the model, or if that has several fragments.
     pub fn grow(self, resume: &Resume<'_>, scratch: &Path) -> Result<Self, Error> {
         let Some(growth) = resume.plan.growth else { panic!("the plan grows the model") };
         let Self { trainer, mut parts, assignment, .. } = self;
@@ -42,14 +42,14 @@ impl Cluster {
             outer: Arc::new(outer.grow(&growth)),
             residual: Residual::from_values(residual),
             last: Vec::new(),
-            // Whatever is in it has the old shape, and was published.
+            // An update in flight has the old shape, and was already published.
             in_flight: in_flight.map(|sent| InFlight { bytes: Arc::default(), ..sent }),
         };
         Ok(Self::from_parts(resume.setup(trainer, assignment), vec![part]))
     }
 }
 
-/// A value for each weight of a model, in its canonical order, carried into a larger model.
+/// Maps per-weight values, in canonical order, to a larger model.
 fn grow_values(growth: &Growth, state: GrownState, old: &[f32]) -> Vec<f32> {
     let sizes = |dims| {
         let shapes = Params::shapes(dims).into_named();

@@ -1,4 +1,4 @@
-//! What the outer loop needs of an inner training.
+//! The trainer interface of the outer loop.
 
 use super::{Cluster, ContributionStats, Fragment, fragments};
 use crate::codec::Residual;
@@ -7,22 +7,22 @@ use crate::train::Trainer;
 
 /// A trainer whose weights can be read and overwritten between steps.
 ///
-/// [`Trainer`] is the real one; a simulation has others, so that the same [`Cluster`] can be driven
-/// through thousands of rounds in a second.
+/// [`Trainer`] is the real one. The simulator has cheap ones that drive the same [`Cluster`]
+/// through thousands of rounds per second.
 pub trait InnerTrainer {
     /// The `count` fragments that its tensors are exchanged in.
     fn fragments(&self, count: usize) -> Vec<Fragment>;
 
-    /// Steps done, those left out included.
+    /// Steps done, including skipped ones.
     fn steps_done(&self) -> u64;
 
     /// Counts `steps` steps that are not computed.
     fn skip(&mut self, steps: u64);
 
-    /// Copies the tensors with these numbers, which ascend, to `out`, one after the other.
+    /// Concatenates the tensors with these ascending indices into `out`.
     fn read_tensors(&self, tensors: &[usize], out: &mut [f32]) -> Result<(), train::Error>;
 
-    /// Overwrites the tensors with these numbers, which ascend, by `values`.
+    /// Overwrites the tensors with these ascending indices with `values`.
     fn write_tensors(&mut self, tensors: &[usize], values: &[f32]) -> Result<(), train::Error>;
 
     /// Resets the optimizer's moments.

@@ -20,12 +20,12 @@ use crate::parallel::Mesh;
 use crate::protocol::MAX_BATCHES;
 use crate::train::{Plan, Trainer, differing_settings};
 
-/// What a saved cluster must fit.
+/// What a saved cluster must match.
 #[derive(Clone, Debug)]
 pub struct Resume<'a> {
-    /// On what to compute.
+    /// The compute backend.
     pub kernels: Arc<dyn Kernels>,
-    /// The inner training.
+    /// The plan of the inner training.
     pub plan: &'a Plan,
     /// The cluster's ranks.
     pub mesh: &'a Mesh,
@@ -33,16 +33,16 @@ pub struct Resume<'a> {
     pub layers: Range<usize>,
     /// The outer loop.
     pub settings: Settings,
-    /// How updates are written.
+    /// The update codec.
     pub codec: Arc<dyn Codec>,
     /// Identity of the job.
     pub job: Hash,
-    /// Who this cluster is.
+    /// This cluster's identity.
     pub peer: PeerId,
 }
 
 impl Resume<'_> {
-    /// A new cluster, with the first weights of the job. Collective.
+    /// A new cluster with the job's initial weights. Collective.
     pub fn begin(&self, assignment: StepAssignment) -> Result<Cluster, Error> {
         let (kernels, layers) = (self.kernels.clone(), self.layers.clone());
         let trainer = Trainer::new(kernels, self.plan, self.mesh, layers)?;
@@ -62,12 +62,12 @@ impl Resume<'_> {
 }
 
 impl Cluster {
-    /// Loads the cluster that [`Cluster::save`] wrote to `path`, and the states of its aggregation
-    /// rules. Every byte is verified, a state of another job is rejected with the differences, and
-    /// no allocation trusts a size in a file.
+    /// Loads a cluster and the states of its aggregation rules, as written by [`Cluster::save`].
+    /// Every byte is verified, no allocation trusts a size in a file, and a state of another job is
+    /// rejected with the differences.
     ///
-    /// Collective: every rank of the cluster reads the outer state, together they read the inner
-    /// training; how many have written it does not matter. If one fails, all do.
+    /// Collective, and independent of the number of ranks that saved it. Every rank reads the outer
+    /// state; they read the inner checkpoint together. If one fails, all do.
     pub fn load(path: &Path, resume: &Resume<'_>) -> Result<(Self, Vec<AggregatorState>), Error> {
         let world = resume.mesh.world().as_ref();
         let (manifest, parts, memories) = agree_after_io(world, outer_state(path, resume))?;
@@ -84,10 +84,9 @@ impl Cluster {
     }
 }
 
-/// Everything but the inner checkpoint.
 type SavedState = (Manifest, Vec<FragmentState>, Vec<AggregatorState>);
 
-/// Reads the outer state, alone.
+/// Reads the outer state. Not collective.
 fn outer_state(path: &Path, resume: &Resume<'_>) -> Result<SavedState, Error> {
     let (manifest, whole) = read_manifest(path, resume)?;
     let mut file = Tensors::open(path.join(OUTER), &manifest.outer)?;
@@ -107,7 +106,7 @@ fn outer_state(path: &Path, resume: &Resume<'_>) -> Result<SavedState, Error> {
     Ok((manifest, parts, memories))
 }
 
-/// The manifest of a saved cluster, which must be one of this job and peer, and the fragments.
+/// Reads the manifest, which must match this job and peer, and derives the fragments.
 pub(super) fn read_manifest(
     path: &Path,
     resume: &Resume<'_>,

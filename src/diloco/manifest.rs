@@ -1,4 +1,4 @@
-//! What a saved cluster consists of: `outer.json`, sealed, and the tables of the files beside it.
+//! The manifest of a saved cluster: the sealed `outer.json`, which describes the other files.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -11,15 +11,12 @@ use super::{ContributionStats, Error, StepAssignment};
 use crate::crypto::Hash;
 use crate::{checkpoint, files};
 
-/// Contents of `outer.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Manifest {
     /// BLAKE3 of this file with zeros in place of this field's digits.
     pub seal: String,
-    /// [`FORMAT`].
     pub format: String,
-    /// [`VERSION`].
     pub version: u64,
     /// Inner steps done: the name of the checkpoint in `inner/`.
     pub step: u64,
@@ -29,56 +26,44 @@ pub(super) struct Manifest {
     pub job: BTreeMap<String, String>,
     /// What the cluster reads.
     pub assignment: StepAssignment,
-    /// By fragment.
     pub fragments: Vec<FragmentEntry>,
-    /// [`OUTER`].
     pub outer: FileEntry,
-    /// [`RESIDUALS`], with one tensor for each fragment.
     pub residuals: FileEntry,
 }
 
-/// A file with tensors.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FileEntry {
-    /// Its length.
+    /// Its size in bytes.
     pub size_bytes: u64,
-    /// BLAKE3 of all before its first tensor.
+    /// BLAKE3 of the header.
     pub head_hash: Hash,
-    /// Its tensors, in the order of the file.
+    /// In file order.
     pub tensors: Vec<TensorEntry>,
 }
 
-/// A fragment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FragmentEntry {
     /// Outer steps taken.
     pub round: u64,
-    /// What the update in flight was, if there is one; numbers as their bits.
+    /// Statistics of the update in flight, if any; floats as bit patterns.
     pub in_flight: Option<[u64; 6]>,
 }
 
-/// A tensor of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct TensorEntry {
-    /// Its name.
     pub name: String,
-    /// What its elements are.
     pub dtype: Dtype,
-    /// How many.
     pub elements: u64,
     /// BLAKE3 of its bytes.
     pub hash: Hash,
 }
 
-/// The element type of a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Dtype {
-    /// Weights or the like.
     F32,
-    /// Bytes of something else.
     U8,
 }
 
@@ -100,7 +85,7 @@ impl Manifest {
         checkpoint::seal(&text)
     }
 
-    /// Reads and checks the file in `folder`.
+    /// Reads and checks the file in `dir`.
     pub fn read(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(MANIFEST);
         let damaged = |what: String| Error::Damaged { path: path.clone(), what };
@@ -158,7 +143,7 @@ impl TensorEntry {
     }
 }
 
-/// Numbers of a record as words: decimal digits would round them.
+/// Stores floats as bit patterns, because decimal digits would round them.
 pub(super) fn stats_to_words(sent: &ContributionStats) -> [u64; 6] {
     let lag = sent.pseudo_gradient_lag1;
     [
@@ -171,7 +156,6 @@ pub(super) fn stats_to_words(sent: &ContributionStats) -> [u64; 6] {
     ]
 }
 
-/// The record that gave these words.
 pub(super) fn stats_from_words(words: &[u64; 6]) -> ContributionStats {
     let &[norm, has_lag, lag, residual, update_bytes, bits] = words;
     ContributionStats {
@@ -194,25 +178,22 @@ struct Head {
     version: u64,
 }
 
-/// Name of the manifest.
 pub(super) const MANIFEST: &str = "outer.json";
 
-/// The file with what other members have too, or what the end of the round replaces.
+/// The state that other members also have, or that the end of the round replaces.
 pub(super) const OUTER: &str = "outer.safetensors";
 
-/// The file with the residuals: what no other member has.
+/// The residuals, which no other member has.
 pub(super) const RESIDUALS: &str = "residuals.safetensors";
 
 /// The directory of the inner checkpoint.
 pub(super) const INNER: &str = "inner";
 
-/// What `format` says.
 pub(super) const FORMAT: &str = "neuroshard cluster";
 
-/// The version that is written.
 pub(super) const VERSION: u64 = 2;
 
-/// A manifest has some lines per fragment; more is an attack or a mistake.
+/// A manifest needs a few lines per fragment; more is an attack or a mistake.
 const MAX_BYTES: u64 = 16 << 20;
 
 #[cfg(test)]

@@ -1,20 +1,18 @@
-//! The outer loop between clusters: DiLoCo (Douillard et al. 2023, arXiv:2311.08105), in fragments
-//! and overlapped with training where wanted (Streaming DiLoCo, arXiv:2501.18512).
+//! The outer loop between clusters: DiLoCo (Douillard et al. 2023, arXiv:2311.08105), optionally in
+//! fragments and overlapped with training (Streaming DiLoCo, arXiv:2501.18512).
 //!
-//! A cluster takes `inner_steps` steps from the outer weights and sends the difference (old minus
-//! new, the pseudo-gradient). All clusters then move the outer weights by the same aggregate. The
-//! arithmetic is bitwise deterministic: elementwise f32 without FMA, and f64 accumulation in a fixed
-//! order (docs/ARITHMETIC.md, section 17). This module has no clock and no socket: a
-//! [`RoundDriver`] drives a [`Cluster`] for training and for audit replay, and the simulator drives
-//! many clusters over a virtual network.
+//! A cluster takes `inner_steps` steps from the outer weights and sends the pseudo-gradient (old
+//! minus new). All clusters then move the outer weights by the same aggregate. The arithmetic is
+//! bitwise deterministic: elementwise f32 without FMA, and f64 accumulation in a fixed order
+//! (docs/ARITHMETIC.md, section 17). There is no clock and no socket here: a [`RoundDriver`] drives
+//! a [`Cluster`] for training and audit replay, and the simulator drives many of them.
 //!
 //! The schedule depends only on the number of inner steps and rounds. The exchange must deliver the
 //! same set of updates to every cluster. [`aggregate_round`] drops invalid updates, identically on
 //! every cluster, and calls the aggregation rule. Rules are stateful, so each fragment has its own.
 //!
-//! An update that does not count is not lost: it returns to the cluster's residual (error
-//! feedback) and is sent with the next update. [`StepAssignment`] determines which data each
-//! cluster reads, also when clusters join or leave.
+//! An update that does not count returns to the cluster's residual (error feedback) and is sent
+//! with the next one. [`StepAssignment`] determines which data each cluster reads.
 
 mod aggregate_groups;
 mod aggregate_round;

@@ -26,31 +26,31 @@ pub struct OuterState {
 pub struct OuterStepStats {
     /// Norm of the aggregate.
     pub aggregate_norm: f64,
-    /// Cosine between this aggregate and the one before, if both are there and not zero.
+    /// Cosine between this aggregate and the previous one, if both exist and are nonzero.
     pub aggregate_lag1: Option<f64>,
-    /// Norm of the step before any bound.
+    /// Norm of the step before clipping.
     pub step_norm: f64,
-    /// What the step was multiplied with to keep its bound.
+    /// The clipping factor.
     pub step_scale: f32,
 }
 
 impl OuterStepStats {
-    /// Not at all.
+    /// No step.
     pub const NONE: Self =
         Self { aggregate_norm: 0.0, aggregate_lag1: None, step_norm: 0.0, step_scale: 1.0 };
 }
 
 impl OuterState {
-    /// The outer weights at the beginning: those that every cluster starts from.
+    /// The initial outer state, from which every cluster starts.
     pub fn new(weights: Vec<f32>) -> Self {
         Self { round: 0, weights, momentum: Vec::new(), last: Vec::new() }
     }
 
-    /// The outer state that another process has computed: the number of the round that comes next,
-    /// weights, and momentum (empty where there is none yet).
+    /// An outer state computed by another process: the next round's number, weights, and momentum
+    /// (empty if there is none yet).
     ///
     /// # Panics
-    /// If there is a momentum of another length (a bug of the caller).
+    /// If a momentum has a different length than the weights.
     pub fn from_parts(round: u64, weights: Vec<f32>, momentum: Vec<f32>) -> Self {
         assert!(momentum.is_empty() || momentum.len() == weights.len(), "elements of the momentum");
         Self { round, weights, momentum, last: Vec::new() }
@@ -66,7 +66,7 @@ impl OuterState {
         &self.weights
     }
 
-    /// The momentum; empty where there is none yet.
+    /// The momentum; empty if there is none yet.
     pub fn momentum(&self) -> &[f32] {
         &self.momentum
     }
@@ -132,14 +132,14 @@ impl OuterState {
         reduce::cosine(squares, before, reduce::inner_product(aggregate, &self.last))
     }
 
-    /// Identity of what decides the next rounds: round, weights and momentum.
+    /// Hash of round, weights and momentum.
     pub fn hash(&self) -> Hash {
         let mut hasher = Hasher::new(Domain::OuterState);
         hasher.update(&self.round.to_le_bytes());
         self.hash_values(hasher)
     }
 
-    /// Identity of weights and momentum. A round without an outer step does not change it.
+    /// Hash of weights and momentum, which a round without an outer step leaves unchanged.
     pub fn values_hash(&self) -> Hash {
         self.hash_values(Hasher::new(Domain::OuterState))
     }
@@ -153,7 +153,7 @@ impl OuterState {
     }
 }
 
-/// Identity of the outer states of all fragments, in order.
+/// Hash of the outer states of all fragments, in order.
 pub fn outer_hash<'a>(parts: impl Iterator<Item = &'a OuterState>) -> Hash {
     let mut hasher = Hasher::new(Domain::OuterState);
     parts.for_each(|outer| {
@@ -162,7 +162,6 @@ pub fn outer_hash<'a>(parts: impl Iterator<Item = &'a OuterState>) -> Hash {
     hasher.finish()
 }
 
-/// One element's step.
 #[derive(Clone, Copy)]
 struct Rule {
     optimizer: Optimizer,
@@ -191,7 +190,7 @@ impl Rule {
         }
     }
 
-    /// Norm of the step of all elements. A momentum that is empty is zero.
+    /// Norm of the whole step. An empty momentum counts as zero.
     fn norm(&self, momentum: &[f32], aggregate: &[f32]) -> f64 {
         let block = |first: usize, aggregate: &[f32]| {
             let mut room = [0.0f32; reduce::BLOCK];
@@ -206,10 +205,10 @@ impl Rule {
         reduce::sum_blocks(blocks.map(|(i, a)| block(i * reduce::BLOCK, a)).collect()).sqrt()
     }
 
-    /// Takes the step, `scale` times.
+    /// Takes the step, multiplied by `scale`.
     fn apply(&self, weights: &mut [f32], momentum: &mut [f32], aggregate: &[f32], scale: f32) {
         let moved = weights.par_iter_mut().zip(aggregate);
-        // A scale of 1 changes no bit.
+        // Multiplying by 1 is exact.
         if self.has_momentum() {
             moved.zip(momentum).for_each(|((w, &a), b)| {
                 let (next, step) = self.step(*b, a);

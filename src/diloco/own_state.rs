@@ -24,7 +24,7 @@ use crate::model::Dims;
 use crate::train::{Trainer, saved_dims};
 use crate::{checkpoint, files};
 
-/// The files with the own state of a cluster that was saved after `step` inner steps, within its directory.
+/// The relative paths of the own state of a cluster saved after `step` inner steps.
 pub fn own_state_files(settings: &Settings, step: u64) -> Vec<PathBuf> {
     let inner = checkpoint::path_for_step(Path::new(INNER), step);
     let mut files = vec![MANIFEST.into(), RESIDUALS.into(), inner.join(checkpoint::FILES[0])];
@@ -34,8 +34,8 @@ pub fn own_state_files(settings: &Settings, step: u64) -> Vec<PathBuf> {
     files
 }
 
-/// Removes the files that are not [`own_state_files`] from the directory `path` of a saved cluster. Then nobody can load the
-/// cluster, but other members can still get its own state.
+/// Removes all but the [`own_state_files`] from the saved cluster in `path`. It can no longer be
+/// loaded, but other members can still fetch its own state.
 pub fn keep_own_state_only(settings: &Settings, path: &Path, step: u64) -> Result<(), Error> {
     let weights =
         checkpoint::path_for_step(Path::new(INNER), step).join(TensorGroup::Weights.file());
@@ -63,7 +63,7 @@ pub fn saved_model(path: &Path) -> Result<Dims, Error> {
     Ok(saved_dims(&SavedCheckpoint::open_groups(&inner, &[])?)?)
 }
 
-/// Reads all [`own_state_files`] in the directory `path`, and checks that they are the state with this `hash`.
+/// Verifies all [`own_state_files`] in `path` against `hash`.
 pub fn verify_own_state(settings: &Settings, path: &Path, hash: Hash) -> Result<(), Error> {
     let manifest = Manifest::read(path)?;
     let inner = checkpoint::path_for_step(&path.join(INNER), manifest.step);
@@ -76,7 +76,7 @@ pub fn verify_own_state(settings: &Settings, path: &Path, hash: Hash) -> Result<
 }
 
 impl Cluster {
-    /// Identity of the own state. It also covers the local weights, by their hash alone. Collective.
+    /// Hash of the own state, which includes the hash of the local weights. Collective.
     pub fn own_state_hash(&self) -> Result<Hash, Error> {
         let hash = |part: &FragmentState| {
             checkpoint::hash_bytes(bytemuck::cast_slice(part.residual.values()))
@@ -105,7 +105,7 @@ impl Cluster {
             let residuals = read_residuals(path, &manifest, &fragments)?;
             Ok((manifest.assignment, saved, fragments.into_iter().zip(residuals)))
         };
-        // The hash makes sure that all ranks have the same files.
+        // The hash ensures that all ranks have the same files.
         let (assignment, saved, parts) = agree_after_io(resume.mesh.world().as_ref(), read())?;
         let (kernels, layers) = (resume.kernels.clone(), resume.layers.clone());
         let trainer = Trainer::from_saved(kernels, resume.plan, resume.mesh, layers, &saved)?;
@@ -125,8 +125,8 @@ impl Cluster {
     }
 }
 
-/// What the next update depends on. The end of a round replaces the local weights, unless a part of them stays
-/// (`blend`), or the cluster trains with them until then (`overlap_steps`).
+/// The tensor groups on which the next update depends. Local weights matter only with `blend` or
+/// `overlap_steps`; otherwise the end of the round replaces them.
 fn groups(settings: &Settings) -> &'static [TensorGroup] {
     if settings.blend == 0.0 && settings.overlap_steps == 0 {
         &[TensorGroup::FirstMoments, TensorGroup::SecondMoments]

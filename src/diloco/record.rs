@@ -9,13 +9,13 @@ use super::OuterStepStats;
 pub struct ContributionStats {
     /// Norm of the pseudo-gradient.
     pub pseudo_gradient_norm: f64,
-    /// Cosine between it and the one of the round before, if both are there and not zero.
+    /// Cosine between it and the previous round's, if both exist and are nonzero.
     pub pseudo_gradient_lag1: Option<f64>,
     /// Norm of the error-feedback residual.
     pub residual_norm: f64,
-    /// Length of the update.
+    /// Size of the update.
     pub update_bytes: u64,
-    /// The same per weight of the fragment, in bits.
+    /// Bits per weight of the fragment.
     pub bits_per_weight: f64,
 }
 
@@ -28,7 +28,7 @@ pub struct RoundRecord {
     pub fragment: usize,
     /// Inner steps done when it was applied.
     pub step: u64,
-    /// What this cluster contributed; none if the round went on without it.
+    /// This cluster's contribution, if the round included one.
     pub contributed: Option<ContributionStats>,
     /// The outer step that all took.
     pub moved: OuterStepStats,

@@ -1,8 +1,7 @@
-//! Reductions over flat vectors, in f64 and a fixed summation order (docs/ARITHMETIC.md, section
-//! 17).
+//! Reductions over flat vectors, in f64 and a fixed order (docs/ARITHMETIC.md, section 17).
 //!
-//! Blocks of 4,096 elements; in a block element i goes to partial i mod 8, a chain from +0 over
-//! exact products; partials meet in a butterfly (4, 2, 1), blocks in a chain from +0.
+//! In each block of 4,096 elements, element i goes to partial sum i mod 8, a chain from +0 over
+//! exact products. Partials are combined in a butterfly (4, 2, 1), blocks in a chain from +0.
 
 use rayon::prelude::*;
 
@@ -12,15 +11,13 @@ pub(super) fn apply_elementwise(x: &mut [f32], y: &[f32], f: impl Fn(f32, f32) -
     x.par_iter_mut().zip(y).for_each(|(x, &y)| *x = f(*x, y));
 }
 
-/// Elements of a block.
 pub(super) const BLOCK: usize = 4096;
 
-/// Sum of squares of `x`.
 pub(super) fn sum_of_squares(x: &[f32]) -> f64 {
     inner_product(x, x)
 }
 
-/// Inner product of two vectors of one length.
+/// Inner product of two vectors of equal length.
 pub(super) fn inner_product(x: &[f32], y: &[f32]) -> f64 {
     assert_eq!(x.len(), y.len(), "elements of both");
     let pairs = x.par_chunks(BLOCK).zip(y.par_chunks(BLOCK));
@@ -32,7 +29,6 @@ pub(super) fn sum_blocks(blocks: Vec<f64>) -> f64 {
     blocks.into_iter().fold(0.0, |sum, block| sum + block)
 }
 
-/// Inner product of one block.
 pub(super) fn block_product(x: &[f32], y: &[f32]) -> f64 {
     let mut partials = [0.0f64; 8];
     for (x, y) in x.chunks(8).zip(y.chunks(8)) {
@@ -48,10 +44,10 @@ pub(super) fn block_product(x: &[f32], y: &[f32]) -> f64 {
     partials[0]
 }
 
-/// Cosine of the angle between two vectors, from their sums of squares and inner product, kept within
-/// -1 and 1; none where one of them is zero.
+/// Cosine similarity from the sums of squares and the inner product, clamped to -1..=1. `None` if
+/// either vector is zero.
 pub(super) fn cosine(xx: f64, yy: f64, xy: f64) -> Option<f64> {
-    // Two roots: the product of two sums may pass the largest f64.
+    // Two square roots, because `xx * yy` may overflow.
     let norms = xx.sqrt() * yy.sqrt();
     (norms > 0.0).then(|| (xy / norms).clamp(-1.0, 1.0))
 }

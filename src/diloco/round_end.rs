@@ -34,16 +34,16 @@ impl<I: InnerTrainer> Cluster<I> {
         }
     }
 
-    /// Ends the round of a fragment without an outer step, where there is no aggregate: outer weights
-    /// stay, local ones follow them, and this cluster's update is forgotten ([`Self::drop_update`]).
+    /// Ends a fragment's round without an aggregate: the outer weights stay, the local ones follow
+    /// them, and this cluster's update is dropped ([`Self::drop_update`]).
     pub fn skip_outer_step(&mut self, fragment: usize) -> Result<RoundRecord, Error> {
         self.drop_update(fragment)?;
         Arc::make_mut(&mut self.parts[fragment].outer).skip_outer_step();
         self.update_local_weights(fragment, OuterStepStats::NONE)
     }
 
-    /// Ends the round of the update in flight with an outer state that was computed elsewhere,
-    /// possibly for a later round. `is_counted` says whether the update was part of it.
+    /// Ends the round of the update in flight with an outer state computed elsewhere, possibly for
+    /// a later round. `is_counted` is whether that state includes the update.
     pub fn take_over(
         &mut self,
         fragment: usize,

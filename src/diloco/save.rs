@@ -1,14 +1,12 @@
-//! Saves a cluster to disk atomically.
+//! Saves a cluster atomically (temporary name, sync, rename).
 //!
-//! `00000100/` holds `inner/00000100/`, a checkpoint of the inner training; `outer.safetensors` with
-//! outer weights, momentum, updates in flight and what the aggregation rules remember;
-//! `residuals.safetensors`; and `outer.json`, with a hash of each of those, sealed. It is made under a
-//! temporary name, synced, and renamed.
+//! `00000100/` holds the inner checkpoint `inner/00000100/`; `outer.safetensors` with the outer
+//! weights, momentum, updates in flight and aggregation state; `residuals.safetensors`; and the
+//! sealed manifest `outer.json` with their hashes.
 //!
-//! All ranks of a cluster save together, and any number of ranks can load the result. Each rank
-//! holds the whole outer state, up to five times the size of the weights in host memory; the
-//! first rank writes it. The loaded state must have the state hash that was saved, so files of
-//! two different saves are rejected.
+//! All ranks save together, and any number of ranks can load the result. Each rank holds the whole
+//! outer state, up to five times the size of the weights in host memory; rank 0 writes it. Loading
+//! verifies the state hash, so files of two different saves are rejected.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,7 +34,7 @@ impl Cluster {
     /// same outer state, which the first one writes; so the bytes do not depend on their number.
     ///
     /// # Panics
-    /// If there is not one rule per fragment (a bug of the caller).
+    /// If there is not one rule per fragment.
     pub fn save(&self, dir: &Path, config: &str, rules: &[Aggregator]) -> Result<PathBuf, Error> {
         assert_eq!(rules.len(), self.parts.len(), "a rule per fragment");
         let world = self.trainer.mesh().world().as_ref();
@@ -52,7 +50,7 @@ impl Cluster {
                 })
             });
         if published.is_err() && world.rank() == 0 {
-            // The error that matters is the first one.
+            // Report the first error.
             let _ = fs::remove_dir_all(&unfinished);
         }
         published.map(|()| path)
@@ -86,8 +84,7 @@ impl Cluster {
         values.enumerate().map(|(p, bytes)| (names::residual(p), Dtype::F32, bytes)).collect()
     }
 
-    /// All that is kept beside the inner training and the residuals: f32 first, so that all of them lie
-    /// aligned. What is empty is left out.
+    /// The nonempty tensors of `outer.safetensors`, f32 first so that all are aligned.
     fn outer_tensors<'a>(&'a self, memories: &'a [Vec<u8>]) -> Vec<NamedBytes<'a>> {
         let (mut floats, mut bytes) = (Vec::new(), Vec::new());
         for (p, (part, memory)) in self.parts.iter().zip(memories).enumerate() {
@@ -110,10 +107,8 @@ impl Cluster {
     }
 }
 
-/// Name, type and bytes of a tensor.
 type NamedBytes<'a> = (String, Dtype, &'a [u8]);
 
-/// Writes a file with tensors, and describes it.
 fn write_tensors(path: &Path, contents: &[NamedBytes<'_>]) -> Result<FileEntry, Error> {
     let entry = |(name, kind, bytes): &NamedBytes<'_>| TensorEntry {
         name: name.clone(),

@@ -4,9 +4,8 @@ use super::Settings;
 
 /// The schedule of a run: a pure function of the inner step.
 ///
-/// Fragment p of P finishes its round r (from 0) after `r·H + floor((p + 1)·H / P)` inner steps: the
-/// last fragment, and so the only one of a plain DiLoCo, after whole rounds. It is applied
-/// `overlap_steps` (tau) inner steps later.
+/// Fragment p of P finishes round r (from 0) after `r·H + floor((p + 1)·H / P)` inner steps, and is
+/// applied `overlap_steps` (tau) later. The last fragment thus finishes after whole rounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoundSchedule {
     inner_steps: u64,
@@ -15,7 +14,7 @@ pub struct RoundSchedule {
 }
 
 impl RoundSchedule {
-    /// That of `settings`.
+    /// The schedule for `settings`.
     pub fn new(settings: &Settings) -> Self {
         let Settings { inner_steps, fragments, overlap_steps, .. } = *settings;
         Self { inner_steps, fragments: fragments as u64, overlap_steps }

@@ -17,7 +17,7 @@ pub struct Settings {
     pub lr: f64,
     /// Outer momentum (mu); 0 without one.
     pub momentum: f64,
-    /// Bound of the norm of a fragment's outer step; 0: none.
+    /// Clipping norm of a fragment's outer step; 0: none.
     pub max_step_norm: f64,
     /// Decay of residuals.
     pub residual_decay: f64,
@@ -25,9 +25,9 @@ pub struct Settings {
     pub fragments: usize,
     /// Inner steps between update and outer step (tau).
     pub overlap_steps: u64,
-    /// What stays of local weights (alpha).
+    /// Share of the local weights kept after an outer step (alpha).
     pub blend: f64,
-    /// Whether correlations with the round before are logged. Changes no weight.
+    /// Whether to log correlations with the previous round. Does not affect results.
     pub correlation: bool,
 }
 
@@ -41,10 +41,11 @@ impl Settings {
     /// |---|---|---|---|---|---|
     /// | sparse | any | `sgd` | 1 | 0 | SparseLoCo (arXiv:2508.15706) |
     /// | dense | below 30 | `sgd` | 1 | 0 | momentum costs loss at short H (see below) |
-    /// | dense | 30 to 299 | `nesterov` | 0.5, 0.6, 0.8 for 1, 2 to 7, 8 or more clusters | 0.9 | scaling laws of DiLoCo (arXiv:2503.09799) |
-    /// | dense | 300 and more | `nesterov` | 0.7 | 0.9 | DiLoCo (arXiv:2311.08105) |
-    /// | dense, in fragments | 30 and more | `nesterov` | 0.4 | 0.9 | Streaming DiLoCo (arXiv:2501.18512) |
+    /// | dense | 30 to 299 | `nesterov` | see below | 0.9 | scaling laws (arXiv:2503.09799) |
+    /// | dense | 300+ | `nesterov` | 0.7 | 0.9 | DiLoCo (arXiv:2311.08105) |
+    /// | dense, P > 1 | 30+ | `nesterov` | 0.4 | 0.9 | Streaming DiLoCo (arXiv:2501.18512) |
     ///
+    /// For H of 30 to 299, lr is 0.5 with one cluster, 0.6 with 2 to 7, and 0.8 with more.
     /// With momentum mu and correlation rho of successive aggregates, steps gain a factor
     /// 1 + mu / (1 - mu·rho): at short H aggregates are alike, and 0.9 overshoots.
     pub fn new(
@@ -112,7 +113,6 @@ impl Settings {
     }
 }
 
-/// Optimizer, learning rate and momentum as published.
 fn published(config: &Config, peers: u64, is_sparse: bool) -> (Optimizer, f64, f64) {
     match (config.inner_steps, config.fragments) {
         _ if is_sparse => (Optimizer::Sgd, 1.0, 0.0),

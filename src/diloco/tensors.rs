@@ -1,4 +1,4 @@
-//! The files with the tensors of a saved cluster, which may be damaged or hostile, and how they are read.
+//! Reads the tensor files of a saved cluster, which may be damaged or hostile.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -14,14 +14,13 @@ use crate::aggregate::AggregatorState;
 use crate::codec::{Codec, Residual};
 use crate::{checkpoint, files};
 
-/// A file with tensors, read from front to back as its table says.
+/// A tensor file, read sequentially according to its manifest entry.
 pub(super) struct Tensors {
     path: PathBuf,
     file: File,
     left: VecDeque<TensorEntry>,
 }
 
-/// The f32 tensors of a fragment in `outer.safetensors`.
 pub(super) struct Floats {
     weights: Vec<f32>,
     momentum: Vec<f32>,
@@ -56,8 +55,8 @@ impl Tensors {
         Ok(Self { path, file, left: entry.tensors.clone().into() })
     }
 
-    /// The elements of the next tensor, if that is `name`. All tensors together are as long as the
-    /// file, so what is allocated is there to be read.
+    /// The next tensor, if it is `name`. The sizes add up to the file's, which bounds the
+    /// allocation.
     fn next(&mut self, name: &str, kind: Dtype, most: u64) -> Result<Option<Vec<u8>>, Error> {
         if self.left.front().is_none_or(|entry| entry.name != name) {
             return Ok(None);
@@ -166,7 +165,7 @@ impl Tensors {
         })
     }
 
-    /// What the rule of a fragment remembers.
+    /// The aggregation state of a fragment.
     pub fn memory(&mut self, fragment: &Fragment) -> Result<AggregatorState, Error> {
         let name = names::memory(fragment.index);
         let Some(bytes) = self.bytes(&name, u64::MAX)? else { return Err(self.lacks(&name)) };
@@ -177,7 +176,7 @@ impl Tensors {
         })
     }
 
-    /// Everything must have been read.
+    /// Checks that everything has been read.
     pub fn end(self) -> Result<(), Error> {
         match self.left.front() {
             None => Ok(()),
@@ -189,5 +188,5 @@ impl Tensors {
     }
 }
 
-/// The header of an update is shorter.
+/// An upper bound on an update's header.
 const MAX_HEADER_BYTES: usize = 1024;

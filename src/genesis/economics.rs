@@ -3,31 +3,31 @@
 use super::Genesis;
 use crate::protocol::Economy;
 
-/// The numbers that follow from a genesis file.
+/// The incentives that a genesis file implies.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Economics {
-    /// Pay for a round of one batch in every inner step, in atoms.
+    /// Reward for a round with one batch per inner step, in atoms.
     pub round_pay: u64,
     /// The percentage of updates that are audited.
     pub audit_percent: u8,
-    /// What a member must have earned in its stake before its pay is free, in atoms.
+    /// The earned stake that a member needs before its rewards are released, in atoms.
     pub least_stake: u64,
-    /// Rounds until pay is free.
+    /// Rounds until rewards are released.
     pub held_rounds: u64,
     /// Expected rounds until a member that cheats in every round is convicted.
     pub rounds_to_detection: f64,
-    /// Part of an attacker's earned NEURO that goes to those who find it.
+    /// Share of an attacker's earned NEURO that goes to those who prove the fraud.
     reward: f64,
 }
 
-/// A way to cheat. All amounts are averages, in rounds of pay.
+/// An attack. Amounts are expected values, in per-round rewards.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Cheat {
-    /// What it is.
+    /// Its description.
     pub name: &'static str,
-    /// What it brings each time.
+    /// Its gain per attempt.
     pub gain: f64,
-    /// What it costs each time.
+    /// Its cost per attempt.
     pub loss: f64,
 }
 
@@ -45,12 +45,12 @@ impl Economics {
         })
     }
 
-    /// What a member with the least stake loses when it is ejected, in rounds of pay.
+    /// What a member with the minimum stake loses on ejection, in per-round rewards.
     fn all(&self) -> f64 {
         2.0 * self.rounds_to_detection + self.held_rounds as f64
     }
 
-    /// Each way to cheat, for a member with the least earned stake.
+    /// All attacks, for a member with the minimum earned stake.
     pub fn cheats(&self) -> Vec<Cheat> {
         let (all, audited) = (self.all(), 1.0 / self.rounds_to_detection);
         let suspended = 2.0 * self.rounds_to_detection;
@@ -64,8 +64,8 @@ impl Economics {
         ]
     }
 
-    /// The most that a new member gets away with on average that cheats from the beginning and leaves in time: `k` rounds
-    /// of pay with the probability that none of `k` audits falls on it.
+    /// The maximum expected gain of a new member that cheats from the start and leaves in time: `k`
+    /// rewards, times the probability that none of its `k` updates is audited.
     pub fn max_gain_of_new_attacker(&self) -> f64 {
         self.rounds_to_detection / std::f64::consts::E
     }

@@ -11,15 +11,14 @@ use crate::protocol::{
 };
 use crate::rng::{Address, Purpose, fill_normal};
 
-/// The most members that exchange updates directly. More are divided into groups, which exchange one
-/// aggregate each. Also the most validators.
+/// The maximum number of validators, and of members that exchange updates directly. More members
+/// form groups, which exchange one aggregate each.
 pub const GROUP_SIZE: u64 = 64;
 
-/// Inner steps in a round, at most. With more, clusters hardly learn anything from each other.
+/// The maximum of inner steps per round. Beyond it, clusters hardly learn from each other.
 const LONGEST_ROUND: u64 = 500;
 
-/// The cost of one exchange. Bytes are those of the member with the most to do, in the direction with
-/// more.
+/// The cost of one exchange. Bytes are for the busiest member, in its busier direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct ExchangeForecast {
     /// Number of members.
@@ -32,7 +31,7 @@ pub struct ExchangeForecast {
     pub block_bytes: u64,
     /// Signatures that a validator checks.
     pub signatures: u64,
-    /// Updates on the disk of a node: it keeps those of the last exchanges for others.
+    /// Updates on disk of a node: it keeps those of the last exchanges for others.
     pub disk_bytes: u64,
 }
 
@@ -68,17 +67,18 @@ impl ExchangeForecast {
         }
     }
 
-    /// Seconds of the exchange, if a member's connection has so many bits per second in each direction.
+    /// Duration of the exchange, given a member's bandwidth in bits per second in each direction.
     pub fn seconds(&self, bits_per_s: f64) -> f64 {
         8.0 * (self.update_bytes + self.block_bytes) as f64 / bits_per_s
     }
 
-    /// How many inner steps of `step_s` seconds a round should have, on connections with so many bits per second: 10 to
-    /// 500.
+    /// The best round length (10 to 500) for inner steps of `step_s` seconds and a bandwidth in
+    /// bits per second.
     ///
-    /// Long rounds cost loss, and short ones cost time, because members wait for each exchange. A round that is `x` times as
-    /// long costs `3% * ln(x)` of the loss, and `x` times fewer tokens cost `12% * ln(x)` (docs/SCALING.md has the
-    /// measurements). Together they cost least if the steps take 3 times as long as the exchange.
+    /// Long rounds cost loss; short ones cost time, because members wait for each exchange. An `x`
+    /// times longer round costs `3% * ln(x)` in loss, and `x` times fewer tokens cost `12% * ln(x)`
+    /// (measured in docs/SCALING.md). The optimum is to compute 3 times as long as the exchange
+    /// takes.
     pub fn best_inner_steps(&self, bits_per_s: f64, step_s: f64) -> u64 {
         let steps = 3.0 * (self.seconds(bits_per_s) + BLOCKS_S) / step_s;
         // Shorter rounds were not measured, and differences below ten steps do not matter.
@@ -86,8 +86,8 @@ impl ExchangeForecast {
     }
 }
 
-/// The usual size of an update of `elements` elements, in bytes. Only sparse codecs have sizes that
-/// depend on the values; then it is that of random numbers.
+/// The typical size in bytes of an update with `elements` elements. Sparse codecs, whose size
+/// depends on the values, are measured on random numbers.
 pub fn usual_update_bytes(codec: &dyn Codec, elements: u64) -> u64 {
     let mut values = vec![0.0; BLOCK];
     fill_normal(
@@ -101,7 +101,7 @@ pub fn usual_update_bytes(codec: &dyn Codec, elements: u64) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-/// Encoded sizes of what a member says in an exchange.
+/// Encoded sizes of a member's statements in an exchange.
 struct StatementSizes {
     receipt: u64,
     held: u64,
@@ -147,10 +147,9 @@ fn encoded_bytes(value: &impl borsh::BorshSerialize) -> u64 {
     borsh::object_length(value).unwrap_or(0) as u64
 }
 
-/// An exchange needs a block with the receipts, one that says who has the updates, and one with the
-/// hashes of the next outer state.
+/// An exchange needs one block each for receipts, `Held` statements and outer-state hashes.
 const LEAST_BLOCKS: u64 = 3;
-/// Seconds for them, beside the transfer: measured on one machine (docs/results/2026-12-20-federation.md).
+/// Their latency, measured on one machine (docs/results/2026-12-20-federation.md).
 const BLOCKS_S: f64 = 0.7;
 
 #[cfg(test)]

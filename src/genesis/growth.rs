@@ -14,11 +14,11 @@ impl Genesis {
         usize::from(self.federation.max_growths.unwrap_or(0))
     }
 
-    /// The extents of the model at the beginning, and after each growth.
+    /// The model's dimensions, initially and after each growth.
     pub fn model_sizes(&self) -> Result<Vec<Dims>, ValidationErrors> {
         let first = self.model.dims()?;
         let sizes = std::iter::successors(Some(first), |dims| Some(dims.next_larger()));
-        // `validate` says what is wrong with more.
+        // `validate` rejects more.
         Ok(sizes.take(1 + self.max_growths().min(MAX_MODEL_SIZES as usize)).collect())
     }
 
@@ -27,8 +27,8 @@ impl Genesis {
         exchange.saturating_add(1).saturating_mul(self.outer.inner_steps)
     }
 
-    /// The plans of the inner training: the first one, and that after each growth. `sections` are the settings of a
-    /// member, and the model has grown with the results of the exchanges `growths`.
+    /// The inner training plans, initially and after each growth. `sections` are a member's
+    /// settings, and `growths` the exchanges after which the model grew.
     pub fn plans(
         &self,
         sections: &PlanSections<'_>,
@@ -49,7 +49,7 @@ impl Genesis {
         Ok(plans)
     }
 
-    /// How the model may grow, as the ledger knows it. `max_update_bytes`: the largest update for each size.
+    /// The ledger's growth rules. `max_update_bytes` has the largest update for each size.
     pub(super) fn growth_rules(&self, max_update_bytes: &[u64]) -> GrowthRules {
         let dims = self.model_sizes().unwrap_or_default();
         if dims.len() < 2 {
@@ -66,7 +66,7 @@ impl Genesis {
         }
     }
 
-    /// After so many exchanges the learning rate begins to fall.
+    /// The exchange at which learning-rate decay begins.
     fn exchanges_before_decay(&self) -> u64 {
         let (mut first, mut end) = (0, self.rounds());
         while first < end {
@@ -79,7 +79,6 @@ impl Genesis {
         first
     }
 
-    /// Why the model cannot grow.
     pub(super) fn validate_growth(&self) -> Result<(), ValidationErrors> {
         if self.max_growths() == 0 {
             return Ok(());
@@ -114,5 +113,4 @@ impl Genesis {
     }
 }
 
-/// See [`FederationConfig::growth_rounds`](super::FederationConfig::growth_rounds).
 const GROWTH_ROUNDS: u64 = 16;

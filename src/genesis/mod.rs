@@ -91,9 +91,9 @@ pub struct FederationConfig {
     /// Default: all members read one batch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub round_s: Option<u64>,
-    /// How often the model may grow, each time to about a third more (docs/GROWTH.md). It does when members with three
-    /// quarters of the stake have shown that they can train the larger one in the time of a round. Needs `round_s`.
-    /// Default: never.
+    /// How often the model may grow, each time to about a third more (docs/GROWTH.md). It does when
+    /// members with three quarters of the stake have shown that they can train the larger one in
+    /// the time of a round. Needs `round_s`. Default: never.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_growths: Option<u8>,
     /// The number of consecutive rounds that must show this. Default: 16.
@@ -155,15 +155,17 @@ pub struct GenesisMember {
     /// The public key of its node: 64 hexadecimal digits, as `neuroshard node key` prints them.
     #[schemars(with = "String")]
     pub key: PeerId,
-    /// Its stake, in NEURO. All decisions count stake, and the updates of members with more stake weigh more.
+    /// Its stake, in NEURO. All decisions count stake, and the updates of members with more stake
+    /// weigh more.
     pub stake: u64,
     /// Where its node can be reached: `address:port`, several if there are several.
     pub addresses: Vec<String>,
-    /// Whether it trains on text of its own, which must not leak. `[privacy]` says how well it is protected
-    /// (docs/PRIVACY.md). Default: `false`.
+    /// Whether it trains on text of its own, which must not leak. `[privacy]` says how well it is
+    /// protected (docs/PRIVACY.md). Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
-    /// The names of those members that may have the text of a private member. Only they check its work. Default: none.
+    /// The names of those members that may have the text of a private member. Only they check its
+    /// work. Default: none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub auditors: Vec<String>,
 }
@@ -181,12 +183,11 @@ impl Default for GenesisMember {
     }
 }
 
-/// No signature is valid for it.
+/// A placeholder for which no signature is valid.
 const NO_KEY: PeerId = PeerId([0; 32]);
 
 impl Genesis {
-    /// Identity of the federation: hash of everything in the file but names and addresses, which
-    /// may change.
+    /// The federation's identity: a hash of the file without names and addresses, which may change.
     pub fn hash(&self) -> Hash {
         let mut genesis = self.clone();
         genesis.federation.name = String::new();
@@ -220,13 +221,13 @@ impl Genesis {
         }
     }
 
-    /// The plan of the inner training on data with this hash, or everything that is wrong.
+    /// The inner training plan for the dataset with this hash.
     pub fn plan(&self, dataset: Hash) -> Result<Plan, ValidationErrors> {
         let run = train::Run { dir: "federation".into(), seed: self.federation.seed };
         Plan::new(&self.parts(&run), dataset)
     }
 
-    /// How many rounds the training has.
+    /// The number of rounds in the run.
     pub fn rounds(&self) -> u64 {
         self.train.steps / self.outer.inner_steps.max(1)
     }
@@ -236,7 +237,7 @@ impl Genesis {
         (self.train.batch_sequences as u64).saturating_mul(self.train.seq_len as u64)
     }
 
-    /// The most batches that a member may read in an inner step.
+    /// The maximum number of batches that a member may read in an inner step.
     pub fn max_batches(&self) -> u8 {
         match self.federation.round_s {
             None | Some(0) => 1,
@@ -249,7 +250,7 @@ impl Genesis {
         self.federation.audit_percent.unwrap_or(if self.outer.fragments == 1 { 2 } else { 0 })
     }
 
-    /// The settings of the outer loop, or everything that is wrong.
+    /// The validated settings of the outer loop.
     pub fn outer_settings(&self) -> Result<diloco::Settings, ValidationErrors> {
         let codec = self.codec.codec()?;
         let layers = self.model.dims().map_or(usize::MAX, |dims| dims.layers);
@@ -257,8 +258,8 @@ impl Genesis {
         diloco::Settings::new(&self.outer, members, codec.as_ref(), layers)
     }
 
-    /// The rules of the ledger. `outer_state` is the hash of the first outer state, and `max_update_bytes` the size of
-    /// the largest update: one for each size that the model can have.
+    /// The ledger's rules. `outer_state` is the hash of the initial outer state, and
+    /// `max_update_bytes` the largest update for each model size.
     pub fn rules(&self, outer_state: Hash, max_update_bytes: &[u64]) -> Rules {
         let FederationConfig { grace_blocks, settle_blocks, min_stake_percent, .. } =
             self.federation;
@@ -297,7 +298,7 @@ impl Genesis {
     }
 }
 
-/// Whether a text can be a name: 1 to 64 letters, digits, `-`, `_`, `.`.
+/// Whether a text is a valid name: 1 to 64 letters, digits, `-`, `_`, `.`.
 pub fn is_plain_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c);
     (1..=64).contains(&name.len()) && name.chars().all(is_plain)
@@ -307,7 +308,6 @@ pub fn is_plain_name(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// Three members, and defaults.
     pub(super) fn genesis() -> Genesis {
         let member = |index: u64| GenesisMember {
             name: format!("m{index}"),

@@ -21,7 +21,6 @@ impl Genesis {
         private.map(|member| (member.key, auditors(member))).collect()
     }
 
-    /// Why private members cannot train.
     pub(super) fn validate_privacy(&self) -> Result<(), ValidationErrors> {
         let mut errors = ValidationErrors::new();
         errors.merge(self.privacy.validate(&self.train.without_losses()));

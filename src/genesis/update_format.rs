@@ -10,7 +10,7 @@ use crate::diloco::{Fragment, fragments};
 use crate::model::Dims;
 use crate::validation::ValidationErrors;
 
-/// What updates look like. The size of a model is the number of its growths.
+/// The format of updates. A model's *size* is the number of times it has grown.
 #[derive(Debug)]
 pub struct UpdateFormat {
     pub(crate) job: Hash,
@@ -20,7 +20,7 @@ pub struct UpdateFormat {
 }
 
 impl UpdateFormat {
-    /// The format of a federation, or everything that is wrong.
+    /// The format of a federation's updates.
     pub fn new(genesis: &Genesis) -> Result<Self, ValidationErrors> {
         let settings = genesis.outer_settings()?;
         let codec = genesis.codec.codec()?;
@@ -29,7 +29,7 @@ impl UpdateFormat {
         Ok(Self { job: genesis.hash(), codec: codec.into(), sizes })
     }
 
-    /// What the updates of an exchange must say they are.
+    /// The identity that the updates of an exchange must carry.
     pub fn id(&self, exchange: u64) -> UpdateId {
         let fragments = self.fragments();
         let (round, fragment) = (exchange / fragments, (exchange % fragments) as u32);
@@ -41,7 +41,7 @@ impl UpdateFormat {
         self.of(0).1.len() as u64
     }
 
-    /// The extents of the model.
+    /// The model's dimensions.
     pub fn dims(&self, size: usize) -> &Dims {
         &self.of(size).0
     }
@@ -72,7 +72,7 @@ impl UpdateFormat {
         self.sizes.iter().map(largest).collect()
     }
 
-    /// Whether these bytes are an update for the exchange, in which the model has this `size`. All of them are decoded.
+    /// Decodes all `bytes` to check that they are an update for this exchange and model `size`.
     pub fn check(&self, exchange: u64, size: usize, bytes: &[u8]) -> Result<(), codec::Error> {
         let parts = self.fragments_of(size);
         let layout = &parts[(exchange % parts.len() as u64) as usize].layout;
@@ -81,11 +81,11 @@ impl UpdateFormat {
         (0..layout.blocks().len()).try_for_each(|block| update.block(block, &mut codes))
     }
 
-    /// The last one if there are not so many.
+    /// Clamps to the largest size.
     fn of(&self, size: usize) -> &(Dims, Vec<Fragment>) {
         &self.sizes[size.min(self.sizes.len() - 1)]
     }
 }
 
-/// More than any header of an update.
+/// An upper bound on an update's header.
 const HEADER_BYTES: u64 = 256;

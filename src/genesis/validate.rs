@@ -81,7 +81,7 @@ impl Genesis {
         }
     }
 
-    /// Whether all stakes together are too large to count with.
+    /// Whether the total stake would overflow.
     fn stake_overflow(&self) -> Option<String> {
         let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
         let most = (MAX_STAKE - 1) / ATOMS_PER_NEURO;
@@ -89,7 +89,7 @@ impl Genesis {
             .then(|| format!("all members have {all} NEURO together; at most {most} are possible"))
     }
 
-    /// Whether a member would get less than the file says, so that fraud does not pay.
+    /// Whether rewards would be capped below the configured amount to keep fraud unprofitable.
     fn excessive_pay(&self) -> Option<String> {
         let (pay, percent) = (self.economy.round_pay, self.audit_percent());
         let stake =
@@ -104,8 +104,7 @@ impl Genesis {
         })
     }
 
-    /// Why the aggregation rule cannot work with the updates of all members, or would be of no use. An
-    /// update weighs what the stake of its member says.
+    /// Checks that the aggregation rule works, and is useful, for these members and stakes.
     fn validate_aggregation(&self) -> Result<(), ValidationErrors> {
         let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
         let weight = |stake: u64| (u128::from(stake) * u128::from(WEIGHT_ONE) / all).max(1) as u64;

@@ -1,7 +1,7 @@
 //! A small HTTP server with resource limits, for the node's dashboard and the inference API.
 //!
 //! The number, size and duration of requests are bounded, and a failure ends only its request. Each
-//! connection has one request. `origin` keeps the pages of other sites away.
+//! connection carries one request. `origin` rejects cross-site requests.
 
 mod origin;
 
@@ -26,17 +26,17 @@ pub use origin::{is_address, is_same_origin};
 /// Bounds for the requests of a server.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Requests at the same time. More wait.
+    /// Concurrent requests. More wait.
     pub connections: usize,
-    /// Time for a request and its answer.
+    /// Deadline for a request and its response.
     pub duration: Duration,
 }
 
-/// Who asks, among the extensions of a request that came through [`serve`].
+/// The client's address, as a request extension set by [`serve`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientAddress(pub SocketAddr);
 
-/// Opens a port for [`serve`]. Returns also its address, which has a number if `address` has port 0.
+/// Binds a port for [`serve`]. Also returns the bound address, in case `address` has port 0.
 pub fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let listener = TcpListener::bind(address)?;
     listener.set_nonblocking(true)?;
@@ -44,7 +44,7 @@ pub fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     Ok((listener, address))
 }
 
-/// Answers requests until the runtime ends. If a client goes away, its answer is dropped.
+/// Serves requests until the runtime ends. A response is dropped if its client disconnects.
 pub async fn serve<A, F, B>(listener: TcpListener, limits: Limits, handler: A) -> io::Result<()>
 where
     A: Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
@@ -58,7 +58,7 @@ where
             Ok((stream, client)) => {
                 let handler = handler.clone();
                 tokio::spawn(async move {
-                    // Parts of an answer are sent at once.
+                    // Streamed responses must not be delayed.
                     _ = stream.set_nodelay(true);
                     let handler = |mut request: Request<Incoming>| {
                         request.extensions_mut().insert(ClientAddress(client));
@@ -78,7 +78,7 @@ where
     Ok(())
 }
 
-/// Answers the one request of a connection, within `duration`.
+/// Serves the single request of a connection, within `duration`.
 pub async fn serve_stream<S, A, F, B>(stream: S, duration: Duration, handler: A)
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -96,14 +96,14 @@ where
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(MAX_HEADER_BYTES)
         .serve_connection(TokioIo::new(stream), service);
-    // Whoever is slower than this has no use for the rest of the answer.
+    // A slower client loses the rest of the response.
     if let Ok(Err(error)) = timeout(duration, connection).await {
         tracing::debug!("a request failed: {error}");
     }
 }
 
 type BoxError = Box<dyn Error + Send + Sync>;
-/// Time until the head of a request is there.
+/// Deadline for the request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_HEADER_BYTES: usize = 16 << 10;
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);

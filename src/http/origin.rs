@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use hyper::header::{HeaderMap, ORIGIN};
 
-/// Whether a host, with or without a port, is an IP address or this machine's name for itself. Nobody can
-/// point an address elsewhere, but anybody can point a name of his own here.
+/// Whether a host, with or without a port, is an IP address or localhost. Unlike other names, these
+/// cannot be rebound to this machine by an attacker.
 pub fn is_address(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -15,8 +15,8 @@ pub fn is_address(host: &str) -> bool {
     name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
 }
 
-/// Whether a request that makes this machine work comes from a page of the server `host`, or from no page.
-/// Browsers always name the origin of such requests.
+/// Whether a request that triggers work comes from a page of `host`, or not from a browser.
+/// Browsers always send the origin of such requests.
 pub fn is_same_origin(headers: &HeaderMap, host: &str) -> bool {
     headers.get(ORIGIN).is_none_or(|origin| {
         let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));

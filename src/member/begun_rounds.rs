@@ -98,7 +98,8 @@ mod tests {
         let open = || BegunRounds::open(dir.path(), training);
         let begin = |round, state| open().unwrap().begin(round, state).unwrap();
         assert!(open().unwrap().is_empty());
-        // The first round is new for sure. Another one may have been begun by a trainer that has lost its directory.
+        // The first round is certainly new. A trainer that lost its directory may have begun any
+        // other.
         assert!(begin(0, one) && begin(0, one) && !begin(0, other));
         fs::remove_file(dir.path().join(FILE)).unwrap();
         assert!(!begin(3, one) && !begin(3, one));

@@ -28,7 +28,6 @@ impl TrainerDir {
         Self { dir: dir.to_owned(), config, has_audits }
     }
 
-    /// Whether other members audit the updates.
     pub(super) fn is_audited(&self) -> bool {
         self.has_audits
     }
@@ -59,7 +58,7 @@ impl TrainerDir {
             // Oldest first, because removing a file updates the modification time of its directory.
             for (index, old) in steps.iter().enumerate().skip(1).rev() {
                 let path = self.state(*old);
-                // Others ask for a state when the next one is there.
+                // Auditors request a state once the next one exists.
                 if !self.has_audits || index >= KEPT_STATES && self.is_old(steps[index - 1]) {
                     files::retire_dir(&path)?;
                 } else if index >= WHOLE_STATES {
@@ -96,7 +95,7 @@ impl TrainerDir {
             let size = from_rank_zero(world, || Ok::<_, Infallible>(size_of(&path, resumes)))?;
             match Cluster::load(&path, &resumes[size]) {
                 Ok((mut cluster, _)) => {
-                    // Only rank 0 tells the node what was done.
+                    // Only rank 0 reports the work to the node.
                     let file = fs::read(self.dir.join(WORK)).unwrap_or_default();
                     if is_usable(&cluster, work.restore(&file, step))? {
                         for resume in &resumes[size + 1..] {
@@ -142,7 +141,7 @@ pub(super) fn is_connection_lost(error: &diloco::Error) -> bool {
 const WHOLE_STATES: usize = 2;
 /// While members audit one update, the next ones are written. So the newest states stay, ...
 const KEPT_STATES: usize = 3;
-/// ... and those whose next state is younger than this.
+/// ... and those whose successor is younger than this.
 const KEPT_TIME: Duration = Duration::from_secs(30);
 /// The file with the work since the last update.
 const WORK: &str = "work";

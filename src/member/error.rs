@@ -15,7 +15,7 @@ pub enum Error {
         .path.display()
     )]
     OtherPrivateText {
-        /// The file that says so.
+        /// The file that records the earlier one.
         path: PathBuf,
     },
     /// A file that the trainer needs is damaged.

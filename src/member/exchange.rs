@@ -175,7 +175,7 @@ impl SpoolExchange {
         Ok(Some(result))
     }
 
-    /// Calls `read` on rank 0, and gives its result to all ranks.
+    /// Calls `read` on rank 0 and broadcasts its result.
     fn share(
         &self,
         read: impl FnOnce() -> Result<Option<ExchangeResult>, Error>,

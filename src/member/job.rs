@@ -33,7 +33,6 @@ pub struct MemberJobs<'a> {
 }
 
 impl<'a> MemberJob<'a> {
-    /// The job with the current model.
     pub(super) fn resume(&self) -> &Resume<'a> {
         &self.resumes[self.resumes.len() - 1]
     }

@@ -411,5 +411,4 @@ impl RoundHost for MemberTrainer<'_> {
     }
 }
 
-/// How often the trainer polls the spool while it waits.
 const POLL_PERIOD: Duration = Duration::from_millis(20);

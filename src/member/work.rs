@@ -43,7 +43,7 @@ impl WorkCounter {
         Self { largest_size, ..self }
     }
 
-    /// The most batches for which the trainer has memory in one step.
+    /// The maximum number of batches for which the trainer has memory in one step.
     pub fn max_batches(&self) -> u64 {
         self.max_batches
     }

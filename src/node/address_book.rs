@@ -1,7 +1,7 @@
-//! Where the members can be reached.
+//! The address book: where members can be reached.
 //!
-//! The genesis file has the addresses of the first members. Every node also signs its own, and nodes
-//! pass these entries on. So later members are found too, and addresses may change.
+//! The genesis file lists the founding members. Every node also signs and gossips its own entry, so
+//! later members are found too and addresses may change.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,21 +17,21 @@ use crate::genesis::{Genesis, GenesisMember, is_plain_name};
 use crate::p2p::PeerAddress;
 use crate::protocol::Ledger;
 
-/// What a node says about itself.
+/// A node's self-description.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Contact {
     /// The name in dashboards and logs.
     pub name: String,
     /// Its addresses, the best first.
     pub sockets: Vec<SocketAddr>,
-    /// Grows with every change.
+    /// Increases with every change.
     pub version: u64,
 }
 
 /// A contact with the signature of its node.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct SignedContact {
-    /// What the node says.
+    /// The signed contact.
     pub contact: Contact,
     signature: PeerSignature,
 }
@@ -43,12 +43,12 @@ impl SignedContact {
         Self { contact, signature }
     }
 
-    /// Whose contact it is.
+    /// The signer.
     pub fn member(&self) -> PeerId {
         self.signature.signer
     }
 
-    /// Whether the node has signed it, and all parts are plain and small.
+    /// Whether the signature is valid and all fields are well-formed and bounded.
     pub fn is_valid(&self, federation: Hash) -> bool {
         let Contact { name, sockets, .. } = &self.contact;
         is_plain_name(name)
@@ -62,7 +62,7 @@ fn signed(federation: Hash, contact: &Contact) -> Vec<u8> {
     borsh::to_vec(&(federation, contact)).unwrap_or_default()
 }
 
-/// The contacts of all members, as a file in the folder of the node.
+/// The contacts of all members, persisted in the node's directory.
 #[derive(Debug)]
 pub(super) struct AddressBook {
     path: PathBuf,
@@ -78,13 +78,13 @@ impl AddressBook {
         let first = genesis.members.iter().map(|member| (member.key, member.clone())).collect();
         let mut book = Self { path, federation, first, contacts: BTreeMap::new() };
         if let Some(bytes) = files::read(&book.path)? {
-            // What is damaged comes again from the others.
+            // Damaged entries are fetched again from peers.
             book.merge(borsh::from_slice(&bytes).unwrap_or_default(), |_| true)?;
         }
         Ok(book)
     }
 
-    /// Takes over newer contacts of those who are wanted. Returns whether there were any.
+    /// Adopts newer contacts of wanted nodes. Returns whether there were any.
     pub fn merge(
         &mut self,
         contacts: Vec<SignedContact>,
@@ -111,12 +111,12 @@ impl AddressBook {
         self.contacts.values().cloned().collect()
     }
 
-    /// What a node says about itself.
+    /// A node's contact.
     pub fn contact(&self, id: &PeerId) -> Option<&Contact> {
         self.contacts.get(id).map(|signed| &signed.contact)
     }
 
-    /// The name of a member, or the first digits of its key. Who takes the name of a first member has both.
+    /// A member's name, or a prefix of its key; both if it reuses a founding member's name.
     pub fn name(&self, id: &PeerId) -> String {
         match (self.first.get(id), self.contact(id)) {
             (Some(member), _) => member.name.clone(),
@@ -138,13 +138,13 @@ impl AddressBook {
         PeerAddress { peer, sockets }
     }
 
-    /// Whether a member has not told this node its contact.
+    /// Whether any member's contact is missing.
     pub fn is_incomplete(&self, ledger: &Ledger) -> bool {
         ledger.members().keys().any(|id| !self.contacts.contains_key(id))
     }
 }
 
-/// The most addresses of a node.
+/// The maximum number of addresses per node.
 pub const MAX_SOCKETS: usize = 8;
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ pub(super) struct BatchChoice {
     round_ms: f64,
     inner_steps: u64,
     max_batches: u64,
-    /// Milliseconds that the trainer computed for a batch, for each of the last updates.
+    /// Compute time per batch in milliseconds, for each recent update.
     times: VecDeque<f64>,
     /// The size of the model in these updates.
     size: usize,
@@ -21,7 +21,7 @@ pub(super) struct BatchChoice {
 }
 
 impl BatchChoice {
-    /// Goes on from `chosen`, the last choice.
+    /// Resumes from `chosen`, the last choice.
     pub fn new(genesis: &Genesis, inner_steps: u64, chosen: u8) -> Self {
         Self {
             round_ms: genesis.federation.round_s.unwrap_or(0) as f64 * 1e3,
@@ -36,7 +36,7 @@ impl BatchChoice {
     /// The choice after another update of the trainer, for a model of this `size`.
     pub fn add(&mut self, work: &UpdateWork, size: usize) -> u8 {
         if self.size != size {
-            // It takes longer from now on. The ledger has given the trainer fewer batches already.
+            // The model has grown, and the ledger has already reduced the trainer's batches.
             (self.size, self.chosen) = (size, work.batches_per_step());
             self.times.clear();
         }
@@ -46,12 +46,12 @@ impl BatchChoice {
         }
         let mut sorted: Vec<f64> = self.times.iter().copied().collect();
         sorted.sort_by(f64::total_cmp);
-        // The median: one slow round, such as that in which a trainer starts, changes nothing.
+        // The median ignores one slow round, such as a trainer's first.
         if let Some(batch_ms) = sorted.get(sorted.len() / 2) {
             let fitting = self.round_ms / (batch_ms * self.inner_steps as f64);
             self.chosen = choose(fitting, self.chosen);
         }
-        // If rounds became much longer at once, the members would declare each other late.
+        // If rounds lengthened abruptly, members would time each other out.
         let doubled = work.batches_per_step().saturating_mul(2);
         let most = self.max_batches.min(work.max_batches).min(doubled);
         self.chosen = self.chosen.clamp(1, most.max(1));
@@ -59,17 +59,17 @@ impl BatchChoice {
     }
 }
 
-/// The number of batches in a step if `fitting` of them take as long as they should, and `before` were
-/// chosen before. That stays while it is nearly right, so that the choice does not change all the time.
+/// The batches per step, if `fitting` fit the target time. The previous choice `before` is kept
+/// while it is nearly right (hysteresis).
 fn choose(fitting: f64, before: u64) -> u64 {
     let stays = before as f64 * (1.0 - SLACK)..(before + 1) as f64 * (1.0 + SLACK);
-    // A conversion to whole numbers rounds down, and has no overflow.
+    // The cast rounds down and saturates.
     if stays.contains(&fitting) { before } else { fitting as u64 }
 }
 
-/// The choice follows the median of so many updates.
+/// The window of the median.
 const MEASURED_UPDATES: usize = 5;
-/// How far the measured speed may be from a limit before the choice changes.
+/// Hysteresis: how far the measured speed may pass a limit before the choice changes.
 const SLACK: f64 = 0.05;
 
 #[cfg(test)]
@@ -111,7 +111,7 @@ mod tests {
         // 10 inner steps in 10 s: a second for each.
         let mut choice = round_s(Some(10));
         assert_eq!([1, 1, 3].map(|updates| after(&mut choice, updates, 300)), [2, 3, 3]);
-        // Slow rounds are no reason, and a slower machine is one.
+        // A few slow rounds change nothing, but a slower machine does.
         assert_eq!([2, 1].map(|updates| after(&mut choice, updates, 900)), [3, 1]);
         assert_eq!(after(&mut choice, 5, 5000), 1);
         assert_eq!(

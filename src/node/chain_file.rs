@@ -12,7 +12,7 @@ use super::store::StoredChain;
 use crate::files;
 use crate::protocol::{Block, Ledger, MAX_BLOCK_BYTES, MAX_SNAPSHOT_BYTES, SnapshotError};
 
-/// A file with blocks, being read.
+/// A reader for an exported chain.
 pub struct ChainFile {
     path: PathBuf,
     reader: BufReader<File>,
@@ -22,13 +22,13 @@ pub struct ChainFile {
     pub base: Ledger,
 }
 
-/// Why a file is no chain.
+/// Why a chain file cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ChainFileError {
     /// It cannot be read.
     #[error(transparent)]
     File(#[from] files::Error),
-    /// It has another content, or ends in the middle.
+    /// It is malformed or truncated.
     #[error("{}: {what}; export it again", .path.display())]
     Damaged {
         /// The file.
@@ -84,7 +84,7 @@ fn write_part(file: &mut impl Write, value: &(impl BorshSerialize + ?Sized)) -> 
 }
 
 impl ChainFile {
-    /// Opens a file, and reads its beginning.
+    /// Opens a file and reads its header.
     pub fn open(path: &Path) -> Result<Self, ChainFileError> {
         let file = File::open(path).map_err(files::Error::new("read", path))?;
         let mut reader = BufReader::new(file);
@@ -117,7 +117,7 @@ fn read_part<T: BorshDeserialize>(file: &mut impl Read, most: usize) -> Result<T
     borsh::from_slice(&read_bytes(file, most)?).map_err(|_| "its header is corrupt")
 }
 
-/// A part with its length before it. No memory is taken for bytes that are not there.
+/// Reads a length-prefixed record. Allocates only for bytes that exist.
 fn read_bytes(file: &mut impl Read, most: usize) -> Result<Vec<u8>, &'static str> {
     let mut length = [0; 8];
     file.read_exact(&mut length).map_err(|_| TRUNCATED)?;
@@ -134,6 +134,6 @@ fn read_bytes(file: &mut impl Read, most: usize) -> Result<Vec<u8>, &'static str
 
 const MAGIC: &[u8; 19] = b"neuroshard chain 1\n";
 const TRUNCATED: &str = "it is truncated";
-/// After the last block. No block is so short.
+/// The end marker. No block is this short.
 const END: [u8; 1] = [0];
 const MAX_GENESIS_BYTES: usize = 1 << 22;

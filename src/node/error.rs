@@ -10,17 +10,17 @@ use crate::protocol::{Offence, Refusal, SnapshotError};
 use crate::validation::ValidationErrors;
 use crate::{diloco, files, spool, train};
 
-/// The remedy if the folder is lost. At once, the node could contradict votes that it does not remember.
+/// The remedy for a lost directory. Voting immediately could contradict forgotten votes.
 const NEW_DIR: &str = "wait until the others have completed a few more rounds, then start with \
     a new directory and the same key";
 
-/// A failure of a node. It can be started again; what it promised is on its disk.
+/// A node failure. The node can be restarted: everything it signed is on disk.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The genesis file is not valid.
     #[error("the genesis file is not valid\n  {0:#}")]
     Genesis(ValidationErrors),
-    /// Another process uses the folder.
+    /// Another process uses the directory.
     #[error("{} is in use: another node is running in this directory", .path.display())]
     InUse {
         /// The file.
@@ -59,7 +59,7 @@ pub enum Error {
         /// The key.
         id: PeerId,
     },
-    /// The node has missed the block in which its member went.
+    /// The node missed the block that ended its membership.
     #[error(
         "this member left or was ejected while its node was offline; to rejoin, ask for an \
          invitation, and use a new --dir. Keep this directory: its key may own NEURO"
@@ -71,32 +71,32 @@ pub enum Error {
     /// This member was convicted of fraud.
     #[error("this member was slashed and ejected: {}, in round {exchange}", .offence.words())]
     Ejected {
-        /// At what.
+        /// The offence.
         offence: Offence,
         /// The exchange.
         exchange: u64,
     },
-    /// An earlier version has made the folder.
+    /// An earlier version created the directory.
     #[error(
         "this directory is from an earlier version, which did not record the start of its chain"
     )]
     OldDir,
-    /// Only a running node can send something to the others.
+    /// The command needs a running node.
     #[error(
         "the node is not running; start it first. Without a node, sign with --sign, and let a \
          member submit it"
     )]
     NotRunning,
-    /// Nothing was decided since the node has started.
+    /// No block was committed since the node started.
     #[error("the node has seen no new block since it started; try again after the next one")]
     NoBlock,
-    /// A transaction was refused.
+    /// A transaction was rejected.
     #[error("rejected, and nothing has changed: {reason}")]
     Refused {
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// The node has not answered a command.
+    /// The node did not respond to a command.
     #[error(
         "the node has not responded for {seconds} s; without a quorum no block is committed, and \
          `node status` shows who is missing. The transaction may still be committed later"
@@ -108,7 +108,7 @@ pub enum Error {
     /// The node has never run, so it does not know the members.
     #[error("the node has not run yet; start it first")]
     NotStarted,
-    /// Somebody else has signed with the key of this node.
+    /// Another process has signed with this node's key.
     #[error(
         "another node uses this node's key: it signed a different update for exchange {exchange}; \
          stop both, and restart only one"
@@ -117,7 +117,7 @@ pub enum Error {
         /// The exchange.
         exchange: u64,
     },
-    /// Another node with the key of this one runs.
+    /// Another node is running with this node's key.
     #[error(
         "another node with this node's key is connected to the federation; each node needs its own \
          key, so stop that one first"
@@ -129,12 +129,12 @@ pub enum Error {
     /// The database failed.
     #[error("cannot {doing} the node's database")]
     Store {
-        /// What was being done.
+        /// The failed operation.
         doing: &'static str,
-        /// Why.
+        /// The cause.
         source: Box<redb::Error>,
     },
-    /// A file of the node has a wrong content.
+    /// A file of the node is corrupt.
     #[error("the node's database is corrupt; {NEW_DIR}")]
     Damaged {
         /// What is wrong.
@@ -146,7 +146,7 @@ pub enum Error {
     /// A stored block does not follow the one before.
     #[error("a stored block is invalid; {NEW_DIR}")]
     Block(#[from] Refusal),
-    /// The node must not vote any more.
+    /// Consensus failed, so the node must stop voting.
     #[error(transparent)]
     Consensus(#[from] ConsensusError),
     /// A file cannot be read or written.
@@ -161,7 +161,7 @@ pub enum Error {
     /// The inner training failed.
     #[error(transparent)]
     Train(#[from] train::Error),
-    /// This node computes other bits than the others.
+    /// This node's outer state differs from the agreed one.
     #[error(
         "after exchange {exchange} this node has the outer state {own}, but the members agreed on \
          {agreed}; check its memory and its program"
@@ -171,7 +171,7 @@ pub enum Error {
         exchange: u64,
         /// Hash of what this node computed.
         own: Hash,
-        /// Hash that holds.
+        /// The agreed hash.
         agreed: Hash,
     },
     /// The network cannot start.
@@ -194,7 +194,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// A failure of the database.
     pub(super) fn store(doing: &'static str, source: impl Into<redb::Error>) -> Self {
         Self::Store { doing, source: Box::new(source.into()) }
     }

@@ -1,6 +1,7 @@
 //! File-based RPC from commands to a running node, which has exclusive access to its database.
 //!
-//! A command writes `requests/NUMBER`, and waits for `requests/NUMBER.answer`. The node looks four times a second.
+//! A command writes `requests/NUMBER` and waits for `requests/NUMBER.answer`. The node polls four
+//! times a second.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,29 +19,27 @@ use crate::crypto::{Hash, PeerId, random_bytes};
 use crate::files;
 use crate::protocol::{Block, CertifiedLedger, Ledger, Refusal, RefusalReason, Transaction};
 
-/// What a command wants.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) enum LocalRequest {
-    /// The ledger as it is now: its root, and its snapshot.
+    /// The current ledger: its root and snapshot.
     Ledger,
     /// The ledger before the last block with that block, as a [`CertifiedLedger`].
     DecidedLedger,
-    /// All blocks: the answer is a file as [`ChainFile`](super::ChainFile) reads it.
+    /// All blocks, as a [`ChainFile`](super::ChainFile).
     Chain,
-    /// Who has given NEURO to a key in the blocks above a height, as [`ReceivedTransfers`].
+    /// Transfers to a key in the blocks above a height, as [`ReceivedTransfers`].
     Received(PeerId, u64),
-    /// That a transaction gets into a block. The answer is a [`SubmitAnswer`].
+    /// Submits a transaction. The response is a [`SubmitResponse`].
     Submit(Box<Transaction>),
 }
 
-/// What became of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) enum SubmitResponse {
     /// It is in the block with this height.
     Done(u64),
-    /// Another one of the same key was in its block. It can be signed again for a later one.
+    /// Another transaction of the same key took its block. It can be signed again.
     Busy,
-    /// It cannot be, for this reason.
+    /// It was rejected for this reason.
     Refused(String),
 }
 
@@ -54,14 +53,14 @@ impl SubmitResponse {
     }
 }
 
-/// The ledger as the node in `folder` has it.
+/// The ledger of the node in `dir`.
 pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
     match open_store(dir)? {
         Some(store) => {
             let chain = store.chain();
             let base = match chain.base()? {
                 Some(base) => base,
-                // The folder has only a key.
+                // The directory has only a key.
                 None if chain.block(1)?.is_none() => return Err(Error::NotStarted),
                 None => return Err(Error::OldDir),
             };
@@ -77,7 +76,7 @@ pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
     }
 }
 
-/// The ledger before the last block of the node in `folder`, which runs; that block; and who has decided it.
+/// The last block of the running node in `dir`, with the preceding ledger and its certificate.
 pub fn read_decided_ledger(dir: &Path) -> Result<(Ledger, Block, Vec<u8>), Error> {
     if open_store(dir)?.is_some() {
         return Err(Error::NotRunning);
@@ -90,7 +89,7 @@ pub fn read_decided_ledger(dir: &Path) -> Result<(Ledger, Block, Vec<u8>), Error
     Ok((Ledger::from_snapshot(&snapshot, block.ledger)?, block, certificate))
 }
 
-/// Who has given NEURO to the key `to`, in the blocks above `after` of the node in `dir`.
+/// The transfers to `to` in the blocks above `after`.
 pub fn read_received_transfers(
     dir: &Path,
     to: PeerId,
@@ -106,13 +105,13 @@ pub fn read_received_transfers(
     }
 }
 
-/// Writes all blocks that the node in `folder` has into the file `out`. `genesis`: the text of its genesis file.
+/// Exports the blocks of the node in `dir` to `out`. `genesis` is the text of its genesis file.
 pub fn export_chain(dir: &Path, genesis: &str, out: &Path) -> Result<(), Error> {
     match open_store(dir)? {
         Some(store) => write_chain(&store.chain(), genesis, out),
         None => {
             let response = ask(dir, &LocalRequest::Chain)?;
-            // Perhaps `out` is on another disk.
+            // `out` may be on another file system.
             let mut draft = files::create_draft(out)?;
             let copied = fs::File::open(response.path())
                 .and_then(|mut chain| std::io::copy(&mut chain, &mut draft));
@@ -122,8 +121,8 @@ pub fn export_chain(dir: &Path, genesis: &str, out: &Path) -> Result<(), Error> 
     }
 }
 
-/// Gives a transaction to the node in `dir`, and waits until it is in a block. Returns its height. `None`: it is no
-/// longer valid, because another one of the same key was in its block.
+/// Submits a transaction to the node in `dir` and waits for its block. Returns the height, or
+/// `None` if another transaction of the same key took that block.
 pub fn submit_transaction(dir: &Path, transaction: &Transaction) -> Result<Option<u64>, Error> {
     if open_store(dir)?.is_some() {
         return Err(Error::NotRunning);
@@ -139,7 +138,7 @@ pub fn submit_transaction(dir: &Path, transaction: &Transaction) -> Result<Optio
     }
 }
 
-/// The database of a node that does not run. `None` if it runs.
+/// The database, or `None` if the node is running.
 fn open_store(dir: &Path) -> Result<Option<Store>, Error> {
     let path = database(dir);
     if !path.exists() {
@@ -151,17 +150,15 @@ fn open_store(dir: &Path) -> Result<Option<Store>, Error> {
     }
 }
 
-/// The folder in which a node looks for requests.
 pub(super) fn request_dir(dir: &Path) -> PathBuf {
     dir.join("requests")
 }
 
-/// The file with the answer to the request in a file.
 pub(super) fn response_path(request: &Path) -> PathBuf {
     request.with_extension("answer")
 }
 
-/// A file that is removed when it has been read.
+/// A file that is removed on drop.
 struct ResponseFile(PathBuf);
 
 impl ResponseFile {
@@ -195,5 +192,5 @@ fn ask(dir: &Path, request: &LocalRequest) -> Result<ResponseFile, Error> {
 }
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// Blocks come within seconds, if enough members are there.
+/// Blocks commit within seconds if a quorum is online.
 const LONGEST_WAIT: Duration = Duration::from_secs(120);

@@ -18,7 +18,7 @@ pub struct MemberList {
     pub height: u64,
     /// All members, in the order of their keys.
     pub members: Vec<ListedMember>,
-    /// Who is invited and waits until enough members accept it.
+    /// Invitees that await approval.
     pub invited: Vec<PeerId>,
 }
 
@@ -53,13 +53,13 @@ impl MemberList {
         Self { height: ledger.height(), members: members.collect(), invited }
     }
 
-    /// Those who decide.
+    /// The voting members.
     pub fn validators(&self) -> Vec<Member> {
         let decide = self.members.iter().filter(|member| member.is_validator && member.stake > 0);
         decide.map(|member| Member { id: member.key, stake: member.stake }).collect()
     }
 
-    /// Reads the file in the folder of a node. `None` if the node has not run yet.
+    /// Reads the file in the directory of a node. `None` if the node has not run yet.
     pub fn read(dir: &Path) -> Option<Self> {
         serde_json::from_slice(&std::fs::read(dir.join(FILE)).ok()?).ok()
     }
@@ -70,5 +70,4 @@ impl MemberList {
     }
 }
 
-/// Name of the file.
 const FILE: &str = "members.json";

@@ -1,13 +1,13 @@
 //! The node daemon of a federation member: networking, consensus, the ledger and the outer model.
 //!
-//! [`run`] carries out what the pure [`Replica`](crate::protocol::replica::Replica) wants, over a real
-//! [network](crate::p2p), disk and clock. The trainer of the member is another process. It never sees a key or a
-//! socket: it writes its updates into a [`Spool`](crate::spool::Spool), and reads there what every exchange came to.
+//! [`run`] executes the effects of the pure [`Replica`](crate::protocol::replica::Replica) on a
+//! real [network](crate::p2p), disk and clock. The member's trainer is a separate process without
+//! key or socket: it exchanges updates and results through a [`Spool`](crate::spool::Spool).
 //!
-//! * [`OuterModel`]: the outer state, as every node computes it from the updates that count.
-//! * [`Invitation`], [`Newcomer`]: how others join later.
-//! * `follower`: computes the outer model as the ledger goes on. `store`: what the node must not lose.
-//! * [`NodeStatus`]: what the node tells about itself. [`PageServer`]: shows it in a browser.
+//! * [`OuterModel`]: the outer state, which every node computes from the accepted updates.
+//! * [`Invitation`], [`Newcomer`]: joining a running federation.
+//! * `follower`: applies committed exchanges to the outer model. `store`: durable storage.
+//! * [`NodeStatus`]: the node's status. [`PageServer`]: its dashboard.
 
 mod address_book;
 mod batch_choice;

@@ -7,7 +7,6 @@ use crate::crypto::{Hash, PeerId};
 use crate::p2p::MAX_REQUEST_BYTES;
 use crate::protocol::Transaction;
 
-/// A question.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) enum NodeRequest {
     /// The ledger, as a [`CertifiedLedger`](crate::protocol::CertifiedLedger). For members.
@@ -16,50 +15,48 @@ pub(super) enum NodeRequest {
     OuterSnapshots,
     /// Names and addresses, as a list of [`SignedContact`]. For members.
     Contacts,
-    /// What the federation is, as a [`Welcome`](super::Welcome) or a refusal. For somebody with an
-    /// invitation, or for everybody if the federation is open.
+    /// The federation's [`Welcome`](super::Welcome), or a refusal. For invitees, or for anyone if
+    /// the federation is open.
     Welcome {
-        /// Number of the invitation.
+        /// The invitation's ID.
         invitation: Option<Hash>,
     },
-    /// To become a member without an invitation; how far that is, as an
+    /// Admission without an invitation. The response is an
     /// [`AdmissionProgress`](super::AdmissionProgress) or a refusal.
     JoinOpenly {
-        /// [`Payload::Join`](crate::protocol::Payload::Join), signed by who asks.
+        /// [`Payload::Join`](crate::protocol::Payload::Join), signed by the requester.
         join: Box<Transaction>,
-        /// What the others should know.
+        /// The requester's contact.
         contact: SignedContact,
     },
-    /// To become a member; how far that is, as an [`AdmissionProgress`](super::AdmissionProgress) or a
-    /// refusal.
+    /// Admission. The response is an [`AdmissionProgress`](super::AdmissionProgress) or a refusal.
     Join {
-        /// Number of the invitation.
+        /// The invitation's ID.
         invitation: Hash,
-        /// What the others should know.
+        /// The requester's contact.
         contact: SignedContact,
     },
-    /// The state of a member's trainer after its update for an exchange, as the blobs of
-    /// [`own_state_files`](crate::diloco::own_state_files) with their sizes. For members, who audit the next update.
+    /// A member's trainer state after an exchange, as the hashes and sizes of its
+    /// [`own_state_files`](crate::diloco::own_state_files). For members that audit the next update.
     TrainerState {
         /// The member.
         member: PeerId,
         /// The exchange.
         exchange: u64,
     },
-    /// Whether who asks is no member any more, as a `bool`. For everybody.
+    /// Whether the requester's membership has ended, as a `bool`. For anyone.
     MembershipEnded {
-        /// A block after which it was one. Who is not further than that says no: it may not know the member yet.
+        /// A height at which it was a member. A node that is not past it responds `false`.
         height: u64,
     },
 }
 
 impl NodeRequest {
-    /// The bytes to send.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }
 
-    /// Reads a question. `None` if the bytes are none.
+    /// `None` if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes.len() <= MAX_REQUEST_BYTES {
             true => borsh::from_slice(bytes).ok(),
@@ -68,7 +65,6 @@ impl NodeRequest {
     }
 }
 
-/// The bytes of an answer.
 pub(super) fn encode(value: &impl BorshSerialize) -> Vec<u8> {
     // Writing to memory cannot fail for these types.
     borsh::to_vec(value).unwrap_or_default()

@@ -16,7 +16,7 @@ use crate::protocol::{Block, Ledger, Transaction};
 const BLOCKS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("blocks");
 /// The log of the height after the last block, in the order of the entries.
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// What this member has said about exchanges, in the order in which it said it.
+/// This member's statements about exchanges, in signing order.
 const STATEMENTS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("statements");
 /// The ledger after a block: its root and its bytes, by height.
 const LEDGERS: TableDefinition<'_, u64, (&[u8; 32], &[u8])> = TableDefinition::new("ledgers");
@@ -24,10 +24,10 @@ const LEDGERS: TableDefinition<'_, u64, (&[u8; 32], &[u8])> = TableDefinition::n
 /// The ledger with which this copy of the chain begins: its root and its bytes.
 const BASE: TableDefinition<'_, (), (&[u8; 32], &[u8])> = TableDefinition::new("base");
 
-/// From which height on the member votes. Without an entry, nobody knows what it has signed.
+/// The height from which the member votes. Without an entry, its earlier votes are unknown.
 const VOTES_FROM: TableDefinition<'_, (), u64> = TableDefinition::new("votes-from");
 
-/// A database in one file. Another process cannot open it at the same time.
+/// A single-file database, which only one process can open at a time.
 #[derive(Debug)]
 pub struct Store {
     database: Arc<Database>,
@@ -36,21 +36,21 @@ pub struct Store {
     statements: Vec<Transaction>,
 }
 
-/// What a node finds when it starts.
+/// The state that a node recovers at startup.
 #[derive(Debug)]
 pub struct Restored {
     /// The ledger after the last block.
     pub ledger: Ledger,
     /// The log of the next height.
     pub log: Vec<Vec<u8>>,
-    /// What the member has said.
+    /// The member's statements.
     pub statements: Vec<Transaction>,
     /// See [`Replica::new`](crate::protocol::replica::Replica::new).
     pub votes_from: Option<u64>,
 }
 
 impl Store {
-    /// Opens the database, or makes a new one.
+    /// Opens or creates the database.
     pub fn open(path: &Path) -> Result<Self, Error> {
         let created = Database::builder().set_cache_size(CACHE_BYTES).create(path);
         let database = created.map_err(|source| match source {
@@ -74,7 +74,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Opens the database, and reads the state of the node. `first` is the ledger before the first block.
+    /// Opens the database and recovers the node's state. `first` is the genesis ledger.
     pub fn load(path: &Path, first: Ledger) -> Result<(Self, Restored), Error> {
         let load = || {
             let store = Self::open(path)?;
@@ -91,7 +91,7 @@ impl Store {
         catch_unwind(AssertUnwindSafe(load)).unwrap_or_else(panicked)
     }
 
-    /// The state of the node after its last sync. `first` is the ledger before the first block.
+    /// The node's state at its last sync. `first` is the genesis ledger.
     pub fn restore(&self, first: Ledger) -> Result<Restored, Error> {
         let transaction = self.database.begin_read().map_err(|e| Error::store("read", e))?;
         let read = || -> Result<_, redb::Error> {
@@ -128,8 +128,7 @@ impl Store {
         })
     }
 
-    /// Goes on from a later ledger, and deletes the log of the height before: both or none. The blocks
-    /// between stay unknown.
+    /// Atomically adopts a later ledger and deletes the consensus log. Skipped blocks stay unknown.
     pub fn adopt(&mut self, ledger: &Ledger) -> Result<(), Error> {
         self.log.clear();
         self.write(|transaction| {
@@ -149,17 +148,17 @@ impl Store {
         StoredChain(self.database.clone())
     }
 
-    /// Appends to the log. [`Store::sync`] brings it to the disk.
+    /// Appends to the log. Durable after [`Store::sync`].
     pub fn append_log(&mut self, entry: Vec<u8>) {
         self.log.push(entry);
     }
 
-    /// Appends to the statements. [`Store::sync`] brings it to the disk.
+    /// Appends a statement. Durable after [`Store::sync`].
     pub fn append_statement(&mut self, statement: Transaction) {
         self.statements.push(statement);
     }
 
-    /// Waits until everything that was appended is on the disk.
+    /// Waits until everything that was appended is on disk.
     pub fn sync(&mut self) -> Result<(), Error> {
         let (log, statements) =
             (std::mem::take(&mut self.log), std::mem::take(&mut self.statements));
@@ -177,8 +176,8 @@ impl Store {
         })
     }
 
-    /// Stores a decided block, and deletes the log of its height: both or none. `ledger` is the state
-    /// after the block.
+    /// Atomically stores a decided block and deletes its log. `ledger` is the state after the
+    /// block.
     pub fn store(
         &mut self,
         block: &Block,
@@ -210,7 +209,7 @@ impl Store {
     }
 }
 
-/// The chain in the database of a node. Others may write into it at the same time.
+/// A read handle to the stored chain, usable during concurrent writes.
 #[derive(Clone, Debug)]
 pub struct StoredChain(Arc<Database>);
 
@@ -225,8 +224,7 @@ impl StoredChain {
         bytes.map(|bytes| decode(&bytes)).transpose()
     }
 
-    /// The ledger with which this copy of the chain begins. All blocks after it are there. `None` in a folder from
-    /// before this was stored.
+    /// The ledger at which the stored blocks begin. `None` in a database that predates it.
     pub fn base(&self) -> Result<Option<Ledger>, Error> {
         let read = || -> Result<_, redb::Error> {
             let table = self.0.begin_read()?.open_table(BASE)?;
@@ -243,7 +241,6 @@ fn save_base(transaction: &redb::WriteTransaction, ledger: &Ledger) -> Result<()
     Ok(())
 }
 
-/// Replaces the saved ledger.
 fn save_ledger(transaction: &redb::WriteTransaction, ledger: &Ledger) -> Result<(), redb::Error> {
     let mut table = transaction.open_table(LEDGERS)?;
     let (root, bytes) = (ledger.root(), ledger.to_snapshot());
@@ -275,9 +272,9 @@ fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T, Error> {
     borsh::from_slice(bytes).map_err(|source| Error::Damaged { source })
 }
 
-/// A node reads old blocks only for members that were away. Without a bound, the cache grows with the chain.
+/// Old blocks are read only for block sync. Without a bound, the cache grows with the chain.
 const CACHE_BYTES: usize = 8 << 20;
-/// A start reads at most so many blocks again.
+/// A restart replays at most this many blocks.
 const BLOCKS_PER_LEDGER: u64 = 64;
 /// Older statements are about exchanges that the ledger has forgotten.
 const KEPT_STATEMENTS: u64 = 1024;
@@ -346,7 +343,7 @@ mod tests {
         assert_eq!(restored.statements, [late(0)]);
         assert_eq!(store.block(3).unwrap().unwrap().1, [3]);
         assert_eq!(store.block(BLOCKS_PER_LEDGER + 4).unwrap(), None);
-        // Nobody has said that the key is new.
+        // The key was not declared new.
         assert_eq!(restored.votes_from, None);
         store.set_votes_from(71).unwrap();
         assert_eq!(store.restore(first().1).unwrap().votes_from, Some(71));

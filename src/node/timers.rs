@@ -5,29 +5,25 @@ use std::time::Duration;
 
 use crate::protocol::replica::ReplicaTimer;
 
-/// Which timers elapse when. Times count from the start of the node.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     due: BTreeMap<ReplicaTimer, Duration>,
 }
 
 impl Timers {
-    /// Sets a timer, or sets it anew.
+    /// Sets or resets a timer.
     pub fn set(&mut self, timer: ReplicaTimer, at: Duration) {
         self.due.insert(timer, at);
     }
 
-    /// Forgets a timer.
     pub fn cancel(&mut self, timer: ReplicaTimer) {
         self.due.remove(&timer);
     }
 
-    /// Forgets all timers of the consensus engine.
     pub fn cancel_consensus(&mut self) {
         self.due.retain(|timer, _| !matches!(timer, ReplicaTimer::Consensus(_)));
     }
 
-    /// When the next timer elapses.
     pub fn next(&self) -> Option<Duration> {
         self.due.values().min().copied()
     }

@@ -16,33 +16,32 @@ pub struct Config {
     pub federation: Hash,
     /// Address and UDP port of this node.
     pub listen: SocketAddr,
-    /// The address under which others reach this port, if a router forwards it.
+    /// The external address, if a router forwards this port.
     pub external: Option<SocketAddr>,
-    /// How fast data is sent.
+    /// The congestion controller.
     pub congestion_control: CongestionControl,
     /// A peer that is silent for this time is disconnected.
     pub peer_timeout: Duration,
-    /// The largest message. A block of the ledger must fit. The node closes a connection that brings a larger one.
+    /// The maximum message size, which must fit a block. A larger message closes its connection.
     pub max_message_bytes: usize,
-    /// The most bytes of messages that wait for one peer. Then the oldest are dropped.
+    /// The outbound queue per peer, in bytes. On overflow the oldest messages are dropped.
     pub queue_bytes: usize,
-    /// The most received messages that wait for this node. Then the senders wait.
+    /// The inbound queue, in messages. When it is full, senders block.
     pub inbox_messages: usize,
     /// The largest blob that this node fetches.
     pub max_blob_bytes: u64,
-    /// Limit for sent blobs, all peers together. It should be below what the link can carry. No limit
-    /// if absent.
+    /// The total upload rate limit for blobs, if any. It should be below the link's capacity.
     pub upload_bytes_per_second: Option<NonZeroU64>,
-    /// Takes the requests of other nodes, also of those that are no members. If absent, nobody may ask.
+    /// Receives requests from other nodes, including non-members. `None` rejects all requests.
     pub requests: Option<mpsc::Sender<IncomingRequest>>,
 }
 
-/// How the sender finds the speed of a path.
+/// A congestion control algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CongestionControl {
-    /// BBR version 3: by measured bandwidth and round trip. It is fast also if a few packets are lost.
+    /// BBRv3: based on measured bandwidth and round-trip time, so it tolerates packet loss.
     Bbr3,
-    /// CUBIC (RFC 9438): by lost packets.
+    /// CUBIC (RFC 9438): based on packet loss.
     Cubic,
 }
 

@@ -19,13 +19,12 @@ use crate::error_chain::one_line;
 
 /// Names of the protocols in [`protocol_name`].
 pub(super) const MESSAGE_PROTOCOL: &str = "messages";
-/// See [`MESSAGE_PROTOCOL`].
 pub(super) const BLOB_PROTOCOL: &str = "blobs";
 
-/// See [`MESSAGE_PROTOCOL`]. Nodes that are no members may use it too.
+/// Open to non-members.
 pub(super) const REQUEST_PROTOCOL: &str = "requests";
 
-/// Why a node closes a connection, told to the other one.
+/// The reason sent to the peer when a connection is closed.
 pub(super) struct CloseReason {
     code: u32,
     text: &'static str,
@@ -34,23 +33,22 @@ pub(super) struct CloseReason {
 impl CloseReason {
     /// This node stops.
     pub(super) const SHUTDOWN: Self = Self { code: 0, text: "the node stops" };
-    /// The other one is not a member, or not any more.
+    /// The peer is not a member, or no longer one.
     pub(super) const NOT_A_MEMBER: Self = Self { code: 403, text: "not a member" };
     /// It sent a message above the limit.
     pub(super) const MESSAGE_TOO_LARGE: Self = Self { code: 413, text: "message too large" };
     /// It has opened newer connections.
     pub(super) const TOO_MANY: Self = Self { code: 429, text: "too many connections" };
-    /// Others ask this node too.
+    /// Too many concurrent requests.
     pub(super) const BUSY: Self = Self { code: 503, text: "the node is busy, ask again later" };
 
-    /// Closes a connection for this reason.
     pub(super) fn close(&self, connection: &Connection) {
         connection.close(VarInt::from_u32(self.code), self.text.as_bytes());
     }
 }
 
-/// Refuses everyone but members, except for requests. iroh asks it after the TLS handshake, before any
-/// data. It must not hold an [`Endpoint`], which owns it.
+/// Rejects non-members, except for requests. iroh calls it after the TLS handshake, before any
+/// data. It must not hold the [`Endpoint`] that owns it.
 #[derive(Clone, Debug)]
 pub(super) struct Gate {
     members: Arc<Mutex<BTreeSet<EndpointId>>>,
@@ -63,7 +61,7 @@ impl Gate {
         Self { members: Arc::default(), requests: requests.into() }
     }
 
-    /// Lets only these nodes in from now on. Open connections stay.
+    /// Admits only these nodes from now on. Open connections stay.
     pub(super) fn replace(&self, members: BTreeSet<EndpointId>) {
         *lock(&self.members) = members;
     }
@@ -97,13 +95,12 @@ impl EndpointHooks for Gate {
     }
 }
 
-/// The name of a protocol in the TLS handshake (ALPN). It contains the version and the federation, so
-/// nodes that do not belong together cannot connect.
+/// The ALPN name of a protocol. It includes version and federation, so incompatible nodes cannot
+/// connect.
 pub(super) fn protocol_name(protocol: &str, federation: Hash) -> Vec<u8> {
     format!("neuroshard/{protocol}/{VERSION}/{federation}").into_bytes()
 }
 
-/// Opens the port.
 pub(super) async fn bind(
     config: &Config,
     key: &SigningKey,
@@ -118,9 +115,9 @@ pub(super) async fn bind(
     bind_to(builder, config.listen).await
 }
 
-/// An endpoint that needs no servers of others.
+/// An endpoint that uses no third-party servers.
 pub(super) fn builder(key: &SigningKey, transport: QuicTransportConfig) -> Builder {
-    // The preset without servers of the makers of iroh.
+    // The preset without iroh's relay and discovery servers.
     Endpoint::builder(presets::Minimal)
         .secret_key(key.with_secret(SecretKey::from_bytes))
         .transport_config(transport)
@@ -135,24 +132,24 @@ pub(super) async fn bind_to(builder: Builder, address: SocketAddr) -> Result<End
     builder.bind().await.map_err(|e| failed(&e))
 }
 
-/// How connections behave. A peer may have `streams` of each kind open on one of them.
+/// The transport config. A peer may open `streams` streams of each kind per connection.
 pub(super) fn transport(
     peer_timeout: Duration,
     congestion_control: CongestionControl,
     streams: u32,
 ) -> QuicTransportConfig {
-    // QUIC has no sign of a dead process, only silence. The first packet of a silence may be our own,
-    // a keep-alive interval after the peer's last: both together must be below the limit.
+    // QUIC detects a dead peer only by silence. The idle timer may restart with our own packet, one
+    // keep-alive interval after the peer's last, so their sum must stay below the limit.
     let peer_timeout = peer_timeout.max(MIN_PEER_TIMEOUT);
     let idle = peer_timeout.mul_f64(0.65).as_millis().min(u32::MAX.into()) as u32;
     let transport = QuicTransportConfig::builder()
         .max_idle_timeout(Some(VarInt::from_u32(idle).into()))
-        // At rest, a node does little else, so not more often than needed.
+        // Keep-alives dominate an idle node's work, so send no more than needed.
         .keep_alive_interval(peer_timeout.mul_f64(0.3))
         .max_concurrent_uni_streams(VarInt::from_u32(streams))
         .max_concurrent_bidi_streams(VarInt::from_u32(streams))
-        // Bounds the memory of one connection. The window of a single stream must stay as it is: with
-        // a larger one, noq 1.4 closes connections whose first packets overrun a queue.
+        // Bounds a connection's memory. Do not raise the per-stream window: noq 1.4 then closes
+        // connections whose first packets overrun a queue.
         .receive_window(VarInt::from_u32(RECEIVE_WINDOW));
     match congestion_control {
         CongestionControl::Bbr3 => {
@@ -171,5 +168,5 @@ const VERSION: u32 = 10;
 const MIN_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Streams of each kind that a peer may have open on one connection.
 const STREAMS: u32 = 32;
-/// Bytes that a peer may send on one connection before the node has read them.
+/// The flow-control window of a connection.
 const RECEIVE_WINDOW: u32 = 16 << 20;

@@ -65,7 +65,7 @@ impl Members {
             }
         }
         let mut members = lock(&self.members);
-        // First the gate: who is removed cannot come back between the two steps.
+        // Update the gate first, so that a removed peer cannot reconnect in between.
         self.gate.replace(wanted.values().map(|address| address.id).collect());
         members.retain(|id, member| {
             let stays = wanted.contains_key(id);
@@ -91,12 +91,10 @@ impl Members {
         }
     }
 
-    /// A member.
     pub(super) fn find(&self, id: PeerId) -> Option<Arc<Peer>> {
         lock(&self.members).get(&id).map(|member| member.peer.clone())
     }
 
-    /// All members.
     pub(super) fn all(&self) -> Vec<Arc<Peer>> {
         lock(&self.members).values().map(|member| member.peer.clone()).collect()
     }

@@ -7,8 +7,8 @@ use tokio::sync::Notify;
 
 use super::lock;
 
-/// A queue that never grows above a number of bytes: the oldest messages are dropped. Consensus
-/// repeats what still matters, and old votes are worth nothing to a peer that comes back.
+/// A byte-bounded queue that drops its oldest messages. Consensus retransmits what still matters,
+/// and old votes are useless to a returning peer.
 #[derive(Debug)]
 pub(super) struct MessageQueue {
     max_bytes: usize,
@@ -29,7 +29,6 @@ impl MessageQueue {
         Self { max_bytes, state: Mutex::default(), added: Notify::new() }
     }
 
-    /// Appends a message.
     pub(super) fn push(&self, message: Arc<Vec<u8>>) {
         let mut state = lock(&self.state);
         state.bytes += cost(&message);
@@ -67,7 +66,7 @@ impl MessageQueue {
     }
 }
 
-/// What a message counts. Small ones count more than their bytes, because each needs memory too.
+/// A message's size plus a fixed overhead.
 fn cost(message: &[u8]) -> usize {
     message.len() + 64
 }

@@ -1,9 +1,8 @@
 //! Small messages between members.
 //!
-//! A message is a QUIC stream of its own. So a lost packet delays only the message that it belongs to,
-//! and a large message does not delay the votes behind it. One connection carries the messages of both
-//! directions, whoever opened it. So a node behind a NAT, which others cannot reach, hears everything
-//! over the connections that it opens itself.
+//! Each message has its own QUIC stream, so neither packet loss nor a large message causes
+//! head-of-line blocking. A connection carries messages in both directions, so a node behind a NAT
+//! receives everything over its outbound connections.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -32,7 +31,7 @@ pub(super) struct Messages {
     pub(super) inbox: mpsc::Sender<(PeerId, Vec<u8>)>,
 }
 
-/// Takes the connections that other members open.
+/// Accepts message connections from members.
 #[derive(Debug)]
 pub(super) struct MessageHandler {
     /// Weak, because the members own the tasks that own the endpoint that owns this.
@@ -41,7 +40,6 @@ pub(super) struct MessageHandler {
 }
 
 impl MessageHandler {
-    /// A handler for connections of `members`.
     pub(super) fn new(members: &Arc<Members>, messages: &Arc<Messages>) -> Self {
         Self { members: Arc::downgrade(members), messages: messages.clone() }
     }
@@ -63,10 +61,10 @@ impl ProtocolHandler for MessageHandler {
     }
 }
 
-/// Connects to a peer whenever there is no connection. Never ends.
+/// Reconnects to a peer whenever there is no connection. Never returns.
 pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
     let mut current = peer.current();
-    // Of two nodes that start together, one waits, so that there is one connection and not two.
+    // Of two nodes that start together, one waits, to avoid a duplicate connection.
     let mut pause = if messages.own_id < peer.id { Duration::ZERO } else { HEAD_START };
     loop {
         if current.wait_for(Option::is_none).await.is_err() {
@@ -87,7 +85,7 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
             Ok(Err(error)) => peer.set_error(one_line(&error)),
             Err(_) => peer.set_error("no answer".to_owned()),
         }
-        // A peer that accepts a connection and closes it at once must not be asked without a pause.
+        // Back off even if the peer accepts and closes immediately.
         pause = match started.elapsed() > MAX_PAUSE + CONNECT_TIMEOUT {
             true => MIN_PAUSE,
             false => (pause * 2).clamp(MIN_PAUSE, MAX_PAUSE),
@@ -95,13 +93,13 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
     }
 }
 
-/// Opens an empty stream. For the one who connects, the handshake succeeds also if it is refused. Its
-/// messages would be lost if it did not wait for this.
+/// Opens an empty stream as an acknowledgement. The client's handshake succeeds even if it is then
+/// rejected, so it must wait for this or lose messages.
 async fn welcome(connection: &Connection) -> Result<(), WriteError> {
     Ok(connection.open_uni().await?.finish()?)
 }
 
-/// Sends the messages of the peer's queue. Never ends.
+/// Sends the peer's queued messages. Never returns.
 pub(super) async fn send_queued(peer: Arc<Peer>) {
     let mut current = peer.current();
     loop {
@@ -109,7 +107,7 @@ pub(super) async fn send_queued(peer: Arc<Peer>) {
             return;
         }
         let message = peer.queue.next().await;
-        // What is not sent when the connection breaks goes over the next one.
+        // Unsent messages go over the next connection.
         loop {
             let Ok(connection) = current.wait_for(Option::is_some).await.map(|now| now.clone())
             else {
@@ -133,7 +131,7 @@ pub(super) async fn send_queued(peer: Arc<Peer>) {
     }
 }
 
-/// Waits while the peer does not read.
+/// Blocks while the peer does not read.
 async fn send(connection: &Connection, message: &[u8]) -> Result<(), WriteError> {
     let mut stream = connection.open_uni().await?;
     stream.write_all(message).await?;
@@ -146,7 +144,7 @@ async fn receive(messages: &Arc<Messages>, peer: &Arc<Peer>, connection: Connect
     let Some(attached) = peer.attach(&connection) else { return };
     let slots = Arc::new(Semaphore::new(MESSAGES_AT_ONCE));
     let mut reading = JoinSet::new();
-    // Without a free slot no stream is accepted. Then QUIC makes the peer wait.
+    // Backpressure: without a free slot no stream is accepted, and QUIC blocks the peer.
     while let Ok(slot) = slots.clone().acquire_owned().await
         && let Ok(stream) = connection.accept_uni().await
     {
@@ -158,7 +156,7 @@ async fn receive(messages: &Arc<Messages>, peer: &Arc<Peer>, connection: Connect
         });
     }
     drop(attached);
-    // What has arrived whole still counts.
+    // Messages that arrived completely are still delivered.
     while reading.join_next().await.is_some() {}
 }
 
@@ -185,12 +183,8 @@ async fn receive_one(
 
 /// How long the second of two nodes waits for the first.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// A connection attempt takes this long if nobody answers.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between attempts.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
-/// See [`MIN_PAUSE`].
 const MAX_PAUSE: Duration = Duration::from_secs(5);
-/// Messages of one connection that are received at the same time. Their memory is bounded by this
-/// number of the largest messages.
+/// Concurrent incoming messages per connection, which bounds their memory.
 const MESSAGES_AT_ONCE: usize = 8;

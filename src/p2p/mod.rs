@@ -1,19 +1,16 @@
-//! Connections between the nodes of a federation: messages to all, and large blobs.
+//! Networking between the nodes of a federation: messages, blobs and requests.
 //!
-//! Connections are QUIC, by iroh. A node's address is its signing key, which it proves in the TLS
-//! handshake. Nothing outside the federation is asked for anything: the caller gives the members
-//! with their addresses ([`Network::set_members`]).
+//! Connections use QUIC (iroh). A node is addressed by its signing key, authenticated in the TLS
+//! handshake. There is no external discovery: the caller supplies members and addresses
+//! ([`Network::set_members`]).
 //!
-//! There are three protocols. Messages ([`Network::send`], [`Network::broadcast`]) are small and go to
-//! every member over a connection that is always open. Blobs ([`Network::fetch`]) are large, and
-//! travel on connections of their own, so that they never delay a message. A request ([`Network::ask`])
-//! has one answer, and is the only thing that nodes may send that are no members.
+//! * Messages ([`Network::send`], [`Network::broadcast`]) are small and use persistent connections.
+//! * Blobs ([`Network::fetch`]) are large and use separate ones, so they never delay a message.
+//! * Requests ([`Network::ask`]) have one response, and are all that non-members may send.
 //!
-//! [`StreamListener`] and [`StreamConnector`] have nothing to do with a federation. They connect a server with its
-//! clients.
+//! [`StreamListener`] and [`StreamConnector`] connect a server to clients, without a federation.
 //!
-//! Nothing here is agreement or trust: a message may be lost or repeated by its sender, and says only
-//! which member it comes from.
+//! This layer only authenticates senders: a message may be lost, or repeated by its sender.
 
 mod blobs;
 mod config;
@@ -53,7 +50,7 @@ use requests::RequestHandler;
 
 /// The node's connections to the other members.
 ///
-/// All functions may be called from any thread. Those that are not `async` never wait.
+/// All methods are thread-safe, and those that are not `async` never block.
 #[derive(Debug)]
 pub struct Network {
     endpoint: Endpoint,
@@ -97,8 +94,8 @@ pub enum SendError {
 }
 
 impl Network {
-    /// Opens the port. Returns the messages that other members send, each with its sender. As long as
-    /// nobody takes them, the senders must wait.
+    /// Binds the port. Also returns the inbox of messages with their senders, who block while it is
+    /// full.
     pub async fn start(
         config: Config,
         key: &SigningKey,
@@ -142,8 +139,8 @@ impl Network {
         Ok((Self { endpoint, router, members, messages, blobs, request_protocol }, received))
     }
 
-    /// Asks a node, which may be no member, and waits for its answer of at most `limit` bytes. For a
-    /// member, its known addresses are used too.
+    /// Sends a request to any node and awaits a response of at most `limit` bytes. A member's known
+    /// addresses are tried too.
     pub async fn ask(
         &self,
         to: &PeerAddress,
@@ -153,8 +150,7 @@ impl Network {
         requests::ask(&self.endpoint, &self.request_protocol, to, request, limit).await
     }
 
-    /// Whether a node with the key of this one is connected to a member. False if the member does not
-    /// answer.
+    /// Whether a node with this node's key is connected to a member. False without a response.
     pub async fn is_connected_to(&self, member: &PeerAddress) -> bool {
         self.ask(member, &[], 1).await.is_ok_and(|response| response == [1])
     }
@@ -171,9 +167,8 @@ impl Network {
         self.members.replace(members);
     }
 
-    /// Sends a message to a member, when it is connected. The message is lost if the connection breaks
-    /// at that moment, or if [`Config::queue_bytes`] of newer ones wait. Messages may arrive in another
-    /// order.
+    /// Queues a message for a member. It is lost if the connection breaks during the send, or if
+    /// [`Config::queue_bytes`] of newer ones are queued. Messages may be reordered.
     pub fn send(&self, to: PeerId, message: Vec<u8>) -> Result<(), SendError> {
         self.check_size(&message)?;
         let peer = self.members.find(to).ok_or(SendError::NotAMember(to))?;
@@ -201,9 +196,8 @@ impl Network {
         &self.blobs.store
     }
 
-    /// Gets a blob from several of `holders` at once into the store. `hash` is plain BLAKE3, and
-    /// `size_bytes` what its author signed. If this fails, or its future is dropped, the next call
-    /// continues with what is on the disk.
+    /// Fetches a blob into the store from several `holders` at once. `hash` is plain BLAKE3, and
+    /// `size_bytes` the signed size. After a failure or cancellation, the next call resumes.
     pub async fn fetch(
         &self,
         hash: Hash,
@@ -225,7 +219,7 @@ impl Network {
         self.members.all().into_iter().map(|peer| (peer.id, peer.info())).collect()
     }
 
-    /// Tells all members that this node goes, and closes the port.
+    /// Notifies all members and closes the port.
     pub async fn shutdown(&self) -> io::Result<()> {
         self.members.clear();
         self.router.shutdown().await.map_err(io::Error::other)
@@ -239,7 +233,7 @@ impl Drop for Network {
     }
 }
 
-/// What a mutex protects here is valid after every statement, also after a panic.
+/// Ignores poisoning: the protected data is valid after every statement.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

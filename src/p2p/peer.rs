@@ -19,7 +19,7 @@ use crate::crypto::PeerId;
 pub struct PeerInfo {
     /// The address to which packets go. Absent if the peer is not connected.
     pub route: Option<SocketAddr>,
-    /// Time to the peer and back.
+    /// Round-trip time.
     pub round_trip: Option<Duration>,
     /// Since when it is connected.
     pub connected_since: Option<SystemTime>,
@@ -35,17 +35,15 @@ pub struct PeerInfo {
     pub last_error: Option<String>,
 }
 
-/// A member and its connections.
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) id: PeerId,
     pub(super) endpoint_id: EndpointId,
     /// Messages to the peer.
     pub(super) queue: MessageQueue,
-    /// One permit for each range of a blob that the peer sends at the same time.
+    /// One permit per concurrent range download.
     pub(super) downloads: Semaphore,
-    /// The same for ranges to the peer. There are more, because the peer may cancel some before this
-    /// node knows.
+    /// One permit per upload. There are more, because cancellations arrive with a delay.
     pub(super) uploads: Semaphore,
     /// The connection for fetching blobs, as long as a fetch uses it.
     pub(super) blob_connection: tokio::sync::Mutex<Option<WeakConnectionHandle>>,
@@ -68,7 +66,6 @@ struct Connections {
 }
 
 impl Peer {
-    /// A member without connections.
     pub(super) fn new(id: PeerId, endpoint_id: EndpointId, queue_bytes: usize) -> Self {
         Self {
             id,
@@ -84,16 +81,15 @@ impl Peer {
         }
     }
 
-    /// Uses a new connection for messages until the result is dropped. `None` if the peer is not a
-    /// member any more. The connection is then closed.
+    /// Uses a new connection for messages until the result is dropped. If the peer is no longer a
+    /// member, closes it and returns `None`.
     pub(super) fn attach(&self, connection: &Connection) -> Option<Attached<'_>> {
         let mut connections = lock(&self.connections);
         if connections.is_removed {
             CloseReason::NOT_A_MEMBER.close(connection);
             return None;
         }
-        // Usually there is one. A restarted peer connects anew before its old connection is found
-        // dead, so the newest is the best.
+        // Prefer the newest: a restarted peer reconnects before its old connection times out.
         if connections.messages.len() >= MAX_CONNECTIONS {
             CloseReason::TOO_MANY.close(&connections.messages.remove(0));
         }
@@ -121,7 +117,7 @@ impl Peer {
         true
     }
 
-    /// Closes all connections, and refuses new ones.
+    /// Closes all connections, and rejects new ones.
     pub(super) fn close(&self, reason: &CloseReason) {
         let mut connections = lock(&self.connections);
         connections.is_removed = true;
@@ -131,7 +127,7 @@ impl Peer {
         }
     }
 
-    /// The newest connection for messages, now and later.
+    /// Watches the newest connection for messages.
     pub(super) fn current(&self) -> watch::Receiver<Option<Connection>> {
         self.current.subscribe()
     }
@@ -141,12 +137,10 @@ impl Peer {
         self.current.borrow().as_ref().is_some_and(is_open)
     }
 
-    /// Counts received bytes.
     pub(super) fn add_received(&self, bytes: usize) {
         self.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Counts sent bytes.
     pub(super) fn add_sent(&self, bytes: usize) {
         self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
@@ -156,14 +150,12 @@ impl Peer {
         lock(&self.connections).reached_us = Some(SystemTime::now());
     }
 
-    /// Remembers an error for the pages.
     pub(super) fn set_error(&self, error: String) {
         let error = printable(&error);
         tracing::debug!("peer {}: {error}", self.id);
         lock(&self.connections).last_error = Some(error);
     }
 
-    /// What a page shows.
     pub(super) fn info(&self) -> PeerInfo {
         let current = self.current.borrow().clone().filter(is_open);
         let paths = current.as_ref().map(Connection::paths);
@@ -189,7 +181,7 @@ impl Peer {
     }
 }
 
-/// A connection in use. When this is dropped, it is closed and forgotten.
+/// A connection in use, closed and unregistered on drop.
 pub(super) struct Attached<'a> {
     peer: &'a Peer,
     connection: Connection,
@@ -216,12 +208,11 @@ impl Drop for Attached<'_> {
     }
 }
 
-/// Whether a connection can be used.
 pub(super) fn is_open(connection: &Connection) -> bool {
     connection.close_reason().is_none()
 }
 
-/// Why a connection has ended, in words for a page.
+/// Why a connection has ended, for the dashboard.
 pub(super) fn describe(reason: &ConnectionError) -> String {
     match reason {
         ConnectionError::TimedOut => "the peer is silent".to_owned(),
@@ -232,16 +223,16 @@ pub(super) fn describe(reason: &ConnectionError) -> String {
     }
 }
 
-/// Part of an error may be text from the peer. It must not control a terminal or fill a page.
+/// Sanitizes and truncates an error, which may contain text from the peer.
 fn printable(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(MAX_ERROR_CHARS).collect()
 }
 
 const MAX_ERROR_CHARS: usize = 200;
-/// Ranges of blobs that one peer sends at the same time. One stream alone is limited by its window:
-/// on a path of 100 ms, 8 streams were 2.5 times as fast as one.
+/// Concurrent ranges per peer. One stream is limited by its window: at 100 ms, 8 streams were 2.5
+/// times as fast.
 pub(super) const RANGES_IN_FLIGHT: usize = 8;
-/// The most connections of one kind with one peer.
+/// The maximum number of connections of one kind with one peer.
 const MAX_CONNECTIONS: usize = 4;
 
 #[cfg(test)]

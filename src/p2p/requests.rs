@@ -1,8 +1,7 @@
 //! Request-response calls to one node.
 //!
-//! Each question has a connection of its own, so this is for rare things. Unlike messages and blobs, it
-//! is open to nodes that are no members yet. So few of them are answered at a time, and what they send
-//! is small.
+//! Each request opens its own connection, so this is for rare calls. Unlike messages and blobs it
+//! is open to non-members, so request size and concurrency are tightly bounded.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -21,21 +20,21 @@ use super::{PeerAddress, endpoint_address};
 use crate::crypto::PeerId;
 use crate::error_chain::one_line;
 
-/// The largest question.
+/// The maximum size of a request.
 pub const MAX_REQUEST_BYTES: usize = 4096;
 
-/// A question of another node.
+/// A request from another node.
 #[derive(Debug)]
 pub struct IncomingRequest {
-    /// Who asks. It has proved its key, but may be no member.
+    /// The requester: authenticated, but not necessarily a member.
     pub from: PeerId,
-    /// The question, at most [`MAX_REQUEST_BYTES`].
+    /// The request, at most [`MAX_REQUEST_BYTES`].
     pub request: Vec<u8>,
-    /// Takes the answer. If it is dropped, there is none.
+    /// The channel for the response. Dropping it sends none.
     pub response: oneshot::Sender<Vec<u8>>,
 }
 
-/// A question was not answered.
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// No connection to the node.
@@ -44,7 +43,7 @@ pub enum RequestError {
     /// The node closed the connection.
     #[error("no response: {0}")]
     NoResponse(String),
-    /// The answer is longer than the limit of the caller.
+    /// The response exceeds the caller's limit.
     #[error("its response exceeds {limit} bytes")]
     TooLong {
         /// The limit.
@@ -52,7 +51,6 @@ pub enum RequestError {
     },
 }
 
-/// Takes the questions of other nodes.
 #[derive(Debug)]
 pub(super) struct RequestHandler {
     members: Weak<Members>,
@@ -62,7 +60,6 @@ pub(super) struct RequestHandler {
 }
 
 impl RequestHandler {
-    /// A handler that passes the questions on to `inbox`.
     pub(super) fn new(members: &Arc<Members>, inbox: mpsc::Sender<IncomingRequest>) -> Self {
         Self {
             members: Arc::downgrade(members),
@@ -72,7 +69,7 @@ impl RequestHandler {
         }
     }
 
-    /// Whether messages of a member come in.
+    /// Whether a member has a message connection.
     fn is_connected(&self, id: PeerId) -> bool {
         let peer = self.members.upgrade().and_then(|members| members.find(id));
         peer.is_some_and(|peer| peer.is_connected())
@@ -109,13 +106,13 @@ impl ProtocolHandler for RequestHandler {
             return Ok(());
         };
         let longest = if is_member { MAX_RESPONSE_TIME } else { MAX_STRANGER_RESPONSE_TIME };
-        // Without an answer the connection is closed, and the other side sees that.
+        // Without a response the connection is closed, which the peer sees.
         _ = timeout(longest, self.respond(from, &connection)).await;
         Ok(())
     }
 }
 
-/// Asks a node, and waits for its answer of at most `limit` bytes.
+/// Sends a request and awaits a response of at most `limit` bytes.
 pub(super) async fn ask(
     endpoint: &Endpoint,
     protocol: &[u8],
@@ -138,7 +135,7 @@ async fn receive_response(
     request: &[u8],
     limit: usize,
 ) -> Result<Vec<u8>, RequestError> {
-    // The reason of the other side says more than a broken stream.
+    // The peer's close reason is more informative than a broken stream.
     let failed = |error: &dyn std::error::Error| {
         let reason = connection.close_reason();
         RequestError::NoResponse(reason.map_or_else(|| one_line(error), |reason| describe(&reason)))
@@ -159,17 +156,16 @@ async fn receive_response(
     }
 }
 
-/// Questions of members that are answered at the same time.
+/// Concurrent requests from members.
 const MEMBERS_AT_ONCE: usize = 16;
-/// The same for nodes that are no members.
+/// Concurrent requests from non-members.
 const STRANGERS_AT_ONCE: usize = 4;
-/// A question and its answer take at most this time.
+/// Deadline for a request and its response.
 const MAX_RESPONSE_TIME: Duration = Duration::from_secs(300);
-/// See [`LONGEST_ANSWER`].
 const MAX_STRANGER_RESPONSE_TIME: Duration = Duration::from_secs(20);
 /// A node that reads nothing for this time gets no more.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for the next part of an answer.
+/// How long to wait for the next part of a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Bytes that are sent or taken at once.
 const PART_BYTES: usize = 64 << 10;

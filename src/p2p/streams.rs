@@ -1,7 +1,6 @@
-//! Encrypted streams of bytes between two programs. They need not be nodes of a federation.
+//! Encrypted byte streams between two programs, which need not be nodes of a federation.
 //!
-//! Each stream has a connection of its own. So no stream waits for another one, and nothing must be repaired
-//! after a failure.
+//! Each stream has its own connection, so streams never block each other and failures are isolated.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,15 +21,15 @@ use super::{CongestionControl, PeerAddress, RequestError, StartError, endpoint_a
 use crate::crypto::{PeerId, SigningKey};
 use crate::error_chain::one_line;
 
-/// Bytes in both directions, which only the two ends can read.
+/// An end-to-end encrypted, bidirectional byte stream.
 pub type SecureStream = Join<RecvStream, SendStream>;
 
-/// Takes streams from everybody who knows its address.
+/// Accepts streams from anyone who knows its address.
 #[derive(Clone, Debug)]
 pub struct StreamListener(Endpoint);
 
 impl StreamListener {
-    /// Opens a UDP port. `key` proves to the others that they have reached this program.
+    /// Binds a UDP port. `key` authenticates the listener.
     pub async fn bind(address: SocketAddr, key: &SigningKey) -> Result<Self, StartError> {
         let builder = builder(key, stream_transport()).alpns(vec![PROTOCOL.to_vec()]);
         Ok(Self(bind_to(builder, address).await?))
@@ -42,8 +41,8 @@ impl StreamListener {
         PeerAddress { peer: PeerId(*self.0.id().as_bytes()), sockets }
     }
 
-    /// Gives every stream to `handle`, until the port is closed. More than `most` at the same time must wait.
-    /// `handle` must have an end.
+    /// Passes every stream to `handle`, which must terminate, until the port is closed. At most
+    /// `most` run concurrently.
     pub async fn serve<H, F>(&self, most: usize, handle: H)
     where
         H: Fn(SecureStream) -> F + Clone + Send + Sync + 'static,
@@ -58,7 +57,8 @@ impl StreamListener {
                     timeout(CONNECT_TIMEOUT, accept(incoming)).await
                 {
                     handle(stream).await;
-                    // The other side closes when it has everything. Closing it here would drop what is on the way.
+                    // Let the peer close once it has everything; closing here would drop data in
+                    // flight.
                     _ = timeout(LAST_BYTES_TIMEOUT, connection.closed()).await;
                 }
                 drop(slot);
@@ -66,7 +66,7 @@ impl StreamListener {
         }
     }
 
-    /// Closes the port, and tells all who are connected.
+    /// Closes the port and notifies all clients.
     pub async fn close(&self) {
         self.0.close().await;
     }
@@ -94,7 +94,7 @@ impl StreamConnector {
         Ok(Self { endpoint: endpoint.map_err(|error| failed(one_line(&error)))?, to })
     }
 
-    /// Opens a stream. Fails if another key answers.
+    /// Opens a stream. Fails if the listener has a different key.
     pub async fn open(&self) -> Result<SecureStream, RequestError> {
         let failed = |why: String| RequestError::Unreachable(why);
         let opened = timeout(CONNECT_TIMEOUT, async {
@@ -121,7 +121,7 @@ fn describe(error: &ConnectError) -> String {
         return one_line(error);
     };
     match source {
-        // This side has refused what the other one has shown.
+        // This side has rejected the peer's key.
         ConnectionError::TransportError(error) if error.crypto.is_some() => {
             "the peer at this address has a different key".to_owned()
         }

@@ -21,18 +21,18 @@ use crate::crypto::{Domain, Hash, PeerId, SigningKey};
 )]
 #[serde(rename_all = "snake_case")]
 pub enum AuditFinding {
-    /// Everything is as the receipt says, to the last bit.
+    /// The replay matches the receipt bit for bit.
     Equal,
     /// The assigned steps do not lead to the training states in the receipt.
     Training {
-        /// So many steps of the round lead to the states that the receipt has of them.
+        /// The number of steps that match the receipt's states.
         right_steps: u32,
     },
-    /// The update is not what this training gives.
+    /// The update differs from the replayed one.
     Update,
     /// The receipt claims more steps or tokens than there were, or another loss.
     Work,
-    /// Nobody has the state with which the steps began.
+    /// The starting state is unavailable.
     NoState,
     /// Valid but for a loss that is one micronat too high: a forced error, see
     /// [`AuditSampler::forces_error`].
@@ -58,16 +58,16 @@ pub enum AuditFinding {
 pub enum Offence {
     /// [`AuditFinding::Training`].
     Training {
-        /// So many steps of the round were right.
+        /// The number of steps that matched.
         right_steps: u32,
     },
     /// [`AuditFinding::Update`].
     Update,
     /// [`AuditFinding::Work`].
     Work,
-    /// It has said that all is right where something was not. Who has computed the update cannot find that.
+    /// It approved an invalid update, which a real replay cannot do.
     FalseAudit,
-    /// It has said of a right update that it is false.
+    /// It accused a valid update.
     FalseAccusation,
     /// [`AuditFinding::NoState`].
     NoState,
@@ -108,7 +108,7 @@ impl Offence {
         !matches!(self, Self::FalseAccusation | Self::NoState)
     }
 
-    /// Its name, for programs.
+    /// Its machine-readable name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Training { .. } => "training",
@@ -151,18 +151,18 @@ pub struct AuditSampler(Hash);
 pub struct AuditChance {
     /// The exchange of the update.
     pub exchange: u64,
-    /// Whose update.
+    /// The update's author.
     pub member: PeerId,
     /// Hash of the outer state before the exchange.
     pub outer_state: Hash,
-    /// So many of 100 updates are audited,
+    /// The percentage of updates that are audited.
     pub percent: u8,
-    /// each by one of so many auditors on average.
+    /// The number of eligible auditors.
     pub auditors: u64,
 }
 
 impl AuditChance {
-    /// Whether the auditor with this secret has drawn the update.
+    /// Whether the auditor with this secret has sampled the update.
     pub fn is_drawn(&self, secret: &Hash) -> bool {
         let about = [&self.exchange.to_le_bytes(), &self.member.0[..], &self.outer_state.0];
         let [a, b, c, d, e, f, g, h, ..] =
@@ -184,7 +184,7 @@ impl AuditSampler {
         Hash::digest(Domain::AuditSecret, &about)
     }
 
-    /// What the receipt shows of a secret.
+    /// The commitment to a secret, as published in the receipt.
     pub fn commitment(secret: &Hash) -> Hash {
         Hash::digest(Domain::AuditSecret, &secret.0)
     }
@@ -194,7 +194,7 @@ impl AuditSampler {
     /// dilemma).
     pub fn forces_error(&self, exchange: u64) -> bool {
         let secret = [&self.0.0[..], &exchange.to_le_bytes()].concat();
-        // Every second one, so that guessing does not help.
+        // Half of all receipts, so that guessing does not help.
         Hash::digest(Domain::PlantedMistake, &secret).0[0] % 2 == 1
     }
 }

@@ -6,7 +6,7 @@ use super::Transaction;
 use super::transaction::encode;
 use crate::crypto::{Domain, Hash};
 
-/// The most transactions in a block.
+/// The maximum number of transactions in a block.
 pub const MAX_TRANSACTIONS: usize = 1024;
 /// The largest encoded block.
 pub const MAX_BLOCK_BYTES: usize = 1 << 20;
@@ -14,13 +14,13 @@ pub const MAX_BLOCK_BYTES: usize = 1 << 20;
 /// A block of the chain.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Block {
-    /// Its place in the chain; the first is 1.
+    /// Its height, from 1.
     pub height: u64,
-    /// Identity of the block before it; for the first, the hash of the genesis file.
+    /// ID of the previous block; for the first, the hash of the genesis file.
     pub parent: Hash,
     /// Root of the ledger before this block.
     pub ledger: Hash,
-    /// What is said, in this order.
+    /// Its transactions, in order.
     pub transactions: Vec<Transaction>,
 }
 

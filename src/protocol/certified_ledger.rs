@@ -1,10 +1,9 @@
 //! A ledger snapshot with its commit certificate, for state sync. L19
 //!
-//! A block names the root of the ledger before it, and its certificate shows that the validators in
-//! that ledger have decided it. But anybody could make up a ledger with validators of his own. So the
-//! signers must also have more than a third of the stake that the node knows from earlier: at least
-//! one of these is honest. Light clients of Tendermint do the same (Braithwaite et al. 2020,
-//! arXiv:2010.07031).
+//! A block commits to the root of the preceding ledger, whose validators sign its certificate.
+//! Anyone could forge a ledger with their own validators, so the signers must also hold more than a
+//! third of a previously trusted stake: then at least one is honest. Tendermint light clients do
+//! the same (Braithwaite et al. 2020, arXiv:2010.07031).
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use thiserror::Error;
@@ -19,14 +18,14 @@ pub struct CertifiedLedger {
     pub snapshot: Vec<u8>,
     /// The next block.
     pub block: Block,
-    /// The proof that it was decided.
+    /// Its commit certificate.
     pub certificate: Vec<u8>,
 }
 
-/// Why a ledger of another node is not believed.
+/// Why another node's ledger is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CertifiedLedgerError {
-    /// It is not what the block names.
+    /// It does not match the root in the block.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     /// It belongs to another federation, or to another model.
@@ -38,21 +37,21 @@ pub enum CertifiedLedgerError {
     /// The members run another version of the program.
     #[error("its block is invalid: {0}")]
     Block(#[from] Refusal),
-    /// Members that the node knows have not signed it.
+    /// Too little trusted stake has signed it.
     #[error(
         "its signers hold only {signed} of the {total} stake that this node trusts, a third or less"
     )]
     Unknown {
-        /// Known stake that has signed.
+        /// Trusted stake that has signed.
         signed: u64,
-        /// All stake that the node knows.
+        /// Total trusted stake.
         total: u64,
     },
 }
 
 impl CertifiedLedger {
-    /// The ledger after the block, if the members have agreed on it. `trusted` are the validators of an earlier block
-    /// that the node knows from itself, or from who invited it.
+    /// Verifies the ledger and applies the block. `trusted` are the validators of an earlier block,
+    /// from this node's own chain or from its invitation.
     pub fn verify(
         &self,
         rules: &Rules,

@@ -11,9 +11,9 @@ use thiserror::Error;
 
 /// One NEURO. Every amount is a whole number of atoms.
 pub const ATOMS_PER_NEURO: u64 = 1_000_000_000;
-/// With a larger `reward_percent`, an attacker and a friend who finds it would keep too much.
+/// With a larger `reward_percent`, an attacker and a colluding auditor would keep too much.
 pub const MAX_REWARD_PERCENT: u8 = 50;
-/// A federation never makes more atoms than this.
+/// The maximum supply, in atoms.
 pub const MAX_SUPPLY: u64 = 1 << 63;
 
 /// An amount of NEURO, in atoms. Text form: NEURO as a decimal number, such as `1.25`.
@@ -43,7 +43,8 @@ pub struct AmountParseError {
     text: String,
 }
 
-/// What a federation pays, and for what. Members with more than two thirds of the stake can change it.
+/// What a federation pays, and for what. Members with more than two thirds of the stake can change
+/// it.
 #[derive(
     Clone,
     Copy,
@@ -88,21 +89,21 @@ impl Default for Economy {
 }
 
 impl Economy {
-    /// `stake` must lose more than fraud brings until an audit finds it, which takes `100 / audit_percent` rounds on
-    /// average. So this is the most that a member earns in a round. Without audits nothing is proved, and nothing is
-    /// paid. L27
+    /// The maximum reward per round for `stake`. Slashing must outweigh the gain from fraud until
+    /// an audit detects it, after `100 / audit_percent` rounds on average. Without audits there are
+    /// no rewards. L27
     pub fn most_pay(stake: u64, audit_percent: u8) -> u64 {
         (u128::from(stake) * u128::from(audit_percent) / (100 * SAFETY)) as u64
     }
 
-    /// The stake with which `pay` in a round is not too much. L27
+    /// The minimum stake for a reward of `pay` per round. L27
     pub fn least_stake(pay: u64, audit_percent: u8) -> Option<u64> {
         let least = (u128::from(pay) * 100 * SAFETY).div_ceil(u128::from(audit_percent).max(1));
         if audit_percent == 0 { None } else { u64::try_from(least).ok() }
     }
 }
 
-/// Fraud costs so many times what it brings on average.
+/// The ratio of fraud's expected cost to its gain.
 const SAFETY: u128 = 2;
 
 impl fmt::Display for Amount {
@@ -134,10 +135,9 @@ impl FromStr for Amount {
     }
 }
 
-/// Digits after the point.
 const DIGITS: usize = 9;
 
-/// From a text. People also write numbers into their files, so these are read too.
+/// Accepts a string or a number.
 impl<'de> Deserialize<'de> for Amount {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct AmountVisitor;
@@ -162,7 +162,7 @@ impl<'de> Deserialize<'de> for Amount {
             }
 
             fn visit_f64<E: de::Error>(self, number: f64) -> Result<Amount, E> {
-                // The shortest decimal number that is read as the same value: what was written.
+                // The shortest decimal that round-trips, which is what the user wrote.
                 self.visit_str(&number.to_string())
             }
         }

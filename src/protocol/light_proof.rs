@@ -1,8 +1,9 @@
 //! Light-client proofs about the ledger, verifiable with only the genesis file. L33
 //!
-//! It has the block after the ledger, with the signatures that have decided it. The block names the root of the ledger,
-//! and the root covers all members and the Merkle root of the accounts. As for [`CertifiedLedger`](super::CertifiedLedger),
-//! the signers must have more than a third of the stake that the reader knows.
+//! A proof has the block after the ledger, with its commit certificate. The block commits to the
+//! ledger's root, which covers members and accounts. As for
+//! [`CertifiedLedger`](super::CertifiedLedger), the signers must hold more than a third of the
+//! stake that the verifier trusts.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use thiserror::Error;
@@ -12,12 +13,12 @@ use super::ledger::{root_of_convictions, root_of_members};
 use super::{AccountProof, Block, Conviction, Ledger, LedgerHead, Member, MemberRecord, Quorum};
 use crate::crypto::{Hash, PeerId};
 
-/// What the ledger says about one key.
+/// A proof of the ledger's entries for one key.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct LightProof {
     /// The block after the ledger.
     block: Block,
-    /// Who has decided it.
+    /// Its commit certificate.
     certificate: Vec<u8>,
     members: Vec<(PeerId, MemberRecord)>,
     convictions: Vec<Conviction>,
@@ -25,24 +26,25 @@ pub struct LightProof {
     account: AccountProof,
 }
 
-/// What was proved.
+/// The verified contents of a [`LightProof`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProvedRecord {
-    /// The ledger after this block,
+    /// The height of the ledger.
     pub height: u64,
-    /// about this key:
+    /// The key.
     pub key: PeerId,
-    /// what it has in its account, in atoms,
+    /// Its balance, in atoms.
     pub balance: u64,
-    /// what it is as a member,
+    /// Its member record.
     pub member: Option<MemberRecord>,
-    /// and at what it was convicted.
+    /// Its convictions.
     pub convictions: Vec<Conviction>,
-    /// Who decides now. With these, later proofs can be checked when the first members have gone.
+    /// The current validators, with which later proofs can be verified after the founders have
+    /// left.
     pub validators: Vec<Member>,
 }
 
-/// Why a proof is not believed.
+/// Why a proof is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LightProofError {
     /// Its parts belong to different ledgers.
@@ -51,28 +53,28 @@ pub enum LightProofError {
     /// Its block was not decided.
     #[error("its block was not committed: {0}")]
     Certificate(#[from] CertificateError),
-    /// Others have signed it.
+    /// Too little trusted stake has signed it.
     #[error(
         "its signers hold only {signed} of the {total} stake in the genesis file, a third or less; \
          provide a newer validator set"
     )]
     Unknown {
-        /// Known stake that has signed.
+        /// Trusted stake that has signed.
         signed: u64,
-        /// All stake that is known.
+        /// Total trusted stake.
         total: u64,
     },
 }
 
 impl LightProof {
-    /// Proves what `ledger` says about a key. `block` is the decided block after it.
+    /// Proves the entries of `ledger` for a key. `block` is the decided block after it.
     pub fn new(ledger: &Ledger, block: Block, certificate: Vec<u8>, key: PeerId) -> Self {
         let members = ledger.members().iter().map(|(id, member)| (*id, member.clone())).collect();
         let convictions = ledger.convictions().to_vec();
         Self { block, certificate, members, convictions, key, account: ledger.prove_account(&key) }
     }
 
-    /// Checks everything. `trusted`: the members in the genesis file, or the validators of an earlier proof.
+    /// Verifies the proof. `trusted` are the founding members or an earlier proof's validators.
     pub fn verify(
         &self,
         federation: Hash,

@@ -1,16 +1,15 @@
 //! The federation's protocol as pure, deterministic state machines: ledger, consensus and replica.
 //!
-//! Nothing here knows a clock, a socket, a file, a tensor or a floating point number. Time comes in
-//! as an argument; what is to be done goes out as an effect, which `node` carries out. So the
-//! deterministic simulation tests run the nodes' code, and every failure reproduces from its seed.
+//! There is no clock, socket, file, tensor or float here. Time is an argument, and actions are
+//! returned as effects, which `node` executes. So the deterministic simulation tests run the nodes'
+//! own code, and every failure reproduces from its seed.
 //!
-//! * [`Transaction`]: what a member says, signed. [`Block`]: transactions in their agreed order.
-//! * `ledger`: the state that all members share. It applies blocks, and only counts: whether an
-//!   update can be had, how long to wait, what the next weights are, members state, and it holds
-//!   when more than two thirds of the stake have stated it.
+//! * [`Transaction`]: a signed statement. [`Block`]: transactions in consensus order.
+//! * `ledger`: the replicated state. It only tallies: members state which updates are available,
+//!   when a round times out and what the next weights are, and more than two thirds of the stake
+//!   decide.
 //! * [`consensus`]: Byzantine fault tolerant agreement on the next block (Tendermint).
-//!
-//! * [`CertifiedLedger`]: the ledger with its proof, for a node that has not followed all blocks.
+//! * [`CertifiedLedger`]: a ledger snapshot with its proof, for state sync.
 //!
 //! An *exchange* is one round of one fragment of the model. Exchanges are numbered from 0 in the
 //! order in which their updates are due: number = round · fragments + fragment.

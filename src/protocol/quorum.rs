@@ -2,18 +2,18 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-/// The share of the validators' stake that decides. A federation chooses it at its beginning.
+/// The share of the validators' stake that decides, fixed at genesis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Quorum {
-    /// More than two thirds. Members with less than a third may be Byzantine or be away. With fewer than
-    /// four equal members, all are needed.
+    /// More than two thirds. Tolerates less than a third Byzantine or offline; with fewer than four
+    /// equal members, all are needed.
     TwoThirds,
-    /// More than half. Members with less than half may be away, but none may be Byzantine.
+    /// More than half. Tolerates less than half offline, but no Byzantine member.
     Majority,
 }
 
 impl Quorum {
-    /// Whether `stake` of `all` stake decides.
+    /// Whether `stake` out of `all` is a quorum.
     pub fn is_reached(self, stake: u64, all: u64) -> bool {
         let (part, whole) = self.fraction();
         u128::from(stake) * whole > u128::from(all) * part

@@ -8,18 +8,18 @@ use thiserror::Error;
 use super::{Economy, MAX_REWARD_PERCENT, Quorum};
 use crate::crypto::{Hash, PeerId};
 
-/// The most members that any federation can have.
+/// The maximum number of members that any federation can have.
 pub const MAX_MEMBERS: u32 = 1024;
 /// The stake of all members together is less than this.
 pub const MAX_STAKE: u64 = 1 << 62;
-/// The most exchanges that may be open at a time.
+/// The maximum number of exchanges that may be open at a time.
 pub const MAX_OPEN_EXCHANGES: u64 = 16;
-/// The most exchanges that may be kept after they are done.
+/// The maximum number of exchanges that may be kept after they are done.
 pub const MAX_KEPT_EXCHANGES: u64 = 64;
 
-/// The most sizes that the model of a federation can have.
+/// The maximum number of sizes that the model of a federation can have.
 pub const MAX_MODEL_SIZES: u64 = 64;
-/// The most batches that any member may read in an inner step.
+/// The maximum number of batches that any member may read in an inner step.
 pub const MAX_BATCHES: u8 = 16;
 
 /// A member with its stake.
@@ -27,25 +27,25 @@ pub const MAX_BATCHES: u8 = 16;
 pub struct Member {
     /// Its identity: the public key of its node.
     pub id: PeerId,
-    /// Its stake, in atoms. What more than two thirds of all stake state, holds.
+    /// Its stake, in atoms.
     pub stake: u64,
 }
 
 /// How the model of a federation may grow. L38, L39
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct GrowthRules {
-    /// The sizes that it can have, one after the other; the first one is that of the beginning. None: it stays as it is.
+    /// The successive model sizes, starting with the initial one. Empty: the model never grows.
     pub sizes: Vec<ModelSize>,
-    /// So many rounds in a row must show that enough members can train the next size.
+    /// Consecutive rounds that must show that enough members can train the next size.
     pub rounds: u64,
-    /// The model does not grow after this exchange, because the learning rate falls then.
+    /// The model does not grow after this exchange, where learning-rate decay begins.
     pub last_exchange: u64,
 }
 
 /// What the ledger must know of a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct ModelSize {
-    /// The work of training on a token, in floating point operations.
+    /// Training FLOPs per token.
     pub flops_per_token: u64,
     /// The largest update, in bytes.
     pub max_update_bytes: u64,
@@ -56,9 +56,9 @@ pub struct ModelSize {
 pub struct Rules {
     /// Hash of the genesis file. Every signature covers it, so none is valid in another federation.
     pub federation: Hash,
-    /// The first members.
+    /// The founding members.
     pub members: Vec<Member>,
-    /// The members that train on text of their own, and who may audit each of them. L40
+    /// The private members, and the auditors of each. L40
     pub private_members: BTreeMap<PeerId, BTreeSet<PeerId>>,
     /// Hash of the outer state before the first exchange.
     pub outer_state: Hash,
@@ -66,7 +66,7 @@ pub struct Rules {
     pub open_exchanges: u64,
     /// How many exchanges a round has: one for each fragment of the model.
     pub fragments: u64,
-    /// The most batches that a member may read in an inner step.
+    /// The maximum number of batches that a member may read in an inner step.
     pub max_batches: u8,
     /// Blocks after the round timeout in which a straggler's update still counts.
     pub grace_blocks: u64,
@@ -81,27 +81,25 @@ pub struct Rules {
     pub invited_stake: Option<u64>,
     /// Whether anybody may join without an invitation, and earn its first stake by work. L34
     pub is_open: bool,
-    /// The most members.
+    /// The maximum number of members.
     pub max_members: u32,
-    /// How many exchanges the ledger keeps after they are done. Receipts for these are accepted,
-    /// but they come too late to count.
+    /// How many completed exchanges the ledger keeps. Their receipts are accepted, but do not
+    /// count.
     pub kept_exchanges: u64,
-    /// After this many exchanges without a statement, a validator is away and no longer needed for
-    /// decisions. 0: never. Otherwise at least `kept_exchanges` + `open_exchanges`, so that nobody can
-    /// bring it back with an old statement.
+    /// A validator that is silent for this many exchanges is away and leaves the quorum; 0: never.
+    /// Otherwise at least `kept_exchanges` + `open_exchanges`, so replaying a statement cannot
+    /// revive it.
     pub away_exchanges: u64,
     /// An exchange makes an outer step only if the members whose updates count have at least this
     /// share of the validators' stake, in percent. 0: one update is enough.
     pub min_stake_percent: u8,
-    /// Percentage of updates that another member samples at random and replays, at the cost of one
-    /// round each. Fraud is slashed. 0: no audits. Default: 2, or 0 if outer.fragments is above 1,
-    /// which audits do not support yet.
+    /// Percentage of updates that another member samples at random and replays. 0: no audits.
     pub audit_percent: u8,
-    /// The stake that decides.
+    /// The quorum.
     pub quorum: Quorum,
     /// Tokens of one batch in every inner step of a round. L27
     pub round_tokens: u64,
-    /// What is paid, until the members change it.
+    /// The initial rewards and fees.
     pub economy: Economy,
 }
 
@@ -193,7 +191,7 @@ impl GrowthRules {
     }
 }
 
-/// No model needs as many, and sums of them have no overflow.
+/// Larger than any model, and small enough that sums cannot overflow.
 const MAX_FLOPS: u64 = 1 << 60;
 
 #[cfg(test)]

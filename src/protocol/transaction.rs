@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use super::{Amount, AuditFinding, Economy, RulesUpgrade};
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 
-/// The most segments that a receipt may divide its inner steps into.
+/// The maximum number of segments that a receipt may divide its inner steps into.
 pub const MAX_SEGMENTS: usize = 8;
 
-/// The bytes of an update, which travel apart from blocks.
+/// A reference to an update, whose bytes travel outside of blocks.
 #[derive(
     Clone,
     Copy,
@@ -24,18 +24,18 @@ pub const MAX_SEGMENTS: usize = 8;
     Deserialize,
 )]
 pub struct UpdateBlob {
-    /// Plain BLAKE3 of the bytes: their name in the store of blobs.
+    /// Plain BLAKE3 of the bytes: their key in the blob store.
     pub hash: Hash,
-    /// How many bytes.
+    /// Their size.
     pub size_bytes: u64,
 }
 
-/// A member's claim: "this update comes from training as it was assigned".
+/// An update receipt: a member's claim that its update results from the assigned training.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct Receipt {
     /// The exchange.
     pub exchange: u64,
-    /// Identity of the transaction with the member's receipt before this one.
+    /// ID of the transaction with the member's previous receipt.
     pub previous: Option<Hash>,
     /// The update.
     pub update: UpdateBlob,
@@ -43,29 +43,29 @@ pub struct Receipt {
     pub steps: u64,
     /// Tokens that these steps read.
     pub tokens: u64,
-    /// Mean training loss, in millionths of a nat. Sometimes it is one too high, to see whether auditors work.
+    /// Mean training loss, in millionths of a nat. A forced error makes it one too high.
     pub loss_micronats: u64,
-    /// For a private member: what its training has revealed about a sequence until now, in millionths. L40
+    /// For a private member: the privacy budget spent so far, in millionths. L40
     pub epsilon_millionths: Option<u64>,
-    /// How many batches the member wants to read in an inner step, from the next round on that opens.
+    /// The requested batches per inner step, from the next round that opens.
     pub requested_batches: u8,
     /// The largest size of the model for which its trainer has memory; the first one is 0. L38
     pub largest_size: u8,
     /// Root of the training state at the end of every segment of the steps.
     pub states: Vec<Hash>,
-    /// Hash of what the member takes along to its next round, beside the agreed weights. The audit of its next
-    /// update begins there. `None` where nothing is audited.
+    /// Hash of the member's own state, from which the audit of its next update starts. `None`
+    /// without audits.
     pub state: Option<Hash>,
-    /// Whether the steps began with the agreed weights alone: without moments, and without a residual.
+    /// Whether the steps started from the agreed weights alone, without moments or residual.
     pub is_fresh: bool,
-    /// Hash of the secret from which the member's next audits follow; see [`AuditSampler`](super::AuditSampler).
+    /// Commitment to the secret for the next audits; see [`AuditSampler`](super::AuditSampler).
     pub audit_secret: Hash,
 }
 
-/// What a transaction says.
+/// The content of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Payload {
-    /// The member has trained, and this is its update.
+    /// Publishes the member's update.
     Receipt(Receipt),
     /// The member has the bytes of these members' updates, and they decode.
     Held {
@@ -76,7 +76,7 @@ pub enum Payload {
         /// How many of these bytes came from each member, in the order of the keys. L32
         received: Vec<(PeerId, u64)>,
     },
-    /// The member has waited long enough for the updates of an exchange.
+    /// The member's round timeout for an exchange has elapsed.
     Late {
         /// The exchange.
         exchange: u64,
@@ -85,27 +85,25 @@ pub enum Payload {
     OuterState {
         /// The exchange.
         exchange: u64,
-        /// Hash of the outer state. It does not cover the number of the exchange, so that an
-        /// exchange that passes leaves it as it is.
+        /// Hash of the outer state. It excludes the exchange number, so a passed exchange keeps it.
         hash: Hash,
     },
-    /// The member has computed an update again. About its own update, it says what others must have found.
+    /// The finding of a replay. For the member's own update, what its auditors must have found.
     Audited {
         /// The exchange.
         exchange: u64,
-        /// Identity of the transaction with the receipt.
+        /// ID of the receipt's transaction.
         receipt: Hash,
         /// What it has found.
         finding: AuditFinding,
-        /// The secret which shows that it was the member's turn. Then the audit is paid. L31
+        /// The secret that proves the update was sampled, which earns the audit reward. L31
         secret: Option<Hash>,
     },
-    /// Another node may become a member.
+    /// Invites another node.
     Invite {
         /// Its key.
         member: PeerId,
-        /// Height of the next block, as the inviting member knows it. With it, the transaction is
-        /// valid only once.
+        /// The next height as the signer knows it, for replay protection.
         height: u64,
     },
     /// The member leaves.
@@ -118,31 +116,31 @@ pub enum Payload {
         /// As for `Invite`.
         height: u64,
     },
-    /// The member's node follows the chain, and decides with the others again. A new member says
-    /// this when it has the state, and any other when it was away and has nothing else to say.
+    /// The member's node follows the chain and votes again. Sent by a new member once it has the
+    /// state, and by a returning one that has no other statement.
     Present {
         /// As for `Invite`.
         height: u64,
     },
-    /// The member wants that these amounts are paid from now on. L30
+    /// Proposes new rewards and fees. L30
     Propose {
         /// All of them.
         economy: Economy,
         /// As for `Invite`.
         height: u64,
     },
-    /// The member wants that the ledger follows newer rules from a block on. L37
+    /// Proposes a rules upgrade. L37
     Upgrade {
-        /// Which ones, and from which block on.
+        /// The version and its activation block.
         upgrade: RulesUpgrade,
         /// As for `Invite`.
         height: u64,
     },
-    /// The signer gives NEURO to an account. L26
+    /// Transfers NEURO to an account. L26
     Transfer {
-        /// Whose account: a public key.
+        /// The recipient's public key.
         to: PeerId,
-        /// How much.
+        /// The amount.
         amount: Amount,
         /// As for `Invite`.
         height: u64,
@@ -151,21 +149,21 @@ pub enum Payload {
     Stake {
         /// The member.
         member: PeerId,
-        /// How much.
+        /// The amount.
         amount: Amount,
         /// As for `Invite`.
         height: u64,
     },
-    /// The signer takes back NEURO from the stake of its member. L28
+    /// Withdraws NEURO from the stake of the signer's member. L28
     Unstake {
         /// The member.
         member: PeerId,
-        /// How much.
+        /// The amount.
         amount: Amount,
         /// As for `Invite`.
         height: u64,
     },
-    /// The signer gives its member, with all that it will earn, to another key. L28
+    /// Assigns the signer's member and its future rewards to another key. L28
     SetOwner {
         /// The member.
         member: PeerId,
@@ -174,7 +172,7 @@ pub enum Payload {
         /// As for `Invite`.
         height: u64,
     },
-    /// The signer gives its member another key, because the node has lost the old one, or somebody has stolen it. L28
+    /// Replaces the lost or stolen node key of the signer's member. L28
     ReplaceKey {
         /// The member.
         member: PeerId,
@@ -185,17 +183,17 @@ pub enum Payload {
     },
 }
 
-/// A payload, and who says it.
+/// A signed payload.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Transaction {
-    /// What is said.
+    /// The payload.
     pub payload: Payload,
     /// The signature of a member, or of the owner of an account.
     pub signature: PeerSignature,
 }
 
 impl Payload {
-    /// Whether the owner of an account says it, who need not be a member.
+    /// Whether it is signed by an account, which need not be a member.
     pub fn is_payment(&self) -> bool {
         matches!(
             self,
@@ -215,7 +213,7 @@ impl Transaction {
         Self { payload, signature }
     }
 
-    /// Who says it.
+    /// The signer.
     pub fn member(&self) -> PeerId {
         self.signature.signer
     }

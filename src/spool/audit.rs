@@ -37,7 +37,7 @@ pub struct AuditOrder {
 pub struct StateBefore {
     /// The exchange of that update.
     pub exchange: u64,
-    /// Its hash, as the receipt of that update has it.
+    /// Its hash, from the receipt of that update.
     pub hash: Hash,
     /// Whether that update counted.
     pub is_counted: bool,

@@ -14,7 +14,7 @@ pub struct UpdateWork {
     pub steps: u64,
     /// Batches that these steps read.
     pub batches: u64,
-    /// The most batches for which the trainer has memory in one step.
+    /// The maximum number of batches for which the trainer has memory in one step.
     pub max_batches: u64,
     /// The largest size of the model for which it has memory; the first one is 0.
     pub largest_size: u64,
@@ -42,7 +42,6 @@ impl UpdateWork {
         self.batches.saturating_add(steps / 2) / steps
     }
 
-    /// The file of an update.
     pub(super) fn to_file(&self, update: &[u8]) -> Vec<u8> {
         let header = UpdateHeader { format: UPDATE, work: self.clone() };
         // Writing to memory cannot fail for these types.
@@ -102,7 +101,6 @@ struct ResultHeader {
 }
 
 impl ExchangeResult {
-    /// The file of a result.
     pub(crate) fn to_file(&self) -> Vec<u8> {
         let (moved, weights) = (&self.moved, self.outer.weights());
         let header = ResultHeader {

@@ -67,14 +67,14 @@ impl Spool {
         taken.map_err(|held| Error::InUse { path: self.dir.clone(), owner: held.owner })
     }
 
-    /// Tells the trainer which member it trains for.
+    /// Writes the key of the member that the trainer works for.
     pub fn write_member(&self, member: PeerId) -> Result<(), Error> {
         // It may have been a member before.
         _ = fs::remove_file(self.dir.join(NO_MEMBER));
         Ok(files::replace(&self.dir.join(MEMBER), member.to_string().as_bytes())?)
     }
 
-    /// Tells the trainer that no further round will come, so that it releases its machines.
+    /// Notifies the trainer that no further round will come, so that it releases its machines.
     pub fn end_membership(&self) -> Result<(), Error> {
         Ok(files::replace(&self.dir.join(NO_MEMBER), &[])?)
     }
@@ -91,7 +91,8 @@ impl Spool {
         fs::read_to_string(self.dir.join(MEMBER)).ok()?.parse().ok()
     }
 
-    /// Tells the node where the trainer keeps its states, which other members may want to audit.
+    /// Records for the node where the trainer keeps its states, which other members may want to
+    /// audit.
     pub fn write_trainer_dir(&self, dir: &Path) -> Result<(), Error> {
         let dir = path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
         Ok(files::replace(&self.dir.join(TRAINER_DIR), dir.as_os_str().as_bytes())?)
@@ -178,14 +179,13 @@ impl Spool {
         Ok(results.into_iter().rev().find(|exchange| exchange % fragments == fragment))
     }
 
-    /// Tells the trainer which data it reads, by round.
+    /// Writes the trainer's data assignments, by round.
     pub fn write_assignments(&self, rounds: &BTreeMap<u64, StepAssignment>) -> Result<(), Error> {
         let text = serde_json::to_vec(rounds).unwrap_or_default();
         Ok(files::replace(&self.dir.join(ASSIGNMENTS), &text)?)
     }
 
-    /// Which data the trainer reads in a round, whose first inner step is `since`. `None` if the node
-    /// does not know yet.
+    /// The trainer's data in the round that starts at inner step `since`. `None` if not yet known.
     pub fn assignment(&self, round: u64, since: u64) -> Result<Option<StepAssignment>, Error> {
         let path = self.dir.join(ASSIGNMENTS);
         let Some(text) = read(&path, MAX_ASSIGNMENTS_BYTES)? else { return Ok(None) };
@@ -197,7 +197,7 @@ impl Spool {
         Ok(found.map(|(_, &assignment)| StepAssignment { since, ..assignment }))
     }
 
-    /// Tells the trainer after which exchanges the model has grown.
+    /// Writes the exchanges after which the model has grown.
     pub fn write_growths(&self, exchanges: &[u64]) -> Result<(), Error> {
         if self.growths().is_ok_and(|known| known == exchanges) {
             return Ok(());
@@ -277,7 +277,7 @@ fn numbers(dir: &Path) -> Result<Vec<u64>, Error> {
 /// Removes a damaged file so that it can be written again. An exchange can end without it.
 fn discard<T>(path: &Path) -> Option<T> {
     tracing::warn!("{} is damaged and was removed", path.display());
-    // If it stays, it is found damaged again.
+    // A failed removal is retried on the next read.
     _ = fs::remove_file(path);
     None
 }
@@ -297,21 +297,16 @@ const UPDATES: &str = "updates";
 const RESULTS: &str = "results";
 /// The directory for audits; see `audit`.
 const AUDITS: &str = "audits";
-/// The file with the member's public key.
 const MEMBER: &str = "member";
-/// The file that is there when the membership has ended.
+/// Exists once the membership has ended.
 const NO_MEMBER: &str = "no-member";
 /// The file with the directory where the trainer keeps its states.
 const TRAINER_DIR: &str = "trainer-folder";
-/// Permissions of a directory that only its owner can access.
 const OWNER_ONLY: u32 = 0o700;
-/// How often a reader refreshes a directory.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a trainer waits for a previous one, which may be saving its state.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The file with the data of each round.
 const ASSIGNMENTS: &str = "assignments.json";
-/// The file with the growths of the model.
 const GROWTHS: &str = "growths.json";
 /// An upper bound on the size of either list.
 const MAX_ASSIGNMENTS_BYTES: u64 = 1 << 20;
@@ -375,7 +370,7 @@ mod tests {
         fs::write(&path, &whole).unwrap();
         assert!(spool.read_result(1, 5).unwrap_err().to_string().contains("another model"));
         let update = spool.path(UPDATES, 1);
-        // One that is too long, and one that is no update.
+        // An oversized update, and a malformed one.
         for max_bytes in [100, 5000] {
             fs::write(&update, vec![0; 5000]).unwrap();
             assert_eq!(spool.read_update(1, max_bytes).unwrap(), None);

@@ -90,7 +90,7 @@ fn blob(bytes: usize) -> Vec<u8> {
     std::iter::from_fn(next).take(bytes).collect()
 }
 
-/// A plain QUIC endpoint with a key of its own: a stranger, or a member that does not keep the rules.
+/// A raw QUIC endpoint with its own key: a non-member, or a member that violates the protocol.
 async fn raw_endpoint(number: u8, protocols: &[&str]) -> Endpoint {
     let protocols = protocols.iter().map(|name| protocol(name)).collect();
     let builder = Endpoint::builder(presets::Minimal).secret_key(SecretKey::from([number; 32]));
@@ -168,7 +168,7 @@ async fn five_nodes_exchange_messages_and_a_blob() {
     assert_eq!(nodes[0].peer(ids[0]).last_error.unwrap(), "closed by the peer: the node stops");
 }
 
-/// A node whose process can stop without a word.
+/// A node that can die silently.
 struct OwnRuntime {
     runtime: Runtime,
     node: Node,
@@ -256,7 +256,7 @@ enum Attack {
     FewerBytes,
 }
 
-/// Answers requests for ranges of `data` with a lie.
+/// Serves corrupt responses to requests for ranges of `data`.
 async fn misbehave(endpoint: Endpoint, data: Arc<Vec<u8>>, attack: Attack) {
     while let Some(incoming) = endpoint.accept().await {
         let Ok(connection) = incoming.await else { continue };
@@ -312,7 +312,7 @@ async fn holders_that_send_wrong_bytes_are_named() {
     assert_eq!(report.received_bytes.into_iter().collect::<Vec<_>>(), [(honest.id, size)]);
     assert!(node.network.blobs().read(hash).unwrap().unwrap() == *bytes);
 
-    // Who signs a wrong size gets nothing, and no holder is to blame.
+    // A wrong signed size fetches nothing, and no holder is blamed.
     let other = Node::start(6).await;
     other.network.set_members(&members);
     honest.network.set_members(&[&members[..], &[other.network.address()]].concat());

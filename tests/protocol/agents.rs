@@ -1,4 +1,4 @@
-//! Members that play for profit, with the default constants: none earns more than honest work.
+//! Rational agents under the default constants: no strategy earns more than honest work.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,15 @@ use neuroshard::protocol::{ATOMS_PER_NEURO, AuditFinding, Economy, Payload, Tran
 use crate::federation::{Federation, rules};
 use crate::sweep::cases;
 
-/// How a member earns its money.
+/// A member's strategy.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Agent {
     Honest,
     /// It sends updates without having trained.
     Lazy,
-    /// It trains, but says of every update that it is right, without computing it.
+    /// It trains, but approves every update without replaying it.
     Sleeper,
-    /// It trains. It says that the updates of its lazy friend are right.
+    /// It trains, and approves the updates of its lazy accomplice.
     Friend,
     /// It trains, and accuses others whenever it may.
     Griefer,
@@ -67,7 +67,7 @@ impl Game {
         self.f.ledger = self.f.ledger.apply(&block).unwrap().0;
     }
 
-    /// What somebody finds who computes the update of `about` again.
+    /// The finding of an honest replay of the update of `about`.
     fn truth(&self, exchange: u64, about: usize) -> AuditFinding {
         match (self.agents[about], self.f.lots(about).forces_error(exchange)) {
             (Agent::Lazy, _) => AuditFinding::Update,
@@ -81,7 +81,7 @@ impl Game {
         let exchange = f.ledger.first_open();
         let busy = std::mem::take(&mut self.busy);
         let free: Vec<_> = members.iter().copied().filter(|m| !busy.contains(m)).collect();
-        // The loss has the planted mistakes in its last digit, which plays no part here.
+        // Forced errors affect only the loss's last digit, which is irrelevant here.
         let receipts = free.iter().map(|&m| f.receipt(m, exchange, m as u64)).collect();
         free.iter().filter(|&&m| self.agents[m] != Agent::Lazy).for_each(|&m| self.worked[m] += 1);
         self.block(receipts);
@@ -94,7 +94,7 @@ impl Game {
         self.travel(exchange);
     }
 
-    /// Everybody audits what its lots say, and what is disputed.
+    /// Everyone audits the sampled and the disputed updates.
     fn audit(&mut self, exchange: u64) {
         for _ in 0..3 {
             let mut findings = Vec::new();
@@ -173,8 +173,7 @@ impl Game {
         self.block(says);
     }
 
-    /// What a member has earned, less what its work has cost, in rounds of pay. What it had earned and left with
-    /// counts too.
+    /// A member's earnings, including withdrawn ones, minus its compute cost, in per-round rewards.
     fn profit(&self, member: usize) -> f64 {
         let id = self.f.id(member);
         let funds = self.f.ledger.member_funds(&id).map(|funds| funds.earned());
@@ -185,7 +184,7 @@ impl Game {
 
 /// Mean profit of each agent over some games.
 fn play(agents: [Agent; 7]) -> BTreeMap<usize, f64> {
-    // In short games liars are looked for more often, so that as many are found.
+    // Short games audit more often, so that as many attackers are detected.
     let (rounds, percent, games) = if cases(1, 0) > 0 { (1000, 2, 8) } else { (80, 20, 1) };
     let mut profits = BTreeMap::new();
     for seed in 0..games {

@@ -1,4 +1,4 @@
-//! Who reads which data: L20.
+//! Data assignment. L20
 
 use std::collections::BTreeSet;
 
@@ -61,7 +61,7 @@ fn the_rules_limit_what_a_member_can_ask_for() {
     };
     // Exchange 1 was open before.
     assert_eq!((share(&f, 1, 0), share(&f, 2, 0)), (Some((1, 4)), Some((4, 7))));
-    // Who joins later begins with one, and needs no place of its own before the next round opens.
+    // A late joiner starts with one batch, and needs no slot of its own before the next round.
     let height = f.ledger.height() + 1;
     let invite = |member| f.sign(member, Payload::Invite { member: f.id(5), height });
     let invitations = vec![invite(0), invite(1)];

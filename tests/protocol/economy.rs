@@ -1,4 +1,4 @@
-//! Money: who gets it for what, and who loses it. L25 to L29
+//! Rewards, transfers and slashing. L25 to L29
 
 use neuroshard::crypto::PeerId;
 use neuroshard::protocol::{
@@ -98,7 +98,7 @@ fn transfers_that_cannot_be_are_refused_and_cost_nothing() {
     assert!(refusal(&f, &good).contains("too late"));
 }
 
-/// L4: an account that was empty begins again, and old transfers do not.
+/// L4: an emptied account starts over, but old transfers stay invalid.
 #[test]
 fn an_old_transfer_cannot_be_replayed_on_a_refilled_account() {
     let mut f = rich();
@@ -126,7 +126,7 @@ fn only_the_owner_moves_a_stake_and_only_what_was_paid_for() {
     assert!(refusal(&f, &all).contains("only 0.00001 NEURO"), "{}", refusal(&f, &all));
     f.block(vec![say(&f, 9, Payload::Unstake { member, amount, height })]);
     assert_eq!((stake(&f, 0), f.balance(9)), (1_008_500, 0));
-    // It stands for what the member has said until now. What the member earns replaces it first.
+    // It backs the member's statements so far. New earnings replace it first.
     (0..3).for_each(|_| f.exchange(&[1, 2, 3]));
     let earned = 2 * 1000 + 100 + 101;
     assert_eq!((stake(&f, 0), f.balance(9)), (1_010_000, earned - 1500));
@@ -139,7 +139,7 @@ fn only_the_owner_moves_a_stake_and_only_what_was_paid_for() {
     assert!(refusal(&f, &other).contains("another key owns"));
 }
 
-/// L14, L25: a granted stake is no money.
+/// L14, L25: a granted stake cannot be withdrawn.
 #[test]
 fn who_leaves_takes_along_what_it_has_earned_and_nothing_else() {
     let mut f = rich();
@@ -229,7 +229,8 @@ fn an_audit_by_lot_is_paid_as_the_training_that_it_has_cost() {
         let finding = AuditFinding::Equal;
         f.sign(member, Payload::Audited { exchange, receipt, finding, secret })
     };
-    // The last receipt before this exchange has fixed it. One of three auditors has drawn the update, on average.
+    // The last receipt before this exchange committed to it. On average one of three auditors
+    // samples the update.
     let secret = |f: &Federation, member: usize| f.lots(member).secret(exchange - 1);
     let drawn =
         |f: &Federation, m: &usize| f.ledger.check(&say(f, *m, Some(secret(f, *m)))).is_ok();
@@ -297,12 +298,12 @@ fn the_owner_replaces_a_stolen_key_and_nothing_is_lost() {
     assert!(refusal(&f, &f.late(0, f.ledger.first_open())).contains("not a member"));
     assert_eq!(f.ledger.supply(), supply);
     let owned = f.balance(9);
-    // The new node goes on, and its owner still gets what the old one has earned.
+    // The new node continues, and its owner still gets what the old one has earned.
     (0..3).for_each(|_| f.exchange(&[1, 2, 3, 7]));
     assert_eq!(f.balance(9) - owned, 3 * (1000 + 101));
 }
 
-/// L16, L25: the owner of an invited key may add money before its node says anything.
+/// L16, L25: the owner of an invited key may add stake before its node's first statement.
 #[test]
 fn an_expired_invitation_loses_no_funds() {
     let mut f = rich();

@@ -102,7 +102,7 @@ impl Federation {
         let record = self.ledger.members().get(&self.id(member));
         let update = UpdateBlob { hash: hash(variant), size_bytes: 100 };
         let previous = record.and_then(|m| m.last_receipt).map(|(_, receipt)| receipt);
-        // Who was silent for long begins again.
+        // A member that was silent for long starts fresh.
         let mut known = self.ledger.exchanges().values().flat_map(|record| record.updates.keys());
         let is_fresh = !known.any(|receipt| Some(*receipt) == previous);
         let receipt = Receipt {
@@ -161,7 +161,7 @@ impl Federation {
         self.ledger.account(&self.id(member)).map_or(0, |account| account.balance)
     }
 
-    /// Applies the next block with exactly these transactions. Returns what happened, but for payments.
+    /// Applies a block with exactly these transactions. Returns its events, except payments.
     pub fn block(&mut self, transactions: Vec<Transaction>) -> Vec<LedgerEvent> {
         for transaction in &transactions {
             self.ledger.check(transaction).unwrap();

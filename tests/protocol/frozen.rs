@@ -1,5 +1,5 @@
-//! The bytes that nodes of version 1 send and sign. If a test here fails, this program cannot work with those nodes:
-//! tests/golden/README.md says what to do.
+//! The wire format of version 1. A failure here means incompatibility with such nodes: see
+//! tests/golden/README.md.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
     ]
 }
 
-/// Four replicas start, and decide the next block. Returns their messages, the block and its certificate.
+/// Four replicas decide the next block. Returns their messages, the block and its certificate.
 fn decide(f: &Federation) -> (Vec<Vec<u8>>, Block, Vec<u8>) {
     let now = Duration::from_secs(1);
     let mut replicas: Vec<_> = (0..4).map(hostile::replica).collect();

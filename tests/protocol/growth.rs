@@ -6,7 +6,7 @@ use crate::federation::{Federation, paying_rules};
 
 const EVERYBODY: [usize; 4] = [0, 1, 2, 3];
 
-/// Four members, and three sizes: the second one is twice the work of the first, and the third one three times.
+/// Four members and three sizes, with one, two and three times the work.
 fn growing_rules() -> Rules {
     let size = |work: u64| ModelSize { flops_per_token: 100 * work, max_update_bytes: 1000 * work };
     let sizes = (1..4).map(size).collect();
@@ -17,7 +17,7 @@ fn growing_rules() -> Rules {
 /// Not yet.
 const NEVER: [u64; 0] = [];
 
-/// The exchanges with whose results the model has grown, after so many exchanges.
+/// The exchanges with whose results the model has grown, after this many exchanges.
 fn growths(f: &mut Federation, exchanges: u64) -> Vec<u64> {
     while f.ledger.first_pending() < exchanges {
         f.exchange(&EVERYBODY);
@@ -30,7 +30,7 @@ fn three_quarters_of_the_stake_must_have_done_as_much_work() {
     let mut f = Federation::new(&growing_rules());
     (f.batches[0], f.batches[1]) = (2, 2);
     assert_eq!(growths(&mut f, 6), NEVER);
-    // Two batches of the first size are as much work as one of the second. Two rounds show it, and two are open.
+    // Two batches of the first size equal one of the second. Two rounds show it, and two are open.
     f.batches[2] = 2;
     assert_eq!(growths(&mut f, 8), [10]);
     let size = |f: &Federation, exchange| f.ledger.growths().size(exchange);

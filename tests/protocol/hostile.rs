@@ -1,4 +1,4 @@
-//! What any bytes of another node may do to a replica. The fuzz targets use this too.
+//! Invariants of a replica under arbitrary input. The fuzz targets use them too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +21,8 @@ pub fn replica(member: usize) -> Replica<Tendermint> {
     replica
 }
 
-/// Takes the bytes as a message of a member. A node would stop after an error, so there must be none. What it says after
-/// any message has a bound.
+/// Feeds the bytes as a member's message. There must be no error, which would stop a node, and the
+/// output must be bounded.
 pub fn message(replica: &mut Replica<Tendermint>, bytes: &[u8]) {
     let now = Duration::from_secs(1);
     let effects = replica.receive(now, key(1).public_key(), bytes).expect("no bytes stop a node");
@@ -35,7 +35,7 @@ pub fn message(replica: &mut Replica<Tendermint>, bytes: &[u8]) {
     assert!(effects.iter().map(bytes_of).sum::<usize>() <= (4 << 20) + 2 * bytes.len());
 }
 
-/// Takes the bytes as a ledger that a member offers. Returns whether it is believed.
+/// Feeds the bytes as an offered ledger. Returns whether it is accepted.
 pub fn ledger(bytes: &[u8]) -> bool {
     let rules = rules(4);
     let offered = borsh::from_slice::<CertifiedLedger>(bytes);

@@ -1,4 +1,4 @@
-//! What holds for the ledger whatever members say.
+//! Ledger invariants under arbitrary statements.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use crate::federation::{Federation, hash, paying_rules, rules};
 use crate::sweep::cases;
 
-/// What a member says: who, what, about which exchange relative to the first open one, and a number.
+/// A statement: member, kind, exchange relative to the first open one, and a number.
 type Action = (usize, u8, u64, u64);
 
 fn actions(count: usize) -> impl Strategy<Value = Vec<Action>> {
@@ -53,7 +53,7 @@ fn transaction(f: &Federation, (member, what, ahead, number): Action) -> Transac
     }
 }
 
-/// Somebody tries to do something with money, perhaps with that of others.
+/// A random payment, possibly with someone else's funds.
 fn payment(f: &Federation, (member, what, number): (usize, u8, u64), height: u64) -> Payload {
     let amount = Amount([1, 700, u64::MAX][number as usize]);
     let (own, other) = (f.id(member), f.id((member + number as usize) % 9));
@@ -66,7 +66,7 @@ fn payment(f: &Federation, (member, what, number): (usize, u8, u64), height: u64
     }
 }
 
-/// L25: every atom is somewhere, and nobody has less than none.
+/// L25: the supply is conserved, and no balance is negative.
 pub fn check_supply(ledger: &Ledger) {
     let supply = ledger.supply();
     let sum = supply.liquid + supply.staked + supply.escrowed + supply.burnt;
@@ -157,7 +157,7 @@ proptest! {
         prop_assert_eq!(straight, shuffled);
     }
 
-    /// L6 to L9: with fewer than a third of liars, honest members always get on.
+    /// L6 to L9: with less than a third Byzantine, honest members always make progress.
     #[test]
     fn honest_members_always_settle(
         members in 1..8usize,
@@ -218,7 +218,7 @@ proptest! {
     }
 }
 
-/// What one of the honest members says next. Nobody can get the updates of the others.
+/// An honest member's next statements. The others' updates are unavailable.
 fn honest(f: &Federation, member: usize, all: Range<usize>) -> Vec<Transaction> {
     let (id, open, pending) = (f.id(member), f.ledger.first_open(), f.ledger.first_pending());
     let mut says = Vec::new();

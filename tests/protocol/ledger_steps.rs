@@ -71,7 +71,7 @@ fn a_member_that_stops_costs_one_wait() {
     assert_eq!(f.ledger.exchanges()[&2].counted.len(), 3);
 }
 
-/// L9: whoever has gone on to a later exchange cannot be waited for.
+/// L9: a member that has moved on to a later exchange is not waited for.
 #[test]
 fn skipped_exchanges_do_not_wait() {
     let mut f = Federation::new(&rules(4));
@@ -164,7 +164,7 @@ fn members_join_by_a_third_and_leave() {
     f.block(vec![leave.clone()]);
     assert_eq!(f.ledger.validators().len(), 4);
     assert!(refusal(&f, &f.late(5, 0)).contains("has left"));
-    // It is gone when nobody can audit anything any more that it may have done.
+    // It is removed once none of its work can be audited.
     (0..3).for_each(|_| f.exchange(&[0, 1, 2, 3]));
     assert!(f.ledger.members()[&f.id(5)].is_leaving());
     f.exchange(&[0, 1, 2, 3]);
@@ -223,7 +223,7 @@ fn a_fraudulent_member_and_its_accomplice_are_ejected() {
     assert!(refusal(&f, &invitation).contains("convicted of fraud and ejected"));
 }
 
-/// L22: with each member that goes, the others need more votes.
+/// L22: each ejection changes the quorum.
 #[test]
 fn four_members_exclude_only_one() {
     let mut f = Federation::new(&rules(4));
@@ -237,7 +237,7 @@ fn four_members_exclude_only_one() {
     assert_eq!(f.ledger.members().len(), 3);
 }
 
-/// L22: who has no trainer at the moment need not be asked.
+/// L22: members without a running trainer are not needed.
 #[test]
 fn trainers_that_run_decide_about_an_update() {
     let mut f = Federation::new(&rules(8));
@@ -254,14 +254,14 @@ fn trainers_that_run_decide_about_an_update() {
         f.block(all(8, |m| f.state(m, exchange, exchange + 1)));
     }
     let accuse = |f: &Federation, m, about| f.audited(m, 2, about, AuditFinding::Update);
-    // Two of eight may both lie.
+    // Two of eight may both be Byzantine.
     assert!(f.block(vec![accuse(&f, 0, 3), accuse(&f, 1, 3)]).is_empty());
     let events = f.block(vec![accuse(&f, 2, 3)]);
     assert!(
         matches!(&events[..], [LedgerEvent::Convicted(c)] if c.member == f.id(3)),
         "{events:?}"
     );
-    // The others train no more. Nobody is excluded by two alone.
+    // The others have stopped training. Two alone cannot eject anyone.
     f.block(vec![accuse(&f, 0, 2), accuse(&f, 1, 2)]);
     assert_eq!(f.ledger.members().len(), 7);
 }
@@ -275,7 +275,7 @@ fn a_false_accusation_and_a_hidden_state_cost_many_rounds() {
     assert!(refusal(&f, &f.audited(3, 0, 1, AuditFinding::Update)).contains("anyone else"));
     f.block(vec![f.audited(1, 0, 0, AuditFinding::Equal)]);
     assert_eq!(f.ledger.members()[&f.id(3)].counts_from, 0);
-    // With its receipt, the accused one has said the same.
+    // The accused member's receipt counts as an approval.
     f.block(vec![f.audited(2, 0, 0, AuditFinding::Equal)]);
     assert_eq!(f.ledger.members()[&f.id(3)].counts_from, 10);
     // The second time lasts twice as long.
@@ -302,7 +302,7 @@ fn a_false_accusation_and_a_hidden_state_cost_many_rounds() {
     assert!(refusal(&f, &f.audited(6, 0, 1, AuditFinding::Update)).contains("suspended"));
     let events = f.block((0..5).map(|m| f.audited(m, 0, 5, AuditFinding::NoState)).collect());
     assert_eq!(events, convicted(&f, 5, 5, Offence::NoState));
-    // Who cannot get a state that others can may not dispute the next one at once.
+    // A member that falsely reports a missing state may not dispute again immediately.
     f.block(vec![f.audited(4, 0, 1, AuditFinding::NoState)]);
     let right = |m: usize| f.audited(m, 0, 1, AuditFinding::Equal);
     let events = f.block([0, 2, 3, 5, 6].map(right).to_vec());

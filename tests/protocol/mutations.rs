@@ -1,4 +1,4 @@
-//! Receipts, messages and ledgers with other bytes: none is accepted, and none stops a replica.
+//! Mutated receipts, messages and ledgers: none is accepted, and none stops a replica.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard::crypto::SigningKey;
@@ -19,7 +19,7 @@ pub fn mutate(bytes: &mut Vec<u8>, mut choose: impl FnMut(usize) -> usize) {
             1 => bytes.insert(place, choose(256) as u8),
             2 if place < length => drop(bytes.remove(place)),
             3 => bytes.extend_from_within(place..length.min(place + choose(40))),
-            // A number that says how much follows, for example.
+            // Such as a length prefix.
             4 if place < length => bytes[place] = [0, 1, 127, 128, 255][choose(5)],
             _ if place < length => bytes[place] ^= 1 << choose(8),
             _ => {}
@@ -27,7 +27,7 @@ pub fn mutate(bytes: &mut Vec<u8>, mut choose: impl FnMut(usize) -> usize) {
     }
 }
 
-/// Draws one of so many things.
+/// Draws one of this many things.
 fn chooser() -> impl FnMut(usize) -> usize {
     let mut random = Address { seed: seed(), purpose: Purpose::Test, step: 0, index: 0 };
     move |among| {
@@ -66,7 +66,7 @@ fn a_changed_receipt_is_no_receipt() {
     assert!(matches!(forged.payload, Payload::Receipt(_)) && f.ledger.check(&forged).is_err());
 }
 
-/// So many golden messages, each with other bytes.
+/// Mutated golden messages.
 fn mutants(count: usize) -> impl Iterator<Item = (&'static str, Vec<u8>)> {
     let whole: Vec<_> = frozen::golden().collect();
     let mut choose = chooser();
@@ -77,7 +77,7 @@ fn mutants(count: usize) -> impl Iterator<Item = (&'static str, Vec<u8>)> {
     })
 }
 
-/// Otherwise one statement would have two identities. No signature is verified here, so there can be many cases.
+/// Otherwise one statement would have two IDs. No signature is verified, so many cases are cheap.
 #[test]
 fn what_can_be_read_has_one_encoding() {
     fn check<T: BorshSerialize + BorshDeserialize>(bytes: &[u8]) -> bool {

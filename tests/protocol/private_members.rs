@@ -1,4 +1,4 @@
-//! Members that train on text of their own. L40
+//! Private members. L40
 
 use std::collections::{BTreeMap, BTreeSet};
 

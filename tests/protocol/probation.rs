@@ -37,8 +37,8 @@ fn with_newcomer() -> Federation {
     f
 }
 
-/// An exchange of all members, in which newcomers publish updates too. Whoever has drawn one of these says `finding`.
-/// Returns how many have, for each newcomer.
+/// An exchange in which newcomers publish too, and their sampled auditors report `finding`. Returns
+/// the number of auditors per newcomer.
 fn round(f: &mut Federation, newcomers: &[usize], finding: AuditFinding) -> Vec<usize> {
     let exchange = f.ledger.first_open();
     let votes = |f: &Federation, m: usize| standing(f, m) == Some(MemberStanding::Validator);
@@ -147,7 +147,7 @@ fn newcomers_decide_nothing_and_a_join_is_valid_once() {
     f.block([0, STRANGER].map(|m| f.receipt(m, exchange, m as u64)).to_vec());
     let accusation = f.audited(STRANGER, exchange, 0, AuditFinding::Update);
     assert!(refusal(&f, &accusation).contains("first stake"));
-    // It leaves. Nobody else can bring it back with what it has said before.
+    // It leaves. Replaying its old statements cannot bring it back.
     f.block(vec![f.sign(STRANGER, Payload::Leave { height: f.ledger.height() + 1 })]);
     assert_eq!(standing(&f, STRANGER), None);
     assert!(refusal(&f, &first).contains("too late"));
@@ -190,7 +190,7 @@ fn a_fraudulent_newcomer_is_slashed_and_joins_are_paused() {
     assert_eq!((standing(&f, STRANGER), f.balance(STRANGER)), (None, 0));
     check_supply(&f.ledger);
     assert!(refusal(&f, &join(&f, STRANGER)).contains("convicted of fraud and ejected"));
-    // Another key would be as good for the next lie.
+    // A new key could repeat the attack.
     assert!(refusal(&f, &join(&f, 5)).contains(&format!("from round {}", exchange + 10)));
     while f.ledger.first_open() < exchange + 10 {
         f.exchange(&MEMBERS);

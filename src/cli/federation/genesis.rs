@@ -80,7 +80,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
             let members = members.collect::<Result<Vec<_>, _>>()?;
             let file = match &args.config {
                 Some(path) => ScenarioFile::read(path)?,
-                // What no `--set` has set is wrong only together with the members.
+                // Any error that no `--set` caused depends on the members.
                 None => ScenarioFile::from_text("the command line", ""),
             };
             let genesis = |overrides: &[String]| {
@@ -94,7 +94,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
                 genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
             }
             if genesis.federation.dataset.is_none() {
-                // So a member with other data notices it before it trains.
+                // Lets a member with a different dataset find out before it trains.
                 let dims = genesis.model.dims()?;
                 let dataset = Dataset::open(&genesis.data, dims.vocab)?;
                 genesis.federation.dataset = Some(dataset.hash());
@@ -120,7 +120,7 @@ pub fn load(path: &Path) -> Result<Genesis, Failure> {
     Ok(load_genesis(&ScenarioFile::read(path)?, &[])?)
 }
 
-/// A file to which the members are added, so that everything is checked together.
+/// Adds the members to a config layer, so that everything is validated together.
 pub fn with_members(
     file: ScenarioFile,
     members: Vec<GenesisMember>,
@@ -133,7 +133,6 @@ struct Members {
     members: Vec<GenesisMember>,
 }
 
-/// A member as `NAME=KEY@ADDRESS:PORT`.
 fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
     let wrong = || format!("--member {text}: write NAME=KEY@ADDRESS:PORT");
     let (name, rest) = text.split_once('=').ok_or_else(wrong)?;
@@ -203,7 +202,6 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     show_update_noise(genesis, genesis.model.dims()?.parameters(), out)
 }
 
-/// What noise on updates hides, and what it costs.
 fn show_update_noise(genesis: &Genesis, parameters: u64, out: &mut Stdout) -> Result<(), Failure> {
     let Some(noise) = genesis.privacy.update_noise() else { return Ok(()) };
     let delta = genesis.privacy.delta.unwrap_or(WHOLE_TEXT_DELTA);
@@ -224,7 +222,6 @@ fn show_update_noise(genesis: &Genesis, parameters: u64, out: &mut Stdout) -> Re
     Ok(())
 }
 
-/// The models that the members may have later, and what each needs.
 fn show_growth(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     let job = genesis.plan(Hash([0; 32]))?.job();
     let sizes = genesis.model_sizes()?;
@@ -241,5 +238,5 @@ fn show_growth(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The delta for which the epsilon of a whole text is shown, if the genesis file has none.
+/// The delta at which a whole dataset's epsilon is shown, if the genesis file sets none.
 const WHOLE_TEXT_DELTA: f64 = 1e-6;

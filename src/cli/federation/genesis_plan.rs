@@ -54,8 +54,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
         Some(path) => ScenarioFile::read(path)?,
         None => ScenarioFile::from_text("the defaults", ""),
     };
-    // Settings need a member to be valid. Who the members are does not matter here, and neither does the
-    // rule, which may need several.
+    // Validation needs a member, but neither its identity nor the aggregation rule (which may need
+    // several members) matters here.
     let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };
     let any_rule = ["rule=mean", "clip=none", "mix=none"].map(|set| format!("aggregate.{set}"));
     let overrides = [&args.overrides[..], &any_rule].concat();
@@ -111,7 +111,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
 }
 
 impl Args {
-    /// Seconds of an exchange on every connection.
     fn seconds(&self, forecast: &ExchangeForecast) -> impl Iterator<Item = f64> {
         self.mbit.iter().map(|mbit| forecast.seconds(mbit * 1e6))
     }
@@ -121,5 +120,5 @@ fn row(columns: impl Iterator<Item = String>) -> String {
     columns.map(|column| format!("{column:>12}")).collect::<String>().split_off(4)
 }
 
-/// The rule combines at most so many groups.
+/// The maximum number of groups that the aggregation rule can combine.
 const MOST_MEMBERS: u64 = GROUP_SIZE * MAX_PEERS as u64;

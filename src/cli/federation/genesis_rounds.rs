@@ -1,10 +1,10 @@
-//! How long the rounds of a new federation should be.
+//! Chooses the round length of a new federation.
 
 use crate::cli::Failure;
 use crate::diloco;
 use crate::genesis::{ExchangeForecast, Genesis, usual_update_bytes};
 
-/// What the slowest member has.
+/// The bandwidth and throughput of the slowest member.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct SlowestMember {
     /// Bandwidth of the slowest member, in Mbit/s. With --tokens-per-s, it sets the length of a
@@ -17,7 +17,7 @@ pub struct SlowestMember {
 }
 
 impl SlowestMember {
-    /// The setting that follows for the federation `genesis`, as `key=value`.
+    /// The resulting setting for `genesis`, as `key=value`.
     pub fn setting(&self, genesis: &Genesis) -> Result<Option<String>, Failure> {
         let (Some(mbit), Some(tokens_per_s)) = (self.mbit, self.tokens_per_s) else {
             return Ok(None);
@@ -32,7 +32,7 @@ impl SlowestMember {
     }
 }
 
-/// The length of a round, if a member with such a connection and speed shall not wait too much.
+/// A round length that keeps the idle time of such a member small.
 fn inner_steps(genesis: &Genesis, bits_per_s: f64, tokens_per_s: f64) -> Result<u64, Failure> {
     let dims = genesis.model.dims()?;
     let fragments = diloco::fragments(&dims, genesis.outer.fragments);

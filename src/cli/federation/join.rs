@@ -1,4 +1,5 @@
-//! `neuroshard node --join`, and `--genesis` for an open federation: this machine becomes a member of one that runs.
+//! `neuroshard node --join` (or `--genesis`, if the federation is open): joins a running
+//! federation.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,7 +23,7 @@ use crate::protocol::Amount;
 use crate::train::{StopReasons, StopSignal};
 use crate::{backend, model};
 
-/// What a newcomer chooses.
+/// A newcomer's options.
 pub struct Choices<'a> {
     /// The text of an invitation, or the genesis file of an open federation.
     pub way: Way<'a>,
@@ -30,11 +31,11 @@ pub struct Choices<'a> {
     pub listen: SocketAddr,
     /// The name that others see.
     pub name: Option<&'a str>,
-    /// The folder with the federation's data.
+    /// The directory with the federation's dataset.
     pub data: Option<&'a Path>,
 }
 
-/// How a newcomer comes in.
+/// How a newcomer is admitted.
 #[derive(Clone, Copy)]
 pub enum Way<'a> {
     /// With the text of an invitation.
@@ -43,7 +44,7 @@ pub enum Way<'a> {
     Open(&'a Genesis),
 }
 
-/// Joins with the node in `dir`. Returns the genesis file, or none if somebody asked to stop.
+/// Joins with the node in `dir`. Returns the genesis file, or `None` after a stop request.
 pub fn join(
     dir: &Path,
     choices: &Choices<'_>,
@@ -58,7 +59,7 @@ pub fn join(
         Way::Open(genesis) => Entrance::open(genesis),
     };
     let federation = entrance.federation;
-    // It is written when everything is there, so this is a later start.
+    // The file is written last, so this is a restart.
     if node::has_genesis(dir) {
         let genesis = node::genesis_of(dir)?;
         return match (genesis.hash() == federation, choices.way) {
@@ -88,7 +89,7 @@ pub fn join(
     }
     let rules = genesis.rules(model.hash(), &model.format().max_update_bytes());
     if let Way::Open(_) = choices.way {
-        // What the member has sent about them proves nothing.
+        // The inviting member's claims about them are untrusted.
         welcome.validators = rules.members.clone();
     }
     let ledger = newcomer.fetch_ledger(&genesis, &rules, &welcome)?;
@@ -98,7 +99,6 @@ pub fn join(
     Ok(Some(genesis))
 }
 
-/// The genesis file of `federation`: the operator's, or the one that the inviting member has sent.
 fn welcomed_genesis(
     choices: &Choices<'_>,
     welcome: &Welcome,
@@ -114,12 +114,12 @@ fn welcomed_genesis(
             another version of this program; ask for a new invitation"
             .into());
     }
-    // A path in the file would be one of another machine.
+    // A path in the file refers to another machine.
     genesis.data.dir = choices.data.map(Path::to_owned);
     Ok(genesis)
 }
 
-/// Asks until the node is a member. Returns false if somebody asked to stop.
+/// Polls until the node is a member. Returns false after a stop request.
 fn wait_for_admission(
     newcomer: &Newcomer,
     name: &str,
@@ -132,7 +132,7 @@ fn wait_for_admission(
         match newcomer.ask_for_admission(name, block)? {
             AdmissionProgress::Joining { next_block } => block = next_block,
             AdmissionProgress::Postponed { reason } if reason != printed_reason => {
-                // The words of another node.
+                // Untrusted text from another node.
                 out.line(format_args!("waits   {}", reason.escape_debug()))?;
                 printed_reason = reason;
             }
@@ -155,7 +155,6 @@ fn wait_for_admission(
     Ok(false)
 }
 
-/// Checks whether this machine can be a member.
 fn check_machine(
     dir: &Path,
     genesis: &Genesis,
@@ -198,7 +197,6 @@ fn step_seconds(job: &FederatedJob) -> Result<f64, Failure> {
     Ok(begun.elapsed().as_secs_f64())
 }
 
-/// Prints the checks as a table. Fails if this machine cannot be a member.
 fn print_checks(checks: &[(&str, Readiness)], port: u16, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("port    good  UDP {port} is free; open it in your firewall"))?;
     let mut bad = Vec::new();

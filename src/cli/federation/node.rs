@@ -58,8 +58,8 @@ pub struct Args {
     /// data.dir of the genesis file.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Address and port of this node. Default: all addresses, and the port that the genesis file has
-    /// for this member, or 4919.
+    /// Address and port of this node. Default: all addresses, and the port that the genesis file
+    /// has for this member, or 4919.
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<SocketAddr>,
     /// Vote immediately although this member's files were lost. Use it only if the others need this
@@ -78,7 +78,7 @@ pub struct Args {
     no_page: bool,
 }
 
-/// What else a node can be asked.
+/// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Print the node's public key, generating a key if there is none.
@@ -125,7 +125,6 @@ pub enum Command {
     },
 }
 
-/// The copy of the genesis file.
 const GENESIS_FILE: &str = "genesis.toml";
 
 /// The port of a node that is not in the genesis file.
@@ -154,12 +153,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
 }
 
-/// Whether the node in a folder has a genesis file.
+/// Whether the node in `dir` has a genesis file.
 pub fn has_genesis(dir: &Path) -> bool {
     dir.join(GENESIS_FILE).exists()
 }
 
-/// The genesis file of the node in a folder.
+/// The genesis file of the node in `dir`.
 pub fn genesis_of(dir: &Path) -> Result<Genesis, Failure> {
     let path = dir.join(GENESIS_FILE);
     if !has_genesis(dir) {
@@ -173,7 +172,7 @@ pub fn genesis_of(dir: &Path) -> Result<Genesis, Failure> {
     genesis::load(&path)
 }
 
-/// Writes the genesis file into the folder of a node. It must not have another one.
+/// Writes the genesis file to `dir`. Fails if a different one is there.
 pub fn set_genesis(dir: &Path, genesis: &Genesis) -> Result<(), Failure> {
     if has_genesis(dir) && genesis_of(dir)?.hash() != genesis.hash() {
         return Err(other_federation(dir));
@@ -198,8 +197,8 @@ pub fn first_model(genesis: &Genesis, threads: usize) -> Result<OuterModel, Fail
     Ok(OuterModel::new(genesis, &plan, kernels)?)
 }
 
-/// Gives `genesis` the folder with the data on this machine: that of `--data`, else its own if it exists, else the one that the
-/// node has had before. The path is absolute, because jobs begin in other folders.
+/// Sets the local dataset directory: `--data`, else that of `genesis` if it exists, else the one
+/// the node used before. The path is absolute, because jobs start in other directories.
 fn with_data(mut genesis: Genesis, args: &Args, dir: &Path) -> Result<Genesis, Failure> {
     let named = genesis.data.dir.take();
     let found = args.data.clone().or(named.clone().filter(|dir| dir.is_dir()));
@@ -287,7 +286,7 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
         out.line(format_args!("dashboard   http://{}", page.address()))?;
     }
     let pace = Pace { first_wait: Duration::from_secs(args.first_wait), ..Pace::default() };
-    // A terminal that has gone does not end the node.
+    // A closed terminal must not stop the node.
     let report: node::Report = Arc::new(|text: &str| _ = Stdout::new().line(text));
     let node_dir = dir.to_owned();
     let setup = NodeSetup { dir: node_dir, genesis, model, key, listen, pace, name, report, page };
@@ -309,7 +308,7 @@ fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Fail
     Ok(CommandStatus::Done)
 }
 
-/// Opens the port of the page. Without it the node runs all the same.
+/// Binds the dashboard's port. The node also runs without it.
 fn open_page(args: &Args, dir: &Path, genesis: &Genesis) -> Option<PageServer> {
     let (node_dir, genesis) = (dir.to_owned(), genesis.clone());
     let continue_text: ContinueText =
@@ -326,7 +325,7 @@ fn open_page(args: &Args, dir: &Path, genesis: &Genesis) -> Option<PageServer> {
     opened.map_err(warn).ok()
 }
 
-/// The commands that start the node in a folder and its trainer again, from any folder.
+/// The commands that restart the node and its trainer from any working directory.
 fn start_commands(dir: &Path) -> StartCommands {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned()).display().to_string();
     StartCommands {
@@ -335,7 +334,6 @@ fn start_commands(dir: &Path) -> StartCommands {
     }
 }
 
-/// Accepts a newcomer, or prints who waits.
 fn accept(dir: &Path, key: Option<PeerId>, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let waiting = MemberList::read(dir).ok_or(node::Error::NotStarted)?.invited;
     match key {
@@ -397,5 +395,5 @@ fn status(dir: &Path, json: bool, out: &mut Stdout) -> Result<CommandStatus, Fai
     Ok(CommandStatus::Done)
 }
 
-/// The page of a node, if nothing else has this port.
+/// The dashboard's default address.
 const PAGE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4920);

@@ -140,7 +140,7 @@ impl Args {
         }
     }
 
-    /// The kernels for every job. The jobs share the threads.
+    /// One backend per parallel run; they share the threads.
     fn workers(&self, points: usize) -> Result<Vec<Worker>, Failure> {
         let jobs = self.jobs.clamp(1, points.max(1));
         let whole = device::open(&self.device.config(self.device.threads))?;
@@ -247,7 +247,6 @@ fn finish(
     Ok(CommandStatus::Done)
 }
 
-/// Formats a duration for readers.
 fn format_duration(time: Duration) -> String {
     match time.as_secs_f64() {
         s if s < 100.0 => format!("{s:.0} s"),
@@ -256,9 +255,8 @@ fn format_duration(time: Duration) -> String {
     }
 }
 
-/// The most points that are allowed.
 const MOST_POINTS: usize = 100_000;
-/// More runs need --yes.
+/// Larger sweeps need --yes.
 const MANY_RUNS: usize = 64;
-/// A longer time needs --yes.
+/// Longer sweeps need --yes.
 const LONG: Duration = Duration::from_secs(3600);

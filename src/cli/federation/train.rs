@@ -194,7 +194,6 @@ fn round_line(round: &RoundReport) -> String {
 
 /// The trainer's subdirectory of the node's directory.
 const STATE: &str = "trainer";
-/// How often the trainer checks whether its node has started.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 #[cfg(test)]

@@ -97,8 +97,8 @@ impl AgreedModel {
         })
     }
 
-    /// Writes the model as a run without steps: for `generate`, `eval`, `export` and `train --from`.
-    /// `out` must be empty or not exist.
+    /// Writes the model as a run without steps, for `generate`, `eval`, `export` and `train
+    /// --from`. `out` must be empty or not exist.
     pub fn write_run(&self, out: &Path) -> Result<(), Error> {
         let config = federation_settings(&self.grown, out);
         let config = config.with_absolute_paths().to_toml()?;

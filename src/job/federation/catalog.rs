@@ -62,7 +62,7 @@ pub struct JobCatalog {
     public: FederatedJob,
     /// Those of private members. `None` if their dataset is not on this machine.
     private: BTreeMap<PeerId, Option<FederatedJob>>,
-    /// Whose trainer this is.
+    /// This member.
     peer: PeerId,
     /// The rounds that it has begun, if it is private.
     begun_rounds: Option<BegunRounds>,

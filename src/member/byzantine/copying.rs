@@ -18,7 +18,7 @@ pub(super) struct CopyingExchange<E> {
     pub inner: E,
     /// The directory in which the node keeps what it has fetched.
     pub blobs: PathBuf,
-    /// How updates are written.
+    /// The update codec.
     pub codec: Arc<dyn Codec>,
     /// By fragment.
     pub layouts: Vec<Layout>,

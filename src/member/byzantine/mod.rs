@@ -60,7 +60,7 @@ impl FromStr for MemberAttack {
 pub enum TrainingAttack {
     /// It computes half of the steps, and claims all.
     FewerSteps,
-    /// It reads the first batch of the data again and again.
+    /// It repeats the first batch of the dataset.
     SameBatch,
     /// It moves the weights a little between two steps of a round.
     FalseStep,
@@ -68,7 +68,7 @@ pub enum TrainingAttack {
     CopiedUpdate,
     /// It claims half of its loss.
     ForgedLoss,
-    /// It begins every round with other moments.
+    /// It starts every round with forged optimizer moments.
     ForgedMoments,
     /// It drops its residual.
     ForgedResidual,

@@ -1,9 +1,7 @@
-//! Invitations: a text that a member sends to somebody who wants to join, and what the member
-//! remembers about it.
+//! Invitations: single-use tokens for joining, and the inviting member's records of them.
 //!
-//! The text says where the federation is, and what to believe: the identity of the federation, and
-//! who its validators were. It is valid for one node and for some hours. Whoever has the text can use
-//! it, so it should travel like a password.
+//! An invitation carries addresses and a trust anchor: the federation's hash and its validators. It
+//! expires after some hours. It is a bearer token, so treat it like a password.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -18,14 +16,14 @@ use crate::node::Error;
 use crate::node::address_book::MAX_SOCKETS;
 use crate::protocol::Member;
 
-/// What the text of an invitation says.
+/// The contents of an invitation.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Invitation {
     /// Hash of the genesis file.
     pub federation: Hash,
-    /// Its number, which nobody can guess.
+    /// Its unguessable ID.
     pub id: Hash,
-    /// When it expires, in seconds since 1970 by the clock of the member.
+    /// Expiry, as Unix time on the member's clock.
     pub expires: u64,
     /// Hash of the validators that the invitation names.
     pub validators: Hash,
@@ -39,10 +37,10 @@ struct SignedInvitation {
     signature: PeerSignature,
 }
 
-/// A text is no invitation.
+/// Why a text is not an invitation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvitationError {
-    /// It has another form.
+    /// It has the wrong format.
     #[error(
         "not an invitation: it must start with `{PREFIX}`; `neuroshard node invite` prints one"
     )]
@@ -60,7 +58,7 @@ impl Invitation {
         format!("{PREFIX}{}", BASE32_NOPAD.encode(&signed).to_lowercase())
     }
 
-    /// Reads a text, which may have spaces and line breaks. Returns also who invites.
+    /// Parses an invitation, ignoring whitespace. Also returns the inviting member.
     pub fn from_text(text: &str) -> Result<(Self, PeerId), InvitationError> {
         let text: String = text.chars().filter(|c| !c.is_whitespace()).take(MAX_CHARS).collect();
         let digits = text.strip_prefix(PREFIX).ok_or(InvitationError::Other)?.to_uppercase();
@@ -80,49 +78,45 @@ pub fn hash_validators(validators: &[Member]) -> Hash {
     Hash::digest(Domain::Validators, &encode(&validators))
 }
 
-/// What a member remembers about an invitation.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct InvitationRecord {
     pub expires: u64,
     pub validators: Vec<Member>,
-    /// Who has used it.
+    /// The node that has used it.
     pub used_by: Option<PeerId>,
 }
 
-/// The invitations of a member: a file for each in the folder of its node.
+/// A member's invitations, one file each in its node's directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Invitations {
     dir: PathBuf,
 }
 
 impl Invitations {
-    /// Those of the node in `folder`.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let dir = dir.join("invitations");
         fs::create_dir_all(&dir).map_err(files::Error::new("create", &dir))?;
         Ok(Self { dir })
     }
 
-    /// Makes a new one, which can be used until `expires`. Returns its number.
+    /// Creates an invitation that is valid until `expires`. Returns its ID.
     pub fn create(&self, expires: u64, validators: Vec<Member>) -> Result<Hash, Error> {
         let id = Hash(random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?);
         self.write(id, &InvitationRecord { expires, validators, used_by: None })?;
         Ok(id)
     }
 
-    /// An invitation. `None` if there is none with this number.
     pub fn find(&self, id: Hash) -> Result<Option<InvitationRecord>, Error> {
         Ok(files::read(&self.path(id))?.and_then(|bytes| borsh::from_slice(&bytes).ok()))
     }
 
-    /// Replaces what is known about an invitation.
     pub fn write(&self, id: Hash, record: &InvitationRecord) -> Result<(), Error> {
         Ok(files::replace_private(&self.path(id), &encode(record))?)
     }
 
-    /// Who has used an invitation that is still valid. Removes those that have expired.
+    /// The users of valid invitations. Removes expired ones.
     ///
-    /// An invitation expires when its user `has_joined`. Otherwise a member that leaves would be invited again.
+    /// An invitation expires once its user `has_joined`; otherwise leaving would invite it again.
     pub fn users(
         &self,
         now: u64,
@@ -133,7 +127,7 @@ impl Invitations {
             let Ok(id) = name.parse::<Hash>() else { continue };
             let record = self.find(id)?;
             if record.as_ref().is_none_or(|record| record.expires + KEPT_SECONDS < now) {
-                // If it stays, it is found again.
+                // A failed removal is retried later.
                 _ = fs::remove_file(self.path(id));
             } else if let Some(record) = record.filter(|record| record.expires > now) {
                 match record.used_by.as_ref().is_some_and(&has_joined) {
@@ -155,11 +149,10 @@ fn encode(value: &impl BorshSerialize) -> Vec<u8> {
     borsh::to_vec(value).unwrap_or_default()
 }
 
-/// The first characters of every invitation. The number is the version.
+/// The prefix of every invitation, with the format version.
 const PREFIX: &str = "neuroshard1";
-/// More than any invitation.
 const MAX_CHARS: usize = 2048;
-/// How long a member remembers an invitation that has expired, to say so.
+/// How long an expired invitation is kept, to report that it has expired.
 const KEPT_SECONDS: u64 = 30 * 24 * 3600;
 
 #[cfg(test)]

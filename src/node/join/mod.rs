@@ -1,8 +1,8 @@
-//! Joining a running federation, with an invitation or, if the federation is open, with its genesis file.
+//! Joins a running federation, with an invitation or, if it is open, with its genesis file.
 //!
-//! The newcomer asks a member what the federation is, and then to be admitted. It believes nothing that the
-//! invitation or the genesis file does not name. When it is a member, it fetches the ledger, and
-//! then its node starts as any other and fetches the weights.
+//! The newcomer asks a member to describe the federation, then requests admission. It trusts only
+//! what the invitation or genesis file commits to. Once admitted it fetches the ledger; its node
+//! then starts normally and fetches the weights.
 
 pub(super) mod admission;
 pub(super) mod invitation;
@@ -38,18 +38,18 @@ pub struct Entrance {
     /// Hash of the genesis file.
     pub federation: Hash,
     invitation: Option<Invitation>,
-    /// Whom it asks, one after the other until somebody answers.
+    /// The members to try, in order.
     members: Vec<PeerAddress>,
 }
 
 impl Entrance {
-    /// With an invitation of this member.
+    /// From an invitation by this member.
     pub fn invited(invitation: Invitation, inviting: PeerId) -> Self {
         let members = vec![PeerAddress { peer: inviting, sockets: invitation.sockets.clone() }];
         Self { federation: invitation.federation, invitation: Some(invitation), members }
     }
 
-    /// Without an invitation: the genesis file says where the first members are.
+    /// From the genesis file, which lists the founding members' addresses.
     pub fn open(genesis: &Genesis) -> Self {
         let parse = |text: &String| text.parse().ok();
         let address = |member: &GenesisMember| PeerAddress {
@@ -61,25 +61,25 @@ impl Entrance {
     }
 }
 
-/// A node that is no member yet, and its connection to one that is. Its port is open until it is dropped.
+/// A joining node and its connection to a member. Its port stays open until it is dropped.
 #[derive(Debug)]
 pub struct Newcomer {
     dir: PathBuf,
     key: Arc<SigningKey>,
     entrance: Entrance,
-    /// Which of the known members has answered last.
+    /// The member that responded last.
     asked: Cell<usize>,
     network: Network,
     runtime: Runtime,
 }
 
-/// Somebody could not join.
+/// Why joining failed.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The port cannot be opened.
     #[error(transparent)]
     Network(#[from] StartError),
-    /// No known member answers.
+    /// No known member responds.
     #[error(
         "no member responds at {}: {source}; check that its node is running and its UDP port is \
          open",
@@ -88,22 +88,22 @@ pub enum JoinError {
     Unreachable {
         /// Its addresses.
         sockets: Vec<SocketAddr>,
-        /// Why.
+        /// The cause.
         source: RequestError,
     },
-    /// Nobody can be asked.
+    /// No member has a known address.
     #[error(
         "the genesis file has no address of a member; ask one for its `address:port`, and add it \
          there"
     )]
     NoAddress,
-    /// The member refuses.
+    /// The member rejects the newcomer.
     #[error(transparent)]
     Refused(#[from] AdmissionRefusal),
-    /// The answer has something else than the invitation names.
+    /// The response does not match the invitation.
     #[error("a member sent {0}; ask for a new invitation, and find out who operates that node")]
     Other(&'static str),
-    /// No member has sent a ledger that can be believed.
+    /// No member has sent a verifiable ledger.
     #[error(
         "this node is a member now, but no other member has sent it a ledger with a valid proof; \
          rerun the same command, and if that fails, ask for a new invitation"
@@ -134,21 +134,21 @@ impl Newcomer {
         Ok(Self { dir, key, entrance, asked, network, runtime })
     }
 
-    /// Asks what the federation is. Whoever reads the genesis file must compare its hash with the
-    /// invitation.
+    /// Requests a description of the federation. The caller must check the genesis file's hash
+    /// against the invitation.
     pub fn ask_for_welcome(&self) -> Result<Welcome, JoinError> {
         let invitation = self.entrance.invitation.as_ref();
         let request = NodeRequest::Welcome { invitation: invitation.map(|known| known.id) };
         let welcome: Welcome = self.ask(&request)?;
         match invitation {
-            // Whoever has the genesis file takes the first members from there.
+            // Without an invitation, the founding members come from the genesis file.
             None => Ok(welcome),
             Some(known) if hash_validators(&welcome.validators) == known.validators => Ok(welcome),
             Some(_) => Err(JoinError::Other("a validator set that differs from the invitation's")),
         }
     }
 
-    /// Asks to be admitted under this name. Returns how far that is. `next_block`: what the last answer has said.
+    /// Requests admission under this name. `next_block` is from the previous response.
     pub fn ask_for_admission(
         &self,
         name: &str,
@@ -230,16 +230,14 @@ impl Newcomer {
 impl Drop for Newcomer {
     /// Closes the port, so that the node can open it.
     fn drop(&mut self) {
-        // The others notice also without a goodbye.
+        // Peers also detect an unannounced disconnect.
         _ = self.runtime.block_on(self.network.shutdown());
     }
 }
 
-/// Between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
-/// How often a question is repeated.
 const MAX_TRIES: usize = 5;
 /// How often all members are asked for the ledger.
 const MAX_LEDGER_TRIES: u32 = 30;
-/// A genesis file and the contacts of all members.
+/// Room for a genesis file and the contacts of all members.
 const MAX_RESPONSE_BYTES: usize = 2 << 20;

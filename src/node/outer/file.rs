@@ -1,7 +1,7 @@
-//! The file with the outer state of a node, which other members can fetch too.
+//! The outer-state file, which is also served to other members.
 //!
-//! It has a header; then for each fragment a header, the weights, the momentum if there is one, and the memory
-//! of the aggregation rule; and the hash of all this. Numbers are little-endian.
+//! Layout (little-endian): a header; per fragment a header, the weights, the momentum if any and
+//! the aggregation state; then a hash of everything before.
 
 use std::io;
 use std::io::Read;
@@ -16,18 +16,18 @@ use crate::genesis::UpdateFormat;
 /// A saved outer state.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SavedOuter {
-    /// The first exchange that is not in it.
+    /// The first exchange that it does not include.
     pub next: u64,
     /// How often the model had grown.
     pub size: usize,
-    /// By fragment: weights and momentum, and the memory of the aggregation rule.
+    /// Per fragment: weights and momentum, and the aggregation state.
     pub parts: Vec<(OuterState, AggregatorState)>,
 }
 
 /// Why a saved outer state is not used.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// It cannot be read, or is not whole.
+    /// It is unreadable or truncated.
     #[error("the saved outer state is corrupt")]
     Damaged(#[from] io::Error),
     /// It belongs to another federation, or another version wrote it.
@@ -40,7 +40,6 @@ pub enum RestoreError {
     NotAgreed,
 }
 
-/// The beginning of the file.
 #[derive(BorshSerialize, BorshDeserialize)]
 struct Header {
     format: [u8; 4],
@@ -49,7 +48,6 @@ struct Header {
     size: u32,
 }
 
-/// What comes before the numbers of a fragment.
 #[derive(BorshSerialize, BorshDeserialize)]
 struct PartHeader {
     round: u64,
@@ -57,8 +55,7 @@ struct PartHeader {
     memory_bytes: u64,
 }
 
-/// The file of the outer state before exchange `next`, when the model has grown `size` times. `job` is the identity of
-/// the federation.
+/// Encodes the outer state before exchange `next`, at model `size`, for the federation `job`.
 pub(crate) fn encode<'a>(
     job: Hash,
     next: u64,
@@ -92,7 +89,7 @@ impl UpdateFormat {
     }
 }
 
-/// The largest size of a file whose fragments have so many elements.
+/// The maximum file size for fragments with these element counts.
 fn max_bytes(elements: impl Iterator<Item = usize>) -> u64 {
     let part =
         |elements: usize| 8 * elements as u64 + AggregatorState::max_bytes(elements) + HEADER_ROOM;
@@ -100,8 +97,8 @@ fn max_bytes(elements: impl Iterator<Item = usize>) -> u64 {
 }
 
 impl SavedOuter {
-    /// Reads the file of a federation. For each size of its model, `sizes` has the elements of the fragments. It reads and
-    /// allocates no more than these need.
+    /// Reads the file. `sizes` has the fragment lengths for each model size, and bounds all reads
+    /// and allocations.
     pub fn read(file: impl Read, job: Hash, sizes: &[Vec<usize>]) -> Result<Self, RestoreError> {
         let mut file = HashedFile { file, hasher: Hasher::new(Domain::OuterState) };
         let Header { format, job: found, next, size } = Header::deserialize_reader(&mut file)?;
@@ -164,7 +161,7 @@ impl<R: Read> Read for HashedFile<R> {
 }
 
 const FORMAT: [u8; 4] = *b"NSO4";
-/// More than any header, and than the hash.
+/// An upper bound on a header and on the hash.
 const HEADER_ROOM: u64 = 128;
 
 #[cfg(test)]
@@ -173,7 +170,7 @@ mod tests {
 
     const JOB: Hash = Hash([7; 32]);
 
-    /// The state before exchange 3: the first of two fragments has had two, and the other one has had one.
+    /// The state before exchange 3: the first of two fragments has had two rounds, the other one.
     fn file() -> Vec<u8> {
         let first = OuterState::from_parts(2, vec![1.5, -0.0, f32::MIN_POSITIVE], vec![0.5; 3]);
         let second = OuterState::from_parts(1, vec![2.0], Vec::new());
@@ -208,7 +205,7 @@ mod tests {
     #[test]
     fn lengths_are_checked_before_memory_is_taken() {
         let mut file = file();
-        // The number of bytes of the first memory, after the header, the round and the momentum's mark.
+        // The length of the first aggregation state, after header, round and momentum flag.
         let at = 4 + 32 + 8 + 4 + 8 + 1;
         file[at..at + 8].copy_from_slice(&(1_u64 << 60).to_le_bytes());
         let error = SavedOuter::read(&file[..], JOB, &[vec![9], vec![3, 1]]).unwrap_err();

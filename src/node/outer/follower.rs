@@ -15,12 +15,12 @@ use crate::p2p::BlobStore;
 use crate::protocol::{CountedUpdate, ExchangePhase, ExchangeRecord, Ledger, PassReason};
 use crate::spool::{ExchangeResult, Spool, UpdateFate};
 
-/// The outer model before the first exchange that is not done here.
+/// The outer model before the first exchange that this node has not applied.
 #[derive(Debug)]
 pub(crate) struct Follower {
     id: PeerId,
     model: OuterModel,
-    /// Hash of the model, which takes long to compute.
+    /// Cached, because hashing the model is slow.
     hash: Hash,
     next: u64,
     /// The model after `next`, from these updates.
@@ -29,14 +29,13 @@ pub(crate) struct Follower {
     spool: Spool,
     /// Where the model is saved.
     path: PathBuf,
-    /// Whether the model is known to be what the members agreed on. A saved one may come from another
-    /// member.
+    /// Whether the model is known to be the agreed one. A saved one may come from another member.
     is_agreed: bool,
-    /// Blobs that the ledger knew once. An update that is new is not one of them yet.
+    /// Blobs that the ledger has referenced. A new update is not yet among them.
     known: BTreeSet<Hash>,
     /// Saved states for other members, the newest last.
     snapshots: Vec<OuterSnapshot>,
-    /// The exchange at which this node last computed another state than the others.
+    /// The last exchange at which this node's state diverged.
     diverged: Option<u64>,
 }
 
@@ -51,7 +50,7 @@ struct Candidate {
 /// What a [`Follower`] has done.
 #[derive(Clone, Debug)]
 pub enum Followed {
-    /// The outer state after an exchange has this hash, as this node computes it.
+    /// This node has computed the outer state after an exchange.
     Computed {
         /// The exchange.
         exchange: u64,
@@ -67,14 +66,14 @@ pub enum Followed {
         /// The updates.
         updates: Vec<CountedUpdate>,
     },
-    /// This node cannot go on by itself. It needs the outer state of other members.
+    /// This node needs state sync to continue.
     Behind,
-    /// The node goes on from a state that another member has sent.
+    /// The node continues from a fetched state.
     Adopted {
         /// The next exchange.
         exchange: u64,
     },
-    /// The members have not agreed on this state, which another member has sent.
+    /// A fetched state is not the agreed one.
     Wrong {
         /// The state.
         snapshot: OuterSnapshot,
@@ -94,7 +93,7 @@ pub struct DoneExchange {
     pub rejected: Vec<(PeerId, String)>,
     /// Why there was no outer step.
     pub skipped: Option<String>,
-    /// Weights of the model from then on, if it has grown.
+    /// The new parameter count, if the model has grown.
     pub grown_to: Option<u64>,
 }
 
@@ -141,8 +140,7 @@ impl Follower {
         Ok(follower)
     }
 
-    /// Writes the last result of each fragment, if it is missing or damaged. Then the trainer goes on
-    /// from there.
+    /// Rewrites each fragment's last result if it is missing or damaged, so the trainer can resume.
     fn repair_results(&self) -> Result<(), Error> {
         let fragments = self.model.fragments() as u64;
         for exchange in self.next.saturating_sub(fragments)..self.next {
@@ -156,7 +154,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Goes on from a fetched state, if the members have agreed on it.
+    /// Continues from a fetched state, if it is the agreed one.
     pub fn adopt(&mut self, snapshot: OuterSnapshot, ledger: &Ledger) -> Result<Followed, Error> {
         let bytes = self.blobs.read(snapshot.blob)?.unwrap_or_default();
         let mut model = self.model.clone();
@@ -175,7 +173,7 @@ impl Follower {
         (self.next, self.is_agreed) = (snapshot.exchange, true);
         self.candidate = None;
         self.keep_snapshot(snapshot)?;
-        // What earlier attempts have left. An update among them is fetched again.
+        // Leftovers of earlier attempts. An update among them is fetched again.
         for partial in self.blobs.list_partial()? {
             self.blobs.remove(partial)?;
         }
@@ -209,7 +207,7 @@ impl Follower {
         }
     }
 
-    /// The first exchange that is not done here.
+    /// The first exchange that this node has not applied.
     pub fn next(&self) -> u64 {
         self.next
     }
@@ -224,7 +222,7 @@ impl Follower {
         self.hash
     }
 
-    /// Whether the ledger makes something possible.
+    /// Whether the ledger allows progress.
     pub fn has_work(&self, ledger: &Ledger) -> bool {
         let Some(record) = ledger.exchanges().get(&self.next) else {
             return self.next < ledger.first_pending();
@@ -236,7 +234,7 @@ impl Follower {
         }
     }
 
-    /// Does everything that the ledger makes possible.
+    /// Advances as far as the ledger allows.
     pub fn follow_all(&mut self, ledger: &Ledger) -> Result<Vec<Followed>, Error> {
         let mut all = Vec::new();
         while let Some(followed) = self.follow(ledger)? {
@@ -253,7 +251,7 @@ impl Follower {
         self.candidate.as_ref().is_some_and(|candidate| candidate.counted == counted)
     }
 
-    /// Does the next thing. `None` if there is nothing.
+    /// Advances by one action, if possible.
     fn follow(&mut self, ledger: &Ledger) -> Result<Option<Followed>, Error> {
         let exchange = self.next;
         let Some(record) = ledger.exchanges().get(&exchange) else {
@@ -299,7 +297,7 @@ impl Follower {
         let Some(candidate) = self.candidate.take() else { return Ok(None) };
         if candidate.hash != agreed {
             let diverged = Error::Diverged { exchange, own: candidate.hash, agreed };
-            // Once, it may have been a flipped bit.
+            // A single mismatch may be a bit flip.
             if self.diverged.replace(exchange) == Some(exchange) {
                 return Err(diverged);
             }
@@ -310,7 +308,7 @@ impl Follower {
         self.finish(ledger, candidate.step).map(Some)
     }
 
-    /// The model after an exchange, or the updates that are missing for it. `grows`: it becomes larger then.
+    /// The model after an exchange (grown, if `grows`), or the updates that are missing.
     fn compute(
         &self,
         exchange: u64,
@@ -341,7 +339,7 @@ impl Follower {
         Ok(Ok(Candidate { counted: counted.clone(), model, step, hash }))
     }
 
-    /// Saves the model, and tells the trainer.
+    /// Saves the model and notifies the trainer.
     fn finish(&mut self, ledger: &Ledger, step: OuterStep) -> Result<Followed, Error> {
         let exchange = self.next;
         self.next += 1;
@@ -355,11 +353,11 @@ impl Follower {
         let outer = self.model.outer(exchange).clone();
         let result = ExchangeResult { outer, moved: step.moved, fate };
         self.spool.write_growths(&growths_before(ledger, self.next))?;
-        // In this order: after a crash between the two, the node does the exchange again.
+        // In this order, a crash in between only repeats the exchange.
         self.spool.write_result(exchange, &result)?;
         let bytes = self.model.to_bytes(self.next);
         files::replace(&self.path, &bytes)?;
-        // So often that a node can fetch one, and still finds all updates since.
+        // Often enough that all updates since the latest snapshot are still available.
         if self.next.is_multiple_of((ledger.rules().kept_exchanges / 4).max(1)) {
             let (blob, size_bytes) = (self.blobs.add_bytes(&bytes)?, bytes.len() as u64);
             self.keep_snapshot(OuterSnapshot { exchange: self.next, blob, size_bytes })?;
@@ -392,7 +390,7 @@ fn growths_before(ledger: &Ledger, next: u64) -> Vec<u64> {
     ledger.growths().exchanges.iter().copied().filter(|growth| *growth < next).collect()
 }
 
-/// Saved states that a node keeps for others. A fetch may take as long as the next one needs to come.
+/// Snapshots kept for other nodes. A fetch may take one snapshot interval.
 const KEPT_SNAPSHOTS: usize = 2;
 /// Why the rule gives an update next to no weight.
 const OUTVOTED: &str = "an outlier among the members' updates";

@@ -23,8 +23,7 @@ use crate::validation::ValidationErrors;
 use crate::{aggregate, diloco, train};
 use file::{RestoreError, SavedOuter};
 
-/// Outer weights, momentum, and the memory of the aggregation rule, by fragment. A copy shares the
-/// fragments that neither changes.
+/// Outer weights, momentum and aggregation state, by fragment. Clones are copy-on-write.
 #[derive(Clone, Debug)]
 pub struct OuterModel {
     settings: Settings,
@@ -50,14 +49,13 @@ pub struct OuterStep {
     pub moved: OuterStepStats,
     /// Updates that did not count although they were held, and why.
     pub rejected: Vec<(PeerId, Rejection)>,
-    /// Updates that the rule gave next to no weight, because they are far from most others.
+    /// Outliers, to which the rule gave almost no weight.
     pub outvoted: Vec<PeerId>,
     /// Why there was no outer step.
     pub skipped: Option<String>,
 }
 
 impl OuterStep {
-    /// There was no outer step.
     pub(super) fn none(why: String) -> Self {
         let (rejected, outvoted) = Default::default();
         Self { moved: OuterStepStats::NONE, rejected, outvoted, skipped: Some(why) }
@@ -98,13 +96,13 @@ impl OuterModel {
         self.size
     }
 
-    /// Its extents.
+    /// Its dimensions.
     pub fn dims(&self) -> &Dims {
         self.format.dims(self.size)
     }
 
-    /// The model becomes larger with the result of an exchange. All members compute the same weights. Their rule begins
-    /// anew, because it remembers only what was usual before.
+    /// Grows the model after an exchange, identically on all members. The aggregation state is
+    /// reset, because it describes the old model.
     pub fn grow(&mut self, exchange: u64) -> Result<(), Error> {
         let step = exchange.saturating_add(1).saturating_mul(self.settings.inner_steps);
         let (from, to) = (*self.format.dims(self.size), *self.format.dims(self.size + 1));
@@ -138,14 +136,14 @@ impl OuterModel {
         &self.parts[self.fragment_of(exchange)].outer
     }
 
-    /// What updates look like.
+    /// The format of updates.
     pub fn format(&self) -> &Arc<UpdateFormat> {
         &self.format
     }
 
-    /// Takes the outer step of an exchange. All nodes receive the same updates, so all compute the
-    /// same state. If too few are valid for the rule, there is no step. `absent` is the weight of members that
-    /// are missing.
+    /// Takes the outer step of an exchange, unless too few updates are valid for the rule. All
+    /// nodes have the same updates and so compute the same state. `absent` is the missing members'
+    /// weight.
     pub fn step(
         &mut self,
         exchange: u64,
@@ -161,7 +159,7 @@ impl OuterModel {
             Ok(aggregated) => {
                 let moved = match outer.step(&self.settings, &aggregated.aggregate) {
                     Ok(moved) => moved,
-                    // All nodes have the same numbers, so all go on without this step.
+                    // All nodes have the same values, so all skip this step.
                     Err(error @ diloco::Error::NonFinite { .. }) => {
                         outer.skip_outer_step();
                         return Ok(OuterStep::none(error.to_string()));
@@ -185,8 +183,8 @@ impl OuterModel {
         Arc::make_mut(&mut self.parts[index].outer).skip_outer_step();
     }
 
-    /// Identity of weights, momentum and the rules' memory. It does not cover the numbers of rounds,
-    /// so an exchange that passes leaves it as it is.
+    /// Hash of weights, momentum and aggregation state. It excludes round numbers, so an exchange
+    /// without an outer step leaves it unchanged.
     pub fn hash(&self) -> Hash {
         let mut hasher = Hasher::new(Domain::OuterState);
         for part in &self.parts {
@@ -203,8 +201,8 @@ impl OuterModel {
         file::encode(self.format.job, next, self.size, parts)
     }
 
-    /// Takes over the state in a file with the bytes of [`Self::to_bytes`]. Returns the next exchange.
-    /// After an error nothing has changed.
+    /// Restores a state written by [`Self::to_bytes`] and returns the next exchange. An error
+    /// changes nothing.
     pub fn restore(&mut self, file: impl Read) -> Result<u64, RestoreError> {
         let saved = SavedOuter::read(file, self.format.job, &self.format.all_elements())?;
         self.size = saved.size;
@@ -219,8 +217,8 @@ impl OuterModel {
         Ok(saved.next)
     }
 
-    /// As [`Self::restore`], for bytes that another member has sent: only the state before `exchange`
-    /// with the hash on which the members have agreed.
+    /// Like [`Self::restore`], for untrusted bytes: accepts only the state before `exchange` with
+    /// the agreed hash.
     pub fn restore_agreed(
         &mut self,
         bytes: &[u8],
@@ -246,8 +244,8 @@ fn new_rule(config: &aggregate::Config) -> Result<Aggregator, Error> {
         .map_err(|error| Error::Genesis(ValidationErrors::single("aggregate", error)))
 }
 
-/// Whose updates the rule gave next to no weight because they are not like the others. Rules also leave out
-/// the update that is a little further away than the rest, which is no reason for a complaint.
+/// The members whose updates got almost no weight as outliers. Rules also drop an update that is
+/// only slightly farther than the rest, which is not worth reporting.
 fn outvoted(updates: &[UpdateStats]) -> Vec<PeerId> {
     let median = |number: fn(&UpdateStats) -> f64| {
         let mut all: Vec<f64> = updates.iter().map(number).collect();

@@ -6,21 +6,21 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use crate::crypto::{Hash, PeerId};
 
-/// A saved outer state, as a blob. Members that have the same state save the same bytes.
+/// A saved outer state, as a blob. Equal states have equal bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
 pub struct OuterSnapshot {
     /// It is the state before this exchange.
     pub exchange: u64,
     /// Plain BLAKE3 of its bytes.
     pub blob: Hash,
-    /// How many bytes.
+    /// Its size.
     pub size_bytes: u64,
 }
 
-/// What a node looks for.
+/// The criteria for a snapshot.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotChoice {
-    /// The exchanges from which on the node can go on by itself.
+    /// The exchanges from which the node can continue on its own.
     pub exchanges: BTreeSet<u64>,
     /// The largest possible state.
     pub max_bytes: u64,
@@ -29,8 +29,8 @@ pub(crate) struct SnapshotChoice {
 }
 
 impl SnapshotChoice {
-    /// Chooses among what members offer, each with its stake. What more stake offers comes first, so a
-    /// few attackers cannot keep the node busy; then what is newer. Returns also who has it.
+    /// Chooses an offer and returns it with its holders. Offers with more stake come first, so a
+    /// few attackers cannot keep the node busy; then newer ones.
     pub fn choose(
         &self,
         offers: &[(PeerId, u64, Vec<OuterSnapshot>)],
@@ -55,7 +55,7 @@ impl SnapshotChoice {
     }
 }
 
-/// More offers of one member are ignored.
+/// Further offers of one member are ignored.
 const MAX_OFFERS: usize = 4;
 
 #[cfg(test)]

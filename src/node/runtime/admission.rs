@@ -16,7 +16,7 @@ use crate::node::request::NodeRequest;
 use crate::node::{Error, Invitation, MemberList, unix_time};
 use crate::protocol::{MAX_MEMBERS, MemberStanding, Payload, Refusal, RefusalReason, Transaction};
 
-/// What a node knows about members and those who want to join.
+/// Membership state: members, their contacts and pending newcomers.
 #[derive(Debug)]
 pub(super) struct Membership {
     pub book: AddressBook,
@@ -25,17 +25,17 @@ pub(super) struct Membership {
     pub genesis: String,
     pub admission: Admission,
     pub name: String,
-    /// What the network and the commands know.
+    /// The list last published to the network and to commands.
     pub published: Option<MemberList>,
     /// Who may connect, and when each was last seen among the members.
     admitted: BTreeMap<PeerId, Duration>,
     pub looked: Duration,
     pub asked: Duration,
-    /// When a node with few connections asks whether it is still a member.
+    /// When a poorly connected node next checks its membership.
     pub next_check: Duration,
     /// How many members were asked for contacts.
     pub questions: usize,
-    /// Whom this member has invited last, and when.
+    /// This member's last invitee, and when it was invited.
     pub invited: Option<(PeerId, Duration)>,
 }
 
@@ -66,7 +66,7 @@ impl Membership {
 }
 
 impl Node {
-    /// Looks after the members, at most once in a second.
+    /// Updates the membership state, at most once per second.
     pub(super) fn update_members(&mut self) -> Result<(), Error> {
         let now = self.now();
         if now < self.membership.looked + LOOK_INTERVAL {
@@ -79,7 +79,7 @@ impl Node {
         self.invite_newcomers()
     }
 
-    /// Tells the network and the commands who the members are, if that has changed.
+    /// Publishes the member list to the network and to commands, if it has changed.
     pub(super) fn publish_members(&mut self) -> Result<(), Error> {
         self.sign_contact()?;
         let (now, ledger) = (self.now(), self.replica.ledger());
@@ -105,7 +105,7 @@ impl Node {
         Ok(())
     }
 
-    /// Signs what others should know about this node, if that has changed.
+    /// Signs this node's contact, if it has changed.
     fn sign_contact(&mut self) -> Result<(), Error> {
         let Membership { book, name, .. } = &mut self.membership;
         let known = book.contact(&self.key.public_key()).cloned();
@@ -121,14 +121,14 @@ impl Node {
         if known.as_ref() == Some(&contact) {
             return Ok(());
         }
-        // In a new folder, the others may know a contact with a higher number.
+        // After a loss of the directory, peers may know a contact with a higher number.
         let version = unix_time().max(version + 1);
         let signed = SignedContact::new(&self.key, self.federation, Contact { version, ..contact });
         book.merge(vec![signed], |_| true)?;
         Ok(())
     }
 
-    /// Asks one member after the other for the contacts that it knows.
+    /// Requests contacts from the members, round-robin.
     fn ask_for_contacts(&mut self) {
         let (now, ledger) = (self.now(), self.replica.ledger());
         let pause = match self.membership.book.is_incomplete(ledger) {
@@ -156,15 +156,15 @@ impl Node {
         });
     }
 
-    /// Takes over contacts of members.
+    /// Merges received contacts of members.
     pub(super) fn take_contacts(&mut self, contacts: Vec<SignedContact>) -> Result<(), Error> {
         let members = self.replica.ledger().members();
         self.membership.book.merge(contacts, |id| members.contains_key(id))?;
         Ok(())
     }
 
-    /// Invites who has an invitation of this member, and whom other members invite if the rules or the
-    /// operator say so. A member can invite one at a time.
+    /// Invites the users of this member's invitations, and other members' invitees if the rules or
+    /// the operator approve them. A member can invite one node at a time.
     fn invite_newcomers(&mut self) -> Result<(), Error> {
         let (now, id) = (self.now(), self.replica.id());
         let ledger = self.replica.ledger();
@@ -176,7 +176,7 @@ impl Node {
                 .is_some_and(|member| member.standing != MemberStanding::Invited)
         };
         for member in ledger.members().keys().filter(|id| has_joined(id) && self.has_accepted(id)) {
-            // The operator has accepted it once, not for ever.
+            // The operator's approval is valid only once.
             _ = fs::remove_file(accepted_path(&self.dir, member));
         }
         let mut wanted: BTreeSet<PeerId> =
@@ -192,7 +192,7 @@ impl Node {
                 wanted.insert(*newcomer);
             }
         }
-        // All choose the same, so that several newcomers do not keep each other out.
+        // All members pick the same newcomer, so that votes do not split.
         let stake = |newcomer: &PeerId| inviting.get(newcomer).copied().unwrap_or(0);
         let wanted = wanted.into_iter().filter(|id| !ledger.members().contains_key(id));
         let next = wanted.max_by_key(|newcomer| (stake(newcomer), *newcomer));
@@ -219,7 +219,7 @@ impl Node {
         accepted_path(&self.dir, newcomer).exists()
     }
 
-    /// Answers somebody that wants to know the federation.
+    /// Serves a request for the federation's description.
     pub(super) fn welcome(
         &self,
         from: PeerId,
@@ -244,7 +244,7 @@ impl Node {
         }))
     }
 
-    /// Answers somebody with an invitation that wants to join. It may ask again and again.
+    /// Serves an invitee's admission request. Idempotent.
     pub(super) fn admit(
         &mut self,
         from: PeerId,
@@ -271,7 +271,7 @@ impl Node {
         Ok(Ok(AdmissionProgress::Waiting { inviting, all }))
     }
 
-    /// Answers somebody without an invitation that wants to join. It may ask again and again.
+    /// Serves an admission request without an invitation. Idempotent.
     pub(super) fn admit_stranger(
         &mut self,
         from: PeerId,
@@ -292,7 +292,7 @@ impl Node {
                 self.perform(effects)?;
                 return Ok(Ok(AdmissionProgress::Joining { next_block }));
             }
-            // It can ask again.
+            // It can retry.
             Ok(()) => return Ok(Ok(AdmissionProgress::Joining { next_block })),
             Err(refusal) => refusal,
         };
@@ -339,12 +339,11 @@ impl Node {
     }
 }
 
-/// The file with which an operator accepts a newcomer.
 fn accepted_path(dir: &Path, newcomer: &PeerId) -> PathBuf {
     dir.join("accepted").join(newcomer.to_string())
 }
 
-/// Approve a newcomer that another member invited. Without KEY, list those who are waiting.
+/// Records the operator's approval of a newcomer that another member invited.
 pub fn accept_newcomer(dir: &Path, newcomer: &PeerId) -> Result<(), Error> {
     let path = accepted_path(dir, newcomer);
     let dir = dir.join("accepted");
@@ -352,8 +351,7 @@ pub fn accept_newcomer(dir: &Path, newcomer: &PeerId) -> Result<(), Error> {
     Ok(files::replace(&path, b"")?)
 }
 
-/// Makes an invitation by the member whose node is in `dir`, valid for `hours`. The node must have
-/// run. Returns the text.
+/// Creates an invitation that is valid for `hours`. The node in `dir` must have run before.
 pub fn invite(
     dir: &Path,
     genesis: &Genesis,
@@ -375,17 +373,16 @@ pub fn invite(
     Ok(invitation.to_text(key))
 }
 
-/// How often the node looks who the members are.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// The list for the commands is at most so many blocks old.
+/// The maximum age of the published member list, in blocks.
 const OLD_LIST: u64 = 256;
-/// How often it asks for contacts, while some are missing.
+/// The interval between contact requests while some contacts are missing.
 const INCOMPLETE_INTERVAL: Duration = Duration::from_secs(2);
-/// The same while none is missing. Some may have changed.
+/// The interval otherwise, to pick up changes.
 const CONTACTS_INTERVAL: Duration = Duration::from_secs(60);
-/// An invitation that is not in a block after this time is said again.
+/// An invitation that is not committed within this time is resubmitted.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
-/// More than the contacts of all members.
+/// An upper bound on the contacts of all members.
 const MAX_CONTACTS_BYTES: usize = MAX_MEMBERS as usize * 512;
-/// Who is no member any more stays connected for so long, to get the block that says so.
+/// A former member stays connected this long, to receive the block that removes it.
 const FORMER_MEMBER_TIME: Duration = Duration::from_secs(10);

@@ -13,21 +13,21 @@ use crate::node::request::NodeRequest;
 use crate::p2p::{BlobStore, Network};
 use crate::{diloco, files};
 
-/// Where a member has begun, for those who fetch it.
+/// The starting state of an audited update.
 pub(super) struct WantedState {
     pub member: PeerId,
-    /// The exchange of the update before.
+    /// The exchange of the previous update.
     pub exchange: u64,
     pub hash: Hash,
-    /// Decides what it consists of.
+    /// Determines the state's files.
     pub outer: diloco::Settings,
     pub files: Vec<PathBuf>,
-    /// Who may have it, the best first.
+    /// Possible holders, best first.
     pub holders: Vec<PeerId>,
 }
 
-/// Fetches a state into `dir`. `fetched` gets the blobs that were not here before. They stay, because only the caller
-/// knows whether they are something else too.
+/// Fetches a state into `dir`. New blobs are added to `fetched` and kept, because only the caller
+/// knows whether they have other uses.
 pub(super) async fn fetch_state(
     network: &Arc<Network>,
     wanted: &WantedState,
@@ -97,7 +97,7 @@ fn unpack<'a>(
     Ok(())
 }
 
-/// More than the hashes and sizes of the files of a state.
+/// An upper bound on the hashes and sizes of a state's files.
 const MAX_RESPONSE_BYTES: usize = 1024;
 
 #[cfg(test)]
@@ -117,7 +117,8 @@ mod tests {
         Arc::new(Network::start(config, &key, store).await.unwrap().0)
     }
 
-    /// A member names an update of somebody else as a part of its state. Its auditors must not lose that update.
+    /// A member lists another's update as part of its state. Its auditors must not delete that
+    /// update.
     #[test]
     fn a_member_that_is_audited_does_not_take_away_blobs() {
         let temp = tempfile::tempdir().unwrap();

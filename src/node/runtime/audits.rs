@@ -20,12 +20,11 @@ use crate::protocol::AuditFinding;
 use crate::protocol::replica::AuditDuty;
 use crate::spool::{AuditOrder, StateBefore, UpdateFate};
 
-/// What a node knows about audits.
 #[derive(Debug, Default)]
 pub(super) struct Audits {
     /// By receipt.
     known: BTreeMap<Hash, Audit>,
-    /// When receipts came.
+    /// Arrival times of receipts.
     came: BTreeMap<Hash, Duration>,
     /// Height of the ledger when the node last looked for new ones.
     looked: Option<u64>,
@@ -33,14 +32,14 @@ pub(super) struct Audits {
     pub shared: SharedStates,
 }
 
-/// An audit of this member.
+/// An audit by this member.
 #[derive(Debug)]
 struct Audit {
     duty: AuditDuty,
     progress: Progress,
     /// When the node first asked for the state.
     since: Option<Duration>,
-    /// The exchange of the update before, after which the member had this state.
+    /// The exchange of the previous update, after which the member had this state.
     before: Option<u64>,
     /// Blobs that were fetched for it.
     blobs: BTreeSet<Hash>,
@@ -54,19 +53,19 @@ enum Progress {
     Fetches,
     /// The trainer works on it.
     Ordered,
-    /// Nothing is left to do. The state stays for others while they do not agree.
+    /// Finished. The state is still served while auditors disagree.
     Done,
 }
 
 impl Node {
-    /// Goes on with all audits.
+    /// Advances all audits.
     pub(super) fn update_audits(&mut self) -> Result<(), Error> {
         if self.replica.ledger().rules().audit_percent == 0 || !self.replica.is_current() {
             return Ok(());
         }
         let height = self.replica.ledger().height();
         if self.audits.looked.is_none() {
-            // Those that are still wanted begin again.
+            // Those that are still needed restart.
             for receipt in self.spool.audited()? {
                 self.spool.remove_audit(receipt)?;
             }
@@ -106,7 +105,7 @@ impl Node {
     fn advance_audit(&mut self, receipt: Hash, progress: Progress) -> Result<(), Error> {
         let Some(audit) = self.audits.known.get_mut(&receipt) else { return Ok(()) };
         audit.progress = progress;
-        // Another attempt goes on with what the last one has fetched.
+        // A retry reuses what the last attempt fetched.
         if matches!(progress, Progress::Waits(_) | Progress::Fetches) {
             return Ok(());
         }
@@ -117,8 +116,7 @@ impl Node {
         }
     }
 
-    /// Removes blobs, but not those that the node needs for something else: who names the blobs of a state may name an
-    /// update of somebody else.
+    /// Removes blobs that the node has no other use for: a state may list another member's update.
     fn remove_unused(&self, blobs: impl IntoIterator<Item = Hash>) -> Result<(), Error> {
         let records = self.replica.ledger().exchanges().values();
         let updates = records.flat_map(|record| record.updates.values());
@@ -138,7 +136,8 @@ impl Node {
     ) -> Result<(), Error> {
         let Some(finding) = finding else { return Ok(()) };
         let name = self.membership.book.name(&duty.member);
-        // The auditors of a private member decide alone, and their own connection may be the fault. So people must look.
+        // A private member's auditors decide alone, and their own connection may be at fault, so an
+        // operator must investigate.
         if finding == AuditFinding::NoState && self.replica.ledger().is_private(&duty.member) {
             (self.report)(&format!(
                 "{name} withholds its state of round {}, so this node cannot audit it; ask its \
@@ -155,12 +154,11 @@ impl Node {
         self.perform(effects)
     }
 
-    /// Notes when a receipt came.
     pub(super) fn note_receipt(&mut self, receipt: Hash) {
         self.audits.came.insert(receipt, self.begun.elapsed());
     }
 
-    /// Removes audits of updates that the ledger has forgotten, and states that nobody needs any more.
+    /// Removes audits of updates that the ledger has forgotten, and unneeded states.
     fn forget_audits(&mut self) -> Result<(), Error> {
         let ledger = self.replica.ledger();
         let oldest = ledger.first_open().saturating_sub(SHARED_EXCHANGES);
@@ -170,7 +168,7 @@ impl Node {
             let record = ledger.exchanges().get(&audit.duty.exchange);
             let update = record.and_then(|record| record.updates.get(&audit.duty.receipt));
             match audit.progress {
-                // Others may need the state, if they dispute what was found.
+                // Others need the state if they dispute the finding.
                 Progress::Done => update
                     .is_none_or(|update| !update.is_disputed() && audit.duty.exchange < oldest),
                 _ => update.is_none(),
@@ -180,7 +178,7 @@ impl Node {
         let over: Vec<Hash> = known.map(|(receipt, _)| *receipt).collect();
         for receipt in over {
             self.spool.remove_audit(receipt)?;
-            // The folder has gone, but the lot falls on this update again as long as it is new.
+            // The directory is gone, but a recent update would be sampled again.
             if !updates().any(|known| *known == receipt)
                 && let Some(audit) = self.audits.known.remove(&receipt)
             {
@@ -191,10 +189,10 @@ impl Node {
         self.remove_unused(old)
     }
 
-    /// Begins an audit, if everything is known here that it needs.
+    /// Starts an audit if all of its inputs are available.
     fn begin_audit(&mut self, duty: &AuditDuty) -> Result<Progress, Error> {
         let now = self.now();
-        // The agreed weights with which the steps began are here when the exchange before is done.
+        // The starting weights are available once the previous exchange is applied.
         if self.follower_state.next < duty.exchange {
             return Ok(Progress::Waits(now));
         }
@@ -214,10 +212,10 @@ impl Node {
         });
         let member = self.replica.ledger().members().get(&duty.member);
         let last = member.and_then(|m| m.last_receipt).map_or(duty.exchange, |(last, _)| last);
-        // Its trainer keeps the state for some time, and while it has had one more update.
+        // The trainer keeps a state for some time, and until after its next update.
         let came = self.audits.came.get(&duty.receipt);
         let is_due = last <= duty.exchange + 1 || came.is_some_and(|at| now < *at + SHOWN_TIME);
-        // Who is away cannot show anything, and does no harm. Who goes on must.
+        // An absent member cannot serve its state and does no harm. An active one must.
         if last > duty.exchange && now >= since.unwrap_or(now) + STATE_TIMEOUT {
             self.state_finding(duty, is_due.then_some(AuditFinding::NoState))?;
             return Ok(Progress::Done);
@@ -234,7 +232,7 @@ impl Node {
         Ok(Progress::Fetches)
     }
 
-    /// The state for an audit is here, or could not be had.
+    /// Orders the audit once its state has arrived or proved unavailable.
     pub(super) fn order_audit(
         &mut self,
         receipt: Hash,
@@ -263,8 +261,7 @@ impl Node {
         self.advance_audit(receipt, progress)
     }
 
-    /// What the trainer needs for an audit, and the state that must be fetched for it. `None` if the ledger does not
-    /// know enough any more.
+    /// The audit order and the state to fetch for it. `None` if the ledger has forgotten too much.
     fn audit_order(&self, duty: &AuditDuty) -> Option<(AuditOrder, Option<WantedState>)> {
         let ledger = self.replica.ledger();
         let update = ledger.exchanges().get(&duty.exchange)?.updates.get(&duty.receipt)?;
@@ -276,7 +273,7 @@ impl Node {
             let mut records = ledger.exchanges().iter();
             let (&exchange, record) = records.find(|(_, r)| r.updates.contains_key(&previous))?;
             let hash = record.updates.get(&previous)?.receipt.state?;
-            // A node that has not done the exchange itself does not know whether there was a step.
+            // A node that skipped the exchange does not know whether it had an outer step.
             let is_counted = match self.spool.fate(exchange).ok()?? {
                 UpdateFate::Unknown => return None,
                 UpdateFate::NoStep => false,
@@ -302,7 +299,7 @@ impl Node {
         Some((order, wanted))
     }
 
-    /// Answers a member that wants to fetch the state of a trainer after its update for an exchange.
+    /// Serves a request for a trainer's state after an exchange.
     pub(super) fn share_state(
         &mut self,
         member: PeerId,
@@ -339,7 +336,7 @@ impl Node {
     /// The largest state of a trainer after its update for an exchange.
     fn max_state_bytes(&self, exchange: u64) -> u64 {
         let size = self.replica.ledger().growths().size(exchange);
-        // Four values a weight at most, and their manifests. A saved outer state has at least two.
+        // At most four values per weight, plus manifests. A saved outer state has at least two.
         self.format.max_saved_bytes(size) * 2 + (4 << 20)
     }
 
@@ -349,13 +346,13 @@ impl Node {
     }
 }
 
-/// A member that goes on must show its state within this time, ...
+/// An active member must serve its state within this time, ...
 const STATE_TIMEOUT: Duration = Duration::from_secs(4);
-/// ... and for so long after its update: less than its trainer keeps it.
+/// ... and for this long after its update, which is less than its trainer keeps it.
 const SHOWN_TIME: Duration = Duration::from_secs(20);
-/// Audits by lot that wait for the trainer.
+/// The maximum number of sampled audits queued for the trainer.
 const MOST_AUDITS: usize = 2;
 /// Between two attempts to fetch a state.
 const FETCH_PAUSE: Duration = Duration::from_secs(1);
-/// Other members have fetched a state after so many exchanges.
+/// Other members have fetched a state after this many exchanges.
 const SHARED_EXCHANGES: u64 = 4;

@@ -13,9 +13,9 @@ use crate::protocol::replica::{Duty, ReplicaEffect, UpdateSenders};
 use crate::protocol::{Ledger, UpdateBlob};
 use crate::spool::UpdateWork;
 
-/// Something that took time.
+/// The result of a background task.
 pub(super) enum Done {
-    /// An update is here and valid, or could not be had.
+    /// An update was fetched and is valid, or was unavailable.
     Fetched(Duty, Result<UpdateSenders, DownloadError>),
     /// The same for one that the follower waits for.
     Found(Hash),
@@ -23,22 +23,22 @@ pub(super) enum Done {
     ReadUpdate(u64, Result<Option<(UpdateWork, UpdateBlob)>, Error>),
     /// The follower has done all that it could.
     Followed(Box<Follower>, Result<Vec<Followed>, Error>),
-    /// The ledger of another member, if one had a valid one.
+    /// Another member's ledger, if a valid one was found.
     Ledger(Option<Box<Ledger>>),
-    /// An outer state was fetched, or could not be had.
+    /// An outer state was fetched, or was unavailable.
     OuterState(Option<OuterSnapshot>),
-    /// The state for the audit of the update with this receipt is here, or could not be had. These blobs were fetched.
+    /// The state for auditing this receipt was fetched, with these blobs, or was unavailable.
     AuditedState(Hash, Result<(), DownloadError>, BTreeSet<Hash>),
-    /// The state of a member after an exchange was made ready for others, or is not here.
+    /// A member's state after an exchange is ready to serve, or is missing.
     SharedState((u64, PeerId), Option<StateFiles>),
-    /// Another member has sent what it knows of names and addresses.
+    /// Contacts from another member.
     Contacts(Vec<SignedContact>),
-    /// The others say that this is no member any more.
+    /// The validators report that this node's membership has ended.
     MembershipEnded,
 }
 
 impl Node {
-    /// Takes over what was done. Returns what the replica wants then.
+    /// Handles a result, and returns the replica's effects.
     pub(super) fn take_done(&mut self, done: Done) -> Result<Vec<ReplicaEffect>, Error> {
         match done {
             Done::Fetched(duty, outcome) => {
@@ -50,7 +50,7 @@ impl Node {
                         self.fetching.remove(&duty);
                         Ok(self.replica.hold(exchange, receipt, senders))
                     }
-                    // It stays in `fetching` if it is here: another try would end in the same way.
+                    // A fetched but invalid update stays in `fetching`: a retry would fail too.
                     Err(why) => {
                         if self.network.blobs().size_bytes(update.hash).is_none() {
                             self.fetching.remove(&duty);

@@ -36,7 +36,7 @@ pub(super) enum DownloadError {
 }
 
 impl Node {
-    /// Begins everything that takes time and is not under way.
+    /// Starts all required tasks that are not running yet.
     pub(super) fn begin_duties(&mut self) {
         for duty in self.replica.duties() {
             if let Duty::Fetch { exchange, member, update, .. } = duty
@@ -58,13 +58,13 @@ impl Node {
         if let Some(mut follower) = self.follower.take() {
             tokio::task::spawn_blocking(move || {
                 let outcome = follower.follow_all(&ledger);
-                // If nobody listens, the node stops.
+                // Without a receiver, the node is shutting down.
                 _ = tell.send(Done::Followed(Box::new(follower), outcome));
             });
         }
     }
 
-    /// Fetches an update, and checks that it decodes. Returns who has sent it.
+    /// Fetches an update and checks that it decodes. Returns its senders.
     fn fetch(
         &self,
         exchange: u64,
@@ -73,7 +73,7 @@ impl Node {
     ) -> impl Future<Output = Result<UpdateSenders, DownloadError>> + use<> {
         let (network, format) = (self.network.clone(), self.format.clone());
         let size = self.replica.ledger().growths().size(exchange);
-        // It would take long to find out that the others do not answer.
+        // Waiting for disconnected holders to time out would be slow.
         let holders: Vec<PeerId> = network.connected().into_iter().collect();
         let pause = match holders.contains(&member) {
             true => FETCH_PAUSE,
@@ -115,7 +115,7 @@ impl Node {
     }
 }
 
-/// Time between two tries to fetch an update that nobody could send.
+/// The delay before retrying a failed fetch.
 const FETCH_PAUSE: Duration = Duration::from_secs(1);
-/// The same if there is no connection to the author. Others fetch the update at this moment.
+/// The delay without a connection to the author, while other members are still fetching.
 const INDIRECT_FETCH_PAUSE: Duration = Duration::from_millis(200);

@@ -6,12 +6,12 @@ use crate::protocol::replica::{ReplicaEffect, decided_message, separated_message
 use crate::protocol::{Conviction, LedgerEvent, MemberStanding, RulesUpgrade};
 
 impl Node {
-    /// Carries out what the replica wants, in this order.
+    /// Executes the effects in order.
     pub(super) fn perform(&mut self, effects: Vec<ReplicaEffect>) -> Result<(), Error> {
         let now = self.now();
         for effect in effects {
             match effect {
-                // A message that cannot be sent is a message that is lost.
+                // A failed send is treated as message loss.
                 ReplicaEffect::Broadcast(message) => {
                     let connected = self.network.connected();
                     for (forwarder, wrapped) in self.replica.forward(now, &message, &connected) {
@@ -39,7 +39,7 @@ impl Node {
                 }
                 ReplicaEffect::SendBlocks { to, heights: (first, last) } => {
                     for height in first..=last {
-                        // A node that has fetched a ledger does not have the blocks before.
+                        // After state sync, earlier blocks are missing.
                         let Some((block, certificate)) = self.store.block(height)? else { break };
                         _ = self.network.send(to, decided_message(block, certificate));
                     }
@@ -57,7 +57,7 @@ impl Node {
         Ok(())
     }
 
-    /// Tells the operator in time that the program is too old for what the members have agreed on. L37
+    /// Warns the operator that an agreed upgrade needs a newer program. L37
     pub(super) fn warn_of_upgrade(&self) {
         let ledger = self.replica.ledger();
         if let Some(RulesUpgrade { version, block }) = ledger.unknown_upgrade() {
@@ -73,8 +73,8 @@ impl Node {
     fn notice(&mut self, event: &LedgerEvent) -> Result<(), Error> {
         match event {
             LedgerEvent::ReceiptAdded { receipt, .. } => self.note_receipt(*receipt),
-            // This node never says two things about an exchange. Events of old blocks do not count: a
-            // node that starts in a new folder sees them again.
+            // This node never equivocates, so another has its key. Old blocks do not count: a node
+            // with a new directory replays them.
             LedgerEvent::Contradiction { exchange, member, .. }
                 if *member == self.replica.id() && self.published.contains(exchange) =>
             {

@@ -12,8 +12,8 @@ use crate::node::address_book::AddressBook;
 use crate::p2p::Network;
 use crate::protocol::Ledger;
 
-/// Makes sure that no other node with the key of this one is connected to the other members. Members that
-/// do not answer say nothing, and a few attackers cannot keep a node away.
+/// Checks that no other node with this key is connected to the members. Unresponsive members are
+/// ignored, and a few attackers cannot block the start.
 pub(super) async fn check_key_is_free(
     network: &Arc<Network>,
     ledger: &Ledger,
@@ -41,7 +41,6 @@ pub(super) async fn check_key_is_free(
 
 /// A member that cannot be reached delays the start by this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// After a crash of this node, the others notice within this time that it is gone.
+/// Peers detect a crash of this node within this time.
 const LONGEST_GOODBYE: Duration = Duration::from_secs(5);
-/// Between two questions.
 const PAUSE: Duration = Duration::from_millis(250);

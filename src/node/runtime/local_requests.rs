@@ -15,16 +15,15 @@ use crate::node::request::encode;
 use crate::node::store::StoredChain;
 use crate::protocol::{Block, RefusalReason, Transaction};
 
-/// Commands that wait.
 #[derive(Debug, Default)]
 pub(super) struct LocalRequests {
     looked: Duration,
-    /// Transactions that are on their way into a block, with the files of their requests.
+    /// Pending transactions, with their request files.
     submitted: Vec<(Transaction, PathBuf)>,
 }
 
 impl Node {
-    /// Looks for requests, at most four times a second.
+    /// Polls for requests, at most four times a second.
     pub(super) fn serve_commands(&mut self) -> Result<(), Error> {
         let now = self.now();
         if now < self.local.looked + LOOK_INTERVAL {
@@ -74,12 +73,12 @@ impl Node {
                 let effects = self.replica.submit(self.now(), *transaction)?;
                 self.perform(effects)
             }
-            // A crash has left it, or another version has written it.
+            // Left by a crash, or written by another version.
             Err(_) => Ok(_ = fs::remove_file(path)),
         }
     }
 
-    /// Why a transaction cannot be sent to the others now.
+    /// Why a transaction cannot be submitted now.
     fn refuse(&self, transaction: &Transaction) -> Option<SubmitResponse> {
         if !transaction.verify(self.federation) {
             return Some(SubmitResponse::Refused(RefusalReason::Signature.to_string()));
@@ -89,7 +88,7 @@ impl Node {
                 "this node abstains for a few blocks before it signs anything; see `node status`";
             return Some(SubmitResponse::Refused(why.into()));
         }
-        // The same payment twice is one payment: the second one needs a later block.
+        // Identical payments would collapse into one, so the second needs a later block.
         if self.local.submitted.iter().any(|(other, _)| other == transaction) {
             return Some(SubmitResponse::Busy);
         }
@@ -102,7 +101,7 @@ impl Node {
         }
     }
 
-    /// Writes an answer that needs many blocks. It may take long, and the node must go on.
+    /// Writes a response that needs many blocks, in the background.
     fn respond_later(
         &self,
         request: &Path,
@@ -117,7 +116,7 @@ impl Node {
         });
     }
 
-    /// Tells the commands whose transactions are in a block.
+    /// Responds to the commands whose transactions were committed.
     pub(super) fn confirm_submitted(&mut self, block: &Block) -> Result<(), Error> {
         if self.local.submitted.is_empty() {
             return Ok(());
@@ -141,14 +140,14 @@ impl Node {
     }
 }
 
-/// Writes an answer, and removes the request.
+/// Writes a response and removes the request.
 fn respond(request: &Path, bytes: &[u8]) -> Result<(), Error> {
     files::replace_private(&response_path(request), bytes)?;
     _ = fs::remove_file(request);
     Ok(())
 }
 
-/// More than any transaction.
+/// An upper bound on a transaction.
 const MAX_REQUEST_BYTES: u64 = 1 << 16;
 const FULL: &str = "the mempool is full; try again in a moment";
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);

@@ -10,7 +10,7 @@ use crate::node::Error;
 use crate::node::request::NodeRequest;
 
 impl Node {
-    /// Asks the validators from time to time, as long as those that are connected could decide nothing.
+    /// Polls the validators periodically while the connected ones lack a quorum.
     pub(super) fn check_membership(&mut self) {
         let (now, ledger, id) = (self.now(), self.replica.ledger(), self.replica.id());
         let connected = self.network.connected();
@@ -32,11 +32,11 @@ impl Node {
         });
     }
 
-    /// Ends the trainer. Returns the error with which the node ends. Nothing is removed, so a later start asks again.
+    /// Stops the trainer and returns the node's exit error. Nothing is removed, so a restart asks
+    /// again.
     pub(super) fn end_as_former_member(&self) -> Error {
         self.spool.end_membership().map_or_else(Error::from, |()| Error::MembershipEnded)
     }
 }
 
-/// Between two questions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

@@ -1,13 +1,11 @@
 //! The node's event loop: executes the replica's effects on a real network, disk and clock.
 //!
-//! * `start`: opens everything.
-//! * `key_check`: nobody else uses the key. `membership_check`: this is still a member. `poll` asks the others for both.
-//! * `effects`: what the replica wants.
-//! * `duties`: begins what takes time, and `done` takes over what became of it.
-//! * `admission`: who the members are. `state_sync`: ledger and weights from other members.
-//! * `local_requests`: what commands in the folder of the node want.
-//! * `trainer`: what the trainer of the member needs and gives. `audits`: what it needs to check others.
-//! * `audited_state`, `shared_states`: what auditors fetch from each other.
+//! * `start`: startup and recovery. `effects`: the replica's effects.
+//! * `key_check`, `membership_check`: `poll` the validators about this node's key and membership.
+//! * `duties`: starts background tasks. `done`: handles their results.
+//! * `admission`: membership. `state_sync`: the ledger and weights from other members.
+//! * `local_requests`: requests from commands. `trainer`: the node's side of the spool.
+//! * `audits`: inputs for replay. `audited_state`, `shared_states`: fetching and serving states.
 
 mod admission;
 mod audited_state;
@@ -55,9 +53,9 @@ use local_requests::LocalRequests;
 use state_sync::StateSync;
 pub(super) use state_sync::fetch_ledger;
 
-/// What a node needs.
+/// The inputs of [`run`].
 pub struct NodeSetup {
-    /// Its folder, which exists.
+    /// The node's directory, which must exist.
     pub dir: PathBuf,
     /// The federation.
     pub genesis: Genesis,
@@ -67,20 +65,20 @@ pub struct NodeSetup {
     pub key: Arc<SigningKey>,
     /// Address and port.
     pub listen: SocketAddr,
-    /// How fast it works.
+    /// Timing parameters.
     pub pace: Pace,
-    /// Its page, if it has one.
+    /// The dashboard, if enabled.
     pub page: Option<PageServer>,
-    /// The name that others see. A first member has the one in the genesis file.
+    /// The display name. Founding members use the one in the genesis file.
     pub name: Option<String>,
-    /// Takes what an operator should know, a line each.
+    /// Receives log lines for the operator.
     pub report: Report,
 }
 
 /// See [`NodeSetup::report`].
 pub type Report = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Runs until `stop` is true, with an asynchronous runtime of its own.
+/// Runs the node on its own async runtime until `stop` returns true.
 pub fn run(setup: NodeSetup, stop: impl Fn() -> bool) -> Result<(), Error> {
     let runtime = new_runtime()?;
     let outcome = runtime.block_on(run_node(setup, stop));
@@ -88,7 +86,6 @@ pub fn run(setup: NodeSetup, stop: impl Fn() -> bool) -> Result<(), Error> {
     outcome
 }
 
-/// Threads for the tasks of a node.
 pub(super) fn new_runtime() -> Result<tokio::runtime::Runtime, Error> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(2).enable_all().build().map_err(Error::Runtime)
@@ -99,7 +96,7 @@ async fn run_node(mut setup: NodeSetup, stop: impl Fn() -> bool) -> Result<(), E
     let mut node = Node::start(setup).await?;
     if let Some(page) = page {
         node.reporter.set_page(page.address());
-        // Whatever happens to it, the node goes on.
+        // A dashboard failure does not stop the node.
         tokio::spawn(page.serve(node.reporter.latest()));
     }
     let outcome = node.work(&stop).await;
@@ -109,13 +106,12 @@ async fn run_node(mut setup: NodeSetup, stop: impl Fn() -> bool) -> Result<(), E
     };
     let state = &node.follower_state;
     let written = node.reporter.write(&node.replica, state, &node.network, end);
-    // The members notice also without a goodbye.
+    // Peers also detect an unannounced disconnect.
     _ = node.network.shutdown().await;
-    // On a full disk both fail, and the first error says more.
+    // On a full disk both fail, and the first error is more informative.
     outcome.and(written)
 }
 
-/// A node that runs.
 struct Node {
     dir: PathBuf,
     key: Arc<SigningKey>,
@@ -132,14 +128,14 @@ struct Node {
     tokens_per_batch: u64,
     batch_choice: BatchChoice,
     outer: diloco::Settings,
-    /// What runs beside this task tells what it has done.
+    /// Results of background tasks.
     done: mpsc::UnboundedReceiver<Done>,
     tell: mpsc::UnboundedSender<Done>,
     /// Updates that are being fetched.
     fetching: BTreeSet<Duty>,
     /// Updates that count and that the follower waits for.
     missing: BTreeSet<Hash>,
-    /// Not here while it computes.
+    /// `None` while it computes.
     follower: Option<Follower>,
     follower_state: FollowerState,
     /// Exchanges for which an update was read from the spool.
@@ -154,7 +150,7 @@ struct Node {
     membership: Membership,
     audits: Audits,
     local: LocalRequests,
-    /// The members have nothing to do with it any more.
+    /// The membership has ended.
     has_left: bool,
     report: Report,
 }
@@ -176,7 +172,7 @@ impl Node {
         let mut looked = Duration::ZERO;
         while !stop() && !self.has_left {
             let next = self.timers.next().unwrap_or(Duration::MAX);
-            // The spool has no events: files of another host are not announced.
+            // The spool is polled: writes from another host raise no file events.
             let pause = next.saturating_sub(self.now()).min(SPOOL_INTERVAL);
             let effects = tokio::select! {
                 Some((from, message)) = self.inbox.recv() => {
@@ -210,27 +206,24 @@ impl Node {
     }
 }
 
-/// The database in the folder of a node.
 pub(super) fn database(dir: &Path) -> PathBuf {
     dir.join("chain.redb")
 }
 
-/// The member with the key in this folder votes at once: the key is new, or its owner knows that no other node
-/// uses it.
+/// Lets the member in `dir` vote immediately, because its key is new or known to be unused.
 pub fn vote_at_once(dir: &Path) -> Result<(), Error> {
     Store::open(&database(dir))?.set_votes_from(0)
 }
 
-/// Names and addresses of the members in the folder of a node.
+/// The address book in a node's directory.
 pub(super) const CONTACTS: &str = "contacts";
-/// The saved outer state in the folder of a node; see [`OuterModel::restore`].
+/// The saved outer state in the directory of a node; see [`OuterModel::restore`].
 pub const OUTER_STATE: &str = "outer-state";
-/// The folder in a node's folder with the blobs that it has.
+/// The blob store in a node's directory.
 pub const BLOBS: &str = "blobs";
-/// The spool in the folder of a node.
+/// The spool in the directory of a node.
 pub const SPOOL: &str = "spool";
 
-/// How long what runs beside the node may take to end.
+/// How long background tasks may take to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the node looks into its spool.
 const SPOOL_INTERVAL: Duration = Duration::from_millis(50);

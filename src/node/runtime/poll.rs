@@ -7,7 +7,7 @@ use crate::node::address_book::AddressBook;
 use crate::p2p::PeerAddress;
 use crate::protocol::{Ledger, Member};
 
-/// Asks all validators but `own` at once. True if so many say yes that an honest one is among them.
+/// Polls all validators but `own` concurrently. True if those that confirm include an honest one.
 pub(super) fn is_confirmed<Ask, Reply>(
     ledger: &Ledger,
     book: &AddressBook,

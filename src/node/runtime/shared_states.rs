@@ -15,13 +15,13 @@ pub(super) type StateFiles = Vec<(Hash, u64)>;
 #[derive(Debug, Default)]
 pub(super) struct SharedStates {
     ready: BTreeMap<(u64, PeerId), StateFiles>,
-    /// Who waits for a state that is being copied.
+    /// Requests that wait for a state that is being copied.
     waiting: BTreeMap<(u64, PeerId), Vec<oneshot::Sender<Vec<u8>>>>,
 }
 
 impl SharedStates {
-    /// Takes a question for a state. Returns whether it must be copied into the blobs now. Each copy needs as much disk as
-    /// the state, so there is one, however many ask.
+    /// Registers a request for a state. Returns whether the caller must now copy it into the blob
+    /// store. Concurrent requests share one copy, to save disk space.
     pub fn ask(
         &mut self,
         about: (u64, PeerId),
@@ -31,7 +31,7 @@ impl SharedStates {
         if let Some(files) = self.ready.get(&about)
             && files.iter().all(|(blob, _)| blobs.size_bytes(*blob).is_some())
         {
-            // The other node may have gone.
+            // The requester may have disconnected.
             _ = response.send(encode(files));
             return false;
         }
@@ -40,7 +40,7 @@ impl SharedStates {
         waiting.len() == 1
     }
 
-    /// Answers all who wait for a state. `None`: it is not here.
+    /// Responds to all requests for a state. `None`: it is missing.
     pub fn finish(&mut self, about: (u64, PeerId), files: Option<StateFiles>) {
         let waiting = self.waiting.remove(&about).unwrap_or_default();
         let Some(files) = files else { return };
@@ -83,7 +83,7 @@ mod tests {
         }
         assert!(shared.take_before(7).is_empty());
         assert_eq!(shared.take_before(8), [files[0].0]);
-        // One that is not here is looked for again.
+        // A missing state is looked up again.
         assert!(ask(&mut shared).0);
         shared.finish(about, None);
         assert!(ask(&mut shared).0);

@@ -31,7 +31,7 @@ use crate::spool::Spool;
 use crate::{files, p2p};
 
 impl Node {
-    /// Opens everything, and tells the replica that it has started.
+    /// Opens everything and starts the replica.
     pub(super) async fn start(setup: NodeSetup) -> Result<Self, Error> {
         let NodeSetup { dir, genesis, model, key, listen, pace, name, report, page: _ } = setup;
         let rules = genesis.rules(model.hash(), &model.format().max_update_bytes());
@@ -122,7 +122,7 @@ async fn claim_key(
 ) -> Result<Arc<Network>, Error> {
     let network = Arc::new(network);
     if let Err(error) = check_key_is_free(&network, ledger, book, id).await {
-        // The members notice even without a goodbye.
+        // Peers also detect an unannounced disconnect.
         _ = network.shutdown().await;
         return Err(error);
     }
@@ -152,5 +152,5 @@ const FILES_LOST: &str = "this directory has a key, but no record of what it sig
     abstains until the others have committed a few blocks. If they need its vote, make sure that \
     no other node uses the key, and restart with --vote-at-once";
 
-/// Requests of other nodes that wait for an answer.
+/// The capacity of the queue of incoming requests.
 const WAITING_REQUESTS: usize = 16;

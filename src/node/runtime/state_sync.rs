@@ -1,9 +1,8 @@
 //! State sync, after joining or a long outage: fetches the ledger and the outer state from peers.
 //!
-//! A node follows the blocks, and settles every exchange itself. If it is too far behind for that, it
-//! asks the others for the whole ledger, and for a saved outer state. It believes neither: the ledger
-//! must be in a block that members have signed whom it knows, and the ledger has the hash of the
-//! outer state.
+//! A node normally follows the blocks and computes every outer step itself. If it is too far
+//! behind, it requests the whole ledger and an outer-state snapshot. Both are verified: the ledger
+//! against a block signed by known members, and the outer state against its hash in the ledger.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,29 +20,28 @@ use crate::p2p::{IncomingRequest, Network, PeerAddress};
 use crate::protocol::replica::ReplicaEffect;
 use crate::protocol::{CertifiedLedger, Ledger, MAX_SNAPSHOT_BYTES, Member, Rules};
 
-/// What a node does to reach the others.
 #[derive(Debug, Default)]
 pub(super) struct StateSync {
     /// The ledger is being fetched, or was fetched a moment ago.
     is_asking_for_ledger: bool,
-    /// The follower needs a state of other members.
+    /// The follower needs a snapshot.
     pub needs_state: bool,
     is_fetching_state: bool,
     /// States that the members have not agreed on.
     wrong: BTreeSet<Hash>,
-    /// What other members can fetch here.
+    /// The snapshots that this node serves.
     pub snapshots: Vec<OuterSnapshot>,
 }
 
 impl StateSync {
-    /// Nothing is under way, and other members can fetch these states.
+    /// An idle state that serves these snapshots.
     pub fn new(snapshots: Vec<OuterSnapshot>) -> Self {
         Self { snapshots, ..Self::default() }
     }
 }
 
 impl Node {
-    /// Answers another node.
+    /// Serves another node's request.
     pub(super) fn respond(&mut self, request: IncomingRequest) -> Result<(), Error> {
         let IncomingRequest { from, request, response } = request;
         let is_member = self.replica.ledger().members().contains_key(&from);
@@ -75,7 +73,7 @@ impl Node {
             _ => None,
         };
         if let Some(bytes) = bytes {
-            // The other node may have gone.
+            // The requester may have disconnected.
             _ = response.send(bytes);
         }
         Ok(())
@@ -91,7 +89,7 @@ impl Node {
         Ok(Some(CertifiedLedger { snapshot, block, certificate }))
     }
 
-    /// Begins to fetch what this node cannot compute.
+    /// Starts fetching what this node cannot compute.
     pub(super) fn begin_sync(&mut self) {
         if self.replica.blocks_behind() > MANY_BLOCKS && !self.sync.is_asking_for_ledger {
             self.sync.is_asking_for_ledger = true;
@@ -104,7 +102,7 @@ impl Node {
                 let ledger = fetch_ledger(&network, &members, &rules, &trusted).await;
                 let ledger = ledger.filter(|ledger| ledger.height() > far);
                 if ledger.is_none() {
-                    // Blocks come one after the other meanwhile. Or a member lies about its height.
+                    // Block sync continues meanwhile. A member may also have overstated its height.
                     sleep(LONG_PAUSE).await;
                 }
                 _ = tell.send(Done::Ledger(ledger.map(Box::new)));
@@ -135,7 +133,7 @@ impl Node {
         }
     }
 
-    /// Goes on from a fetched ledger.
+    /// Continues from a fetched ledger.
     pub(super) fn adopt_ledger(
         &mut self,
         ledger: Option<Box<Ledger>>,
@@ -151,7 +149,7 @@ impl Node {
         Ok(effects)
     }
 
-    /// Checks a fetched outer state, and goes on from there.
+    /// Verifies a fetched outer state and continues from it.
     pub(super) fn adopt_state(&mut self, snapshot: Option<OuterSnapshot>) {
         self.sync.is_fetching_state = false;
         let Some(snapshot) = snapshot else { return };
@@ -159,7 +157,7 @@ impl Node {
         let (ledger, tell) = (self.replica.ledger().clone(), self.tell.clone());
         tokio::task::spawn_blocking(move || {
             let outcome = follower.adopt(snapshot, &ledger).map(|followed| vec![followed]);
-            // If nobody listens, the node stops.
+            // Without a receiver, the node is shutting down.
             _ = tell.send(Done::Followed(Box::new(follower), outcome));
         });
     }
@@ -247,7 +245,7 @@ async fn fetch_snapshot(
     }
 }
 
-/// Tells the operator how much is missing. Never ends.
+/// Reports the missing bytes periodically. Never returns.
 async fn report_progress(network: &Network, blob: Hash, report: &Report) {
     loop {
         sleep(REPORT_INTERVAL).await;
@@ -261,7 +259,6 @@ fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-/// A member, whose addresses the network knows.
 pub(super) fn address(peer: PeerId) -> PeerAddress {
     PeerAddress { peer, sockets: Vec::new() }
 }
@@ -270,13 +267,12 @@ pub(super) fn address(peer: PeerId) -> PeerAddress {
 const MANY_BLOCKS: u64 = 1024;
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_secs(2);
-/// The same, if all members answered and it did not help.
+/// The pause if all members responded without success.
 const LONG_PAUSE: Duration = Duration::from_secs(60);
-/// How often the operator hears how far it is.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The largest ledger with its block and certificate.
 const MAX_LEDGER_BYTES: usize = MAX_SNAPSHOT_BYTES + (4 << 20);
-/// More than any list of saved states.
+/// An upper bound on a list of snapshots.
 const MAX_OFFERS_BYTES: usize = 1024;
-/// Wrong states that a node remembers.
+/// The number of rejected snapshots to remember.
 const MAX_WRONG: usize = 256;

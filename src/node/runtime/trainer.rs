@@ -9,7 +9,7 @@ use crate::protocol::{DataShare, UpdateBlob};
 use crate::spool::UpdateWork;
 
 impl Node {
-    /// Tells the trainer which data it reads, if there is a new exchange.
+    /// Writes the trainer's data assignments when a new exchange opens.
     pub(super) fn write_assignments(&mut self) -> Result<(), Error> {
         let ledger = self.replica.ledger();
         let last = ledger.exchanges().last_key_value().map(|(exchange, _)| *exchange);
@@ -39,7 +39,8 @@ impl Node {
         Some((round, StepAssignment { peer: place, peers: places, since, first, batches }))
     }
 
-    /// Tells the trainer whose it is, which makes it begin. That of a newcomer waits for the weights.
+    /// Writes the member's key to the spool, which starts the trainer. A newcomer's trainer waits
+    /// for the weights.
     fn call_trainer(&mut self) -> Result<(), Error> {
         let pending = self.replica.ledger().first_pending();
         if !self.is_trainer_called && self.follower_state.next >= pending && self.is_member() {
@@ -49,7 +50,7 @@ impl Node {
         Ok(())
     }
 
-    /// Tells the trainer to end, if this is no member any more.
+    /// Stops the trainer if the membership has ended.
     pub(super) fn dismiss_trainer(&self) -> Result<(), Error> {
         match self.is_member() || self.spool.has_membership_ended() {
             true => Ok(()),
@@ -61,8 +62,8 @@ impl Node {
         self.replica.ledger().members().contains_key(&self.replica.id())
     }
 
-    /// Looks for what the trainer has written since the last time. Reading it takes long if the model is
-    /// large. One update is read after the other, because receipts name the one before.
+    /// Reads the trainer's new updates in the background. They are read in order, because each
+    /// receipt references the previous one.
     pub(super) fn find_updates(&mut self) -> Result<(), Error> {
         if !self.replica.is_current() {
             return Ok(());

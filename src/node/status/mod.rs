@@ -15,7 +15,7 @@ use crate::crypto::{Hash, PeerId};
 use crate::files;
 use crate::protocol::{Amount, Offence};
 
-/// The state of a node, as JSON in `status.json`. Times are seconds since 1970.
+/// A node's status, stored in `status.json`. Times are Unix seconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// When this was written.
@@ -26,11 +26,11 @@ pub struct NodeStatus {
     pub federation: Hash,
     /// The member.
     pub member: PeerId,
-    /// Where its page is.
+    /// The dashboard's address.
     pub page: Option<SocketAddr>,
     /// The UDP port that other members connect to.
     pub port: u16,
-    /// What it does.
+    /// Its current phase.
     pub phase: NodePhase,
     /// Why it has ended, if it failed.
     pub failure: Option<String>,
@@ -38,18 +38,18 @@ pub struct NodeStatus {
     pub height: u64,
     /// The exchange whose updates the members wait for.
     pub exchange: u64,
-    /// Who is missing there, and what of it.
+    /// The members that it waits for, and what is missing from each.
     pub missing: Vec<(PeerId, String)>,
-    /// All members, this one too.
+    /// All members, including this one.
     pub members: Vec<MemberStatus>,
     /// Hash of the outer state here.
     pub outer_state: Hash,
-    /// The first exchange that is not done here.
+    /// The first exchange that this node has not applied.
     pub next_exchange: u64,
     /// Convictions, newest last.
     #[serde(default, rename = "caught")]
     pub convictions: Vec<ConvictionStatus>,
-    /// What this member has given so far.
+    /// This member's total contribution.
     pub contribution: OwnContribution,
     /// This member's funds.
     #[serde(default, rename = "money")]
@@ -68,43 +68,43 @@ pub struct FundsStatus {
     pub stake: Amount,
     /// The part of the stake that it has earned.
     pub earned_stake: Amount,
-    /// Earned in the last rounds, and free later.
+    /// Recent rewards that are not yet released.
     pub escrowed: Amount,
     /// In the account of its owner.
     pub balance: Amount,
 }
 
-/// Something that a member was paid for.
+/// A reward.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PaymentStatus {
-    /// The block that says so.
+    /// Its block height.
     pub height: u64,
-    /// How much.
+    /// Its amount.
     pub amount: Amount,
-    /// For what, in words.
+    /// Its reason, in words.
     pub reason: String,
 }
 
-/// What a node does.
+/// What a node is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodePhase {
-    /// So few members are connected that nothing can be decided.
+    /// Too few members are connected for a quorum.
     TooFewMembers,
-    /// It does exchanges that the others have done before.
+    /// It is catching up on past exchanges.
     CatchingUp,
     /// The files of this member are lost, so it does not vote yet.
     Abstaining,
     /// The trainers compute, and updates come in.
     Training,
-    /// The updates are there. The members compute and compare the next outer state.
+    /// The updates are in. The members compute and compare the next outer state.
     Settling,
-    /// All rounds of the training are done.
+    /// The run is complete.
     Finished,
     /// This member was slashed and ejected.
     #[serde(rename = "excluded")]
     Ejected,
-    /// It has ended.
+    /// It has stopped.
     Stopped,
 }
 
@@ -117,17 +117,17 @@ pub struct MemberStatus {
     pub name: String,
     /// Whether it votes, in words.
     pub standing: String,
-    /// What it has earned and still has: free, in its stake, or not free yet.
+    /// Its remaining earnings: free, staked or pending.
     #[serde(default)]
     pub earned: Amount,
     /// The exchange of its last update.
     pub last_update: Option<u64>,
-    /// For a private member: the epsilon in its last receipt that this node has seen since it started.
+    /// For a private member: the epsilon in the latest receipt seen since this node started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epsilon: Option<f64>,
-    /// The way of the packets, if it is connected.
+    /// The network path, if it is connected.
     pub route: Option<String>,
-    /// Seconds of a packet to the member and back.
+    /// Round-trip time in seconds.
     pub round_trip: Option<f64>,
     /// When it last opened a connection to this node.
     pub reached_us: Option<u64>,
@@ -148,9 +148,9 @@ pub struct ConvictionStatus {
     pub name: String,
     /// The exchange of the update that it is about.
     pub exchange: u64,
-    /// At what.
+    /// The offence.
     pub offence: Offence,
-    /// Identity of the transaction with the receipt of the update.
+    /// ID of the receipt's transaction of the update.
     pub receipt: Hash,
     /// What it has lost, if this node has seen it.
     #[serde(default)]
@@ -158,7 +158,7 @@ pub struct ConvictionStatus {
 }
 
 impl ConvictionStatus {
-    /// What has become of it, and why, in words.
+    /// The conviction and its consequences, in words.
     pub fn line(&self) -> String {
         let Self { exchange, offence, lost, .. } = self;
         let lost = match lost.0 {
@@ -173,12 +173,12 @@ impl ConvictionStatus {
     }
 }
 
-/// What a member has given in all exchanges together.
+/// A member's contribution over all exchanges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct OwnContribution {
     /// Updates that counted.
     pub updates: u64,
-    /// Tokens that its trainer learnt from for these updates.
+    /// Training tokens in these updates.
     pub tokens: u64,
     /// Seconds in which the trainer computed.
     pub computed_seconds: f64,
@@ -186,18 +186,18 @@ pub struct OwnContribution {
     pub waited_seconds: f64,
 }
 
-/// An exchange that is done.
+/// A completed exchange.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ExchangeStatus {
     /// Its number.
     pub exchange: u64,
-    /// When it was done here.
+    /// When this node applied it.
     pub time: u64,
-    /// Seconds from the exchange before to this one.
+    /// Seconds since the previous exchange.
     pub seconds: f64,
-    /// Mean training loss of the members that counted, in nats a token.
+    /// Mean training loss of the counted updates, in nats per token.
     pub loss: Option<f64>,
-    /// Tokens that the members which counted learnt from.
+    /// Training tokens in the counted updates.
     pub tokens: u64,
     /// What the trainer of this member did for it.
     pub own: Option<OwnWork>,
@@ -211,7 +211,7 @@ pub struct ExchangeStatus {
     pub skipped: Option<String>,
     /// Hash of the outer state after it.
     pub outer_state: Hash,
-    /// Weights of the model from then on, if it has grown.
+    /// The new parameter count, if the model has grown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grown_to: Option<u64>,
 }
@@ -219,14 +219,14 @@ pub struct ExchangeStatus {
 /// What a trainer did for an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OwnWork {
-    /// Tokens that it learnt from.
+    /// Training tokens.
     pub tokens: u64,
-    /// Batches that it read in an inner step. 0: an older program did not say it.
+    /// Batches per inner step; 0 if an older version did not record it.
     #[serde(default)]
     pub batches_per_step: u64,
-    /// Mean training loss, in nats a token. `None`: the member is private.
+    /// Mean training loss, in nats per token. `None` for a private member.
     pub loss: Option<f64>,
-    /// What its training has revealed about a sequence until now, if the member is private.
+    /// The privacy budget spent so far, if the member is private.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epsilon: Option<f64>,
     /// Seconds in which it computed.
@@ -235,17 +235,17 @@ pub struct OwnWork {
     pub waited_seconds: f64,
 }
 
-/// Name of the file in the node's folder.
+/// Name of the file in the node's directory.
 const STATUS_FILE: &str = "status.json";
 
 impl NodeStatus {
-    /// Writes the file in the node's folder.
+    /// Writes the file in the node's directory.
     pub fn write(&self, dir: &Path) -> Result<(), Error> {
         let text = serde_json::to_vec_pretty(self).unwrap_or_default();
         Ok(files::replace(&dir.join(STATUS_FILE), &text)?)
     }
 
-    /// Reads the file in the node's folder. `None` if the node has not written one yet.
+    /// Reads the file in the node's directory. `None` if the node has not written one yet.
     pub fn read(dir: &Path) -> Option<Self> {
         serde_json::from_slice(&std::fs::read(dir.join(STATUS_FILE)).ok()?).ok()
     }
@@ -292,7 +292,7 @@ impl ExchangeStatus {
     }
 }
 
-/// How many batches a trainer read in an inner step, for the end of a line. Empty if it was one.
+/// A line suffix with the batches per inner step. Empty for a single batch.
 pub fn describe_batches(batches_per_step: u64) -> String {
     match batches_per_step {
         0 | 1 => String::new(),
@@ -300,18 +300,18 @@ pub fn describe_batches(batches_per_step: u64) -> String {
     }
 }
 
-/// The first digits of a key: the name of a member that has none.
+/// A prefix of a key, for members without a name.
 pub fn short_id(id: &PeerId) -> String {
     id.to_string().chars().take(8).collect()
 }
 
-/// Seconds since 1970. Nothing on which the members agree depends on it.
+/// Unix time in seconds. Consensus never depends on it.
 pub fn unix_time() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
 }
 
-/// A status for tests: four members after three rounds. One has no connection, and one is Byzantine. The names
-/// are hostile.
+/// A test status: four members with hostile names after three rounds, one of them disconnected and
+/// one Byzantine.
 #[cfg(test)]
 pub(super) fn example() -> NodeStatus {
     let id = PeerId::from_index;

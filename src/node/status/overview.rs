@@ -17,22 +17,22 @@ pub struct Topic {
     pub facts: Vec<Fact>,
 }
 
-/// Something that is so.
+/// One line of the status.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fact {
-    /// What it is about.
+    /// Its label.
     pub name: String,
-    /// What is so.
+    /// Its value.
     pub value: String,
-    /// Since when, in seconds since 1970.
+    /// Since when, as Unix time.
     pub time: Option<u64>,
-    /// Whether somebody should do something.
+    /// Whether it needs attention.
     pub condition: Condition,
-    /// The command that helps.
+    /// The command that fixes it.
     pub command: Option<String>,
 }
 
-/// Whether somebody should do something.
+/// Whether a fact needs the operator's attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// No.
@@ -41,7 +41,7 @@ pub enum Condition {
     Attention,
 }
 
-/// The commands that start the parts of a member again.
+/// The commands that restart a member's processes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartCommands {
     /// Of the node.
@@ -56,24 +56,22 @@ impl Fact {
         Self { name, value, time: None, condition: Condition::Good, command: None }
     }
 
-    /// Numbers are of this time.
     fn at(self, time: u64) -> Self {
         Self { time: Some(time), ..self }
     }
 
-    /// Somebody should look at it.
     fn attention(self) -> Self {
         Self { condition: Condition::Attention, ..self }
     }
 
-    /// As [`Self::attention`], and this command helps.
+    /// Like [`Self::attention`], with a command that fixes it.
     fn fix_with(self, command: &str) -> Self {
         Self { command: Some(command.to_owned()), ..self.attention() }
     }
 }
 
 impl NodeStatus {
-    /// The status in words, in the order in which it matters. `now` is in seconds since 1970.
+    /// The status in words, most important first. `now` is Unix time.
     pub fn topics(&self, commands: &StartCommands, now: u64) -> Vec<Topic> {
         vec![
             Topic { title: "This node", facts: self.life(commands, now) },
@@ -92,7 +90,7 @@ impl NodeStatus {
         ]
     }
 
-    /// Whether the node has written its status lately.
+    /// Whether the node has written its status recently.
     pub fn is_alive(&self, now: u64) -> bool {
         self.phase != NodePhase::Stopped && now.saturating_sub(self.time) <= SILENCE_SECONDS
     }
@@ -222,7 +220,7 @@ impl NodeStatus {
         facts
     }
 
-    /// What this member has, and what it was paid for last.
+    /// This member's funds and latest rewards.
     fn earnings(&self) -> Vec<Fact> {
         let FundsStatus { stake, earned_stake, escrowed, balance } = self.funds;
         // Without audits, nothing is proved, and nothing is paid.
@@ -246,7 +244,7 @@ impl NodeStatus {
         let timeout = SILENT_TRAINER_SECONDS.max(4.0 * seconds) as u64;
         let since = last.map_or(0, |(done, _)| done.time).max(self.started);
         let is_missing = self.missing.iter().any(|(id, _)| *id == self.member);
-        // The others may also lack only the bytes of its update. Then the trainer has done its part.
+        // If the others only lack the bytes of its update, the trainer has done its part.
         let own = self.members.iter().find(|member| member.id == self.member);
         let has_update = own.is_some_and(|own| own.last_update >= Some(self.exchange));
         let is_silent = is_missing && !has_update && now.saturating_sub(since) > timeout;
@@ -350,12 +348,11 @@ impl NodeStatus {
     }
 }
 
-/// A speed of learning.
 fn rate(tokens_per_second: f64) -> String {
     format!("{} tokens/s", format_si(tokens_per_second, ""))
 }
 
-/// The names in a list, or what to say if there are none.
+/// Joins the names, with a fallback if there are none.
 fn list(names: impl Iterator<Item = String>, none: &str) -> String {
     let names: Vec<_> = names.collect();
     if names.is_empty() { none.to_owned() } else { names.join(", ") }
@@ -374,13 +371,12 @@ fn firewall_command(port: u16) -> Option<String> {
     })
 }
 
-/// A node that has written nothing for so long has ended, or hangs.
+/// A node that has written nothing for this long has stopped or hangs.
 const SILENCE_SECONDS: u64 = 10;
-/// A trainer may be silent for so long, or for four rounds.
+/// A trainer may be silent for this long, or for four rounds.
 const SILENT_TRAINER_SECONDS: f64 = 60.0;
-/// The last payments that are told.
 const SHOWN_PAYMENTS: usize = 4;
-/// Speeds are means over so many rounds.
+/// Throughput is averaged over this many rounds.
 const MEAN_ROUNDS: usize = 10;
 
 #[cfg(test)]
@@ -388,7 +384,7 @@ mod tests {
     use super::*;
     use crate::node::status::example;
 
-    /// What is said about something, and the command beside it.
+    /// A fact's text and command.
     fn told(status: &NodeStatus, now: u64, name: &str) -> (String, Condition, Option<String>) {
         let commands = StartCommands { node: "start node".into(), trainer: "start trainer".into() };
         let facts = status.topics(&commands, now).into_iter().flat_map(|topic| topic.facts);
@@ -431,7 +427,7 @@ mod tests {
         status.members[0].last_update = Some(status.exchange);
         assert_eq!(told(&status, now + 600, "trainer").1, Condition::Good);
 
-        // Nobody has come from outside, although there is something to fetch.
+        // No inbound connection, although there is something to fetch.
         status.members.iter_mut().for_each(|member| member.reached_us = None);
         let (value, condition, _) = told(&status, now, "reachable");
         assert!(value.contains("UDP port 4919") && condition == Condition::Attention, "{value}");

@@ -26,7 +26,6 @@ use crate::protocol::{
 };
 use crate::spool::UpdateWork;
 
-/// Collects what a node does, and writes it.
 pub(crate) struct Reporter {
     dir: PathBuf,
     federation: Hash,
@@ -34,19 +33,19 @@ pub(crate) struct Reporter {
     names: BTreeMap<PeerId, String>,
     tokens_per_batch: u64,
     started: u64,
-    /// So many exchanges has the whole training.
+    /// The total number of exchanges in the run.
     exchanges_in_all: u64,
     page: Option<SocketAddr>,
     contribution: OwnContribution,
     /// The last exchanges, the newest last.
     exchanges: VecDeque<ExchangeStatus>,
-    /// Updates that this node refuses, by exchange.
+    /// Updates that this node rejects, by exchange.
     refused: BTreeMap<u64, Vec<(PeerId, String)>>,
-    /// What the trainer did for exchanges that are not done.
+    /// The trainer's work for pending exchanges.
     trained: BTreeMap<u64, OwnWork>,
     /// The last payments of this member, the newest last.
     payments: VecDeque<PaymentStatus>,
-    /// What members have lost that were convicted.
+    /// The slashed amounts of convicted members.
     burnt: BTreeMap<PeerId, u64>,
     done_at: Instant,
     written_at: Instant,
@@ -54,7 +53,7 @@ pub(crate) struct Reporter {
     latest: watch::Sender<Option<Arc<NodeStatus>>>,
 }
 
-/// Whether a status is the last one of a node.
+/// Whether a status is the node's last.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NodeEnd {
     Running,
@@ -64,7 +63,7 @@ pub(crate) enum NodeEnd {
 }
 
 impl Reporter {
-    /// Goes on with the status in the folder.
+    /// Resumes from the saved status.
     pub fn new(dir: PathBuf, genesis: &Genesis, member: PeerId) -> Self {
         let federation = genesis.hash();
         let earlier = NodeStatus::read(&dir).filter(|status| status.federation == federation);
@@ -93,12 +92,11 @@ impl Reporter {
         }
     }
 
-    /// The address of the page.
     pub fn set_page(&mut self, address: SocketAddr) {
         self.page = Some(address);
     }
 
-    /// The last status, now and later.
+    /// Subscribes to the latest status.
     pub fn latest(&self) -> watch::Receiver<Option<Arc<NodeStatus>>> {
         self.latest.subscribe()
     }
@@ -122,8 +120,7 @@ impl Reporter {
             computed_seconds: work.computed_ms as f64 / 1e3,
             waited_seconds: work.waited_ms as f64 / 1e3,
         };
-        // The others may not have waited for it. After a restart the spool has updates of exchanges
-        // that are done.
+        // The exchange may have ended without it, and a restart finds old updates in the spool.
         let Some(done) = self.exchanges.iter_mut().find(|done| done.exchange == exchange) else {
             self.trained.insert(exchange, own);
             return;
@@ -133,7 +130,6 @@ impl Reporter {
         }
     }
 
-    /// An exchange is done.
     pub fn add(&mut self, ledger: &Ledger, done: DoneExchange) {
         let DoneExchange { exchange, moved, hash, rejected, skipped, grown_to } = done;
         let record = ledger.exchanges().get(&exchange);
@@ -182,7 +178,7 @@ impl Reporter {
         }
     }
 
-    /// Takes notice of a payment, or of NEURO that somebody has lost. `height`: the block that says so.
+    /// Records a reward or a slashed amount in the block at `height`.
     pub fn note_payment(&mut self, height: u64, event: &LedgerEvent) {
         match event {
             LedgerEvent::Paid { member, reason, amount, .. } if *member == self.member => {
@@ -199,7 +195,6 @@ impl Reporter {
         }
     }
 
-    /// The members have these names.
     pub fn set_names(&mut self, names: impl Iterator<Item = (PeerId, String)>) {
         self.names.extend(names);
     }
@@ -211,7 +206,6 @@ impl Reporter {
         Duration::try_from_secs_f64(last.sum::<f64>() / count).ok()
     }
 
-    /// Writes the status, if the last one is old.
     pub fn write_if_due<O: Consensus>(
         &mut self,
         replica: &Replica<O>,
@@ -224,7 +218,6 @@ impl Reporter {
         }
     }
 
-    /// Writes the status.
     pub fn write<O: Consensus>(
         &mut self,
         replica: &Replica<O>,
@@ -392,9 +385,6 @@ fn seconds_since_1970(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }
 
-/// How often the status is written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
-/// The most payments in a status.
 const SHOWN_PAYMENTS: usize = 32;
-/// The most exchanges in a status.
 const SHOWN_EXCHANGES: usize = 256;

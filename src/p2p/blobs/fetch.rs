@@ -19,13 +19,13 @@ use crate::crypto::{Hash, PeerId};
 use crate::files;
 use crate::p2p::{Peer, lock};
 
-/// Who sent what.
+/// The result of a fetch, by holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchReport {
-    /// Right bytes by holder. Bytes that were there before are not counted.
+    /// Verified bytes by holder, excluding bytes that were already on disk.
     pub received_bytes: BTreeMap<PeerId, u64>,
-    /// Holders that sent wrong bytes, and what was wrong. Each has proved its identity to this node,
-    /// but this is no proof for others.
+    /// Holders that sent invalid bytes, and why. They are authenticated, but this is no proof for
+    /// third parties.
     pub wrong: BTreeMap<PeerId, String>,
 }
 
@@ -51,7 +51,7 @@ pub enum FetchError {
     Unavailable {
         /// What is missing.
         missing_bytes: u64,
-        /// Who sent what.
+        /// What each holder sent.
         report: FetchReport,
     },
     /// A task of the fetch has ended without a result, because the node stops.
@@ -59,14 +59,13 @@ pub enum FetchError {
     Stopped,
 }
 
-/// A running fetch.
 #[derive(Debug)]
 pub(super) struct Fetch {
     pub(super) provider: Arc<BlobProvider>,
     partial: Arc<PartialBlob>,
     schedule: Mutex<Schedule>,
     state: Mutex<State>,
-    /// Told when the blob is complete or cannot be written.
+    /// Notified when the blob is complete or cannot be written.
     ended: Notify,
 }
 
@@ -77,7 +76,6 @@ struct State {
     error: Option<io::Error>,
 }
 
-/// Gets a blob into the store.
 pub(in crate::p2p) async fn fetch(
     provider: &Arc<BlobProvider>,
     hash: Hash,
@@ -147,7 +145,7 @@ impl Fetch {
                 () = self.ended.notified() => true,
                 ended = sources.join_next() => ended.is_none(),
                 () = sleep(STALL_TIMEOUT) => {
-                    // A few holders that only pretend to send cannot keep the others out.
+                    // A few stalling holders cannot lock out the others.
                     let stalled = self.state().last_progress.elapsed();
                     max_sources += if stalled > STALL_TIMEOUT { MAX_SOURCES } else { 0 };
                     stalled > PROGRESS_TIMEOUT
@@ -167,7 +165,7 @@ impl Fetch {
         }
     }
 
-    /// Another order at every node, so that not all begin with the same holder.
+    /// A different order on every node, to spread the load.
     fn in_own_order(&self, mut holders: Vec<Arc<Peer>>) -> VecDeque<Arc<Peer>> {
         let own_id = self.provider.endpoint.id();
         holders.sort_by_cached_key(|peer| {
@@ -191,7 +189,6 @@ impl Fetch {
         lock(&self.schedule)
     }
 
-    /// Right bytes from this holder.
     pub(super) fn received_from(&self, peer: &Peer) -> u64 {
         self.state().report.received_bytes.get(&peer.id).copied().unwrap_or(0)
     }
@@ -219,19 +216,18 @@ impl Fetch {
         Ok(())
     }
 
-    /// The holder sends nothing more.
+    /// Releases all ranges assigned to the holder.
     pub(super) fn give_back_all(&self, peer: &Peer) {
         self.schedule().give_back_all(peer.id);
     }
 
-    /// Remembers who sent wrong bytes.
     pub(super) fn add_wrong(&self, peer: &Peer, reason: String) {
         tracing::warn!("peer {} sent corrupt data for blob {}: {reason}", peer.id, self.hash());
         peer.set_error(format!("it sent corrupt data for blob {}: {reason}", self.hash()));
         self.state().report.wrong.insert(peer.id, reason);
     }
 
-    /// Ends the fetch, because the disk does not take the bytes.
+    /// Aborts the fetch after a write error.
     pub(super) fn fail(&self, error: io::Error) {
         self.state().error = Some(error);
         self.ended.notify_one();
@@ -248,10 +244,10 @@ async fn blocking<T: Send + 'static>(
     spawn_blocking(work).await.map_err(|_| FetchError::Stopped)?
 }
 
-/// Holders that are asked at the same time. Each may bring 8 ranges, which are in memory until they
-/// are verified.
+/// Concurrent holders. Each may have 8 unverified ranges in memory.
 const MAX_SOURCES: usize = 8;
-/// Without a new range for this time, more holders are asked. On a slow link a range may take as long.
+/// More holders are added after this long without a new range. One range may take as long on a slow
+/// link.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A fetch without a new range for this time has failed.
+/// A fetch fails after this long without a new range.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);

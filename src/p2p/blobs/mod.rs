@@ -1,12 +1,12 @@
-//! Large data between members: updates and snapshots.
+//! Bulk transfer between members: updates and snapshots.
 //!
-//! A blob is named by its plain BLAKE3 hash, and its author has signed hash and size. BLAKE3 hashes a
-//! tree, so every range of a blob can be verified alone, from whoever it comes. A node fetches ranges
-//! from several holders at once. What it has on disk is always verified.
+//! A blob is addressed by its plain BLAKE3 hash; its author signs hash and size. BLAKE3 is a tree
+//! hash, so each range is verified on its own, whatever its source. A node fetches ranges from
+//! several holders at once and writes only verified bytes.
 //!
-//! The encoding of ranges is that of `bao-tree`, on our own QUIC streams. The crate `iroh-blobs` does
-//! the same with a database, 23 more crates and its makers' warning that it is not ready; it fetches
-//! from one holder after another, and its protocol sends a size that no one has signed.
+//! Ranges use the encoding of `bao-tree`, on our own QUIC streams. `iroh-blobs` would add a
+//! database and 23 crates, is not production-ready according to its authors, fetches from one
+//! holder at a time, and sends an unsigned size.
 
 mod fetch;
 mod partial;

@@ -9,8 +9,8 @@ use super::verified::{VerifiedFile, tree_of};
 use crate::crypto::Hash;
 use crate::files::Error;
 
-/// The files of a blob that is being fetched. There is no list of what is there: the tree tells which
-/// bytes on the disk are right. So a crash at any moment costs only what the disk has lost.
+/// The files of a blob that is being fetched. There is no index: the hash tree shows which bytes on
+/// disk are valid, so a crash costs only unsynced data.
 #[derive(Debug)]
 pub(super) struct PartialBlob {
     pub(super) file: VerifiedFile,
@@ -20,7 +20,7 @@ pub(super) struct PartialBlob {
 }
 
 impl PartialBlob {
-    /// Opens the files, or creates them. They are sparse: what is missing needs no space.
+    /// Opens or creates the files, which are sparse.
     pub(super) fn open(
         hash: Hash,
         size_bytes: u64,
@@ -33,7 +33,7 @@ impl PartialBlob {
         Ok(Self { file, data_path, tree_path, is_new })
     }
 
-    /// The ranges that are not there, in order.
+    /// The missing ranges, in order.
     pub(super) fn missing(&self) -> Result<Vec<Range<u64>>, Error> {
         let size = self.file.size_bytes;
         let starts = (0..size.div_ceil(RANGE_BYTES)).map(|i| i * RANGE_BYTES);

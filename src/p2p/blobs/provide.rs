@@ -1,4 +1,4 @@
-//! Sending ranges of blobs to other members.
+//! Serves ranges of blobs to other members.
 
 use std::num::NonZeroU64;
 use std::sync::{Arc, Weak};
@@ -33,7 +33,6 @@ pub(in crate::p2p) struct BlobProvider {
 }
 
 impl BlobProvider {
-    /// Provides the blobs of `store`.
     pub(in crate::p2p) fn new(
         endpoint: Endpoint,
         protocol: Vec<u8>,
@@ -42,13 +41,13 @@ impl BlobProvider {
         upload_bytes_per_second: Option<NonZeroU64>,
     ) -> Self {
         let limit = UploadLimit::new(upload_bytes_per_second);
-        // Each range must get a part in every second, else its receiver takes the node for dead.
+        // Each range must progress every second, or its receiver times out.
         let uploads = Semaphore::new(limit.senders(PART_BYTES as u64).min(MAX_UPLOADS));
         Self { endpoint, protocol, store, max_blob_bytes, limit, uploads }
     }
 }
 
-/// Takes the connections that other members open.
+/// Accepts blob connections from members.
 #[derive(Debug)]
 pub(in crate::p2p) struct BlobHandler {
     members: Weak<Members>,
@@ -56,7 +55,6 @@ pub(in crate::p2p) struct BlobHandler {
 }
 
 impl BlobHandler {
-    /// A handler for connections of `members`.
     pub(in crate::p2p) fn new(members: &Arc<Members>, provider: &Arc<BlobProvider>) -> Self {
         Self { members: Arc::downgrade(members), provider: provider.clone() }
     }
@@ -137,7 +135,7 @@ async fn send_range(
     for part in std::iter::once(&first[..]).chain(encoded.chunks(PART_BYTES)) {
         provider.limit.wait(part.len()).await;
         if !matches!(timeout(SEND_TIMEOUT, send.write_all(part)).await, Ok(Ok(()))) {
-            // The receiver must not take a short answer for a whole one.
+            // The receiver must not mistake a truncated response for a complete one.
             _ = send.reset(VarInt::from_u32(0));
             return Ok(());
         }
@@ -147,7 +145,7 @@ async fn send_range(
     Ok(())
 }
 
-/// Ranges that are sent at the same time, to all peers together.
+/// Concurrent range uploads, over all peers.
 const MAX_UPLOADS: usize = 64;
 /// Bytes that are sent at once.
 const PART_BYTES: usize = 16 << 10;

@@ -1,7 +1,7 @@
-//! Requests for ranges, and the answers, on the wire.
+//! The wire format of range requests.
 //!
-//! The client opens a stream, writes a request and finishes. The answer is one byte, and after
-//! [`Answer::Range`] the encoded range, whose length follows from the request.
+//! The client opens a stream, writes a request and finishes. The response is a status byte and,
+//! after [`RangeStatus::Range`], the encoded range, whose length follows from the request.
 
 use std::ops::Range;
 
@@ -10,12 +10,10 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use super::RANGE_BYTES;
 use crate::crypto::{GROUP_BYTES, Hash};
 
-/// A range of a blob.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) struct RangeRequest {
-    /// The blob.
     pub(super) hash: Hash,
-    /// Its size, which the holder must have too.
+    /// Its size, which must match the holder's.
     pub(super) size_bytes: u64,
     /// First byte.
     pub(super) start: u64,
@@ -23,11 +21,9 @@ pub(super) struct RangeRequest {
     pub(super) end: u64,
 }
 
-/// Length of a request.
 pub(super) const REQUEST_BYTES: usize = 32 + 3 * 8;
 
 impl RangeRequest {
-    /// The bytes on the wire.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(REQUEST_BYTES);
         // Writing to memory cannot fail.
@@ -35,7 +31,7 @@ impl RangeRequest {
         bytes
     }
 
-    /// The range, if a holder may answer it.
+    /// The range, if it is valid.
     pub(super) fn range(&self) -> Option<Range<u64>> {
         let Self { size_bytes, start, end, .. } = *self;
         let is_range = start < end && end <= size_bytes && end - start <= RANGE_BYTES;
@@ -45,7 +41,7 @@ impl RangeRequest {
     }
 }
 
-/// First byte of an answer.
+/// The first byte of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum RangeStatus {
@@ -55,12 +51,11 @@ pub(super) enum RangeStatus {
     Unknown = 1,
     /// The range is not in the blob, or the blob has another size.
     Invalid = 2,
-    /// The holder sends enough already. The client may ask again.
+    /// The holder is at capacity. The client may retry.
     Busy = 3,
 }
 
 impl RangeStatus {
-    /// The answer of a byte.
     pub(super) fn from_byte(byte: u8) -> Option<Self> {
         [Self::Range, Self::Unknown, Self::Invalid, Self::Busy]
             .into_iter()

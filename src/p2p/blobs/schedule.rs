@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::crypto::PeerId;
 
-/// The ranges that are missing, and who was asked for them.
+/// The missing ranges, and the holders assigned to them.
 #[derive(Debug)]
 pub(super) struct Schedule {
     waiting: VecDeque<Range<u64>>,
@@ -23,7 +23,7 @@ struct Requested {
     holders: Vec<PeerId>,
 }
 
-/// What a free connection does.
+/// What an idle connection does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     /// It requests this range.
@@ -35,13 +35,12 @@ pub(super) enum Next {
 }
 
 impl Schedule {
-    /// All `missing` ranges wait.
     pub(super) fn new(missing: Vec<Range<u64>>) -> Self {
         Self { waiting: missing.into(), requested: BTreeMap::new() }
     }
 
-    /// A range for `holder`. At the end this is also one that another holder has not sent for a while.
-    /// Else one slow holder could delay the whole blob.
+    /// A range for `holder`. In the endgame this may duplicate a slow request, so that one slow
+    /// holder cannot delay the blob.
     pub(super) fn next(&mut self, holder: PeerId, now: Instant) -> Next {
         if let Some(range) = self.waiting.pop_front() {
             let requested = Requested { end: range.end, since: now, holders: vec![holder] };
@@ -65,12 +64,12 @@ impl Schedule {
         }
     }
 
-    /// The range is there. Returns whether it is the first answer.
+    /// Marks a range as complete. Returns whether this is its first arrival.
     pub(super) fn finish(&mut self, range: &Range<u64>) -> bool {
         self.requested.remove(&range.start).is_some()
     }
 
-    /// `holder` does not send the range. Others can get it.
+    /// Releases a range that `holder` did not send.
     pub(super) fn give_back(&mut self, range: &Range<u64>, holder: PeerId) {
         if let Some(requested) = self.requested.get_mut(&range.start) {
             requested.holders.retain(|other| *other != holder);
@@ -81,7 +80,7 @@ impl Schedule {
         }
     }
 
-    /// `holder` sends nothing more.
+    /// Releases all ranges assigned to `holder`.
     pub(super) fn give_back_all(&mut self, holder: PeerId) {
         let ranges = self.requested.iter().map(|(start, requested)| *start..requested.end);
         for range in ranges.collect::<Vec<_>>() {
@@ -89,20 +88,18 @@ impl Schedule {
         }
     }
 
-    /// Bytes that are not there.
     pub(super) fn missing_bytes(&self) -> u64 {
         let waiting = self.waiting.iter().map(|range| range.end - range.start);
         let requested = self.requested.iter().map(|(start, requested)| requested.end - start);
         waiting.chain(requested).sum()
     }
 
-    /// Whether all ranges are there.
     pub(super) fn is_complete(&self) -> bool {
         self.waiting.is_empty() && self.requested.is_empty()
     }
 }
 
-/// A range that takes longer is requested from a second holder, if there is nothing else to request.
+/// A slower range is also requested from a second holder, if nothing else is left.
 pub(super) const SECOND_REQUEST_AFTER: Duration = Duration::from_millis(500);
 
 #[cfg(test)]

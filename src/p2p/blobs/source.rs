@@ -20,9 +20,9 @@ use crate::p2p::peer::{RANGES_IN_FLIGHT, is_open};
 /// Why a holder sends no more ranges.
 #[derive(Debug)]
 enum End {
-    /// All are there.
+    /// The blob is complete.
     Complete,
-    /// It did not answer. It may be asked again.
+    /// It did not respond, and may be retried.
     Failed(String),
     /// It does not have the blob.
     Refused(String),
@@ -89,11 +89,10 @@ async fn fetch_over(fetch: &Arc<Fetch>, peer: &Arc<Peer>, connection: Connection
     End::Complete
 }
 
-/// Fetches one range after the other.
 async fn fetch_ranges(fetch: Arc<Fetch>, peer: Arc<Peer>, connection: Connection) -> End {
     let mut pause = FIRST_PAUSE;
     loop {
-        // Other fetches from this peer may use all.
+        // Other fetches from this peer may hold all permits.
         let Ok(permit) = peer.downloads.acquire().await else { return End::Complete };
         let next = fetch.schedule().next(peer.id, Instant::now());
         let range = match next {
@@ -146,7 +145,7 @@ async fn request(
     let expected = encoded_bytes(size_bytes, range);
     let mut response = None;
     let mut encoded = Vec::new();
-    // One byte more than expected is enough to know that the answer is wrong.
+    // One extra byte proves the response invalid.
     while encoded.len() <= expected {
         let part = timeout(STALL_TIMEOUT, receive.read_chunk(PART_BYTES)).await;
         let part = part.map_err(|_| End::Failed("no progress".to_owned()))?;
@@ -167,7 +166,7 @@ async fn request(
         }
         encoded.extend_from_slice(part);
     }
-    // A holder that cannot go on resets the stream. Only a wrong one finishes too early or too late.
+    // An honest holder that fails resets the stream; only a faulty one sends the wrong length.
     match encoded.len() {
         _ if response.is_none() => Err(End::Failed("an empty response".to_owned())),
         bytes if bytes == expected => Ok(Some(encoded)),
@@ -177,13 +176,12 @@ async fn request(
 
 /// A range that brings no byte for this time goes to another holder.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// A holder that fails so often in a row is not asked any more.
+/// Consecutive failures after which a holder is dropped.
 const MAX_FAILURES: u32 = 3;
-/// Before a holder is asked again.
+/// The initial retry backoff.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// See [`FIRST_PAUSE`].
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// How often a free worker looks for late ranges.
+/// How often an idle worker looks for slow ranges.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The most bytes that are taken from a stream at once.
+/// The maximum size of one read.
 const PART_BYTES: usize = 64 << 10;

@@ -1,8 +1,8 @@
-//! Blobs in a folder.
+//! The on-disk blob store.
 //!
-//! The file of a blob is its hash in hexadecimal. `HASH.tree` beside it has the inner nodes of its hash
-//! tree. Both are written under other names, synced and renamed, so a blob is whole or not there.
-//! `HASH.part` and `HASH.part-tree` are a blob that is being fetched. They stay after a crash.
+//! A blob's file is named by its hash in hex; `HASH.tree` has the inner nodes of its hash tree.
+//! Both are written atomically (temporary name, sync, rename). `HASH.part` and `HASH.part-tree`
+//! hold a fetch in progress, and survive a crash.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -21,22 +21,22 @@ use crate::crypto::Hash;
 use crate::files::{self, Error};
 use crate::p2p::lock;
 
-/// A folder of blobs. Only one process may use it. Functions wait for the disk, so a task must call
-/// them with `spawn_blocking`.
+/// A directory of blobs, for one process. Its methods block, so async tasks must use
+/// `spawn_blocking`.
 #[derive(Debug)]
 pub struct BlobStore {
     dir: PathBuf,
-    /// Sizes of the whole blobs.
+    /// Sizes of the complete blobs.
     sizes: Mutex<BTreeMap<Hash, u64>>,
     drafts: AtomicU64,
     /// Blobs that are being fetched, with the number of their missing bytes.
     fetching: Mutex<BTreeMap<Hash, u64>>,
-    /// Told when a fetch ends.
+    /// Notified when a fetch ends.
     fetched: Notify,
 }
 
 impl BlobStore {
-    /// Opens a folder, or creates it.
+    /// Opens or creates the store.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         fs::create_dir_all(dir).map_err(Error::new("create", dir))?;
         let mut sizes = BTreeMap::new();
@@ -78,19 +78,18 @@ impl BlobStore {
         Ok((self.add(file, size)?, size))
     }
 
-    /// The bytes of a blob. `None` if it is not there.
+    /// The bytes of a blob, if present.
     pub fn read(&self, hash: Hash) -> Result<Option<Vec<u8>>, Error> {
         let Some(path) = self.path(hash) else { return Ok(None) };
         fs::read(&path).map(Some).map_err(Error::new("read", &path))
     }
 
-    /// The file of a blob, for readers that do not want all of it in memory. `None` if it is not there.
-    /// It must not be changed.
+    /// The file of a blob, if present, for streaming reads. It must not be modified.
     pub fn path(&self, hash: Hash) -> Option<PathBuf> {
         self.size_bytes(hash).map(|_| self.path_of(hash))
     }
 
-    /// The size of a blob. `None` if it is not there.
+    /// The size of a blob, if present.
     pub fn size_bytes(&self, hash: Hash) -> Option<u64> {
         lock(&self.sizes).get(&hash).copied()
     }
@@ -112,23 +111,23 @@ impl BlobStore {
         Ok(())
     }
 
-    /// All whole blobs with their sizes.
+    /// All complete blobs with their sizes.
     pub fn list(&self) -> Vec<(Hash, u64)> {
         lock(&self.sizes).iter().map(|(hash, size)| (*hash, *size)).collect()
     }
 
-    /// Blobs that are not whole, because their fetch is running or was cancelled.
+    /// Incomplete blobs, whose fetch is running or was cancelled.
     pub fn list_partial(&self) -> Result<Vec<Hash>, Error> {
         let names = files::list_names(&self.dir)?;
         Ok(names.iter().filter_map(|name| name.strip_suffix(".part")?.parse().ok()).collect())
     }
 
-    /// Bytes of all whole blobs.
+    /// The total size of all complete blobs.
     pub fn total_bytes(&self) -> u64 {
         lock(&self.sizes).values().sum()
     }
 
-    /// A whole blob, to send parts of it. `None` if it is not there.
+    /// Opens a complete blob, to serve ranges of it.
     pub(super) fn verified(&self, hash: Hash) -> io::Result<Option<VerifiedFile>> {
         let Some(size_bytes) = self.size_bytes(hash) else { return Ok(None) };
         let path = self.path_of(hash);
@@ -153,20 +152,18 @@ impl BlobStore {
         lock(&self.fetching).get(&hash).copied()
     }
 
-    /// Notes how much is missing.
     pub(super) fn set_missing_bytes(&self, hash: Hash, bytes: u64) {
         if let Some(missing) = lock(&self.fetching).get_mut(&hash) {
             *missing = bytes;
         }
     }
 
-    /// What is there of a blob.
     pub(super) fn open_partial(&self, hash: Hash, size_bytes: u64) -> Result<PartialBlob, Error> {
         let [data, tree] = part_paths(&self.path_of(hash));
         PartialBlob::open(hash, size_bytes, data, tree)
     }
 
-    /// Gives a blob that is whole now its name.
+    /// Renames a completed blob into place.
     pub(super) fn publish(&self, blob: &PartialBlob) -> Result<(), Error> {
         let VerifiedFile { hash, size_bytes, data, tree } = &blob.file;
         self.publish_files(*hash, *size_bytes, (data, &blob.data_path), (tree, &blob.tree_path))
@@ -258,7 +255,7 @@ fn tree_path(data: &Path) -> PathBuf {
     data.with_extension("tree")
 }
 
-/// Data and tree of a blob that is not whole.
+/// The data and tree files of an incomplete blob.
 fn part_paths(data: &Path) -> [PathBuf; 2] {
     [data.with_extension("part"), data.with_extension("part-tree")]
 }

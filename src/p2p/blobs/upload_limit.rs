@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::p2p::lock;
 
-/// A token bucket. It is kept as the time at which the bucket is full again.
+/// A token bucket, represented by the time at which it is full again.
 #[derive(Debug)]
 pub(super) struct UploadLimit {
     bytes_per_second: Option<NonZeroU64>,
@@ -16,12 +16,12 @@ pub(super) struct UploadLimit {
 }
 
 impl UploadLimit {
-    /// A full bucket. Without a number there is no limit.
+    /// A full bucket. `None` means no limit.
     pub(super) fn new(bytes_per_second: Option<NonZeroU64>) -> Self {
         Self { bytes_per_second, full_at: Mutex::new(Instant::now()) }
     }
 
-    /// Waits until `bytes` may be sent. Callers are served in their order.
+    /// Waits until `bytes` may be sent. Callers are served in FIFO order.
     pub(super) async fn wait(&self, bytes: usize) {
         let Some(rate) = self.bytes_per_second else { return };
         let full_at = {
@@ -30,7 +30,7 @@ impl UploadLimit {
             *full_at = (*full_at).max(Instant::now()) + cost;
             *full_at
         };
-        // The bucket holds what may be sent in this time at once.
+        // The burst size, as a duration.
         sleep_until(full_at.checked_sub(BURST).unwrap_or(full_at)).await;
     }
 

@@ -12,7 +12,7 @@ use bao_tree::{BaoTree, BlockSize, ChunkNum, ChunkRanges};
 
 use crate::crypto::{GROUP_BYTES, Hash};
 
-/// The bytes of a blob, or of what is there of it, and the inner nodes of its hash tree.
+/// A complete or partial blob, and the inner nodes of its hash tree.
 #[derive(Debug)]
 pub(super) struct VerifiedFile {
     pub(super) hash: Hash,
@@ -70,7 +70,7 @@ impl VerifiedFile {
     }
 }
 
-/// The shape of the tree. Its leaves are groups of 16 chunks, so its file has 0.4 % of the data's size.
+/// The tree's shape. Leaves are groups of 16 chunks, so it takes 0.4% of the data's size.
 pub(super) fn tree_of(size_bytes: u64) -> BaoTree {
     BaoTree::new(size_bytes, BlockSize::from_chunk_log(CHUNKS_PER_GROUP.ilog2() as u8))
 }

@@ -16,17 +16,16 @@ use crate::protocol::{Block, Member, Quorum};
 
 type EngineError = core_types::CertificateError<Context>;
 
-/// The precommits of a block. They are stored with it for ever, so this does not depend on the
-/// engine.
+/// A block's precommits. They are stored forever, so the format is independent of the engine.
 #[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
 pub(super) struct BlockCertificate {
-    /// The round in which the block was decided.
+    /// The consensus round that decided the block.
     pub round: u32,
     /// Signatures of the precommits.
     pub signatures: Vec<PeerSignature>,
 }
 
-/// Why a certificate proves nothing.
+/// Why a certificate is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum CertificateError {
     /// The bytes are not a certificate.
@@ -46,7 +45,7 @@ pub enum CertificateError {
     Stake {
         /// Stake of the signers.
         signed: u64,
-        /// All stake.
+        /// Total stake.
         total: u64,
     },
 }
@@ -73,14 +72,14 @@ pub fn verify_certificate(
     }
 }
 
-/// Who signed a certificate. Says nothing about their signatures.
+/// The claimed signers of a certificate. Signatures are not verified.
 pub(in crate::protocol) fn signers(certificate: &[u8]) -> Result<Vec<PeerId>, CertificateError> {
     let certificate = BlockCertificate::try_from_slice(certificate);
     let certificate = certificate.map_err(|_| CertificateError::Malformed)?;
     Ok(certificate.signatures.iter().map(|signature| signature.signer).collect())
 }
 
-/// The stake of those who signed `votes`. Every signature must be valid and of another validator.
+/// The stake that signed `votes`. Signatures must be valid and from distinct validators.
 fn signed_stake(
     federation: Hash,
     votes: impl Iterator<Item = SignedVote>,
@@ -105,8 +104,8 @@ fn signed_stake(
     Ok(stake)
 }
 
-/// Checks a round certificate: enough precommits end a round, and votes of a part with at least one
-/// honest validator begin a later one.
+/// Verifies a consensus round certificate: enough precommits end a round, and votes that include an
+/// honest validator skip to a later one.
 #[expect(clippy::result_large_err, reason = "the engine's type")]
 pub(super) fn verify_round(
     federation: Hash,
@@ -145,7 +144,6 @@ pub(super) fn verify_votes(
     }
 }
 
-/// The votes in the engine's certificate of a decision.
 pub(super) fn precommits(
     certificate: &CommitCertificate<Context>,
 ) -> impl Iterator<Item = SignedEngineVote> {
@@ -163,7 +161,6 @@ pub(super) fn precommits(
     })
 }
 
-/// The bytes of the engine's certificate of a decision.
 pub(super) fn encode_certificate(certificate: &CommitCertificate<Context>) -> Vec<u8> {
     let signatures = certificate.commit_signatures.iter();
     let signatures =

@@ -13,7 +13,6 @@ use crate::protocol::Member;
 use crate::rng;
 use crate::rng::Purpose;
 
-/// The engine's view of a federation.
 #[derive(Clone, Debug)]
 pub(super) struct Context;
 
@@ -30,7 +29,7 @@ impl core_types::Context for Context {
     type Extension = ();
     type SigningScheme = Ed25519;
 
-    /// The first proposer of a height is drawn by stake. Each further round takes the next
+    /// A height's first proposer is drawn by stake. Each further consensus round takes the next
     /// validator, so a dead one costs one round.
     fn select_proposer<'a>(
         &self,
@@ -84,14 +83,13 @@ impl core_types::Context for Context {
     }
 }
 
-/// The number of a round. Messages without one are refused before they come here.
+/// Messages without a round number are rejected earlier.
 pub(super) fn round_number(round: Round) -> u32 {
     round.as_u32().unwrap_or(u32::MAX)
 }
 
 impl core_types::Address for PeerId {}
 
-/// The height of a block.
 #[derive(
     Clone,
     Copy,
@@ -152,8 +150,8 @@ pub(super) struct ValidatorSet {
 }
 
 impl ValidatorSet {
-    /// Members without stake are left out. `None` if nobody is left, if one occurs twice, or if the
-    /// stake is so large that the engine's arithmetic would overflow.
+    /// Omits members without stake. `None` if the set is empty, has a duplicate, or has enough
+    /// stake to overflow the engine's arithmetic.
     pub fn new(members: &[Member]) -> Option<Self> {
         let mut members: Vec<Member> = members.iter().filter(|m| m.stake > 0).copied().collect();
         members.sort_by_key(|member| member.id);

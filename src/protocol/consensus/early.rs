@@ -10,8 +10,7 @@ const MAX_HEIGHTS_AHEAD: u64 = 2;
 /// Room for one sender. A vote needs less than 200 bytes, a proposal up to a whole message.
 const MAX_SENDER_BYTES: usize = 2 * MAX_MESSAGE_BYTES;
 
-/// The messages of each sender, with their heights. So an attacker fills only its own room. The node
-/// passes on messages of members only, so there are not many senders.
+/// Per-sender buffers, so an attacker fills only its own. Only members can be senders.
 #[derive(Default)]
 pub(super) struct EarlyMessages(BTreeMap<PeerId, Vec<(u64, Vec<u8>)>>);
 

@@ -1,6 +1,6 @@
 //! Evidence of equivocation: two conflicting votes signed by one validator.
 //!
-//! Whoever breaks a lock without a double vote ("amnesia") is not convicted yet. That takes more
+//! Breaking a lock without a double vote ("amnesia") is not punished yet. That attack takes more
 //! than a third of the stake.
 
 use borsh::BorshDeserialize;
@@ -9,7 +9,7 @@ use super::SignedVote;
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::transaction::encode;
 
-/// The evidence that two contradicting votes make.
+/// Encodes two conflicting votes as evidence.
 pub(super) fn new_evidence(first: &SignedVote, second: &SignedVote) -> Vec<u8> {
     encode(&(first, second))
 }

@@ -21,18 +21,18 @@ use crate::crypto::{Domain, Hash, PeerId, PeerSignature, Signature, SigningKey};
 use crate::protocol::Quorum;
 use crate::protocol::transaction::encode;
 
-/// Answers the engine's requests and collects effects for the node.
+/// Serves the engine's requests and collects effects for the node.
 pub(super) struct Host {
     key: Arc<SigningKey>,
     pub id: PeerId,
     pub federation: Hash,
     pub quorum: Quorum,
-    /// Known to this node only, so that nobody can foresee whom it passes a vote to.
+    /// Secret, so that nobody can predict where a vote is relayed.
     relay_secret: Signature,
     pub height: u64,
     pub validators: Option<ValidatorSet>,
     pub effects: Vec<Effect>,
-    /// Whether an entry may not be on the disk yet.
+    /// Whether an entry may not be on disk yet.
     unsynced: bool,
     /// While the log is replayed: the entries in it that this validator has signed.
     pub replayed: Option<BTreeSet<Vec<u8>>>,
@@ -43,7 +43,7 @@ pub(super) struct Host {
     /// Proposals whose blocks have not been checked.
     pub unchecked: VecDeque<SignedEngineProposal>,
     pub decided: Option<CommitCertificate<Context>>,
-    /// The engine asked for something that it never should.
+    /// The engine made an unexpected request.
     pub is_confused: bool,
 }
 
@@ -79,7 +79,7 @@ impl Host {
     ) {
         self.height = height;
         self.validators = Some(validators);
-        // What survived a crash of the program may still be lost in a power failure.
+        // Entries that survived a process crash may still be lost in a power failure.
         self.unsynced = replayed.is_some();
         self.replayed = replayed;
         self.block_wanted = None;
@@ -87,7 +87,7 @@ impl Host {
         self.decided = None;
     }
 
-    /// Answers a question of the engine, or carries out what it asks for.
+    /// Serves a request of the engine.
     pub fn respond(&mut self, request: Request<Context>) -> Resume<Context> {
         match request {
             Request::SignVote(vote, r) => {
@@ -155,8 +155,8 @@ impl Host {
             // `Finalize` follows at once, because heights have no target time. Blocks travel in
             // proposals, which the engine publishes itself.
             Request::Decide(..) | Request::RestreamProposal(..) | Request::StartRound(..) => {}
-            // Votes have no extensions, and fetched blocks do not go through the engine. The others
-            // are answered above.
+            // Votes have no extensions, and fetched blocks bypass the engine. All other requests
+            // are handled above.
             Request::ExtendVote(..)
             | Request::VerifyVoteExtension(..)
             | Request::VerifyExtendedCommitCertificate(..)
@@ -171,8 +171,8 @@ impl Host {
         }
     }
 
-    /// Logs an input. The engine does so exactly once for each valid vote and proposal that is new,
-    /// so here is also the place to pass on a vote and to note an unchecked proposal.
+    /// Logs an input. The engine does so exactly once per new valid vote or proposal, so this also
+    /// relays votes and notes unchecked proposals.
     fn append(&mut self, input: Input<Context>) {
         match &input {
             Input::Vote(vote) if self.replayed.is_none() => self.relay(vote),
@@ -198,8 +198,8 @@ impl Host {
         }
     }
 
-    /// Sends a message to all, after everything that led to it is on the disk. Certificates contain
-    /// votes of this validator too.
+    /// Broadcasts a message once everything that led to it is durable. Certificates also contain
+    /// this validator's votes.
     fn broadcast(&mut self, message: Message) {
         if std::mem::take(&mut self.unsynced) {
             self.effects.push(Effect::Sync);
@@ -207,8 +207,7 @@ impl Host {
         self.effects.push(Effect::Broadcast(message.encode()));
     }
 
-    /// Passes a vote on to one other validator. So if a validator sends different votes to different
-    /// peers, somebody soon has both.
+    /// Relays a vote to one other validator, so that conflicting votes soon meet somewhere.
     fn relay(&mut self, vote: &SignedEngineVote) {
         let Some(validators) = &self.validators else { return };
         let signer = vote.message.validator;
@@ -243,8 +242,8 @@ impl Host {
     }
 }
 
-/// How long each part of a round may take at first. Every further round has half a second more, so slow links only
-/// need some rounds. A proposer that has died costs the first of these times.
+/// The initial step timeouts. Each further consensus round adds half a second, so slow links only
+/// cost a few rounds. A dead proposer costs the first timeout.
 fn timeouts() -> LinearTimeouts {
     LinearTimeouts {
         propose: Duration::from_secs(1),

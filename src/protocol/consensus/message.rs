@@ -10,12 +10,11 @@ use crate::crypto::PeerId;
 use crate::protocol::MAX_BLOCK_BYTES;
 use crate::protocol::transaction::encode;
 
-/// The longest message: a block, and what a proposal says about it.
+/// The maximum message size: a block and its proposal.
 pub const MAX_MESSAGE_BYTES: usize = MAX_BLOCK_BYTES + 1024;
-/// Rounds above this are never reached: each lasts seconds. So counting rounds cannot overflow.
+/// Unreachable, since each consensus round lasts seconds. Keeps round numbers from overflowing.
 const MAX_ROUND: Round = Round::new(1 << 30);
 
-/// A message between validators.
 #[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
 pub(super) enum Message {
     Proposal(SignedEngineProposal),

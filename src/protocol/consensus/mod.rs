@@ -1,10 +1,9 @@
 //! Byzantine fault tolerant consensus on the next block, while less than a third of the stake is
 //! Byzantine or offline.
 //!
-//! A [`Consensus`] is a pure state machine: no clock, no socket, no file. The node gives it messages
-//! and elapsed timers, and carries out the [`Effect`]s that it returns. [`Tendermint`] drives an
-//! existing consensus engine. `docs/protocol/ORDERING.md` has
-//! the rules that a node must keep.
+//! A [`Consensus`] is a pure state machine without clock, socket or file. The node feeds it
+//! messages and elapsed timers, and executes the [`Effect`]s that it returns. [`Tendermint`] wraps
+//! an existing engine. `docs/protocol/ORDERING.md` lists the node's obligations.
 
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::unreachable)]
 
@@ -36,12 +35,11 @@ pub use vote::{SignedVote, Vote, VoteStep};
 
 /// Agreement on the next block.
 ///
-/// Every call returns what the node must do, in this order. After an error the node must stop, and
-/// must carry out nothing of that call. It must keep the log: without it, the node could sign a
-/// second vote where it has already signed one, and lose its stake.
+/// Every call returns effects to execute in order. After an error the node must stop and execute
+/// nothing of that call. It must keep the log, without which it could equivocate and be slashed.
 pub trait Consensus {
-    /// Begins a height, which must be above the last one. `validators` are those of this height.
-    /// After a crash, `log` is what was appended for this height and has survived.
+    /// Starts a height above the last one, with its `validators`. After a crash, `log` has the
+    /// surviving entries for this height.
     fn start_height(
         &mut self,
         height: u64,
@@ -50,12 +48,11 @@ pub trait Consensus {
         application: &mut dyn Application,
     ) -> Result<Vec<Effect>, ConsensusError>;
 
-    /// Whether this validator votes from now on. Without its log it must not at first, because it does not
-    /// know what it has signed.
+    /// Enables or disables voting. A validator that lost its log must abstain at first, because it
+    /// does not know what it has signed.
     fn set_voting(&mut self, votes: bool);
 
-    /// Takes a message that another member sent. Any bytes are allowed. Messages for the next two
-    /// heights are kept.
+    /// Handles untrusted bytes from another member. Messages for the next two heights are buffered.
     fn receive(
         &mut self,
         from: PeerId,
@@ -70,8 +67,7 @@ pub trait Consensus {
         application: &mut dyn Application,
     ) -> Result<Vec<Effect>, ConsensusError>;
 
-    /// Takes a decided block of the current height that another node has sent, and its certificate.
-    /// If they are not valid, nothing happens.
+    /// Handles a decided block of the current height, with its certificate. Ignores invalid ones.
     fn receive_decided(
         &mut self,
         block: Block,
@@ -85,8 +81,8 @@ pub trait Application {
     /// Builds a block for the current height, to propose it.
     fn build(&mut self) -> Block;
 
-    /// Whether `block` may follow the last one. The answer must depend on nothing but the chain, so
-    /// that all honest nodes give the same.
+    /// Whether `block` may follow the last one. This must depend only on the chain, so that all
+    /// honest nodes agree.
     fn check(&self, block: &Block) -> bool;
 }
 
@@ -97,17 +93,17 @@ pub enum Effect {
     Broadcast(Vec<u8>),
     /// Send a message to one validator.
     Send(PeerId, Vec<u8>),
-    /// Call [`Consensus::timer`] after this time. A timer that is set again starts again.
+    /// Call [`Consensus::timer`] after this time. Setting a timer again resets it.
     SetTimer(Timer, Duration),
-    /// Forget a timer.
+    /// Cancel a timer.
     CancelTimer(Timer),
-    /// Forget all timers.
+    /// Cancel all timers.
     CancelAllTimers,
     /// Append an entry to the log of this height. If that fails, the node must stop.
     Append(Vec<u8>),
-    /// Wait until all appended entries are on the disk. If that fails, the node must stop.
+    /// Wait until all appended entries are on disk. If that fails, the node must stop.
     Sync,
-    /// The block of this height is decided. The node stores it with its certificate on the disk.
+    /// The block of this height is decided. The node stores it with its certificate on disk.
     /// Only then may it delete the log, and it must not start this height again. Nothing follows
     /// until the next height starts.
     Decided {
@@ -171,7 +167,7 @@ pub enum ConsensusError {
     Engine {
         /// The height.
         height: u64,
-        /// The engine's words.
+        /// The engine's error.
         reason: String,
     },
     /// This node does not vote yet, but a new block has a vote with its key.
@@ -183,7 +179,7 @@ pub enum ConsensusError {
         /// The height.
         height: u64,
     },
-    /// The other validators have decided a block that this node refuses.
+    /// The other validators have decided a block that this node rejects.
     #[error(
         "the validators committed a block at height {height} that this program rejects; install \
          the program version that they run"

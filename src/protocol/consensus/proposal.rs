@@ -29,7 +29,6 @@ pub(super) fn signed_vote(vote: &SignedEngineVote) -> SignedVote {
     SignedVote { vote: vote.message.to_vote(), signature }
 }
 
-/// A block with its identity, for which the engine asks often.
 #[derive(Clone, Debug)]
 pub(super) struct ProposedBlock {
     id: Hash,
@@ -86,7 +85,6 @@ impl BorshDeserialize for ProposedBlock {
     }
 }
 
-/// A proposal, with the whole block.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) struct EngineProposal {
     pub height: Height,
@@ -131,7 +129,6 @@ impl core_types::Proposal<Context> for EngineProposal {
     }
 }
 
-/// A prevote or precommit.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) struct EngineVote {
     pub kind: VoteType,

@@ -33,13 +33,12 @@ pub struct Tendermint {
     progress: Progress,
 }
 
-/// How far the current height is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
     Deciding,
     /// The engine has decided. It only collects evidence in late votes.
     Decided,
-    /// The block came from another node. The engine does not know, so it must not vote any more.
+    /// The block came from another node. The engine is unaware of it, so it must stop voting.
     Fetched,
 }
 
@@ -82,8 +81,7 @@ impl Tendermint {
         if self.progress == Progress::Fetched || message.signature_count() > validators {
             return Ok(());
         }
-        // The engine would log a known double vote each time it comes, and it would be passed on
-        // for ever.
+        // The engine would log a known double vote every time, and it would be relayed forever.
         if let (Message::Vote(vote), Some(engine)) = (&message, &self.engine)
             && engine.driver.votes().has_equivocation_evidence(vote)
         {
@@ -107,10 +105,10 @@ impl Tendermint {
         self.finish(application)
     }
 
-    /// Gives the engine one input.
+    /// Feeds the engine one input.
     fn step(&mut self, input: Input<Context>) -> Result<(), ConsensusError> {
         let Self { engine: Some(engine), host, .. } = self else { return Ok(()) };
-        // The engine would only log an error of the host and go on. So the host returns none.
+        // The engine would only log a host error and continue, so the host returns none.
         let result: Result<(), core_consensus::Error<Context>> = process!(
             input: input,
             state: engine,
@@ -125,7 +123,7 @@ impl Tendermint {
         Err(ConsensusError::Engine { height: host.height, reason })
     }
 
-    /// Does what the engine asked the application for, until it asks for nothing more.
+    /// Serves the engine's application requests until there are none left.
     fn finish(&mut self, application: &mut dyn Application) -> Result<(), ConsensusError> {
         while self.host.decided.is_none() {
             if let Some(proposal) = self.host.unchecked.pop_front() {
@@ -148,7 +146,7 @@ impl Tendermint {
         Ok(())
     }
 
-    /// Tells the engine whether a proposed block is valid.
+    /// Reports to the engine whether a proposed block is valid.
     fn check(
         &mut self,
         proposal: SignedEngineProposal,
@@ -175,7 +173,7 @@ impl Tendermint {
         self.step(Input::ProposedValue(value, ValueOrigin::Consensus))
     }
 
-    /// Builds a block and proposes it, if it is still time.
+    /// Builds and proposes a block, unless it is too late.
     fn propose(
         &mut self,
         round: core_types::Round,
@@ -326,7 +324,7 @@ fn new_engine(host: &Host, height: u64, validators: ValidatorSet) -> State<Conte
                 honest: ThresholdParam::new(0, 1),
             },
         },
-        // With `ProposalOnly`, the engine takes every block for valid.
+        // With `ProposalOnly`, the engine treats every block as valid.
         value_payload: ValuePayload::ProposalAndParts,
         enabled: true,
     };

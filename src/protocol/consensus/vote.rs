@@ -10,7 +10,7 @@ use crate::protocol::transaction::encode;
 pub struct Vote {
     /// The height of the block.
     pub height: u64,
-    /// The attempt to agree on a block of this height, from 0.
+    /// The consensus round, from 0.
     pub round: u32,
     /// The step of the round.
     pub step: VoteStep,
@@ -18,7 +18,7 @@ pub struct Vote {
     pub block: Option<Hash>,
 }
 
-/// The steps of a round, as Tendermint calls them.
+/// The steps of a consensus round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum VoteStep {
     /// "I propose this block."
@@ -53,7 +53,7 @@ impl SignedVote {
         self.signature.verify(Domain::Vote, &encode(&(federation, self.vote)))
     }
 
-    /// Whether both votes have one signer, who may sign only one of them.
+    /// Whether the two votes are an equivocation by one signer.
     pub fn contradicts(&self, other: &Self) -> bool {
         let (a, b) = (&self.vote, &other.vote);
         let same_step = std::mem::discriminant(&a.step) == std::mem::discriminant(&b.step);

@@ -6,7 +6,7 @@ use super::{Ledger, LedgerEvent, MemberRecord, MemberStanding};
 use crate::crypto::PeerId;
 use crate::protocol::MAX_SUPPLY;
 
-/// The most accounts.
+/// The maximum number of accounts.
 pub const MAX_ACCOUNTS: usize = 1 << 18;
 
 /// The funds of a key.
@@ -18,29 +18,29 @@ pub struct Account {
     pub(super) used_height: u64,
 }
 
-/// The NEURO supply, in atoms. What was minted is the sum of all else. L25
+/// The NEURO supply, in atoms. The minted amount is the sum of the others. L25
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Supply {
-    /// Made since the beginning.
+    /// Minted since genesis.
     pub minted: u64,
     /// In accounts.
     pub liquid: u64,
     /// In stakes.
     pub staked: u64,
-    /// Earned, but not yet proved; or taken back from a stake, but not yet free.
+    /// Pending rewards and unbonding stake.
     pub escrowed: u64,
-    /// Nobody has it any more.
+    /// Burnt.
     pub burnt: u64,
 }
 
-/// The funds that a member stands for, in atoms.
+/// The funds associated with a member, in atoms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberFunds {
     /// Its stake.
     pub stake: u64,
     /// The part of the stake that it has earned or paid for.
     pub own_stake: u64,
-    /// Earned, or taken back from the stake, but not free yet.
+    /// Pending rewards and unbonding stake.
     pub escrowed: u64,
     /// In the account of its owner.
     pub balance: u64,
@@ -54,7 +54,7 @@ impl MemberFunds {
 }
 
 impl Ledger {
-    /// The funds that a member stands for. `None` if it is none.
+    /// A member's funds, or `None` if the key is not a member.
     pub fn member_funds(&self, id: &PeerId) -> Option<MemberFunds> {
         let member = self.members.get(id)?;
         let earned = self.exchanges.values().filter_map(|exchange| exchange.pay.get(id));
@@ -80,7 +80,7 @@ impl Ledger {
 
     /// The NEURO supply. L25
     pub fn supply(&self) -> Supply {
-        // Also for a snapshot that nobody has checked yet.
+        // The snapshot may not be verified yet.
         let sum = |atoms: &mut dyn Iterator<Item = u64>| atoms.fold(0, u64::saturating_add);
         let members = self.members.values();
         let unlocking = members.clone().filter_map(|m| m.unlocking).map(|u| u.amount);
@@ -95,7 +95,7 @@ impl Ledger {
         }
     }
 
-    /// Mints NEURO, unless there is too much already. Returns how much.
+    /// Mints NEURO, up to the maximum supply. Returns the amount.
     pub(super) fn mint(&mut self, amount: u64) -> u64 {
         let amount = amount.min(MAX_SUPPLY.saturating_sub(self.minted));
         self.minted = self.minted.saturating_add(amount);
@@ -107,7 +107,7 @@ impl Ledger {
         self.burnt = self.burnt.saturating_add(amount);
     }
 
-    /// Puts NEURO into an account that was somewhere else before. `block` is the height of the block that does it.
+    /// Credits NEURO that was debited elsewhere, in the block at height `block`.
     pub(super) fn credit(&mut self, id: PeerId, amount: u64, block: u64) {
         if amount == 0 {
             return;
@@ -119,23 +119,23 @@ impl Ledger {
         self.liquid = self.liquid.saturating_add(amount);
     }
 
-    /// Takes NEURO from an account that has enough.
+    /// Debits an account with a sufficient balance.
     pub(super) fn debit(&mut self, id: PeerId, amount: u64, block: u64) {
         let balance = self.account(&id).map_or(0, |account| account.balance);
         match balance.saturating_sub(amount) {
-            // If the key gets NEURO again, its account begins with that block. So no old transfer is valid again.
+            // A refilled account starts at its new block, so old transfers cannot be replayed.
             0 => self.accounts.remove(&id.0),
             balance => self.accounts.insert(id.0, Account { balance, used_height: block }),
         }
         self.liquid = self.liquid.saturating_sub(amount);
     }
 
-    /// The last exchange for which a member may have said something.
+    /// The last exchange about which a member may have made a statement.
     pub(super) fn newest_exchange(&self) -> u64 {
         self.exchanges.last_key_value().map_or(0, |(number, _)| *number)
     }
 
-    /// Frees stakes that do not stand for anything any more, and lets members go that have left. L14, L28
+    /// Releases stakes whose unbonding has ended, and removes members that have left. L14, L28
     pub(super) fn release_stakes(&mut self, events: &mut Vec<LedgerEvent>) {
         let oldest = self.exchanges.first_key_value().map_or(0, |(number, _)| *number);
         let (mut free, mut gone) = (Vec::new(), Vec::new());

@@ -11,13 +11,13 @@ use crate::protocol::{AuditChance, AuditFinding, AuditSampler, Offence, Quorum, 
 /// A member's conviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Conviction {
-    /// Who it was.
+    /// The convicted member.
     pub member: PeerId,
     /// The exchange of the update that it is about, its own or another one's.
     pub exchange: u64,
-    /// Identity of the transaction with the receipt.
+    /// ID of the receipt's transaction.
     pub receipt: Hash,
-    /// At what.
+    /// The offence.
     pub offence: Offence,
 }
 
@@ -38,7 +38,7 @@ impl Verdict {
         }
     }
 
-    /// Whether somebody who has found this was right.
+    /// Whether this finding agrees with the verdict.
     fn confirms(self, finding: AuditFinding) -> bool {
         match self {
             Self::Right(right) => finding == right,
@@ -47,10 +47,10 @@ impl Verdict {
         }
     }
 
-    /// What somebody is guilty of that has found something else.
+    /// The offence of an auditor whose finding contradicts the verdict.
     fn contradicts(self, finding: AuditFinding) -> Option<Offence> {
         match (self, finding) {
-            // Perhaps it was shown to others.
+            // The state may have been served only to others.
             (_, AuditFinding::NoState) | (Self::Guilty(Offence::NoState), _) => None,
             (Self::Right(right), finding) if finding == right => None,
             (Self::Right(_), finding) if finding.is_accusation() => Some(Offence::FalseAccusation),
@@ -61,12 +61,12 @@ impl Verdict {
 }
 
 impl Ledger {
-    /// Whether a member trains on text of its own, which others do not know. L40
+    /// Whether a member trains on a private dataset. L40
     pub fn is_private(&self, member: &PeerId) -> bool {
         self.rules.private_members.contains_key(member)
     }
 
-    /// Whether `auditor` may compute the updates of a member again, and see its states. L40
+    /// Whether `auditor` may replay a member's updates and see its states. L40
     pub fn may_audit(&self, auditor: &PeerId, member: &PeerId) -> bool {
         let auditors = self.rules.private_members.get(member);
         auditors.is_none_or(|auditors| auditors.contains(auditor))
@@ -107,14 +107,15 @@ impl Ledger {
             }
             _ if update.findings.contains_key(id) => Err(RefusalReason::Repeated),
             AuditFinding::Equal | AuditFinding::ForcedError => Ok(()),
-            // An accusation makes all members work.
+            // An accusation forces all members to replay.
             _ if !update.is_disputed() && !self.may_accuse(id) => Err(RefusalReason::Accusations),
             _ => Ok(()),
         }
     }
 
-    /// The secret with which a member has drawn the update with this receipt, so that it audits it. `secret` gets the
-    /// exchange of the member's receipt that has fixed the secret: the last one before the update that was not late. L21
+    /// The secret with which a member sampled the update with this receipt, if it did. `secret`
+    /// takes the exchange of the committing receipt: the member's last timely one before the
+    /// update. L21
     pub fn drawn_secret(
         &self,
         auditor: &PeerId,
@@ -145,7 +146,7 @@ impl Ledger {
         is_drawn.then_some(secret)
     }
 
-    /// Whether the ledger knows the state with which the steps of an update began. L5
+    /// Whether the ledger knows an update's starting state. L5
     pub(super) fn can_audit(&self, receipt: &Receipt) -> bool {
         let is_known = |id: &Hash| self.exchanges.values().any(|r| r.updates.contains_key(id));
         self.rules.audit_percent == 0
@@ -153,7 +154,7 @@ impl Ledger {
             || receipt.previous.as_ref().is_some_and(is_known)
     }
 
-    /// Whether a member may dispute another update: one at a time, and not after a false accusation.
+    /// Whether a member may open a dispute: one at a time, and not after a false accusation.
     fn may_accuse(&self, id: &PeerId) -> bool {
         let is_trusted = self.members.get(id).is_some_and(|m| m.disputes_from <= self.first_open);
         let mut updates = self.exchanges.values().flat_map(|record| record.updates.values());
@@ -161,9 +162,9 @@ impl Ledger {
         is_trusted && !updates.any(|u| u.is_disputed() && u.findings.get(id).is_some_and(accuses))
     }
 
-    /// Draws the consequences of findings that hold. L22, L23, L24
+    /// Applies the verdicts that have a quorum. L22, L23, L24
     pub(super) fn judge(&mut self, events: &mut Vec<LedgerEvent>) {
-        // One after the other: with each member that goes, the others need more votes.
+        // One at a time, because each ejection changes the quorum.
         while let Some((exchange, receipt, verdict)) = self.next_verdict() {
             let update = self.exchanges.get_mut(&exchange);
             let Some(update) = update.and_then(|known| known.updates.get_mut(&receipt)) else {
@@ -172,7 +173,7 @@ impl Ledger {
             update.is_judged = true;
             update.is_unproved = verdict == Verdict::Guilty(Offence::NoState);
             let (member, findings) = (update.member, update.findings.clone());
-            // Perhaps only they could not get it. But they must not keep all members busy.
+            // Perhaps only they could not fetch it, but they must not keep all members busy.
             if let Verdict::Right(_) = verdict {
                 let silent = findings.iter().filter(|(_, f)| **f == AuditFinding::NoState);
                 let until = self.first_open.saturating_add(self.suspension());
@@ -199,14 +200,14 @@ impl Ledger {
         }
     }
 
-    /// The first disputed update about which enough members have found the same.
+    /// The first disputed update with enough matching findings.
     fn next_verdict(&self) -> Option<(u64, Hash, Verdict)> {
         for (&exchange, record) in &self.exchanges {
             for (&receipt, update) in record.updates.iter().filter(|(_, u)| u.is_disputed()) {
                 let holds = |is_meant: &dyn Fn(AuditFinding) -> bool| {
                     self.is_found(update, |id| match update.findings.get(id) {
                         Some(finding) => is_meant(*finding),
-                        // With its receipt, the member itself has said that all is right.
+                        // The member's own receipt counts as an approval.
                         None => *id == update.member && is_meant(AuditFinding::Equal),
                     })
                 };
@@ -227,9 +228,9 @@ impl Ledger {
         None
     }
 
-    /// Whether the validators for which `found` is true decide about an update. Those without a trainer at the moment
-    /// cannot find anything, and need not be asked. But with more than a third of all stake, at least one of those who
-    /// decide is honest. Where only some may audit, they decide alone. L22, L40
+    /// Whether the validators that satisfy `found` decide about an update. Those without a running
+    /// trainer cannot replay and are not needed, but more than a third of all stake is, so that one
+    /// is honest. If only some may audit, they decide alone. L22, L40
     fn is_found(&self, update: &UpdateRecord, found: impl Fn(&PeerId) -> bool) -> bool {
         let may_audit = |id: &PeerId| self.may_audit(id, &update.member);
         let is_able = |id: &PeerId, member: &MemberRecord| {
@@ -256,13 +257,13 @@ impl Ledger {
         most.map_or(Offence::Update, |(offence, _)| offence)
     }
 
-    /// How many exchanges the first suspension lasts: as many as there are updates between two audits on average, twice.
-    /// So it does not pay.
+    /// Exchanges of the first suspension: twice the mean interval between audits, so offences do
+    /// not pay.
     pub(super) fn suspension(&self) -> u64 {
         200 / u64::from(self.rules.audit_percent).max(1)
     }
 
-    /// Excludes a member, or suspends it. `finders` have found out what it did.
+    /// Ejects or suspends a member. `finders` proved the offence.
     fn punish(
         &mut self,
         conviction: Conviction,
@@ -292,7 +293,8 @@ impl Ledger {
         }
     }
 
-    /// The updates of a member do not count for some time. Who has left loses what this would cost. L23
+    /// Excludes a member's updates for a while. A member that has left loses the equivalent amount.
+    /// L23
     fn suspend(&mut self, id: &PeerId) {
         let (first_open, once) = (self.first_open, self.suspension());
         let pay = self.economy.round_pay.0;
@@ -310,7 +312,7 @@ impl Ledger {
     }
 }
 
-/// Who was convicted before these is forgotten, and may be invited again.
+/// Older convictions are forgotten, and their keys may be invited again.
 const KEPT_CONVICTIONS: usize = 256;
-/// Each suspension lasts twice as long as the one before, but this ends somewhere.
+/// Each suspension doubles the previous one, up to this many times.
 const MOST_DOUBLINGS: u32 = 32;

@@ -5,13 +5,13 @@ use borsh::{BorshDeserialize, BorshSerialize};
 /// The part of the data that a member reads in every inner step of a round. L20
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataShare {
-    /// The first place of the member, from 0.
+    /// The member's first slot, from 0.
     pub place: u64,
-    /// How many places it has, one after the other: a batch each.
+    /// Its consecutive slots, one batch each.
     pub batches: u64,
-    /// How many places all members have together.
+    /// The total number of slots.
     pub places: u64,
-    /// The sum of all places in the rounds before this one.
+    /// The sum of slots in all earlier rounds.
     pub first: u64,
 }
 
@@ -20,12 +20,12 @@ pub struct DataShare {
 pub(super) struct DataDivision {
     /// The batches of each member in an inner step, by seat. 0: nobody has the seat.
     batches: Vec<u8>,
-    /// The sum of all places in the rounds before this one.
+    /// The sum of slots in all earlier rounds.
     first: u64,
 }
 
 impl DataDivision {
-    /// The division of the round after `before`: `members` are the seats, and how many batches each gets.
+    /// The division for the round after `before`. `members` are seats with their batch counts.
     pub fn new(before: Option<&Self>, members: impl Iterator<Item = (u32, u8)>) -> Self {
         let mut batches = Vec::new();
         for (seat, wanted) in members {
@@ -41,12 +41,12 @@ impl DataDivision {
         Self { batches, first }
     }
 
-    /// Whether the member on this seat reads what nobody else reads.
+    /// Whether the member on this seat has data of its own.
     pub fn has_place(&self, seat: u32) -> bool {
         self.batches.get(seat as usize).is_some_and(|&batches| batches > 0)
     }
 
-    /// What the member on this seat reads. Who became a member later reads the same as another one.
+    /// The data of this seat. A member that joined later shares another's.
     pub fn share(&self, seat: u32) -> DataShare {
         let seat = seat as usize;
         let places = sum(&self.batches).max(1);

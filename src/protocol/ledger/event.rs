@@ -4,7 +4,7 @@ use super::{Conviction, MemberStanding, PassReason, PayReason, RulesUpgrade};
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::Economy;
 
-/// Something that a node acts on or that a page shows.
+/// An event for the node or its dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LedgerEvent {
     /// A member has published an update. While the exchange is open, nodes fetch its bytes and
@@ -12,13 +12,12 @@ pub enum LedgerEvent {
     ReceiptAdded {
         /// The exchange.
         exchange: u64,
-        /// Whose update.
+        /// The update's author.
         member: PeerId,
-        /// Identity of the transaction with the receipt.
+        /// ID of the receipt's transaction.
         receipt: Hash,
     },
-    /// Evidence: a member has signed two different statements where only one is allowed. The first
-    /// one holds.
+    /// Equivocation: a member has signed two conflicting statements. The first one stands.
     Contradiction {
         /// The exchange.
         exchange: u64,
@@ -29,12 +28,12 @@ pub enum LedgerEvent {
         /// The second one.
         second: Hash,
     },
-    /// Enough members have waited long enough. The exchange closes after the grace blocks.
+    /// The round timeout has a quorum. The exchange closes after the grace blocks.
     ExchangeLate {
         /// The exchange.
         exchange: u64,
     },
-    /// It is fixed which updates count. Nodes compute the next outer state and state its hash.
+    /// The counted updates are fixed. Nodes compute the next outer state and state its hash.
     ExchangeClosed {
         /// The exchange.
         exchange: u64,
@@ -50,10 +49,10 @@ pub enum LedgerEvent {
     ExchangePassed {
         /// The exchange.
         exchange: u64,
-        /// Why.
+        /// The cause.
         reason: PassReason,
     },
-    /// A member has another outer state than the agreed one. It must fetch the right one.
+    /// A member's outer state differs from the agreed one, which it must fetch.
     OuterStateDiffers {
         /// The exchange.
         exchange: u64,
@@ -74,7 +73,7 @@ pub enum LedgerEvent {
         /// The former member.
         member: PeerId,
     },
-    /// A newcomer has lost its place, or has given it back. L36
+    /// A newcomer has lost or given up its slot. L36
     NewcomerLeft {
         /// The former newcomer.
         member: PeerId,
@@ -86,29 +85,29 @@ pub enum LedgerEvent {
         /// Their version.
         version: u32,
     },
-    /// Enough members can train a larger model. It comes with the result of this exchange. L39
+    /// Enough members can train a larger model. It will grow after this exchange. L39
     GrowthAgreed {
         /// The exchange.
         exchange: u64,
         /// The number of the size.
         size: u32,
     },
-    /// The model has grown with the result of this exchange. L39
+    /// The model has grown after this exchange. L39
     ModelGrown {
         /// The exchange.
         exchange: u64,
-        /// The number of its size from now on.
+        /// Its new size index.
         size: u32,
     },
-    /// The members pay other amounts from now on. L30
+    /// Rewards and fees have changed. L30
     EconomyChanged(Economy),
-    /// The owner of a member has got what the member has earned. L27
+    /// A member's reward was paid to its owner. L27
     Paid {
         /// The member.
         member: PeerId,
         /// The owner of the member.
         owner: PeerId,
-        /// For what.
+        /// The reason.
         reason: PayReason,
         /// In atoms.
         amount: u64,

@@ -1,4 +1,4 @@
-//! What the ledger knows about an exchange.
+//! The ledger's record of an exchange.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +10,13 @@ use super::traffic::UpdateTraffic;
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{AuditFinding, Receipt, UpdateBlob};
 
-/// How far an exchange is. The heights are those of the blocks in which the phase began.
+/// The phase of an exchange, with the height at which it began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum ExchangePhase {
-    /// Updates come in.
+    /// Updates are accepted.
     #[default]
     Open,
-    /// Members have waited long enough. Updates count that are held within the grace blocks.
+    /// The round has timed out. Updates still count if they are held within the grace blocks.
     Late {
         /// Since this block.
         height: u64,
@@ -33,7 +33,7 @@ pub enum ExchangePhase {
     },
     /// There was no outer step.
     Passed {
-        /// Why.
+        /// The cause.
         reason: PassReason,
     },
 }
@@ -41,7 +41,7 @@ pub enum ExchangePhase {
 /// Why an exchange ended without an outer step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum PassReason {
-    /// Too few members had an update that others could get.
+    /// Too few members had an available update.
     TooFewUpdates,
     /// The members computed different states, and none can win any more.
     Disagreement,
@@ -52,59 +52,60 @@ pub enum PassReason {
 /// An exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct ExchangeRecord {
-    /// How far it is.
+    /// Its phase.
     pub phase: ExchangePhase,
     /// All published updates, by the identity of the transaction with the receipt.
     pub updates: BTreeMap<Hash, UpdateRecord>,
     /// The updates that count, in the order of the members' keys. Fixed when the exchange closes.
     pub counted: Vec<CountedUpdate>,
-    /// The weight of the validators whose updates do not count, as if they did. Fixed when the exchange closes. L11
+    /// The weight that the validators without a counted update would have had. Fixed on closing.
+    /// L11
     pub absent: u64,
-    /// Who has waited long enough.
+    /// The members that have reported a timeout.
     pub late: BTreeSet<PeerId>,
     /// Hashes of the next outer state, as members computed it.
     pub outer_states: BTreeMap<PeerId, Hash>,
-    /// Who signed two different statements where only one is allowed.
+    /// The members that have equivocated.
     pub contradictions: BTreeSet<PeerId>,
-    /// What the members have earned with their updates, and get when the ledger forgets the exchange. L27
+    /// Pending rewards, which are paid when the ledger forgets the exchange. L27
     pub pay: BTreeMap<PeerId, u64>,
     /// Updates that members have fetched and sent, while the exchange was open. L32
     pub traffic: BTreeMap<PeerId, UpdateTraffic>,
     /// How many members can audit an update. Fixed when the exchange opens. L21
     pub(super) auditors: u64,
-    /// Who reads which data. Fixed when the first exchange of a round opens. L20
+    /// The data assignment. Fixed when the first exchange of a round opens. L20
     pub(super) data: DataDivision,
 }
 
 /// A published update.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct UpdateRecord {
-    /// Whose update.
+    /// The update's author.
     pub member: PeerId,
     /// The member's claim.
     pub receipt: Receipt,
-    /// The first open exchange when the receipt came. It is a later one if the update was late.
+    /// The first open exchange when the receipt arrived; a later one for a straggler.
     pub came_in: u64,
-    /// What other members have found when they computed it again.
+    /// The findings of its auditors.
     pub findings: BTreeMap<PeerId, AuditFinding>,
-    /// Who has found something after it had drawn the update. L31
+    /// The auditors that proved they had sampled it. L31
     pub drawn_by: BTreeSet<PeerId>,
-    /// Whether its member worked for its first stake when the receipt came. L35
+    /// Whether its member was on probation when the receipt arrived. L35
     pub is_from_newcomer: bool,
-    /// Who has its bytes.
+    /// The members that hold its bytes.
     pub(super) holders: MemberSet,
-    /// Whether the findings have had their consequences.
+    /// Whether the verdict has been applied.
     pub(super) is_judged: bool,
-    /// Whether it is not paid, because nobody could check it. L23
+    /// Whether its reward is forfeited, because nobody could audit it. L23
     pub(super) is_unproved: bool,
 }
 
 /// An update that counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct CountedUpdate {
-    /// Whose update.
+    /// The update's author.
     pub member: PeerId,
-    /// Identity of the transaction with the receipt.
+    /// ID of the receipt's transaction.
     pub receipt: Hash,
     /// Its bytes.
     pub update: UpdateBlob,
@@ -123,7 +124,7 @@ impl ExchangeRecord {
         self.updates.iter().find(|(_, update)| update.member == *member)
     }
 
-    /// A member has another key now. L28
+    /// Replaces a member's key. L28
     pub(super) fn rename(&mut self, old: &PeerId, new: &PeerId) {
         let rename = |id: &mut PeerId| {
             if id == old {
@@ -143,7 +144,7 @@ impl ExchangeRecord {
         rename_key(&mut self.traffic, old, new);
     }
 
-    /// Removes what a former member has said. What counts already stays.
+    /// Removes a former member's statements. Updates that already count stay.
     pub(super) fn forget(&mut self, id: &PeerId, member: &MemberRecord) {
         self.updates.retain(|_, update| update.member != *id);
         self.updates.values_mut().for_each(|update| update.holders.remove(member.seat));
@@ -176,8 +177,8 @@ impl UpdateRecord {
         self.holders.contains(member.seat)
     }
 
-    /// Whether somebody says that it is false, or that it cannot be checked, or two have found different things, and
-    /// the members have not decided about that. Then all of them audit it. L22
+    /// Whether it has an unresolved accusation, missing state or conflicting findings. All members
+    /// then audit it. L22
     pub fn is_disputed(&self) -> bool {
         let says = |finding| self.findings.values().any(|found| *found == finding);
         let differ = says(AuditFinding::Equal) && says(AuditFinding::ForcedError);

@@ -75,7 +75,7 @@ impl Ledger {
         }
     }
 
-    /// Removes a member with all that it has stated. Nobody is removed who is the last validator.
+    /// Removes a member and its statements, unless it is the last validator.
     pub(super) fn eject_member(&mut self, id: &PeerId) -> Option<MemberRecord> {
         let others = self.stake_where(|other, _| other != id);
         if others > 0 { self.forget_member(id) } else { None }
@@ -148,7 +148,7 @@ impl Ledger {
         let lapsed = self.members.iter().filter(|(_, member)| is_lapsed(member));
         for id in lapsed.map(|(&id, _)| id).collect::<Vec<_>>() {
             let Some(member) = self.forget_member(&id) else { continue };
-            // Its owner may have added to the stake, also before the node has said anything.
+            // Its owner may have added stake even before the node's first statement.
             let unlocking = member.unlocking.map_or(0, |unlocking| unlocking.amount);
             let own = member.own_stake().saturating_add(unlocking);
             self.credit(member.owner, own, self.height);
@@ -164,7 +164,7 @@ impl Ledger {
             if self.rules.quorum.may_continue(rest, all) {
                 remaining = rest;
                 member.standing = MemberStanding::Away;
-                // The data of a member that does not train are not read. So it has few of them.
+                // Data assigned to an idle member is never read, so assign it little.
                 member.requested_batches = 1;
                 events.push(LedgerEvent::StandingChanged { member: id, standing: member.standing });
             }
@@ -325,7 +325,7 @@ impl Ledger {
         }
     }
 
-    /// Whether the validators for which `stated` is true decide.
+    /// Whether the validators that satisfy `stated` form a quorum.
     pub fn is_decided(&self, stated: impl Fn(&PeerId, &MemberRecord) -> bool) -> bool {
         let all = self.stake_where(|_, _| true);
         self.rules.quorum.is_reached(self.stake_where(stated), all)

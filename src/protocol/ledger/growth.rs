@@ -8,14 +8,14 @@ use crate::protocol::Receipt;
 /// How the model has grown. L39
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct ModelGrowths {
-    /// The exchanges with whose results the model becomes larger, ascending. The last one may be still to come.
+    /// The exchanges after which the model grows, ascending. The last may be in the future.
     pub exchanges: Vec<u64>,
-    /// So many rounds in a row have shown that enough members can train the next size.
+    /// Consecutive rounds that have shown that enough members can train the next size.
     pub ready_rounds: u64,
 }
 
 impl ModelGrowths {
-    /// The size of the model in an exchange: so many growths came before.
+    /// The model's size in an exchange: the number of earlier growths.
     pub fn size(&self, exchange: u64) -> usize {
         self.exchanges.iter().filter(|growth| **growth < exchange).count()
     }
@@ -33,7 +33,7 @@ impl Ledger {
         size.map_or(self.rules.max_update_bytes, |size| size.max_update_bytes)
     }
 
-    /// Work for a token of the model, compared with the model of another exchange: numerator and denominator.
+    /// Work per token relative to another exchange's model, as numerator and denominator.
     fn work_ratio(&self, now: usize, then: usize) -> (u128, u128) {
         let work = |size: usize| {
             self.rules.growth.sizes.get(size).map_or(1, |size| u128::from(size.flops_per_token))
@@ -47,7 +47,7 @@ impl Ledger {
         u64::try_from(u128::from(tokens) * now / first).unwrap_or(u64::MAX)
     }
 
-    /// How many batches a member gets in an exchange. It has asked for them when the model may have been smaller. L20
+    /// A member's batches in an exchange, scaled if it requested them for a smaller model. L20
     pub(super) fn batches_for(&self, member: &MemberRecord, exchange: u64) -> u8 {
         let asked = member.last_receipt.map_or(exchange, |(last, _)| last);
         let growths = &self.growths;
@@ -56,7 +56,7 @@ impl Ledger {
         u8::try_from(batches).unwrap_or(u8::MAX).max(1)
     }
 
-    /// Takes notice of what the updates of a settled exchange show, and decides whether the model grows. L38, L39
+    /// Decides from the updates of a settled exchange whether the model grows. L38, L39
     pub(super) fn consider_growth(&mut self, number: u64, events: &mut Vec<LedgerEvent>) {
         let sizes = &self.rules.growth.sizes;
         if sizes.is_empty() {
@@ -77,7 +77,7 @@ impl Ledger {
                 member.shown_size = size;
             }
         }
-        // The members show with each size anew whether they can train the next one.
+        // The evidence starts over with each size.
         let next = now + 1;
         if next >= sizes.len() || self.growths.exchanges.len() > now {
             return;
@@ -88,7 +88,7 @@ impl Ledger {
         );
         let is_ready = u128::from(ready) * 4 >= u128::from(all) * 3;
         self.growths.ready_rounds = if is_ready { self.growths.ready_rounds + 1 } else { 0 };
-        // No member has begun with these exchanges, and each can prepare for the growth.
+        // No member has started these exchanges, so all can prepare.
         let exchange = number.saturating_add(self.rules.open_exchanges).saturating_add(1);
         let rules = &self.rules.growth;
         if self.growths.ready_rounds >= rules.rounds && exchange <= rules.last_exchange {
@@ -98,7 +98,7 @@ impl Ledger {
         }
     }
 
-    /// The largest size that a member could have trained in a round in which it has done this. L38
+    /// The largest size that a member could have trained, given this work in a round. L38
     fn shown_size(&self, now: usize, receipt: &Receipt) -> u32 {
         let is_shown = |size: usize| {
             let (work, per_token) = self.work_ratio(now, size);
@@ -108,7 +108,7 @@ impl Ledger {
         (0..=largest).rev().find(|&size| is_shown(size)).unwrap_or(0) as u32
     }
 
-    /// The model grows with the result of the next exchange, if this one has none. L39
+    /// Postpones a growth to the next exchange if this one has no outer step. L39
     pub(super) fn postpone_growth(&mut self, number: u64, phase: ExchangePhase) {
         if let (ExchangePhase::Passed { .. }, Some(last)) =
             (phase, self.growths.exchanges.last_mut())

@@ -1,27 +1,27 @@
-//! What the ledger knows about a member.
+//! The ledger's record of a member.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{Economy, MAX_MEMBERS, RulesUpgrade};
 
-/// Whether a member decides with the others.
+/// Whether a member votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum MemberStanding {
-    /// It was invited and has not said anything yet.
+    /// It was invited and has made no statement yet.
     Invited,
-    /// It came without an invitation, and works for its first stake. It decides nothing. L34
+    /// It is on probation: uninvited, without a vote, and working for its first stake. L34
     Newcomer {
-        /// What it has earned until now, in atoms. It gets this when it is enough for a stake.
+        /// Its earnings so far, in atoms. They become its stake once they suffice.
         earned: u64,
     },
-    /// It votes about blocks, and its statements count.
+    /// It votes on blocks, and its statements count.
     Validator,
     /// It was silent for too long. Its next statement makes it a validator again.
     Away,
     /// It has left, but its last updates can still be audited. L14
     Leaving {
-        /// It is gone when the ledger does not know this exchange any more.
+        /// It is removed when the ledger forgets this exchange.
         after: u64,
     },
 }
@@ -31,21 +31,21 @@ pub enum MemberStanding {
 pub struct MemberRecord {
     /// Its stake, in atoms.
     pub stake: u64,
-    /// The part of the stake that it did not pay for, and cannot take away. L25
+    /// The granted part of the stake, which it cannot withdraw. L25
     pub granted: u64,
-    /// What it takes back from its stake. L28
+    /// Stake that is unbonding. L28
     pub unlocking: Option<Unlocking>,
-    /// The key that owns stake and pay. L28
+    /// The key that owns stake and rewards. L28
     pub owner: PeerId,
-    /// Whether it decides with the others.
+    /// Whether it votes.
     pub standing: MemberStanding,
     /// Exchange and identity of its last receipt.
     pub last_receipt: Option<(u64, Hash)>,
-    /// The first exchange that was not done when the member last said something.
+    /// The first pending exchange at the member's last statement.
     pub last_seen: u64,
-    /// How many batches it wants to read in an inner step. L20
+    /// Its requested batches per inner step. L20
     pub requested_batches: u8,
-    /// The largest size of the model that it could train, as its last update that counted has shown. L38
+    /// The largest model size that it can train, judging by its last counted update. L38
     pub shown_size: u32,
     /// Exchanges before this one wait for the member's update. L9
     pub(super) expected_before: u64,
@@ -53,28 +53,28 @@ pub struct MemberRecord {
     pub counts_from: u64,
     /// It may dispute updates from this exchange on. L23
     pub(super) disputes_from: u64,
-    /// How often its updates have not counted for a time. L23
+    /// How often it has been suspended. L23
     pub(super) suspensions: u32,
-    /// Its place in every [`MemberSet`]. No two members have the same.
+    /// Its unique index in every [`MemberSet`].
     pub(super) seat: u32,
     /// The block of its last transaction that carries a height, or in which it became a member or a
     /// validator. L4
     pub(super) used_height: u64,
-    /// Whom it invites.
+    /// Its current invitee.
     pub(super) invites: Option<PeerId>,
     pub(super) leave: LeaveRequest,
-    /// What it wants to be paid from now on. L30
+    /// Its proposal for rewards and fees. L30
     pub proposes: Option<Economy>,
-    /// Which newer rules it wants. L37
+    /// Its proposal for a rules upgrade. L37
     pub upgrade: Option<RulesUpgrade>,
 }
 
-/// NEURO that was a stake, and is its owner's again when nothing can be disputed any more that it stood for.
+/// Unbonding stake, which returns to its owner once nothing that it backed can be disputed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Unlocking {
     /// In atoms.
     pub amount: u64,
-    /// It is free when the ledger does not know this exchange any more.
+    /// It is released when the ledger forgets this exchange.
     pub after: u64,
 }
 
@@ -86,7 +86,7 @@ pub(super) enum LeaveRequest {
 }
 
 impl MemberRecord {
-    /// A member from the beginning. The first exchange waits for it.
+    /// A founding member. The first exchange waits for it.
     pub(super) fn first(id: PeerId, stake: u64, seat: u32) -> Self {
         let standing = MemberStanding::Validator;
         Self { standing, expected_before: 1, ..Self::invited(id, stake, seat, 0, 0) }
@@ -117,18 +117,18 @@ impl MemberRecord {
         }
     }
 
-    /// Somebody without an invitation, from block `height` on. L34
+    /// An uninvited member, from block `height`. L34
     pub(super) fn newcomer(id: PeerId, seat: u32, height: u64, exchange: u64) -> Self {
         let standing = MemberStanding::Newcomer { earned: 0 };
         Self { standing, ..Self::invited(id, 0, seat, height, exchange) }
     }
 
-    /// Whether it votes about blocks and its statements count.
+    /// Whether it votes on blocks and its statements count.
     pub fn is_validator(&self) -> bool {
         self.standing == MemberStanding::Validator
     }
 
-    /// Whether it works for its first stake.
+    /// Whether it is on probation.
     pub fn is_newcomer(&self) -> bool {
         matches!(self.standing, MemberStanding::Newcomer { .. })
     }
@@ -146,12 +146,12 @@ impl MemberRecord {
         matches!(self.standing, MemberStanding::Leaving { .. })
     }
 
-    /// The part of the stake that its owner can take back.
+    /// The part of the stake that its owner can withdraw.
     pub fn own_stake(&self) -> u64 {
         self.stake.saturating_sub(self.granted)
     }
 
-    /// Whom it invites.
+    /// Its current invitee.
     pub fn invites(&self) -> Option<PeerId> {
         self.invites
     }

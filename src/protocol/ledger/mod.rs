@@ -1,17 +1,14 @@
 //! The replicated state machine: the members, their funds, and the outcome of every exchange.
 //!
-//! [`Ledger::apply`] takes a block and returns the next state, or says why the block is refused. It
-//! only counts what members state. Equal blocks give equal ledgers on every node. The rules have
-//! numbers (L1, L2, ...) and stand in `docs/protocol/LEDGER.md`.
+//! [`Ledger::apply`] returns the state after a block, or the reason for rejecting it. It is
+//! deterministic and only tallies what members state. The rules (L1, L2, ...) are specified in
+//! `docs/protocol/LEDGER.md`.
 //!
-//! * `statement`: whether a transaction is accepted, and what it records.
-//! * `finish`: what follows at the end of a block: members come and go, exchanges close and end.
-//! * `audit`: what follows from audits.
+//! * `statement`: transaction validation and effects. `audit`: verdicts and their consequences.
+//! * `finish`: end-of-block processing of membership and exchanges.
 //! * `account`: balances and supply. `payment`: transfers and stakes. `pay`: rewards and slashing.
-//! * `probation`: members that come without an invitation. `upgrade`: newer rules of the program.
-//! * `growth`: the model becomes larger.
-//! * `traffic`: what they give each other for the updates that they send.
-//! * `root`: the hash of the state, and proofs about a part of it.
+//! * `probation`: uninvited members. `upgrade`: rules upgrades. `growth`: model growth.
+//! * `traffic`: bandwidth payments. `root`: the state root and Merkle proofs.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
@@ -84,17 +81,17 @@ pub struct Ledger {
     exchanges: BTreeMap<u64, ExchangeRecord>,
     /// Convictions of fraud, newest last. L22, L23
     convictions: Vec<Conviction>,
-    /// What is paid at the moment. L30
+    /// Current rewards and fees. L30
     economy: Economy,
     newcomer_limit: NewcomerLimit,
-    /// When the model has become larger, and when it will. L39
+    /// Past and scheduled growths. L39
     growths: ModelGrowths,
     /// Version of the rules, and the next one if the members have agreed on it. L37
     version: u32,
     upgrade: Option<RulesUpgrade>,
     /// The funds of each key that has some. L25
     accounts: MerkleMap<Account>,
-    /// All atoms that were ever made, that nobody has any more, and that are in accounts. L25
+    /// Atoms minted, burnt and in accounts. L25
     minted: u64,
     burnt: u64,
     liquid: u64,
@@ -130,7 +127,7 @@ impl Ledger {
         ledger
     }
 
-    /// Adds an exchange, and fixes who reads which data if it begins a round. L20
+    /// Adds an exchange, and fixes the data assignment if it starts a round. L20
     fn open_exchange(&mut self, number: u64) {
         let before = number.checked_sub(1).and_then(|before| self.exchanges.get(&before));
         let before = before.map(|before| &before.data);
@@ -146,8 +143,8 @@ impl Ledger {
         self.exchanges.insert(number, record);
     }
 
-    /// What a member reads in the round of an exchange that the ledger knows. Who has become a member
-    /// after the round was opened reads there the same as another one. L20
+    /// A member's data in the round of a known exchange. A member that joined after the round
+    /// opened shares another's. L20
     pub fn data_share(&self, exchange: u64, member: &PeerId) -> Option<DataShare> {
         let (record, member) = (self.exchanges.get(&exchange)?, self.members.get(member)?);
         Some(record.data.share(member.seat))
@@ -207,16 +204,15 @@ impl Ledger {
         block
     }
 
-    /// Whether time must go on: an exchange waits for a number of blocks to pass. Then members
-    /// propose blocks at their usual pace, also empty ones. Otherwise blocks can wait for
-    /// transactions.
+    /// Whether an exchange is waiting for blocks to pass. Members then propose blocks, even empty
+    /// ones; otherwise blocks wait for transactions.
     pub fn needs_blocks(&self) -> bool {
         let phase = |number| self.exchanges.get(&number).map(|exchange| &exchange.phase);
         matches!(phase(self.first_open), Some(ExchangePhase::Late { .. }))
             || matches!(phase(self.first_pending), Some(ExchangePhase::Closed { .. }))
     }
 
-    /// The members that decide about the next block, with their stakes, in the order of their keys.
+    /// The validators of the next block with their stakes, ordered by key.
     pub fn validators(&self) -> Vec<Member> {
         let decides = |member: &MemberRecord| member.is_validator() && member.stake > 0;
         let validators = self.members.iter().filter(|(_, member)| decides(member));
@@ -243,8 +239,8 @@ impl Ledger {
         self.outer_state
     }
 
-    /// Hash of the outer state before an exchange. `None` if the ledger does not know it, because the
-    /// exchange is too old, or exchanges before it are not done.
+    /// Hash of the outer state before an exchange. `None` if the exchange is too old, or earlier
+    /// ones are pending.
     pub fn outer_state_before(&self, exchange: u64) -> Option<Hash> {
         let oldest = *self.exchanges.first_key_value()?.0;
         if !(oldest..=self.first_pending).contains(&exchange) {
@@ -286,7 +282,7 @@ impl Ledger {
         &self.exchanges
     }
 
-    /// What is paid at the moment. L30
+    /// Current rewards and fees. L30
     pub fn economy(&self) -> &Economy {
         &self.economy
     }
@@ -323,7 +319,7 @@ impl Ledger {
     }
 }
 
-/// Receipts come first, in the order of their exchanges, because other transactions refer to them. Payments come last.
+/// Receipts come first, ordered by exchange, because others refer to them. Payments come last.
 fn order_in_block(payload: &Payload) -> (u8, u64) {
     match payload {
         Payload::Receipt(receipt) => (0, receipt.exchange),

@@ -7,7 +7,7 @@ use super::{ExchangePhase, ExchangeRecord, Ledger, LedgerEvent, MemberRecord};
 use crate::crypto::PeerId;
 use crate::protocol::{ATOMS_PER_NEURO, Economy, MAX_STAKE};
 
-/// For what somebody is paid.
+/// The reason for a reward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum PayReason {
     /// An update that counted.
@@ -15,22 +15,22 @@ pub enum PayReason {
         /// Its exchange.
         exchange: u64,
     },
-    /// It has said which weights follow from an exchange, and was right.
+    /// A correct vote on the outer state after an exchange.
     Vote {
         /// The exchange.
         exchange: u64,
     },
-    /// It has sent updates to others.
+    /// Serving updates to others.
     Data {
         /// Their exchange.
         exchange: u64,
     },
-    /// It has computed an update of another member again.
+    /// An audit of another member's update.
     Audit {
         /// Its exchange.
         exchange: u64,
     },
-    /// It has proved fraud.
+    /// Proving fraud.
     Reward {
         /// The convicted member.
         offender: PeerId,
@@ -53,12 +53,12 @@ impl PayReason {
 }
 
 impl Ledger {
-    /// Puts aside what the updates of an exchange have earned. L27, L40
+    /// Records the pending rewards for the updates of an exchange. L27, L40
     pub(super) fn earn(&mut self, number: u64) {
         let Some(exchange) = self.exchanges.get(&number) else { return };
         let mut pay = Vec::new();
         for counted in &exchange.counted {
-            // A convicted member is no member any more.
+            // A convicted member is no longer a member.
             if let Some(member) = self.members.get(&counted.member)
                 && let Some(update) = exchange.updates.get(&counted.receipt)
                 && !update.is_unproved
@@ -75,7 +75,7 @@ impl Ledger {
         }
     }
 
-    /// What a member earns with an update from so many tokens of an exchange. L27
+    /// The reward for an update with this many tokens in an exchange. L27
     pub fn pay_for(&self, member: &MemberRecord, exchange: u64, tokens: u64) -> u64 {
         let pay = self.pay_for_tokens(exchange, tokens);
         let most = Economy::most_pay(member.stake, self.rules.audit_percent);
@@ -89,7 +89,7 @@ impl Ledger {
         u64::try_from(pay / u128::from(self.rules.round_tokens.max(1))).unwrap_or(u64::MAX)
     }
 
-    /// Pays for an exchange that the ledger forgets: nothing in it can be disputed any more. L27
+    /// Pays the rewards of an exchange that the ledger forgets, and that is thus final. L27
     pub(super) fn pay_out(
         &mut self,
         number: u64,
@@ -120,14 +120,14 @@ impl Ledger {
         }
         self.burn(rest);
         for update in done.updates.values().filter(|update| !update.is_disputed()) {
-            // A newcomer reads one batch in a step, whatever it says.
+            // A newcomer reads one batch per step, whatever it claims.
             let tokens = match update.is_from_newcomer {
                 true => update.receipt.tokens.min(self.rules.round_tokens),
                 false => update.receipt.tokens,
             };
             for id in &update.drawn_by {
                 if let Some(member) = self.members.get(id) {
-                    // As much as for the training that it has missed in the meantime.
+                    // Compensates for the training that the auditor has missed.
                     let (owner, pay) = (member.owner, self.pay_for(member, number, tokens));
                     let (pay, reason) = (self.mint(pay), PayReason::Audit { exchange: number });
                     self.pay(*id, owner, reason, pay, events);
@@ -172,8 +172,8 @@ impl Ledger {
         events.push(LedgerEvent::Paid { member, owner, reason, amount, staked });
     }
 
-    /// How much a member that earns `pay` in a round should have in its stake, but has not. Its granted stake does not
-    /// count, because it is no loss of NEURO. L28
+    /// The stake that a member earning `pay` per round still lacks. Granted stake does not count,
+    /// because losing it costs nothing. L28
     fn missing_stake(&self, member: &PeerId, pay: u64) -> u64 {
         let all = self.members.values().fold(0, |sum: u64, m| sum.saturating_add(m.stake));
         let room = MAX_STAKE.saturating_sub(all).saturating_sub(1);
@@ -185,15 +185,15 @@ impl Ledger {
         }
     }
 
-    /// A member loses what it has earned in an exchange.
+    /// Forfeits a member's reward for an exchange.
     pub(super) fn lose_pay(&mut self, number: u64, member: &PeerId) {
         let exchange = self.exchanges.get_mut(&number);
         let lost = exchange.and_then(|exchange| exchange.pay.remove(member));
         self.burn(lost.unwrap_or(0));
     }
 
-    /// Takes everything from an attacker that is no member any more. A part of what it had earned or paid for goes to
-    /// those who have proved the fraud. Its granted stake goes to nobody: else two friends could profit from it. L29
+    /// Slashes an ejected member. Part of what it earned or paid for goes to those who proved the
+    /// fraud. Granted stake goes to nobody, or two colluding members could profit. L29
     pub(super) fn confiscate(
         &mut self,
         offender: PeerId,

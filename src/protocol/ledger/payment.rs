@@ -18,7 +18,7 @@ impl Ledger {
                 self.examine_transfer(signer, to, *amount, *height)
             }
             Payload::Stake { member, amount, height } => {
-                // Else NEURO would buy what only work should.
+                // Otherwise NEURO could buy what only work should earn.
                 if self.owned(signer, member)?.is_newcomer() {
                     return Err(RefusalReason::OnProbation);
                 }
@@ -85,7 +85,7 @@ impl Ledger {
         if !to.is_valid_key() {
             return Err(RefusalReason::NoKey(*to));
         }
-        // So nobody fills the ledger with crumbs.
+        // Prevents dust accounts.
         if self.account(to).is_none() && amount.0 < fee.max(1) {
             return Err(RefusalReason::TooLittle { least: fee.max(1) });
         }
@@ -116,7 +116,7 @@ impl Ledger {
         }
     }
 
-    /// Records what [`Self::examine_payment`] has accepted. NEURO moves at once, in the order of the block.
+    /// Records what [`Self::examine_payment`] has accepted. Funds move immediately, in block order.
     pub(super) fn record_payment(&mut self, signer: PeerId, payload: &Payload) {
         let block = self.height.saturating_add(1);
         match payload {

@@ -13,14 +13,14 @@ use crate::protocol::{Economy, MAX_STAKE, Payload};
 /// When the next newcomer may join. L34, L36
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct NewcomerLimit {
-    /// The block in which the last one has joined. A `Join` from before is not valid any more.
+    /// The block in which the last one joined. An older `Join` is invalid.
     pub last_height: u64,
     /// No newcomer joins before this exchange opens.
     pub from_exchange: u64,
 }
 
 impl Ledger {
-    /// How many newcomers there are, and how many there may be: one for each eight validators. L34
+    /// The current and the maximum number of newcomers: one per eight validators. L34
     pub fn newcomers(&self) -> (usize, usize) {
         let count = |is_meant: fn(&MemberRecord) -> bool| {
             self.members.values().filter(|member| is_meant(member)).count()
@@ -62,7 +62,7 @@ impl Ledger {
         self.examine_height(self.newcomer_limit.last_height, height)
     }
 
-    /// Takes in a newcomer at once, so that the next transaction of the block finds its place taken. L34
+    /// Admits a newcomer immediately, so the block's next transaction finds the slot taken. L34
     pub(super) fn record_join(&mut self, id: PeerId, events: &mut Vec<LedgerEvent>) {
         let (block, mut seats) = (self.height.saturating_add(1), MemberSet::default());
         self.members.values().for_each(|member| seats.insert(member.seat));
@@ -74,7 +74,7 @@ impl Ledger {
         events.push(LedgerEvent::StandingChanged { member: id, standing });
     }
 
-    /// Newcomers work, and defend their work. They decide nothing, and accuse nobody. L34
+    /// Newcomers may publish and defend their work, but neither vote nor accuse. L34
     pub(super) fn may_newcomer_say(&self, id: &PeerId, payload: &Payload) -> bool {
         let is_own = |exchange: &u64, receipt: &Hash| {
             let update = self.exchanges.get(exchange).and_then(|e| e.updates.get(receipt));
@@ -99,7 +99,7 @@ impl Ledger {
     ) {
         for update in done.updates.values().filter(|update| update.is_from_newcomer) {
             let Some(member) = self.members.get(&update.member) else { continue };
-            // In its first round, a newcomer may read the same data as another one, and could copy its work.
+            // In its first round a newcomer may share another's data, and could copy its work.
             if !is_proved(update) || !done.data.has_place(member.seat) {
                 continue;
             }
@@ -111,8 +111,8 @@ impl Ledger {
         }
     }
 
-    /// Puts aside what a newcomer has earned. When it is enough, it becomes its stake. Returns false if the member is no
-    /// newcomer. L35
+    /// Accrues a newcomer's reward, which becomes its stake once it suffices. Returns false for
+    /// other members. L35
     pub(super) fn hold_for_newcomer(
         &mut self,
         id: &PeerId,
@@ -134,8 +134,8 @@ impl Ledger {
         true
     }
 
-    /// Takes the place of newcomers that did nothing useful for long, that nobody could check again and again, or that
-    /// want to leave. What they have earned is burnt. L36
+    /// Removes newcomers that have long been useless, were repeatedly unauditable, or want to
+    /// leave. Their earnings are burnt. L36
     pub(super) fn dismiss_newcomers(&mut self, events: &mut Vec<LedgerEvent>) {
         let (pending, limit) = (self.first_pending, self.rules.away_exchanges);
         let is_over = |member: &MemberRecord| {
@@ -152,14 +152,15 @@ impl Ledger {
         }
     }
 
-    /// A newcomer has made all members work for nothing. Keys are free, so it could come back at once. L36
+    /// Pauses joins after a newcomer has wasted everyone's work: keys are free, so it could rejoin.
+    /// L36
     pub(super) fn close_to_newcomers(&mut self) {
         let from = self.newcomer_limit.from_exchange.max(self.first_open);
         self.newcomer_limit.from_exchange = from.saturating_add(self.suspension());
     }
 }
 
-/// Whether a member whose turn it was, or all together, have found the update right. L35
+/// Whether a sampled auditor or a dispute has confirmed the update. L35
 fn is_proved(update: &UpdateRecord) -> bool {
     let confirms = |id: &PeerId| {
         let finding = update.findings.get(id);
@@ -171,7 +172,6 @@ fn is_proved(update: &UpdateRecord) -> bool {
         && auditors.any(|id| update.is_judged || update.drawn_by.contains(id))
 }
 
-/// There is a place for a newcomer for so many validators.
 const VALIDATORS_PER_NEWCOMER: usize = 8;
-/// So often may nobody get the state of a newcomer, until it loses its place.
+/// How often a newcomer's state may be unavailable before it is removed.
 const MOST_SUSPENSIONS: u32 = 3;

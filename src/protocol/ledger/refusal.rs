@@ -8,7 +8,7 @@ use crate::protocol::{
     Transaction,
 };
 
-/// What is refused, and why. The ledger stays as it was.
+/// Why a block or transaction is rejected. The ledger is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// Not the next block.
@@ -60,7 +60,7 @@ pub enum Refusal {
     Version {
         /// The version that the program does not know.
         version: u32,
-        /// The activation block. All members must propose the same one, and need time to upgrade.
+        /// The block at which it activates.
         block: u64,
     },
     /// A transaction is not acceptable.
@@ -80,8 +80,7 @@ impl Refusal {
         Self::Transaction { transaction: transaction.id(), member: transaction.member(), reason }
     }
 
-    /// Whether a later ledger may accept the same transaction. Then it can wait in the pool
-    /// for some blocks.
+    /// Whether a later ledger may accept the transaction, so that it can wait in the mempool.
     pub fn is_early(&self) -> bool {
         use RefusalReason::{Accusations, PreviousReceipt, TooEarly, UnknownReceipt};
         match self {
@@ -100,10 +99,10 @@ pub enum RefusalReason {
     /// The signature is not valid in this federation.
     #[error("the signature is invalid, or from another federation")]
     Signature,
-    /// Only members can say something.
+    /// The signer is not a member.
     #[error("the signer is not a member")]
     NotMember,
-    /// What it speaks of has not begun.
+    /// It refers to the future.
     #[error("too early: it refers to {what} {number}, and the ledger is at {now}")]
     TooEarly {
         /// An exchange or a block.
@@ -113,7 +112,7 @@ pub enum RefusalReason {
         /// The number that would be accepted.
         now: u64,
     },
-    /// What it speaks of is over.
+    /// It refers to something that is over.
     #[error("too late: it refers to {what} {number}, and the ledger is at {now}")]
     TooLate {
         /// An exchange or a block.
@@ -123,10 +122,10 @@ pub enum RefusalReason {
         /// The number that would be accepted.
         now: u64,
     },
-    /// It adds nothing to what the member has said before.
+    /// It adds nothing to the member's earlier statements.
     #[error("duplicate: the member has already stated this")]
     Repeated,
-    /// The member has contradicted itself about this exchange before. One proof is enough.
+    /// The member has already equivocated in this exchange. One proof is enough.
     #[error("the member's equivocation in exchange {exchange} is already recorded")]
     ContradictionKnown {
         /// The exchange.
@@ -182,19 +181,19 @@ pub enum RefusalReason {
     /// The members of this federation do not audit each other.
     #[error("the rules of this federation have no audits")]
     NoAudits,
-    /// The senders of the updates cannot be right.
+    /// The claimed senders of the updates are impossible.
     #[error(
         "it names more bytes than these updates have, too many senders, one of them twice, or the \
          member itself"
     )]
     Received,
-    /// The secret is wrong, or it was not the member's turn.
+    /// The secret is wrong, or the member did not sample the update.
     #[error("the member did not sample this update, so this audit is not paid")]
     NotDrawn,
-    /// The member has said with its receipt that the update is right.
+    /// The member's own receipt already vouches for the update.
     #[error("the member cannot audit its own update")]
     OwnUpdate,
-    /// The member trains on text that only its own auditors know. L40
+    /// The member is private, and only its auditors have its dataset. L40
     #[error(
         "only the auditors that the genesis file names can audit {0}, because it trains on private \
          text"
@@ -203,7 +202,7 @@ pub enum RefusalReason {
     /// The genesis file names this key. L40
     #[error("{0} trains on private text, or audits such a member, so its key must stay")]
     FixedKey(PeerId),
-    /// Every accusation makes all members work.
+    /// The member may not accuse now: every accusation forces all members to replay.
     #[error(
         "the member has accused another one, or is suspended; it cannot accuse anyone else until \
          then"
@@ -227,10 +226,10 @@ pub enum RefusalReason {
     /// The rules do not allow invitations.
     #[error("the rules of this federation do not allow invitations")]
     NoInvitations,
-    /// Only who is invited may join.
+    /// Only invitees may join.
     #[error("joining this federation requires an invitation; ask a member for one")]
     InvitationNeeded,
-    /// All places for newcomers are taken. L34
+    /// All newcomer slots are taken. L34
     #[error(
         "all {places} places for newcomers are taken; try again when one of them has earned its \
          stake, or ask a member for an invitation"
@@ -239,7 +238,7 @@ pub enum RefusalReason {
         /// How many there are.
         places: usize,
     },
-    /// Newcomers have made the members work for nothing. L36
+    /// Joins are paused, because newcomers have wasted the members' work. L36
     #[error(
         "a newcomer was convicted of fraud, so the next one can join from round {exchange} on; the \
          current round is {now}. Wait, or ask a member for an invitation"
@@ -259,7 +258,7 @@ pub enum RefusalReason {
     /// The ledger follows these rules already, or newer ones. L37
     #[error("the ledger follows version {now} of its rules already; propose a newer one")]
     OldVersion {
-        /// The version that holds.
+        /// The current version.
         now: u32,
     },
     /// Operators would have no time to install the newer program. L37
@@ -273,7 +272,7 @@ pub enum RefusalReason {
     /// The invited node is a member.
     #[error("{0} is a member already")]
     AlreadyMember(PeerId),
-    /// An attacker and a friend who finds it would keep too much.
+    /// An attacker and a colluding auditor would keep too much.
     #[error("reward_percent is {0}; at most {MAX_REWARD_PERCENT} are possible")]
     Percent(u8),
     /// The member has left.
@@ -282,7 +281,7 @@ pub enum RefusalReason {
     /// A transfer from an account to itself.
     #[error("sender and receiver are the same account")]
     OwnAccount,
-    /// Nobody can have this key.
+    /// The key is not a valid public key.
     #[error("{0} is not a public key, so the funds could never be spent; check the address")]
     NoKey(PeerId),
     /// The amount is too small.
@@ -308,22 +307,22 @@ pub enum RefusalReason {
     /// Another key owns the member.
     #[error("another key owns {0}; sign with the key of its owner")]
     NotOwner(PeerId),
-    /// The stake has too little that can be taken back.
+    /// The withdrawal exceeds the withdrawable stake.
     #[error(
         "only {} NEURO of the stake were paid or earned, so {} cannot be unstaked",
         Amount(*.free),
         Amount(*.wanted)
     )]
     StakeTooSmall {
-        /// What can be taken back, in atoms.
+        /// The withdrawable stake, in atoms.
         free: u64,
-        /// What was wanted, in atoms.
+        /// The requested amount, in atoms.
         wanted: u64,
     },
-    /// All stake together would be too much to count with.
+    /// The total stake would overflow.
     #[error("the total stake would be too large")]
     TooMuchStake,
-    /// Nobody else could decide about the next block.
+    /// No validator would be left.
     #[error("this is the last validator's stake, so it must stay")]
     LastValidator,
     /// There is no room for another member.

@@ -1,7 +1,7 @@
-//! The hash of the ledger, and proofs about a part of it. L18
+//! The state root, and Merkle proofs against it. L18
 //!
-//! The root is the hash of a [`LedgerHead`], which has the Merkle roots of the longer parts. So a
-//! proof about one member or one exchange is short, and a later part of the state is one more field.
+//! The root is the hash of a [`LedgerHead`], which holds the Merkle roots of the larger parts. This
+//! keeps proofs short, and new state needs only a new field.
 
 use std::collections::BTreeMap;
 
@@ -38,11 +38,11 @@ pub struct LedgerHead {
     pub exchanges: (u64, Option<Hash>),
     /// Hash of the list of convictions.
     pub convictions: Hash,
-    /// What is paid at the moment.
+    /// Current rewards and fees.
     pub economy: Economy,
     /// When the next newcomer may join.
     pub newcomer_limit: NewcomerLimit,
-    /// When the model has become larger, and when it will.
+    /// Past and scheduled growths.
     pub growths: ModelGrowths,
     /// Version of the rules.
     pub version: u32,
@@ -54,7 +54,7 @@ pub struct LedgerHead {
     pub accounts: Option<Hash>,
 }
 
-/// A record of the ledger, with what connects it to the root.
+/// A ledger record with its Merkle proof.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct LedgerProof {
     /// The head of the ledger.
@@ -65,7 +65,7 @@ pub struct LedgerProof {
     path: Vec<Hash>,
 }
 
-/// What the ledger has for a key, with what connects it to the root.
+/// An inclusion or exclusion proof for an account.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct AccountProof {
     /// The head of the ledger.
@@ -80,7 +80,7 @@ impl Ledger {
         self.head().root()
     }
 
-    /// What the root is the hash of.
+    /// The preimage of the root.
     pub fn head(&self) -> LedgerHead {
         LedgerHead {
             rules: Hash::digest(Domain::Ledger, &encode(&self.rules)),
@@ -113,7 +113,7 @@ impl Ledger {
         self.prove(&self.exchanges, &number)
     }
 
-    /// Proves the NEURO of a key, or that it has none.
+    /// Proves a key's balance, or that it has no account.
     pub fn prove_account(&self, id: &PeerId) -> AccountProof {
         AccountProof { head: self.head(), proof: self.accounts.prove(&id.0) }
     }

@@ -1,4 +1,4 @@
-//! The whole ledger as bytes, for a node that joins or starts again. L19
+//! Ledger snapshots, for restarts and state sync. L19
 
 use borsh::BorshDeserialize;
 use thiserror::Error;
@@ -10,10 +10,9 @@ use crate::protocol::transaction::encode;
 /// The largest accepted snapshot.
 pub const MAX_SNAPSHOT_BYTES: usize = 128 << 20;
 
-/// Version of the encoding.
 const VERSION: u32 = 10;
 
-/// Why a snapshot is refused.
+/// Why a snapshot is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SnapshotError {
     /// It is longer than any ledger.
@@ -31,7 +30,7 @@ pub enum SnapshotError {
     /// It is damaged.
     #[error("the snapshot is corrupt: {0}")]
     Malformed(String),
-    /// It is another ledger.
+    /// Its root does not match.
     #[error("the snapshot has root {found}, but the ledger has {expected}")]
     Root {
         /// Root of the snapshot.

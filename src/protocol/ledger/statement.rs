@@ -300,7 +300,7 @@ impl Ledger {
         if new == 0 {
             return Err(RefusalReason::Repeated);
         }
-        // So nobody fills the chain with names. Members may have got new keys in the meantime.
+        // Bounds the list against spam. Members may have replaced their keys in the meantime.
         let most = 2 * self.rules.max_members as usize;
         let is_possible = exchange.may_have_received(id, member.seat, receipts, received);
         match is_possible && received.len() <= most {
@@ -403,7 +403,7 @@ impl Ledger {
     }
 }
 
-/// A second statement where only one is allowed. If it differs, it is evidence, and accepted once.
+/// A second statement where only one is allowed. A conflicting one is accepted once, as evidence.
 /// L10
 fn examine_second(
     exchange: &ExchangeRecord,

@@ -12,7 +12,7 @@ use crate::crypto::{Hash, PeerId};
 pub struct UpdateTraffic {
     /// Fetched.
     pub received: u64,
-    /// Sent, as those say who have got it.
+    /// Sent, as reported by the receivers.
     pub sent: u64,
 }
 
@@ -47,14 +47,14 @@ impl Ledger {
 }
 
 impl ExchangeRecord {
-    /// The bytes of those of these updates that a member had not before, and that are not its own.
+    /// The total size of those updates that are new to a member and not its own.
     fn fetched_bytes(&self, id: &PeerId, seat: u32, receipts: &[Hash]) -> u64 {
         let updates = receipts.iter().filter_map(|receipt| self.updates.get(receipt));
         let new = updates.filter(|u| u.member != *id && !u.holders.contains(seat));
         new.fold(0, |sum, update| sum.saturating_add(update.receipt.update.size_bytes))
     }
 
-    /// Whether a member can have got so many bytes of these updates from others.
+    /// Whether a member can have received this many bytes of these updates.
     pub(super) fn may_have_received(
         &self,
         id: &PeerId,
@@ -71,17 +71,17 @@ impl ExchangeRecord {
 
 const BYTES_PER_GIB: u128 = 1 << 30;
 
-/// What members pay for the updates of an exchange, and get for them. It comes from what they have earned there. So
-/// nobody profits by sending bytes to a friend, and nobody pays without having earned something.
+/// The bandwidth payments of an exchange. They come out of its rewards, so colluding members gain
+/// nothing and nobody pays without having earned.
 #[derive(Debug, Default)]
 pub(super) struct DataPay {
     pub costs: BTreeMap<PeerId, u64>,
-    /// Together at most as much as the costs.
+    /// In total at most the costs.
     pub earnings: BTreeMap<PeerId, u64>,
 }
 
 impl DataPay {
-    /// `price`: atoms for a GiB.
+    /// `price` is in atoms per GiB.
     pub fn new(exchange: &ExchangeRecord, price: u64) -> Self {
         let cost = |id: &PeerId, pay: u64| {
             let bytes = exchange.traffic.get(id).map_or(0, |traffic| traffic.received);
@@ -93,7 +93,7 @@ impl DataPay {
         let all: u128 = costs.values().map(|cost| u128::from(*cost)).sum();
         let traffic = || exchange.traffic.values();
         let received: u128 = traffic().map(|traffic| u128::from(traffic.received)).sum();
-        // What is sent is not above what is received, but a member that has left takes along only its own part.
+        // Sent never exceeds received, except that a departed member removes only its own entry.
         let bytes = received.max(traffic().map(|traffic| u128::from(traffic.sent)).sum()).max(1);
         let earning = |sent: u64| u64::try_from(all * u128::from(sent) / bytes).unwrap_or(0);
         let earnings = exchange.traffic.iter().map(|(id, t)| (*id, earning(t.sent))).collect();

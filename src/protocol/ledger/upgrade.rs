@@ -4,17 +4,18 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::{Ledger, LedgerEvent, Refusal, RefusalReason};
 
-/// The newest version of the ledger's rules that this program knows. Older ones stay in the program.
+/// The newest rules version that this program implements. Older ones stay supported.
 pub const RULES_VERSION: u32 = 1;
-/// A new version holds at the earliest so many blocks after a member has agreed to it. Operators need time to install it.
+/// The minimum number of blocks between a proposal and its activation, so that operators can
+/// upgrade.
 pub const UPGRADE_NOTICE: u64 = 1000;
 
-/// From a block on, the ledger follows another version of its rules. L37
+/// A switch to another rules version at a given block. L37
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct RulesUpgrade {
     /// The version.
     pub version: u32,
-    /// The activation block. All members must propose the same one, and need time to upgrade.
+    /// The block at which it activates.
     pub block: u64,
 }
 
@@ -29,7 +30,7 @@ impl Ledger {
         self.upgrade
     }
 
-    /// The same, if this program does not know that version. Its node must stop before that block.
+    /// The agreed upgrade, if this program does not implement it. The node must stop before it.
     pub fn unknown_upgrade(&self) -> Option<RulesUpgrade> {
         self.upgrade.filter(|upgrade| upgrade.version > RULES_VERSION)
     }
@@ -56,8 +57,8 @@ impl Ledger {
         }
     }
 
-    /// Follows the new version if its first block is the next one. The ledger before that block is the same for every
-    /// program.
+    /// Activates the new version if the next block is its first. The ledger before that block is
+    /// the same for every program.
     pub(super) fn begin_version(&mut self, events: &mut Vec<LedgerEvent>) {
         let next = self.height.saturating_add(1);
         if let Some(RulesUpgrade { version, .. }) = self.upgrade.filter(|u| u.block <= next) {
@@ -66,7 +67,7 @@ impl Ledger {
         }
     }
 
-    /// Members with more than two thirds of the stake may have agreed on a version, or on another block for it.
+    /// Schedules or reschedules an upgrade that more than two thirds of the stake back.
     pub(super) fn agree_on_upgrade(&mut self, events: &mut Vec<LedgerEvent>) {
         let agreed = self.members.values().find_map(|member| {
             let upgrade = member.upgrade?;

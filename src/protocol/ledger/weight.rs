@@ -5,7 +5,6 @@ use std::cmp::Ordering;
 /// The weight of an update whose member has all the stake and did its share of the work.
 pub const WEIGHT_ONE: u64 = 1 << 32;
 
-/// What a weight depends on.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Contribution {
     /// Stake of the member, above zero.

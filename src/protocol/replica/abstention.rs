@@ -1,18 +1,18 @@
 //! How long a member that lost its files abstains from voting.
 //!
-//! It may have signed votes that it does not remember, so a second one could contradict them. Let S be the last block
-//! for which it may have voted. Then it knew that S - 1 was decided, by votes of more than two thirds of the stake,
-//! whose members knew S - 2. If other members with more than two thirds of the stake say how far they are, more than a
-//! third is among those. So a member that is level with them has S - 3, and begins with S - 2 or a later block. It lets
-//! this one and the next three pass.
+//! A new vote could conflict with one that it has forgotten. Let S be the last height at which it
+//! may have voted. It then knew that S - 1 was decided, by more than two thirds of the stake, whose
+//! members knew S - 2. Among any other members with more than two thirds of the stake that report
+//! their heights, more than a third are such members. So a member that is level with them has S -
+//! 3, and starts at S - 2 or later. It abstains at that height and the next three.
 
 use crate::crypto::PeerId;
 use crate::protocol::consensus::{ConsensusError, signers};
 
-/// From which height on a member votes.
+/// The height from which a member votes.
 #[derive(Debug)]
 pub(super) struct Abstention {
-    /// `None` until the member is as far as the others.
+    /// `None` until the member has caught up.
     votes_from: Option<u64>,
 }
 
@@ -21,8 +21,8 @@ impl Abstention {
         Self { votes_from }
     }
 
-    /// The member begins with `height`. Returns from which one on it votes, if that is decided now.
-    /// `is_level`: whether it is as far as others with more than two thirds of the stake.
+    /// Starts `height`. Returns the first voting height, if that is determined now. `is_level`:
+    /// whether the member has caught up with more than two thirds of the stake.
     pub fn begin(&mut self, height: u64, is_level: bool) -> Option<u64> {
         if self.votes_from.is_some() || !is_level {
             return None;
@@ -36,8 +36,8 @@ impl Abstention {
         self.votes_from.is_some_and(|from| height >= from)
     }
 
-    /// Fails if the last of the blocks that pass has a vote of this member: only another node with the same key
-    /// can have signed it.
+    /// Fails if the last abstained block has this member's vote, which only another node with the
+    /// same key can have signed.
     pub fn check(
         &self,
         height: u64,
@@ -54,7 +54,7 @@ impl Abstention {
     }
 }
 
-/// How many blocks pass before the member votes.
+/// Blocks for which the member abstains.
 const PASSED_BLOCKS: u64 = 4;
 
 #[cfg(test)]
@@ -68,7 +68,7 @@ mod tests {
         assert_eq!((abstention.begin(70, true), abstention.votes(70)), (Some(74), false));
         assert_eq!((abstention.begin(71, true), abstention.votes(73)), (None, false));
         assert!(abstention.votes(74));
-        // A restart goes on with what was remembered.
+        // A restart resumes from the stored height.
         assert!(!Abstention::new(Some(73)).votes(72));
         assert!(Abstention::new(Some(0)).votes(1));
     }

@@ -9,7 +9,7 @@ use crate::protocol::consensus::Consensus;
 use crate::protocol::{MemberStanding, Transaction};
 
 impl<O: Consensus> Replica<O> {
-    /// Says something new: first to the disk, then to the others.
+    /// Persists a new statement, then broadcasts it.
     pub(super) fn say(&mut self, now: Duration, new: Vec<Transaction>) -> Outcome {
         let new = self.withhold_or_release(new);
         if new.is_empty() {
@@ -23,11 +23,11 @@ impl<O: Consensus> Replica<O> {
         Ok(effects)
     }
 
-    /// Tells the others how far this replica is, and repeats what waits for long.
+    /// Announces this replica's height, and retransmits long-pending transactions.
     pub(super) fn announce(&mut self, now: Duration) -> Outcome {
         let interval = self.pace.announce_interval;
         let mut effects = vec![ReplicaEffect::SetTimer(ReplicaTimer::Announce, interval)];
-        // At rest, most of what a node does would be to say the same again.
+        // Otherwise announcements would dominate an idle node's work.
         let height = self.chain.ledger.height();
         self.announced = match self.announced {
             Some((last, times)) if last == height => Some((height, (times + 1) % QUIET_INTERVALS)),
@@ -50,17 +50,17 @@ impl<O: Consensus> Replica<O> {
         Ok(effects)
     }
 
-    /// Whether statements of this member wait, except for payments.
+    /// Whether this member's statements, except payments, are withheld.
     ///
-    /// Any of them makes a validator of a member that is invited or away (L15). If it still lets blocks pass, the
-    /// others may then need its vote for those very blocks.
+    /// Any statement makes an invited or absent member a validator (L15). If it is still
+    /// abstaining, the others might then need its vote for those very blocks.
     pub fn is_withholding(&self) -> bool {
         let standing = self.ledger().members().get(&self.id()).map(|member| member.standing);
         matches!(standing, Some(MemberStanding::Invited | MemberStanding::Away))
             && !self.is_voting()
     }
 
-    /// What can be said now, of `new` and of what was withheld.
+    /// The statements to send now, from `new` and the withheld ones.
     fn withhold_or_release(&mut self, mut new: Vec<Transaction>) -> Vec<Transaction> {
         let ledger = &self.chain.ledger;
         self.withheld.retain(|old| {
@@ -74,5 +74,5 @@ impl<O: Consensus> Replica<O> {
     }
 }
 
-/// A height that stays the same is announced again after so many intervals.
+/// An unchanged height is announced again after this many intervals.
 const QUIET_INTERVALS: u32 = 4;

@@ -1,7 +1,7 @@
 //! Block sync: fetches the blocks that were committed without this member.
 //!
-//! A member may say that it has blocks, and then send none, wrong ones, or one in a while. So when it does not help,
-//! the next member that speaks is asked too, and everybody has a turn before somebody has a second one.
+//! A member may advertise blocks and then send none, invalid ones, or a trickle. Without progress,
+//! the next member to announce is asked too, and each gets a turn before any gets a second.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,14 +13,13 @@ use crate::protocol::Block;
 use crate::protocol::consensus::Consensus;
 use crate::protocol::transaction::encode;
 
-/// What was asked for.
 #[derive(Default)]
 pub(super) struct CatchUp {
     /// The last request to each member.
     requests: BTreeMap<PeerId, Request>,
-    /// When a member was asked, or a block that was missing here came.
+    /// The time of the last request or useful block.
     moved: Duration,
-    /// How far the others have said they are.
+    /// The heights that the others have announced.
     heights: BTreeMap<PeerId, u64>,
     /// When this replica last sent blocks to each member.
     responded: BTreeMap<PeerId, Duration>,
@@ -33,7 +32,7 @@ impl CatchUp {
         self.is_current
     }
 
-    /// A block of this height that came too early, from whomever.
+    /// Takes a buffered block of this height, from any sender.
     fn take_early(&mut self, height: u64) -> Option<(Block, Vec<u8>)> {
         self.requests.values_mut().find_map(|request| {
             request.early = request.early.split_off(&height);
@@ -47,26 +46,26 @@ struct Request {
     /// Heights of the first and the last block.
     first: u64,
     last: u64,
-    /// The highest block that the member says it has.
+    /// The member's announced height.
     highest: u64,
-    /// Blocks of the answer that came before the ones below them, with their certificates, and their bytes.
+    /// Blocks that arrived out of order, with their certificates, and their total size.
     early: BTreeMap<u64, (Block, Vec<u8>)>,
     early_bytes: usize,
 }
 
-/// The most blocks that a member sends for one request.
+/// The maximum number of blocks that a member sends for one request.
 const BLOCKS_OF_REQUEST: u64 = 64;
-/// After this time without a useful answer, another member is asked.
+/// Another member is asked after this long without a useful response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// After this time, another member is asked too, though blocks still come.
+/// Another member is also asked after this long, even if blocks still arrive.
 const MAX_RESPONSE_TIME: Duration = Duration::from_secs(3);
-/// Room for blocks of one member that cannot be judged yet. More come again later.
+/// Buffer for one member's blocks that cannot be verified yet. The rest is requested again.
 const MAX_EARLY_BYTES: usize = 16 << 20;
-/// A member gets blocks no more often. Reading them takes much longer than asking for them.
+/// Rate limit per member: serving blocks costs far more than requesting them.
 const RESPONSE_INTERVAL: Duration = Duration::from_millis(10);
 
 impl<O: Consensus> Replica<O> {
-    /// How many more blocks than this replica others have. At least one honest member says so.
+    /// How many blocks this replica is behind, according to at least one honest member.
     pub fn blocks_behind(&self) -> u64 {
         let (quorum, validators) = (self.ledger().rules().quorum, self.ledger().validators());
         let all = validators.iter().fold(0, |sum: u64, member| sum.saturating_add(member.stake));
@@ -82,25 +81,25 @@ impl<O: Consensus> Replica<O> {
         height.saturating_sub(self.chain.ledger.height())
     }
 
-    /// Whether this replica has been as far as the others since it started, and votes. Before that, its member
-    /// must not say anything about exchanges: without its files it does not know what it has said.
+    /// Whether this replica has caught up since it started, and votes. Until then its member must
+    /// make no statement about exchanges: without its files it could equivocate.
     pub fn is_current(&self) -> bool {
         self.catch_up.is_current && self.is_voting()
     }
 
-    /// Another member says how far it is.
+    /// Handles a height announcement.
     pub(super) fn hear_height(&mut self, from: PeerId, height: u64) {
         self.catch_up.heights.insert(from, height);
         self.check_current();
     }
 
-    /// Notes whether this replica is as far as the others.
+    /// Notes whether this replica has caught up.
     pub(super) fn check_current(&mut self) {
         self.catch_up.is_current |= self.is_level(Some(self.id()));
     }
 
-    /// Compares with the others. More than two thirds of the stake must have said how far they are, `own`
-    /// included, and a few attackers cannot keep this replica back.
+    /// Whether this replica has caught up. More than two thirds of the stake, including `own`, must
+    /// have announced a height, and a few attackers cannot hold it back.
     pub(super) fn is_level(&self, own: Option<PeerId>) -> bool {
         let (ledger, heights) = (self.ledger(), &self.catch_up.heights);
         let is_ahead = |id: &PeerId| heights.get(id).is_some_and(|h| *h > ledger.height() + 1);
@@ -140,7 +139,6 @@ impl<O: Consensus> Replica<O> {
         vec![ReplicaEffect::Send(from, Message::Request { height: next }.encode())]
     }
 
-    /// Sends blocks to a member that has asked for them.
     pub(super) fn serve_blocks(
         &mut self,
         now: Duration,
@@ -157,7 +155,7 @@ impl<O: Consensus> Replica<O> {
         vec![ReplicaEffect::SendBlocks { to, heights: (first, last) }]
     }
 
-    /// Takes a decided block from another member. The certificate proves it.
+    /// Handles a decided block from another member, with its certificate.
     pub(super) fn receive_decided(
         &mut self,
         now: Duration,

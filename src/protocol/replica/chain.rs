@@ -7,7 +7,7 @@ use crate::crypto::PeerId;
 use crate::protocol::consensus::Application;
 use crate::protocol::{Block, Ledger, LedgerEvent, Refusal, Transaction};
 
-/// The state after the last block, and what waits for the next one.
+/// The state after the last block, and the transactions for the next.
 pub(super) struct Chain {
     pub ledger: Ledger,
     /// The ledger before the last block, if this replica has applied that block.
@@ -20,7 +20,7 @@ impl Chain {
         Self { ledger, previous: None, mempool: Mempool::default() }
     }
 
-    /// Puts a transaction into the pool, if the next block or a later one may have it.
+    /// Adds a transaction to the mempool, if the next block or a later one may include it.
     pub fn add(&mut self, transaction: Transaction, now: Duration) {
         let id = transaction.id();
         if self.mempool.contains(&id) {
@@ -28,8 +28,8 @@ impl Chain {
         }
         match self.ledger.check(&transaction) {
             Ok(()) => self.mempool.insert(id, transaction, now),
-            // The ledger has not verified the signature of a transaction that is too early. What strangers may say does
-            // not wait for its time: they could fill the pool with it.
+            // The ledger has not verified an early transaction's signature. Those of non-members
+            // are not kept: they could fill the mempool.
             Err(refusal)
                 if refusal.is_early()
                     && self.ledger.members().contains_key(&transaction.member())
@@ -50,7 +50,7 @@ impl Chain {
         Ok(events)
     }
 
-    /// Goes on from a later ledger.
+    /// Continues from a later ledger.
     pub fn adopt(&mut self, ledger: Ledger) {
         (self.ledger, self.previous) = (ledger, None);
         self.mempool.keep_acceptable(&self.ledger);

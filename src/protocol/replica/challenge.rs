@@ -1,8 +1,8 @@
 //! Learns the heights of members without a direct connection, by challenge and response.
 //!
-//! A member that starts must hear how far others with more than two thirds of the stake are, and old messages must not
-//! deceive it. So it sends a challenge: random bytes, new at every start. The others sign their height together with it.
-//! So anybody may pass on the answer.
+//! A starting member needs the heights of more than two thirds of the stake, and must not accept
+//! replayed messages. It sends a fresh random challenge, which the others sign with their height,
+//! so anyone may relay the response.
 
 use super::message::Message;
 use super::{Replica, ReplicaEffect};
@@ -11,27 +11,27 @@ use crate::protocol::consensus::Consensus;
 use crate::protocol::transaction::encode;
 
 impl<O: Consensus> Replica<O> {
-    /// Sets the random bytes of this start. Nobody may know them before. Without them, this replica hears only how far
-    /// the members are that it has a connection to.
+    /// Sets this start's challenge, which must be unpredictable. Without one, the replica learns
+    /// only the heights of directly connected members.
     pub fn set_challenge(&mut self, challenge: Hash) {
         self.challenge = Some(challenge);
     }
 
-    /// Asks the others how far they are, until this replica is current.
+    /// Requests the others' heights until this replica is current.
     pub(super) fn challenge_others(&self) -> Option<ReplicaEffect> {
         let challenge = self.challenge.filter(|_| !self.is_current())?;
         let message = Message::Challenge { from: self.id(), challenge };
         Some(ReplicaEffect::Broadcast(message.encode()))
     }
 
-    /// Answers the challenge of `from`, which `forwarder` has passed on.
+    /// Responds to the challenge of `from`, relayed by `forwarder`.
     pub(super) fn serve_challenge(
         &self,
         forwarder: PeerId,
         from: PeerId,
         challenge: Hash,
     ) -> Vec<ReplicaEffect> {
-        // Who has a connection hears the height without asking.
+        // A directly connected member receives the announcements anyway.
         if forwarder == from {
             return Vec::new();
         }
@@ -42,7 +42,7 @@ impl<O: Consensus> Replica<O> {
         vec![ReplicaEffect::Send(forwarder, Message::Forward { to: from, message }.encode())]
     }
 
-    /// Takes an answer to the challenge of this replica.
+    /// Handles a response to this replica's challenge.
     pub(super) fn receive_signed_height(&mut self, height: u64, signature: &PeerSignature) {
         let Some(challenge) = self.challenge else { return };
         let signed = self.signed_bytes(challenge, height);

@@ -1,21 +1,21 @@
-//! What the ledger waits for from this member.
+//! The work that the ledger requires from this member.
 
 use super::Replica;
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::consensus::Consensus;
 use crate::protocol::{ExchangePhase, Transaction, UpdateBlob};
 
-/// Something that only the node can do, because it needs bytes or tensors. Duties follow from the
-/// ledger alone, so a node that starts again finds them again.
+/// Work that only the node can do, because it needs bytes or tensors. Duties are derived from the
+/// ledger alone, so they survive a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Duty {
     /// Fetch an update and check that it decodes. Then call [`Replica::hold`].
     Fetch {
         /// The exchange.
         exchange: u64,
-        /// Identity of the transaction with the receipt.
+        /// ID of the receipt's transaction.
         receipt: Hash,
-        /// Whose update.
+        /// The update's author.
         member: PeerId,
         /// Its bytes.
         update: UpdateBlob,
@@ -28,22 +28,22 @@ pub enum Duty {
     },
 }
 
-/// An update that this member must compute again. Then call [`Replica::state_finding`].
+/// An update that this member must replay before it calls [`Replica::state_finding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AuditDuty {
     /// The exchange.
     pub exchange: u64,
-    /// Identity of the transaction with the receipt.
+    /// ID of the receipt's transaction.
     pub receipt: Hash,
-    /// Whose update.
+    /// The update's author.
     pub member: PeerId,
     /// Whether another member disputes the update, so that all audit it.
     pub is_disputed: bool,
 }
 
 impl<O: Consensus> Replica<O> {
-    /// The updates that this member must compute again, by lot or because somebody disputes them. They follow from
-    /// the ledger and the key, so a node that starts again finds them again.
+    /// The sampled or disputed updates that this member must replay. They are derived from the
+    /// ledger and the key, so they survive a restart.
     pub fn audits(&self) -> Vec<AuditDuty> {
         let (ledger, id) = (self.ledger(), self.id());
         let percent = ledger.rules().audit_percent;
@@ -56,7 +56,7 @@ impl<O: Consensus> Replica<O> {
         for (&exchange, record) in ledger.exchanges() {
             for (&receipt, update) in &record.updates {
                 let is_disputed = update.is_disputed();
-                // Also if it was late: the state with it is where the next steps begin.
+                // Even for a straggler's update: its state is where the next steps start.
                 let is_new = update.came_in >= newest;
                 let is_drawn = is_new && self.drawn_secret(exchange, &receipt).is_some();
                 if update.member != id
@@ -72,18 +72,18 @@ impl<O: Consensus> Replica<O> {
         audits
     }
 
-    /// Shows that it is this member's turn to audit the update with this receipt, if it is.
+    /// The secret that proves this member sampled the update with this receipt, if it did.
     pub(super) fn drawn_secret(&self, exchange: u64, receipt: &Hash) -> Option<Hash> {
         let secret = |number| self.statements.sampler.secret(number);
         self.ledger().drawn_secret(&self.id(), exchange, receipt, secret)
     }
 
-    /// Whether the pool has room for a transaction.
+    /// Whether the mempool has room for a transaction.
     pub fn has_room(&self, transaction: &Transaction) -> bool {
         self.chain.mempool.has_room(transaction)
     }
 
-    /// What the ledger waits for from this member. Empty if it is no validator.
+    /// This member's current duties. Empty unless it is a validator.
     pub fn duties(&self) -> Vec<Duty> {
         let (ledger, id) = (self.ledger(), self.id());
         let Some(own) = ledger.members().get(&id) else { return Vec::new() };
@@ -112,5 +112,5 @@ impl<O: Consensus> Replica<O> {
     }
 }
 
-/// A member begins an audit by lot at most so many exchanges after the update.
+/// A sampled audit starts at most this many exchanges after the update.
 const AUDITED_EXCHANGES: u64 = 1;

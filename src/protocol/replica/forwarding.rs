@@ -1,8 +1,8 @@
 //! Relays messages between validators that have no direct connection.
 //!
-//! Two members that both have no open port cannot connect. So each also sends what it signs to two members that it
-//! is connected to, and these pass it on. The receiver takes such a message as one of the member that has passed it on.
-//! So only transactions, and what the sender itself has signed, are passed on, and only once.
+//! Two members without open ports cannot connect, so each also sends its messages to two connected
+//! members, which relay them. The receiver attributes such a message to the relay. Therefore only
+//! transactions and messages signed by the sender are relayed, and only for one hop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,18 +12,17 @@ use super::{Replica, ReplicaEffect};
 use crate::crypto::PeerId;
 use crate::protocol::consensus::{Consensus, vote_of};
 
-/// Who passes messages on.
 #[derive(Default)]
 pub(super) struct Forwarding {
-    /// Pairs of a forwarder and a receiver that are not connected, and until when this is believed.
+    /// Disconnected pairs of forwarder and receiver, with an expiry time.
     separated: BTreeMap<(PeerId, PeerId), Duration>,
-    /// The forwarders take turns.
+    /// Forwarders are chosen round-robin.
     turn: usize,
 }
 
 impl<O: Consensus> Replica<O> {
-    /// Wraps a message of [`ReplicaEffect::Broadcast`] for validators without a connection to this node. Returns what
-    /// to send to whom. `connected` are the members with a connection.
+    /// Wraps a [`ReplicaEffect::Broadcast`] message for validators that are not `connected`.
+    /// Returns the messages to send, with their forwarders.
     pub fn forward(
         &mut self,
         now: Duration,
@@ -50,7 +49,7 @@ impl<O: Consensus> Replica<O> {
         wrapped
     }
 
-    /// Passes on a message of `from`.
+    /// Relays a message of `from`.
     pub(super) fn pass_on(&self, from: PeerId, to: PeerId, message: Vec<u8>) -> Vec<ReplicaEffect> {
         let is_other = to != self.id() && to != from && self.is_member(&to);
         match is_other && self.may_pass_on(from, &message) {
@@ -63,11 +62,11 @@ impl<O: Consensus> Replica<O> {
     fn may_pass_on(&self, from: PeerId, message: &[u8]) -> bool {
         let ledger = self.ledger();
         match Message::decode(message) {
-            // It does not matter who brings them.
+            // Their sender is irrelevant.
             Some(Message::Transactions(_)) => true,
             Some(Message::Consensus { height, message }) => {
                 vote_of(&message).is_some_and(|signed| {
-                    // The receiver will believe that the member which delivers it is as far.
+                    // The receiver will assume that the forwarder has reached this height.
                     height <= ledger.height().saturating_add(MAX_HEIGHTS_AHEAD)
                         && signed.vote.height == height
                         && signed.signature.signer == from
@@ -85,24 +84,25 @@ impl<O: Consensus> Replica<O> {
         self.ledger().members().contains_key(id)
     }
 
-    /// A member says that it has no connection to `to`.
+    /// Handles a member's report that it has no connection to `to`.
     pub(super) fn hear_separated(&mut self, now: Duration, from: PeerId, to: PeerId) {
-        // So an attacker cannot fill the memory.
+        // Bounds the memory that an attacker can use.
         if self.is_member(&from) && self.is_member(&to) {
             self.forwarding.separated.insert((from, to), now + SEPARATED_TIME);
         }
     }
 }
 
-/// The answer to a member whose message could not be passed on to `to`; see [`ReplicaEffect::Forward`].
+/// The response to a member whose message could not be relayed to `to`; see
+/// [`ReplicaEffect::Forward`].
 pub fn separated_message(to: PeerId) -> Vec<u8> {
     Message::Separated { from: to }.encode()
 }
 
-/// So many members pass on one message. One of them may be dead or Byzantine.
+/// Forwarders per message. One of them may be dead or Byzantine.
 const FORWARDERS: usize = 2;
-/// A member without a connection to the receiver is not asked again for this time. So a dead member costs
-/// little, and one that comes back is soon heard.
+/// How long a forwarder without a connection to the receiver is skipped: a dead member costs
+/// little, and a returning one is soon heard.
 const SEPARATED_TIME: Duration = Duration::from_secs(5);
 /// A forwarder may not have decided the last blocks yet.
 const MAX_HEIGHTS_AHEAD: u64 = 2;

@@ -7,18 +7,17 @@ use crate::crypto::{Hash, PeerId};
 use crate::protocol::transaction::encode;
 use crate::protocol::{Ledger, MAX_BLOCK_BYTES, Payload, Transaction};
 
-/// The most waiting transactions of one member, and the most in a message. An honest member has a few for each exchange
-/// in flight.
+/// The maximum transactions per member, and per message. An honest member has a few per exchange in
+/// flight.
 pub(super) const MAX_OF_MEMBER: usize = 128;
-/// The longest transaction that can wait. No statement about the updates of all members is longer.
+/// The maximum transaction size, enough for a statement about the updates of all members.
 const MAX_TRANSACTION_BYTES: usize = 128 << 10;
 
-/// The most waiting payments of one account. A block has one of them.
+/// The maximum payments per account. A block includes one of them.
 const MAX_OF_ACCOUNT: usize = 4;
-/// The most waiting payments.
 const MAX_PAYMENTS: usize = 1 << 13;
 
-/// The most strangers that wait to become members. A block takes in one of them.
+/// The maximum join requests. A block includes one of them.
 const MAX_JOINS: usize = 16;
 
 /// Transactions with valid signatures, by identity.
@@ -77,8 +76,8 @@ impl Mempool {
         self.waiting.values().map(|waiting| &waiting.transaction)
     }
 
-    /// Those that have waited since `time` or longer though the next block may have them, at most as many as fit into a
-    /// message. What an attacker says about a far future must not take their room.
+    /// Acceptable transactions that have waited since `time`, up to one message's worth. An
+    /// attacker's statements about the far future must not displace them.
     pub fn waiting_since(&self, time: Duration, ledger: &Ledger) -> Vec<Transaction> {
         let old = self.waiting.values().filter(|waiting| waiting.since <= time);
         let old = old.map(|waiting| &waiting.transaction);

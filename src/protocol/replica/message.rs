@@ -10,7 +10,6 @@ use crate::protocol::{Block, MAX_BLOCK_BYTES, Transaction};
 /// The largest message: a block with the signatures of all validators, and some room.
 pub const MAX_MESSAGE_BYTES: usize = 2 * MAX_BLOCK_BYTES;
 
-/// A message.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) enum Message {
     /// A message of the consensus engine.
@@ -36,28 +35,28 @@ pub(super) enum Message {
         /// The proof.
         certificate: Vec<u8>,
     },
-    /// The sender asks to pass on a message.
+    /// A request to relay a message.
     Forward {
         /// The receiver.
         to: PeerId,
-        /// A whole message. Only those can be passed on that prove who has written them.
+        /// A whole message, which must authenticate its author.
         message: Vec<u8>,
     },
-    /// A member that starts asks how far the others are.
+    /// A starting member requests the others' heights.
     Challenge {
         /// The member.
         from: PeerId,
         /// Random bytes.
         challenge: Hash,
     },
-    /// The answer to a challenge.
+    /// The response to a challenge.
     SignedHeight {
         /// The signer has all blocks up to this height.
         height: u64,
         /// Covers the federation, the challenge and the height.
         signature: PeerSignature,
     },
-    /// The sender has not passed on a message, because it is not connected to this member.
+    /// The sender could not relay a message, because it is not connected to this member.
     Separated {
         /// The member.
         from: PeerId,
@@ -65,18 +64,17 @@ pub(super) enum Message {
 }
 
 impl Message {
-    /// The bytes to send.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }
 
-    /// Reads a message. `None` if the bytes are none, or too many.
+    /// `None` if the bytes are malformed or oversized.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > MAX_MESSAGE_BYTES {
             return None;
         }
         match borsh::from_slice(bytes).ok()? {
-            // Each has a signature to verify, and the messages of others wait in the meantime.
+            // Each costs a signature verification, which delays other messages.
             Self::Transactions(all) if all.len() > MAX_OF_MEMBER => None,
             message => Some(message),
         }

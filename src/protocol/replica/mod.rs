@@ -1,17 +1,14 @@
 //! A node's replica of the chain: the ledger, the mempool and the consensus engine.
 //!
-//! A [`Replica`] is a pure state machine like all of `protocol`. The node gives it messages, elapsed
-//! timers and what its trainer has done, each with the time since the node started. The replica
-//! returns [`ReplicaEffect`]s, which the node must carry out in their order.
+//! A [`Replica`] is a pure state machine. The node feeds it messages, elapsed timers and the
+//! trainer's results, each with the time since startup, and executes the returned
+//! [`ReplicaEffect`]s in order.
 //!
-//! * `chain`: the ledger with the mempool; it builds and checks blocks.
-//! * `statements`: what this member says, and never says twice. `broadcast` tells the others.
-//! * `round_timeout`: how long to wait for stragglers.
-//! * [`Duty`]: what the ledger waits for from this member.
-//! * `catch_up`: blocks that the other members have decided without this one.
-//! * `forwarding`: votes for members that this one has no connection to.
-//! * `challenge`: how far such members are.
-//! * `abstention`: when a member votes again that has lost its files.
+//! * `chain`: the ledger and mempool; builds and validates blocks. `catch_up`: block sync.
+//! * `statements`: this member's statements, never conflicting. `broadcast` gossips them.
+//! * `round_timeout`: how long to wait for stragglers. [`Duty`]: work that the ledger requires.
+//! * `forwarding`, `challenge`: votes and heights of members without a direct connection.
+//! * `abstention`: when a member that lost its files may vote again.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
@@ -46,15 +43,14 @@ use round_timeout::RoundTimeout;
 use statements::Statements;
 pub use statements::{TrainedUpdate, UpdateSenders};
 
-/// How fast a replica works. The members may have different values.
+/// A replica's timing parameters, which may differ between members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
     /// Time between a decision and the next block.
     pub block_interval: Duration,
-    /// How often the replica tells the others how far it is, and repeats what they may have missed.
+    /// The interval between height announcements and retransmissions.
     pub announce_interval: Duration,
-    /// How long to wait for the updates of the first exchange, when nothing is known about the
-    /// speed of the members.
+    /// The timeout of the first exchange, before the members' speed is known.
     pub first_wait: Duration,
 }
 
@@ -68,16 +64,16 @@ impl Default for Pace {
     }
 }
 
-/// What the node must do, in this order. If it cannot do `AppendLog`, `AppendStatement`, `Sync` or
-/// `Store`, it must stop: then it could contradict itself after a crash.
+/// What the node must do, in order. If `AppendLog`, `AppendStatement`, `Sync` or `Store` fails, it
+/// must stop, or it could equivocate after a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaEffect {
     /// Send a message to all other members.
     Broadcast(Vec<u8>),
     /// Send a message to one member.
     Send(PeerId, Vec<u8>),
-    /// Send a message of another member on to `to`, if it is connected now. If not, send a
-    /// [`separated_message`] to `from`.
+    /// Relay a message to `to` if it is connected; otherwise send a [`separated_message`] to
+    /// `from`.
     Forward {
         /// Whose message it is.
         from: PeerId,
@@ -86,33 +82,33 @@ pub enum ReplicaEffect {
         /// The message.
         message: Vec<u8>,
     },
-    /// Call [`Replica::timer`] after this time. A timer that is set again starts again.
+    /// Call [`Replica::timer`] after this time. Setting a timer again resets it.
     SetTimer(ReplicaTimer, Duration),
-    /// Forget a timer.
+    /// Cancel a timer.
     CancelTimer(ReplicaTimer),
-    /// Forget all timers of the consensus engine.
+    /// Cancel all consensus timers.
     CancelConsensusTimers,
     /// Append an entry to the log of the current height.
     AppendLog(Vec<u8>),
     /// Append a statement of this member to its file.
     AppendStatement(Transaction),
-    /// Wait until both files are on the disk.
+    /// Wait until both files are on disk.
     Sync,
-    /// Store a decided block and its certificate on the disk. Then delete the log.
+    /// Store a decided block and its certificate on disk. Then delete the log.
     Store {
         /// The block.
         block: Block,
-        /// The proof that it was decided.
+        /// Its commit certificate.
         certificate: Vec<u8>,
     },
     /// Send stored blocks to a member, each as a [`decided_message`].
     SendBlocks {
-        /// Who asks.
+        /// The requester.
         to: PeerId,
         /// Heights of the first and the last block.
         heights: (u64, u64),
     },
-    /// Remember on the disk that this member votes from this height on.
+    /// Persist that this member votes from this height.
     VoteFrom(u64),
     /// A block has changed the ledger.
     Happened(LedgerEvent),
@@ -127,7 +123,7 @@ pub enum ReplicaTimer {
     Consensus(consensus::Timer),
     /// The next block may begin.
     NextBlock,
-    /// Time to tell the others how far this replica is.
+    /// Time to announce this replica's height.
     Announce,
     /// Time to state which updates this member has.
     StateHeld,
@@ -148,7 +144,7 @@ pub struct Replica<O> {
     ordered_height: u64,
     /// When the last block was decided.
     decided_at: Duration,
-    /// The height at the last announcement, and how many intervals it was the same since it was sent.
+    /// The last announced height, and the intervals since then.
     announced: Option<(u64, u32)>,
     statements: Statements,
     round_timeout: RoundTimeout,
@@ -161,9 +157,8 @@ type Outcome = Result<Vec<ReplicaEffect>, ConsensusError>;
 
 impl<O: Consensus> Replica<O> {
     /// The replica of the member with this key. `ledger` is the state after the last stored block,
-    /// and `statements` are those that were appended to the member's file. `votes_from` is the last
-    /// height of [`ReplicaEffect::VoteFrom`], 0 for a key that has never signed anything, and `None` if the
-    /// files of the member are lost.
+    /// and `statements` are the member's persisted ones. `votes_from` is the last
+    /// [`ReplicaEffect::VoteFrom`] height, 0 for an unused key, or `None` if the files were lost.
     pub fn new(
         key: Arc<SigningKey>,
         consensus: O,
@@ -191,10 +186,10 @@ impl<O: Consensus> Replica<O> {
         }
     }
 
-    /// Begins. `log` is the log of the height after the last stored block, as it was found.
+    /// Starts the replica. `log` is the recovered log of the height after the last stored block.
     pub fn start(&mut self, now: Duration, log: &[Vec<u8>]) -> Outcome {
         let mut effects = vec![ReplicaEffect::SetTimer(ReplicaTimer::Announce, Duration::ZERO)];
-        // Who decides alone asks nobody.
+        // A member that is a quorum by itself needs no one else's height.
         self.check_current();
         for transaction in self.statements.all() {
             self.chain.add(transaction, now);
@@ -206,7 +201,7 @@ impl<O: Consensus> Replica<O> {
         Ok(effects)
     }
 
-    /// Takes a message of another member. Any bytes are allowed.
+    /// Handles untrusted bytes from another member.
     pub fn receive(&mut self, now: Duration, from: PeerId, message: &[u8]) -> Outcome {
         let Some(message) = Message::decode(message) else { return Ok(Vec::new()) };
         match message {
@@ -256,14 +251,14 @@ impl<O: Consensus> Replica<O> {
         }
     }
 
-    /// The member has trained and has an update for an exchange. A second update for the same
-    /// exchange is ignored, also after a restart.
+    /// Publishes the member's update for an exchange. A second one is ignored, even after a
+    /// restart.
     pub fn publish(&mut self, now: Duration, update: TrainedUpdate) -> Outcome {
         let new = self.statements.publish(update, &self.chain.ledger);
         self.say(now, new.into_iter().collect())
     }
 
-    /// The member has the bytes of the update with this receipt, and they decode. `senders`: from whom they came.
+    /// Records that the update with this receipt was fetched from `senders`, and decodes.
     pub fn hold(
         &mut self,
         exchange: u64,
@@ -271,17 +266,17 @@ impl<O: Consensus> Replica<O> {
         senders: UpdateSenders,
     ) -> Vec<ReplicaEffect> {
         self.statements.hold(exchange, receipt, senders);
-        // Other updates come at nearly the same time, and one statement is enough for all.
+        // Batch updates that arrive together into one statement.
         vec![ReplicaEffect::SetTimer(ReplicaTimer::StateHeld, HELD_DELAY)]
     }
 
-    /// The member has computed the outer state after an exchange.
+    /// States the outer state that the member computed after an exchange.
     pub fn state_outer(&mut self, now: Duration, exchange: u64, hash: Hash) -> Outcome {
         let new = self.statements.state_outer(exchange, hash);
         self.say(now, new.into_iter().collect())
     }
 
-    /// The member has computed an update again.
+    /// States the member's finding after a replay.
     pub fn state_finding(
         &mut self,
         now: Duration,
@@ -298,21 +293,21 @@ impl<O: Consensus> Replica<O> {
         }
     }
 
-    /// Contradicts auditors of this member's updates that cannot have computed them.
+    /// Contests findings about this member's updates that no real replay could produce.
     pub fn contest_findings(&mut self, now: Duration) -> Outcome {
         let mut contested = self.statements.contest(&self.chain.ledger);
         contested.retain(|transaction| !self.chain.mempool.contains(&transaction.id()));
         self.say(now, contested)
     }
 
-    /// Puts a transaction into the pool and sends it to the others: an invitation, or that the
-    /// member leaves.
+    /// Adds a transaction to the mempool and broadcasts it.
     pub fn submit(&mut self, now: Duration, transaction: Transaction) -> Outcome {
         self.say(now, vec![transaction])
     }
 
-    /// Goes on from a later ledger, which [`CertifiedLedger::verify`](super::CertifiedLedger::verify)
-    /// has accepted, and which the node has stored. Does nothing if this replica is further.
+    /// Continues from a later ledger, which
+    /// [`CertifiedLedger::verify`](super::CertifiedLedger::verify) has accepted and the node has
+    /// stored. Does nothing if this replica is ahead of it.
     pub fn adopt(&mut self, now: Duration, ledger: Ledger) -> Outcome {
         if ledger.height() <= self.chain.ledger.height() {
             return Ok(Vec::new());
@@ -322,13 +317,12 @@ impl<O: Consensus> Replica<O> {
         self.check_current();
         self.round_timeout.observe(now, &self.chain.ledger, self.catch_up.is_current());
         let mut effects = vec![ReplicaEffect::CancelConsensusTimers];
-        // At once, so that the consensus engine does not decide about a block that is over.
+        // Immediately, so that the consensus engine does not decide a past height.
         effects.extend(self.start_height(now, &[])?);
         Ok(effects)
     }
 
-    /// The ledger before the last block. The last block proves its root to others. `None` until this
-    /// replica has applied a block.
+    /// The ledger before the last block, which proves its root. `None` until a block is applied.
     pub fn previous_ledger(&self) -> Option<&Ledger> {
         self.chain.previous.as_ref()
     }
@@ -338,18 +332,18 @@ impl<O: Consensus> Replica<O> {
         &self.chain.ledger
     }
 
-    /// Whether this member votes on the next block, if it is a validator. Not for some blocks after it has lost its
+    /// Whether this member votes if it is a validator. False for some blocks after losing its
     /// files.
     pub fn is_voting(&self) -> bool {
         self.abstention.votes(self.chain.ledger.height().saturating_add(1))
     }
 
-    /// Who this member is.
+    /// This member's identity.
     pub fn id(&self) -> PeerId {
         self.key.public_key()
     }
 
-    /// Begins the next block if there is something to say, and it is time.
+    /// Starts the next height if there is something to decide and it is due.
     fn continue_chain(&mut self, now: Duration) -> Outcome {
         if self.is_deciding || !self.chain.wants_block() {
             return Ok(Vec::new());
@@ -362,7 +356,7 @@ impl<O: Consensus> Replica<O> {
     }
 
     fn start_height(&mut self, now: Duration, log: &[Vec<u8>]) -> Outcome {
-        // This program does not know the rules of the next block, so it must not vote about it.
+        // This program does not implement the next block's rules, so it must not vote.
         if self.chain.ledger.check_version().is_err() {
             return Ok(Vec::new());
         }
@@ -378,7 +372,7 @@ impl<O: Consensus> Replica<O> {
         Ok(all)
     }
 
-    /// Takes a message of the consensus engine, which belongs to a block with this height.
+    /// Handles a consensus message for this height.
     fn receive_vote(
         &mut self,
         now: Duration,
@@ -390,7 +384,7 @@ impl<O: Consensus> Replica<O> {
         let mut effects = self.follow(now, effects)?;
         let next = self.chain.ledger.height().saturating_add(1);
         if height == next && !self.is_deciding && self.chain.is_validator(&from) {
-            // Others have something to say that has not arrived here. The consensus engine has kept the
+            // Others have transactions that have not arrived here. The engine has buffered the
             // message.
             effects.extend(self.start_height(now, &[])?);
         } else if height > next {

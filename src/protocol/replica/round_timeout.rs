@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::protocol::{Ledger, MissingPart};
 
-/// Measures how long exchanges take. Clocks of other members do not matter.
+/// Measures the duration of exchanges, on the local clock only.
 pub(super) struct RoundTimeout {
     first_wait: Duration,
     /// The first open exchange, and since when it is the first.
@@ -14,7 +14,7 @@ pub(super) struct RoundTimeout {
     most_at: Option<Duration>,
     /// How long that usually takes.
     usual: Option<Duration>,
-    /// Whether this replica has seen the beginning of the exchange when it began.
+    /// Whether this replica saw the exchange begin in real time.
     is_whole: bool,
 }
 
@@ -24,8 +24,8 @@ impl RoundTimeout {
         Self { first_wait, exchange: 0, since, most_at, usual, is_whole: true }
     }
 
-    /// Takes notice of a new ledger. A replica that is not `current` learns of exchanges later than the
-    /// others, and much faster. So it measures nothing.
+    /// Observes a new ledger. A replica that is not `current` sees exchanges late and in quick
+    /// succession, so it measures nothing.
     pub fn observe(&mut self, now: Duration, ledger: &Ledger, is_current: bool) {
         if ledger.first_open() != self.exchange {
             if self.is_whole {
@@ -42,7 +42,7 @@ impl RoundTimeout {
     /// Learns from an exchange that has ended.
     fn measure(&mut self, now: Duration) {
         self.usual = Some(match (self.most_at, self.usual) {
-            // A mean that follows changes within some exchanges.
+            // An exponential moving average.
             (Some(most_at), usual) => {
                 let took = most_at.saturating_sub(self.since);
                 usual.map_or(took, |usual| (usual * 3 + took) / 4)
@@ -55,8 +55,8 @@ impl RoundTimeout {
         });
     }
 
-    /// Whether the member has waited long enough: a tenth of the time that most members needed, after
-    /// they were ready, or four times the usual time.
+    /// Whether the round has timed out: a tenth of the time that most members needed has passed
+    /// since they were ready, or four times the usual duration in all.
     pub fn is_over(&mut self, now: Duration, ledger: &Ledger, is_current: bool) -> bool {
         self.observe(now, ledger, is_current);
         let after_most = self.most_at.map(|most_at| {
@@ -69,8 +69,7 @@ impl RoundTimeout {
     }
 }
 
-/// Whether those that have published their updates for the first open exchange have more than two
-/// thirds of the stake of all that are expected to.
+/// Whether more than two thirds of the expected stake have published for the first open exchange.
 fn most_have_published(ledger: &Ledger) -> bool {
     let stake = |id| ledger.members().get(id).map_or(0, |member| u128::from(member.stake));
     let Some(exchange) = ledger.exchanges().get(&ledger.first_open()) else { return false };
@@ -124,7 +123,7 @@ mod tests {
             round_timeout.measure(seconds(10));
             assert_eq!(round_timeout.usual, Some(seconds(limit)));
         }
-        // What it learns when it follows the others later is no measure.
+        // Exchanges seen while catching up are not measured.
         (round_timeout.exchange, round_timeout.is_whole) = (7, false);
         round_timeout.observe(seconds(10), &ledger, true);
         assert_eq!((round_timeout.usual, round_timeout.is_whole), (Some(seconds(8)), true));

@@ -21,15 +21,15 @@ pub struct TrainedUpdate {
     pub tokens: u64,
     /// Mean training loss, in millionths of a nat.
     pub loss_micronats: u64,
-    /// For a private member: what its training has revealed about a sequence until now, in millionths.
+    /// For a private member: the privacy budget spent so far, in millionths.
     pub epsilon_millionths: Option<u64>,
-    /// How many batches the member wants to read in an inner step from now on.
+    /// The requested batches per inner step.
     pub requested_batches: u8,
     /// The largest size of the model for which the trainer has memory.
     pub largest_size: u8,
     /// Root of the training state at the end of every segment of the steps.
     pub states: Vec<Hash>,
-    /// Hash of what the member takes along to its next round, beside the agreed weights.
+    /// Hash of the member's own state, which it carries into its next round.
     pub state: Option<Hash>,
     /// Whether the steps began with the agreed weights alone.
     pub is_fresh: bool,
@@ -55,7 +55,7 @@ pub(super) struct Statements {
 const KEPT: usize = 256;
 
 impl Statements {
-    /// `said` is what the member's file has. Entries that are not its own are left out.
+    /// `said` are the persisted statements. Those of other keys are ignored.
     pub fn new(key: Arc<SigningKey>, federation: Hash, said: Vec<Transaction>) -> Self {
         let (receipts, outer_states) = Default::default();
         let (held, unstated) = Default::default();
@@ -84,7 +84,7 @@ impl Statements {
         }
         let member = ledger.members().get(&self.key.public_key());
         let known = member.and_then(|member| member.last_receipt);
-        // In a new folder the ledger remembers what this member does not.
+        // After a loss of the directory, only the ledger knows the earlier receipts.
         if known.is_some_and(|(number, _)| number >= exchange) {
             return None;
         }
@@ -107,14 +107,14 @@ impl Statements {
         Some(self.sign(Payload::Receipt(receipt)))
     }
 
-    /// What this member says about its own updates where an auditor has found something else than it must have: there
-    /// is a forced error that it has not seen, or it has seen one that is not there.
+    /// Contests findings about this member's updates that miss a forced error or report a false
+    /// one.
     pub fn contest(&self, ledger: &Ledger) -> Vec<Transaction> {
         let own = self.key.public_key();
         let mut contested = Vec::new();
         for (&exchange, record) in ledger.exchanges() {
             let Some((&receipt, update)) = record.update_from(&own) else { continue };
-            // Another key may have forced an error, before this one has replaced it.
+            // The member's previous key may have forced an error.
             let secret = self.sampler.secret(exchange);
             if update.receipt.audit_secret != AuditSampler::commitment(&secret) {
                 continue;
@@ -132,8 +132,8 @@ impl Statements {
         contested
     }
 
-    /// The receipt that a new one must name. `known` is the last one in the ledger. Later ones may still be on
-    /// their way, unless they are too old for the ledger, or follow one that never arrives.
+    /// The receipt that a new one must reference. `known` is the last in the ledger; later ones may
+    /// be pending, unless they have expired or follow one that will never commit.
     fn last_receipt(&self, known: Option<(u64, Hash)>, ledger: &Ledger) -> Option<Hash> {
         let oldest = ledger.exchanges().keys().next().copied().unwrap_or(0);
         let first = known.map_or(0, |(number, _)| number.saturating_add(1)).max(oldest);
@@ -192,7 +192,7 @@ impl Statements {
             .collect()
     }
 
-    /// States that the member has waited long enough for the first open exchange.
+    /// States that the first open exchange has timed out.
     pub fn late(&self, ledger: &Ledger) -> Option<Transaction> {
         let exchange = ledger.first_open();
         let late = Transaction::new(&self.key, self.federation, Payload::Late { exchange });
@@ -211,7 +211,7 @@ impl Statements {
             Payload::OuterState { exchange, .. } => (&mut self.outer_states, *exchange),
             _ => return,
         };
-        // The first one that was said holds.
+        // The first statement stands.
         all.entry(exchange).or_insert(transaction);
         while all.len() > KEPT {
             all.pop_first();

@@ -12,7 +12,7 @@ use super::{Federation, Process, ok, program, refused};
 const KEEPS_LITTLE: &[&str] = &["federation.kept_exchanges=8", "federation.admission=automatic"];
 
 impl Federation {
-    /// Makes the folder of a further member. Returns its number.
+    /// Creates the directory of another member. Returns its index.
     fn add_dir(&mut self) -> usize {
         let index = self.keys.len();
         let key = ok(&["node", "key", "--dir", &self.dir(index)]);
@@ -23,7 +23,7 @@ impl Federation {
     }
 
     fn invite(&self, index: usize) -> String {
-        // Its first list of members says where it is.
+        // Its first member list has its address.
         self.wait("a list of members", |this| MemberList::read(&this.path(index)).is_some());
         ok(&["node", "invite", "--dir", &self.dir(index)]).trim().to_owned()
     }
@@ -75,7 +75,7 @@ fn later_members_join_with_an_invitation_and_count() {
     federation.start_newcomer(fourth, &first);
     federation.wait_until_counted(fourth);
 
-    // Who leaves stays until nobody can dispute its updates any more. Then its node ends by itself.
+    // A leaving member stays until its updates cannot be disputed. Then its node exits.
     ok(&["ledger", "leave", "--dir", &federation.dir(fifth)]);
     let mut leaving = federation.nodes[fifth].take().unwrap();
     assert_eq!(leaving.0.wait().unwrap().code(), Some(0));
@@ -117,7 +117,7 @@ fn a_node_that_was_away_for_long_comes_back_by_itself() {
     let log = fs::read_to_string(federation.path(3).join("node.log")).unwrap();
     assert!(log.contains("fetching the weights"), "{log}");
 
-    // The same if a bit of its weights has changed on the disk.
+    // The same if a bit of its weights has changed on disk.
     federation.nodes[3] = None;
     let path = federation.path(3).join(OUTER_STATE);
     let mut bytes = fs::read(&path).unwrap();
@@ -131,7 +131,7 @@ fn a_node_that_was_away_for_long_comes_back_by_itself() {
     changed_weights_are_not_believed(&federation);
 }
 
-/// What another member sends must be the state on which the members have agreed, to the last bit.
+/// A fetched state must be bitwise identical to the agreed one.
 fn changed_weights_are_not_believed(federation: &Federation) {
     let file = ScenarioFile::read(federation.genesis().as_ref()).unwrap();
     let genesis = load_genesis(&file, &[]).unwrap();

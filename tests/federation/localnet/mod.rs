@@ -1,7 +1,7 @@
-//! Federations of real processes on this machine: members that are killed, frozen and stopped lose
-//! nothing, and go on together.
+//! Federations of real processes on this machine: members that are killed, frozen or stopped lose
+//! nothing and resume together.
 //!
-//! Nothing here depends on speed: each test waits until something has happened, up to [`TIMEOUT`].
+//! Nothing depends on speed: each test waits for a condition, up to [`PROGRESS_TIMEOUT`].
 
 mod dashboard;
 mod joining;
@@ -36,7 +36,7 @@ pub const SMALL: &[&str] = &[
     "outer.correlation=false",
 ];
 
-/// The processes end before the folder goes.
+/// The processes are dropped before the directory.
 struct Federation {
     nodes: Vec<Option<Process>>,
     trainers: Vec<Option<Process>>,
@@ -46,8 +46,8 @@ struct Federation {
 }
 
 impl Federation {
-    /// Makes keys and genesis file. Each member has an address of its own, so that no other program
-    /// has its port. `number` is another one in each test.
+    /// Creates keys and a genesis file. Each member has its own address, to avoid port conflicts.
+    /// `number` must be unique per test.
     fn new(number: usize, members: usize, faulty: usize) -> Self {
         Self::with(number, members, faulty, &[])
     }
@@ -120,14 +120,13 @@ impl Federation {
         }
     }
 
-    /// Asks all processes to end, and waits for them.
     fn stop_all(&mut self) {
         let all = || self.nodes.iter().chain(&self.trainers).flatten();
         all().for_each(|process| process.signal(Signal::TERM));
         for process in self.nodes.iter_mut().chain(&mut self.trainers) {
             let mut process = process.take().unwrap();
             let status = process.0.wait().unwrap();
-            // A trainer that was interrupted says so.
+            // An interrupted trainer exits with its own code.
             assert!([Some(0), Some(85)].contains(&status.code()), "{status}");
         }
     }
@@ -137,7 +136,7 @@ impl Federation {
         NodeStatus::read(&self.path(index)).map_or(0, |status| status.next_exchange)
     }
 
-    /// Waits until something is so.
+    /// Waits for a condition.
     #[track_caller]
     fn wait(&self, what: &str, is_so: impl Fn(&Self) -> bool) {
         let begun = Instant::now();
@@ -166,15 +165,15 @@ impl Federation {
         self.wait("the member counts", |this| {
             let status = NodeStatus::read(&this.path(index));
             let done = status.into_iter().flat_map(|status| status.exchanges);
-            // Members that are far from the others are refused, but had an update.
+            // Outliers are rejected, but did publish an update.
             done.filter(|done| done.exchange >= begin).any(|done| {
                 done.counted.contains(&key) || done.refused.iter().any(|(id, _)| *id == key)
             })
         });
     }
 
-    /// Checks that no two members have another outer state after an exchange, and that nobody has
-    /// contradicted itself. Returns the states.
+    /// Checks that all members have the same outer states and that none has equivocated. Returns
+    /// them.
     #[track_caller]
     fn check_agreement(&self) -> BTreeMap<u64, String> {
         let mut states = BTreeMap::new();
@@ -204,26 +203,26 @@ impl Federation {
     }
 }
 
-/// Runs the program, which must fail and say `words`.
+/// Runs the program, which must fail and print `words`.
 #[track_caller]
 fn refused(args: &[&str], words: &str) {
     let output = program(args).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{args:?}: {errors}");
     assert!(errors.contains(words), "no `{words}` in: {errors}");
-    // What a library says if its connections are not closed.
+    // A library prints this if its connections are not closed.
     assert!(!errors.contains("ungracefully"), "{errors}");
 }
 
 #[test]
 fn killed_frozen_and_stopped_members_go_on() {
-    // Every update is audited, so that a crash that makes a member look like a liar is noticed.
+    // Audit every update, to notice a crash that makes a member look Byzantine.
     let sets = ["federation.audit_percent=100", "optim.kind=muon", "codec.kind=sign"];
     let mut federation = Federation::with(0, 4, 1, &sets);
     federation.start_all();
     (0..4).for_each(|index| federation.wait_for_exchanges(index, 1));
 
-    // The others go on without a node that was killed, and it catches up.
+    // The others continue without a node that was killed, and it catches up.
     federation.nodes[0] = None;
     federation.wait_for_exchanges(1, 2);
     federation.start_node(0);
@@ -270,7 +269,7 @@ fn a_member_that_trains_less_than_it_says_is_excluded_and_the_others_go_on() {
     assert_eq!(found, [(federation.keys[3], "training")]);
     (0..3).for_each(|index| federation.wait_for_exchanges(index, 2));
     federation.check_agreement();
-    // Its own node says so too, and does not come back.
+    // Its own node reports this too, and does not restart.
     federation.wait("the liar knows", |this| {
         status(this, 3).is_some_and(|status| status.phase == NodePhase::Ejected)
     });

@@ -6,7 +6,7 @@ use neuroshard::node::NodeStatus;
 
 use super::{Federation, ok, refused};
 
-/// Everything is audited and little is kept, so money is free after ten rounds.
+/// Everything is audited and little is kept, so rewards are released after ten rounds.
 const PAYS_SOON: &[&str] = &["federation.audit_percent=100", "federation.kept_exchanges=8"];
 
 #[test]
@@ -79,7 +79,7 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     changed[whole.len() - 60] ^= 1;
     damage(&changed, "");
 
-    // A node that does not run shows everything too, but sends nothing.
+    // A stopped node can be queried, but submits nothing.
     federation.stop_all();
     let history = ledger("history", &["--of", "m0"]);
     for words in ["training in round 0", "its vote in", "transfer"] {

@@ -1,5 +1,4 @@
-//! Updates of one trainer, computed again by another one: those of honest members are right to the last bit, and
-//! every lie is found.
+//! Audits between trainers: honest updates replay bit for bit, and every attack is detected.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,7 +32,7 @@ fn identity(exchange: u64) -> Hash {
     Hash([exchange as u8 + 1; 32])
 }
 
-/// What a trainer says about its update, and where it began.
+/// A trainer's claims about its update, and its starting state.
 pub struct Published {
     pub work: UpdateWork,
     update: UpdateBlob,
@@ -53,7 +52,7 @@ impl Published {
             update: self.update,
             steps: work.steps,
             tokens: work.batches * TOKENS,
-            // The third one has a planted mistake.
+            // The third one has a forced error.
             loss_micronats: work.loss_micronats + u64::from(exchange == 2),
             epsilon_millionths: work.epsilon_millionths,
             requested_batches: 1,
@@ -88,7 +87,7 @@ impl Published {
     }
 }
 
-/// Trains some rounds with Muon. `each` may change the trainer after an update. Returns what it has published.
+/// Trains some rounds with Muon and returns the updates. `each` may alter the trainer after each.
 fn train(
     attack: Option<&str>,
     rounds: u64,
@@ -122,7 +121,7 @@ pub fn train_member(
         let state = names.map(|name| (name.clone(), fs::read(dir.join(name)).unwrap())).collect();
         let update = UpdateBlob { hash, size_bytes };
         published.push(Published { work, update, is_counted, state });
-        // One comes too late.
+        // One update misses its exchange.
         is_counted = exchange != 2;
         if is_counted {
             member.respond(&bytes)
@@ -140,7 +139,7 @@ fn audit(trained: (Member, Vec<Published>), ranks: usize) -> Vec<AuditFinding> {
     found.map(|finding| finding.expect("the audit was possible")).collect()
 }
 
-/// The same for a trainer with these arguments. `None`: it cannot say.
+/// The same for a trainer with these arguments. `None`: it cannot replay.
 pub fn findings(
     (member, published): &(Member, Vec<Published>),
     args: &[&str],

@@ -1,5 +1,5 @@
-//! The trainer of a federation's member as real processes, on any number of ranks. The test plays the
-//! node: it reads updates from the spool, and writes there what the exchanges come to.
+//! A member's trainer as real processes, on any number of ranks. The test plays the node: it reads
+//! updates from the spool and writes the results there.
 
 mod audits;
 mod private;
@@ -38,15 +38,14 @@ const SMALL: &[&str] = &[
     "aggregate.faulty=0",
 ];
 
-/// Two fragments that are exchanged while the training goes on.
+/// Two fragments, exchanged while training continues.
 const STREAMING: &[&str] = &["outer.inner_steps=6", "outer.fragments=2", "outer.overlap_steps=2"];
 
 /// Blocks have Muon. Embedding and norms have AdamW.
 const MUON: &str = "optim.kind=muon";
 const ADAMW: &str = "optim.kind=adamw";
 
-/// What a trainer has published for an exchange: inner steps, their batches and loss, the update, and the
-/// roots of the states after its segments.
+/// A published update: inner steps, batches, loss, bytes, and the state roots of its segments.
 type Published = (u64, u64, u64, Vec<u8>, Vec<Hash>);
 
 /// Members may read several batches in an inner step.
@@ -60,7 +59,7 @@ fn batches(round: u64) -> u64 {
     1 + round % 3
 }
 
-/// The folder of a member's node, and what the node knows.
+/// The directory of a member's node, and what the node knows.
 struct Member {
     temp: tempfile::TempDir,
     key: PeerId,
@@ -135,7 +134,7 @@ impl Member {
         (0..ranks).map(start).collect()
     }
 
-    /// Waits until something is there.
+    /// Waits for a value.
     #[track_caller]
     fn wait<T>(&self, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
         let begun = Instant::now();
@@ -212,7 +211,7 @@ fn stop(mut ranks: Vec<Process>, signal: Signal) -> Vec<Option<i32>> {
     ranks.iter_mut().map(|rank| rank.0.wait().unwrap().code()).collect()
 }
 
-/// Checks that the trainer refuses these arguments, and says `words`.
+/// Checks that the trainer rejects these arguments and prints `words`.
 #[track_caller]
 fn refused(mut command: Command, words: &str) {
     let output = command.output().unwrap();
@@ -281,7 +280,7 @@ fn a_trainer_goes_on_from_the_newest_agreed_state() {
     member.respond(&update);
     (0..3).for_each(|_| member.pass());
     member.update();
-    // So it is after a death in the middle of a round.
+    // As after a crash in the middle of a round.
     stop(trainer, Signal::KILL);
     (0..5).for_each(|_| member.pass());
     let _trainer = member.start_ranks(1, &[]);
@@ -313,7 +312,7 @@ fn a_trainer_waits_until_its_node_starts_for_the_first_time() {
     let trainer = member.start_ranks(1, &[]);
     member.wait("a line", || (count() == 1).then_some(()));
     assert_eq!(stop(trainer, Signal::TERM), [Some(85)]);
-    // Of several processes one says it.
+    // Only one of the processes prints it.
     let _trainer = member.start_processes(2, &[]);
     member.wait("another line", || (count() == 2).then_some(()));
     fs::rename(&away, &file).unwrap();
@@ -331,7 +330,8 @@ fn fragments_overlap_with_training_through_a_real_node() {
     member.wait("six exchanges, and several batches a step", || {
         let done = NodeStatus::read(&member.dir())?.exchanges;
         let counted = done.iter().filter(|done| done.counted == [member.key]);
-        // The steps of a round take much less than that, also on a busy machine. So the trainer reads more and more.
+        // A round takes far less, even on a busy machine, so the trainer requests ever more
+        // batches.
         let most = done.iter().filter_map(|done| done.own).map(|own| own.batches_per_step).max();
         (counted.count() >= 6 && most > Some(1)).then_some(())
     });

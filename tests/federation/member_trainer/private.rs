@@ -1,4 +1,4 @@
-//! The trainer of a member with text of its own, which must not leak.
+//! The trainer of a private member, whose dataset must not leak.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -5,13 +5,13 @@
 //!     cut A B       nothing passes between A and B
 //!     oneway A B    nothing passes from A to B
 //!     heal          undoes every cut
-//!     firewall A    only answers reach A from now on; with a PORT, also what is for this UDP port
+//!     firewall A    only replies reach A from now on; with a PORT, also what is for this UDP port
 //!     stat          prints how many frames of each host arrived
 
 use super::firewall::Firewall;
 use super::switch::{Port, Switch};
 
-/// Executes a command. Returns the answer for its sender.
+/// Executes a command. Returns the reply.
 pub fn apply(text: &str, switch: &mut Switch) -> Result<String, String> {
     let words: Vec<&str> = text.split_whitespace().collect();
     match words.as_slice() {

@@ -1,4 +1,4 @@
-//! A firewall before a host, as most institutes have one: answers come in, and what is for one UDP port.
+//! A typical stateful firewall: it admits replies, and traffic to one UDP port.
 
 use std::collections::HashMap;
 
@@ -10,7 +10,6 @@ pub struct Firewall {
     sent_s: HashMap<(u8, End, End), f64>,
 }
 
-/// Address and port.
 type End = ([u8; 4], u16);
 
 impl Firewall {
@@ -19,7 +18,7 @@ impl Firewall {
         Self { open_port, sent_s: HashMap::new() }
     }
 
-    /// The host sends a frame. For a while, answers may come in.
+    /// Records an outgoing frame, which admits replies for a while.
     pub fn note_sent(&mut self, frame: &[u8], now_s: f64) {
         if let Some((protocol, from, to)) = ends(frame) {
             self.sent_s.insert((protocol, from, to), now_s);
@@ -49,9 +48,8 @@ fn ends(frame: &[u8]) -> Option<(u8, End, End)> {
 
 /// Types of frames.
 const ARP: [u8; 2] = [8, 6];
-/// See [`ARP`].
 const IPV4: [u8; 2] = [8, 0];
 /// The number of the protocol.
 const UDP: u8 = 17;
-/// So long a firewall remembers that its host has sent something.
+/// How long the firewall tracks a flow.
 const MEMORY_S: f64 = 30.0;

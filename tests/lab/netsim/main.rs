@@ -47,9 +47,9 @@ fn main() -> ExitCode {
     }
 }
 
-/// Sends a command to the running switch and prints its answer.
+/// Sends a command to the running switch and prints its reply.
 fn control(ctl: &Path, command: &str) -> Result<(), Box<dyn Error>> {
-    // The receiver can answer a datagram only if the sender's socket has a name.
+    // The switch can reply only to a named socket.
     let own = ctl.with_extension(format!("{}", std::process::id()));
     let socket = UnixDatagram::bind(&own)?;
     socket.set_read_timeout(Some(Duration::from_secs(5)))?;

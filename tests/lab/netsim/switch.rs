@@ -85,7 +85,6 @@ impl Default for Switch {
 }
 
 impl Switch {
-    /// Adds a host.
     pub fn add(&mut self, name: &str, tap: File) {
         self.ports.push(Port {
             name: name.to_owned(),

@@ -1,6 +1,6 @@
-//! The part of `ed25519-dalek` that the project uses, without any security: a signature is a hash of the public key
-//! and the message, so everybody can forge it. Real signatures take nine tenths of the time of the simulated
-//! protocol. There nobody forges any: liars sign with their own keys.
+//! An insecure stand-in for the used part of `ed25519-dalek`: a signature is a hash of public key
+//! and message, so anyone can forge it. Real signatures take nine tenths of the protocol
+//! simulation's time, and its attackers sign with their own keys anyway.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 

@@ -6,7 +6,6 @@ use neuroshard::codec::{Codec, Codes, encode};
 
 use super::{hostile, next};
 
-/// Number of messages of each kind.
 const BLOCKS: usize = 200_000;
 const UPDATES: usize = 20_000;
 

@@ -1,4 +1,4 @@
-//! Liars are found out, and do no harm.
+//! Byzantine validators are detected and do no harm.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ fn a_validator_with_two_faces_is_convicted() {
     assert_eq!(check(&network), BTreeSet::from([key(0).public_key()]));
 }
 
-/// Otherwise a liar could fill the logs with one double vote, and it would circulate for ever.
+/// Otherwise an attacker could fill the logs with one double vote, and it would circulate forever.
 #[test]
 fn a_double_vote_is_logged_and_passed_on_once() {
     let four = members(&[1; 4]);
@@ -123,7 +123,7 @@ fn certificates_need_two_thirds_of_the_stake() {
     assert!(matches!(verify(&certificate, &[1]), Err(CertificateError::UnknownValidator(_))));
 }
 
-/// A validator answers random bytes, damaged messages and messages for later heights with silence.
+/// A validator ignores random bytes, corrupt messages and messages for later heights.
 #[test]
 fn no_bytes_stop_a_validator() {
     let four = members(&[1; 4]);

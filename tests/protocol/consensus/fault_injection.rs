@@ -1,4 +1,5 @@
-//! Random runs: partitions, crashes, lost and damaged messages, liars; then everything heals.
+//! Deterministic simulation: partitions, crashes, lost and corrupt messages, attackers; then
+//! healing.
 
 use std::time::Duration;
 
@@ -7,12 +8,11 @@ use super::{Behaviour, MINUTE, check, equal_stake, federation, lengths, run_to};
 use crate::network::{Conditions, Random};
 use crate::sweep;
 
-/// What a storm did.
 #[derive(Debug, PartialEq, Eq)]
 struct Outcome {
     crashes: u64,
     convicted: usize,
-    /// Time from the end of the storm until everybody had five more blocks.
+    /// Time from the end of the faults until everyone had five more blocks.
     healed_after: Duration,
     messages: u64,
 }
@@ -95,8 +95,8 @@ fn random_faults_cause_no_fork_or_double_vote() {
     );
 }
 
-/// The same storms must find double votes when validators lose their logs. Otherwise the test above
-/// would prove nothing.
+/// The same faults must cause double votes if validators lose their logs; otherwise the test above
+/// proves nothing.
 #[test]
 fn without_the_log_validators_vote_twice() {
     let double_votes = |seed| {

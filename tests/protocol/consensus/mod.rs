@@ -68,7 +68,7 @@ fn stake_counts_from_the_height_where_it_changes() {
     check(&network);
 }
 
-/// Where nobody lies, two of three validators may decide.
+/// Without Byzantine faults, two of three validators may decide.
 #[test]
 fn a_plain_majority_decides_if_the_federation_wants_that() {
     for (quorum, decides) in [(Quorum::TwoThirds, false), (Quorum::Majority, true)] {
@@ -131,7 +131,7 @@ fn one_validator_decides_at_once() {
     }
 }
 
-/// A node may start a height only when others have something to say: it has kept their messages.
+/// A node may start a height only once others have proposed, so it buffers their messages.
 #[test]
 fn messages_from_before_the_start_count() {
     let four = members(&[1; 4]);

@@ -13,12 +13,10 @@ use crate::network::Network;
 
 pub type Federation = Network<Validator>;
 
-/// The key of validator `index`.
 pub fn key(index: usize) -> Arc<SigningKey> {
     Arc::new(SigningKey::from_secret(&[index as u8 + 1; 32]))
 }
 
-/// Members with these stakes.
 pub fn members(stakes: &[u64]) -> Vec<Member> {
     let member = |(index, &stake)| Member { id: key(index).public_key(), stake };
     stakes.iter().enumerate().map(member).collect()
@@ -57,8 +55,8 @@ pub fn run_to(federation: &mut Federation, length: usize, limit: Duration) -> bo
     federation.run(limit, |federation| lengths(federation).0 >= length)
 }
 
-/// Checks that there is one chain, that its certificates are valid, that no honest validator has
-/// signed two contradicting votes, and that none is convicted. Returns who is convicted.
+/// Checks that there is one chain with valid certificates, and that no honest validator has
+/// equivocated or is convicted. Returns the convicted.
 pub fn check(federation: &Federation) -> BTreeSet<PeerId> {
     let mut blocks = BTreeMap::<u64, Hash>::new();
     let mut evidence = BTreeSet::new();

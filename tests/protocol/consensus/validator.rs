@@ -23,7 +23,7 @@ pub enum Behaviour {
     Honest,
     /// Runs the honest code, but is one of two with the same key.
     Twin,
-    /// Proposes blocks that the others refuse.
+    /// Proposes blocks that the others reject.
     InvalidBlocks,
     /// Starts with an empty log after a crash.
     ForgetsLog,
@@ -152,8 +152,8 @@ impl Validator {
     fn effects(&mut self, effects: Result<Vec<Effect>, ConsensusError>) -> Vec<ValidatorEffect> {
         match effects {
             Ok(effects) => effects.into_iter().map(ValidatorEffect::Consensus).collect(),
-            // The log of a twin contradicts itself if it has seen votes of the other. A liar does
-            // not care.
+            // The log of a twin contradicts itself if it has seen votes of the other. An attacker
+            // does not care.
             Err(_) if !self.is_honest() => {
                 self.disk.log.clear();
                 self.disk.synced = 0;
@@ -164,7 +164,7 @@ impl Validator {
         }
     }
 
-    /// Notes what the validator says. An honest one never says two things.
+    /// Records the validator's votes. An honest one never equivocates.
     fn note(&mut self, message: &[u8]) {
         let Some(vote) = vote_of(message) else { return };
         if vote.signature.signer != self.key.public_key() {

@@ -1,9 +1,8 @@
-//! A simulated network with a virtual clock. It drives any [`Machine`]: the code of a node, with a
+//! A simulated network with a virtual clock. It drives any [`Machine`]: a node's code with a
 //! simulated disk.
 //!
-//! Everything that happens follows from the seed. A machine can crash before each of its effects.
-//! Two machines may have one identity: a liar with two faces, each of which runs the honest code
-//! ("Twins", Bano et al. 2020).
+//! Runs are deterministic in the seed. A machine can crash before each effect. Two machines that
+//! run honest code may share an identity, which models equivocation ("Twins", Bano et al. 2020).
 
 mod random;
 
@@ -17,19 +16,15 @@ pub use random::Random;
 
 /// What the network drives.
 pub trait Machine {
-    /// The name of a timer.
     type Timer: Copy + Ord;
-    /// What the machine wants done.
     type Effect;
 
     /// Starts, for the first time or after a crash. `random` differs every time. `now` is the time
     /// since the start of the simulation, here and below.
     fn start(&mut self, now: Duration, random: u64) -> Vec<Self::Effect>;
-    /// Takes the bytes that a peer has sent.
     fn receive(&mut self, now: Duration, from: PeerId, message: &[u8]) -> Vec<Self::Effect>;
-    /// Takes an elapsed timer.
     fn timer(&mut self, now: Duration, timer: Self::Timer) -> Vec<Self::Effect>;
-    /// Carries out an effect: on its own disk, or by requests to the network.
+    /// Executes an effect, on its own disk or through requests to the network.
     fn perform(&mut self, effect: Self::Effect) -> Vec<Request<Self::Timer>>;
     /// Loses everything but the disk, and there a random part of what was not synced.
     fn crash(&mut self, random: &mut Random);
@@ -50,7 +45,7 @@ pub enum Request<Timer> {
 #[derive(Clone, Debug)]
 pub struct Conditions {
     pub delay: Range<Duration>,
-    /// The part of the messages that is lost, that comes twice, and that has a wrong bit.
+    /// The probabilities of loss, duplication and a bit flip.
     pub loss: f64,
     pub duplicates: f64,
     pub corruption: f64,
@@ -88,7 +83,7 @@ struct Node<Timer> {
     life: u64,
     /// The event that each timer waits for.
     timers: BTreeMap<Timer, u64>,
-    /// The machine crashes after so many more effects.
+    /// The machine crashes after this many more effects.
     effects_left: Option<u64>,
     /// Whom it can send to.
     links: Vec<bool>,
@@ -146,7 +141,7 @@ impl<M: Machine> Network<M> {
         }
     }
 
-    /// Lets a machine crash after so many more effects; with `None`, not any more.
+    /// Lets a machine crash after this many more effects; with `None`, not any more.
     pub fn set_crash(&mut self, node: usize, effects: Option<u64>) {
         self.nodes[node].effects_left = effects;
     }
@@ -174,7 +169,6 @@ impl<M: Machine> Network<M> {
         true
     }
 
-    /// Runs for this time.
     pub fn run_for(&mut self, time: Duration) {
         self.run(time, |_| false);
     }

@@ -1,4 +1,4 @@
-//! One hostile member against a replica: it wants the others to stand still, or to run out of memory.
+//! A hostile member tries to stall a replica or exhaust its memory.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::mutations::mutate;
 use crate::network::{Machine, Random};
 use crate::sweep;
 
-/// What a member sends that says how far it is, asks for blocks, or has transactions.
+/// Encodes a height announcement, a block request or transactions.
 fn height(height: u64) -> Vec<u8> {
     [&[2][..], &height.to_le_bytes()].concat()
 }
@@ -29,8 +29,8 @@ fn sign(member: u8, payload: Payload) -> Transaction {
     Transaction::new(&SigningKey::from_secret(&[member + 1; 32]), FEDERATION, payload)
 }
 
-/// Time until a replica has all blocks, of which a liar says that it has them too. The liar speaks before everybody else,
-/// and answers with `answer` for the next block, once in 900 ms.
+/// Time until a replica has all blocks, which an attacker also advertises. The attacker announces
+/// first, and sends `respond` for the next block every 900 ms.
 fn catch_up(respond: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
     let (chain, ledgers) = history();
     let last = ledgers.len() - 1;
@@ -85,7 +85,7 @@ fn an_attacker_cannot_stall_block_sync() {
     assert!(silent.max(wrong) < 3 * SECOND && slow < 8 * SECOND);
 }
 
-/// A member that is 2000 blocks behind fetches the whole ledger. One liar must not make it do that.
+/// A member that is 2000 blocks behind starts state sync. One attacker must not trigger that.
 #[test]
 fn one_member_alone_is_not_believed_to_be_far_ahead() {
     let (_, ledgers) = history();
@@ -103,7 +103,7 @@ fn statements_about_a_far_future_take_little_room_and_stop_no_repeats() {
     let ledger: &Ledger = &ledgers[1];
     let mut replica = replica(0, ledger.clone());
     let attacker = replica_id(1, ledger);
-    // The liar fills its room, also with some that are as long as a block.
+    // The attacker fills its room, also with some that are as long as a block.
     let far = |exchange, bytes: usize| {
         let receipts = vec![Hash([0xff; 32]); bytes / 32];
         sign(1, Payload::Held { exchange, receipts, received: Vec::new() })
@@ -145,7 +145,7 @@ fn a_message_has_no_more_signatures_than_an_honest_one() {
     assert!(begins_block(128) && !begins_block(129));
 }
 
-/// A request has nine bytes, and its answer may be 64 MiB.
+/// A request has nine bytes, and its response may be 64 MiB.
 #[test]
 fn blocks_are_not_read_for_every_request() {
     let (_, ledgers) = history();
@@ -160,7 +160,7 @@ fn blocks_are_not_read_for_every_request() {
     assert_eq!(replica.receive(2 * SECOND, replica_id(2, ledger), &request(1)).unwrap().len(), 1);
 }
 
-/// A member sends again what it has heard from others, changed or as it was, until the others would stop or disagree.
+/// A member replays the others' messages, mutated or not, to try to stall or split them.
 #[test]
 fn no_bytes_of_a_member_stop_the_others() {
     let mut network = federation(7, &[HONEST; 4]);

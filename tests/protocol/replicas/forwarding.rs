@@ -1,4 +1,4 @@
-//! Members that have no connection hear each other over the others.
+//! Members without a direct connection communicate through relays.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,7 +30,7 @@ fn time_without_one(has_all_links: bool) -> Duration {
     (1..4).for_each(|other| separate(&mut network, 0, other));
     let died = network.now;
     let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.first_pending() >= 13);
-    // If nobody passes anything on, they stand still.
+    // Without relays, they stall.
     assert!(network.run(300 * SECOND, |network| network.machines[1..].iter().all(passed)));
     check(&network);
     network.now - died

@@ -132,7 +132,8 @@ impl Member {
         })
     }
 
-    /// What an honest auditor finds: updates are right, and their loss is [`LOSS`], or one more if that was planted.
+    /// An honest finding: updates are valid, and their loss is [`LOSS`], plus one for a forced
+    /// error.
     fn finding(&self, duty: &AuditDuty) -> Option<AuditFinding> {
         let update = self.ledger()?.exchanges().get(&duty.exchange)?.updates.get(&duty.receipt)?;
         let is_planted = update.receipt.loss_micronats > LOSS;

@@ -92,7 +92,7 @@ fn run_to(network: &mut Network<Member>, exchange: u64, limit: Duration) -> bool
     network.run(limit, |network| network.machines.iter().all(passed))
 }
 
-/// One chain, one outer state after every exchange, and every atom is somewhere.
+/// One chain, one outer state per exchange, and a conserved supply.
 fn check(network: &Network<Member>) {
     let (mut blocks, mut states) = (BTreeMap::new(), BTreeMap::new());
     for member in &network.machines {
@@ -206,8 +206,8 @@ fn an_attacker_and_a_partitioned_member_change_nothing() {
     );
 }
 
-/// Two of four members are left in the middle of a block: one is cut off, and one loses its disk. It votes again
-/// from `votes_from` on. Returns how many double votes the members have seen when all are back.
+/// Mid-block, one of four members is partitioned and one loses its disk, then votes from
+/// `votes_from`. Returns the number of double votes seen after recovery.
 fn lose_a_disk(seed: u64, votes_from: Option<u64>) -> usize {
     let mut network = federation(seed, &[HONEST; 4]);
     assert!(run_to(&mut network, 2, 60 * SECOND));
@@ -228,18 +228,18 @@ fn a_member_without_its_files_does_not_vote_twice() {
     assert!(seeds.any(|seed| lose_a_disk(seed, Some(0)) > 0), "the test cannot fail");
 }
 
-/// What a storm came to.
+/// The recovery times after fault injection.
 #[derive(Debug, PartialEq)]
 struct FaultRun {
     crashes: u64,
-    /// Time from the end of the storm to the next block.
+    /// Time from the end of the faults to the next block.
     next_block: Duration,
     /// Time until an exchange had the updates of all members again.
     all_count: Duration,
 }
 
-/// Crashes at any effect, partitions, loss, slow disks, a liar, a newcomer, and a member that loses its disk; then
-/// everything heals.
+/// Crashes at any effect, partitions, loss, slow disks, an attacker, a newcomer and a lost disk;
+/// then everything heals.
 fn inject_faults(seed: u64) -> FaultRun {
     println!("seed {seed}");
     let mut random = Random::new(!seed);
@@ -247,7 +247,7 @@ fn inject_faults(seed: u64) -> FaultRun {
     if random.chance(0.5) {
         habits[random.below(4) as usize].is_byzantine = true;
     }
-    // The last one is no member yet.
+    // The last one is not a member yet.
     let mut network = federation_of(4, seed, &habits);
     let newcomer = network.machines[4].id();
     if random.chance(0.2) {

@@ -1,4 +1,4 @@
-//! A node that has not followed the blocks believes a ledger only with its proof, and goes on from it.
+//! State sync: a node accepts a ledger only with a valid proof, and continues from it.
 
 use std::sync::Arc;
 use std::time::Duration;

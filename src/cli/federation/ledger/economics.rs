@@ -1,4 +1,4 @@
-//! `neuroshard ledger economics`: what honest work brings, and what each way to cheat would.
+//! `neuroshard ledger economics`: the expected reward of honest work and of each attack.
 
 use std::path::PathBuf;
 

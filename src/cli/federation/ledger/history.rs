@@ -65,7 +65,7 @@ struct Entry {
     to: Option<PeerId>,
     amount: u64,
     what: String,
-    /// Whose account gets it, if that is another key.
+    /// The receiving account, if it has a different key.
     owner: Option<PeerId>,
 }
 
@@ -107,7 +107,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     Ok(CommandStatus::Done)
 }
 
-/// The payments of a block.
 fn entries(block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
     let height = block.height;
     let said = block.transactions.iter().filter_map(|transaction| {
@@ -124,7 +123,7 @@ fn entries(block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
         Some(Entry { height, from, to, amount: amount.0, what: what.into(), owner: None })
     });
     let mut entries: Vec<Entry> = said.collect();
-    // What a member gets in a block is one payment for several reasons.
+    // A member's rewards in one block are merged into one payment.
     let mut paid: BTreeMap<(PeerId, PeerId), (u64, u64, Vec<String>)> = BTreeMap::new();
     for event in events {
         match event {
@@ -181,7 +180,7 @@ pub fn export(args: &ExportArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
         return Err(format!("{} already exists", args.out.display()).into());
     }
     let mut genesis = genesis_of(&args.dir)?;
-    // Others need no path of this machine.
+    // Local paths are not exported.
     genesis.data.dir = None;
     node::export_chain(&args.dir, &genesis.to_toml(), &args.out)?;
     let bytes = std::fs::metadata(&args.out)?.len();
@@ -241,13 +240,12 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
     Ok(CommandStatus::Done)
 }
 
-/// The genesis file in a chain.
 fn genesis_in(chain: &ChainFile, path: &Path) -> Result<Genesis, Failure> {
     let file = ScenarioFile::from_text(&path.display().to_string(), &chain.genesis);
     Ok(load_genesis(&file, &[])?)
 }
 
-/// A file that is removed at the end.
+/// A file that is removed on drop.
 struct TemporaryFile(PathBuf);
 
 impl Drop for TemporaryFile {
@@ -256,7 +254,7 @@ impl Drop for TemporaryFile {
     }
 }
 
-/// Beside the chain of the node, where there is room for it.
+/// Next to the node's chain, where there is room for it.
 fn tempfile_beside(dir: &Path) -> TemporaryFile {
     TemporaryFile(dir.join(format!(".history-{}", std::process::id())))
 }

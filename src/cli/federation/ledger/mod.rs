@@ -79,7 +79,6 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     }
 }
 
-/// The names of the members, for people.
 struct Names(Vec<(PeerId, String)>);
 
 impl Names {
@@ -88,7 +87,7 @@ impl Names {
         Self(members.into_iter().map(|member| (member.key, member.name)).collect())
     }
 
-    /// Also the names of the first members.
+    /// Adds the names of the founding members.
     fn with_genesis(mut self, genesis: &Genesis) -> Self {
         for member in &genesis.members {
             if !self.0.iter().any(|(key, _)| *key == member.key) {
@@ -98,13 +97,13 @@ impl Names {
         self
     }
 
-    /// A name, or the beginning of the key.
+    /// The member's name, or a prefix of its key.
     fn of(&self, id: &PeerId) -> String {
         let known = self.0.iter().find(|(key, _)| key == id);
         known.map_or_else(|| short_id(id), |(_, name)| name.clone())
     }
 
-    /// The key that somebody has written as a key or as the name of a member.
+    /// Parses a public key or a member's name.
     fn find(&self, text: &str) -> Result<PeerId, Failure> {
         let mut named = self.0.iter().filter(|(_, name)| name == text).map(|(key, _)| *key);
         match (named.next(), named.next(), text.parse()) {

@@ -14,7 +14,7 @@ use crate::protocol::{Amount, Economy, MemberRecord, Payload, RulesUpgrade, Tran
 use crate::serve::federation::CustomerKey;
 use crate::{files, node};
 
-/// Who signs, and where.
+/// The signing key and the node to submit to.
 #[derive(Debug, clap::Args)]
 pub struct SigningArgs {
     /// The directory of a running node.
@@ -143,7 +143,7 @@ pub struct SubmitArgs {
 }
 
 impl SigningArgs {
-    /// Signs what `payload` makes of the height of the next block, and gives it to the node, or writes it into a file.
+    /// Signs `payload(next height)`, then submits it or writes it to a file.
     fn send(
         &self,
         payload: impl Fn(u64) -> Payload,
@@ -166,7 +166,6 @@ impl SigningArgs {
         Ok(CommandStatus::Done)
     }
 
-    /// The member that is meant.
     fn member(&self, member: Option<&String>) -> Result<PeerId, Failure> {
         match member {
             Some(text) => Names::read(&self.dir).find(text),
@@ -185,7 +184,7 @@ pub fn transfer(args: &TransferArgs, out: &mut Stdout) -> Result<CommandStatus, 
     args.signing.send(|height| Payload::Transfer { to, amount, height }, out)
 }
 
-/// Checks that the ledger of the node in `dir` knows a key that is to get something.
+/// Checks that the ledger knows a recipient.
 fn check_known(dir: &Path, key: PeerId) -> Result<(), Failure> {
     let ledger = node::read_ledger(dir)?;
     let owns = ledger.members().iter().any(|(id, member)| *id == key || member.owner == key);
@@ -296,7 +295,7 @@ pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     let transaction = bytes.strip_prefix(MAGIC).and_then(|bytes| borsh::from_slice(bytes).ok());
     let transaction: Transaction = transaction
         .ok_or_else(|| format!("{shown} is not a transaction signed by `neuroshard ledger`"))?;
-    // The machine that has signed could not look.
+    // The offline signer could not check this.
     if let Payload::Transfer { to: key, .. } | Payload::SetOwner { owner: key, .. } =
         transaction.payload
         && !args.new
@@ -313,7 +312,7 @@ pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     Ok(CommandStatus::Done)
 }
 
-/// Signs for the next block, and again for a later one while others of the same key come first.
+/// Signs for the next block, and retries while other transactions of the same key get there first.
 fn sign_and_submit(
     dir: &Path,
     key: &SigningKey,
@@ -336,7 +335,7 @@ fn sign_and_submit(
 const MAX_TRIES: usize = 100;
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// The federation of the node in a folder, and the height of its next block.
+/// The federation's hash and the next block height.
 fn next_block(dir: &Path) -> Result<(Hash, u64), Failure> {
     let ledger = node::read_ledger(dir)?;
     Ok((ledger.rules().federation, ledger.height() + 1))
@@ -348,7 +347,6 @@ fn parse_at(text: &str) -> Result<(Hash, u64), Failure> {
     parsed.ok_or_else(|| format!("--at {text}: copy it from `neuroshard ledger show`").into())
 }
 
-/// The amounts with changes such as `round_pay=0.002`.
 fn changed(economy: &Economy, changes: &[String]) -> Result<Economy, Failure> {
     let mut values = serde_json::to_value(economy)?;
     for change in changes {
@@ -370,7 +368,6 @@ fn changed(economy: &Economy, changes: &[String]) -> Result<Economy, Failure> {
     Ok(serde_json::from_value(values)?)
 }
 
-/// What is different, such as `round_pay=0.002`.
 fn describe_changes(old: &Economy, new: &Economy) -> Result<String, Failure> {
     let (old, new) = (serde_json::to_value(old)?, serde_json::to_value(new)?);
     let new = new.as_object().into_iter().flatten();

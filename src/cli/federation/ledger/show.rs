@@ -100,7 +100,6 @@ pub fn balance(args: &BalanceArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
     Ok(CommandStatus::Done)
 }
 
-/// Which rules follow, and whether this program knows them.
 fn next_rules(ledger: &Ledger) -> String {
     let Some(RulesUpgrade { version, block }) = ledger.upgrade() else { return String::new() };
     let remedy = match ledger.unknown_upgrade() {
@@ -110,7 +109,7 @@ fn next_rules(ledger: &Ledger) -> String {
     format!(", and version {version} from block {block} on{remedy}")
 }
 
-/// What somebody must know to sign a transaction on another machine.
+/// What an offline signer needs to know.
 fn at(ledger: &Ledger) -> String {
     format!("{}:{}", ledger.rules().federation, ledger.height() + 1)
 }

@@ -1,4 +1,4 @@
-//! The flags of `localnet`, and the genesis file that follows from them.
+//! The flags of `localnet`, and the genesis file derived from them.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -70,7 +70,7 @@ pub struct Args {
 }
 
 impl Args {
-    /// How many of so many members are honest.
+    /// The number of honest members.
     pub fn honest(&self, members: usize) -> Result<usize, Failure> {
         if self.byzantine == 0 && self.lie.name() != DEFAULT_ATTACK {
             return Err(format!("--lie {} has no effect with --liars 0", self.lie.name()).into());
@@ -86,7 +86,7 @@ impl Args {
         }
     }
 
-    /// The command that goes on in `dir` with the same choices.
+    /// The command that resumes in `dir` with the same options.
     pub fn command(&self, dir: &Path) -> String {
         let mut words = vec!["localnet".to_owned(), "--dir".into(), dir.display().to_string()];
         for (flag, choice, default) in [
@@ -102,7 +102,7 @@ impl Args {
         command_line(words)
     }
 
-    /// The federation that the folder has, or a new one with a key and a free port for each member.
+    /// The federation in the directory, or a new one with a key and a free port for each member.
     pub fn genesis(&self, dir: &Path) -> Result<Genesis, Failure> {
         let path = dir.join(GENESIS_FILE);
         if path.exists() {
@@ -115,11 +115,11 @@ impl Args {
         self.honest(count)?;
         let (mut members, mut sockets) = (Vec::new(), Vec::new());
         for index in 0..count {
-            // All are open at the same time, so no port comes twice.
+            // All sockets stay open, so the ports are distinct.
             let socket = UdpSocket::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
             let addresses = vec![socket.local_addr()?.to_string()];
             sockets.push(socket);
-            // Nothing is written before the settings are checked, so the keys come later.
+            // Keys are created later: nothing is written before validation.
             let key = PeerId::from_index(index as u64 + 1);
             let name = name(index);
             let private = self.private_text.iter().any(|text| text.name == name);
@@ -238,13 +238,13 @@ const IMPLIED: [(&str, &str); 3] = [
 /// The defaults of `--grow`: a round is long enough for several batches per step, and so for a
 /// larger model.
 const GROWING: &str = "federation = { max_growths = 1, growth_rounds = 2, round_s = 8 }";
-/// The copy of the genesis file in the folder of all members.
+/// The shared copy of the genesis file.
 const GENESIS_FILE: &str = "genesis.toml";
 const DEFAULT_MEMBERS: usize = 4;
 const DEFAULT_BYZANTINE: &str = "1";
 const DEFAULT_ATTACK: &str = "sign_flip";
 const DEFAULT_MINUTES: &str = "3";
-/// Each has two processes on this machine.
+/// Each member runs two processes on this machine.
 const MOST_MEMBERS: u64 = 64;
 
 #[cfg(test)]

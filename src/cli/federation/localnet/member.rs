@@ -11,17 +11,17 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cli::Failure;
 
-/// A member of the federation. Its processes end with it.
+/// A member of the federation. Dropping it ends its processes.
 pub struct Member {
     /// The name in the genesis file.
     pub name: String,
-    /// The folder of its node.
+    /// The directory of its node.
     pub dir: PathBuf,
     node: Process,
     trainer: Process,
 }
 
-/// A process, and what it prints.
+/// A child process and its log.
 struct Process {
     child: Child,
     log: PathBuf,
@@ -49,7 +49,8 @@ impl Member {
         })
     }
 
-    /// An error if one of its processes has failed. A trainer ends by itself after the last step, and when its member is ejected.
+    /// Fails if one of its processes has. A trainer exits normally after the last step or an
+    /// ejection.
     pub fn check(&mut self) -> Result<(), Failure> {
         for process in [&mut self.node, &mut self.trainer] {
             if let Some(status) = process.child.try_wait()?.filter(|status| !status.success()) {
@@ -68,17 +69,17 @@ impl Member {
         Ok(())
     }
 
-    /// Asks both to stop. They write what they need to go on.
+    /// Asks both processes to save their state and stop.
     pub fn ask_to_stop(&mut self) {
         for process in [&mut self.trainer, &mut self.node] {
-            // The number of a process that has ended may belong to another one.
+            // The PID of an exited process may have been reused.
             if matches!(process.child.try_wait(), Ok(None)) {
                 _ = kill_process(Pid::from_child(&process.child), Signal::TERM);
             }
         }
     }
 
-    /// Waits until both have ended, and kills them if that takes too long.
+    /// Waits for both processes to exit, and kills them after a timeout.
     pub fn wait(mut self) {
         let end = Instant::now() + STOP_TIMEOUT;
         for process in [&mut self.trainer, &mut self.node] {
@@ -90,7 +91,7 @@ impl Member {
 }
 
 impl Process {
-    /// Starts this program again. What it prints goes into a file.
+    /// Spawns this program, with its output redirected to a file.
     fn start(log: &Path, arguments: &[&str]) -> Result<Self, Failure> {
         let file = File::options().create(true).append(true).open(log);
         let file = file.map_err(|e| format!("cannot write {}: {e}", log.display()))?;
@@ -110,7 +111,6 @@ impl Drop for Process {
     }
 }
 
-/// How long the processes of a member may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Lines of a log in an error.
+/// Log lines quoted in an error.
 const LAST_LINES: usize = 5;

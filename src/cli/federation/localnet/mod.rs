@@ -68,7 +68,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let times = Times {
         started,
         middle: begun + time / 3,
-        // What comes after the last round takes some seconds.
+        // The final report takes a few seconds.
         end: begun + time.saturating_sub(END_TIME.min(time / 10)),
     };
     watch(&mut members, &mut model, &times, &stop, out)?;
@@ -79,7 +79,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 /// The indices of the members that were not ejected, according to the first one's node in `dir`.
-/// An ejected member's node refuses to start; the first one's is started anyway, to report that.
+/// An ejected member's node rejects to start; the first one's is started anyway, to report that.
 fn remaining_members(genesis: &Genesis, dir: &Path) -> Vec<usize> {
     let status = NodeStatus::read(dir);
     let is_ejected = |key| status.as_ref().is_some_and(|status| status.is_ejected(key));
@@ -95,17 +95,16 @@ fn first_wait(genesis: &Genesis) -> Result<Duration, Failure> {
     Ok(Duration::from_secs(60 + u64::from((flops / 1e10) as u32)))
 }
 
-/// When something happens.
 struct Times {
-    /// The members were started, in seconds since 1970.
+    /// Unix time at which the members started.
     started: u64,
-    /// The model writes something.
+    /// When to print the next generated sample.
     middle: Instant,
-    /// The members stop.
+    /// When to stop the members.
     end: Instant,
 }
 
-/// Prints every round of the first member, until the training or the time is over, or somebody asks to stop.
+/// Prints the first member's rounds until the run ends, time is up or a stop is requested.
 fn watch(
     members: &mut [Member],
     model: &mut AgreedModel,
@@ -174,7 +173,7 @@ fn print_start(
     out.line(format_args!("federation  {}", genesis.hash()))
 }
 
-/// Who is Byzantine, and whether the federation tolerates that. `faulty` is `aggregate.faulty`.
+/// Describes the Byzantine members and whether they are tolerated. `faulty` is `aggregate.faulty`.
 fn describe_attackers(
     honest: &[&str],
     byzantine: &[&str],
@@ -194,7 +193,6 @@ fn print_sample(what: &str, model: &AgreedModel, out: &mut Stdout) -> Result<(),
     out.line(format_args!("\n{what}:\n    {text}\n"))
 }
 
-/// How often the status of the first member is read.
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// Time for stopping, evaluating and writing the model.
 const END_TIME: Duration = Duration::from_secs(10);

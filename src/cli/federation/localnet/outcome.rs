@@ -15,11 +15,11 @@ use crate::node::{ConvictionStatus, NodePhase, NodeStatus};
 use crate::protocol::{Amount, Offence};
 use crate::train::{Evaluation, StopSignal};
 
-/// The end of a run.
+/// The result of a run.
 pub struct Outcome {
-    /// Rounds that all members have done.
+    /// Rounds that all members have completed.
     rounds: u64,
-    /// Whether the training has no further rounds.
+    /// Whether the run is complete.
     is_finished: bool,
     /// The outer state after them, by member.
     states: Vec<Option<Hash>>,
@@ -34,7 +34,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Reads what the nodes in `dirs` have left, and evaluates the model of the first.
+    /// Reads the state of the nodes in `dirs`, and evaluates the first node's model.
     pub fn find(dirs: &[PathBuf], mut model: AgreedModel) -> Result<Self, Failure> {
         let mut statuses: Vec<_> = dirs.iter().map(|dir| NodeStatus::read(dir)).collect();
         let first = statuses.iter().flatten().next();
@@ -47,7 +47,7 @@ impl Outcome {
         statuses.retain(|status| {
             !first.as_ref().zip(status.as_ref()).is_some_and(|(a, b)| a.is_ejected(b.member))
         });
-        // One may have stopped in the middle of a round that the others have ended.
+        // A node may have stopped during a round that the others completed.
         let done = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_exchange));
         let rounds = done.min().unwrap_or(0);
         let state = |status: &Option<NodeStatus>| {
@@ -66,8 +66,8 @@ impl Outcome {
         Ok(Self { rounds, is_finished, states, convictions, refused, earned, model, evaluation })
     }
 
-    /// Prints it, and writes the model as a run into `dir`. `resume` is the command that trains on. Fails
-    /// if the members do not agree.
+    /// Prints the report and writes the model to `dir` as a run. `resume` is the command that
+    /// continues training. Fails if the members disagree.
     pub fn print(
         &self,
         dir: &Path,

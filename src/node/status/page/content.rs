@@ -7,9 +7,9 @@ use crate::node::{Condition, ExchangeStatus, Fact, NodeStatus, StartCommands};
 use crate::plot;
 use crate::plot::{Axis, Chart, Scale, Series, escape_html, format_number};
 
-/// Keeps the page as new as the node.
+/// Refreshes the page.
 pub(super) const SCRIPT: &str = include_str!("page.js");
-/// The page, with a mark where the sections go.
+/// The page template, with a placeholder for the sections.
 const PAGE: &str = include_str!("page.html");
 const SECTIONS: &str = "<!-- sections -->";
 
@@ -18,12 +18,12 @@ pub(super) fn style() -> String {
     format!("{}\n{}", plot::STYLE, include_str!("page.css"))
 }
 
-/// The whole page. `now` is in seconds since 1970.
+/// The whole page. `now` is Unix time.
 pub(super) fn page(status: &NodeStatus, commands: &StartCommands, now: u64) -> String {
     PAGE.replacen(SECTIONS, &sections(status, commands, now), 1)
 }
 
-/// The parts of the page that change, each with an identity.
+/// The dynamic sections, each with its element ID.
 pub(super) fn sections(status: &NodeStatus, commands: &StartCommands, now: u64) -> String {
     let (name, restart) = (status.name(&status.member), escape_html(&commands.node));
     let mut out = format!(
@@ -61,7 +61,7 @@ fn add_fact(out: &mut String, fact: &Fact) {
     out.push_str("</dd></div>\n");
 }
 
-/// A time of day. The script makes an age of it.
+/// A time of day, which the script turns into an age.
 fn time_element(time: u64) -> String {
     let [hours, minutes, seconds] = [time / 3600 % 24, time / 60 % 60, time % 60];
     format!("<time data-at=\"{time}\">{hours:02}:{minutes:02}:{seconds:02} UTC</time>")
@@ -88,7 +88,7 @@ fn loss_chart(status: &NodeStatus) -> Chart {
 }
 
 fn add_rounds(out: &mut String, status: &NodeStatus) {
-    // With a role and a place in the order of the keys, so that arrow keys scroll it.
+    // Focusable, so that arrow keys scroll it.
     out.push_str(
         "<div class=\"scroll\" role=\"region\" aria-label=\"Table of rounds\" \
          tabindex=\"0\"><table><thead><tr><th>round</th><th>done</th><th>loss</th><th>took</th>\
@@ -132,7 +132,7 @@ mod tests {
         // The script of the page itself is the only one.
         assert_eq!((html.matches("<script").count(), html.matches("<b>far").count()), (1, 0));
         assert!(html.contains("&lt;script&gt;alert(1)") && html.contains("it is &lt;b&gt;far"));
-        // A name with the mark of the sections brings no second copy of them.
+        // A name that contains the placeholder does not duplicate the sections.
         assert_eq!(html.matches("<h1>").count(), 1);
         assert!(html.ends_with("</html>\n") && !html.contains("NaN"));
         for part in ["section", "dl", "figure", "svg", "table", "main"] {

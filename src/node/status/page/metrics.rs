@@ -5,7 +5,7 @@ use std::fmt::{Display, Write};
 use crate::node::{MemberStatus, NodePhase, NodeStatus};
 use crate::train::resident_bytes;
 
-/// The numbers, each with what it means.
+/// The metrics with their help texts.
 pub(super) fn render(status: &NodeStatus) -> String {
     let mut out = Metrics(String::new());
     let others = || status.members.iter().filter(|member| member.id != status.member);
@@ -48,7 +48,7 @@ pub(super) fn render(status: &NodeStatus) -> String {
     out.add_each("sent_bytes_total", sent, others(), |member| member.sent_bytes);
     out.add("status_time_seconds", "gauge", "Unix time of this status.", status.time);
     if let Some(bytes) = resident_bytes() {
-        // The name that all programs use for it.
+        // The conventional name.
         let _ = writeln!(
             out.0,
             "# HELP process_resident_memory_bytes Resident memory of the node.\n\
@@ -87,7 +87,6 @@ impl Metrics {
     }
 }
 
-/// A value of a label.
 fn escape(text: &str) -> String {
     text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }

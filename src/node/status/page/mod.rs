@@ -1,12 +1,10 @@
-//! The dashboard: a small web server for the node's operator.
+//! The dashboard: a small read-only web server for the node's operator.
 //!
-//! It shows what the node says about itself, and changes nothing. It is made so that it cannot hurt the
-//! node: it sees only copies of the status, and `http` bounds the requests. A page of another site cannot
-//! read it or make it work, also if its name was pointed at this machine (DNS rebinding): see `answer`.
+//! It cannot harm the node: it sees only copies of the status, and `http` bounds the requests.
+//! `routes` rejects cross-site requests and DNS rebinding.
 //!
-//! * `answer`: which request gets which answer.
 //! * `content`: the status as HTML. `metrics`: the status for Prometheus.
-//! * `writer`: lets the model continue a text.
+//! * `writer`: generates completions.
 
 mod content;
 mod metrics;
@@ -28,7 +26,7 @@ use routes::Site;
 pub use writer::ContinueText;
 use writer::Writer;
 
-/// The page of a node, at an address of its own.
+/// A node's dashboard server.
 pub struct PageServer {
     listener: TcpListener,
     address: SocketAddr,
@@ -37,7 +35,7 @@ pub struct PageServer {
 }
 
 impl PageServer {
-    /// Opens the port. Requests are answered when the node runs.
+    /// Binds the port. Requests are served once the node runs.
     pub fn bind(
         address: SocketAddr,
         commands: StartCommands,
@@ -47,12 +45,12 @@ impl PageServer {
         Ok(Self { listener, address, commands, continue_text })
     }
 
-    /// Where the page is.
+    /// The bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Answers requests until the runtime ends.
+    /// Serves requests until the runtime ends.
     pub(crate) async fn serve(self, status: watch::Receiver<Option<Arc<NodeStatus>>>) {
         let writer = Writer::new(self.continue_text);
         let site = Arc::new(Site { status, commands: self.commands, writer });
@@ -67,9 +65,9 @@ impl PageServer {
     }
 }
 
-/// Requests at the same time. More wait.
+/// Concurrent requests. More wait.
 const MAX_CONNECTIONS: usize = 32;
-/// Time for a request and its answer. The model may write for half of it.
+/// Deadline for a request and its response. Generation may take half of it.
 const MAX_DURATION: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
@@ -81,7 +79,7 @@ mod tests {
     use super::*;
     use crate::node::status::example;
 
-    /// Sends these bytes. Returns the whole answer.
+    /// Sends these bytes. Returns the whole response.
     fn ask(address: SocketAddr, bytes: &[u8]) -> String {
         let mut stream = TcpStream::connect(address).unwrap();
         // The server may close the connection before it has read everything.
@@ -112,7 +110,7 @@ mod tests {
         let html = expect(&request("GET /", "", ""), "200");
         assert!(html.contains("default-src 'none'") && html.contains("david"));
 
-        // Bytes that are no request, and heads that are too long or not whole.
+        // Malformed requests, and oversized or truncated headers.
         let noise = (0..100_000_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8);
         let long = request("GET /", &format!("A: {}\r\n", "b".repeat(1 << 20)), "");
         let many = request("GET /", &"A: b\r\n".repeat(1000), "");
@@ -122,7 +120,7 @@ mod tests {
             assert!(!ask(address, text.as_bytes()).contains(" 200 "));
         }
 
-        // A site whose name points here, and one that sends a form.
+        // DNS rebinding, and a cross-site form.
         let rebound = "GET /status.json HTTP/1.1\r\nHost: evil.example\r\n\r\n";
         assert!(!expect(rebound, "421").contains("david"));
         let (body, length) = ("Once", "Content-Length: 4\r\n");
@@ -136,7 +134,7 @@ mod tests {
         expect(&request("GET /../key", "", ""), "404");
         expect(&request("GET /key", "", ""), "404");
 
-        // Whoever says nothing, or only half of it, keeps its place only for some time.
+        // A silent or stalled client holds its slot only for a while.
         let slow = request("POST /continue", "Content-Length: 4\r\n", "On");
         for said in ["", &slow] {
             let begun = Instant::now();

@@ -16,7 +16,6 @@ use crate::http::{is_address, is_same_origin};
 use crate::node::status::unix_time;
 use crate::node::{NodeStatus, StartCommands};
 
-/// What answers are made from.
 pub(super) struct Site {
     pub status: watch::Receiver<Option<Arc<NodeStatus>>>,
     pub commands: StartCommands,
@@ -26,11 +25,10 @@ pub(super) struct Site {
 type HttpResponse = Response<Full<Bytes>>;
 
 impl Site {
-    /// The answer to a request. It never fails.
+    /// Routes a request.
     pub async fn respond(&self, request: Request<Incoming>) -> HttpResponse {
         let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-        // A page of another site could have its own name point here, and then read everything. An
-        // address cannot be pointed anywhere.
+        // Against DNS rebinding: another site could point its own name here and read everything.
         let Some(host) = host.filter(|host| is_address(host)).map(str::to_owned) else {
             let text = "Open the dashboard by its address, such as http://127.0.0.1:4920\n";
             return plain(StatusCode::MISDIRECTED_REQUEST, text);
@@ -68,7 +66,7 @@ impl Site {
         if let Some((kind, text)) = fixed {
             return respond(StatusCode::OK, kind, text);
         }
-        // A copy, so that the node can go on.
+        // A copy, so that the node is not blocked.
         let Some(status) = self.status.borrow().clone() else {
             return plain(
                 StatusCode::SERVICE_UNAVAILABLE,
@@ -122,7 +120,7 @@ fn respond(status: StatusCode, kind: &'static str, text: String) -> HttpResponse
     response
 }
 
-/// Nothing comes from outside, no other site may show or read this one, and nothing is stored.
+/// No external resources, no framing or reading by other sites, and no caching.
 const HEADERS: &[(&str, &str)] = &[
     (
         "content-security-policy",
@@ -136,7 +134,7 @@ const HEADERS: &[(&str, &str)] = &[
 ];
 
 const HTML: &str = "text/html; charset=utf-8";
-/// Time until the text is there. Who sends it slowly keeps others from the page.
+/// Deadline for the body, so that slow clients cannot exhaust the connections.
 const BODY_TIMEOUT: Duration = Duration::from_secs(2);
 /// More than the model reads.
 const MAX_PROMPT_BYTES: usize = 4 << 10;

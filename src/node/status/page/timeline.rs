@@ -117,7 +117,6 @@ const LEGEND: [(&str, &str); 5] = [
     ("c1", "rejected"),
     ("none", "no update"),
 ];
-/// The most rounds in the picture.
 const ROUNDS: usize = 48;
 const WIDTH: f64 = 480.0;
 const LEFT: f64 = 68.0;
@@ -126,6 +125,5 @@ const TOP: f64 = 8.0;
 /// Where the bars stand.
 const BARS: f64 = 150.0;
 const GAP: f64 = 10.0;
-/// Height of the row of a member.
 const ROW: f64 = 16.0;
 const FOOT: f64 = 18.0;

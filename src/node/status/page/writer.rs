@@ -10,23 +10,21 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::error_chain::one_line;
 
-/// Continues a text with the newest weights, or says why not. It may take some seconds, but has a
-/// bound of its own.
+/// Completes a prompt with the latest weights. It may take seconds, but must bound its own time.
 pub type ContinueText = Arc<dyn Fn(&str) -> Result<String, Cause> + Send + Sync>;
 type Cause = Box<dyn std::error::Error + Send + Sync>;
 
-/// The model, for whoever asks first.
+/// Serves one completion at a time.
 pub(super) struct Writer {
     continue_text: ContinueText,
     turn: Arc<Semaphore>,
 }
 
-/// Why there is no text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum WriterError {
-    /// It writes for somebody else.
+    /// Another completion is running.
     Busy,
-    /// It cannot.
+    /// Generation failed.
     Failed(String),
 }
 
@@ -43,12 +41,12 @@ impl Writer {
         let (tell, response) = oneshot::channel();
         let continue_text = self.continue_text.clone();
         let work = move || {
-            // The threads that it starts have the same priority. The trainer may run on this machine.
+            // Threads that it spawns inherit the priority. The trainer may share this machine.
             _ = setpriority_process(Some(gettid()), LOWEST_PRIORITY);
-            // A panic must not keep the turn.
+            // A panic must release the slot.
             let text = catch_unwind(AssertUnwindSafe(|| continue_text(&prompt)));
             drop(turn);
-            // If nobody waits any more, the text was for nothing.
+            // The client may have disconnected.
             _ = tell.send(text.unwrap_or_else(|_| Err(FAILED.into())));
         };
         // Not one of the runtime's threads: a priority cannot be raised again.
@@ -83,7 +81,7 @@ mod tests {
         runtime.block_on(async {
             let first = writer.write("wait".into());
             let second = async {
-                // `join!` polls the first one first, which then has the turn.
+                // `join!` polls the first future first, so that one gets the slot.
                 let busy = writer.write("other".into()).await;
                 go.send(()).unwrap();
                 busy
@@ -91,7 +89,7 @@ mod tests {
             let (first, second) = tokio::join!(biased; first, second);
             assert_eq!((first, second), (Ok("done".into()), Err(WriterError::Busy)));
             assert!(matches!(writer.write("panic".into()).await, Err(WriterError::Failed(_))));
-            // The next one has its turn all the same.
+            // The next request is still served.
             assert_eq!(writer.write("x".into()).await, Err(WriterError::Failed("no".into())));
         });
     }
