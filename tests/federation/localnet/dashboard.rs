@@ -9,7 +9,7 @@ use std::{fs, thread};
 use neuroshard::node::NodeStatus;
 
 use super::Federation;
-use crate::program::{PROGRESS_TIMEOUT, Process};
+use crate::program::{Process, TIMEOUT};
 
 /// The width of the browser's window, and its color scheme.
 #[derive(Clone, Copy)]
@@ -78,7 +78,7 @@ fn assert_has(dom: &str, fragments: &[&str]) {
 /// The text that the model generates for an empty prompt.
 fn completion(address: SocketAddr) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PROGRESS_TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let request =
         format!("POST /continue HTTP/1.0\r\nHost: {address}\r\nContent-Length: 0\r\n\r\n");
     stream.write_all(request.as_bytes()).unwrap();

@@ -1,7 +1,7 @@
 //! Federations of real processes on this machine: members that are killed, frozen or stopped lose
 //! nothing and resume together.
 //!
-//! Nothing depends on speed: each test waits for a condition, up to [`PROGRESS_TIMEOUT`].
+//! Nothing depends on speed: each test waits for a condition, up to [`TIMEOUT`].
 
 mod dashboard;
 mod joining;
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::program::{PROGRESS_TIMEOUT, Process, ok, program};
+use crate::program::{Process, TIMEOUT, ok, program};
 use neuroshard::crypto::PeerId;
 use neuroshard::node::{NodePhase, NodeStatus};
 use rustix::process::Signal;
@@ -141,11 +141,7 @@ impl Federation {
     fn wait(&self, what: &str, is_so: impl Fn(&Self) -> bool) {
         let begun = Instant::now();
         while !is_so(self) {
-            assert!(
-                begun.elapsed() < PROGRESS_TIMEOUT,
-                "not within {PROGRESS_TIMEOUT:?}: {what}\n{}",
-                self.logs()
-            );
+            assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}\n{}", self.logs());
             sleep(Duration::from_millis(50));
         }
     }

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::program::{PROGRESS_TIMEOUT, Process, ok, program};
+use crate::program::{Process, TIMEOUT, ok, program};
 use neuroshard::backend;
 use neuroshard::config::{ScenarioFile, load_genesis};
 use neuroshard::crypto::{Hash, PeerId};
@@ -143,11 +143,7 @@ impl Member {
                 return found;
             }
             let log = || fs::read_to_string(self.log()).unwrap_or_default();
-            assert!(
-                begun.elapsed() < PROGRESS_TIMEOUT,
-                "not within {PROGRESS_TIMEOUT:?}: {what}\n{}",
-                log()
-            );
+            assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}\n{}", log());
             sleep(Duration::from_millis(5));
         }
     }
