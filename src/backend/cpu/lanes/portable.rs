@@ -83,7 +83,10 @@ impl Lanes for Portable {
         div => |a, b| a / b;
         max => |a, b| if a > b { a } else { b };
     }
-    #[inline(always)]
+    // On x86 this level is only a fallback, and inlining its FMAs into every unrolled loop produces
+    // functions of 200 kB that are slow to compile.
+    #[cfg_attr(target_arch = "x86_64", inline(never))]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     unsafe fn fma(self, a: Self, b: Self) -> Self {
         let (sums, are_certain) = fma_in_f64(&self.0, &a.0, &b.0);
         match are_certain {
@@ -91,7 +94,8 @@ impl Lanes for Portable {
             false => Self(each_lane!(|i| self.0[i].mul_add(a.0[i], b.0[i]))),
         }
     }
-    #[inline(always)]
+    #[cfg_attr(target_arch = "x86_64", inline(never))]
+    #[cfg_attr(not(target_arch = "x86_64"), inline(always))]
     unsafe fn fma_flushed(self, a: Self, b: Self) -> Self {
         let x = each_lane!(|i| flush::zero_if_subnormal(self.0[i]));
         let a = each_lane!(|i| flush::zero_if_subnormal(a.0[i]));
