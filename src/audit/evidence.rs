@@ -40,7 +40,9 @@ pub enum ResultBytes {
     Saved {
         /// The file.
         file: Arc<File>,
+        /// The byte offset in the file.
         offset: u64,
+        /// The length in bytes.
         size: usize,
     },
 }
