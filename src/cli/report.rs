@@ -14,7 +14,7 @@ use crate::{files, report};
 pub struct Args {
     /// Run directories of `train`, result directories of `simulate`, or directories that contain
     /// them.
-    #[arg(required = true, value_name = "FOLDER")]
+    #[arg(required = true, value_name = "DIR")]
     dirs: Vec<PathBuf>,
     /// The output file, a self-contained HTML page. An existing file is overwritten.
     #[arg(long, value_name = "FILE", default_value = "report.html")]

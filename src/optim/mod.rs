@@ -63,7 +63,7 @@ pub struct Config {
     #[schemars(extend("default" = null))]
     pub warmup_steps: u64,
     /// Learning rate at the end of the schedule; at most `lr`. Default: 0, but a tenth of `lr` for
-    /// `cosine`. In a federation a tenth, and a quarter for `wsd`. 6e-5 for private trainings and
+    /// `cosine`. In a federation a tenth, and a quarter for `wsd`. 6e-5 for private runs and
     /// in scenario files.
     #[schemars(extend("default" = null))]
     pub min_lr: f64,
