@@ -285,6 +285,20 @@ fn a_trainer_goes_on_from_the_newest_agreed_state() {
     member.update();
 }
 
+/// With overlap, the next round has already begun when the trainer learns that it must restart. If
+/// it then read other data than assigned, an audit would convict it.
+#[test]
+fn a_restart_within_a_round_keeps_the_assignment() {
+    let overlap = ["outer.inner_steps=4", "outer.overlap_steps=2", "federation.audit_percent=9"];
+    let mut member = Member::new(&[&overlap[..], &[BY_SPEED]].concat());
+    let _trainer = member.start_ranks(1, &[]);
+    member.update();
+    member.model.pass(0);
+    member.write_result(OuterStepStats::NONE, UpdateFate::Unknown);
+    let (steps, batches_read, ..) = member.update();
+    assert_eq!((steps, batches_read), (4, 4 * batches(1)));
+}
+
 #[test]
 fn a_member_decides_only_what_changes_no_result() {
     let member = Member::new(&[]);
