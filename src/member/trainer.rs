@@ -186,6 +186,8 @@ impl<'a> MemberTrainer<'a> {
                 }
                 Phase::Restart => {
                     cluster = self.restart(cluster)?;
+                    // With overlap the round has already begun; the new cluster must begin it too.
+                    driver = self.setup.jobs.own.driver(self.link.size);
                     Phase::Schedule
                 }
                 Phase::LeaveOut(round) => {
