@@ -149,7 +149,7 @@ launched() {
 federated() {
   local key job set node outcome sets=(--set aggregate.faulty=0 --set outer.inner_steps=50 --set train.steps=400)
   for set in $(small_run); do
-    case $set in device.* | parallel.*) ;; *) sets+=(--set "$set") ;; esac
+    case $set in device.* | parallel.* | train.eval_every=*) ;; *) sets+=(--set "$set") ;; esac
   done
   key=$("$NEUROSHARD" node key --dir member) &&
     "$NEUROSHARD" genesis new federation.toml --member "me=$key@127.0.0.1:4919" "${sets[@]}" > genesis.out || return

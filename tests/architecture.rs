@@ -112,7 +112,7 @@ const OLD_NAMES: &[(&str, &str)] = &[
     ("is_speaker", "is_rank_zero"),
     ("mark", "record_event"),
     ("of", "new, from_..., with_... or a verb"),
-    ("passed", "query_event"),
+    ("collective::passed", "query_event"),
     ("set_patience", "set_timeout"),
     ("settle", "aggregate_round"),
     ("speaks", "is_rank_zero"),

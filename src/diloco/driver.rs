@@ -45,7 +45,7 @@ pub enum AdvanceOutcome {
     /// Nothing: the current round is being skipped.
     SittingOut,
     /// Took an inner step.
-    Trained(StepRecord),
+    Trained(InnerStep),
     /// Published an update.
     Published,
     /// Took an outer step.
@@ -68,7 +68,7 @@ pub enum AdvanceOutcome {
 
 /// What an inner step adds to the update receipt.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct StepRecord {
+pub struct InnerStep {
     /// The step. The loss of a private step is zeroed, because it carries no noise.
     pub outcome: StepOutcome,
     /// Batches that it read.
@@ -209,7 +209,7 @@ impl<'a> RoundDriver<'a> {
         let (step, inner_steps) = (outcome.step, cluster.settings().inner_steps);
         let private = self.private_round.as_ref().filter(|_| step.is_multiple_of(inner_steps));
         let roots = ends_segment(step, inner_steps).then(|| cluster.trainer().state_roots());
-        Ok(AdvanceOutcome::Trained(StepRecord {
+        Ok(AdvanceOutcome::Trained(InnerStep {
             outcome,
             batches: cluster.assignment().batches,
             epsilon: private.map(|private| private.epsilon_after(step)),

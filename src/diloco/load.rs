@@ -116,7 +116,7 @@ pub(super) fn read_manifest(
     check(&at, &manifest, &identity(&resume.settings, codec, resume.job, resume.peer))?;
     let batches = manifest.assignment.batches;
     if !(1..=u64::from(MAX_BATCHES)).contains(&batches) {
-        return Err(Error::Damaged { path: at, what: format!("{batches} batches in a step") });
+        return Err(Error::Damaged { path: at, what: format!("{batches} batches per step") });
     }
     let whole = fragments(&resume.plan.dims, resume.settings.fragments);
     if manifest.fragments.len() != whole.len() {

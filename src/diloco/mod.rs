@@ -43,7 +43,7 @@ pub use assignment::StepAssignment;
 pub use cluster::{Cluster, ClusterSetup, NextAction, UnsentWork};
 pub use config::{Config, Optimizer};
 pub use driver::{
-    AdvanceOutcome, RoundDriver, RoundHost, RoundPhase, StepRecord, steps_before_segment,
+    AdvanceOutcome, InnerStep, RoundDriver, RoundHost, RoundPhase, steps_before_segment,
 };
 pub use error::Error;
 pub use exchange::{Exchange, InMemoryExchange, Received, RoundResult};

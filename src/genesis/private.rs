@@ -97,11 +97,11 @@ mod tests {
     fn what_private_members_lack_is_named() {
         type Change = fn(&mut Genesis);
         let changes: [(&str, Change); 11] = [
-            ("privacy.update_noise: it must be", |g| g.privacy.update_noise = Some(1e300)),
+            ("privacy.update_noise: must be", |g| g.privacy.update_noise = Some(1e300)),
             ("set privacy.update_noise too", |g| g.privacy.update_clip = Some(1.0)),
             ("members.private: set a privacy budget for m2", |g| g.privacy = Default::default()),
-            ("privacy.noise: it must be", |g| g.privacy.noise = Some(0.0)),
-            ("privacy.clip: it must be", |g| g.privacy.clip = Some(0.0)),
+            ("privacy.noise: must be", |g| g.privacy.noise = Some(0.0)),
+            ("privacy.clip: must be", |g| g.privacy.clip = Some(0.0)),
             ("turns all audits off", |g| g.federation.audit_percent = Some(0)),
             ("no member is private", |g| g.members[1].private = false),
             ("\"m4\", an auditor of m2, is not a member", |g| {

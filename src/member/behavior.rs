@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::WorkCounter;
-use crate::diloco::{Cluster, Error, Exchange, Resume, RoundPhase, StepRecord};
+use crate::diloco::{Cluster, Error, Exchange, InnerStep, Resume, RoundPhase};
 use crate::protocol::AuditFinding;
 
 /// Hooks for testing a federation with a [`Byzantine`](super::Byzantine) member. The defaults do
@@ -33,7 +33,7 @@ pub trait Behavior {
     fn after_step(
         &self,
         cluster: &mut Cluster,
-        step: &StepRecord,
+        step: &InnerStep,
         counters: &[&WorkCounter],
     ) -> Result<(), Error> {
         Ok(())

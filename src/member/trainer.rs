@@ -12,8 +12,8 @@ use crate::collective::{Communicator, run_on_rank_zero};
 use crate::crypto::Hash;
 use crate::diloco;
 use crate::diloco::{
-    AdvanceOutcome, Cluster, Exchange, RoundHost, RoundPhase, RoundRecord, RoundResult,
-    StepAssignment, StepRecord, saved_own_state_hash,
+    AdvanceOutcome, Cluster, Exchange, InnerStep, RoundHost, RoundPhase, RoundRecord, RoundResult,
+    StepAssignment, saved_own_state_hash,
 };
 use crate::genesis::{Genesis, UpdateFormat};
 use crate::protocol::AuditFinding;
@@ -254,7 +254,7 @@ impl<'a> MemberTrainer<'a> {
     fn conclude_step(
         &mut self,
         cluster: &mut Cluster,
-        step: &StepRecord,
+        step: &InnerStep,
         begun: Instant,
     ) -> Result<StopReasons, diloco::Error> {
         self.counters().iter().for_each(|work| work.add_step(step));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use crate::crypto::Hash;
-use crate::diloco::StepRecord;
+use crate::diloco::InnerStep;
 use crate::protocol::MAX_SEGMENTS;
 use crate::spool::UpdateWork;
 
@@ -49,7 +49,7 @@ impl WorkCounter {
     }
 
     /// Counts an inner step.
-    pub fn add_step(&self, step: &StepRecord) {
+    pub fn add_step(&self, step: &InnerStep) {
         if let Some(root) = step.state {
             self.add_state(root);
         }

@@ -115,7 +115,7 @@ fn charts(runs: &[TrainingRun]) -> Vec<Chart> {
         chart("Held-out loss over tokens", &loss, evaluations(runs)),
         chart("Learning rate", &linear("learning rate"), of(|l| l.lr)),
         chart("Gradient norm", &norm, of(|l| l.grad_norm)),
-        chart("Speed", &linear("tokens a second"), of(|l| l.tokens_per_s)),
+        chart("Speed", &linear("tokens per second"), of(|l| l.tokens_per_s)),
         chart("Model FLOP utilization", &linear("% of the device's peak"), mfu),
         chart("Memory", &linear("memory").with_unit("B"), of(memory_bytes)),
     ];

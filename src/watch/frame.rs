@@ -117,7 +117,7 @@ fn number_or_none(x: f64, digits: usize) -> String {
 /// The run's speed, and whether it is still making progress.
 fn speed(status: &RunStatus) -> Option<String> {
     let ([ms, exchange], line) = (status.history.step_ms()?, status.history.last?);
-    let mut words = format!("speed       {} ms a step", format_number(ms, 4));
+    let mut words = format!("speed       {} ms per step", format_number(ms, 4));
     if exchange > 0.0 && ms > 0.0 {
         words += &format!(" ({:.0}% exchange)", 100.0 * exchange / ms);
     }

@@ -33,7 +33,7 @@ pub(super) fn draw(history: &History, area: Rect, buffer: &mut Buffer) {
     plot("loss (nats) over steps", &[loss, held_out], &words, above, buffer);
     let [left, right] = Layout::horizontal([Constraint::Fill(1), Constraint::Fill(1)]).areas(below);
     let speed = curve("", history.speed.points(), Color::Green);
-    plot("tokens a second", &[speed], &|x| format_si(x, ""), left, buffer);
+    plot("tokens per second", &[speed], &|x| format_si(x, ""), left, buffer);
     let norm = curve("", history.grad_norm.points(), Color::Magenta);
     plot("gradient norm", &[norm], &words, right, buffer);
 }

@@ -51,7 +51,7 @@ mod tests {
             assert!(text.lines().count() >= 12);
         }
         let text = render_text(&monitor, 100, 30);
-        for words in ["loss 3.01", "10 ms a step", "checkpoint  none yet", "tokens a second"] {
+        for words in ["loss 3.01", "10 ms per step", "checkpoint  none yet", "tokens per second"] {
             assert!(text.contains(words), "no `{words}` in\n{text}");
         }
         assert!(text.chars().any(|c| ('\u{2801}'..='\u{28ff}').contains(&c)), "no dots:\n{text}");

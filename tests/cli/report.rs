@@ -224,7 +224,7 @@ fn training_runs_are_compared() {
         "Held-out loss over tokens",
         "Learning rate",
         "Gradient norm",
-        "tokens a second",
+        "tokens per second",
         "run.<wbr>seed",
         "config.toml, BLAKE3 ",
         "without a value",

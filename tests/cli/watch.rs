@@ -234,7 +234,7 @@ fn one_picture_goes_into_a_pipe() {
         "held out    loss ",
         "checkpoint  00000040",
         "cpu ",
-        "ms a step",
+        "ms per step",
     ] {
         assert!(ran.stdout.contains(words), "no `{words}` in\n{}", ran.stdout);
     }

@@ -209,7 +209,10 @@ fn newer_rules_hold_from_a_block_on_and_an_old_program_stops_before_it() {
     let block = UPGRADE_NOTICE + 3;
     let version = RULES_VERSION + 1;
     assert!(refusal(&f, &say(&f, 0, RULES_VERSION, block)).contains("already"));
-    assert!(refusal(&f, &say(&f, 0, version, UPGRADE_NOTICE)).contains("from block 1001 on"));
+    assert!(
+        refusal(&f, &say(&f, 0, version, UPGRADE_NOTICE))
+            .contains("earliest activation block is 1001")
+    );
     let first = [(0, block), (1, block), (2, block + 1)];
     assert_eq!(f.block(first.map(|(m, block)| say(&f, m, version, block)).to_vec()), []);
     let upgrade = RulesUpgrade { version, block };

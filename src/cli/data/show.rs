@@ -26,7 +26,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     out.line(format_args!("dataset      {}", manifest.dataset_hash()))?;
     out.line(format_args!("tokenizer    {}", manifest.tokenizer))?;
     out.line(format_args!(
-        "vocabulary   {} ({} bytes a token)",
+        "vocabulary   {} ({} bytes per token)",
         manifest.vocab_size, manifest.token_bytes
     ))?;
     out.line(format_args!(

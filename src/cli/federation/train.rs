@@ -139,7 +139,7 @@ fn print_event(event: MemberEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(
             format!("audits    of {name} need its dataset; restart with --private-text {name}=DIR")
         }
         MemberEvent::LimitedBatches { fitting, allowed } => {
-            format!("memory    for at most {fitting} of {allowed} batches in a step")
+            format!("memory    for at most {fitting} of {allowed} batches per step")
         }
         MemberEvent::Training(TrainingEvent::Started(step)) => {
             format!("training for {dir} from step {step}")
@@ -212,6 +212,8 @@ mod tests {
                         its update did not count";
         assert_eq!(line(work.clone()), expected);
         (work.steps, work.batches) = (10, 20);
-        assert!(line(work).contains("loss 0.0000  computed 0.0 s, waited 1.2 s, 2 batches a step"));
+        assert!(
+            line(work).contains("loss 0.0000  computed 0.0 s, waited 1.2 s, 2 batches per step")
+        );
     }
 }

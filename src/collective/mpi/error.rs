@@ -24,7 +24,7 @@ pub enum MpiError {
     TooLong,
     #[cfg(not(feature = "mpi"))]
     #[error(transparent)]
-    Load(#[from] super::library::LoadError),
+    Load(#[from] super::library::MpiLoadError),
 }
 
 impl MpiError {

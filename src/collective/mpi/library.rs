@@ -56,7 +56,7 @@ pub(super) struct Status([u64; 16]);
 
 /// Why no MPI library could be loaded.
 #[derive(Debug, thiserror::Error)]
-pub enum LoadError {
+pub enum MpiLoadError {
     #[error(
         "no MPI library could be loaded. Load the module or install the package of the MPI \
          whose launcher started this job (Debian: libopenmpi3 or libmpich12), or set \
@@ -85,7 +85,7 @@ impl Loaded {
     }
 
     /// Loads the first library that exists. Does not initialize it.
-    fn load() -> Result<Self, LoadError> {
+    fn load() -> Result<Self, MpiLoadError> {
         let mut tried = Vec::new();
         for name in candidates() {
             // SAFETY: constructors of an MPI library run here, as they would if the program were
@@ -96,11 +96,11 @@ impl Loaded {
                 Err(error) => tried.push(error.source().unwrap_or(&error).to_string()),
             }
         }
-        Err(LoadError::NotFound(tried))
+        Err(MpiLoadError::NotFound(tried))
     }
 
-    fn from_library(library: Library, name: &str) -> Result<Self, LoadError> {
-        let refuse = |missing| LoadError::Unusable(name.into(), missing);
+    fn from_library(library: Library, name: &str) -> Result<Self, MpiLoadError> {
+        let refuse = |missing| MpiLoadError::Unusable(name.into(), missing);
         // SAFETY: the library has one of MPI's names, or the user named it; it is never unloaded,
         // because `library` is leaked below.
         let api = unsafe { Api::find(&library) }.map_err(refuse)?;
@@ -108,7 +108,7 @@ impl Loaded {
         let version = read_text(|text, len| unsafe { (api.version_text)(text, len) });
         let version = version.unwrap_or_else(|| "an unnamed MPI".into());
         let Some(abi) = Abi::detect(&library, &version) else {
-            return Err(LoadError::UnknownAbi(name.into(), short(&version)));
+            return Err(MpiLoadError::UnknownAbi(name.into(), short(&version)));
         };
         let constants = abi.constants(&library).map_err(refuse)?;
         // An MPI library must not be unloaded, even after Finalize.

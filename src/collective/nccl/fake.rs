@@ -11,7 +11,7 @@ use crate::collective::device::fake::FakeStream;
 
 /// The behavior of communicators that this thread creates from now on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Behavior {
+pub enum FakeBehavior {
     /// They work correctly.
     Normal,
     /// They are never ready.
@@ -26,7 +26,7 @@ pub enum Behavior {
 
 thread_local! {
     /// Of this thread.
-    pub static BEHAVIOR: Cell<Behavior> = const { Cell::new(Behavior::Normal) };
+    pub static BEHAVIOR: Cell<FakeBehavior> = const { Cell::new(FakeBehavior::Normal) };
     /// This thread's calls in order, excluding polls.
     pub static LOG: RefCell<Vec<&'static str>> = const { RefCell::new(Vec::new()) };
 }
@@ -49,7 +49,7 @@ struct World {
 struct Member {
     group: usize,
     rank: c_int,
-    behavior: Behavior,
+    behavior: FakeBehavior,
     /// Polls left until the asynchronous operation completes.
     looks: usize,
     failed: bool,
@@ -146,7 +146,7 @@ unsafe extern "C" fn comm_get_async_error(comm: Comm, state: *mut c_int) -> c_in
     }
     let busy = member.looks > 0 || !member.receives.is_empty();
     member.looks =
-        member.looks.saturating_sub(usize::from(member.behavior != Behavior::NeverReady));
+        member.looks.saturating_sub(usize::from(member.behavior != FakeBehavior::NeverReady));
     let now = if member.failed { REMOTE_ERROR } else { [SUCCESS, IN_PROGRESS][usize::from(busy)] };
     // SAFETY: the caller's result.
     unsafe { *state = now };
@@ -157,7 +157,7 @@ unsafe extern "C" fn comm_finalize(comm: Comm) -> c_int {
     let mut world = world("finalize");
     let Some(member) = world.members.get_mut(&comm.addr()) else { return INVALID_ARGUMENT };
     member.looks = 2;
-    if member.behavior == Behavior::FinalizeFails {
+    if member.behavior == FakeBehavior::FinalizeFails {
         member.failed = true;
     }
     IN_PROGRESS
@@ -205,10 +205,10 @@ unsafe extern "C" fn send(
     let mut guard = world("send");
     let world = &mut *guard;
     let Some(member) = world.members.get_mut(&comm.addr()) else { return INVALID_ARGUMENT };
-    if member.behavior == Behavior::SendFails || kind != 1 {
+    if member.behavior == FakeBehavior::SendFails || kind != 1 {
         return INVALID_ARGUMENT;
     }
-    member.failed |= member.behavior == Behavior::FailsLater;
+    member.failed |= member.behavior == FakeBehavior::FailsLater;
     let mut bytes = vec![0; len];
     world.devices[&stream.addr()].read(&mut bytes, DeviceAddress(at.addr() as u64)).unwrap();
     let key = (member.group, member.rank, peer);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::communicator::NcclCommunicator;
-use super::fake::{BEHAVIOR, Behavior, calls, fake_gpu, was_called};
+use super::fake::{BEHAVIOR, FakeBehavior, calls, fake_gpu, was_called};
 use super::library::{Library, Version};
 use super::{Error, link_with_loader};
 use crate::backend::cuda::device::{CudaDevice, DeviceAddress};
@@ -23,13 +23,13 @@ fn span(at: u64, bytes: usize) -> DeviceRange {
 }
 
 /// A single rank with the given behavior.
-fn alone(behavior: Behavior) -> Result<NcclCommunicator, Error> {
+fn alone(behavior: FakeBehavior) -> Result<NcclCommunicator, Error> {
     BEHAVIOR.set(behavior);
     let gpu = fake_gpu(vec![0; 64], "0");
     let id = NcclCommunicator::new_id(&library()?)?;
     // Only the never-ready case waits out its timeout; the others need slack on a busy machine.
     let timeout = match behavior {
-        Behavior::NeverReady => Duration::from_millis(50),
+        FakeBehavior::NeverReady => Duration::from_millis(50),
         _ => Duration::from_secs(30),
     };
     NcclCommunicator::start(&library()?, gpu, id, 0, 1, None, timeout)
@@ -78,14 +78,14 @@ fn bytes_go_from_device_to_device() {
 
 #[test]
 fn who_is_never_ready_is_not_waited_for() {
-    let error = alone(Behavior::NeverReady).unwrap_err();
+    let error = alone(FakeBehavior::NeverReady).unwrap_err();
     assert!(matches!(error, Error::TimedOut { call: "ncclCommInitRankConfig", .. }), "{error}");
     assert!(was_called("abort") && !was_called("finalize"));
 }
 
 #[test]
 fn a_rejected_send_ends_its_group_and_reports_why() {
-    let communicator = alone(Behavior::SendFails).unwrap();
+    let communicator = alone(FakeBehavior::SendFails).unwrap();
     let gpu = fake_gpu(vec![0; 64], "0");
     let exchange = SendRecv { peer: 0, sends: &[span(0, 4)], receives: &[] };
     let error = communicator.exchange(gpu.as_ref(), &exchange, Duration::from_secs(1)).unwrap_err();
@@ -96,7 +96,7 @@ fn a_rejected_send_ends_its_group_and_reports_why() {
 
 #[test]
 fn a_later_failure_shows_and_ends_in_abort() {
-    let communicator = alone(Behavior::FailsLater).unwrap();
+    let communicator = alone(FakeBehavior::FailsLater).unwrap();
     let gpu = fake_gpu(vec![0; 64], "0");
     let exchange = SendRecv { peer: 0, sends: &[span(0, 4)], receives: &[] };
     let error = communicator.exchange(gpu.as_ref(), &exchange, Duration::from_secs(1)).unwrap_err();
@@ -111,7 +111,7 @@ fn a_later_failure_shows_and_ends_in_abort() {
 
 #[test]
 fn a_finalize_that_fails_is_followed_by_abort() {
-    drop(alone(Behavior::FinalizeFails).unwrap());
+    drop(alone(FakeBehavior::FinalizeFails).unwrap());
     assert!(was_called("finalize") && was_called("abort") && !was_called("destroy"));
 }
 

@@ -11,7 +11,7 @@ use copying::CopyingExchange;
 use super::{Behavior, WorkCounter};
 use crate::crypto::PeerId;
 use crate::diloco::{
-    Cluster, Error, Exchange, Resume, RoundPhase, StepAssignment, StepRecord, fragments,
+    Cluster, Error, Exchange, InnerStep, Resume, RoundPhase, StepAssignment, fragments,
 };
 use crate::files;
 use crate::genesis::Genesis;
@@ -186,7 +186,7 @@ impl Behavior for Byzantine {
     fn after_step(
         &self,
         cluster: &mut Cluster,
-        step: &StepRecord,
+        step: &InnerStep,
         counters: &[&WorkCounter],
     ) -> Result<(), Error> {
         let steps = cluster.settings().inner_steps;
@@ -195,7 +195,7 @@ impl Behavior for Byzantine {
                 let skipped = steps - steps / 2;
                 cluster.skip(skipped);
                 let state = cluster.trainer().state_roots()?.root();
-                let claimed = StepRecord { epsilon: None, state: None, ..*step };
+                let claimed = InnerStep { epsilon: None, state: None, ..*step };
                 for work in counters {
                     (0..skipped).for_each(|_| work.add_step(&claimed));
                     work.add_state(state);

@@ -146,7 +146,7 @@ pub enum RefusalReason {
         count: usize,
     },
     /// The member asks for too many batches, or for none.
-    #[error("the receipt asks for {requested} batches in a step; 1 to {max} are allowed")]
+    #[error("the receipt asks for {requested} batches per step; 1 to {max} are allowed")]
     Batches {
         /// Their number.
         requested: u8,
