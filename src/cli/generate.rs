@@ -72,7 +72,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     model.codec()?;
     let (mut requests, mut outputs) = (Vec::new(), Vec::new());
     for (line, prompt) in (1..).zip(&prompts) {
-        let tokens = model.encode(prompt).map_err(|error| match &args.prompts {
+        // An empty prompt is valid: generation then starts a new document.
+        let check = |tokens: Vec<u32>| match model.check_tokens(&tokens) {
+            Err(error) if !tokens.is_empty() => Err(error),
+            _ => Ok(tokens),
+        };
+        let tokens = model.encode(prompt).and_then(check).map_err(|error| match &args.prompts {
             Some(file) => format!("{}, line {line}: {error}", file.display()),
             None => format!("--prompt: {error}"),
         })?;
