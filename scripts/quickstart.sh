@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Builds NeuroShard and starts four members on this machine that train one model together, over real connections.
-# One of them lies, and is outvoted. After the build it takes three minutes, and shows what the model writes before,
-# while and after it learns.
+# Builds NeuroShard and runs a federation of four members on this machine, over real connections. One member is
+# Byzantine: its updates are rejected and its stake is slashed. After the build it takes three minutes, and prints
+# samples from the model before, during and after training.
 #
 #   scripts/quickstart.sh [--resume] [ARGUMENTS of `neuroshard localnet`]
 #
-# Ctrl-C stops all members. --resume goes on where the newest quickstart stopped.
+# Ctrl-C stops all members. --resume continues the latest quickstart.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/requirements.sh
@@ -17,12 +17,12 @@ arguments=()
 for argument in "$@"; do
   if [ "$argument" = --resume ]; then
     dir=$(find runs -maxdepth 1 -name 'quickstart-*' 2>/dev/null | sort | tail -n 1) || true
-    [ -n "$dir" ] || { echo "no federation of the quickstart in runs/; start one without --resume" >&2; exit 1; }
+    [ -n "$dir" ] || { echo "no quickstart to resume in runs/; start one without --resume" >&2; exit 1; }
   else
     arguments+=("$argument")
   fi
 done
 
 cargo build --release --locked
-echo "Ctrl-C stops all members; ./scripts/quickstart.sh --resume goes on"
+echo "Ctrl-C stops all members; ./scripts/quickstart.sh --resume continues"
 exec target/release/neuroshard localnet --dir "$dir" "${arguments[@]}"

@@ -51,7 +51,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.line(format_args!("left out    {}", left_out.join(", ")))?;
     }
     out.line(format_args!("profile     {}", plan.precision.describe()))?;
-    out.line(format_args!("sequences   of {} tokens; its own: {positions}", plan.train.seq_len))?;
+    out.line(format_args!("seq_len     {} (model context: {positions})", plan.train.seq_len))?;
     let path = checkpoint::path_for_step(&RunDir::new(&args.out).checkpoints(), 0);
     out.line(format_args!("checkpoint  {}", path.display()))?;
     out.line(format_args!("state hash  {state_hash}"))?;

@@ -289,7 +289,7 @@ the decisions of autotuning.
 Exit codes:
   0   done
   1   failed; stderr lists the causes
-  2   usage error
+  2   usage error; for `audit`, also a claim that cannot be checked
   85  stopped by SIGTERM, SIGUSR1, SIGINT or SIGHUP after a checkpoint; continue with --resume";
 
 #[cfg(test)]

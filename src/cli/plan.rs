@@ -106,7 +106,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     print_forecast(&choice, &machine, config.train.steps, out)?;
     if args.memory.is_none() {
-        next_commands(out, &[("train it", args.train_command())])?;
+        next_commands(out, &[("train it", args.train_command(&choice))])?;
     }
     Ok(CommandStatus::Done)
 }
@@ -177,12 +177,17 @@ impl Args {
     }
 
     /// The command that trains what was planned, on this machine.
-    fn train_command(&self) -> String {
+    fn train_command(&self, FastestPlacement { input, .. }: &FastestPlacement) -> String {
         let mut words = vec!["train".to_owned()];
         if let Some(config) = &self.model.config {
             words.extend(["--config".to_owned(), config.display().to_string()]);
         }
-        for set in self.model.overrides() {
+        let chosen = [
+            self.stages.as_ref().map(|_| format!("parallel.stages={}", input.stages)),
+            self.zero.as_ref().map(|_| format!("parallel.zero={}", u8::from(input.job.zero))),
+            self.micro_batch.map(|size| format!("train.micro_batch_sequences={size}")),
+        ];
+        for set in self.model.overrides().into_iter().chain(chosen.into_iter().flatten()) {
             words.extend(["--set".to_owned(), set]);
         }
         if self.ranks > 1 {
@@ -209,7 +214,7 @@ impl Args {
         }
     }
 
-    /// The ZeRO levels to try.
+    /// The ZeRO stages to try.
     fn zeros(&self, config: &parallel::Config) -> Result<Vec<Zero>, Failure> {
         match self.zero.as_deref() {
             None => Ok(vec![config.zero]),

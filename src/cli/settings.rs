@@ -1,6 +1,8 @@
 //! Rejects a `--set` that would have no effect: the command does not read that setting, or one of
 //! its flags decides the same thing. Config files are exempt, because commands share them.
 
+use std::path::PathBuf;
+
 use clap::ArgMatches;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
@@ -18,7 +20,7 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("grow", "to", "model.preset"),
     ("import", "out", "run.dir"),
     ("localnet", "", SINGLE_RUN),
-    ("localnet", "", "train.stop_after"),
+    ("localnet", "", "train.stop_after parallel.stages"),
     ("model", "preset", "model.preset"),
     ("plan", "preset", "model.preset"),
     ("plan", "memory", "parallel.memory_gib"),
@@ -37,7 +39,7 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
 const SINGLE_RUN: &str =
     "train.eval_every train.sample_every train.keep_ train.receipt_every train.export_every";
 
-/// Checks every `--set` of a parsed command line.
+/// Checks every `--set` and `--grid` of a parsed command line, and that no setting lacks its flag.
 pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
     let mut names = Vec::new();
     while let Some((name, inner)) = matches.subcommand() {
@@ -53,7 +55,17 @@ pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
         let values = matches.try_get_many::<String>(id).ok().flatten();
         values.into_iter().flatten().flat_map(|set| key_of(set).split('+'))
     };
-    for key in keys("overrides") {
+    if let Ok(Some(run)) = matches.try_get_one::<PathBuf>("run")
+        && let Some((key, _)) = run.to_string_lossy().split_once('=')
+        && key.contains('.')
+        && !key.contains('/')
+    {
+        let run = run.display();
+        let message = format!("{run} looks like a setting: write --set {run}, or ./{run}\n");
+        return Err(clap::Error::raw(ErrorKind::InvalidValue, message));
+    }
+    let given = keys("overrides").map(|key| ("--set", key));
+    for (option, key) in given.chain(keys("grids").map(|key| ("--grid", key))) {
         let rule = INEFFECTIVE.iter().find(|(name, flag, prefixes)| {
             command.starts_with(name)
                 && (flag.is_empty() || has_flag(flag))
@@ -62,10 +74,12 @@ pub fn check(mut matches: &ArgMatches) -> Result<(), clap::Error> {
         let place = match rule {
             Some((_, "", _)) => format!("in `neuroshard {command}`"),
             Some((_, flag, _)) => format!("together with --{}", flag.replace('_', "-")),
-            None if keys("grids").any(|axis| axis == key) => "together with its --grid".to_owned(),
+            None if option == "--set" && keys("grids").any(|axis| axis == key) => {
+                "together with its --grid".to_owned()
+            }
             None => continue,
         };
-        let message = format!("--set {key} has no effect {place}; remove it\n");
+        let message = format!("{option} {key} has no effect {place}; remove it\n");
         return Err(clap::Error::raw(ErrorKind::ArgumentConflict, message));
     }
     Ok(())

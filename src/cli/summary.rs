@@ -89,7 +89,7 @@ fn print_plan(plan: &Plan, out: &mut Stdout) -> Result<(), Failure> {
     ))?;
     let optim = &plan.optim;
     out.line(format_args!(
-        "optimizer {}, learning rate {} after {} steps, schedule {}",
+        "optimizer {}, peak learning rate {}, {} warm-up steps, schedule {}",
         optim.kind.name(),
         optim.lr,
         optim.warmup_steps,

@@ -24,7 +24,7 @@ pub use error::{Diagnostic, Error};
 #[cfg(feature = "federation")]
 pub use genesis::load_genesis;
 #[cfg(feature = "federation")]
-pub use new_genesis::load_new_genesis;
+pub use new_genesis::{load_new_genesis, load_untuned_genesis};
 pub use reference::reference;
 #[cfg(feature = "federation")]
 pub use scenario::{ScenarioFile, load_scenario};

@@ -17,21 +17,30 @@ use crate::optim::{InnerOptimizer, Schedule, best_batch_tokens};
 /// job.
 pub fn load_new_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Genesis, Error> {
     let fit = |genesis: &mut Genesis, given: &BTreeSet<String>| {
-        fit_length(genesis, given);
+        fit_length(genesis, given, DEFAULT_ROUNDS);
         fit_outer_loop(genesis, given);
         fit_optimizer(genesis, given);
     };
     file.load(overrides, GENESIS_SECTIONS, fit, Genesis::validate)
 }
 
-/// Converts `train.tokens` to whole rounds of the initial members. If the key remains, validation
-/// rejects it.
-fn fit_length(genesis: &mut Genesis, given: &BTreeSet<String>) {
+/// Like [`load_new_genesis`], but only the length of the run is derived: by default `rounds`.
+pub fn load_untuned_genesis(
+    file: &ScenarioFile,
+    overrides: &[String],
+    rounds: u64,
+) -> Result<Genesis, Error> {
+    let fit = |genesis: &mut Genesis, given: &BTreeSet<String>| fit_length(genesis, given, rounds);
+    file.load(overrides, GENESIS_SECTIONS, fit, Genesis::validate)
+}
+
+/// Sets `train.steps` to `rounds`, or to `train.tokens` in whole rounds of the initial members. If
+/// that key remains, validation rejects it.
+fn fit_length(genesis: &mut Genesis, given: &BTreeSet<String>, mut rounds: u64) {
     if given.contains("train.steps") {
         return;
     }
     let (train, inner_steps) = (&mut genesis.train, genesis.outer.inner_steps);
-    let mut rounds = DEFAULT_ROUNDS;
     if let Some(tokens) = train.tokens.take_if(|tokens| (1.0..=MAX_TOKENS).contains(tokens)) {
         let members = genesis.members.len().max(1) as f64;
         if !given.contains("train.batch_sequences") {

@@ -30,7 +30,7 @@ impl GrownRun {
         dir: Option<PathBuf>,
         mut overrides: Vec<String>,
     ) -> Result<Self, Error> {
-        if !overrides.iter().any(|set| set.starts_with("model.")) {
+        if !overrides.iter().any(|set| super::changes_model(set)) {
             overrides.extend(next_size(from)?);
         }
         let dir = dir.unwrap_or_else(|| free_name(from).into());

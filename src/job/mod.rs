@@ -71,6 +71,11 @@ pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) ->
     std::iter::once(crate::launch::quote(&program)).chain(words).collect::<Vec<_>>().join(" ")
 }
 
+/// Whether an override (`section.key=value`) changes the architecture of the model.
+fn changes_model(set: &str) -> bool {
+    set.trim_start().strip_prefix("model.").is_some_and(|key| !key.starts_with("recompute"))
+}
+
 /// Prefix of the comment in a run's `config.toml` that records the origin of its initial weights.
 pub(crate) const BEGAN_FROM: &str = "# Began from ";
 /// Name of the tokenizer file in a checkpoint.

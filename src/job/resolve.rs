@@ -103,6 +103,10 @@ impl JobConfig {
         let is_new = start.is_new();
         let RunConfig { growth, model, train, .. } = &mut start.config;
         if self.receipts && train.receipt_every == 0 {
+            if self.overrides.iter().any(|set| set.trim_start().starts_with("train.receipt_every"))
+            {
+                return Err(Error::invalid("train.receipt_every", "0 contradicts --receipts"));
+            }
             train.receipt_every = RECEIPT_EVERY;
         }
         let keeps_shape = |dims: Dims| growth.dims(&dims).has_shape_of(&dims);

@@ -76,7 +76,7 @@ fn a_model_without_its_tokenizer_does_not_speak_another_language() {
     run_in(dir, &["export", "r", "--hf", "hf"]).ok();
     // Nor does it learn one.
     let ran = run_in(dir, &["import", "--hf", "hf", "--out", "new"]).ok();
-    assert!(ran.stdout.contains("of 16 tokens; its own: 16"), "{}", ran.stdout);
+    assert!(ran.stdout.contains("16 (model context: 16)"), "{}", ran.stdout);
     run_in(dir, &["eval", "new"]).refused(1, &["its own tokenizer but no dataset", "--data"]);
     run_in(dir, &["eval", "new", "--data", "data"]).ok();
     let words =

@@ -47,7 +47,20 @@ fn a_setting_without_effect_is_rejected() {
         run(temp.path(), &format!("{command} --set {set}")).refused(2, &[&message]);
     }
     run(temp.path(), "train a --threads 2").refused(1, &["--set device.threads=N"]);
+    run(temp.path(), "train --set train.steps=2 optim.lr=0.5").refused(2, &["--set optim.lr=0.5"]);
+    run(temp.path(), "train a --receipts --set train.receipt_every=0").refused(1, &["--receipts"]);
+    run(temp.path(), "simulate s.toml --grid scenario.seed=1,2 --seeds 7")
+        .refused(2, &["--grid scenario.seed has no effect together with --seeds"]);
     assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn plan_suggests_the_layout_that_it_planned() {
+    let temp = tempfile::tempdir().unwrap();
+    let plan = "plan --ranks 2 --stages 2 --zero 0 --micro-batch 1 --flops 1 --memory-bandwidth 1";
+    let layout = "parallel.stages=2 --set parallel.zero=0 --set train.micro_batch_sequences=1";
+    let printed = run(temp.path(), plan).ok().stdout;
+    assert!(printed.contains(layout), "{printed}");
 }
 
 #[test]
@@ -98,6 +111,10 @@ fn the_demo_defaults_of_localnet_yield_to_settings() {
     let (printed, genesis) = start("demo", "--set codec.k=9 --set optim.decay_steps=9");
     assert!(printed.contains("0.35M parameters, 3 layers"), "{printed}");
     assert!(genesis.contains("\"top_k\"") && genesis.contains("\"wsd\""), "{genesis}");
+    let genesis = start("rounds", "--set outer.inner_steps=30 --set optim.lr=1e-5").1;
+    assert!(genesis.contains("\nsteps = 300000\n"), "{genesis}");
+    let genesis = start("tokens", "--set train.tokens=10000").1;
+    assert!(genesis.contains("\nsteps = 20\n"), "{genesis}");
     let file = "[federation]\nround_s = 77\n[train]\nsteps = 100\n[optim]\nschedule = 'constant'\n";
     fs::write(temp.path().join("own.toml"), file).unwrap();
     let genesis = start("file", "--grow --config own.toml").1;

@@ -39,7 +39,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
 /// The flags that select the device.
 #[derive(Clone, Debug, clap::Args)]
 struct Settings {
-    /// Read [device], [numerics] and [model] from this config file.
+    /// Read [device], [numerics] and, for `kernels`, [model] from this config file.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Override a setting, such as device.kind=cuda or numerics.tensor_core=ampere. Can be

@@ -103,8 +103,7 @@ impl Import<'_> {
 
     /// The run's settings: the imported architecture, and everything else from the config file.
     fn run_config(&self, dims: &Dims, positions: usize) -> Result<RunConfig, ImportError> {
-        let own = |set: &&String| set.starts_with("model.") && !set.starts_with("model.recompute");
-        if let Some(set) = self.overrides.iter().find(own) {
+        if let Some(set) = self.overrides.iter().find(|set| crate::job::changes_model(set)) {
             return Err(ImportError::ModelSetting(set.clone(), self.source.to_owned()));
         }
         let config = RunConfig::load_for_trained(self.config, self.overrides);

@@ -9,7 +9,7 @@ use crate::cli::Failure;
 use crate::cli::federation::genesis;
 use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
-use crate::config::{ScenarioFile, load_genesis, load_new_genesis};
+use crate::config::{ScenarioFile, load_genesis, load_new_genesis, load_untuned_genesis};
 use crate::crypto::{Hash, PeerId};
 use crate::data::Manifest;
 use crate::files;
@@ -190,7 +190,7 @@ impl Args {
         let mut genesis = if is_set("model.preset") {
             load_new_genesis(&file, &self.overrides)?
         } else {
-            load_genesis(&file.with_defaults(DEMO_MODEL), &self.overrides)?
+            load_untuned_genesis(&file.with_defaults(DEMO_MODEL), &self.overrides, DEMO_ROUNDS)?
         };
         if let (Some(dir), false) = (&genesis.data.dir, is_set("model.vocab")) {
             genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
@@ -229,6 +229,8 @@ fn name(index: usize) -> String {
 
 const SETTINGS: &str = include_str!("settings.toml");
 const DEMO_MODEL: &str = include_str!("demo_model.toml");
+/// Enough for hours; `--minutes` ends the demo.
+const DEMO_ROUNDS: u64 = 10_000;
 /// Keys that would have no effect with [`SETTINGS`], and the default that each implies instead.
 const IMPLIED: [(&str, &str); 3] = [
     ("codec.k", "codec.kind = 'top_k'"),
