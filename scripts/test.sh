@@ -178,11 +178,11 @@ while read -r sort name path; do
   [ "$sort" != test ] || ln -sf "$path" "$NEUROSHARD_TESTS/$name"
 done < <(executables)
 
-begin_in ranks "job scripts under a real Slurm" scripts/test-slurm.sh
-begin_in ranks "ranks over real MPIs" scripts/test-mpi.sh
-begin_in ranks "two hosts and a network that is cut" scripts/test-net.sh
-begin_in federations "a federation on hosts of their own" scripts/test-federation.sh
-begin_in federations "two universities, from genesis to export" scripts/two-universities.sh short
+begin_in labs "job scripts under a real Slurm" scripts/test-slurm.sh
+begin_in labs "ranks over real MPIs" scripts/test-mpi.sh
+begin_in labs "two hosts and a network that is cut" scripts/test-net.sh
+begin_in labs "a federation on hosts of their own" scripts/test-federation.sh
+begin_in labs "two universities, from genesis to export" scripts/two-universities.sh short
 
 # The long steps start first. Test executables come late too: with a thread for each core, they fill the gaps at the end.
 begin 1 "kernels on the emulator, and planted bugs" scripts/test-emulator.sh

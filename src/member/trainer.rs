@@ -405,7 +405,12 @@ impl RoundHost for MemberTrainer<'_> {
     }
 
     fn collect(&mut self, id: &UpdateId) -> Result<Option<RoundResult>, diloco::Error> {
-        self.exchange.collect(id)
+        let result = self.exchange.collect(id)?;
+        // State sync may have finished since `schedule` looked. Continuing the old state would make
+        // every later update unauditable, so leave the result for `Phase::Restart`.
+        let must_restart =
+            result.is_some() && self.setup.dir.is_audited() && self.link.has_forgotten(id.round)?;
+        Ok(result.filter(|_| !must_restart))
     }
 
     fn rules(&mut self) -> &mut [Aggregator] {

@@ -226,7 +226,8 @@ fn a_new_run_with_another_optimizer_chooses_its_learning_rate() {
     run_in(dir, &train_args(&["first"], &["optim.kind=adamw", "optim.lr=0.123"])).ok();
     for (kind, keeps) in [("adamw", true), ("muon", false)] {
         let kind = format!("optim.kind={kind}");
-        let from = ["train", &kind, "--from", "first", "--set", "train.steps=8", "--set", &kind];
+        let run = format!("./{kind}");
+        let from = ["train", &run, "--from", "first", "--set", "train.steps=8", "--set", &kind];
         run_in(dir, &from).ok();
         let kept = fs::read_to_string(dir.join(&kind).join("config.toml")).unwrap();
         assert_eq!(kept.contains("lr = 0.123\n"), keeps, "{kept}");
