@@ -26,8 +26,6 @@ pub(super) enum BlockErrorKind {
     Codec(codec::Error),
     /// Its chunks are not those of the layout.
     Shape,
-    /// It is sparse, but the rule of this name needs dense updates.
-    Sparse(&'static str),
 }
 
 impl Block {
@@ -35,20 +33,15 @@ impl Block {
         Self { codes: vec![Codes::default(); vectors] }
     }
 
-    /// Decodes block `index` of every vector for which `wanted` is true. The others get no chunks.
+    /// Decodes block `index` of every vector.
     pub fn read(
         &mut self,
         vectors: &[&dyn Contribution],
-        wanted: impl Fn(usize) -> bool,
         layout: &Layout,
         index: usize,
     ) -> Result<(), BlockError> {
         let elements = layout.blocks()[index].len();
         for (vector, (codes, update)) in self.codes.iter_mut().zip(vectors).enumerate() {
-            if !wanted(vector) {
-                codes.clear();
-                continue;
-            }
             let fault = |what| BlockError { vector, block: index, what };
             update.block(index, codes).map_err(|source| fault(BlockErrorKind::Codec(source)))?;
             if !codes.chunks().map(|chunk| chunk.elements).eq(lengths(elements)) {
@@ -59,7 +52,7 @@ impl Block {
     }
 
     /// Calls `visit` for every chunk of the block, with its range in the block and the chunk of
-    /// every vector that was read (with the vector's number).
+    /// every vector (with the vector's number).
     pub fn for_each_chunk<'a>(
         &'a self,
         elements: usize,
@@ -88,11 +81,10 @@ impl BlockError {
 
     /// As an error that names the peer.
     pub fn into_error(self, inputs: &[Input<'_>]) -> Error {
-        let peer = inputs[self.vector.min(inputs.len() - 1)].peer;
+        let peer = inputs[self.vector].peer;
         match self.what {
             BlockErrorKind::Codec(source) => Error::Update { peer, source },
             BlockErrorKind::Shape => Error::Shape { peer, block: self.block },
-            BlockErrorKind::Sparse(rule) => Error::Sparse { peer, rule },
         }
     }
 }

@@ -1,141 +1,155 @@
-//! Computes the elements of the aggregate from the coefficients that the rule chose.
+//! The second pass over a tensor: caps the chunks and computes the elements of the aggregate.
 
 use std::ops::Range;
 
 use rayon::prelude::*;
 
 use super::block::{Block, BlockError};
+use super::caps::{ChunkCap, cap_step, chunk_norm, sum_of_squares};
 use super::coordinate::{CoordinateBuffers, CoordinateRule, for_each_value};
 use super::exact_sum::power_of_two;
+use super::weights::Weights;
 use super::{Contribution, SupportCounts};
-use crate::codec::{CHUNK, Chunk, Layout, MAX_CODE, MAX_EXPONENT, Support};
+use crate::codec::{BLOCK, CHUNK, Chunk, Layout};
 
-#[derive(Clone, Debug)]
-pub(super) enum CombineMethod {
-    /// A sum with one weight per vector.
+/// How the updates of one tensor become its aggregate.
+pub(super) struct Combination<'a> {
+    pub weights: &'a Weights,
+    /// The clip factor of each update.
+    pub factors: Vec<f64>,
+    pub cap: Option<ChunkCap>,
+    pub method: CombineMethod<'a>,
+    /// See [`RoundLimits::lr_sum`](super::RoundLimits::lr_sum).
+    pub lr_sum: f64,
+}
+
+pub(super) enum CombineMethod<'a> {
+    /// A sum with one coefficient per update, which includes its clip factor.
     WeightedSum(Vec<f64>),
     /// A coordinate-wise rule.
-    PerCoordinate(CoordinateRule),
+    PerCoordinate(CoordinateRule<'a>),
 }
 
 /// Statistics over some blocks.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct CombineStats {
     pub support: SupportCounts,
-    /// Squared distances of the updates to the aggregate; only for coordinate-wise rules.
+    /// Per update: its squared distance to the aggregate; only for coordinate-wise rules.
     pub squared: Vec<f64>,
-    /// Index in these blocks of the first element that is too large.
-    pub overflow: Option<usize>,
+    /// Per update: how many of its chunks were capped.
+    pub capped: Vec<u64>,
+    /// How many chunks of the aggregate were capped.
+    pub capped_steps: u64,
 }
 
-/// Overwrites `out`, the elements of `blocks`, with the aggregate of `vectors`.
-pub(super) fn combine(
-    layout: &Layout,
-    vectors: &[&dyn Contribution],
-    how: &CombineMethod,
-    blocks: Range<usize>,
-    out: &mut [f32],
-) -> Result<CombineStats, BlockError> {
-    let mut parts = Vec::with_capacity(blocks.len());
-    let mut rest = out;
-    for index in blocks {
-        let (current, remaining) = rest.split_at_mut(layout.blocks()[index].len());
-        parts.push((index, current));
-        rest = remaining;
-    }
-    assert!(rest.is_empty(), "elements of the blocks");
-    let scratch = || (Block::new(vectors.len()), vec![0.0; CHUNK], CoordinateBuffers::default());
-    let done = parts.into_par_iter().map_init(scratch, |(block, sums, buffers), (index, out)| {
-        let needed = |i: usize| match how {
-            CombineMethod::WeightedSum(weights) => weights[i] != 0.0,
-            CombineMethod::PerCoordinate(_) => true,
-        };
-        block.read(vectors, needed, layout, index)?;
-        let mut stats = match how {
-            CombineMethod::WeightedSum(weights) => weighted(block, weights, sums, out),
-            CombineMethod::PerCoordinate(rule) => by_coordinate(block, rule, buffers, index, out)?,
-        };
-        let fits = |x: &f32| x.abs() <= LARGEST;
-        stats.overflow = out.iter().position(|x| !fits(x));
-        Ok((stats, out.len()))
-    });
-    let done: Vec<Result<(CombineStats, usize), BlockError>> = done.collect();
-    let fault = done.iter().fold(None, |first, one| BlockError::first(first, one.clone().err()));
-    match fault {
-        Some(fault) => Err(fault),
-        None => Ok(whole(done.into_iter().flatten())),
-    }
+/// Buffers of one thread.
+#[derive(Default)]
+struct Buffers {
+    sums: Vec<f64>,
+    /// Per update: the factor of the current chunk.
+    factors: Vec<f64>,
+    coordinates: CoordinateBuffers,
 }
 
-/// Merges the statistics of all blocks, in order.
-fn whole(blocks: impl Iterator<Item = (CombineStats, usize)>) -> CombineStats {
-    let (mut whole, mut first) = (CombineStats::default(), 0);
-    for (stats, elements) in blocks {
-        whole.support.add(stats.support);
-        whole.overflow = whole.overflow.or(stats.overflow.map(|at| first + at));
-        whole.squared.resize(stats.squared.len().max(whole.squared.len()), 0.0);
-        whole.squared.iter_mut().zip(stats.squared).for_each(|(sum, s)| *sum += s);
-        first += elements;
-    }
-    whole
-}
-
-/// Accumulates each element sequentially in f64, and rounds once at the end.
-fn weighted(block: &Block, weights: &[f64], sums: &mut [f64], out: &mut [f32]) -> CombineStats {
-    block.for_each_chunk(out.len(), |range, chunks| {
-        let out = &mut out[range];
-        let sums = &mut sums[..out.len()];
-        sums.fill(0.0);
-        for (i, chunk) in chunks {
-            let scale = weights[*i] * power_of_two(chunk.exponent);
-            for_each_value(chunk, |place, value| sums[place] += scale * f64::from(value));
+impl Combination<'_> {
+    /// Overwrites `out`, the elements of the `blocks` of one tensor, with the aggregate.
+    pub fn combine(
+        &self,
+        layout: &Layout,
+        vectors: &[&dyn Contribution],
+        blocks: Range<usize>,
+        out: &mut [f32],
+    ) -> Result<CombineStats, BlockError> {
+        let scratch = || (Block::new(vectors.len()), Buffers::default());
+        let parts = out.par_chunks_mut(BLOCK).zip(blocks);
+        let done = parts.map_init(scratch, |(block, buffers), (out, index)| {
+            block.read(vectors, layout, index)?;
+            let mut stats = CombineStats::new(vectors.len());
+            block.for_each_chunk(out.len(), |range, chunks| {
+                self.chunk(buffers, chunks, &mut stats, &mut out[range]);
+            });
+            Ok(stats)
+        });
+        let mut whole = CombineStats::new(vectors.len());
+        for stats in done.collect::<Vec<Result<_, BlockError>>>() {
+            whole.add(&stats?);
         }
-        out.iter_mut().zip(sums).for_each(|(x, s)| *x = *s as f32);
-    });
-    CombineStats::default()
-}
+        Ok(whole)
+    }
 
-fn by_coordinate(
-    block: &Block,
-    rule: &CoordinateRule,
-    buffers: &mut CoordinateBuffers,
-    index: usize,
-    out: &mut [f32],
-) -> Result<CombineStats, BlockError> {
-    let mut stats =
-        CombineStats { squared: vec![0.0; rule.factors.len()], ..CombineStats::default() };
-    let mut fault = None;
-    block.for_each_chunk(out.len(), |range, chunks| {
-        let out = &mut out[range];
-        match rule.chunk(buffers, chunks, out) {
-            Ok(support) => stats.support.add(support),
-            Err((vector, what)) => {
-                fault = BlockError::first(
-                    fault.take(),
-                    Some(BlockError { vector, block: index, what }),
-                );
+    /// Accumulates each element sequentially in f64, and rounds once at the end.
+    fn chunk(
+        &self,
+        buffers: &mut Buffers,
+        chunks: &[(usize, Chunk<'_>)],
+        stats: &mut CombineStats,
+        out: &mut [f32],
+    ) {
+        let Buffers { sums, factors, coordinates } = buffers;
+        sums.resize(CHUNK, 0.0);
+        let sums = &mut sums[..out.len()];
+        self.cap_factors(chunks, factors, &mut stats.capped);
+        match &self.method {
+            CombineMethod::WeightedSum(coefficients) => {
+                sums.fill(0.0);
+                for (i, chunk) in chunks.iter().filter(|(i, _)| coefficients[*i] != 0.0) {
+                    let scale = coefficients[*i] * factors[*i] * power_of_two(chunk.exponent);
+                    for_each_value(chunk, |place, value| sums[place] += scale * f64::from(value));
+                }
+            }
+            CombineMethod::PerCoordinate(rule) => {
+                factors.iter_mut().zip(&self.factors).for_each(|(cap, clip)| *cap *= clip);
+                stats.support.add(rule.chunk(coordinates, chunks, factors, sums));
+                let length = sum_of_squares(sums);
+                for (i, chunk) in chunks {
+                    stats.squared[*i] += squared_distance(chunk, sums, length);
+                }
             }
         }
-        let length = out.iter().fold(0.0, |sum, &x| sum + f64::from(x) * f64::from(x));
-        for (i, chunk) in chunks {
-            stats.squared[*i] += squared_distance(chunk, out, length);
+        stats.capped_steps += u64::from(cap_step(sums, self.lr_sum));
+        out.iter_mut().zip(sums).for_each(|(x, sum)| *x = *sum as f32);
+    }
+
+    /// Writes to `factors` what each clipped chunk must be multiplied by to meet the cap.
+    fn cap_factors(
+        &self,
+        chunks: &[(usize, Chunk<'_>)],
+        factors: &mut Vec<f64>,
+        capped: &mut [u64],
+    ) {
+        factors.clear();
+        let Some(cap) = &self.cap else { return factors.resize(chunks.len(), 1.0) };
+        factors.extend(chunks.iter().map(|(i, chunk)| self.factors[*i] * chunk_norm(chunk)));
+        let limit = cap.limit(factors, self.weights, chunks[0].1.elements);
+        for (norm, capped) in factors.iter_mut().zip(capped) {
+            *capped += u64::from(*norm > limit);
+            *norm = if *norm > limit { limit / *norm } else { 1.0 };
         }
-    });
-    fault.map_or(Ok(stats), Err)
+    }
+}
+
+impl CombineStats {
+    fn new(updates: usize) -> Self {
+        let (squared, capped) = (vec![0.0; updates], vec![0; updates]);
+        Self { support: SupportCounts::default(), squared, capped, capped_steps: 0 }
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.support.add(other.support);
+        self.squared.iter_mut().zip(&other.squared).for_each(|(sum, more)| *sum += more);
+        self.capped.iter_mut().zip(&other.capped).for_each(|(sum, more)| *sum += more);
+        self.capped_steps += other.capped_steps;
+    }
 }
 
 /// The squared distance of an update's chunk to the aggregate's. `length` is the squared length of
 /// the latter. An element that the update does not contain counts as zero.
-fn squared_distance(chunk: &Chunk<'_>, out: &[f32], length: f64) -> f64 {
+fn squared_distance(chunk: &Chunk<'_>, aggregate: &[f64], length: f64) -> f64 {
     let scale = power_of_two(chunk.exponent);
-    let is_dense = chunk.support == Support::Dense;
-    let mut sum = if is_dense { 0.0 } else { length };
+    let mut sum = length;
     for_each_value(chunk, |place, value| {
-        let (x, y) = (scale * f64::from(value), f64::from(out[place]));
-        sum += (x - y) * (x - y) - if is_dense { 0.0 } else { y * y };
+        let x = scale * f64::from(value);
+        sum += x * (x - 2.0 * aggregate[place]);
     });
     sum.max(0.0)
 }
-
-/// The largest magnitude that codes can express.
-const LARGEST: f32 = MAX_CODE as f32 * f32::from_bits(((MAX_EXPONENT + 127) as u32) << 23);

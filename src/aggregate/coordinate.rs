@@ -4,7 +4,7 @@
 //!
 //! A coordinate that is missing from a sparse update is not a zero: its value is still in the
 //! peer's error-feedback residual. The rule therefore uses only the coordinate's support, the m
-//! points that contain it, and scales the result by m/P, where P is the number of points. A
+//! updates that contain it, and scales the result by m/n, where n is the number of updates. A
 //! coordinate that peers send in turn then moves as far as it would under the mean.
 //!
 //! A coordinate with a support below 2f + 1 becomes zero, because up to f Byzantine peers could
@@ -16,10 +16,9 @@
 
 use std::ops::Range;
 
-use super::block::BlockErrorKind;
 use super::exact_sum::power_of_two;
 use super::sorting_network::{SortingNetwork, TILE};
-use super::weights::{Group, Weights};
+use super::weights::Weights;
 use crate::codec::{Chunk, Support};
 
 /// The per-coordinate statistic.
@@ -31,19 +30,10 @@ pub(super) enum CoordinateMean {
     Trimmed,
 }
 
-/// A coordinate-wise rule and its points, each the mean of some clipped updates.
-#[derive(Clone, Debug)]
-pub(super) struct CoordinateRule {
-    pub middle: CoordinateMean,
-    pub rule: &'static str,
-    /// The weights of the points.
-    pub weights: Weights,
-    /// The updates in each point.
-    pub groups: Vec<Group>,
-    /// The clip factor of each update.
-    pub factors: Vec<f64>,
-    /// Whether an update is in several points. Then all updates must be dense.
-    pub overlap: bool,
+/// A coordinate-wise rule.
+pub(super) struct CoordinateRule<'a> {
+    middle: CoordinateMean,
+    weights: &'a Weights,
     network: SortingNetwork,
 }
 
@@ -59,66 +49,51 @@ pub struct SupportCounts {
 /// Buffers of one thread.
 #[derive(Default)]
 pub(super) struct CoordinateBuffers {
-    /// Per coordinate: the weight of its support, and the last point that contributed to it.
-    support: Vec<f64>,
-    last: Vec<u32>,
-    /// Per coordinate: its row in `sums` plus 1, or 0 if its support is too small.
-    rows: Vec<u32>,
-    /// Row-major (row, point): the sums and weights of the contributed values.
-    sums: Vec<f64>,
-    shares: Vec<f64>,
+    /// Sparse chunks: all their elements, as position, value and weight.
+    entries: Vec<(usize, f64, f64)>,
     tile: Vec<f64>,
     tile_weights: Vec<f64>,
 }
 
-impl CoordinateRule {
-    pub fn new(
-        middle: CoordinateMean,
-        rule: &'static str,
-        weights: Weights,
-        groups: Vec<Group>,
-        factors: Vec<f64>,
-    ) -> Self {
-        let members: usize = groups.iter().map(Vec::len).sum();
-        let network = SortingNetwork::new(groups.len());
-        let overlap = members > factors.len();
-        Self { middle, rule, weights, groups, factors, overlap, network }
+impl<'a> CoordinateRule<'a> {
+    pub fn new(middle: CoordinateMean, weights: &'a Weights) -> Self {
+        Self { middle, weights, network: SortingNetwork::new(weights.len()) }
     }
 
-    /// Overwrites `out` with one chunk of the aggregate. The error names an update that the rule
-    /// cannot use.
+    /// Overwrites `out` with the aggregate of `chunks`, each multiplied by its factor.
     pub fn chunk(
         &self,
         buffers: &mut CoordinateBuffers,
         chunks: &[(usize, Chunk<'_>)],
-        out: &mut [f32],
-    ) -> Result<SupportCounts, (usize, BlockErrorKind)> {
-        let sparse = chunks.iter().find(|(_, chunk)| chunk.support != Support::Dense);
-        match sparse {
-            None => Ok(self.dense(buffers, chunks, out)),
-            Some((vector, _)) if self.overlap => Err((*vector, BlockErrorKind::Sparse(self.rule))),
-            Some(_) => Ok(self.sparse(buffers, chunks, out)),
+        factors: &[f64],
+        out: &mut [f64],
+    ) -> SupportCounts {
+        if chunks.iter().all(|(_, chunk)| chunk.support == Support::Dense) {
+            self.dense(buffers, chunks, factors, out)
+        } else {
+            self.sparse(buffers, chunks, factors, out)
         }
     }
 
-    /// The dense case: every point supports every coordinate. A sorting network sorts a whole tile.
+    /// Every update supports every coordinate. A sorting network sorts a whole tile.
     fn dense(
         &self,
         buffers: &mut CoordinateBuffers,
         chunks: &[(usize, Chunk<'_>)],
-        out: &mut [f32],
+        factors: &[f64],
+        out: &mut [f64],
     ) -> SupportCounts {
-        let points = self.groups.len();
         let all = out.len() as u64;
-        buffers.tile.resize(points * TILE, 0.0);
+        buffers.tile.resize(chunks.len() * TILE, 0.0);
         for (tile, out) in out.chunks_mut(TILE).enumerate() {
-            let columns = tile * TILE..tile * TILE + out.len();
-            for (row, group) in buffers.tile.chunks_mut(TILE).zip(&self.groups) {
-                self.mean_of(group, chunks, columns.clone(), &mut row[..out.len()]);
+            for (row, (i, chunk)) in buffers.tile.chunks_mut(TILE).zip(chunks) {
+                let scale = factors[*i] * power_of_two(chunk.exponent);
+                let values = &chunk.values[tile * TILE..];
+                row.iter_mut().zip(values).for_each(|(x, &v)| *x = scale * f64::from(v));
             }
             let weights = &mut buffers.tile_weights;
             weights.clear();
-            weights.extend(self.weights.each().iter().flat_map(|weight| [*weight; TILE]));
+            weights.extend(self.weights.each().flat_map(|weight| [weight; TILE]));
             if self.weights.are_equal() {
                 self.network.sort(&mut buffers.tile)
             } else {
@@ -129,124 +104,51 @@ impl CoordinateRule {
                 let values = means.iter_mut().zip(row.iter().zip(weights));
                 values.for_each(|(mean, (x, weight))| mean.add(*x, *weight));
             }
-            out.iter_mut().zip(means).for_each(|(x, mean)| *x = mean.mean() as f32);
+            out.iter_mut().zip(means).for_each(|(x, mean)| *x = mean.mean());
         }
         SupportCounts { supported: all, counted: all }
     }
 
-    fn mean_of(
-        &self,
-        group: &[(usize, f64)],
-        chunks: &[(usize, Chunk<'_>)],
-        columns: Range<usize>,
-        row: &mut [f64],
-    ) {
-        row.fill(0.0);
-        for &(i, share) in group {
-            let chunk = &chunks[i].1;
-            let scale = share * self.factors[i] * power_of_two(chunk.exponent);
-            let values = &chunk.values[columns.clone()];
-            row.iter_mut().zip(values).for_each(|(x, &v)| *x += scale * f64::from(v));
-        }
-        let all = group.iter().fold(0.0, |sum, (_, share)| sum + share);
-        if all != 1.0 {
-            row.iter_mut().for_each(|x| *x /= all);
-        }
-    }
-
-    /// The sparse case: a point supports a coordinate if one of its updates contains it.
     fn sparse(
         &self,
         buffers: &mut CoordinateBuffers,
         chunks: &[(usize, Chunk<'_>)],
-        out: &mut [f32],
+        factors: &[f64],
+        out: &mut [f64],
     ) -> SupportCounts {
-        let counts = self.register(buffers, chunks, out.len());
-        self.collect(buffers, chunks, counts.counted as usize);
-        let points = self.groups.len();
-        let (mut column, total) = (Vec::with_capacity(points), self.weights.total());
-        for (x, &row) in out.iter_mut().zip(&buffers.rows) {
-            *x = 0.0;
-            if row == 0 {
-                continue;
-            }
-            let row = (row as usize - 1) * points..row as usize * points;
-            column.clear();
-            let values = buffers.sums[row.clone()].iter().zip(&buffers.shares[row]);
-            let values = values.zip(self.weights.each()).filter(|((_, share), _)| **share > 0.0);
-            column.extend(values.map(|((sum, share), weight)| (sum / share, *weight)));
-            column.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.total_cmp(&b.1)));
-            let support = column.iter().fold(0.0, |sum, (_, weight)| sum + weight);
-            let mut mean = Middle::new(self.kept(support));
-            column.iter().for_each(|(value, weight)| mean.add(*value, *weight));
-            *x = (mean.mean() * (support / total)) as f32;
+        let entries = &mut buffers.entries;
+        entries.clear();
+        for (i, chunk) in chunks {
+            let scale = factors[*i] * power_of_two(chunk.exponent);
+            let weight = self.weights.weight(*i);
+            for_each_value(chunk, |place, v| entries.push((place, scale * f64::from(v), weight)));
         }
-        counts
-    }
-
-    /// Weighs the support of every coordinate, and gives those with enough a row in `sums`.
-    fn register(
-        &self,
-        buffers: &mut CoordinateBuffers,
-        chunks: &[(usize, Chunk<'_>)],
-        elements: usize,
-    ) -> SupportCounts {
-        buffers.support.clear();
-        buffers.support.resize(elements, 0.0);
-        buffers.last.clear();
-        buffers.last.resize(elements, 0);
-        for (point, group) in self.groups.iter().enumerate() {
-            let (point, weight) = (point as u32 + 1, self.weights.weight(point));
-            for &(i, _) in group {
-                for_each_value(&chunks[i].1, |place, _| {
-                    if buffers.last[place] != point {
-                        buffers.last[place] = point;
-                        buffers.support[place] += weight;
-                    }
-                });
-            }
-        }
+        entries.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        out.fill(0.0);
         let mut counts = SupportCounts::default();
-        let needed = 2.0 * self.weights.faulty() + 1.0;
-        buffers.rows.clear();
-        buffers.rows.extend(buffers.support.iter().map(|&n| {
-            counts.supported += u64::from(n > 0.0);
-            let has_enough = n >= needed;
-            counts.counted += u64::from(has_enough);
-            if has_enough { counts.counted as u32 } else { 0 }
-        }));
-        counts
-    }
-
-    fn collect(&self, buffers: &mut CoordinateBuffers, chunks: &[(usize, Chunk<'_>)], rows: usize) {
-        let points = self.groups.len();
-        buffers.sums.clear();
-        buffers.sums.resize(rows * points, 0.0);
-        buffers.shares.clear();
-        buffers.shares.resize(rows * points, 0.0);
-        for (point, group) in self.groups.iter().enumerate() {
-            for &(i, share) in group {
-                let scale = share * self.factors[i] * power_of_two(chunks[i].1.exponent);
-                for_each_value(&chunks[i].1, |place, value| {
-                    if let Some(row) = buffers.rows[place].checked_sub(1) {
-                        let at = row as usize * points + point;
-                        buffers.sums[at] += scale * f64::from(value);
-                        buffers.shares[at] += share;
-                    }
-                });
+        for column in entries.chunk_by(|a, b| a.0 == b.0) {
+            let support = column.iter().fold(0.0, |sum, (_, _, weight)| sum + weight);
+            counts.supported += 1;
+            if support > 2.0 * self.weights.faulty() {
+                counts.counted += 1;
+                let mut mean = Middle::new(self.kept(support));
+                column.iter().for_each(|(_, value, weight)| mean.add(*value, *weight));
+                out[column[0].0] = mean.mean() * (support / self.weights.total());
             }
         }
+        counts
     }
 
     /// The range of sorted values to average, in half units of weight, out of a weight of `total`.
     /// The median is the middle unit, or half of each of the two middle ones.
     fn kept(&self, total: f64) -> Range<f64> {
-        match self.middle {
-            CoordinateMean::Median => total - 1.0..total + 1.0,
-            CoordinateMean::Trimmed => {
-                2.0 * self.weights.faulty()..2.0 * (total - self.weights.faulty())
-            }
-        }
+        // Above 2^48 one unit would vanish in rounding.
+        let unit = (total / (1u64 << 48) as f64).max(1.0);
+        let half = match self.middle {
+            CoordinateMean::Median => unit,
+            CoordinateMean::Trimmed => (total - 2.0 * self.weights.faulty()).max(unit),
+        };
+        total - half..total + half
     }
 }
 

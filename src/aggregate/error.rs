@@ -5,7 +5,6 @@ use thiserror::Error;
 use super::MAX_PEERS;
 use crate::codec;
 use crate::crypto::PeerId;
-use crate::validation::ValidationErrors;
 
 /// Why updates cannot be aggregated.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -30,55 +29,13 @@ pub enum Error {
     /// A peer's update has chunks of another layout.
     #[error("block {block} of the update of peer {peer} does not have the chunks of the layout")]
     Shape { peer: PeerId, block: usize },
-    /// A sparse update, but the rule needs dense ones.
+    /// Attackers may hold half of the weight of the updates, or more.
     #[error(
-        "peer {peer} sent a sparse update, but {rule} with aggregate.mix = \"nearest\" needs \
-         dense ones: set aggregate.mix = \"none\", or aggregate.rule = \"geometric_median\""
+        "the updates weigh {total}, which is not more than twice the {byzantine} that may be \
+         Byzantine: wait for more members"
     )]
-    Sparse { peer: PeerId, rule: &'static str },
-    /// The rule needs more updates.
-    #[error("{rule} with f = {faulty} needs {needs}, and {found}: {remedy}")]
-    Condition {
-        /// The name of the rule, or of the step before it.
-        rule: &'static str,
-        /// How many updates may come from attackers.
-        faulty: usize,
-        /// The condition, with its numbers.
-        needs: String,
-        /// The actual number.
-        found: String,
-        /// How to meet the condition.
-        remedy: String,
-    },
-    /// Attackers may hold more weight than the rule tolerates.
-    #[error("{rule} cannot tolerate attackers with {percent}% of the weight: {remedy}")]
-    FaultyWeight {
-        /// The name of the rule, or of the step before it.
-        rule: &'static str,
-        /// How much of it they may have.
-        percent: u32,
-        /// How to meet the condition.
-        remedy: String,
-    },
-    /// Bucketing was requested for updates of unequal weight.
-    #[error(
-        "aggregate.mix = \"buckets\" needs updates of equal weight, because many light updates \
-         could reach every bucket: set aggregate.mix = \"nearest\""
-    )]
-    UnequalBuckets,
-    /// The sum of the weights is too large for exact sums.
-    #[error("the weights of the updates sum to more than 2^53 units: use a larger unit")]
-    WeightSum,
-    /// Invalid parameters.
-    #[error(transparent)]
-    Config(#[from] ValidationErrors),
+    NoQuorum { total: u128, byzantine: u64 },
     /// An element of the aggregate is too large for f32.
-    #[error("element {element} of the aggregate does not fit f32")]
-    Overflow {
-        /// Index in the flat vector of the requested blocks.
-        element: usize,
-    },
-    /// Invalid bytes of a state or a Gram matrix.
-    #[error("invalid aggregation data: {what}")]
-    Bytes { what: &'static str },
+    #[error("the aggregate of tensor {tensor} does not fit f32")]
+    Overflow { tensor: String },
 }

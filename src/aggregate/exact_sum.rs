@@ -3,14 +3,13 @@
 //! The sum is a fixed-point number wide enough for any dot product of two updates (a long
 //! accumulator, Kulisch 2013, "Computer Arithmetic and Validity", chapter 8). Its 32-bit digits are
 //! stored in 64 bits, so carries can be deferred and an addition touches only three digits.
-//! Addition is exact and associative, so threads or ranks can merge their sums in any order.
+//! Addition is exact and associative, so threads can merge their sums in any order.
 
-use super::Error;
 use crate::codec::{MAX_EXPONENT, MIN_EXPONENT};
 
 /// A sum of terms `i64 * 2^exponent`, exact. It has room for 2^80 terms of any size.
 #[derive(Clone, Debug)]
-pub struct ExactSum {
+pub(super) struct ExactSum {
     /// Digit `k` counts `2^(32 k + LOWEST)`. After [`Self::carry`] all digits but the last are in
     /// `[0, 2^32)`, and the last one has the sign.
     digits: [i64; DIGITS],
@@ -41,9 +40,6 @@ impl ExactSum {
 
     /// Largest exponent of a term.
     pub const HIGHEST: i32 = 2 * MAX_EXPONENT;
-
-    /// Length of [`Self::to_bytes`].
-    pub const BYTES: usize = 8 * DIGITS;
 
     /// Adds `value * 2^exponent`.
     ///
@@ -99,30 +95,6 @@ impl ExactSum {
         let exponent = 32 * (top as i32 - 2) + Self::LOWEST;
         let value = magnitude * power_of_two(exponent);
         if is_negative { -value } else { value }
-    }
-
-    /// Its digits after a carry, each a little-endian i64. Equal sums have equal bytes.
-    pub fn to_bytes(&self) -> [u8; Self::BYTES] {
-        let mut bytes = [0; Self::BYTES];
-        for (bytes, digit) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(self.carried().digits) {
-            *bytes = digit.to_le_bytes();
-        }
-        bytes
-    }
-
-    /// Reads [`Self::to_bytes`]. Other bytes are an error.
-    pub fn from_bytes(bytes: &[u8; Self::BYTES]) -> Result<Self, Error> {
-        let mut sum = Self { pending: 1, ..Self::ZERO };
-        for (digit, bytes) in sum.digits.iter_mut().zip(bytes.as_chunks::<8>().0) {
-            *digit = i64::from_le_bytes(*bytes);
-        }
-        let (last, others) = sum.digits.split_last().unwrap_or((&0, &[]));
-        let carried = others.iter().all(|&d| (0..1 << 32).contains(&d));
-        if carried && i32::try_from(*last).is_ok() {
-            Ok(sum)
-        } else {
-            Err(Error::Bytes { what: "digits of a sum are out of range" })
-        }
     }
 
     fn carried(&self) -> Self {

@@ -4,16 +4,16 @@ use std::ops::Range;
 
 use rayon::prelude::*;
 
+use super::Contribution;
 use super::block::{Block, BlockError};
+use super::exact_sum::ExactSum;
 use super::products::{Pairs, Products};
-use super::{Contribution, Error, ExactSum};
 use crate::codec::Layout;
 
-/// The Gram matrix of several vectors, as exact integers. The matrices of different blocks (on
-/// other threads or ranks) can be merged in any order.
+/// The Gram matrix of several vectors, as exact integers. The matrices of different blocks can
+/// be merged in any order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Gram {
-    vectors: usize,
+pub(super) struct Gram {
     /// Lower triangle, row by row.
     products: Vec<ExactSum>,
 }
@@ -21,13 +21,13 @@ pub struct Gram {
 impl Gram {
     /// The matrix of `vectors` empty vectors.
     pub fn new(vectors: usize) -> Self {
-        Self { vectors, products: vec![ExactSum::ZERO; vectors * (vectors + 1) / 2] }
+        Self { products: vec![ExactSum::ZERO; vectors * (vectors + 1) / 2] }
     }
 
     /// The matrix of some blocks of `vectors`. Threads divide the blocks. With [`Pairs::Squares`]
     /// only the squares are summed. Each thread needs memory for one decoded block of every vector,
     /// and for the matrix.
-    pub(super) fn from_blocks(
+    pub fn from_blocks(
         layout: &Layout,
         vectors: &[&dyn Contribution],
         blocks: Range<usize>,
@@ -38,7 +38,7 @@ impl Gram {
         let sum = blocks.into_par_iter().fold(start, |mut partial, index| {
             let (block, products) =
                 partial.block.get_or_insert_with(|| (Block::new(n), Products::new(n)));
-            match block.read(vectors, |_| true, layout, index) {
+            match block.read(vectors, layout, index) {
                 Ok(()) => block.for_each_chunk(layout.blocks()[index].len(), |_, chunks| {
                     products.add_chunk(chunks, pairs, &mut partial.gram.products);
                 }),
@@ -53,17 +53,8 @@ impl Gram {
         whole.fault.map_or(Ok(whole.gram), Err)
     }
 
-    /// The number of vectors.
-    pub fn vectors(&self) -> usize {
-        self.vectors
-    }
-
     /// Adds the matrix of other elements of the same vectors.
-    ///
-    /// # Panics
-    /// If the numbers of vectors differ.
-    pub fn merge(&mut self, other: &Self) {
-        assert_eq!(self.vectors, other.vectors, "vectors of a Gram matrix");
+    fn merge(&mut self, other: &Self) {
         self.products.iter_mut().zip(&other.products).for_each(|(sum, other)| sum.merge(other));
     }
 
@@ -86,28 +77,6 @@ impl Gram {
         sum.merge(self.product(j, j));
         sum.add_multiple(self.product(i, j), -2);
         sum.to_f64()
-    }
-
-    /// Bytes for other ranks: the number of vectors (u32), then the sums, all little-endian.
-    pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = (self.vectors as u32).to_le_bytes().to_vec();
-        self.products.iter().for_each(|sum| bytes.extend(sum.to_bytes()));
-        bytes
-    }
-
-    /// Reads [`Self::to_bytes`] for `vectors` vectors.
-    pub fn from_bytes(vectors: usize, bytes: &[u8]) -> Result<Self, Error> {
-        let wrong = Error::Bytes { what: "the Gram matrix has another number of vectors" };
-        let Some((count, rest)) = bytes.split_first_chunk::<4>() else { return Err(wrong) };
-        let (sums, excess) = rest.as_chunks::<{ ExactSum::BYTES }>();
-        let is_right = u32::from_le_bytes(*count) as usize == vectors
-            && sums.len() == vectors * (vectors + 1) / 2
-            && excess.is_empty();
-        if !is_right {
-            return Err(wrong);
-        }
-        let products = sums.iter().map(ExactSum::from_bytes).collect::<Result<_, _>>()?;
-        Ok(Self { vectors, products })
     }
 }
 

@@ -6,14 +6,15 @@
 //! result therefore does not depend on threads, partitioning or arrival order. docs/AGGREGATION.md
 //! describes the rules, their assumptions and our variants.
 //!
-//! The pipeline: `block` decodes updates to integers times powers of two. `gram` accumulates their
-//! dot products exactly (`ExactSum`), on any number of threads or ranks. `points` clips and mixes,
-//! `space` computes distances, and `rules` chooses a coefficient per update; these three see only
-//! the Gram matrix. `combine` makes a second pass over the updates to compute the weighted sum.
-//! `coordinate` implements the two coordinate-wise rules.
+//! Each tensor is aggregated on its own, in two passes. `block` decodes updates to integers times
+//! powers of two. In the first pass, `gram` accumulates their dot products exactly. `points` clips
+//! and mixes, `space` computes distances, and `rules` chooses a coefficient per update; these three
+//! see only the Gram matrix. In the second pass, `combine` applies the `caps` and computes the
+//! weighted sum, or one of the two rules in `coordinate`.
 
 mod aggregator;
 mod block;
+mod caps;
 mod combine;
 mod config;
 mod coordinate;
@@ -25,16 +26,13 @@ mod products;
 mod rules;
 mod sorting_network;
 mod space;
-mod state;
 mod weights;
 
-pub use aggregator::{Aggregator, Solution};
-pub use config::{Clip, Config, Mix, Rule};
+pub use aggregator::Aggregator;
+pub use caps::{CHUNK_CAP, STEP_CAP};
+pub use config::{Clip, Config, Mix, RoundLimits, Rule};
 pub use coordinate::SupportCounts;
 pub use error::Error;
-pub use exact_sum::ExactSum;
-pub use gram::Gram;
-pub use state::AggregatorState;
 
 use crate::codec;
 use crate::codec::{Codes, Update};
@@ -43,7 +41,7 @@ use crate::crypto::PeerId;
 /// Maximum number of updates in one aggregate. Each thread's Gram matrix then takes 5 MB.
 pub const MAX_PEERS: usize = 256;
 
-/// The update of a peer, or the previous aggregate.
+/// The update of a peer.
 pub trait Contribution: Sync {
     /// Writes the codes of block `index` of the layout to `codes`.
     fn block(&self, index: usize, codes: &mut Codes) -> Result<(), codec::Error>;
@@ -60,8 +58,8 @@ impl Contribution for Update<'_> {
 pub struct Input<'a> {
     /// The sender.
     pub peer: PeerId,
-    /// Its aggregation weight, in any unit, since only proportions matter. Updates of weight 0 are
-    /// ignored. docs/AGGREGATION.md describes how each rule uses weights.
+    /// Its aggregation weight, in the unit of [`RoundLimits::byzantine_weight`]. Updates of weight
+    /// 0 are ignored. docs/AGGREGATION.md describes how each rule uses weights.
     pub weight: u64,
     /// The update.
     pub update: &'a dyn Contribution,
@@ -72,13 +70,15 @@ pub struct Input<'a> {
 pub struct AggregationStats {
     /// One entry per peer, ascending by identity.
     pub peers: Vec<UpdateStats>,
-    /// The part of the weight of all updates that attackers may have (f / n).
-    pub faulty: f64,
+    /// Number of elements that were aggregated.
+    pub elements: u64,
+    /// Chunks of the aggregate that exceeded the cap of [`RoundLimits::lr_sum`].
+    pub capped_chunks: u64,
     /// For coordinate-wise rules: how many coordinates had any support, and how many had enough.
     pub support: Option<SupportCounts>,
 }
 
-/// Statistics of one update.
+/// Statistics of one update, for logs. `clip` and `weight` are means over the elements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct UpdateStats {
     /// The sender.
@@ -91,8 +91,32 @@ pub struct UpdateStats {
     pub clip: f64,
     /// Its coefficient, including the clip factor, if the rule is a weighted sum.
     pub weight: Option<f64>,
-    /// Distance of the update (before clipping) to the aggregate. For weighted sums, to the
-    /// aggregate before it is rounded to f32. Use it for logs only: for coordinate-wise rules its
-    /// last bits depend on how blocks are partitioned.
+    /// Distance of the update (before clipping) to the aggregate (before caps).
     pub distance: f64,
+    /// How many of its chunks were capped.
+    pub capped_chunks: u64,
+}
+
+impl AggregationStats {
+    /// Adds the statistics of other tensors of the same updates.
+    pub fn merge(&mut self, other: &Self) {
+        if self.elements == 0 {
+            return self.clone_from(other);
+        }
+        self.elements += other.elements;
+        self.capped_chunks += other.capped_chunks;
+        if let (Some(support), Some(more)) = (&mut self.support, other.support) {
+            support.add(more);
+        }
+        let part = other.elements as f64 / self.elements as f64;
+        let mean = |a: f64, b: f64| a + (b - a) * part;
+        let length = |a: f64, b: f64| (a * a + b * b).sqrt();
+        for (update, more) in self.peers.iter_mut().zip(&other.peers) {
+            update.norm = length(update.norm, more.norm);
+            update.distance = length(update.distance, more.distance);
+            update.clip = mean(update.clip, more.clip);
+            update.weight = update.weight.zip(more.weight).map(|(a, b)| mean(a, b));
+            update.capped_chunks += more.capped_chunks;
+        }
+    }
 }

@@ -10,7 +10,7 @@
 //!   bits.
 //! * A sparse and a dense chunk: for each position of the sparse one, the dense one is read.
 
-use super::ExactSum;
+use super::exact_sum::ExactSum;
 use super::gram::pair_index;
 use crate::codec::{CHUNK, Chunk, Support};
 

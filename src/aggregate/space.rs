@@ -6,8 +6,9 @@
 //! all vectors share a large component, or when one vector is 10^30 times as long as the others.
 //! All sums are sequential, in the order of the vectors, in f64 without FMA.
 
+use super::exact_sum::ExactSum;
+use super::gram::Gram;
 use super::weights::{Group, Weights};
-use super::{ExactSum, Gram};
 
 /// The coefficients of a point: one per vector, then that of the origin.
 pub(super) type Point = Vec<f64>;
@@ -25,15 +26,12 @@ pub(super) struct Space {
 }
 
 impl Space {
-    /// The space of all vectors of `gram`, relative to the medoid of the updates, which come first
-    /// and have these weights.
+    /// The space of all vectors of `gram`, relative to their medoid.
     pub fn new(gram: &Gram, weights: &Weights) -> Self {
-        let (vectors, inputs) = (gram.vectors(), weights.len());
+        let vectors = weights.len();
         let grid = |i| (0..vectors).map(move |j| gram.squared_distance(i, j));
         let squared: Vec<f64> = (0..vectors).flat_map(grid).collect();
-        let within: Vec<f64> =
-            (0..inputs).flat_map(|i| &squared[i * vectors..][..inputs]).copied().collect();
-        let pivot = medoid(&within, weights);
+        let pivot = medoid(&squared, weights);
         let base = vectors + 1;
         let relative = |k: usize, l: usize| {
             let mut sum = ExactSum::ZERO;
@@ -56,11 +54,6 @@ impl Space {
         Self { vectors, kernel, squared, products, squares }
     }
 
-    /// The origin.
-    pub fn origin(&self) -> Point {
-        self.vector(self.vectors)
-    }
-
     /// Vector `i`.
     pub fn vector(&self, i: usize) -> Point {
         let mut point = vec![0.0; self.vectors + 1];
@@ -80,17 +73,6 @@ impl Space {
     pub fn distance(&self, a: &Point, b: &Point) -> f64 {
         let difference = minus(a, b);
         self.form(&difference, &difference).max(0.0).sqrt()
-    }
-
-    /// The dot product of two points, relative to the origin.
-    pub fn product(&self, a: &Point, b: &Point) -> f64 {
-        let origin = self.origin();
-        self.form(&minus(a, &origin), &minus(b, &origin))
-    }
-
-    /// The length of a point.
-    pub fn norm(&self, a: &Point) -> f64 {
-        self.distance(a, &self.origin())
     }
 
     /// The squared distance of `a x_i` and `b x_j`, for factors >= 0. For similar factors it uses
@@ -138,14 +120,14 @@ pub(super) fn medoid(squared: &[f64], weights: &Weights) -> usize {
     (0..n).min_by(|i, j| sum(i).total_cmp(&sum(j))).unwrap_or(0)
 }
 
-/// The points nearest to point `i`, starting with `i`, up to a total weight of `weight`. Ties go to
+/// The points nearest to point `i`, starting with `i`, up to a total weight of n - f. Ties go to
 /// the lower index.
-pub(super) fn nearest(squared: &[f64], weights: &Weights, i: usize, weight: f64) -> Group {
+pub(super) fn nearest(squared: &[f64], weights: &Weights, i: usize) -> Group {
     let n = weights.len();
     let row = &squared[i * n..][..n];
     let mut order: Vec<usize> = (0..n).collect();
     order.sort_by(|&a, &b| row[a].total_cmp(&row[b]).then((a != i).cmp(&(b != i))));
-    weights.first(&order, weight)
+    weights.first(&order, weights.honest())
 }
 
 fn minus(a: &[f64], b: &[f64]) -> Point {

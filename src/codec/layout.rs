@@ -61,6 +61,13 @@ impl Layout {
         &self.blocks
     }
 
+    /// The numbers of the blocks of tensor number `tensor`.
+    pub fn blocks_of(&self, tensor: usize) -> Range<usize> {
+        let Range { start, end } = self.tensors[tensor].range;
+        let first_at = |element| self.blocks.partition_point(|block| block.start < element);
+        first_at(start)..first_at(end)
+    }
+
     /// A hash of names, sizes and order.
     pub fn hash(&self) -> Hash {
         self.hash

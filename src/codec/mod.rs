@@ -47,4 +47,9 @@ pub trait Codec: Send + Sync + fmt::Debug {
 
     /// Maximum size of a block of `elements` elements.
     fn max_bytes(&self, elements: usize) -> usize;
+
+    /// Whether the compression error of one update is added to the next ([`Residual`]).
+    fn uses_error_feedback(&self) -> bool {
+        true
+    }
 }

@@ -5,16 +5,22 @@ use rayon::prelude::*;
 
 use super::{Codec, Codes, Error, Layout, Update, UpdateId, encode};
 
-/// The part of a cluster's updates that was not sent yet, as a flat vector.
-#[derive(Clone, Debug, PartialEq)]
+/// The part of a cluster's updates that was not sent yet, as a flat vector. The default has no
+/// elements and keeps nothing: it is the residual of a codec without error feedback.
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Residual {
     values: Vec<f32>,
 }
 
 impl Residual {
-    /// An empty residual of `elements` elements.
+    /// A zero residual of `elements` elements.
     pub fn new(elements: usize) -> Self {
         Self { values: vec![0.0; elements] }
+    }
+
+    /// A zero residual for `codec`. It allocates nothing unless the codec uses error feedback.
+    pub fn for_codec(codec: &dyn Codec, elements: usize) -> Self {
+        Self::new(if codec.uses_error_feedback() { elements } else { 0 })
     }
 
     /// A saved residual.
@@ -28,7 +34,8 @@ impl Residual {
     }
 
     /// Encodes the update `u = decay * residual + delta`; each product and each sum is rounded
-    /// once. The residual becomes `u - decoded`. After an error it is unchanged.
+    /// once. The residual becomes `u - decoded`. After an error it is unchanged. If the codec has
+    /// no error feedback, `u = delta` and the residual is not used.
     pub fn encode(
         &mut self,
         decay: f32,
@@ -37,6 +44,9 @@ impl Residual {
         layout: &Layout,
         id: &UpdateId,
     ) -> Result<Vec<u8>, Error> {
+        if !codec.uses_error_feedback() {
+            return encode(codec, layout, id, &mut delta.to_vec());
+        }
         self.check(decay, delta)?;
         self.fold(decay, delta);
         encode(codec, layout, id, &mut self.values)
@@ -64,7 +74,7 @@ impl Residual {
     }
 
     fn check(&self, decay: f32, delta: &[f32]) -> Result<(), Error> {
-        assert_eq!(self.values.len(), delta.len(), "elements of an update");
+        assert!([0, delta.len()].contains(&self.values.len()), "elements of an update");
         let pairs = self.values.par_iter().zip(delta);
         match pairs.position_first(|(e, d)| !(decay * e + d).is_finite()) {
             Some(element) => Err(Error::NonFinite { element }),
@@ -81,9 +91,10 @@ impl Residual {
 mod tests {
     use super::*;
     use crate::codec::{CodecKind, Config};
-    use crate::crypto::Hash;
+    use crate::crypto::{Hash, PeerId};
 
-    const UPDATE_ID: UpdateId = UpdateId { job: Hash([1; 32]), round: 0, fragment: 0 };
+    const UPDATE_ID: UpdateId =
+        UpdateId { job: Hash([1; 32]), round: 0, fragment: 0, author: PeerId([2; 32]) };
 
     #[test]
     fn what_is_not_said_is_kept_and_a_failure_changes_nothing() {
@@ -134,12 +145,8 @@ mod tests {
     #[test]
     fn nothing_is_lost() {
         let delta = delta();
-        for (kind, rounds) in [
-            (CodecKind::TopK, 400),
-            (CodecKind::E3m0, 20),
-            (CodecKind::Int8, 5),
-            (CodecKind::Sign, 50),
-        ] {
+        for (kind, rounds) in [(CodecKind::TopK, 400), (CodecKind::E3m0, 20), (CodecKind::Int8, 5)]
+        {
             let (sums, residual) = send(kind, 1.0, &delta, rounds);
             for ((sum, left), d) in sums.iter().zip(residual.values()).zip(&delta) {
                 let all = f64::from(*d) * rounds as f64;
@@ -154,6 +161,15 @@ mod tests {
             // up.
             assert!(left < 130.0, "{kind:?}: {left} left after {rounds} rounds");
         }
+    }
+
+    #[test]
+    fn signs_have_no_error_feedback() {
+        let sign = Config { kind: CodecKind::Sign, ..Config::default() }.codec().expect("a codec");
+        assert!(Residual::for_codec(sign.as_ref(), 5000).values().is_empty());
+        let (once, _) = send(CodecKind::Sign, 1.0, &delta(), 1);
+        let (thrice, _) = send(CodecKind::Sign, 1.0, &delta(), 3);
+        assert!(once.iter().zip(thrice).all(|(once, thrice)| 3.0 * once == thrice));
     }
 
     #[test]

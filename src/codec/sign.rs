@@ -66,6 +66,11 @@ impl Codec for Sign {
         Ok(())
     }
 
+    // Training is better without it: the error is a third of the update, and stale a round later.
+    fn uses_error_feedback(&self) -> bool {
+        false
+    }
+
     fn max_bytes(&self, elements: usize) -> usize {
         elements / CHUNK * (1 + CHUNK / 8)
             + if !elements.is_multiple_of(CHUNK) { 1 + (elements % CHUNK).div_ceil(8) } else { 0 }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use rayon::prelude::*;
 
 use super::{Codec, Codes, Error, Layout};
-use crate::crypto::Hash;
+use crate::crypto::{Hash, PeerId};
 
 /// Identifies an update. Readers check it before anything else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +17,16 @@ pub struct UpdateId {
     pub round: u64,
     /// The fragment of the model, from 0.
     pub fragment: u32,
+    /// The member that computed it, so that nobody can present another's bytes as its own.
+    pub author: PeerId,
+}
+
+impl UpdateId {
+    /// The identity of `author`'s update for the same round and fragment.
+    #[must_use]
+    pub fn with_author(&self, author: PeerId) -> Self {
+        Self { author, ..*self }
+    }
 }
 
 /// An update whose header was read. Its blocks are decoded and checked one by one.
@@ -140,7 +150,7 @@ pub(super) fn check_length(
     }
 }
 
-/// The header: format and version, codec, layout, job, round, fragment.
+/// The header: format and version, codec, layout, job, round, fragment, author.
 pub(super) fn header(codec: &dyn Codec, layout: &Layout, id: &UpdateId) -> Vec<u8> {
     let spec = codec.spec();
     let mut bytes = FORMAT.to_vec();
@@ -150,6 +160,7 @@ pub(super) fn header(codec: &dyn Codec, layout: &Layout, id: &UpdateId) -> Vec<u
     bytes.extend(id.job.as_bytes());
     bytes.extend(id.round.to_le_bytes());
     bytes.extend(id.fragment.to_le_bytes());
+    bytes.extend(id.author.0);
     bytes
 }
 
@@ -198,11 +209,15 @@ pub(super) fn check_header(
             return Err(differs(field, found.to_string(), expected.to_string()));
         }
     }
+    let found = PeerId::from(hash(take(32)?));
+    if found != id.author {
+        return Err(differs("author", found.to_string(), id.author.to_string()));
+    }
     Ok(bytes.len() - rest.len())
 }
 
 /// `NSU` and the version.
-const FORMAT: [u8; 4] = *b"NSU1";
+const FORMAT: [u8; 4] = *b"NSU2";
 
 /// Blocks that each thread encodes before they are written.
 const BLOCKS_PER_THREAD: usize = 4;

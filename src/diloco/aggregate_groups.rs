@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{AggregatedRound, Error, Received, aggregate_round};
-use crate::aggregate::{AggregationStats, Aggregator, UpdateStats};
+use crate::aggregate::{AggregationStats, Aggregator, RoundLimits, UpdateStats};
 use crate::codec::{Codec, Layout, UpdateId};
 use crate::crypto::PeerId;
 use crate::{aggregate, codec};
@@ -14,10 +14,9 @@ use crate::{aggregate, codec};
 /// few bytes as members do. The same rule then combines the aggregates, each with the weight of its
 /// updates. A member thus needs its own group's updates and one more per other group. A group with
 /// too few valid updates is left out. With fewer than two groups this is [`aggregate_round`].
-///
-/// Only the rule over groups has a state; the rules in groups begin each round with the same one.
 pub fn aggregate_groups(
-    aggregator: &mut Aggregator,
+    aggregator: &Aggregator,
+    limits: RoundLimits,
     about: &UpdateId,
     codec: &dyn Codec,
     layout: &Layout,
@@ -25,15 +24,16 @@ pub fn aggregate_groups(
     groups: &[BTreeSet<PeerId>],
 ) -> Result<AggregatedRound, Error> {
     if groups.len() < 2 {
-        return aggregate_round(aggregator, about, codec, layout, received);
+        return aggregate_round(aggregator, limits, about, codec, layout, received);
     }
     let (mut aggregates, mut parts, mut rejected) = (Vec::new(), Vec::new(), Vec::new());
     let mut first_failure = None;
     for (index, group) in groups.iter().enumerate() {
         let updates = received.iter().filter(|update| group.contains(&update.peer));
         let updates: Vec<Received> = updates.cloned().collect();
-        let mut rule = aggregator.clone();
-        let part = match aggregate_round(&mut rule, about, codec, layout, &updates) {
+        let third = updates.iter().map(|update| update.weight).sum::<u64>().saturating_sub(1) / 3;
+        let own = RoundLimits { byzantine_weight: limits.byzantine_weight.min(third), ..limits };
+        let part = match aggregate_round(aggregator, own, about, codec, layout, &updates) {
             Ok(part) => part,
             Err(Error::Aggregate { source, .. }) => {
                 first_failure.get_or_insert(source);
@@ -43,14 +43,14 @@ pub fn aggregate_groups(
         };
         rejected.extend(part.rejected);
         let mut values = part.aggregate;
-        let bytes = codec::encode(codec, layout, about, &mut values)
-            .map_err(|source| failed(about, source))?;
         let peer = PeerId::from_index(index as u64);
+        let bytes = codec::encode(codec, layout, &about.with_author(peer), &mut values)
+            .map_err(|source| failed(about, source))?;
         let weight = weight_of(&updates, &part.outcome);
         aggregates.push(Received { peer, weight, bytes: bytes.into() });
         parts.push((peer, part.outcome));
     }
-    let whole = aggregate_round(aggregator, about, codec, layout, &aggregates);
+    let whole = aggregate_round(aggregator, limits, about, codec, layout, &aggregates);
     let whole = whole.map_err(|error| match (error, first_failure) {
         // The reason why the first group failed is more useful than "no updates".
         (Error::Aggregate { round, source: aggregate::Error::NoUpdates, .. }, Some(source)) => {

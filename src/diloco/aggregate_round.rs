@@ -1,7 +1,7 @@
 //! Validates and aggregates the updates of a round.
 
 use super::{Error, Received};
-use crate::aggregate::{AggregationStats, Aggregator, Input};
+use crate::aggregate::{AggregationStats, Aggregator, Input, RoundLimits};
 use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::crypto::PeerId;
 use crate::{aggregate, codec};
@@ -28,10 +28,12 @@ pub enum Rejection {
     Several,
 }
 
-/// Aggregates the updates `received` for a fragment's round, in any order. `aggregator` must be
-/// that fragment's own. Invalid updates are rejected, identically on all clusters.
+/// Aggregates the updates `received` for a fragment's round, in any order. Each must have the
+/// identity `about`, with its sender as the author. Invalid updates are rejected, identically on
+/// all clusters; the others must weigh more than twice `limits.byzantine_weight`.
 pub fn aggregate_round(
-    aggregator: &mut Aggregator,
+    aggregator: &Aggregator,
+    limits: RoundLimits,
     about: &UpdateId,
     codec: &dyn Codec,
     layout: &Layout,
@@ -43,7 +45,7 @@ pub fn aggregate_round(
     let (mut updates, mut rejected) = (Vec::new(), Vec::new());
     for same in received.chunk_by(|a, b| a.peer == b.peer) {
         match same {
-            [one] => match Update::parse(&one.bytes, codec, layout, about) {
+            [one] => match Update::parse(&one.bytes, codec, layout, &about.with_author(one.peer)) {
                 Ok(update) => updates.push((*one, update)),
                 Err(error) => rejected.push((one.peer, error.into())),
             },
@@ -56,7 +58,7 @@ pub fn aggregate_round(
             .iter()
             .map(|(from, update)| Input { peer: from.peer, weight: from.weight, update })
             .collect();
-        match aggregator.aggregate(about.round, layout, &inputs, &mut aggregate) {
+        match aggregator.aggregate(limits, layout, &inputs, &mut aggregate) {
             Ok(outcome) => return Ok(AggregatedRound { aggregate, outcome, rejected }),
             Err(aggregate::Error::Update { peer, source })
                 if updates.iter().any(|(from, _)| from.peer == peer) =>

@@ -368,7 +368,7 @@ impl<I: InnerTrainer> Cluster<I> {
     /// The identity of a fragment's current update.
     pub fn update_id(&self, fragment: usize) -> UpdateId {
         let round = self.parts[fragment].outer.round;
-        UpdateId { job: self.job, round, fragment: fragment as u32 }
+        UpdateId { job: self.job, round, fragment: fragment as u32, author: self.peer }
     }
 
     /// Inner steps done, including skipped ones.

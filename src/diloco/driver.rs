@@ -10,7 +10,7 @@ use super::{
     Cluster, Error, NextAction, Rejection, RoundRecord, RoundResult, StepAssignment,
     aggregate_round,
 };
-use crate::aggregate::Aggregator;
+use crate::aggregate::{Aggregator, Config, RoundLimits};
 use crate::codec::UpdateId;
 use crate::crypto::{Hash, PeerId};
 use crate::data::Loader;
@@ -111,9 +111,9 @@ pub trait RoundHost {
     /// The result of an exchange, or `None` if there is none yet.
     fn collect(&mut self, id: &UpdateId) -> Result<Option<RoundResult>, Error>;
 
-    /// One aggregation rule per fragment. Required if [`Self::collect`] returns raw updates.
-    fn rules(&mut self) -> &mut [Aggregator] {
-        &mut []
+    /// The rule and limits for the raw updates that [`Self::collect`] returns for `id`.
+    fn rule(&self, _id: &UpdateId) -> (Aggregator, RoundLimits) {
+        (Aggregator::new(&Config::default()), RoundLimits::default())
     }
 }
 
@@ -236,19 +236,16 @@ fn apply(
     };
     let codec = cluster.codec().clone();
     let (codec, layout) = (codec.as_ref(), &cluster.fragment(fragment).layout);
-    let aggregated =
-        match aggregate_round(&mut host.rules()[fragment], &id, codec, layout, &received) {
-            Ok(aggregated) => aggregated,
-            // All clusters received the same updates, so all of them skip.
-            Err(Error::Aggregate { rejected, source, .. }) => {
-                let why = format!("{source} ({rejected} updates were rejected)");
-                return Ok(AdvanceOutcome::Skipped {
-                    record: cluster.skip_outer_step(fragment)?,
-                    why,
-                });
-            }
-            Err(error) => return Err(error),
-        };
+    let (rule, limits) = host.rule(&id);
+    let aggregated = match aggregate_round(&rule, limits, &id, codec, layout, &received) {
+        Ok(aggregated) => aggregated,
+        // All clusters received the same updates, so all of them skip.
+        Err(Error::Aggregate { rejected, source, .. }) => {
+            let why = format!("{source} ({rejected} updates were rejected)");
+            return Ok(AdvanceOutcome::Skipped { record: cluster.skip_outer_step(fragment)?, why });
+        }
+        Err(error) => return Err(error),
+    };
     let me = cluster.peer();
     if !aggregated.outcome.peers.iter().any(|share| share.peer == me) {
         cluster.take_back(fragment)?;

@@ -10,7 +10,6 @@ use super::manifest::{INNER, MANIFEST, Manifest, OUTER, RESIDUALS};
 use super::save::identity;
 use super::tensors::Tensors;
 use super::{Cluster, ClusterSetup, Error, Fragment, Settings, StepAssignment, fragments};
-use crate::aggregate::AggregatorState;
 use crate::checkpoint;
 use crate::codec::{Codec, Residual};
 use crate::collective::agree_after_io;
@@ -62,15 +61,15 @@ impl Resume<'_> {
 }
 
 impl Cluster {
-    /// Loads a cluster and the states of its aggregation rules, as written by [`Cluster::save`].
+    /// Loads a cluster as written by [`Cluster::save`].
     /// Every byte is verified, no allocation trusts a size in a file, and a state of another job is
     /// rejected with the differences.
     ///
     /// Collective, and independent of the number of ranks that saved it. Every rank reads the outer
     /// state; they read the inner checkpoint together. If one fails, all do.
-    pub fn load(path: &Path, resume: &Resume<'_>) -> Result<(Self, Vec<AggregatorState>), Error> {
+    pub fn load(path: &Path, resume: &Resume<'_>) -> Result<Self, Error> {
         let world = resume.mesh.world().as_ref();
-        let (manifest, parts, memories) = agree_after_io(world, outer_state(path, resume))?;
+        let (manifest, parts) = agree_after_io(world, outer_state(path, resume))?;
         let layers = resume.layers.clone();
         let inner = checkpoint::path_for_step(&path.join(INNER), manifest.step);
         let (kernels, plan) = (resume.kernels.clone(), resume.plan);
@@ -80,11 +79,11 @@ impl Cluster {
         let is_whole = cluster.state_hash()? == manifest.state_hash;
         let whole = if is_whole { Ok(()) } else { Err(other_moment(path)) };
         agree_after_io(world, whole)?;
-        Ok((cluster, memories))
+        Ok(cluster)
     }
 }
 
-type SavedState = (Manifest, Vec<FragmentState>, Vec<AggregatorState>);
+type SavedState = (Manifest, Vec<FragmentState>);
 
 /// Reads the outer state. Not collective.
 fn outer_state(path: &Path, resume: &Resume<'_>) -> Result<SavedState, Error> {
@@ -95,15 +94,14 @@ fn outer_state(path: &Path, resume: &Resume<'_>) -> Result<SavedState, Error> {
         floats.push(file.floats(fragment)?);
     }
     let values = floats.into_iter().zip(read_residuals(path, &manifest, &whole)?);
-    let (mut parts, mut memories) = (Vec::new(), Vec::new());
+    let mut parts = Vec::new();
     for ((fragment, entry), (floats, residual)) in
         whole.into_iter().zip(&manifest.fragments).zip(values)
     {
         parts.push(file.part(fragment, entry, floats, residual, resume.codec.as_ref())?);
-        memories.push(file.memory(&parts[parts.len() - 1].fragment)?);
     }
     file.end()?;
-    Ok((manifest, parts, memories))
+    Ok((manifest, parts))
 }
 
 /// Reads the manifest, which must match this job and peer, and derives the fragments.

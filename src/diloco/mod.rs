@@ -9,7 +9,7 @@
 //!
 //! The schedule depends only on the number of inner steps and rounds. The exchange must deliver the
 //! same set of updates to every cluster. [`aggregate_round`] drops invalid updates, identically on
-//! every cluster, and calls the aggregation rule. Rules are stateful, so each fragment has its own.
+//! every cluster, and calls the aggregation rule.
 //!
 //! An update that does not count returns to the cluster's residual (error feedback) and is sent
 //! with the next one. [`StepAssignment`] determines which data each cluster reads.

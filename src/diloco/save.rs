@@ -1,7 +1,7 @@
 //! Saves a cluster atomically (temporary name, sync, rename).
 //!
 //! `00000100/` holds the inner checkpoint `inner/00000100/`; `outer.safetensors` with the outer
-//! weights, momentum, updates in flight and aggregation state; `residuals.safetensors`; and the
+//! weights, momentum and updates in flight; `residuals.safetensors`; and the
 //! sealed manifest `outer.json` with their hashes.
 //!
 //! All ranks save together, and any number of ranks can load the result. Each rank holds the whole
@@ -18,7 +18,6 @@ use super::manifest::{
     TensorEntry, VERSION, stats_to_words,
 };
 use super::{Cluster, Error, Settings};
-use crate::aggregate::Aggregator;
 use crate::codec::Codec;
 use crate::collective::run_on_rank_zero;
 use crate::crypto::{Hash, PeerId};
@@ -26,17 +25,13 @@ use crate::{checkpoint, files};
 
 impl Cluster {
     /// Saves everything that determines the next rounds in a subdirectory of `dir` named after the
-    /// step, and returns its path. `config` is the run's config, for reference; `rules` has each
-    /// fragment's aggregation rule, whose state is saved too. An existing directory of that name is
+    /// step, and returns its path. `config` is the run's config, for reference.
+    /// An existing directory of that name is
     /// replaced once the new one is complete.
     ///
     /// Collective: the ranks of the cluster write the inner training together. All of them hold the
     /// same outer state, which the first one writes; so the bytes do not depend on their number.
-    ///
-    /// # Panics
-    /// If there is not one rule per fragment.
-    pub fn save(&self, dir: &Path, config: &str, rules: &[Aggregator]) -> Result<PathBuf, Error> {
-        assert_eq!(rules.len(), self.parts.len(), "a rule per fragment");
+    pub fn save(&self, dir: &Path, config: &str) -> Result<PathBuf, Error> {
         let world = self.trainer.mesh().world().as_ref();
         let unfinished = files::unfinished_path(dir, &format!("{:08}-cluster", self.steps_done()));
         let path = checkpoint::path_for_step(dir, self.steps_done());
@@ -45,7 +40,7 @@ impl Cluster {
             .and_then(|_| self.state_hash())
             .and_then(|state_hash| {
                 run_on_rank_zero(world, || {
-                    self.write(&unfinished, state_hash, rules)?;
+                    self.write(&unfinished, state_hash)?;
                     Ok(files::replace_dir(&unfinished, &path)?)
                 })
             });
@@ -57,8 +52,7 @@ impl Cluster {
     }
 
     /// Writes everything but the inner checkpoint. Runs on one rank.
-    fn write(&self, dir: &Path, state_hash: Hash, rules: &[Aggregator]) -> Result<(), Error> {
-        let memories: Vec<_> = rules.iter().map(|rule| rule.state().to_bytes()).collect();
+    fn write(&self, dir: &Path, state_hash: Hash) -> Result<(), Error> {
         let fragment = |part: &FragmentState| FragmentEntry {
             round: part.outer.round(),
             in_flight: part.in_flight.as_ref().map(|sent| stats_to_words(&sent.contributed)),
@@ -72,7 +66,7 @@ impl Cluster {
             job: identity(&self.settings, self.codec().as_ref(), self.job, self.peer()),
             assignment: self.assignment,
             fragments: self.parts.iter().map(fragment).collect(),
-            outer: write_tensors(&dir.join(OUTER), &self.outer_tensors(&memories))?,
+            outer: write_tensors(&dir.join(OUTER), &self.outer_tensors())?,
             residuals: write_tensors(&dir.join(RESIDUALS), &self.residual_tensors())?,
         };
         files::write_new(&dir.join(MANIFEST), &[manifest.sealed_text().as_bytes()])?;
@@ -85,9 +79,9 @@ impl Cluster {
     }
 
     /// The nonempty tensors of `outer.safetensors`, f32 first so that all are aligned.
-    fn outer_tensors<'a>(&'a self, memories: &'a [Vec<u8>]) -> Vec<NamedBytes<'a>> {
+    fn outer_tensors(&self) -> Vec<NamedBytes<'_>> {
         let (mut floats, mut bytes) = (Vec::new(), Vec::new());
-        for (p, (part, memory)) in self.parts.iter().zip(memories).enumerate() {
+        for (p, part) in self.parts.iter().enumerate() {
             let outer = &part.outer;
             for (name, values) in [
                 (names::weights(p), &outer.weights[..]),
@@ -99,7 +93,6 @@ impl Cluster {
             }
             let sent = part.in_flight.as_ref().map_or(&[][..], |sent| &sent.bytes);
             bytes.push((names::in_flight(p), Dtype::U8, sent));
-            bytes.push((names::memory(p), Dtype::U8, memory));
         }
         floats.extend(bytes);
         floats.retain(|(_, _, bytes)| !bytes.is_empty());
@@ -145,10 +138,6 @@ pub(super) mod names {
 
     pub fn last_pseudo_gradient(p: usize) -> String {
         format!("fragments.{p}.last_pseudo_gradient")
-    }
-
-    pub fn memory(p: usize) -> String {
-        format!("fragments.{p}.rule.memory")
     }
 
     pub fn in_flight(p: usize) -> String {

@@ -10,7 +10,6 @@ use super::cluster::{FragmentState, InFlight};
 use super::manifest::{Dtype, FileEntry, FragmentEntry, TensorEntry, stats_from_words};
 use super::save::names;
 use super::{Error, Fragment, OuterState};
-use crate::aggregate::AggregatorState;
 use crate::codec::{Codec, Residual};
 use crate::{checkpoint, files};
 
@@ -162,17 +161,6 @@ impl Tensors {
             residual,
             last: values.last_pseudo_gradient,
             in_flight,
-        })
-    }
-
-    /// The aggregation state of a fragment.
-    pub fn memory(&mut self, fragment: &Fragment) -> Result<AggregatorState, Error> {
-        let name = names::memory(fragment.index);
-        let Some(bytes) = self.bytes(&name, u64::MAX)? else { return Err(self.lacks(&name)) };
-        let read = AggregatorState::from_bytes(fragment.layout.elements(), &bytes);
-        read.map_err(|e| Error::Damaged {
-            path: self.path.clone(),
-            what: format!("tensor {name}: {e}"),
         })
     }
 

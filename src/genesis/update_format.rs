@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::Genesis;
 use crate::codec;
 use crate::codec::{Codec, Codes, Layout, Update, UpdateId};
-use crate::crypto::Hash;
+use crate::crypto::{Hash, PeerId};
 use crate::diloco::{Fragment, fragments};
 use crate::model::Dims;
 use crate::validation::ValidationErrors;
@@ -29,11 +29,11 @@ impl UpdateFormat {
         Ok(Self { job: genesis.hash(), codec: codec.into(), sizes })
     }
 
-    /// The identity that the updates of an exchange must carry.
-    pub fn id(&self, exchange: u64) -> UpdateId {
+    /// The identity that `author`'s update for an exchange must carry.
+    pub fn id(&self, exchange: u64, author: PeerId) -> UpdateId {
         let fragments = self.fragments();
         let (round, fragment) = (exchange / fragments, (exchange % fragments) as u32);
-        UpdateId { job: self.job, round, fragment }
+        UpdateId { job: self.job, round, fragment, author }
     }
 
     /// Number of fragments.
@@ -72,11 +72,18 @@ impl UpdateFormat {
         self.sizes.iter().map(largest).collect()
     }
 
-    /// Decodes all `bytes` to check that they are an update for this exchange and model `size`.
-    pub fn check(&self, exchange: u64, size: usize, bytes: &[u8]) -> Result<(), codec::Error> {
+    /// Decodes all `bytes` to check that they are `author`'s update for this exchange and model
+    /// `size`.
+    pub fn check(
+        &self,
+        exchange: u64,
+        size: usize,
+        author: PeerId,
+        bytes: &[u8],
+    ) -> Result<(), codec::Error> {
         let parts = self.fragments_of(size);
         let layout = &parts[(exchange % parts.len() as u64) as usize].layout;
-        let update = Update::parse(bytes, self.codec.as_ref(), layout, &self.id(exchange))?;
+        let update = Update::parse(bytes, self.codec.as_ref(), layout, &self.id(exchange, author))?;
         let mut codes = Codes::default();
         (0..layout.blocks().len()).try_for_each(|block| update.block(block, &mut codes))
     }

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use super::{Genesis, NO_KEY};
-use crate::aggregate::{MAX_PEERS, Mix, Rule};
+use crate::aggregate::MAX_PEERS;
 use crate::crypto::Hash;
 use crate::genesis::is_plain_name;
-use crate::protocol::{ATOMS_PER_NEURO, Amount, Economy, MAX_STAKE, WEIGHT_ONE};
+use crate::protocol::{ATOMS_PER_NEURO, Amount, Economy, MAX_STAKE};
 use crate::validation::ValidationErrors;
 
 impl Genesis {
@@ -40,7 +40,6 @@ impl Genesis {
         if let Some(reason) = self.excessive_pay() {
             errors.push("economy.round_pay", reason);
         }
-        errors.merge(self.aggregate.validate());
         if self.members.is_empty() {
             errors.push("members", "a federation needs at least one [[members]] table");
         } else if let Some(reason) = self.stake_overflow() {
@@ -49,8 +48,6 @@ impl Genesis {
             self.rules(Hash([0; 32]), &vec![0; 1 + self.max_growths()]).check()
         {
             errors.push("federation", error);
-        } else {
-            errors.merge(self.validate_aggregation());
         }
         let most = self.federation.max_members;
         let reason = format!("{most} is above {MAX_PEERS}, the most updates that are aggregated");
@@ -102,35 +99,6 @@ impl Genesis {
                 Amount(most)
             )
         })
-    }
-
-    /// Checks that the aggregation rule works, and is useful, for these members and stakes.
-    fn validate_aggregation(&self) -> Result<(), ValidationErrors> {
-        let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
-        let weight = |stake: u64| (u128::from(stake) * u128::from(WEIGHT_ONE) / all).max(1) as u64;
-        let stakes = self.members.iter().map(|member| member.stake).filter(|stake| *stake > 0);
-        let weights: Vec<u64> = stakes.map(weight).collect();
-        let (rule, mix, faulty) = (self.aggregate.rule, self.aggregate.mix, self.aggregate.faulty);
-        let trusts_all = faulty == Some(0) || (rule, mix) == (Rule::Mean, Mix::None);
-        let are_equal = weights.iter().all(|weight| *weight == weights[0]);
-        let Some(largest) = self.members.iter().max_by_key(|member| member.stake) else {
-            return Ok(());
-        };
-        // Robust rules follow the majority, and this member alone is one.
-        if !trusts_all && !are_equal && u128::from(largest.stake) * 2 >= all {
-            return Err(ValidationErrors::single(
-                "members.stake",
-                format!(
-                    "{} has {}% of the stake, so nobody can outvote it, and the updates of the \
-                     others hardly count; give it less than half, or set aggregate.faulty = 0 if \
-                     all members trust each other",
-                    largest.name,
-                    u128::from(largest.stake) * 100 / all
-                ),
-            ));
-        }
-        let checked = self.aggregate.check_weights(&weights);
-        checked.map_err(|error| ValidationErrors::single("aggregate.rule", error))
     }
 }
 

@@ -46,7 +46,7 @@ impl MemberTrainer<'_> {
             let saved = self.setup.dir.state(own.steps_done());
             drop(own);
             finding = self.replay(job, receipt, order)?;
-            (own, _) = Cluster::load(&saved, self.setup.jobs.own.resume())?;
+            own = Cluster::load(&saved, self.setup.jobs.own.resume())?;
         }
         // After a stop request the order stays open, and the next start repeats the audit.
         self.link.query(|spool| {

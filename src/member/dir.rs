@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::{WorkCounter, from_rank_zero};
-use crate::aggregate::Aggregator;
 use crate::collective::run_on_rank_zero;
 use crate::diloco::{Cluster, Resume};
 use crate::{checkpoint, diloco, files, train};
@@ -38,19 +37,14 @@ impl TrainerDir {
     }
 
     /// Saves everything that determines the next rounds, and removes old states. Collective.
-    pub fn save(
-        &self,
-        cluster: &Cluster,
-        rules: &[Aggregator],
-        work: &WorkCounter,
-    ) -> Result<(), diloco::Error> {
+    pub fn save(&self, cluster: &Cluster, work: &WorkCounter) -> Result<(), diloco::Error> {
         let (world, step) = (cluster.trainer().mesh().world().as_ref(), cluster.steps_done());
         // First, because without it nobody could check the work of an unfinished round.
         run_on_rank_zero(world, || {
             fs::create_dir_all(&self.dir).map_err(files::Error::new("create", &self.dir))?;
             Ok::<_, diloco::Error>(files::replace(&self.dir.join(WORK), &work.to_file(step))?)
         })?;
-        let path = cluster.save(&self.dir, &self.config, rules)?;
+        let path = cluster.save(&self.dir, &self.config)?;
         run_on_rank_zero(world, || {
             let mut steps = checkpoint::list_steps(&self.dir)?;
             steps.sort_unstable();
@@ -94,7 +88,7 @@ impl TrainerDir {
             let path = checkpoint::path_for_step(&self.dir, step);
             let size = from_rank_zero(world, || Ok::<_, Infallible>(size_of(&path, resumes)))?;
             match Cluster::load(&path, &resumes[size]) {
-                Ok((mut cluster, _)) => {
+                Ok(mut cluster) => {
                     // Only rank 0 reports the work to the node.
                     let file = fs::read(self.dir.join(WORK)).unwrap_or_default();
                     if is_usable(&cluster, work.restore(&file, step))? {

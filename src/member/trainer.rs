@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use super::exchange::SpoolExchange;
 use super::{Behavior, Error, MemberJobs, TrainerDir, WorkCounter, from_rank_zero};
-use crate::aggregate::Aggregator;
 use crate::codec::UpdateId;
 use crate::collective::{Communicator, run_on_rank_zero};
 use crate::crypto::Hash;
@@ -44,8 +43,6 @@ pub struct MemberTrainer<'a> {
     pub(super) link: SpoolExchange,
     /// `link`, as wrapped by the member's [`Behavior`].
     exchange: Box<dyn Exchange>,
-    /// One per fragment.
-    rules: Vec<Aggregator>,
     /// The work since the last result, for reporting.
     since_result: WorkCounter,
     /// After an audit the trainer waits for the others' next exchange, but no longer than this.
@@ -146,7 +143,6 @@ impl<'a> MemberTrainer<'a> {
         };
         Ok(Self {
             exchange: setup.behavior.wrap_exchange(Box::new(link.clone()), own.resume())?,
-            rules: vec![Aggregator::new(&genesis.aggregate)?; format.fragments() as usize],
             since_result: WorkCounter::new(setup.work.max_batches()),
             rejoin_by: None,
             link,
@@ -320,7 +316,7 @@ impl<'a> MemberTrainer<'a> {
     pub(super) fn save(&mut self, cluster: &Cluster) -> Result<(), diloco::Error> {
         let begun = Instant::now();
         self.world().set_timeout(self.setup.timeouts.disk_timeout());
-        self.setup.dir.save(cluster, &self.rules, &self.setup.work)?;
+        self.setup.dir.save(cluster, &self.setup.work)?;
         self.setup.timeouts.record_save(begun.elapsed());
         Ok(())
     }
@@ -411,10 +407,6 @@ impl RoundHost for MemberTrainer<'_> {
         let must_restart =
             result.is_some() && self.setup.dir.is_audited() && self.link.has_forgotten(id.round)?;
         Ok(result.filter(|_| !must_restart))
-    }
-
-    fn rules(&mut self) -> &mut [Aggregator] {
-        &mut self.rules
     }
 }
 

@@ -137,6 +137,12 @@ impl Config {
         self.embedding_scale.unwrap_or(1.0)
     }
 
+    /// The largest multiplier of the learning rate that any weight has.
+    pub fn max_lr_factor(&self) -> f64 {
+        let embedding = self.embedding_lr_factor() * self.embedding_scale().max(1.0);
+        embedding.max(self.query_key_lr_factor.unwrap_or(1.0)).max(1.0)
+    }
+
     /// All errors in this table for a run of `steps` steps.
     pub fn validate(&self, steps: u64) -> Result<(), ValidationErrors> {
         let mut errors = ValidationErrors::new();

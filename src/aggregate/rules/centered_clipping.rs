@@ -2,23 +2,18 @@
 
 use super::super::points::Points;
 use super::super::space::{Point, Space};
+use super::ITERATIONS;
 
-/// Repeats `v <- v + (1/n) sum (x_i - v) min(1, tau / |x_i - v|)` for `iterations` iterations.
+/// Repeats `v <- v + (1/n) sum (x_i - v) min(1, tau / |x_i - v|)`, from the points' core.
 ///
-/// Without `tau`, each iteration uses the lower median of the distances `|x_i - v|`. Then at least
-/// half of the updates are within it. With f < n/2 it is at most the distance of an honest update.
-pub fn iterate(
-    space: &Space,
-    points: &Points,
-    start: Point,
-    tau: Option<f64>,
-    iterations: usize,
-) -> Point {
+/// In each iteration, `tau` is the lower median of the distances `|x_i - v|`. With f < n/2 it is at
+/// most the distance of an honest update.
+pub fn solve(space: &Space, points: &Points<'_>) -> Point {
     let Points { rows, weights, .. } = points;
-    let mut v = start;
-    for _ in 0..iterations {
+    let mut v = points.core();
+    for _ in 0..ITERATIONS {
         let distances: Vec<f64> = rows.iter().map(|row| space.distance(&v, row)).collect();
-        let tau = tau.unwrap_or_else(|| weights.lower_median(&distances));
+        let tau = weights.lower_median(&distances);
         let mut step = vec![0.0; v.len()];
         for ((row, distance), weight) in rows.iter().zip(distances).zip(weights.each()) {
             let factor = weight * if distance <= tau { 1.0 } else { tau / distance };

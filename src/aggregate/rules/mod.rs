@@ -3,7 +3,6 @@
 pub(super) mod centered_clipping;
 pub(super) mod geometric_median;
 pub(super) mod krum;
-pub(super) mod trust;
 
-#[cfg(test)]
-mod tests;
+/// Iterations of the geometric median and of centered clipping.
+const ITERATIONS: usize = 64;

@@ -8,7 +8,6 @@ use std::io::Read;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use crate::aggregate::AggregatorState;
 use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::OuterState;
 use crate::genesis::UpdateFormat;
@@ -21,7 +20,7 @@ pub struct SavedOuter {
     /// How often the model had grown.
     pub size: usize,
     /// Per fragment: weights and momentum, and the aggregation state.
-    pub parts: Vec<(OuterState, AggregatorState)>,
+    pub parts: Vec<OuterState>,
 }
 
 /// Why a saved outer state is not used.
@@ -52,7 +51,6 @@ struct Header {
 struct PartHeader {
     round: u64,
     has_momentum: bool,
-    memory_bytes: u64,
 }
 
 /// Encodes the outer state before exchange `next`, at model `size`, for the federation `job`.
@@ -60,22 +58,17 @@ pub(crate) fn encode<'a>(
     job: Hash,
     next: u64,
     size: usize,
-    parts: impl Iterator<Item = (&'a OuterState, &'a AggregatorState)>,
+    parts: impl Iterator<Item = &'a OuterState>,
 ) -> Vec<u8> {
     // Writing to memory cannot fail for these types.
     let mut file =
         borsh::to_vec(&Header { format: FORMAT, job, next, size: size as u32 }).unwrap_or_default();
-    for (outer, memory) in parts {
-        let memory = memory.to_bytes();
-        let header = PartHeader {
-            round: outer.round(),
-            has_momentum: !outer.momentum().is_empty(),
-            memory_bytes: memory.len() as u64,
-        };
+    for outer in parts {
+        let header =
+            PartHeader { round: outer.round(), has_momentum: !outer.momentum().is_empty() };
         file.extend(borsh::to_vec(&header).unwrap_or_default());
         file.extend_from_slice(bytemuck::cast_slice(outer.weights()));
         file.extend_from_slice(bytemuck::cast_slice(outer.momentum()));
-        file.extend(memory);
     }
     let hash = Hash::digest(Domain::OuterState, &file);
     file.extend(hash.as_bytes());
@@ -91,8 +84,7 @@ impl UpdateFormat {
 
 /// The maximum file size for fragments with these element counts.
 fn max_bytes(elements: impl Iterator<Item = usize>) -> u64 {
-    let part =
-        |elements: usize| 8 * elements as u64 + AggregatorState::max_bytes(elements) + HEADER_ROOM;
+    let part = |elements: usize| 8 * elements as u64 + HEADER_ROOM;
     HEADER_ROOM + elements.map(part).sum::<u64>()
 }
 
@@ -114,15 +106,9 @@ impl SavedOuter {
             if header.round != next.saturating_add(fragments - 1 - index) / fragments {
                 return Err(damaged("it has the wrong round"));
             }
-            if header.memory_bytes > AggregatorState::max_bytes(elements) {
-                return Err(damaged("the aggregator state is too long"));
-            }
             let weights = file.read_values(elements)?;
             let momentum = file.read_values(if header.has_momentum { elements } else { 0 })?;
-            let mut memory = vec![0; header.memory_bytes as usize];
-            file.read_exact(&mut memory)?;
-            let memory = AggregatorState::from_bytes(elements, &memory).map_err(damaged)?;
-            parts.push((OuterState::from_parts(header.round, weights, momentum), memory));
+            parts.push(OuterState::from_parts(header.round, weights, momentum));
         }
         // The trainer gets these weights before the members have confirmed them.
         let (hash, mut written) = (file.hasher.finish(), [0; 32]);
@@ -174,8 +160,7 @@ mod tests {
     fn file() -> Vec<u8> {
         let first = OuterState::from_parts(2, vec![1.5, -0.0, f32::MIN_POSITIVE], vec![0.5; 3]);
         let second = OuterState::from_parts(1, vec![2.0], Vec::new());
-        let memory = AggregatorState::default();
-        encode(JOB, 3, 1, [(&first, &memory), (&second, &memory)].into_iter())
+        encode(JOB, 3, 1, [&first, &second].into_iter())
     }
 
     #[test]
@@ -186,7 +171,7 @@ mod tests {
             SavedOuter::read(file, JOB, &[vec![9], elements.to_vec()])
         };
         let saved = read(&file, &[3, 1]).unwrap();
-        let found = saved.parts.iter().map(|(outer, memory)| (outer, memory));
+        let found = saved.parts.iter();
         assert_eq!(encode(JOB, saved.next, saved.size, found), file);
         for at in 0..file.len() {
             let mut changed = file.clone();

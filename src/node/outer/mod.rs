@@ -8,7 +8,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use super::Error;
-use crate::aggregate::{Aggregator, UpdateStats};
+use crate::aggregate::{Aggregator, RoundLimits, UpdateStats};
 use crate::crypto::{Domain, Hash, Hasher, PeerId};
 use crate::diloco::{
     Fragment, OuterState, OuterStepStats, Received, Rejection, Settings, aggregate_round,
@@ -39,7 +39,6 @@ pub struct OuterModel {
 struct Part {
     fragment: Fragment,
     outer: Arc<OuterState>,
-    aggregator: Aggregator,
 }
 
 /// What an exchange did to the outer state.
@@ -84,10 +83,9 @@ impl OuterModel {
                 elementwise::copy(kernels, to, weight.view()).map_err(train::Error::from)?;
                 rest = others;
             }
-            let aggregator = new_rule(&genesis.aggregate)?;
-            parts.push(Part { fragment, outer: Arc::new(OuterState::new(weights)), aggregator });
+            parts.push(Part { fragment, outer: Arc::new(OuterState::new(weights)) });
         }
-        let (rule, seed, format) = (genesis.aggregate.clone(), plan.seed, Arc::new(format));
+        let (rule, seed, format) = (genesis.aggregate, plan.seed, Arc::new(format));
         Ok(Self { settings, rule, seed, format, size: 0, parts })
     }
 
@@ -121,7 +119,6 @@ impl OuterModel {
         for (part, fragment) in self.parts.iter_mut().zip(self.format.fragments_of(self.size)) {
             part.outer = Arc::new(part.outer.grow(&growth));
             part.fragment = fragment.clone();
-            part.aggregator = new_rule(&self.rule)?;
         }
         Ok(())
     }
@@ -150,12 +147,13 @@ impl OuterModel {
         updates: &[Received],
         absent: u64,
     ) -> Result<OuterStep, Error> {
-        let (id, index) = (self.format.id(exchange), self.fragment_of(exchange));
+        let (id, index) = (self.format.id(exchange, PeerId([0; 32])), self.fragment_of(exchange));
         let part = &mut self.parts[index];
         let (codec, layout) = (self.format.codec.as_ref(), &part.fragment.layout);
         let outer = Arc::make_mut(&mut part.outer);
-        part.aggregator.set_absent(absent);
-        match aggregate_round(&mut part.aggregator, &id, codec, layout, updates) {
+        let stake = absent + updates.iter().map(|update| update.weight).sum::<u64>();
+        let limits = RoundLimits { byzantine_weight: stake.saturating_sub(1) / 3, lr_sum: 0.0 };
+        match aggregate_round(&Aggregator::new(&self.rule), limits, &id, codec, layout, updates) {
             Ok(aggregated) => {
                 let moved = match outer.step(&self.settings, &aggregated.aggregate) {
                     Ok(moved) => moved,
@@ -189,15 +187,13 @@ impl OuterModel {
         let mut hasher = Hasher::new(Domain::OuterState);
         for part in &self.parts {
             hasher.update(part.outer.values_hash().as_bytes());
-            let memory = part.aggregator.state().to_bytes();
-            hasher.update(&(memory.len() as u64).to_le_bytes()).update_rayon(&memory);
         }
         hasher.finish()
     }
 
     /// The state before exchange `next`, as the bytes of a file.
     pub fn to_bytes(&self, next: u64) -> Vec<u8> {
-        let parts = self.parts.iter().map(|part| (part.outer.as_ref(), part.aggregator.state()));
+        let parts = self.parts.iter().map(|part| part.outer.as_ref());
         file::encode(self.format.job, next, self.size, parts)
     }
 
@@ -207,12 +203,9 @@ impl OuterModel {
         let saved = SavedOuter::read(file, self.format.job, &self.format.all_elements())?;
         self.size = saved.size;
         let fragments = self.format.fragments_of(self.size);
-        for ((part, fragment), (outer, memory)) in
-            self.parts.iter_mut().zip(fragments).zip(saved.parts)
-        {
+        for ((part, fragment), outer) in self.parts.iter_mut().zip(fragments).zip(saved.parts) {
             part.fragment = fragment.clone();
             part.outer = Arc::new(outer);
-            part.aggregator.set_state(memory);
         }
         Ok(saved.next)
     }
@@ -236,12 +229,6 @@ impl OuterModel {
     fn fragment_of(&self, exchange: u64) -> usize {
         (exchange % self.parts.len() as u64) as usize
     }
-}
-
-fn new_rule(config: &aggregate::Config) -> Result<Aggregator, Error> {
-    config.validate().map_err(Error::Genesis)?;
-    Aggregator::new(config)
-        .map_err(|error| Error::Genesis(ValidationErrors::single("aggregate", error)))
 }
 
 /// The members whose updates got almost no weight as outliers. Rules also drop an update that is

@@ -93,7 +93,7 @@ impl Node {
             let blobs = network.blobs().clone();
             let check = move || -> Result<UpdateSenders, DownloadError> {
                 let bytes = blobs.read(update.hash)?.ok_or(DownloadError::Removed)?;
-                format.check(exchange, size, &bytes)?;
+                format.check(exchange, size, member, &bytes)?;
                 Ok(senders)
             };
             tokio::task::spawn_blocking(check).await?

@@ -44,7 +44,7 @@ impl TestRound {
     }
 
     pub fn about(&self, round: u64) -> UpdateId {
-        UpdateId { job: Hash([7; 32]), round, fragment: 0 }
+        UpdateId { job: Hash([7; 32]), round, fragment: 0, author: crate::crypto::PeerId([0; 32]) }
     }
 
     pub fn encode(&self, values: &[f32], round: u64) -> Vec<u8> {

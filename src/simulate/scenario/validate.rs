@@ -19,7 +19,6 @@ pub(super) fn all(scenario: &Scenario) -> Result<(), ValidationErrors> {
     errors.merge(scenario.toy.validate());
     errors.merge(scenario.network.validate());
     errors.merge(scenario.round.validate());
-    errors.merge(scenario.aggregate.validate());
     for (index, group) in scenario.clusters.iter().enumerate() {
         errors.merge(group.validate(index));
     }
@@ -146,17 +145,6 @@ fn clusters(scenario: &Scenario) -> Result<(), ValidationErrors> {
     let first: usize = first.map(|group| group.count).sum();
     if first == 0 {
         errors.push("clusters", "no cluster is present in round 0; one group needs join_round = 0");
-    }
-    let mut stakes: Vec<u64> = scenario.members().map(|member| member.config.stake).collect();
-    // Which members are in a group is drawn later, but how many is known.
-    if (1..stakes.len()).contains(&scenario.round.group_size) {
-        let groups = stakes.len().div_ceil(scenario.round.group_size);
-        stakes = vec![1; groups.min(stakes.len() / groups)];
-    }
-    if !scenario.scenario.control
-        && let Err(error) = scenario.aggregate.check_weights(&stakes)
-    {
-        errors.push("aggregate.rule", error);
     }
     errors.into_result()
 }

@@ -39,18 +39,17 @@ impl<O: Objective> Simulation<'_, O> {
         }
         let there = entries.iter().filter(|entry| closed.counted.contains(&entry.peer));
         let all = self.received(there);
-        let before = self.aggregators[info.fragment].clone();
         let (codec, about) = (self.codec.clone(), self.update_id(info));
         let (codec, layout) = (codec.as_ref(), &self.fragments[info.fragment].layout);
         let groups = self.group_identities(info, entries);
-        let aggregator = &mut self.aggregators[info.fragment];
-        let aggregated = aggregate_groups(aggregator, &about, codec, layout, &all, &groups);
+        let (rule, limits) = (&self.aggregator, self.limits());
+        let aggregated = aggregate_groups(rule, limits, &about, codec, layout, &all, &groups);
         let mut result = OuterStepOutcome::default();
         let mut outer = Arc::clone(&self.outers[info.fragment]);
         let (mut moved, mut aggregate) = (OuterStepStats::NONE, None);
         match aggregated {
             Ok(aggregated) => {
-                self.compare(info, entries, &before, &all, &aggregated)?;
+                self.compare(info, entries, &all, &aggregated)?;
                 record_outcomes(entries, &aggregated);
                 match Arc::make_mut(&mut outer).step(&self.settings, &aggregated.aggregate) {
                     Ok(step) => (moved, result.moved) = (step, Some(step)),
@@ -83,7 +82,6 @@ impl<O: Objective> Simulation<'_, O> {
         &self,
         info: &ExchangeInfo,
         entries: &[Entry],
-        before: &crate::aggregate::Aggregator,
         all: &[Received],
         expected: &AggregatedRound,
     ) -> Result<(), Error> {
@@ -95,9 +93,9 @@ impl<O: Objective> Simulation<'_, O> {
         for entry in entries.iter().filter(|entry| entry.is_member()) {
             let mut order = all.to_vec();
             order.rotate_left(entry.peer % all.len().max(1));
-            let mut aggregator = before.clone();
+            let (rule, limits) = (&self.aggregator, self.limits());
             let about = self.update_id(info);
-            let own = aggregate_groups(&mut aggregator, &about, codec, layout, &order, &groups)?;
+            let own = aggregate_groups(rule, limits, &about, codec, layout, &order, &groups)?;
             let bits = |aggregated: &AggregatedRound| -> Vec<u32> {
                 aggregated.aggregate.iter().map(|x| x.to_bits()).collect()
             };
@@ -114,8 +112,11 @@ impl<O: Objective> Simulation<'_, O> {
         let layout = &self.fragments[info.fragment].layout;
         let (about, mut codes) = (self.update_id(info), Codes::default());
         for Received { peer, bytes, .. } in all {
-            let checked = Update::parse(bytes, self.codec.as_ref(), layout, &about)
-                .and_then(|u| (0..layout.blocks().len()).try_for_each(|i| u.block(i, &mut codes)));
+            let checked =
+                Update::parse(bytes, self.codec.as_ref(), layout, &about.with_author(*peer))
+                    .and_then(|u| {
+                        (0..layout.blocks().len()).try_for_each(|i| u.block(i, &mut codes))
+                    });
             if let Err(error) = checked {
                 reject(entries, *peer, &error);
             }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use super::{Entry, ExchangeInfo, Simulation};
-use crate::aggregate::Aggregator;
+use crate::aggregate::{Aggregator, RoundLimits};
 use crate::codec;
 use crate::codec::{Codec, Layout, UpdateId};
 use crate::crypto::PeerId;
@@ -50,6 +50,7 @@ pub fn attacker_groups(
 /// The real rule, for attackers that try strengths.
 struct Trial<'a> {
     aggregator: &'a Aggregator,
+    limits: RoundLimits,
     codec: &'a dyn Codec,
     layout: &'a Layout,
     about: UpdateId,
@@ -61,8 +62,8 @@ struct Trial<'a> {
 }
 
 impl Trial<'_> {
-    fn encode(&self, values: &[f32], round: u64) -> Vec<u8> {
-        let about = UpdateId { round, ..self.about };
+    fn encode(&self, colluder: usize, values: &[f32], round: u64) -> Vec<u8> {
+        let about = UpdateId { round, author: self.colluders[colluder].0, ..self.about };
         // Values that are not finite cannot be encoded. No cluster would accept them.
         codec::encode(self.codec, self.layout, &about, &mut values.to_vec()).unwrap_or_default()
     }
@@ -70,13 +71,13 @@ impl Trial<'_> {
     /// The aggregate of the honest updates and these.
     fn aggregate(&self, updates: &[&[f32]]) -> Option<Vec<f32>> {
         let mut received = self.honest.clone();
-        for (&(peer, weight), values) in self.colluders.iter().zip(updates) {
-            let bytes = self.encode(values, self.about.round).into();
+        for (i, (&(peer, weight), values)) in self.colluders.iter().zip(updates).enumerate() {
+            let bytes = self.encode(i, values, self.about.round).into();
             received.push(Received { peer, weight, bytes });
         }
-        let mut aggregator = self.aggregator.clone();
         aggregate_groups(
-            &mut aggregator,
+            self.aggregator,
+            self.limits,
             &self.about,
             self.codec,
             self.layout,
@@ -109,7 +110,8 @@ impl<O: Objective> Simulation<'_, O> {
         }
         let fragment = info.fragment;
         let trial = Trial {
-            aggregator: &self.aggregators[fragment],
+            aggregator: &self.aggregator,
+            limits: self.limits(),
             codec: self.codec.as_ref(),
             layout: &self.fragments[fragment].layout,
             about: self.update_id(info),
@@ -126,11 +128,12 @@ impl<O: Objective> Simulation<'_, O> {
             colluders: &own.iter().map(as_known).collect::<Vec<_>>(),
             previous: self.previous[fragment].as_deref(),
             aggregate: &|updates| trial.aggregate(updates),
-            encode: &|values, round| trial.encode(values, round),
+            encode: &|values, round| trial.encode(0, values, round),
         };
         let sent = self.attackers[group].attacks[fragment].round(&view);
         let about = trial.about;
         for (i, sent) in members.into_iter().zip(sent) {
+            let about = about.with_author(self.identity(entries[i].peer).0);
             self.send(info, &mut entries[i], sent, &about)?;
         }
         Ok(())

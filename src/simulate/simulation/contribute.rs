@@ -82,6 +82,7 @@ impl<O: Objective> Simulation<'_, O> {
                 source,
             };
             let codec = self.codec.as_ref();
+            let about = about.with_author(crate::crypto::PeerId::from_index(entry.peer as u64));
             let update = Update::parse(bytes, codec, layout, &about).map_err(failed)?;
             let mut values = vec![0.0; layout.elements()];
             for (i, block) in layout.blocks().iter().enumerate() {

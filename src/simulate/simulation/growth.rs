@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::Simulation;
 use super::attackers::attacker_groups;
-use crate::aggregate::Aggregator;
 use crate::diloco::fragments;
 use crate::simulate::Error;
 use crate::simulate::objective::Objective;
@@ -22,7 +21,6 @@ impl<O: Objective> Simulation<'_, O> {
         // There is only one.
         self.fragments = fragments(growth.to(), 1);
         self.outers = self.outers.iter().map(|outer| Arc::new(outer.grow(&growth))).collect();
-        self.aggregators = vec![Aggregator::new(&self.scenario.aggregate)?];
         self.attackers = attacker_groups(self.scenario, &self.fragments)?;
         self.previous = vec![None];
         Ok(())

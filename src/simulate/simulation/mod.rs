@@ -29,7 +29,7 @@ use super::network::{ExchangeRng, Nanos, NetworkModel, from_ms, to_s};
 use super::objective::Objective;
 use super::results::{PeerRecord, PeerStatus, Record};
 use super::scenario::Scenario;
-use crate::aggregate::Aggregator;
+use crate::aggregate::{Aggregator, RoundLimits};
 use crate::codec::{Codec, UpdateId};
 use crate::crypto::Hash;
 use crate::diloco::{Fragment, InnerTrainer, OuterState, OuterStepStats, RoundSchedule, Settings};
@@ -129,7 +129,7 @@ struct Simulation<'a, O: Objective> {
     attackers: Vec<AttackerGroup>,
     /// By fragment: the outer state, equal on all clusters.
     outers: Vec<Arc<OuterState>>,
-    aggregators: Vec<Aggregator>,
+    aggregator: Aggregator,
     /// By fragment: the previous aggregate, for attackers.
     previous: Vec<Option<Vec<f32>>>,
     /// The decision of the previous exchange, if it was not applied yet.
@@ -204,7 +204,6 @@ impl<'a, O: Objective> Simulation<'a, O> {
         let layers = usize::MAX;
         let settings = Settings::new(&scenario.outer, peers.len() as u64, codec.as_ref(), layers)?;
         let rounds = scenario.steps() / settings.inner_steps;
-        let aggregator = Aggregator::new(&scenario.aggregate)?;
         Ok(Self {
             scenario,
             objective,
@@ -216,7 +215,7 @@ impl<'a, O: Objective> Simulation<'a, O> {
             exchanges: rounds * count as u64,
             attackers: attackers::attacker_groups(scenario, &fragments)?,
             outers: Vec::new(),
-            aggregators: vec![aggregator; count],
+            aggregator: Aggregator::new(&scenario.aggregate),
             previous: vec![None; count],
             pending: None,
             fragments,
@@ -284,7 +283,18 @@ impl<'a, O: Objective> Simulation<'a, O> {
     /// The identity that updates of the exchange must have.
     fn update_id(&self, info: &ExchangeInfo) -> UpdateId {
         let round = self.outers[info.fragment].round();
-        UpdateId { job: self.job, round, fragment: info.fragment as u32 }
+        UpdateId {
+            job: self.job,
+            round,
+            fragment: info.fragment as u32,
+            author: crate::crypto::PeerId([0; 32]),
+        }
+    }
+
+    /// Less than a third of all stake may be Byzantine.
+    fn limits(&self) -> RoundLimits {
+        let stake: u64 = self.peers.iter().map(|peer| peer.config.stake).sum();
+        RoundLimits { byzantine_weight: stake.saturating_sub(1) / 3, lr_sum: 0.0 }
     }
 
     /// Loss of the outer weights on held-out data, computed by an active honest cluster, if there

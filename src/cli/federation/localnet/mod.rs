@@ -166,7 +166,7 @@ fn print_start(
         names.join(", ")
     ))?;
     if !byzantine.is_empty() {
-        out.line(describe_attackers(honest, byzantine, attack, genesis.aggregate.faulty))?;
+        out.line(describe_attackers(honest, byzantine, attack, None))?;
     }
     genesis::print_model(genesis, out)?;
     out.line(format_args!("directory   {}", dir.display()))?;
