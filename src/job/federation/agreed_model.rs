@@ -33,7 +33,7 @@ impl AgreedWeights {
         let saved = SavedOuter::read(file, genesis.hash(), &format.all_elements())
             .map_err(|error| FederationError::OuterState(path, error))?;
         let dims = *format.dims(saved.size);
-        let states = saved.parts.into_iter().map(|outer| outer);
+        let states = saved.parts.into_iter();
         let parts = fragments(&dims, genesis.outer.fragments).into_iter().zip(states).collect();
         Ok(Some(Self { exchanges: saved.next, dims, parts }))
     }
