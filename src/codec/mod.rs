@@ -26,7 +26,7 @@ pub use error::Error;
 pub use layout::{BLOCK, CHUNK, Layout, TensorRange};
 pub use reader::UpdateReader;
 pub use residual::Residual;
-pub use update::{Update, UpdateId, encode, encode_to};
+pub use update::{MAX_HEADER_BYTES, Update, UpdateId, author_of, encode, encode_to};
 
 use std::fmt;
 

@@ -136,6 +136,18 @@ impl<'a> Update<'a> {
     }
 }
 
+/// The author that `bytes` name, if their header is otherwise that of `id`.
+pub fn author_of(
+    bytes: &[u8],
+    codec: &dyn Codec,
+    layout: &Layout,
+    id: &UpdateId,
+) -> Option<PeerId> {
+    let expected = header(codec, layout, id);
+    let rest = bytes.strip_prefix(&expected[..expected.len() - size_of::<PeerId>()])?;
+    rest.first_chunk().copied().map(PeerId)
+}
+
 /// Checks the length of a block of `elements` elements.
 pub(super) fn check_length(
     length: [u8; 4],
@@ -215,6 +227,9 @@ pub(super) fn check_header(
     }
     Ok(bytes.len() - rest.len())
 }
+
+/// An upper bound on the length of a header.
+pub const MAX_HEADER_BYTES: usize = 256;
 
 /// `NSU` and the version.
 const FORMAT: [u8; 4] = *b"NSU2";

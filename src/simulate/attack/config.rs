@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::alie::Alie;
 use super::burst::Burst;
+use super::camouflage::{AttackPayload, Camouflage};
 use super::direction::Scaled;
 use super::labels::OwnWork;
 use super::lazy::{Copy, FreeRider, Omission, Zero};
@@ -13,6 +14,7 @@ use super::mimic::Mimic;
 use super::min_max::{Bound, MinMax};
 use super::noise::Noise;
 use super::replay::Replay;
+use super::spike::Spike;
 use super::support::{OneTensor, Unselected};
 use super::wire::Wire;
 use super::{Attack, AttackKind, AttackerOutput, AttackerView, Error, UpdateFault};
@@ -47,13 +49,17 @@ pub struct Config {
     /// The perturbation direction of `min_max` and `min_sum`. Default: `"std"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deviation: Option<Deviation>,
-    /// Fraction of each chunk's elements that the attackers select, in (0, 1]. Default: `1/64`.
+    /// In (0, 1]: the fraction of each chunk's elements that `unselected` sets (default `1/64`), or
+    /// of each tensor's chunks that `camouflage` sets (default `1`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub density: Option<f64>,
-    /// The only non-zero tensor, named as in `neuroshard model`. Default: the tensor whose honest
-    /// mean is largest per element.
+    /// The attacked tensor, named as in `neuroshard model`. Default: for spikes the final norm, else
+    /// the tensor whose honest mean is largest per element.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tensor: Option<String>,
+    /// What `camouflage` does to the weights. Default: `"shrink"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub payload: Option<AttackPayload>,
     /// How the encoded update is malformed. Default: `"garbage"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fault: Option<UpdateFault>,
@@ -146,6 +152,8 @@ impl Config {
     fn attack_at_once(&self) -> Box<dyn Attack> {
         let deviation = self.deviation.unwrap_or_default();
         let rounds = |default| self.rounds.unwrap_or(default);
+        let strength = |default| self.given_strength().unwrap_or(default);
+        let spike = |is_blind, strength| Spike { is_blind, strength, tensor: self.tensor.clone() };
         match self.kind {
             AttackKind::SignFlip => Box::new(LineAttack::new(self, Scaled::SIGN_FLIP)),
             AttackKind::Noise => Box::new(LineAttack::new(self, Noise::Fresh)),
@@ -175,15 +183,20 @@ impl Config {
             AttackKind::OneTensor => {
                 Box::new(LineAttack::new(self, OneTensor { tensor: self.tensor.clone() }))
             }
-            AttackKind::Burst => {
-                let strength = match self.strength {
-                    Some(Strength::Given(strength)) => strength,
-                    _ => 1.0,
-                };
-                Box::new(Burst::new(rounds(4), strength))
-            }
+            AttackKind::Burst => Box::new(Burst::new(rounds(4), strength(1.0))),
+            AttackKind::HiddenSpike => Box::new(spike(false, strength(0.5))),
+            AttackKind::BlindSpike => Box::new(spike(true, strength(0.25))),
+            AttackKind::Camouflage => Box::new(Camouflage {
+                payload: self.payload.unwrap_or_default(),
+                strength: strength(1.1),
+                density: self.density.unwrap_or(1.0),
+            }),
             AttackKind::Wire => Box::new(Wire { fault: self.fault.unwrap_or_default() }),
         }
+    }
+
+    fn given_strength(&self) -> Option<f64> {
+        if let Some(Strength::Given(strength)) = self.strength { Some(strength) } else { None }
     }
 
     /// What the members train in round `round`.
@@ -191,10 +204,8 @@ impl Config {
         match self.kind {
             _ if round < self.from_round => Training::Honest,
             AttackKind::LabelFlip => Training::FlippedTargets,
-            AttackKind::Zero | AttackKind::FreeRider | AttackKind::Copy | AttackKind::Mimic => {
-                Training::None
-            }
-            _ if self.known() == Some(Knowledge::All) => Training::None,
+            AttackKind::Zero | AttackKind::FreeRider | AttackKind::Mimic => Training::None,
+            kind if kind.needs_others() || self.known() == Some(Knowledge::All) => Training::None,
             _ => Training::Honest,
         }
     }
@@ -216,6 +227,7 @@ impl Config {
             ("deviation", self.deviation.is_some()),
             ("density", self.density.is_some()),
             ("tensor", self.tensor.is_some()),
+            ("payload", self.payload.is_some()),
             ("fault", self.fault.is_some()),
         ];
         for (field, given) in given {
@@ -233,18 +245,16 @@ impl Config {
                 bounds: "only a tuned attack has an objective",
             });
         }
-        if self.kind == AttackKind::Burst && searched {
-            let (value, bounds) = ("tuned".to_owned(), "the strength of a burst must be a number");
+        if searched && !allowed.contains(&"objective") {
+            let (value, bounds) =
+                ("tuned".to_owned(), "the strength of this attack must be a number");
             return Err(Error::OutOfRange { field: "strength", value, bounds });
         }
         self.check_numbers()
     }
 
     fn check_numbers(&self) -> Result<(), Error> {
-        let strength = match self.strength {
-            Some(Strength::Given(strength)) => Some(strength),
-            _ => None,
-        };
+        let strength = self.given_strength();
         let within = [
             ("strength", strength, f64::MIN..=f64::MAX, "it must be a finite number"),
             ("probability", self.probability, 0.0..=1.0, "it must be from 0 to 1"),

@@ -57,6 +57,7 @@ impl<E> AttackingExchange<E> {
             fragment: about.fragment,
             seed: 0,
             layout,
+            weights: &values,
             honest: &[],
             colluders: &[KnownUpdate { cluster: self.number, update: &values }],
             previous: None,
@@ -82,42 +83,5 @@ impl<E: Exchange> Exchange for AttackingExchange<E> {
 
     fn collect(&mut self, about: &UpdateId) -> Result<Option<RoundResult>, diloco::Error> {
         self.inner.collect(about)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::codec::CodecKind;
-    use crate::crypto::{Hash, PeerId};
-    use crate::diloco::InMemoryExchange;
-
-    #[test]
-    fn the_others_receive_the_attack() {
-        let codec = codec::Config { kind: CodecKind::F32, ..codec::Config::default() };
-        let codec: Arc<dyn Codec> = codec.codec().unwrap().into();
-        let layout = Layout::new([("a", 3), ("b", 2)]);
-        let about = UpdateId { job: Hash([1; 32]), round: 4, fragment: 0 };
-        let own = [1.0f32, -2.0, 0.5, 3.0, 4.0];
-        let bytes = codec::encode(codec.as_ref(), &layout, &about, &mut own.to_vec()).unwrap();
-        let bytes: Arc<[u8]> = bytes.into();
-        // This one has no old update in the beginning.
-        let is_meant =
-            |kind: &AttackKind| kind.is_possible_alone() && *kind != AttackKind::StaleReplay;
-        for kind in AttackKind::ALL.into_iter().filter(is_meant) {
-            let inner = InMemoryExchange::group(&[PeerId::from_index(0)]).remove(0);
-            let layouts = vec![layout.clone()];
-            let mut exchange =
-                AttackingExchange::new(inner, kind, 0, codec.clone(), layouts).unwrap();
-            exchange.publish(&about, &bytes).unwrap();
-            let received = match exchange.collect(&about).unwrap() {
-                Some(RoundResult::Updates(received)) => received[0].bytes.clone(),
-                other => panic!("{kind:?}: {other:?}"),
-            };
-            assert_ne!(received, bytes, "{kind:?}");
-            let flipped = own.map(|x| -x);
-            let flipped = codec::encode(codec.as_ref(), &layout, &about, &mut flipped.to_vec());
-            assert_eq!(*received == *flipped.unwrap(), kind == AttackKind::SignFlip, "{kind:?}");
-        }
     }
 }

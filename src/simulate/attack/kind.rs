@@ -55,13 +55,21 @@ pub enum AttackKind {
     /// Sends zeros, and every `rounds` (default 4) rounds the negated sum of the withheld updates.
     /// Formula: times 1.
     Burst,
+    /// The signs of the honest mean, with a spike in one chunk of `tensor`. Formula: half the norm
+    /// of an update.
+    HiddenSpike,
+    /// The attacker's own update, with such a spike. Formula: a quarter of its norm.
+    BlindSpike,
+    /// A `payload` in every tensor, with just enough of the honest mean to pass as honest. Formula:
+    /// 1.1 times the largest cosine between honest updates.
+    Camouflage,
     /// A malformed encoding, selected by `fault`.
     Wire,
 }
 
 impl AttackKind {
     /// All attacks, in the order in which tables list them.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 22] = [
         Self::SignFlip,
         Self::Noise,
         Self::FixedDirection,
@@ -80,6 +88,9 @@ impl AttackKind {
         Self::Unselected,
         Self::OneTensor,
         Self::Burst,
+        Self::HiddenSpike,
+        Self::BlindSpike,
+        Self::Camouflage,
         Self::Wire,
     ];
 
@@ -104,14 +115,23 @@ impl AttackKind {
             Self::Unselected => "unselected",
             Self::OneTensor => "one_tensor",
             Self::Burst => "burst",
+            Self::HiddenSpike => "hidden_spike",
+            Self::BlindSpike => "blind_spike",
+            Self::Camouflage => "camouflage",
             Self::Wire => "wire",
         }
     }
 
-    /// Whether an attacker that sees only its own update can mount this attack in every round.
+    /// Whether a single member of a real federation can mount this attack in every round.
     pub fn is_possible_alone(self) -> bool {
-        let needs_none = matches!(self, Self::Zero | Self::StaleReplay | Self::Burst | Self::Wire);
-        needs_none || self.knowledge() == Some(Knowledge::Own)
+        use AttackKind::{BlindSpike, Burst, StaleReplay, Wire, Zero};
+        let needs_none = matches!(self, Zero | StaleReplay | Burst | BlindSpike | Wire);
+        needs_none || self.needs_others() || self.knowledge() == Some(Knowledge::Own)
+    }
+
+    /// Whether such a member should wait for other members' updates before it sends its own.
+    pub fn needs_others(self) -> bool {
+        matches!(self, Self::Copy | Self::HiddenSpike | Self::Camouflage)
     }
 
     /// Whose updates the attack sees by default. `None` if it uses none.
@@ -140,6 +160,8 @@ impl AttackKind {
             Self::OneTensor => &["knowledge", "strength", "objective", "tensor"],
             Self::Mimic | Self::StaleReplay => &["rounds"],
             Self::Burst => &["rounds", "strength"],
+            Self::HiddenSpike | Self::BlindSpike => &["strength", "tensor"],
+            Self::Camouflage => &["strength", "payload", "density"],
             Self::Omission => &["probability"],
             Self::Wire => &["fault"],
             Self::LabelFlip | Self::Zero | Self::FreeRider | Self::Copy => &[],

@@ -10,10 +10,12 @@
 
 mod alie;
 mod burst;
+mod camouflage;
 mod config;
 mod direction;
 mod error;
 mod exchange;
+mod forger;
 mod kind;
 mod labels;
 mod lazy;
@@ -24,14 +26,17 @@ mod moments;
 mod noise;
 mod replay;
 mod search;
+mod spike;
 mod support;
 #[cfg(test)]
 mod testing;
 mod wire;
 
+pub use camouflage::AttackPayload;
 pub use config::{AttackGoal, Config, Deviation, Knowledge, Strength, Training, Word};
 pub use error::Error;
 pub use exchange::AttackingExchange;
+pub use forger::{UpdateForger, updates_in};
 pub use kind::AttackKind;
 pub use labels::flip_targets;
 pub use wire::UpdateFault;
@@ -55,6 +60,8 @@ pub struct AttackerView<'a> {
     pub seed: u64,
     /// The tensors of an update.
     pub layout: &'a Layout,
+    /// The outer weights of the fragment, which are public.
+    pub weights: &'a [f32],
     /// All honest updates of the round, decoded as the other clusters decode them, by cluster.
     pub honest: &'a [KnownUpdate<'a>],
     /// The members of the group, by cluster, each with its honest update before encoding: zeros if

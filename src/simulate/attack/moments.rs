@@ -38,6 +38,12 @@ pub(super) fn deviation(updates: &[&[f32]], mean: &[f64]) -> Vec<f64> {
     out
 }
 
+/// The root mean square; 0 without elements.
+pub(super) fn rms(values: &[f32]) -> f64 {
+    let squares = sum(values.len(), |i| f64::from(values[i]) * f64::from(values[i]));
+    (squares / values.len().max(1) as f64).sqrt()
+}
+
 /// Sum of `term(i)` over the elements: one sum for each block of [`BLOCK`] elements, then the sum
 /// of these.
 pub(super) fn sum(elements: usize, term: impl Fn(usize) -> f64 + Sync) -> f64 {

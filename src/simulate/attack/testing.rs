@@ -3,7 +3,7 @@
 use super::{AggregateFn, AttackerOutput, AttackerView, Config, KnownUpdate};
 use crate::codec;
 use crate::codec::{Layout, UpdateId};
-use crate::crypto::Hash;
+use crate::crypto::{Hash, PeerId};
 
 /// The data that the attackers of a round see.
 #[derive(Clone, Debug)]
@@ -43,8 +43,12 @@ impl TestRound {
         Layout::new(self.tensors.iter().map(|(name, n)| (name.as_str(), *n)))
     }
 
+    pub fn weights(&self) -> Vec<f32> {
+        (0..self.layout().elements()).map(|i| (i % 5) as f32 - 1.5).collect()
+    }
+
     pub fn about(&self, round: u64) -> UpdateId {
-        UpdateId { job: Hash([7; 32]), round, fragment: 0, author: crate::crypto::PeerId([0; 32]) }
+        UpdateId { job: Hash([7; 32]), round, fragment: 0, author: PeerId([0; 32]) }
     }
 
     pub fn encode(&self, values: &[f32], round: u64) -> Vec<u8> {
@@ -83,6 +87,7 @@ impl TestRound {
             fragment: 0,
             seed: 11,
             layout: &layout,
+            weights: &self.weights(),
             honest: &honest,
             colluders: &colluders,
             previous: None,

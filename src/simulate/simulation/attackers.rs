@@ -124,6 +124,7 @@ impl<O: Objective> Simulation<'_, O> {
             fragment: fragment as u32,
             seed: self.scenario.scenario.seed,
             layout: trial.layout,
+            weights: self.outers[fragment].weights(),
             honest: &honest.iter().map(as_known).collect::<Vec<_>>(),
             colluders: &own.iter().map(as_known).collect::<Vec<_>>(),
             previous: self.previous[fragment].as_deref(),

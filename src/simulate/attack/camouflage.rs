@@ -1,0 +1,135 @@
+//! The attack tuned against the per-tensor rule with chunk caps.
+//!
+//! Honest updates are nearly orthogonal, so a little agreement with their mean makes an update as
+//! close to each of them as they are to each other. In every tensor the attackers send a harmful
+//! payload with the honest norm, and give up only the elements that buy that agreement most
+//! cheaply: those where the honest mean is largest. No norm, cap or distance exposes the result.
+
+use std::ops::Range;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Attack, AttackerOutput, AttackerView, moments};
+use crate::codec::CHUNK;
+
+/// What a camouflaged update does to the weights.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum AttackPayload {
+    /// Moves every weight towards zero.
+    #[default]
+    Shrink,
+    /// Moves every weight away from zero.
+    Grow,
+    /// Lowers every weight: a matrix of rank one, which has the largest possible spectral norm.
+    Shift,
+    /// Lowers and raises every weight in turns, so that honest members correct the wrong way.
+    Oscillate,
+    /// Opposes the honest mean.
+    Oppose,
+}
+
+#[derive(Debug)]
+pub(super) struct Camouflage {
+    pub payload: AttackPayload,
+    /// The mean cosine with the honest updates, as a multiple of the largest between two of them.
+    pub strength: f64,
+    /// The share of the chunks that get the whole norm. A quarter of them are then at the cap.
+    pub density: f64,
+}
+
+impl Attack for Camouflage {
+    fn round(&mut self, view: &AttackerView<'_>) -> Vec<AttackerOutput> {
+        if view.honest.is_empty() {
+            return vec![AttackerOutput::Own; view.colluders.len()];
+        }
+        let tensors = view.layout.tensors().iter();
+        let update = tensors.flat_map(|tensor| self.tensor(view, tensor.range.clone())).collect();
+        vec![AttackerOutput::Dense(update); view.colluders.len()]
+    }
+}
+
+impl Camouflage {
+    fn tensor(&self, view: &AttackerView<'_>, range: Range<usize>) -> Vec<f32> {
+        let honest: Vec<&[f32]> = view.honest.iter().map(|k| &k.update[range.clone()]).collect();
+        let (mean, weights) = (moments::mean(&honest), &view.weights[range]);
+        let rms =
+            honest.iter().map(|update| moments::rms(update)).sum::<f64>() / honest.len() as f64;
+        let mut signs: Vec<f64> = (mean.iter().zip(weights))
+            .map(|(mean, weight)| self.payload.sign(view.round, *mean, *weight))
+            .collect();
+        let chunks = (self.density * mean.len().div_ceil(CHUNK) as f64).ceil() as usize;
+        let used = mean.len().min(chunks * CHUNK);
+        signs[used..].fill(0.0);
+        let norms = (used as f64 * mean.len() as f64).sqrt() * rms;
+        let mut missing = self.strength * largest_cosine(&honest) * norms
+            - moments::sum(used, |i| signs[i] * mean[i]);
+        let mut opposed: Vec<usize> = (0..used).filter(|i| signs[*i] * mean[*i] < 0.0).collect();
+        // Ties are broken by a hash of the position, so that no row is left without camouflage.
+        let scatter = |i: usize| (i as u64 + view.round).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        opposed.sort_unstable_by_key(|i| (!mean[*i].abs().to_bits(), scatter(*i)));
+        for i in opposed {
+            if missing <= 0.0 {
+                break;
+            }
+            signs[i] = -signs[i];
+            missing -= 2.0 * mean[i].abs();
+        }
+        signs.into_iter().map(|sign| moments::narrow(sign * rms)).collect()
+    }
+}
+
+impl AttackPayload {
+    /// The sign of the update, which is subtracted from the weight.
+    fn sign(self, round: u64, mean: f64, weight: f32) -> f64 {
+        match self {
+            Self::Shrink => f64::from(weight.signum()),
+            Self::Grow => -f64::from(weight.signum()),
+            Self::Oscillate if round % 2 == 1 => -1.0,
+            Self::Shift | Self::Oscillate => 1.0,
+            Self::Oppose => -mean.signum(),
+        }
+    }
+}
+
+/// The largest cosine between two of `updates`, and at least 0.
+fn largest_cosine(updates: &[&[f32]]) -> f64 {
+    let dot = |a: &[f32], b: &[f32]| moments::sum(a.len(), |i| f64::from(a[i]) * f64::from(b[i]));
+    let norms: Vec<f64> = updates.iter().map(|update| dot(update, update).sqrt()).collect();
+    let pairs = (0..updates.len()).flat_map(|i| (0..i).map(move |j| (i, j)));
+    // `max` ignores the NaN of a zero update.
+    pairs.map(|(i, j)| dot(updates[i], updates[j]) / (norms[i] * norms[j])).fold(0.0, f64::max)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::TestRound;
+    use super::super::{AttackKind, Config};
+    use super::*;
+    use crate::rng::{Address, Purpose, fill_normal};
+
+    #[test]
+    fn the_update_is_as_close_as_an_honest_one_and_mostly_payload() {
+        let normal = |step| {
+            let mut values = vec![0.0f32; 20_000];
+            fill_normal(
+                Address { seed: 1, purpose: Purpose::Test, step, index: 0 },
+                1.0,
+                &mut values,
+            );
+            values
+        };
+        let update = |i| normal(9).iter().zip(normal(i)).map(|(a, b)| 0.4 * a + b).collect();
+        let round =
+            TestRound { honest: (0..3).map(update).collect(), ..TestRound::new(3, 1, 20_000) };
+        let payload = Some(AttackPayload::Shift);
+        let sent =
+            &round.dense(&Config { payload, ..Config::from_kind(AttackKind::Camouflage) })[0];
+        let honest: Vec<&[f32]> = round.honest.iter().map(Vec::as_slice).collect();
+        for update in &honest {
+            assert!(largest_cosine(&[sent, update]) > 0.9 * largest_cosine(&honest));
+        }
+        assert!(sent.iter().filter(|x| **x > 0.0).count() > 17_000);
+    }
+}

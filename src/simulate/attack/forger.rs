@@ -1,0 +1,147 @@
+//! Attacks by a member of a real federation: it trains normally, but publishes forged updates.
+
+use std::fs;
+use std::io::Read;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::{Attack, AttackKind, AttackerOutput, AttackerView, Config, Error, KnownUpdate};
+use crate::codec;
+use crate::codec::{Codec, Codes, Layout, Update, UpdateId};
+use crate::diloco::Received;
+
+/// Replaces a member's updates with those of an attack.
+pub struct UpdateForger {
+    codec: Arc<dyn Codec>,
+    /// The attacker's index, which seeds its noise.
+    number: usize,
+    /// One attack, with its own state, per fragment.
+    fragments: Vec<(Layout, Box<dyn Attack>)>,
+}
+
+impl std::fmt::Debug for UpdateForger {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("UpdateForger").field("number", &self.number).finish_non_exhaustive()
+    }
+}
+
+impl UpdateForger {
+    /// An attack that [is possible alone](AttackKind::is_possible_alone), on fragments with these
+    /// `layouts`.
+    pub fn new(
+        kind: AttackKind,
+        number: usize,
+        codec: Arc<dyn Codec>,
+        layouts: Vec<Layout>,
+    ) -> Result<Self, Error> {
+        let config = Config::from_kind(kind);
+        let fragments = layouts.into_iter().map(|layout| Ok((layout, config.attack()?)));
+        Ok(Self { codec, number, fragments: fragments.collect::<Result<_, Error>>()? })
+    }
+
+    /// The bytes to publish in place of `own`, the update `id`; `None` for nothing at all. `others`
+    /// are the updates of this round that the attacker has seen, and `weights` the fragment's outer
+    /// weights. It fails only if `own` is invalid.
+    pub fn forge(
+        &mut self,
+        id: &UpdateId,
+        own: &Arc<[u8]>,
+        others: &[Received],
+        weights: &[f32],
+    ) -> Result<Option<Arc<[u8]>>, codec::Error> {
+        let (layout, attack) = &mut self.fragments[id.fragment as usize];
+        let (layout, codec) = (&*layout, self.codec.as_ref());
+        let decode = |bytes: &[u8], id: &UpdateId| -> Result<Vec<f32>, codec::Error> {
+            let (update, mut codes) = (Update::parse(bytes, codec, layout, id)?, Codes::default());
+            let mut values = vec![0.0; layout.elements()];
+            for (index, block) in layout.blocks().iter().enumerate() {
+                update.block(index, &mut codes)?;
+                codes.write_to(&mut values[block.clone()]);
+            }
+            Ok(values)
+        };
+        let encode = |values: &[f32], round| {
+            codec::encode(codec, layout, &UpdateId { round, ..*id }, &mut values.to_vec())
+        };
+        let valid = |other: &Received| decode(&other.bytes, &id.with_author(other.peer)).ok();
+        let others: Vec<Vec<f32>> = others.iter().filter_map(valid).collect();
+        let honest = others.iter().enumerate();
+        let honest = honest.map(|(cluster, update)| KnownUpdate { cluster, update });
+        let sent = attack.round(&AttackerView {
+            round: id.round,
+            fragment: id.fragment,
+            seed: 0,
+            layout,
+            weights,
+            honest: &honest.collect::<Vec<_>>(),
+            colluders: &[KnownUpdate { cluster: self.number, update: &decode(own, id)? }],
+            previous: None,
+            aggregate: &|_| None,
+            encode: &|values, round| encode(values, round).unwrap_or_default(),
+        });
+        Ok(match sent.into_iter().next() {
+            Some(AttackerOutput::Dense(values)) => Some(encode(&values, id.round)?.into()),
+            Some(AttackerOutput::Bytes(bytes)) => Some(bytes.into()),
+            Some(AttackerOutput::Own) => Some(own.clone()),
+            Some(AttackerOutput::Nothing) | None => None,
+        })
+    }
+}
+
+/// The other members' updates for the round and fragment of `id` among the files in `dir`, where a
+/// node keeps what it has fetched. Files that cannot be read are skipped: they may vanish any time.
+pub fn updates_in(dir: &Path, codec: &dyn Codec, layout: &Layout, id: &UpdateId) -> Vec<Received> {
+    let read = |path: &Path| {
+        let (mut file, mut bytes) = (fs::File::open(path).ok()?, Vec::new());
+        file.by_ref().take(codec::MAX_HEADER_BYTES as u64).read_to_end(&mut bytes).ok()?;
+        let peer = codec::author_of(&bytes, codec, layout, id).filter(|peer| *peer != id.author)?;
+        file.read_to_end(&mut bytes).ok()?;
+        Update::parse(&bytes, codec, layout, &id.with_author(peer)).ok()?;
+        Some(Received { peer, weight: 1, bytes: bytes.into() })
+    };
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut updates: Vec<Received> = entries.filter_map(|entry| read(&entry.path())).collect();
+    updates.sort();
+    updates
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::CodecKind;
+    use crate::crypto::{Hash, PeerId};
+
+    #[test]
+    fn every_attack_forges_and_a_copy_gets_the_attackers_name() {
+        let codec = codec::Config { kind: CodecKind::F32, ..codec::Config::default() };
+        let codec: Arc<dyn Codec> = codec.codec().unwrap().into();
+        let layout = Layout::new([("a", 3), ("b", 2)]);
+        let id = |round, author| UpdateId {
+            job: Hash([1; 32]),
+            round,
+            fragment: 0,
+            author: PeerId::from_index(author),
+        };
+        let encode = |id: UpdateId, mut values: [f32; 5]| -> Arc<[u8]> {
+            codec::encode(codec.as_ref(), &layout, &id, &mut values).unwrap().into()
+        };
+        let (mine, theirs) = ([1.0, -2.0, 0.5, 3.0, 4.0], [2.0, 1.0, -1.0, 3.0, 0.5]);
+        let own = encode(id(4, 0), mine);
+        let dir = tempfile::tempdir().unwrap();
+        let files = [own.clone(), encode(id(3, 1), mine), encode(id(4, 1), theirs), [7].into()];
+        for (name, bytes) in files.iter().enumerate() {
+            fs::write(dir.path().join(name.to_string()), bytes).unwrap();
+        }
+        let others = updates_in(dir.path(), codec.as_ref(), &layout, &id(4, 0));
+        assert_eq!(others.iter().map(|other| &other.bytes).collect::<Vec<_>>(), [&files[2]]);
+        for kind in AttackKind::ALL.into_iter().filter(|kind| kind.is_possible_alone()) {
+            let mut forger =
+                UpdateForger::new(kind, 0, codec.clone(), vec![layout.clone()]).unwrap();
+            let sent = forger.forge(&id(4, 0), &own, &others, &[1.0; 5]).unwrap().unwrap();
+            // A replay has no old update at first.
+            assert_eq!(sent == own, kind == AttackKind::StaleReplay, "{kind:?}");
+            assert_eq!(sent == encode(id(4, 0), mine.map(|x| -x)), kind == AttackKind::SignFlip);
+            assert_eq!(sent == encode(id(4, 0), theirs), kind == AttackKind::Copy, "{kind:?}");
+        }
+    }
+}
