@@ -65,8 +65,8 @@ const CFG: &[&str] = &[
 const ONLY_IN: &[(&str, &[&str], &str)] = &[
     (
         "with_secret",
-        &["src/crypto/keys.rs", "src/p2p/endpoint.rs"],
-        "only the transport needs the secret, to prove who the node is",
+        &["src/crypto/keys.rs", "src/crypto/vrf.rs", "src/p2p/endpoint.rs"],
+        "only the transport and the VRF need the secret",
     ),
     (
         "tokio::",

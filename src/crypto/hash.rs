@@ -77,14 +77,10 @@ pub enum Domain {
     StateRoots,
     /// A segment receipt, linked to all earlier ones.
     SegmentReceipt,
-    /// Which updates a member audits.
-    AuditLot,
-    /// The secrets that seed a member's audit sampling.
-    AuditSecret,
-    /// Which receipts of a member have a forced error.
-    PlantedMistake,
-    /// A member's own state: what it carries into its next round besides the agreed weights.
-    OwnState,
+    /// The secret of a span's execution key.
+    ExecutionKey,
+    /// An auditor's finding, as an execution key signs it.
+    Testimony,
     /// A value in a Merkle map, with its key.
     MapLeaf,
     /// A branch of a Merkle map.
@@ -133,10 +129,8 @@ impl Domain {
             Self::Progress => "neuroshard 2026 v1 progress",
             Self::StateRoots => "neuroshard 2026 v1 state roots",
             Self::SegmentReceipt => "neuroshard 2026 v1 segment receipt",
-            Self::AuditLot => "neuroshard 2026 v1 audit lot",
-            Self::AuditSecret => "neuroshard 2026 v1 audit secret",
-            Self::PlantedMistake => "neuroshard 2026 v1 planted mistake",
-            Self::OwnState => "neuroshard 2026 v1 own state",
+            Self::ExecutionKey => "neuroshard 2026 v2 execution key",
+            Self::Testimony => "neuroshard 2026 v2 testimony",
             Self::MapLeaf => "neuroshard 2026 v1 map leaf",
             Self::MapBranch => "neuroshard 2026 v1 map branch",
             Self::Model => "neuroshard 2026 v1 model",

@@ -93,8 +93,8 @@ impl SigningKey {
         PeerId(self.0.verifying_key().to_bytes())
     }
 
-    /// Passes the secret to `use_secret`. Only for the node's transport, which authenticates with
-    /// it; tests/architecture.rs rejects other callers.
+    /// Passes the secret to `use_secret`. Only for the VRF and the node's transport;
+    /// tests/architecture.rs rejects other callers.
     pub(crate) fn with_secret<T>(&self, use_secret: impl FnOnce(&[u8; 32]) -> T) -> T {
         use_secret(self.0.as_bytes())
     }

@@ -7,6 +7,8 @@ pub mod merkle;
 mod merkle_map;
 mod peer;
 mod signature;
+#[cfg(feature = "federation")]
+mod vrf;
 
 pub use byte_tree::{ByteTree, CHUNK_BYTES, GROUP_BYTES};
 pub use hash::{Domain, Hash, HashParseError, Hasher, hash_file};
@@ -14,3 +16,5 @@ pub use keys::{KeyError, SigningKey, random_bytes};
 pub use merkle_map::{MapProof, MerkleMap};
 pub use peer::PeerId;
 pub use signature::{PeerSignature, Signature, SignatureParseError, SignatureScheme};
+#[cfg(feature = "federation")]
+pub use vrf::VrfProof;

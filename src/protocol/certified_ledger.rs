@@ -1,4 +1,4 @@
-//! A ledger snapshot with its commit certificate, for state sync. L19
+//! A ledger snapshot with its commit certificate, for state sync.
 //!
 //! A block commits to the root of the preceding ledger, whose validators sign its certificate.
 //! Anyone could forge a ledger with their own validators, so the signers must also hold more than a

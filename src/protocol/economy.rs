@@ -1,4 +1,4 @@
-//! NEURO: its unit, and the constants of a federation's economy. L25 to L31
+//! NEURO: its unit, and the constants of a federation's economy.
 
 use std::fmt;
 use std::str::FromStr;
@@ -62,7 +62,7 @@ pub struct Economy {
     /// Reward in NEURO for a round with one batch per inner step. More batches earn more.
     #[schemars(with = "String")]
     pub round_pay: Amount,
-    /// Reward for voting on the weights after a round, in NEURO per NEURO of stake.
+    /// Reward for confirming the outer state of a round, in NEURO per NEURO of stake.
     #[schemars(with = "String")]
     pub vote_pay: Amount,
     /// What a member gives for each GiB of updates, in NEURO, to those who have sent them.
@@ -79,24 +79,24 @@ pub struct Economy {
 impl Default for Economy {
     fn default() -> Self {
         Self {
-            round_pay: Amount(ATOMS_PER_NEURO / 1000),
-            vote_pay: Amount(ATOMS_PER_NEURO / 100_000),
-            data_price: Amount(ATOMS_PER_NEURO / 10_000),
-            transfer_fee: Amount(ATOMS_PER_NEURO / 10_000),
+            round_pay: Amount(ATOMS_PER_NEURO / 10_000),
+            vote_pay: Amount(ATOMS_PER_NEURO / 1_000_000),
+            data_price: Amount(ATOMS_PER_NEURO / 100_000),
+            transfer_fee: Amount(ATOMS_PER_NEURO / 100_000),
             reward_percent: 10,
         }
     }
 }
 
 impl Economy {
-    /// The maximum reward per round for `stake`. Slashing must outweigh the gain from fraud until
-    /// an audit detects it, after `100 / audit_percent` rounds on average. Without audits there are
-    /// no rewards. L27
+    /// The maximum reward per span for `stake`. Slashing must outweigh the gain from fraud until
+    /// an audit detects it, after `100 / audit_percent` spans on average. Without audits there are
+    /// no rewards.
     pub fn most_pay(stake: u64, audit_percent: u8) -> u64 {
         (u128::from(stake) * u128::from(audit_percent) / (100 * SAFETY)) as u64
     }
 
-    /// The minimum stake for a reward of `pay` per round. L27
+    /// The minimum stake for a reward of `pay` per span.
     pub fn least_stake(pay: u64, audit_percent: u8) -> Option<u64> {
         let least = (u128::from(pay) * 100 * SAFETY).div_ceil(u128::from(audit_percent).max(1));
         if audit_percent == 0 { None } else { u64::try_from(least).ok() }

@@ -1,4 +1,4 @@
-//! Light-client proofs about the ledger, verifiable with only the genesis file. L33
+//! Light-client proofs about the ledger, verifiable with only the genesis file.
 //!
 //! A proof has the block after the ledger, with its commit certificate. The block commits to the
 //! ledger's root, which covers members and accounts. As for

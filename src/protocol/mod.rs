@@ -5,9 +5,9 @@
 //! own code, and every failure reproduces from its seed.
 //!
 //! * [`Transaction`]: a signed statement. [`Block`]: transactions in consensus order.
-//! * `ledger`: the replicated state. It only tallies: members state which updates are available,
-//!   when a round times out and what the next weights are, and more than two thirds of the stake
-//!   decide.
+//! * [`Ledger`]: the replicated state. It only tallies what members state: which updates they hold,
+//!   that a window has passed, what a replay found. Thresholds are fractions of all stake.
+//! * [`participant`]: what a node states, fetches, keeps and asks of its trainer, given the ledger.
 //! * [`consensus`]: Byzantine fault tolerant agreement on the next block (Tendermint).
 //! * [`CertifiedLedger`]: a ledger snapshot with its proof, for state sync.
 //!
@@ -21,28 +21,34 @@ pub mod consensus;
 mod economy;
 mod ledger;
 mod light_proof;
+pub mod participant;
 mod quorum;
+mod receipt;
 pub mod replica;
 mod rules;
 mod transaction;
 
-pub use audit::{AuditChance, AuditFinding, AuditSampler, Offence};
+pub use audit::{AuditFinding, AuditLot, Offence, SpanId, Testimony};
 pub use block::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS};
 pub use certified_ledger::{CertifiedLedger, CertifiedLedgerError};
 pub use economy::{
     ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_REWARD_PERCENT, MAX_SUPPLY,
 };
 pub use ledger::{
-    Account, AccountProof, Conviction, CountedUpdate, DataShare, ExchangePhase, ExchangeRecord,
-    Ledger, LedgerEvent, LedgerHead, LedgerProof, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord,
-    MemberStanding, MissingPart, ModelGrowths, NewcomerLimit, PassReason, PayReason, RULES_VERSION,
-    Refusal, RefusalReason, RulesUpgrade, SnapshotError, Supply, UPGRADE_NOTICE, UpdateRecord,
-    UpdateTraffic, WEIGHT_ONE,
+    Account, AccountProof, Conviction, DrawRecord, ExchangeRecord, Ledger, LedgerEvent, LedgerHead,
+    LedgerProof, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord, MemberStanding,
+    MissingPart, ModelGrowths, NewcomerLimit, PayReason, PendingUpdate, RULES_VERSION, Refusal,
+    RefusalReason, RulesUpgrade, SnapshotError, SpanPhase, SpanRecord, Supply, UPGRADE_NOTICE,
+    Window,
 };
 pub use light_proof::{LightProof, LightProofError, ProvedRecord};
 pub use quorum::Quorum;
-pub use rules::{
-    GrowthRules, MAX_BATCHES, MAX_KEPT_EXCHANGES, MAX_MEMBERS, MAX_MODEL_SIZES, MAX_OPEN_EXCHANGES,
-    MAX_STAKE, Member, ModelSize, Rules, RulesError,
+pub use receipt::{
+    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, ClosedExchange, DataShare, ExchangePlan,
+    Receipt, SchedulePosition, WorkResult,
 };
-pub use transaction::{MAX_SEGMENTS, Payload, Receipt, Transaction, UpdateBlob};
+pub use rules::{
+    ByzantineFraction, GrowthRules, MAX_BATCHES, MAX_EXCHANGE_STEPS, MAX_MEMBERS, MAX_MODEL_SIZES,
+    MAX_SPAN_EXCHANGES, MAX_STAKE, Member, ModelSize, Rules, RulesError,
+};
+pub use transaction::{Payload, Transaction};

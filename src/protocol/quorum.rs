@@ -27,12 +27,6 @@ impl Quorum {
         }
     }
 
-    /// Whether validators with `stake` may decide without the other members, who are silent.
-    pub(super) fn may_continue(self, stake: u64, all: u64) -> bool {
-        let (part, whole) = self.fraction();
-        stake > 0 && u128::from(stake) * whole >= u128::from(all) * part
-    }
-
     fn fraction(self) -> (u128, u128) {
         match self {
             Self::TwoThirds => (2, 3),
@@ -56,8 +50,7 @@ mod tests {
                 assert_eq!(Quorum::TwoThirds.includes_honest(stake, all), stake >= honest);
             }
         }
-        assert!(!Quorum::TwoThirds.is_reached(0, 0) && !Quorum::TwoThirds.may_continue(0, 0));
+        assert!(!Quorum::TwoThirds.is_reached(0, 0));
         assert!(Quorum::TwoThirds.is_reached(u64::MAX, u64::MAX));
-        assert!(Quorum::TwoThirds.may_continue(4, 6) && !Quorum::TwoThirds.may_continue(3, 6));
     }
 }

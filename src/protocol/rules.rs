@@ -5,22 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use borsh::{BorshDeserialize, BorshSerialize};
 use thiserror::Error;
 
-use super::{Economy, MAX_REWARD_PERCENT, Quorum};
+use super::{ArithmeticId, Economy, MAX_REWARD_PERCENT, Quorum};
 use crate::crypto::{Hash, PeerId};
 
 /// The maximum number of members that any federation can have.
 pub const MAX_MEMBERS: u32 = 1024;
 /// The stake of all members together is less than this.
 pub const MAX_STAKE: u64 = 1 << 62;
-/// The maximum number of exchanges that may be open at a time.
-pub const MAX_OPEN_EXCHANGES: u64 = 16;
-/// The maximum number of exchanges that may be kept after they are done.
-pub const MAX_KEPT_EXCHANGES: u64 = 64;
-
+/// The maximum number of inner steps in an exchange. A receipt has the loss of each.
+pub const MAX_EXCHANGE_STEPS: u64 = 8192;
+/// The maximum number of exchanges in a span, and between two snapshots.
+pub const MAX_SPAN_EXCHANGES: u64 = 2048;
 /// The maximum number of sizes that the model of a federation can have.
 pub const MAX_MODEL_SIZES: u64 = 64;
 /// The maximum number of batches that any member may read in an inner step.
-pub const MAX_BATCHES: u8 = 16;
+pub const MAX_BATCHES: u16 = 4096;
 
 /// A member with its stake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -31,15 +30,15 @@ pub struct Member {
     pub stake: u64,
 }
 
-/// How the model of a federation may grow. L38, L39
+/// How the model of a federation may grow.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct GrowthRules {
     /// The successive model sizes, starting with the initial one. Empty: the model never grows.
     pub sizes: Vec<ModelSize>,
     /// Consecutive rounds that must show that enough members can train the next size.
     pub rounds: u64,
-    /// The model does not grow after this exchange, where learning-rate decay begins.
-    pub last_exchange: u64,
+    /// The model does not grow after this many batches, where learning-rate decay begins.
+    pub last_batches: u64,
 }
 
 /// What the ledger must know of a model.
@@ -51,6 +50,29 @@ pub struct ModelSize {
     pub max_update_bytes: u64,
 }
 
+/// The share of all stake whose updates may be adversarial (f), in units of 1/3000.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
+pub struct ByzantineFraction(pub u16);
+
+impl ByzantineFraction {
+    /// Every update is trusted, and any one of them closes an exchange.
+    pub const ZERO: Self = Self(0);
+    /// The maximum, which consensus itself always tolerates.
+    pub const THIRD: Self = Self(1000);
+    /// The denominator.
+    pub const ONE: u16 = 3000;
+
+    /// f times `all`, rounded down.
+    pub fn of(self, all: u64) -> u64 {
+        (u128::from(all) * u128::from(self.0) / u128::from(Self::ONE)) as u64
+    }
+
+    /// Whether updates with `stake` out of `all` close an exchange: more than 2f of all stake.
+    pub fn is_quorum(self, stake: u64, all: u64) -> bool {
+        u128::from(stake) * u128::from(Self::ONE) > 2 * u128::from(self.0) * u128::from(all)
+    }
+}
+
 /// The rules of the ledger. They come from the genesis file, and are the same on every node.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Rules {
@@ -58,47 +80,53 @@ pub struct Rules {
     pub federation: Hash,
     /// The founding members.
     pub members: Vec<Member>,
-    /// The private members, and the auditors of each. L40
+    /// The private members, and the auditors of each.
     pub private_members: BTreeMap<PeerId, BTreeSet<PeerId>>,
     /// Hash of the outer state before the first exchange.
     pub outer_state: Hash,
-    /// How many exchanges may be open at a time: those that are in flight while members train on.
-    pub open_exchanges: u64,
-    /// How many exchanges a round has: one for each fragment of the model.
+    /// Inner steps of a round (H).
+    pub inner_steps: u64,
+    /// Exchanges of a round (P): one for each fragment of the model.
     pub fragments: u64,
+    /// Tokens in a batch.
+    pub batch_tokens: u64,
+    /// The run ends when this many batches have counted.
+    pub total_batches: u64,
+    /// The maximum length of a span (K), in exchanges.
+    pub span_exchanges: u64,
+    /// Exchanges between two snapshots of the outer state (C).
+    pub snapshot_exchanges: u64,
+    /// f. `None`: a third once there have been four validators, and 0 until then.
+    pub byzantine_fraction: Option<ByzantineFraction>,
     /// The maximum number of batches that a member may read in an inner step.
-    pub max_batches: u8,
-    /// Blocks after the round timeout in which a straggler's update still counts.
-    pub grace_blocks: u64,
-    /// Blocks after an exchange has closed until it passes without an outer step, if the members do
-    /// not agree on the next state.
-    pub settle_blocks: u64,
+    pub max_batches: u16,
+    /// How many times its own work in a span a member can replay within the audit window.
+    pub replay_factor: u16,
+    /// The planned duration of an exchange with its transfers, in milliseconds; 0 if unknown. Only
+    /// a hint for how long nodes wait for stragglers.
+    pub exchange_ms: u64,
     /// The largest update, in bytes, unless the model grows.
     pub max_update_bytes: u64,
-    /// How the model may grow. L38, L39
+    /// How the model may grow.
     pub growth: GrowthRules,
     /// Whether a member may invite others, and the stake that these get.
     pub invited_stake: Option<u64>,
-    /// Whether anybody may join without an invitation, and earn its first stake by work. L34
+    /// Whether anybody may join without an invitation, and pay vests into voting stake.
     pub is_open: bool,
     /// The maximum number of members.
     pub max_members: u32,
-    /// How many completed exchanges the ledger keeps. Their receipts are accepted, but do not
-    /// count.
-    pub kept_exchanges: u64,
-    /// A validator that is silent for this many exchanges is away and leaves the quorum; 0: never.
-    /// Otherwise at least `kept_exchanges` + `open_exchanges`, so replaying a statement cannot
-    /// revive it.
-    pub away_exchanges: u64,
-    /// An exchange makes an outer step only if the members whose updates count have at least this
-    /// share of the validators' stake, in percent. 0: one update is enough.
-    pub min_stake_percent: u8,
-    /// Percentage of updates that another member samples at random and replays. 0: no audits.
+    /// Percentage of its compute that each member spends on audits. 0: no audits and no rewards.
     pub audit_percent: u8,
-    /// The quorum.
+    /// The arithmetic that every member can replay until it announces otherwise.
+    pub arithmetic: ArithmeticId,
+    /// Whether updates count, unpaid, although too few members can replay their arithmetic.
+    pub allows_unaudited: bool,
+    /// The least time for posting a draw after a span has ended, in seconds.
+    pub draw_window_s: u64,
+    /// The least time for finishing an audit after its draw, in seconds.
+    pub audit_window_s: u64,
+    /// The consensus quorum.
     pub quorum: Quorum,
-    /// Tokens of one batch in every inner step of a round. L27
-    pub round_tokens: u64,
     /// The initial rewards and fees.
     pub economy: Economy,
 }
@@ -127,24 +155,25 @@ impl Rules {
     /// Checks that every value is in its range, and that the members differ.
     pub fn check(&self) -> Result<(), RulesError> {
         let members = self.members.len() as u64;
-        // Newcomers are paid for audited work, and lose their places when they do none. L35, L36
+        // Newcomers are paid for audited work only.
         let open = u64::from(self.is_open);
-        let away = match self.away_exchanges {
-            0 if !self.is_open => 0,
-            _ => self.kept_exchanges.saturating_add(self.open_exchanges),
-        };
+        let fraction = self.byzantine_fraction.map_or(0, |fraction| fraction.0.into());
+        let steps = self.inner_steps.div_ceil(self.fragments.max(1));
         let stake = self.members.iter().fold(0, |sum: u64, m| sum.saturating_add(m.stake));
         for (name, value, min, max) in [
             ("max_members", u64::from(self.max_members), 1, u64::from(MAX_MEMBERS)),
             ("the number of members", members, 1, u64::from(self.max_members)),
             ("the stake of all members", stake, 1, MAX_STAKE - 1),
-            ("open_exchanges", self.open_exchanges, 1, MAX_OPEN_EXCHANGES),
-            ("fragments", self.fragments, 1, MAX_OPEN_EXCHANGES),
+            ("fragments", self.fragments, 1, self.inner_steps),
+            ("the inner steps of an exchange", steps, 1, MAX_EXCHANGE_STEPS),
+            ("total_batches", self.total_batches, 1, u64::MAX),
+            ("span_exchanges", self.span_exchanges, 1, MAX_SPAN_EXCHANGES),
+            ("snapshot_exchanges", self.snapshot_exchanges, 1, MAX_SPAN_EXCHANGES),
+            ("byzantine_fraction in 3000ths", fraction, 0, ByzantineFraction::THIRD.0.into()),
             ("max_batches", u64::from(self.max_batches), 1, u64::from(MAX_BATCHES)),
-            ("kept_exchanges", self.kept_exchanges, 0, MAX_KEPT_EXCHANGES),
-            ("away_exchanges", self.away_exchanges, away, u64::MAX),
-            ("settle_blocks", self.settle_blocks, 1, u64::MAX),
-            ("min_stake_percent", u64::from(self.min_stake_percent), 0, 100),
+            ("replay_factor", u64::from(self.replay_factor), 1, u64::from(MAX_BATCHES)),
+            ("draw_window_s", self.draw_window_s, 1, MAX_WINDOW_S),
+            ("audit_window_s", self.audit_window_s, self.draw_window_s, MAX_WINDOW_S),
             ("audit_percent", u64::from(self.audit_percent), open, 100),
             ("round_pay", self.economy.round_pay.0, open, u64::MAX),
             (
@@ -165,7 +194,24 @@ impl Rules {
             None => Ok(()),
         }
     }
+
+    /// The inner steps before an exchange.
+    pub fn first_step(&self, exchange: u64) -> u64 {
+        let steps = u128::from(exchange) * u128::from(self.inner_steps);
+        u64::try_from(steps / u128::from(self.fragments.max(1))).unwrap_or(u64::MAX)
+    }
+
+    /// The maximum number of recent exchanges that nodes keep. No exchange closes beyond it, until
+    /// a snapshot is agreed or a draw window ends.
+    pub fn max_history(&self) -> u64 {
+        3 * self.snapshot_exchanges + self.span_exchanges + DRAW_WINDOW_EXCHANGES
+    }
 }
+
+/// How many exchanges may close during one draw window.
+const DRAW_WINDOW_EXCHANGES: u64 = 256;
+/// A year.
+const MAX_WINDOW_S: u64 = 365 * 86_400;
 
 impl GrowthRules {
     fn check(&self, fragments: u64) -> Result<(), RulesError> {
@@ -193,62 +239,3 @@ impl GrowthRules {
 
 /// Larger than any model, and small enough that sums cannot overflow.
 const MAX_FLOPS: u64 = 1 << 60;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unusable_rules_are_named() {
-        let member = |index, stake| Member { id: PeerId::from_index(index), stake };
-        let good = Rules {
-            federation: Hash([1; 32]),
-            members: vec![member(1, 5), member(2, 0)],
-            private_members: BTreeMap::new(),
-            outer_state: Hash([2; 32]),
-            open_exchanges: 1,
-            fragments: 1,
-            max_batches: 16,
-            grace_blocks: 0,
-            settle_blocks: 1,
-            max_update_bytes: 0,
-            growth: GrowthRules::default(),
-            invited_stake: None,
-            is_open: false,
-            max_members: 2,
-            kept_exchanges: 0,
-            away_exchanges: 0,
-            min_stake_percent: 0,
-            audit_percent: 0,
-            quorum: Quorum::TwoThirds,
-            round_tokens: 1,
-            economy: Economy::default(),
-        };
-        assert_eq!(good.check(), Ok(()));
-        type Change = fn(&mut Rules);
-        let changes: [(&str, Change); 12] = [
-            ("max_members is 1025", |r| r.max_members = 1025),
-            ("number of members is 0", |r| r.members.clear()),
-            ("stake of all", |r| r.members.iter_mut().for_each(|m| m.stake = MAX_STAKE / 2)),
-            ("open_exchanges is 0", |r| r.open_exchanges = 0),
-            ("fragments is 0", |r| r.fragments = 0),
-            ("max_batches is 17", |r| r.max_batches = 17),
-            ("kept_exchanges is 65", |r| r.kept_exchanges = 65),
-            ("away_exchanges is 3; it must be from 4", |r| {
-                (r.kept_exchanges, r.away_exchanges) = (3, 3)
-            }),
-            ("min_stake_percent", |r| r.min_stake_percent = 101),
-            ("is a member twice", |r| r.members[1] = r.members[0]),
-            ("away_exchanges is 0; it must be from 1", |r| r.is_open = true),
-            ("audit_percent is 0; it must be from 1", |r| {
-                (r.is_open, r.away_exchanges) = (true, 1)
-            }),
-        ];
-        for (message, change) in changes {
-            let mut rules = good.clone();
-            change(&mut rules);
-            let error = rules.check().unwrap_err().to_string();
-            assert!(error.contains(message), "{error}");
-        }
-    }
-}

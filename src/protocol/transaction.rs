@@ -1,103 +1,72 @@
 //! Transactions: the signed statements of members and accounts.
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use serde::{Deserialize, Serialize};
 
-use super::{Amount, AuditFinding, Economy, RulesUpgrade};
-use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
-
-/// The maximum number of segments that a receipt may divide its inner steps into.
-pub const MAX_SEGMENTS: usize = 8;
-
-/// A reference to an update, whose bytes travel outside of blocks.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-)]
-pub struct UpdateBlob {
-    /// Plain BLAKE3 of the bytes: their key in the blob store.
-    pub hash: Hash,
-    /// Their size.
-    pub size_bytes: u64,
-}
-
-/// An update receipt: a member's claim that its update results from the assigned training.
-#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
-pub struct Receipt {
-    /// The exchange.
-    pub exchange: u64,
-    /// ID of the transaction with the member's previous receipt.
-    pub previous: Option<Hash>,
-    /// The update.
-    pub update: UpdateBlob,
-    /// Inner steps.
-    pub steps: u64,
-    /// Tokens that these steps read.
-    pub tokens: u64,
-    /// Mean training loss, in millionths of a nat. A forced error makes it one too high.
-    pub loss_micronats: u64,
-    /// For a private member: the privacy budget spent so far, in millionths. L40
-    pub epsilon_millionths: Option<u64>,
-    /// The requested batches per inner step, from the next round that opens.
-    pub requested_batches: u8,
-    /// The largest size of the model for which its trainer has memory; the first one is 0. L38
-    pub largest_size: u8,
-    /// Root of the training state at the end of every segment of the steps.
-    pub states: Vec<Hash>,
-    /// Hash of the member's own state, from which the audit of its next update starts. `None`
-    /// without audits.
-    pub state: Option<Hash>,
-    /// Whether the steps started from the agreed weights alone, without moments or residual.
-    pub is_fresh: bool,
-    /// Commitment to the secret for the next audits; see [`AuditSampler`](super::AuditSampler).
-    pub audit_secret: Hash,
-}
+use super::consensus::convict;
+use super::{
+    Amount, ArithmeticSet, BlobRef, Economy, Receipt, RulesUpgrade, SpanId, Testimony, Window,
+};
+use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, VrfProof};
 
 /// The content of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum Payload {
-    /// Publishes the member's update.
+    /// Announces that the member's trainer has started or stopped, and so whether to wait for it.
+    Trainer {
+        /// How many of these the member has sent before, for replay protection.
+        sequence: u64,
+        /// Whether it is training.
+        is_running: bool,
+        /// The arithmetics that it can replay.
+        replays: ArithmeticSet,
+    },
+    /// Publishes the member's update for the open exchange.
     Receipt(Receipt),
-    /// The member has the bytes of these members' updates, and they decode.
+    /// The member has the bytes of these updates, and they are well-formed.
     Held {
         /// The exchange.
         exchange: u64,
-        /// Whose updates: identities of the transactions with their receipts, ascending.
+        /// IDs of the transactions with their receipts, ascending.
         receipts: Vec<Hash>,
-        /// How many of these bytes came from each member, in the order of the keys. L32
+        /// How many of these bytes came from each member, ordered by key.
         received: Vec<(PeerId, u64)>,
     },
-    /// The member's round timeout for an exchange has elapsed.
+    /// The member sees no straggler that is worth waiting for.
     Late {
         /// The exchange.
         exchange: u64,
     },
-    /// The outer state after an exchange has this hash.
-    OuterState {
-        /// The exchange.
+    /// The member's node has written a snapshot of the outer state.
+    Snapshot {
+        /// The exchange before which it was taken.
         exchange: u64,
-        /// Hash of the outer state. It excludes the exchange number, so a passed exchange keeps it.
-        hash: Hash,
+        /// The snapshot's file.
+        blob: BlobRef,
+        /// Hashes of the outer states before consecutive exchanges, ending with `exchange`.
+        states: Vec<Hash>,
     },
-    /// The finding of a replay. For the member's own update, what its auditors must have found.
-    Audited {
-        /// The exchange.
-        exchange: u64,
-        /// ID of the receipt's transaction.
-        receipt: Hash,
-        /// What it has found.
-        finding: AuditFinding,
-        /// The secret that proves the update was sampled, which earns the audit reward. L31
-        secret: Option<Hash>,
+    /// A full tick of a window's clock has passed since the member saw it reach `epoch`.
+    Tick {
+        /// The clock.
+        window: Window,
+        /// Its current value.
+        epoch: u64,
+    },
+    /// The member will audit a span.
+    Draw {
+        /// The span.
+        span: SpanId,
+        /// Proof that the lottery chose the member. Without one, it buys the draw with a bond.
+        proof: Option<VrfProof>,
+    },
+    /// The result of a replay: an attestation, a challenge or a juror's vote.
+    Audited(Testimony),
+    /// Evidence that a validator signed two conflicting consensus votes; see [`convict`].
+    DoubleVote {
+        /// The validator.
+        offender: PeerId,
+        /// The two votes.
+        evidence: Vec<u8>,
     },
     /// Invites another node.
     Invite {
@@ -111,32 +80,31 @@ pub enum Payload {
         /// As for `Invite`.
         height: u64,
     },
-    /// The signer wants to become a member without an invitation. L34
+    /// The signer wants to become a member without an invitation.
     Join {
         /// As for `Invite`.
         height: u64,
     },
-    /// The member's node follows the chain and votes again. Sent by a new member once it has the
-    /// state, and by a returning one that has no other statement.
+    /// An invited member's node follows the chain, and is ready to vote.
     Present {
         /// As for `Invite`.
         height: u64,
     },
-    /// Proposes new rewards and fees. L30
+    /// Proposes new rewards and fees.
     Propose {
         /// All of them.
         economy: Economy,
         /// As for `Invite`.
         height: u64,
     },
-    /// Proposes a rules upgrade. L37
+    /// Proposes a rules upgrade.
     Upgrade {
         /// The version and its activation block.
         upgrade: RulesUpgrade,
         /// As for `Invite`.
         height: u64,
     },
-    /// Transfers NEURO to an account. L26
+    /// Transfers NEURO to an account.
     Transfer {
         /// The recipient's public key.
         to: PeerId,
@@ -145,7 +113,7 @@ pub enum Payload {
         /// As for `Invite`.
         height: u64,
     },
-    /// The signer adds NEURO to the stake of its member. L28
+    /// The signer adds NEURO to the deposit of its member.
     Stake {
         /// The member.
         member: PeerId,
@@ -154,7 +122,7 @@ pub enum Payload {
         /// As for `Invite`.
         height: u64,
     },
-    /// Withdraws NEURO from the stake of the signer's member. L28
+    /// Withdraws NEURO from the deposit of the signer's member.
     Unstake {
         /// The member.
         member: PeerId,
@@ -163,7 +131,7 @@ pub enum Payload {
         /// As for `Invite`.
         height: u64,
     },
-    /// Assigns the signer's member and its future rewards to another key. L28
+    /// Assigns the signer's member and its future rewards to another key.
     SetOwner {
         /// The member.
         member: PeerId,
@@ -172,7 +140,7 @@ pub enum Payload {
         /// As for `Invite`.
         height: u64,
     },
-    /// Replaces the lost or stolen node key of the signer's member. L28
+    /// Replaces the lost or stolen node key of the signer's member.
     ReplaceKey {
         /// The member.
         member: PeerId,
@@ -193,6 +161,17 @@ pub struct Transaction {
 }
 
 impl Payload {
+    /// Whether the signatures inside the payload are valid for this `signer`.
+    pub fn verify_proofs(&self, federation: Hash, signer: PeerId) -> bool {
+        match self {
+            Self::Audited(testimony) => testimony.verify(federation, signer),
+            Self::DoubleVote { offender, evidence } => {
+                convict(federation, evidence) == Some(*offender)
+            }
+            _ => true,
+        }
+    }
+
     /// Whether it is signed by an account, which need not be a member.
     pub fn is_payment(&self) -> bool {
         matches!(
@@ -218,15 +197,21 @@ impl Transaction {
         self.signature.signer
     }
 
-    /// Whether the signature is valid in this federation.
+    /// Whether the signature, and any proof or evidence that needs no ledger, is valid in this
+    /// federation.
     pub fn verify(&self, federation: Hash) -> bool {
         self.signature.verify(Domain::Transaction, &signed(federation, &self.payload))
+            && self.payload.verify_proofs(federation, self.member())
     }
 
     /// Identity: hash of payload and signer. The signature is not part of it.
     pub fn id(&self) -> Hash {
-        Hash::digest(Domain::Transaction, &encode(&(&self.payload, &self.signature.signer)))
+        transaction_id(&self.signature.signer, &self.payload)
     }
+}
+
+pub(super) fn transaction_id(signer: &PeerId, payload: &Payload) -> Hash {
+    Hash::digest(Domain::Transaction, &encode(&(payload, signer)))
 }
 
 /// The bytes that a signature covers.

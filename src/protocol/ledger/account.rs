@@ -1,8 +1,8 @@
-//! Accounts and the NEURO supply. L25, L28
+//! Accounts and the NEURO supply.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::{Ledger, LedgerEvent, MemberRecord, MemberStanding};
+use super::{Ledger, LedgerEvent, MemberRecord};
 use crate::crypto::PeerId;
 use crate::protocol::MAX_SUPPLY;
 
@@ -14,18 +14,18 @@ pub const MAX_ACCOUNTS: usize = 1 << 18;
 pub struct Account {
     /// In atoms, above zero.
     pub balance: u64,
-    /// The block of its last transfer, or in which it got its first NEURO. L4
+    /// The block of its last transfer, or in which it got its first NEURO.
     pub(super) used_height: u64,
 }
 
-/// The NEURO supply, in atoms. The minted amount is the sum of the others. L25
+/// The NEURO supply, in atoms. The minted amount is the sum of the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Supply {
     /// Minted since genesis.
     pub minted: u64,
     /// In accounts.
     pub liquid: u64,
-    /// In stakes.
+    /// In stakes and deposits.
     pub staked: u64,
     /// Pending rewards and unbonding stake.
     pub escrowed: u64,
@@ -38,7 +38,7 @@ pub struct Supply {
 pub struct MemberFunds {
     /// Its stake.
     pub stake: u64,
-    /// The part of the stake that it has earned or paid for.
+    /// Its deposit and vested stake: what it has earned or paid in.
     pub own_stake: u64,
     /// Pending rewards and unbonding stake.
     pub escrowed: u64,
@@ -57,13 +57,12 @@ impl Ledger {
     /// A member's funds, or `None` if the key is not a member.
     pub fn member_funds(&self, id: &PeerId) -> Option<MemberFunds> {
         let member = self.members.get(id)?;
-        let earned = self.exchanges.values().filter_map(|exchange| exchange.pay.get(id));
+        let earned = self.spans.values().filter(|it| it.seat == member.seat).map(|it| it.pay);
         let unlocking = member.unlocking.map_or(0, |unlocking| unlocking.amount);
-        let escrowed = unlocking.saturating_add(member.first_earnings());
         Some(MemberFunds {
             stake: member.stake,
             own_stake: member.own_stake(),
-            escrowed: earned.fold(escrowed, |sum, pay| sum.saturating_add(*pay)),
+            escrowed: earned.fold(unlocking, u64::saturating_add),
             balance: self.account(&member.owner).map_or(0, |account| account.balance),
         })
     }
@@ -78,19 +77,18 @@ impl Ledger {
         self.accounts.iter().map(|(key, account)| (PeerId(*key), account))
     }
 
-    /// The NEURO supply. L25
+    /// The NEURO supply.
     pub fn supply(&self) -> Supply {
         // The snapshot may not be verified yet.
         let sum = |atoms: &mut dyn Iterator<Item = u64>| atoms.fold(0, u64::saturating_add);
         let members = self.members.values();
         let unlocking = members.clone().filter_map(|m| m.unlocking).map(|u| u.amount);
-        let first = members.clone().map(MemberRecord::first_earnings);
-        let earned = self.exchanges.values().flat_map(|exchange| exchange.pay.values().copied());
+        let earned = self.spans.values().map(|span| span.pay);
         Supply {
             minted: self.minted,
             liquid: self.liquid,
-            staked: sum(&mut members.map(|member| member.stake)),
-            escrowed: sum(&mut unlocking.chain(earned).chain(first)),
+            staked: sum(&mut members.map(MemberRecord::collateral)),
+            escrowed: sum(&mut unlocking.chain(earned)),
             burnt: self.burnt,
         }
     }
@@ -130,21 +128,21 @@ impl Ledger {
         self.liquid = self.liquid.saturating_sub(amount);
     }
 
-    /// The last exchange about which a member may have made a statement.
-    pub(super) fn newest_exchange(&self) -> u64 {
-        self.exchanges.last_key_value().map_or(0, |(number, _)| *number)
-    }
-
-    /// Releases stakes whose unbonding has ended, and removes members that have left. L14, L28
-    pub(super) fn release_stakes(&mut self, events: &mut Vec<LedgerEvent>) {
-        let oldest = self.exchanges.first_key_value().map_or(0, |(number, _)| *number);
+    /// Releases unbonding funds, and removes leaving members, once no span could cost them those.
+    pub(super) fn release_funds(&mut self, events: &mut Vec<LedgerEvent>) {
         let (mut free, mut gone) = (Vec::new(), Vec::new());
         for (id, member) in &mut self.members {
-            if let Some(unlocking) = member.unlocking.filter(|unlocking| unlocking.after < oldest) {
-                member.unlocking = None;
+            if member.unlocking.is_none() && !member.is_leaving() {
+                continue;
+            }
+            let oldest = self.spans.iter().find(|(_, span)| span.involves(member.seat));
+            let oldest = oldest.map(|(span, _)| span.first);
+            if let Some(unlocking) =
+                member.unlocking.take_if(|it| oldest.is_none_or(|n| n > it.after))
+            {
                 free.push((member.owner, unlocking.amount));
             }
-            if matches!(member.standing, MemberStanding::Leaving { after } if after < oldest) {
+            if member.is_leaving() && oldest.is_none() {
                 free.push((member.owner, member.own_stake()));
                 gone.push((*id, member.granted));
             }
@@ -154,7 +152,7 @@ impl Ledger {
         }
         for (id, granted) in gone {
             self.burn(granted);
-            self.forget_member(&id);
+            self.remove_member(&id);
             events.push(LedgerEvent::MemberLeft { member: id });
         }
     }

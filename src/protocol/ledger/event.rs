@@ -1,67 +1,71 @@
 //! Events that applying a block emits.
 
-use super::{Conviction, MemberStanding, PassReason, PayReason, RulesUpgrade};
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::Economy;
+use super::{Conviction, MemberStanding, PayReason, RulesUpgrade};
+use crate::crypto::PeerId;
+use crate::protocol::{Economy, SpanId};
 
 /// An event for the node or its dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LedgerEvent {
-    /// A member has published an update. While the exchange is open, nodes fetch its bytes and
-    /// state when they have them.
+    /// A member has published an update.
     ReceiptAdded {
         /// The exchange.
         exchange: u64,
         /// The update's author.
         member: PeerId,
-        /// ID of the receipt's transaction.
-        receipt: Hash,
     },
-    /// Equivocation: a member has signed two conflicting statements. The first one stands.
-    Contradiction {
-        /// The exchange.
-        exchange: u64,
-        /// Who signed both.
-        member: PeerId,
-        /// The first statement: a transaction with a receipt, or the hash of an outer state.
-        first: Hash,
-        /// The second one.
-        second: Hash,
-    },
-    /// The round timeout has a quorum. The exchange closes after the grace blocks.
-    ExchangeLate {
-        /// The exchange.
-        exchange: u64,
-    },
-    /// The counted updates are fixed. Nodes compute the next outer state and state its hash.
+    /// The updates of an exchange are fixed, and with them the next outer state.
     ExchangeClosed {
         /// The exchange.
         exchange: u64,
     },
-    /// The members agree on the next outer state.
-    ExchangeSettled {
-        /// The exchange.
-        exchange: u64,
-        /// Hash of the outer state.
-        outer_state: Hash,
-    },
-    /// The exchange ended without an outer step.
-    ExchangePassed {
-        /// The exchange.
-        exchange: u64,
-        /// The cause.
-        reason: PassReason,
-    },
-    /// A member's outer state differs from the agreed one, which it must fetch.
+    /// The run has used its token budget.
+    Finished,
+    /// A member has trained from an outer state other than the agreed one.
     OuterStateDiffers {
         /// The exchange.
         exchange: u64,
         /// The member.
         member: PeerId,
     },
-    /// A member was convicted. L22, L23
+    /// An auditor has posted its draw.
+    SpanDrawn {
+        /// The span.
+        span: SpanId,
+        /// The auditor.
+        auditor: PeerId,
+    },
+    /// A replay has reproduced a span.
+    SpanAttested {
+        /// The span.
+        span: SpanId,
+        /// The auditor or juror.
+        auditor: PeerId,
+    },
+    /// A replay differs from a span.
+    SpanChallenged {
+        /// The span.
+        span: SpanId,
+        /// The auditor or juror.
+        auditor: PeerId,
+        /// The first exchange that differs.
+        exchange: u64,
+    },
+    /// The jury has found a challenged span correct.
+    SpanAcquitted {
+        /// The span.
+        span: SpanId,
+    },
+    /// An auditor has not finished within the audit window.
+    DrawExpired {
+        /// The span.
+        span: SpanId,
+        /// The auditor.
+        auditor: PeerId,
+    },
+    /// A member was convicted.
     Convicted(Conviction),
-    /// A member was invited, came back or went away.
+    /// A member was admitted, became a validator, or is leaving.
     StandingChanged {
         /// The member.
         member: PeerId,
@@ -73,35 +77,30 @@ pub enum LedgerEvent {
         /// The former member.
         member: PeerId,
     },
-    /// A newcomer has lost or given up its slot. L36
-    NewcomerLeft {
-        /// The former newcomer.
-        member: PeerId,
-    },
-    /// The members have agreed on newer rules for a later block. L37
+    /// The members have agreed on newer rules for a later block.
     UpgradeAgreed(RulesUpgrade),
-    /// The ledger follows newer rules from this block on. L37
+    /// The ledger follows newer rules from this block on.
     RulesChanged {
         /// Their version.
         version: u32,
     },
-    /// Enough members can train a larger model. It will grow after this exchange. L39
+    /// Enough members can train a larger model. It will grow after this exchange.
     GrowthAgreed {
         /// The exchange.
         exchange: u64,
         /// The number of the size.
-        size: u32,
+        size: u8,
     },
-    /// The model has grown after this exchange. L39
+    /// The model has grown after this exchange.
     ModelGrown {
         /// The exchange.
         exchange: u64,
         /// Its new size index.
-        size: u32,
+        size: u8,
     },
-    /// Rewards and fees have changed. L30
+    /// Rewards and fees have changed.
     EconomyChanged(Economy),
-    /// A member's reward was paid to its owner. L27
+    /// A member's reward was paid to its owner.
     Paid {
         /// The member.
         member: PeerId,
@@ -111,10 +110,10 @@ pub enum LedgerEvent {
         reason: PayReason,
         /// In atoms.
         amount: u64,
-        /// The part of it that went into the stake of the member. L28
+        /// The part of it that went into the member's deposit.
         staked: u64,
     },
-    /// A member was slashed: its earnings and its stake are burnt. L29
+    /// Funds of a member were burnt: slashed stake, a bond, or the pay of a void span.
     Burnt {
         /// The member.
         member: PeerId,

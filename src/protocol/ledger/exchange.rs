@@ -1,188 +1,248 @@
-//! The ledger's record of an exchange.
+//! The open exchange: receipts, availability, the quorum, and closing.
+//!
+//! Below quorum an exchange waits without limit, and consumes neither schedule nor data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::data_division::DataDivision;
-use super::member::{MemberRecord, MemberSet};
+use super::member::Seats;
 use super::traffic::UpdateTraffic;
+use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason};
 use crate::crypto::{Hash, PeerId};
-use crate::protocol::{AuditFinding, Receipt, UpdateBlob};
+use crate::protocol::{AcceptedUpdate, ByzantineFraction, ClosedExchange, Receipt};
 
-/// The phase of an exchange, with the height at which it began.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum ExchangePhase {
-    /// Updates are accepted.
-    #[default]
-    Open,
-    /// The round has timed out. Updates still count if they are held within the grace blocks.
-    Late {
-        /// Since this block.
-        height: u64,
-    },
-    /// The updates that count are fixed. Nodes compute the next outer state.
-    Closed {
-        /// Since this block.
-        height: u64,
-    },
-    /// The members agreed on the next outer state.
-    Settled {
-        /// Its hash.
-        outer_state: Hash,
-    },
-    /// There was no outer step.
-    Passed {
-        /// The cause.
-        reason: PassReason,
-    },
-}
-
-/// Why an exchange ended without an outer step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum PassReason {
-    /// Too few members had an available update.
-    TooFewUpdates,
-    /// The members computed different states, and none can win any more.
-    Disagreement,
-    /// The members did not agree in time.
-    Timeout,
-}
-
-/// An exchange.
+/// The statements about the open exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct ExchangeRecord {
-    /// Its phase.
-    pub phase: ExchangePhase,
-    /// All published updates, by the identity of the transaction with the receipt.
-    pub updates: BTreeMap<Hash, UpdateRecord>,
-    /// The updates that count, in the order of the members' keys. Fixed when the exchange closes.
-    pub counted: Vec<CountedUpdate>,
-    /// The weight that the validators without a counted update would have had. Fixed on closing.
-    /// L11
-    pub absent: u64,
-    /// The members that have reported a timeout.
-    pub late: BTreeSet<PeerId>,
-    /// Hashes of the next outer state, as members computed it.
-    pub outer_states: BTreeMap<PeerId, Hash>,
-    /// The members that have equivocated.
-    pub contradictions: BTreeSet<PeerId>,
-    /// Pending rewards, which are paid when the ledger forgets the exchange. L27
-    pub pay: BTreeMap<PeerId, u64>,
-    /// Updates that members have fetched and sent, while the exchange was open. L32
-    pub traffic: BTreeMap<PeerId, UpdateTraffic>,
-    /// How many members can audit an update. Fixed when the exchange opens. L21
-    pub(super) auditors: u64,
-    /// The data assignment. Fixed when the first exchange of a round opens. L20
-    pub(super) data: DataDivision,
+pub(super) struct OpenExchange {
+    pub updates: BTreeMap<PeerId, PendingUpdate>,
+    pub late: Seats,
+    pub traffic: BTreeMap<u32, UpdateTraffic>,
 }
 
-/// A published update.
+/// An update for the open exchange.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct UpdateRecord {
-    /// The update's author.
-    pub member: PeerId,
-    /// The member's claim.
-    pub receipt: Receipt,
-    /// The first open exchange when the receipt arrived; a later one for a straggler.
-    pub came_in: u64,
-    /// The findings of its auditors.
-    pub findings: BTreeMap<PeerId, AuditFinding>,
-    /// The auditors that proved they had sampled it. L31
-    pub drawn_by: BTreeSet<PeerId>,
-    /// Whether its member was on probation when the receipt arrived. L35
-    pub is_from_newcomer: bool,
-    /// The members that hold its bytes.
-    pub(super) holders: MemberSet,
-    /// Whether the verdict has been applied.
-    pub(super) is_judged: bool,
-    /// Whether its reward is forfeited, because nobody could audit it. L23
-    pub(super) is_unproved: bool,
-}
-
-/// An update that counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct CountedUpdate {
-    /// The update's author.
-    pub member: PeerId,
+pub struct PendingUpdate {
     /// ID of the receipt's transaction.
-    pub receipt: Hash,
-    /// Its bytes.
-    pub update: UpdateBlob,
-    /// Its weight in units of 1 / [`WEIGHT_ONE`](super::WEIGHT_ONE). L11
-    pub weight: u64,
+    pub id: Hash,
+    /// The author's claim.
+    pub receipt: Receipt,
+    pub(super) holders: Seats,
 }
 
-impl ExchangeRecord {
-    /// Whether it has not closed.
-    pub fn is_open(&self) -> bool {
-        matches!(self.phase, ExchangePhase::Open | ExchangePhase::Late { .. })
-    }
-
-    /// A member's update, and the identity of the transaction with its receipt.
-    pub fn update_from(&self, member: &PeerId) -> Option<(&Hash, &UpdateRecord)> {
-        self.updates.iter().find(|(_, update)| update.member == *member)
-    }
-
-    /// Replaces a member's key. L28
-    pub(super) fn rename(&mut self, old: &PeerId, new: &PeerId) {
-        let rename = |id: &mut PeerId| {
-            if id == old {
-                *id = *new;
-            }
-        };
-        self.counted.iter_mut().for_each(|counted| rename(&mut counted.member));
-        for update in self.updates.values_mut() {
-            rename(&mut update.member);
-            rename_key(&mut update.findings, old, new);
-            rename_entry(&mut update.drawn_by, old, new);
-        }
-        rename_entry(&mut self.late, old, new);
-        rename_entry(&mut self.contradictions, old, new);
-        rename_key(&mut self.outer_states, old, new);
-        rename_key(&mut self.pay, old, new);
-        rename_key(&mut self.traffic, old, new);
-    }
-
-    /// Removes a former member's statements. Updates that already count stay.
-    pub(super) fn forget(&mut self, id: &PeerId, member: &MemberRecord) {
-        self.updates.retain(|_, update| update.member != *id);
-        self.updates.values_mut().for_each(|update| update.holders.remove(member.seat));
-        self.late.remove(id);
-        self.outer_states.remove(id);
-        self.contradictions.remove(id);
-        self.traffic.remove(id);
-        for update in self.updates.values_mut() {
-            update.findings.remove(id);
-            update.drawn_by.remove(id);
-        }
-    }
-}
-
-fn rename_key<T>(map: &mut BTreeMap<PeerId, T>, old: &PeerId, new: &PeerId) {
-    if let Some(value) = map.remove(old) {
-        map.insert(*new, value);
-    }
-}
-
-fn rename_entry(set: &mut BTreeSet<PeerId>, old: &PeerId, new: &PeerId) {
-    if set.remove(old) {
-        set.insert(*new);
-    }
-}
-
-impl UpdateRecord {
-    /// Whether this member has its bytes.
+impl PendingUpdate {
+    /// Whether this member has stated that it has the bytes.
     pub fn is_held_by(&self, member: &MemberRecord) -> bool {
-        self.holders.contains(member.seat)
-    }
-
-    /// Whether it has an unresolved accusation, missing state or conflicting findings. All members
-    /// then audit it. L22
-    pub fn is_disputed(&self) -> bool {
-        let says = |finding| self.findings.values().any(|found| *found == finding);
-        let differ = says(AuditFinding::Equal) && says(AuditFinding::ForcedError);
-        let accuses = |finding: &AuditFinding| finding.offence().is_some();
-        !self.is_judged && (differ || self.findings.values().any(accuses))
+        self.holders.contains(&member.seat)
     }
 }
+
+/// What the open exchange still waits for from a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MissingPart {
+    /// The member has not published a receipt.
+    Receipt,
+    /// It has, but too few nodes have the bytes.
+    Bytes,
+}
+
+impl Ledger {
+    /// The published updates of the open exchange, by author.
+    pub fn pending(&self) -> &BTreeMap<PeerId, PendingUpdate> {
+        &self.pending.updates
+    }
+
+    /// f: the share of all stake whose updates may be adversarial.
+    pub fn byzantine_fraction(&self) -> ByzantineFraction {
+        self.progress.byzantine_fraction
+    }
+
+    /// Whether the open exchange would accept a member's update if it closed now. Validators with
+    /// more than two thirds of the stake must hold it, so that every node can get it.
+    pub fn is_ready(&self, id: &PeerId) -> bool {
+        let (Some(update), Some(member)) = (self.pending.updates.get(id), self.members.get(id))
+        else {
+            return false;
+        };
+        member.is_newcomer() || (member.is_validator() && self.has_two_thirds(&update.holders))
+    }
+
+    /// Whether the ready updates have more than 2f of all stake.
+    pub fn has_quorum(&self) -> bool {
+        let ready = self.stake_where(|id, _| self.is_ready(id));
+        self.byzantine_fraction().is_quorum(ready, self.all_stake())
+    }
+
+    /// The members with a running trainer whose update is not ready.
+    pub fn missing(&self) -> Vec<(PeerId, MissingPart)> {
+        let open = self.progress.open;
+        let is_awaited = |member: &MemberRecord| {
+            member.trainer.is_running
+                && member.trainer.awaited_from.max(member.counts_from) <= open
+                && self.data_share(open, member).is_some()
+        };
+        let missing = self.members.iter().filter(|(id, m)| is_awaited(m) && !self.is_ready(id));
+        let part = |id| match self.pending.updates.contains_key(id) {
+            true => MissingPart::Bytes,
+            false => MissingPart::Receipt,
+        };
+        missing.map(|(id, _)| (*id, part(id))).collect()
+    }
+
+    /// Checks that a statement is about the open exchange.
+    pub(super) fn examine_open(&self, exchange: u64) -> Result<(), RefusalReason> {
+        if self.is_finished() {
+            return Err(RefusalReason::Finished);
+        }
+        RefusalReason::unless_current("exchange", exchange, self.progress.open)
+    }
+
+    pub(super) fn examine_receipt(
+        &self,
+        id: &PeerId,
+        member: &MemberRecord,
+        receipt: &Receipt,
+    ) -> Result<(), RefusalReason> {
+        let Receipt { exchange, batches, requested_batches, result, .. } = receipt;
+        self.examine_open(*exchange)?;
+        if self.pending.updates.contains_key(id) {
+            return Err(RefusalReason::Repeated);
+        }
+        if member.counts_from > *exchange {
+            return Err(RefusalReason::Suspended { until: member.counts_from });
+        }
+        let (Some(record), Some(data)) =
+            (self.exchanges.get(exchange), self.data_share(*exchange, member))
+        else {
+            return Err(RefusalReason::NoData);
+        };
+        for (batches, max) in
+            [(*batches, data.batches), (*requested_batches, self.rules.max_batches)]
+        {
+            if !(1..=max).contains(&batches) {
+                return Err(RefusalReason::Batches { batches, max });
+            }
+        }
+        self.examine_result(id, &record.plan, result)?;
+        if record.agreed_state().is_some_and(|agreed| agreed != receipt.outer_state) {
+            return Err(RefusalReason::OuterState);
+        }
+        let is_checked = self.rules.audit_percent > 0
+            && !self.rules.allows_unaudited
+            && !self.rules.private_members.contains_key(id);
+        if is_checked && !self.is_replayable(receipt.arithmetic) {
+            return Err(RefusalReason::Arithmetic);
+        }
+        let continues = self.running_span(member.seat).is_some_and(|(span, record)| {
+            (span.first, record.arithmetic) == (receipt.span_start, receipt.arithmetic)
+        });
+        match receipt.span_start == *exchange || continues {
+            true => Ok(()),
+            false => Err(RefusalReason::SpanStart { start: receipt.span_start }),
+        }
+    }
+
+    pub(super) fn record_receipt(&mut self, author: PeerId, id: Hash, receipt: &Receipt) {
+        let Some(member) = self.members.get_mut(&author) else { return };
+        member.trainer.is_running = true;
+        if let Some(record) = self.exchanges.get_mut(&receipt.exchange) {
+            record.name_state(member.seat, receipt.outer_state);
+        }
+        let update = PendingUpdate { id, receipt: receipt.clone(), holders: Seats::new() };
+        self.pending.updates.insert(author, update);
+    }
+
+    /// Closes the open exchange if it has a quorum and nobody is worth waiting for.
+    pub(super) fn close_exchange(&mut self, events: &mut Vec<LedgerEvent>) {
+        if self.is_finished() || !self.has_quorum() {
+            return;
+        }
+        let (number, missing) = (self.progress.open, self.missing());
+        let waits = !missing.is_empty() && !self.has_two_thirds(&self.pending.late);
+        if waits || self.is_history_full() {
+            return;
+        }
+        let Some(mut closed) = self.accept_updates() else { return };
+        let traffic = std::mem::take(&mut self.pending).traffic;
+        self.progress.open = number.saturating_add(1);
+        self.note_trainers(&closed, &missing);
+        let batches_per_step = self.count_batches(&closed);
+        closed.grows = !self.is_finished() && self.growths.exchanges.last() == Some(&number);
+        events.push(LedgerEvent::ExchangeClosed { exchange: number });
+        self.extend_spans(&closed);
+        self.earn(&closed, &traffic, events);
+        self.end_spans(&closed);
+        if self.is_finished() {
+            self.exchanges.remove(&number.saturating_add(2));
+            events.push(LedgerEvent::Finished);
+        } else {
+            self.consider_growth(&closed, events);
+            self.plan_exchange(number.saturating_add(2), batches_per_step);
+        }
+        if let Some(record) = self.exchanges.get_mut(&number) {
+            record.close(closed);
+        }
+    }
+
+    fn accept_updates(&self) -> Option<ClosedExchange> {
+        let (open, fraction) = (self.progress.open, self.byzantine_fraction());
+        let ready = self.pending.updates.iter().filter(|(id, _)| self.is_ready(id));
+        let updates = ready.filter_map(|(id, update)| {
+            let member = self.members.get(id)?;
+            let weight = match fraction {
+                ByzantineFraction::ZERO if member.stake > 0 => update.receipt.batches.into(),
+                _ => member.stake,
+            };
+            let (data, receipt) = (self.data_share(open, member)?, update.receipt.clone());
+            Some(AcceptedUpdate { member: *id, weight, data, receipt })
+        });
+        Some(ClosedExchange {
+            plan: self.exchanges.get(&open)?.plan,
+            grows: false,
+            byzantine_weight: fraction.of(self.all_stake()),
+            updates: updates.collect(),
+        })
+    }
+
+    /// Records what the trainers have delivered. One that keeps an exchange waiting in vain is not
+    /// waited for again until it has announced itself anew, with exponential backoff.
+    fn note_trainers(&mut self, closed: &ClosedExchange, missing: &[(PeerId, MissingPart)]) {
+        for (id, _) in missing {
+            let Some(MemberRecord { trainer, .. }) = self.members.get_mut(id) else { continue };
+            let pause = 1 << trainer.misses.min(MAX_BACKOFF_EXPONENT);
+            trainer.awaited_from = closed.plan.exchange.saturating_add(pause);
+            (trainer.is_running, trainer.misses) = (false, trainer.misses.saturating_add(1));
+        }
+        for AcceptedUpdate { member, receipt, .. } in &closed.updates {
+            let shown_size = self.shown_size(closed.plan.size, receipt);
+            let Some(MemberRecord { trainer, .. }) = self.members.get_mut(member) else { continue };
+            (trainer.misses, trainer.awaited_from) = (trainer.misses.saturating_sub(1), 0);
+            (trainer.batches, trainer.shown_size) = (receipt.batches, shown_size);
+            trainer.requested = (receipt.requested_batches, closed.plan.size);
+        }
+    }
+
+    /// Advances the schedule by the work of an exchange. Returns its batches per inner step.
+    ///
+    /// Unless f = 0, a member's work counts up to twice what an honest member does with as much
+    /// stake. More would add no weight, and would let unaudited claims use up the run.
+    fn count_batches(&mut self, closed: &ClosedExchange) -> u64 {
+        let rate = |update: &AcceptedUpdate| {
+            (u128::from(update.receipt.batches) << 64) / u128::from(update.weight.max(1))
+        };
+        let honest = self.honest_level(|id, _| closed.update_from(id).map(rate));
+        let honest = honest.or_else(|| closed.counted().map(rate).min()).unwrap_or(0);
+        let credit = |update: &AcceptedUpdate| {
+            let most = (2 * honest).saturating_mul(update.weight.into()).div_ceil(1 << 64);
+            u128::from(update.receipt.batches).min(most) as u64
+        };
+        // With f = 0 weights are batches, so all rates are equal and nothing is capped.
+        let per_step: u64 = closed.counted().map(credit).sum();
+        let batches = per_step.saturating_mul(closed.plan.steps);
+        self.progress.batches = self.progress.batches.saturating_add(batches);
+        per_step
+    }
+}
+
+/// A trainer that keeps missing exchanges is waited for in one of 64.
+const MAX_BACKOFF_EXPONENT: u32 = 6;

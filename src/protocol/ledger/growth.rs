@@ -1,14 +1,15 @@
-//! The model grows when its members can train a larger one. L38, L39
+//! The model grows when its members can train a larger one.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::{ExchangePhase, Ledger, LedgerEvent, MemberRecord};
-use crate::protocol::Receipt;
+use super::pay::share;
+use super::{Ledger, LedgerEvent};
+use crate::protocol::{ClosedExchange, Receipt};
 
-/// How the model has grown. L39
+/// How the model has grown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct ModelGrowths {
-    /// The exchanges after which the model grows, ascending. The last may be in the future.
+    /// The exchanges after which the model grows, ascending. The last may still be open.
     pub exchanges: Vec<u64>,
     /// Consecutive rounds that have shown that enough members can train the next size.
     pub ready_rounds: u64,
@@ -16,105 +17,62 @@ pub struct ModelGrowths {
 
 impl ModelGrowths {
     /// The model's size in an exchange: the number of earlier growths.
-    pub fn size(&self, exchange: u64) -> usize {
-        self.exchanges.iter().filter(|growth| **growth < exchange).count()
+    pub fn size(&self, exchange: u64) -> u8 {
+        let earlier = self.exchanges.iter().filter(|growth| **growth < exchange);
+        u8::try_from(earlier.count()).unwrap_or(u8::MAX)
     }
 }
 
 impl Ledger {
-    /// How the model has grown, and when it will. L39
+    /// How the model has grown, and when it will.
     pub fn growths(&self) -> &ModelGrowths {
         &self.growths
     }
 
-    /// The largest update for an exchange, in bytes. L5
-    pub fn max_update_bytes(&self, exchange: u64) -> u64 {
-        let size = self.rules.growth.sizes.get(self.growths.size(exchange));
+    /// The largest update for a model size, in bytes.
+    pub fn max_update_bytes(&self, size: u8) -> u64 {
+        let size = self.rules.growth.sizes.get(usize::from(size));
         size.map_or(self.rules.max_update_bytes, |size| size.max_update_bytes)
     }
 
-    /// Work per token relative to another exchange's model, as numerator and denominator.
-    fn work_ratio(&self, now: usize, then: usize) -> (u128, u128) {
-        let work = |size: usize| {
-            self.rules.growth.sizes.get(size).map_or(1, |size| u128::from(size.flops_per_token))
+    /// The batches of model size `to` that are as much work as `batches` of size `from`.
+    pub(super) fn scale_work(&self, batches: u64, from: u8, to: u8) -> u64 {
+        let flops = |size: u8| {
+            self.rules.growth.sizes.get(usize::from(size)).map_or(1, |size| size.flops_per_token)
         };
-        (work(now), work(then).max(1))
+        share(batches, flops(from), flops(to))
     }
 
-    /// What `tokens` of an exchange are worth, as tokens of the first model. L27
-    pub(super) fn first_model_tokens(&self, exchange: u64, tokens: u64) -> u64 {
-        let (now, first) = self.work_ratio(self.growths.size(exchange), 0);
-        u64::try_from(u128::from(tokens) * now / first).unwrap_or(u64::MAX)
+    /// The largest size of which a member could have trained one batch per step with this work.
+    pub(super) fn shown_size(&self, size: u8, receipt: &Receipt) -> u8 {
+        let sizes = u8::try_from(self.rules.growth.sizes.len()).unwrap_or(u8::MAX);
+        let mut possible = (0..sizes.min(receipt.largest_size.saturating_add(1))).rev();
+        possible.find(|&to| self.scale_work(receipt.batches.into(), size, to) > 0).unwrap_or(0)
     }
 
-    /// A member's batches in an exchange, scaled if it requested them for a smaller model. L20
-    pub(super) fn batches_for(&self, member: &MemberRecord, exchange: u64) -> u8 {
-        let asked = member.last_receipt.map_or(exchange, |(last, _)| last);
-        let growths = &self.growths;
-        let (now, then) = self.work_ratio(growths.size(exchange), growths.size(asked));
-        let batches = u128::from(member.requested_batches) * then / now.max(1);
-        u8::try_from(batches).unwrap_or(u8::MAX).max(1)
-    }
-
-    /// Decides from the updates of a settled exchange whether the model grows. L38, L39
-    pub(super) fn consider_growth(&mut self, number: u64, events: &mut Vec<LedgerEvent>) {
-        let sizes = &self.rules.growth.sizes;
-        if sizes.is_empty() {
-            return;
+    /// Decides after a close whether the model grows after the exchange that is now open.
+    pub(super) fn consider_growth(
+        &mut self,
+        closed: &ClosedExchange,
+        events: &mut Vec<LedgerEvent>,
+    ) {
+        let (exchange, size) = (closed.plan.exchange, closed.plan.size.saturating_add(1));
+        if closed.grows {
+            // The evidence starts over with each size.
+            return events.push(LedgerEvent::ModelGrown { exchange, size });
         }
-        let now = self.growths.size(number);
-        if self.growths.exchanges.last() == Some(&number) {
-            events.push(LedgerEvent::ModelGrown { exchange: number, size: now as u32 + 1 });
-        }
-        let mut shown = Vec::new();
-        if let Some(exchange) = self.exchanges.get(&number) {
-            for update in exchange.counted.iter().filter_map(|c| exchange.updates.get(&c.receipt)) {
-                shown.push((update.member, self.shown_size(now, &update.receipt)));
-            }
-        }
-        for (id, size) in shown {
-            if let Some(member) = self.members.get_mut(&id) {
-                member.shown_size = size;
-            }
-        }
-        // The evidence starts over with each size.
-        let next = now + 1;
-        if next >= sizes.len() || self.growths.exchanges.len() > now {
-            return;
-        }
-        let (ready, all) = (
-            self.stake_where(|_, member| member.shown_size >= next as u32),
-            self.stake_where(|_, _| true),
-        );
-        let is_ready = u128::from(ready) * 4 >= u128::from(all) * 3;
+        let ready = self.stake_where(|_, member| member.trainer.shown_size >= size);
+        let is_ready = u128::from(ready) * 4 >= u128::from(self.all_stake()) * 3;
         self.growths.ready_rounds = if is_ready { self.growths.ready_rounds + 1 } else { 0 };
-        // No member has started these exchanges, so all can prepare.
-        let exchange = number.saturating_add(self.rules.open_exchanges).saturating_add(1);
         let rules = &self.rules.growth;
-        if self.growths.ready_rounds >= rules.rounds && exchange <= rules.last_exchange {
+        if is_ready
+            && self.growths.ready_rounds >= rules.rounds
+            && self.progress.batches < rules.last_batches
+        {
+            let exchange = self.progress.open;
             self.growths.exchanges.push(exchange);
             self.growths.ready_rounds = 0;
-            events.push(LedgerEvent::GrowthAgreed { exchange, size: next as u32 });
-        }
-    }
-
-    /// The largest size that a member could have trained, given this work in a round. L38
-    fn shown_size(&self, now: usize, receipt: &Receipt) -> u32 {
-        let is_shown = |size: usize| {
-            let (work, per_token) = self.work_ratio(now, size);
-            u128::from(receipt.tokens) * work >= u128::from(self.rules.round_tokens) * per_token
-        };
-        let largest = usize::from(receipt.largest_size).min(self.rules.growth.sizes.len() - 1);
-        (0..=largest).rev().find(|&size| is_shown(size)).unwrap_or(0) as u32
-    }
-
-    /// Postpones a growth to the next exchange if this one has no outer step. L39
-    pub(super) fn postpone_growth(&mut self, number: u64, phase: ExchangePhase) {
-        if let (ExchangePhase::Passed { .. }, Some(last)) =
-            (phase, self.growths.exchanges.last_mut())
-            && *last == number
-        {
-            *last = number.saturating_add(1);
+            events.push(LedgerEvent::GrowthAgreed { exchange, size });
         }
     }
 }

@@ -1,126 +1,134 @@
-//! The ledger's record of a member.
+//! The ledger's record of a member, and tallies of members' statements.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::{Economy, MAX_MEMBERS, RulesUpgrade};
+use super::Ledger;
+use crate::crypto::PeerId;
+use crate::protocol::{ArithmeticSet, Economy, MAX_MEMBERS, Member, Rules, RulesUpgrade};
 
 /// Whether a member votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum MemberStanding {
     /// It was invited and has made no statement yet.
     Invited,
-    /// It is on probation: uninvited, without a vote, and working for its first stake. L34
-    Newcomer {
-        /// Its earnings so far, in atoms. They become its stake once they suffice.
-        earned: u64,
-    },
-    /// It votes on blocks, and its statements count.
+    /// It is on probation: uninvited, without a vote, and working for its first stake.
+    Newcomer,
+    /// It votes on blocks, and its stake is part of every threshold, whether or not it is online.
     Validator,
-    /// It was silent for too long. Its next statement makes it a validator again.
-    Away,
-    /// It has left, but its last updates can still be audited. L14
-    Leaving {
-        /// It is removed when the ledger forgets this exchange.
-        after: u64,
-    },
+    /// It has left, but audits that involve it are still open.
+    Leaving,
 }
 
 /// A member.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct MemberRecord {
-    /// Its stake, in atoms.
+    /// Its voting stake, in atoms.
     pub stake: u64,
-    /// The granted part of the stake, which it cannot withdraw. L25
+    /// The part of the stake that was granted, and can never be withdrawn.
     pub granted: u64,
-    /// Stake that is unbonding. L28
+    /// Own funds that can be slashed like stake but do not vote, in atoms.
+    pub deposit: u64,
+    /// The part of the deposit that is training pay. With open admission it vests into stake.
+    pub earned: u64,
+    /// Funds that are unbonding.
     pub unlocking: Option<Unlocking>,
-    /// The key that owns stake and rewards. L28
+    /// The key that owns its funds and rewards.
     pub owner: PeerId,
     /// Whether it votes.
     pub standing: MemberStanding,
-    /// Exchange and identity of its last receipt.
-    pub last_receipt: Option<(u64, Hash)>,
-    /// The first pending exchange at the member's last statement.
-    pub last_seen: u64,
-    /// Its requested batches per inner step. L20
-    pub requested_batches: u8,
-    /// The largest model size that it can train, judging by its last counted update. L38
-    pub shown_size: u32,
-    /// Exchanges before this one wait for the member's update. L9
-    pub(super) expected_before: u64,
-    /// Its updates for exchanges before this one do not count. L23
+    /// Its index, which survives a change of key.
+    pub seat: u32,
+    /// Its trainer.
+    pub trainer: TrainerRecord,
+    /// Its updates are refused before this exchange, because it is suspended.
     pub counts_from: u64,
-    /// It may dispute updates from this exchange on. L23
-    pub(super) disputes_from: u64,
-    /// How often it has been suspended. L23
-    pub(super) suspensions: u32,
-    /// Its unique index in every [`MemberSet`].
-    pub(super) seat: u32,
-    /// The block of its last transaction that carries a height, or in which it became a member or a
-    /// validator. L4
-    pub(super) used_height: u64,
-    /// Its current invitee.
-    pub(super) invites: Option<PeerId>,
-    pub(super) leave: LeaveRequest,
-    /// Its proposal for rewards and fees. L30
+    /// Its proposal for rewards and fees.
     pub proposes: Option<Economy>,
-    /// Its proposal for a rules upgrade. L37
+    /// Its proposal for a rules upgrade.
     pub upgrade: Option<RulesUpgrade>,
+    /// How many of its spans started from a wrong outer state.
+    pub(super) wrong_states: u32,
+    /// How many bonds it has forfeited.
+    pub(super) lost_bonds: u32,
+    /// The audit epoch at which an invitation, or a newcomer without attested work, lapses.
+    pub(super) lapses_at: u64,
+    /// The block from which it has had its key. It cannot grind a key to draw an older span.
+    pub(super) key_height: u64,
+    /// The block of its last transaction that carries a height, for replay protection.
+    pub(super) used_height: u64,
+    pub(super) invites: Option<PeerId>,
+    pub(super) wants_to_leave: bool,
 }
 
-/// Unbonding stake, which returns to its owner once nothing that it backed can be disputed.
+/// What the ledger knows of a member's trainer.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct TrainerRecord {
+    /// Whether it has announced itself, and has not missed an exchange since.
+    pub is_running: bool,
+    /// The number of its announcements.
+    pub sequence: u64,
+    /// The arithmetics that it can replay.
+    pub replays: ArithmeticSet,
+    /// Batches per step in its last accepted update.
+    pub batches: u16,
+    /// The batches per step that it asks for, and the model size for which it asked.
+    pub requested: (u16, u8),
+    /// The most batches per step that it may be assigned: twice those of a full span.
+    pub allowed_batches: u16,
+    /// The largest model size that it can train, judging by its last accepted update.
+    pub shown_size: u8,
+    /// Consecutive exchanges that waited for it in vain.
+    pub(super) misses: u32,
+    /// No exchange before this one waits for it.
+    pub(super) awaited_from: u64,
+}
+
+/// Unbonding funds, which return to their owner once nothing that they backed can be disputed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Unlocking {
     /// In atoms.
     pub amount: u64,
-    /// It is released when the ledger forgets this exchange.
+    /// They wait for the spans that began up to this exchange.
     pub after: u64,
 }
 
-/// Whether a member has asked to leave.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(super) enum LeaveRequest {
-    None,
-    Requested,
-}
-
 impl MemberRecord {
-    /// A founding member. The first exchange waits for it.
-    pub(super) fn first(id: PeerId, stake: u64, seat: u32) -> Self {
-        let standing = MemberStanding::Validator;
-        Self { standing, expected_before: 1, ..Self::invited(id, stake, seat, 0, 0) }
-    }
-
-    /// A new member, from block `height`.
-    pub(super) fn invited(id: PeerId, stake: u64, seat: u32, height: u64, exchange: u64) -> Self {
-        Self {
-            stake,
-            granted: stake,
-            unlocking: None,
-            owner: id,
-            standing: MemberStanding::Invited,
-            last_receipt: None,
-            last_seen: exchange,
-            requested_batches: 1,
+    /// A member with granted stake, from block `height`.
+    pub(super) fn new(rules: &Rules, member: Member, seat: u32, height: u64) -> Self {
+        let trainer = TrainerRecord {
+            is_running: false,
+            sequence: 0,
+            replays: [rules.arithmetic].into_iter().collect(),
+            batches: 1,
+            requested: (1, 0),
+            allowed_batches: 1,
             shown_size: 0,
-            expected_before: 0,
-            counts_from: 0,
-            disputes_from: 0,
-            suspensions: 0,
+            misses: 0,
+            awaited_from: 0,
+        };
+        Self {
+            stake: member.stake,
+            granted: member.stake,
+            deposit: 0,
+            earned: 0,
+            unlocking: None,
+            owner: member.id,
+            standing: MemberStanding::Invited,
             seat,
-            used_height: height,
-            invites: None,
-            leave: LeaveRequest::None,
+            trainer,
+            counts_from: 0,
             proposes: None,
             upgrade: None,
+            wrong_states: 0,
+            lost_bonds: 0,
+            lapses_at: 0,
+            key_height: height,
+            used_height: height,
+            invites: None,
+            wants_to_leave: false,
         }
-    }
-
-    /// An uninvited member, from block `height`. L34
-    pub(super) fn newcomer(id: PeerId, seat: u32, height: u64, exchange: u64) -> Self {
-        let standing = MemberStanding::Newcomer { earned: 0 };
-        Self { standing, ..Self::invited(id, 0, seat, height, exchange) }
     }
 
     /// Whether it votes on blocks and its statements count.
@@ -130,25 +138,22 @@ impl MemberRecord {
 
     /// Whether it is on probation.
     pub fn is_newcomer(&self) -> bool {
-        matches!(self.standing, MemberStanding::Newcomer { .. })
-    }
-
-    /// What it has earned for its first stake, if it is a newcomer.
-    pub(super) fn first_earnings(&self) -> u64 {
-        match self.standing {
-            MemberStanding::Newcomer { earned } => earned,
-            _ => 0,
-        }
+        self.standing == MemberStanding::Newcomer
     }
 
     /// Whether it has left, and is here only for audits.
     pub fn is_leaving(&self) -> bool {
-        matches!(self.standing, MemberStanding::Leaving { .. })
+        self.standing == MemberStanding::Leaving
     }
 
-    /// The part of the stake that its owner can withdraw.
+    /// What its owner can withdraw: the deposit and vested stake.
     pub fn own_stake(&self) -> u64 {
-        self.stake.saturating_sub(self.granted)
+        self.stake.saturating_sub(self.granted).saturating_add(self.deposit)
+    }
+
+    /// What a conviction would cost it, apart from pending rewards.
+    pub fn collateral(&self) -> u64 {
+        self.stake.saturating_add(self.deposit)
     }
 
     /// Its current invitee.
@@ -156,55 +161,121 @@ impl MemberRecord {
         self.invites
     }
 
-    /// Whether the member may still publish an update for this exchange. L5
-    pub(super) fn may_publish(&self, exchange: u64) -> bool {
-        self.last_receipt.is_none_or(|(last, _)| last < exchange)
+    /// Takes up to `amount` from the deposit, then from vested stake. Returns what it took.
+    pub(super) fn take_own(&mut self, amount: u64) -> u64 {
+        let amount = amount.min(self.own_stake());
+        let from_deposit = amount.min(self.deposit);
+        self.deposit -= from_deposit;
+        self.stake -= amount - from_deposit;
+        self.earned = self.earned.min(self.deposit);
+        amount
     }
 }
 
-/// A set of members, by their seats.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(super) struct MemberSet([u64; (MAX_MEMBERS / 64) as usize]);
+/// A set of members, by seat.
+pub(super) type Seats = BTreeSet<u32>;
 
-impl MemberSet {
-    pub(super) fn insert(&mut self, seat: u32) {
-        if let Some(word) = self.0.get_mut((seat / 64) as usize) {
-            *word |= 1 << (seat % 64);
-        }
+/// Members' statements of a value. One is agreed once more than a third of all stake has named it.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub(super) struct Tally<T: Ord> {
+    pub agreed: Option<T>,
+    /// Each member names at most one value.
+    pub votes: BTreeMap<T, Seats>,
+}
+
+impl<T: Ord + Copy> Tally<T> {
+    pub fn new(agreed: Option<T>) -> Self {
+        Self { agreed, votes: BTreeMap::new() }
     }
 
-    pub(super) fn remove(&mut self, seat: u32) {
-        if let Some(word) = self.0.get_mut((seat / 64) as usize) {
-            *word &= !(1 << (seat % 64));
-        }
+    pub fn has_voted(&self, seat: u32) -> bool {
+        self.votes.values().any(|seats| seats.contains(&seat))
     }
 
-    pub(super) fn contains(&self, seat: u32) -> bool {
-        self.0.get((seat / 64) as usize).is_some_and(|word| word >> (seat % 64) & 1 == 1)
+    /// Replaces the member's vote: a node can correct its trainer's faulty hash.
+    pub fn vote(&mut self, seat: u32, value: T) {
+        self.forget(seat);
+        self.votes.entry(value).or_default().insert(seat);
     }
 
-    /// The first seat that is not in the set.
-    pub(super) fn first_free(&self) -> Option<u32> {
-        (0..MAX_MEMBERS).find(|&seat| !self.contains(seat))
+    pub fn forget(&mut self, seat: u32) {
+        self.votes.retain(|_, seats| {
+            seats.remove(&seat);
+            !seats.is_empty()
+        });
+    }
+
+    /// The value that is newly agreed, if there is one.
+    pub fn winner(&self, ledger: &Ledger) -> Option<T> {
+        let votes = self.votes.iter().filter(|_| self.agreed.is_none());
+        let stakes = votes.map(|(value, seats)| (ledger.stake_of(seats), *value));
+        stakes.max().filter(|(stake, _)| ledger.includes_honest(*stake)).map(|(_, value)| value)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+impl Ledger {
+    /// The validators of the next block with their stakes, ordered by key.
+    pub fn validators(&self) -> Vec<Member> {
+        let validators = self.members.iter().filter(|(_, m)| m.is_validator() && m.stake > 0);
+        validators.map(|(&id, member)| Member { id, stake: member.stake }).collect()
+    }
 
-    #[test]
-    fn seats_are_used_again() {
-        let mut set = MemberSet::default();
-        for seat in 0..MAX_MEMBERS {
-            assert_eq!(set.first_free(), Some(seat));
-            set.insert(seat);
-        }
-        assert_eq!(set.first_free(), None);
-        set.remove(63);
-        assert!(!set.contains(63) && set.contains(64));
-        assert_eq!(set.first_free(), Some(63));
-        set.insert(u32::MAX);
-        assert!(!set.contains(u32::MAX));
+    /// The stake of all validators: the denominator of every threshold.
+    pub fn all_stake(&self) -> u64 {
+        self.stake_where(|_, _| true)
+    }
+
+    /// Stake of the validators for which `stated` is true.
+    pub fn stake_where(&self, stated: impl Fn(&PeerId, &MemberRecord) -> bool) -> u64 {
+        let members = self.members.iter().filter(|(id, m)| m.is_validator() && stated(id, m));
+        members.fold(0, |sum, (_, member)| sum.saturating_add(member.stake))
+    }
+
+    /// Whether the validators that satisfy `stated` have more than two thirds of all stake.
+    pub fn is_decided(&self, stated: impl Fn(&PeerId, &MemberRecord) -> bool) -> bool {
+        self.rules.quorum.is_reached(self.stake_where(stated), self.all_stake())
+    }
+
+    /// The highest value that validators with more than a third of all stake reach. At least one of
+    /// them is honest, so a coalition cannot inflate it. `None` if too few have a value.
+    pub fn honest_level<T: Ord + Copy>(
+        &self,
+        value: impl Fn(&PeerId, &MemberRecord) -> Option<T>,
+    ) -> Option<T> {
+        let validators = self.members.iter().filter(|(_, member)| member.is_validator());
+        let mut values: Vec<_> =
+            validators.filter_map(|(id, m)| Some((value(id, m)?, m.stake))).collect();
+        values.sort_unstable_by(|a, b| b.cmp(a));
+        let (all, mut stake) = (self.all_stake(), 0_u64);
+        values.into_iter().find_map(|(value, more)| {
+            stake = stake.saturating_add(more);
+            self.rules.quorum.includes_honest(stake, all).then_some(value)
+        })
+    }
+
+    /// The member on a seat, with its current key.
+    pub fn seated(&self, seat: u32) -> Option<(PeerId, &MemberRecord)> {
+        self.members.iter().find(|(_, m)| m.seat == seat).map(|(id, member)| (*id, member))
+    }
+
+    pub(super) fn seated_mut(&mut self, seat: u32) -> Option<(PeerId, &mut MemberRecord)> {
+        self.members.iter_mut().find(|(_, m)| m.seat == seat).map(|(id, member)| (*id, member))
+    }
+
+    pub(super) fn stake_of(&self, seats: &Seats) -> u64 {
+        self.stake_where(|_, member| seats.contains(&member.seat))
+    }
+
+    pub(super) fn has_two_thirds(&self, seats: &Seats) -> bool {
+        self.is_decided(|_, member| seats.contains(&member.seat))
+    }
+
+    pub(super) fn includes_honest(&self, stake: u64) -> bool {
+        self.rules.quorum.includes_honest(stake, self.all_stake())
+    }
+
+    pub(super) fn free_seat(&self) -> Option<u32> {
+        let taken: Seats = self.members.values().map(|member| member.seat).collect();
+        (0..MAX_MEMBERS).find(|seat| !taken.contains(seat))
     }
 }

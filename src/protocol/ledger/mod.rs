@@ -1,13 +1,14 @@
 //! The replicated state machine: the members, their funds, and the outcome of every exchange.
 //!
 //! [`Ledger::apply`] returns the state after a block, or the reason for rejecting it. It is
-//! deterministic and only tallies what members state. The rules (L1, L2, ...) are specified in
-//! `docs/protocol/LEDGER.md`.
+//! deterministic and only tallies what members state. `docs/protocol/LEDGER.md` is its
+//! specification.
 //!
-//! * `statement`: transaction validation and effects. `audit`: verdicts and their consequences.
-//! * `finish`: end-of-block processing of membership and exchanges.
-//! * `account`: balances and supply. `payment`: transfers and stakes. `pay`: rewards and slashing.
-//! * `probation`: uninvited members. `upgrade`: rules upgrades. `growth`: model growth.
+//! * `statement`: transaction validation and effects. `finish`: the end of a block, and membership.
+//! * `exchange`: the open exchange. `history`: plans, agreed states, snapshots and pruning.
+//! * `span`: spans and draws. `clock`: their windows. `audit`: challenges and the jury.
+//! * `account`: balances and supply. `payment`: transfers and deposits. `pay`: rewards, slashing.
+//! * `probation`: open admission. `upgrade`: rules upgrades. `growth`: model growth.
 //! * `traffic`: bandwidth payments. `root`: the state root and Merkle proofs.
 
 #![forbid(unsafe_code)]
@@ -15,11 +16,12 @@
 
 mod account;
 mod audit;
-mod data_division;
+mod clock;
 mod event;
 mod exchange;
 mod finish;
 mod growth;
+mod history;
 mod member;
 mod pay;
 mod payment;
@@ -27,10 +29,10 @@ mod probation;
 mod refusal;
 mod root;
 mod snapshot;
+mod span;
 mod statement;
 mod traffic;
 mod upgrade;
-mod weight;
 
 use std::collections::BTreeMap;
 
@@ -38,11 +40,11 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 pub use account::{Account, MemberFunds, Supply};
 pub use audit::Conviction;
-pub use data_division::DataShare;
+pub use clock::Window;
 pub use event::LedgerEvent;
-pub use exchange::{CountedUpdate, ExchangePhase, ExchangeRecord, PassReason, UpdateRecord};
-pub use finish::MissingPart;
+pub use exchange::{MissingPart, PendingUpdate};
 pub use growth::ModelGrowths;
+pub use history::ExchangeRecord;
 pub use member::{MemberRecord, MemberStanding};
 pub use pay::PayReason;
 pub use probation::NewcomerLimit;
@@ -50,17 +52,17 @@ pub use refusal::{Refusal, RefusalReason};
 pub use root::{AccountProof, LedgerHead, LedgerProof};
 pub(super) use root::{root_of_convictions, root_of_members};
 pub use snapshot::{MAX_SNAPSHOT_BYTES, SnapshotError};
-pub use traffic::UpdateTraffic;
+pub use span::{DrawRecord, MAX_OPEN_DRAWS, SpanPhase, SpanRecord};
 pub use upgrade::{RULES_VERSION, RulesUpgrade, UPGRADE_NOTICE};
-pub use weight::WEIGHT_ONE;
 
-use super::transaction::encode;
+use super::transaction::{encode, transaction_id};
 use super::{
-    Block, Economy, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Member, Payload, Rules, Transaction,
+    Block, ByzantineFraction, Economy, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Payload, Rules, SpanId,
+    Transaction,
 };
-use data_division::DataDivision;
-
 use crate::crypto::{Hash, MerkleMap, PeerId};
+use clock::Clock;
+use exchange::OpenExchange;
 
 /// The state that all members share, after a block.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -69,48 +71,57 @@ pub struct Ledger {
     /// Height of the last block; 0 before the first.
     height: u64,
     last_block: Hash,
-    outer_state: Hash,
-    /// The first exchange that has not closed.
-    first_open: u64,
-    /// The first exchange that is not done, that is, neither settled nor passed.
-    first_pending: u64,
-    /// Height at which the exchange before `first_pending` was done.
-    done_height: u64,
+    progress: Progress,
     members: BTreeMap<PeerId, MemberRecord>,
-    /// Those that are kept, pending or open.
     exchanges: BTreeMap<u64, ExchangeRecord>,
-    /// Convictions of fraud, newest last. L22, L23
+    pending: OpenExchange,
+    spans: BTreeMap<SpanId, SpanRecord>,
+    /// Of the draw window and of the audit window.
+    clocks: (Clock, Clock),
+    /// Offenders with their reporters. Empty between blocks.
+    double_votes: BTreeMap<PeerId, PeerId>,
     convictions: Vec<Conviction>,
-    /// Current rewards and fees. L30
     economy: Economy,
     newcomer_limit: NewcomerLimit,
-    /// Past and scheduled growths. L39
     growths: ModelGrowths,
-    /// Version of the rules, and the next one if the members have agreed on it. L37
+    /// Version of the rules, and the next one if the members have agreed on it.
     version: u32,
     upgrade: Option<RulesUpgrade>,
-    /// The funds of each key that has some. L25
+    /// The funds of each key that has some.
     accounts: MerkleMap<Account>,
-    /// Atoms minted, burnt and in accounts. L25
+    /// Atoms minted, burnt and in accounts.
     minted: u64,
     burnt: u64,
     liquid: u64,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+struct Progress {
+    open: u64,
+    batches: u64,
+    byzantine_fraction: ByzantineFraction,
+}
+
 impl Ledger {
     /// The ledger before the first block. [`Rules::check`] must have accepted the rules.
     pub fn new(rules: &Rules) -> Self {
-        let members = rules.members.iter().zip(0..);
-        let members = members.map(|(m, seat)| (m.id, MemberRecord::first(m.id, m.stake, seat)));
+        let members = rules.members.iter().zip(0..).map(|(member, seat)| {
+            let mut record = MemberRecord::new(rules, *member, seat, 0);
+            // The first exchange waits for all founders.
+            (record.standing, record.trainer.is_running) = (MemberStanding::Validator, true);
+            (member.id, record)
+        });
+        let byzantine_fraction = rules.byzantine_fraction.unwrap_or(ByzantineFraction::ZERO);
         let mut ledger = Self {
             height: 0,
             last_block: rules.federation,
-            outer_state: rules.outer_state,
-            first_open: 0,
-            first_pending: 0,
-            done_height: 0,
+            progress: Progress { open: 0, batches: 0, byzantine_fraction },
             members: members.collect(),
             exchanges: BTreeMap::new(),
+            pending: OpenExchange::default(),
+            spans: BTreeMap::new(),
+            clocks: Default::default(),
+            double_votes: BTreeMap::new(),
             convictions: Vec::new(),
             economy: rules.economy,
             newcomer_limit: NewcomerLimit::default(),
@@ -123,36 +134,16 @@ impl Ledger {
             liquid: 0,
             rules: rules.clone(),
         };
-        (0..rules.open_exchanges).for_each(|number| ledger.open_exchange(number));
+        ledger.raise_byzantine_fraction();
+        let founders = ledger.validators().len() as u64;
+        (0..2).for_each(|number| ledger.plan_exchange(number, founders));
         ledger
-    }
-
-    /// Adds an exchange, and fixes the data assignment if it starts a round. L20
-    fn open_exchange(&mut self, number: u64) {
-        let before = number.checked_sub(1).and_then(|before| self.exchanges.get(&before));
-        let before = before.map(|before| &before.data);
-        let data = match before {
-            Some(before) if !number.is_multiple_of(self.rules.fragments) => before.clone(),
-            _ => {
-                let members = self.members.values().filter(|member| !member.is_leaving());
-                DataDivision::new(before, members.map(|m| (m.seat, self.batches_for(m, number))))
-            }
-        };
-        let auditors = (self.validators().len() as u64).saturating_sub(1).max(1);
-        let record = ExchangeRecord { data, auditors, ..ExchangeRecord::default() };
-        self.exchanges.insert(number, record);
-    }
-
-    /// A member's data in the round of a known exchange. A member that joined after the round
-    /// opened shares another's. L20
-    pub fn data_share(&self, exchange: u64, member: &PeerId) -> Option<DataShare> {
-        let (record, member) = (self.exchanges.get(&exchange)?, self.members.get(member)?);
-        Some(record.data.share(member.seat))
     }
 
     /// As [`Ledger::check`], for a transaction whose signature was verified before.
     pub fn check_content(&self, transaction: &Transaction) -> Result<(), Refusal> {
-        self.examine(transaction).map_err(|reason| Refusal::new(transaction, reason))
+        let examined = self.examine(&transaction.member(), &transaction.payload);
+        examined.map_err(|reason| Refusal::new(transaction, reason))
     }
 
     /// Whether a transaction would be accepted in the next block. Includes its signature.
@@ -164,14 +155,14 @@ impl Ledger {
         }
     }
 
-    /// Applies the next block. Returns the ledger after it and what happened. L1, L2
+    /// Applies the next block. Returns the ledger after it and what happened.
     pub fn apply(&self, block: &Block) -> Result<(Self, Vec<LedgerEvent>), Refusal> {
         self.check_header(block)?;
         let (mut next, mut events) = (self.clone(), Vec::new());
         next.begin_version(&mut events);
         for transaction in &block.transactions {
             next.check(transaction)?;
-            next.record(transaction, &mut events);
+            next.record(transaction.member(), transaction.id(), &transaction.payload, &mut events);
         }
         next.last_block = block.id();
         next.finish_block(&mut events);
@@ -194,29 +185,37 @@ impl Ledger {
         for transaction in mempool {
             let size = encode(transaction).len();
             let full = block.transactions.len() == MAX_TRANSACTIONS;
-            if full || bytes + size > MAX_BLOCK_BYTES || next.examine(transaction).is_err() {
+            if full || bytes + size > MAX_BLOCK_BYTES || next.check_content(transaction).is_err() {
                 continue;
             }
-            next.record(transaction, &mut Vec::new());
+            let (signer, id) = (transaction.member(), transaction.id());
+            next.record(signer, id, &transaction.payload, &mut Vec::new());
             bytes += size;
             block.transactions.push(transaction.clone());
         }
         block
     }
 
-    /// Whether an exchange is waiting for blocks to pass. Members then propose blocks, even empty
-    /// ones; otherwise blocks wait for transactions.
-    pub fn needs_blocks(&self) -> bool {
-        let phase = |number| self.exchanges.get(&number).map(|exchange| &exchange.phase);
-        matches!(phase(self.first_open), Some(ExchangePhase::Late { .. }))
-            || matches!(phase(self.first_pending), Some(ExchangePhase::Closed { .. }))
-    }
-
-    /// The validators of the next block with their stakes, ordered by key.
-    pub fn validators(&self) -> Vec<Member> {
-        let decides = |member: &MemberRecord| member.is_validator() && member.stake > 0;
-        let validators = self.members.iter().filter(|(_, member)| decides(member));
-        validators.map(|(&id, member)| Member { id, stake: member.stake }).collect()
+    /// Applies a block with those of the `statements` that it accepts, in place, and as if their
+    /// signers had signed them. `block` is its ID. For simulations that model consensus as a
+    /// sequencer: signatures and state roots would take nearly all of their time.
+    pub fn apply_unsigned<'a>(
+        &mut self,
+        block: Hash,
+        statements: impl IntoIterator<Item = (PeerId, &'a Payload)>,
+    ) -> Vec<LedgerEvent> {
+        let mut events = Vec::new();
+        self.begin_version(&mut events);
+        for (signer, payload) in statements {
+            if self.examine(&signer, payload).is_ok()
+                && payload.verify_proofs(self.rules.federation, signer)
+            {
+                self.record(signer, transaction_id(&signer, payload), payload, &mut events);
+            }
+        }
+        self.last_block = block;
+        self.finish_block(&mut events);
+        events
     }
 
     /// The rules of the federation.
@@ -234,42 +233,19 @@ impl Ledger {
         self.last_block
     }
 
-    /// Hash of the last agreed outer state: that before exchange [`Ledger::first_pending`].
-    pub fn outer_state(&self) -> Hash {
-        self.outer_state
+    /// The exchange that accepts updates: the number of closed exchanges.
+    pub fn open_exchange(&self) -> u64 {
+        self.progress.open
     }
 
-    /// Hash of the outer state before an exchange. `None` if the exchange is too old, or earlier
-    /// ones are pending.
-    pub fn outer_state_before(&self, exchange: u64) -> Option<Hash> {
-        let oldest = *self.exchanges.first_key_value()?.0;
-        if !(oldest..=self.first_pending).contains(&exchange) {
-            return None;
-        }
-        let settled = |record: &ExchangeRecord| match record.phase {
-            ExchangePhase::Settled { outer_state } => Some(outer_state),
-            _ => None,
-        };
-        // An exchange that passed has changed nothing.
-        let mut earlier = self.exchanges.range(..exchange).rev();
-        if let Some(hash) = earlier.find_map(|(_, record)| settled(record)) {
-            return Some(hash);
-        }
-        let is_last = self.exchanges.range(exchange..).all(|(_, r)| settled(r).is_none());
-        match oldest {
-            0 => Some(self.rules.outer_state),
-            _ => is_last.then_some(self.outer_state),
-        }
+    /// The batches that have counted toward the schedule.
+    pub fn counted_batches(&self) -> u64 {
+        self.progress.batches
     }
 
-    /// The first exchange that has not closed. Members wait for its updates.
-    pub fn first_open(&self) -> u64 {
-        self.first_open
-    }
-
-    /// The first exchange that has neither settled nor passed.
-    pub fn first_pending(&self) -> u64 {
-        self.first_pending
+    /// Whether the run has used its budget of batches. Audits and payments continue.
+    pub fn is_finished(&self) -> bool {
+        self.progress.batches >= self.rules.total_batches
     }
 
     /// All members, in the order of their keys.
@@ -277,22 +253,11 @@ impl Ledger {
         &self.members
     }
 
-    /// The exchanges that the ledger knows: those that it keeps, and those in flight.
-    pub fn exchanges(&self) -> &BTreeMap<u64, ExchangeRecord> {
-        &self.exchanges
-    }
-
-    /// Current rewards and fees. L30
+    /// Current rewards and fees.
     pub fn economy(&self) -> &Economy {
         &self.economy
     }
 
-    /// Convictions of fraud, newest last. L22, L23
-    pub fn convictions(&self) -> &[Conviction] {
-        &self.convictions
-    }
-
-    /// L1
     fn check_header(&self, block: &Block) -> Result<(), Refusal> {
         let height = block.height;
         let expected = self.height.saturating_add(1);
@@ -319,24 +284,12 @@ impl Ledger {
     }
 }
 
-/// Receipts come first, ordered by exchange, because others refer to them. Payments come last.
-fn order_in_block(payload: &Payload) -> (u8, u64) {
+/// Statements come before those that may refer to them, and payments last.
+fn order_in_block(payload: &Payload) -> u8 {
     match payload {
-        Payload::Receipt(receipt) => (0, receipt.exchange),
-        Payload::Held { .. }
-        | Payload::Late { .. }
-        | Payload::OuterState { .. }
-        | Payload::Audited { .. } => (1, 0),
-        Payload::Invite { .. }
-        | Payload::Join { .. }
-        | Payload::Leave { .. }
-        | Payload::Present { .. }
-        | Payload::Propose { .. }
-        | Payload::Upgrade { .. } => (2, 0),
-        Payload::Transfer { .. }
-        | Payload::Stake { .. }
-        | Payload::Unstake { .. }
-        | Payload::SetOwner { .. }
-        | Payload::ReplaceKey { .. } => (3, 0),
+        Payload::Trainer { .. } => 0,
+        Payload::Receipt(_) | Payload::Draw { .. } => 1,
+        payload if payload.is_payment() => 3,
+        _ => 2,
     }
 }

@@ -1,23 +1,27 @@
-//! Rewards and slashing. L27, L29
+//! Rewards, vesting, bonds and slashing.
+
+use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::traffic::DataPay;
-use super::{ExchangePhase, ExchangeRecord, Ledger, LedgerEvent, MemberRecord};
+use super::traffic::{UpdateTraffic, bandwidth_cost, bandwidth_shares};
+use super::{Ledger, LedgerEvent, MemberRecord, SpanRecord};
 use crate::crypto::PeerId;
-use crate::protocol::{ATOMS_PER_NEURO, Economy, MAX_STAKE};
+use crate::protocol::{ATOMS_PER_NEURO, ClosedExchange, Economy, Offence, SpanId};
 
 /// The reason for a reward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum PayReason {
-    /// An update that counted.
+    /// A span of its own.
     Training {
-        /// Its exchange.
-        exchange: u64,
+        /// Its first exchange.
+        first: u64,
+        /// The exchange after its last.
+        end: u64,
     },
-    /// A correct vote on the outer state after an exchange.
+    /// Confirming a snapshot of the outer state.
     Vote {
-        /// The exchange.
+        /// The exchange before which it was taken.
         exchange: u64,
     },
     /// Serving updates to others.
@@ -25,12 +29,12 @@ pub enum PayReason {
         /// Their exchange.
         exchange: u64,
     },
-    /// An audit of another member's update.
+    /// An audit of another member's span.
     Audit {
-        /// Its exchange.
-        exchange: u64,
+        /// The span.
+        span: SpanId,
     },
-    /// Proving fraud.
+    /// Deciding a dispute, or reporting a double vote.
     Reward {
         /// The convicted member.
         offender: PeerId,
@@ -41,188 +45,213 @@ impl PayReason {
     /// In words.
     pub fn words(self) -> String {
         match self {
-            Self::Training { exchange } => format!("training in round {exchange}"),
-            Self::Vote { exchange } => format!("its vote in round {exchange}"),
-            Self::Data { exchange } => format!("sending updates of round {exchange}"),
-            Self::Audit { exchange } => format!("an audit of round {exchange}"),
-            Self::Reward { offender } => {
-                format!("proving fraud by {}", &offender.to_string()[..8])
+            Self::Training { first, end } => {
+                format!("training in rounds {first} to {}", end.saturating_sub(1))
             }
+            Self::Vote { exchange } => format!("confirming the weights before round {exchange}"),
+            Self::Data { exchange } => format!("sending updates of round {exchange}"),
+            Self::Audit { span } => format!("an audit of the span from round {}", span.first),
+            Self::Reward { offender } => format!("convicting {offender:.8}"),
         }
     }
 }
 
 impl Ledger {
-    /// Records the pending rewards for the updates of an exchange. L27, L40
-    pub(super) fn earn(&mut self, number: u64) {
-        let Some(exchange) = self.exchanges.get(&number) else { return };
-        let mut pay = Vec::new();
-        for counted in &exchange.counted {
-            // A convicted member is no longer a member.
-            if let Some(member) = self.members.get(&counted.member)
-                && let Some(update) = exchange.updates.get(&counted.receipt)
-                && !update.is_unproved
-                && self.has_auditors(&counted.member)
-            {
-                pay.push((counted.member, self.pay_for(member, number, update.receipt.tokens)));
-            }
+    /// The reward for `batches` in all, on the model of this size, in atoms.
+    pub fn pay_for(&self, batches: u64, size: u8) -> u64 {
+        let pay =
+            u128::from(self.economy.round_pay.0) * u128::from(self.scale_work(batches, size, 0));
+        u64::try_from(pay / u128::from(self.rules.inner_steps.max(1))).unwrap_or(u64::MAX)
+    }
+
+    /// The collateral at which cheating in a span of one batch per step stops paying. Rewards go
+    /// into the deposit until a member owns this much, and a newcomer must earn it.
+    pub fn first_stake(&self) -> u64 {
+        let pay = self.pay_for(self.rules.first_step(self.rules.span_exchanges), 0);
+        Economy::least_stake(pay, self.rules.audit_percent).unwrap_or(0).max(1)
+    }
+
+    /// The most that a span pays: half of its author's collateral times the chance of a draw.
+    fn max_span_pay(&self, author: &PeerId, member: &MemberRecord, span: &SpanRecord) -> u64 {
+        if span.is_from_newcomer {
+            // It is paid only if it was audited.
+            return u64::MAX;
         }
-        for (member, amount) in pay {
-            let amount = self.mint(amount);
-            if let Some(exchange) = self.exchanges.get_mut(&number).filter(|_| amount > 0) {
-                exchange.pay.insert(member, amount);
-            }
-        }
+        let work = span.batches.1.max(1);
+        let most = Economy::most_pay(member.collateral(), self.rules.audit_percent);
+        share(most, self.peer_batches(author).min(work).into(), work.into())
     }
 
-    /// The reward for an update with this many tokens in an exchange. L27
-    pub fn pay_for(&self, member: &MemberRecord, exchange: u64, tokens: u64) -> u64 {
-        let pay = self.pay_for_tokens(exchange, tokens);
-        let most = Economy::most_pay(member.stake, self.rules.audit_percent);
-        pay.min(most)
-    }
-
-    /// Larger models are more work, so their tokens are worth more. L27
-    pub(super) fn pay_for_tokens(&self, exchange: u64, tokens: u64) -> u64 {
-        let tokens = self.first_model_tokens(exchange, tokens);
-        let pay = u128::from(self.economy.round_pay.0) * u128::from(tokens);
-        u64::try_from(pay / u128::from(self.rules.round_tokens.max(1))).unwrap_or(u64::MAX)
-    }
-
-    /// Pays the rewards of an exchange that the ledger forgets, and that is thus final. L27
-    pub(super) fn pay_out(
+    /// Puts the rewards of an exchange into the escrow of their spans, less the price of the
+    /// updates that each author has fetched, which goes to those who served them.
+    pub(super) fn earn(
         &mut self,
-        number: u64,
-        done: &ExchangeRecord,
+        closed: &ClosedExchange,
+        traffic: &BTreeMap<u32, UpdateTraffic>,
         events: &mut Vec<LedgerEvent>,
     ) {
-        let data = DataPay::new(done, self.economy.data_price.0);
-        for (&id, &amount) in &done.pay {
-            let amount = amount - data.costs.get(&id).copied().unwrap_or(0);
-            let is_open = done.update_from(&id).is_none_or(|(_, update)| update.is_disputed());
-            match self.members.get(&id).map(|member| member.owner) {
-                Some(owner) if !is_open => {
-                    let reason = PayReason::Training { exchange: number };
-                    self.pay(id, owner, reason, amount, events);
-                }
-                _ => {
-                    self.burn(amount);
-                    events.push(LedgerEvent::Burnt { member: id, amount });
-                }
-            }
+        let mut costs = 0_u64;
+        for update in &closed.updates {
+            let id = SpanId { first: update.receipt.span_start, author: update.member };
+            let span = self.spans.get(&id).filter(|span| span.is_audited);
+            let (Some(span), Some(member)) = (span, self.members.get(&id.author)) else { continue };
+            let batches = u64::from(update.receipt.batches).saturating_mul(closed.plan.steps);
+            let room = self.max_span_pay(&id.author, member, span).saturating_sub(span.worth);
+            let fetched = traffic.get(&member.seat).filter(|_| !member.is_newcomer());
+            let pay = self.mint(self.pay_for(batches, closed.plan.size).min(room));
+            let cost = fetched.map_or(0, |it| bandwidth_cost(it, &self.economy)).min(pay);
+            costs = costs.saturating_add(cost);
+            self.spans.entry(id).and_modify(|span| {
+                span.worth = span.worth.saturating_add(pay);
+                span.pay = span.pay.saturating_add(pay - cost);
+            });
         }
-        let mut rest: u64 = data.costs.values().sum();
-        for (&id, &pay) in &data.earnings {
-            if let Some(member) = self.members.get(&id) {
-                rest = rest.saturating_sub(pay);
-                self.pay(id, member.owner, PayReason::Data { exchange: number }, pay, events);
-            }
+        let mut rest = costs;
+        for (seat, amount) in bandwidth_shares(traffic, costs) {
+            rest -= amount;
+            self.pay(seat, PayReason::Data { exchange: closed.plan.exchange }, amount, events);
         }
         self.burn(rest);
-        for update in done.updates.values().filter(|update| !update.is_disputed()) {
-            // A newcomer reads one batch per step, whatever it claims.
-            let tokens = match update.is_from_newcomer {
-                true => update.receipt.tokens.min(self.rules.round_tokens),
-                false => update.receipt.tokens,
-            };
-            for id in &update.drawn_by {
-                if let Some(member) = self.members.get(id) {
-                    // Compensates for the training that the auditor has missed.
-                    let (owner, pay) = (member.owner, self.pay_for(member, number, tokens));
-                    let (pay, reason) = (self.mint(pay), PayReason::Audit { exchange: number });
-                    self.pay(*id, owner, reason, pay, events);
-                }
-            }
-        }
-        let ExchangePhase::Settled { outer_state } = done.phase else { return };
-        if self.rules.audit_percent == 0 {
-            return;
-        }
-        self.pay_newcomers(number, done, events);
-        let right = done.outer_states.iter().filter(|(_, hash)| **hash == outer_state);
-        for (&id, _) in right {
-            let Some(member) = self.members.get(&id) else { continue };
-            let pay = u128::from(member.stake) * u128::from(self.economy.vote_pay.0);
-            let pay = u64::try_from(pay / u128::from(ATOMS_PER_NEURO)).unwrap_or(u64::MAX);
-            let (owner, pay) = (member.owner, self.mint(pay));
-            self.pay(id, owner, PayReason::Vote { exchange: number }, pay, events);
-        }
     }
 
-    pub(super) fn pay(
+    /// Releases the escrow of a span that can no longer be disputed, and pays its auditors.
+    pub(super) fn pay_span(
         &mut self,
-        member: PeerId,
-        owner: PeerId,
-        reason: PayReason,
-        amount: u64,
+        id: &SpanId,
+        span: &SpanRecord,
         events: &mut Vec<LedgerEvent>,
     ) {
-        if amount == 0 {
+        if span.is_from_newcomer && span.attested.is_empty() {
+            return self.burn(span.pay);
+        }
+        let reason = PayReason::Training { first: id.first, end: span.end };
+        self.pay(span.seat, reason, span.pay, events);
+        for &seat in &span.attested {
+            let amount = self.mint(span.worth);
+            self.pay(seat, PayReason::Audit { span: *id }, amount, events);
+        }
+    }
+
+    pub(super) fn pay_for_snapshot(&mut self, seat: u32, at: u64, events: &mut Vec<LedgerEvent>) {
+        let Some((_, member)) = self.seated(seat).filter(|_| self.rules.audit_percent > 0) else {
             return;
-        }
-        if self.hold_for_newcomer(&member, amount, events) {
-            events.push(LedgerEvent::Paid { member, owner, reason, amount, staked: amount });
-            return;
-        }
-        let staked = self.missing_stake(&member, amount).min(amount);
-        if let Some(record) = self.members.get_mut(&member) {
-            record.stake = record.stake.saturating_add(staked);
-        }
-        self.credit(owner, amount.saturating_sub(staked), self.height);
-        events.push(LedgerEvent::Paid { member, owner, reason, amount, staked });
+        };
+        let exchanges = at.saturating_sub(1) % self.rules.snapshot_exchanges + 1;
+        let per_round = share(self.economy.vote_pay.0, member.stake, ATOMS_PER_NEURO);
+        let amount = self.mint(share(per_round, exchanges, self.rules.fragments));
+        self.pay(seat, PayReason::Vote { exchange: at }, amount, events);
     }
 
-    /// The stake that a member earning `pay` per round still lacks. Granted stake does not count,
-    /// because losing it costs nothing. L28
-    fn missing_stake(&self, member: &PeerId, pay: u64) -> u64 {
-        let all = self.members.values().fold(0, |sum: u64, m| sum.saturating_add(m.stake));
-        let room = MAX_STAKE.saturating_sub(all).saturating_sub(1);
-        let least =
-            Economy::least_stake(pay.max(self.economy.round_pay.0), self.rules.audit_percent);
-        match self.members.get(member).filter(|member| !member.is_leaving()) {
-            Some(member) => least.unwrap_or(0).saturating_sub(member.own_stake()).min(room),
-            None => 0,
-        }
+    /// Pays minted NEURO: into the deposit while that is too small, then to the owner. With open
+    /// admission all training pay goes into the deposit, from which it vests.
+    fn pay(&mut self, seat: u32, reason: PayReason, amount: u64, events: &mut Vec<LedgerEvent>) {
+        let least = self.first_stake().max(match reason {
+            PayReason::Training { .. } => {
+                Economy::least_stake(amount, self.rules.audit_percent).unwrap_or(0)
+            }
+            _ => 0,
+        });
+        let Some((id, _)) = self.seated(seat).filter(|_| amount > 0) else {
+            return self.burn(amount);
+        };
+        let vests = self.rules.is_open
+            && matches!(reason, PayReason::Training { .. })
+            && !self.rules.private_members.contains_key(&id);
+        let Some(member) = self.members.get_mut(&id) else { return };
+        let needed =
+            if member.is_newcomer() { amount } else { least.saturating_sub(member.own_stake()) };
+        let staked = if vests { amount } else { amount.min(needed) };
+        member.deposit = member.deposit.saturating_add(staked);
+        member.earned = member.earned.saturating_add(if vests { staked } else { 0 });
+        let owner = member.owner;
+        self.credit(owner, amount - staked, self.height);
+        events.push(LedgerEvent::Paid { member: id, owner, reason, amount, staked });
     }
 
-    /// Forfeits a member's reward for an exchange.
-    pub(super) fn lose_pay(&mut self, number: u64, member: &PeerId) {
-        let exchange = self.exchanges.get_mut(&number);
-        let lost = exchange.and_then(|exchange| exchange.pay.remove(member));
-        self.burn(lost.unwrap_or(0));
-    }
-
-    /// Slashes an ejected member. Part of what it earned or paid for goes to those who proved the
-    /// fraud. Granted stake goes to nobody, or two colluding members could profit. L29
-    pub(super) fn confiscate(
+    /// Ejects a member and takes all its funds, including pay in escrow.
+    pub(super) fn slash(
         &mut self,
         offender: PeerId,
-        record: &MemberRecord,
+        exchange: u64,
+        offence: Offence,
         finders: &[PeerId],
         events: &mut Vec<LedgerEvent>,
     ) {
-        let held =
-            self.exchanges.values_mut().filter_map(|exchange| exchange.pay.remove(&offender));
-        let unlocking = record.unlocking.map_or(0, |unlocking| unlocking.amount);
-        let own = record.own_stake().saturating_add(record.first_earnings());
-        let own = held.fold(own, u64::saturating_add).saturating_add(unlocking);
-        let percent = u128::from(self.economy.reward_percent.min(100));
-        let reward = u128::from(own) * percent / 100;
-        let finders: Vec<_> = finders
-            .iter()
-            .filter_map(|id| self.members.get(id).map(|member| (*id, member.owner, member.stake)))
-            .collect();
-        let all: u128 = finders.iter().map(|(_, _, stake)| u128::from(*stake)).sum();
-        let mut rest = own.saturating_add(record.granted);
-        for (id, owner, stake) in finders {
-            let part = reward * u128::from(stake) / all.max(1);
-            let part = u64::try_from(part).unwrap_or(0).min(rest);
-            rest -= part;
-            self.pay(id, owner, PayReason::Reward { offender }, part, events);
+        // Without a validator the chain could not even record the conviction.
+        if self.stake_where(|id, _| *id != offender) == 0 {
+            return;
         }
-        self.burn(rest);
-        if rest > 0 {
-            events.push(LedgerEvent::Burnt { member: offender, amount: rest });
+        let Some((member, escrow)) = self.remove_member(&offender) else { return };
+        if member.is_newcomer() {
+            self.close_to_newcomers();
+        }
+        self.convict(offender, exchange, offence, events);
+        let own = member.own_stake().saturating_add(escrow);
+        let rest = self.reward(offender, own, finders, events);
+        self.burn_from(offender, rest.saturating_add(member.granted), events);
+    }
+
+    /// Takes a member's bond: a tenth of its collateral, from its own funds first.
+    pub(super) fn forfeit_bond(
+        &mut self,
+        loser: PeerId,
+        exchange: u64,
+        offence: Offence,
+        winners: &[PeerId],
+        events: &mut Vec<LedgerEvent>,
+    ) {
+        let Some(member) = self.members.get_mut(&loser) else { return };
+        // Unbonding funds backed the bond when it was posted.
+        let unlocking = member.unlocking.as_mut().map_or(0, |unlocking| {
+            let part = unlocking.amount / BOND_DIVISOR;
+            unlocking.amount -= part;
+            part
+        });
+        let bond = member.collateral() / BOND_DIVISOR;
+        let own = member.take_own(bond);
+        let granted = (bond - own).min(member.granted);
+        (member.stake, member.granted) = (member.stake - granted, member.granted - granted);
+        member.lost_bonds = member.lost_bonds.saturating_add(1);
+        self.convict(loser, exchange, offence, events);
+        let rest = self.reward(loser, own.saturating_add(unlocking), winners, events);
+        self.burn_from(loser, rest.saturating_add(granted), events);
+    }
+
+    /// Pays `reward_percent` of an offender's `own` funds to the finders, by stake, and returns the
+    /// rest. Granted stake rewards nobody, or two colluding members could cash it out.
+    fn reward(
+        &mut self,
+        offender: PeerId,
+        own: u64,
+        finders: &[PeerId],
+        events: &mut Vec<LedgerEvent>,
+    ) -> u64 {
+        let reward = share(own, self.economy.reward_percent.min(100).into(), 100);
+        let finders = finders.iter().filter_map(|id| self.members.get(id));
+        let finders: Vec<_> = finders.map(|member| (member.seat, member.stake)).collect();
+        let all = finders.iter().fold(0, |sum: u64, (_, stake)| sum.saturating_add(*stake));
+        let mut rest = own;
+        for (seat, stake) in finders {
+            let part = share(reward, stake, all).min(rest);
+            rest -= part;
+            self.pay(seat, PayReason::Reward { offender }, part, events);
+        }
+        rest
+    }
+
+    pub(super) fn burn_from(&mut self, member: PeerId, amount: u64, events: &mut Vec<LedgerEvent>) {
+        self.burn(amount);
+        if amount > 0 {
+            events.push(LedgerEvent::Burnt { member, amount });
         }
     }
 }
+
+/// `amount · part / whole`, rounded down.
+pub(super) fn share(amount: u64, part: u64, whole: u64) -> u64 {
+    let share = u128::from(amount) * u128::from(part) / u128::from(whole.max(1));
+    u64::try_from(share).unwrap_or(u64::MAX)
+}
+
+/// A bond is this fraction of a member's collateral.
+const BOND_DIVISOR: u64 = 10;

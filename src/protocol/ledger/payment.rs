@@ -1,13 +1,13 @@
-//! Account transactions: transfers, staking and key changes. L26, L28
+//! Account transactions: transfers, staking and key changes.
 
 use super::account::MAX_ACCOUNTS;
 use super::member::Unlocking;
 use super::{Ledger, MemberRecord, RefusalReason};
 use crate::crypto::PeerId;
-use crate::protocol::{Amount, MAX_STAKE, Payload};
+use crate::protocol::{Amount, Payload};
 
 impl Ledger {
-    /// Whether the owner of an account may do this. L26, L28
+    /// Whether the owner of an account may do this.
     pub(super) fn examine_payment(
         &self,
         signer: &PeerId,
@@ -22,12 +22,8 @@ impl Ledger {
                 if self.owned(signer, member)?.is_newcomer() {
                     return Err(RefusalReason::OnProbation);
                 }
-                let all = self.members.values().fold(0, |sum: u64, m| sum.saturating_add(m.stake));
                 if amount.0 == 0 {
                     return Err(RefusalReason::TooLittle { least: 1 });
-                }
-                if all.saturating_add(amount.0) >= MAX_STAKE {
-                    return Err(RefusalReason::TooMuchStake);
                 }
                 self.examine_balance(signer, amount.0, *height)
             }
@@ -40,7 +36,7 @@ impl Ledger {
                 if amount.0 == 0 {
                     return Err(RefusalReason::TooLittle { least: 1 });
                 }
-                if self.stake_where(|id, _| id != member) == 0 && amount.0 == record.stake {
+                if self.stake_where(|id, _| id != member) == 0 && amount.0 == record.collateral() {
                     return Err(RefusalReason::LastValidator);
                 }
                 self.examine_height(record.used_height, *height)
@@ -58,7 +54,8 @@ impl Ledger {
             Payload::ReplaceKey { member, key, height } => {
                 let record = self.owned(signer, member)?;
                 self.examine_newcomer(key)?;
-                if self.has_fixed_key(member) {
+                let mut private = self.rules.private_members.iter();
+                if private.any(|(id, auditors)| id == member || auditors.contains(member)) {
                     return Err(RefusalReason::FixedKey(*member));
                 }
                 if !key.is_valid_key() {
@@ -129,13 +126,13 @@ impl Ledger {
             Payload::Stake { member, amount, .. } => {
                 self.debit(signer, amount.0, block);
                 if let Some(record) = self.members.get_mut(member) {
-                    record.stake = record.stake.saturating_add(amount.0);
+                    record.deposit = record.deposit.saturating_add(amount.0);
                 }
             }
             Payload::Unstake { member, amount, .. } => {
-                let after = self.newest_exchange();
+                let after = self.progress.open;
                 if let Some(record) = self.members.get_mut(member) {
-                    record.stake = record.stake.saturating_sub(amount.0);
+                    record.take_own(amount.0);
                     let before = record.unlocking.map_or(0, |unlocking| unlocking.amount);
                     let amount = before.saturating_add(amount.0);
                     record.unlocking = Some(Unlocking { amount, after });
@@ -149,9 +146,10 @@ impl Ledger {
             }
             Payload::ReplaceKey { member, key, .. } => {
                 if let Some(record) = self.members.remove(member) {
-                    self.members.insert(*key, MemberRecord { used_height: block, ..record });
-                    let exchanges = self.exchanges.values_mut();
-                    exchanges.for_each(|exchange| exchange.rename(member, key));
+                    // Updates name their author, so the old key's span cannot continue.
+                    self.pending.updates.remove(member);
+                    let record = MemberRecord { used_height: block, key_height: block, ..record };
+                    self.members.insert(*key, record);
                 }
             }
             _ => {}

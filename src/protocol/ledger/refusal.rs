@@ -1,10 +1,12 @@
 //! Why a block or a transaction is rejected.
 
+use std::cmp::Ordering;
+
 use thiserror::Error;
 
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{
-    Amount, MAX_BLOCK_BYTES, MAX_REWARD_PERCENT, MAX_SEGMENTS, MAX_TRANSACTIONS, RULES_VERSION,
+    Amount, MAX_BLOCK_BYTES, MAX_OPEN_DRAWS, MAX_REWARD_PERCENT, MAX_TRANSACTIONS, RULES_VERSION,
     Transaction,
 };
 
@@ -82,13 +84,18 @@ impl Refusal {
 
     /// Whether a later ledger may accept the transaction, so that it can wait in the mempool.
     pub fn is_early(&self) -> bool {
-        use RefusalReason::{Accusations, PreviousReceipt, TooEarly, UnknownReceipt};
-        match self {
-            Self::Transaction { reason, .. } => matches!(
-                reason,
-                TooEarly { .. } | UnknownReceipt { .. } | PreviousReceipt { .. } | Accusations
-            ),
-            _ => false,
+        use RefusalReason::{TooEarly, UnknownReceipt};
+        matches!(self, Self::Transaction { reason: TooEarly { .. } | UnknownReceipt, .. })
+    }
+}
+
+impl RefusalReason {
+    /// Checks that a statement about `what` names its current number, `now`.
+    pub(super) fn unless_current(what: &'static str, number: u64, now: u64) -> Result<(), Self> {
+        match number.cmp(&now) {
+            Ordering::Less => Err(Self::TooLate { what, number, now }),
+            Ordering::Equal => Ok(()),
+            Ordering::Greater => Err(Self::TooEarly { what, number, now }),
         }
     }
 }
@@ -125,12 +132,18 @@ pub enum RefusalReason {
     /// It adds nothing to the member's earlier statements.
     #[error("duplicate: the member has already stated this")]
     Repeated,
-    /// The member has already equivocated in this exchange. One proof is enough.
-    #[error("the member's equivocation in exchange {exchange} is already recorded")]
-    ContradictionKnown {
-        /// The exchange.
-        exchange: u64,
+    /// The run is over.
+    #[error("the run has finished")]
+    Finished,
+    /// The member is suspended.
+    #[error("the member is suspended until exchange {until}")]
+    Suspended {
+        /// The first exchange in which it may take part again.
+        until: u64,
     },
+    /// The exchange was planned before the member joined or replaced its key.
+    #[error("the member has no data assigned in this exchange")]
+    NoData,
     /// The update is too large.
     #[error("the update has {bytes} bytes; at most {max} are allowed")]
     UpdateSize {
@@ -139,97 +152,90 @@ pub enum RefusalReason {
         /// The largest allowed size.
         max: u64,
     },
-    /// The receipt has too many segments.
-    #[error("the receipt has {count} segments; at most {MAX_SEGMENTS} are allowed")]
-    Segments {
-        /// Their number.
-        count: usize,
-    },
-    /// The member asks for too many batches, or for none.
-    #[error("the receipt asks for {requested} batches per step; 1 to {max} are allowed")]
+    /// The receipt claims or asks for too many batches, or for none.
+    #[error("the receipt names {batches} batches per step; 1 to {max} are allowed")]
     Batches {
         /// Their number.
-        requested: u8,
+        batches: u16,
         /// The largest allowed number.
-        max: u8,
+        max: u16,
     },
-    /// The member has a receipt for a later exchange.
-    #[error("the receipt is for exchange {exchange}, but the member's last one is for {last}")]
-    ReceiptOrder {
-        /// The exchange.
-        exchange: u64,
-        /// The exchange of the last receipt.
-        last: u64,
+    /// Losses, execution key and epsilon do not fit the exchange and its author.
+    #[error(
+        "a result has one loss per step and an execution key; that of a private member has only \
+         its epsilon"
+    )]
+    ResultForm,
+    /// The receipt names another outer state than the agreed one.
+    #[error("the update did not start from the agreed outer state; the trainer must reload it")]
+    OuterState,
+    /// No jury could replay the update.
+    #[error(
+        "too few members can replay this arithmetic, and the genesis file allows no unaudited \
+         members; train with the federation's numerics.profile"
+    )]
+    Arithmetic,
+    /// The receipt continues a span that has ended.
+    #[error("the member has no running span from exchange {start} with this arithmetic")]
+    SpanStart {
+        /// The start that the receipt names.
+        start: u64,
     },
-    /// The receipt does not continue the member's last one.
-    #[error("the receipt must follow the member's last one, {expected:?}")]
-    PreviousReceipt {
-        /// The member's last receipt.
-        expected: Option<Hash>,
-    },
+    /// No snapshot is due before this exchange, or the list of states is empty or too long.
+    #[error("no snapshot with this many states is due before this exchange")]
+    Snapshot,
     /// The receipts of a `Held` are not in ascending order.
     #[error("the list of receipts is not ascending")]
     ReceiptList,
-    /// No such receipt is in the ledger.
-    #[error("exchange {exchange} has no receipt {receipt}")]
-    UnknownReceipt {
-        /// The exchange.
-        exchange: u64,
-        /// The receipt.
-        receipt: Hash,
-    },
-    /// The members of this federation do not audit each other.
-    #[error("the rules of this federation have no audits")]
-    NoAudits,
+    /// The open exchange has no such receipt.
+    #[error("the open exchange has no such receipt")]
+    UnknownReceipt,
     /// The claimed senders of the updates are impossible.
     #[error(
         "it names more bytes than these updates have, too many senders, one of them twice, or the \
          member itself"
     )]
     Received,
-    /// The secret is wrong, or the member did not sample the update.
-    #[error("the member did not sample this update, so this audit is not paid")]
+    /// The span has been paid or voided, or never existed.
+    #[error("there is no such unpaid span")]
+    UnknownSpan,
+    /// The span is still running, or its draw window has ended.
+    #[error("the span's draw window is not open")]
+    DrawWindow,
+    /// The auditor has too many audits to finish.
+    #[error("the member has {MAX_OPEN_DRAWS} draws open already")]
+    OpenDraws,
+    /// The lottery did not choose the member, or it has posted no draw.
+    #[error("the member has not drawn this span")]
     NotDrawn,
-    /// The member's own receipt already vouches for the update.
-    #[error("the member cannot audit its own update")]
-    OwnUpdate,
-    /// The member is private, and only its auditors have its dataset. L40
+    /// The member may not audit this span.
     #[error(
-        "only the auditors that the genesis file names can audit {0}, because it trains on private \
-         text"
+        "the member may not audit this span: it is its own, private or unaudited, the member \
+         cannot replay its arithmetic, or has forfeited too many bonds"
     )]
-    NotAuditor(PeerId),
-    /// The genesis file names this key. L40
+    NotAuditor,
+    /// A challenge must differ from a receipt of the span.
+    #[error("the challenge differs from no receipt of the span")]
+    NoDifference,
+    /// A challenge needs agreed outer states.
+    #[error("the outer states of the span are not agreed yet")]
+    StateNotAgreed,
+    /// The finding lacks proof of the computation.
+    #[error("the finding is not signed with the execution key of its result")]
+    ExecutionKey,
+    /// The genesis file names this key.
     #[error("{0} trains on private text, or audits such a member, so its key must stay")]
     FixedKey(PeerId),
-    /// The member may not accuse now: every accusation forces all members to replay.
-    #[error(
-        "the member has accused another one, or is suspended; it cannot accuse anyone else until \
-         then"
-    )]
-    Accusations,
-    /// The update was published without the hash of its last state.
-    #[error("the receipt has no hash of the member's state, which audits need")]
-    NoStateHash,
-    /// Nobody could audit this update.
-    #[error("the steps started from a state that the ledger has pruned")]
-    OldState,
     /// The node was a member, and was convicted of fraud.
     #[error("{0} was convicted of fraud and ejected")]
     Ejected(PeerId),
-    /// The exchange passed without an outer step, so it has no state.
-    #[error("exchange {exchange} passed without an outer step")]
-    PassedExchange {
-        /// The exchange.
-        exchange: u64,
-    },
     /// The rules do not allow invitations.
     #[error("the rules of this federation do not allow invitations")]
     NoInvitations,
     /// Only invitees may join.
     #[error("joining this federation requires an invitation; ask a member for one")]
     InvitationNeeded,
-    /// All newcomer slots are taken. L34
+    /// All newcomer slots are taken.
     #[error(
         "all {places} places for newcomers are taken; try again when one of them has earned its \
          stake, or ask a member for an invitation"
@@ -238,7 +244,7 @@ pub enum RefusalReason {
         /// How many there are.
         places: usize,
     },
-    /// Joins are paused, because newcomers have wasted the members' work. L36
+    /// Joins are paused, because newcomers have wasted the members' work.
     #[error(
         "a newcomer was convicted of fraud, so the next one can join from round {exchange} on; the \
          current round is {now}. Wait, or ask a member for an invitation"
@@ -249,19 +255,19 @@ pub enum RefusalReason {
         /// The first open exchange.
         now: u64,
     },
-    /// It has no stake yet. L34
+    /// It has no stake yet.
     #[error(
         "the member is on probation; until it has earned its first stake it cannot vote or add \
          stake"
     )]
     OnProbation,
-    /// The ledger follows these rules already, or newer ones. L37
+    /// The ledger follows these rules already, or newer ones.
     #[error("the ledger follows version {now} of its rules already; propose a newer one")]
     OldVersion {
         /// The current version.
         now: u32,
     },
-    /// Operators would have no time to install the newer program. L37
+    /// Operators would have no time to install the newer program.
     #[error(
         "an upgrade needs time to be installed everywhere; the earliest activation block is {least}"
     )]
@@ -276,7 +282,7 @@ pub enum RefusalReason {
     #[error("reward_percent is {0}; at most {MAX_REWARD_PERCENT} are possible")]
     Percent(u8),
     /// The member has left.
-    #[error("the member has left, and can only take part in audits of its last updates")]
+    #[error("the member has left")]
     Leaving,
     /// A transfer from an account to itself.
     #[error("sender and receiver are the same account")]
@@ -319,9 +325,6 @@ pub enum RefusalReason {
         /// The requested amount, in atoms.
         wanted: u64,
     },
-    /// The total stake would overflow.
-    #[error("the total stake would be too large")]
-    TooMuchStake,
     /// No validator would be left.
     #[error("this is the last validator's stake, so it must stay")]
     LastValidator,

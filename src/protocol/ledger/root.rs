@@ -1,4 +1,4 @@
-//! The state root, and Merkle proofs against it. L18
+//! The state root, and Merkle proofs against it.
 //!
 //! The root is the hash of a [`LedgerHead`], which holds the Merkle roots of the larger parts. This
 //! keeps proofs short, and new state needs only a new field.
@@ -24,14 +24,10 @@ pub struct LedgerHead {
     pub height: u64,
     /// Identity of the last block.
     pub last_block: Hash,
-    /// Hash of the last agreed outer state.
-    pub outer_state: Hash,
-    /// The first exchange that has not closed.
-    pub first_open: u64,
-    /// The first exchange that has neither settled nor passed.
-    pub first_pending: u64,
-    /// Height at which the exchange before `first_pending` was done.
-    pub done_height: u64,
+    /// The exchange that accepts updates.
+    pub open_exchange: u64,
+    /// Hash of the run's progress, the open exchange's statements, the spans and the clocks.
+    pub work: Hash,
     /// Number of members, and the Merkle root of their records.
     pub members: (u64, Option<Hash>),
     /// Number of known exchanges, and the Merkle root of their records.
@@ -82,14 +78,13 @@ impl Ledger {
 
     /// The preimage of the root.
     pub fn head(&self) -> LedgerHead {
+        let work = (&self.progress, &self.pending, &self.spans, &self.clocks, &self.double_votes);
         LedgerHead {
             rules: Hash::digest(Domain::Ledger, &encode(&self.rules)),
             height: self.height,
             last_block: self.last_block,
-            outer_state: self.outer_state,
-            first_open: self.first_open,
-            first_pending: self.first_pending,
-            done_height: self.done_height,
+            open_exchange: self.progress.open,
+            work: Hash::digest(Domain::Ledger, &encode(&work)),
             members: (self.members.len() as u64, merkle::root(&leaves(&self.members))),
             exchanges: (self.exchanges.len() as u64, merkle::root(&leaves(&self.exchanges))),
             convictions: root_of_convictions(&self.convictions),

@@ -1,4 +1,4 @@
-//! Ledger snapshots, for restarts and state sync. L19
+//! Ledger snapshots, for restarts and state sync.
 
 use borsh::BorshDeserialize;
 use thiserror::Error;
@@ -10,7 +10,7 @@ use crate::protocol::transaction::encode;
 /// The largest accepted snapshot.
 pub const MAX_SNAPSHOT_BYTES: usize = 128 << 20;
 
-const VERSION: u32 = 10;
+const VERSION: u32 = 11;
 
 /// Why a snapshot is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -2,353 +2,156 @@
 //!
 //! Nothing is decided here. So the order of transactions matters only where one refers to another.
 
-use super::member::LeaveRequest;
-use super::{
-    Conviction, ExchangePhase, ExchangeRecord, Ledger, LedgerEvent, MemberRecord, MemberStanding,
-    RefusalReason, UpdateRecord,
-};
+use super::{DrawRecord, Ledger, LedgerEvent, MemberRecord, MemberStanding, RefusalReason, Window};
 use crate::crypto::{Hash, PeerId};
-use crate::protocol::{
-    AuditFinding, MAX_REWARD_PERCENT, MAX_SEGMENTS, MAX_STAKE, Payload, Receipt, Transaction,
-};
-
-const EXCHANGE: &str = "exchange";
-const BLOCK: &str = "block";
+use crate::protocol::{MAX_REWARD_PERCENT, MAX_STAKE, Payload};
 
 impl Ledger {
-    /// Whether the next block may have this transaction. Does not verify the signature.
-    pub(super) fn examine(&self, transaction: &Transaction) -> Result<(), RefusalReason> {
-        let id = transaction.member();
-        if transaction.payload.is_payment() {
-            return self.examine_payment(&id, &transaction.payload);
+    /// Whether the next block may have this statement by `id`. Verifies no signature.
+    pub fn examine(&self, id: &PeerId, payload: &Payload) -> Result<(), RefusalReason> {
+        if payload.is_payment() {
+            return self.examine_payment(id, payload);
         }
-        // L34
-        if let Payload::Join { height } = transaction.payload {
-            return self.examine_join(&id, height);
+        if let Payload::Join { height } = payload {
+            return self.examine_join(id, *height);
         }
-        let member = self.members.get(&id).ok_or(RefusalReason::NotMember)?;
-        // It can still defend its last updates.
-        if member.is_leaving() && !matches!(transaction.payload, Payload::Audited { .. }) {
-            return Err(RefusalReason::Leaving);
+        let member = self.members.get(id).ok_or(RefusalReason::NotMember)?;
+        let is_own_business = matches!(
+            payload,
+            Payload::Trainer { .. } | Payload::Receipt(_) | Payload::Leave { .. }
+        );
+        match member.standing {
+            MemberStanding::Leaving => Err(RefusalReason::Leaving),
+            MemberStanding::Newcomer if !is_own_business => Err(RefusalReason::OnProbation),
+            _ => self.examine_statement(id, member, payload),
         }
-        if member.is_newcomer() && !self.may_newcomer_say(&id, &transaction.payload) {
-            return Err(RefusalReason::OnProbation);
-        }
-        self.examine_payload(id, member, transaction)
     }
 
-    fn examine_payload(
+    fn examine_statement(
         &self,
-        id: PeerId,
+        id: &PeerId,
         member: &MemberRecord,
-        transaction: &Transaction,
+        payload: &Payload,
     ) -> Result<(), RefusalReason> {
-        match &transaction.payload {
-            // L5
-            Payload::Receipt(receipt) => self.examine_receipt(&id, member, receipt, transaction),
-            // L6
-            Payload::Held { exchange, receipts, received } => {
-                self.examine_held(&id, member, *exchange, receipts, received)
+        let once = |is_repeated| if is_repeated { Err(RefusalReason::Repeated) } else { Ok(()) };
+        let height = |height: &u64| self.examine_height(member.used_height, *height);
+        match payload {
+            Payload::Trainer { sequence, is_running, replays } => {
+                let known = &member.trainer;
+                RefusalReason::unless_current("announcement", *sequence, known.sequence)?;
+                once((known.is_running, known.replays) == (*is_running, *replays))
             }
-            // L7
-            Payload::Late { exchange } => self.examine_late(&id, *exchange),
-            // L8
-            Payload::OuterState { exchange, hash } => self.examine_state(&id, *exchange, hash),
-            // L21
-            Payload::Audited { exchange, receipt, finding, secret } => {
-                self.examine_audit(&id, *exchange, receipt, *finding)?;
-                let is_turn = |secret: &Hash| {
-                    self.drawn_secret(&id, *exchange, receipt, |_| *secret).is_some()
-                };
-                match secret.as_ref().is_none_or(is_turn) {
-                    true => Ok(()),
-                    false => Err(RefusalReason::NotDrawn),
+            Payload::Receipt(receipt) => self.examine_receipt(id, member, receipt),
+            Payload::Held { exchange, receipts, received } => {
+                self.examine_open(*exchange)?;
+                self.examine_held(id, member, receipts, received)
+            }
+            Payload::Late { exchange } => {
+                self.examine_open(*exchange).and(once(self.pending.late.contains(&member.seat)))
+            }
+            Payload::Snapshot { exchange, states, .. } => {
+                self.examine_snapshot(member.seat, *exchange, states)
+            }
+            Payload::Tick { window, epoch } => self.examine_tick(member.seat, *window, *epoch),
+            Payload::Draw { span, proof } => self.examine_draw(id, member, span, proof.as_ref()),
+            Payload::Audited(testimony) => self.examine_testimony(id, member, testimony),
+            Payload::DoubleVote { offender, .. } => {
+                let is_removable = self.stake_where(|other, _| other != offender) > 0;
+                match self.members.contains_key(offender) && is_removable {
+                    true => once(self.double_votes.contains_key(offender)),
+                    false => Err(RefusalReason::UnknownMember(*offender)),
                 }
             }
-            // L13
             Payload::Invite { member: invited, height } => {
                 self.examine_invite(member, invited, *height)
             }
-            // L14
-            Payload::Leave { height } => match member.leave {
-                LeaveRequest::Requested => Err(RefusalReason::Repeated),
-                LeaveRequest::None => self.examine_height(member.used_height, *height),
-            },
-            // L15
-            Payload::Present { height } => match member.standing {
-                MemberStanding::Validator => Err(RefusalReason::Repeated),
-                _ => self.examine_height(member.used_height, *height),
-            },
-            // L30
-            Payload::Propose { economy, height } => {
-                if *economy == self.economy || member.proposes == Some(*economy) {
-                    return Err(RefusalReason::Repeated);
-                }
-                if economy.reward_percent > MAX_REWARD_PERCENT {
-                    return Err(RefusalReason::Percent(economy.reward_percent));
-                }
-                self.examine_height(member.used_height, *height)
+            Payload::Leave { height: at } => once(member.wants_to_leave).and(height(at)),
+            Payload::Present { height: at } => once(member.is_validator()).and(height(at)),
+            Payload::Propose { economy, .. } if economy.reward_percent > MAX_REWARD_PERCENT => {
+                Err(RefusalReason::Percent(economy.reward_percent))
             }
-            // L37
-            Payload::Upgrade { upgrade, height } => {
-                if self.upgrade == Some(*upgrade) || member.upgrade == Some(*upgrade) {
-                    return Err(RefusalReason::Repeated);
-                }
-                self.examine_upgrade(*upgrade)?;
-                self.examine_height(member.used_height, *height)
+            Payload::Propose { economy, height: at } => {
+                once(*economy == self.economy || member.proposes == Some(*economy)).and(height(at))
             }
-            // L34
-            Payload::Join { height } => self.examine_join(&id, *height),
-            // L26, L28
-            Payload::Transfer { .. }
-            | Payload::Stake { .. }
-            | Payload::Unstake { .. }
-            | Payload::SetOwner { .. }
-            | Payload::ReplaceKey { .. } => self.examine_payment(&id, &transaction.payload),
+            Payload::Upgrade { upgrade, height: at } => {
+                once(self.upgrade == Some(*upgrade) || member.upgrade == Some(*upgrade))?;
+                self.examine_upgrade(*upgrade).and(height(at))
+            }
+            _ => self.examine_payment(id, payload),
         }
     }
 
-    /// Records an accepted transaction.
-    pub(super) fn record(&mut self, transaction: &Transaction, events: &mut Vec<LedgerEvent>) {
-        let id = transaction.member();
-        if transaction.payload.is_payment() {
-            return self.record_payment(id, &transaction.payload);
+    /// Records an accepted statement by `id`, whose transaction has the ID `transaction`.
+    pub(super) fn record(
+        &mut self,
+        id: PeerId,
+        transaction: Hash,
+        payload: &Payload,
+        events: &mut Vec<LedgerEvent>,
+    ) {
+        if payload.is_payment() {
+            return self.record_payment(id, payload);
         }
-        if let Payload::Join { .. } = transaction.payload {
+        if let Payload::Join { .. } = payload {
             return self.record_join(id, events);
         }
-        let block = self.height.saturating_add(1);
-        let Some(member) = self.members.get_mut(&id) else { return };
-        // L15
-        if !member.is_newcomer() {
-            member.last_seen = self.first_pending;
+        let Some(seat) = self.record_in_member(id, payload, events) else { return };
+        match payload {
+            Payload::Receipt(receipt) => {
+                self.record_receipt(id, transaction, receipt);
+                events.push(LedgerEvent::ReceiptAdded { exchange: receipt.exchange, member: id });
+            }
+            Payload::Held { receipts, received, .. } => {
+                self.record_held(&id, seat, receipts, received);
+            }
+            Payload::Late { .. } => _ = self.pending.late.insert(seat),
+            Payload::Snapshot { exchange, blob, states } => {
+                self.record_snapshot(seat, *exchange, *blob, states, events);
+            }
+            Payload::Tick { window, .. } => _ = self.clock_mut(*window).ticked.insert(seat),
+            Payload::Draw { span, proof } => {
+                let until = self.deadline(Window::Audit);
+                let draw = DrawRecord { until, is_bought: proof.is_none() };
+                self.spans.entry(*span).and_modify(|span| _ = span.draws.insert(seat, draw));
+                events.push(LedgerEvent::SpanDrawn { span: *span, auditor: id });
+            }
+            Payload::Audited(testimony) => self.record_testimony(id, seat, testimony, events),
+            Payload::DoubleVote { offender, .. } => _ = self.double_votes.insert(*offender, id),
+            _ => {}
         }
-        if matches!(member.standing, MemberStanding::Invited | MemberStanding::Away) {
+    }
+
+    /// Records what a statement changes about its signer, and returns the signer's seat.
+    fn record_in_member(
+        &mut self,
+        id: PeerId,
+        payload: &Payload,
+        events: &mut Vec<LedgerEvent>,
+    ) -> Option<u32> {
+        let (block, member) = (self.height.saturating_add(1), self.members.get_mut(&id)?);
+        if member.standing == MemberStanding::Invited {
             (member.standing, member.used_height) = (MemberStanding::Validator, block);
             events.push(LedgerEvent::StandingChanged { member: id, standing: member.standing });
         }
-        match &transaction.payload {
-            Payload::Receipt(receipt) => self.record_receipt(id, receipt, transaction, events),
-            Payload::Held { exchange, receipts, received } => {
-                let seat = member.seat;
-                self.record_held(id, seat, *exchange, receipts, received);
-            }
-            Payload::Late { exchange } => {
-                if let Some(exchange) = self.exchanges.get_mut(exchange) {
-                    exchange.late.insert(id);
-                }
-            }
-            Payload::OuterState { exchange, hash } => {
-                self.record_state(id, *exchange, *hash, events);
-            }
-            Payload::Audited { exchange, receipt, finding, secret } => {
-                self.record_finding(id, *exchange, receipt, *finding, secret.is_some());
+        match *payload {
+            Payload::Trainer { sequence, is_running, replays } => {
+                let trainer = &mut member.trainer;
+                (trainer.is_running, trainer.replays) = (is_running, replays);
+                trainer.sequence = sequence.saturating_add(1);
             }
             Payload::Invite { member: invited, .. } => {
-                (member.invites, member.used_height) = (Some(*invited), block);
+                (member.invites, member.used_height) = (Some(invited), block);
             }
-            Payload::Leave { .. } => {
-                (member.leave, member.used_height) = (LeaveRequest::Requested, block);
-            }
-            Payload::Present { .. } => member.used_height = block,
+            Payload::Leave { .. } => (member.wants_to_leave, member.used_height) = (true, block),
             Payload::Propose { economy, .. } => {
-                (member.proposes, member.used_height) = (Some(*economy), block);
+                (member.proposes, member.used_height) = (Some(economy), block);
             }
             Payload::Upgrade { upgrade, .. } => {
-                (member.upgrade, member.used_height) = (Some(*upgrade), block);
-            }
-            // `record_join` and `record_payment` do these.
-            Payload::Join { .. }
-            | Payload::Transfer { .. }
-            | Payload::Stake { .. }
-            | Payload::Unstake { .. }
-            | Payload::SetOwner { .. }
-            | Payload::ReplaceKey { .. } => {}
-        }
-    }
-
-    fn record_finding(
-        &mut self,
-        id: PeerId,
-        exchange: u64,
-        receipt: &Hash,
-        finding: AuditFinding,
-        is_drawn: bool,
-    ) {
-        let exchange = self.exchanges.get_mut(&exchange);
-        if let Some(update) = exchange.and_then(|known| known.updates.get_mut(receipt)) {
-            update.findings.insert(id, finding);
-            if is_drawn {
-                update.drawn_by.insert(id);
-            }
-            // L36
-            let is_useful = is_drawn && finding.offence().is_none();
-            if let Some(author) = self.members.get_mut(&update.member)
-                && author.is_newcomer()
-                && is_useful
-            {
-                author.last_seen = self.first_pending;
-            }
-        }
-    }
-
-    fn examine_receipt(
-        &self,
-        id: &PeerId,
-        member: &MemberRecord,
-        receipt: &Receipt,
-        transaction: &Transaction,
-    ) -> Result<(), RefusalReason> {
-        let (bytes, max) = (receipt.update.size_bytes, self.max_update_bytes(receipt.exchange));
-        if bytes > max {
-            return Err(RefusalReason::UpdateSize { bytes, max });
-        }
-        if receipt.states.len() > MAX_SEGMENTS {
-            return Err(RefusalReason::Segments { count: receipt.states.len() });
-        }
-        let (requested, max) = (receipt.requested_batches, self.rules.max_batches);
-        if !(1..=max).contains(&requested) {
-            return Err(RefusalReason::Batches { requested, max });
-        }
-        if receipt.state.is_none() && self.rules.audit_percent > 0 {
-            return Err(RefusalReason::NoStateHash);
-        }
-        let number = receipt.exchange;
-        let exchange = self.known_exchange(number)?;
-        if let Some((first, _)) = exchange.update_from(id) {
-            return examine_second(exchange, number, id, *first == transaction.id());
-        }
-        match member.last_receipt {
-            Some((last, _)) if last >= number => {
-                Err(RefusalReason::ReceiptOrder { exchange: number, last })
-            }
-            last => {
-                let expected = last.map(|(_, receipt)| receipt);
-                match receipt.previous == expected {
-                    true if self.can_audit(receipt) => Ok(()),
-                    true => Err(RefusalReason::OldState),
-                    false => Err(RefusalReason::PreviousReceipt { expected }),
-                }
-            }
-        }
-    }
-
-    fn record_receipt(
-        &mut self,
-        id: PeerId,
-        receipt: &Receipt,
-        transaction: &Transaction,
-        events: &mut Vec<LedgerEvent>,
-    ) {
-        let (number, second) = (receipt.exchange, transaction.id());
-        let came_in = self.first_open;
-        let Some(exchange) = self.exchanges.get_mut(&number) else { return };
-        if let Some((&first, _)) = exchange.update_from(&id) {
-            exchange.contradictions.insert(id);
-            events.push(LedgerEvent::Contradiction { exchange: number, member: id, first, second });
-            return;
-        }
-        let (holders, findings, drawn_by) = Default::default();
-        let claim = receipt.clone();
-        let is_from_newcomer = self.members.get(&id).is_some_and(MemberRecord::is_newcomer);
-        let update = UpdateRecord {
-            member: id,
-            receipt: claim,
-            came_in,
-            findings,
-            drawn_by,
-            is_from_newcomer,
-            holders,
-            is_judged: false,
-            is_unproved: false,
-        };
-        exchange.updates.insert(second, update);
-        events.push(LedgerEvent::ReceiptAdded { exchange: number, member: id, receipt: second });
-        if let Some(member) = self.members.get_mut(&id) {
-            member.last_receipt = Some((number, second));
-            // L20
-            if !member.is_newcomer() {
-                member.requested_batches = receipt.requested_batches;
-            }
-            // L9
-            let next = number.saturating_add(2).max(self.first_open.saturating_add(1));
-            member.expected_before = member.expected_before.max(next);
-        }
-    }
-
-    fn examine_held(
-        &self,
-        id: &PeerId,
-        member: &MemberRecord,
-        number: u64,
-        receipts: &[Hash],
-        received: &[(PeerId, u64)],
-    ) -> Result<(), RefusalReason> {
-        if number < self.first_open {
-            return Err(too_late(EXCHANGE, number, self.first_open));
-        }
-        let exchange = self.known_exchange(number)?;
-        if !receipts.is_sorted_by(|a, b| a < b) {
-            return Err(RefusalReason::ReceiptList);
-        }
-        let mut new = 0;
-        for &receipt in receipts {
-            let unknown = RefusalReason::UnknownReceipt { exchange: number, receipt };
-            let update = exchange.updates.get(&receipt).ok_or(unknown)?;
-            new += u32::from(!update.is_held_by(member));
-        }
-        if new == 0 {
-            return Err(RefusalReason::Repeated);
-        }
-        // Bounds the list against spam. Members may have replaced their keys in the meantime.
-        let most = 2 * self.rules.max_members as usize;
-        let is_possible = exchange.may_have_received(id, member.seat, receipts, received);
-        match is_possible && received.len() <= most {
-            true => Ok(()),
-            false => Err(RefusalReason::Received),
-        }
-    }
-
-    fn examine_late(&self, id: &PeerId, number: u64) -> Result<(), RefusalReason> {
-        let exchange = self.known_exchange(number)?;
-        if number < self.first_open {
-            return Err(too_late(EXCHANGE, number, self.first_open));
-        }
-        if number > self.first_open {
-            return Err(too_early(EXCHANGE, number, self.first_open));
-        }
-        if exchange.late.contains(id) { Err(RefusalReason::Repeated) } else { Ok(()) }
-    }
-
-    fn examine_state(&self, id: &PeerId, number: u64, hash: &Hash) -> Result<(), RefusalReason> {
-        let exchange = self.known_exchange(number)?;
-        if let ExchangePhase::Passed { .. } = exchange.phase {
-            return Err(RefusalReason::PassedExchange { exchange: number });
-        }
-        if number > self.first_pending || exchange.is_open() {
-            return Err(too_early(EXCHANGE, number, self.first_pending));
-        }
-        match exchange.outer_states.get(id) {
-            Some(first) => examine_second(exchange, number, id, first == hash),
-            None => Ok(()),
-        }
-    }
-
-    fn record_state(&mut self, id: PeerId, number: u64, hash: Hash, events: &mut Vec<LedgerEvent>) {
-        let Some(exchange) = self.exchanges.get_mut(&number) else { return };
-        if let Some(&first) = exchange.outer_states.get(&id) {
-            exchange.contradictions.insert(id);
-            let (member, second) = (id, hash);
-            events.push(LedgerEvent::Contradiction { exchange: number, member, first, second });
-            return;
-        }
-        exchange.outer_states.insert(id, hash);
-        match exchange.phase {
-            ExchangePhase::Settled { outer_state } if outer_state != hash => {
-                events.push(LedgerEvent::OuterStateDiffers { exchange: number, member: id });
+                (member.upgrade, member.used_height) = (Some(upgrade), block);
             }
             _ => {}
         }
+        Some(member.seat)
     }
 
     fn examine_invite(
@@ -370,7 +173,7 @@ impl Ledger {
 
     /// Whether a node with this key may become a member.
     pub(super) fn examine_newcomer(&self, key: &PeerId) -> Result<(), RefusalReason> {
-        let is_ejected = |c: &Conviction| c.member == *key && c.offence.is_slashable();
+        let is_ejected = |c: &super::Conviction| c.member == *key && c.offence.is_slashable();
         if self.convictions.iter().any(is_ejected) {
             return Err(RefusalReason::Ejected(*key));
         }
@@ -380,13 +183,17 @@ impl Ledger {
         }
     }
 
-    /// L4
+    /// Checks a height that protects against replay: above `used`, and not in the future.
     pub(super) fn examine_height(&self, used: u64, height: u64) -> Result<(), RefusalReason> {
-        let next = self.height.saturating_add(1);
-        if height > next {
-            return Err(too_early(BLOCK, height, next));
+        let (what, now) = ("block", self.height.saturating_add(1));
+        if height > now {
+            return Err(RefusalReason::TooEarly { what, number: height, now });
         }
-        if height <= used { Err(too_late(BLOCK, height, next)) } else { Ok(()) }
+        if height <= used {
+            Err(RefusalReason::TooLate { what, number: height, now })
+        } else {
+            Ok(())
+        }
     }
 
     /// Whether another member with this stake may join.
@@ -394,34 +201,4 @@ impl Ledger {
         let all = self.members.values().fold(stake, |sum, m| sum.saturating_add(m.stake));
         self.members.len() < self.rules.max_members as usize && all < MAX_STAKE
     }
-
-    pub(super) fn known_exchange(&self, number: u64) -> Result<&ExchangeRecord, RefusalReason> {
-        self.exchanges.get(&number).ok_or_else(|| match self.exchanges.last_key_value() {
-            Some((&last, _)) if number > last => too_early(EXCHANGE, number, last),
-            _ => too_late(EXCHANGE, number, self.first_open),
-        })
-    }
-}
-
-/// A second statement where only one is allowed. A conflicting one is accepted once, as evidence.
-/// L10
-fn examine_second(
-    exchange: &ExchangeRecord,
-    number: u64,
-    id: &PeerId,
-    same: bool,
-) -> Result<(), RefusalReason> {
-    match exchange.contradictions.contains(id) {
-        _ if same => Err(RefusalReason::Repeated),
-        true => Err(RefusalReason::ContradictionKnown { exchange: number }),
-        false => Ok(()),
-    }
-}
-
-fn too_early(what: &'static str, number: u64, now: u64) -> RefusalReason {
-    RefusalReason::TooEarly { what, number, now }
-}
-
-fn too_late(what: &'static str, number: u64, now: u64) -> RefusalReason {
-    RefusalReason::TooLate { what, number, now }
 }

@@ -1,4 +1,4 @@
-//! Protocol upgrades, activated at a block that the members vote on. L37
+//! Protocol upgrades, activated at a block that the members vote on.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -10,7 +10,7 @@ pub const RULES_VERSION: u32 = 1;
 /// upgrade.
 pub const UPGRADE_NOTICE: u64 = 1000;
 
-/// A switch to another rules version at a given block. L37
+/// A switch to another rules version at a given block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct RulesUpgrade {
     /// The version.

@@ -3,24 +3,39 @@
 use std::mem::take;
 use std::time::Duration;
 
+use super::mempool::MAX_OF_MEMBER;
 use super::message::Message;
 use super::{Outcome, Replica, ReplicaEffect, ReplicaTimer};
-use crate::protocol::consensus::Consensus;
-use crate::protocol::{MemberStanding, Transaction};
+use crate::protocol::consensus::{Consensus, convict};
+use crate::protocol::{MemberStanding, Payload, Transaction};
 
 impl<O: Consensus> Replica<O> {
-    /// Persists a new statement, then broadcasts it.
+    /// Adds transactions to the mempool and broadcasts them.
     pub(super) fn say(&mut self, now: Duration, new: Vec<Transaction>) -> Outcome {
         let new = self.withhold_or_release(new);
         if new.is_empty() {
             return Ok(Vec::new());
         }
-        let mut effects: Vec<_> = new.iter().cloned().map(ReplicaEffect::AppendStatement).collect();
-        effects.push(ReplicaEffect::Sync);
-        effects.push(ReplicaEffect::Broadcast(Message::Transactions(new.clone()).encode()));
+        let message = |part: &[Transaction]| Message::Transactions(part.to_vec()).encode();
+        let mut effects: Vec<_> =
+            new.chunks(MAX_OF_MEMBER).map(message).map(ReplicaEffect::Broadcast).collect();
         new.into_iter().for_each(|transaction| self.chain.add(transaction, now));
         effects.extend(self.continue_chain(now)?);
         Ok(effects)
+    }
+
+    /// Submits the evidence of a double vote, which slashes its signer.
+    pub(super) fn report_double_vote(
+        &mut self,
+        now: Duration,
+        evidence: Vec<u8>,
+    ) -> Option<ReplicaEffect> {
+        let federation = self.ledger().rules().federation;
+        let offender = convict(federation, &evidence).filter(|_| !self.is_withholding())?;
+        let report =
+            Transaction::new(&self.key, federation, Payload::DoubleVote { offender, evidence });
+        self.chain.add(report.clone(), now);
+        Some(ReplicaEffect::Broadcast(Message::Transactions(vec![report]).encode()))
     }
 
     /// Announces this replica's height, and retransmits long-pending transactions.
@@ -42,22 +57,18 @@ impl<O: Consensus> Replica<O> {
         if !waiting.is_empty() {
             effects.push(ReplicaEffect::Broadcast(Message::Transactions(waiting).encode()));
         }
-        let is_over =
-            self.round_timeout.is_over(now, &self.chain.ledger, self.catch_up.is_current());
-        let late = is_over.then(|| self.statements.late(&self.chain.ledger)).flatten();
-        effects.extend(self.say(now, late.into_iter().collect())?);
+        effects.extend(self.say(now, Vec::new())?);
         effects.extend(self.continue_chain(now)?);
         Ok(effects)
     }
 
     /// Whether this member's statements, except payments, are withheld.
     ///
-    /// Any statement makes an invited or absent member a validator (L15). If it is still
+    /// Any statement makes an invited member a validator. If it is still
     /// abstaining, the others might then need its vote for those very blocks.
     pub fn is_withholding(&self) -> bool {
         let standing = self.ledger().members().get(&self.id()).map(|member| member.standing);
-        matches!(standing, Some(MemberStanding::Invited | MemberStanding::Away))
-            && !self.is_voting()
+        standing == Some(MemberStanding::Invited) && !self.is_voting()
     }
 
     /// The statements to send now, from `new` and the withheld ones.

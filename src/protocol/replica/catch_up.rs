@@ -28,10 +28,6 @@ pub(super) struct CatchUp {
 }
 
 impl CatchUp {
-    pub fn is_current(&self) -> bool {
-        self.is_current
-    }
-
     /// Takes a buffered block of this height, from any sender.
     fn take_early(&mut self, height: u64) -> Option<(Block, Vec<u8>)> {
         self.requests.values_mut().find_map(|request| {
@@ -82,7 +78,7 @@ impl<O: Consensus> Replica<O> {
     }
 
     /// Whether this replica has caught up since it started, and votes. Until then its member must
-    /// make no statement about exchanges: without its files it could equivocate.
+    /// make no statement about exchanges, which would rest on a stale ledger.
     pub fn is_current(&self) -> bool {
         self.catch_up.is_current && self.is_voting()
     }

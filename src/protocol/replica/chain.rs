@@ -58,7 +58,7 @@ impl Chain {
 
     /// Whether the members have something to decide.
     pub fn wants_block(&self) -> bool {
-        self.ledger.needs_blocks() || self.mempool.has_acceptable(&self.ledger)
+        self.mempool.has_acceptable(&self.ledger)
     }
 
     /// Whether a member votes about the next block.

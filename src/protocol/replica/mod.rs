@@ -1,12 +1,11 @@
 //! A node's replica of the chain: the ledger, the mempool and the consensus engine.
 //!
-//! A [`Replica`] is a pure state machine. The node feeds it messages, elapsed timers and the
-//! trainer's results, each with the time since startup, and executes the returned
+//! A [`Replica`] is a pure state machine. The node feeds it messages, elapsed timers and its
+//! member's statements, each with the time since startup, and executes the returned
 //! [`ReplicaEffect`]s in order.
 //!
 //! * `chain`: the ledger and mempool; builds and validates blocks. `catch_up`: block sync.
-//! * `statements`: this member's statements, never conflicting. `broadcast` gossips them.
-//! * `round_timeout`: how long to wait for stragglers. [`Duty`]: work that the ledger requires.
+//! * `broadcast`: gossips transactions and this replica's height.
 //! * `forwarding`, `challenge`: votes and heights of members without a direct connection.
 //! * `abstention`: when a member that lost its files may vote again.
 
@@ -18,30 +17,23 @@ mod broadcast;
 mod catch_up;
 mod chain;
 mod challenge;
-mod duty;
 mod forwarding;
 mod mempool;
 mod message;
-mod round_timeout;
-mod statements;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::consensus::{Consensus, ConsensusError};
-use super::{AuditFinding, Block, Ledger, LedgerEvent, Payload, Transaction, consensus};
+use super::{Block, Ledger, LedgerEvent, Payload, Transaction, consensus};
 use crate::crypto::{Hash, PeerId, SigningKey};
 use abstention::Abstention;
 use catch_up::CatchUp;
 use chain::Chain;
-pub use duty::{AuditDuty, Duty};
 use forwarding::Forwarding;
 pub use forwarding::separated_message;
 use message::Message;
 pub use message::{MAX_MESSAGE_BYTES, decided_message};
-use round_timeout::RoundTimeout;
-use statements::Statements;
-pub use statements::{TrainedUpdate, UpdateSenders};
 
 /// A replica's timing parameters, which may differ between members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,8 +42,6 @@ pub struct Pace {
     pub block_interval: Duration,
     /// The interval between height announcements and retransmissions.
     pub announce_interval: Duration,
-    /// The timeout of the first exchange, before the members' speed is known.
-    pub first_wait: Duration,
 }
 
 impl Default for Pace {
@@ -59,12 +49,11 @@ impl Default for Pace {
         Self {
             block_interval: Duration::from_millis(200),
             announce_interval: Duration::from_secs(1),
-            first_wait: Duration::from_secs(600),
         }
     }
 }
 
-/// What the node must do, in order. If `AppendLog`, `AppendStatement`, `Sync` or `Store` fails, it
+/// What the node must do, in order. If `AppendLog`, `Sync` or `Store` fails, it
 /// must stop, or it could equivocate after a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplicaEffect {
@@ -90,9 +79,7 @@ pub enum ReplicaEffect {
     CancelConsensusTimers,
     /// Append an entry to the log of the current height.
     AppendLog(Vec<u8>),
-    /// Append a statement of this member to its file.
-    AppendStatement(Transaction),
-    /// Wait until both files are on disk.
+    /// Wait until the log is on disk.
     Sync,
     /// Store a decided block and its certificate on disk. Then delete the log.
     Store {
@@ -112,8 +99,6 @@ pub enum ReplicaEffect {
     VoteFrom(u64),
     /// A block has changed the ledger.
     Happened(LedgerEvent),
-    /// A validator has signed two contradicting votes; see [`consensus::convict`].
-    Evidence(Vec<u8>),
 }
 
 /// A timer of a replica.
@@ -125,8 +110,6 @@ pub enum ReplicaTimer {
     NextBlock,
     /// Time to announce this replica's height.
     Announce,
-    /// Time to state which updates this member has.
-    StateHeld,
 }
 
 /// A node's copy of the chain.
@@ -146,8 +129,6 @@ pub struct Replica<O> {
     decided_at: Duration,
     /// The last announced height, and the intervals since then.
     announced: Option<(u64, u32)>,
-    statements: Statements,
-    round_timeout: RoundTimeout,
     catch_up: CatchUp,
     forwarding: Forwarding,
     challenge: Option<Hash>,
@@ -156,20 +137,17 @@ pub struct Replica<O> {
 type Outcome = Result<Vec<ReplicaEffect>, ConsensusError>;
 
 impl<O: Consensus> Replica<O> {
-    /// The replica of the member with this key. `ledger` is the state after the last stored block,
-    /// and `statements` are the member's persisted ones. `votes_from` is the last
+    /// The replica of the member with this key. `ledger` is the state after the last stored block.
+    /// `votes_from` is the last
     /// [`ReplicaEffect::VoteFrom`] height, 0 for an unused key, or `None` if the files were lost.
     pub fn new(
         key: Arc<SigningKey>,
         consensus: O,
         ledger: Ledger,
-        statements: Vec<Transaction>,
         votes_from: Option<u64>,
         pace: Pace,
     ) -> Self {
         Self {
-            statements: Statements::new(key.clone(), ledger.rules().federation, statements),
-            round_timeout: RoundTimeout::new(pace.first_wait),
             catch_up: CatchUp::default(),
             forwarding: Forwarding::default(),
             challenge: None,
@@ -191,9 +169,6 @@ impl<O: Consensus> Replica<O> {
         let mut effects = vec![ReplicaEffect::SetTimer(ReplicaTimer::Announce, Duration::ZERO)];
         // A member that is a quorum by itself needs no one else's height.
         self.check_current();
-        for transaction in self.statements.all() {
-            self.chain.add(transaction, now);
-        }
         if !log.is_empty() {
             effects.extend(self.start_height(now, log)?);
         }
@@ -244,60 +219,20 @@ impl<O: Consensus> Replica<O> {
             }
             ReplicaTimer::NextBlock => self.continue_chain(now),
             ReplicaTimer::Announce => self.announce(now),
-            ReplicaTimer::StateHeld => {
-                let held = self.statements.take_held(&self.chain.ledger);
-                self.say(now, held)
-            }
         }
     }
 
-    /// Publishes the member's update for an exchange. A second one is ignored, even after a
-    /// restart.
-    pub fn publish(&mut self, now: Duration, update: TrainedUpdate) -> Outcome {
-        let new = self.statements.publish(update, &self.chain.ledger);
-        self.say(now, new.into_iter().collect())
+    /// Signs statements of this member, adds them to the mempool and broadcasts them.
+    pub fn state(&mut self, now: Duration, statements: Vec<Payload>) -> Outcome {
+        let federation = self.ledger().rules().federation;
+        let sign = |payload| Transaction::new(&self.key, federation, payload);
+        let signed = statements.into_iter().map(sign).collect();
+        self.say(now, signed)
     }
 
-    /// Records that the update with this receipt was fetched from `senders`, and decodes.
-    pub fn hold(
-        &mut self,
-        exchange: u64,
-        receipt: Hash,
-        senders: UpdateSenders,
-    ) -> Vec<ReplicaEffect> {
-        self.statements.hold(exchange, receipt, senders);
-        // Batch updates that arrive together into one statement.
-        vec![ReplicaEffect::SetTimer(ReplicaTimer::StateHeld, HELD_DELAY)]
-    }
-
-    /// States the outer state that the member computed after an exchange.
-    pub fn state_outer(&mut self, now: Duration, exchange: u64, hash: Hash) -> Outcome {
-        let new = self.statements.state_outer(exchange, hash);
-        self.say(now, new.into_iter().collect())
-    }
-
-    /// States the member's finding after a replay.
-    pub fn state_finding(
-        &mut self,
-        now: Duration,
-        exchange: u64,
-        receipt: Hash,
-        finding: AuditFinding,
-    ) -> Outcome {
-        let secret = self.drawn_secret(exchange, &receipt);
-        let payload = Payload::Audited { exchange, receipt, finding, secret };
-        let said = Transaction::new(&self.key, self.ledger().rules().federation, payload);
-        match self.ledger().check(&said) {
-            Err(refusal) if !refusal.is_early() => Ok(Vec::new()),
-            _ => self.say(now, vec![said]),
-        }
-    }
-
-    /// Contests findings about this member's updates that no real replay could produce.
-    pub fn contest_findings(&mut self, now: Duration) -> Outcome {
-        let mut contested = self.statements.contest(&self.chain.ledger);
-        contested.retain(|transaction| !self.chain.mempool.contains(&transaction.id()));
-        self.say(now, contested)
+    /// Whether the mempool has room for a transaction.
+    pub fn has_room(&self, transaction: &Transaction) -> bool {
+        self.chain.mempool.has_room(transaction)
     }
 
     /// Adds a transaction to the mempool and broadcasts it.
@@ -315,7 +250,6 @@ impl<O: Consensus> Replica<O> {
         self.chain.adopt(ledger);
         self.decided_at = now;
         self.check_current();
-        self.round_timeout.observe(now, &self.chain.ledger, self.catch_up.is_current());
         let mut effects = vec![ReplicaEffect::CancelConsensusTimers];
         // Immediately, so that the consensus engine does not decide a past height.
         effects.extend(self.start_height(now, &[])?);
@@ -412,7 +346,10 @@ impl<O: Consensus> Replica<O> {
                 consensus::Effect::CancelAllTimers => ReplicaEffect::CancelConsensusTimers,
                 consensus::Effect::Append(entry) => ReplicaEffect::AppendLog(entry),
                 consensus::Effect::Sync => ReplicaEffect::Sync,
-                consensus::Effect::Evidence(evidence) => ReplicaEffect::Evidence(evidence),
+                consensus::Effect::Evidence(evidence) => {
+                    all.extend(self.report_double_vote(now, evidence));
+                    continue;
+                }
                 consensus::Effect::Decided { block, certificate } => {
                     all.extend(self.decide(now, block, certificate)?);
                     continue;
@@ -431,13 +368,9 @@ impl<O: Consensus> Replica<O> {
         self.is_deciding = false;
         self.decided_at = now;
         self.check_current();
-        self.round_timeout.observe(now, &self.chain.ledger, self.catch_up.is_current());
         let mut effects = vec![ReplicaEffect::Store { block, certificate }];
         effects.extend(events.into_iter().map(ReplicaEffect::Happened));
         effects.push(ReplicaEffect::SetTimer(ReplicaTimer::NextBlock, self.pace.block_interval));
         Ok(effects)
     }
 }
-
-/// How long a replica waits for more updates before it states which ones it has.
-const HELD_DELAY: Duration = Duration::from_millis(20);

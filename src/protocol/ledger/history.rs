@@ -1,0 +1,273 @@
+//! The exchanges that the ledger knows: their plans and data assignments, the agreed outer states
+//! and snapshots, and how long each is kept.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+
+use super::member::Tally;
+use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, SpanPhase};
+use crate::crypto::{Hash, PeerId};
+use crate::protocol::{
+    BlobRef, ClosedExchange, DataShare, ExchangePlan, SchedulePosition, WorkResult,
+};
+
+/// A closed exchange, the open one, or the one after it.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct ExchangeRecord {
+    /// Its parameters.
+    pub plan: ExchangePlan,
+    /// Its outcome, once it has closed.
+    pub closed: Option<ClosedExchange>,
+    /// The loader steps that earlier exchanges have used.
+    first_batch: u64,
+    /// The assigned batches per step, by seat, until it closes.
+    batches: BTreeMap<u32, u16>,
+    /// The sum of `batches` when they were assigned.
+    slots: u64,
+    /// The hash of the outer state before it.
+    state: Tally<Hash>,
+    /// The snapshot of that state, if one is due.
+    snapshot: Tally<BlobRef>,
+    /// The block in which the plan was fixed. Only members of that time have data.
+    height: u64,
+}
+
+impl ExchangeRecord {
+    /// The hash of the outer state before the exchange, if it is agreed.
+    pub fn agreed_state(&self) -> Option<Hash> {
+        self.state.agreed
+    }
+
+    /// The file with that state, if it is agreed.
+    pub fn agreed_snapshot(&self) -> Option<BlobRef> {
+        self.snapshot.agreed
+    }
+
+    pub(super) fn name_state(&mut self, seat: u32, hash: Hash) {
+        if self.state.agreed.is_none() {
+            self.state.vote(seat, hash);
+        }
+    }
+
+    pub(super) fn close(&mut self, closed: ClosedExchange) {
+        (self.closed, self.batches) = (Some(closed), BTreeMap::new());
+    }
+
+    /// Removes a former member's statements.
+    pub(super) fn forget(&mut self, seat: u32) {
+        self.state.forget(seat);
+        self.snapshot.forget(seat);
+    }
+}
+
+impl Ledger {
+    /// The known exchanges: recent ones, those that audits pin, the open one and the next.
+    pub fn exchanges(&self) -> &BTreeMap<u64, ExchangeRecord> {
+        &self.exchanges
+    }
+
+    /// The record of a closed exchange, while the ledger knows it.
+    pub fn closed(&self, exchange: u64) -> Option<&ClosedExchange> {
+        self.exchanges.get(&exchange)?.closed.as_ref()
+    }
+
+    /// The hash of the outer state before an exchange, if it is known and agreed.
+    pub fn agreed_state(&self, exchange: u64) -> Option<Hash> {
+        self.exchanges.get(&exchange)?.agreed_state()
+    }
+
+    /// A member's data in the open or the next exchange. `None` if it has joined since.
+    pub fn data_share(&self, exchange: u64, member: &MemberRecord) -> Option<DataShare> {
+        let record = self.exchanges.get(&exchange).filter(|it| it.height >= member.key_height)?;
+        let slot = record.batches.range(..member.seat).map(|(_, own)| u64::from(*own)).sum();
+        let batches = *record.batches.get(&member.seat)?;
+        Some(DataShare { slot, batches, slots: record.slots, first: record.first_batch })
+    }
+
+    /// Whether nodes write a snapshot of the outer state before this exchange.
+    pub fn is_snapshot_due(&self, exchange: u64) -> bool {
+        let is_last = self.is_finished() && exchange == self.progress.open;
+        exchange > 0 && (is_last || exchange.is_multiple_of(self.rules.snapshot_exchanges))
+    }
+
+    /// The newest agreed snapshot at or before an exchange. 0 stands for the initial state, which
+    /// everyone derives from the genesis file.
+    pub fn snapshot_before(&self, exchange: u64) -> u64 {
+        let mut earlier = self.exchanges.range(..=exchange).rev();
+        earlier.find(|(_, record)| record.snapshot.agreed.is_some()).map_or(0, |(n, _)| *n)
+    }
+
+    /// The oldest exchange that every node keeps: two snapshots back, so that a download of the
+    /// older one can finish, and far enough to replay every span that can still be drawn.
+    pub fn history_start(&self) -> u64 {
+        let newest = self.snapshot_before(self.progress.open);
+        let drawable = self.spans.iter().find(|(_, span)| span.phase != SpanPhase::Drawn);
+        let oldest = drawable.map_or(u64::MAX, |(span, _)| span.first);
+        self.snapshot_before(oldest.min(newest.saturating_sub(1)))
+    }
+
+    /// The exchanges that a replay of the exchanges `first..end` needs.
+    pub fn replay_range(&self, first: u64, end: u64) -> Range<u64> {
+        self.snapshot_before(first)..end
+    }
+
+    /// Whether closing another exchange would exceed the bound on every node's history.
+    pub fn is_history_full(&self) -> bool {
+        self.progress.open.saturating_sub(self.history_start()) >= self.rules.max_history()
+    }
+
+    /// Fixes the parameters of an exchange, expecting `batches_per_step` in it and the one before.
+    pub(super) fn plan_exchange(&mut self, number: u64, batches_per_step: u64) {
+        let before = number.checked_sub(1).and_then(|before| self.exchanges.get(&before));
+        let first_batch = before.map_or(0, |before| {
+            before.first_batch.saturating_add(before.slots.saturating_mul(before.plan.steps))
+        });
+        let batches_before = before.map_or(0, |ExchangeRecord { plan, .. }| {
+            let estimate = batches_per_step.saturating_mul(plan.steps);
+            self.progress.batches.saturating_add(estimate).max(plan.schedule.batches_before)
+        });
+        let total_batches = self.rules.total_batches;
+        let first_step = self.rules.first_step(number);
+        let plan = ExchangePlan {
+            exchange: number,
+            first_step,
+            steps: self.rules.first_step(number.saturating_add(1)).saturating_sub(first_step),
+            size: self.growths.size(number),
+            schedule: SchedulePosition { batches_before, batches_per_step, total_batches },
+        };
+        let members = self.members.iter().filter(|(_, member)| !member.is_leaving());
+        let batches: BTreeMap<_, _> =
+            members.map(|(id, m)| (m.seat, self.assign_batches(id, m, plan.size))).collect();
+        let record = ExchangeRecord {
+            plan,
+            closed: None,
+            first_batch,
+            slots: batches.values().map(|own| u64::from(*own)).sum(),
+            batches,
+            state: Tally::new((number == 0).then_some(self.rules.outer_state)),
+            snapshot: Tally::new(None),
+            height: self.height,
+        };
+        self.exchanges.insert(number, record);
+    }
+
+    /// What a member has asked for, up to what it has shown and what others could replay in time.
+    fn assign_batches(&self, id: &PeerId, member: &MemberRecord, size: u8) -> u16 {
+        let (requested, requested_size) = member.trainer.requested;
+        let requested = self.scale_work(requested.into(), requested_size, size);
+        let allowed = if member.is_newcomer() { 1 } else { member.trainer.allowed_batches };
+        let mut batches = u16::try_from(requested).unwrap_or(u16::MAX).min(allowed);
+        if batches > 1 && self.rules.audit_percent > 0 {
+            batches = batches.min(self.peer_batches(id).saturating_mul(self.rules.replay_factor));
+        }
+        batches.max(1)
+    }
+
+    /// The batches per step that an honest member other than `author` has trained on.
+    pub(super) fn peer_batches(&self, author: &PeerId) -> u16 {
+        let others = |id: &PeerId, m: &MemberRecord| (id != author).then_some(m.trainer.batches);
+        // The others have a third of the stake or less, so the author is trusted anyway.
+        self.honest_level(others).unwrap_or(self.rules.max_batches)
+    }
+
+    /// Checks the form of what a receipt or a challenge claims for a member's exchange.
+    pub(super) fn examine_result(
+        &self,
+        author: &PeerId,
+        plan: &ExchangePlan,
+        result: &WorkResult,
+    ) -> Result<(), RefusalReason> {
+        let (bytes, max) = (result.update.size_bytes, self.max_update_bytes(plan.size));
+        if bytes > max {
+            return Err(RefusalReason::UpdateSize { bytes, max });
+        }
+        let is_private = self.rules.private_members.contains_key(author);
+        let is_well_formed = result.losses.len() as u64 == if is_private { 0 } else { plan.steps }
+            && result.execution_key.is_none() == is_private
+            && result.epsilon_millionths.is_some() == is_private;
+        if is_well_formed { Ok(()) } else { Err(RefusalReason::ResultForm) }
+    }
+
+    pub(super) fn examine_snapshot(
+        &self,
+        seat: u32,
+        exchange: u64,
+        states: &[Hash],
+    ) -> Result<(), RefusalReason> {
+        let (open, start) = (self.progress.open, self.history_start());
+        RefusalReason::unless_current("exchange", exchange, exchange.clamp(start, open))?;
+        let is_possible = self.is_snapshot_due(exchange)
+            && (1..=self.rules.snapshot_exchanges.min(exchange)).contains(&(states.len() as u64));
+        match self.exchanges.get(&exchange).filter(|_| is_possible) {
+            Some(record) if record.snapshot.has_voted(seat) => Err(RefusalReason::Repeated),
+            Some(_) => Ok(()),
+            None => Err(RefusalReason::Snapshot),
+        }
+    }
+
+    pub(super) fn record_snapshot(
+        &mut self,
+        seat: u32,
+        exchange: u64,
+        blob: BlobRef,
+        states: &[Hash],
+        events: &mut Vec<LedgerEvent>,
+    ) {
+        for (number, hash) in (0..=exchange).rev().zip(states.iter().rev()) {
+            self.exchanges.entry(number).and_modify(|record| record.name_state(seat, *hash));
+        }
+        let Some(record) = self.exchanges.get_mut(&exchange) else { return };
+        record.snapshot.vote(seat, blob);
+        if record.snapshot.agreed == Some(blob) {
+            self.pay_for_snapshot(seat, exchange, events);
+        }
+    }
+
+    /// Marks the states and snapshots that more than a third of all stake have now named.
+    pub(super) fn agree_on_states(&mut self, events: &mut Vec<LedgerEvent>) {
+        let winners = self.exchanges.iter().filter_map(|(number, record)| {
+            let won = (record.state.winner(self), record.snapshot.winner(self));
+            (won != (None, None)).then_some((*number, won))
+        });
+        for (number, (state, snapshot)) in winners.collect::<Vec<_>>() {
+            let Some(record) = self.exchanges.get_mut(&number) else { continue };
+            record.snapshot.agreed = record.snapshot.agreed.or(snapshot);
+            let voters = snapshot.and_then(|blob| record.snapshot.votes.get(&blob)).cloned();
+            if let Some(hash) = state {
+                record.state = Tally::new(state);
+                self.exclude_wrong_states(number, hash, events);
+            }
+            for seat in voters.unwrap_or_default() {
+                self.pay_for_snapshot(seat, number, events);
+            }
+        }
+    }
+
+    /// Drops pending receipts that started from another state, so that their authors can replace
+    /// them. If the exchange has closed already, their spans are void.
+    fn exclude_wrong_states(&mut self, exchange: u64, agreed: Hash, events: &mut Vec<LedgerEvent>) {
+        let mut wrong = Vec::new();
+        if exchange == self.progress.open {
+            let updates = &mut self.pending.updates;
+            let dropped = updates.extract_if(.., |_, update| update.receipt.outer_state != agreed);
+            wrong.extend(dropped.map(|(member, _)| member));
+        } else if let Some(closed) = self.closed(exchange) {
+            let updates = closed.updates.iter().filter(|it| it.receipt.outer_state != agreed);
+            wrong.extend(updates.map(|update| update.member));
+            wrong.iter().for_each(|author| self.void_span(author, exchange, events));
+        }
+        let differs = |member| LedgerEvent::OuterStateDiffers { exchange, member };
+        events.extend(wrong.into_iter().map(differs));
+    }
+
+    /// Forgets the exchanges that are neither recent nor pinned by an audit.
+    pub(super) fn prune_history(&mut self) {
+        let start = self.history_start();
+        let drawn = self.spans.iter().filter(|(_, span)| span.phase == SpanPhase::Drawn);
+        let pinned: Vec<_> =
+            drawn.map(|(id, span)| self.replay_range(id.first, span.end)).collect();
+        self.exchanges.retain(|n, _| *n >= start || pinned.iter().any(|range| range.contains(n)));
+    }
+}

@@ -1,0 +1,299 @@
+//! The life of a span: it runs, can be drawn during the draw window, and is paid once no audit of
+//! it is open.
+
+use std::collections::BTreeMap;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+
+use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, Window};
+use crate::crypto::{Hash, PeerId, VrfProof};
+use crate::protocol::transaction::encode;
+use crate::protocol::{ArithmeticId, AuditFinding, AuditLot, ClosedExchange, Offence, SpanId};
+
+/// The most draws that an auditor may have open.
+pub const MAX_OPEN_DRAWS: usize = 2;
+/// A member that has forfeited this many bonds may neither draw nor testify against anyone.
+pub(super) const MAX_LOST_BONDS: u32 = 3;
+
+/// Whether a span can be extended or drawn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum SpanPhase {
+    /// The next close may extend it.
+    Running,
+    /// It has ended, and its draw window is open.
+    Drawing {
+        /// The draw epoch at which the window has ended.
+        until: u64,
+        /// The height of the block that ended the span.
+        height: u64,
+        /// That block's ID, which seeds the lottery.
+        block: Hash,
+    },
+    /// The draw window has ended, and only open audits keep it.
+    Drawn,
+}
+
+/// A span that has not been paid yet.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct SpanRecord {
+    /// Its author's seat.
+    pub seat: u32,
+    /// The exchange after its last.
+    pub end: u64,
+    /// Its arithmetic.
+    pub arithmetic: ArithmeticId,
+    /// Its phase.
+    pub phase: SpanPhase,
+    /// Whether enough members could replay it when it began. Otherwise it is neither drawn nor paid.
+    pub is_audited: bool,
+    /// The pay in escrow, in atoms.
+    pub pay: u64,
+    /// The open draws, by the auditor's seat. A challenge keeps its draw open.
+    pub draws: BTreeMap<u32, DrawRecord>,
+    /// Attestations, challenges and jurors' votes, by seat.
+    pub findings: BTreeMap<u32, AuditFinding>,
+    /// The auditors that the lottery chose and that have attested. They are paid with the span.
+    pub(super) attested: Vec<u32>,
+    /// The fewest and the most batches per step in its exchanges.
+    pub(super) batches: (u16, u16),
+    /// What replaying it pays, in atoms.
+    pub(super) worth: u64,
+    pub(super) is_from_newcomer: bool,
+}
+
+/// An open draw.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct DrawRecord {
+    /// The audit epoch at which it expires, unless the span is disputed.
+    pub until: u64,
+    /// Whether the auditor bought it with a bond instead of winning the lottery.
+    pub is_bought: bool,
+}
+
+impl SpanRecord {
+    /// Whether it has been challenged. A dispute ends only with the jury's verdict.
+    pub fn is_disputed(&self) -> bool {
+        self.findings.values().any(|finding| *finding != AuditFinding::Correct)
+    }
+
+    /// Whether the member on a seat could still be punished because of it.
+    pub fn involves(&self, seat: u32) -> bool {
+        self.seat == seat || self.draws.contains_key(&seat) || self.findings.contains_key(&seat)
+    }
+}
+
+impl Ledger {
+    /// The spans that have not been paid, oldest first.
+    pub fn spans(&self) -> &BTreeMap<SpanId, SpanRecord> {
+        &self.spans
+    }
+
+    /// The span that the member on a seat can extend in the open exchange.
+    pub fn running_span(&self, seat: u32) -> Option<(&SpanId, &SpanRecord)> {
+        let mut newest = self.spans.iter().rev();
+        newest.find(|(_, span)| span.seat == seat && span.phase == SpanPhase::Running)
+    }
+
+    /// Whether a jury could judge work in this arithmetic: more than two thirds of all stake can
+    /// replay it.
+    pub fn is_replayable(&self, arithmetic: ArithmeticId) -> bool {
+        self.is_decided(|_, member| member.trainer.replays.contains(arithmetic))
+    }
+
+    /// Whether a member can and may replay a span.
+    pub fn may_audit(&self, auditor: &PeerId, span: &SpanId) -> bool {
+        let (Some(member), Some(record)) = (self.members.get(auditor), self.spans.get(span)) else {
+            return false;
+        };
+        let auditors = self.rules.private_members.get(&span.author);
+        member.is_validator()
+            && member.seat != record.seat
+            && record.is_audited
+            && member.trainer.replays.contains(record.arithmetic)
+            && auditors.is_none_or(|auditors| auditors.contains(auditor))
+    }
+
+    /// A member's ticket for a span in its draw window. The chance is such that the member spends
+    /// `audit_percent` of its compute on audits. A newcomer's span is drawn once on average.
+    pub fn audit_lot(&self, auditor: &PeerId, span: &SpanId) -> Option<AuditLot> {
+        let (member, record) = (self.members.get(auditor)?, self.spans.get(span)?);
+        let SpanPhase::Drawing { height, block, .. } = record.phase else { return None };
+        if !self.may_audit(auditor, span) || member.key_height >= height {
+            return None;
+        }
+        let auditors = match self.rules.private_members.get(&span.author) {
+            Some(auditors) => auditors.len(),
+            None => self.members.keys().filter(|id| self.may_audit(id, span)).count(),
+        };
+        let (percent, speed, work) = match record.is_from_newcomer {
+            true => (100, 1, 1),
+            false => (self.rules.audit_percent, member.trainer.batches, record.batches.1),
+        };
+        let chance = AuditLot::CERTAIN * u64::from(percent) * u64::from(speed)
+            / (100 * auditors.max(1) as u64 * u64::from(work.max(1)));
+        let input = encode(&(self.rules.federation, span, block));
+        Some(AuditLot { input, chance: chance.min(AuditLot::CERTAIN) })
+    }
+
+    pub(super) fn examine_draw(
+        &self,
+        id: &PeerId,
+        member: &MemberRecord,
+        span: &SpanId,
+        proof: Option<&VrfProof>,
+    ) -> Result<(), RefusalReason> {
+        let record = self.spans.get(span).ok_or(RefusalReason::UnknownSpan)?;
+        if !matches!(record.phase, SpanPhase::Drawing { .. }) {
+            return Err(RefusalReason::DrawWindow);
+        }
+        if !self.may_audit(id, span) || member.lost_bonds >= MAX_LOST_BONDS {
+            return Err(RefusalReason::NotAuditor);
+        }
+        if record.involves(member.seat) {
+            return Err(RefusalReason::Repeated);
+        }
+        let open = self.spans.values().filter(|other| other.draws.contains_key(&member.seat));
+        if open.count() >= MAX_OPEN_DRAWS {
+            return Err(RefusalReason::OpenDraws);
+        }
+        let is_drawn = |proof: &VrfProof| {
+            let lot = self.audit_lot(id, span)?;
+            proof.verify(id, &lot.input).filter(|output| lot.is_drawn_by(output))
+        };
+        match proof.is_none_or(|proof| is_drawn(proof).is_some()) {
+            true => Ok(()),
+            false => Err(RefusalReason::NotDrawn),
+        }
+    }
+
+    /// Begins or extends a span for every accepted update.
+    pub(super) fn extend_spans(&mut self, closed: &ClosedExchange) {
+        for update in &closed.updates {
+            let Some(member) = self.members.get(&update.member) else { continue };
+            let (arithmetic, batches) = (update.receipt.arithmetic, update.receipt.batches);
+            let has_auditors = match self.rules.private_members.get(&update.member) {
+                Some(auditors) => auditors.iter().any(|id| self.members.contains_key(id)),
+                None => self.is_replayable(arithmetic),
+            };
+            let new = SpanRecord {
+                seat: member.seat,
+                end: 0,
+                arithmetic,
+                phase: SpanPhase::Running,
+                is_audited: has_auditors && self.rules.audit_percent > 0,
+                pay: 0,
+                draws: BTreeMap::new(),
+                findings: BTreeMap::new(),
+                attested: Vec::new(),
+                batches: (batches, batches),
+                worth: 0,
+                is_from_newcomer: member.is_newcomer(),
+            };
+            let id = SpanId { first: update.receipt.span_start, author: update.member };
+            let span = self.spans.entry(id).or_insert(new);
+            span.end = self.progress.open;
+            span.batches = (span.batches.0.min(batches), span.batches.1.max(batches));
+        }
+    }
+
+    /// Ends the spans that this close has completed or not extended, and all of them at a growth
+    /// or the end of the run.
+    pub(super) fn end_spans(&mut self, closed: &ClosedExchange) {
+        let (open, ends_all) = (self.progress.open, closed.grows || self.is_finished());
+        let running = self.spans.iter().filter(|(_, span)| span.phase == SpanPhase::Running);
+        let mut ending = Vec::new();
+        for (id, span) in running {
+            let is_full = span.end.saturating_sub(id.first) >= self.rules.span_exchanges;
+            if is_full || ends_all || span.end < open {
+                ending.push((*id, span.seat, if is_full { span.batches.0 } else { 0 }));
+            }
+        }
+        for (id, seat, shown_batches) in ending {
+            let doubled = shown_batches.saturating_mul(2).min(self.rules.max_batches);
+            if let Some((_, MemberRecord { trainer, .. })) = self.seated_mut(seat) {
+                trainer.allowed_batches = trainer.allowed_batches.max(doubled);
+            }
+            self.open_draw_window(&id);
+        }
+    }
+
+    /// Ends the running span of a member that will not extend it.
+    pub(super) fn end_running_span(&mut self, seat: u32) {
+        if let Some((&id, _)) = self.running_span(seat) {
+            self.open_draw_window(&id);
+        }
+    }
+
+    fn open_draw_window(&mut self, id: &SpanId) {
+        let (until, height, block) = (self.deadline(Window::Draw), self.height, self.last_block);
+        if let Some(span) = self.spans.get_mut(id) {
+            span.phase = match span.is_audited {
+                true => SpanPhase::Drawing { until, height, block },
+                false => SpanPhase::Drawn,
+            };
+        }
+    }
+
+    /// Drops the span that has an exchange which started from a wrong outer state. Faulty hardware
+    /// can cause that, so it only forfeits the pay. Repeating it suspends the member, for twice as
+    /// long each time, or a cheater could evade every audit.
+    pub(super) fn void_span(&mut self, author: &PeerId, at: u64, events: &mut Vec<LedgerEvent>) {
+        let is_meant = |id: &SpanId, span: &mut SpanRecord| {
+            id.author == *author && (id.first..span.end).contains(&at)
+        };
+        let Some((id, span)) = self.spans.extract_if(.., is_meant).next() else { return };
+        self.pending.updates.retain(|by, it| by != author || it.receipt.span_start != id.first);
+        self.burn_from(*author, span.pay, events);
+        let (open, length) = (self.progress.open, self.rules.span_exchanges);
+        let Some((key, member)) = self.seated_mut(span.seat) else { return };
+        member.wrong_states = member.wrong_states.saturating_add(1);
+        if let Some(repeats) = member.wrong_states.checked_sub(TOLERATED_WRONG_STATES + 1) {
+            member.counts_from = open.saturating_add(length << repeats.min(32));
+            self.pending.updates.remove(&key);
+            self.convict(key, at, Offence::WrongState, events);
+        }
+    }
+
+    /// Ends draw windows, expires draws, and pays the spans that nobody audits any more.
+    pub(super) fn settle_spans(&mut self, events: &mut Vec<LedgerEvent>) {
+        let (draw_epoch, audit_epoch) = (self.epoch(Window::Draw), self.epoch(Window::Audit));
+        let mut expired = Vec::new();
+        for (id, span) in &mut self.spans {
+            if !span.is_disputed() {
+                let over = span.draws.extract_if(.., |_, draw| draw.until <= audit_epoch);
+                expired.extend(over.map(|(seat, draw)| (*id, seat, draw.is_bought)));
+            }
+        }
+        for (span, seat, is_bought) in expired {
+            let Some((auditor, _)) = self.seated(seat) else { continue };
+            events.push(LedgerEvent::DrawExpired { span, auditor });
+            if is_bought {
+                self.forfeit_bond(auditor, span.first, Offence::AbandonedDraw, &[], events);
+            }
+        }
+        let is_over = |(id, span): &(&SpanId, &SpanRecord)| {
+            matches!(span.phase, SpanPhase::Drawing { until, .. } if until <= draw_epoch)
+                && self.has_agreed_states(id.first, span.end)
+        };
+        for id in self.spans.iter().filter(is_over).map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.spans.entry(id).and_modify(|span| span.phase = SpanPhase::Drawn);
+        }
+        let is_final = |_: &SpanId, span: &mut SpanRecord| {
+            span.phase == SpanPhase::Drawn && span.draws.is_empty() && !span.is_disputed()
+        };
+        for (id, span) in self.spans.extract_if(.., is_final).collect::<Vec<_>>() {
+            self.pay_span(&id, &span, events);
+        }
+    }
+
+    /// Whether the outer states before these exchanges are agreed, or never will be because the
+    /// nodes have moved on by two snapshots.
+    pub(super) fn has_agreed_states(&self, first: u64, end: u64) -> bool {
+        let newest = self.snapshot_before(self.progress.open);
+        let passed = self.snapshot_before(newest.saturating_sub(1));
+        (first.max(passed)..end).all(|exchange| self.agreed_state(exchange).is_some())
+    }
+}
+
+/// Spans from a wrong outer state that cost only their pay.
+const TOLERATED_WRONG_STATES: u32 = 1;

@@ -1,0 +1,236 @@
+//! The decisions of a node: what to state, fetch, keep, compute and ask of its trainer.
+//!
+//! A [`Participant`] compares the ledger with the node's [`Inventory`] and returns [`Orders`], like
+//! a reconciliation loop. It never sees bytes, only their hashes and sizes. So the daemon and the
+//! deterministic simulator run the same code, and a restart loses nothing but timers.
+
+#![forbid(unsafe_code)]
+#![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+
+mod orders;
+mod storage;
+mod stragglers;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use orders::{
+    AuditOrder, Inventory, Orders, OuterOrder, StoredUpdate, TrainerOffer, TrainingOrder,
+    UpdateKey, WorkAssignment,
+};
+
+use super::{Ledger, MemberRecord, MemberStanding, Payload, SpanId, Window};
+use crate::crypto::{Hash, PeerId, SigningKey, VrfProof};
+use storage::Storage;
+use stragglers::Stragglers;
+
+/// The protocol logic of an honest node.
+#[derive(Debug)]
+pub struct Participant {
+    key: Arc<SigningKey>,
+    id: PeerId,
+    /// Statements on their way into a block, and when they were made.
+    in_flight: Vec<(Payload, Duration)>,
+    stragglers: Stragglers,
+    /// The epoch of each clock, and when this node first saw it.
+    epochs: BTreeMap<Window, (u64, Duration)>,
+    /// The VRF evaluations for the spans that can be drawn.
+    lots: BTreeMap<SpanId, (VrfProof, Hash)>,
+    /// The snapshot that is being downloaded to catch up.
+    target: Option<u64>,
+}
+
+impl Participant {
+    /// The participant with this node key, which it uses only to evaluate the audit lottery.
+    pub fn new(key: Arc<SigningKey>) -> Self {
+        Self {
+            id: key.public_key(),
+            key,
+            in_flight: Vec::new(),
+            stragglers: Stragglers::default(),
+            epochs: BTreeMap::new(),
+            lots: BTreeMap::new(),
+            target: None,
+        }
+    }
+
+    /// What to do at the monotonic time `now`. Call this whenever the ledger or the inventory has
+    /// changed, and at [`Orders::wake_at`], but only once the replica has caught up.
+    pub fn step(&mut self, now: Duration, ledger: &Ledger, inventory: &Inventory) -> Orders {
+        let mut orders = Orders::default();
+        let Some(own) = ledger.members().get(&self.id) else { return orders };
+        let id = self.id;
+        self.in_flight.retain(|(payload, since)| {
+            now < *since + RESEND_INTERVAL && ledger.examine(&id, payload).is_ok()
+        });
+        let storage = Storage::new(id, ledger, inventory);
+        storage.plan(&mut self.target, &mut orders);
+        orders.training = storage.base().map(|snapshot| self.training_order(ledger, own, snapshot));
+        let mut wanted = Vec::new();
+        if own.standing == MemberStanding::Invited {
+            wanted.push(Payload::Present { height: ledger.height().saturating_add(1) });
+        } else {
+            wanted.extend(announcement(ledger, own, inventory));
+            wanted.extend(inventory.receipt.clone().map(Payload::Receipt));
+        }
+        if own.is_validator() {
+            wanted.extend(self.held(ledger, own, inventory));
+            wanted.extend(self.timed_statements(now, ledger, &mut orders));
+            wanted.extend(snapshots(ledger, inventory).filter(|_| !storage.has_diverged()));
+            wanted.extend(self.draws(ledger, own, &storage));
+            wanted.extend(inventory.testimonies.values().cloned().map(Payload::Audited));
+            self.order_audits(ledger, own, inventory, &storage, &mut orders);
+        }
+        for payload in wanted {
+            let is_new = self.in_flight.iter().all(|(sent, _)| *sent != payload);
+            if is_new && ledger.examine(&id, &payload).is_ok() {
+                self.in_flight.push((payload.clone(), now));
+                orders.statements.push(payload);
+            }
+        }
+        let resends = self.in_flight.iter().map(|(_, since)| *since + RESEND_INTERVAL);
+        orders.wake_at = resends.chain(orders.wake_at).min();
+        orders
+    }
+
+    fn training_order(&self, ledger: &Ledger, own: &MemberRecord, snapshot: u64) -> TrainingOrder {
+        let open = ledger.open_exchange();
+        let may_train = !ledger.is_finished() && (own.is_validator() || own.is_newcomer());
+        let planned = ledger.exchanges().range(open.max(own.counts_from)..).filter(|_| may_train);
+        let assignments = planned.filter_map(|(&exchange, record)| {
+            let data = ledger.data_share(exchange, own)?;
+            Some((exchange, WorkAssignment { plan: record.plan, data }))
+        });
+        TrainingOrder {
+            open,
+            is_finished: ledger.is_finished(),
+            snapshot,
+            agreed_state: ledger.agreed_state(open),
+            published: ledger.pending().get(&self.id).map(|update| update.receipt.clone()),
+            assignments: assignments.collect(),
+        }
+    }
+
+    /// The statement about the valid updates that this member has not stated yet.
+    fn held(&self, ledger: &Ledger, own: &MemberRecord, inventory: &Inventory) -> Option<Payload> {
+        let is_in_flight = |id: &Hash| {
+            let mut sent = self.in_flight.iter();
+            sent.any(
+                |(it, _)| matches!(it, Payload::Held { receipts, .. } if receipts.contains(id)),
+            )
+        };
+        let (mut receipts, mut received) = (Vec::new(), BTreeMap::<PeerId, u64>::new());
+        for (author, update) in ledger.pending() {
+            let key = UpdateKey::new(*author, &update.receipt);
+            let Some(StoredUpdate::Valid(senders)) = inventory.updates.get(&key) else { continue };
+            if update.is_held_by(own) || is_in_flight(&update.id) {
+                continue;
+            }
+            receipts.push(update.id);
+            // Retries can add up to more than the update's size, which the ledger would refuse.
+            let mut rest = if *author == self.id { 0 } else { key.blob.size_bytes };
+            for (sender, bytes) in senders.iter().filter(|(sender, _)| **sender != self.id) {
+                let bytes = rest.min(*bytes);
+                rest -= bytes;
+                *received.entry(*sender).or_default() += bytes;
+            }
+        }
+        receipts.sort_unstable();
+        let (exchange, received) = (ledger.open_exchange(), received.into_iter().collect());
+        (!receipts.is_empty()).then_some(Payload::Held { exchange, receipts, received })
+    }
+
+    /// The `Late` and `Tick` statements that are due. Orders a wake-up for the next one.
+    fn timed_statements(
+        &mut self,
+        now: Duration,
+        ledger: &Ledger,
+        orders: &mut Orders,
+    ) -> Vec<Payload> {
+        let late = Payload::Late { exchange: ledger.open_exchange() };
+        let mut timed = Vec::from_iter(self.stragglers.deadline(now, ledger).map(|at| (at, late)));
+        for window in Window::ALL {
+            let epoch = ledger.epoch(window);
+            let seen = self.epochs.entry(window).or_insert((epoch, now));
+            if seen.0 != epoch {
+                *seen = (epoch, now);
+            }
+            if ledger.needs_tick(window) {
+                timed.push((seen.1 + window.tick(ledger.rules()), Payload::Tick { window, epoch }));
+            }
+        }
+        orders.wake_at = timed.iter().map(|(at, _)| *at).filter(|at| *at > now).min();
+        timed.into_iter().filter(|(at, _)| *at <= now).map(|(_, payload)| payload).collect()
+    }
+
+    /// The draws that the lottery gives this member, for spans whose history it has.
+    fn draws(&mut self, ledger: &Ledger, own: &MemberRecord, storage: &Storage) -> Vec<Payload> {
+        self.lots.retain(|span, _| ledger.spans().contains_key(span));
+        let mut draws = Vec::new();
+        for (span, record) in ledger.spans().iter().filter(|(_, it)| !it.involves(own.seat)) {
+            let Some(lot) = ledger.audit_lot(&self.id, span) else { continue };
+            let (proof, output) =
+                self.lots.entry(*span).or_insert_with(|| VrfProof::new(&self.key, &lot.input));
+            if lot.is_drawn_by(output) && storage.audit_order(span, record).is_some() {
+                draws.push(Payload::Draw { span: *span, proof: Some(*proof) });
+            }
+        }
+        draws
+    }
+
+    /// Orders the replay of the spans that this member has drawn, and of all disputed ones.
+    fn order_audits(
+        &self,
+        ledger: &Ledger,
+        own: &MemberRecord,
+        inventory: &Inventory,
+        storage: &Storage,
+        orders: &mut Orders,
+    ) {
+        for (span, record) in ledger.spans() {
+            let is_due = (record.draws.contains_key(&own.seat) || record.is_disputed())
+                && !record.findings.contains_key(&own.seat)
+                && !inventory.testimonies.contains_key(span)
+                && ledger.may_audit(&self.id, span);
+            if !is_due {
+                continue;
+            }
+            match storage.audit_order(span, record) {
+                Some(order) => orders.audits.push(order),
+                None => storage.fetch(ledger.replay_range(span.first, record.end), orders),
+            }
+        }
+        orders.audits.sort_by_key(|order| !order.is_disputed);
+    }
+}
+
+/// The statement of what the trainer does. The ledger refuses it if nothing has changed.
+fn announcement(ledger: &Ledger, own: &MemberRecord, inventory: &Inventory) -> Option<Payload> {
+    let (sequence, replays) = (own.trainer.sequence, own.trainer.replays);
+    let offer = inventory.trainer.unwrap_or(TrainerOffer { is_training: false, replays });
+    // The first exchange waits a little for founders whose trainers are still starting.
+    let is_running = offer.is_training || (ledger.open_exchange() == 0 && own.trainer.is_running);
+    (!ledger.is_finished() || offer.replays != replays).then_some(Payload::Trainer {
+        sequence,
+        is_running,
+        replays: offer.replays,
+    })
+}
+
+/// The statements about the snapshots that this node has computed.
+fn snapshots<'a>(
+    ledger: &'a Ledger,
+    inventory: &'a Inventory,
+) -> impl Iterator<Item = Payload> + 'a {
+    let most = usize::try_from(ledger.rules().snapshot_exchanges).unwrap_or(usize::MAX);
+    inventory.snapshots.iter().map(move |(&exchange, &blob)| {
+        let known = (1..=exchange).rev().map_while(|n| inventory.states.get(&n).copied());
+        let mut states: Vec<_> = known.take(most).collect();
+        states.reverse();
+        Payload::Snapshot { exchange, blob, states }
+    })
+}
+
+/// A statement that no block has included for this long is made again.
+const RESEND_INTERVAL: Duration = Duration::from_secs(30);

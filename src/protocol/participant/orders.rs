@@ -1,0 +1,151 @@
+//! The input and the output of a [`Participant`](super::Participant).
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::crypto::{Hash, PeerId};
+use crate::protocol::{
+    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, DataShare, ExchangePlan, Payload,
+    Receipt, SpanId, Testimony,
+};
+
+/// What a node has. The node keeps this up to date as its background work finishes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Inventory {
+    /// The member's trainer, while one is alive.
+    pub trainer: Option<TrainerOffer>,
+    /// The trainer's newest receipt, once its update is among `updates`.
+    pub receipt: Option<Receipt>,
+    /// The updates that have been downloaded completely, or read from the spool.
+    pub updates: BTreeMap<UpdateKey, StoredUpdate>,
+    /// The snapshots on disk, by the exchange before which they were taken.
+    pub snapshots: BTreeMap<u64, BlobRef>,
+    /// Hashes of the node's own outer states, by the exchange before which it had them. The last
+    /// is its current state. Loading a snapshot starts the list anew, and
+    /// [`Rules::snapshot_exchanges`](crate::protocol::Rules) entries before the newest snapshot
+    /// suffice. Empty if the node has no state yet.
+    pub states: BTreeMap<u64, Hash>,
+    /// The results of finished audits.
+    pub testimonies: BTreeMap<SpanId, Testimony>,
+}
+
+/// What a live trainer tells its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrainerOffer {
+    /// Whether others should wait for its updates. Not while it loads or audits.
+    pub is_training: bool,
+    /// The arithmetics that it can replay.
+    pub replays: ArithmeticSet,
+}
+
+/// Identifies an update. The same bytes are valid for only one exchange and author.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UpdateKey {
+    /// The exchange.
+    pub exchange: u64,
+    /// The author of the receipt.
+    pub author: PeerId,
+    /// The bytes that the receipt names.
+    pub blob: BlobRef,
+}
+
+impl UpdateKey {
+    /// The update that a member's receipt names.
+    pub fn new(author: PeerId, receipt: &Receipt) -> Self {
+        Self { exchange: receipt.exchange, author, blob: receipt.result.update }
+    }
+
+    /// The key of an update in a closed exchange.
+    pub fn of(update: &AcceptedUpdate) -> Self {
+        Self::new(update.member, &update.receipt)
+    }
+}
+
+/// A downloaded update.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StoredUpdate {
+    /// It is well-formed. This many bytes came from each member.
+    Valid(BTreeMap<PeerId, u64>),
+    /// It is malformed, or its header names another exchange or author.
+    Invalid,
+}
+
+/// What a node must do now. Orders describe the desired state, so they repeat until the inventory
+/// shows them done, and a download or an audit that is no longer listed can be cancelled.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Orders {
+    /// Statements to sign and broadcast. These are not repeated while they are on their way.
+    pub statements: Vec<Payload>,
+    /// Updates to download from any member, most urgent first.
+    pub fetch_updates: Vec<UpdateKey>,
+    /// Snapshots to download, by exchange.
+    pub fetch_snapshots: BTreeMap<u64, BlobRef>,
+    /// Updates to delete.
+    pub drop_updates: Vec<UpdateKey>,
+    /// Snapshots to delete.
+    pub drop_snapshots: Vec<u64>,
+    /// The closed exchanges whose updates are all here, ascending: what the trainer may read.
+    pub history: Vec<u64>,
+    /// How to advance the node's own outer state.
+    pub outer: Option<OuterOrder>,
+    /// What the trainer should train, once the node has a snapshot for it.
+    pub training: Option<TrainingOrder>,
+    /// The spans to replay whose history is here, most urgent first.
+    pub audits: Vec<AuditOrder>,
+    /// When to ask again, unless the ledger or the inventory changes earlier.
+    pub wake_at: Option<Duration>,
+}
+
+/// Background work on the node's outer state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OuterOrder {
+    /// Replace it with the snapshot before this exchange, or for 0 with the initial state.
+    Load(u64),
+    /// Take the outer steps of these exchanges, and write a snapshot wherever
+    /// [`Ledger::is_snapshot_due`](crate::protocol::Ledger::is_snapshot_due).
+    Apply(Range<u64>),
+}
+
+/// What a trainer needs to take part in the open exchange.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrainingOrder {
+    /// The open exchange.
+    pub open: u64,
+    /// Whether the run is over, so that only audits remain.
+    pub is_finished: bool,
+    /// The snapshot from which a starting trainer replays the outer steps; 0: the initial state.
+    pub snapshot: u64,
+    /// The hash of the outer state before `open`, if it is agreed.
+    pub agreed_state: Option<Hash>,
+    /// The member's receipt for `open`, if the ledger has one. It cannot be replaced.
+    pub published: Option<Receipt>,
+    /// The member's work in `open` and in the next exchange, unless it has none there.
+    pub assignments: BTreeMap<u64, WorkAssignment>,
+}
+
+/// A member's work in an exchange.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkAssignment {
+    /// Steps, model size and learning rates.
+    pub plan: ExchangePlan,
+    /// Its data.
+    pub data: DataShare,
+}
+
+/// A span to replay. The closed exchanges `snapshot..end` have everything else.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuditOrder {
+    /// The span.
+    pub span: SpanId,
+    /// The exchange after its last.
+    pub end: u64,
+    /// The snapshot from which to reach its start; 0: the initial state.
+    pub snapshot: u64,
+    /// Its arithmetic.
+    pub arithmetic: ArithmeticId,
+    /// Whether it has been challenged, so that this member is a juror.
+    pub is_disputed: bool,
+}

@@ -1,0 +1,163 @@
+//! Which updates and snapshots a node keeps and fetches, and how its outer state follows the ledger.
+
+use std::ops::Range;
+
+use super::{AuditOrder, Inventory, Orders, OuterOrder, StoredUpdate, UpdateKey};
+use crate::crypto::PeerId;
+use crate::protocol::{Ledger, SpanId, SpanRecord};
+
+/// A node's files, seen against the ledger.
+pub(super) struct Storage<'a> {
+    id: PeerId,
+    ledger: &'a Ledger,
+    inventory: &'a Inventory,
+    /// [`Ledger::history_start`].
+    start: u64,
+    /// Whether one of the node's outer states is not the agreed one.
+    has_diverged: bool,
+    /// The exchanges to keep: recent ones, and those of audits that concern this member.
+    kept: Vec<Range<u64>>,
+    /// Those of them that are closed and whose updates are all here, ascending.
+    complete: Vec<u64>,
+}
+
+impl<'a> Storage<'a> {
+    pub fn new(id: PeerId, ledger: &'a Ledger, inventory: &'a Inventory) -> Self {
+        let seat = ledger.members().get(&id).map(|member| member.seat);
+        let is_pinned =
+            |span: &SpanRecord| span.is_disputed() || seat.is_some_and(|seat| span.involves(seat));
+        let start = ledger.history_start();
+        let pinned = ledger.spans().iter().filter(|(_, span)| is_pinned(span));
+        let pinned = pinned.map(|(id, span)| ledger.replay_range(id.first, span.end));
+        let mut kept: Vec<_> = pinned.filter(|range| range.start < start).collect();
+        kept.push(start..ledger.open_exchange().saturating_add(1));
+        let differs = |(exchange, hash): (&u64, _)| {
+            ledger.agreed_state(*exchange).is_some_and(|agreed| &agreed != hash)
+        };
+        let has_diverged = inventory.states.iter().any(differs);
+        let mut storage =
+            Self { id, ledger, inventory, start, has_diverged, kept, complete: Vec::new() };
+        let closed = ledger.exchanges().keys().copied().filter(|n| ledger.closed(*n).is_some());
+        let is_complete = |n: &u64| storage.keeps(*n) && storage.missing(*n).next().is_none();
+        storage.complete = closed.filter(is_complete).collect();
+        storage
+    }
+
+    pub fn has_diverged(&self) -> bool {
+        self.has_diverged
+    }
+
+    /// The newest snapshot here from which the recent history continues.
+    pub fn base(&self) -> Option<u64> {
+        self.snapshot_within(self.start, self.ledger.open_exchange())
+    }
+
+    /// Orders the downloads, deletions and outer steps. `target` is the snapshot that is being
+    /// downloaded, which is not given up for a newer one while others still serve it.
+    pub fn plan(&self, target: &mut Option<u64>, orders: &mut Orders) {
+        let (ledger, open) = (self.ledger, self.ledger.open_exchange());
+        let pending = ledger.pending().iter().filter(|(author, _)| {
+            ledger.members().get(author).is_some_and(|author| author.is_validator())
+        });
+        let pending = pending.map(|(author, update)| UpdateKey::new(*author, &update.receipt));
+        orders
+            .fetch_updates
+            .extend(pending.filter(|key| !self.inventory.updates.contains_key(key)));
+        let base = self.base();
+        *target = match base {
+            Some(_) => None,
+            None => target.filter(|n| *n >= self.start).or(Some(ledger.snapshot_before(open))),
+        };
+        self.fetch(base.or(*target).unwrap_or(0)..open, orders);
+        orders.outer = base.and_then(|base| self.outer_order(base));
+        let stored = self.inventory.updates.iter();
+        orders.drop_updates =
+            stored.filter(|(k, it)| !self.needs(k, it)).map(|(k, _)| *k).collect();
+        let snapshots = self.inventory.snapshots.keys().copied();
+        // A ledger that is a block behind the disk must not cost a snapshot.
+        let is_useless = |n: &u64| *n <= open && !(self.keeps(*n) && self.is_usable(*n));
+        orders.drop_snapshots = snapshots.filter(is_useless).collect();
+        orders.history.clone_from(&self.complete);
+    }
+
+    /// The order to replay a span, if its history is here.
+    pub fn audit_order(&self, id: &SpanId, span: &SpanRecord) -> Option<AuditOrder> {
+        let agreed = self.ledger.snapshot_before(id.first);
+        let oldest = if agreed >= self.start { self.start } else { agreed };
+        let snapshot = self.snapshot_within(oldest, id.first)?;
+        (snapshot..span.end).all(|n| self.is_complete(n)).then_some(AuditOrder {
+            span: *id,
+            end: span.end,
+            snapshot,
+            arithmetic: span.arithmetic,
+            is_disputed: span.is_disputed(),
+        })
+    }
+
+    /// Orders the download of whatever is missing of these exchanges, and of the snapshot before.
+    pub fn fetch(&self, exchanges: Range<u64>, orders: &mut Orders) {
+        let record = self.ledger.exchanges().get(&exchanges.start);
+        if let Some(blob) = record.and_then(|record| record.agreed_snapshot())
+            && !self.inventory.snapshots.contains_key(&exchanges.start)
+        {
+            orders.fetch_snapshots.insert(exchanges.start, blob);
+        }
+        for key in exchanges.filter(|n| !self.is_complete(*n)).flat_map(|n| self.missing(n)) {
+            if !orders.fetch_updates.contains(&key) {
+                orders.fetch_updates.push(key);
+            }
+        }
+    }
+
+    fn outer_order(&self, base: u64) -> Option<OuterOrder> {
+        let next = self.inventory.states.keys().next_back().copied();
+        let Some(next) = next.filter(|next| *next >= base && !self.has_diverged) else {
+            return Some(OuterOrder::Load(base));
+        };
+        let end = (next..).find(|n| !self.is_complete(*n)).unwrap_or(next);
+        (end > next).then_some(OuterOrder::Apply(next..end))
+    }
+
+    fn snapshot_within(&self, oldest: u64, newest: u64) -> Option<u64> {
+        let mut stored = self.inventory.snapshots.range(..=newest).rev().map(|(n, _)| *n);
+        stored.find(|n| self.is_usable(*n)).or(Some(0)).filter(|n| *n >= oldest)
+    }
+
+    /// Whether a stored snapshot is the agreed one, or at least not known to be wrong.
+    fn is_usable(&self, exchange: u64) -> bool {
+        let record = self.ledger.exchanges().get(&exchange);
+        match record.and_then(|record| record.agreed_snapshot()) {
+            Some(agreed) => self.inventory.snapshots.get(&exchange) == Some(&agreed),
+            None => !self.has_diverged,
+        }
+    }
+
+    fn keeps(&self, exchange: u64) -> bool {
+        self.kept.iter().any(|range| range.contains(&exchange))
+    }
+
+    fn is_complete(&self, exchange: u64) -> bool {
+        self.complete.binary_search(&exchange).is_ok()
+    }
+
+    fn missing(&self, exchange: u64) -> impl Iterator<Item = UpdateKey> {
+        let counted = self.ledger.closed(exchange).into_iter().flat_map(|closed| closed.counted());
+        let is_valid =
+            |key: &_| matches!(self.inventory.updates.get(key), Some(StoredUpdate::Valid(_)));
+        counted.map(UpdateKey::of).filter(move |key| !is_valid(key))
+    }
+
+    fn needs(&self, key: &UpdateKey, stored: &StoredUpdate) -> bool {
+        if key.exchange < self.ledger.open_exchange() {
+            // A counted update that seems invalid was damaged here, and is fetched again.
+            let counted =
+                self.ledger.closed(key.exchange).and_then(|it| it.update_from(&key.author));
+            return self.keeps(key.exchange)
+                && *stored != StoredUpdate::Invalid
+                && counted.is_some_and(|it| it.weight > 0 && UpdateKey::of(it) == *key);
+        }
+        let published = self.ledger.pending().get(&key.author).map(|update| &update.receipt);
+        let own = self.inventory.receipt.as_ref().filter(|_| key.author == self.id);
+        published.into_iter().chain(own).any(|it| UpdateKey::new(key.author, it) == *key)
+    }
+}

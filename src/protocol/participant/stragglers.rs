@@ -1,0 +1,97 @@
+//! How long to wait for stragglers once an exchange has its quorum. This affects only liveness.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::crypto::PeerId;
+use crate::protocol::Ledger;
+
+/// Measures on the local clock how long each member takes, from the moment it is awaited until
+/// enough nodes hold its update: compute plus transfer, but no time in a batch queue.
+#[derive(Debug, Default)]
+pub(super) struct Stragglers {
+    exchange: u64,
+    /// Since when each member has been awaited in that exchange.
+    awaited: BTreeMap<PeerId, Duration>,
+    quorum_at: Option<Duration>,
+    recent: BTreeMap<PeerId, Measurement>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Measurement {
+    time: Duration,
+    batches: u16,
+}
+
+impl Stragglers {
+    /// Observes the ledger. Returns when this node considers the open exchange late, if that has a
+    /// quorum and waits for someone.
+    pub fn deadline(&mut self, now: Duration, ledger: &Ledger) -> Option<Duration> {
+        if ledger.open_exchange() != self.exchange {
+            self.finish_exchange(now, ledger);
+        }
+        for (id, update) in ledger.pending() {
+            if self.awaited.contains_key(id) && ledger.is_ready(id) {
+                self.measure(now, id, update.receipt.batches);
+            }
+        }
+        let missing = ledger.missing();
+        self.awaited.retain(|id, _| missing.iter().any(|(other, _)| other == id));
+        missing.iter().for_each(|(id, _)| _ = self.awaited.entry(*id).or_insert(now));
+        if !ledger.has_quorum() {
+            self.quorum_at = None;
+            return None;
+        }
+        // Nobody can stretch an exchange beyond this, by slowing down or by announcing itself late.
+        let limit = *self.quorum_at.get_or_insert(now) + self.usual(ledger) * MAX_DELAY + 2 * SLACK;
+        let deadlines = self.awaited.iter().map(|(id, since)| {
+            let expected = self.expected(id, ledger);
+            expected.map_or(limit, |time| (*since + time * OWN_DELAY + SLACK).min(limit))
+        });
+        deadlines.max()
+    }
+
+    fn finish_exchange(&mut self, now: Duration, ledger: &Ledger) {
+        let closed = ledger.closed(self.exchange);
+        for id in self.awaited.keys().copied().collect::<Vec<_>>() {
+            match closed.and_then(|closed| closed.update_from(&id)) {
+                Some(update) => self.measure(now, &id, update.receipt.batches),
+                // It may have become slower, so it gets the longest wait next time.
+                None => _ = self.recent.remove(&id),
+            }
+        }
+        self.recent.retain(|id, _| ledger.members().contains_key(id));
+        (self.exchange, self.quorum_at) = (ledger.open_exchange(), None);
+        self.awaited.clear();
+    }
+
+    fn measure(&mut self, now: Duration, id: &PeerId, batches: u16) {
+        let Some(since) = self.awaited.remove(id) else { return };
+        // A node that catches up sees exchanges in quick succession, so estimates fall slowly.
+        let before = self.recent.get(id).map_or(Duration::ZERO, |before| before.time * 3 / 4);
+        self.recent
+            .insert(*id, Measurement { time: now.saturating_sub(since).max(before), batches });
+    }
+
+    /// A member's recent time, scaled up if it now has more batches.
+    fn expected(&self, id: &PeerId, ledger: &Ledger) -> Option<Duration> {
+        let Measurement { time, batches } = *self.recent.get(id)?;
+        let assigned = ledger.data_share(self.exchange, ledger.members().get(id)?)?.batches;
+        Some(time * u32::from(assigned.max(batches)) / u32::from(batches.max(1)))
+    }
+
+    /// The duration of an exchange, which a coalition cannot inflate.
+    fn usual(&self, ledger: &Ledger) -> Duration {
+        let honest = ledger.honest_level(|id, _| Some(self.recent.get(id)?.time));
+        let fastest = || self.recent.values().map(|recent| recent.time).min();
+        let planned = Duration::from_millis(ledger.rules().exchange_ms);
+        honest.or_else(fastest).unwrap_or_default().max(planned)
+    }
+}
+
+/// A member is a straggler after this many times its own recent time.
+const OWN_DELAY: u32 = 2;
+/// An exchange with a quorum waits for at most this many usual exchanges.
+const MAX_DELAY: u32 = 4;
+/// Covers blocks, polling and scheduling noise, which dominate very short exchanges.
+const SLACK: Duration = Duration::from_secs(5);

@@ -1,0 +1,226 @@
+//! What a member is assigned in an exchange, what it claims to have computed, and the public record
+//! of the outcome. Together with the dataset, this is all that a replay needs.
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use serde::{Deserialize, Serialize};
+
+use crate::crypto::{Hash, PeerId};
+
+/// A reference to an update or a snapshot, whose bytes travel outside of blocks.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
+)]
+pub struct BlobRef {
+    /// Plain BLAKE3 of the bytes.
+    pub hash: Hash,
+    /// Their size.
+    pub size_bytes: u64,
+}
+
+/// A numerics profile with its tensor-core model, as an index below 32. The ledger only compares
+/// these; `genesis` gives them their meaning.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
+)]
+pub struct ArithmeticId(pub u8);
+
+/// The arithmetics that a trainer can replay, one bit each.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
+)]
+pub struct ArithmeticSet(pub u32);
+
+impl ArithmeticSet {
+    /// Whether it has this arithmetic.
+    pub fn contains(self, arithmetic: ArithmeticId) -> bool {
+        self.0.checked_shr(arithmetic.0.into()).is_some_and(|bits| bits & 1 == 1)
+    }
+}
+
+impl FromIterator<ArithmeticId> for ArithmeticSet {
+    fn from_iter<I: IntoIterator<Item = ArithmeticId>>(all: I) -> Self {
+        let bit = |id: ArithmeticId| 1_u32.checked_shl(id.0.into()).unwrap_or(0);
+        Self(all.into_iter().map(bit).fold(0, |set, bit| set | bit))
+    }
+}
+
+/// Where an exchange lies in the learning-rate schedule, which follows counted work.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
+)]
+pub struct SchedulePosition {
+    /// Batches that all members have trained on before the exchange. The previous exchange is
+    /// still open when this is fixed, so its share is an estimate.
+    pub batches_before: u64,
+    /// The expected batches of all members in each inner step.
+    pub batches_per_step: u64,
+    /// The run's budget of batches.
+    pub total_batches: u64,
+}
+
+impl SchedulePosition {
+    /// The step (from 0) of a schedule of `schedule_steps` whose learning rate applies to inner
+    /// step `step` (from 0) of this exchange.
+    pub fn schedule_step(&self, step: u64, schedule_steps: u64) -> u64 {
+        let done = self.batches_before.saturating_add(step.saturating_mul(self.batches_per_step));
+        let total = u128::from(self.total_batches.max(1));
+        let scaled = u128::from(done) * u128::from(schedule_steps) / total;
+        u64::try_from(scaled).unwrap_or(u64::MAX).min(schedule_steps.saturating_sub(1))
+    }
+}
+
+/// The parameters of an exchange that are the same for all members. Fixed two closes earlier.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
+)]
+pub struct ExchangePlan {
+    /// The exchange.
+    pub exchange: u64,
+    /// Inner steps before it.
+    pub first_step: u64,
+    /// Its inner steps: from the previous exchange's update to its own.
+    pub steps: u64,
+    /// How often the model has grown before it.
+    pub size: u8,
+    /// Its learning rates.
+    pub schedule: SchedulePosition,
+}
+
+/// A member's data in an exchange: in inner step `t` (from 0) it reads loader steps from
+/// `first + t·slots + slot` on, one per batch.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
+)]
+pub struct DataShare {
+    /// The member's first slot, from 0.
+    pub slot: u64,
+    /// Its consecutive slots: the most batches that it may read per inner step.
+    pub batches: u16,
+    /// The slots of all members.
+    pub slots: u64,
+    /// The loader steps that earlier exchanges have used.
+    pub first: u64,
+}
+
+/// The outcome of a member's inner steps in an exchange: everything that a replay must reproduce.
+#[derive(
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
+)]
+pub struct WorkResult {
+    /// The update.
+    pub update: BlobRef,
+    /// The training loss of every step, as the bits of an `f32`. Empty for a private member.
+    pub losses: Vec<u32>,
+    /// The public half of the execution key, which the trainer derives from unpublished values of
+    /// every step since the span began. `None` for a private member.
+    pub execution_key: Option<PeerId>,
+    /// For a private member: the privacy budget spent so far, in millionths.
+    pub epsilon_millionths: Option<u64>,
+}
+
+/// An update receipt: a member's claim that its update results from the assigned training.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+pub struct Receipt {
+    /// The exchange.
+    pub exchange: u64,
+    /// The exchange at which the member last restarted from the outer weights.
+    pub span_start: u64,
+    /// Hash of the outer state before `exchange`, as the trainer has computed it.
+    pub outer_state: Hash,
+    /// The arithmetic, which is constant within a span.
+    pub arithmetic: ArithmeticId,
+    /// Batches per inner step: at least 1 and at most the assigned number.
+    pub batches: u16,
+    /// The batches per inner step that the member asks for in later exchanges.
+    pub requested_batches: u16,
+    /// The largest model size for which its trainer has memory; the initial one is 0.
+    pub largest_size: u8,
+    /// What it has computed.
+    pub result: WorkResult,
+}
+
+/// The public record of a closed exchange.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+pub struct ClosedExchange {
+    /// Its parameters.
+    pub plan: ExchangePlan,
+    /// Whether the model grows right after its outer step.
+    pub grows: bool,
+    /// The weight that aggregation must tolerate as Byzantine: f times all stake.
+    pub byzantine_weight: u64,
+    /// The accepted updates, ordered by author.
+    pub updates: Vec<AcceptedUpdate>,
+}
+
+/// An update of a closed exchange.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
+pub struct AcceptedUpdate {
+    /// Its author.
+    pub member: PeerId,
+    /// Its weight in aggregation: stake, or batches if f = 0. A newcomer's update has weight 0: it
+    /// extends a span and is audited, but nobody fetches or aggregates it.
+    pub weight: u64,
+    /// The data that the author was assigned.
+    pub data: DataShare,
+    /// The author's claim.
+    pub receipt: Receipt,
+}
+
+impl ClosedExchange {
+    /// The updates that make up the outer step.
+    pub fn counted(&self) -> impl Iterator<Item = &AcceptedUpdate> {
+        self.updates.iter().filter(|update| update.weight > 0)
+    }
+
+    /// A member's update.
+    pub fn update_from(&self, member: &PeerId) -> Option<&AcceptedUpdate> {
+        self.updates.iter().find(|update| update.member == *member)
+    }
+}
+
+impl WorkResult {
+    /// The mean loss of the steps in nats, for display. `None` without losses.
+    pub fn mean_loss(&self) -> Option<f64> {
+        let sum: f64 = self.losses.iter().map(|bits| f64::from(f32::from_bits(*bits))).sum();
+        (!self.losses.is_empty()).then(|| sum / self.losses.len() as f64)
+    }
+}
