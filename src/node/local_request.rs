@@ -12,7 +12,6 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Error;
 use super::chain_file::write_chain;
-use super::received_transfers::ReceivedTransfers;
 use super::runtime::database;
 use super::store::Store;
 use crate::crypto::{Hash, PeerId, random_bytes};
@@ -27,8 +26,6 @@ pub(super) enum LocalRequest {
     DecidedLedger,
     /// All blocks, as a [`ChainFile`](super::ChainFile).
     Chain,
-    /// Transfers to a key in the blocks above a height, as [`ReceivedTransfers`].
-    Received(PeerId, u64),
     /// Submits a transaction. The response is a [`SubmitResponse`].
     Submit(Box<Transaction>),
 }
@@ -87,22 +84,6 @@ pub fn read_decided_ledger(dir: &Path) -> Result<(Ledger, Block, Vec<u8>), Error
         borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })?;
     let CertifiedLedger { snapshot, block, certificate } = decided.ok_or(Error::NoBlock)?;
     Ok((Ledger::from_snapshot(&snapshot, block.ledger)?, block, certificate))
-}
-
-/// The transfers to `to` in the blocks above `after`.
-pub fn read_received_transfers(
-    dir: &Path,
-    to: PeerId,
-    after: u64,
-) -> Result<ReceivedTransfers, Error> {
-    match open_store(dir)? {
-        Some(store) => ReceivedTransfers::find(&store.chain(), &to, after),
-        None => {
-            let response = ask(dir, &LocalRequest::Received(to, after))?;
-            let bytes = files::read(response.path())?.unwrap_or_default();
-            borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })
-        }
-    }
 }
 
 /// Exports the blocks of the node in `dir` to `out`. `genesis` is the text of its genesis file.

@@ -18,7 +18,6 @@ mod join;
 mod local_request;
 mod member_list;
 mod outer;
-mod received_transfers;
 mod request;
 mod runtime;
 mod status;
@@ -33,14 +32,11 @@ pub use join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
 pub use join::invitation::{Invitation, InvitationError};
 pub use join::preflight::Readiness;
 pub use join::{Entrance, JoinError, Newcomer};
-pub use local_request::{
-    export_chain, read_decided_ledger, read_ledger, read_received_transfers, submit_transaction,
-};
+pub use local_request::{export_chain, read_decided_ledger, read_ledger, submit_transaction};
 pub use member_list::{ListedMember, MemberList};
 pub use outer::file::{RestoreError, SavedOuter};
 pub use outer::snapshot::OuterSnapshot;
 pub use outer::{OuterModel, OuterStep};
-pub use received_transfers::ReceivedTransfers;
 pub use runtime::{
     BLOBS, NodeSetup, OUTER_STATE, Report, SPOOL, accept_newcomer, invite, run, vote_at_once,
 };

@@ -464,7 +464,7 @@ async fn a_restarted_node_continues_a_fetch() {
 
     let (node, _received) = start(2, dir.path(), |_| {}).await;
     assert!(node.blobs().list().is_empty());
-    assert_eq!(node.blobs().list_partial().unwrap(), [hash]);
+    assert_eq!(node.blobs().list_partial(), [(hash, size)]);
     let members = [holder.network.address(), node.address()];
     holder.network.set_members(&members);
     node.set_members(&members);
@@ -477,7 +477,7 @@ async fn a_restarted_node_continues_a_fetch() {
 
     let store = BlobStore::open(dir.path()).unwrap();
     assert_eq!(store.list(), [(hash, size)]);
-    assert!(store.list_partial().unwrap().is_empty());
+    assert!(store.list_partial().is_empty());
     store.remove(hash).unwrap();
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }

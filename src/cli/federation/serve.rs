@@ -42,10 +42,8 @@ impl ServeArgs {
             return Err("--price 0: omit --price to serve for free".into());
         }
         let node_dir = dir.clone();
-        let find: FindPayments = Box::new(move |after| {
-            let found = node::read_received_transfers(&node_dir, seller, after)?;
-            Ok((found.height, found.amounts))
-        });
+        let find: FindPayments =
+            Box::new(move || Ok(node::read_ledger(&node_dir)?.payments_to(&seller)));
         options.billing = Some(Arc::new(Sales::open(&dir.join("sales"), seller, price, find)?));
         Ok(ServerOptions { charge_all: self.charge_all, ..options })
     }

@@ -10,7 +10,6 @@ use crate::files;
 use crate::node::Error;
 use crate::node::chain_file::write_chain;
 use crate::node::local_request::{LocalRequest, SubmitResponse, request_dir, response_path};
-use crate::node::received_transfers::ReceivedTransfers;
 use crate::node::request::encode;
 use crate::node::store::StoredChain;
 use crate::protocol::{Block, RefusalReason, Transaction};
@@ -56,13 +55,6 @@ impl Node {
             Ok(LocalRequest::Chain) => {
                 let genesis = self.membership.genesis.clone();
                 self.respond_later(path, move |chain, path| write_chain(&chain, &genesis, path));
-                Ok(())
-            }
-            Ok(LocalRequest::Received(to, after)) => {
-                self.respond_later(path, move |chain, path| {
-                    let found = ReceivedTransfers::find(&chain, &to, after)?;
-                    Ok(files::replace_private(path, &encode(&found))?)
-                });
                 Ok(())
             }
             Ok(LocalRequest::Submit(transaction)) => {

@@ -86,7 +86,7 @@ pub(in crate::p2p) async fn fetch(
     if size_bytes > limit {
         return Err(FetchError::TooLarge { bytes: size_bytes, limit });
     }
-    let fetch_lock = store.begin_fetch(hash).await;
+    let fetch_lock = store.begin_fetch((hash, size_bytes)).await;
     if store.size_bytes(hash) == Some(size_bytes) {
         return Ok(FetchReport::default());
     }
@@ -116,7 +116,7 @@ pub(in crate::p2p) async fn fetch(
         ended: Notify::new(),
     });
     if !is_complete {
-        store.set_missing_bytes(hash, fetch.schedule().missing_bytes());
+        store.set_missing_bytes((hash, size_bytes), fetch.schedule().missing_bytes());
         fetch.run(holders).await?;
     }
     let store = store.clone();
@@ -205,7 +205,7 @@ impl Fetch {
         decoded.map_err(|e| DecodeFailure::Disk(e.into()))??;
         if self.schedule().finish(&range) {
             let missing_bytes = self.schedule().missing_bytes();
-            self.provider.store.set_missing_bytes(self.hash(), missing_bytes);
+            self.provider.store.set_missing_bytes((self.hash(), self.size_bytes()), missing_bytes);
             let mut state = self.state();
             *state.report.received_bytes.entry(peer.id).or_default() += range.end - range.start;
             state.last_progress = Instant::now();

@@ -1,13 +1,15 @@
 //! The on-disk blob store.
 //!
 //! A blob's file is named by its hash in hex; `HASH.tree` has the inner nodes of its hash tree.
-//! Both are written atomically (temporary name, sync, rename). `HASH.part` and `HASH.part-tree`
-//! hold a fetch in progress, and survive a crash.
+//! Both are written atomically (temporary name, sync, rename). `HASH.SIZE.part` and
+//! `HASH.SIZE.part-tree` hold a fetch in progress, and survive a crash. Fetches are keyed by size too,
+//! so one with a false size can neither block nor truncate the true one.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -30,20 +32,27 @@ pub struct BlobStore {
     sizes: Mutex<BTreeMap<Hash, u64>>,
     drafts: AtomicU64,
     /// Blobs that are being fetched, with the number of their missing bytes.
-    fetching: Mutex<BTreeMap<Hash, u64>>,
+    fetching: Mutex<BTreeMap<FetchKey, u64>>,
+    /// Fetches that have files.
+    partial: Mutex<BTreeSet<FetchKey>>,
     /// Notified when a fetch ends.
     fetched: Notify,
 }
+
+/// A blob's hash and its claimed size.
+type FetchKey = (Hash, u64);
 
 impl BlobStore {
     /// Opens or creates the store.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         fs::create_dir_all(dir).map_err(Error::new("create", dir))?;
-        let mut sizes = BTreeMap::new();
+        let (mut sizes, mut partial) = (BTreeMap::new(), BTreeSet::new());
         for name in files::list_names(dir)? {
             let path = dir.join(&name);
             if name.starts_with(DRAFT_PREFIX) {
                 fs::remove_file(&path).map_err(Error::new("remove", &path))?;
+            } else if let Some(key) = partial_key(&name) {
+                partial.insert(key);
             } else if let Ok(hash) = name.parse::<Hash>() {
                 let size = fs::metadata(&path).map_err(Error::new("read", &path))?.len();
                 let tree = fs::metadata(tree_path(&path)).map(|tree| tree.len());
@@ -62,6 +71,7 @@ impl BlobStore {
             sizes: Mutex::new(sizes),
             drafts: AtomicU64::new(0),
             fetching: Mutex::default(),
+            partial: Mutex::new(partial),
             fetched: Notify::new(),
         })
     }
@@ -94,21 +104,20 @@ impl BlobStore {
         lock(&self.sizes).get(&hash).copied()
     }
 
-    /// Removes a blob, or what a cancelled fetch has left of it.
+    /// Removes a blob, and what cancelled fetches have left of it.
     pub fn remove(&self, hash: Hash) -> Result<(), Error> {
         lock(&self.sizes).remove(&hash);
         let path = self.path_of(hash);
-        let [part, part_tree] = part_paths(&path);
-        // The data first: without them the tree is never used.
-        for path in [&path, &tree_path(&path), &part, &part_tree] {
-            match fs::remove_file(path) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                    return Err(Error::new("remove", path)(e));
-                }
-                _ => {}
-            }
-        }
-        Ok(())
+        // The data first: without it the tree is never used.
+        remove_files(&[path.clone(), tree_path(&path)])?;
+        let partial: Vec<_> = lock(&self.partial).range(any_size(hash)).copied().collect();
+        partial.into_iter().try_for_each(|(_, size_bytes)| self.remove_partial(hash, size_bytes))
+    }
+
+    /// Removes what a cancelled fetch has left, and nothing else.
+    pub fn remove_partial(&self, hash: Hash, size_bytes: u64) -> Result<(), Error> {
+        lock(&self.partial).remove(&(hash, size_bytes));
+        remove_files(&self.part_paths(hash, size_bytes))
     }
 
     /// All complete blobs with their sizes.
@@ -116,10 +125,9 @@ impl BlobStore {
         lock(&self.sizes).iter().map(|(hash, size)| (*hash, *size)).collect()
     }
 
-    /// Incomplete blobs, whose fetch is running or was cancelled.
-    pub fn list_partial(&self) -> Result<Vec<Hash>, Error> {
-        let names = files::list_names(&self.dir)?;
-        Ok(names.iter().filter_map(|name| name.strip_suffix(".part")?.parse().ok()).collect())
+    /// The hashes and sizes of incomplete blobs, whose fetch is running or was cancelled.
+    pub fn list_partial(&self) -> Vec<(Hash, u64)> {
+        lock(&self.partial).iter().copied().collect()
     }
 
     /// The total size of all complete blobs.
@@ -136,12 +144,12 @@ impl BlobStore {
     }
 
     /// Waits until no other fetch of this blob is running.
-    pub(super) async fn begin_fetch(self: &Arc<Self>, hash: Hash) -> FetchLock {
+    pub(super) async fn begin_fetch(self: &Arc<Self>, key: FetchKey) -> FetchLock {
         loop {
             let fetched = self.fetched.notified();
-            if let Entry::Vacant(entry) = lock(&self.fetching).entry(hash) {
+            if let Entry::Vacant(entry) = lock(&self.fetching).entry(key) {
                 entry.insert(0);
-                return FetchLock { store: self.clone(), hash };
+                return FetchLock { store: self.clone(), key };
             }
             fetched.await;
         }
@@ -149,24 +157,27 @@ impl BlobStore {
 
     /// Bytes that are missing of a blob that is being fetched.
     pub fn missing_bytes(&self, hash: Hash) -> Option<u64> {
-        lock(&self.fetching).get(&hash).copied()
+        lock(&self.fetching).range(any_size(hash)).map(|(_, missing)| *missing).min()
     }
 
-    pub(super) fn set_missing_bytes(&self, hash: Hash, bytes: u64) {
-        if let Some(missing) = lock(&self.fetching).get_mut(&hash) {
+    pub(super) fn set_missing_bytes(&self, key: FetchKey, bytes: u64) {
+        if let Some(missing) = lock(&self.fetching).get_mut(&key) {
             *missing = bytes;
         }
     }
 
     pub(super) fn open_partial(&self, hash: Hash, size_bytes: u64) -> Result<PartialBlob, Error> {
-        let [data, tree] = part_paths(&self.path_of(hash));
+        lock(&self.partial).insert((hash, size_bytes));
+        let [data, tree] = self.part_paths(hash, size_bytes);
         PartialBlob::open(hash, size_bytes, data, tree)
     }
 
     /// Renames a completed blob into place.
     pub(super) fn publish(&self, blob: &PartialBlob) -> Result<(), Error> {
         let VerifiedFile { hash, size_bytes, data, tree } = &blob.file;
-        self.publish_files(*hash, *size_bytes, (data, &blob.data_path), (tree, &blob.tree_path))
+        self.publish_files(*hash, *size_bytes, (data, &blob.data_path), (tree, &blob.tree_path))?;
+        lock(&self.partial).remove(&(*hash, *size_bytes));
+        Ok(())
     }
 
     fn add(&self, source: impl Read, size_bytes: u64) -> Result<Hash, Error> {
@@ -221,18 +232,23 @@ impl BlobStore {
     fn path_of(&self, hash: Hash) -> PathBuf {
         self.dir.join(hash.to_string())
     }
+
+    /// The data and tree files of an incomplete blob.
+    fn part_paths(&self, hash: Hash, size_bytes: u64) -> [PathBuf; 2] {
+        ["part", "part-tree"].map(|ending| self.dir.join(format!("{hash}.{size_bytes}.{ending}")))
+    }
 }
 
 /// The right to write the partial files of a blob.
 #[derive(Debug)]
 pub(super) struct FetchLock {
     store: Arc<BlobStore>,
-    hash: Hash,
+    key: FetchKey,
 }
 
 impl Drop for FetchLock {
     fn drop(&mut self) {
-        lock(&self.store.fetching).remove(&self.hash);
+        lock(&self.store.fetching).remove(&self.key);
         self.store.fetched.notify_waiters();
     }
 }
@@ -255,9 +271,20 @@ fn tree_path(data: &Path) -> PathBuf {
     data.with_extension("tree")
 }
 
-/// The data and tree files of an incomplete blob.
-fn part_paths(data: &Path) -> [PathBuf; 2] {
-    [data.with_extension("part"), data.with_extension("part-tree")]
+fn partial_key(name: &str) -> Option<FetchKey> {
+    let (hash, size_bytes) = name.strip_suffix(".part")?.split_once('.')?;
+    Some((hash.parse().ok()?, size_bytes.parse().ok()?))
+}
+
+fn any_size(hash: Hash) -> RangeInclusive<FetchKey> {
+    (hash, 0)..=(hash, u64::MAX)
+}
+
+fn remove_files(paths: &[PathBuf]) -> Result<(), Error> {
+    paths.iter().try_for_each(|path| match fs::remove_file(path) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Error::new("remove", path)(e)),
+        _ => Ok(()),
+    })
 }
 
 /// Files with these names are removed when the store is opened.

@@ -63,6 +63,7 @@ use super::{
 use crate::crypto::{Hash, MerkleMap, PeerId};
 use clock::Clock;
 use exchange::OpenExchange;
+use payment::PaymentTotal;
 
 /// The state that all members share, after a block.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -89,6 +90,8 @@ pub struct Ledger {
     upgrade: Option<RulesUpgrade>,
     /// The funds of each key that has some.
     accounts: MerkleMap<Account>,
+    /// What each key has transferred to each member, in all.
+    payments: MerkleMap<PaymentTotal>,
     /// Atoms minted, burnt and in accounts.
     minted: u64,
     burnt: u64,
@@ -129,6 +132,7 @@ impl Ledger {
             version: 1,
             upgrade: None,
             accounts: MerkleMap::default(),
+            payments: MerkleMap::default(),
             minted: rules.members.iter().fold(0, |sum: u64, m| sum.saturating_add(m.stake)),
             burnt: 0,
             liquid: 0,

@@ -1,12 +1,35 @@
 //! Account transactions: transfers, staking and key changes.
 
+use std::collections::BTreeMap;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+
 use super::account::MAX_ACCOUNTS;
 use super::member::Unlocking;
 use super::{Ledger, MemberRecord, RefusalReason};
-use crate::crypto::PeerId;
+use crate::crypto::{Domain, Hash, PeerId};
 use crate::protocol::{Amount, Payload};
 
+/// The sum of a key's transfers to a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub(super) struct PaymentTotal {
+    payer: PeerId,
+    member: PeerId,
+    atoms: u64,
+}
+
+fn payment_key(payer: &PeerId, member: &PeerId) -> [u8; 32] {
+    Hash::digest(Domain::Ledger, &[payer.0, member.0].concat()).0
+}
+
 impl Ledger {
+    /// What each key has transferred to a member so far, in atoms. This is part of the state, so a
+    /// seller sees every payment even if its node has skipped or pruned the blocks.
+    pub fn payments_to(&self, member: &PeerId) -> BTreeMap<PeerId, u64> {
+        let totals = self.payments.iter().filter(|(_, total)| total.member == *member);
+        totals.map(|(_, total)| (total.payer, total.atoms)).collect()
+    }
+
     /// Whether the owner of an account may do this.
     pub(super) fn examine_payment(
         &self,
@@ -89,7 +112,11 @@ impl Ledger {
         if amount.0 == 0 {
             return Err(RefusalReason::TooLittle { least: 1 });
         }
-        if self.account(to).is_none() && self.accounts.len() >= MAX_ACCOUNTS {
+        let is_new_payer =
+            self.members.contains_key(to) && self.payments.get(&payment_key(signer, to)).is_none();
+        if (self.account(to).is_none() && self.accounts.len() >= MAX_ACCOUNTS)
+            || (is_new_payer && self.payments.len() >= MAX_ACCOUNTS)
+        {
             return Err(RefusalReason::TooManyAccounts);
         }
         self.examine_balance(signer, cost, height)
@@ -122,6 +149,12 @@ impl Ledger {
                 self.debit(signer, amount.0.saturating_add(fee), block);
                 self.burn(fee);
                 self.credit(*to, amount.0, block);
+                if self.members.contains_key(to) {
+                    let key = payment_key(&signer, to);
+                    let before = self.payments.get(&key).map_or(0, |total| total.atoms);
+                    let atoms = before.saturating_add(amount.0);
+                    self.payments.insert(key, PaymentTotal { payer: signer, member: *to, atoms });
+                }
             }
             Payload::Stake { member, amount, .. } => {
                 self.debit(signer, amount.0, block);

@@ -297,7 +297,7 @@ pub enum RefusalReason {
         least: u64,
     },
     /// The ledger has room for a fixed number of accounts.
-    #[error("there are too many accounts for a new one; pay to an existing account")]
+    #[error("the ledger has no room for another account, or for another customer of a member")]
     TooManyAccounts,
     /// The signer has too little NEURO.
     #[error("the account has {} NEURO, and this costs {}", Amount(*.balance), Amount(*.cost))]

@@ -48,6 +48,8 @@ pub struct LedgerHead {
     pub supply: Supply,
     /// Root of the [`MerkleMap`](crate::crypto::MerkleMap) with the accounts.
     pub accounts: Option<Hash>,
+    /// Root of the map with the totals of the transfers to members.
+    pub payments: Option<Hash>,
 }
 
 /// A ledger record with its Merkle proof.
@@ -95,6 +97,7 @@ impl Ledger {
             upgrade: self.upgrade,
             supply: self.supply(),
             accounts: self.accounts.root(),
+            payments: self.payments.root(),
         }
     }
 

@@ -18,10 +18,8 @@ use crate::files::DirLock;
 use crate::protocol::Amount;
 use crate::serve::{ApiError, Billing, Charge};
 
-/// Finds the transfers to the seller in the blocks above a height. Returns the latest height, and
-/// the amount from each payer, in atoms.
-pub type FindPayments =
-    Box<dyn Fn(u64) -> Result<(u64, BTreeMap<PeerId, u64>), LedgerError> + Send + Sync>;
+/// Reads from the ledger what each key has paid the seller so far, in atoms.
+pub type FindPayments = Box<dyn Fn() -> Result<BTreeMap<PeerId, u64>, LedgerError> + Send + Sync>;
 /// An error of the node, which this module does not depend on.
 type LedgerError = Box<dyn Error + Send + Sync>;
 
@@ -59,8 +57,6 @@ pub struct Sales {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Book {
-    /// Payments up to this block are included.
-    height: u64,
     customers: BTreeMap<String, Customer>,
     #[serde(skip)]
     polled: Option<Instant>,
@@ -98,7 +94,10 @@ impl Sales {
         let book = if let Some(bytes) = files::read(&path)? {
             serde_json::from_slice(&bytes).map_err(|e| SalesError::Damaged(path.clone(), e))?
         } else {
-            Book { height: find_payments(0).map_err(SalesError::Ledger)?.0, ..Book::default() }
+            let spent =
+                |(payer, paid): (PeerId, _)| (payer.to_string(), Customer { paid, used: paid });
+            let earlier = find_payments().map_err(SalesError::Ledger)?;
+            Book { customers: earlier.into_iter().map(spent).collect(), polled: None }
         };
         let sales = Self {
             seller,
@@ -189,15 +188,14 @@ impl Book {
             return Ok(());
         }
         self.polled = Some(Instant::now());
-        let found = find_payments(self.height);
-        let (height, amounts) = found.map_err(|why| {
+        let amounts = find_payments().map_err(|why| {
             let message = format!("the seller cannot see payments now: {}", one_line(&*why));
             ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message)
         })?;
-        self.height = height;
         for (payer, amount) in amounts {
             let customer = self.customers.entry(payer.to_string()).or_default();
-            customer.paid = customer.paid.saturating_add(amount);
+            // A node that is catching up may report an older total.
+            customer.paid = customer.paid.max(amount);
         }
         Ok(())
     }
@@ -227,6 +225,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
     use super::*;
     use crate::crypto::SigningKey;
 
@@ -235,13 +235,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (payer, seller) = (SigningKey::from_secret(&[1; 32]), PeerId::from_index(1));
         let key = CustomerKey::new(&payer, seller, u64::MAX).to_text();
+        let polls = Arc::new(AtomicU64::new(0));
         let open = || {
-            let id = payer.public_key();
-            // 100 atoms in block 7, and some before the first sale.
-            let find = move |after| match after {
-                0 => Ok((6, [(id, 1000)].into())),
-                6 => Ok((7, [(id, 100)].into())),
-                _ => Ok((after, BTreeMap::new())),
+            let (id, polls) = (payer.public_key(), polls.clone());
+            // 1000 atoms before the first sale, and then 100.
+            let find = move || match polls.fetch_add(1, Ordering::Relaxed) {
+                0 => Ok([(id, 1000)].into()),
+                _ => Ok([(id, 1100)].into()),
             };
             Sales::open(dir.path(), seller, Amount(1000), Box::new(find)).map(Arc::new)
         };
