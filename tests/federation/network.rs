@@ -468,7 +468,10 @@ async fn a_restarted_node_continues_a_fetch() {
     let members = [holder.network.address(), node.address()];
     holder.network.set_members(&members);
     node.set_members(&members);
+    // A receipt that names the same hash with another size must not cost the part that is here.
+    assert!(node.fetch(hash, 1, &[holder.id]).await.is_err());
     let report = node.fetch(hash, size, &[holder.id]).await.unwrap();
+    node.blobs().remove_partial(hash, 1).unwrap();
     let received = report.received_bytes[&holder.id];
     println!("{received} of {size} bytes after the restart");
     assert!(received < size);
