@@ -62,13 +62,19 @@ impl Genesis {
         GrowthRules {
             sizes: dims.iter().zip(max_update_bytes).map(size).collect(),
             rounds: self.federation.growth_rounds.unwrap_or(GROWTH_ROUNDS),
-            last_exchange: self.exchanges_before_decay().saturating_sub(1),
+            last_batches: self.batches_before_decay(),
         }
     }
 
-    /// The exchange at which learning-rate decay begins.
-    fn exchanges_before_decay(&self) -> u64 {
-        let (mut first, mut end) = (0, self.rounds());
+    /// The counted batches after which the next round would reach the learning-rate decay.
+    fn batches_before_decay(&self) -> u64 {
+        let steps = u128::from(self.rounds_before_decay()) * u128::from(self.outer.inner_steps);
+        (steps * u128::from(self.total_batches()) / u128::from(self.train.steps.max(1))) as u64
+    }
+
+    /// The round of the schedule in which learning-rate decay begins.
+    fn rounds_before_decay(&self) -> u64 {
+        let (mut first, mut end) = (0, self.train.steps / self.outer.inner_steps.max(1));
         while first < end {
             let middle = first + (end - first) / 2;
             match self.optim.is_decaying(self.steps_after(middle), self.train.steps) {
@@ -101,7 +107,7 @@ impl Genesis {
              outer.fragments, outer.overlap_steps and outer.blend",
         );
         check(
-            self.exchanges_before_decay() > 0,
+            self.rounds_before_decay() > 0,
             "new layers would learn little while the learning rate falls; set optim.schedule = \
              \"wsd\" or \"constant\"",
         );

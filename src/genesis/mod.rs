@@ -4,21 +4,22 @@ mod economics;
 mod forecast;
 mod growth;
 mod private;
+mod rules;
 mod update_format;
 mod validate;
 
 pub use economics::{Cheat, Economics};
-pub use forecast::{ExchangeForecast, GROUP_SIZE, usual_update_bytes};
+pub use forecast::TrafficForecast;
 pub use update_format::UpdateFormat;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::crypto::{Domain, Hash, PeerId};
-use crate::protocol::{ATOMS_PER_NEURO, Economy, MAX_BATCHES, Quorum, Rules};
+use crate::protocol::Economy;
 use crate::train::Plan;
 use crate::validation::ValidationErrors;
-use crate::{aggregate, checkpoint, codec, data, diloco, model, optim, parallel, protocol, train};
+use crate::{aggregate, checkpoint, codec, data, diloco, model, optim, parallel, train};
 
 /// The contents of a genesis file. Its hash is the identity of the federation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -54,7 +55,7 @@ pub struct Genesis {
 }
 
 /// `[federation]`: name and rules.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct FederationConfig {
     /// The name in dashboards and logs: 1 to 64 letters, digits, `-`, `_`, `.`.
@@ -66,27 +67,35 @@ pub struct FederationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub dataset: Option<Hash>,
-    /// Blocks after the round timeout in which a straggler's update still counts.
-    pub grace_blocks: u64,
-    /// Blocks after an exchange has closed until it passes without an outer step, if the members do
-    /// not agree on the next weights.
-    pub settle_blocks: u64,
-    /// An exchange makes an outer step only if the members whose updates count have at least this
-    /// share of the stake, in percent.
-    pub min_stake_percent: u8,
-    /// A member that is silent for this many exchanges is away, and no longer counts toward the
-    /// quorum; 0: never.
-    pub away_exchanges: u64,
+    /// The run ends when this many tokens have counted, from all members together. Default: what
+    /// the founders read in `train.steps` steps of one batch each.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tokens: Option<f64>,
+    /// The share of all stake (f) whose updates may be adversarial, from 0 to 0.3333. A round waits
+    /// for updates from more than 2f of the stake; with 0, one member alone advances the model.
+    /// Default: a third once there are four validators, and 0 until then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub byzantine_fraction: Option<f64>,
     /// Who may join later.
     pub admission: Admission,
     /// The stake that members get when they join later, in NEURO.
     pub invited_stake: u64,
     /// Maximum number of members, up to 256.
     pub max_members: u32,
-    /// Rounds whose updates every node keeps. A node that was away for longer fetches the weights
-    /// from others.
-    pub kept_exchanges: u64,
-    /// How many seconds the trainers should compute in a round. A fast member then reads up to 16
+    /// Inner steps after which a trainer restarts from the outer weights with zero optimizer state,
+    /// rounded up to whole rounds. An audit replays one such span. Longer spans learn slightly
+    /// better, and make audits longer.
+    pub span_steps: u64,
+    /// Rounds between two snapshots of the outer state. They should last longer than the download
+    /// of a snapshot; `genesis new --mbit` sees to that. Nodes keep the updates of up to three such
+    /// intervals.
+    pub snapshot_rounds: u64,
+    /// How many seconds the slowest member is expected to need for a round, including transfers.
+    /// Nodes wait up to four times as long for a straggler. `genesis new --mbit` sets it. Default:
+    /// nodes rely on `round_s` and on their own measurements.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slowest_round_s: Option<u64>,
+    /// How many seconds the trainers should compute in a round. A fast member then reads up to 4096
     /// batches of `train.batch_sequences` sequences in every inner step, as many as fit this time.
     /// Default: all members read one batch.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -99,11 +108,16 @@ pub struct FederationConfig {
     /// The number of consecutive rounds that must show this. Default: 16.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub growth_rounds: Option<u64>,
-    /// Percentage of updates that another member samples at random and replays, at the cost of one
-    /// round each. Fraud is slashed. 0: no audits. Default: 2, or 0 if outer.fragments is above 1,
-    /// which audits do not support yet.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub audit_percent: Option<u8>,
+    /// Percentage of its compute that each member spends on replaying random spans of others. Fraud
+    /// is slashed. 0: no audits and no rewards.
+    pub audit_percent: u8,
+    /// Seconds after the end of a span in which nodes post their draws. A span that nobody has
+    /// drawn is then paid.
+    pub draw_window_s: u64,
+    /// Seconds that an auditor has for its replay, including its wait in a batch queue.
+    pub audit_window_s: u64,
+    /// Whether updates count, unpaid, if too few members can replay their author's arithmetic.
+    pub allow_unaudited: bool,
 }
 
 /// Who may join a federation later.
@@ -130,18 +144,21 @@ impl Default for FederationConfig {
             name: "federation".into(),
             seed: 1,
             dataset: None,
-            grace_blocks: 4,
-            settle_blocks: 600,
-            min_stake_percent: 50,
-            away_exchanges: 64,
+            tokens: None,
+            byzantine_fraction: None,
             admission: Admission::default(),
             invited_stake: 1,
             max_members: 64,
-            kept_exchanges: 32,
+            span_steps: 200,
+            snapshot_rounds: 16,
+            slowest_round_s: None,
             round_s: None,
             max_growths: None,
             growth_rounds: None,
-            audit_percent: None,
+            audit_percent: 2,
+            draw_window_s: 60,
+            audit_window_s: 3 * 86_400,
+            allow_unaudited: false,
         }
     }
 }
@@ -227,27 +244,9 @@ impl Genesis {
         Plan::new(&self.parts(&run), dataset)
     }
 
-    /// The number of rounds in the run.
-    pub fn rounds(&self) -> u64 {
-        self.train.steps / self.outer.inner_steps.max(1)
-    }
-
     /// Tokens in a batch. A member reads one or more of them in an inner step.
     pub fn tokens_per_batch(&self) -> u64 {
         (self.train.batch_sequences as u64).saturating_mul(self.train.seq_len as u64)
-    }
-
-    /// The maximum number of batches that a member may read in an inner step.
-    pub fn max_batches(&self) -> u8 {
-        match self.federation.round_s {
-            None | Some(0) => 1,
-            Some(_) => MAX_BATCHES,
-        }
-    }
-
-    /// The percentage of updates that are audited.
-    pub fn audit_percent(&self) -> u8 {
-        self.federation.audit_percent.unwrap_or(if self.outer.fragments == 1 { 2 } else { 0 })
     }
 
     /// The validated settings of the outer loop.
@@ -256,45 +255,6 @@ impl Genesis {
         let layers = self.model.dims().map_or(usize::MAX, |dims| dims.layers);
         let members = self.members.len() as u64;
         diloco::Settings::new(&self.outer, members, codec.as_ref(), layers)
-    }
-
-    /// The ledger's rules. `outer_state` is the hash of the initial outer state, and
-    /// `max_update_bytes` the largest update for each model size.
-    pub fn rules(&self, outer_state: Hash, max_update_bytes: &[u64]) -> Rules {
-        let FederationConfig { grace_blocks, settle_blocks, min_stake_percent, .. } =
-            self.federation;
-        let FederationConfig { away_exchanges, max_members, kept_exchanges, .. } = self.federation;
-        let is_closed = self.federation.admission == Admission::Closed;
-        let atoms = |stake: u64| stake.saturating_mul(ATOMS_PER_NEURO);
-        let invited_stake = (!is_closed).then_some(atoms(self.federation.invited_stake));
-        let member = |member: &GenesisMember| protocol::Member {
-            id: member.key,
-            stake: atoms(member.stake),
-        };
-        Rules {
-            federation: self.hash(),
-            members: self.members.iter().map(member).collect(),
-            private_members: self.private_members(),
-            outer_state,
-            // Each fragment can have one update in flight, and fast members may be one ahead.
-            open_exchanges: self.outer.fragments as u64 + 1,
-            fragments: self.outer.fragments as u64,
-            max_batches: self.max_batches(),
-            grace_blocks,
-            settle_blocks,
-            max_update_bytes: max_update_bytes.first().copied().unwrap_or(0),
-            growth: self.growth_rules(max_update_bytes),
-            invited_stake,
-            is_open: self.federation.admission == Admission::Open,
-            max_members,
-            kept_exchanges,
-            away_exchanges,
-            min_stake_percent,
-            audit_percent: self.audit_percent(),
-            quorum: Quorum::TwoThirds,
-            round_tokens: self.tokens_per_batch().saturating_mul(self.outer.inner_steps),
-            economy: self.economy,
-        }
     }
 }
 
@@ -324,8 +284,6 @@ mod tests {
         moved.members[0].addresses = vec!["10.0.0.1:1".into()];
         moved.federation.name = "renamed".into();
         assert_eq!(first.hash(), moved.hash());
-        // Federations from before this key existed keep their identity.
-        assert!(!first.to_toml().contains("round_s"));
         other.outer.inner_steps += 1;
         assert_ne!(first.hash(), other.hash());
         other = genesis();

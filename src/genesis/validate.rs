@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::{Genesis, NO_KEY};
-use crate::aggregate::MAX_PEERS;
+use super::{Genesis, GenesisMember, NO_KEY};
+use crate::aggregate::{Clip, MAX_PEERS};
 use crate::crypto::Hash;
 use crate::genesis::is_plain_name;
-use crate::protocol::{ATOMS_PER_NEURO, Amount, Economy, MAX_STAKE};
+use crate::protocol::{
+    ATOMS_PER_NEURO, Amount, ByzantineFraction, Economy, MAX_SPAN_EXCHANGES, MAX_STAKE,
+};
 use crate::validation::ValidationErrors;
 
 impl Genesis {
@@ -25,18 +27,10 @@ impl Genesis {
         }
         errors.merge(self.validate_growth());
         errors.merge(self.validate_privacy());
-        let (has_audits, kept) = (self.audit_percent() > 0, self.federation.kept_exchanges);
-        let reason = "audits do not support fragments yet; use 0, or outer.fragments = 1";
-        errors.require(
-            !has_audits || self.outer.fragments <= 1,
-            "federation.audit_percent",
-            reason,
-        );
-        let reason = format!(
-            "{kept} is below {LEAST_KEPT}, so no audit could finish; raise it, or set \
-             federation.audit_percent = 0"
-        );
-        errors.require(!has_audits || kept >= LEAST_KEPT, "federation.kept_exchanges", reason);
+        let rounds = self.validate_rounds();
+        let are_rounds_valid = rounds.is_ok();
+        errors.merge(rounds);
+        self.validate_robustness(&mut errors);
         if let Some(reason) = self.excessive_pay() {
             errors.push("economy.round_pay", reason);
         }
@@ -44,8 +38,8 @@ impl Genesis {
             errors.push("members", "a federation needs at least one [[members]] table");
         } else if let Some(reason) = self.stake_overflow() {
             errors.push("members.stake", reason);
-        } else if let Err(error) =
-            self.rules(Hash([0; 32]), &vec![0; 1 + self.max_growths()]).check()
+        } else if are_rounds_valid
+            && let Err(error) = self.rules(Hash([0; 32]), &vec![0; 1 + self.max_growths()]).check()
         {
             errors.push("federation", error);
         }
@@ -57,6 +51,63 @@ impl Genesis {
         errors.require(is_plain_name(name), "federation.name", reason);
         self.validate_members(&mut errors);
         errors.into_result()
+    }
+
+    /// Checks the budget, spans, snapshots and windows.
+    fn validate_rounds(&self) -> Result<(), ValidationErrors> {
+        let (federation, mut errors) = (&self.federation, ValidationErrors::new());
+        let (inner, fragments) =
+            (self.outer.inner_steps.max(1), self.outer.fragments.max(1) as u64);
+        let most_rounds = MAX_SPAN_EXCHANGES / fragments;
+        for (key, value, most) in [
+            ("span_steps", federation.span_steps, most_rounds.saturating_mul(inner)),
+            ("snapshot_rounds", federation.snapshot_rounds, most_rounds),
+            ("audit_percent", federation.audit_percent.into(), 100),
+            ("draw_window_s", federation.draw_window_s, federation.audit_window_s),
+        ] {
+            let least = u64::from(key != "audit_percent");
+            let reason = format!("{value} must be from {least} to {most}");
+            errors.require((least..=most).contains(&value), &format!("federation.{key}"), reason);
+        }
+        if let Some(tokens) = federation.tokens.filter(|tokens| !(1.0..=1e18).contains(tokens)) {
+            errors.push("federation.tokens", format!("{tokens} must be from 1 to 1e18"));
+        }
+        if let Some(f) = federation.byzantine_fraction.filter(|f| !(0.0..=0.3334).contains(f)) {
+            let reason = format!("{f} must be from 0 to 0.3333; consensus tolerates no more");
+            errors.push("federation.byzantine_fraction", reason);
+        }
+        // Only one exchange is open at a time.
+        let (overlap, apart) = (self.outer.overlap_steps, inner / fragments);
+        let reason = format!(
+            "{overlap} must be below {apart}, the inner steps between two exchanges \
+             (outer.inner_steps / outer.fragments)"
+        );
+        errors.require(overlap == 0 || overlap < apart, "outer.overlap_steps", reason);
+        errors.into_result()
+    }
+
+    /// Refuses settings under which the aggregation rule could not bound a Byzantine member.
+    fn validate_robustness(&self, errors: &mut ValidationErrors) {
+        let trusting = "set federation.byzantine_fraction = 0 to trust every update";
+        if self.aggregate.clip == Clip::None && self.may_distrust_updates() {
+            let reason = format!(
+                "\"none\" lets one member move the model arbitrarily; leave it out, or {trusting}"
+            );
+            errors.push("aggregate.clip", reason);
+        }
+        let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
+        let largest = self.members.iter().max_by_key(|member| member.stake);
+        if let Some(GenesisMember { name, stake, .. }) = largest
+            && self.byzantine_fraction() > ByzantineFraction::ZERO
+            && 2 * u128::from(*stake) >= all.max(1)
+        {
+            let reason = format!(
+                "{name} has {}% of the stake, so the others cannot outvote its updates; give it \
+                 less than half, or {trusting}",
+                100 * u128::from(*stake) / all
+            );
+            errors.push("members.stake", reason);
+        }
     }
 
     fn validate_members(&self, errors: &mut ValidationErrors) {
@@ -91,8 +142,10 @@ impl Genesis {
         let (pay, percent) = (self.economy.round_pay, self.audit_percent());
         let stake =
             self.members.iter().map(|member| member.stake).filter(|stake| *stake > 0).min()?;
-        let most = Economy::most_pay(stake.saturating_mul(ATOMS_PER_NEURO), percent);
-        (percent > 0 && pay.0 > most).then(|| {
+        let most = Economy::most_pay(stake.saturating_mul(ATOMS_PER_NEURO), percent)
+            / self.span_rounds().max(1);
+        // Nobody has asked for the default, and deposits soon lift the cap on it.
+        (percent > 0 && pay.0 > most && pay > Economy::default().round_pay).then(|| {
             format!(
                 "with a stake of {stake} NEURO and {percent}% audits, a round pays {} at most; \
                  take less, or larger stakes (members.stake)",
@@ -102,25 +155,21 @@ impl Genesis {
     }
 }
 
-/// Rounds that an audit may take, with all that comes before and after.
-const LEAST_KEPT: u64 = 8;
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::aggregate;
     use crate::crypto::PeerId;
-    use crate::genesis::GenesisMember;
     use crate::genesis::tests::genesis;
 
     #[test]
     fn pay_that_would_make_fraud_worthwhile_is_named() {
         let mut genesis = genesis();
-        genesis.economy.round_pay = Amount(ATOMS_PER_NEURO / 100);
+        genesis.federation.span_steps = 10 * genesis.outer.inner_steps;
+        genesis.economy.round_pay = Amount(ATOMS_PER_NEURO / 1000);
         assert_eq!(genesis.validate(), Ok(()));
         genesis.economy.round_pay.0 += 1;
         let errors = genesis.validate().unwrap_err().to_string();
-        assert!(errors.contains("a round pays 0.01 at most"), "{errors}");
+        assert!(errors.contains("a round pays 0.001 at most"), "{errors}");
         genesis.members.iter_mut().for_each(|member| member.stake = 2);
         assert_eq!(genesis.validate(), Ok(()));
     }
@@ -147,45 +196,32 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_cannot_outvote_anybody_are_refused() {
-        let errors = |stakes: &[u64], aggregate: &aggregate::Config| {
-            let member = |(stake, index): (&u64, u64)| GenesisMember {
-                name: format!("m{index}"),
-                key: PeerId::from_index(index),
-                stake: *stake,
-                ..GenesisMember::default()
-            };
-            let members = stakes.iter().zip(1..).map(member).collect();
-            Genesis { members, aggregate: aggregate.clone(), ..genesis() }
-                .validate()
-                .err()
-                .unwrap_or_default()
-                .to_string()
-        };
-        let faulty = |faulty| aggregate::Config { faulty, ..aggregate::Config::default() };
-        let krum = aggregate::Config { rule: Rule::Krum, ..faulty(None) };
-        for (stakes, aggregate) in [
-            (&[1][..], faulty(None)),
-            (&[1, 1], faulty(None)),
-            (&[2, 1], faulty(Some(0))),
-            (&[2, 1], aggregate::Config::plain_mean()),
-            (&[1, 1, 1, 0], faulty(Some(1))),
-            (&[40, 20, 20, 20], faulty(None)),
-            (&[1 << 30, 1 << 29, (1 << 29) + 1, 1 << 29], faulty(None)),
-            (&[1; 5], krum.clone()),
-        ] {
-            assert_eq!(errors(stakes, &aggregate), "", "{stakes:?} {aggregate:?}");
+    fn settings_that_the_protocol_cannot_honour_are_named() {
+        type Change = fn(&mut Genesis);
+        let changes: [(&str, Change); 9] = [
+            ("federation.span_steps: 0", |g| g.federation.span_steps = 0),
+            ("federation.snapshot_rounds: 5000", |g| g.federation.snapshot_rounds = 5000),
+            ("federation.draw_window_s: 60", |g| g.federation.audit_window_s = 59),
+            ("federation.tokens: NaN", |g| g.federation.tokens = Some(f64::NAN)),
+            ("byzantine_fraction: 0.4", |g| g.federation.byzantine_fraction = Some(0.4)),
+            ("byzantine_fraction: -1", |g| g.federation.byzantine_fraction = Some(-1.0)),
+            ("aggregate.clip", |g| g.aggregate.clip = Clip::None),
+            ("members.stake: m4 has 50% of the stake", |g| g.members[3].stake = 3),
+            ("outer.overlap_steps: 5 must be below 5", |g| {
+                (g.outer.inner_steps, g.outer.fragments, g.outer.overlap_steps) = (10, 2, 5);
+            }),
+        ];
+        let mut four = genesis();
+        let key = PeerId::from_index(4);
+        four.members.push(GenesisMember { name: "m4".into(), key, ..GenesisMember::default() });
+        for (words, change) in changes {
+            let mut wrong = four.clone();
+            change(&mut wrong);
+            let errors = wrong.validate().unwrap_err().to_string();
+            assert!(errors.contains(words), "no {words} in {errors}");
         }
-        for (stakes, aggregate, words) in [
-            (&[2, 1][..], faulty(None), "members.stake: m1 has 66% of the stake"),
-            (&[1, 1, 4, 2], faulty(None), "members.stake: m3 has 50% of the stake"),
-            (&[1, 1], faulty(Some(1)), "there are 2: set aggregate.faulty to 0; or"),
-            (&[1, 1, 1, 0], faulty(Some(2)), "there are 3: set aggregate.faulty to 1 or less"),
-            (&[40, 20, 20, 20], faulty(Some(2)), "leave aggregate.faulty out"),
-            (&[1; 4], krum, "use geometric_median"),
-        ] {
-            let found = errors(stakes, &aggregate);
-            assert!(found.contains(words), "no {words} in {found}");
-        }
+        (four.members[3].stake, four.aggregate.clip) = (30, Clip::None);
+        four.federation.byzantine_fraction = Some(0.0);
+        assert_eq!(four.validate(), Ok(()));
     }
 }

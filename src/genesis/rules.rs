@@ -1,0 +1,147 @@
+//! Derives the ledger's rules from a genesis file.
+
+use super::{Admission, Genesis, GenesisMember};
+use crate::crypto::Hash;
+use crate::protocol::{
+    ATOMS_PER_NEURO, ArithmeticId, ByzantineFraction, MAX_BATCHES, Member, Quorum, Rules,
+};
+
+impl Genesis {
+    /// The ledger's rules. `outer_state` is the hash of the initial outer state, and
+    /// `max_update_bytes` the largest update for each model size.
+    pub fn rules(&self, outer_state: Hash, max_update_bytes: &[u64]) -> Rules {
+        let (federation, fragments) = (&self.federation, self.outer.fragments as u64);
+        let atoms = |stake: u64| stake.saturating_mul(ATOMS_PER_NEURO);
+        let member = |member: &GenesisMember| Member { id: member.key, stake: atoms(member.stake) };
+        let round_s = federation.slowest_round_s.max(federation.round_s).unwrap_or(0);
+        Rules {
+            federation: self.hash(),
+            members: self.members.iter().map(member).collect(),
+            private_members: self.private_members(),
+            outer_state,
+            inner_steps: self.outer.inner_steps,
+            fragments,
+            batch_tokens: self.tokens_per_batch(),
+            total_batches: self.total_batches(),
+            span_exchanges: self.span_exchanges(),
+            snapshot_exchanges: federation.snapshot_rounds.saturating_mul(fragments),
+            byzantine_fraction: self.fixed_byzantine_fraction(),
+            max_batches: self.max_batches(),
+            replay_factor: self.replay_factor(),
+            exchange_ms: round_s.saturating_mul(1000) / fragments.max(1),
+            max_update_bytes: max_update_bytes.first().copied().unwrap_or(0),
+            growth: self.growth_rules(max_update_bytes),
+            invited_stake: (federation.admission != Admission::Closed)
+                .then_some(atoms(federation.invited_stake)),
+            is_open: federation.admission == Admission::Open,
+            max_members: federation.max_members,
+            audit_percent: federation.audit_percent,
+            arithmetic: ArithmeticId::default(),
+            allows_unaudited: federation.allow_unaudited,
+            draw_window_s: federation.draw_window_s,
+            audit_window_s: federation.audit_window_s,
+            quorum: Quorum::TwoThirds,
+            economy: self.economy,
+        }
+    }
+
+    /// The run's budget, in batches of all members together.
+    pub fn total_batches(&self) -> u64 {
+        match self.federation.tokens {
+            Some(tokens) => (tokens / self.tokens_per_batch().max(1) as f64).ceil() as u64,
+            None => self.train.steps.saturating_mul(self.members.len() as u64),
+        }
+    }
+
+    /// The rounds of the run if every founder reads one batch in every step. Absent members make it
+    /// longer, and fast or new members shorter.
+    pub fn rounds(&self) -> u64 {
+        let per_round = self.outer.inner_steps.saturating_mul(self.members.len() as u64);
+        self.total_batches().div_ceil(per_round.max(1))
+    }
+
+    /// The maximum length of a span, in rounds.
+    pub fn span_rounds(&self) -> u64 {
+        self.federation.span_steps.div_ceil(self.outer.inner_steps.max(1))
+    }
+
+    /// The maximum length of a span, in exchanges.
+    pub fn span_exchanges(&self) -> u64 {
+        self.span_rounds().saturating_mul(self.outer.fragments as u64)
+    }
+
+    /// The maximum number of batches that a member may read in an inner step.
+    pub fn max_batches(&self) -> u16 {
+        match self.federation.round_s {
+            None | Some(0) => 1,
+            Some(_) => MAX_BATCHES,
+        }
+    }
+
+    /// The percentage of its compute that each member spends on audits.
+    pub fn audit_percent(&self) -> u8 {
+        self.federation.audit_percent
+    }
+
+    /// f at the start of the run.
+    pub fn byzantine_fraction(&self) -> ByzantineFraction {
+        let validators = self.members.iter().filter(|member| member.stake > 0).count();
+        let default =
+            if validators >= 4 { ByzantineFraction::THIRD } else { ByzantineFraction::ZERO };
+        self.fixed_byzantine_fraction().unwrap_or(default)
+    }
+
+    /// Whether f is above 0, or will be once more members have joined.
+    pub(super) fn may_distrust_updates(&self) -> bool {
+        let may_grow =
+            self.federation.admission != Admission::Closed && self.federation.max_members >= 4;
+        self.byzantine_fraction() > ByzantineFraction::ZERO
+            || (self.federation.byzantine_fraction.is_none() && may_grow)
+    }
+
+    fn fixed_byzantine_fraction(&self) -> Option<ByzantineFraction> {
+        let units = |fraction: f64| (fraction * f64::from(ByzantineFraction::ONE)).round() as u16;
+        self.federation.byzantine_fraction.map(|fraction| ByzantineFraction(units(fraction)))
+    }
+
+    /// How many times its own span a member can replay in a quarter of the audit window. It may have
+    /// two draws open, and must also wait in its batch queue.
+    fn replay_factor(&self) -> u16 {
+        let span_s = self.federation.round_s.unwrap_or(0).saturating_mul(self.span_rounds());
+        let factor = self.federation.audit_window_s / 4 / span_s.max(1);
+        let most = if self.may_distrust_updates() { MAX_REPLAY_FACTOR } else { MAX_BATCHES };
+        factor.clamp(1, most.into()) as u16
+    }
+}
+
+/// Bounds how much of the token budget one Byzantine member can use up with work that it only
+/// claims.
+const MAX_REPLAY_FACTOR: u16 = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::genesis::tests::genesis;
+
+    #[test]
+    fn settings_in_rounds_and_tokens_become_exchanges_and_batches() {
+        let mut genesis = genesis();
+        (genesis.outer.inner_steps, genesis.outer.fragments, genesis.train.steps) = (30, 2, 300);
+        let rules = |genesis: &Genesis| genesis.rules(Hash([0; 32]), &[0]);
+        let first = rules(&genesis);
+        assert_eq!((first.span_exchanges, first.snapshot_exchanges), (14, 32));
+        assert_eq!((first.total_batches, genesis.rounds()), (900, 10));
+        assert_eq!((first.max_batches, first.exchange_ms), (1, 0));
+
+        genesis.federation.tokens = Some(genesis.tokens_per_batch() as f64 * 90.5);
+        (genesis.federation.round_s, genesis.federation.slowest_round_s) = (Some(60), Some(90));
+        let paced = rules(&genesis);
+        assert_eq!((paced.total_batches, genesis.rounds()), (91, 2));
+        assert_eq!((paced.exchange_ms, paced.replay_factor), (45_000, MAX_REPLAY_FACTOR));
+        // A quarter of three days, in spans of 7 minutes.
+        genesis.federation.byzantine_fraction = Some(0.0);
+        assert_eq!(rules(&genesis).replay_factor, 154);
+        genesis.federation.byzantine_fraction = Some(0.3333);
+        assert_eq!(rules(&genesis).byzantine_fraction, Some(ByzantineFraction::THIRD));
+    }
+}
