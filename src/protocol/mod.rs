@@ -16,6 +16,7 @@
 
 mod audit;
 mod block;
+mod bounds;
 mod certified_ledger;
 pub mod consensus;
 mod economy;
@@ -30,6 +31,7 @@ mod transaction;
 
 pub use audit::{AuditFinding, AuditLot, Offence, SpanId, Testimony};
 pub use block::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS};
+pub use bounds::StorageBounds;
 pub use certified_ledger::{CertifiedLedger, CertifiedLedgerError};
 pub use economy::{
     ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_REWARD_PERCENT, MAX_SUPPLY,

@@ -1,0 +1,48 @@
+//! How much a node stores, as a function of the rules.
+
+use super::{MAX_OPEN_DRAWS, Rules};
+
+/// What one node stores. Multiply by the size of an update and of a snapshot to get its disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StorageBounds {
+    /// Updates, of all members together.
+    pub updates: u64,
+    /// Snapshots of the outer state.
+    pub snapshots: u64,
+    /// The encoded ledger, apart from its accounts (48 bytes each) and convictions (41 bytes each).
+    pub ledger_bytes: u64,
+}
+
+impl StorageBounds {
+    /// While no audit is open, and snapshots and draw windows keep up with the exchanges.
+    pub fn usual(rules: &Rules, members: u64) -> Self {
+        Self::new(rules, members, 2 * rules.snapshot_exchanges + rules.span_exchanges, 1)
+    }
+
+    /// Under any attack: the recent history at its limit, and as much again for every draw that
+    /// the members can have open.
+    pub fn worst(rules: &Rules, members: u64) -> Self {
+        Self::new(rules, members, rules.max_history(), 1 + MAX_OPEN_DRAWS as u64 * members)
+    }
+
+    /// For `ranges` stretches of history, each of `length` closed exchanges.
+    fn new(rules: &Rules, members: u64, length: u64, ranges: u64) -> Self {
+        // The open exchange and the next have records too.
+        let exchanges = ranges * length + 2;
+        let receipt_bytes = RECORD_BYTES + 4 * rules.inner_steps.div_ceil(rules.fragments);
+        // Every update may be a span of its own, which every other member has attested.
+        let update_bytes = receipt_bytes + RECORD_BYTES + ATTESTATION_BYTES * members;
+        let challenge_bytes = (ranges - 1) * members * receipt_bytes;
+        Self {
+            updates: exchanges * members,
+            snapshots: ranges * (length / rules.snapshot_exchanges + 2),
+            ledger_bytes: exchanges * (RECORD_BYTES + members * update_bytes)
+                + challenge_bytes
+                + (members + 8) * 2 * RECORD_BYTES,
+        }
+    }
+}
+
+/// More than the fixed part of an exchange, a receipt or a span, and than half a member's record.
+const RECORD_BYTES: u64 = 256;
+const ATTESTATION_BYTES: u64 = 16;
