@@ -1,5 +1,6 @@
 //! The genesis file: the founding members, training job and rules of a federation.
 
+mod arithmetic;
 mod economics;
 mod forecast;
 mod growth;
@@ -8,6 +9,7 @@ mod rules;
 mod update_format;
 mod validate;
 
+pub use arithmetic::{arithmetic_id, arithmetic_name, arithmetic_numerics, replayable_arithmetics};
 pub use economics::{Cheat, Economics};
 pub use forecast::TrafficForecast;
 pub use update_format::UpdateFormat;

@@ -59,6 +59,10 @@ pub trait Kernels:
     /// The peak FLOP/s of matmuls of `precision`, for model FLOP utilization (PaLM, Chowdhery et
     /// al. 2022, appendix B). It is the manufacturer's number, or measured.
     fn peak_flops(&self, precision: Precision) -> f64;
+    /// Whether the device can compute in `precision`, natively or by emulation.
+    fn supports(&self, _precision: Precision) -> bool {
+        true
+    }
     /// The concrete type, for collectives in device memory. `None` if tensors are in host memory.
     fn as_any_device(&self) -> Option<&dyn Any> {
         None

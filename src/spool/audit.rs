@@ -1,116 +1,105 @@
-//! Audits in the spool: the node writes what to replay, and the trainer writes its finding.
+//! Audits in the spool: the node lists the spans to replay, and the trainer or a separate auditor
+//! job claims one at a time and writes its testimony.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use super::{AUDITS, Error, OWNER_ONLY, Spool, read_json, write_json};
+use crate::files::{self, DirLock};
+use crate::protocol::participant::AuditOrder;
+use crate::protocol::{SpanId, Testimony};
 
-use super::{Error, Spool};
-use crate::crypto::{Hash, PeerId};
-use crate::diloco::StepAssignment;
-use crate::files;
-use crate::protocol::{AuditFinding, Receipt};
-
-/// What a trainer needs to replay another member's update.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct AuditOrder {
-    /// The audited member.
-    pub member: PeerId,
-    /// Its display name.
-    pub name: String,
-    /// Whether another member disputes the update, so that all members audit it.
-    pub is_disputed: bool,
-    /// What the member claims.
-    pub receipt: Receipt,
-    /// The state from which the member started, or `None` for the agreed weights alone.
-    pub before: Option<StateBefore>,
-    /// Which data the member reads, by round.
-    pub assignments: BTreeMap<u64, StepAssignment>,
-    /// The exchanges after which the model has grown, ascending.
-    pub growths: Vec<u64>,
-}
-
-/// The state of a member after its last update. Its files are in the directory of the audit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct StateBefore {
-    /// The exchange of that update.
-    pub exchange: u64,
-    /// Its hash, from the receipt of that update.
-    pub hash: Hash,
-    /// Whether that update counted.
-    pub is_counted: bool,
+/// An audit that no other process works on. Dropping it, or exiting, releases it.
+#[derive(Debug)]
+pub struct ClaimedAudit {
+    /// The span to replay.
+    pub order: AuditOrder,
+    _lock: DirLock,
 }
 
 impl Spool {
-    /// The directory for the audit of the update with this receipt.
-    fn audit(&self, receipt: Hash) -> PathBuf {
-        self.audits().join(receipt.to_string())
+    /// Lists the spans to replay, most urgent first.
+    pub fn write_audit_orders(&self, orders: &[AuditOrder]) -> Result<(), Error> {
+        write_json(&self.dir.join(ORDERS), &orders)
     }
 
-    /// The directory in which an audit finds the state with which the member began.
-    pub fn audited_state(&self, receipt: Hash) -> PathBuf {
-        self.audit(receipt).join(STATE)
+    /// The ordered audits that have no testimony yet, most urgent first, whether claimed or not.
+    pub fn pending_audits(&self) -> Result<Vec<AuditOrder>, Error> {
+        let mut orders: Vec<AuditOrder> = self.read_orders(ORDERS)?.unwrap_or_default();
+        orders.retain(|order| !matches!(self.testimony(&order.span), Ok(Some(_))));
+        Ok(orders)
     }
 
-    /// Asks the trainer for an audit.
-    pub fn write_order(&self, receipt: Hash, order: &AuditOrder) -> Result<(), Error> {
-        let dir = self.audit(receipt);
-        files::create_dir(&dir, 0o700)?;
-        let text = serde_json::to_vec_pretty(order).unwrap_or_default();
-        Ok(files::replace(&dir.join(ORDER), &text)?)
-    }
-
-    /// The audit that the trainer should do next: that of the oldest update.
-    pub fn next_order(&self) -> Result<Option<(Hash, AuditOrder)>, Error> {
-        let mut next: Option<(Hash, AuditOrder)> = None;
-        for receipt in self.audited()? {
-            let dir = self.audit(receipt);
-            let Some(text) = files::read(&dir.join(ORDER))?.filter(|_| !dir.join(FINDING).exists())
-            else {
-                continue;
+    /// Claims the most urgent pending audit that `accepts` allows and no other process has claimed.
+    pub fn claim_audit(
+        &self,
+        accepts: impl Fn(&AuditOrder) -> bool,
+    ) -> Result<Option<ClaimedAudit>, Error> {
+        for order in self.pending_audits()?.into_iter().filter(accepts) {
+            let dir = self.audit_dir(&order.span);
+            files::create_dir(&dir, OWNER_ONLY)?;
+            let lock = match DirLock::take_within(&dir, Duration::ZERO, |_| ()) {
+                // The node has just withdrawn the audit.
+                Err(_) if !dir.exists() => continue,
+                taken => taken?,
             };
-            let Ok(order) = serde_json::from_slice::<AuditOrder>(&text) else { continue };
-            let exchange = |order: &AuditOrder| order.receipt.exchange;
-            if next.as_ref().is_none_or(|(_, other)| exchange(&order) < exchange(other)) {
-                next = Some((receipt, order));
+            // Its previous holder may have finished since the list was read.
+            if let (Ok(lock), None) = (lock, self.testimony(&order.span)?) {
+                return Ok(Some(ClaimedAudit { order, _lock: lock }));
             }
         }
-        Ok(next)
+        Ok(None)
     }
 
-    /// The updates for whose audits there are directories.
-    pub fn audited(&self) -> Result<Vec<Hash>, Error> {
-        let dir = self.audits();
-        self.refresh(&dir);
-        Ok(files::list_names(&dir)?.iter().filter_map(|name| name.parse().ok()).collect())
-    }
-
-    /// Reports the trainer's finding to the node. `None` means that it could not replay the update.
-    pub fn write_finding(&self, receipt: Hash, finding: Option<AuditFinding>) -> Result<(), Error> {
-        let dir = self.audit(receipt);
-        let text = serde_json::to_vec(&finding).unwrap_or_default();
-        match files::replace(&dir.join(FINDING), &text) {
+    /// Hands the node the result of a claimed audit.
+    pub fn write_testimony(&self, testimony: &Testimony) -> Result<(), Error> {
+        let dir = self.audit_dir(&testimony.span);
+        match write_json(&dir.join(TESTIMONY), testimony) {
             // The node removes the directory when the audit expires, which may be right now.
             Err(_) if !dir.exists() => Ok(()),
-            written => Ok(written?),
+            written => written,
         }
     }
 
-    /// What the trainer has found, if it is done.
-    pub fn finding(&self, receipt: Hash) -> Result<Option<Option<AuditFinding>>, Error> {
-        let text = files::read(&self.audit(receipt).join(FINDING))?;
-        Ok(text.map(|text| serde_json::from_slice(&text).unwrap_or_default()))
+    /// The result of an audit, if it is finished.
+    pub fn testimony(&self, span: &SpanId) -> Result<Option<Testimony>, Error> {
+        let dir = self.audit_dir(span);
+        self.refresh(&self.dir.join(AUDITS));
+        // Audits come and go, so their refresh times are not remembered.
+        super::touch(&dir);
+        let testimony: Option<Testimony> = read_json(&dir.join(TESTIMONY))?;
+        Ok(testimony.filter(|testimony| testimony.span == *span))
     }
 
-    /// Removes what belongs to an audit.
-    pub fn remove_audit(&self, receipt: Hash) -> Result<(), Error> {
-        let dir = self.audit(receipt);
-        if dir.exists() { Ok(files::remove_dir(&dir)?) } else { Ok(()) }
+    /// The results of all finished audits.
+    pub fn testimonies(&self) -> Result<Vec<Testimony>, Error> {
+        self.audited()?.iter().filter_map(|span| self.testimony(span).transpose()).collect()
+    }
+
+    /// Removes the locks and testimonies of the spans that `keeps` rejects.
+    pub fn retain_audits(&self, keeps: impl Fn(&SpanId) -> bool) -> Result<(), Error> {
+        for span in self.audited()?.iter().filter(|span| !keeps(span)) {
+            // On NFS this fails while a replay holds the lock file; the next call retries.
+            _ = files::remove_dir(&self.audit_dir(span));
+        }
+        Ok(())
+    }
+
+    /// The spans whose audit has ever been claimed.
+    fn audited(&self) -> Result<Vec<SpanId>, Error> {
+        let dir = self.dir.join(AUDITS);
+        self.refresh(&dir);
+        let parse = |name: &String| {
+            let (first, author) = name.split_once('-')?;
+            Some(SpanId { first: first.parse().ok()?, author: author.parse().ok()? })
+        };
+        Ok(files::list_names(&dir)?.iter().filter_map(parse).collect())
+    }
+
+    fn audit_dir(&self, span: &SpanId) -> PathBuf {
+        self.dir.join(AUDITS).join(format!("{}-{}", span.first, span.author))
     }
 }
 
-const STATE: &str = "state";
-const ORDER: &str = "order.json";
-const FINDING: &str = "finding.json";
+const ORDERS: &str = "audits.json";
+const TESTIMONY: &str = "testimony.json";

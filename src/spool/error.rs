@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::files;
+use crate::{files, history};
 
 /// Why a spool cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -30,14 +30,9 @@ pub enum Error {
         /// For `chmod`.
         change: &'static str,
     },
-    /// A file that the trainer needs is damaged.
-    #[error("{} is damaged: {what}", .path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        what: &'static str,
-    },
+    /// The node's history cannot be opened.
+    #[error(transparent)]
+    History(#[from] history::Error),
     /// A file cannot be read or written.
     #[error(transparent)]
     Files(#[from] files::Error),

@@ -121,6 +121,10 @@ impl Kernels for Cuda {
         self.device.describe()
     }
 
+    fn supports(&self, precision: Precision) -> bool {
+        !matches!(precision, Precision::Tc(core) if self.expect_core("matmul", core).is_err())
+    }
+
     fn memory(&self) -> Option<DeviceMemory> {
         // If the driver does not report the memory, a later allocation fails instead.
         let bus_id = self.device.stream()?.bus_id;

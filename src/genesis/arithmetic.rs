@@ -1,0 +1,77 @@
+//! The meaning of the ledger's arithmetic ids: a numerics profile with its tensor-core model.
+//!
+//! Updates are bytes and the outer step is the same everywhere, so each member can train in the
+//! arithmetic that its hardware computes natively. An audit replays a span in its author's.
+
+use super::Genesis;
+use crate::crypto::Hash;
+use crate::ops::{Kernels, TensorCore};
+use crate::protocol::{ArithmeticId, ArithmeticSet};
+use crate::train::{self, Numerics, Plan, PlanSections, Profile};
+use crate::validation::ValidationErrors;
+
+/// Indexed by id. Receipts name these, so entries may only be appended.
+const ARITHMETICS: [(&str, Profile, TensorCore); 5] = [
+    ("bf16", Profile::Bf16, TensorCore::Hopper),
+    ("f32", Profile::F32, TensorCore::Hopper),
+    ("hopper", Profile::Tc, TensorCore::Hopper),
+    ("ampere", Profile::Tc, TensorCore::Ampere),
+    ("amx", Profile::Tc, TensorCore::Amx),
+];
+
+/// The id of an arithmetic.
+pub fn arithmetic_id(numerics: &Numerics) -> ArithmeticId {
+    let found = all().find(|(_, other)| other.precision() == numerics.precision());
+    found.map_or_else(ArithmeticId::default, |(id, _)| id)
+}
+
+/// The arithmetic with this id. `None` if this version does not know it.
+pub fn arithmetic_numerics(id: ArithmeticId) -> Option<Numerics> {
+    let &(_, profile, tensor_core) = ARITHMETICS.get(usize::from(id.0))?;
+    Some(Numerics { profile, tensor_core })
+}
+
+/// Its display name: `bf16`, `f32`, `hopper`, `ampere`, `amx` or `unknown`.
+pub fn arithmetic_name(id: ArithmeticId) -> &'static str {
+    ARITHMETICS.get(usize::from(id.0)).map_or("unknown", |(name, ..)| name)
+}
+
+/// The arithmetics that a device can replay. A CPU emulates every tensor core, whereas a GPU has
+/// only its own.
+pub fn replayable_arithmetics(kernels: &dyn Kernels) -> ArithmeticSet {
+    all().filter(|(_, it)| kernels.supports(it.precision())).map(|(id, _)| id).collect()
+}
+
+fn all() -> impl Iterator<Item = (ArithmeticId, Numerics)> {
+    (0..).map(ArithmeticId).map_while(|id| Some((id, arithmetic_numerics(id)?)))
+}
+
+impl Genesis {
+    /// The federation's default arithmetic.
+    pub fn arithmetic(&self) -> ArithmeticId {
+        arithmetic_id(&self.numerics)
+    }
+
+    /// Like [`Self::plan`], for a member that trains with other `numerics`.
+    pub fn plan_in(&self, numerics: &Numerics, dataset: Hash) -> Result<Plan, ValidationErrors> {
+        let run = train::Run { dir: "federation".into(), seed: self.federation.seed };
+        Plan::new(&PlanSections { numerics, ..self.parts(&run) }, dataset)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_arithmetic_has_its_own_id() {
+        for profile in [Profile::F32, Profile::Bf16, Profile::Tc] {
+            for tensor_core in [TensorCore::Hopper, TensorCore::Ampere, TensorCore::Amx] {
+                let numerics = Numerics { profile, tensor_core };
+                let found = arithmetic_numerics(arithmetic_id(&numerics)).unwrap();
+                assert_eq!(found.precision(), numerics.precision());
+            }
+        }
+        assert_eq!(arithmetic_numerics(ArithmeticId(31)), None);
+    }
+}

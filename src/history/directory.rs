@@ -1,0 +1,227 @@
+//! The directory with a federation's closed exchanges, their updates, and snapshots.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use super::{Error, OuterModel, OuterSetup, OuterStep};
+use crate::crypto::Hash;
+use crate::diloco::Received;
+use crate::files;
+use crate::protocol::{AcceptedUpdate, ClosedExchange};
+
+/// A directory with `exchanges/N`, `updates/HASH` and `snapshots/N`. One node writes it, while any
+/// number of processes read it. An exchange's record exists only while all its updates do.
+#[derive(Clone, Debug)]
+pub struct History {
+    dir: PathBuf,
+}
+
+impl History {
+    /// The history in `dir`, for reading. This touches no file.
+    pub fn new(dir: &Path) -> Self {
+        Self { dir: dir.to_owned() }
+    }
+
+    /// Opens or creates the history in `dir`.
+    pub fn create(dir: &Path) -> Result<Self, Error> {
+        let history = Self::new(dir);
+        history.parts().iter().try_for_each(|part| files::create_dir(part, 0o755))?;
+        Ok(history)
+    }
+
+    /// Whether `dir` has the layout of a history.
+    pub fn is_in(dir: &Path) -> bool {
+        dir.join(EXCHANGES).is_dir()
+    }
+
+    /// Its directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Its subdirectories.
+    pub fn parts(&self) -> [PathBuf; 3] {
+        [EXCHANGES, UPDATES, SNAPSHOTS].map(|part| self.dir.join(part))
+    }
+
+    /// The exchanges that are here, ascending.
+    pub fn exchanges(&self) -> Result<Vec<u64>, Error> {
+        self.numbers(EXCHANGES)
+    }
+
+    /// The exchanges before which there is a snapshot, ascending.
+    pub fn snapshots(&self) -> Result<Vec<u64>, Error> {
+        self.numbers(SNAPSHOTS)
+    }
+
+    /// The record of a closed exchange, if it is here.
+    pub fn closed(&self, exchange: u64) -> Result<Option<ClosedExchange>, Error> {
+        let path = self.exchange_path(exchange);
+        let Some(file) = read(&path, MAX_RECORD_BYTES)? else { return Ok(None) };
+        let record = file.strip_prefix(&FORMAT).and_then(<[u8]>::split_last_chunk::<32>);
+        let record = record.filter(|(record, hash)| blake3::hash(record) == **hash);
+        match record.and_then(|(record, _)| borsh::from_slice::<ClosedExchange>(record).ok()) {
+            Some(closed) if closed.plan.exchange == exchange => Ok(Some(closed)),
+            _ => Err(Error::Damaged { path, what: "it is not the record of this exchange" }),
+        }
+    }
+
+    /// Like [`Self::closed`], but an absent record is [`Error::Missing`].
+    pub fn require_closed(&self, exchange: u64) -> Result<ClosedExchange, Error> {
+        self.closed(exchange)?.ok_or_else(|| Error::Missing { path: self.exchange_path(exchange) })
+    }
+
+    /// The counted updates of an exchange, each verified against its receipt.
+    pub fn updates(&self, closed: &ClosedExchange) -> Result<Vec<Received>, Error> {
+        let receive = |update: &AcceptedUpdate| {
+            let blob = update.receipt.result.update;
+            let path = self.update_path(blob.hash);
+            let Some(bytes) = read(&path, blob.size_bytes.saturating_add(1))? else {
+                return Err(Error::Missing { path });
+            };
+            if blake3::Hasher::new().update_rayon(&bytes).finalize() != blob.hash.0 {
+                return Err(Error::Damaged { path, what: "it does not match its receipt" });
+            }
+            Ok(Received { peer: update.member, weight: update.weight, bytes: bytes.into() })
+        };
+        closed.counted().map(receive).collect()
+    }
+
+    /// Applies the model's next exchange. `None` if that is not here.
+    pub fn advance(
+        &self,
+        model: &mut OuterModel,
+    ) -> Result<Option<(ClosedExchange, OuterStep)>, Error> {
+        let Some(closed) = self.closed(model.next())? else { return Ok(None) };
+        let step = model.apply(&closed, &self.updates(&closed)?)?;
+        Ok(Some((closed, step)))
+    }
+
+    /// The state in the snapshot before an exchange; for 0, the initial state.
+    pub fn load(&self, setup: &OuterSetup, snapshot: u64) -> Result<OuterModel, Error> {
+        if snapshot == 0 {
+            return OuterModel::initial(setup);
+        }
+        let path = self.snapshot_path(snapshot);
+        let model = OuterModel::load_snapshot(setup, &path)?;
+        if model.next() != snapshot {
+            return Err(Error::Damaged { path, what: "it belongs to another exchange" });
+        }
+        Ok(model)
+    }
+
+    /// The state before `exchange`, replayed from a snapshot that is not later.
+    pub fn model_before(
+        &self,
+        setup: &OuterSetup,
+        exchange: u64,
+        snapshot: u64,
+    ) -> Result<OuterModel, Error> {
+        let mut model = self.load(setup, snapshot)?;
+        while model.next() < exchange {
+            let closed = self.require_closed(model.next())?;
+            model.apply(&closed, &self.updates(&closed)?)?;
+        }
+        Ok(model)
+    }
+
+    /// Adds or repairs an exchange. `locate` gives the file of each counted update, which is
+    /// hard-linked if possible and else copied.
+    pub fn add_exchange(
+        &self,
+        closed: &ClosedExchange,
+        locate: impl Fn(Hash) -> Option<PathBuf>,
+    ) -> Result<(), Error> {
+        for hash in closed.counted().map(|update| update.receipt.result.update.hash) {
+            let path = self.update_path(hash);
+            link(&locate(hash).ok_or_else(|| Error::Missing { path: path.clone() })?, &path)?;
+        }
+        files::sync_dir(&self.dir.join(UPDATES))?;
+        // Writing to memory cannot fail for these types.
+        let record = borsh::to_vec(closed).unwrap_or_default();
+        let file = [&FORMAT[..], &record, blake3::hash(&record).as_bytes()].concat();
+        Ok(files::replace(&self.exchange_path(closed.plan.exchange), &file)?)
+    }
+
+    /// Removes an exchange with its updates, if it is here.
+    pub fn remove_exchange(&self, exchange: u64) -> Result<(), Error> {
+        let closed = self.closed(exchange).ok().flatten();
+        remove(&self.exchange_path(exchange))?;
+        let mut updates = closed.iter().flat_map(ClosedExchange::counted);
+        updates.try_for_each(|update| remove(&self.update_path(update.receipt.result.update.hash)))
+    }
+
+    /// Adds the snapshot before an exchange as a hard link to `file`, or else as a copy.
+    pub fn add_snapshot(&self, exchange: u64, file: &Path) -> Result<(), Error> {
+        link(file, &self.snapshot_path(exchange))
+    }
+
+    /// Removes a snapshot, if it is here.
+    pub fn remove_snapshot(&self, exchange: u64) -> Result<(), Error> {
+        remove(&self.snapshot_path(exchange))
+    }
+
+    /// Where the snapshot before an exchange belongs.
+    pub fn snapshot_path(&self, exchange: u64) -> PathBuf {
+        self.dir.join(SNAPSHOTS).join(format!("{exchange:012}"))
+    }
+
+    /// Where the update with this hash belongs.
+    pub fn update_path(&self, hash: Hash) -> PathBuf {
+        self.dir.join(UPDATES).join(hash.to_string())
+    }
+
+    /// Where the record of an exchange belongs.
+    pub fn exchange_path(&self, exchange: u64) -> PathBuf {
+        self.dir.join(EXCHANGES).join(format!("{exchange:012}"))
+    }
+
+    fn numbers(&self, part: &str) -> Result<Vec<u64>, Error> {
+        let names = files::list_names(&self.dir.join(part))?;
+        let mut numbers: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+}
+
+/// Reads at most `max_bytes` of a file. `None` if it is absent, or was removed meanwhile.
+fn read(path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| {
+        bytes.try_reserve_exact(file.metadata()?.len().min(max_bytes) as usize)?;
+        file.take(max_bytes).read_to_end(&mut bytes)
+    });
+    match read.map_err(|error| (error.kind(), error)) {
+        Ok(_) => Ok(Some(bytes)),
+        Err((io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle, _)) => Ok(None),
+        Err((_, error)) => Err(files::Error::new("read", path)(error).into()),
+    }
+}
+
+/// Atomically makes `to` a hard link to `from`, or a copy on file systems without links.
+fn link(from: &Path, to: &Path) -> Result<(), Error> {
+    let draft = files::draft_path(to);
+    remove(&draft)?;
+    let copy = |_| fs::copy(from, &draft).and_then(|_| File::open(&draft)?.sync_all());
+    let linked = fs::hard_link(from, &draft).or_else(copy).and_then(|()| fs::rename(&draft, to));
+    // Renaming onto another link to the same file does nothing.
+    remove(&draft)?;
+    Ok(linked.map_err(files::Error::new("write", to))?)
+}
+
+fn remove(path: &Path) -> Result<(), Error> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(files::Error::new("remove", path)(error).into())
+        }
+        _ => Ok(()),
+    }
+}
+
+const EXCHANGES: &str = "exchanges";
+const UPDATES: &str = "updates";
+const SNAPSHOTS: &str = "snapshots";
+const FORMAT: [u8; 4] = *b"NSX1";
+/// Above the losses of the longest exchange in the largest federation (32 MiB).
+const MAX_RECORD_BYTES: u64 = 1 << 26;

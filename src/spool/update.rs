@@ -1,0 +1,84 @@
+//! The trainer's newest update. One file suffices, because an update is published only after the
+//! previous exchange has closed.
+
+use std::fs::{self, File};
+use std::io::{BufReader, Read, Write};
+
+use borsh::{BorshDeserialize, BorshSerialize};
+
+use super::{Error, Spool, open};
+use crate::files;
+use crate::protocol::Receipt;
+
+/// How a trainer has spent its time since its previous update.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct UpdateWork {
+    /// Training, in milliseconds.
+    pub computed_ms: u64,
+    /// Waiting for exchanges to close, in milliseconds.
+    pub waited_ms: u64,
+}
+
+/// An update that a trainer has handed to its node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SpooledUpdate {
+    /// The claim for the node to sign.
+    pub receipt: Receipt,
+    /// The trainer's timings.
+    pub work: UpdateWork,
+    /// The update, which has the hash and size in the receipt.
+    pub bytes: Vec<u8>,
+}
+
+impl Spool {
+    /// Hands the node an update, replacing the previous one.
+    pub fn write_update(
+        &self,
+        receipt: &Receipt,
+        work: UpdateWork,
+        bytes: &[u8],
+    ) -> Result<(), Error> {
+        let path = self.dir.join(UPDATE);
+        let (mut file, draft) = (files::create_draft(&path)?, files::draft_path(&path));
+        let written = borsh::to_vec(&(FORMAT, receipt, work))
+            .and_then(|header| file.write_all(&header))
+            .and_then(|()| file.write_all(bytes))
+            .map_err(files::Error::new("write", &path))
+            .and_then(|()| files::publish_file(&file, &draft, &path));
+        Ok(written.inspect_err(|_| _ = fs::remove_file(&draft))?)
+    }
+
+    /// The receipt of the newest update. This is cheap enough for polling.
+    pub fn receipt(&self) -> Result<Option<Receipt>, Error> {
+        Ok(self.open_update()?.map(|(update, _)| update.receipt))
+    }
+
+    /// The newest update. `None` if there is none, or it is damaged or above `max_bytes`.
+    pub fn read_update(&self, max_bytes: u64) -> Result<Option<SpooledUpdate>, Error> {
+        let Some((mut update, mut file)) = self.open_update()? else { return Ok(None) };
+        let blob = update.receipt.result.update;
+        if blob.size_bytes > max_bytes {
+            return Ok(None);
+        }
+        update.bytes = vec![0; blob.size_bytes as usize];
+        let is_intact = file.read_exact(&mut update.bytes).is_ok()
+            && blake3::Hasher::new().update_rayon(&update.bytes).finalize() == blob.hash.0;
+        Ok(is_intact.then_some(update))
+    }
+
+    /// The newest update without its bytes, and the file positioned at them.
+    fn open_update(&self) -> Result<Option<(SpooledUpdate, BufReader<File>)>, Error> {
+        self.refresh(&self.dir);
+        let Some(mut file) = open(&self.dir.join(UPDATE))?.map(BufReader::new) else {
+            return Ok(None);
+        };
+        let header = BorshDeserialize::deserialize_reader(&mut (&mut file).take(MAX_HEADER_BYTES));
+        let Ok((FORMAT, receipt, work)) = header else { return Ok(None) };
+        Ok(Some((SpooledUpdate { receipt, work, bytes: Vec::new() }, file)))
+    }
+}
+
+const UPDATE: &str = "update";
+const FORMAT: [u8; 4] = *b"NSS8";
+/// Above a receipt with the losses of the longest exchange (32 KiB).
+const MAX_HEADER_BYTES: u64 = 1 << 16;
