@@ -2,9 +2,7 @@
 
 use super::{Admission, Genesis, GenesisMember};
 use crate::crypto::Hash;
-use crate::protocol::{
-    ATOMS_PER_NEURO, ArithmeticId, ByzantineFraction, MAX_BATCHES, Member, Quorum, Rules,
-};
+use crate::protocol::{ATOMS_PER_NEURO, ByzantineFraction, MAX_BATCHES, Member, Quorum, Rules};
 
 impl Genesis {
     /// The ledger's rules. `outer_state` is the hash of the initial outer state, and
@@ -36,7 +34,7 @@ impl Genesis {
             is_open: federation.admission == Admission::Open,
             max_members: federation.max_members,
             audit_percent: federation.audit_percent,
-            arithmetic: ArithmeticId::default(),
+            arithmetic: self.arithmetic(),
             allows_unaudited: federation.allow_unaudited,
             draw_window_s: federation.draw_window_s,
             audit_window_s: federation.audit_window_s,
