@@ -4,13 +4,15 @@
 //! Updates are encoded as peers send them. To save memory, a few blocks are repeated; this does not
 //! change the work. As a test (`cargo test --benches`) every case runs once, with a tiny model.
 //!
-//! `gram`, `solve` and `combine` are the parts of `whole`. Sparse updates `apart` share 1 of 64
-//! elements, updates `near` share most of them, and dense updates all.
+//! Sparse updates `apart` share 1 of 64 elements, updates `near` share most of them, and dense
+//! updates all.
 use std::hint::black_box;
 use std::time::Duration;
 
-use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
-use neuroshard::aggregate::{Aggregator, Clip, Config, Contribution, Input, Mix, Rule};
+use criterion::{Criterion, Throughput};
+use neuroshard::aggregate::{
+    Aggregator, Clip, Config, Contribution, Input, Mix, RoundLimits, Rule,
+};
 use neuroshard::codec;
 use neuroshard::codec::{BLOCK, Codec, Codes, Layout, Update, UpdateId, encode};
 use neuroshard::crypto::{Hash, PeerId};
@@ -44,7 +46,7 @@ const SLICE: usize = 64;
 
 fn cases() -> Vec<Case> {
     let rule = |rule| Config { rule, ..Config::default() };
-    let bare = |rule| Config { rule, clip: Clip::None, mix: Mix::None, ..Config::default() };
+    let bare = |rule| Config { rule, clip: Clip::None, mix: Mix::None };
     let case =
         |name, codec, own, peers, blocks, config| Case { name, codec, own, peers, blocks, config };
     let (top, f32) = (codec::CodecKind::TopK, codec::CodecKind::F32);
@@ -55,6 +57,7 @@ fn cases() -> Vec<Case> {
         case("median, top_k, near", top, 0.1, 16, SMALL, bare(Rule::Median)),
         case("default, top_k, apart", top, 1.0, 64, SLICE, rule(Rule::GeometricMedian)),
         case("default, top_k, near", top, 0.1, 64, SLICE, rule(Rule::GeometricMedian)),
+        case("default, sign", codec::CodecKind::Sign, 0.7, 16, SLICE, rule(Rule::GeometricMedian)),
         case("default, f32", f32, 1.0, 16, SLICE, rule(Rule::GeometricMedian)),
         case("trimmed mean, f32", f32, 1.0, 16, SLICE, bare(Rule::TrimmedMean)),
         case("median, f32", f32, 1.0, 64, SLICE / 8, bare(Rule::Median)),
@@ -78,7 +81,8 @@ fn updates(case: &Case, codec: &dyn Codec, layout: &Layout) -> Vec<Vec<u8>> {
     (0..case.peers).map(one).collect()
 }
 
-const UPDATE_ID: UpdateId = UpdateId { job: Hash([1; 32]), round: 0, fragment: 0 };
+const UPDATE_ID: UpdateId =
+    UpdateId { job: Hash([1; 32]), round: 0, fragment: 0, author: PeerId([9; 32]) };
 
 fn bench(criterion: &mut Criterion, case: &Case) {
     let is_test = !std::env::args().any(|arg| arg == "--bench");
@@ -95,30 +99,17 @@ fn bench(criterion: &mut Criterion, case: &Case) {
     let input = |(i, update)| Input { peer: PeerId::from_index(i as u64), weight: 1, update };
     let inputs: Vec<Input<'_>> =
         repeated.iter().map(|r| r as &dyn Contribution).enumerate().map(input).collect();
-    let rule = Aggregator::new(&case.config).expect("a rule");
+    let rule = Aggregator::new(&case.config);
+    let limits = RoundLimits { byzantine_weight: (case.peers as u64 - 1) / 3, lr_sum: 1.0 };
     let mut out = vec![0.0; layout.elements()];
 
     let name =
         format!("aggregate/{} n={} {}M", case.name, case.peers, layout.elements() / 1_000_000);
     let mut group = criterion.benchmark_group(name);
     group.throughput(Throughput::Elements(layout.elements() as u64));
-    group.bench_function(BenchmarkId::from_parameter("whole"), |bencher| {
-        let run = |mut rule: Aggregator| {
-            rule.aggregate(0, &layout, &inputs, &mut out).expect("an aggregate");
-        };
-        bencher.iter_batched(|| rule.clone(), run, BatchSize::PerIteration);
-    });
-    let gram = || rule.gram(&layout, &inputs, 0..blocks).expect("decodes");
-    group.bench_function("gram", |bencher| bencher.iter(|| black_box(gram())));
-    let gram = gram();
-    let solve = || rule.solve(0, &layout, &inputs, &gram).expect("a solution");
-    group.bench_function("solve", |bencher| bencher.iter(|| black_box(solve())));
-    let solution = solve();
-    group.bench_function("combine", |bencher| {
-        bencher.iter(|| {
-            let outcome = rule.combine(&layout, &inputs, &solution, 0..blocks, &mut out);
-            outcome.expect("decodes")
-        });
+    group.bench_function("whole", |bencher| {
+        bencher
+            .iter(|| black_box(rule.aggregate(limits, &layout, &inputs, &mut out).expect("valid")));
     });
     group.finish();
 }

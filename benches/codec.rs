@@ -7,7 +7,7 @@ use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group};
 use neuroshard::codec::{BLOCK, CodecKind, Codes, Config, Layout, Update, UpdateId, encode};
-use neuroshard::crypto::Hash;
+use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::rng::{Address, Purpose, fill_normal};
 
 /// 16 MiB of f32: more than the L2 cache.
@@ -24,7 +24,8 @@ const KINDS: [(&str, CodecKind, usize); 8] = [
     ("top_k/256", CodecKind::TopK, 256),
 ];
 
-const UPDATE_ID: UpdateId = UpdateId { job: Hash([7; 32]), round: 1, fragment: 0 };
+const UPDATE_ID: UpdateId =
+    UpdateId { job: Hash([7; 32]), round: 1, fragment: 0, author: PeerId([9; 32]) };
 
 fn values() -> Vec<f32> {
     let mut values = vec![0.0; BLOCKS * BLOCK];

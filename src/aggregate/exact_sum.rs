@@ -198,8 +198,7 @@ mod tests {
             let mut merged = sum(b);
             merged.merge(&sum(a));
             prop_assert_eq!(merged.to_f64().to_bits(), whole.to_f64().to_bits());
-            prop_assert_eq!(merged.to_bytes(), whole.to_bytes());
-            prop_assert_eq!(ExactSum::from_bytes(&whole.to_bytes()), Ok(whole));
+            prop_assert_eq!(merged, whole);
         }
 
         /// Within 127 bits, i128 is the reference. Its conversion to f64 rounds to nearest.

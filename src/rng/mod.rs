@@ -27,8 +27,6 @@ pub enum Purpose {
     Sampling = 6,
     /// Inputs of tests and benches.
     Test = 7,
-    /// Choice of the updates in a bucket before aggregation. The step is the round.
-    Bucketing = 8,
     /// Events of a simulated network: faults, and clusters that join and leave.
     Simulation = 9,
     /// Updates of simulated attackers. The step is the round.

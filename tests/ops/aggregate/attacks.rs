@@ -1,9 +1,11 @@
 //! f attackers may send any codes. The aggregate must stay near the honest updates.
 
-use neuroshard::aggregate::{Clip, Config, Rule};
+use neuroshard::aggregate::{Clip, Rule};
 use neuroshard::codec::{Codes, Layout, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT};
 
-use super::updates::{Vector, aggregate, all_configs, dense, distance, honest, mean, noise, wide};
+use super::updates::{
+    Case, Vector, aggregate, all_cases, dense, distance, honest, mean, noise, wide,
+};
 
 /// An attacker's update of one chunk.
 fn attacker(layout: &Layout, exponent: i32, code: impl Fn(usize) -> i32) -> Vector {
@@ -38,7 +40,7 @@ fn attackers_do_not_leave_the_honest_spread() {
         for places in [[0, 1, 2], [13, 14, 15], [2, 7, 11]] {
             let mut vectors = dense(&layout, &values);
             places.iter().enumerate().for_each(|(i, &at)| vectors.insert(at, attack(i, &layout)));
-            for config in all_configs(n, f) {
+            for config in all_cases(f as u64) {
                 // The mean has no protection.
                 let is_bare = config.rule == Rule::Mean;
                 let out = wide(&aggregate(&config, &layout, &vectors).0);
@@ -47,11 +49,7 @@ fn attackers_do_not_leave_the_honest_spread() {
                     Clip::None => spread,
                     _ => spread + 0.3 * distance(&centre, &vec![0.0; out.len()]),
                 };
-                // The rule `trust_weighted` scales the mean to the norm of one update.
-                let reach = if config.rule == Rule::TrustWeighted { 2.0 * reach } else { reach };
                 let found = distance(&out, &centre);
-                // The theory allows up to sqrt(kappa): 5 times the spread if 3 of 8 buckets have
-                // attackers.
                 let holds = found <= 3.0 * reach;
                 assert!(holds || is_bare, "{name} {places:?} {config:?}: {found} of {reach}");
             }
@@ -78,7 +76,7 @@ fn short_attackers_are_nobodys_neighbours() {
         let mut vectors = dense(&layout, &values);
         vectors.extend((0..2).map(|i| attack(i, &layout)));
         for (clip, is_owned) in [(Clip::Equal, false), (Clip::Median, true)] {
-            let config = Config { clip, faulty: Some(2), ..Config::default() };
+            let config = Case { clip, ..Case::new(Rule::GeometricMedian, 2) };
             let (out, outcome) = aggregate(&config, &layout, &vectors);
             let attackers: f64 = outcome.peers[6..].iter().filter_map(|share| share.weight).sum();
             let found = distance(&wide(&out), &centre) / distance(&centre, &vec![0.0; 600]);
@@ -95,10 +93,10 @@ fn one_attacker_owns_the_mean() {
     let layout = Layout::new([("a", 60)]);
     let mut vectors = dense(&layout, &honest(&layout, 15, 400));
     vectors.push(attacker(&layout, LARGE, |_| MAX_CODE));
-    let (out, outcome) = aggregate(&Config::plain_mean(), &layout, &vectors);
+    let (out, outcome) = aggregate(&Case::bare(Rule::Mean, 5), &layout, &vectors);
     assert!(out.iter().all(|x| *x > 1e28));
     assert!(outcome.peers.iter().all(|share| share.weight == Some(1.0 / 16.0)));
-    let (out, outcome) = aggregate(&Config::default(), &layout, &vectors);
+    let (out, outcome) = aggregate(&Case::new(Rule::default(), 5), &layout, &vectors);
     assert!(out.iter().all(|x| x.abs() < 2.0));
     assert!(outcome.peers[15].clip < 1e-20);
 }

@@ -1,10 +1,10 @@
-//! Results must not depend on order, threads, sharding or interruption.
+//! Results must not depend on order, threads or sharding.
 
-use neuroshard::aggregate::{Aggregator, AggregatorState, Clip, Config, Gram, Input, Mix, Rule};
+use neuroshard::aggregate::{AggregationStats, Clip};
 use neuroshard::codec::{BLOCK, CHUNK, Layout};
 use neuroshard::crypto::{Domain, Hash};
 
-use super::updates::{Vector, aggregate, all_configs, dense, honest, inputs, noise};
+use super::updates::{Vector, aggregate, all_cases, dense, honest, inputs, noise};
 
 fn layout() -> Layout {
     Layout::new([("a", 3), ("b", BLOCK + 5), ("c", 0), ("d", 2 * CHUNK)])
@@ -12,7 +12,8 @@ fn layout() -> Layout {
 
 /// Nine updates: dense, sparse with different elements, sparse with common elements, one-sided.
 fn mixed(layout: &Layout) -> Vec<Vector> {
-    let values = honest(layout, 9, 40);
+    let mut values = honest(layout, 9, 40);
+    values[0][3..3 + CHUNK].iter_mut().for_each(|x| *x *= 9.0);
     let make = |(i, v): (usize, &Vec<f64>)| match i % 3 {
         0 => Vector::dense(layout, v, 0),
         1 => Vector::top_k(layout, v, 64),
@@ -25,127 +26,48 @@ fn bits(values: &[f32]) -> Vec<u32> {
     values.iter().map(|x| x.to_bits()).collect()
 }
 
-/// Runs several rounds with the same updates.
-fn rounds(
-    aggregator: &mut Aggregator,
-    rounds: std::ops::Range<u64>,
-    layout: &Layout,
-    inputs: &[Input<'_>],
-) -> Vec<u32> {
-    let mut out = vec![f32::NAN; layout.elements()];
-    for round in rounds {
-        out.fill(f32::NAN);
-        aggregator.aggregate(round, layout, inputs, &mut out).expect("an aggregate");
-    }
-    bits(&out)
-}
-
-fn few_configs() -> Vec<Config> {
-    let mut configs = all_configs(9, 2);
-    // After mixing, rules for single elements accept only dense updates.
-    configs.retain(|c| !c.rule.is_coordinate_wise() || format!("{:?}", c.mix) != "Nearest");
-    configs.retain(|c| c.clip != Clip::Adaptive);
-    configs
-}
-
 #[test]
-fn neither_order_nor_threads_show() {
+fn neither_order_nor_threads_nor_shards_show() {
     let layout = layout();
     let vectors = mixed(&layout);
     let inputs = inputs(&vectors);
     let reversed: Vec<_> = inputs.iter().rev().copied().collect();
     let pools =
         [1, 3].map(|n| rayon::ThreadPoolBuilder::new().num_threads(n).build().expect("threads"));
-    for config in few_configs() {
-        let run = |inputs: &[Input<'_>]| {
-            let mut aggregator = Aggregator::new(&config).expect("a rule");
-            rounds(&mut aggregator, 3..5, &layout, inputs)
-        };
-        let one = pools[0].install(|| run(&inputs));
-        let three = pools[1].install(|| run(&reversed));
-        assert!(one == three, "{config:?}");
-    }
-}
-
-#[test]
-fn shards_do_not_show() {
-    let layout = layout();
-    let vectors = mixed(&layout);
-    let inputs = inputs(&vectors);
-    let blocks = layout.blocks().len();
-    for config in few_configs() {
-        let mut whole = Aggregator::new(&config).expect("a rule");
-        let first = rounds(&mut whole, 0..1, &layout, &inputs);
-        let shards = whole.clone();
-        let expected = rounds(&mut whole, 1..2, &layout, &inputs);
-        if config.rule != Rule::CenteredClipping && config.rule != Rule::TrustWeighted {
-            let again = config.mix != neuroshard::aggregate::Mix::Buckets;
-            assert!(!again || first == expected, "{config:?}: the state is empty");
+    for case in all_cases(2).into_iter().filter(|case| case.clip == Clip::Equal) {
+        let (one, stats) = pools[0].install(|| case.run(&layout, &inputs));
+        let (three, other) = pools[1].install(|| case.run(&layout, &reversed));
+        assert!(bits(&one) == bits(&three) && stats == other, "{case:?}");
+        assert!(stats.peers[0].capped_chunks > 0, "{case:?}");
+        let ((aggregator, limits), mut merged) = (case.aggregator(), AggregationStats::default());
+        for (index, tensor) in layout.tensors().iter().enumerate() {
+            let mut out = vec![f32::NAN; tensor.range.len()];
+            let part = aggregator.aggregate_tensor(limits, &layout, index, &inputs, &mut out);
+            merged.merge(&part.expect("decodes"));
+            assert!(bits(&out) == bits(&one[tensor.range.clone()]), "{case:?} {index}");
         }
-        let parts = [1..2, 0..1, 2..blocks];
-        let grams: Vec<Gram> = parts
-            .iter()
-            .map(|part| shards.gram(&layout, &inputs, part.clone()).expect("decodes"))
-            .collect();
-        let mut sum = Gram::from_bytes(grams[2].vectors(), &grams[2].to_bytes()).expect("bytes");
-        grams[..2].iter().for_each(|gram| sum.merge(gram));
-        let solution = shards.solve(1, &layout, &inputs, &sum).expect("a solution");
-        let mut out = vec![f32::NAN; layout.elements()];
-        for part in parts {
-            let range = layout.blocks()[part.start].start..layout.blocks()[part.end - 1].end;
-            let out = &mut out[range];
-            shards.combine(&layout, &inputs, &solution, part, out).expect("decodes");
-        }
-        assert!(bits(&out) == expected, "{config:?}");
+        assert_eq!(merged, stats);
     }
 }
 
-#[test]
-fn a_resumed_rule_continues_to_the_bit() {
-    let layout = Layout::new([("a", CHUNK + 7)]);
-    let vectors = dense(&layout, &honest(&layout, 7, 3));
-    let inputs = inputs(&vectors);
-    for rule in [Rule::CenteredClipping, Rule::TrustWeighted] {
-        // With so few iterations, the start of centered clipping changes the result.
-        let config = Config { rule, iterations: 2, ..Config::default() };
-        let mut whole = Aggregator::new(&config).expect("a rule");
-        let one = rounds(&mut whole, 0..1, &layout, &inputs);
-        let bytes = whole.state().to_bytes();
-        let expected = rounds(&mut whole, 1..4, &layout, &inputs);
-        assert!(one != expected, "the state changes the result");
-        let mut resumed = Aggregator::new(&config).expect("a rule");
-        resumed.set_state(AggregatorState::from_bytes(layout.elements(), &bytes).expect("a state"));
-        assert!(rounds(&mut resumed, 1..4, &layout, &inputs) == expected);
-        assert!(resumed.state() == whole.state());
-        // An error does not change the state.
-        let before = resumed.state().clone();
-        let mut out = vec![0.0; layout.elements()];
-        resumed.aggregate(4, &layout, &inputs[..0], &mut out).expect_err("nobody");
-        assert!(resumed.state() == &before);
-    }
-}
-
-/// The bits of all rules, as they were before updates had weights. They may change only with the
-/// version of the arithmetic.
+/// The bits of all rules and both caps. They may change only with the version of the protocol.
 #[test]
 fn rules_keep_their_bits() {
-    let layout = Layout::new([("a", 700), ("b", 3)]);
-    let values = honest(&layout, 9, 11);
+    let layout = Layout::new([("a", CHUNK + 700), ("b", 3)]);
+    let mut values = honest(&layout, 9, 11);
+    values[2][CHUNK..].iter_mut().for_each(|x| *x *= 9.0);
     let sparse: Vec<_> = values.iter().map(|v| Vector::top_k(&layout, v, 400)).collect();
-    let dense = dense(&layout, &values);
-    let mut all = Vec::new();
-    for f in [0, 1, 2] {
-        for config in all_configs(9, f) {
-            let is_mixed = config.rule.is_coordinate_wise() && config.mix == Mix::Nearest;
-            for vectors in if is_mixed { vec![&dense] } else { vec![&dense, &sparse] } {
-                let mut aggregator = Aggregator::new(&config).expect("a rule");
-                let bits = rounds(&mut aggregator, 0..2, &layout, &inputs(vectors));
-                all.extend(bits.iter().flat_map(|bits| bits.to_le_bytes()));
-            }
+    let (dense, mut all) = (dense(&layout, &values), Vec::new());
+    for case in [0, 1, 2].into_iter().flat_map(all_cases) {
+        for (vectors, lr_sum) in [(&dense, 0.0), (&dense, 0.1), (&sparse, 0.0)] {
+            let ((aggregator, mut limits), mut out) = (case.aggregator(), vec![0.0; CHUNK + 703]);
+            limits.lr_sum = lr_sum;
+            aggregator.aggregate(limits, &layout, &inputs(vectors), &mut out).expect("decodes");
+            all.extend(out.iter().flat_map(|x| x.to_le_bytes()));
         }
     }
     let hash = Hash::digest(Domain::Bench, &all).to_string();
-    assert!(hash.starts_with("553aa66dbba4f16b3421b161eaa19657"), "{hash}");
+    assert!(hash.starts_with("1dfb3c0dd85928403d1410d366e213a8"), "{hash}");
 }
 
 /// Scaling by a power of two changes only exponents, so it must scale the result exactly.
@@ -153,7 +75,7 @@ fn rules_keep_their_bits() {
 fn scale_goes_through() {
     let layout = Layout::new([("a", 600)]);
     let values = honest(&layout, 9, 8);
-    for config in all_configs(9, 2) {
+    for config in all_cases(2) {
         let [plain, larger] = [0, 37].map(|shift| {
             let vectors: Vec<_> = values.iter().map(|v| Vector::dense(&layout, v, shift)).collect();
             aggregate(&config, &layout, &vectors).0
@@ -170,10 +92,8 @@ fn translation_goes_through() {
     let layout = Layout::new([("a", 50)]);
     let values = honest(&layout, 9, 18);
     let offset = noise(99, 50);
-    for config in all_configs(9, 2) {
-        // These rules use cosines or start at the origin, so their updates must be centred there.
-        let centred = [Rule::TrustWeighted, Rule::CenteredClipping].contains(&config.rule);
-        if config.clip != Clip::None || centred {
+    for config in all_cases(2) {
+        if config.clip != Clip::None {
             continue;
         }
         let plain = aggregate(&config, &layout, &dense(&layout, &values)).0;
@@ -189,17 +109,14 @@ fn translation_goes_through() {
     }
 }
 
-/// The assignment of updates to peers changes only roundings (and the buckets).
+/// The assignment of updates to peers changes only roundings.
 #[test]
 fn names_do_not_matter() {
     let layout = Layout::new([("a", 50)]);
     let values = honest(&layout, 9, 28);
     let mut rotated = values.clone();
     rotated.rotate_left(4);
-    for config in all_configs(9, 2) {
-        if config.mix == neuroshard::aggregate::Mix::Buckets {
-            continue;
-        }
+    for config in all_cases(2) {
         let a = aggregate(&config, &layout, &dense(&layout, &values)).0;
         let b = aggregate(&config, &layout, &dense(&layout, &rotated)).0;
         for (a, b) in a.iter().zip(&b) {

@@ -1,13 +1,9 @@
 //! Rules for single elements, with sparse updates.
 
-use neuroshard::aggregate::{Clip, Config, Mix, Rule, SupportCounts};
+use neuroshard::aggregate::{Rule, SupportCounts};
 use neuroshard::codec::{CHUNK, Codes, Layout};
 
-use super::updates::{Vector, aggregate, honest, wide};
-
-fn config(rule: Rule, mix: Mix, f: usize) -> Config {
-    Config { rule, mix, clip: Clip::None, faulty: Some(f), ..Config::default() }
-}
+use super::updates::{Case, Vector, aggregate, honest};
 
 fn sparse(elements: usize, exponent: i32, entries: &[(u16, i32)]) -> Vector {
     let mut codes = Codes::default();
@@ -33,7 +29,7 @@ fn an_element_needs_more_voters_than_attackers_can_sway() {
         .collect();
     // Votes for element 2: two false ones, 10, 11, 12. For element 3: two false ones, 10 to 14.
     for (rule, two, three) in [(Rule::Median, 12.0, 13.0), (Rule::TrimmedMean, 12.0, 13.0)] {
-        let (out, outcome) = aggregate(&config(rule, Mix::None, 2), &layout, &vectors);
+        let (out, outcome) = aggregate(&Case::bare(rule, 2), &layout, &vectors);
         let expected = [0.0, 0.0, (two * (5.0 / 7.0)) as f32, three as f32, 0.0];
         assert_eq!(out, expected, "{rule:?}");
         assert_eq!(outcome.support, Some(SupportCounts { supported: 4, counted: 2 }));
@@ -53,7 +49,7 @@ fn attackers_alone_never_set_an_element() {
                     false => sparse(CHUNK, 0, &[(7, 5), (100 + i as u16, 1)]),
                 })
                 .collect();
-            let (out, outcome) = aggregate(&config(rule, Mix::None, f), &layout, &vectors);
+            let (out, outcome) = aggregate(&Case::bare(rule, f), &layout, &vectors);
             let honest = n - f;
             let seven = if honest > 2 * f { 5.0 * honest as f64 / n as f64 } else { 0.0 };
             for (place, x) in out.iter().enumerate() {
@@ -66,28 +62,12 @@ fn attackers_alone_never_set_an_element() {
     }
 }
 
-/// Without attackers, the trimmed mean of sparse updates is their mean.
-#[test]
-fn without_attackers_sparse_updates_have_their_mean() {
-    let layout = Layout::new([("a", CHUNK + 50)]);
-    let vectors: Vec<Vector> =
-        honest(&layout, 6, 77).iter().map(|v| Vector::top_k(&layout, v, 300)).collect();
-    let (trimmed, outcome) = aggregate(&config(Rule::TrimmedMean, Mix::None, 0), &layout, &vectors);
-    let (mean, _) = aggregate(&Config::plain_mean(), &layout, &vectors);
-    for (a, b) in wide(&trimmed).iter().zip(wide(&mean)) {
-        assert!((a - b).abs() < 1e-7, "{a} {b}");
-    }
-    let support = outcome.support.expect("support");
-    let spoken = mean.iter().filter(|x| **x != 0.0).count() as u64;
-    assert_eq!((support.supported, support.counted), (spoken, spoken));
-}
-
 /// Dense rows use a sorting network, single elements another sort. Both must give the same result,
 /// so an update with all elements may be encoded as dense or as sparse.
 #[test]
 fn dense_and_sparse_forms_agree() {
     let layout = Layout::new([("a", 333)]);
-    for n in [1, 2, 3, 7, 16, 33] {
+    for n in [3, 4, 7, 16, 33] {
         let values = honest(&layout, n, 500);
         let dense: Vec<Vector> = values.iter().map(|v| Vector::dense(&layout, v, 0)).collect();
         // The first update, as a sparse one with all elements.
@@ -99,34 +79,10 @@ fn dense_and_sparse_forms_agree() {
             chunk.values.iter().enumerate().map(|(p, &v)| (p as u16, v)).collect();
         mixed[0] = sparse(333, chunk.exponent, &entries);
         for rule in [Rule::Median, Rule::TrimmedMean] {
-            for mix in [Mix::None, Mix::Buckets] {
-                let f = if mix == Mix::Buckets { 0 } else { (n - 1) / 3 };
-                let config = config(rule, mix, f);
-                let (a, _) = aggregate(&config, &layout, &dense);
-                let (b, _) = aggregate(&config, &layout, &mixed);
-                assert_eq!(a, b, "{rule:?} {mix:?} {n}");
-            }
+            let case = Case::bare(rule, (n as u64 - 1) / 2);
+            let (a, _) = aggregate(&case, &layout, &dense);
+            let (b, _) = aggregate(&case, &layout, &mixed);
+            assert_eq!(a, b, "{rule:?} {n}");
         }
-    }
-}
-
-/// A bucket votes for an element if one of its members does, with the mean of those members.
-#[test]
-fn buckets_vote_once() {
-    let layout = Layout::new([("a", 4)]);
-    // All six updates contain element 1. Two contain element 3, in the same bucket or in different
-    // ones.
-    let vectors: Vec<Vector> = (0..6)
-        .map(|i| match i < 2 {
-            true => sparse(4, 0, &[(1, 12), (3, 6)]),
-            false => sparse(4, 0, &[(1, 12)]),
-        })
-        .collect();
-    for seed in 0..10 {
-        let config = Config { seed, ..config(Rule::Median, Mix::Buckets, 0) };
-        let (out, _) = aggregate(&config, &layout, &vectors);
-        assert_eq!(out[1], 12.0);
-        assert!(out[3] == 2.0 || out[3] == 4.0, "{}", out[3]);
-        assert_eq!([out[0], out[2]], [0.0, 0.0]);
     }
 }

@@ -2,11 +2,11 @@
 //! (Allouah et al. 2023, arXiv:2302.01772, definition 2 and table 1). It uses random updates, and
 //! then changes them step by step to make the ratio larger.
 
-use neuroshard::aggregate::{Clip, Config, Mix, Rule};
+use neuroshard::aggregate::{Mix, Rule};
 use neuroshard::codec::{Codes, Layout};
 use neuroshard::rng::{Address, Purpose};
 
-use super::updates::{Vector, aggregate};
+use super::updates::{Case, Vector, aggregate};
 
 const N: usize = 10;
 const D: usize = 2;
@@ -19,7 +19,7 @@ fn subsets(size: usize) -> Vec<Vec<usize>> {
 }
 
 /// The largest ratio over all sets H.
-fn ratio(config: &Config, layout: &Layout, subsets: &[Vec<usize>], cloud: &Cloud) -> f64 {
+fn ratio(config: &Case, layout: &Layout, subsets: &[Vec<usize>], cloud: &Cloud) -> f64 {
     let vectors: Vec<Vector> = cloud
         .iter()
         .map(|x| {
@@ -43,7 +43,7 @@ fn ratio(config: &Config, layout: &Layout, subsets: &[Vec<usize>], cloud: &Cloud
     subsets.iter().map(of).fold(0.0, f64::max)
 }
 
-fn climb(config: &Config, f: usize, seed: u64, steps: u64) -> f64 {
+fn climb(config: &Case, f: usize, seed: u64, steps: u64) -> f64 {
     let layout = Layout::new([("a", D)]);
     let subsets = subsets(N - f);
     let draw = |index: u64, below: u64| {
@@ -82,8 +82,10 @@ fn every_rule_keeps_its_kappa() {
             (Rule::TrimmedMean, 6.0 * r * (1.0 + r)),
         ] {
             for (mix, bound) in [(Mix::None, kappa), (Mix::Nearest, mixing * (kappa + 1.0))] {
-                let config =
-                    Config { rule, mix, clip: Clip::None, faulty: Some(f), ..Config::default() };
+                if mix == Mix::Nearest && rule.is_coordinate_wise() {
+                    continue;
+                }
+                let config = Case { mix, ..Case::bare(rule, f as u64) };
                 let found = (0..3).map(|seed| climb(&config, f, seed, 60)).fold(0.0, f64::max);
                 assert!(found <= bound, "{rule:?} {mix:?} f={f}: {found} > {bound}");
                 // The search must find large ratios. Otherwise this test proves nothing.

@@ -2,6 +2,7 @@
 
 mod attacks;
 mod bits;
+mod caps;
 mod coordinates;
 mod hostile;
 mod kappa;

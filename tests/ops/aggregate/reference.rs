@@ -1,9 +1,11 @@
 //! Compares the rules with plain f64 code on whole vectors.
 
-use neuroshard::aggregate::{AggregationStats, Aggregator, Clip, Config, Mix, Rule};
-use neuroshard::codec::Layout;
+use neuroshard::aggregate::{AggregationStats, Clip, Mix, Rule};
+use neuroshard::codec::{CHUNK, Layout};
 
-use super::updates::{Vector, aggregate, dense, distance, honest, inputs, mean, wide};
+use super::updates::{
+    Case, Vector, aggregate, all_cases, dense, distance, honest, mean, weighted, wide,
+};
 
 pub type Vectors = Vec<Vec<f64>>;
 
@@ -17,16 +19,37 @@ fn lower_median(values: &[f64]) -> f64 {
     sorted[(sorted.len() - 1) / 2]
 }
 
-fn clip(vectors: &Vectors) -> Vectors {
-    scaled(vectors, 1.0)
+/// Scales all vectors as `clip` says.
+fn clipped(vectors: &Vectors, clip: Clip, f: usize) -> Vectors {
+    let mut norms: Vec<f64> = vectors.iter().map(|v| norm(v)).collect();
+    norms.sort_by(f64::total_cmp);
+    let n = norms.len();
+    let factor = |norm: f64| match clip {
+        Clip::None => 1.0,
+        Clip::Median => (lower_median(&norms) / norm).min(1.0),
+        Clip::Adaptive => (norms[n - 1 - 2 * f * (n - f) / n] / norm).min(1.0),
+        Clip::Equal => lower_median(&norms) / norm,
+    };
+    vectors.iter().map(|v| scaled(v, factor(norm(v)))).collect()
 }
 
-/// Scales all vectors to the lower median norm, by a factor of at most `most`.
-fn scaled(vectors: &Vectors, most: f64) -> Vectors {
-    let norms: Vec<f64> = vectors.iter().map(|v| norm(v)).collect();
-    let bound = lower_median(&norms);
-    let scaled = |(v, n): (&Vec<f64>, &f64)| v.iter().map(|x| x * (bound / n).min(most)).collect();
-    vectors.iter().zip(&norms).map(scaled).collect()
+fn scaled(vector: &[f64], factor: f64) -> Vec<f64> {
+    vector.iter().map(|x| x * factor).collect()
+}
+
+/// Caps every chunk of the `clipped` vectors; `typical` is the median norm before clipping.
+fn capped(clipped: &Vectors, typical: f64) -> Vectors {
+    let (mut capped, elements) = (clipped.clone(), clipped[0].len());
+    for start in (0..elements).step_by(CHUNK) {
+        let chunk = start..elements.min(start + CHUNK);
+        let norms: Vec<f64> = clipped.iter().map(|v| norm(&v[chunk.clone()])).collect();
+        let share = typical * (chunk.len() as f64 / elements as f64).sqrt();
+        let limit = 2.0 * lower_median(&norms).max(share);
+        for (v, norm) in capped.iter_mut().zip(norms) {
+            v[chunk.clone()].iter_mut().for_each(|x| *x *= (limit / norm).min(1.0));
+        }
+    }
+    capped
 }
 
 fn nearest<'a>(vectors: &'a Vectors, to: &[f64], count: usize) -> Vec<&'a Vec<f64>> {
@@ -42,7 +65,7 @@ fn mixed(vectors: &Vectors, f: usize) -> Vectors {
 
 fn krum(vectors: &Vectors, f: usize, chosen: usize) -> Vec<f64> {
     let score = |v: &Vec<f64>| {
-        let near = nearest(vectors, v, vectors.len() - f - 1);
+        let near = nearest(vectors, v, vectors.len() - f);
         near.iter().map(|o| distance(o, v).powi(2)).sum::<f64>()
     };
     let mut order: Vec<&Vec<f64>> = vectors.iter().collect();
@@ -53,7 +76,7 @@ fn krum(vectors: &Vectors, f: usize, chosen: usize) -> Vec<f64> {
 /// Starts from the mean and iterates until it converges.
 fn geometric_median(vectors: &Vectors) -> Vec<f64> {
     let mut y = mean(&vectors.iter().collect::<Vec<_>>());
-    for _ in 0..5000 {
+    for _ in 0..500 {
         let w: Vec<f64> = vectors.iter().map(|v| 1.0 / distance(v, &y).max(1e-9)).collect();
         let total: f64 = w.iter().sum();
         let at = |k: usize| vectors.iter().zip(&w).map(|(v, w)| v[k] * w).sum::<f64>() / total;
@@ -62,15 +85,14 @@ fn geometric_median(vectors: &Vectors) -> Vec<f64> {
     y
 }
 
-fn centered_clipping(
-    vectors: &Vectors,
-    mut v: Vec<f64>,
-    tau: Option<f64>,
-    steps: usize,
-) -> Vec<f64> {
-    for _ in 0..steps {
+/// Starts from the mean of the n - f vectors nearest to the medoid.
+fn centered_clipping(vectors: &Vectors, f: usize) -> Vec<f64> {
+    let spread = |v: &Vec<f64>| vectors.iter().map(|x| distance(x, v)).sum::<f64>();
+    let medoid = vectors.iter().min_by(|a, b| spread(a).total_cmp(&spread(b))).expect("vectors");
+    let mut v = mean(&nearest(vectors, medoid, vectors.len() - f));
+    for _ in 0..64 {
         let far: Vec<f64> = vectors.iter().map(|x| distance(x, &v)).collect();
-        let tau = tau.unwrap_or(lower_median(&far));
+        let tau = lower_median(&far).max(1e-300);
         let at = |k: usize| {
             let pull = |(x, d): (&Vec<f64>, &f64)| (x[k] - v[k]) * (tau / d).min(1.0);
             v[k] + vectors.iter().zip(&far).map(pull).sum::<f64>() / vectors.len() as f64
@@ -89,24 +111,23 @@ fn by_coordinate(vectors: &Vectors, rule: impl Fn(&mut Vec<f64>) -> f64) -> Vec<
     (0..vectors[0].len()).map(at).collect()
 }
 
-/// The result of a rule with `f` attackers, and how near the rule must come to it.
-pub fn expected(rule: Rule, mix: Mix, values: &Vectors, f: usize) -> Option<(Vec<f64>, f64)> {
-    let mixed = if mix == Mix::Nearest { mixed(values, f) } else { values.clone() };
+/// The aggregate of one tensor in which no chunk is capped, and how near the rule must come to it.
+pub fn expected(case: &Case, values: &Vectors) -> (Vec<f64>, f64) {
+    let f = case.f as usize;
+    let clipped = clipped(values, case.clip, f);
+    let mixed = if case.mix == Mix::Nearest { mixed(&clipped, f) } else { clipped };
     let n = mixed.len();
     let median = |c: &mut Vec<f64>| (c[(n - 1) / 2] + c[n / 2]) / 2.0;
     let trimmed = |c: &mut Vec<f64>| c[f..n - f].iter().sum::<f64>() / (n - 2 * f) as f64;
-    Some(match rule {
+    match case.rule {
         Rule::Mean => (mean(&mixed.iter().collect::<Vec<_>>()), 1e-7),
         Rule::Median => (by_coordinate(&mixed, median), 1e-7),
         Rule::TrimmedMean => (by_coordinate(&mixed, trimmed), 1e-7),
         Rule::Krum => (krum(&mixed, f, 1), 1e-7),
         Rule::MultiKrum => (krum(&mixed, f, n - f), 1e-7),
         Rule::GeometricMedian => (geometric_median(&mixed), 1e-5),
-        Rule::CenteredClipping => {
-            (centered_clipping(&mixed, vec![0.0; values[0].len()], None, 64), 1e-7)
-        }
-        Rule::TrustWeighted => return None,
-    })
+        Rule::CenteredClipping => (centered_clipping(&mixed, f), 1e-7),
+    }
 }
 
 /// The updates of most tests: eleven honest ones, and two that are longer and have another
@@ -125,143 +146,96 @@ fn assert_near(found: &[f32], expected: &[f64], tolerance: f64) {
 }
 
 #[test]
-fn every_rule_is_the_rule_it_is_named_after() {
+fn every_rule_is_the_rule_it_is_named_after_in_each_tensor() {
+    let layout = Layout::new([("a", 300), ("b", 31)]);
+    let mut values = updates(&layout);
+    // An outlier in one tensor only.
+    values[0][300..].iter_mut().for_each(|x| *x *= -1.5);
+    let vectors = dense(&layout, &values);
+    for case in all_cases(3) {
+        let (out, _) = aggregate(&case, &layout, &vectors);
+        for tensor in layout.tensors() {
+            let part = |v: &Vector| v.values(&layout)[tensor.range.clone()].to_vec();
+            let (expected, tolerance) = expected(&case, &vectors.iter().map(part).collect());
+            let error = distance(&wide(&out[tensor.range.clone()]), &expected) / norm(&expected);
+            assert!(error < tolerance, "{case:?} {}: relative error {error}", tensor.name);
+        }
+    }
+}
+
+/// Coefficients come from the clipped updates, and are applied to the capped ones.
+#[test]
+fn caps_follow_their_formula() {
+    let layout = Layout::new([("a", 8 * CHUNK + 50)]);
+    let mut values = honest(&layout, 5, 3);
+    values.iter_mut().for_each(|v| v[CHUNK..2 * CHUNK].iter_mut().for_each(|x| *x *= 0.01));
+    values.iter_mut().for_each(|v| v[..CHUNK].iter_mut().for_each(|x| *x *= 1.5));
+    for (attacker, chunk) in [(1, 0..CHUNK), (1, 8 * CHUNK..8 * CHUNK + 50), (3, CHUNK..2 * CHUNK)]
+    {
+        values[attacker][chunk].iter_mut().for_each(|x| *x = 5.0 * x.signum());
+    }
+    let vectors = dense(&layout, &values);
+    let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
+    let typical = lower_median(&values.iter().map(|v| norm(v)).collect::<Vec<_>>());
+    let capped = capped(&clipped(&values, Clip::Equal, 2), typical);
+    for rule in [Rule::Mean, Rule::GeometricMedian, Rule::Median] {
+        let case = Case { mix: Mix::None, ..Case::new(rule, 2) };
+        let (out, stats) = aggregate(&case, &layout, &vectors);
+        assert_eq!(stats.peers.iter().map(|update| update.capped_chunks).sum::<u64>(), 2);
+        let mut expected = by_coordinate(&capped, |column| column[2]);
+        if rule != Rule::Median {
+            let weight = |i: usize| stats.peers[i].weight.expect("a sum") / stats.peers[i].clip;
+            let at = |k: usize| (0..5).map(|i| weight(i) * capped[i][k]).sum();
+            expected = (0..out.len()).map(at).collect();
+        }
+        assert_near(&out, &expected, 1e-7);
+    }
+}
+
+#[test]
+fn statistics_are_those_of_the_updates_and_the_aggregate() {
     let layout = Layout::new([("a", 700), ("b", 31)]);
     let vectors = dense(&layout, &updates(&layout));
-    let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
-    let f = 3;
-    for (c, m) in [
-        (Clip::None, Mix::None),
-        (Clip::Median, Mix::None),
-        (Clip::None, Mix::Nearest),
-        (Clip::Median, Mix::Nearest),
-        (Clip::Equal, Mix::None),
-        (Clip::Equal, Mix::Nearest),
-    ] {
-        let values = match c {
-            Clip::Median => clip(&values),
-            Clip::Equal => scaled(&values, f64::INFINITY),
-            _ => values.clone(),
-        };
-        for rule in super::updates::RULES {
-            let Some((expected, tolerance)) = expected(rule, m, &values, f) else { continue };
-            let config = Config { rule, clip: c, mix: m, faulty: Some(f), ..Config::default() };
-            let (out, outcome) = aggregate(&config, &layout, &vectors);
-            let error = distance(&wide(&out), &expected) / norm(&expected);
-            assert!(error < tolerance, "{rule:?} {c:?} {m:?}: relative error {error}");
-            check_outcome(&outcome, &vectors, &layout, &out);
-            assert!(c == Clip::Equal || outcome.peers.iter().all(|share| share.clip <= 1.0));
+    for case in all_cases(3) {
+        let (out, stats) = aggregate(&case, &layout, &vectors);
+        let AggregationStats { peers, elements, support, .. } = stats;
+        assert!(peers.is_sorted_by(|a, b| a.peer < b.peer) && elements == 731);
+        assert_eq!(support.map(|s| s.counted), case.rule.is_coordinate_wise().then_some(731));
+        for (update, vector) in peers.iter().zip(&vectors) {
+            let values = vector.values(&layout);
+            assert!((update.norm / norm(&values) - 1.0).abs() < 1e-12);
+            let error = (update.distance - distance(&values, &wide(&out))).abs();
+            assert!(error < 1e-5 * norm(&values), "{case:?}: {error}");
         }
     }
 }
 
-/// Norms, weights and distances are those of the updates and of the aggregate.
-fn check_outcome(outcome: &AggregationStats, vectors: &[Vector], layout: &Layout, out: &[f32]) {
-    assert!(outcome.peers.is_sorted_by(|a, b| a.peer < b.peer));
-    let mut sum = vec![0.0; out.len()];
-    for (share, vector) in outcome.peers.iter().zip(vectors) {
-        let values = vector.values(layout);
-        assert!((share.norm / norm(&values) - 1.0).abs() < 1e-12);
-        assert!(share.clip > 0.0 && share.clip.is_finite());
-        let expected = distance(&values, &wide(out));
-        let error = (share.distance - expected).abs();
-        assert!(error < 1e-5 * norm(&values), "{} {expected}", share.distance);
-        let weight = share.weight.unwrap_or(0.0);
-        sum.iter_mut().zip(&values).for_each(|(s, x)| *s += weight * x);
-    }
-    match outcome.support {
-        None => assert_near(out, &sum, 1e-6),
-        Some(support) => assert_eq!((support.supported, support.counted), (731, 731)),
-    }
-}
-
 #[test]
-fn centered_clipping_starts_from_the_previous_aggregate() {
-    let layout = Layout::new([("a", 300)]);
-    let config = Config {
-        rule: Rule::CenteredClipping,
-        clip: Clip::None,
-        mix: Mix::None,
-        faulty: Some(1),
-        iterations: 2,
-        tau: Some(3.0),
-        ..Config::default()
-    };
-    let mut aggregator = Aggregator::new(&config).expect("a rule");
-    let (mut out, mut expected) = (vec![0.0; 300], vec![0.0; 300]);
-    for round in 0..4 {
-        let vectors = dense(&layout, &honest(&layout, 5, 10 * round));
-        aggregator.aggregate(round, &layout, &inputs(&vectors), &mut out).expect("an aggregate");
-        let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
-        expected = centered_clipping(&values, expected, Some(3.0), 2);
-        assert_near(&out, &expected, 1e-6);
-    }
-}
-
-#[test]
-fn trust_is_an_average_of_cosines_and_its_sum_as_long_as_the_median() {
-    let layout = Layout::new([("a", 300)]);
-    let config = Config {
-        rule: Rule::TrustWeighted,
-        clip: Clip::None,
-        mix: Mix::None,
-        faulty: Some(1),
-        ..Config::default()
-    };
-    let mut aggregator = Aggregator::new(&config).expect("a rule");
-    let mut out = vec![0.0; 300];
-    let mut state: Option<(Vec<f64>, Vec<f64>)> = None;
-    for round in 0..4 {
-        let vectors = dense(&layout, &honest(&layout, 6, 50 + 10 * round));
-        aggregator.aggregate(round, &layout, &inputs(&vectors), &mut out).expect("an aggregate");
-        let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
-        let reference = state
-            .as_ref()
-            .map_or_else(|| geometric_median(&values), |(_, previous)| previous.clone());
-        let dot = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
-        let cosine = |v: &Vec<f64>| dot(v, &reference) / norm(v) / norm(&reference);
-        let scores: Vec<f64> = values
-            .iter()
-            .enumerate()
-            .map(|(i, v)| match &state {
-                None => cosine(v),
-                Some((scores, _)) => 0.9 * scores[i] + 0.1 * cosine(v),
-            })
-            .collect();
-        let w: Vec<f64> = scores.iter().map(|s| (s / 0.1).exp()).collect();
-        let total: f64 = w.iter().sum();
-        let mut sum: Vec<f64> =
-            (0..300).map(|k| values.iter().zip(&w).map(|(v, w)| v[k] * w / total).sum()).collect();
-        let lengths: Vec<f64> = values.iter().map(|v| norm(v)).collect();
-        let factor = lower_median(&lengths) / norm(&sum);
-        sum.iter_mut().for_each(|x| *x *= factor);
-        assert_near(&out, &sum, 1e-5);
-        state = Some((scores, wide(&out)));
-    }
-}
-
-/// Without attackers, all rules that average give the mean of the (clipped) updates.
-#[test]
-fn without_attackers_the_default_is_the_mean() {
+fn without_byzantine_weight_every_rule_is_the_weighted_mean() {
     let layout = Layout::new([("a", 400)]);
-    let vectors = dense(&layout, &honest(&layout, 8, 5));
-    let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
-    let plain = mean(&values.iter().collect::<Vec<_>>());
-    let clipped = mean(&clip(&values).iter().collect::<Vec<_>>());
-    let equal = mean(&scaled(&values, f64::INFINITY).iter().collect::<Vec<_>>());
-    for rule in [Rule::Mean, Rule::MultiKrum, Rule::GeometricMedian, Rule::TrimmedMean] {
-        for (clip, expected) in [
-            (Clip::None, &plain),
-            (Clip::Adaptive, &plain),
-            (Clip::Median, &clipped),
-            (Clip::Equal, &equal),
-        ] {
-            let config = Config { rule, clip, faulty: Some(0), ..Config::default() };
-            assert_near(&aggregate(&config, &layout, &vectors).0, expected, 1e-7);
-        }
+    let vectors = dense(&layout, &updates(&layout));
+    let weights: Vec<u64> = (1..=13).collect();
+    let term = |(v, w): (&Vector, &u64)| scaled(&v.values(&layout), *w as f64 / 7.0);
+    let terms: Vectors = vectors.iter().zip(&weights).map(term).collect();
+    for case in all_cases(0) {
+        let (out, _) = case.run(&layout, &weighted(&vectors, &weights));
+        assert_near(&out, &mean(&terms.iter().collect::<Vec<_>>()), 1e-7);
     }
-    // The error from clipping to the median, if all updates have about the same norm.
-    assert!(distance(&plain, &clipped) / norm(&plain) < 0.03);
+}
+
+/// The examples of byzfl's own tests (LPD-EPFL/byzfl at 69bd1ac), and a triangle's Fermat point.
+#[test]
+fn published_values() {
+    let run = |rule, values: &[[f64; 3]]| {
+        let layout = Layout::new([("a", 3)]);
+        let values: Vectors = values.iter().map(|v| v.to_vec()).collect();
+        aggregate(&Case::bare(rule, 1), &layout, &dense(&layout, &values)).0
+    };
+    let byzfl = [[1.0, 2.0, 3.0], [4.0, 5.0, 6.0], [7.0, 8.0, 9.0]];
+    assert_eq!(run(Rule::Krum, &byzfl), [1.0, 2.0, 3.0]);
+    assert_eq!(run(Rule::MultiKrum, &byzfl), [2.5, 3.5, 4.5]);
+    let triangle = [[0.0, 0.0, 0.0], [1000.0, 0.0, 0.0], [500.0, 866.0, 0.0]];
+    assert_near(&run(Rule::GeometricMedian, &triangle), &[500.0, 288.675, 0.0], 1e-4);
 }
 
 /// Vectors of 2^30 units with distances of one unit. A Gram matrix in f64 cannot distinguish them.
@@ -282,13 +256,7 @@ fn krum_sees_what_an_inexact_gram_matrix_cannot() {
     };
     let values: Vectors =
         vec![moved(9, 0), moved(7, 100), moved(1, 200), moved(8, 300), moved(12, 400)];
-    let config = Config {
-        rule: Rule::Krum,
-        clip: Clip::None,
-        mix: Mix::None,
-        faulty: Some(1),
-        ..Config::default()
-    };
+    let config = Case::bare(Rule::Krum, 1);
     let (out, outcome) = aggregate(&config, &layout, &dense(&layout, &values));
     assert_eq!(wide(&out), values[2]);
     // The squared distance from the third vector is the number of elements that differ.

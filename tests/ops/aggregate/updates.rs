@@ -1,7 +1,7 @@
 //! Updates for tests, and their values in f64.
 
 use neuroshard::aggregate::{
-    AggregationStats, Aggregator, Clip, Config, Contribution, Input, Mix, Rule,
+    AggregationStats, Aggregator, Clip, Config, Contribution, Error, Input, Mix, RoundLimits, Rule,
 };
 use neuroshard::codec;
 use neuroshard::codec::{CHUNK, Codes, Layout, MAX_CODE, MIN_EXPONENT};
@@ -109,22 +109,59 @@ pub fn weighted<'a>(vectors: &'a [Vector], weights: &[u64]) -> Vec<Input<'a>> {
     vectors.iter().zip(weights).enumerate().map(input).collect()
 }
 
-/// The aggregate of the first round.
-#[track_caller]
-pub fn aggregate(
-    config: &Config,
-    layout: &Layout,
-    vectors: &[Vector],
-) -> (Vec<f32>, AggregationStats) {
-    let mut out = vec![f32::NAN; layout.elements()];
-    let mut aggregator = Aggregator::new(config).expect("a valid rule");
-    let outcome = aggregator.aggregate(0, layout, &inputs(vectors), &mut out);
-    let outcome = outcome.unwrap_or_else(|e| panic!("{config:?}: {e}"));
-    assert!(out.iter().all(|x| x.is_finite()), "{config:?}");
-    (out, outcome)
+/// The settings of a rule, and the weight that may be Byzantine.
+#[derive(Clone, Copy, Debug)]
+pub struct Case {
+    pub rule: Rule,
+    pub clip: Clip,
+    pub mix: Mix,
+    pub f: u64,
 }
 
-pub const RULES: [Rule; 8] = [
+impl Case {
+    /// `rule` with the default clipping and mixing.
+    pub fn new(rule: Rule, f: u64) -> Self {
+        Self { rule, clip: Clip::default(), mix: Mix::default(), f }
+    }
+
+    /// `rule` without clipping, caps or mixing.
+    pub fn bare(rule: Rule, f: u64) -> Self {
+        Self { rule, clip: Clip::None, mix: Mix::None, f }
+    }
+
+    pub fn aggregator(&self) -> (Aggregator, RoundLimits) {
+        let Self { rule, clip, mix, f } = *self;
+        (
+            Aggregator::new(&Config { rule, clip, mix }),
+            RoundLimits { byzantine_weight: f, lr_sum: 0.0 },
+        )
+    }
+
+    pub fn try_run(
+        &self,
+        layout: &Layout,
+        inputs: &[Input<'_>],
+    ) -> Result<(Vec<f32>, AggregationStats), Error> {
+        let ((aggregator, limits), mut out) =
+            (self.aggregator(), vec![f32::NAN; layout.elements()]);
+        let stats = aggregator.aggregate(limits, layout, inputs, &mut out)?;
+        assert!(out.iter().all(|x| x.is_finite()), "{self:?}");
+        Ok((out, stats))
+    }
+
+    #[track_caller]
+    pub fn run(&self, layout: &Layout, inputs: &[Input<'_>]) -> (Vec<f32>, AggregationStats) {
+        self.try_run(layout, inputs).unwrap_or_else(|error| panic!("{self:?}: {error}"))
+    }
+}
+
+/// The aggregate of updates of weight 1.
+#[track_caller]
+pub fn aggregate(case: &Case, layout: &Layout, vectors: &[Vector]) -> (Vec<f32>, AggregationStats) {
+    case.run(layout, &inputs(vectors))
+}
+
+const RULES: [Rule; 7] = [
     Rule::Mean,
     Rule::Median,
     Rule::TrimmedMean,
@@ -132,22 +169,19 @@ pub const RULES: [Rule; 8] = [
     Rule::MultiKrum,
     Rule::GeometricMedian,
     Rule::CenteredClipping,
-    Rule::TrustWeighted,
 ];
 
-/// All rules with all values of `clip` and `mix` that are valid for `n` peers and `f` attackers.
-pub fn all_configs(n: usize, f: usize) -> Vec<Config> {
+/// All rules with all values of `clip` and `mix` that they use.
+pub fn all_cases(f: u64) -> Vec<Case> {
     let mut all = Vec::new();
     for rule in RULES {
-        for mix in [Mix::None, Mix::Nearest, Mix::Buckets] {
+        for mix in [Mix::None, Mix::Nearest] {
             for clip in [Clip::None, Clip::Median, Clip::Adaptive, Clip::Equal] {
-                let config = Config { rule, mix, clip, faulty: Some(f), ..Config::default() };
-                if config.validate().is_ok() && config.check(n).is_ok() {
-                    all.push(config);
-                }
+                all.push(Case { rule, mix, clip, f });
             }
         }
     }
+    all.retain(|case| !case.rule.is_coordinate_wise() || case.mix == Mix::None);
     all
 }
 

@@ -1,28 +1,13 @@
 //! Updates of unequal weight: an update of weight w must count like w equal updates of weight 1.
 
-use neuroshard::aggregate::{AggregationStats, Aggregator, Clip, Config, Input, Mix, Rule};
+use neuroshard::aggregate::{Clip, Input, Rule};
 use neuroshard::codec::{CHUNK, Layout};
 use proptest::prelude::*;
 
 use super::reference::{Vectors, expected};
 use super::updates::{
-    Vector, aggregate, all_configs, dense, distance, honest, inputs, mean, weighted, wide,
+    Case, Vector, aggregate, all_cases, dense, distance, honest, inputs, mean, weighted, wide,
 };
-
-/// All rules without an explicit f. Buckets need equal weights.
-fn configs() -> Vec<Config> {
-    let mut all = all_configs(25, 3);
-    all.retain(|config| config.mix != Mix::Buckets);
-    all.iter_mut().for_each(|config| config.faulty = None);
-    all
-}
-
-#[track_caller]
-fn run(config: &Config, layout: &Layout, inputs: &[Input<'_>]) -> (Vec<f32>, AggregationStats) {
-    let mut out = vec![f32::NAN; layout.elements()];
-    let stats = Aggregator::new(config).expect("a rule").aggregate(0, layout, inputs, &mut out);
-    (out, stats.unwrap_or_else(|error| panic!("{config:?}: {error}")))
-}
 
 /// Repeats each vector by its weight.
 fn copies<T: Clone>(of: &[T], weights: &[u64]) -> Vec<T> {
@@ -41,22 +26,21 @@ const WEIGHTS: [u64; 9] = [3, 1, 4, 2, 5, 1, 3, 2, 4];
 
 #[test]
 fn every_rule_agrees_with_f64_on_copies() {
-    let layout = Layout::new([("a", 300), ("b", 31)]);
+    let layout = Layout::new([("a", 100)]);
     let mut values = honest(&layout, 9, 70);
     values[1].iter_mut().for_each(|x| *x *= -3.0);
     values[6].iter_mut().for_each(|x| *x = 5.0 * *x + 2.0);
     let vectors = dense(&layout, &values);
     let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
     let values = copies(&values, &WEIGHTS);
-    for config in configs().iter().filter(|config| config.clip == Clip::None) {
-        let Some((expected, tolerance)) = expected(config.rule, config.mix, &values, 8) else {
-            continue;
-        };
-        let (out, stats) = run(config, &layout, &weighted(&vectors, &WEIGHTS));
+    for config in all_cases(8).iter().filter(|config| config.clip != Clip::Adaptive) {
+        let (expected, tolerance) = expected(config, &values);
+        // Weiszfeld's iteration converges slowly next to a heavy point, and stops after 64 steps.
+        let tolerance = if config.rule == Rule::GeometricMedian { 1e-3 } else { tolerance };
+        let (out, stats) = config.run(&layout, &weighted(&vectors, &WEIGHTS));
         let error = distance(&wide(&out), &expected);
         let error = error / distance(&expected, &vec![0.0; expected.len()]);
         assert!(error < tolerance, "{config:?}: relative error {error}");
-        assert_eq!(stats.faulty, 8.0 / 25.0);
         assert_eq!(stats.peers[2].share, 4.0 / 25.0);
     }
 }
@@ -72,12 +56,10 @@ fn a_weight_is_a_number_of_copies() {
         _ => Vector::top_k(&layout, v, 3000),
     };
     let sparse: Vec<Vector> = values.iter().enumerate().map(sparse).collect();
-    let dense = dense(&layout, &values);
-    for config in configs() {
-        let needs_dense = config.rule.is_coordinate_wise() && config.mix == Mix::Nearest;
-        let vectors = if needs_dense { &dense } else { &sparse };
-        let (a, stats) = run(&config, &layout, &weighted(vectors, &WEIGHTS));
-        let (b, of_copies) = run(&config, &layout, &inputs(&copies(vectors, &WEIGHTS)));
+    for config in all_cases(8) {
+        let vectors = &sparse;
+        let (a, stats) = config.run(&layout, &weighted(vectors, &WEIGHTS));
+        let (b, of_copies) = config.run(&layout, &inputs(&copies(vectors, &WEIGHTS)));
         assert!(difference(&a, &b) < 1e-5, "{config:?}: {}", difference(&a, &b));
         assert_eq!(stats.support, of_copies.support, "{config:?}");
     }
@@ -87,19 +69,21 @@ fn a_weight_is_a_number_of_copies() {
 fn only_proportions_count_and_equal_weights_are_none() {
     let layout = Layout::new([("a", 200)]);
     let vectors = dense(&layout, &honest(&layout, 9, 3));
-    for config in all_configs(9, 2) {
-        let (plain, _) = run(&config, &layout, &inputs(&vectors));
-        for weight in [7, 1 << 32, u64::MAX] {
-            let (same, _) = run(&config, &layout, &weighted(&vectors, &[weight; 9]));
+    for config in all_cases(2) {
+        let (plain, _) = config.run(&layout, &inputs(&vectors));
+        for weight in [7, 1 << 32, u64::MAX / 2] {
+            let config = Case { f: 2 * weight, ..config };
+            let (same, _) = config.run(&layout, &weighted(&vectors, &[weight; 9]));
             assert!(plain == same, "{config:?} {weight}");
         }
     }
-    for config in configs() {
-        let (plain, _) = run(&config, &layout, &weighted(&vectors, &WEIGHTS));
+    for config in all_cases(8) {
+        let (plain, _) = config.run(&layout, &weighted(&vectors, &WEIGHTS));
         let larger = WEIGHTS.map(|weight| weight * 123_456_789);
         let mut larger = weighted(&vectors, &larger);
         larger.reverse();
-        assert!(plain == run(&config, &layout, &larger).0, "{config:?}");
+        let config = Case { f: 8 * 123_456_789, ..config };
+        assert!(plain == config.run(&layout, &larger).0, "{config:?}");
     }
 }
 
@@ -115,15 +99,29 @@ fn a_crowd_of_small_attackers_weighs_little() {
     vectors.extend((0..40).map(|i| Vector::dense(&layout, &attack, i % 3)));
     let mut weights = vec![1000; 5];
     weights.extend([50; 40]);
-    for config in configs().iter().filter(|config| config.rule != Rule::Mean) {
-        let found =
-            |inputs: &[Input<'_>]| distance(&wide(&run(config, &layout, inputs).0), &centre);
+    for config in all_cases(2333).iter().filter(|config| config.rule != Rule::Mean) {
+        let found = |f, inputs: &[Input<'_>]| {
+            distance(&wide(&Case { f, ..*config }.run(&layout, inputs).0), &centre)
+        };
         let reach = 3.0 * spread;
-        let with = found(&weighted(&vectors, &weights));
+        let with = found(config.f, &weighted(&vectors, &weights));
         assert!(with < reach, "{config:?}: {with} of {reach}");
         // The control: with equal weights, the attackers would win.
-        let without = found(&inputs(&vectors));
+        let without = found(14, &inputs(&vectors));
         assert!(without > distance(&centre, &vec![0.0; 60]), "{config:?}: {without}");
+    }
+}
+
+/// Stakes in atoms can exceed the integers of f64. A majority by one atom must still hold.
+#[test]
+fn huge_weights_with_a_narrow_majority() {
+    let layout = Layout::new([("a", 20)]);
+    let mut values = honest(&layout, 3, 9);
+    values[2].iter_mut().for_each(|x| *x *= -1e20);
+    let (vectors, half) = (dense(&layout, &values), 1u64 << 62);
+    let inputs = weighted(&vectors, &[half + 1, half, 2 * half]);
+    for case in all_cases(2 * half).iter().filter(|case| case.clip != Clip::None) {
+        assert!(case.run(&layout, &inputs).0.iter().all(|x| x.abs() < 4.0), "{case:?}");
     }
 }
 
@@ -131,9 +129,10 @@ fn a_crowd_of_small_attackers_weighs_little() {
 fn an_update_without_weight_is_left_out() {
     let layout = Layout::new([("a", 20)]);
     let mut vectors = dense(&layout, &honest(&layout, 5, 9));
-    let (four, _) = aggregate(&Config::default(), &layout, &vectors[..4]);
+    let (four, _) = aggregate(&Case::new(Rule::default(), 1), &layout, &vectors[..4]);
     vectors[4].broken = Some(0);
-    let (out, stats) = run(&Config::default(), &layout, &weighted(&vectors, &[2, 2, 2, 2, 0]));
+    let (out, stats) =
+        Case::new(Rule::default(), 2).run(&layout, &weighted(&vectors, &[2, 2, 2, 2, 0]));
     assert_eq!((out, stats.peers.len()), (four, 4));
 }
 
@@ -169,9 +168,9 @@ proptest! {
             split.push(*part);
             more.push(vectors[who].clone());
         }
-        for config in configs() {
-            let (a, _) = run(&config, &layout, &weighted(&vectors, &whole));
-            let (b, _) = run(&config, &layout, &weighted(&more, &split));
+        for config in all_cases(whole.iter().sum::<u64>() / 3) {
+            let (a, _) = config.run(&layout, &weighted(&vectors, &whole));
+            let (b, _) = config.run(&layout, &weighted(&more, &split));
             prop_assert!(difference(&a, &b) < 1e-5, "{:?}: {}", config, difference(&a, &b));
         }
     }

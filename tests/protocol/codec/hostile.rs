@@ -5,7 +5,7 @@ use neuroshard::codec::{
     BLOCK, Codec, CodecKind, Codes, Config, Layout, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT, Support,
     Update, UpdateId, UpdateReader, encode,
 };
-use neuroshard::crypto::Hash;
+use neuroshard::crypto::{Hash, PeerId};
 
 /// A number of elements from three bytes. It is usually small.
 pub fn elements(choice: [u8; 3]) -> usize {
@@ -76,7 +76,8 @@ pub fn layout() -> Layout {
 }
 
 /// The identity of the update for [`update`].
-pub const UPDATE_ID: UpdateId = UpdateId { job: Hash([7; 32]), round: 258, fragment: 3 };
+pub const UPDATE_ID: UpdateId =
+    UpdateId { job: Hash([7; 32]), round: 258, fragment: 3, author: PeerId([9; 32]) };
 
 /// Reads `bytes` as a whole update, at once and as a stream. Both must agree. If the update is
 /// accepted, encoding it again must give the same bytes. Returns whether it was accepted.

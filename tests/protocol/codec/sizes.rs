@@ -1,12 +1,13 @@
 //! Bits per element, including header, lengths of blocks and levels.
 
 use neuroshard::codec::{CodecKind, Codes, Layout, Update, UpdateId, encode};
-use neuroshard::crypto::Hash;
+use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::rng::{Address, Purpose};
 
 use super::codec;
 
-const UPDATE_ID: UpdateId = UpdateId { job: Hash([7; 32]), round: 1, fragment: 0 };
+const UPDATE_ID: UpdateId =
+    UpdateId { job: Hash([7; 32]), round: 1, fragment: 0, author: PeerId([9; 32]) };
 
 /// The tensors of a small model.
 fn layout() -> Layout {

@@ -5,7 +5,7 @@ use std::io;
 use neuroshard::codec::{
     BLOCK, CodecKind, Codes, Error, Layout, Update, UpdateId, UpdateReader, encode, encode_to,
 };
-use neuroshard::crypto::Hash;
+use neuroshard::crypto::{Hash, PeerId};
 
 use super::hostile::UPDATE_ID;
 use super::{KINDS, codec, next};
@@ -110,7 +110,7 @@ fn a_stream_takes_no_more_than_it_must() {
     let bytes = encode(codec.as_ref(), &layout, &UPDATE_ID, &mut values).unwrap();
     // The block's length is 4 GiB, and then the bytes never end. The length alone must cause an
     // error.
-    let header = 5 + 3 + 32 + 32 + 8 + 4;
+    let header = 5 + 3 + 32 + 32 + 8 + 4 + 32;
     let endless = io::Read::chain(&bytes[..header], Endless);
     let mut stream = UpdateReader::open(endless, codec.as_ref(), &layout, &UPDATE_ID).unwrap();
     let error = stream.next_block(&mut Codes::default()).unwrap_err();
@@ -141,10 +141,10 @@ fn every_field_of_a_header_has_its_own_error() {
         Update::parse(bytes, codec_64.as_ref(), layout, about).map(drop).unwrap_err()
     };
     let mut newer = bytes.clone();
-    newer[3] = b'2';
+    newer[3] = b'3';
     assert_eq!(
         parse(&newer, &layout, &UPDATE_ID),
-        Error::Format { found: *b"NSU2", expected: *b"NSU1" }
+        Error::Format { found: *b"NSU3", expected: *b"NSU2" }
     );
     let other = Layout::new([("b", 100)]);
     assert!(matches!(parse(&bytes, &other, &UPDATE_ID), Error::LayoutMismatch { .. }));
@@ -155,6 +155,7 @@ fn every_field_of_a_header_has_its_own_error() {
     assert_eq!(field(&UpdateId { job: Hash([8; 32]), ..UPDATE_ID }), "job");
     assert_eq!(field(&UpdateId { round: 259, ..UPDATE_ID }), "round");
     assert_eq!(field(&UpdateId { fragment: 4, ..UPDATE_ID }), "fragment");
+    assert_eq!(field(&UPDATE_ID.with_author(PeerId([8; 32]))), "author");
     for (kind, k) in [(CodecKind::TopK, 65), (CodecKind::F32, 64), (CodecKind::Sign, 64)] {
         let codec = codec(kind, k);
         let error = Update::parse(&bytes, codec.as_ref(), &layout, &UPDATE_ID).unwrap_err();
