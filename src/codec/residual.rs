@@ -23,6 +23,12 @@ impl Residual {
         Self::new(if codec.uses_error_feedback() { elements } else { 0 })
     }
 
+    /// Makes this a zero residual for `codec`, in the memory that it has.
+    pub fn reset(&mut self, codec: &dyn Codec, elements: usize) {
+        self.values.clear();
+        self.values.resize(if codec.uses_error_feedback() { elements } else { 0 }, 0.0);
+    }
+
     /// A saved residual.
     pub fn from_values(values: Vec<f32>) -> Self {
         Self { values }

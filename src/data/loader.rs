@@ -1,7 +1,6 @@
 //! The data loader. The sequences of a step are a pure function of its number, so any step can be
 //! loaded on its own.
 
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -318,20 +317,6 @@ impl Loader {
             batch.push(&self.dataset.train_sequence(index, self.seq_len)?);
         }
         Ok(batch)
-    }
-
-    /// The sequences `range` of the batches from `step` on, as if these were one batch.
-    pub fn sequences_across(&self, step: u64, range: Range<usize>) -> Result<Batch, DataError> {
-        let (mut all, mut next) = (Batch::default(), range.start);
-        while next < range.end {
-            let (later, first) = (next / self.batch_sequences, next % self.batch_sequences);
-            let count = (self.batch_sequences - first).min(range.end - next);
-            let part = self.sequences(step.saturating_add(later as u64), first, count)?;
-            all.inputs.extend(part.inputs);
-            all.targets.extend(part.targets);
-            next += count;
-        }
-        Ok(all)
     }
 
     /// The index of the training sequence at place `i` of a step's batch.

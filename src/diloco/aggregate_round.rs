@@ -1,10 +1,23 @@
 //! Validates and aggregates the updates of a round.
 
-use super::{Error, Received};
+use std::sync::Arc;
+
+use super::Error;
 use crate::aggregate::{AggregationStats, Aggregator, Input, RoundLimits};
 use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::crypto::PeerId;
 use crate::{aggregate, codec};
+
+/// A cluster's update as received.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Received {
+    /// The sender.
+    pub peer: PeerId,
+    /// Its weight, in any unit: only proportions matter.
+    pub weight: u64,
+    /// The update.
+    pub bytes: Arc<[u8]>,
+}
 
 /// A round's aggregate, and the outcome for every update.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,14 +1,11 @@
 //! Which part of the data a cluster trains on.
 
-use serde::{Deserialize, Serialize};
-
 /// Slot `peer` of the `peers` slots over which clusters divide the data loader's steps.
 ///
 /// With M slots, slot p reads loader step `first + t·M + p` in inner step `since + t`, so no batch
 /// is read twice within an epoch. A fast cluster has several consecutive slots and reads one batch
 /// for each. When clusters join or leave, [`Self::next`] continues after all assigned data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StepAssignment {
     /// This cluster's first slot, from 0. Clusters are ordered by identity.
     pub peer: u64,
@@ -19,16 +16,7 @@ pub struct StepAssignment {
     /// The first loader step of that inner step.
     pub first: u64,
     /// This cluster's slots: the batches that it reads per inner step.
-    #[serde(default = "one", skip_serializing_if = "is_one")]
     pub batches: u64,
-}
-
-fn one() -> u64 {
-    1
-}
-
-fn is_one(batches: &u64) -> bool {
-    *batches == 1
 }
 
 impl StepAssignment {

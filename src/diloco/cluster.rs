@@ -1,38 +1,43 @@
-//! One cluster of the federation: inner training, its updates, and the outer steps it follows.
+//! One cluster of the federation: its spans of inner training, and their updates.
 
 use std::sync::Arc;
 
 use super::{
-    ContributionStats, Error, Fragment, InnerTrainer, OuterState, OuterStepStats, RoundRecord,
-    RoundSchedule, Settings, StepAssignment, outer_hash, reduce,
+    ContributionStats, Error, Fragment, InnerTrainer, OuterState, RoundSchedule, Settings,
+    StepAssignment, reduce,
 };
 use crate::codec::{Codec, Residual, UpdateId};
-use crate::crypto::{Domain, Hash, Hasher, PeerId};
+use crate::crypto::{Domain, Hash, Hasher, PeerId, SigningKey};
 use crate::data::{Batch, Loader};
-use crate::train::{StepOutcome, StopReasons, Trainer};
+use crate::protocol::{SchedulePosition, SpanId};
+use crate::train::{PrivateTraining, SpanRate, StepOutcome, StopReasons, Trainer};
 
-/// A DiLoCo worker. It has no network and no clock: its driver asks for the [`Self::next_action`],
-/// carries its updates and supplies the aggregates.
+/// A DiLoCo worker, without network or clock.
 ///
-/// A fragment's round is H calls of [`Self::step`], [`Self::contribute`], and tau inner steps later
-/// [`Self::apply`]. The next pseudo-gradient is relative to the resulting outer weights, however
-/// the local weights were blended.
+/// A span is [`Self::restart`], and for each exchange [`Self::assign`], its inner steps and
+/// [`Self::contribute`]. [`Self::follow`] takes in an exchange's outer step, `overlap_steps` into
+/// the next one.
+///
+/// The caller owns the outer states, and passes those of all fragments as `outer`. Only rank 0
+/// needs them: the other ranks pass an empty slice, and hold nothing but their share of the model.
 #[derive(Debug)]
 pub struct Cluster<I = Trainer> {
-    pub(super) trainer: I,
-    pub(super) settings: Settings,
-    pub(super) schedule: RoundSchedule,
-    pub(super) codec: Arc<dyn Codec>,
-    pub(super) job: Hash,
-    peer: PeerId,
-    pub(super) assignment: StepAssignment,
-    pub(super) parts: Vec<FragmentState>,
+    trainer: I,
+    settings: Settings,
+    codec: Arc<dyn Codec>,
+    job: Hash,
+    parts: Vec<FragmentState>,
+    span: SpanId,
+    assignment: StepAssignment,
+    schedule: SchedulePosition,
+    /// The running hash behind the execution key.
+    execution: Hasher,
 }
 
 /// The inputs of a [`Cluster`].
 #[derive(Debug)]
 pub struct ClusterSetup<I = Trainer> {
-    /// The inner trainer. All clusters of a job start from the same weights.
+    /// The inner trainer. Its weights do not matter.
     pub trainer: I,
     /// The same for all clusters of a job.
     pub settings: Settings,
@@ -40,338 +45,145 @@ pub struct ClusterSetup<I = Trainer> {
     pub codec: Arc<dyn Codec>,
     /// Identity of the job; the same for all.
     pub job: Hash,
-    /// This cluster's identity.
-    pub peer: PeerId,
-    /// Its data assignment.
-    pub assignment: StepAssignment,
 }
 
 #[derive(Debug)]
-pub(super) struct FragmentState {
-    pub fragment: Fragment,
-    pub outer: Arc<OuterState>,
-    pub residual: Residual,
-    /// The last pseudo-gradient; empty before the first one, or without `correlation`.
-    pub last: Vec<f32>,
-    pub in_flight: Option<InFlight>,
-}
-
-/// An update that was sent, and whose round has not been applied yet.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct InFlight {
-    pub bytes: Arc<[u8]>,
-    pub contributed: ContributionStats,
-}
-
-/// What a cluster does next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextAction {
-    /// Take inner steps until something else is due.
-    Train {
-        /// How many.
-        steps: u64,
-    },
-    /// Publish the update of a fragment.
-    Contribute {
-        /// The fragment.
-        fragment: usize,
-    },
-    /// The outer step of a fragment, for which it needs the aggregate.
-    Apply {
-        /// The fragment.
-        fragment: usize,
-    },
-}
-
-/// What becomes of inner steps whose update does not count.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnsentWork {
-    /// They enter the next update, as a residual does.
-    Kept,
-    /// They are lost.
-    Dropped,
+struct FragmentState {
+    fragment: Fragment,
+    residual: Residual,
+    /// The span's last pseudo-gradient; empty before the first one, or without `correlation`.
+    last: Vec<f32>,
 }
 
 impl<I: InnerTrainer> Cluster<I> {
-    /// A new cluster, whose outer weights are the trainer's weights.
-    pub fn new(setup: ClusterSetup<I>) -> Result<Self, Error> {
-        let mut parts = Vec::new();
-        for fragment in setup.trainer.fragments(setup.settings.fragments) {
-            let elements = fragment.layout.elements();
-            let mut weights = vec![0.0; elements];
-            setup.trainer.read_tensors(&fragment.tensors, &mut weights)?;
-            let (outer, residual) = (Arc::new(OuterState::new(weights)), Residual::new(elements));
-            parts.push(FragmentState {
-                fragment,
-                outer,
-                residual,
-                last: Vec::new(),
-                in_flight: None,
-            });
+    /// A cluster that is ready for [`Self::restart`].
+    pub fn new(setup: ClusterSetup<I>) -> Self {
+        let ClusterSetup { trainer, settings, codec, job } = setup;
+        let part =
+            |fragment| FragmentState { fragment, residual: Residual::default(), last: Vec::new() };
+        Self {
+            parts: trainer.fragments(settings.fragments).into_iter().map(part).collect(),
+            span: SpanId { first: 0, author: PeerId([0; 32]) },
+            assignment: StepAssignment::new(0, 1),
+            schedule: SchedulePosition { batches_before: 0, batches_per_step: 0, total_batches: 1 },
+            execution: Hasher::new(Domain::ExecutionKey),
+            trainer,
+            settings,
+            codec,
+            job,
         }
-        Ok(Self::from_parts(setup, parts))
     }
 
-    pub(super) fn from_parts(setup: ClusterSetup<I>, parts: Vec<FragmentState>) -> Self {
-        let ClusterSetup { trainer, settings, codec, job, peer, assignment } = setup;
-        let schedule = RoundSchedule::new(&settings);
-        Self { trainer, settings, schedule, codec, job, peer, assignment, parts }
-    }
-
-    /// The next action in a run of `steps` inner steps, or `None` at its end. Updates that would be
-    /// due after the last step are not sent; those in flight are still applied.
-    pub fn next_action(&self, steps: u64) -> Option<NextAction> {
-        let (done, mut soonest) = (self.steps_done(), steps);
-        for (fragment, part) in self.parts.iter().enumerate() {
-            let due = self.schedule.update_due(part.outer.round, fragment);
-            if part.in_flight.is_none() && due <= steps {
-                if done >= due {
-                    return Some(NextAction::Contribute { fragment });
-                }
-                soonest = soonest.min(due);
-            }
+    /// Begins `span` from the outer weights before its first exchange, with zero optimizer state
+    /// and zero residuals. Nothing that the cluster did before affects it. Collective.
+    pub fn restart(&mut self, span: SpanId, outer: &[Arc<OuterState>]) -> Result<(), Error> {
+        self.span = span;
+        self.trainer.restart(self.first_step())?;
+        for (index, part) in self.parts.iter_mut().enumerate() {
+            let weights = weights_of(outer, index);
+            self.trainer.write_tensors(&part.fragment.tensors, weights)?;
+            part.residual.reset(self.codec.as_ref(), weights.len());
+            part.last.clear();
         }
-        for (fragment, part) in self.parts.iter().enumerate() {
-            let due = self.schedule.outer_step_due(part.outer.round, fragment).min(steps);
-            if part.in_flight.is_some() {
-                if done >= due {
-                    return Some(NextAction::Apply { fragment });
-                }
-                soonest = soonest.min(due);
-            }
-        }
-        (done < soonest).then(|| NextAction::Train { steps: soonest - done })
-    }
-}
-
-impl Cluster {
-    /// The sequences of the next inner step, as they are assigned.
-    pub fn batch(&self, loader: &Loader) -> Result<Batch, Error> {
-        let (step, mine) = (self.steps_done(), self.trainer.sequences());
-        let place = self.assignment.loader_step(step).ok_or_else(|| Error::Unassigned {
-            step,
-            assignment: format!("{:?}", self.assignment),
-        })?;
-        // The ranks divide all batches of the step together.
-        let batches = self.assignment.batches as usize;
-        Ok(loader.sequences_across(place, batches * mine.start..batches * mine.end)?)
-    }
-
-    /// One inner step on `batch`.
-    pub fn step(&mut self, batch: &Batch) -> Result<StepOutcome, Error> {
-        Ok(self.trainer.step(batch, StopReasons::NONE)?)
-    }
-
-    /// Takes `steps` inner steps on the assigned data, and calls `each` after every one.
-    pub fn train(
-        &mut self,
-        loader: &Loader,
-        steps: u64,
-        each: &mut dyn FnMut(&StepOutcome),
-    ) -> Result<(), Error> {
-        for _ in 0..steps {
-            let batch = self.batch(loader)?;
-            each(&self.step(&batch)?);
-        }
+        self.execution = Hasher::new(Domain::ExecutionKey);
+        self.execution.update(self.job.as_bytes()).update(&span.first.to_le_bytes());
+        self.execution.update(&span.author.0);
         Ok(())
     }
-}
 
-impl<I: InnerTrainer> Cluster<I> {
-    /// Skips `steps` inner steps, for a cluster that was a straggler or absent.
-    pub fn skip(&mut self, steps: u64) {
-        self.trainer.skip(steps);
+    /// Sets the data and the learning rates of the exchange that begins at `assignment.since`.
+    pub fn assign(&mut self, assignment: StepAssignment, schedule: SchedulePosition) {
+        (self.assignment, self.schedule) = (assignment, schedule);
     }
 
-    /// Sets the data that the cluster reads from now on.
-    pub fn assign(&mut self, assignment: StepAssignment) {
-        self.assignment = assignment;
+    /// The factor of AdamW's learning rate in the next step. A span at the very start of the run
+    /// has no ramp, because the schedule's own warm-up covers it.
+    pub fn ramp(&self) -> f64 {
+        let (first, length) = (self.first_step(), self.settings.restart_ramp_steps);
+        let step = self.steps_done().saturating_sub(first) + 1;
+        if first == 0 || step >= length { 1.0 } else { step as f64 / length as f64 }
     }
 
-    /// The pseudo-gradient of a fragment as it stands, flat: outer minus local weights.
-    pub fn pseudo_gradient(&self, fragment: usize) -> Result<Vec<f32>, Error> {
-        let part = &self.parts[fragment];
-        let mut local = vec![0.0; part.outer.weights.len()];
-        self.trainer.read_tensors(&part.fragment.tensors, &mut local)?;
-        let outer = part.outer.weights();
+    /// The pseudo-gradient of a fragment, flat: outer minus local weights. Collective, and empty on
+    /// ranks other than 0.
+    pub fn pseudo_gradient(
+        &self,
+        fragment: usize,
+        outer: &[Arc<OuterState>],
+    ) -> Result<Vec<f32>, Error> {
+        let outer = weights_of(outer, fragment);
+        let mut local = vec![0.0; outer.len()];
+        self.trainer.read_tensors(&self.parts[fragment].fragment.tensors, &mut local)?;
         reduce::apply_elementwise(&mut local, outer, |local, outer| outer - local);
         Ok(local)
     }
 
-    /// Encodes the update of a fragment from its pseudo-gradient and residual. Until the round is
-    /// applied, [`Self::update`] returns the same bytes.
-    pub fn contribute(&mut self, fragment: usize) -> Result<(UpdateId, Arc<[u8]>), Error> {
-        let delta = self.pseudo_gradient(fragment)?;
-        self.contribute_values(fragment, delta)
-    }
-
-    /// Like [`Self::contribute`], with `delta` as the pseudo-gradient: for privacy noise or
-    /// attacks.
-    pub fn contribute_values(
+    /// Encodes the update of `exchange` from the residual and `delta`, the pseudo-gradient of its
+    /// fragment. For rank 0 only.
+    pub fn contribute(
         &mut self,
-        fragment: usize,
+        exchange: u64,
         delta: Vec<f32>,
-    ) -> Result<(UpdateId, Arc<[u8]>), Error> {
-        let about = self.update_id(fragment);
-        let (round, decay) = (about.round, self.settings.residual_decay as f32);
+    ) -> Result<(Arc<[u8]>, ContributionStats), Error> {
+        let (id, decay) = (self.update_id(exchange), self.settings.residual_decay as f32);
+        let (round, fragment) = (id.round, id.fragment as usize);
         let part = &mut self.parts[fragment];
-        if part.in_flight.is_some() {
-            let what = "the update was written already";
-            return Err(Error::OutOfOrder { fragment, round, what });
-        }
         let (codec, layout) = (self.codec.as_ref(), &part.fragment.layout);
-        let bytes = part.residual.encode(decay, &delta, codec, layout, &about);
+        let bytes = part.residual.encode(decay, &delta, codec, layout, &id);
         let bytes = bytes.map_err(|source| Error::Update { round, fragment, source })?;
         let squares = reduce::sum_of_squares(&delta);
-        let before = reduce::sum_of_squares(&part.last);
-        let lag1 = if part.last.is_empty() {
-            None
-        } else {
+        let lag1 = (!part.last.is_empty()).then(|| {
+            let before = reduce::sum_of_squares(&part.last);
             reduce::cosine(squares, before, reduce::inner_product(&delta, &part.last))
-        };
-        let contributed = ContributionStats {
+        });
+        let stats = ContributionStats {
             pseudo_gradient_norm: squares.sqrt(),
-            pseudo_gradient_lag1: lag1,
+            pseudo_gradient_lag1: lag1.flatten(),
             residual_norm: reduce::sum_of_squares(part.residual.values()).sqrt(),
             update_bytes: bytes.len() as u64,
             bits_per_weight: bytes.len() as f64 * 8.0 / delta.len().max(1) as f64,
         };
-        let bytes: Arc<[u8]> = bytes.into();
-        part.in_flight = Some(InFlight { bytes: bytes.clone(), contributed });
-        part.last = if self.settings.correlation { delta } else { Vec::new() };
-        Ok((about, bytes))
-    }
-
-    /// The update of a fragment that is in flight: to be published again after a resume.
-    pub fn update(&self, fragment: usize) -> Option<(UpdateId, Arc<[u8]>)> {
-        let sent = self.parts[fragment].in_flight.as_ref()?;
-        Some((self.update_id(fragment), sent.bytes.clone()))
-    }
-
-    /// Takes the outer step of a fragment's round: outer weights move against `aggregate`, local
-    /// weights become `alpha·local + (1 - alpha)·outer`.
-    pub fn apply(&mut self, fragment: usize, aggregate: &[f32]) -> Result<RoundRecord, Error> {
-        // Copy on write: clusters that share the state have not reached this round yet.
-        let outer = Arc::make_mut(&mut self.parts[fragment].outer);
-        let moved = outer.step(&self.settings, aggregate)?;
-        self.update_local_weights(fragment, moved)
-    }
-
-    /// Like [`Self::apply`], with an outer step that was taken elsewhere: by the node, or by one of
-    /// many clusters in a process.
-    ///
-    /// A cluster that sent nothing in that round, or missed several, continues from `outer`. Its
-    /// inner steps since then are lost, unless [`Self::contribute_nothing`] has kept them.
-    pub fn adopt(
-        &mut self,
-        fragment: usize,
-        outer: Arc<OuterState>,
-        moved: OuterStepStats,
-    ) -> Result<RoundRecord, Error> {
-        let part = &mut self.parts[fragment];
-        let (found, expected) = (outer.weights.len(), part.outer.weights.len());
-        if found != expected {
-            return Err(Error::OtherModel { fragment, found, expected });
+        if self.settings.correlation {
+            part.last = delta;
         }
-        let round = part.outer.round;
-        if outer.round <= round {
-            return Err(Error::OutOfOrder { fragment, round, what: "a round that is over" });
-        }
-        part.outer = outer;
-        self.update_local_weights(fragment, moved)
+        Ok((bytes.into(), stats))
     }
 
-    /// Moves the local weights after an outer step.
-    pub(super) fn update_local_weights(
-        &mut self,
-        fragment: usize,
-        moved: OuterStepStats,
-    ) -> Result<RoundRecord, Error> {
-        let part = &mut self.parts[fragment];
-        let (tensors, outer) = (&part.fragment.tensors, part.outer.weights());
-        let alpha = self.settings.blend as f32;
-        let rest = (1.0 - self.settings.blend) as f32;
+    /// Follows the outer step that a fragment has just taken: its local weights become
+    /// `alpha·local + (1 - alpha)·outer`. Collective.
+    pub fn follow(&mut self, fragment: usize, outer: &[Arc<OuterState>]) -> Result<(), Error> {
+        let (tensors, outer) =
+            (&self.parts[fragment].fragment.tensors, weights_of(outer, fragment));
+        let (alpha, rest) = (self.settings.blend as f32, (1.0 - self.settings.blend) as f32);
         if alpha == 0.0 {
-            self.trainer.write_tensors(tensors, outer)?;
-        } else {
-            let mut local = vec![0.0; outer.len()];
-            self.trainer.read_tensors(tensors, &mut local)?;
-            reduce::apply_elementwise(&mut local, outer, |local, outer| {
-                alpha * local + rest * outer
-            });
-            self.trainer.write_tensors(tensors, &local)?;
+            return Ok(self.trainer.write_tensors(tensors, outer)?);
         }
-        let contributed = part.in_flight.take().map(|sent| sent.contributed);
-        let round = part.outer.round - 1;
-        Ok(RoundRecord { round, fragment, step: self.trainer.steps_done(), contributed, moved })
+        let mut local = vec![0.0; outer.len()];
+        self.trainer.read_tensors(tensors, &mut local)?;
+        reduce::apply_elementwise(&mut local, outer, |local, outer| alpha * local + rest * outer);
+        Ok(self.trainer.write_tensors(tensors, &local)?)
     }
-}
 
-impl Cluster {
-    /// Runs `body` with the outer weights in place of the local ones, which are those to evaluate
-    /// and to publish. With one fragment that was just applied, both are the same.
-    pub fn with_outer_weights<T, E: From<Error>>(
-        &mut self,
-        body: impl FnOnce(&mut Trainer) -> Result<T, E>,
-    ) -> Result<T, E> {
-        let whole = self.parts.iter().map(|part| part.outer.weights.len()).sum();
-        let mut local = vec![0.0; whole];
-        self.trainer.read_weights(&mut local).map_err(Error::from)?;
-        for part in &self.parts {
-            let (tensors, outer) = (&part.fragment.tensors, part.outer.weights());
-            self.trainer.write_tensors(tensors, outer).map_err(Error::from)?;
+    /// Counts `steps` inner steps without computing them.
+    pub fn skip(&mut self, steps: u64) {
+        self.trainer.skip(steps);
+    }
+
+    /// Drops the residuals, as an attack.
+    pub fn forget_residuals(&mut self) {
+        for part in &mut self.parts {
+            part.residual.reset(self.codec.as_ref(), part.residual.values().len());
         }
-        let result = body(&mut self.trainer);
-        self.trainer.write_weights(&local).map_err(Error::from)?;
-        result
     }
 
-    /// Hash of everything that determines this cluster's next rounds: inner state, outer state,
-    /// residuals, data assignment and updates in flight.
-    pub fn state_hash(&self) -> Result<Hash, Error> {
-        let mut hasher = Hasher::new(Domain::OuterState);
-        hasher.update(self.trainer.state_hash()?.as_bytes());
-        hasher.update(self.outer_hash().as_bytes());
-        let StepAssignment { peer, peers, since, first, batches } = self.assignment;
-        for word in [peer, peers, since, first] {
-            hasher.update(&word.to_le_bytes());
-        }
-        // Keeps the hash of states that were saved before `batches` existed.
-        if batches != 1 {
-            hasher.update(&batches.to_le_bytes());
-        }
-        for part in &self.parts {
-            hasher.update_rayon(bytemuck::cast_slice(part.residual.values()));
-            let sent = part.in_flight.as_ref().map_or(&[][..], |sent| &sent.bytes);
-            hasher.update(&(sent.len() as u64).to_le_bytes()).update_rayon(sent);
-        }
-        Ok(hasher.finish())
+    /// The identity of this cluster's update for `exchange`.
+    pub fn update_id(&self, exchange: u64) -> UpdateId {
+        let (job, fragments) = (self.job, self.parts.len() as u64);
+        let (round, fragment) = (exchange / fragments, (exchange % fragments) as u32);
+        UpdateId { job, round, fragment, author: self.span.author }
     }
 
-    /// The inner trainer.
-    pub fn trainer(&self) -> &Trainer {
-        &self.trainer
-    }
-
-    /// The inner trainer, for evaluation.
-    pub fn trainer_mut(&mut self) -> &mut Trainer {
-        &mut self.trainer
-    }
-}
-
-impl<I: InnerTrainer> Cluster<I> {
-    /// Identity of the outer state of all fragments: the same on all clusters after every round.
-    pub fn outer_hash(&self) -> Hash {
-        outer_hash(self.parts.iter().map(|part| part.outer.as_ref()))
-    }
-
-    /// The identity of a fragment's current update.
-    pub fn update_id(&self, fragment: usize) -> UpdateId {
-        let round = self.parts[fragment].outer.round;
-        UpdateId { job: self.job, round, fragment: fragment as u32, author: self.peer }
-    }
-
-    /// Inner steps done, including skipped ones.
+    /// Inner steps of the run before the next one.
     pub fn steps_done(&self) -> u64 {
         self.trainer.steps_done()
     }
@@ -386,12 +198,7 @@ impl<I: InnerTrainer> Cluster<I> {
         &self.parts[fragment].fragment
     }
 
-    /// The outer state of a fragment.
-    pub fn outer(&self, fragment: usize) -> &Arc<OuterState> {
-        &self.parts[fragment].outer
-    }
-
-    /// The error-feedback residual of a fragment.
+    /// The error-feedback residual of a fragment; empty if the codec has none.
     pub fn residual(&self, fragment: usize) -> &Residual {
         &self.parts[fragment].residual
     }
@@ -406,13 +213,104 @@ impl<I: InnerTrainer> Cluster<I> {
         &self.codec
     }
 
-    /// This cluster's identity.
-    pub fn peer(&self) -> PeerId {
-        self.peer
+    /// The current span.
+    pub fn span(&self) -> SpanId {
+        self.span
     }
 
-    /// Its data assignment.
+    /// The current data assignment.
     pub fn assignment(&self) -> StepAssignment {
         self.assignment
     }
+
+    /// The inner trainer.
+    pub fn inner(&self) -> &I {
+        &self.trainer
+    }
+
+    /// The inner trainer.
+    pub fn inner_mut(&mut self) -> &mut I {
+        &mut self.trainer
+    }
+
+    fn first_step(&self) -> u64 {
+        RoundSchedule::new(&self.settings).first_step(self.span.first)
+    }
+}
+
+impl Cluster {
+    /// One inner step on the assigned batches, which sends `stop` to all ranks. Collective.
+    pub fn step(&mut self, loader: &Loader, stop: StopReasons) -> Result<StepOutcome, Error> {
+        self.step_with(loader, stop, &|_| ())
+    }
+
+    /// Like [`Self::step`], for an attacker who changes every batch with `alter` first.
+    pub fn step_with(
+        &mut self,
+        loader: &Loader,
+        stop: StopReasons,
+        alter: &dyn Fn(&mut Batch),
+    ) -> Result<StepOutcome, Error> {
+        let (step, assignment, mine) =
+            (self.steps_done(), self.assignment, self.trainer.sequences());
+        let unassigned = || Error::Unassigned { step, assignment: format!("{assignment:?}") };
+        let first = assignment.loader_step(step).ok_or_else(unassigned)?;
+        let read = |index: u64| {
+            let mut batch =
+                loader.sequences(first.saturating_add(index), mine.start, mine.len())?;
+            alter(&mut batch);
+            Ok(batch)
+        };
+        self.set_rate();
+        let outcome = self.trainer.accumulated_step(assignment.batches, &read, stop)?;
+        self.execution.update(self.trainer.gradient_digest().as_bytes());
+        Ok(outcome)
+    }
+
+    /// One inner step of DP-SGD, which samples its own sequences of `loader`. Collective.
+    pub fn private_step(
+        &mut self,
+        private: &PrivateTraining,
+        loader: &Loader,
+        stop: StopReasons,
+    ) -> Result<StepOutcome, Error> {
+        self.set_rate();
+        Ok(private.step(loader, &mut self.trainer, stop)?)
+    }
+
+    /// The execution key after the span's steps so far. Only whoever has computed them can know it,
+    /// because it derives from gradient norms that are never published.
+    pub fn execution_key(&self) -> SigningKey {
+        SigningKey::from_secret(self.execution.finish().as_bytes())
+    }
+
+    /// Runs `body` with the outer weights in place of the local ones, to evaluate them. Collective.
+    pub fn with_outer_weights<T, E: From<Error>>(
+        &mut self,
+        outer: &[Arc<OuterState>],
+        body: impl FnOnce(&mut Trainer) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let mut local = vec![0.0; self.parts.iter().map(|p| p.fragment.layout.elements()).sum()];
+        self.trainer.read_weights(&mut local).map_err(Error::from)?;
+        for (index, FragmentState { fragment, .. }) in self.parts.iter().enumerate() {
+            let weights = weights_of(outer, index);
+            self.trainer.write_tensors(&fragment.tensors, weights).map_err(Error::from)?;
+        }
+        let result = body(&mut self.trainer);
+        self.trainer.write_weights(&local).map_err(Error::from)?;
+        result
+    }
+
+    fn set_rate(&mut self) {
+        let plan = self.trainer.plan();
+        let step = self.steps_done().saturating_sub(self.assignment.since);
+        let step = self.schedule.schedule_step(step, plan.train.steps);
+        let lr = plan.optim.learning_rate(step, plan.train.steps);
+        self.trainer.set_rate(SpanRate { lr, adamw_factor: self.ramp() });
+    }
+}
+
+/// The outer weights of a fragment; empty on a rank that has none.
+fn weights_of(outer: &[Arc<OuterState>], fragment: usize) -> &[f32] {
+    outer.get(fragment).map_or(&[], |state| state.weights())
 }

@@ -31,10 +31,13 @@ pub struct Config {
     /// number of layers.
     pub fragments: usize,
     /// Inner steps (tau) between a fragment's update and its outer step, which overlap the exchange
-    /// with training. Below `inner_steps`; in a simulation below `inner_steps / fragments`.
+    /// with training. Below `inner_steps / fragments`.
     pub overlap_steps: u64,
     /// Share of the local weights (alpha) that is kept after an outer step; from 0 to below 1.
     pub blend: f64,
+    /// Inner steps over which AdamW's learning rate rises linearly at the start of a span, when its
+    /// moments have been reset. 0: no ramp.
+    pub restart_ramp_steps: u64,
     /// Log the correlation of each pseudo-gradient and aggregate with the previous one. Costs two
     /// more copies of the weights; does not affect results.
     pub correlation: bool,
@@ -64,6 +67,7 @@ impl Default for Config {
             fragments: 1,
             overlap_steps: 0,
             blend: 0.0,
+            restart_ramp_steps: 40,
             correlation: true,
         }
     }

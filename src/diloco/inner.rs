@@ -1,13 +1,12 @@
 //! The trainer interface of the outer loop.
 
-use super::{Cluster, ContributionStats, Fragment, fragments};
-use crate::codec::Residual;
+use super::{Fragment, fragments};
 use crate::train;
 use crate::train::Trainer;
 
 /// A trainer whose weights can be read and overwritten between steps.
 ///
-/// [`Trainer`] is the real one. The simulator has cheap ones that drive the same [`Cluster`]
+/// [`Trainer`] is the real one. The simulator has cheap ones that drive the same [`Cluster`](super::Cluster)
 /// through thousands of rounds per second.
 pub trait InnerTrainer {
     /// The `count` fragments that its tensors are exchanged in.
@@ -19,14 +18,14 @@ pub trait InnerTrainer {
     /// Counts `steps` steps that are not computed.
     fn skip(&mut self, steps: u64);
 
-    /// Concatenates the tensors with these ascending indices into `out`.
+    /// Concatenates the tensors with these ascending indices into rank 0's `out`.
     fn read_tensors(&self, tensors: &[usize], out: &mut [f32]) -> Result<(), train::Error>;
 
-    /// Overwrites the tensors with these ascending indices with `values`.
+    /// Overwrites the tensors with these ascending indices with rank 0's `values`.
     fn write_tensors(&mut self, tensors: &[usize], values: &[f32]) -> Result<(), train::Error>;
 
-    /// Resets the optimizer's moments.
-    fn reset_moments(&mut self) -> Result<(), train::Error>;
+    /// Zeroes the optimizer's state, and continues as if `steps` steps were done.
+    fn restart(&mut self, steps: u64) -> Result<(), train::Error>;
 }
 
 impl InnerTrainer for Trainer {
@@ -50,26 +49,7 @@ impl InnerTrainer for Trainer {
         Self::write_tensors(self, tensors, values)
     }
 
-    fn reset_moments(&mut self) -> Result<(), train::Error> {
-        Self::reset_moments(self)
-    }
-}
-
-impl<I: InnerTrainer> Cluster<I> {
-    /// The inner trainer.
-    pub fn inner_mut(&mut self) -> &mut I {
-        &mut self.trainer
-    }
-
-    /// Statistics of a fragment's update in flight.
-    pub fn contribution_stats(&self, fragment: usize) -> Option<ContributionStats> {
-        self.parts[fragment].in_flight.as_ref().map(|sent| sent.contributed)
-    }
-
-    /// Drops the residuals, to simulate a crash or an attack.
-    pub fn forget_residuals(&mut self) {
-        for part in &mut self.parts {
-            part.residual = Residual::new(part.residual.values().len());
-        }
+    fn restart(&mut self, steps: u64) -> Result<(), train::Error> {
+        Self::restart(self, steps)
     }
 }

@@ -235,6 +235,7 @@ mod tests {
             fragments: 1,
             overlap_steps: 0,
             blend: 0.0,
+            restart_ramp_steps: 0,
             correlation: true,
         }
     }

@@ -20,6 +20,12 @@ impl RoundSchedule {
         Self { inner_steps, fragments: fragments as u64, overlap_steps }
     }
 
+    /// Inner steps before exchange `round·P + fragment`.
+    pub fn first_step(&self, exchange: u64) -> u64 {
+        let steps = u128::from(exchange) * u128::from(self.inner_steps);
+        u64::try_from(steps / u128::from(self.fragments)).unwrap_or(u64::MAX)
+    }
+
     /// Inner steps after which the update of round `round` of a fragment is due.
     pub fn update_due(&self, round: u64, fragment: usize) -> u64 {
         // H is below 2^33, and so is P.
@@ -42,6 +48,7 @@ mod tests {
         let schedule = RoundSchedule { inner_steps: 10, fragments: 3, overlap_steps: 2 };
         let due = |round| [0, 1, 2].map(|p| schedule.update_due(round, p));
         assert_eq!(due(0), [3, 6, 10]);
+        assert_eq!([0, 1, 2, 3, 14].map(|x| schedule.first_step(x)), [0, 3, 6, 10, 46]);
         assert_eq!(due(4), [43, 46, 50]);
         assert_eq!(schedule.outer_step_due(4, 2), 52);
         assert_eq!(RoundSchedule { fragments: 1, ..schedule }.update_due(0, 0), 10);

@@ -27,6 +27,8 @@ pub struct Settings {
     pub overlap_steps: u64,
     /// Share of the local weights kept after an outer step (alpha).
     pub blend: f64,
+    /// Length of AdamW's learning-rate ramp at the start of a span.
+    pub restart_ramp_steps: u64,
     /// Whether to log correlations with the previous round. Does not affect results.
     pub correlation: bool,
 }
@@ -76,6 +78,7 @@ impl Settings {
             fragments: config.fragments,
             overlap_steps: config.overlap_steps,
             blend: config.blend,
+            restart_ramp_steps: config.restart_ramp_steps,
             correlation: config.correlation,
         };
         settings.validate(layers)?;
@@ -91,8 +94,10 @@ impl Settings {
             "{parts} is not within 1..={most}: each needs a layer, and an inner step of its own"
         );
         errors.require((1..=most).contains(&parts), "outer.fragments", why);
-        let why = format!("{tau} is not below outer.inner_steps = {steps}");
-        errors.require(tau < steps.max(1), "outer.overlap_steps", why);
+        // An update must be published after the previous exchange has been applied.
+        let shortest = (steps / parts.max(1) as u64).max(1);
+        let why = format!("{tau} is not below outer.inner_steps / outer.fragments = {shortest}");
+        errors.require(tau < shortest, "outer.overlap_steps", why);
         errors.require_positive("outer.lr", self.lr);
         let Self { optimizer, momentum, blend, residual_decay: decay, max_step_norm: norm, .. } =
             *self;
@@ -192,6 +197,8 @@ mod tests {
         let wrong = wrong.expect_err("all of it is wrong");
         assert_eq!(wrong.iter().len(), 8, "{wrong:?}");
         assert!(wrong.iter().all(|w| w.key.starts_with("outer.")), "{wrong:?}");
+        let overlap = |tau| settings(|c| (c.fragments, c.overlap_steps) = (3, tau), 4);
+        assert!(overlap(15).is_ok() && overlap(16).is_err());
         let both = |c: &mut Config| (c.optimizer, c.momentum) = (Some(Optimizer::Sgd), Some(0.5));
         assert!(settings(both, 4).is_err());
     }

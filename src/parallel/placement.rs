@@ -42,20 +42,16 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// How many batches of `job` fit in one step on these ranks, from 1 to `most`. Memory limits
-    /// this only where ranks keep activations for all micro-batches.
-    pub fn fitting_batches(&self, job: &TrainingJob, most: usize) -> usize {
+    /// Whether these ranks have memory for steps on several batches of `job`. However many there
+    /// are, their sum needs one more copy of the gradients.
+    pub fn fits_accumulation(&self, job: &TrainingJob) -> bool {
         let (stages, dp_size) = (self.stages.len(), self.dp_size);
-        let fits = |batches: &usize| {
-            let batch_sequences = job.batch_sequences.saturating_mul(*batches);
-            let job = TrainingJob { batch_sequences, ..job.clone() };
-            let mut each_stage = self.stages.iter().zip(&self.available_bytes).enumerate();
-            each_stage.all(|(stage, (layers, available))| {
-                let position = RankPosition { stages, stage, layers: layers.len(), dp_size };
-                RankMemory::predict(&job, &position).total() <= *available
-            })
-        };
-        (1..=most).rev().find(fits).unwrap_or(1)
+        let mut each_stage = self.stages.iter().zip(&self.available_bytes).enumerate();
+        each_stage.all(|(stage, (layers, available))| {
+            let position = RankPosition { stages, stage, layers: layers.len(), dp_size };
+            let memory = RankMemory::predict(job, &position);
+            memory.total().saturating_add(memory.gradients) <= *available
+        })
     }
 }
 

@@ -3,15 +3,15 @@
 //! The flat vector is the model's tensors concatenated in the canonical order of
 //! [`Params::shapes`]. A tied embedding appears once.
 //!
-//! Every rank reads and writes the whole vector, even if it holds only part of the weights. In that
-//! case the functions are collective: all ranks must call them with the same tensors. Snapshots
-//! require every rank to hold all weights and moments; other settings are rejected.
+//! A rank may hold only part of the weights, so these functions are collective: all ranks must call
+//! them with the same tensors. Snapshots require every rank to hold all weights and moments; other
+//! settings are rejected.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::state::{Rounding, State};
-use super::{Error, Trainer};
+use super::{Error, LossSpikeDetector, Trainer};
 use crate::checkpoint;
 use crate::checkpoint::Attachment;
 use crate::crypto::Hash;
@@ -38,22 +38,50 @@ impl Trainer {
     /// Overwrites all weights with the flat `values`, and refreshes their rounded copies. All ranks
     /// must pass the same values.
     pub fn write_weights(&mut self, values: &[f32]) -> Result<(), Error> {
-        self.scatter(None, values)
+        let places = places(&self.plan.dims, None, Some(values.len()));
+        places.into_iter().try_for_each(|(number, place)| self.scatter(number, &values[place]))?;
+        Ok(self.state.round(self.kernels.as_ref(), Rounding::All)?)
     }
 
-    /// Like [`Self::read_weights`], for the tensors with these ascending canonical indices.
+    /// Concatenates the tensors with these ascending canonical indices into rank 0's `out`. The
+    /// other ranks ignore theirs, and need memory for one tensor at a time.
     pub fn read_tensors(&self, tensors: &[usize], out: &mut [f32]) -> Result<(), Error> {
-        self.gather(Some(tensors), out)
+        if self.mesh.world().size() == 1 {
+            return self.gather(Some(tensors), out);
+        }
+        let (is_root, mut spare) = (self.mesh.is_rank_zero(), Vec::new());
+        for (number, place) in places(&self.plan.dims, Some(tensors), is_root.then_some(out.len()))
+        {
+            let to = if is_root {
+                &mut out[place]
+            } else {
+                spare.resize(place.len(), 0.0);
+                &mut spare[..]
+            };
+            self.gather(Some(&[number]), to)?;
+        }
+        Ok(())
     }
 
-    /// Like [`Self::write_weights`], for the tensors with these ascending canonical indices.
+    /// Overwrites the tensors with these ascending canonical indices with rank 0's `values`. The
+    /// other ranks ignore theirs, and need memory for one tensor at a time.
     pub fn write_tensors(&mut self, tensors: &[usize], values: &[f32]) -> Result<(), Error> {
-        self.scatter(Some(tensors), values)
+        let (is_root, mut tensor) = (self.mesh.is_rank_zero(), Vec::new());
+        let elements = is_root.then_some(values.len());
+        for (number, place) in places(&self.plan.dims, Some(tensors), elements) {
+            tensor.resize(place.len(), 0.0);
+            if is_root {
+                tensor.copy_from_slice(&values[place]);
+            }
+            self.mesh.world().broadcast(0, bytemuck::cast_slice_mut(&mut tensor))?;
+            self.scatter(number, &tensor)?;
+        }
+        Ok(self.state.round(self.kernels.as_ref(), Rounding::All)?)
     }
 
     /// Copies this rank's part, and gathers the rest from the other ranks.
     fn gather(&self, which: Option<&[usize]>, out: &mut [f32]) -> Result<(), Error> {
-        let places = places(&self.plan.dims, which, out.len());
+        let places = places(&self.plan.dims, which, Some(out.len()));
         let (kernels, division) = (self.kernels(), &self.state.division);
         let held = self.state.weights.iter().map(Bucket::as_ref);
         for (number, tensor) in self.numbered(held) {
@@ -79,21 +107,17 @@ impl Trainer {
         Ok(())
     }
 
-    /// Overwrites what this rank holds.
-    fn scatter(&mut self, which: Option<&[usize]>, values: &[f32]) -> Result<(), Error> {
-        let places = places(&self.plan.dims, which, values.len());
-        let (kernels, division) = (self.kernels.clone(), self.state.division);
+    /// Overwrites what this rank holds of the tensor with the canonical index `number`.
+    fn scatter(&mut self, number: usize, values: &[f32]) -> Result<(), Error> {
+        let part = self.state.division.weights(values.len());
         let mut weights = std::mem::take(&mut self.state.weights);
         let held = self.numbered(weights.iter_mut().map(Bucket::as_mut));
-        let copied = held.into_iter().try_for_each(|(number, tensor)| {
-            let Some(place) = place_of(&places, number) else { return Ok(()) };
-            let part = division.weights(place.len());
-            let from = View::from_slice(&values[place][part.clone()], &[part.len()]);
-            elementwise::copy(kernels.as_ref(), tensor.view_mut().reshape(&[part.len()]), from)
+        let copied = held.into_iter().filter(|(n, _)| *n == number).try_for_each(|(_, tensor)| {
+            let from = View::from_slice(&values[part.clone()], &[part.len()]);
+            elementwise::copy(self.kernels(), tensor.view_mut().reshape(&[part.len()]), from)
         });
         self.state.weights = weights;
-        copied?;
-        Ok(self.state.round(kernels.as_ref(), Rounding::All)?)
+        Ok(copied?)
     }
 
     /// The tensors of this rank's buckets, with their canonical indices. A tied head on another
@@ -148,22 +172,23 @@ impl Trainer {
         Ok(())
     }
 
-    /// Skips `steps` steps: the schedule advances, and they count as skipped updates. For a cluster
-    /// that straggles or joins late.
+    /// Skips `steps` steps: the schedule advances, and they count as skipped updates.
     pub fn skip(&mut self, steps: u64) {
         self.done += steps;
         self.guard.add_skipped(steps);
     }
 
-    /// Resets the optimizer's moments; the learning rate schedule continues.
-    pub fn reset_moments(&mut self) -> Result<(), Error> {
-        self.has_all_moments()?;
-        let kernels = self.kernels.clone();
+    /// Continues after `steps` steps with the optimizer of a new run: zero moments, no updates for
+    /// Adam's bias correction, and no history of loss spikes.
+    pub fn restart(&mut self, steps: u64) -> Result<(), Error> {
         let State { m, v, .. } = &mut self.state;
         for tensor in named_mut(m).into_iter().chain(named_mut(v)) {
-            elementwise::fill(kernels.as_ref(), tensor.view_mut(), 0.0)?;
+            elementwise::fill(self.kernels.as_ref(), tensor.view_mut(), 0.0)?;
         }
-        self.guard.add_skipped(self.done - self.guard.skipped());
+        let train = &self.plan.train;
+        self.guard = LossSpikeDetector::new(train.guard_deviations, train.guard_after);
+        self.done = 0;
+        self.skip(steps);
         Ok(())
     }
 
@@ -217,9 +242,13 @@ impl Trainer {
     }
 }
 
-/// The indices of the tensors in `which` (or of all), and their ranges in a flat vector of
-/// `elements` elements.
-fn places(dims: &Dims, which: Option<&[usize]>, elements: usize) -> Vec<(usize, Range<usize>)> {
+/// The indices of the tensors in `which` (or of all), and their ranges in a flat vector, which must
+/// have `elements` elements if that is given.
+fn places(
+    dims: &Dims,
+    which: Option<&[usize]>,
+    elements: Option<usize>,
+) -> Vec<(usize, Range<usize>)> {
     let (mut places, mut end) = (Vec::new(), 0);
     for (number, (_, shape)) in Params::shapes(dims).into_named().into_iter().enumerate() {
         if which.is_none_or(|list| list.binary_search(&number).is_ok()) {
@@ -228,7 +257,7 @@ fn places(dims: &Dims, which: Option<&[usize]>, elements: usize) -> Vec<(usize, 
             places.push((number, start..end));
         }
     }
-    assert_eq!(end, elements, "elements of the tensors");
+    assert_eq!(end, elements.unwrap_or(end), "elements of the tensors");
     places
 }
 

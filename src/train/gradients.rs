@@ -38,6 +38,8 @@ pub(super) struct GradAccumulator {
     in_flight: Vec<(usize, PendingBucket)>,
     /// Sums over all shards: full tensors, or this rank's partitions.
     pub total: Vec<Option<Bucket<Tensor>>>,
+    /// The sum of `total` over the step's earlier batches. Empty until a step has several.
+    earlier: Vec<Bucket<Tensor>>,
 }
 
 /// How a step is divided into micro-batches.
@@ -54,15 +56,15 @@ pub(super) struct MicroBatches {
 }
 
 impl MicroBatches {
-    /// For a step on `batches` batches of the plan, as if they were one.
-    pub fn new(plan: &Plan, mesh: &Mesh, batches: usize) -> Self {
-        let sequences = batches * plan.train.batch_sequences / mesh.shards();
+    /// For each batch of a step that accumulates `batches` batches of the plan.
+    pub fn new(plan: &Plan, mesh: &Mesh, batches: u64) -> Self {
+        let sequences = plan.train.batch_sequences / mesh.shards();
         let per_shard = sequences / plan.train.micro_batch_sequences;
         Self {
             per_shard,
             count: per_shard * mesh.local_shards().len(),
-            tokens_per_step: batches as u64 * plan.tokens_per_step,
-            tokens_per_gradient: batches as u64 * plan.tokens_per_step,
+            tokens_per_step: batches * plan.tokens_per_step,
+            tokens_per_gradient: batches * plan.tokens_per_step,
         }
     }
 
@@ -114,6 +116,7 @@ impl GradAccumulator {
             shard_sums: shapes.iter().map(|_| None).collect(),
             trees: shapes.iter().map(|_| TreeSum::default()).collect(),
             in_flight: Vec::new(),
+            earlier: Vec::new(),
             total: total.collect::<Result<_, _>>()?,
             pool_of,
             pools,
@@ -212,6 +215,29 @@ impl GradAccumulator {
                     self.pools[self.pool_of[b]].push(sum);
                 }
                 total => *total = Some(sum),
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds batch `index` of `batches` to the step's gradient. After the last, `total` is the sum
+    /// of all, in their order.
+    pub fn accumulate(&mut self, index: u64, batches: u64) -> Result<(), Error> {
+        let kernels = self.kernels.as_ref();
+        for (b, total) in self.total.iter_mut().enumerate().filter(|_| batches > 1) {
+            let Some(total) = total else { unreachable!("every bucket has been summed") };
+            if self.earlier.len() == b {
+                let zeros = total.as_ref().try_map(|_, t| kernels.zeros(DType::F32, &t.shape()));
+                self.earlier.push(zeros?);
+            }
+            let earlier = &mut self.earlier[b];
+            if index == 0 {
+                let pairs = earlier.as_mut().zip(total.as_ref());
+                pairs.try_map(|_, (to, t)| elementwise::copy(kernels, to.view_mut(), t.view()))?;
+            } else if index + 1 < batches {
+                earlier.add(kernels, total)?;
+            } else {
+                total.add(kernels, earlier)?;
             }
         }
         Ok(())

@@ -1,18 +1,17 @@
 //! The initial state of a run that continues from a smaller model.
 
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::resume::{expected_weights, saved_dims};
-use super::{Error, LossSpikeDetector, Plan, Trainer};
+use super::{Error, LossSpikeDetector, Plan};
 use crate::checkpoint::{
     Attachment, Contents, Progress, SavedCheckpoint, TensorGroup, TensorSlice,
 };
-use crate::collective::{agree, single_rank};
+use crate::collective::single_rank;
 use crate::crypto::Hash;
 use crate::model::{Dims, GrownState, Growth, Params};
 use crate::tensor::{DType, Tensor};
-use crate::{checkpoint, files, parallel};
+use crate::{checkpoint, parallel};
 
 /// Writes the state of `saved`, the plan's parent, grown to the model of `plan`, into the directory
 /// `checkpoints`. `config` is the text of the new config file. Returns the new checkpoint and its
@@ -38,43 +37,6 @@ pub fn grow(
         return Err(mismatch(why).into());
     }
     write_grown(saved, plan, config, attachments, checkpoints)
-}
-
-impl Trainer {
-    /// Grows this trainer to the larger model of `plan`, skipping any steps before the growth that
-    /// it has not done. `scratch` is a directory that all ranks see; it is replaced and then
-    /// removed. Collective.
-    pub fn grow(
-        mut self,
-        plan: &Plan,
-        layers: Range<usize>,
-        scratch: &Path,
-    ) -> Result<Self, Error> {
-        let begins = plan.parent.map_or(0, |parent| parent.step);
-        self.skip(begins.saturating_sub(self.steps_done()));
-        let (kernels, mesh) = (self.kernels.clone(), self.mesh.clone());
-        let remove = || {
-            let removed = if mesh.is_rank_zero() { files::remove_dir(scratch) } else { Ok(()) };
-            agree(mesh.world().as_ref(), removed.map_err(|e| Error::Checkpoint(e.into())))
-        };
-        remove()?;
-        let (before, _) = self.write_checkpoint(&scratch.join("before"), "", &[])?;
-        // There may be memory for only one of the two models.
-        drop(self);
-        let (world, after) = (mesh.world().as_ref(), scratch.join("after"));
-        let grow = || {
-            let saved = SavedCheckpoint::open(&before)?;
-            write_grown(&saved, plan, "", Vec::new(), &after)
-        };
-        let grown = if mesh.is_rank_zero() { grow().map(drop) } else { Ok(()) };
-        agree(world, grown)?;
-        let after = checkpoint::path_for_step(&after, begins);
-        let trainer = Self::from_checkpoint(kernels, plan, &mesh, layers, &after);
-        // Every rank has read it.
-        let trainer = agree(world, trainer)?;
-        remove()?;
-        Ok(trainer)
-    }
 }
 
 /// Writes the state of `saved`, grown to the model of `plan`, as the first checkpoint of `plan`.

@@ -88,3 +88,4 @@ pub use signals::{StopReasons, StopSignal};
 pub use step::StepOutcome;
 pub use timeouts::Timeouts;
 pub use trainer::Trainer;
+pub use update::SpanRate;

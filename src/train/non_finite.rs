@@ -46,9 +46,7 @@ fn search_weights(kernels: &dyn Kernels, state: &State) -> Result<Option<Found>,
 
 /// Every sequence, even after one that is at fault: other ranks may be waiting.
 fn search_batch(trainer: &mut Trainer, batch: &Batch) -> Result<Option<Found>, Error> {
-    let (seq_len, mine) = (trainer.plan.train.seq_len, trainer.sequences());
-    // The step may have several batches.
-    let first = mine.start * (batch.inputs.len() / seq_len / mine.len());
+    let (seq_len, first) = (trainer.plan.train.seq_len, trainer.sequences().start);
     let (kernels, stage) = (trainer.kernels.clone(), trainer.mesh.stage() as u64);
     let mut found: Option<Found> = None;
     let pieces = batch.inputs.chunks(seq_len).zip(batch.targets.chunks(seq_len));

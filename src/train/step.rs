@@ -6,34 +6,61 @@ use super::loss_spike::SpikeDecision;
 use super::non_finite::find_non_finite;
 use super::step_reduction::StepTotals;
 use super::update::WeightSteps;
-use super::{Error, StopReasons, Trainer};
-use crate::data::Batch;
+use super::{Error, SpanRate, StopReasons, Trainer};
+use crate::crypto::Hash;
+use crate::data::{Batch, DataError};
 use crate::{ops, optim};
 
 impl Trainer {
     /// Runs one optimizer step on this rank's sequences ([`Self::sequences`]) of the batch, and
     /// sends `stop` to all ranks. Collective. If a loss or gradient is not finite, all ranks fail
     /// alike and keep the weights of the last good step.
-    ///
-    /// `batch` may also have k times as many sequences on every rank. The step is then bitwise
-    /// identical to that of a plan with a k times larger batch and the same shards and
-    /// micro-batches.
     pub fn step(&mut self, batch: &Batch, stop: StopReasons) -> Result<StepOutcome, Error> {
-        let tokens = self.sequences().len() * self.plan.train.seq_len;
-        let batches = batch.inputs.len() / tokens;
-        let expected = batches.max(1) * tokens;
-        assert_eq!(batch.inputs.len(), expected, "tokens of this rank's sequences");
-        let kernels = self.kernels.clone();
+        self.accumulated_step(1, &|_| Ok(batch.clone()), stop)
+    }
+
+    /// Like [`Self::step`], on the mean gradient of `batches` batches (at least 1), which `read`
+    /// supplies by index. Only one batch is in memory at a time. Each is reduced over all ranks
+    /// before it is added, so that the result does not depend on them.
+    pub fn accumulated_step(
+        &mut self,
+        batches: u64,
+        read: &dyn Fn(u64) -> Result<Batch, DataError>,
+        stop: StopReasons,
+    ) -> Result<StepOutcome, Error> {
+        let (kernels, started, batches) = (self.kernels.clone(), Instant::now(), batches.max(1));
+        self.comm.take_waited();
+        self.fit_to_batches(batches)?;
+        let (mut batch, mut losses) = (Batch::default(), Vec::new());
+        for index in 0..batches {
+            batch = read(index)?;
+            let more =
+                ops::run_in_pool(kernels.as_ref(), || self.add_batch(&batch, index, batches))?;
+            losses.resize(more.len(), 0.0);
+            losses.iter_mut().zip(more).for_each(|(sum, loss)| *sum += loss);
+        }
         ops::run_in_pool(kernels.as_ref(), || {
-            self.fit_to_batches(batches)?;
-            self.step_in_pool(batch, stop)
+            self.stage.gradients.add_tied_head(&self.state, &mut self.comm.peers)?;
+            self.finish_step(&batch, &losses, stop, started)
         })
     }
 
-    fn step_in_pool(&mut self, batch: &Batch, stop: StopReasons) -> Result<StepOutcome, Error> {
-        let started = Instant::now();
+    /// Takes the learning rates of the following steps from `rate` instead of the plan.
+    pub fn set_rate(&mut self, rate: SpanRate) {
+        self.rate = Some(rate);
+    }
+
+    /// Hash of the sums of squares of all gradient blocks in the last step that was finite. It is
+    /// the same on any ranks and devices.
+    pub fn gradient_digest(&self) -> Hash {
+        self.gradient_digest
+    }
+
+    /// Adds a batch to the step's gradient, and returns the loss of each of this rank's shards.
+    fn add_batch(&mut self, batch: &Batch, index: u64, batches: u64) -> Result<Vec<f64>, Error> {
+        let tokens = self.sequences().len() * self.plan.train.seq_len;
+        assert_eq!(batch.inputs.len(), tokens, "tokens of this rank's sequences");
         let Self { state, stage, comm, .. } = self;
-        comm.take_waited();
 
         // 1. Forward and backward of this rank's micro-batches. Each layer's gradient starts its
         //    reduction as soon as it is complete.
@@ -42,25 +69,27 @@ impl Trainer {
         // 2. Wait for the gradient sums over all ranks.
         stage.gradients.wait_for_sums(&mut comm.buckets)?;
         comm.peers.flush()?;
-        stage.gradients.add_tied_head(state, &mut comm.peers)?;
-
-        self.finish_step(batch, stop, started)
+        stage.gradients.accumulate(index, batches)?;
+        stage.shard_losses()
     }
 
-    /// From the gradient of the whole batch to the new weights.
+    /// From the step's gradient and the `losses` of this rank's shards to the new weights. `batch`
+    /// is searched for the cause if they are not finite.
     pub(super) fn finish_step(
         &mut self,
         batch: &Batch,
+        losses: &[f64],
         stop: StopReasons,
         started: Instant,
     ) -> Result<StepOutcome, Error> {
         let (kernels, step) = (self.kernels.clone(), self.done + 1);
         // 3. Loss and gradient norm of the whole batch, the same on all ranks.
-        let StepTotals { stop, loss, norm } = self.reduce_totals(stop)?;
+        let StepTotals { stop, loss, norm, digest } = self.reduce_totals(losses, stop)?;
         if !(loss.is_finite() && norm.0.is_finite()) {
             let place = find_non_finite(self, batch)?;
             return Err(Error::NonFinite { step, place });
         }
+        self.gradient_digest = digest;
 
         // 4. Skip the update on a loss spike. The detector's state is in hashes that others see,
         //    so it must not see the loss of a private step, which has no noise.
@@ -68,11 +97,15 @@ impl Trainer {
         let decision = self.guard.judge(shown, norm.0);
 
         // 5. The optimizer, with the gradient clipped.
-        let lr = self.plan.optim.learning_rate(self.done, self.plan.train.steps);
+        let scheduled = || self.plan.optim.learning_rate(self.done, self.plan.train.steps);
+        let lr = self.rate.map_or_else(scheduled, |rate| rate.lr);
         if decision == SpikeDecision::Apply {
             let updates = self.done - self.guard.skipped();
             let clip = optim::clip_scale(norm, self.plan.optim.clip);
-            let steps = WeightSteps::new(&self.plan, updates, lr, clip);
+            let steps = match self.rate {
+                Some(rate) => WeightSteps::in_span(&self.plan.optim, updates, rate, clip),
+                None => WeightSteps::new(&self.plan, updates, lr, clip),
+            };
             self.state.update(kernels.as_ref(), &steps, &self.stage.gradients, &mut self.comm)?;
         }
 
@@ -82,11 +115,10 @@ impl Trainer {
     }
 
     /// Adds the losses and squared gradients of all ranks; the loss is the mean over all tokens.
-    fn reduce_totals(&mut self, stop: StopReasons) -> Result<StepTotals, Error> {
-        let losses = self.stage.shard_losses()?;
+    fn reduce_totals(&mut self, losses: &[f64], stop: StopReasons) -> Result<StepTotals, Error> {
         let block_sums = self.stage.gradients.block_sums(&self.state)?;
         let (world, started) = (self.mesh.world().as_ref(), Instant::now());
-        let totals = self.step_reduction.reduce(world, stop, &losses, &block_sums)?;
+        let totals = self.step_reduction.reduce(world, stop, losses, &block_sums)?;
         self.comm.buckets.waited += started.elapsed();
         let tokens = self.stage.micro_batches.tokens_per_step;
         Ok(StepTotals { loss: totals.loss / tokens as f64, ..totals })

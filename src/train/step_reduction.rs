@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use super::{Error, StopReasons};
 use crate::collective::Communicator;
+use crate::crypto::{Domain, Hash, Hasher};
 use crate::model::{Bucket, Dims, TiedHead};
 use crate::optim::GradNorm;
 use crate::parallel::{BLOCK_ELEMENTS, parts_of, tree_sum};
@@ -34,6 +35,8 @@ pub(super) struct StepTotals {
     pub loss: f64,
     /// Global norm of the gradient.
     pub norm: GradNorm,
+    /// Hash of the sums of squares of all its blocks, in canonical order.
+    pub digest: Hash,
 }
 
 impl StepReduction {
@@ -91,7 +94,11 @@ impl StepReduction {
             next[rank] += count;
             &sums[rank][first..first + count]
         });
-        Ok(StepTotals { stop, norm: GradNorm::from_block_sums(in_order), loss: tree_sum(&losses) })
+        let mut hasher = Hasher::new(Domain::ExecutionKey);
+        let norm = GradNorm::from_block_sums(in_order.inspect(|sums| {
+            hasher.update(bytemuck::cast_slice(sums));
+        }));
+        Ok(StepTotals { stop, norm, digest: hasher.finish(), loss: tree_sum(&losses) })
     }
 }
 

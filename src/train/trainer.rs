@@ -14,7 +14,7 @@ use super::model_stage::ModelStage;
 use super::schedule::Schedule;
 use super::state::{Fill, StageLayout, State};
 use super::step_reduction::StepReduction;
-use super::{Error, Plan, resume};
+use super::{Error, Plan, SpanRate, resume};
 use crate::checkpoint::{SavedCheckpoint, TensorGroup};
 use crate::crypto::Hash;
 use crate::data::Batch;
@@ -44,6 +44,10 @@ pub struct Trainer {
     heldout: Option<ForwardOnly>,
     pub(super) comm: Comm,
     pub(super) step_reduction: StepReduction,
+    /// Replaces the plan's schedule.
+    pub(super) rate: Option<SpanRate>,
+    /// Hash of the per-block gradient norms of the last step.
+    pub(super) gradient_digest: Hash,
 }
 
 impl Trainer {
@@ -56,6 +60,16 @@ impl Trainer {
         layers: Range<usize>,
     ) -> Result<Self, Error> {
         Self::filled(kernels, plan, mesh, layers, Fill::Random)
+    }
+
+    /// Like [`Self::new`] with zero weights, for a caller that overwrites them.
+    pub fn with_zero_weights(
+        kernels: Arc<dyn Kernels>,
+        plan: &Plan,
+        mesh: &Mesh,
+        layers: Range<usize>,
+    ) -> Result<Self, Error> {
+        Self::filled(kernels, plan, mesh, layers, Fill::Zeros)
     }
 
     /// Loads and fully verifies the checkpoint in `path`. Rejects one of another plan, naming what
@@ -128,6 +142,8 @@ impl Trainer {
             ),
             guard: LossSpikeDetector::new(train.guard_deviations, train.guard_after),
             heldout: None,
+            rate: None,
+            gradient_digest: Hash([0; 32]),
             done: 0,
             plan: plan.clone(),
             mesh: mesh.clone(),
@@ -145,8 +161,8 @@ impl Trainer {
         shards.start * each..shards.end * each
     }
 
-    /// Reallocates for steps on `batches` batches of the plan, if that number has changed.
-    pub(super) fn fit_to_batches(&mut self, batches: usize) -> Result<(), Error> {
+    /// Prepares for a step on `batches` batches of the plan, one after the other.
+    pub(super) fn fit_to_batches(&mut self, batches: u64) -> Result<(), Error> {
         let micro_batches = MicroBatches::new(&self.plan, &self.mesh, batches);
         if micro_batches == self.stage.micro_batches {
             return Ok(());

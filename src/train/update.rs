@@ -23,6 +23,15 @@ pub struct WeightSteps {
     new_layers: Option<(LayerSteps, Growth)>,
 }
 
+/// The learning rate of a step in a federation, which follows counted work instead of the plan.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct SpanRate {
+    /// The scheduled learning rate.
+    pub lr: f64,
+    /// Multiplies it for the weights that have AdamW.
+    pub adamw_factor: f64,
+}
+
 /// The optimizer steps of layers that share a step count.
 #[derive(Debug)]
 struct LayerSteps {
@@ -36,23 +45,28 @@ struct LayerSteps {
     others: AdamWStep,
 }
 
+impl LayerSteps {
+    fn new(config: &optim::Config, updates: u64, rate: SpanRate, grad_scale: f32) -> Self {
+        let adamw = |lr| AdamWStep::new(config, updates, lr * rate.adamw_factor, grad_scale);
+        let muon = || MuonStep::new(config, rate.lr, grad_scale);
+        let others = adamw(rate.lr * config.embedding_lr_factor());
+        Self {
+            muon: (config.kind == InnerOptimizer::Muon).then(muon),
+            matrices: adamw(rate.lr),
+            embedding: others.scaled(config.embedding_scale()),
+            others,
+        }
+    }
+}
+
 impl WeightSteps {
     /// Step `updates` (from 0) with the learning rate `lr`. Gradients are multiplied by
     /// `grad_scale`.
     ///
     /// New layers count steps from their growth, and use a slightly higher learning rate.
     pub fn new(plan: &Plan, updates: u64, lr: f64, grad_scale: f32) -> Self {
-        let config = &plan.optim;
         let steps = |updates, lr| {
-            let adamw = |lr| AdamWStep::new(config, updates, lr, grad_scale);
-            let muon = || MuonStep::new(config, lr, grad_scale);
-            let others = adamw(lr * config.embedding_lr_factor());
-            LayerSteps {
-                muon: (config.kind == InnerOptimizer::Muon).then(muon),
-                matrices: adamw(lr),
-                embedding: others.scaled(config.embedding_scale()),
-                others,
-            }
+            LayerSteps::new(&plan.optim, updates, SpanRate { lr, adamw_factor: 1.0 }, grad_scale)
         };
         let growth = plan.growth.zip(plan.parent);
         let new_layers = growth.map(|(growth, parent)| {
@@ -60,6 +74,11 @@ impl WeightSteps {
             (steps(updates, lr * optim::new_layer_factor(updates)), growth)
         });
         Self { all: steps(updates, lr), new_layers }
+    }
+
+    /// Step `updates` (from 0) of a span. All moments were reset together, so no layer is new.
+    pub fn in_span(config: &optim::Config, updates: u64, rate: SpanRate, grad_scale: f32) -> Self {
+        Self { all: LayerSteps::new(config, updates, rate, grad_scale), new_layers: None }
     }
 
     /// Muon's step of the matrices of block `layer`, if they have Muon.

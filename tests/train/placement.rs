@@ -235,13 +235,12 @@ fn what_does_not_fit_is_refused_with_a_table_and_what_would_help() {
 }
 
 #[test]
-fn batches_need_memory_only_where_all_micro_batches_are_kept() {
-    for (zero, expected) in [(Zero::Moments, 16), (Zero::Gradients, 3)] {
-        let one = TrainingJob { zero, ..job(dims(4, 4096, true)) };
-        let three = TrainingJob { batch_sequences: 3 * one.batch_sequences, ..one.clone() };
-        let needed = RankMemory::predict(&three, &RankPosition::single_rank(&one.dims)).total();
-        let placement = place(&PlacementInput::new(one.clone(), 1, vec![needed]).unwrap()).unwrap();
-        assert_eq!(placement.fitting_batches(&one, 16), expected, "{zero:?}");
+fn several_batches_need_a_second_copy_of_the_gradients() {
+    let job = job(dims(4, 4096, true));
+    let one = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
+    for (extra, fits) in [(one.gradients - 1, false), (one.gradients, true)] {
+        let input = PlacementInput::new(job.clone(), 1, vec![one.total() + extra]).unwrap();
+        assert_eq!(place(&input).unwrap().fits_accumulation(&job), fits);
     }
 }
 

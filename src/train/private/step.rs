@@ -116,7 +116,8 @@ impl Trainer {
             let std = privacy.noise.unwrap_or(0.0) * privacy.clip() / average as f64;
             stage.gradients.add_noise(secret, self.done, std, state.layout.is_tied);
             stage.gradients.add_tied_head(state, &mut comm.peers)?;
-            self.finish_step(&batch.tokens, stop, started)
+            let losses = self.stage.shard_losses()?;
+            self.finish_step(&batch.tokens, &losses, stop, started)
         })
     }
 }
