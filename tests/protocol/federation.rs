@@ -1,55 +1,57 @@
-//! Members with keys and a ledger, for tests.
+//! A ledger with numbered members, and the statements that honest ones would make.
 
 use std::collections::BTreeMap;
 
-use neuroshard::crypto::{Hash, PeerId, SigningKey};
+use neuroshard::crypto::{Domain, Hash, PeerId, SigningKey, VrfProof};
 use neuroshard::protocol::{
-    ATOMS_PER_NEURO, Amount, AuditFinding, AuditSampler, Economy, GrowthRules, Ledger, LedgerEvent,
-    Member, Payload, Quorum, Receipt, Rules, Transaction, UpdateBlob,
+    Amount, ArithmeticId, AuditFinding, BlobRef, Economy, ExchangePlan, GrowthRules, Ledger,
+    LedgerEvent, Member, MemberRecord, Offence, Payload, Quorum, Receipt, RefusalReason, Rules,
+    SpanId, Supply, Testimony, Transaction, Window, WorkResult,
 };
 
 pub const GENESIS: Hash = Hash([7; 32]);
+pub const STAKE: u64 = 1_000_000;
+pub const ALL: [usize; 4] = [0, 1, 2, 3];
+const KEYS: usize = 12;
 
-/// A federation with one ledger. Its members are numbers; the first ones are members from the
-/// beginning, the others can be invited.
-pub struct Federation {
-    pub keys: Vec<SigningKey>,
-    pub ledger: Ledger,
-    /// How many batches each member asks for in its receipts.
-    pub requested_batches: [u8; 12],
-    /// How many batches each member reads in an inner step.
-    pub batches: [u64; 12],
-    /// The largest model for which each has memory.
-    pub largest_size: [u8; 12],
+/// A payload with the number of its signer.
+pub type Statement = (usize, Payload);
+
+/// Rules for equal members. A round pays 1000 atoms, so the first stake is 20,000.
+pub fn rules(members: usize) -> Rules {
+    rules_with(&vec![STAKE; members])
 }
 
-/// Rules for `members` equal members.
-pub fn rules(members: usize) -> Rules {
-    let member = |i| Member { id: key(i).public_key(), stake: 10 };
+pub fn rules_with(stakes: &[u64]) -> Rules {
+    let member = |(i, &stake)| Member { id: key(i).public_key(), stake };
     Rules {
         federation: GENESIS,
-        members: (0..members).map(member).collect(),
+        members: stakes.iter().enumerate().map(member).collect(),
         private_members: BTreeMap::new(),
-        outer_state: Hash([0; 32]),
-        open_exchanges: 2,
+        outer_state: state(0),
+        inner_steps: 2,
         fragments: 1,
+        batch_tokens: 100,
+        total_batches: 1 << 40,
+        span_exchanges: 2,
+        snapshot_exchanges: 4,
+        byzantine_fraction: None,
         max_batches: 16,
-        grace_blocks: 2,
-        settle_blocks: 5,
+        replay_factor: 16,
+        exchange_ms: 0,
         max_update_bytes: 1000,
         growth: GrowthRules::default(),
-        invited_stake: Some(10),
+        invited_stake: Some(STAKE),
         is_open: false,
-        max_members: 8,
-        kept_exchanges: 2,
-        away_exchanges: 4,
-        min_stake_percent: 0,
+        max_members: KEYS as u32,
         audit_percent: 20,
+        arithmetic: ArithmeticId(0),
+        allows_unaudited: false,
+        draw_window_s: 4,
+        audit_window_s: 40,
         quorum: Quorum::TwoThirds,
-        round_tokens: 1000,
-        // So stakes stay as they are.
         economy: Economy {
-            round_pay: Amount(0),
+            round_pay: Amount(1000),
             vote_pay: Amount(0),
             data_price: Amount(0),
             transfer_fee: Amount(2),
@@ -58,34 +60,113 @@ pub fn rules(members: usize) -> Rules {
     }
 }
 
-/// The same with larger stakes, where a round pays 1000 atoms, and a vote a tenth of that.
-pub fn paying_rules(members: usize) -> Rules {
-    let mut rules = rules(members);
-    rules.members.iter_mut().for_each(|member| member.stake = 1_000_000);
-    rules.invited_stake = Some(1_000_000);
-    rules.economy.round_pay = Amount(1000);
-    rules.economy.vote_pay = Amount(ATOMS_PER_NEURO / 10_000);
-    rules
-}
-
 pub fn key(index: usize) -> SigningKey {
     SigningKey::from_secret(&[index as u8 + 1; 32])
 }
 
-/// A hash for a number, for updates and outer states.
+/// A distinct hash for each number.
 pub fn hash(number: u64) -> Hash {
     Hash::from(PeerId::from_index(number))
+}
+
+/// The true outer state before an exchange.
+pub fn state(exchange: u64) -> Hash {
+    hash(1000 + exchange)
+}
+
+/// The true snapshot before an exchange.
+pub fn snapshot(exchange: u64) -> BlobRef {
+    BlobRef { hash: hash(2000 + exchange), size_bytes: 5000 }
+}
+
+/// What training yields: the result and its execution key. Only `variant` 0 is the truth.
+pub fn compute(
+    rules: &Rules,
+    author: PeerId,
+    plan: &ExchangePlan,
+    variant: u8,
+) -> (WorkResult, Option<SigningKey>) {
+    let inputs = borsh::to_vec(&(author, plan.exchange, variant)).unwrap();
+    let secret = Hash::digest(Domain::ExecutionKey, &inputs);
+    let is_public = !rules.private_members.contains_key(&author);
+    let key = is_public.then(|| SigningKey::from_secret(&secret.0));
+    let result = WorkResult {
+        update: BlobRef { hash: Hash::digest(Domain::Update, &inputs), size_bytes: 100 },
+        losses: vec![3.0_f32.to_bits(); if is_public { plan.steps as usize } else { 0 }],
+        execution_key: key.as_ref().map(SigningKey::public_key),
+        epsilon_millionths: (!is_public).then_some(1),
+    };
+    (result, key)
+}
+
+/// An honest receipt for the open exchange, with all assigned batches.
+pub fn receipt(ledger: &Ledger, author: PeerId, variant: u8) -> Receipt {
+    let (exchange, member) = (ledger.open_exchange(), ledger.members().get(&author));
+    let running = member.and_then(|member| ledger.running_span(member.seat));
+    let running = running.filter(|(span, _)| span.author == author);
+    let data = member.and_then(|member| ledger.data_share(exchange, member));
+    Receipt {
+        exchange,
+        span_start: running.map_or(exchange, |(span, _)| span.first),
+        outer_state: state(exchange),
+        arithmetic: running.map_or(ledger.rules().arithmetic, |(_, span)| span.arithmetic),
+        batches: data.map_or(1, |data| data.batches),
+        requested_batches: 1,
+        largest_size: u8::MAX,
+        result: compute(ledger.rules(), author, &ledger.exchanges()[&exchange].plan, variant).0,
+    }
+}
+
+/// The testimony of an auditor whose replay computes `variant`, if the ledger knows the span.
+pub fn replay(ledger: &Ledger, auditor: PeerId, span: SpanId, variant: u8) -> Option<Testimony> {
+    let mut outcome = None;
+    for exchange in span.first..ledger.spans().get(&span)?.end {
+        let closed = ledger.closed(exchange).expect("an unpaid span keeps its history");
+        let (result, key) = compute(ledger.rules(), span.author, &closed.plan, variant);
+        if result != closed.update_from(&span.author)?.receipt.result {
+            outcome = Some((AuditFinding::Differs { exchange, result }, key));
+            break;
+        }
+        outcome = Some((AuditFinding::Correct, key));
+    }
+    let (finding, key) = outcome?;
+    Some(Testimony::new(ledger.rules().federation, auditor, span, finding, key.as_ref()))
+}
+
+/// Checks that the supply is conserved, and that no member's books are inconsistent.
+pub fn check_supply(ledger: &Ledger) {
+    let Supply { minted, liquid, staked, escrowed, burnt } = ledger.supply();
+    assert_eq!(minted, liquid + staked + escrowed + burnt, "{:?}", ledger.supply());
+    let balances: Vec<_> = ledger.accounts().map(|(_, account)| account.balance).collect();
+    assert_eq!(liquid, balances.iter().sum::<u64>());
+    assert!(!balances.contains(&0), "an empty account");
+    assert!(ledger.members().values().all(|m| m.granted <= m.stake && m.earned <= m.deposit));
+}
+
+/// A ledger and twelve keys, of which the first are its founders.
+pub struct Federation {
+    pub keys: Vec<SigningKey>,
+    pub ledger: Ledger,
+    /// The batches per step that each member asks for.
+    pub requested_batches: [u16; KEYS],
+    /// The largest model for which each has memory.
+    pub largest_size: [u8; KEYS],
+    /// What each member's training computes; 0 is the truth.
+    pub variants: [u8; KEYS],
+    /// Changes the IDs of blocks, and so the lottery.
+    pub seed: u64,
 }
 
 impl Federation {
     pub fn new(rules: &Rules) -> Self {
         assert_eq!(rules.check(), Ok(()));
         Self {
-            keys: (0..12).map(key).collect(),
+            keys: (0..KEYS).map(key).collect(),
             ledger: Ledger::new(rules),
-            requested_batches: [1; 12],
-            batches: [1; 12],
-            largest_size: [2; 12],
+            requested_batches: [1; KEYS],
+            largest_size: [u8::MAX; KEYS],
+            variants: [0; KEYS],
+            seed: 0,
         }
     }
 
@@ -93,102 +174,166 @@ impl Federation {
         self.keys[member].public_key()
     }
 
-    pub fn sign(&self, member: usize, payload: Payload) -> Transaction {
-        Transaction::new(&self.keys[member], GENESIS, payload)
+    pub fn member(&self, member: usize) -> &MemberRecord {
+        &self.ledger.members()[&self.id(member)]
     }
 
-    /// A correct receipt. `variant` makes two receipts for one exchange differ.
-    pub fn receipt(&self, member: usize, exchange: u64, variant: u64) -> Transaction {
-        let record = self.ledger.members().get(&self.id(member));
-        let update = UpdateBlob { hash: hash(variant), size_bytes: 100 };
-        let previous = record.and_then(|m| m.last_receipt).map(|(_, receipt)| receipt);
-        // A member that was silent for long starts fresh.
-        let mut known = self.ledger.exchanges().values().flat_map(|record| record.updates.keys());
-        let is_fresh = !known.any(|receipt| Some(*receipt) == previous);
-        let receipt = Receipt {
-            exchange,
-            previous,
-            update,
-            steps: 10,
-            tokens: 1000 * self.batches[member],
-            loss_micronats: 3_000_000,
-            epsilon_millionths: None,
-            requested_batches: self.requested_batches[member],
-            largest_size: self.largest_size[member],
-            states: Vec::new(),
-            state: Some(hash(variant)),
-            is_fresh,
-            audit_secret: AuditSampler::commitment(&self.lots(member).secret(exchange)),
-        };
-        self.sign(member, Payload::Receipt(receipt))
+    pub fn is_member(&self, member: usize) -> bool {
+        self.ledger.members().contains_key(&self.id(member))
     }
 
-    pub fn lots(&self, member: usize) -> AuditSampler {
-        AuditSampler::new(&self.keys[member], GENESIS)
+    pub fn validators(&self) -> Vec<usize> {
+        (0..KEYS).filter(|&m| self.is_member(m) && self.member(m).is_validator()).collect()
     }
 
-    /// States that the member has all updates of an exchange.
-    pub fn held(&self, member: usize, exchange: u64) -> Transaction {
-        let known = self.ledger.exchanges().get(&exchange);
-        let receipts = known.map(|e| e.updates.keys().copied().collect()).unwrap_or_default();
-        self.sign(member, Payload::Held { exchange, receipts, received: vec![] })
+    pub fn open(&self) -> u64 {
+        self.ledger.open_exchange()
     }
 
-    /// States what the member has found about the update of another one.
-    pub fn audited(
-        &self,
-        member: usize,
-        exchange: u64,
-        other: usize,
-        finding: AuditFinding,
-    ) -> Transaction {
-        let record = self.ledger.exchanges().get(&exchange);
-        let update = record.and_then(|record| record.update_from(&self.id(other)));
-        let receipt = update.map_or(hash(1), |(receipt, _)| *receipt);
-        self.sign(member, Payload::Audited { exchange, receipt, finding, secret: None })
+    /// The height that protects a statement for the next block against replay.
+    pub fn height(&self) -> u64 {
+        self.ledger.height() + 1
     }
 
-    pub fn late(&self, member: usize, exchange: u64) -> Transaction {
-        self.sign(member, Payload::Late { exchange })
+    pub fn span(&self, author: usize, first: u64) -> SpanId {
+        SpanId { first, author: self.id(author) }
     }
 
-    pub fn state(&self, member: usize, exchange: u64, state: u64) -> Transaction {
-        self.sign(member, Payload::OuterState { exchange, hash: hash(state) })
-    }
-
-    /// What a member has in its own account.
+    /// The balance of a member's own account.
     pub fn balance(&self, member: usize) -> u64 {
         self.ledger.account(&self.id(member)).map_or(0, |account| account.balance)
     }
 
-    /// Applies a block with exactly these transactions. Returns its events, except payments.
-    pub fn block(&mut self, transactions: Vec<Transaction>) -> Vec<LedgerEvent> {
-        for transaction in &transactions {
-            self.ledger.check(transaction).unwrap();
-        }
-        let block = self.ledger.next_block(&transactions);
-        assert_eq!(block.transactions.len(), transactions.len());
-        let (next, events) = self.ledger.apply(&block).unwrap();
-        self.ledger = next;
-        let is_payment = |event: &LedgerEvent| {
-            matches!(event, LedgerEvent::Paid { .. } | LedgerEvent::Burnt { .. })
-        };
-        events.into_iter().filter(|event| !is_payment(event)).collect()
+    /// What a member has been paid and still has.
+    pub fn paid(&self, member: usize) -> u64 {
+        let own = self.ledger.members().get(&self.id(member)).map_or(0, MemberRecord::own_stake);
+        own + self.balance(member)
     }
 
-    /// A whole exchange in which these members take part and agree.
-    pub fn exchange(&mut self, members: &[usize]) {
-        let exchange = self.ledger.first_open();
-        self.block(members.iter().map(|&m| self.receipt(m, exchange, m as u64)).collect());
-        self.block(members.iter().map(|&m| self.held(m, exchange)).collect());
-        if self.ledger.first_open() == exchange {
-            self.block(members.iter().map(|&m| self.late(m, exchange)).collect());
-            while self.ledger.first_open() == exchange {
-                self.block(Vec::new());
-            }
+    /// The convictions so far, oldest first.
+    pub fn convictions(&self) -> Vec<(usize, Offence)> {
+        let number = |id| (0..KEYS).find(|&m| self.id(m) == id).unwrap();
+        self.ledger.convictions().iter().map(|it| (number(it.member), it.offence)).collect()
+    }
+
+    pub fn sign(&self, (member, payload): Statement) -> Transaction {
+        Transaction::new(&self.keys[member], GENESIS, payload)
+    }
+
+    pub fn receipt(&self, member: usize) -> Statement {
+        self.receipt_with(member, |_| {})
+    }
+
+    pub fn receipt_with(&self, member: usize, change: impl FnOnce(&mut Receipt)) -> Statement {
+        let mut receipt = receipt(&self.ledger, self.id(member), self.variants[member]);
+        receipt.requested_batches = self.requested_batches[member];
+        receipt.largest_size = self.largest_size[member];
+        change(&mut receipt);
+        (member, Payload::Receipt(receipt))
+    }
+
+    /// States that the member has all updates of the open exchange.
+    pub fn held(&self, member: usize) -> Statement {
+        let mut receipts: Vec<_> = self.ledger.pending().values().map(|it| it.id).collect();
+        receipts.sort();
+        (member, Payload::Held { exchange: self.open(), receipts, received: Vec::new() })
+    }
+
+    pub fn late(&self, member: usize) -> Statement {
+        (member, Payload::Late { exchange: self.open() })
+    }
+
+    /// The true statement about the snapshot before an exchange.
+    pub fn snapshot(&self, member: usize, exchange: u64) -> Statement {
+        let first = exchange.saturating_sub(self.ledger.rules().snapshot_exchanges) + 1;
+        let states = (first..=exchange).map(state).collect();
+        (member, Payload::Snapshot { exchange, blob: snapshot(exchange), states })
+    }
+
+    /// The member's draw, if the lottery has chosen it.
+    pub fn lottery_draw(&self, member: usize, span: SpanId) -> Option<Statement> {
+        let lot = self.ledger.audit_lot(&self.id(member), &span)?;
+        let (proof, output) = VrfProof::new(&self.keys[member], &lot.input);
+        lot.is_drawn_by(&output).then_some((member, Payload::Draw { span, proof: Some(proof) }))
+    }
+
+    /// The testimony of a member whose replay computes `variant`; 0 is the truth.
+    pub fn testimony(&self, member: usize, span: SpanId, variant: u8) -> Statement {
+        (member, Payload::Audited(replay(&self.ledger, self.id(member), span, variant).unwrap()))
+    }
+
+    pub fn examine(&self, (member, payload): &Statement) -> Result<(), RefusalReason> {
+        self.ledger.examine(&self.id(*member), payload)
+    }
+
+    /// Applies a block with those of the statements that the ledger accepts. Nothing is signed,
+    /// which would take most of the tests' time.
+    pub fn offer(&mut self, all: impl IntoIterator<Item = Statement>) -> Vec<LedgerEvent> {
+        let all: Vec<_> = all.into_iter().map(|(m, payload)| (self.id(m), payload)).collect();
+        let block = hash((self.seed << 32) + self.height());
+        let events = self.ledger.apply_unsigned(block, all.iter().map(|(id, it)| (*id, it)));
+        check_supply(&self.ledger);
+        events
+    }
+
+    /// Applies a block with these statements, each of which must be acceptable now.
+    #[track_caller]
+    pub fn block(&mut self, all: impl IntoIterator<Item = Statement>) -> Vec<LedgerEvent> {
+        let all: Vec<_> = all.into_iter().collect();
+        for statement in &all {
+            assert_eq!(self.examine(statement), Ok(()), "{statement:?}");
         }
-        self.block(members.iter().map(|&m| self.state(m, exchange, exchange + 1)).collect());
-        assert_eq!(self.ledger.first_pending(), exchange + 1);
-        assert_eq!(self.ledger.outer_state(), hash(exchange + 1));
+        self.offer(all)
+    }
+
+    /// Applies a block with one statement by each of the members.
+    #[track_caller]
+    pub fn each(
+        &mut self,
+        members: &[usize],
+        statement: impl Fn(&Self, usize) -> Statement,
+    ) -> Vec<LedgerEvent> {
+        self.block(members.iter().map(|&m| statement(self, m)).collect::<Vec<_>>())
+    }
+
+    /// The validators fetch the published updates, and give up on all others.
+    pub fn close(&mut self) -> Vec<LedgerEvent> {
+        let all = self.validators();
+        let statements = all.iter().flat_map(|&m| [self.held(m), self.late(m)]);
+        self.offer(statements.collect::<Vec<_>>())
+    }
+
+    /// A whole exchange in which these members train, and the snapshot after it if one is due.
+    #[track_caller]
+    pub fn exchange(&mut self, members: &[usize]) -> Vec<LedgerEvent> {
+        let next = self.open() + 1;
+        self.each(members, Self::receipt);
+        let events = self.close();
+        assert_eq!(self.open(), next, "the exchange has not closed");
+        if self.ledger.is_snapshot_due(next) {
+            self.each(&self.validators(), |f, m| f.snapshot(m, next));
+        }
+        events
+    }
+
+    /// Runs exchanges until `open` is the open one.
+    #[track_caller]
+    pub fn train_to(&mut self, open: u64, members: &[usize]) {
+        while self.open() < open {
+            self.exchange(members);
+        }
+    }
+
+    /// Advances a clock by this many ticks.
+    pub fn tick(&mut self, window: Window, ticks: usize) {
+        for _ in 0..ticks {
+            let epoch = self.ledger.epoch(window);
+            self.each(&self.validators(), |_, m| (m, Payload::Tick { window, epoch }));
+        }
+    }
+
+    /// Lets a whole window pass.
+    pub fn pass(&mut self, window: Window) {
+        self.tick(window, if window == Window::Draw { 2 } else { 5 });
     }
 }

@@ -1,18 +1,21 @@
-//! The wire format of version 1. A failure here means incompatibility with such nodes: see
+//! The wire format of version 2. A failure here means incompatibility with such nodes: see
 //! tests/golden/README.md.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use neuroshard::crypto::VrfProof;
+use neuroshard::protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard::protocol::replica::{
     ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
 use neuroshard::protocol::{
-    Amount, AuditFinding, Block, CertifiedLedger, LightProof, Payload, RulesUpgrade,
+    Amount, ArithmeticSet, AuditFinding, Block, CertifiedLedger, LightProof, Payload, RulesUpgrade,
+    Testimony, Window,
 };
 
-use crate::federation::{Federation, hash, rules};
+use crate::federation::{Federation, GENESIS, compute, hash, rules};
 use crate::hostile;
 
 const GOLDEN: &str = include_str!("../golden/protocol.txt");
@@ -23,17 +26,31 @@ pub fn golden() -> impl Iterator<Item = (&'static str, Vec<u8>)> {
     lines.map(|(name, hex)| (name, HEXLOWER.decode(hex.as_bytes()).unwrap()))
 }
 
-/// One of each kind, for the next block of a federation.
+/// One payload of each kind, for the next block of a federation.
 pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
-    let (exchange, height) = (f.ledger.first_open(), f.ledger.height() + 1);
+    let (exchange, height) = (f.open(), f.height());
     let (member, other, amount) = (f.id(1), f.id(4), Amount(300));
     let upgrade = RulesUpgrade { version: 2, block: 5000 };
+    let span = f.ledger.spans().keys().next().copied().unwrap_or(f.span(2, 0));
+    let (result, key) =
+        compute(f.ledger.rules(), span.author, &f.ledger.exchanges()[&exchange].plan, 1);
+    let finding = AuditFinding::Differs { exchange: span.first, result };
+    let proof = Some(VrfProof::new(&f.keys[1], b"lot").0);
+    let vote = |block| {
+        let vote = Vote { height, round: 0, step: VoteStep::Prevote, block };
+        SignedVote::new(&f.keys[2], GENESIS, vote)
+    };
+    let evidence = borsh::to_vec(&(vote(None), vote(Some(hash(1))))).unwrap();
     vec![
-        ("receipt", f.receipt(3, exchange, 3).payload),
-        ("held", f.held(1, exchange).payload),
+        ("trainer", Payload::Trainer { sequence: 0, is_running: false, replays: ArithmeticSet(5) }),
+        ("receipt", f.receipt(3).1),
+        ("held", f.held(1).1),
         ("late", Payload::Late { exchange }),
-        ("outer_state", Payload::OuterState { exchange, hash: hash(9) }),
-        ("audited", f.audited(1, exchange, 2, AuditFinding::Training { right_steps: 5 }).payload),
+        ("snapshot", f.snapshot(1, exchange.max(4) / 4 * 4).1),
+        ("tick", Payload::Tick { window: Window::Draw, epoch: f.ledger.epoch(Window::Draw) }),
+        ("draw", Payload::Draw { span, proof }),
+        ("audited", Payload::Audited(Testimony::new(GENESIS, member, span, finding, key.as_ref()))),
+        ("double_vote", Payload::DoubleVote { offender: f.id(2), evidence }),
         ("invite", Payload::Invite { member: other, height }),
         ("leave", Payload::Leave { height }),
         ("join", Payload::Join { height }),
@@ -59,7 +76,7 @@ fn decide(f: &Federation) -> (Vec<Vec<u8>>, Block, Vec<u8>) {
         effects.extend(announced.into_iter().map(|effect| (member, effect)));
     }
     effects.extend(
-        replicas[1].submit(now, f.held(1, 0)).unwrap().into_iter().map(|effect| (1, effect)),
+        replicas[1].submit(now, f.sign(f.held(1))).unwrap().into_iter().map(|effect| (1, effect)),
     );
     loop {
         match effects.pop_front().expect("they decide without a timeout") {
@@ -86,7 +103,7 @@ fn written() -> String {
     let mut add =
         |name: &str, bytes: Vec<u8>| text += &format!("{name} {}\n", HEXLOWER.encode(&bytes));
     for (name, payload) in payloads(&f) {
-        add(&format!("transaction.{name}"), borsh::to_vec(&f.sign(1, payload)).unwrap());
+        add(&format!("transaction.{name}"), borsh::to_vec(&f.sign((1, payload))).unwrap());
     }
     let (mut messages, block, certificate) = decide(&f);
     messages
@@ -103,7 +120,7 @@ fn written() -> String {
 }
 
 #[test]
-fn messages_have_the_bytes_of_version_1() {
+fn messages_have_the_bytes_of_version_2() {
     let (text, path) = (written(), concat!(env!("CARGO_TARGET_TMPDIR"), "/protocol.txt"));
     if text != GOLDEN {
         std::fs::write(path, text).unwrap();

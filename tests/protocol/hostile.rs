@@ -7,16 +7,16 @@ use neuroshard::protocol::CertifiedLedger;
 use neuroshard::protocol::consensus::Tendermint;
 use neuroshard::protocol::replica::{Pace, Replica, ReplicaEffect};
 
-use crate::federation::{Federation, GENESIS, key, rules};
+use crate::federation::{ALL, Federation, GENESIS, key, rules};
 
 /// A federation with the receipts of all members, and a replica of one of them.
 pub fn replica(member: usize) -> Replica<Tendermint> {
     let mut federation = Federation::new(&rules(4));
-    federation.block((0..4).map(|m| federation.receipt(m, 0, m as u64)).collect());
+    federation.each(&ALL, Federation::receipt);
     let (key, ledger) = (Arc::new(key(member)), federation.ledger);
     let consensus = Tendermint::new(key.clone(), GENESIS, ledger.rules().quorum);
     let pace = Pace::default();
-    let mut replica = Replica::new(key, consensus, ledger, Vec::new(), Some(0), pace);
+    let mut replica = Replica::new(key, consensus, ledger, Some(0), pace);
     replica.start(Duration::ZERO, &[]).expect("it can begin");
     replica
 }

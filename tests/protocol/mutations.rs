@@ -3,10 +3,10 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard::crypto::SigningKey;
 use neuroshard::protocol::consensus::vote_of;
-use neuroshard::protocol::{Block, CertifiedLedger, LightProof, Payload, Supply, Transaction};
+use neuroshard::protocol::{Block, CertifiedLedger, LightProof, Payload, Transaction, Window};
 use neuroshard::rng::{Address, Purpose};
 
-use crate::federation::{Federation, paying_rules, rules};
+use crate::federation::{ALL, Federation, rules};
 use crate::sweep::{cases, seed};
 use crate::{frozen, hostile};
 
@@ -39,7 +39,7 @@ fn chooser() -> impl FnMut(usize) -> usize {
 #[test]
 fn a_changed_receipt_is_no_receipt() {
     let f = Federation::new(&rules(4));
-    let receipts: Vec<_> = (0..4).map(|member| f.receipt(member, 0, member as u64)).collect();
+    let receipts: Vec<_> = (0..4).map(|member| f.sign(f.receipt(member))).collect();
     let federation = rules(4).federation;
     let mut choose = chooser();
     let (mut whole, mut decoded) = (0, 0);
@@ -116,22 +116,23 @@ fn mutated_messages_and_ledgers_are_refused() {
 /// A member can sign anything, so these pass the check of the signature.
 #[test]
 fn nothing_that_members_sign_breaks_the_ledger() {
-    let mut rich = Federation::new(&paying_rules(4));
-    (0..16).for_each(|_| rich.exchange(&[0, 1, 2, 3]));
-    rich.block((0..3).map(|member| rich.receipt(member, 16, 0)).collect());
+    let mut rich = Federation::new(&rules(4));
+    rich.train_to(24, &ALL);
+    rich.pass(Window::Draw);
+    rich.train_to(27, &ALL);
+    rich.each(&[0, 1, 2], Federation::receipt);
     let (first, mut choose, mut accepted) = (rich.ledger.clone(), chooser(), 0);
     let mut whole = frozen::payloads(&rich);
     for _ in 0..cases(1_000_000, 5000) {
         let mut bytes = borsh::to_vec(&whole[choose(whole.len())].1).unwrap();
         mutate(&mut bytes, &mut choose);
         let Ok(payload) = borsh::from_slice(&bytes) else { continue };
-        let signed = rich.sign(choose(5), payload);
-        if rich.ledger.check_content(&signed).is_err() {
+        let statement = (choose(5), payload);
+        if rich.examine(&statement).is_err() {
             continue;
         }
-        rich.block(vec![signed]);
-        let Supply { minted, liquid, staked, escrowed, burnt } = rich.ledger.supply();
-        assert_eq!(minted, liquid + staked + escrowed + burnt);
+        // This checks the supply.
+        rich.block([statement]);
         accepted += 1;
         if accepted % 50 == 0 {
             rich.ledger = first.clone();

@@ -7,7 +7,8 @@ use neuroshard::protocol::replica::{ReplicaEffect, ReplicaTimer, decided_message
 use neuroshard::protocol::{Amount, Economy, Ledger, Payload, Transaction};
 
 use super::state_sync::{history, replica};
-use super::{FEDERATION, HONEST, SECOND, check, federation, run_to};
+use super::{HONEST, SECOND, check, federation, run_to};
+use crate::federation::GENESIS;
 use crate::mutations::mutate;
 use crate::network::{Machine, Random};
 use crate::sweep;
@@ -26,7 +27,7 @@ fn transactions(all: &[Transaction]) -> Vec<u8> {
 }
 
 fn sign(member: u8, payload: Payload) -> Transaction {
-    Transaction::new(&SigningKey::from_secret(&[member + 1; 32]), FEDERATION, payload)
+    Transaction::new(&SigningKey::from_secret(&[member + 1; 32]), GENESIS, payload)
 }
 
 /// Time until a replica has all blocks, which an attacker also advertises. The attacker announces
@@ -113,7 +114,7 @@ fn statements_about_a_far_future_take_little_room_and_stop_no_repeats() {
         let message = transactions(&[far(u64::MAX - exchange, bytes)]);
         replica.receive(SECOND, attacker, &message).unwrap();
     }
-    let honest = transactions(&[sign(2, Payload::Late { exchange: 0 })]);
+    let honest = transactions(&[sign(2, Payload::Late { exchange: ledger.open_exchange() })]);
     replica.receive(SECOND, replica_id(2, ledger), &honest).unwrap();
     let effects = replica.timer(9 * SECOND, ReplicaTimer::Announce).unwrap();
     let repeated = effects.iter().find_map(|effect| match effect {
@@ -178,7 +179,7 @@ fn no_bytes_of_a_member_stop_the_others() {
             network.run_for(Duration::from_millis(20));
         }
     }
-    let next = network.machines[0].ledger().unwrap().first_pending() + 3;
+    let next = network.machines[0].ledger().unwrap().open_exchange() + 3;
     assert!(run_to(&mut network, next, 60 * SECOND), "they stand still");
     check(&network);
 }

@@ -9,7 +9,8 @@ use neuroshard::protocol::{Payload, Transaction};
 
 use super::member::Member;
 use super::state_sync::replica;
-use super::{FEDERATION, HONEST, SECOND, check, federation, run_to};
+use super::{HONEST, SECOND, check, federation, run_to};
+use crate::federation::GENESIS;
 use crate::network::Network;
 
 /// Two members have no connection, and know that.
@@ -29,7 +30,7 @@ fn time_without_one(has_all_links: bool) -> Duration {
     assert!(run_to(&mut network, 3, 60 * SECOND));
     (1..4).for_each(|other| separate(&mut network, 0, other));
     let died = network.now;
-    let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.first_pending() >= 13);
+    let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.open_exchange() >= 13);
     // Without relays, they stall.
     assert!(network.run(300 * SECOND, |network| network.machines[1..].iter().all(passed)));
     check(&network);
@@ -67,7 +68,7 @@ fn a_member_passes_on_only_what_the_sender_has_signed() {
         let mut member = replica(sender, ledger.clone());
         let key = SigningKey::from_secret(&[sender + 1; 32]);
         let invite = Payload::Invite { member: ids[0], height: ledger.height() + 1 };
-        let said = member.submit(SECOND, Transaction::new(&key, FEDERATION, invite)).unwrap();
+        let said = member.submit(SECOND, Transaction::new(&key, GENESIS, invite)).unwrap();
         let mut effects = said.clone();
         for effect in said {
             if let ReplicaEffect::SetTimer(timer, _) = effect {

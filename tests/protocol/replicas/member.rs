@@ -1,36 +1,31 @@
-//! A member: its replica, a disk, and a trainer that only takes time.
+//! A member: its replica and participant, a disk, and a trainer that only takes time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use neuroshard::crypto::{Domain, Hash, Hasher, PeerId, SigningKey};
+use neuroshard::crypto::{Domain, Hash, PeerId, SigningKey};
 use neuroshard::protocol::consensus::{ConsensusError, Tendermint};
+use neuroshard::protocol::participant::{
+    Inventory, Orders, OuterOrder, Participant, StoredUpdate, TrainerOffer, UpdateKey,
+};
 use neuroshard::protocol::replica::{
-    AuditDuty, Duty, Pace, Replica, ReplicaEffect, ReplicaTimer, TrainedUpdate, UpdateSenders,
-    decided_message, separated_message,
+    Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
-use neuroshard::protocol::{
-    AuditFinding, Block, Ledger, LedgerEvent, Payload, Rules, Transaction, UpdateBlob,
-};
+use neuroshard::protocol::{Block, Ledger, LedgerEvent, Payload, Rules, SpanId};
 
+use crate::federation::{hash, receipt, replay, snapshot, state};
 use crate::network::{Machine, Random, Request};
 
-pub const PACE: Pace = Pace {
-    block_interval: Duration::from_millis(200),
-    announce_interval: Duration::from_secs(1),
-    first_wait: Duration::from_secs(30),
-};
-
-/// What the trainer and the disk of a member do.
+/// What a member's trainer does.
 #[derive(Clone, Copy, Debug)]
 pub struct Habits {
     /// Time for the inner steps of an exchange. `None`: it has no trainer.
     pub training: Option<Duration>,
     /// Whether it computes a wrong outer state.
-    pub is_byzantine: bool,
-    /// Whether it audits the updates that it has drawn.
-    pub audits: bool,
+    pub has_wrong_state: bool,
+    /// Whether it publishes updates that it has not computed.
+    pub is_lazy: bool,
 }
 
 pub struct Member {
@@ -39,22 +34,19 @@ pub struct Member {
     pub habits: Habits,
     pub disk: Disk,
     replica: Option<Replica<Tendermint>>,
+    participant: Participant,
+    /// The participant's last orders, and the ledger's height at that time.
+    orders: Option<(Orders, u64)>,
     now: Duration,
     /// Members that it knows to have no connection to.
     pub separated: BTreeSet<PeerId>,
-    /// Duties that are being done.
-    busy: BTreeSet<Duty>,
-    /// Updates that were audited, or are at the moment.
-    audited: BTreeSet<Hash>,
-    /// The exchange that the trainer works on.
-    training: Option<u64>,
+    /// Background work that is under way.
+    busy: BTreeSet<Task>,
     timers: BTreeSet<ReplicaTimer>,
     random: Random,
     pub events: Vec<LedgerEvent>,
     /// Messages of others, the first ones of its life.
     pub heard: Vec<Vec<u8>>,
-    /// How often a validator has signed two contradicting votes.
-    pub evidence: usize,
     /// Whether the next crash takes away its disk, and from where on it votes then.
     pub loses_disk: Option<Option<u64>>,
 }
@@ -63,29 +55,29 @@ pub struct Member {
 #[derive(Default)]
 pub struct Disk {
     log: Vec<Vec<u8>>,
-    statements: Vec<Transaction>,
-    /// Entries of both that no crash can take away.
-    synced: (usize, usize),
+    /// The log entries that no crash can take away.
+    synced: usize,
     pub chain: Vec<(Block, Vec<u8>)>,
     votes_from: Option<u64>,
+    pub inventory: Inventory,
 }
 
-impl Disk {
-    /// The receipts that the member has signed, the oldest first.
-    pub fn receipts(&self) -> impl DoubleEndedIterator<Item = &Transaction> {
-        self.statements.iter().filter(|said| matches!(said.payload, Payload::Receipt(_)))
-    }
+/// Work that takes time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Task {
+    FetchUpdate(UpdateKey),
+    FetchSnapshot(u64),
+    Outer,
+    Train(u64),
+    Audit(SpanId),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberTimer {
     Replica(ReplicaTimer),
-    /// The duty is done.
-    Done(Duty),
-    /// The trainer has an update for this exchange.
-    Trained(u64),
-    /// The audit is done.
-    Audited(AuditDuty),
+    /// The participant has asked to be called.
+    Wake,
+    Done(Task),
 }
 
 pub enum MemberEffect {
@@ -96,21 +88,20 @@ pub enum MemberEffect {
 impl Member {
     pub fn new(key: Arc<SigningKey>, rules: Arc<Rules>, habits: Habits) -> Self {
         Self {
+            participant: Participant::new(key.clone()),
             key,
             rules,
             habits,
             disk: Disk { votes_from: Some(0), ..Disk::default() },
             replica: None,
+            orders: None,
             now: Duration::ZERO,
             separated: BTreeSet::new(),
             busy: BTreeSet::new(),
-            audited: BTreeSet::new(),
-            training: None,
             timers: BTreeSet::new(),
             random: Random::new(0),
             events: Vec::new(),
             heard: Vec::new(),
-            evidence: 0,
             loses_disk: None,
         }
     }
@@ -123,93 +114,99 @@ impl Member {
         self.replica.as_ref().map(Replica::ledger)
     }
 
-    /// Wants to become a member without an invitation.
-    pub fn join(&mut self, now: Duration) -> Vec<MemberEffect> {
-        let (key, federation) = (self.key.clone(), self.rules.federation);
-        self.with(|replica| {
-            let height = replica.ledger().height() + 1;
-            replica.submit(now, Transaction::new(&key, federation, Payload::Join { height }))
-        })
+    /// Makes an operator's statement, which carries the next height.
+    pub fn state(&mut self, now: Duration, payload: impl Fn(u64) -> Payload) -> Vec<MemberEffect> {
+        self.with(now, |replica| replica.state(now, vec![payload(replica.ledger().height() + 1)]))
     }
 
-    /// An honest finding: updates are valid, and their loss is [`LOSS`], plus one for a forced
-    /// error.
-    fn finding(&self, duty: &AuditDuty) -> Option<AuditFinding> {
-        let update = self.ledger()?.exchanges().get(&duty.exchange)?.updates.get(&duty.receipt)?;
-        let is_planted = update.receipt.loss_micronats > LOSS;
-        Some(if is_planted { AuditFinding::ForcedError } else { AuditFinding::Equal })
-    }
-
-    /// Accepts somebody as a member.
-    pub fn invite(&mut self, now: Duration, member: PeerId) -> Vec<MemberEffect> {
-        let (key, federation) = (self.key.clone(), self.rules.federation);
-        self.with(|replica| {
-            let height = replica.ledger().height() + 1;
-            let invite = Transaction::new(&key, federation, Payload::Invite { member, height });
-            replica.submit(now, invite)
-        })
-    }
-
+    /// Calls the replica, then the participant if anything has changed, as a node does.
     fn with(
         &mut self,
+        now: Duration,
         body: impl FnOnce(&mut Replica<Tendermint>) -> Result<Vec<ReplicaEffect>, ConsensusError>,
     ) -> Vec<MemberEffect> {
-        let replica = self.replica.as_mut().expect("it runs");
+        self.now = now;
+        let (replica, inventory) = (self.replica.as_mut().unwrap(), &mut self.disk.inventory);
         let effects = body(replica).unwrap_or_else(|error| panic!("a member stopped: {error}"));
         let mut effects: Vec<_> = effects.into_iter().map(MemberEffect::Replica).collect();
-        effects.extend(self.begin_duties().into_iter().map(MemberEffect::Network));
+        let height = replica.ledger().height();
+        if !replica.is_current() || self.orders.as_ref().is_some_and(|(_, at)| *at == height) {
+            return effects;
+        }
+        let replays = [self.rules.arithmetic].into_iter().collect();
+        inventory.trainer =
+            self.habits.training.map(|_| TrainerOffer { is_training: true, replays });
+        let orders = self.participant.step(now, replica.ledger(), inventory);
+        inventory.updates.retain(|key, _| !orders.drop_updates.contains(key));
+        inventory.snapshots.retain(|exchange, _| !orders.drop_snapshots.contains(exchange));
+        let said = replica.state(now, orders.statements.clone()).unwrap();
+        effects.extend(said.into_iter().map(MemberEffect::Replica));
+        let wake = orders.wake_at.map(|at| Request::SetTimer(MemberTimer::Wake, at - now));
+        effects
+            .extend(self.begin_tasks(&orders).into_iter().chain(wake).map(MemberEffect::Network));
+        self.orders = Some((orders, height));
         effects
     }
 
-    /// Everything that takes time: fetching, settling, training.
-    fn begin_duties(&mut self) -> Vec<Request<MemberTimer>> {
-        let mut requests = Vec::new();
-        let Some(replica) = &self.replica else { return requests };
-        let duties: BTreeSet<Duty> = replica.duties().into_iter().collect();
-        self.busy.retain(|duty| duties.contains(duty));
-        for duty in duties {
-            if self.busy.insert(duty) {
-                let after = Duration::from_millis(10 + self.random.below(200));
-                requests.push(Request::SetTimer(MemberTimer::Done(duty), after));
+    fn begin_tasks(&mut self, orders: &Orders) -> Vec<Request<MemberTimer>> {
+        let mut tasks: Vec<_> =
+            orders.fetch_updates.iter().copied().map(Task::FetchUpdate).collect();
+        tasks.extend(orders.fetch_snapshots.keys().copied().map(Task::FetchSnapshot));
+        tasks.extend(orders.outer.as_ref().map(|_| Task::Outer));
+        if let (Some(order), Some(_)) = (&orders.training, self.habits.training) {
+            let trained = self.disk.inventory.receipt.as_ref().map(|receipt| receipt.exchange);
+            if order.assignments.contains_key(&order.open) && trained != Some(order.open) {
+                tasks.push(Task::Train(order.open));
+            }
+            tasks.extend(orders.audits.iter().map(|audit| Task::Audit(audit.span)));
+        }
+        let begin = |task| {
+            let after = match task {
+                Task::Train(_) => self.habits.training?,
+                _ => Duration::from_millis(10 + self.random.below(200)),
+            };
+            self.busy.insert(task).then_some(Request::SetTimer(MemberTimer::Done(task), after))
+        };
+        tasks.into_iter().filter_map(begin).collect()
+    }
+
+    fn finish(&mut self, task: Task) {
+        self.busy.remove(&task);
+        let (id, variant) = (self.id(), u8::from(self.habits.is_lazy));
+        let (ledger, inventory) =
+            (self.replica.as_ref().unwrap().ledger(), &mut self.disk.inventory);
+        let valid = StoredUpdate::Valid(BTreeMap::new());
+        match task {
+            Task::FetchUpdate(key) => _ = inventory.updates.insert(key, valid),
+            Task::FetchSnapshot(at) => _ = inventory.snapshots.insert(at, snapshot(at)),
+            Task::Outer => match self.orders.take().and_then(|(orders, _)| orders.outer) {
+                Some(OuterOrder::Load(at)) => inventory.states = [(at, state(at))].into(),
+                Some(OuterOrder::Apply(exchanges)) => {
+                    let after = exchanges.map(|exchange| exchange + 1);
+                    inventory.states.extend(after.clone().map(|at| (at, state(at))));
+                    let due = after.filter(|at| ledger.is_snapshot_due(*at));
+                    inventory.snapshots.extend(due.map(|at| (at, snapshot(at))));
+                }
+                None => {}
+            },
+            Task::Train(exchange) if exchange == ledger.open_exchange() => {
+                let mut receipt = receipt(ledger, id, variant);
+                receipt.requested_batches = 1 + (exchange % 16) as u16;
+                if self.habits.has_wrong_state && exchange > 0 {
+                    receipt.outer_state = hash(1);
+                }
+                inventory.updates.insert(UpdateKey::new(id, &receipt), valid);
+                inventory.receipt = Some(receipt);
+            }
+            Task::Train(_) => {}
+            Task::Audit(span) => {
+                inventory.testimonies.extend(replay(ledger, id, span, 0).map(|it| (span, it)));
             }
         }
-        let audits = if self.habits.audits { replica.audits() } else { Vec::new() };
-        for duty in audits.into_iter().filter(|duty| self.audited.insert(duty.receipt)) {
-            let after = Duration::from_millis(500);
-            requests.push(Request::SetTimer(MemberTimer::Audited(duty), after));
-        }
-        let next = replica.ledger().first_pending();
-        if let (Some(time), true) = (self.habits.training, self.training != Some(next)) {
-            self.training = Some(next);
-            requests.push(Request::SetTimer(MemberTimer::Trained(next), time));
-        }
-        requests
-    }
-
-    /// The hash of an outer state that depends on the state before and all updates that count.
-    fn settle(&self, exchange: u64) -> Hash {
-        let ledger = self.ledger().expect("it runs");
-        let mut hasher = Hasher::new(Domain::OuterState);
-        hasher.update(ledger.outer_state().as_bytes());
-        for update in &ledger.exchanges()[&exchange].counted {
-            hasher.update(update.update.hash.as_bytes());
-        }
-        if self.habits.is_byzantine {
-            hasher.update(&self.key.public_key().0);
-        }
-        hasher.finish()
     }
 }
 
-const LOSS: u64 = 1;
 const MOST_HEARD: usize = 1000;
-
-/// An update that nobody else can have.
-fn update_of(member: PeerId, exchange: u64) -> UpdateBlob {
-    let mut hasher = Hasher::new(Domain::Update);
-    hasher.update(&member.0).update(&exchange.to_le_bytes());
-    UpdateBlob { hash: hasher.finish(), size_bytes: 1000 }
-}
 
 impl Machine for Member {
     type Timer = MemberTimer;
@@ -222,70 +219,32 @@ impl Machine for Member {
             ledger = ledger.apply(block).expect("it was decided").0;
         }
         let consensus = Tendermint::new(self.key.clone(), self.rules.federation, self.rules.quorum);
-        let said = self.disk.statements.clone();
         let (key, votes_from) = (self.key.clone(), self.disk.votes_from);
-        let mut replica = Replica::new(key, consensus, ledger, said, votes_from, PACE);
+        let mut replica = Replica::new(key, consensus, ledger, votes_from, Pace::default());
         replica.set_challenge(Hash::digest(Domain::Scenario, &random.to_le_bytes()));
         self.replica = Some(replica);
         let log = self.disk.log.clone();
-        self.with(|replica| replica.start(now, &log))
+        self.with(now, |replica| replica.start(now, &log))
     }
 
     fn receive(&mut self, now: Duration, from: PeerId, message: &[u8]) -> Vec<MemberEffect> {
-        self.now = now;
         if self.heard.len() < MOST_HEARD {
             self.heard.push(message.to_vec());
         }
-        self.with(|replica| replica.receive(now, from, message))
+        self.with(now, |replica| replica.receive(now, from, message))
     }
 
     fn timer(&mut self, now: Duration, timer: MemberTimer) -> Vec<MemberEffect> {
-        self.now = now;
         match timer {
             MemberTimer::Replica(timer) => {
                 self.timers.remove(&timer);
-                self.with(|replica| replica.timer(now, timer))
+                return self.with(now, |replica| replica.timer(now, timer));
             }
-            MemberTimer::Done(Duty::Fetch { exchange, receipt, .. }) => {
-                self.with(|replica| Ok(replica.hold(exchange, receipt, UpdateSenders::new())))
-            }
-            MemberTimer::Done(duty @ Duty::Settle { exchange }) => {
-                // It may have ended without this member.
-                if !self.busy.contains(&duty) {
-                    return Vec::new();
-                }
-                let hash = self.settle(exchange);
-                self.with(|replica| replica.state_outer(now, exchange, hash))
-            }
-            MemberTimer::Audited(duty) => match self.finding(&duty) {
-                Some(finding) => self.with(|replica| {
-                    replica.state_finding(now, duty.exchange, duty.receipt, finding)
-                }),
-                None => Vec::new(),
-            },
-            MemberTimer::Trained(exchange) => {
-                // As a node does.
-                if !self.replica.as_ref().is_some_and(Replica::is_current) {
-                    self.training = None;
-                    return Vec::new();
-                }
-                let update = update_of(self.key.public_key(), exchange);
-                let update = TrainedUpdate {
-                    exchange,
-                    update,
-                    steps: 5,
-                    tokens: 100,
-                    loss_micronats: LOSS,
-                    epsilon_millionths: None,
-                    requested_batches: 1 + (exchange % 16) as u8,
-                    largest_size: u8::MAX,
-                    states: vec![Hash([exchange as u8; 32]); exchange as usize % 9],
-                    state: Some(Hash([0; 32])),
-                    is_fresh: true,
-                };
-                self.with(|replica| replica.publish(now, update))
-            }
+            MemberTimer::Wake => {}
+            MemberTimer::Done(task) => self.finish(task),
         }
+        self.orders = None;
+        self.with(now, |_| Ok(Vec::new()))
     }
 
     fn perform(&mut self, effect: MemberEffect) -> Vec<Request<MemberTimer>> {
@@ -326,19 +285,15 @@ impl Machine for Member {
                 self.disk.log.push(entry);
                 Vec::new()
             }
-            ReplicaEffect::AppendStatement(statement) => {
-                self.disk.statements.push(statement);
-                Vec::new()
-            }
             ReplicaEffect::Sync => {
-                self.disk.synced = (self.disk.log.len(), self.disk.statements.len());
+                self.disk.synced = self.disk.log.len();
                 vec![Request::WaitForDisk]
             }
             ReplicaEffect::Store { block, certificate } => {
                 assert_eq!(block.height, self.disk.chain.len() as u64 + 1);
                 self.disk.chain.push((block, certificate));
                 self.disk.log.clear();
-                self.disk.synced.0 = 0;
+                self.disk.synced = 0;
                 vec![Request::WaitForDisk]
             }
             ReplicaEffect::SendBlocks { to, heights: (first, last) } => {
@@ -356,10 +311,6 @@ impl Machine for Member {
                 self.events.push(event);
                 Vec::new()
             }
-            ReplicaEffect::Evidence(_) => {
-                self.evidence += 1;
-                Vec::new()
-            }
         }
     }
 
@@ -367,15 +318,12 @@ impl Machine for Member {
         if let Some(votes_from) = self.loses_disk.take() {
             self.disk = Disk { votes_from, ..Disk::default() };
         }
-        let mut keep =
-            |synced: usize, all: usize| synced + random.below((all - synced) as u64 + 1) as usize;
-        let (log, statements) = self.disk.synced;
-        self.disk.log.truncate(keep(log, self.disk.log.len()));
-        self.disk.statements.truncate(keep(statements, self.disk.statements.len()));
-        self.replica = None;
+        let Disk { log, synced, inventory, .. } = &mut self.disk;
+        log.truncate(*synced + random.below((log.len() - *synced) as u64 + 1) as usize);
+        inventory.states.clear();
+        (self.replica, self.orders) = (None, None);
+        self.participant = Participant::new(self.key.clone());
         self.busy.clear();
-        self.audited.clear();
-        self.training = None;
         self.timers.clear();
     }
 }

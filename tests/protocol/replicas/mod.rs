@@ -1,4 +1,4 @@
-//! Whole members in a simulated network: ledger, consensus, statements and catching up together.
+//! Whole members in a simulated network: replicas and participants together.
 
 mod attacks;
 mod forwarding;
@@ -9,206 +9,179 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use neuroshard::crypto::{Hash, PeerId, SigningKey};
-use neuroshard::protocol;
+use neuroshard::crypto::PeerId;
 use neuroshard::protocol::{
-    ATOMS_PER_NEURO, Economy, ExchangePhase, GrowthRules, Ledger, LedgerEvent, MemberStanding,
-    ModelSize, Quorum, Rules,
+    GrowthRules, Ledger, LedgerEvent, MemberRecord, ModelSize, Offence, Payload, Rules,
 };
 
+use crate::federation::{check_supply, key, rules};
 use crate::network::{Conditions, Network, Random};
 use crate::sweep;
 use member::{Habits, Member};
 
-const FEDERATION: Hash = Hash([9; 32]);
 const SECOND: Duration = Duration::from_secs(1);
 const HONEST: Habits =
-    Habits { training: Some(Duration::from_secs(2)), is_byzantine: false, audits: false };
+    Habits { training: Some(Duration::from_secs(2)), has_wrong_state: false, is_lazy: false };
 
 fn federation(seed: u64, habits: &[Habits]) -> Network<Member> {
-    federation_of(habits.len(), seed, habits)
+    federation_with(rules_of(habits.len()), seed, habits)
 }
 
-/// The first `count` are members from the beginning.
-fn federation_of(count: usize, seed: u64, habits: &[Habits]) -> Network<Member> {
-    federation_with(rules_of(count), seed, habits)
-}
-
-fn key(index: usize) -> Arc<SigningKey> {
-    Arc::new(SigningKey::from_secret(&[index as u8 + 1; 32]))
-}
-
+/// Rules under which the model grows again and again.
 fn rules_of(count: usize) -> Rules {
-    let members =
-        (0..count).map(|i| protocol::Member { id: key(i).public_key(), stake: ATOMS_PER_NEURO });
-    // The model grows again and again.
     let size = |times| ModelSize { flops_per_token: 1_u64 << times, max_update_bytes: 1 << 20 };
-    let sizes = (0..6).map(size).collect();
-    Rules {
-        federation: FEDERATION,
-        members: members.collect(),
-        private_members: BTreeMap::new(),
-        outer_state: Hash([0; 32]),
-        open_exchanges: 2,
-        fragments: 1,
-        max_batches: 16,
-        grace_blocks: 4,
-        settle_blocks: 100,
-        max_update_bytes: 1 << 20,
-        growth: GrowthRules { sizes, rounds: 2, last_exchange: u64::MAX },
-        invited_stake: Some(ATOMS_PER_NEURO),
-        is_open: false,
-        max_members: 64,
-        kept_exchanges: 8,
-        away_exchanges: 0,
-        min_stake_percent: 30,
-        // Nobody audits here, but without audits nothing is paid.
-        audit_percent: 10,
-        quorum: Quorum::TwoThirds,
-        round_tokens: 1,
-        economy: Economy::default(),
-    }
+    let growth =
+        GrowthRules { sizes: (0..6).map(size).collect(), rounds: 2, last_batches: u64::MAX };
+    Rules { growth, ..rules(count) }
 }
 
+/// One machine for each of the `habits`. Those beyond the founders are not members yet.
 fn federation_with(rules: Rules, seed: u64, habits: &[Habits]) -> Network<Member> {
     rules.check().unwrap();
     let rules = Arc::new(rules);
     let machine = |(index, &habits): (usize, &Habits)| {
-        let key = key(index);
+        let key = Arc::new(key(index));
         (key.public_key(), Member::new(key, rules.clone(), habits))
     };
     Network::new(seed, habits.iter().enumerate().map(machine).collect())
 }
 
-/// Exchanges that a member knows to be settled.
-fn settled(member: &Member) -> usize {
-    let settled = |event: &&LedgerEvent| matches!(event, LedgerEvent::ExchangeSettled { .. });
-    member.events.iter().filter(settled).count()
+fn ledger(network: &Network<Member>, member: usize) -> &Ledger {
+    network.machines[member].ledger().unwrap()
 }
 
-/// Runs until every member has an exchange with this number behind it.
+/// Runs until every member has closed this many exchanges.
 fn run_to(network: &mut Network<Member>, exchange: u64, limit: Duration) -> bool {
-    let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.first_pending() >= exchange);
+    let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.open_exchange() >= exchange);
     network.run(limit, |network| network.machines.iter().all(passed))
 }
 
-/// One chain, one outer state per exchange, and a conserved supply.
+/// The authors of the updates that counted in the last closed exchange.
+fn last_counted(ledger: &Ledger) -> Vec<PeerId> {
+    let closed = ledger.open_exchange().checked_sub(1).and_then(|last| ledger.closed(last));
+    closed.iter().flat_map(|closed| closed.counted()).map(|update| update.member).collect()
+}
+
+/// The convictions for an offence that any member knows of.
+fn convicted(network: &Network<Member>, offence: Offence) -> Vec<PeerId> {
+    let ledgers = network.machines.iter().filter_map(Member::ledger);
+    let all = ledgers.max_by_key(|ledger| ledger.height()).unwrap().convictions().iter();
+    all.filter(|it| it.offence == offence).map(|it| it.member).collect()
+}
+
+/// One chain, a conserved supply, and no honest member convicted.
 fn check(network: &Network<Member>) {
-    let (mut blocks, mut states) = (BTreeMap::new(), BTreeMap::new());
+    let mut blocks = BTreeMap::new();
     for member in &network.machines {
         for (block, _) in &member.disk.chain {
             let id = block.id();
             assert_eq!(*blocks.entry(block.height).or_insert(id), id, "a fork at {}", block.height);
         }
-        if let Some(ledger) = member.ledger() {
-            let supply = ledger.supply();
-            let sum = supply.liquid + supply.staked + supply.escrowed + supply.burnt;
-            assert_eq!(supply.minted, sum, "{supply:?}");
+        let is_honest = !member.habits.is_lazy && !member.habits.has_wrong_state;
+        for ledger in network.machines.iter().filter_map(Member::ledger) {
+            let own = ledger.convictions().iter().find(|it| it.member == member.id());
+            assert!(!is_honest || own.is_none(), "{own:?}");
         }
-        for event in &member.events {
-            if let LedgerEvent::ExchangeSettled { exchange, outer_state } = event {
-                let first = *states.entry(*exchange).or_insert(*outer_state);
-                assert_eq!(first, *outer_state, "two outer states after exchange {exchange}");
-            }
-            assert!(!matches!(event, LedgerEvent::Contradiction { .. }), "{event:?}");
-        }
+        member.ledger().inspect(|ledger| check_supply(ledger));
     }
 }
 
 #[test]
 fn four_members_train_one_model() {
     let mut network = federation(1, &[HONEST; 4]);
-    assert!(run_to(&mut network, 10, 60 * SECOND), "at {:?}", network.now);
+    assert!(run_to(&mut network, 20, 120 * SECOND), "at {:?}", network.now);
     check(&network);
     for member in &network.machines {
-        assert!(settled(member) >= 10);
-        let ledger = member.ledger().unwrap();
-        for exchange in ledger.exchanges().values().filter(|e| !e.is_open()) {
-            assert_eq!(exchange.counted.len(), 4, "{exchange:?}");
-        }
+        let (ledger, inventory) = (member.ledger().unwrap(), &member.disk.inventory);
+        let mut closed = ledger.exchanges().values().filter_map(|it| it.closed.as_ref());
+        assert!(closed.all(|closed| closed.counted().count() == 4));
+        // History is pruned, and work is paid.
+        assert!(inventory.updates.keys().all(|key| key.exchange >= 8));
+        assert!((2..=3).contains(&inventory.snapshots.len()), "{:?}", inventory.snapshots);
+        assert!(ledger.members()[&member.id()].deposit > 0);
     }
     // Two seconds of training, and not much more.
-    assert!(network.now < 35 * SECOND, "{:?}", network.now);
+    assert!(network.now < 70 * SECOND, "{:?}", network.now);
     let blocks = network.machines[0].disk.chain.len();
-    assert!(blocks < 100, "{blocks} blocks for 10 exchanges");
+    assert!(blocks < 200, "{blocks} blocks for 20 exchanges");
 }
 
-/// L34, L35
+#[test]
+fn a_finished_run_pays_everything_and_falls_silent() {
+    let rules = Rules { total_batches: 4 * 2 * 5, audit_percent: 100, ..rules(4) };
+    let mut network = federation_with(rules, 1, &[HONEST; 4]);
+    network.run_for(60 * SECOND);
+    let (last, supply) = (height(&network), ledger(&network, 0).supply());
+    assert!(ledger(&network, 0).is_finished() && supply.escrowed == 0, "{supply:?}");
+    let open = ledger(&network, 0).open_exchange();
+    assert_eq!(ledger(&network, 0).snapshot_before(open), open);
+    network.run_for(120 * SECOND);
+    assert_eq!(height(&network), last);
+}
+
 #[test]
 fn a_stranger_joins_and_earns_its_stake() {
-    let rules = Rules { is_open: true, away_exchanges: 64, ..rules_of(4) };
-    let mut network = federation_with(rules, 4, &[Habits { audits: true, ..HONEST }; 5]);
+    let mut network = federation_with(Rules { is_open: true, ..rules(4) }, 4, &[HONEST; 5]);
     let stranger = network.machines[4].id();
     assert!(run_to(&mut network, 2, 60 * SECOND));
-    network.act(4, |member, now| member.join(now));
-    let standing = |member: &Member| Some(member.ledger()?.members().get(&stranger)?.standing);
-    let votes = |network: &Network<Member>| {
-        network.machines.iter().all(|m| standing(m) == Some(MemberStanding::Validator))
-    };
-    assert!(network.run(300 * SECOND, votes), "{:?}", standing(&network.machines[0]));
-    check(&network);
-    let ledger = network.machines[0].ledger().unwrap();
-    // Twenty rounds of pay, each for an audited update.
-    assert_eq!(ledger.members()[&stranger].stake, ATOMS_PER_NEURO / 50);
-    assert!(ledger.first_pending() > 22 && ledger.convictions().is_empty());
-    let next = ledger.first_open() + 3;
-    assert!(run_to(&mut network, next, 60 * SECOND));
-    let last = &network.machines[0].ledger().unwrap().exchanges()[&(next - 1)];
-    assert!(last.counted.iter().any(|counted| counted.member == stranger));
-}
-
-#[test]
-fn a_slow_member_counts_again_and_a_dead_trainer_costs_one_wait() {
-    let slow = Habits { training: Some(Duration::from_millis(2900)), ..HONEST };
-    let none = Habits { training: None, ..HONEST };
-    let mut network = federation(2, &[HONEST, HONEST, HONEST, slow, none]);
-    assert!(run_to(&mut network, 12, 120 * SECOND), "at {:?}", network.now);
-    check(&network);
-    let ledger = network.machines[0].ledger().unwrap();
-    let slow = ledger.members().keys().copied().collect::<Vec<PeerId>>();
-    let counted = ledger.exchanges().values().flat_map(|e| &e.counted);
-    let mut by_member = BTreeMap::<PeerId, usize>::new();
-    counted.for_each(|update| *by_member.entry(update.member).or_default() += 1);
-    assert_eq!(by_member.len(), 4, "{slow:?} {by_member:?}");
-    assert!(by_member.values().all(|&count| count >= 3), "{by_member:?}");
-}
-
-#[test]
-fn an_attacker_and_a_partitioned_member_change_nothing() {
-    let attacker = Habits { is_byzantine: true, ..HONEST };
-    let mut network = federation(3, &[HONEST, HONEST, HONEST, HONEST, HONEST, HONEST, attacker]);
-    assert!(run_to(&mut network, 3, 60 * SECOND));
-    (1..7).for_each(|other| network.set_link(0, other, false));
-    network.run_for(60 * SECOND);
-    let ahead = network.machines[1].ledger().unwrap().first_pending();
-    assert!(ahead > network.machines[0].ledger().unwrap().first_pending() + 5);
-    (1..7).for_each(|other| network.set_link(0, other, true));
-    assert!(run_to(&mut network, ahead + 8, 60 * SECOND), "it does not come back");
-    check(&network);
-    let differs = |event: &&LedgerEvent| matches!(event, LedgerEvent::OuterStateDiffers { .. });
-    assert!(network.machines[1].events.iter().filter(differs).count() > 5);
-    // The member that came back counts again.
-    let ledger = network.machines[1].ledger().unwrap();
-    let back = *ledger.exchanges().iter().rev().find(|(_, e)| !e.is_open()).unwrap().0;
-    assert!(matches!(
-        ledger.exchanges()[&back].phase,
-        ExchangePhase::Settled { .. } | ExchangePhase::Closed { .. }
-    ));
-    assert_eq!(
-        ledger.exchanges()[&back].counted.len(),
-        7,
+    network.act(4, |member, now| member.state(now, |height| Payload::Join { height }));
+    let counts = |network: &Network<Member>| last_counted(ledger(network, 0)).contains(&stranger);
+    assert!(
+        network.run(300 * SECOND, counts),
         "{:?}",
-        ledger
-            .exchanges()
-            .iter()
-            .map(|(n, e)| (n, e.phase, e.counted.len(), e.updates.len()))
-            .collect::<Vec<_>>()
+        ledger(&network, 0).members().get(&stranger)
+    );
+    check(&network);
+    let ledger = ledger(&network, 0);
+    assert!(
+        ledger.members()[&stranger].stake >= ledger.first_stake() && ledger.open_exchange() > 22
     );
 }
 
+#[test]
+fn a_lazy_member_is_drawn_challenged_and_slashed() {
+    let mut network = federation(5, &[HONEST, HONEST, HONEST, Habits { is_lazy: true, ..HONEST }]);
+    let lazy = network.machines[3].id();
+    let is_caught =
+        |network: &Network<Member>| convicted(network, Offence::FalseTraining) == [lazy];
+    assert!(run_to(&mut network, 1, 60 * SECOND) && network.run(300 * SECOND, is_caught));
+    let next = ledger(&network, 0).open_exchange() + 3;
+    assert!(network.run(60 * SECOND, |network| ledger(network, 0).open_exchange() >= next));
+    check(&network);
+}
+
+#[test]
+fn a_slow_member_counts_and_a_dead_trainer_costs_one_wait() {
+    let slow = Habits { training: Some(Duration::from_millis(5500)), ..HONEST };
+    let none = Habits { training: None, ..HONEST };
+    let mut network = federation(2, &[HONEST, HONEST, HONEST, HONEST, HONEST, slow, none]);
+    assert!(run_to(&mut network, 8, 120 * SECOND), "at {:?}", network.now);
+    check(&network);
+    assert_eq!(last_counted(ledger(&network, 0)).len(), 6);
+    assert!(network.now < 8 * 7 * SECOND + 20 * SECOND, "{:?}", network.now);
+}
+
+#[test]
+fn a_wrong_state_and_a_partitioned_member_change_nothing() {
+    let faulty = Habits { has_wrong_state: true, ..HONEST };
+    let mut network = federation(3, &[HONEST, HONEST, HONEST, HONEST, HONEST, HONEST, faulty]);
+    assert!(run_to(&mut network, 3, 60 * SECOND));
+    (1..7).for_each(|other| network.set_link(0, other, false));
+    network.run_for(90 * SECOND);
+    let ahead = ledger(&network, 1).open_exchange();
+    assert!(ahead > ledger(&network, 0).open_exchange() + 5);
+    (1..7).for_each(|other| network.set_link(0, other, true));
+    assert!(run_to(&mut network, ahead + 6, 120 * SECOND), "it does not come back");
+    check(&network);
+    let differs = |event: &LedgerEvent| matches!(event, LedgerEvent::OuterStateDiffers { .. });
+    assert!(network.machines[1].events.iter().any(differs));
+    let counted = last_counted(ledger(&network, 1));
+    assert!(counted.len() == 6 && !counted.contains(&network.machines[6].id()), "{counted:?}");
+}
+
 /// Mid-block, one of four members is partitioned and one loses its disk, then votes from
-/// `votes_from`. Returns the number of double votes seen after recovery.
-fn lose_a_disk(seed: u64, votes_from: Option<u64>) -> usize {
+/// `votes_from`. Returns whether it has been slashed for a double vote after recovery.
+fn lose_a_disk(seed: u64, votes_from: Option<u64>) -> bool {
     let mut network = federation(seed, &[HONEST; 4]);
     assert!(run_to(&mut network, 2, 60 * SECOND));
     (0..3).for_each(|other| network.set_link(3, other, false));
@@ -216,16 +189,18 @@ fn lose_a_disk(seed: u64, votes_from: Option<u64>) -> usize {
     network.set_crash(0, Some(20 + seed % 40));
     network.run_for(30 * SECOND);
     (0..3).for_each(|other| network.set_link(3, other, true));
-    let ahead = network.machines[1].ledger().unwrap().first_pending();
-    assert!(run_to(&mut network, ahead + 3, 120 * SECOND), "seed {seed}: no progress");
-    network.machines.iter().map(|member| member.evidence).sum()
+    let next = ledger(&network, 1).open_exchange() + 3;
+    let goes_on = |network: &Network<Member>| ledger(network, 1).open_exchange() >= next;
+    assert!(network.run(120 * SECOND, goes_on), "seed {seed}:\n{}", describe(&network));
+    let is_slashed = !ledger(&network, 1).members().contains_key(&network.machines[0].id());
+    assert_eq!(convicted(&network, Offence::DoubleVote).len(), usize::from(is_slashed));
+    is_slashed
 }
 
 #[test]
-fn a_member_without_its_files_does_not_vote_twice() {
-    let (mut seeds, all) = (0..200, 0..20);
-    assert_eq!(all.map(|seed| lose_a_disk(seed, None)).sum::<usize>(), 0);
-    assert!(seeds.any(|seed| lose_a_disk(seed, Some(0)) > 0), "the test cannot fail");
+fn a_member_without_its_files_does_not_vote_twice_and_one_that_does_is_slashed() {
+    assert!(!(0..20).any(|seed| lose_a_disk(seed, None)));
+    assert!((0..200).any(|seed| lose_a_disk(seed, Some(0))));
 }
 
 /// The recovery times after fault injection.
@@ -245,10 +220,10 @@ fn inject_faults(seed: u64) -> FaultRun {
     let mut random = Random::new(!seed);
     let mut habits = [HONEST; 5];
     if random.chance(0.5) {
-        habits[random.below(4) as usize].is_byzantine = true;
+        habits[random.below(4) as usize].has_wrong_state = true;
     }
     // The last one is not a member yet.
-    let mut network = federation_of(4, seed, &habits);
+    let mut network = federation_with(Rules { audit_window_s: 4000, ..rules_of(4) }, seed, &habits);
     let newcomer = network.machines[4].id();
     if random.chance(0.2) {
         network.machines[random.below(4) as usize].loses_disk = Some(None);
@@ -280,7 +255,7 @@ fn inject_faults(seed: u64) -> FaultRun {
 
     let (healed, height) = (network.now, height(&network));
     let progress = |network: &Network<Member>| self::height(network) > height;
-    assert!(network.run(600 * SECOND, progress), "no block after the storm");
+    assert!(network.run(600 * SECOND, progress), "no more blocks:\n{}", describe(&network));
     let next_block = network.now - healed;
     let joined = |network: &Network<Member>| {
         network
@@ -292,15 +267,18 @@ fn inject_faults(seed: u64) -> FaultRun {
         network.run_for(10 * SECOND);
         invite(&mut network, newcomer);
     }
-    let first = network.machines.iter().filter_map(Member::ledger).map(Ledger::first_open).max();
+    let first = network.machines.iter().filter_map(Member::ledger).map(Ledger::open_exchange).max();
+    // All trainers are repaired.
+    network.machines.iter_mut().for_each(|member| member.habits = HONEST);
+    network.machines.iter_mut().for_each(|member| member.disk.inventory.receipt = None);
     let all_count = |member: &Member| {
-        let exchanges = member.ledger().map(Ledger::exchanges);
-        exchanges.is_some_and(|all| all.range(first.unwrap()..).any(|(_, e)| e.counted.len() == 5))
+        member
+            .ledger()
+            .is_some_and(|it| Some(it.open_exchange()) > first && last_counted(it).len() == 5)
     };
     let done = |network: &Network<Member>| network.machines.iter().all(all_count);
     assert!(network.run(600 * SECOND, done), "not all count again:\n{}", describe(&network));
     check(&network);
-    assert!(network.machines.iter().all(|member| member.evidence == 0), "a double vote");
     FaultRun { crashes: network.crashes, next_block, all_count: network.now - healed }
 }
 
@@ -308,26 +286,18 @@ fn inject_faults(seed: u64) -> FaultRun {
 fn describe(network: &Network<Member>) -> String {
     let line = |member: &Member| {
         let Some(ledger) = member.ledger() else { return format!("{}: away\n", member.id()) };
-        let standings: Vec<_> = ledger.members().values().map(|m| m.standing).collect();
-        let exchanges = ledger.exchanges().iter().map(|(number, exchange)| {
-            let (updates, counted) = (exchange.updates.len(), exchange.counted.len());
-            format!("{number} {updates}/{counted}")
-        });
-        let exchanges = exchanges.collect::<Vec<_>>().join(", ");
-        let said = member.disk.receipts().map(|r| ledger.check(r).err().map(|why| why.to_string()));
-        format!(
-            "{} at {}: {standings:?}; {exchanges}; receipts: {:?}\n",
-            member.id(),
-            ledger.height(),
-            said.rev().take(12).collect::<Vec<_>>()
-        )
+        let describe = |m: &MemberRecord| (m.standing, m.trainer.is_running);
+        let members: Vec<_> = ledger.members().values().map(describe).collect();
+        let (height, open, missing) = (ledger.height(), ledger.open_exchange(), ledger.missing());
+        format!("{} at block {height}, exchange {open}: {members:?} {missing:?}\n", member.id())
     };
     network.machines.iter().map(line).collect()
 }
 
 /// The first four members invite somebody.
 fn invite(network: &mut Network<Member>, newcomer: PeerId) {
-    (0..4).for_each(|node| network.act(node, |member, now| member.invite(now, newcomer)));
+    let invite = |height| Payload::Invite { member: newcomer, height };
+    (0..4).for_each(|node| network.act(node, |member, now| member.state(now, invite)));
 }
 
 fn height(network: &Network<Member>) -> u64 {

@@ -6,11 +6,11 @@ use std::time::Duration;
 use neuroshard::crypto::{Hash, PeerId, SigningKey};
 use neuroshard::protocol;
 use neuroshard::protocol::consensus::Tendermint;
-use neuroshard::protocol::replica::{Replica, ReplicaEffect, ReplicaTimer, decided_message};
+use neuroshard::protocol::replica::{Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message};
 use neuroshard::protocol::{Block, CertifiedLedger, CertifiedLedgerError, Ledger, LightProof};
 
-use super::member::PACE;
-use super::{FEDERATION, HONEST, SECOND, federation, run_to};
+use super::{HONEST, SECOND, federation, run_to};
+use crate::federation::GENESIS;
 
 pub type Chain = Vec<(Block, Vec<u8>)>;
 
@@ -26,7 +26,6 @@ pub fn history() -> (Chain, Vec<Ledger>) {
     (member.disk.chain.clone(), ledgers)
 }
 
-/// L19
 #[test]
 fn only_a_ledger_that_known_members_have_signed_is_believed() {
     let (chain, ledgers) = history();
@@ -59,7 +58,6 @@ fn only_a_ledger_that_known_members_have_signed_is_believed() {
     assert!(matches!(unknown, CertifiedLedgerError::Unknown { .. }), "{unknown}");
 }
 
-/// L33
 #[test]
 fn a_reader_with_the_genesis_file_alone_believes_a_proof_that_known_members_have_signed() {
     let (chain, ledgers) = history();
@@ -70,11 +68,11 @@ fn a_reader_with_the_genesis_file_alone_believes_a_proof_that_known_members_have
         LightProof::new(&ledgers[ledger], block, certificate, key)
     };
     let key = trusted[0].id;
-    let proved = prove(last, last, key).verify(FEDERATION, quorum, &trusted).unwrap();
+    let proved = prove(last, last, key).verify(GENESIS, quorum, &trusted).unwrap();
     assert_eq!(proved.member.as_ref(), ledgers[last].members().get(&key));
     assert_eq!((proved.height, proved.balance), (last as u64, 0));
     let refused = |proof: LightProof, trusted: &[protocol::Member]| {
-        proof.verify(FEDERATION, quorum, trusted).unwrap_err().to_string()
+        proof.verify(GENESIS, quorum, trusted).unwrap_err().to_string()
     };
     assert!(refused(prove(last - 1, last, key), &trusted).contains("are inconsistent"));
     let stranger =
@@ -86,7 +84,7 @@ fn a_reader_with_the_genesis_file_alone_believes_a_proof_that_known_members_have
         let mut changed = bytes.clone();
         changed[place] ^= 0x11;
         let Ok(proof) = borsh::from_slice::<LightProof>(&changed) else { continue };
-        if let Ok(other) = proof.verify(FEDERATION, quorum, &trusted) {
+        if let Ok(other) = proof.verify(GENESIS, quorum, &trusted) {
             assert!(other == proved || other.key != key, "byte {place}");
         }
     }
@@ -94,8 +92,8 @@ fn a_reader_with_the_genesis_file_alone_believes_a_proof_that_known_members_have
 
 pub fn replica(index: u8, ledger: Ledger) -> Replica<Tendermint> {
     let key = Arc::new(SigningKey::from_secret(&[index + 1; 32]));
-    let consensus = Tendermint::new(key.clone(), FEDERATION, ledger.rules().quorum);
-    let mut replica = Replica::new(key, consensus, ledger, Vec::new(), Some(0), PACE);
+    let consensus = Tendermint::new(key.clone(), GENESIS, ledger.rules().quorum);
+    let mut replica = Replica::new(key, consensus, ledger, Some(0), Pace::default());
     replica.start(Duration::ZERO, &[]).unwrap();
     replica
 }
