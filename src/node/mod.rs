@@ -40,9 +40,10 @@ pub use outer::{OuterModel, OuterStep};
 pub use runtime::{
     BLOBS, NodeSetup, OUTER_STATE, Report, SPOOL, accept_newcomer, invite, run, vote_at_once,
 };
+pub use status::audits::{AuditLogEntry, AuditsStatus, ConvictionStatus, OpenAudit};
 pub use status::overview::{Condition, Fact, StartCommands, Topic};
 pub use status::page::{ContinueText, PageServer};
 pub use status::{
-    ConvictionStatus, ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus,
-    OwnContribution, OwnWork, PaymentStatus, describe_batches, short_id, unix_time,
+    ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus,
+    OwnContribution, OwnWork, PaymentStatus, RoundWait, describe_batches, short_id, unix_time,
 };

@@ -1,5 +1,9 @@
 //! A node's status, for `node status`, the dashboard and `localnet`.
 
+pub(super) mod audits;
+#[cfg(test)]
+mod example;
+mod from_ledger;
 pub(super) mod overview;
 pub(super) mod page;
 pub(super) mod reporter;
@@ -13,7 +17,10 @@ use serde::{Deserialize, Serialize};
 use super::Error;
 use crate::crypto::{Hash, PeerId};
 use crate::files;
-use crate::protocol::{Amount, Offence};
+use crate::protocol::Amount;
+use audits::{AuditsStatus, ConvictionStatus};
+#[cfg(test)]
+use example::example;
 
 /// A node's status, stored in `status.json`. Times are Unix seconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -32,43 +39,71 @@ pub struct NodeStatus {
     pub port: u16,
     /// Its current phase.
     pub phase: NodePhase,
+    /// Whether this member's trainer is alive.
+    pub has_trainer: bool,
     /// Why it has ended, if it failed.
     pub failure: Option<String>,
     /// Height of the last block.
     pub height: u64,
     /// The exchange whose updates the members wait for.
     pub exchange: u64,
-    /// The members that it waits for, and what is missing from each.
+    /// Why it has not closed yet.
+    pub wait: RoundWait,
+    /// The members with a running trainer that it waits for, and what is missing from each.
     pub missing: Vec<(PeerId, String)>,
     /// All members, including this one.
     pub members: Vec<MemberStatus>,
-    /// Hash of the outer state here.
-    pub outer_state: Hash,
+    /// Tokens that have counted toward the schedule.
+    pub counted_tokens: u64,
+    /// The run ends at this many.
+    pub total_tokens: u64,
+    /// Hash of this node's outer state, if it has one.
+    pub outer_state: Option<Hash>,
+    /// Bytes of snapshots that it has yet to download.
+    pub missing_snapshot_bytes: u64,
     /// The first exchange that this node has not applied.
     pub next_exchange: u64,
+    /// Spans, draws and disputes.
+    pub audits: AuditsStatus,
     /// Convictions, newest last.
-    #[serde(default, rename = "caught")]
     pub convictions: Vec<ConvictionStatus>,
     /// This member's total contribution.
     pub contribution: OwnContribution,
     /// This member's funds.
-    #[serde(default, rename = "money")]
     pub funds: FundsStatus,
     /// What it was paid since the node started, the newest last.
-    #[serde(default)]
     pub payments: Vec<PaymentStatus>,
     /// The last exchanges, the newest last.
     pub exchanges: Vec<ExchangeStatus>,
 }
 
+/// What the open exchange waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RoundWait {
+    /// More updates, for however long that takes.
+    Quorum {
+        /// The share of all stake whose updates are available, from 0 to 1.
+        ready: f64,
+        /// The share that must be exceeded: 2f.
+        needed: f64,
+    },
+    /// It has a quorum, and waits a bounded time for the remaining trainers.
+    Stragglers,
+    /// Nodes keep as many exchanges as they may, until a snapshot is agreed or a draw window ends.
+    History,
+    /// The run is over.
+    Nothing,
+}
+
 /// The funds of a member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FundsStatus {
-    /// Its stake.
+    /// Its voting stake.
     pub stake: Amount,
-    /// The part of the stake that it has earned.
-    pub earned_stake: Amount,
-    /// Recent rewards that are not yet released.
+    /// Its own funds that can be slashed, but do not vote.
+    pub deposit: Amount,
+    /// Rewards for spans that can still be audited, and unbonding funds.
     pub escrowed: Amount,
     /// In the account of its owner.
     pub balance: Amount,
@@ -97,12 +132,11 @@ pub enum NodePhase {
     Abstaining,
     /// The trainers compute, and updates come in.
     Training,
-    /// The updates are in. The members compute and compare the next outer state.
-    Settling,
+    /// The run has used its token budget, but some spans are not audited and paid yet.
+    Auditing,
     /// The run is complete.
     Finished,
     /// This member was slashed and ejected.
-    #[serde(rename = "excluded")]
     Ejected,
     /// It has stopped.
     Stopped,
@@ -118,8 +152,13 @@ pub struct MemberStatus {
     /// Whether it votes, in words.
     pub standing: String,
     /// Its remaining earnings: free, staked or pending.
-    #[serde(default)]
     pub earned: Amount,
+    /// Whether it has announced a trainer for which rounds wait.
+    pub is_training: bool,
+    /// The arithmetic of its last update.
+    pub arithmetic: Option<String>,
+    /// Whether too few members can replay its last update, which therefore earns nothing.
+    pub is_unaudited: bool,
     /// The exchange of its last update.
     pub last_update: Option<u64>,
     /// For a private member: the epsilon in the latest receipt seen since this node started.
@@ -139,40 +178,6 @@ pub struct MemberStatus {
     pub last_error: Option<String>,
 }
 
-/// A member's conviction.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConvictionStatus {
-    /// Its key.
-    pub id: PeerId,
-    /// Its name.
-    pub name: String,
-    /// The exchange of the update that it is about.
-    pub exchange: u64,
-    /// The offence.
-    pub offence: Offence,
-    /// ID of the receipt's transaction of the update.
-    pub receipt: Hash,
-    /// What it has lost, if this node has seen it.
-    #[serde(default)]
-    pub lost: Amount,
-}
-
-impl ConvictionStatus {
-    /// The conviction and its consequences, in words.
-    pub fn line(&self) -> String {
-        let Self { exchange, offence, lost, .. } = self;
-        let lost = match lost.0 {
-            0 => String::new(),
-            _ => format!("; slashed {lost} NEURO"),
-        };
-        let what = match offence.is_slashable() {
-            true => "ejected",
-            false => "suspended",
-        };
-        format!("{what}: {}, in round {exchange}{lost}", offence.words())
-    }
-}
-
 /// A member's contribution over all exchanges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct OwnContribution {
@@ -186,12 +191,12 @@ pub struct OwnContribution {
     pub waited_seconds: f64,
 }
 
-/// A completed exchange.
+/// A closed exchange.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ExchangeStatus {
     /// Its number.
     pub exchange: u64,
-    /// When this node applied it.
+    /// When this node saw it close.
     pub time: u64,
     /// Seconds since the previous exchange.
     pub seconds: f64,
@@ -205,12 +210,12 @@ pub struct ExchangeStatus {
     pub counted: Vec<PeerId>,
     /// Whose updates did not, and why.
     pub refused: Vec<(PeerId, String)>,
-    /// Norm of the outer step.
-    pub step_norm: f64,
+    /// Norm of the outer step, once this node has taken it.
+    pub step_norm: Option<f64>,
     /// Why there was no outer step.
     pub skipped: Option<String>,
-    /// Hash of the outer state after it.
-    pub outer_state: Hash,
+    /// Hash of the outer state after it, once this node has computed it.
+    pub outer_state: Option<Hash>,
     /// The new parameter count, if the model has grown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grown_to: Option<u64>,
@@ -221,8 +226,7 @@ pub struct ExchangeStatus {
 pub struct OwnWork {
     /// Training tokens.
     pub tokens: u64,
-    /// Batches per inner step; 0 if an older version did not record it.
-    #[serde(default)]
+    /// Batches per inner step.
     pub batches_per_step: u64,
     /// Mean training loss, in nats per token. `None` for a private member.
     pub loss: Option<f64>,
@@ -308,86 +312,4 @@ pub fn short_id(id: &PeerId) -> String {
 /// Unix time in seconds. Consensus never depends on it.
 pub fn unix_time() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
-}
-
-/// A test status: four members with hostile names after three rounds, one of them disconnected and
-/// one Byzantine.
-#[cfg(test)]
-pub(super) fn example() -> NodeStatus {
-    let id = PeerId::from_index;
-    let member = |index: u64, name: &str, route: Option<&str>| MemberStatus {
-        id: id(index),
-        name: name.into(),
-        standing: "votes".into(),
-        earned: Amount(index * 5_000_000),
-        last_update: Some(if route.is_some() || index == 1 { 2 } else { 0 }),
-        epsilon: (index == 2).then_some(0.75),
-        route: route.map(str::to_owned),
-        round_trip: route.map(|_| 0.01),
-        reached_us: route.map(|_| 1_000_000),
-        received_bytes: 1 << index,
-        sent_bytes: 3 << index,
-        last_error: route.is_none().then(|| "the peer is silent".into()),
-    };
-    NodeStatus {
-        time: 1_000_003,
-        started: 999_990,
-        federation: Hash([7; 32]),
-        member: id(1),
-        page: None,
-        port: 4919,
-        phase: NodePhase::Training,
-        failure: None,
-        height: 12,
-        exchange: 3,
-        missing: vec![(id(4), "its update".into())],
-        members: vec![
-            member(1, "an\"na\n", None),
-            member(2, "<script>alert(1)</script>", Some("10.0.0.2:4919")),
-            member(3, "<!-- sections -->", Some("10.0.0.3:4919")),
-            member(4, "david", None),
-        ],
-        outer_state: Hash([2; 32]),
-        next_exchange: 3,
-        convictions: Vec::new(),
-        contribution: OwnContribution {
-            updates: 3,
-            tokens: 9000,
-            computed_seconds: 4.5,
-            waited_seconds: 1.5,
-        },
-        funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },
-        payments: vec![PaymentStatus {
-            height: 11,
-            amount: Amount(1_000_000),
-            reason: "training in round 0".into(),
-        }],
-        exchanges: (0..3).map(example_exchange).collect(),
-    }
-}
-
-#[cfg(test)]
-fn example_exchange(exchange: u64) -> ExchangeStatus {
-    let id = PeerId::from_index;
-    ExchangeStatus {
-        exchange,
-        time: 1_000_000 + exchange,
-        seconds: 2.0,
-        loss: Some(3.0 - exchange as f64),
-        tokens: 9000,
-        own: Some(OwnWork {
-            tokens: 3000,
-            batches_per_step: 2,
-            loss: Some(2.5),
-            epsilon: None,
-            computed_seconds: 1.5,
-            waited_seconds: 0.5,
-        }),
-        counted: vec![id(1), id(2)],
-        refused: vec![(id(3), "it is <b>far</b>".into())],
-        step_norm: 1.0,
-        skipped: None,
-        outer_state: Hash([exchange as u8; 32]),
-        grown_to: None,
-    }
 }

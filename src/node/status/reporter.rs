@@ -11,18 +11,17 @@ use tokio::sync::watch;
 use super::{short_id, unix_time};
 use crate::crypto::{Hash, PeerId};
 use crate::genesis::Genesis;
-use crate::node::outer::follower::DoneExchange;
-use crate::node::runtime::FollowerState;
+use crate::history::OuterStep;
 use crate::node::{
-    ConvictionStatus, Error, ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus,
-    OwnContribution, OwnWork, PaymentStatus,
+    AuditsStatus, ConvictionStatus, Error, ExchangeStatus, FundsStatus, MemberStatus, NodePhase,
+    NodeStatus, OwnContribution, OwnWork, PaymentStatus, RoundWait,
 };
-use crate::p2p::{Network, PeerInfo};
-use crate::protocol::consensus::Consensus;
+use crate::p2p::Network;
+use crate::protocol::consensus::Tendermint;
+use crate::protocol::participant::{Inventory, Orders};
 use crate::protocol::replica::Replica;
 use crate::protocol::{
-    Amount, Conviction, ExchangePhase, Ledger, LedgerEvent, MemberRecord, MemberStanding,
-    MissingPart,
+    Amount, BlobRef, Conviction, Ledger, LedgerEvent, MissingPart, Offence, PayReason, Receipt,
 };
 use crate::spool::UpdateWork;
 
@@ -31,10 +30,11 @@ pub(crate) struct Reporter {
     federation: Hash,
     member: PeerId,
     names: BTreeMap<PeerId, String>,
-    tokens_per_batch: u64,
+    /// Tokens of an exchange with one batch per step.
+    exchange_tokens: u64,
+    /// The parameters of each model size.
+    parameters: Vec<u64>,
     started: u64,
-    /// The total number of exchanges in the run.
-    exchanges_in_all: u64,
     page: Option<SocketAddr>,
     contribution: OwnContribution,
     /// The last exchanges, the newest last.
@@ -45,12 +45,25 @@ pub(crate) struct Reporter {
     trained: BTreeMap<u64, OwnWork>,
     /// The last payments of this member, the newest last.
     payments: VecDeque<PaymentStatus>,
-    /// The slashed amounts of convicted members.
-    burnt: BTreeMap<PeerId, u64>,
+    audits: AuditsStatus,
+    /// What convictions have cost, by member and exchange.
+    fines: BTreeMap<(PeerId, u64), u64>,
+    /// The conviction whose rewards and burn are the next events.
+    sentenced: Option<Conviction>,
+    /// The members in the last status.
+    members: Vec<MemberStatus>,
     done_at: Instant,
     written_at: Instant,
     /// The last status, for the page.
     latest: watch::Sender<Option<Arc<NodeStatus>>>,
+}
+
+/// The parts of a node that its status describes.
+pub(crate) struct NodeView<'a> {
+    pub replica: &'a Replica<Tendermint>,
+    pub network: &'a Network,
+    pub inventory: &'a Inventory,
+    pub orders: &'a Orders,
 }
 
 /// Whether a status is the node's last.
@@ -67,25 +80,34 @@ impl Reporter {
     pub fn new(dir: PathBuf, genesis: &Genesis, member: PeerId) -> Self {
         let federation = genesis.hash();
         let earlier = NodeStatus::read(&dir).filter(|status| status.federation == federation);
-        let (exchanges, contribution) = earlier
-            .map(|status| (status.exchanges.into(), status.contribution))
+        let convictions = earlier.iter().flat_map(|status| &status.convictions);
+        let fines = convictions.clone().map(|it| ((it.id, it.exchange), it.lost.0)).collect();
+        // The member list no longer has those who were ejected.
+        let convicted: Vec<_> = convictions.map(|it| (it.id, it.name.clone())).collect();
+        let (exchanges, contribution, audits, members) = earlier
+            .map(|it| (it.exchanges.into(), it.contribution, it.audits, it.members))
             .unwrap_or_default();
+        let steps = genesis.outer.inner_steps / genesis.outer.fragments.max(1) as u64;
+        let sizes = genesis.model_sizes().unwrap_or_default();
         let names = genesis.members.iter().map(|member| (member.key, member.name.clone()));
         Self {
             dir,
             federation,
             member,
-            names: names.collect(),
-            tokens_per_batch: genesis.tokens_per_batch(),
+            names: convicted.into_iter().chain(names).collect(),
+ exchange_tokens: genesis.tokens_per_batch().saturating_mul(steps),
+ parameters: sizes.iter().map(|dims| dims.parameters()).collect(),
             started: unix_time(),
-            exchanges_in_all: genesis.rounds().saturating_mul(genesis.outer.fragments as u64),
             page: None,
             contribution,
             exchanges,
             refused: BTreeMap::new(),
             trained: BTreeMap::new(),
             payments: VecDeque::new(),
-            burnt: BTreeMap::new(),
+audits,
+fines,
+sentenced: None,
+members,
             done_at: Instant::now(),
             written_at: Instant::now(),
             latest: watch::Sender::default(),
@@ -110,13 +132,13 @@ impl Reporter {
     }
 
     /// The trainer of this member has worked for an exchange.
-    pub fn add_work(&mut self, exchange: u64, work: &UpdateWork) {
-        let is_public = work.epsilon_millionths.is_none();
+    pub fn add_work(&mut self, receipt: &Receipt, work: &UpdateWork) {
+        let (exchange, batches) = (receipt.exchange, u64::from(receipt.batches));
         let own = OwnWork {
-            tokens: work.batches.saturating_mul(self.tokens_per_batch),
-            batches_per_step: work.batches_per_step(),
-            loss: is_public.then_some(work.loss_micronats as f64 / 1e6),
-            epsilon: work.epsilon_millionths.map(|epsilon| epsilon as f64 / 1e6),
+            tokens: batches.saturating_mul(self.exchange_tokens),
+            batches_per_step: batches,
+            loss: receipt.result.mean_loss().filter(|loss| loss.is_finite()),
+            epsilon: receipt.result.epsilon_millionths.map(|epsilon| epsilon as f64 / 1e6),
             computed_seconds: work.computed_ms as f64 / 1e3,
             waited_seconds: work.waited_ms as f64 / 1e3,
         };
@@ -130,69 +152,90 @@ impl Reporter {
         }
     }
 
-    pub fn add(&mut self, ledger: &Ledger, done: DoneExchange) {
-        let DoneExchange { exchange, moved, hash, rejected, skipped, grown_to } = done;
-        let record = ledger.exchanges().get(&exchange);
-        let counted = record.map_or(&[][..], |record| &record.counted);
-        let is_counted = |id: &PeerId| !rejected.iter().any(|(rejected, _)| rejected == id);
-        let counted: Vec<PeerId> =
-            counted.iter().map(|update| update.member).filter(is_counted).collect();
-        let updates = record.into_iter().flat_map(|record| record.updates.values());
-        let receipts = updates.filter(|update| counted.contains(&update.member));
-        let receipts: Vec<_> = receipts.map(|update| (update.member, &update.receipt)).collect();
-        let public = receipts.iter().filter(|(member, _)| !ledger.is_private(member));
-        let losses: Vec<_> = public.map(|(_, r)| r.loss_micronats as f64 / 1e6).collect();
-        let mean = losses.iter().sum::<f64>() / losses.len().max(1) as f64;
-        let tokens = receipts.iter().map(|(_, receipt)| receipt.tokens);
-        let mut refused = self.refused.remove(&exchange).unwrap_or_default();
-        // It may have been fetched later than this node could know.
-        refused.retain(|(id, _)| !counted.contains(id));
-        refused.extend(rejected);
-        self.refused.retain(|&number, _| number > exchange);
-        let own = self.trained.remove(&exchange);
-        self.trained.retain(|&number, _| number > exchange);
-        if let Some(own) = &own {
-            self.contribution.add_seconds(own);
-        }
-        if let Some((_, receipt)) = receipts.iter().find(|(member, _)| *member == self.member) {
-            self.contribution.updates += 1;
-            self.contribution.tokens = self.contribution.tokens.saturating_add(receipt.tokens);
-        }
-        self.exchanges.push_back(ExchangeStatus {
-            exchange,
-            time: unix_time(),
-            seconds: self.done_at.elapsed().as_secs_f64(),
-            loss: (!losses.is_empty()).then_some(mean),
-            tokens: tokens.fold(0, u64::saturating_add),
-            own,
-            counted,
-            refused,
-            step_norm: moved.step_norm,
-            skipped,
-            outer_state: hash,
-            grown_to,
-        });
-        self.done_at = Instant::now();
-        while self.exchanges.len() > SHOWN_EXCHANGES {
-            self.exchanges.pop_front();
-        }
-    }
-
-    /// Records a reward or a slashed amount in the block at `height`.
-    pub fn note_payment(&mut self, height: u64, event: &LedgerEvent) {
-        match event {
-            LedgerEvent::Paid { member, reason, amount, .. } if *member == self.member => {
-                let reason = reason.words();
-                self.payments.push_back(PaymentStatus { height, amount: Amount(*amount), reason });
-                while self.payments.len() > SHOWN_PAYMENTS {
-                    self.payments.pop_front();
+    /// Records an event. `ledger` is the state after its block.
+    pub fn note_event(&mut self, ledger: &Ledger, event: &LedgerEvent) {
+        let names = &self.names;
+        self.audits.note(event, unix_time(), |id| name_in(names, id));
+        match *event {
+            LedgerEvent::ExchangeClosed { exchange } => self.add_exchange(ledger, exchange),
+            LedgerEvent::OuterStateDiffers { exchange, member } => {
+                self.refuse(exchange, member, "it started from a wrong outer state".into());
+            }
+            LedgerEvent::Convicted(conviction) => {
+                self.sentenced = Some(conviction).filter(|it| it.offence != Offence::WrongState);
+            }
+            LedgerEvent::Paid { member, reason, amount, .. } => {
+                if let PayReason::Reward { offender } = reason {
+                    self.add_fine(offender, amount);
+                }
+                if member == self.member {
+                    let (height, amount) = (ledger.height(), Amount(amount));
+                    self.payments.push_back(PaymentStatus { height, amount, reason: reason.words() });
+                    self.payments.drain(..self.payments.len().saturating_sub(SHOWN_PAYMENTS));
                 }
             }
             LedgerEvent::Burnt { member, amount } => {
-                *self.burnt.entry(*member).or_default() += amount;
+                self.add_fine(member, amount);
+                self.sentenced = None;
             }
             _ => {}
         }
+    }
+
+    fn add_fine(&mut self, member: PeerId, amount: u64) {
+        if let Some(conviction) = self.sentenced.filter(|it| it.member == member) {
+            *self.fines.entry((member, conviction.exchange)).or_default() += amount;
+        }
+    }
+
+    fn add_exchange(&mut self, ledger: &Ledger, exchange: u64) {
+        let is_new = self.exchanges.back().is_none_or(|last| last.exchange < exchange);
+        let Some(closed) = ledger.closed(exchange).filter(|_| is_new) else { return };
+        let mut done = ExchangeStatus::new(ledger, closed, unix_time());
+        done.seconds = std::mem::replace(&mut self.done_at, Instant::now()).elapsed().as_secs_f64();
+        done.refused = self.refused.remove(&exchange).unwrap_or_default();
+        // Its author may have replaced it, or only this node's copy was damaged.
+        done.refused.retain(|(id, _)| !done.counted.contains(id));
+        done.own = self.trained.remove(&exchange);
+        let next_size = usize::from(closed.plan.size) + 1;
+        done.grown_to = self.parameters.get(next_size).copied().filter(|_| closed.grows);
+        self.refused.retain(|&number, _| number > exchange);
+        self.trained.retain(|&number, _| number > exchange);
+        if let Some(own) = &done.own {
+            self.contribution.add_seconds(own);
+        }
+        if let Some(update) = closed.counted().find(|update| update.member == self.member) {
+            let batches = u64::from(update.receipt.batches) * closed.plan.steps;
+            let tokens = batches.saturating_mul(ledger.rules().batch_tokens);
+            self.contribution.updates += 1;
+            self.contribution.tokens = self.contribution.tokens.saturating_add(tokens);
+        }
+        self.exchanges.push_back(done);
+        self.exchanges.drain(..self.exchanges.len().saturating_sub(SHOWN_EXCHANGES));
+    }
+
+    /// Records the outer step that this node has taken for an exchange.
+    pub fn note_outer_step(&mut self, exchange: u64, step: &OuterStep, state_after: Hash) {
+        let mut newest = self.exchanges.iter_mut().rev();
+        let Some(done) = newest.find(|done| done.exchange == exchange) else { return };
+        done.outer_state = Some(state_after);
+        done.step_norm = Some(step.moved.step_norm).filter(|norm| norm.is_finite());
+        done.skipped.clone_from(&step.skipped);
+        for (member, why) in &step.rejected {
+            done.counted.retain(|id| id != member);
+            done.refused.retain(|(id, _)| id != member);
+            done.refused.push((*member, why.clone()));
+        }
+    }
+
+    /// The exchange that closed last.
+    pub fn last_exchange(&self) -> Option<&ExchangeStatus> {
+        self.exchanges.back()
+    }
+
+    /// The name of a member, or the first digits of its key.
+    pub fn name(&self, id: &PeerId) -> String {
+        name_in(&self.names, id)
     }
 
     pub fn set_names(&mut self, names: impl Iterator<Item = (PeerId, String)>) {
@@ -206,69 +249,50 @@ impl Reporter {
         Duration::try_from_secs_f64(last.sum::<f64>() / count).ok()
     }
 
-    pub fn write_if_due<O: Consensus>(
-        &mut self,
-        replica: &Replica<O>,
-        state: &FollowerState,
-        network: &Network,
-    ) -> Result<(), Error> {
+    pub fn write_if_due(&mut self, view: &NodeView) -> Result<(), Error> {
         match self.written_at.elapsed() >= WRITE_INTERVAL {
-            true => self.write(replica, state, network, NodeEnd::Running),
+            true => self.write(view, NodeEnd::Running),
             false => Ok(()),
         }
     }
 
-    pub fn write<O: Consensus>(
-        &mut self,
-        replica: &Replica<O>,
-        state: &FollowerState,
-        network: &Network,
-        end: NodeEnd,
-    ) -> Result<(), Error> {
+    pub fn write(&mut self, view: &NodeView, end: NodeEnd) -> Result<(), Error> {
         self.written_at = Instant::now();
-        let ledger = replica.ledger();
-        let missing = ledger.missing().into_iter().map(|(id, part)| {
-            let part = match part {
-                MissingPart::Receipt => "its update",
-                MissingPart::Bytes => "the bytes of its update",
-            };
-            (id, part.to_owned())
-        });
-        let members = self.members(ledger, &network.peers());
+        let ledger = view.replica.ledger();
+        self.members = self.members(view);
+        self.audits.follow(ledger);
         let (phase, failure) = match end {
-            NodeEnd::Running => (self.phase(replica, &members, state.next), None),
+            NodeEnd::Running => (self.phase(view), None),
             NodeEnd::Stopped => (NodePhase::Stopped, None),
             NodeEnd::Failed(why) => (NodePhase::Stopped, Some(why)),
         };
-        let port = network.address().sockets.first().map_or(0, SocketAddr::port);
-        let funds = ledger.member_funds(&self.member).unwrap_or_default();
+        let (rules, state) = (ledger.rules(), view.inventory.states.last_key_value());
+        let missing_bytes =
+            |blob: &BlobRef| view.network.blobs().missing_bytes(blob.hash).unwrap_or(blob.size_bytes);
         let status = NodeStatus {
             time: unix_time(),
             started: self.started,
             federation: self.federation,
             member: self.member,
             page: self.page.filter(|_| phase != NodePhase::Stopped),
-            port,
+            port: view.network.address().sockets.first().map_or(0, SocketAddr::port),
             phase,
+has_trainer: view.inventory.trainer.is_some(),
             failure,
             height: ledger.height(),
-            exchange: ledger.first_open(),
-            missing: missing.collect(),
-            members,
-            outer_state: state.hash,
-            next_exchange: state.next,
-            convictions: ledger
-                .convictions()
-                .iter()
-                .map(|conviction| self.conviction(conviction))
-                .collect(),
+            exchange: ledger.open_exchange(),
+            wait: RoundWait::of(ledger),
+            missing: missing(ledger),
+            members: self.members.clone(),
+            counted_tokens: ledger.counted_batches().saturating_mul(rules.batch_tokens),
+            total_tokens: rules.total_batches.saturating_mul(rules.batch_tokens),
+            outer_state: state.map(|(_, hash)| *hash),
+            missing_snapshot_bytes: view.orders.fetch_snapshots.values().map(missing_bytes).sum(),
+            next_exchange: state.map_or(0, |(next, _)| *next),
+            audits: self.audits.clone(),
+            convictions: ledger.convictions().iter().map(|it| self.conviction(it)).collect(),
             contribution: self.contribution,
-            funds: FundsStatus {
-                stake: Amount(funds.stake),
-                earned_stake: Amount(funds.own_stake),
-                escrowed: Amount(funds.escrowed),
-                balance: Amount(funds.balance),
-            },
+            funds: FundsStatus::of(ledger, &self.member),
             payments: self.payments.iter().cloned().collect(),
             exchanges: self.exchanges.iter().cloned().collect(),
         };
@@ -278,100 +302,68 @@ impl Reporter {
     }
 
     fn conviction(&self, conviction: &Conviction) -> ConvictionStatus {
-        let Conviction { member: id, exchange, offence, receipt } = *conviction;
-        let name = self.names.get(&id).cloned().unwrap_or_else(|| short_id(&id));
-        let lost = Amount(self.burnt.get(&id).copied().unwrap_or(0));
-        ConvictionStatus { id, name, exchange, offence, receipt, lost }
+        let Conviction { member: id, exchange, offence } = *conviction;
+        let lost = Amount(self.fines.get(&(id, exchange)).copied().unwrap_or(0));
+        ConvictionStatus { id, name: self.name(&id), exchange, offence, lost }
     }
 
-    fn members(&self, ledger: &Ledger, peers: &BTreeMap<PeerId, PeerInfo>) -> Vec<MemberStatus> {
-        let member = |(id, member): (&PeerId, &MemberRecord)| {
-            let peer = peers.get(id);
-            let route = peer.and_then(|peer| peer.route).map(|address| address.to_string());
+    fn members(&self, view: &NodeView) -> Vec<MemberStatus> {
+        let (ledger, peers) = (view.replica.ledger(), view.network.peers());
+        let member = |id: &PeerId| {
+            let before = self.members.iter().find(|member| member.id == *id);
+            let member = MemberStatus::new(ledger, *id, self.name(id), before);
+            let Some(peer) = peers.get(id) else { return member };
             MemberStatus {
-                id: *id,
-                name: self.names.get(id).cloned().unwrap_or_else(|| short_id(id)),
-                standing: match member.standing {
-                    MemberStanding::Invited => "invited, but has not joined yet".into(),
-                    MemberStanding::Newcomer { earned } => {
-                        let (earned, stake) = (Amount(earned), Amount(ledger.first_stake()));
-                        format!("on probation, earning its first stake: {earned} of {stake} NEURO")
-                    }
-                    MemberStanding::Leaving { after } => {
-                        format!(
-                            "has left; its last updates can be audited until round {after} is over"
-                        )
-                    }
-                    _ if member.counts_from > ledger.first_open() => {
-                        format!(
-                            "suspended: its updates count again from round {}",
-                            member.counts_from
-                        )
-                    }
-                    MemberStanding::Validator => "votes".into(),
-                    MemberStanding::Away => "is away".into(),
-                },
-                earned: Amount(ledger.member_funds(id).unwrap_or_default().earned()),
-                last_update: member.last_receipt.map(|(exchange, _)| exchange),
-                epsilon: last_epsilon(ledger, id).or_else(|| self.shown_epsilon(id)),
-                route,
-                round_trip: peer.and_then(|peer| peer.round_trip).map(|time| time.as_secs_f64()),
-                reached_us: peer.and_then(|peer| peer.reached_us).map(seconds_since_1970),
-                received_bytes: peer.map_or(0, |peer| peer.received_bytes),
-                sent_bytes: peer.map_or(0, |peer| peer.sent_bytes),
-                last_error: peer.and_then(|peer| peer.last_error.clone()),
+                route: peer.route.map(|address| address.to_string()),
+                round_trip: peer.round_trip.map(|time| time.as_secs_f64()),
+                reached_us: peer.reached_us.map(seconds_since_1970),
+                received_bytes: peer.received_bytes,
+                sent_bytes: peer.sent_bytes,
+                last_error: peer.last_error.clone(),
+                ..member
             }
         };
-        let mut members: Vec<_> = ledger.members().iter().map(member).collect();
+        let mut members: Vec<_> = ledger.members().keys().map(member).collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
     }
 
-    /// The epsilon of a member in the last status. It stays when the ledger forgets the receipt.
-    fn shown_epsilon(&self, id: &PeerId) -> Option<f64> {
-        self.latest.borrow().as_ref()?.members.iter().find(|member| member.id == *id)?.epsilon
-    }
-
-    fn phase<O: Consensus>(
-        &self,
-        replica: &Replica<O>,
-        members: &[MemberStatus],
-        next: u64,
-    ) -> NodePhase {
-        let ledger = replica.ledger();
-        let is_here = |id: PeerId| {
-            id == self.member
-                || members.iter().any(|member| member.id == id && member.route.is_some())
+    fn phase(&self, view: &NodeView) -> NodePhase {
+        let ledger = view.replica.ledger();
+        let is_here = |id: &PeerId| {
+            *id == self.member || self.members.iter().any(|it| it.id == *id && it.route.is_some())
         };
-        let pending = ledger.first_pending();
+        let has_last_state = view.inventory.states.contains_key(&ledger.open_exchange());
         if !ledger.members().contains_key(&self.member) {
-            return NodePhase::Ejected;
-        }
-        if next >= self.exchanges_in_all {
-            return NodePhase::Finished;
-        }
-        if !ledger.is_decided(|id, _| is_here(*id)) {
-            return NodePhase::TooFewMembers;
-        }
-        // One exchange behind is usual: the node has just heard that the others have done it.
-        if next + 1 < pending {
-            return NodePhase::CatchingUp;
-        }
-        if !replica.is_voting() {
-            return NodePhase::Abstaining;
-        }
-        match ledger.exchanges().get(&pending).map(|record| record.phase) {
-            Some(ExchangePhase::Closed { .. }) => NodePhase::Settling,
-            _ => NodePhase::Training,
+            NodePhase::Ejected
+        } else if ledger.is_finished() && ledger.spans().is_empty() && has_last_state {
+            NodePhase::Finished
+        } else if !ledger.is_decided(|id, _| is_here(id)) {
+            NodePhase::TooFewMembers
+        } else if view.orders.training.is_none() {
+            NodePhase::CatchingUp
+        } else if !view.replica.is_voting() {
+            NodePhase::Abstaining
+        } else if ledger.is_finished() {
+            NodePhase::Auditing
+        } else {
+            NodePhase::Training
         }
     }
 }
 
-/// The epsilon in the last receipt of a private member.
-fn last_epsilon(ledger: &Ledger, id: &PeerId) -> Option<f64> {
-    let (exchange, _) = ledger.members().get(id).filter(|_| ledger.is_private(id))?.last_receipt?;
-    let (_, update) = ledger.exchanges().get(&exchange)?.update_from(id)?;
-    Some(update.receipt.epsilon_millionths? as f64 / 1e6)
+/// The members that the open exchange waits for, and what it lacks from each.
+fn missing(ledger: &Ledger) -> Vec<(PeerId, String)> {
+    let missing = ledger.missing().into_iter().filter(|_| !ledger.is_finished());
+    let words = |part| match part {
+        MissingPart::Receipt => "its update",
+        MissingPart::Bytes => "the bytes of its update",
+    };
+    missing.map(|(id, part)| (id, words(part).to_owned())).collect()
+}
+
+fn name_in(names: &BTreeMap<PeerId, String>, id: &PeerId) -> String {
+    names.get(id).cloned().unwrap_or_else(|| short_id(id))
 }
 
 impl OwnContribution {

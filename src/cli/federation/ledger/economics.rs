@@ -26,31 +26,26 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.line("nothing is paid, because nothing is audited (federation.audit_percent = 0)")?;
         return Ok(CommandStatus::Done);
     };
-    let Economics { round_pay, least_stake, held_rounds, rounds_to_detection, .. } = economics;
-    out.line(format_args!("a round pays             {} NEURO", Amount(round_pay)))?;
+    let Economics { span_pay, audit_percent, least_stake, spans_to_detection, .. } = economics;
+    let (rounds, window_s) = (genesis.span_rounds(), genesis.federation.draw_window_s);
+    out.line(format_args!("a span pays              {} NEURO for {rounds} rounds", Amount(span_pay)))?;
+    out.line(format_args!("audits replay            {audit_percent} of 100 spans"))?;
+    out.line(format_args!("fraud is detected after  {spans_to_detection:.0} spans on average"))?;
+    out.line(format_args!("rewards unlock after     {window_s} s or more, or after the span's audit"))?;
     out.line(format_args!(
-        "an update is audited     in {} of 100 rounds",
-        economics.audit_percent
-    ))?;
-    out.line(format_args!("fraud is detected after  {rounds_to_detection:.0} rounds on average"))?;
-    out.line(format_args!("rewards unlock after     {held_rounds} rounds"))?;
-    out.line(format_args!(
-        "earned stake comes first {} NEURO, {:.0} rounds of pay",
+        "the deposit comes first  {} NEURO, {:.0} spans of pay",
         Amount(least_stake),
-        least_stake as f64 / round_pay.max(1) as f64
+        least_stake as f64 / span_pay.max(1) as f64
     ))?;
-    out.line(format_args!(
-        "\n{:44} {:>10} {:>10}",
-        "attack, in round rewards per attempt", "gain", "loss"
-    ))?;
+    out.line(format_args!("\n{:44} {:>10} {:>10}", "attack, in span rewards per attempt", "gain", "loss"))?;
     for cheat in economics.cheats() {
         out.line(format_args!("{:44} {:>10.2} {:>10.2}", cheat.name, cheat.gain, cheat.loss))?;
     }
     out.line(format_args!(
-        "\nA member that cheats from its first round has no earned stake to slash yet. At best it \
-         leaves\nafter {:.0} rounds with the rewards of {:.1} rounds on average, about a third of \
+        "\nA member that cheats from its first span has no deposit to slash yet. At best it \
+         leaves\nafter {:.0} spans with the rewards of {:.1} spans on average, about a third of \
          what honest work\nearns in that time. Then it needs a new invitation.",
-        rounds_to_detection,
+        spans_to_detection,
         economics.max_gain_of_new_attacker()
     ))?;
     Ok(CommandStatus::Done)

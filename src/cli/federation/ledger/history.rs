@@ -113,9 +113,9 @@ fn entries(block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
         let signer = transaction.member();
         let (from, to, amount, what) = match &transaction.payload {
             Payload::Transfer { to, amount, .. } => (signer, *to, amount, "transfer"),
-            Payload::Stake { member, amount, .. } => (signer, *member, amount, "into its stake"),
+            Payload::Stake { member, amount, .. } => (signer, *member, amount, "into its deposit"),
             Payload::Unstake { member, amount, .. } => {
-                (*member, signer, amount, "out of its stake, unbonding")
+                (*member, signer, amount, "out of its deposit, unbonding")
             }
             _ => return None,
         };
@@ -146,7 +146,7 @@ fn entries(block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
     entries.extend(paid.into_iter().map(|((member, owner), (amount, staked, reasons))| {
         let mut what = reasons.join(", ");
         if staked > 0 {
-            what.push_str(&format!("; {} of it into its stake", Amount(staked)));
+            what.push_str(&format!("; {} of it into its deposit", Amount(staked)));
         }
         Entry { height, from: None, to: Some(member), amount, what, owner: Some(owner) }
     }));

@@ -5,6 +5,7 @@ mod history;
 mod payment;
 mod proof;
 mod show;
+mod spans;
 
 use std::path::{Path, PathBuf};
 
@@ -19,16 +20,18 @@ use crate::node::{MemberList, short_id};
 /// What to do with the ledger.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Show the NEURO supply, the reward schedule, and each member's stake.
+    /// Show the NEURO supply, the reward schedule, each member's funds, and unpaid spans.
     Show(show::Args),
     /// Print the balance of a key.
     Balance(show::BalanceArgs),
     /// Transfer NEURO to another key.
     Transfer(payment::TransferArgs),
-    /// Add NEURO to a member's stake.
+    /// Add NEURO to a member's deposit, which raises the cap on its pay but does not vote.
     Stake(payment::StakeArgs),
-    /// Withdraw NEURO from a member's stake, after an unbonding period.
+    /// Withdraw NEURO from a member's deposit, once the spans that it backs are paid.
     Unstake(payment::StakeArgs),
+    /// Audit a span that the lottery did not assign to this member, against a bond.
+    Draw(spans::DrawArgs),
     /// Assign a member and its future rewards to an owner key, such as a cold key.
     Owner(payment::OwnerArgs),
     /// Replace a member's node key after it was lost or stolen.
@@ -64,6 +67,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Transfer(args) => payment::transfer(args, out),
         Command::Stake(args) => payment::stake(args, out),
         Command::Unstake(args) => payment::unstake(args, out),
+        Command::Draw(args) => spans::draw(args, out),
         Command::Owner(args) => payment::set_owner(args, out),
         Command::ReplaceKey(args) => payment::replace_key(args, out),
         Command::Leave(args) => payment::leave(args, out),

@@ -234,7 +234,7 @@ pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
     sign_and_submit(&args.dir, &key, |height| Payload::Leave { height }, out)?;
     out.line(
         "this member has left; keep its node running until it stops by itself, so that its last \
-         updates can be audited. Then its earnings are paid to its owner",
+         spans can be audited. Then its earnings are paid to its owner",
     )?;
     Ok(CommandStatus::Done)
 }
@@ -313,7 +313,7 @@ pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
 }
 
 /// Signs for the next block, and retries while other transactions of the same key get there first.
-fn sign_and_submit(
+pub(super) fn sign_and_submit(
     dir: &Path,
     key: &SigningKey,
     payload: impl Fn(u64) -> Payload,
@@ -377,4 +377,4 @@ fn describe_changes(old: &Economy, new: &Economy) -> Result<String, Failure> {
     Ok(changes.collect::<Vec<_>>().join(" "))
 }
 
-const MAGIC: &[u8] = b"neuroshard transaction 1\n";
+const MAGIC: &[u8] = b"neuroshard transaction 2\n";

@@ -59,16 +59,14 @@ pub fn check(args: &ProofCheckArgs, out: &mut Stdout) -> Result<CommandStatus, F
     out.line(format_args!("after block {}, {}", proved.height, proved.key))?;
     out.line(format_args!("balance     {} NEURO", Amount(proved.balance)))?;
     if let Some(member) = &proved.member {
-        out.line(format_args!("is a member with a stake of {} NEURO", Amount(member.stake)))?;
-        if let Some((exchange, receipt)) = member.last_receipt {
-            out.line(format_args!("last update round {exchange}, receipt {receipt}"))?;
-        }
+        let (stake, deposit) = (Amount(member.stake), Amount(member.deposit));
+        out.line(format_args!("is a member with a stake of {stake} and a deposit of {deposit} NEURO"))?;
     }
     for conviction in &proved.convictions {
         out.line(format_args!(
             "convicted   in round {}: {}",
             conviction.exchange,
-            conviction.offence.words()
+            conviction.offence
         ))?;
     }
     Ok(CommandStatus::Done)
@@ -79,4 +77,4 @@ fn first_members(genesis: &Genesis) -> Vec<Member> {
     members.map(|member| Member { id: member.key, stake: member.stake }).collect()
 }
 
-const MAGIC: &[u8] = b"neuroshard proof 1\n";
+const MAGIC: &[u8] = b"neuroshard proof 2\n";

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use super::{Names, signing_key};
+use super::{Names, signing_key, spans};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::node;
+use crate::node::{self, FundsStatus};
 use crate::protocol::{Amount, Ledger, RulesUpgrade};
 
 /// Arguments of `ledger show`.
@@ -59,26 +59,23 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     out.line("\nrewards and fees")?;
     out.line(format_args!("  round reward, for one batch per step     {}", economy.round_pay))?;
-    out.line(format_args!("  vote reward, per NEURO of stake          {}", economy.vote_pay))?;
+    out.line(format_args!("  snapshot reward, per round and stake     {}", economy.vote_pay))?;
     out.line(format_args!("  bandwidth price between members, per GiB {}", economy.data_price))?;
     out.line(format_args!("  transfer fee, which is burnt             {}", economy.transfer_fee))?;
     out.line(format_args!(
         "  bounty for proving fraud                 {}% of the slashed earnings",
         economy.reward_percent
     ))?;
-    out.line(format_args!(
-        "\n{:16} {:>16} {:>16} {:>16}",
-        "member", "stake", "of it earned", "in escrow"
-    ))?;
+    print_funds(&ledger, &names, out)?;
+    spans::print(&ledger, &names, out)?;
+    Ok(CommandStatus::Done)
+}
+
+fn print_funds(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Failure> {
+    out.line(format_args!("\n{:16} {:>16} {:>16} {:>16}", "member", "stake", "deposit", "in escrow"))?;
     for id in ledger.members().keys() {
-        let funds = ledger.member_funds(id).unwrap_or_default();
-        out.line(format_args!(
-            "{:16} {:>16} {:>16} {:>16}",
-            names.of(id),
-            Amount(funds.stake).to_string(),
-            Amount(funds.own_stake).to_string(),
-            Amount(funds.escrowed).to_string(),
-        ))?;
+        let FundsStatus { stake, deposit, escrowed, .. } = FundsStatus::of(ledger, id);
+        out.line(format_args!("{:16} {stake:>16} {deposit:>16} {escrowed:>16}", names.of(id)))?;
     }
     if ledger.accounts().next().is_some() {
         out.line(format_args!("\n{:16} {:>16}", "account", "NEURO"))?;
@@ -86,7 +83,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     for (id, account) in ledger.accounts() {
         out.line(format_args!("{:16} {:>16}", names.of(&id), Amount(account.balance).to_string()))?;
     }
-    Ok(CommandStatus::Done)
+    Ok(())
 }
 
 /// Runs `ledger balance`.
@@ -120,7 +117,7 @@ fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
         let funds = ledger.member_funds(id).unwrap_or_default();
         json!({
             "key": id, "name": names.of(id), "owner": member.owner, "stake": amount(funds.stake),
-            "earned_stake": amount(funds.own_stake), "escrowed": amount(funds.escrowed),
+            "deposit": amount(member.deposit), "escrowed": amount(funds.escrowed),
             "balance": amount(funds.balance),
         })
     });
@@ -138,6 +135,7 @@ fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
         "rules_version": ledger.rules_version(),
         "upgrade": ledger.upgrade().map(|u| json!({ "version": u.version, "block": u.block })),
         "members": members.collect::<Vec<_>>(),
+        "spans": spans::as_json(ledger, names),
         "accounts": accounts.collect::<Vec<_>>(),
     })
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::node::{
-    ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus, PaymentStatus,
+    ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus, PaymentStatus, RoundWait,
     describe_batches,
 };
 use crate::plot::{format_duration, format_number, format_si};
@@ -86,6 +86,7 @@ impl NodeStatus {
                     .chain(self.conviction_facts())
                     .collect(),
             },
+            Topic { title: "Audits", facts: self.audit_facts() },
             Topic { title: "Connectivity", facts: vec![self.reachability()] },
         ]
     }
@@ -108,14 +109,37 @@ impl NodeStatus {
             _ if self.is_alive(now) => alive,
             _ => dead("no, it crashed or hangs".into()),
         };
-        let missing = self.missing.iter().map(|(id, what)| format!("{} ({what})", self.name(id)));
-        let missing = list(missing, "nobody");
         vec![
             alive,
             self.phase_fact(commands),
-            Fact::new("waiting for", missing),
+            self.wait_fact(),
             Fact::new("block", self.height.to_string()).at(self.time),
         ]
+    }
+
+    fn wait_fact(&self) -> Fact {
+        let missing = self.missing.iter().map(|(id, what)| format!("{} ({what})", self.name(id)));
+        let (missing, fact) = (list(missing, "nobody"), |value| Fact::new("waiting for", value));
+        match self.wait {
+            RoundWait::Nothing => fact("nobody".to_owned()),
+            RoundWait::Stragglers => fact(format!("stragglers, for a limited time: {missing}")),
+            RoundWait::History => fact(
+                "a snapshot or the end of a draw window, because the nodes' history is full; check \
+                 that nodes with more than a third of the stake keep up with the outer steps"
+                    .to_owned(),
+            )
+            .attention(),
+            RoundWait::Quorum { ready, needed } => {
+                let idle = self.members.iter().filter(|member| !member.is_training);
+                let idle = list(idle.map(|member| member.name.clone()), "nobody");
+                fact(format!(
+                    "a quorum: updates from {:.0}% of the stake are in, more than {:.0}% are \
+                     needed; expected: {missing}; without a trainer: {idle}",
+                    100.0 * ready,
+                    100.0 * needed
+                ))
+            }
+        }
     }
 
     fn phase_fact(&self, commands: &StartCommands) -> Fact {
@@ -135,21 +159,28 @@ impl NodeStatus {
             NodePhase::TooFewMembers => Fact::new(
                 "phase",
                 format!(
-                    "no quorum: {here} of {} members are online; start the nodes that are offline",
+                    "no consensus: {here} of {} members are online; start the nodes that are offline",
                     self.members.len()
                 ),
             )
             .attention(),
             NodePhase::CatchingUp => Fact::new(
                 "phase",
-                format!("catching up: at round {next}, while the others are at round {open}"),
+                format!(
+                    "catching up with round {open}: {} of a snapshot left to download",
+                    format_si(self.missing_snapshot_bytes as f64, "B")
+                ),
             ),
             NodePhase::Abstaining => Fact::new(
                 "phase",
-                "its files were lost, so it abstains until the others have committed a few blocks; \
-                 if they need its vote, restart it with --vote-at-once",
+                "its files were lost, so it abstains until it is sure not to vote twice; if the \
+                 chain stays halted, restart it with --vote-at-once, at the risk of slashing",
             )
             .fix_with(&format!("{} --vote-at-once", commands.node)),
+            NodePhase::Auditing => Fact::new(
+                "phase",
+                "training is complete; keep node and trainer running until the last spans are paid",
+            ),
             NodePhase::Finished => Fact::new(
                 "phase",
                 "all rounds are complete; `neuroshard node model` writes the model as a run",
@@ -158,23 +189,24 @@ impl NodeStatus {
                 let own =
                     self.convictions.iter().rev().find(|conviction| conviction.id == self.member);
                 let why = own.map_or_else(String::new, |own| {
-                    format!(": {}, in round {}", own.offence.words(), own.exchange)
+                    format!(": {}, in round {}", own.offence, own.exchange)
                 });
                 Fact::new("phase", format!("this member was slashed and ejected{why}")).attention()
             }
             NodePhase::Training => Fact::new("phase", format!("training round {open}")),
-            NodePhase::Settling => {
-                Fact::new("phase", format!("aggregating the updates of round {next}"))
-            }
             NodePhase::Stopped => Fact::new("phase", format!("round {next} comes next")),
         }
     }
 
     fn progress(&self) -> Vec<Fact> {
+        let (counted, total) = (self.counted_tokens as f64, self.total_tokens as f64);
+        let share = (100.0 * counted / total.max(1.0)).min(100.0);
+        let [counted, total] = [counted, total].map(|tokens| format_si(tokens, ""));
+        let progress = Fact::new("progress", format!("{counted} of {total} tokens ({share:.1}%)"));
         let Some(last) = self.exchanges.last() else {
-            return vec![Fact::new("loss", "no round is done yet")];
+            return vec![progress, Fact::new("loss", "no round is done yet")];
         };
-        let mut facts = Vec::new();
+        let mut facts = vec![progress];
         let mut add_loss = |name: &str, of: &dyn Fn(&ExchangeStatus) -> Option<f64>| {
             let found = self.exchanges.iter().rev().find_map(|done| Some((done, of(done)?)));
             if let Some((done, loss)) = found {
@@ -222,15 +254,12 @@ impl NodeStatus {
 
     /// This member's funds and latest rewards.
     fn earnings(&self) -> Vec<Fact> {
-        let FundsStatus { stake, earned_stake, escrowed, balance } = self.funds;
+        let FundsStatus { stake, deposit, escrowed, balance } = self.funds;
         // Without audits, nothing is proved, and nothing is paid.
-        if earned_stake.0 == 0 && escrowed.0 == 0 && balance.0 == 0 {
+        if deposit.0 == 0 && escrowed.0 == 0 && balance.0 == 0 {
             return Vec::new();
         }
-        let value = format!(
-            "balance {balance}, {escrowed} of recent rewards in escrow, stake {stake} \
-             ({earned_stake} of it earned)"
-        );
+        let value = format!("balance {balance}, in escrow {escrowed}, deposit {deposit}, stake {stake}");
         let last = self.payments.iter().rev().take(SHOWN_PAYMENTS).map(|payment| {
             let PaymentStatus { height, amount, reason } = payment;
             Fact::new("paid", format!("{amount} for {reason} (block {height})"))
@@ -240,14 +269,10 @@ impl NodeStatus {
 
     fn trainer(&self, commands: &StartCommands, now: u64) -> Fact {
         let last = self.exchanges.iter().rev().find_map(|done| Some((done, done.own?)));
-        let seconds = self.exchanges.last().map_or(0.0, |done| done.seconds);
-        let timeout = SILENT_TRAINER_SECONDS.max(4.0 * seconds) as u64;
         let since = last.map_or(0, |(done, _)| done.time).max(self.started);
-        let is_missing = self.missing.iter().any(|(id, _)| *id == self.member);
-        // If the others only lack the bytes of its update, the trainer has done its part.
-        let own = self.members.iter().find(|member| member.id == self.member);
-        let has_update = own.is_some_and(|own| own.last_update >= Some(self.exchange));
-        let is_silent = is_missing && !has_update && now.saturating_sub(since) > timeout;
+        let is_silent = !self.has_trainer
+            && self.wait != RoundWait::Nothing
+            && now.saturating_sub(since) > SILENCE_SECONDS;
         let fact = match last {
             None => Fact::new("trainer", "has submitted no update yet"),
             Some((done, own)) => {
@@ -265,7 +290,7 @@ impl NodeStatus {
             }
         };
         match is_silent {
-            true => Fact { value: format!("{}; it seems to have stopped", fact.value), ..fact }
+            true => Fact { value: format!("{}; it is not running", fact.value), ..fact }
                 .fix_with(&commands.trainer),
             false => fact,
         }
@@ -292,13 +317,15 @@ impl NodeStatus {
         let epsilon = member
             .epsilon
             .map_or_else(String::new, |spent| format!("; has spent epsilon {spent:.4}"));
+        let arithmetic = member.arithmetic.as_ref().map(|name| format!(" in {name}"));
+        let unaudited = if member.is_unaudited { "; UNAUDITED" } else { "" };
+        let last = format!("{last}{}{unaudited}", arithmetic.unwrap_or_default());
         let rest = format!("{last}{epsilon}{earned}{standing}{refusal}");
-        // The updates for one round may still be under way.
-        let is_behind = member.last_update.map_or(0, |last| last + 1) + 1 < self.exchange;
+        let is_idle = !member.is_training && self.wait != RoundWait::Nothing;
         let fact = |words: &str| Fact::new(member.name.as_str(), format!("{words}, {rest}"));
         match (&member.route, &member.last_error) {
             _ if member.id == self.member => fact("this member"),
-            (Some(_), _) if is_behind => fact("connected, but its trainer is silent").attention(),
+            (Some(_), _) if is_idle => fact("connected, but not training"),
             (Some(_), _) if refused.is_some() => fact("connected").attention(),
             (Some(_), _) => fact("connected"),
             (None, Some(why)) => fact(&format!("no connection ({why})")).attention(),
@@ -307,11 +334,24 @@ impl NodeStatus {
     }
 
     fn conviction_facts(&self) -> impl Iterator<Item = Fact> {
-        self.convictions.iter().map(|conviction| {
-            let receipt = conviction.receipt.to_string();
-            let value = format!("{} (receipt {})", conviction.line(), &receipt[..16]);
-            Fact::new(conviction.name.as_str(), value)
-        })
+        self.convictions.iter().map(|it| Fact::new(it.name.as_str(), it.line()))
+    }
+
+    fn audit_facts(&self) -> Vec<Fact> {
+        let audits = &self.audits;
+        let spans = format!(
+            "{} running, {} ended and not paid yet; {} replays have reproduced theirs",
+            audits.running_spans, audits.ended_spans, audits.attestations
+        );
+        let open = audits.open.iter().map(|audit| {
+            let (author, first) = (self.name(&audit.span.author), audit.span.first);
+            let name = format!("{author}, rounds {first} to {}", audit.end.saturating_sub(1));
+            let fact = Fact::new(name, audit.state(|id| self.name(id)));
+            if audit.challenging.is_empty() { fact } else { fact.attention() }
+        });
+        let log = audits.log.iter().rev().take(SHOWN_AUDIT_EVENTS);
+        let log = log.map(|entry| Fact::new(&entry.kind, &entry.text).at(entry.time));
+        [Fact::new("spans", spans)].into_iter().chain(open).chain(log).collect()
     }
 
     fn reachability(&self) -> Fact {
@@ -373,72 +413,10 @@ fn firewall_command(port: u16) -> Option<String> {
 
 /// A node that has written nothing for this long has stopped or hangs.
 const SILENCE_SECONDS: u64 = 10;
-/// A trainer may be silent for this long, or for four rounds.
-const SILENT_TRAINER_SECONDS: f64 = 60.0;
+const SHOWN_AUDIT_EVENTS: usize = 6;
 const SHOWN_PAYMENTS: usize = 4;
 /// Throughput is averaged over this many rounds.
 const MEAN_ROUNDS: usize = 10;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::node::status::example;
-
-    /// A fact's text and command.
-    fn told(status: &NodeStatus, now: u64, name: &str) -> (String, Condition, Option<String>) {
-        let commands = StartCommands { node: "start node".into(), trainer: "start trainer".into() };
-        let facts = status.topics(&commands, now).into_iter().flat_map(|topic| topic.facts);
-        let fact = facts.into_iter().find(|fact| fact.name == name).unwrap();
-        (fact.value, fact.condition, fact.command)
-    }
-
-    #[test]
-    fn what_is_wrong_is_told_with_its_remedy() {
-        let (mut status, now) = (example(), 1_000_004);
-        let good = |value: &str| (value.to_owned(), Condition::Good, None);
-        assert_eq!(told(&status, now, "alive"), good("yes"));
-        assert_eq!(told(&status, now, "waiting for"), good("david (its update)"));
-        assert_eq!(told(&status, now, "speed, all members"), good("4.5 k tokens/s"));
-        let (value, condition, _) = told(&status, now, "david");
-        assert!(value.starts_with("no connection (the peer is silent), last update for round 0"));
-        assert_eq!(condition, Condition::Attention);
-        assert_eq!(told(&status, now, "reachable").1, Condition::Good);
-
-        let (value, _, command) = told(&status, now + 60, "alive");
-        assert_eq!(
-            (value.as_str(), command.as_deref()),
-            ("no, it crashed or hangs", Some("start node"))
-        );
-        status.failure = Some("the disk is full".into());
-        status.phase = NodePhase::Stopped;
-        assert_eq!(told(&status, now, "alive").0, "no, it failed: the disk is full");
-
-        // The others wait for this member, whose trainer has not worked for minutes.
-        status = NodeStatus {
-            time: now + 600,
-            missing: vec![(status.member, "its update".into())],
-            ..example()
-        };
-        let (value, _, command) = told(&status, now + 600, "trainer");
-        assert!(value.ends_with("it seems to have stopped"), "{value}");
-        assert_eq!(command.as_deref(), Some("start trainer"));
-
-        // It waits for the others, who have not fetched its update.
-        status.members[0].last_update = Some(status.exchange);
-        assert_eq!(told(&status, now + 600, "trainer").1, Condition::Good);
-
-        // No inbound connection, although there is something to fetch.
-        status.members.iter_mut().for_each(|member| member.reached_us = None);
-        let (value, condition, _) = told(&status, now, "reachable");
-        assert!(value.contains("UDP port 4919") && condition == Condition::Attention, "{value}");
-    }
-
-    #[test]
-    fn a_node_without_anything_has_a_status_too() {
-        let status =
-            NodeStatus { exchanges: vec![], members: vec![], missing: vec![], ..example() };
-        assert_eq!(told(&status, 0, "waiting for").0, "nobody");
-        assert_eq!(told(&status, 0, "trainer").0, "has submitted no update yet");
-        assert_eq!(told(&status, 0, "reachable").0, "there is no other member");
-    }
-}
+mod tests;

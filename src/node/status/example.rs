@@ -1,0 +1,92 @@
+//! A status for tests.
+
+use super::*;
+
+/// A test status: four members with hostile names after three rounds, one of them disconnected and
+/// one Byzantine.
+pub(super) fn example() -> NodeStatus {
+    let id = PeerId::from_index;
+    let member = |index: u64, name: &str, route: Option<&str>| MemberStatus {
+        id: id(index),
+        name: name.into(),
+        standing: "votes".into(),
+        earned: Amount(index * 5_000_000),
+        is_training: true,
+ arithmetic: Some("bf16".into()),
+ is_unaudited: index == 3,
+        last_update: Some(if route.is_some() || index == 1 { 2 } else { 0 }),
+        epsilon: (index == 2).then_some(0.75),
+        route: route.map(str::to_owned),
+        round_trip: route.map(|_| 0.01),
+        reached_us: route.map(|_| 1_000_000),
+        received_bytes: 1 << index,
+        sent_bytes: 3 << index,
+        last_error: route.is_none().then(|| "the peer is silent".into()),
+    };
+    NodeStatus {
+        time: 1_000_003,
+        started: 999_990,
+        federation: Hash([7; 32]),
+        member: id(1),
+        page: None,
+        port: 4919,
+        phase: NodePhase::Training,
+has_trainer: true,
+        failure: None,
+        height: 12,
+        exchange: 3,
+        missing: vec![(id(4), "its update".into())],
+        members: vec![
+            member(1, "an\"na\n", None),
+            member(2, "<script>alert(1)</script>", Some("10.0.0.2:4919")),
+            member(3, "<!-- sections -->", Some("10.0.0.3:4919")),
+            member(4, "david", None),
+        ],
+        wait: RoundWait::Stragglers,
+ counted_tokens: 27_000,
+ total_tokens: 90_000,
+ outer_state: Some(Hash([2; 32])),
+ missing_snapshot_bytes: 0,
+ audits: AuditsStatus::default(),
+        next_exchange: 3,
+        convictions: Vec::new(),
+        contribution: OwnContribution {
+            updates: 3,
+            tokens: 9000,
+            computed_seconds: 4.5,
+            waited_seconds: 1.5,
+        },
+        funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },
+        payments: vec![PaymentStatus {
+            height: 11,
+            amount: Amount(1_000_000),
+            reason: "training in round 0".into(),
+        }],
+        exchanges: (0..3).map(example_exchange).collect(),
+    }
+}
+
+fn example_exchange(exchange: u64) -> ExchangeStatus {
+    let id = PeerId::from_index;
+    ExchangeStatus {
+        exchange,
+        time: 1_000_000 + exchange,
+        seconds: 2.0,
+        loss: Some(3.0 - exchange as f64),
+        tokens: 9000,
+        own: Some(OwnWork {
+            tokens: 3000,
+            batches_per_step: 2,
+            loss: Some(2.5),
+            epsilon: None,
+            computed_seconds: 1.5,
+            waited_seconds: 0.5,
+        }),
+        counted: vec![id(1), id(2)],
+        refused: vec![(id(3), "it is <b>far</b>".into())],
+        step_norm: Some(1.0),
+        skipped: None,
+        outer_state: Some(Hash([exchange as u8; 32])),
+        grown_to: None,
+    }
+}

@@ -1,0 +1,116 @@
+//! The parts of a status that follow from the ledger alone.
+
+use super::{ExchangeStatus, FundsStatus, MemberStatus, RoundWait};
+use crate::crypto::PeerId;
+use crate::genesis::arithmetic_name;
+use crate::protocol::{
+    Amount, ByzantineFraction, ClosedExchange, Ledger, MemberRecord, MemberStanding, Receipt,
+};
+
+impl RoundWait {
+    /// What the ledger's open exchange waits for.
+    pub fn of(ledger: &Ledger) -> Self {
+        if ledger.is_finished() {
+            Self::Nothing
+        } else if ledger.is_history_full() {
+            Self::History
+        } else if ledger.has_quorum() {
+            Self::Stragglers
+        } else {
+            let ready = ledger.stake_where(|id, _| ledger.is_ready(id));
+            let f = f64::from(ledger.byzantine_fraction().0) / f64::from(ByzantineFraction::ONE);
+            Self::Quorum { ready: ready as f64 / ledger.all_stake().max(1) as f64, needed: 2.0 * f }
+        }
+    }
+}
+
+impl FundsStatus {
+    /// The funds of a member; zero for any other key.
+    pub fn of(ledger: &Ledger, id: &PeerId) -> Self {
+        let funds = ledger.member_funds(id).unwrap_or_default();
+        Self {
+            stake: Amount(funds.stake),
+            deposit: Amount(ledger.members().get(id).map_or(0, |member| member.deposit)),
+            escrowed: Amount(funds.escrowed),
+            balance: Amount(funds.balance),
+        }
+    }
+}
+
+impl ExchangeStatus {
+    /// An exchange that has closed at Unix time `time`, without what only this node knows.
+    pub(super) fn new(ledger: &Ledger, closed: &ClosedExchange, time: u64) -> Self {
+        let losses = closed.counted().filter_map(|update| update.receipt.result.mean_loss());
+        // A Byzantine member may claim any bits, and JSON has no NaN.
+        let losses: Vec<_> = losses.filter(|loss| loss.is_finite()).collect();
+        let batches: u64 = closed.counted().map(|update| u64::from(update.receipt.batches)).sum();
+        let per_batch = closed.plan.steps.saturating_mul(ledger.rules().batch_tokens);
+        Self {
+            exchange: closed.plan.exchange,
+            time,
+            seconds: 0.0,
+            loss: (!losses.is_empty()).then(|| losses.iter().sum::<f64>() / losses.len() as f64),
+            tokens: batches.saturating_mul(per_batch),
+            own: None,
+            counted: closed.counted().map(|update| update.member).collect(),
+            refused: Vec::new(),
+            step_norm: None,
+            skipped: None,
+            outer_state: None,
+            grown_to: None,
+        }
+    }
+}
+
+impl MemberStatus {
+    /// A member without its connection. `before` is its previous status, which remembers its last
+    /// update for longer than the ledger does.
+    pub(super) fn new(ledger: &Ledger, id: PeerId, name: String, before: Option<&Self>) -> Self {
+        let member = ledger.members().get(&id);
+        let receipt = last_receipt(ledger, &id);
+        let epsilon = receipt.and_then(|receipt| receipt.result.epsilon_millionths);
+        let mut spans = ledger.spans().iter().rev().filter(|(span, _)| span.author == id);
+        let is_unaudited = spans.next().map(|(_, span)| !span.is_audited);
+        Self {
+            id,
+            name,
+            standing: member.map_or_else(String::new, |member| standing(ledger, member)),
+            earned: Amount(ledger.member_funds(&id).unwrap_or_default().earned()),
+            is_training: member.is_some_and(|member| member.trainer.is_running),
+            arithmetic: receipt
+                .map(|receipt| arithmetic_name(receipt.arithmetic))
+                .or_else(|| before?.arithmetic.clone()),
+            is_unaudited: is_unaudited.or(before.map(|it| it.is_unaudited)).unwrap_or(false),
+            last_update: receipt.map(|receipt| receipt.exchange).or_else(|| before?.last_update),
+            epsilon: epsilon.map(|millionths| millionths as f64 / 1e6).or_else(|| before?.epsilon),
+            route: None,
+            round_trip: None,
+            reached_us: None,
+            received_bytes: 0,
+            sent_bytes: 0,
+            last_error: None,
+        }
+    }
+}
+
+/// A member's newest receipt that the ledger still has.
+fn last_receipt<'a>(ledger: &'a Ledger, id: &PeerId) -> Option<&'a Receipt> {
+    let mut closed = ledger.exchanges().values().rev().filter_map(|it| it.closed.as_ref());
+    let pending = ledger.pending().get(id).map(|update| &update.receipt);
+    pending.or_else(|| closed.find_map(|closed| Some(&closed.update_from(id)?.receipt)))
+}
+
+fn standing(ledger: &Ledger, member: &MemberRecord) -> String {
+    match member.standing {
+        MemberStanding::Invited => "invited, but has not joined yet".into(),
+        MemberStanding::Newcomer => {
+            let (earned, stake) = (Amount(member.deposit), Amount(ledger.first_stake()));
+            format!("on probation, earning its first stake: {earned} of {stake} NEURO")
+        }
+        MemberStanding::Leaving => "has left, but audits that involve it are still open".into(),
+        MemberStanding::Validator if member.counts_from > ledger.open_exchange() => {
+            format!("suspended: its updates count again from round {}", member.counts_from)
+        }
+        MemberStanding::Validator => "votes".into(),
+    }
+}
