@@ -1,10 +1,10 @@
-//! Estimates what a federation sends, to choose its round length and snapshot interval.
+//! Estimates what a federation's nodes send and store.
 
 use serde::Serialize;
 
 use super::Genesis;
 use crate::codec::{BLOCK, Codec, Codes};
-use crate::protocol::MAX_SPAN_EXCHANGES;
+use crate::protocol::{MAX_SPAN_EXCHANGES, StorageBounds};
 use crate::rng::{Address, Purpose, fill_normal};
 use crate::validation::ValidationErrors;
 
@@ -70,6 +70,44 @@ impl TrafficForecast {
         let download_s = 8.0 * self.snapshot_bytes as f64 / bits_per_s;
         let rounds = (1.5 * download_s / compute_s).ceil() as u64;
         rounds.min(MAX_SPAN_EXCHANGES / self.fragments.max(1))
+    }
+}
+
+/// What a node needs, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct NodeFootprint {
+    /// The outer state and an aggregate of at most its size, the updates of one exchange, and three
+    /// copies of the ledger.
+    pub memory_bytes: u64,
+    /// Updates, snapshots and the ledger.
+    pub disk_bytes: u64,
+    /// The encoded ledger.
+    pub ledger_bytes: u64,
+}
+
+impl NodeFootprint {
+    /// For a node that stores `bounds`, given the sizes of one update and of one snapshot.
+    pub fn new(
+        bounds: StorageBounds,
+        members: u64,
+        update_bytes: u64,
+        snapshot_bytes: u64,
+    ) -> Self {
+        let sum = |terms: [(u64, u64); 3]| {
+            terms
+                .iter()
+                .fold(0, |sum: u64, (n, bytes)| sum.saturating_add(n.saturating_mul(*bytes)))
+        };
+        let StorageBounds { updates, snapshots, ledger_bytes } = bounds;
+        Self {
+            memory_bytes: sum([(2, snapshot_bytes), (members, update_bytes), (3, ledger_bytes)]),
+            disk_bytes: sum([
+                (updates, update_bytes),
+                (snapshots, snapshot_bytes),
+                (1, ledger_bytes),
+            ]),
+            ledger_bytes,
+        }
     }
 }
 

@@ -16,6 +16,8 @@ use crate::data::{Dataset, Manifest};
 use crate::files;
 use crate::genesis::{Genesis, GenesisMember};
 use crate::parallel::{RankMemory, RankPosition, TrainingJob};
+use crate::plot::{format_duration, format_si};
+use crate::protocol::ByzantineFraction;
 
 /// What to do with a genesis file.
 #[derive(Debug, Subcommand)]
@@ -34,7 +36,7 @@ pub enum Command {
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Estimate the traffic and duration of an exchange for federations of different sizes.
+    /// Estimate a node's traffic, memory and disk in federations of different sizes.
     Plan(genesis_plan::Args),
 }
 
@@ -53,6 +55,10 @@ pub struct NewArgs {
     /// repeated.
     #[arg(long = "member", value_name = "NAME=KEY@ADDRESS:PORT", required = true)]
     members: Vec<String>,
+    /// A founder's training speed, in any unit. Stakes, and with them the weights of updates, are
+    /// then proportional to it. Give it for all members or none; default: equal stakes.
+    #[arg(long, value_name = "NAME=SPEED")]
+    compute: Vec<String>,
     /// A config file in the format of a genesis file, without members. It replaces the built-in
     /// defaults.
     #[arg(long, value_name = "FILE")]
@@ -77,19 +83,17 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
                 );
             }
             let members = args.members.iter().map(|text| parse_member(text));
-            let members = members.collect::<Result<Vec<_>, _>>()?;
+            let members = with_stakes(members.collect::<Result<_, _>>()?, &args.compute)?;
             let file = match &args.config {
                 Some(path) => ScenarioFile::read(path)?,
                 // Any error that no `--set` caused depends on the members.
                 None => ScenarioFile::from_text("the command line", ""),
             };
-            let genesis = |overrides: &[String]| {
+            let load = |derived: &[String]| {
                 let file = with_members(file.clone(), members.clone())?;
-                Ok::<_, Failure>(load_new_genesis(&file, overrides)?)
+                Ok::<_, Failure>(load_new_genesis(&file, &[derived, &args.overrides].concat())?)
             };
-            let rounds = args.slowest.setting(&genesis(&args.overrides)?)?;
-            let overrides: Vec<_> = rounds.into_iter().chain(args.overrides.clone()).collect();
-            let mut genesis = genesis(&overrides)?;
+            let mut genesis = load(&args.slowest.settings(load)?)?;
             if let (None, Some(dir)) = (genesis.model.vocab, &genesis.data.dir) {
                 genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
             }
@@ -154,6 +158,29 @@ fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
     Ok(GenesisMember { name: name.to_owned(), key, addresses, ..GenesisMember::default() })
 }
 
+/// Sets stakes in proportion to the speeds in `compute`; the slowest member gets 1 NEURO.
+fn with_stakes(
+    mut members: Vec<GenesisMember>,
+    compute: &[String],
+) -> Result<Vec<GenesisMember>, Failure> {
+    if compute.is_empty() {
+        return Ok(members);
+    }
+    let speed = |member: &GenesisMember| {
+        let given = compute.iter().find_map(|text| text.strip_prefix(&format!("{}=", member.name)));
+        given?.parse::<f64>().ok().filter(|speed| speed.is_finite() && *speed > 0.0)
+    };
+    let speeds: Option<Vec<f64>> = members.iter().map(speed).collect();
+    let speeds = speeds
+        .filter(|speeds| speeds.len() == compute.len())
+        .ok_or("--compute: write NAME=SPEED, with a number above 0, once for each member")?;
+    let slowest = speeds.iter().copied().fold(f64::INFINITY, f64::min);
+    for (member, speed) in members.iter_mut().zip(speeds) {
+        member.stake = (speed / slowest).round().min(f64::from(u32::MAX)) as u64;
+    }
+    Ok(members)
+}
+
 /// Prints the size of the model and of its rounds.
 pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     let dims = genesis.model.dims()?;
@@ -165,7 +192,7 @@ pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     ))?;
     show_growth(genesis, out)?;
     out.line(format_args!(
-        "rounds      {}, each of {} inner steps of {} tokens per member",
+        "rounds      {} if all take part, each of {} inner steps of {} tokens per member",
         genesis.rounds(),
         genesis.outer.inner_steps,
         genesis.tokens_per_batch()
@@ -183,6 +210,7 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
              computing"
         ))?;
     }
+    show_protocol(genesis, out)?;
     for member in &genesis.members {
         out.line(format_args!(
             "member      {}  stake {}  {}  {}",
@@ -200,6 +228,31 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         }
     }
     show_update_noise(genesis, genesis.model.dims()?.parameters(), out)
+}
+
+/// Prints the budget, the quorum and the audits.
+fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
+    let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
+    out.line(format_args!("budget      {} tokens of all members", format_si(tokens, "")))?;
+    let percent =
+        100.0 * f64::from(genesis.byzantine_fraction().0) / f64::from(ByzantineFraction::ONE);
+    out.line(match genesis.byzantine_fraction() {
+        ByzantineFraction::ZERO => "quorum      any one member; every update is trusted".to_owned(),
+        _ => format!(
+            "quorum      more than {:.0}% of the stake; the updates of {percent:.0}% may be Byzantine",
+            2.0 * percent
+        ),
+    })?;
+    let federation = &genesis.federation;
+    out.line(match federation.audit_percent {
+        0 => "audits      none, and no rewards".to_owned(),
+        percent => format!(
+            "audits      {percent}% of all compute, in spans of {} rounds, each within {}",
+            genesis.span_rounds(),
+            format_duration(federation.audit_window_s as f64)
+        ),
+    })?;
+    out.line(format_args!("snapshots   every {} rounds", federation.snapshot_rounds))
 }
 
 fn show_update_noise(genesis: &Genesis, parameters: u64, out: &mut Stdout) -> Result<(), Failure> {

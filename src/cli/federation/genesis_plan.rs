@@ -1,7 +1,8 @@
-//! `neuroshard genesis plan`: what an exchange would cost federations of different sizes.
+//! `neuroshard genesis plan`: the traffic and storage of federations of different sizes.
 
 use std::path::PathBuf;
 
+use serde::Serialize;
 use serde_json::json;
 
 use super::genesis::with_members;
@@ -9,10 +10,10 @@ use crate::aggregate::MAX_PEERS;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::config::{ScenarioFile, load_genesis};
-use crate::crypto::PeerId;
-use crate::diloco;
-use crate::genesis::{ExchangeForecast, GROUP_SIZE, GenesisMember, usual_update_bytes};
+use crate::crypto::{Hash, PeerId};
+use crate::genesis::{Genesis, GenesisMember, NodeFootprint, TrafficForecast, UpdateFormat};
 use crate::plot::{format_duration, format_si};
+use crate::protocol::{Rules, StorageBounds};
 
 /// Arguments of `genesis plan`.
 #[derive(Debug, clap::Args)]
@@ -22,12 +23,7 @@ Example:
 docs/SCALING.md explains the columns, and has such tables.")]
 pub struct Args {
     /// Numbers of members.
-    #[arg(
-        long,
-        value_name = "N,...",
-        value_delimiter = ',',
-        default_value = "4,16,64,256,1024,4096"
-    )]
+    #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "4,16,64,256")]
     members: Vec<u64>,
     /// Bandwidths of a member's connection, in Mbit/s.
     #[arg(
@@ -54,12 +50,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
         Some(path) => ScenarioFile::read(path)?,
         None => ScenarioFile::from_text("the defaults", ""),
     };
-    // Validation needs a member, but neither its identity nor the aggregation rule (which may need
-    // several members) matters here.
+    // Validation needs a member, but its identity does not matter here.
     let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };
-    let any_rule = ["rule=mean", "clip=none", "mix=none"].map(|set| format!("aggregate.{set}"));
-    let overrides = [&args.overrides[..], &any_rule].concat();
-    let genesis = load_genesis(&with_members(file, vec![member])?, &overrides)?;
+    let genesis = load_genesis(&with_members(file, vec![member])?, &args.overrides)?;
     if let Some(wrong) = args.members.iter().find(|members| !(1..=MOST_MEMBERS).contains(*members))
     {
         return Err(format!("--members {wrong}: use 1 to {MOST_MEMBERS}").into());
@@ -67,58 +60,108 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
     if let Some(wrong) = args.mbit.iter().find(|mbit| !(mbit.is_finite() && **mbit > 0.0)) {
         return Err(format!("--mbit {wrong}: use a number above 0").into());
     }
-    let dims = genesis.model.dims()?;
-    let codec = genesis.codec.codec()?;
-    let fragments = diloco::fragments(&dims, genesis.outer.fragments);
-    let elements = fragments.iter().map(|part| part.layout.elements()).max().unwrap_or(0);
-    let update = usual_update_bytes(codec.as_ref(), elements as u64);
-    let forecast = |&members: &u64| ExchangeForecast::new(members, update);
-    let forecasts: Vec<ExchangeForecast> = args.members.iter().map(forecast).collect();
+    let (parameters, traffic) =
+        (genesis.model.dims()?.parameters(), TrafficForecast::new(&genesis)?);
+    let rules = genesis.rules(Hash([0; 32]), &[]);
+    let rows = args.rows(&genesis, &rules, traffic)?;
     if args.json {
-        let seconds = |forecast| args.seconds(forecast).collect::<Vec<f64>>();
         return out.json(&json!({
-            "parameters": dims.parameters(),
-            "fragments": fragments.len(),
-            "update_bytes": update,
+            "parameters": parameters,
+            "fragments": traffic.fragments,
+            "update_bytes": traffic.update_bytes,
+            "snapshot_bytes": traffic.snapshot_bytes,
             "mbit": args.mbit,
-            "exchanges": forecasts,
-            "seconds": forecasts.iter().map(seconds).collect::<Vec<_>>(),
+            "federations": rows,
         }));
     }
+    let bytes = |bytes: u64| format_si(bytes as f64, "B");
     out.line(format_args!(
-        "{} parameters in {} fragment{}; an update has {}",
-        format_si(dims.parameters() as f64, ""),
-        fragments.len(),
-        if fragments.len() == 1 { "" } else { "s" },
-        format_si(update as f64, "B")
+        "{} parameters; a member's updates have {} a round, and a snapshot has {}",
+        format_si(parameters as f64, ""),
+        bytes(traffic.update_bytes),
+        bytes(traffic.snapshot_bytes)
     ))?;
-    let columns = ["members", "groups", "updates", "blocks", "signatures", "disk"];
+    let columns = ["members", "traffic", "memory", "ledger", "disk", "worst disk"];
     let bandwidths = args.mbit.iter().map(|mbit| format_si(mbit * 1e6, "bit/s"));
     out.line(row(columns.map(String::from).into_iter().chain(bandwidths)))?;
-    for forecast in &forecasts {
-        let bytes = |bytes: u64| format_si(bytes as f64, "B");
-        let columns = [
-            forecast.members.to_string(),
-            forecast.groups.to_string(),
-            bytes(forecast.update_bytes),
-            bytes(forecast.block_bytes),
-            forecast.signatures.to_string(),
-            bytes(forecast.disk_bytes),
+    for PlanRow { members, round_bytes, usual, worst, seconds } in rows {
+        let sizes = [
+            round_bytes,
+            usual.memory_bytes,
+            usual.ledger_bytes,
+            usual.disk_bytes,
+            worst.disk_bytes,
         ];
-        out.line(row(columns.into_iter().chain(args.seconds(forecast).map(format_duration))))?;
+        let columns = [members.to_string()].into_iter().chain(sizes.map(bytes));
+        out.line(row(columns.chain(seconds.into_iter().map(format_duration))))?;
     }
-    Ok(())
+    print_formulas(&rules, out)
+}
+
+/// The costs of one node in a federation of some size.
+#[derive(Serialize)]
+struct PlanRow {
+    members: u64,
+    /// Received in a round.
+    round_bytes: u64,
+    /// Without open audits, for the initial model.
+    usual: NodeFootprint,
+    /// Under any attack, for the largest model and the largest possible updates.
+    worst: NodeFootprint,
+    /// The transfers of a round, for each bandwidth.
+    seconds: Vec<f64>,
 }
 
 impl Args {
-    fn seconds(&self, forecast: &ExchangeForecast) -> impl Iterator<Item = f64> {
-        self.mbit.iter().map(|mbit| forecast.seconds(mbit * 1e6))
+    fn rows(
+        &self,
+        genesis: &Genesis,
+        rules: &Rules,
+        traffic: TrafficForecast,
+    ) -> Result<Vec<PlanRow>, Failure> {
+        let (format, largest) = (UpdateFormat::new(genesis)?, genesis.max_growths());
+        let max_update = format.max_update_bytes().last().copied().unwrap_or(0);
+        let max_snapshot = format.max_snapshot_bytes(largest);
+        let (update, snapshot) = (traffic.update_bytes / traffic.fragments, traffic.snapshot_bytes);
+        let row = |&members: &u64| {
+            let traffic = TrafficForecast { members, ..traffic };
+            let (usual, worst) =
+                (StorageBounds::usual(rules, members), StorageBounds::worst(rules, members));
+            PlanRow {
+                members,
+                round_bytes: traffic.round_bytes(),
+                usual: NodeFootprint::new(usual, members, update, snapshot),
+                worst: NodeFootprint::new(worst, members, max_update, max_snapshot),
+                seconds: self.mbit.iter().map(|mbit| traffic.transfer_s(mbit * 1e6)).collect(),
+            }
+        };
+        Ok(self.members.iter().map(row).collect())
     }
+}
+
+/// Prints how the columns follow from the number of members.
+fn print_formulas(rules: &Rules, out: &mut Stdout) -> Result<(), Failure> {
+    let usual = StorageBounds::usual(rules, 1);
+    // The worst case is linear in the number of members, apart from the factor n for updates.
+    let [none, one, two] = [0, 1, 2].map(|members| StorageBounds::worst(rules, members));
+    let exchanges = two.updates / 2 - one.updates;
+    out.line("\nfor n members, per node:")?;
+    out.line("memory      2 snapshots + n updates + 3 ledgers")?;
+    out.line(format_args!(
+        "disk        {} n updates + {} snapshots + ledger, and up to as much again for an open audit",
+        usual.updates, usual.snapshots
+    ))?;
+    out.line(format_args!(
+        "worst disk  ({} + {exchanges} n) n updates + ({} + {} n) snapshots + ledger, under any attack",
+        one.updates - exchanges,
+        none.snapshots,
+        one.snapshots - none.snapshots
+    ))
 }
 
 fn row(columns: impl Iterator<Item = String>) -> String {
     columns.map(|column| format!("{column:>12}")).collect::<String>().split_off(4)
 }
 
-/// The maximum number of groups that the aggregation rule can combine.
-const MOST_MEMBERS: u64 = GROUP_SIZE * MAX_PEERS as u64;
+/// The maximum number of updates that the aggregation rule can combine.
+const MOST_MEMBERS: u64 = MAX_PEERS as u64;

@@ -170,7 +170,7 @@ fn check_machine(
     ];
     match FederatedJob::open(genesis) {
         Ok(job) => {
-            let memory = Readiness::of_memory(&job.plan().job(), format.max_saved_bytes(size));
+            let memory = Readiness::of_memory(&job.plan().job(), format.max_snapshot_bytes(size));
             let fits = !matches!(memory, Readiness::Bad(..));
             let data = Readiness::Good("matches the federation's dataset".into());
             checks.extend([("data", data), ("memory", memory)]);

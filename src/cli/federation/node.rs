@@ -3,7 +3,6 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::Subcommand;
 
@@ -14,10 +13,11 @@ use crate::cli::{CommandStatus, Failure, device};
 use crate::crypto::PeerId;
 use crate::data::Dataset;
 use crate::genesis::{Admission, Genesis};
+use crate::history::OuterModel;
 use crate::job::federation::{AgreedModel, FederatedJob, continue_prompt};
 use crate::node::{
-    AdmissionRefusal, Condition, ContinueText, MemberList, NodeSetup, NodeStatus, OuterModel,
-    PageServer, StartCommands, unix_time,
+    AdmissionRefusal, Condition, ContinueText, MemberList, NodeSetup, NodeStatus, PageServer,
+    StartCommands, unix_time,
 };
 use crate::plot::format_duration;
 use crate::protocol::replica::Pace;
@@ -63,12 +63,13 @@ pub struct Args {
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<SocketAddr>,
     /// Vote immediately although this member's files were lost. Use it only if the others need this
-    /// node's vote and no other node uses its key: conflicting votes are equivocation.
+    /// node's vote and no other node uses its key: conflicting votes are slashed.
     #[arg(long)]
     vote_at_once: bool,
-    /// Timeout for the updates of the first round.
-    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
-    first_wait: u64,
+    /// Keep every update, snapshot and block, so that `neuroshard audit DIR` can check any span
+    /// offline. The directory then grows with every round. Later starts remember it.
+    #[arg(long)]
+    archive: bool,
     /// Address and port of the dashboard. Default: port 4920 on localhost, or a free port if that
     /// is taken.
     #[arg(long, value_name = "ADDRESS:PORT")]
@@ -114,7 +115,7 @@ pub enum Command {
         #[arg(value_name = "KEY")]
         key: Option<PeerId>,
     },
-    /// Print the node's status: liveness, loss, throughput, stragglers and recent rounds.
+    /// Print the node's status: liveness, progress, loss, stragglers, audits and recent rounds.
     Status {
         /// The node's directory.
         #[arg(long, value_name = "DIR")]
@@ -126,6 +127,7 @@ pub enum Command {
 }
 
 const GENESIS_FILE: &str = "genesis.toml";
+const ARCHIVE_MARKER: &str = "archive";
 
 /// The port of a node that is not in the genesis file.
 const DEFAULT_PORT: u16 = 4919;
@@ -285,16 +287,26 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
     if let Some(page) = &page {
         out.line(format_args!("dashboard   http://{}", page.address()))?;
     }
-    let pace = Pace { first_wait: Duration::from_secs(args.first_wait), ..Pace::default() };
+    let (pace, archive) = (Pace::default(), is_archive(args, dir)?);
     // A closed terminal must not stop the node.
     let report: node::Report = Arc::new(|text: &str| _ = Stdout::new().line(text));
     let node_dir = dir.to_owned();
-    let setup = NodeSetup { dir: node_dir, genesis, model, key, listen, pace, name, report, page };
+    let setup =
+        NodeSetup { dir: node_dir, genesis, model, key, listen, pace, name, report, page, archive };
     node::run(setup, || stop.is_requested())?;
     if NodeStatus::read(dir).is_none_or(|status| status.members.iter().any(|m| m.id == id)) {
         out.line("the node has stopped; restart it with the same command")?;
     }
     Ok(CommandStatus::Done)
+}
+
+/// Whether the node keeps everything. One start without the flag must not delete an archive.
+fn is_archive(args: &Args, dir: &Path) -> Result<bool, Failure> {
+    let marker = dir.join(ARCHIVE_MARKER);
+    if args.archive {
+        files::replace(&marker, b"Remove this file to let the node delete old rounds.\n")?;
+    }
+    Ok(marker.exists())
 }
 
 fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {

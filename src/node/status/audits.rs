@@ -38,8 +38,6 @@ pub struct OpenAudit {
 /// An event of an audit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditLogEntry {
-    /// Its position among all events that this node has seen.
-    pub number: u64,
     /// When this node saw it, as Unix time.
     pub time: u64,
     /// Its kind, in one word.
@@ -156,8 +154,7 @@ impl AuditsStatus {
             }
             _ => return,
         };
-        let number = self.log.last().map_or(0, |last| last.number + 1);
-        self.log.push(AuditLogEntry { number, time, kind: kind.into(), text });
+        self.log.push(AuditLogEntry { time, kind: kind.into(), text });
         self.log.drain(..self.log.len().saturating_sub(LOGGED_EVENTS));
     }
 }

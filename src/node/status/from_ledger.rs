@@ -78,7 +78,7 @@ impl MemberStatus {
             earned: Amount(ledger.member_funds(&id).unwrap_or_default().earned()),
             is_training: member.is_some_and(|member| member.trainer.is_running),
             arithmetic: receipt
-                .map(|receipt| arithmetic_name(receipt.arithmetic))
+                .map(|receipt| arithmetic_name(receipt.arithmetic).to_owned())
                 .or_else(|| before?.arithmetic.clone()),
             is_unaudited: is_unaudited.or(before.map(|it| it.is_unaudited)).unwrap_or(false),
             last_update: receipt.map(|receipt| receipt.exchange).or_else(|| before?.last_update),

@@ -64,6 +64,8 @@ pub(crate) struct NodeView<'a> {
     pub network: &'a Network,
     pub inventory: &'a Inventory,
     pub orders: &'a Orders,
+    /// Whether the trainer's heartbeat is running.
+    pub has_trainer: bool,
 }
 
 /// Whether a status is the node's last.
@@ -95,8 +97,8 @@ impl Reporter {
             federation,
             member,
             names: convicted.into_iter().chain(names).collect(),
- exchange_tokens: genesis.tokens_per_batch().saturating_mul(steps),
- parameters: sizes.iter().map(|dims| dims.parameters()).collect(),
+            exchange_tokens: genesis.tokens_per_batch().saturating_mul(steps),
+            parameters: sizes.iter().map(|dims| dims.parameters()).collect(),
             started: unix_time(),
             page: None,
             contribution,
@@ -104,10 +106,10 @@ impl Reporter {
             refused: BTreeMap::new(),
             trained: BTreeMap::new(),
             payments: VecDeque::new(),
-audits,
-fines,
-sentenced: None,
-members,
+            audits,
+            fines,
+            sentenced: None,
+            members,
             done_at: Instant::now(),
             written_at: Instant::now(),
             latest: watch::Sender::default(),
@@ -170,7 +172,11 @@ members,
                 }
                 if member == self.member {
                     let (height, amount) = (ledger.height(), Amount(amount));
-                    self.payments.push_back(PaymentStatus { height, amount, reason: reason.words() });
+                    self.payments.push_back(PaymentStatus {
+                        height,
+                        amount,
+                        reason: reason.words(),
+                    });
                     self.payments.drain(..self.payments.len().saturating_sub(SHOWN_PAYMENTS));
                 }
             }
@@ -221,10 +227,12 @@ members,
         done.outer_state = Some(state_after);
         done.step_norm = Some(step.moved.step_norm).filter(|norm| norm.is_finite());
         done.skipped.clone_from(&step.skipped);
-        for (member, why) in &step.rejected {
-            done.counted.retain(|id| id != member);
-            done.refused.retain(|(id, _)| id != member);
-            done.refused.push((*member, why.clone()));
+        let rejected = step.rejected.iter().map(|(member, why)| (*member, why.to_string()));
+        let outvoted = step.outvoted.iter().map(|member| (*member, OUTVOTED.to_owned()));
+        for (member, why) in rejected.chain(outvoted) {
+            done.counted.retain(|id| *id != member);
+            done.refused.retain(|(id, _)| *id != member);
+            done.refused.push((member, why));
         }
     }
 
@@ -267,8 +275,9 @@ members,
             NodeEnd::Failed(why) => (NodePhase::Stopped, Some(why)),
         };
         let (rules, state) = (ledger.rules(), view.inventory.states.last_key_value());
-        let missing_bytes =
-            |blob: &BlobRef| view.network.blobs().missing_bytes(blob.hash).unwrap_or(blob.size_bytes);
+        let missing_bytes = |blob: &BlobRef| {
+            view.network.blobs().missing_bytes(blob.hash).unwrap_or(blob.size_bytes)
+        };
         let status = NodeStatus {
             time: unix_time(),
             started: self.started,
@@ -277,7 +286,7 @@ members,
             page: self.page.filter(|_| phase != NodePhase::Stopped),
             port: view.network.address().sockets.first().map_or(0, SocketAddr::port),
             phase,
-has_trainer: view.inventory.trainer.is_some(),
+            has_trainer: view.has_trainer,
             failure,
             height: ledger.height(),
             exchange: ledger.open_exchange(),
@@ -377,6 +386,7 @@ fn seconds_since_1970(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }
 
+const OUTVOTED: &str = "an outlier among the members' updates";
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 const SHOWN_PAYMENTS: usize = 32;
 const SHOWN_EXCHANGES: usize = 256;

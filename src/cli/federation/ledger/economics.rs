@@ -28,16 +28,24 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     let Economics { span_pay, audit_percent, least_stake, spans_to_detection, .. } = economics;
     let (rounds, window_s) = (genesis.span_rounds(), genesis.federation.draw_window_s);
-    out.line(format_args!("a span pays              {} NEURO for {rounds} rounds", Amount(span_pay)))?;
+    out.line(format_args!(
+        "a span pays              {} NEURO for {rounds} rounds",
+        Amount(span_pay)
+    ))?;
     out.line(format_args!("audits replay            {audit_percent} of 100 spans"))?;
     out.line(format_args!("fraud is detected after  {spans_to_detection:.0} spans on average"))?;
-    out.line(format_args!("rewards unlock after     {window_s} s or more, or after the span's audit"))?;
+    out.line(format_args!(
+        "rewards unlock after     {window_s} s or more, or after the span's audit"
+    ))?;
     out.line(format_args!(
         "the deposit comes first  {} NEURO, {:.0} spans of pay",
         Amount(least_stake),
         least_stake as f64 / span_pay.max(1) as f64
     ))?;
-    out.line(format_args!("\n{:44} {:>10} {:>10}", "attack, in span rewards per attempt", "gain", "loss"))?;
+    out.line(format_args!(
+        "\n{:44} {:>10} {:>10}",
+        "attack, in span rewards per attempt", "gain", "loss"
+    ))?;
     for cheat in economics.cheats() {
         out.line(format_args!("{:44} {:>10.2} {:>10.2}", cheat.name, cheat.gain, cheat.loss))?;
     }

@@ -60,13 +60,14 @@ pub fn check(args: &ProofCheckArgs, out: &mut Stdout) -> Result<CommandStatus, F
     out.line(format_args!("balance     {} NEURO", Amount(proved.balance)))?;
     if let Some(member) = &proved.member {
         let (stake, deposit) = (Amount(member.stake), Amount(member.deposit));
-        out.line(format_args!("is a member with a stake of {stake} and a deposit of {deposit} NEURO"))?;
+        out.line(format_args!(
+            "is a member with a stake of {stake} and a deposit of {deposit} NEURO"
+        ))?;
     }
     for conviction in &proved.convictions {
         out.line(format_args!(
             "convicted   in round {}: {}",
-            conviction.exchange,
-            conviction.offence
+            conviction.exchange, conviction.offence
         ))?;
     }
     Ok(CommandStatus::Done)

@@ -72,7 +72,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 }
 
 fn print_funds(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Failure> {
-    out.line(format_args!("\n{:16} {:>16} {:>16} {:>16}", "member", "stake", "deposit", "in escrow"))?;
+    out.line(format_args!(
+        "\n{:16} {:>16} {:>16} {:>16}",
+        "member", "stake", "deposit", "in escrow"
+    ))?;
     for id in ledger.members().keys() {
         let FundsStatus { stake, deposit, escrowed, .. } = FundsStatus::of(ledger, id);
         out.line(format_args!("{:16} {stake:>16} {deposit:>16} {escrowed:>16}", names.of(id)))?;

@@ -25,7 +25,8 @@ use crate::parallel::{self, RankMemory, RankPosition};
 Example:
   neuroshard localnet --members 4 --liars 1 --minutes 3
 Each member runs a node process and a trainer process. The nodes talk over QUIC and reach consensus
-on every round. Ctrl-C stops them all; the same --dir resumes.
+on every round. If you kill one of these processes, the others carry on, and it is restarted a few
+seconds later. Ctrl-C stops them all; the same --dir resumes.
 With --grow, the model grows during training (docs/GROWTH.md).")]
 pub struct Args {
     /// Number of members, up to 64. Default: 4, or those that DIR has.
@@ -36,12 +37,12 @@ pub struct Args {
     #[arg(long = "liars", value_name = "N", default_value = DEFAULT_BYZANTINE)]
     byzantine: usize,
     /// Their attack. Poisoned updates (docs/ATTACKERS.md): sign_flip, noise, fixed_direction,
-    /// norm_inflation, zero, stale_replay, burst or wire. Fraud in training or audits
-    /// (docs/TRUST.md): fewer_steps, same_batch, false_step, copied_update, forged_loss,
-    /// forged_moments, forged_residual, hidden_state, false_accusation or sleeping_auditor.
+    /// norm_inflation, zero, stale_replay, burst, wire, copy, hidden_spike, blind_spike or
+    /// camouflage. Fraud in training or audits (docs/TRUST.md): fewer_steps, same_batch,
+    /// false_step, forged_loss, false_accusation or sleeping_auditor.
     #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK, alias = "attack")]
     pub lie: MemberAttack,
-    /// Total running time, including startup and shutdown.
+    /// Total running time, including startup and shutdown. Open audits may add half a minute.
     #[arg(long, value_name = "MINUTES", default_value = DEFAULT_MINUTES)]
     pub minutes: f64,
     /// Directory for the members: a new or empty one, or that of an earlier `localnet` to resume.
@@ -64,6 +65,9 @@ pub struct Args {
     /// Grow the model as soon as the members can train a larger one.
     #[arg(long)]
     grow: bool,
+    /// Let the first member keep every round, for `neuroshard audit DIR/anna`.
+    #[arg(long)]
+    pub archive: bool,
     /// Print the result as JSON on the last line.
     #[arg(long)]
     pub json: bool,

@@ -1,7 +1,7 @@
 //! The processes of one member.
 
 use std::fs::File;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
@@ -9,12 +9,18 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cli::Failure;
+use crate::cli::output::Stdout;
+use crate::cli::{CommandStatus, Failure};
+use crate::crypto::PeerId;
+use crate::genesis::GenesisMember;
+use crate::node::NodeStatus;
 
 /// A member of the federation. Dropping it ends its processes.
 pub struct Member {
     /// The name in the genesis file.
     pub name: String,
+    /// Its key.
+    pub id: PeerId,
     /// The directory of its node.
     pub dir: PathBuf,
     node: Process,
@@ -25,51 +31,73 @@ pub struct Member {
 struct Process {
     child: Child,
     log: PathBuf,
+    arguments: Vec<String>,
+    /// When to start it again, after it was killed.
+    restart_at: Option<Instant>,
 }
 
 impl Member {
-    /// Starts the node, which listens on `address`, and the trainer, which gets `choices`.
+    /// Starts the node and the trainer, each with its further arguments.
     pub fn start(
-        name: &str,
+        member: &GenesisMember,
         dir: &Path,
-        address: &str,
-        first_wait: Duration,
-        choices: &[String],
+        node: &[String],
+        trainer: &[String],
     ) -> Result<Self, Failure> {
         let path = dir.display().to_string();
-        let wait = first_wait.as_secs().to_string();
-        let node = ["node", "--dir", &path, "--listen", address, "--first-wait", &wait];
-        let mut trainer = vec!["train", "--node", &path, "--threads", "1"];
-        trainer.extend(choices.iter().map(String::as_str));
+        let start = |log, first: [&str; 5], more: &[String]| {
+            Process::start(dir.join(log), [&first.map(String::from)[..], more].concat())
+        };
+        let address = &member.addresses[0];
         Ok(Self {
-            name: name.to_owned(),
+            name: member.name.clone(),
+            id: member.key,
             dir: dir.to_owned(),
-            node: Process::start(&dir.join("node.log"), &node)?,
-            trainer: Process::start(&dir.join("trainer.log"), &trainer)?,
+            node: start("node.log", ["node", "--dir", &path, "--listen", address], node)?,
+            trainer: start("trainer.log", ["train", "--node", &path, "--threads", "1"], trainer)?,
         })
     }
 
-    /// Fails if one of its processes has. A trainer exits normally after the last step or an
-    /// ejection.
-    pub fn check(&mut self) -> Result<(), Failure> {
-        for process in [&mut self.node, &mut self.trainer] {
-            if let Some(status) = process.child.try_wait()?.filter(|status| !status.success()) {
-                let log = process.log.display();
-                let text = std::fs::read_to_string(&process.log).unwrap_or_default();
-                let lines: Vec<&str> = text.lines().rev().take(LAST_LINES).collect();
-                let lines: Vec<&str> = lines.into_iter().rev().collect();
-                let why = lines.join("\n  ");
-                return Err(format!(
-                    "a process of {} exited ({status}); {log}:\n  {why}",
-                    self.name
-                )
-                .into());
+    /// The status of its node, if that is running and has written one since Unix time `started`.
+    pub fn status(&self, started: u64) -> Option<NodeStatus> {
+        let status = NodeStatus::read(&self.dir).filter(|_| self.is_node_running());
+        status.filter(|status| status.started >= started)
+    }
+
+    /// Whether its node was running at the last [`Self::supervise`].
+    pub fn is_node_running(&self) -> bool {
+        self.node.restart_at.is_none()
+    }
+
+    /// Restarts the processes that were killed or stopped, after a pause. Fails if one has failed by
+    /// itself, because it would only fail again.
+    pub fn supervise(&mut self, out: &mut Stdout) -> Result<(), Failure> {
+        let name = &self.name;
+        for (role, process) in [("node", &mut self.node), ("trainer", &mut self.trainer)] {
+            match (process.restart_at, process.child.try_wait()?) {
+                (Some(at), _) if at <= Instant::now() => {
+                    *process = Process::start(process.log.clone(), process.arguments.clone())?;
+                    out.line(format_args!("restarted   {name}'s {role}"))?;
+                }
+                // A trainer exits normally at the end of the run, a node after SIGTERM.
+                (None, Some(status)) if role == "node" || !status.success() => {
+                    let stopped = [0, CommandStatus::Stopped as i32].map(Some);
+                    if status.signal().is_none() && !stopped.contains(&status.code()) {
+                        let why = process.last_words();
+                        return Err(format!("{name}'s {role} failed ({status}); {why}").into());
+                    }
+                    process.restart_at = Some(Instant::now() + RESTART_DELAY);
+                    out.line(format_args!(
+                        "lost        {name}'s {role} ({status}); the others carry on"
+                    ))?;
+                }
+                _ => {}
             }
         }
         Ok(())
     }
 
-    /// Asks both processes to save their state and stop.
+    /// Asks both processes to stop.
     pub fn ask_to_stop(&mut self) {
         for process in [&mut self.trainer, &mut self.node] {
             // The PID of an exited process may have been reused.
@@ -92,14 +120,22 @@ impl Member {
 
 impl Process {
     /// Spawns this program, with its output redirected to a file.
-    fn start(log: &Path, arguments: &[&str]) -> Result<Self, Failure> {
-        let file = File::options().create(true).append(true).open(log);
+    fn start(log: PathBuf, arguments: Vec<String>) -> Result<Self, Failure> {
+        let file = File::options().create(true).append(true).open(&log);
         let file = file.map_err(|e| format!("cannot write {}: {e}", log.display()))?;
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(arguments).arg("--with-parent").stdin(Stdio::null());
+        command.args(&arguments).arg("--with-parent").stdin(Stdio::null());
         // Ctrl-C reaches only this process, which stops the others in order.
         command.process_group(0).stdout(file.try_clone()?).stderr(file);
-        Ok(Self { child: command.spawn()?, log: log.to_owned() })
+        Ok(Self { child: command.spawn()?, log, arguments, restart_at: None })
+    }
+
+    /// The name of its log, and the last lines in it.
+    fn last_words(&self) -> String {
+        let text = std::fs::read_to_string(&self.log).unwrap_or_default();
+        let lines: Vec<&str> = text.lines().collect();
+        let last = lines[lines.len().saturating_sub(LAST_LINES)..].join("\n  ");
+        format!("{}:\n  {last}", self.log.display())
     }
 }
 
@@ -111,6 +147,8 @@ impl Drop for Process {
     }
 }
 
+/// Long enough to see rounds without the member.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Log lines quoted in an error.
 const LAST_LINES: usize = 5;

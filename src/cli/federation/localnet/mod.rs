@@ -3,6 +3,7 @@
 mod arguments;
 mod member;
 mod outcome;
+mod progress;
 
 pub use arguments::Args;
 
@@ -17,9 +18,11 @@ use crate::genesis::Genesis;
 use crate::job::federation::{AgreedModel, PrivateText, check_texts};
 use crate::member::MemberAttack;
 use crate::node::{NodePhase, NodeStatus, unix_time};
+use crate::protocol::ByzantineFraction;
 use crate::train::StopSignal;
 use member::Member;
 use outcome::Outcome;
+use progress::ProgressPrinter;
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -35,7 +38,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if let (MemberAttack::Training(lie), 0) = (args.lie, genesis.audit_percent()) {
         let name = lie.name();
         return Err(format!(
-            "--lie {name}: only audits can detect it; remove federation.audit_percent"
+            "--lie {name}: only audits can detect it; remove federation.audit_percent = 0"
         )
         .into());
     }
@@ -48,17 +51,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut model = AgreedModel::new(&genesis)?;
     model.read(&dirs[0])?;
     let started = unix_time();
-    let (mut members, first_wait) = (Vec::new(), first_wait(&genesis)?);
-    for index in present {
-        let (member, dir) = (&genesis.members[index], &dirs[index]);
-        node::set_genesis(dir, &genesis)?;
-        let texts = args.private_text.iter().filter(|text| text.is_for(member, &genesis));
-        let mut choices: Vec<_> = texts.map(PrivateText::argument).collect();
-        if index >= honest {
-            choices.push(format!("--lie={}", args.lie.name()));
-        }
-        members.push(Member::start(&member.name, dir, &member.addresses[0], first_wait, &choices)?);
-    }
+    let start = |index: usize| {
+        start_member(args, &genesis, index, &dirs[index], (index >= honest).then_some(args.lie))
+    };
+    let mut members = present.into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
     let before = match model.exchanges() {
         0 => "sample before training",
         _ => "sample",
@@ -71,11 +67,31 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         // The final report takes a few seconds.
         end: begun + time.saturating_sub(END_TIME.min(time / 10)),
     };
-    watch(&mut members, &mut model, &times, &stop, out)?;
+    let last = watch(&mut members, &mut model, &times, &stop, out)?;
     out.line("\nstopping all members")?;
+    let is_present = |member: &&Member| {
+        member.is_node_running() && !last.as_ref().is_some_and(|last| last.is_ejected(member.id))
+    };
+    let dirs: Vec<_> = members.iter().filter(is_present).map(|member| member.dir.clone()).collect();
     members.iter_mut().for_each(Member::ask_to_stop);
     members.into_iter().for_each(Member::wait);
     Outcome::find(&dirs, model)?.print(&dir, args.command(&dir), args.json, out)
+}
+
+fn start_member(
+    args: &Args,
+    genesis: &Genesis,
+    index: usize,
+    dir: &Path,
+    attack: Option<MemberAttack>,
+) -> Result<Member, Failure> {
+    let member = &genesis.members[index];
+    node::set_genesis(dir, genesis)?;
+    let node = Vec::from_iter((args.archive && index == 0).then(|| "--archive".to_owned()));
+    let texts = args.private_text.iter().filter(|text| text.is_for(member, genesis));
+    let mut trainer: Vec<_> = texts.map(PrivateText::argument).collect();
+    trainer.extend(attack.map(|attack| format!("--lie={}", attack.name())));
+    Member::start(member, dir, &node, &trainer)
 }
 
 /// The indices of the members that were not ejected, according to the first one's node in `dir`.
@@ -86,68 +102,56 @@ fn remaining_members(genesis: &Genesis, dir: &Path) -> Vec<usize> {
     (0..genesis.members.len()).filter(|&i| i == 0 || !is_ejected(genesis.members[i].key)).collect()
 }
 
-/// The timeout of the first round: a minute, plus the time that one slow core needs for the inner
-/// steps of all members.
-fn first_wait(genesis: &Genesis) -> Result<Duration, Failure> {
-    let per_token = genesis.model.dims()?.flops_per_token_strict(genesis.train.seq_len) as f64;
-    let steps = genesis.members.len() as f64 * genesis.outer.inner_steps as f64;
-    let flops = per_token * genesis.tokens_per_batch() as f64 * steps;
-    Ok(Duration::from_secs(60 + u64::from((flops / 1e10) as u32)))
-}
-
 struct Times {
     /// Unix time at which the members started.
     started: u64,
     /// When to print the next generated sample.
     middle: Instant,
-    /// When to stop the members.
+    /// When to stop the members, unless audits are open.
     end: Instant,
 }
 
-/// Prints the first member's rounds until the run ends, time is up or a stop is requested.
+/// Prints rounds and audits until the run ends, time is up or a stop is requested. Returns the last
+/// status.
 fn watch(
     members: &mut [Member],
     model: &mut AgreedModel,
     times: &Times,
     stop: &StopSignal,
     out: &mut Stdout,
-) -> Result<(), Failure> {
-    let (mut is_page_printed, mut is_middle_over) = (false, false);
-    let (mut printed, mut convicted) = (model.exchanges(), 0);
-    while Instant::now() < times.end && !stop.is_requested() {
+) -> Result<Option<NodeStatus>, Failure> {
+    let mut printer = ProgressPrinter::new(NodeStatus::read(&members[0].dir), times.started);
+    let (mut last, mut is_middle_over, mut last_round) = (None::<NodeStatus>, false, None);
+    while Instant::now() < times.end + SETTLE_TIME && !stop.is_requested() {
         sleep(POLL_PERIOD);
-        members.iter_mut().try_for_each(Member::check)?;
-        // The status may be that of an earlier start.
-        let status = NodeStatus::read(&members[0].dir);
-        let Some(status) = status.filter(|status| status.started >= times.started) else {
-            continue;
-        };
-        if let Some(page) = status.page.filter(|_| !is_page_printed) {
-            out.line(format_args!("dashboard   http://{page}\n"))?;
-            is_page_printed = true;
+        let is_member = |member: &Member| !last.as_ref().is_some_and(|it| it.is_ejected(member.id));
+        for member in members.iter_mut().filter(|member| is_member(member)) {
+            member.supervise(out)?;
         }
-        for exchange in status.exchanges.iter().filter(|done| done.exchange >= printed) {
-            out.line(exchange.line(|id| status.name(id)))?;
-        }
-        printed = printed.max(status.next_exchange);
-        for member in status.convictions.iter().skip(convicted) {
-            out.line(format_args!("convicted   {}, {}", member.name, member.line()))?;
-        }
-        convicted = convicted.max(status.convictions.len());
-        let is_over = |member: &Member| {
-            let phase = NodeStatus::read(&member.dir).map(|status| status.phase);
-            matches!(phase, Some(NodePhase::Finished | NodePhase::Ejected))
-        };
-        if status.phase == NodePhase::Finished && members.iter().all(is_over) {
-            break;
-        }
-        if !is_middle_over && Instant::now() >= times.middle && printed > 0 {
+        // Any node can tell what happens, so the first one that is running does.
+        let mut remaining = members.iter().filter(|member| is_member(member));
+        let observed = remaining.clone().find_map(|it| Some((it, it.status(times.started)?)));
+        let Some((observer, status)) = observed else { continue };
+        printer.print(&status, out)?;
+        let is_finished = |status: NodeStatus| status.phase == NodePhase::Finished;
+        let mut is_over = status.phase == NodePhase::Finished
+            && remaining.all(|member| member.status(times.started).is_some_and(is_finished));
+        if Instant::now() >= times.end {
+            // Training goes on, so only the spans that have ended by now are waited for.
+            let last_round = *last_round.get_or_insert(status.exchange);
+            is_over |= status.phase != NodePhase::Auditing
+                && status.audits.open.iter().all(|audit| audit.end > last_round);
+        } else if !is_middle_over && Instant::now() >= times.middle && status.next_exchange > 0 {
             is_middle_over = true;
-            model.read(&members[0].dir)?;
+            model.read(&observer.dir)?;
             print_sample("sample", model, out)?;
         }
+        last = Some(status);
+        if is_over {
+            break;
+        }
     }
-    Ok(())
+    Ok(last)
 }
 
 fn print_start(
@@ -166,23 +170,23 @@ fn print_start(
         names.join(", ")
     ))?;
     if !byzantine.is_empty() {
-        out.line(describe_attackers(honest, byzantine, attack, None))?;
+        out.line(describe_attackers(honest, byzantine, attack, genesis.byzantine_fraction()))?;
     }
     genesis::print_model(genesis, out)?;
     out.line(format_args!("directory   {}", dir.display()))?;
     out.line(format_args!("federation  {}", genesis.hash()))
 }
 
-/// Describes the Byzantine members and whether they are tolerated. `faulty` is `aggregate.faulty`.
+/// Describes the Byzantine members and whether they are tolerated, given equal stakes.
 fn describe_attackers(
     honest: &[&str],
     byzantine: &[&str],
     attack: &str,
-    faulty: Option<usize>,
+    fraction: ByzantineFraction,
 ) -> String {
     let members = honest.len() + byzantine.len();
     // Both consensus and aggregation tolerate less than a third.
-    let most = faulty.unwrap_or(members).min((members - 1) / 3);
+    let most = (fraction.of(members as u64) as usize).min((members - 1) / 3);
     let verdict = if byzantine.len() <= most { "" } else { "TOO MANY: " };
     let names = byzantine.join(", ");
     format!("Byzantine   {names} ({attack}); {verdict}{members} members tolerate {most}")
@@ -193,9 +197,11 @@ fn print_sample(what: &str, model: &AgreedModel, out: &mut Stdout) -> Result<(),
     out.line(format_args!("\n{what}:\n    {text}\n"))
 }
 
-const POLL_PERIOD: Duration = Duration::from_millis(100);
+const POLL_PERIOD: Duration = Duration::from_millis(250);
 /// Time for stopping, evaluating and writing the model.
 const END_TIME: Duration = Duration::from_secs(10);
+/// How much longer the members run while audits are open.
+const SETTLE_TIME: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {
@@ -204,13 +210,15 @@ mod tests {
     #[test]
     fn too_many_byzantine_members_are_reported() {
         let names = ["anna", "ben", "clara", "david"];
-        let told = |count: usize, honest, faulty| {
+        let told = |count: usize, honest, fraction| {
             let (honest, byzantine) = names[..count].split_at(honest);
-            describe_attackers(honest, byzantine, "zero", faulty)
+            describe_attackers(honest, byzantine, "zero", fraction)
         };
-        assert!(told(4, 3, Some(1)).ends_with("david (zero); 4 members tolerate 1"));
-        assert!(told(4, 2, None).ends_with("TOO MANY: 4 members tolerate 1"));
-        assert!(told(4, 3, Some(0)).ends_with("TOO MANY: 4 members tolerate 0"));
-        assert!(told(3, 2, None).ends_with("TOO MANY: 3 members tolerate 0"));
+        assert!(
+            told(4, 3, ByzantineFraction::THIRD).ends_with("david (zero); 4 members tolerate 1")
+        );
+        assert!(told(4, 2, ByzantineFraction::THIRD).ends_with("TOO MANY: 4 members tolerate 1"));
+        assert!(told(4, 3, ByzantineFraction::ZERO).ends_with("TOO MANY: 4 members tolerate 0"));
+        assert!(told(3, 2, ByzantineFraction::THIRD).ends_with("TOO MANY: 3 members tolerate 0"));
     }
 }

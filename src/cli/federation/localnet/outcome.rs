@@ -11,8 +11,8 @@ use crate::cli::{CommandStatus, Failure, summary};
 use crate::crypto::Hash;
 use crate::files;
 use crate::job::federation::AgreedModel;
-use crate::node::{ConvictionStatus, NodePhase, NodeStatus};
-use crate::protocol::{Amount, Offence};
+use crate::node::{ConvictionStatus, NodeStatus, RoundWait};
+use crate::protocol::Amount;
 use crate::train::{Evaluation, StopSignal};
 
 /// The result of a run.
@@ -23,6 +23,8 @@ pub struct Outcome {
     is_finished: bool,
     /// The outer state after them, by member.
     states: Vec<Option<Hash>>,
+    /// Replays that have reproduced a span.
+    attestations: u64,
     /// Members that were convicted.
     convictions: Vec<ConvictionStatus>,
     /// How often the updates of a member were rejected.
@@ -36,34 +38,43 @@ pub struct Outcome {
 impl Outcome {
     /// Reads the state of the nodes in `dirs`, and evaluates the first node's model.
     pub fn find(dirs: &[PathBuf], mut model: AgreedModel) -> Result<Self, Failure> {
-        let mut statuses: Vec<_> = dirs.iter().map(|dir| NodeStatus::read(dir)).collect();
+        let observer = dirs.first().ok_or("no node is running; the same command resumes")?;
+        let statuses: Vec<_> = dirs.iter().map(|dir| NodeStatus::read(dir)).collect();
         let first = statuses.iter().flatten().next();
-        let is_finished = first.is_some_and(|first| first.phase == NodePhase::Finished);
+        let is_finished = first.is_some_and(|first| first.wait == RoundWait::Nothing);
         let convictions = first.map_or_else(Vec::new, |first| first.convictions.clone());
+        let attestations = first.map_or(0, |first| first.audits.attestations);
         let members = first.iter().flat_map(|first| &first.members);
         let earned = members.map(|member| (member.name.clone(), member.earned)).collect();
-        // An ejected member knows nothing of later rounds.
-        let first = first.cloned();
-        statuses.retain(|status| {
-            !first.as_ref().zip(status.as_ref()).is_some_and(|(a, b)| a.is_ejected(b.member))
-        });
         // A node may have stopped during a round that the others completed.
         let done = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_exchange));
         let rounds = done.min().unwrap_or(0);
         let state = |status: &Option<NodeStatus>| {
-            let mut exchanges = status.as_ref()?.exchanges.iter();
-            Some(exchanges.find(|done| done.exchange + 1 == rounds)?.outer_state)
+            let status = status.as_ref().filter(|_| rounds > 0)?;
+            let done = status.exchanges.iter().find(|done| done.exchange + 1 == rounds);
+            let current = status.outer_state.filter(|_| status.next_exchange == rounds);
+            current.or_else(|| done?.outer_state)
         };
         let mut refused = BTreeMap::new();
-        if let Some(Some(first)) = statuses.first() {
+        if let Some(first) = first {
             for (id, _) in first.exchanges.iter().flat_map(|done| &done.refused) {
                 *refused.entry(first.name(id)).or_insert(0) += 1;
             }
         }
-        model.read(&dirs[0])?;
+        model.read(observer)?;
         let evaluation = model.evaluate(&StopSignal::new())?;
         let states = statuses.iter().map(state).collect();
-        Ok(Self { rounds, is_finished, states, convictions, refused, earned, model, evaluation })
+        Ok(Self {
+            rounds,
+            is_finished,
+            states,
+            attestations,
+            convictions,
+            refused,
+            earned,
+            model,
+            evaluation,
+        })
     }
 
     /// Prints the report and writes the model to `dir` as a run. `resume` is the command that
@@ -75,8 +86,10 @@ impl Outcome {
         json: bool,
         out: &mut Stdout,
     ) -> Result<CommandStatus, Failure> {
-        let hash = self.states.first().copied().flatten();
-        let agree = hash.is_some() && self.states.iter().all(|state| *state == hash);
+        // A node that has loaded a later snapshot never had this state.
+        let known: Vec<_> = self.states.iter().flatten().collect();
+        let hash = known.first();
+        let agree = hash.is_some() && known.iter().all(|state| Some(state) == hash);
         let run = dir.join("model");
         if run.exists() {
             files::remove_dir(&run)?;
@@ -96,17 +109,8 @@ impl Outcome {
                 found.loss
             ))?;
         }
-        for (name, rounds) in &self.refused {
-            out.line(format_args!("rejected       {name}, in {rounds} rounds"))?;
-        }
-        if self.earned.iter().any(|(_, amount)| amount.0 > 0) {
-            let earned = self.earned.iter().map(|(name, amount)| format!("{name} {amount}"));
-            out.line(format_args!("NEURO earned   {}", earned.collect::<Vec<_>>().join(", ")))?;
-        }
-        for conviction in &self.convictions {
-            out.line(format_args!("convicted      {}, {}", conviction.name, conviction.line()))?;
-        }
-        let n = self.states.len();
+        self.print_members(out)?;
+        let n = known.len();
         out.line(match (hash, agree) {
             (Some(hash), true) => {
                 format!("weights        {hash}: bitwise identical on all {n} members")
@@ -126,6 +130,23 @@ impl Outcome {
         Ok(if agree { CommandStatus::Done } else { CommandStatus::Failed })
     }
 
+    fn print_members(&self, out: &mut Stdout) -> Result<(), Failure> {
+        for (name, rounds) in &self.refused {
+            out.line(format_args!("rejected       {name}, in {rounds} rounds"))?;
+        }
+        if self.attestations > 0 {
+            out.line(format_args!("audits         {} reproduced their span", self.attestations))?;
+        }
+        if self.earned.iter().any(|(_, amount)| amount.0 > 0) {
+            let earned = self.earned.iter().map(|(name, amount)| format!("{name} {amount}"));
+            out.line(format_args!("NEURO earned   {}", earned.collect::<Vec<_>>().join(", ")))?;
+        }
+        for conviction in &self.convictions {
+            out.line(format_args!("convicted      {}, {}", conviction.name, conviction.line()))?;
+        }
+        Ok(())
+    }
+
     fn json(&self, agree: bool) -> serde_json::Value {
         json!({
             "members": self.states.len(),
@@ -136,13 +157,10 @@ impl Outcome {
             "caught": self.convictions.iter().map(|conviction| json!({
                 "member": conviction.name,
                 "round": conviction.exchange,
-                "kind": conviction.offence.name(),
+                "kind": conviction.offence,
                 "lost": conviction.lost,
-                "right_steps": match conviction.offence {
-                    Offence::Training { right_steps } => Some(right_steps),
-                    _ => None,
-                },
             })).collect::<Vec<_>>(),
+            "attestations": self.attestations,
             "earned": self.earned.iter().cloned().collect::<BTreeMap<_, _>>(),
             "refused": self.refused.values().sum::<u64>(),
             "refused_members": self.refused,

@@ -259,7 +259,8 @@ impl NodeStatus {
         if deposit.0 == 0 && escrowed.0 == 0 && balance.0 == 0 {
             return Vec::new();
         }
-        let value = format!("balance {balance}, in escrow {escrowed}, deposit {deposit}, stake {stake}");
+        let value =
+            format!("balance {balance}, in escrow {escrowed}, deposit {deposit}, stake {stake}");
         let last = self.payments.iter().rev().take(SHOWN_PAYMENTS).map(|payment| {
             let PaymentStatus { height, amount, reason } = payment;
             Fact::new("paid", format!("{amount} for {reason} (block {height})"))

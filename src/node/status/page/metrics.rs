@@ -24,7 +24,12 @@ pub(super) fn render(status: &NodeStatus) -> String {
     let missing = status.missing.len();
     out.add("missing_members", "gauge", "Members that the open round waits for.", missing);
     let is_stuck = u8::from(status.phase == NodePhase::TooFewMembers);
-    out.add("too_few_members", "gauge", "1 if too few nodes are connected for consensus.", is_stuck);
+    out.add(
+        "too_few_members",
+        "gauge",
+        "1 if too few nodes are connected for consensus.",
+        is_stuck,
+    );
     add_protocol(&mut out, status);
     if let Some(loss) = last.and_then(|done| done.loss) {
         out.add("loss", "gauge", "Mean training loss of the last round, in nats per token.", loss);
@@ -61,7 +66,12 @@ pub(super) fn render(status: &NodeStatus) -> String {
 
 /// Adds the run's progress, what holds it up, and audits.
 fn add_protocol(out: &mut Metrics, status: &NodeStatus) {
-    out.add("counted_tokens_total", "counter", "Counted tokens of all members.", status.counted_tokens);
+    out.add(
+        "counted_tokens_total",
+        "counter",
+        "Counted tokens of all members.",
+        status.counted_tokens,
+    );
     out.add("budget_tokens", "gauge", "Counted tokens at which the run ends.", status.total_tokens);
     let audits = &status.audits;
     let disputes = audits.open.iter().filter(|audit| !audit.challenging.is_empty()).count();
@@ -70,7 +80,11 @@ fn add_protocol(out: &mut Metrics, status: &NodeStatus) {
     for (name, help, value) in [
         ("trainer_up", "1 if this member's trainer is alive.", status.has_trainer.into()),
         ("below_quorum", "1 if the open round has too few updates.", lacks_quorum.into()),
-        ("history_full", "1 if rounds wait for a snapshot.", (status.wait == RoundWait::History).into()),
+        (
+            "history_full",
+            "1 if rounds wait for a snapshot.",
+            (status.wait == RoundWait::History).into(),
+        ),
         ("unpaid_spans", "Spans that have ended and are not paid yet.", audits.ended_spans),
         ("open_audits", "Spans with an open draw or a dispute.", audits.open.len()),
         ("open_disputes", "Spans that await a jury.", disputes),
@@ -132,8 +146,8 @@ mod tests {
             "neuroshard_rounds_total 3",
             "neuroshard_connected_members 2",
             "neuroshard_loss 1",
-"neuroshard_counted_tokens_total 27000",
-"neuroshard_unaudited_members 1",
+            "neuroshard_counted_tokens_total 27000",
+            "neuroshard_unaudited_members 1",
             "neuroshard_batches_per_step 2",
             "neuroshard_computed_seconds_total 4.5",
             "neuroshard_received_bytes_total{member=\"david\"} 16",

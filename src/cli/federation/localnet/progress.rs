@@ -1,0 +1,53 @@
+//! Prints the rounds, audits and convictions of a running `localnet`, each once.
+
+use crate::cli::Failure;
+use crate::cli::output::Stdout;
+use crate::node::NodeStatus;
+
+/// Remembers what has been printed. The statuses may come from different nodes.
+pub struct ProgressPrinter {
+    /// Unix time at which the members started.
+    started: u64,
+    has_printed_page: bool,
+    next_exchange: u64,
+    convictions: usize,
+    /// The audit events that were printed last.
+    events: Vec<String>,
+}
+
+impl ProgressPrinter {
+    /// Begins after the rounds in the status of an `earlier` run.
+    pub fn new(earlier: Option<NodeStatus>, started: u64) -> Self {
+        let next_exchange = earlier.map_or(0, |status| status.next_exchange);
+        Self { started, has_printed_page: false, next_exchange, convictions: 0, events: Vec::new() }
+    }
+
+    /// Prints what is new in `status`.
+    pub fn print(&mut self, status: &NodeStatus, out: &mut Stdout) -> Result<(), Failure> {
+        if let Some(page) = status.page.filter(|_| !self.has_printed_page) {
+            out.line(format_args!("dashboard   http://{page}\n"))?;
+            self.has_printed_page = true;
+        }
+        // Only the outer step shows which updates were outvoted.
+        let new = self.next_exchange..status.next_exchange;
+        for exchange in status.exchanges.iter().filter(|done| new.contains(&done.exchange)) {
+            out.line(exchange.line(|id| status.name(id)))?;
+        }
+        self.next_exchange = new.start.max(new.end);
+        for event in status.audits.log.iter().filter(|event| event.time >= self.started) {
+            if !self.events.contains(&event.text) {
+                out.line(format_args!("{:11} {}", event.kind, event.text))?;
+                self.events.push(event.text.clone());
+            }
+        }
+        self.events.drain(..self.events.len().saturating_sub(REMEMBERED_EVENTS));
+        for member in status.convictions.iter().skip(self.convictions) {
+            out.line(format_args!("convicted   {}, {}", member.name, member.line()))?;
+        }
+        self.convictions = self.convictions.max(status.convictions.len());
+        Ok(())
+    }
+}
+
+/// Several times as many as a status has, because a restarted node shows older ones.
+const REMEMBERED_EVENTS: usize = 1024;
