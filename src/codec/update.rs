@@ -134,6 +134,18 @@ impl<'a> Update<'a> {
         let decoded = self.codec.decode(&self.bytes[range.clone()], *elements, codes);
         decoded.map_err(|source| Error::Block { block: index, source: Box::new(source) })
     }
+
+    /// Decodes all blocks into one vector.
+    pub fn to_dense(&self) -> Result<Vec<f32>, Error> {
+        let (mut values, mut codes) = (Vec::new(), Codes::default());
+        for (index, (_, elements)) in self.blocks.iter().enumerate() {
+            self.block(index, &mut codes)?;
+            let start = values.len();
+            values.resize(start + elements, 0.0);
+            codes.write_to(&mut values[start..]);
+        }
+        Ok(values)
+    }
 }
 
 /// The author that `bytes` name, if their header is otherwise that of `id`.

@@ -27,7 +27,7 @@ pub(super) const SCENARIO_SECTIONS: &[Section] = &[
     section::<codec::Config>("codec"),
     section::<aggregate::Config>("aggregate"),
     section::<simulate::NetworkConfig>("network"),
-    section::<simulate::RoundConfig>("round"),
+    section::<simulate::ProtocolConfig>("protocol"),
     list_section::<simulate::ClusterGroup>("clusters"),
 ];
 

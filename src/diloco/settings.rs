@@ -4,6 +4,8 @@ use serde::Serialize;
 
 use super::{Config, Optimizer};
 use crate::codec::{CHUNK, Codec, Codes, Support};
+use crate::protocol::{ExchangePlan, SchedulePosition};
+use crate::train::Plan;
 use crate::validation::ValidationErrors;
 
 /// Validated settings of the outer loop. All clusters of a job must have the same.
@@ -83,6 +85,21 @@ impl Settings {
         };
         settings.validate(layers)?;
         Ok(settings)
+    }
+
+    /// The [`lr_sum`](crate::aggregate::RoundLimits::lr_sum) of the round that ends with an
+    /// exchange. With several fragments it began in earlier exchanges; their rates are
+    /// extrapolated, so that one record suffices.
+    pub fn lr_sum(&self, plan: &Plan, exchange: &ExchangePlan) -> f64 {
+        let earlier = self.inner_steps.saturating_sub(exchange.steps).min(exchange.first_step);
+        let SchedulePosition { batches_before, batches_per_step, .. } = exchange.schedule;
+        let batches_before =
+            batches_before.saturating_sub(earlier.saturating_mul(batches_per_step));
+        let round = SchedulePosition { batches_before, ..exchange.schedule };
+        let (optim, steps) = (&plan.optim, plan.train.steps);
+        let rate = |step| optim.learning_rate(round.schedule_step(step, steps), steps);
+        let sum: f64 = (0..(earlier + exchange.steps).min(self.inner_steps)).map(rate).sum();
+        sum * optim.max_lr_factor()
     }
 
     fn validate(&self, layers: usize) -> Result<(), ValidationErrors> {

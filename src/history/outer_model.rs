@@ -12,7 +12,7 @@ use crate::genesis::{Genesis, UpdateFormat};
 use crate::model::{Dims, Growth, Params, initial_weight};
 use crate::ops::{Kernels, elementwise};
 use crate::parallel::available_bytes;
-use crate::protocol::{ClosedExchange, ExchangePlan, SchedulePosition};
+use crate::protocol::{ClosedExchange, ExchangePlan};
 use crate::tensor::ViewMut;
 use crate::train::Plan;
 use crate::validation::ValidationErrors;
@@ -77,22 +77,8 @@ impl OuterSetup {
 
     /// The bounds for aggregating an exchange.
     pub fn limits(&self, closed: &ClosedExchange) -> RoundLimits {
-        let lr_sum = self.round_lr_sum(&closed.plan) * self.plan.optim.max_lr_factor();
+        let lr_sum = self.settings.lr_sum(&self.plan, &closed.plan);
         RoundLimits { byzantine_weight: closed.byzantine_weight, lr_sum }
-    }
-
-    /// The scheduled learning rates of the round that ends with an exchange. With several fragments
-    /// it began in earlier exchanges; their rates are extrapolated, so that one record suffices.
-    fn round_lr_sum(&self, exchange: &ExchangePlan) -> f64 {
-        let earlier = self.settings.inner_steps.saturating_sub(exchange.steps);
-        let earlier = earlier.min(exchange.first_step);
-        let SchedulePosition { batches_before, batches_per_step, .. } = exchange.schedule;
-        let batches_before =
-            batches_before.saturating_sub(earlier.saturating_mul(batches_per_step));
-        let round = SchedulePosition { batches_before, ..exchange.schedule };
-        let (optim, steps) = (&self.plan.optim, self.plan.train.steps);
-        let rate = |step| optim.learning_rate(round.schedule_step(step, steps), steps);
-        (0..(earlier + exchange.steps).min(self.settings.inner_steps)).map(rate).sum()
     }
 
     fn initial_weights(&self, fragment: &Fragment) -> Result<Vec<f32>, train::Error> {

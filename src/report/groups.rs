@@ -74,12 +74,12 @@ fn is_name(key: &str) -> bool {
 
 /// Whether a key configures aggregation.
 pub(super) fn is_rule(key: &str) -> bool {
-    key.starts_with("aggregate.") && !["aggregate.faulty", "aggregate.seed"].contains(&key)
+    key.starts_with("aggregate.")
 }
 
 /// Whether a key is about attackers, or how many there are.
 pub(super) fn is_attack(key: &str) -> bool {
-    [ATTACK, ATTACKERS, CLUSTERS, "aggregate.faulty"].contains(&key)
+    [ATTACK, ATTACKERS, CLUSTERS, "protocol.byzantine_fraction"].contains(&key)
 }
 
 impl RunGroup<'_> {

@@ -134,8 +134,8 @@ fn attack(group: &RunGroup<'_>, keys: &[String]) -> String {
     if keys.iter().any(|key| [ATTACKERS, CLUSTERS].contains(&key.as_str())) {
         words.push_str(&format!(", {} of {}", value(ATTACKERS), value(CLUSTERS)));
     }
-    if keys.iter().any(|key| key == "aggregate.faulty") {
-        words.push_str(&format!(", f = {}", value("aggregate.faulty")));
+    if keys.iter().any(|key| key == "protocol.byzantine_fraction") {
+        words.push_str(&format!(", f = {}", value("protocol.byzantine_fraction")));
     }
     words
 }

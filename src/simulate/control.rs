@@ -6,8 +6,8 @@
 
 use std::time::Instant;
 
-use super::network::{ExchangeRng, Nanos, from_s, to_s};
-use super::objective::NeuroLlmObjective;
+use super::network::{ExchangeRng, Nanos, NetworkModel, from_s, to_s};
+use super::objective::{NeuroLlmObjective, Objective};
 use super::results::Record;
 use super::scenario::Scenario;
 use super::simulation::{Ending, SimulationOutcome, TimeSpent};
@@ -25,7 +25,7 @@ pub fn control(
     let mut run = Running { scenario, job, trainer: job.trainer()?, spent: TimeSpent::default() };
     let first_loss = run.evaluate()?;
     let (steps, every) = (scenario.steps(), scenario.outer.inner_steps.max(1));
-    let net = simulation::net(scenario);
+    let net = NetworkModel::from_scenario(scenario);
     let exchange = all_reduce(&net, 4 * job.plan().dims.parameters());
     let (mut now, mut computed, mut ending) = (0, 0, Ending::Finished);
     let (mut bytes, mut losses) = (0, Vec::new());
@@ -85,7 +85,7 @@ impl Running<'_> {
 
     fn evaluate(&mut self) -> Result<Option<f64>, Error> {
         let begun = Instant::now();
-        let loss = self.job.loss(&mut self.trainer);
+        let loss = self.job.evaluate(&mut self.trainer);
         self.spent.evaluations += begun.elapsed();
         loss
     }
@@ -118,7 +118,7 @@ struct Exchange {
     bytes: u64,
 }
 
-fn all_reduce(net: &super::network::NetworkModel, bytes: u64) -> Exchange {
+fn all_reduce(net: &NetworkModel, bytes: u64) -> Exchange {
     let n = net.links.len() as u64;
     if n < 2 {
         return Exchange { time: 0, bytes: 0 };
@@ -151,11 +151,11 @@ mod tests {
             ..Scenario::default()
         };
         // 4 MB: a part has 1 MB, which takes 80 ms at 100 Mbit/s, plus 20 ms of delay.
-        let cost = all_reduce(&simulation::net(&scenario), 4_000_000);
+        let cost = all_reduce(&NetworkModel::from_scenario(&scenario), 4_000_000);
         assert_eq!(cost, Exchange { time: 6 * 100_000_000, bytes: 6 * 4_000_000 });
         scenario.clusters[0].count = 1;
         assert_eq!(
-            all_reduce(&simulation::net(&scenario), 4_000_000),
+            all_reduce(&NetworkModel::from_scenario(&scenario), 4_000_000),
             Exchange { time: 0, bytes: 0 }
         );
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use crate::data::DataError;
 use crate::validation::ValidationErrors;
-use crate::{aggregate, diloco, train};
+use crate::{diloco, train};
 
 /// A failure of the simulation itself, not a simulated failure.
 #[derive(Debug, thiserror::Error)]
@@ -23,20 +23,6 @@ pub enum Error {
     /// The data failed.
     #[error("cannot read the dataset")]
     Data(#[from] DataError),
-    /// The rule does not exist.
-    #[error("invalid aggregation rule")]
-    Aggregate(#[from] aggregate::Error),
-    /// Clusters disagree on values that must be equal: a bug in the outer loop, its codec or its
-    /// rule.
-    #[error("exchange {exchange}: cluster {cluster} has {what} that differs from the others'")]
-    Differs {
-        /// The number of the exchange, from 0.
-        exchange: u64,
-        /// The first cluster that differs.
-        cluster: usize,
-        /// The value that differs.
-        what: &'static str,
-    },
     /// The user stopped the simulation.
     #[error("stopped; finished runs are kept: continue with --resume")]
     Stopped,

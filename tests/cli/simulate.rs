@@ -111,6 +111,13 @@ fn a_run_can_be_repeated_from_its_dir() {
 }
 
 #[test]
+fn a_run_without_a_quorum_says_what_to_change() {
+    let sets = ["--set", "clusters.0.leave_round=2"];
+    let said = Dir::new().run("out", &sets).ok().stdout;
+    assert!(said.contains("stalled  exchange 2") && said.contains("byzantine_fraction"), "{said}");
+}
+
+#[test]
 fn a_dry_run_tells_and_begins_nothing() {
     let dir = Dir::new();
     let ran = dir.run("out", &[&GRID[..], &["--dry-run"]].concat()).ok();
@@ -127,7 +134,7 @@ fn what_cannot_be_is_told_at_once() {
     for (more, words) in [
         (set("aggregate.rule=krumm"), &["aggregate.rule", "unknown variant `krumm`", "`krum`"][..]),
         (grid("aggregate.rule=mean,krumm"), &["aggregate.rule=krumm", "did you mean `krum`?"]),
-        (set("aggregate.faulty=3"), &["aggregate.rule", "there are 5", "aggregate.faulty"]),
+        (set("protocol.byzantine_fraction=0.5"), &["protocol.byzantine_fraction", "0.3333"]),
         (set("clusters.2.count=3"), &[]),
         (set("clusters.5.count=3"), &["clusters.5", "there are only 2"]),
         (set("clusters.1.attack.kind=krum"), &["clusters.1.attack", "unknown variant"]),

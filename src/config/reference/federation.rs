@@ -57,9 +57,9 @@ fn attacks(text: &mut String) {
 const SCENARIO_FILES: &str = "\
 A scenario has the tables SHARED
 of a config file, which describe the inner loop of each cluster, and the tables below.
-`train.steps` counts the inner steps of each cluster and must be a multiple of `outer.inner_steps`;
-`train.batch_sequences` is the batch size of one cluster. A simulated cluster is a single rank, so
-`[parallel]` accepts only `shards`. All keys except `scenario.name` and `scenario.replicas` are part
+`train.steps` counts the inner steps of each cluster if all updates count, and must be a multiple of
+`outer.inner_steps`. `train.batch_sequences` is the batch size of one cluster. A simulated cluster
+is a single rank, so `[parallel]` accepts only `shards`. All keys except `scenario.name` are part
 of the hash that names a result. See [SIMULATE.md](SIMULATE.md).
 ";
 

@@ -23,7 +23,7 @@ pub use orders::{
 use super::{Ledger, MemberRecord, MemberStanding, Payload, SpanId, Window};
 use crate::crypto::{Hash, PeerId, SigningKey, VrfProof};
 use storage::Storage;
-use stragglers::Stragglers;
+pub use stragglers::StragglerTimer;
 
 /// The protocol logic of an honest node.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub struct Participant {
     id: PeerId,
     /// Statements on their way into a block, and when they were made.
     in_flight: Vec<(Payload, Duration)>,
-    stragglers: Stragglers,
+    stragglers: StragglerTimer,
     /// The epoch of each clock, and when this node first saw it.
     epochs: BTreeMap<Window, (u64, Duration)>,
     /// The VRF evaluations for the spans that can be drawn.
@@ -48,7 +48,7 @@ impl Participant {
             id: key.public_key(),
             key,
             in_flight: Vec::new(),
-            stragglers: Stragglers::default(),
+            stragglers: StragglerTimer::default(),
             epochs: BTreeMap::new(),
             lots: BTreeMap::new(),
             target: None,

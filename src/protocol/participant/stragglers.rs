@@ -9,7 +9,7 @@ use crate::protocol::Ledger;
 /// Measures on the local clock how long each member takes, from the moment it is awaited until
 /// enough nodes hold its update: compute plus transfer, but no time in a batch queue.
 #[derive(Debug, Default)]
-pub(super) struct Stragglers {
+pub struct StragglerTimer {
     exchange: u64,
     /// Since when each member has been awaited in that exchange.
     awaited: BTreeMap<PeerId, Duration>,
@@ -23,7 +23,7 @@ struct Measurement {
     batches: u16,
 }
 
-impl Stragglers {
+impl StragglerTimer {
     /// Observes the ledger. Returns when this node considers the open exchange late, if that has a
     /// quorum and waits for someone.
     pub fn deadline(&mut self, now: Duration, ledger: &Ledger) -> Option<Duration> {

@@ -23,14 +23,10 @@ pub enum DrawPurpose {
     Slow = 3,
     /// When a cluster crashes.
     Crash = 4,
-    /// Whether and how an update is damaged.
-    Damage = 5,
     /// The gradient noise of the toy.
     Noise = 6,
     /// The optima and examples of the toy.
     Toy = 7,
-    /// The groups of a round with many clusters.
-    Groups = 8,
 }
 
 impl ExchangeRng {

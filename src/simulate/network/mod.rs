@@ -5,14 +5,14 @@
 //! are recomputed whenever a flow starts or ends. Lost packets are retransmitted one round trip
 //! after the last packet of their pass. Congestion control and queueing are not modelled.
 
-mod exchange;
+mod broadcast;
 mod flows;
 mod loss;
 
-pub use exchange::{CloseCondition, ClosedRound, Upload, exchange};
+pub use broadcast::{Arrival, Broadcast, Delivery};
 pub use loss::{DrawPurpose, ExchangeRng};
 
-use super::scenario::{NetworkConfig, Topology};
+use super::scenario::{NetworkConfig, Scenario, Topology};
 
 /// Virtual time in nanoseconds, from the start of the simulation.
 pub type Nanos = u64;
@@ -55,6 +55,18 @@ impl NetworkModel {
             packet_bits: network.packet_bytes * 8,
             scale: network.scale,
         }
+    }
+
+    /// The network of a scenario's clusters.
+    pub fn from_scenario(scenario: &Scenario) -> Self {
+        let (network, bits) = (&scenario.network, |mbit: f64| (mbit * 1e6).round() as u64);
+        let links = scenario.members().map(|member| Connection {
+            up: bits(member.config.up_mbit.unwrap_or(network.up_mbit)),
+            down: bits(member.config.down_mbit.unwrap_or(network.down_mbit)),
+            delay: from_ms(member.config.delay_ms.unwrap_or(network.delay_ms)),
+            loss: member.config.loss.unwrap_or(network.loss),
+        });
+        Self::new(network, links.collect())
     }
 
     /// Number of bytes on the links for `bytes` bytes of an update.

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use super::Objective;
 use crate::data::{Batch, Dataset, Loader};
-use crate::diloco::{Cluster, Resume};
-use crate::files::ScratchDir;
+use crate::diloco::{Cluster, Settings};
 use crate::model::Growth;
 use crate::ops::Kernels;
 use crate::parallel::Mesh;
+use crate::protocol::ExchangePlan;
 use crate::simulate::Error;
 use crate::simulate::attack::{Training, flip_targets};
 use crate::simulate::scenario::Scenario;
 use crate::train;
-use crate::train::{EvalOutcome, Parent, Plan, StopSignal, Trainer};
+use crate::train::{EvalOutcome, Parent, Plan, StopReasons, StopSignal, Trainer};
 use crate::validation::ValidationErrors;
 
 /// The training of a scenario's clusters, all with the same kernels.
@@ -75,18 +75,6 @@ impl NeuroLlmObjective {
         let layers = 0..plan.dims.layers;
         Ok(Trainer::new(self.kernels.clone(), plan, &self.mesh, layers)?)
     }
-
-    /// The loss of a trainer's weights on held-out sequences.
-    pub fn loss(&self, trainer: &mut Trainer) -> Result<Option<f64>, Error> {
-        let sequences = self.plan.train.eval_sequences;
-        let mut losses = |batch: &Batch| trainer.losses(batch);
-        let stop = StopSignal::new();
-        let found = train::evaluate(&self.loader, sequences, &self.mesh, &stop, &mut losses)?;
-        Ok(match found {
-            EvalOutcome::Done(found) => Some(found.loss),
-            EvalOutcome::NoHeldout | EvalOutcome::Stopped(_) => None,
-        })
-    }
 }
 
 impl Objective for NeuroLlmObjective {
@@ -101,45 +89,31 @@ impl Objective for NeuroLlmObjective {
         self.larger.as_ref()?.growth
     }
 
-    fn grow(&self, cluster: Cluster<Trainer>) -> Result<Cluster<Trainer>, Error> {
-        let Some(plan) = &self.larger else { return Ok(cluster) };
-        let resume = Resume {
-            kernels: self.kernels.clone(),
-            plan,
-            mesh: &self.mesh,
-            layers: 0..plan.dims.layers,
-            settings: cluster.settings().clone(),
-            codec: cluster.codec().clone(),
-            job: cluster.update_id(0).job,
-            peer: cluster.peer(),
-        };
-        let scratch = ScratchDir::create().map_err(|e| Error::file(e.doing, e.path)(e.source))?;
-        Ok(cluster.grow(&resume, &scratch.path().join("cluster"))?)
-    }
-
     fn average_moments(&self, trainers: &mut [&mut Trainer]) -> Result<(), Error> {
         Ok(Trainer::average_moments(trainers)?)
     }
 
-    fn train(
-        &self,
-        cluster: &mut Cluster<Trainer>,
-        steps: u64,
-        training: Training,
-    ) -> Result<f64, Error> {
-        let vocab = self.plan.dims.vocab as u32;
-        let mut sum = 0.0;
-        for _ in 0..steps {
-            let mut batch = cluster.batch(&self.loader)?;
-            if training == Training::FlippedTargets {
-                flip_targets(vocab, &mut batch.targets);
-            }
-            sum += cluster.step(&batch)?.loss;
-        }
-        Ok(sum / steps.max(1) as f64)
+    fn lr_sum(&self, settings: &Settings, exchange: &ExchangePlan) -> f64 {
+        settings.lr_sum(&self.plan, exchange)
     }
 
-    fn evaluate(&self, cluster: &mut Cluster<Trainer>) -> Result<Option<f64>, Error> {
-        cluster.with_outer_weights(|trainer| self.loss(trainer))
+    fn step(&self, cluster: &mut Cluster<Trainer>, training: Training) -> Result<f64, Error> {
+        let alter = |batch: &mut Batch| {
+            if training == Training::FlippedTargets {
+                flip_targets(self.plan.dims.vocab as u32, &mut batch.targets);
+            }
+        };
+        Ok(cluster.step_with(&self.loader, StopReasons::NONE, &alter)?.loss)
+    }
+
+    fn evaluate(&self, trainer: &mut Trainer) -> Result<Option<f64>, Error> {
+        let sequences = self.plan.train.eval_sequences;
+        let mut losses = |batch: &Batch| trainer.losses(batch);
+        let stop = StopSignal::new();
+        let found = train::evaluate(&self.loader, sequences, &self.mesh, &stop, &mut losses)?;
+        Ok(match found {
+            EvalOutcome::Done(found) => Some(found.loss),
+            EvalOutcome::NoHeldout | EvalOutcome::Stopped(_) => None,
+        })
     }
 }

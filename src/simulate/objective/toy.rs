@@ -35,6 +35,8 @@ pub struct ToyTrainer {
     tensors: Vec<Range<usize>>,
     done: u64,
     cluster: u64,
+    /// Its optimum, or its hidden weights.
+    target: Vec<f32>,
 }
 
 impl ToyObjective {
@@ -53,20 +55,19 @@ impl ToyObjective {
         Self { curvatures: (0..count).map(fall).collect(), optimum, seed, toy }
     }
 
-    /// The optimum, or the hidden weights, of a cluster. With flipped targets, they have the
-    /// opposite sign.
-    fn target(&self, cluster: u64, training: Training) -> Vec<f32> {
+    /// The optimum, or the hidden weights, of a cluster.
+    fn target(&self, cluster: u64) -> Vec<f32> {
         let mut target = vec![0.0; self.optimum.len()];
         let first =
             ExchangeRng { seed: self.seed, exchange: 1 }.address(DrawPurpose::Toy, cluster << 32);
         fill_normal(first, self.toy.spread, &mut target);
-        let sign = if training == Training::FlippedTargets { -1.0 } else { 1.0 };
-        target.iter_mut().zip(&self.optimum).for_each(|(t, c)| *t = sign * (c + *t));
+        target.iter_mut().zip(&self.optimum).for_each(|(t, c)| *t += c);
         target
     }
 
     /// One step of plain gradient descent. Returns the loss before the step.
-    fn step(&self, trainer: &mut ToyTrainer, target: &[f32], noise: &mut [f32]) -> f64 {
+    fn descend(&self, trainer: &mut ToyTrainer, target: &[f32]) -> f64 {
+        let noise = &mut vec![0.0; target.len()][..];
         let rng = ExchangeRng { seed: self.seed, exchange: trainer.done };
         let lr = self.toy.lr as f32;
         match self.toy.kind {
@@ -143,44 +144,25 @@ impl Objective for ToyObjective {
     fn inner(&self, cluster: usize, _step: u64) -> Result<ToyTrainer, Error> {
         let (count, parts) = (self.toy.parameters, self.toy.tensors);
         let tensors = (0..parts).map(|i| i * count / parts..(i + 1) * count / parts).collect();
-        Ok(ToyTrainer { weights: vec![0.0; count], tensors, done: 0, cluster: cluster as u64 })
+        let (cluster, weights) = (cluster as u64, vec![0.0; count]);
+        Ok(ToyTrainer { weights, tensors, done: 0, cluster, target: self.target(cluster) })
     }
 
-    fn train(
-        &self,
-        cluster: &mut Cluster<ToyTrainer>,
-        steps: u64,
-        training: Training,
-    ) -> Result<f64, Error> {
+    fn step(&self, cluster: &mut Cluster<ToyTrainer>, training: Training) -> Result<f64, Error> {
         let trainer = cluster.inner_mut();
-        let target = self.target(trainer.cluster, training);
-        let (mut noise, mut sum) = (vec![0.0; target.len()], 0.0);
-        for _ in 0..steps {
-            let before = trainer.weights.clone();
-            let loss = self.step(trainer, &target, &mut noise);
-            let step = trainer.done + 1;
-            if !loss.is_finite() || trainer.weights.iter().any(|w| !w.is_finite()) {
-                trainer.weights = before;
-                return Err(train::Error::NonFinite { step, place: "the toy".into() }.into());
-            }
-            trainer.done = step;
-            sum += loss;
+        let sign = if training == Training::FlippedTargets { -1.0 } else { 1.0 };
+        let target: Vec<f32> = trainer.target.iter().map(|value| sign * value).collect();
+        let loss = self.descend(trainer, &target);
+        trainer.done += 1;
+        if !loss.is_finite() || trainer.weights.iter().any(|w| !w.is_finite()) {
+            let (step, place) = (trainer.done, "the toy".into());
+            return Err(train::Error::NonFinite { step, place }.into());
         }
-        Ok(sum / steps.max(1) as f64)
+        Ok(loss)
     }
 
-    fn evaluate(&self, cluster: &mut Cluster<ToyTrainer>) -> Result<Option<f64>, Error> {
-        let mut weights = vec![0.0; self.optimum.len()];
-        let all = cluster.inner_mut().tensors.clone();
-        for part in 0..cluster.fragments() {
-            let mut rest = cluster.outer(part).weights();
-            for &tensor in &cluster.fragment(part).tensors {
-                let (mine, others) = rest.split_at(all[tensor].len());
-                weights[all[tensor].clone()].copy_from_slice(mine);
-                rest = others;
-            }
-        }
-        Ok(Some(self.loss(&weights)))
+    fn evaluate(&self, trainer: &mut ToyTrainer) -> Result<Option<f64>, Error> {
+        Ok(Some(self.loss(&trainer.weights)))
     }
 }
 
@@ -223,7 +205,8 @@ impl diloco::InnerTrainer for ToyTrainer {
         Ok(())
     }
 
-    fn reset_moments(&mut self) -> Result<(), train::Error> {
+    fn restart(&mut self, steps: u64) -> Result<(), train::Error> {
+        self.done = steps;
         Ok(())
     }
 }

@@ -11,27 +11,27 @@ pub struct Record {
     pub round: u64,
     /// The fragment.
     pub fragment: usize,
-    /// Inner steps done when the exchange started.
+    /// Inner steps up to its updates.
     pub step: u64,
     /// Virtual seconds from the start of the simulation until the exchange closed.
     pub time_s: f64,
-    /// Tokens on which all clusters together have trained so far.
+    /// Tokens that have counted toward the budget so far.
     pub tokens: u64,
     /// Bytes that all clusters sent in the exchange, including repeated packets.
     pub bytes_up: u64,
     /// Bytes that all clusters received in the exchange.
     pub bytes_down: u64,
-    /// Mean over the honest clusters of their mean loss since the previous exchange.
+    /// Mean training loss of the honest updates that counted.
     pub train_loss: Option<f64>,
     /// Loss of the outer weights on held-out data, if it was measured.
     pub eval_loss: Option<f64>,
-    /// Fraction of their time that the clusters spent computing, since the previous exchange.
+    /// Fraction of their time that the clusters spent computing updates that counted.
     pub utilization: f64,
-    /// Number of clusters that took part.
+    /// Number of clusters whose trainers were running.
     pub members: usize,
-    /// Number of updates in the aggregate.
+    /// Number of updates that the ledger accepted.
     pub counted: usize,
-    /// Number of updates that arrived and were rejected.
+    /// Number of updates that were malformed.
     pub rejected: usize,
     /// The reason if there was no outer step.
     pub skipped: Option<String>,
@@ -52,6 +52,10 @@ pub struct PeerRecord {
     pub cluster: usize,
     /// What happened to its update.
     pub fate: PeerStatus,
+    /// How often its trainer crashed.
+    pub crashes: u64,
+    /// The first exchange of its span, if it trained.
+    pub span_start: Option<u64>,
     /// Virtual seconds from the start of the simulation until its update was ready.
     pub ready_s: Option<f64>,
     /// Length of its update in bytes.
@@ -76,20 +80,18 @@ pub struct PeerRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerStatus {
-    /// Its update is in the aggregate, or would have been if the exchange had not been skipped.
+    /// The ledger accepted its update.
     Counted,
-    /// Its update was rejected.
+    /// Its update was malformed, so no node held it.
     Rejected,
-    /// Its update missed the round timeout.
+    /// The exchange closed without waiting for it.
     #[serde(rename = "late")]
     Straggler,
     /// It sent nothing.
     Silent,
     /// Its training reached a value that is not finite.
     Diverged,
-    /// It crashed.
-    Crashed,
-    /// It has not yet recovered from a crash.
+    /// Its trainer has crashed, and was not back at the close.
     Down,
 }
 
@@ -99,6 +101,8 @@ impl PeerRecord {
         Self {
             cluster,
             fate,
+            crashes: 0,
+            span_start: None,
             ready_s: None,
             bytes: None,
             loss: None,

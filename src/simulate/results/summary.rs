@@ -18,7 +18,7 @@ pub struct Summary {
     pub scenario: Hash,
     /// Identity of the data, if the run used any.
     pub data: Option<Hash>,
-    /// `finished` or `diverged`.
+    /// `finished`, `diverged` or `stalled`.
     pub ending: String,
     /// The reason if training could not continue.
     pub why: Option<String>,
@@ -35,7 +35,7 @@ pub struct Summary {
     /// Sums over the exchanges.
     #[serde(flatten)]
     pub totals: RunTotals,
-    /// Fraction of their time that the clusters spent computing.
+    /// Fraction of their time that the clusters spent computing updates that counted.
     pub utilization: f64,
     /// Identity of the outer weights and momentum. For a control, of the whole training state.
     pub outer_hash: Hash,
@@ -50,7 +50,7 @@ pub struct RunTotals {
     pub exchanges: u64,
     /// Number of exchanges without an outer step.
     pub skipped: u64,
-    /// Tokens of all clusters.
+    /// Tokens that counted.
     pub tokens: u64,
     /// Virtual seconds.
     pub time_s: f64,
@@ -62,7 +62,7 @@ pub struct RunTotals {
     pub counted: u64,
     /// Number of rejected updates.
     pub rejected: u64,
-    /// Number of updates that missed the round timeout.
+    /// Number of updates that an exchange did not wait for.
     #[serde(rename = "late")]
     pub stragglers: u64,
     /// Number of crashes.
@@ -113,7 +113,7 @@ impl RunTotals {
         self.counted += record.counted as u64;
         self.rejected += record.rejected as u64;
         self.stragglers += count(PeerStatus::Straggler);
-        self.crashes += count(PeerStatus::Crashed);
+        self.crashes += record.peers.iter().map(|peer| peer.crashes).sum::<u64>();
         self.members += record.members as u64;
         let counted = record.peers.iter().filter(|peer| peer.fate == PeerStatus::Counted);
         for bytes in counted.filter_map(|peer| peer.bytes) {
@@ -139,6 +139,13 @@ impl Summary {
             Ending::Finished => ("finished", None),
             Ending::Diverged { exchange, why } => {
                 ("diverged", Some(format!("exchange {exchange}: {why}")))
+            }
+            Ending::Stalled { exchange } => {
+                let why = format!(
+                    "exchange {exchange} never gets valid updates from enough stake; add clusters \
+                     or lower protocol.byzantine_fraction"
+                );
+                ("stalled", Some(why))
             }
         };
         let spent = &outcome.spent;

@@ -13,8 +13,8 @@ use crate::validation::ValidationErrors;
 pub struct ClusterGroup {
     /// Number of clusters in the group. 0 removes the group.
     pub count: usize,
-    /// Aggregation weight of each cluster, relative to other groups; 1 or more. Default: `1`.
-    #[serde(skip_serializing_if = "is_one")]
+    /// Stake of each cluster in NEURO, 1 to 1000000. It counts toward quorums, and
+    /// weights updates unless `protocol.byzantine_fraction` is 0.
     pub stake: u64,
     /// Training throughput of each cluster, in tokens per virtual second.
     pub tokens_per_s: f64,
@@ -33,11 +33,11 @@ pub struct ClusterGroup {
     /// Packet loss rate. Default: `network.loss`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loss: Option<f64>,
-    /// Zero-based exchange in which the group joins. Clusters that join later download the outer
-    /// state.
+    /// Zero-based exchange in which the group's trainers start. Its nodes and its stake take part
+    /// in the whole run.
     pub join_round: u64,
-    /// The exchange before which the group leaves; greater than `join_round`. Default: it never
-    /// leaves.
+    /// The exchange before which its trainers stop for good; greater than `join_round`. Default:
+    /// never.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leave_round: Option<u64>,
     /// Fault injection. Default: none.
@@ -52,33 +52,15 @@ pub struct ClusterGroup {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Faults {
-    /// Crashes per hour of compute. A crash loses the work since the last exchange.
+    /// Crashes per hour of compute. A crash ends the span, and loses its current exchange.
     pub crashes_per_hour: f64,
-    /// Seconds to restart after a crash, excluding the download of the outer state.
+    /// Seconds to restart after a crash.
     pub recover_s: f64,
-    /// The state that a crash loses.
-    pub loses: CrashLoss,
     /// Probability that a cluster is a straggler in a round, 0 to 1.
     pub slow_rate: f64,
     /// Slowdown factor of a straggler, 1 or more. Default: `10`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slow_factor: Option<f64>,
-    /// Probability that an update is corrupted in transit (truncated, extended, or with a flipped
-    /// bit), 0 to 1.
-    pub damage_rate: f64,
-}
-
-/// The state that a crash loses.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum CrashLoss {
-    /// The inner steps since the last exchange.
-    #[default]
-    Work,
-    /// Also the error-feedback residual.
-    Residual,
-    /// Also the residual and the moments of the inner optimizer.
-    All,
 }
 
 impl Default for ClusterGroup {
@@ -100,11 +82,6 @@ impl Default for ClusterGroup {
     }
 }
 
-/// The default is not written, so older scenarios keep their identity.
-fn is_one(stake: &u64) -> bool {
-    *stake == 1
-}
-
 impl Faults {
     fn is_none(&self) -> bool {
         *self == Self::default()
@@ -117,6 +94,11 @@ impl Faults {
 }
 
 impl ClusterGroup {
+    /// Whether its trainers have joined and not left in an exchange.
+    pub fn is_present(&self, exchange: u64) -> bool {
+        (self.join_round..self.leave_round.unwrap_or(u64::MAX)).contains(&exchange)
+    }
+
     /// Errors in group `index`.
     pub(super) fn validate(&self, index: usize) -> Result<(), ValidationErrors> {
         let of = format!("clusters.{index}");
@@ -138,10 +120,8 @@ impl ClusterGroup {
         let left = self.leave_round.is_none_or(|leave| leave > self.join_round);
         check(left, "leave_round", format!("not after join_round = {}", self.join_round));
         let faults = &self.faults;
-        for (key, rate) in [("slow_rate", faults.slow_rate), ("damage_rate", faults.damage_rate)] {
-            let why = format!("{rate} is not within 0..=1");
-            check((0.0..=1.0).contains(&rate), &format!("faults.{key}"), why);
-        }
+        let why = format!("{} is not within 0..=1", faults.slow_rate);
+        check((0.0..=1.0).contains(&faults.slow_rate), "faults.slow_rate", why);
         let crashes = faults.crashes_per_hour;
         let why = format!("{crashes} is not within 0..=1e9");
         check((0.0..=1e9).contains(&crashes), "faults.crashes_per_hour", why);
@@ -158,5 +138,5 @@ impl ClusterGroup {
     }
 }
 
-/// With the largest number of clusters, the sum of all stakes is below 2^53.
-const MAX_STAKE: u64 = 1 << 32;
+/// With the largest number of clusters, all stake stays far below the ledger's limit.
+const MAX_STAKE: u64 = 1_000_000;

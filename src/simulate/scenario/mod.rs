@@ -2,11 +2,13 @@
 
 mod clusters;
 mod network;
+mod protocol;
 mod toy;
 mod validate;
 
-pub use clusters::{ClusterGroup, CrashLoss, Faults};
-pub use network::{NetworkConfig, RoundConfig, Topology};
+pub use clusters::{ClusterGroup, Faults};
+pub use network::{NetworkConfig, Topology};
+pub use protocol::ProtocolConfig;
 pub use toy::{Toy, ToyKind};
 
 use schemars::JsonSchema;
@@ -48,8 +50,8 @@ pub struct Scenario {
     pub aggregate: aggregate::Config,
     /// How updates travel.
     pub network: NetworkConfig,
-    /// The conditions for closing a round.
-    pub round: RoundConfig,
+    /// The quorum and the length of spans.
+    pub protocol: ProtocolConfig,
     /// The clusters that take part.
     pub clusters: Vec<ClusterGroup>,
 }
@@ -68,10 +70,6 @@ pub struct ScenarioInfo {
     /// batches, tokens and links, which all-reduces gradients after every step. Tune its `optim.lr`
     /// separately.
     pub control: bool,
-    /// Whether every cluster computes the aggregate itself, from its own order of updates, to check
-    /// that all agree. Otherwise it is computed once. Costs time and memory, but does not affect
-    /// results.
-    pub replicas: bool,
     /// Whether honest clusters also average their inner optimizer moments after each exchange. This
     /// traffic is not counted, so it shows what free bandwidth would gain. Real federations do not
     /// do this.
@@ -100,7 +98,6 @@ impl Default for ScenarioInfo {
             seed: 1,
             objective: ObjectiveKind::default(),
             control: false,
-            replicas: false,
             average_moments: false,
             eval_every: 1,
         }
@@ -151,7 +148,7 @@ impl Scenario {
         train::Run { dir: "simulation".into(), seed: self.scenario.seed }
     }
 
-    /// Number of inner steps of every cluster.
+    /// Number of inner steps of every cluster, if all updates count.
     pub fn steps(&self) -> u64 {
         match self.train.stop_after {
             0 => self.train.steps,
@@ -184,8 +181,8 @@ impl Scenario {
 
     /// Identity of all settings that change the results.
     pub fn hash(&self) -> Hash {
-        // Names and comparisons do not change results.
-        let about = ScenarioInfo { name: String::new(), replicas: false, ..self.scenario.clone() };
+        // The name does not change results.
+        let about = ScenarioInfo { name: String::new(), ..self.scenario.clone() };
         let text = Self { scenario: about, ..self.clone() }.to_toml();
         Hash::digest(Domain::Scenario, format!("{VERSION}\n{text}").as_bytes())
     }
@@ -198,4 +195,4 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 /// Results differ between versions. Add 1 for each change to the simulation: the arithmetic version
 /// also only increases, so no sum occurs twice.
-const VERSION: u32 = checkpoint::ARITHMETIC;
+const VERSION: u32 = checkpoint::ARITHMETIC + 1;

@@ -1,9 +1,8 @@
-//! The `[network]` and `[round]` tables: how updates travel, and when a round closes.
+//! The `[network]` table: how updates travel.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::aggregate::MAX_PEERS;
 use crate::validation::ValidationErrors;
 
 /// `[network]`: the topology, and the default link of a cluster.
@@ -47,24 +46,6 @@ pub enum Topology {
     Store,
 }
 
-/// `[round]`: when a round closes.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct RoundConfig {
-    /// Round timeout in virtual seconds, after which the round closes as soon as a quorum of
-    /// updates has arrived. 0 waits for all updates.
-    pub deadline_s: f64,
-    /// Fraction of the clusters whose updates must have arrived before a round can close on
-    /// timeout; also the fraction that must have received an update for it to count as arrived. In
-    /// (0, 1].
-    pub quorum: f64,
-    /// Hierarchical aggregation: in every exchange, clusters are assigned at random to groups of at
-    /// most this size. The rule is applied within each group, and then across the groups'
-    /// aggregates. 4 to 256, or 0 for a single group. Default: `0`.
-    #[serde(skip_serializing_if = "is_zero")]
-    pub group_size: usize,
-}
-
 impl Default for NetworkConfig {
     fn default() -> Self {
         Self {
@@ -81,17 +62,6 @@ impl Default for NetworkConfig {
     }
 }
 
-impl Default for RoundConfig {
-    fn default() -> Self {
-        Self { deadline_s: 0.0, quorum: 0.67, group_size: 0 }
-    }
-}
-
-/// The default is not written, so older scenarios keep their identity.
-fn is_zero(size: &usize) -> bool {
-    *size == 0
-}
-
 impl NetworkConfig {
     /// Errors in the table.
     pub(super) fn validate(&self) -> Result<(), ValidationErrors> {
@@ -105,26 +75,6 @@ impl NetworkConfig {
             errors.push("network.scale", format!("{} is not above 0 and at most 1e9", self.scale));
         }
         errors.require_within("network.settle_ms", self.settle_ms, 0.0..=MAX_MS);
-        errors.into_result()
-    }
-}
-
-impl RoundConfig {
-    /// Errors in the table.
-    pub(super) fn validate(&self) -> Result<(), ValidationErrors> {
-        let mut errors = ValidationErrors::new();
-        if !(0.0..=MAX_MS / 1e3).contains(&self.deadline_s) {
-            let why = format!("{} is not a number of seconds from 0 (none) up", self.deadline_s);
-            errors.push("round.deadline_s", why);
-        }
-        if !(self.quorum > 0.0 && self.quorum <= 1.0) {
-            let why = format!("{} is not above 0 and at most 1", self.quorum);
-            errors.push("round.quorum", why);
-        }
-        if self.group_size != 0 && !(4..=MAX_PEERS).contains(&self.group_size) {
-            let why = format!("{} is neither 0 nor within 4..={MAX_PEERS}", self.group_size);
-            errors.push("round.group_size", why);
-        }
         errors.into_result()
     }
 }

@@ -1,8 +1,10 @@
 //! Validates a scenario, collecting all errors at once.
 
 use super::{ObjectiveKind, Scenario};
+use crate::aggregate::MAX_PEERS;
 use crate::diloco::Settings;
 use crate::parallel;
+use crate::protocol::MAX_EXCHANGE_STEPS;
 use crate::validation::ValidationErrors;
 
 /// All errors.
@@ -18,7 +20,7 @@ pub(super) fn all(scenario: &Scenario) -> Result<(), ValidationErrors> {
     );
     errors.merge(scenario.toy.validate());
     errors.merge(scenario.network.validate());
-    errors.merge(scenario.round.validate());
+    errors.merge(scenario.protocol.validate());
     for (index, group) in scenario.clusters.iter().enumerate() {
         errors.merge(group.validate(index));
     }
@@ -59,11 +61,10 @@ fn outer(scenario: &Scenario) -> Result<(), ValidationErrors> {
         ObjectiveKind::Toy => scenario.toy.tensors,
         ObjectiveKind::NeuroLlm => scenario.model.dims().map_or(usize::MAX, |dims| dims.layers),
     };
-    let peers = scenario.members().take(MAX_CLUSTERS).count() as u64;
+    let peers = scenario.members().take(MAX_PEERS).count() as u64;
     let settings = Settings::new(&scenario.outer, peers, codec.as_ref(), layers);
     let mut errors = settings.err().unwrap_or_default();
     let (steps, parts) = (scenario.outer.inner_steps, scenario.outer.fragments as u64);
-    let tau = scenario.outer.overlap_steps;
     let all = scenario.steps();
     if !scenario.scenario.control && steps > 0 && !all.is_multiple_of(steps) {
         errors.push(
@@ -74,16 +75,8 @@ fn outer(scenario: &Scenario) -> Result<(), ValidationErrors> {
             ),
         );
     }
-    // The clock of the simulation needs an exchange to end before the next one starts.
-    if parts > 0 && tau > 0 && tau >= steps / parts {
-        errors.push(
-            "outer.overlap_steps",
-            format!(
-                "{tau} is not below inner_steps / fragments = {}, as simulations require",
-                steps / parts
-            ),
-        );
-    }
+    let why = format!("an exchange has at most {MAX_EXCHANGE_STEPS} steps; use shorter rounds");
+    errors.require(steps.div_ceil(parts.max(1)) <= MAX_EXCHANGE_STEPS, "outer.inner_steps", why);
     errors.into_result()
 }
 
@@ -137,8 +130,8 @@ fn clusters(scenario: &Scenario) -> Result<(), ValidationErrors> {
             "there are none; add [[clusters]] with a count",
         ));
     }
-    if count > MAX_CLUSTERS {
-        let reason = format!("{count} is too many; at most {MAX_CLUSTERS}");
+    if count > MAX_PEERS {
+        let reason = format!("{count} is too many; at most {MAX_PEERS}");
         return Err(ValidationErrors::single("clusters", reason));
     }
     let first = scenario.clusters.iter().filter(|group| group.join_round == 0);
@@ -150,5 +143,3 @@ fn clusters(scenario: &Scenario) -> Result<(), ValidationErrors> {
 }
 
 const MAX_NAME: usize = 64;
-/// The limit of one process, and of the RNG's address space.
-const MAX_CLUSTERS: usize = 1000;

@@ -1,19 +1,16 @@
 //! Groups of attackers: what they know, and how their updates are encoded.
 
-use std::collections::BTreeSet;
-use std::fmt;
-
-use super::{Entry, ExchangeInfo, Simulation};
-use crate::aggregate::{Aggregator, RoundLimits};
-use crate::codec;
-use crate::codec::{Codec, Layout, UpdateId};
-use crate::crypto::PeerId;
-use crate::diloco::{Fragment, Received, aggregate_groups};
+use super::peer::TrainerEvent;
+use super::{Simulation, chain};
+use crate::codec::{Update, UpdateId};
+use crate::diloco::{Fragment, Received};
+use crate::protocol::ExchangePlan;
 use crate::simulate::Error;
 use crate::simulate::attack::{Attack, AttackerOutput, AttackerView, KnownUpdate, Training};
 use crate::simulate::objective::Objective;
 use crate::simulate::results::PeerStatus;
 use crate::simulate::scenario::Scenario;
+use crate::{codec, error_chain};
 
 /// The attackers of one group. The attack on each fragment has its own memory.
 pub struct AttackerGroup {
@@ -22,19 +19,13 @@ pub struct AttackerGroup {
     attacks: Vec<Box<dyn Attack>>,
 }
 
-impl fmt::Debug for AttackerGroup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AttackerGroup").field("group", &self.group).finish_non_exhaustive()
-    }
-}
-
 /// All groups of attackers of a scenario.
 pub fn attacker_groups(
     scenario: &Scenario,
     fragments: &[Fragment],
 ) -> Result<Vec<AttackerGroup>, Error> {
     let mut attackers = Vec::new();
-    for (group, config) in scenario.clusters.iter().enumerate() {
+    for (group, config) in scenario.clusters.iter().enumerate().filter(|(_, it)| it.count > 0) {
         let Some(attack) = &config.attack else { continue };
         let wrong = |error: crate::simulate::attack::Error| error.in_group(group);
         let mut attacks = Vec::new();
@@ -47,154 +38,154 @@ pub fn attacker_groups(
     Ok(attackers)
 }
 
-/// The real rule, for attackers that try strengths.
-struct Trial<'a> {
-    aggregator: &'a Aggregator,
-    limits: RoundLimits,
-    codec: &'a dyn Codec,
-    layout: &'a Layout,
-    about: UpdateId,
-    /// The encoded honest updates.
-    honest: Vec<Received>,
-    /// The attackers and their stakes.
-    colluders: Vec<(PeerId, u64)>,
-    groups: Vec<BTreeSet<PeerId>>,
-}
-
-impl Trial<'_> {
-    fn encode(&self, colluder: usize, values: &[f32], round: u64) -> Vec<u8> {
-        let about = UpdateId { round, author: self.colluders[colluder].0, ..self.about };
-        // Values that are not finite cannot be encoded. No cluster would accept them.
-        codec::encode(self.codec, self.layout, &about, &mut values.to_vec()).unwrap_or_default()
-    }
-
-    /// The aggregate of the honest updates and these.
-    fn aggregate(&self, updates: &[&[f32]]) -> Option<Vec<f32>> {
-        let mut received = self.honest.clone();
-        for (i, (&(peer, weight), values)) in self.colluders.iter().zip(updates).enumerate() {
-            let bytes = self.encode(i, values, self.about.round).into();
-            received.push(Received { peer, weight, bytes });
-        }
-        aggregate_groups(
-            self.aggregator,
-            self.limits,
-            &self.about,
-            self.codec,
-            self.layout,
-            &received,
-            &self.groups,
-        )
-        .ok()
-        .map(|aggregated| aggregated.aggregate)
-    }
+/// A cluster's update as dense values.
+struct DenseUpdate {
+    cluster: usize,
+    values: Vec<f32>,
 }
 
 impl<O: Objective> Simulation<'_, O> {
-    /// What the members of a group of attackers send.
-    pub(super) fn send_attacks(
-        &mut self,
-        group: usize,
-        info: &ExchangeInfo,
-        entries: &mut [Entry],
-        honest: &[(usize, Vec<f32>)],
-    ) -> Result<(), Error> {
-        let of = self.attackers[group].group;
-        let is_member = |entry: &Entry| entry.has_work() && self.peers[entry.peer].group == of;
-        let members: Vec<usize> = (0..entries.len()).filter(|i| is_member(&entries[*i])).collect();
-        if members.is_empty() {
+    /// Chooses the attackers' updates as an exchange opens. They foresee the update of every honest
+    /// trainer that will not crash in it.
+    pub(super) fn run_attacks(&mut self, plan: &ExchangePlan) -> Result<(), Error> {
+        if self.attackers.is_empty() {
             return Ok(());
         }
-        let mut own = Vec::new();
-        for &i in &members {
-            own.push((entries[i].peer, self.own(entries[i].peer, info)?));
+        let mut honest = Vec::new();
+        for cluster in 0..self.peers.len() {
+            if matches!(self.peers[cluster].next, Some((_, TrainerEvent::Ready))) {
+                self.compute_update(cluster, plan)?;
+            }
+            if let Some(Ok(values)) = self.decode(cluster, plan) {
+                honest.push(DenseUpdate { cluster, values });
+            }
         }
-        let fragment = info.fragment;
-        let trial = Trial {
-            aggregator: &self.aggregator,
-            limits: self.limits(),
-            codec: self.codec.as_ref(),
-            layout: &self.fragments[fragment].layout,
-            about: self.update_id(info),
-            honest: self.received(entries.iter().filter(|entry| entry.is_own)),
-            colluders: own.iter().map(|(cluster, _)| self.identity(*cluster)).collect(),
-            groups: self.group_identities(info, entries),
-        };
-        let view = AttackerView {
-            round: info.round,
-            fragment: fragment as u32,
+        let mut attackers = std::mem::take(&mut self.attackers);
+        let result = attackers.iter_mut().try_for_each(|group| self.attack(group, plan, &honest));
+        self.attackers = attackers;
+        result
+    }
+
+    fn attack(
+        &mut self,
+        group: &mut AttackerGroup,
+        plan: &ExchangePlan,
+        honest: &[DenseUpdate],
+    ) -> Result<(), Error> {
+        let (id, config) = (self.update_id(plan, 0), &self.scenario.clusters[group.group]);
+        let attack = config.attack.as_ref().filter(|_| config.is_present(plan.exchange));
+        let Some(training) = attack.map(|attack| attack.training(id.round)) else { return Ok(()) };
+        let (fragment, mut deltas, mut own) = (id.fragment as usize, Vec::new(), Vec::new());
+        for cluster in 0..self.peers.len() {
+            if self.peers[cluster].group != group.group {
+                continue;
+            }
+            let delta = if training == Training::None {
+                (self.peers[cluster].cluster, self.peers[cluster].span) = (None, None);
+                Some(vec![0.0; self.fragments[fragment].layout.elements()])
+            } else {
+                self.train(cluster, plan, training)?
+            };
+            let Some(delta) = delta else { continue };
+            let (mut values, decay) = (delta.clone(), self.settings.residual_decay as f32);
+            let state = self.peers[cluster].cluster.iter();
+            let residual = state.flat_map(|state| state.residual(fragment).values());
+            values.iter_mut().zip(residual).for_each(|(value, error)| *value += decay * error);
+            own.push(DenseUpdate { cluster, values });
+            deltas.push(delta);
+        }
+        let Some(first) = own.first() else { return Ok(()) };
+        let first = self.update_id(plan, first.cluster);
+        let outputs = group.attacks[fragment].round(&AttackerView {
+            round: id.round,
+            fragment: id.fragment,
             seed: self.scenario.scenario.seed,
-            layout: trial.layout,
+            layout: &self.fragments[fragment].layout,
             weights: self.outers[fragment].weights(),
             honest: &honest.iter().map(as_known).collect::<Vec<_>>(),
             colluders: &own.iter().map(as_known).collect::<Vec<_>>(),
             previous: self.previous[fragment].as_deref(),
-            aggregate: &|updates| trial.aggregate(updates),
-            encode: &|values, round| trial.encode(0, values, round),
-        };
-        let sent = self.attackers[group].attacks[fragment].round(&view);
-        let about = trial.about;
-        for (i, sent) in members.into_iter().zip(sent) {
-            let about = about.with_author(self.identity(entries[i].peer).0);
-            self.send(info, &mut entries[i], sent, &about)?;
+            aggregate: &|forged| self.trial(plan, honest, &own, forged),
+            encode: &|values, round| {
+                self.encode(&UpdateId { round, ..first }, values).unwrap_or_default()
+            },
+        });
+        for ((own, delta), output) in own.iter().zip(deltas).zip(outputs) {
+            self.forge(own.cluster, plan, delta, output)?;
         }
         Ok(())
     }
 
-    /// Updates as the other clusters receive them.
-    pub(super) fn received<'e>(&self, entries: impl Iterator<Item = &'e Entry>) -> Vec<Received> {
-        let received = |entry: &Entry| {
-            let (peer, weight) = self.identity(entry.peer);
-            Some(Received { peer, weight, bytes: entry.bytes.clone()? })
-        };
-        entries.filter_map(received).collect()
+    /// The aggregate if the `colluders` sent the `forged` values, for attacks that search.
+    fn trial(
+        &self,
+        plan: &ExchangePlan,
+        honest: &[DenseUpdate],
+        colluders: &[DenseUpdate],
+        forged: &[&[f32]],
+    ) -> Option<Vec<f32>> {
+        let honest = honest.iter().map(|it| (it.cluster, self.peers[it.cluster].update.clone()));
+        let forged = colluders.iter().zip(forged).map(|(it, values)| {
+            let bytes = self.encode(&self.update_id(plan, it.cluster), values);
+            (it.cluster, bytes.ok().map(Into::into))
+        });
+        let received = honest.chain(forged).filter_map(|(cluster, bytes)| {
+            let (peer, weight) = (chain::id(cluster), self.chain.weight(cluster));
+            Some(Received { peer, weight, bytes: bytes? })
+        });
+        let ledger = self.chain.ledger();
+        let byzantine_weight = ledger.byzantine_fraction().of(ledger.all_stake());
+        let aggregated = self.aggregate(plan, byzantine_weight, &received.collect::<Vec<_>>());
+        Some(aggregated.ok()?.aggregate)
     }
 
-    /// The identity of a cluster, and its stake, which is the weight of its updates.
-    fn identity(&self, cluster: usize) -> (PeerId, u64) {
-        (PeerId::from_index(cluster as u64), self.peers[cluster].config.stake)
-    }
-
-    /// The update that an attacker would send if it were honest, before encoding.
-    fn own(&self, number: usize, info: &ExchangeInfo) -> Result<Vec<f32>, Error> {
-        let peer = &self.peers[number];
-        let trains = peer.config.attack.as_ref().map(|attack| attack.training(info.round));
-        let elements = self.fragments[info.fragment].layout.elements();
-        let (Some(cluster), true) = (&peer.cluster, trains != Some(Training::None)) else {
-            return Ok(vec![0.0; elements]);
-        };
-        let mut own = cluster.pseudo_gradient(info.fragment)?;
-        let decay = self.settings.residual_decay as f32;
-        let residual = cluster.residual(info.fragment).values();
-        own.iter_mut().zip(residual).for_each(|(u, e)| *u += decay * e);
-        Ok(own)
-    }
-
-    fn send(
+    /// Sets an attacker's update, and checks it as every node would.
+    fn forge(
         &mut self,
-        info: &ExchangeInfo,
-        entry: &mut Entry,
-        sent: AttackerOutput,
-        about: &UpdateId,
+        cluster: usize,
+        plan: &ExchangePlan,
+        delta: Vec<f32>,
+        output: AttackerOutput,
     ) -> Result<(), Error> {
-        match sent {
-            AttackerOutput::Own => self.send_own_update(info, entry)?,
-            AttackerOutput::Bytes(bytes) => entry.bytes = Some(bytes.into()),
-            AttackerOutput::Nothing => entry.record.fate = PeerStatus::Silent,
-            AttackerOutput::Dense(mut values) => {
-                let layout = &self.fragments[info.fragment].layout;
-                match codec::encode(self.codec.as_ref(), layout, about, &mut values) {
-                    Ok(bytes) => entry.bytes = Some(bytes.into()),
-                    Err(error) => {
-                        entry.record.fate = PeerStatus::Silent;
-                        entry.record.why = Some(error.to_string());
-                    }
-                }
+        let bytes = match output {
+            AttackerOutput::Own => return self.contribute(cluster, plan, delta),
+            AttackerOutput::Bytes(bytes) => Some(bytes),
+            AttackerOutput::Dense(values) => {
+                self.encode(&self.update_id(plan, cluster), &values).ok()
             }
+            AttackerOutput::Nothing => None,
+        };
+        self.peers[cluster].update = bytes.map(Into::into);
+        let decoded = self.decode(cluster, plan);
+        let record = &mut self.peers[cluster].record;
+        match decoded {
+            None => record.fate = PeerStatus::Silent,
+            Some(Err(error)) => {
+                (record.fate, record.why) =
+                    (PeerStatus::Rejected, Some(error_chain::one_line(&error)));
+            }
+            Some(Ok(_)) => {}
         }
         Ok(())
+    }
+
+    fn encode(&self, id: &UpdateId, values: &[f32]) -> Result<Vec<u8>, codec::Error> {
+        let layout = &self.fragments[id.fragment as usize].layout;
+        codec::encode(self.codec.as_ref(), layout, id, &mut values.to_vec())
+    }
+
+    /// The values of a cluster's update, if it has one.
+    fn decode(
+        &self,
+        cluster: usize,
+        plan: &ExchangePlan,
+    ) -> Option<Result<Vec<f32>, codec::Error>> {
+        let (id, bytes) = (self.update_id(plan, cluster), self.peers[cluster].update.as_ref()?);
+        let layout = &self.fragments[id.fragment as usize].layout;
+        Some(Update::parse(bytes, self.codec.as_ref(), layout, &id).and_then(|it| it.to_dense()))
     }
 }
 
-fn as_known((cluster, update): &(usize, Vec<f32>)) -> KnownUpdate<'_> {
-    KnownUpdate { cluster: *cluster, update }
+fn as_known(update: &DenseUpdate) -> KnownUpdate<'_> {
+    KnownUpdate { cluster: update.cluster, update: &update.values }
 }

@@ -1,56 +1,51 @@
 //! Runs the clusters of a scenario, one exchange at a time.
 //!
-//! The outer loop, codec and aggregation rule are the production code ([`crate::diloco`]); only the
-//! clock and the network are simulated. Each phase of an exchange has its own file: clusters join
-//! and leave; they run their inner steps; they send their updates (forged ones, if Byzantine); the
-//! network delivers them until the round closes; and all clusters aggregate what has arrived.
-//!
-//! A straggler keeps computing, and sends its update in the exchange in which it finishes. If an
-//! update is not included, for any reason, its sender adds it back to its error-feedback residual,
-//! and thus to its next update.
+//! The real ledger (`chain`) decides when an exchange closes, with which updates and weights, and
+//! assigns data, learning rates and spans. The real outer loop, codec and aggregation rule compute
+//! the result (`training`). Only the clock, the network and faults are simulated (`collect`).
 
-mod aggregate_round;
 mod attackers;
-mod compute;
-mod contribute;
-mod damage;
-mod groups;
-mod growth;
-mod membership;
+mod chain;
+mod collect;
 mod peer;
 mod timing;
-mod transmit;
+mod training;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Error;
-use super::network::{ExchangeRng, Nanos, NetworkModel, from_ms, to_s};
+use super::network::{Delivery, Nanos, NetworkModel, to_s};
 use super::objective::Objective;
-use super::results::{PeerRecord, PeerStatus, Record};
+use super::results::{PeerStatus, Record};
 use super::scenario::Scenario;
-use crate::aggregate::{Aggregator, RoundLimits};
-use crate::codec::{Codec, UpdateId};
+use crate::codec::Codec;
 use crate::crypto::Hash;
-use crate::diloco::{Fragment, InnerTrainer, OuterState, OuterStepStats, RoundSchedule, Settings};
+use crate::diloco::{Fragment, InnerTrainer, OuterState, Settings, outer_hash};
+use crate::protocol::ExchangePlan;
 use crate::train::StopSignal;
-use attackers::AttackerGroup;
+use attackers::{AttackerGroup, attacker_groups};
+use chain::Chain;
 use peer::SimulatedPeer;
 
-pub use peer::net;
 pub use timing::slowest_step;
 
 /// How a simulation ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// All exchanges are done.
+    /// The token budget is used up, or `train.stop_after` is reached.
     Finished,
-    /// The outer weights, or the training of all clusters, reached a value that is not finite.
+    /// Training reached a value that is not finite.
     Diverged {
         /// The exchange.
         exchange: u64,
         /// Which value.
         why: String,
+    },
+    /// An exchange never reaches its quorum, so a federation would wait forever.
+    Stalled {
+        /// The exchange.
+        exchange: u64,
     },
 }
 
@@ -61,7 +56,7 @@ pub struct SimulationOutcome {
     pub ending: Ending,
     /// Loss of the first weights on held-out data.
     pub first_loss: Option<f64>,
-    /// Fraction of their time that the clusters spent computing.
+    /// Fraction of their time that the clusters spent computing updates that counted.
     pub utilization: f64,
     /// Identity of the outer weights and momentum at the end.
     pub outer_hash: Hash,
@@ -80,36 +75,32 @@ pub struct TimeSpent {
     pub all: Duration,
 }
 
-/// Simulates `scenario`. Calls `each` after every exchange.
+/// Simulates `scenario`, which must be valid. Calls `each` after every exchange.
 pub fn run<O: Objective>(
     scenario: &Scenario,
     objective: &O,
     stop: &StopSignal,
     each: &mut dyn FnMut(&Record) -> Result<(), Error>,
 ) -> Result<SimulationOutcome, Error> {
-    let begun = Instant::now();
-    let mut simulation = Simulation::new(scenario, objective)?;
-    let first_loss = simulation.first_loss()?;
-    let mut ending = Ending::Finished;
-    for number in 0..simulation.exchanges {
+    let (begun, net) = (Instant::now(), NetworkModel::from_scenario(scenario));
+    let mut simulation = Simulation::new(scenario, objective, &net)?;
+    let first_loss = simulation.evaluate()?;
+    let ending = loop {
         if stop.is_requested() {
             return Err(Error::Stopped);
         }
-        let (record, diverged) = simulation.exchange(number)?;
+        let (record, ending) = simulation.exchange()?;
         each(&record)?;
-        if let Some(why) = diverged {
-            ending = Ending::Diverged { exchange: number, why };
-            break;
+        if let Some(ending) = ending {
+            break ending;
         }
-    }
-    simulation.spent.all = begun.elapsed();
-    let [computed, all] = simulation.times;
+    };
     Ok(SimulationOutcome {
         ending,
         first_loss,
-        utilization: part(computed, all),
-        outer_hash: outer_hash(&simulation.outers),
-        spent: simulation.spent,
+        utilization: fraction(simulation.useful_s, simulation.present_s),
+        outer_hash: outer_hash(simulation.outers.iter().map(Arc::as_ref)),
+        spent: TimeSpent { all: begun.elapsed(), ..simulation.spent },
     })
 }
 
@@ -117,303 +108,165 @@ pub fn run<O: Objective>(
 struct Simulation<'a, O: Objective> {
     scenario: &'a Scenario,
     objective: &'a O,
+    net: &'a NetworkModel,
     settings: Settings,
-    schedule: RoundSchedule,
     codec: Arc<dyn Codec>,
-    job: Hash,
-    net: NetworkModel,
-    fragments: Vec<Fragment>,
-    /// Total number of exchanges.
-    exchanges: u64,
+    chain: Chain,
+    now: Nanos,
     peers: Vec<SimulatedPeer<'a, O::InnerTrainer>>,
     attackers: Vec<AttackerGroup>,
-    /// By fragment: the outer state, equal on all clusters.
+    fragments: Vec<Fragment>,
+    /// By fragment: the outer state before the open exchange.
     outers: Vec<Arc<OuterState>>,
-    aggregator: Aggregator,
     /// By fragment: the previous aggregate, for attackers.
     previous: Vec<Option<Vec<f32>>>,
-    /// The decision of the previous exchange, if it was not applied yet.
-    pending: Option<Decision>,
-    /// When the current exchange started.
-    opened: Nanos,
-    tokens: u64,
-    /// Nanoseconds of all clusters: computing, and in total.
-    times: [u128; 2],
+    /// Measures the outer weights, whichever clusters are running.
+    evaluator: O::InnerTrainer,
+    /// Virtual seconds of all clusters: computing updates that counted, and in total.
+    useful_s: f64,
+    present_s: f64,
     spent: TimeSpent,
 }
 
-/// One exchange of one fragment.
-#[derive(Clone, Copy, Debug)]
-struct ExchangeInfo {
-    number: u64,
-    fragment: usize,
-    round: u64,
-    /// Inner steps done at the start of the exchange, and when its update is due.
-    from: u64,
-    to: u64,
-    is_last: bool,
-    rng: ExchangeRng,
-}
-
-/// The decision of an exchange about a fragment.
-#[derive(Clone, Debug)]
-struct Decision {
-    fragment: usize,
-    outer: Arc<OuterState>,
-    moved: OuterStepStats,
-    /// Set if every cluster takes the outer step itself.
-    aggregate: Option<Vec<f32>>,
-}
-
-/// A cluster in the current exchange.
-#[derive(Debug)]
-struct Entry {
-    /// Its number: its index in the list of peers.
-    peer: usize,
-    /// When its update is ready, or when it crashed.
-    ready: Nanos,
-    bytes: Option<Arc<[u8]>>,
-    /// Whether the cluster can take back the update that it sent, if the update does not count.
-    is_own: bool,
-    record: PeerRecord,
-}
-
-impl Entry {
-    fn new(peer: usize, fate: PeerStatus, ready: Nanos) -> Self {
-        let record = PeerRecord::new(peer, fate);
-        Self { peer, ready, bytes: None, is_own: false, record }
-    }
-
-    /// Whether it takes part: it receives the updates of the others and may send one.
-    fn is_member(&self) -> bool {
-        !matches!(self.record.fate, PeerStatus::Crashed | PeerStatus::Down)
-    }
-
-    /// Whether it has an update to send.
-    fn has_work(&self) -> bool {
-        self.record.fate == PeerStatus::Counted
-    }
-}
-
 impl<'a, O: Objective> Simulation<'a, O> {
-    fn new(scenario: &'a Scenario, objective: &'a O) -> Result<Self, Error> {
+    fn new(scenario: &'a Scenario, objective: &'a O, net: &'a NetworkModel) -> Result<Self, Error> {
         let codec = scenario.codec.codec()?;
-        let peers = peer::peers(scenario);
-        let count = scenario.outer.fragments;
-        let fragments = objective.inner(0, 0)?.fragments(count);
-        let layers = usize::MAX;
-        let settings = Settings::new(&scenario.outer, peers.len() as u64, codec.as_ref(), layers)?;
-        let rounds = scenario.steps() / settings.inner_steps;
+        let peers: Vec<_> = scenario.members().map(SimulatedPeer::new).collect();
+        let evaluator = objective.inner(0, 0)?;
+        let fragments = evaluator.fragments(scenario.outer.fragments);
+        let mut outers = Vec::new();
+        for fragment in &fragments {
+            let mut weights = vec![0.0; fragment.layout.elements()];
+            evaluator.read_tensors(&fragment.tensors, &mut weights)?;
+            outers.push(Arc::new(OuterState::new(weights)));
+        }
+        let clusters = peers.len() as u64;
         Ok(Self {
             scenario,
             objective,
-            schedule: RoundSchedule::new(&settings),
-            settings,
+            net,
+            settings: Settings::new(&scenario.outer, clusters, codec.as_ref(), usize::MAX)?,
             codec: codec.into(),
-            job: scenario.hash(),
-            net: peer::net(scenario),
-            exchanges: rounds * count as u64,
-            attackers: attackers::attacker_groups(scenario, &fragments)?,
-            outers: Vec::new(),
-            aggregator: Aggregator::new(&scenario.aggregate),
-            previous: vec![None; count],
-            pending: None,
-            fragments,
+            chain: Chain::new(&scenario.rules()),
+            now: 0,
             peers,
-            opened: 0,
-            tokens: 0,
-            times: [0; 2],
+            attackers: attacker_groups(scenario, &fragments)?,
+            previous: vec![None; fragments.len()],
+            fragments,
+            outers,
+            evaluator,
+            useful_s: 0.0,
+            present_s: 0.0,
             spent: TimeSpent::default(),
         })
     }
 
-    fn first_loss(&mut self) -> Result<Option<f64>, Error> {
-        let info = self.exchange_info(0);
-        self.arrive(&info)?;
-        self.evaluate()
-    }
-
-    /// Runs one exchange. Also returns the reason if training cannot continue.
-    fn exchange(&mut self, number: u64) -> Result<(Record, Option<String>), Error> {
-        let info = self.exchange_info(number);
-        self.arrive(&info)?;
-        let mut entries = self.compute(&info)?;
-        self.contribute(&info, &mut entries)?;
-        let closed = self.transmit(&info, &entries);
-        let aggregated = self.aggregate_round(&info, &mut entries, &closed)?;
-        self.pass_time(&info, &entries, &closed);
-        if self.scenario.scenario.average_moments {
-            let honest = self.peers.iter_mut().filter(|peer| peer.is_active() && peer.is_honest());
-            let trainers = honest.filter_map(|peer| Some(peer.cluster.as_mut()?.inner_mut()));
-            self.objective.average_moments(&mut trainers.collect::<Vec<_>>())?;
+    /// Runs the open exchange. Also returns the ending if it is the last.
+    fn exchange(&mut self) -> Result<(Record, Option<Ending>), Error> {
+        let (scenario, ledger, opened) = (self.scenario, self.chain.ledger(), self.now);
+        let exchange = ledger.open_exchange();
+        let plan = ledger.exchanges()[&exchange].plan;
+        let (closed, delivery) = self.collect(&plan)?;
+        let moved = match &closed {
+            Some(closed) => self.outer_step(closed).map_err(|error| error.to_string()),
+            None => Err("no quorum".to_owned()),
+        };
+        let mut record = self.record(&plan, opened, &delivery);
+        match moved {
+            Ok(moved) => {
+                record.aggregate_norm = Some(moved.aggregate_norm);
+                record.aggregate_lag1 = moved.aggregate_lag1;
+                record.step_norm = Some(moved.step_norm);
+            }
+            Err(why) => record.skipped = Some(why),
         }
-        let mut record = self.record(&info, entries, &closed, &aggregated);
-        let [computed, all] = self.count_time(&info, &record);
-        record.utilization = part(computed, all);
-        self.times = [self.times[0] + computed, self.times[1] + all];
-        if info.to == self.scenario.growth.at_step && !info.is_last {
-            self.grow()?;
+        let mut ending = if closed.is_none() {
+            let diverged = record.peers.iter().find(|peer| peer.fate == PeerStatus::Diverged);
+            let why = diverged.and_then(|peer| peer.why.clone());
+            Some(why.map_or(Ending::Stalled { exchange }, |why| Ending::Diverged { exchange, why }))
+        } else {
+            let is_stopped = (1..=record.step).contains(&scenario.train.stop_after);
+            (is_stopped || self.chain.ledger().is_finished()).then_some(Ending::Finished)
+        };
+        if scenario.scenario.average_moments {
+            self.average_moments()?;
         }
-        let every = self.scenario.scenario.eval_every;
-        let is_due = every > 0 && (number + 1).is_multiple_of(every);
-        let mut diverged = aggregated.diverged.or_else(|| all_diverged(&self.peers, &record));
-        if is_due || info.is_last || diverged.is_some() {
+        if record.step == scenario.growth.at_step && ending.is_none() {
+            self.grow(record.step)?;
+        }
+        if ending.is_some() || (exchange + 1).is_multiple_of(scenario.scenario.eval_every) {
             record.eval_loss = self.evaluate()?;
         }
         if record.eval_loss.is_some_and(|loss| !loss.is_finite()) {
-            diverged = diverged.or(Some("the loss on held-out data is not finite".into()));
+            let why = "the loss on held-out data is not finite".to_owned();
+            ending = Some(Ending::Diverged { exchange, why });
         }
-        Ok((record, diverged))
+        Ok((record, ending))
     }
 
-    fn exchange_info(&self, number: u64) -> ExchangeInfo {
-        let parts = self.fragments.len() as u64;
-        let due = |number: u64| self.schedule.update_due(number / parts, (number % parts) as usize);
-        ExchangeInfo {
-            number,
-            fragment: (number % parts) as usize,
-            round: number / parts,
-            from: number.checked_sub(1).map_or(0, due),
-            to: due(number),
-            is_last: number + 1 >= self.exchanges,
-            rng: ExchangeRng { seed: self.scenario.scenario.seed, exchange: number },
+    /// The record of the exchange that opened at `opened` and has just ended.
+    fn record(&mut self, plan: &ExchangePlan, opened: Nanos, delivery: &Delivery) -> Record {
+        let present = || self.peers.iter().filter(|peer| peer.config.is_present(plan.exchange));
+        let with = |fate| present().filter(move |peer| peer.record.fate == fate);
+        let honest = with(PeerStatus::Counted).filter(|peer| peer.is_honest());
+        let losses: Vec<f64> = honest.filter_map(|peer| peer.record.loss).collect();
+        let useful_s: f64 = with(PeerStatus::Counted).map(|peer| to_s(peer.compute)).sum();
+        let present_s = present().count() as f64 * to_s(self.now - opened);
+        self.useful_s += useful_s;
+        self.present_s += present_s;
+        let (id, batches) = (self.update_id(plan, 0), self.chain.ledger().counted_batches());
+        Record {
+            exchange: plan.exchange,
+            round: id.round,
+            fragment: id.fragment as usize,
+            step: plan.first_step + plan.steps,
+            time_s: to_s(self.now),
+            tokens: batches.saturating_mul(self.scenario.tokens_per_step()),
+            bytes_up: delivery.bytes_up,
+            bytes_down: delivery.bytes_down,
+            train_loss: (!losses.is_empty())
+                .then(|| losses.iter().sum::<f64>() / losses.len() as f64),
+            utilization: fraction(useful_s, present_s),
+            members: present().count() - with(PeerStatus::Down).count(),
+            counted: with(PeerStatus::Counted).count(),
+            rejected: with(PeerStatus::Rejected).count(),
+            peers: present().map(|peer| peer.record.clone()).collect(),
+            ..Record::default()
         }
     }
 
-    /// The identity that updates of the exchange must have.
-    fn update_id(&self, info: &ExchangeInfo) -> UpdateId {
-        let round = self.outers[info.fragment].round();
-        UpdateId {
-            job: self.job,
-            round,
-            fragment: info.fragment as u32,
-            author: crate::crypto::PeerId([0; 32]),
-        }
-    }
-
-    /// Less than a third of all stake may be Byzantine.
-    fn limits(&self) -> RoundLimits {
-        let stake: u64 = self.peers.iter().map(|peer| peer.config.stake).sum();
-        RoundLimits { byzantine_weight: stake.saturating_sub(1) / 3, lr_sum: 0.0 }
-    }
-
-    /// Loss of the outer weights on held-out data, computed by an active honest cluster, if there
-    /// is one.
+    /// Loss of the outer weights on held-out data.
     fn evaluate(&mut self) -> Result<Option<f64>, Error> {
-        let here =
-            |peer: &&mut SimulatedPeer<'_, O::InnerTrainer>| peer.is_active() && peer.is_honest();
-        let Some(cluster) = self.peers.iter_mut().find(here).and_then(|p| p.cluster.as_mut())
-        else {
-            return Ok(None);
-        };
         let begun = Instant::now();
-        let loss = self.objective.evaluate(cluster);
+        for (fragment, outer) in self.fragments.iter().zip(&self.outers) {
+            self.evaluator.write_tensors(&fragment.tensors, outer.weights())?;
+        }
+        let loss = self.objective.evaluate(&mut self.evaluator);
         self.spent.evaluations += begun.elapsed();
         loss
     }
 
-    /// Virtual time of all clusters since the previous exchange: computing, and in total.
-    fn count_time(&mut self, info: &ExchangeInfo, record: &Record) -> [u128; 2] {
-        let (mut sum, overlaps) = ([0, 0], self.overlaps(info));
-        for entry in &record.peers {
-            let peer = &mut self.peers[entry.cluster];
-            let until = match entry.fate {
-                PeerStatus::Down => continue,
-                PeerStatus::Crashed => {
-                    peer.timer.forget();
-                    self.opened
-                }
-                // The cluster continues without a pause.
-                _ if overlaps => peer.free_at,
-                _ => peer.merge_at,
-            };
-            let [computed, all] = peer.timer.count(until);
-            sum = [sum[0] + computed, sum[1] + all];
-        }
-        sum
+    fn average_moments(&mut self) -> Result<(), Error> {
+        let counted = self.peers.iter_mut().filter(|peer| peer.record.fate == PeerStatus::Counted);
+        let honest = counted.filter(|peer| peer.is_honest());
+        let trainers = honest.filter_map(|peer| Some(peer.cluster.as_mut()?.inner_mut()));
+        self.objective.average_moments(&mut trainers.collect::<Vec<_>>())
     }
 
-    /// Whether clusters continue to compute before they have the aggregate of this exchange.
-    fn overlaps(&self, info: &ExchangeInfo) -> bool {
-        self.settings.overlap_steps > 0 && !info.is_last
-    }
-
-    fn record(
-        &self,
-        info: &ExchangeInfo,
-        entries: Vec<Entry>,
-        closed: &super::network::ClosedRound,
-        aggregated: &aggregate_round::OuterStepOutcome,
-    ) -> Record {
-        let honest = entries.iter().filter(|entry| self.peers[entry.peer].is_honest());
-        let losses: Vec<f64> = honest.filter_map(|entry| entry.record.loss).collect();
-        let mean = losses.iter().sum::<f64>() / losses.len().max(1) as f64;
-        let count = |fate| entries.iter().filter(|entry| entry.record.fate == fate).count();
-        let moved = aggregated.moved.as_ref();
-        Record {
-            exchange: info.number,
-            round: info.round,
-            fragment: info.fragment,
-            step: info.to,
-            time_s: to_s(closed.at),
-            tokens: self.tokens,
-            bytes_up: closed.up_bytes.iter().sum(),
-            bytes_down: closed.down_bytes.iter().sum(),
-            train_loss: (!losses.is_empty()).then_some(mean),
-            eval_loss: None,
-            utilization: 0.0,
-            members: entries.iter().filter(|entry| entry.is_member()).count(),
-            counted: if aggregated.skipped.is_some() { 0 } else { count(PeerStatus::Counted) },
-            rejected: count(PeerStatus::Rejected),
-            skipped: aggregated.skipped.clone(),
-            aggregate_norm: moved.map(|moved| moved.aggregate_norm),
-            aggregate_lag1: moved.and_then(|moved| moved.aggregate_lag1),
-            step_norm: moved.map(|moved| moved.step_norm),
-            peers: entries.into_iter().map(|entry| entry.record).collect(),
-        }
-    }
-
-    /// Sets when each cluster can continue.
-    fn pass_time(
-        &mut self,
-        info: &ExchangeInfo,
-        entries: &[Entry],
-        closed: &super::network::ClosedRound,
-    ) {
-        let settle_time = from_ms(self.scenario.network.settle_ms);
-        let overlaps = self.overlaps(info);
-        for entry in entries.iter().filter(|entry| entry.is_member()) {
-            let peer = &mut self.peers[entry.peer];
-            let complete = closed.complete[entry.peer].unwrap_or(closed.at) + settle_time;
-            let is_busy = entry.record.fate == PeerStatus::Straggler && entry.ready > closed.at;
-            peer.busy = is_busy.then_some(entry.ready);
-            // It needs the earlier aggregate, and must have finished its own steps. The round does
-            // not wait for the steps of a straggler.
-            let own = if is_busy { 0 } else { entry.ready };
-            peer.merge_at = complete.max(peer.merge_at).max(own);
-            peer.free_at = if overlaps { entry.ready } else { peer.merge_at };
-        }
-        self.opened = closed.at + settle_time;
+    /// Grows the model after `step` inner steps. That ends every span, and resets the attackers.
+    fn grow(&mut self, step: u64) -> Result<(), Error> {
+        let Some(growth) = self.objective.growth() else { return Ok(()) };
+        self.peers.iter_mut().for_each(|peer| (peer.cluster, peer.span) = (None, None));
+        self.evaluator = self.objective.inner(0, step)?;
+        self.fragments = self.evaluator.fragments(1);
+        self.outers = self.outers.iter().map(|outer| Arc::new(outer.grow(&growth))).collect();
+        self.attackers = attacker_groups(self.scenario, &self.fragments)?;
+        self.previous = vec![None];
+        Ok(())
     }
 }
 
-/// The reason to stop if no active honest cluster could train.
-fn all_diverged<I>(peers: &[SimulatedPeer<'_, I>], record: &Record) -> Option<String> {
-    let honest = record.peers.iter().filter(|entry| peers[entry.cluster].is_honest());
-    let mut statuses = honest
-        .map(|entry| entry.fate)
-        .filter(|status| !matches!(status, PeerStatus::Crashed | PeerStatus::Down));
-    let first = statuses.next()?;
-    let all =
-        first == PeerStatus::Diverged && statuses.all(|status| status == PeerStatus::Diverged);
-    all.then(|| "training diverged on every honest cluster: a value is not finite".into())
-}
-
-fn part(of: u128, all: u128) -> f64 {
-    if all == 0 { 0.0 } else { of as f64 / all as f64 }
-}
-
-/// Identity of the outer state of all fragments, as a cluster computes it.
-fn outer_hash(outers: &[Arc<OuterState>]) -> Hash {
-    crate::diloco::outer_hash(outers.iter().map(Arc::as_ref))
+/// `part / whole`, at most 1: with overlap, an exchange's steps start before it opens.
+fn fraction(part: f64, whole: f64) -> f64 {
+    if whole > 0.0 { (part / whole).min(1.0) } else { 0.0 }
 }

@@ -25,11 +25,16 @@ pub fn slowest_step(scenario: &Scenario, rng: ExchangeRng) -> Nanos {
     each.max().unwrap_or(1)
 }
 
-/// The computing time after which the cluster crashes. `None` if it never crashes.
-pub fn crash_after(group: &ClusterGroup, cluster: usize, rng: ExchangeRng) -> Option<Nanos> {
-    let rate = group.faults.crashes_per_hour / 3600.0;
-    let draw =
-        (rate > 0.0).then(|| rng.address(DrawPurpose::Crash, cluster as u64).uniform_f64())?;
+/// The computing time after which a cluster crashes, given its earlier `crashes` in this exchange.
+/// `None` if it never crashes.
+pub fn crash_after(
+    group: &ClusterGroup,
+    cluster: usize,
+    crashes: u64,
+    rng: ExchangeRng,
+) -> Option<Nanos> {
+    let (rate, index) = (group.faults.crashes_per_hour / 3600.0, crashes << 16 | cluster as u64);
+    let draw = (rate > 0.0).then(|| rng.address(DrawPurpose::Crash, index).uniform_f64())?;
     // An exponential distribution. The uniform number is in [0, 1), so the logarithm is finite.
     Some(from_s(-libm::log(1.0 - draw) / rate))
 }
@@ -64,11 +69,12 @@ mod tests {
         assert!((850..1150).contains(&slow), "{slow}");
         let faults = Faults { crashes_per_hour: 36.0, ..Faults::default() };
         let group = ClusterGroup { faults, ..ClusterGroup::default() };
-        let after = |exchange| crash_after(&group, 1, ExchangeRng { seed: 3, exchange }).unwrap();
+        let after =
+            |exchange| crash_after(&group, 1, 0, ExchangeRng { seed: 3, exchange }).unwrap();
         let mean = (0..4000).map(|e| after(e) as f64 / 1e9).sum::<f64>() / 4000.0;
         assert!((mean - 100.0).abs() < 8.0, "{mean}");
         assert_eq!(
-            crash_after(&ClusterGroup::default(), 1, ExchangeRng { seed: 3, exchange: 0 }),
+            crash_after(&ClusterGroup::default(), 1, 0, ExchangeRng { seed: 3, exchange: 0 }),
             None
         );
     }

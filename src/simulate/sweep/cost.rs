@@ -29,8 +29,7 @@ impl Cost {
         scenario.train.steps = scenario.train.steps.max(scenario.train.stop_after);
         scenario.train.eval_sequences = scenario.train.eval_sequences.min(1);
         scenario.scenario.eval_every = 0;
-        // The steps of all clusters take the same time. If the rule needs more clusters, it skips
-        // its round.
+        // The steps of all clusters take the same time.
         scenario.clusters = vec![ClusterGroup::default()];
         let dataset = Datasets::default().open(&scenario)?;
         let begun = Instant::now();

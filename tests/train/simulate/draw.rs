@@ -4,8 +4,8 @@ use neuroshard::aggregate::{Clip, Mix, Rule};
 use neuroshard::rng::{Address, Purpose};
 use neuroshard::simulate::attack::AttackKind;
 use neuroshard::simulate::{
-    ClusterGroup, CrashLoss, Faults, NetworkConfig, ObjectiveKind, RoundConfig, Scenario,
-    ScenarioInfo, Topology, Toy, ToyKind, attack,
+    ClusterGroup, Faults, NetworkConfig, ObjectiveKind, ProtocolConfig, Scenario, ScenarioInfo,
+    Topology, Toy, ToyKind, attack,
 };
 use neuroshard::{aggregate, codec, diloco};
 
@@ -45,7 +45,6 @@ pub fn scenario(seed: u64) -> Scenario {
             name: format!("toy-{seed}"),
             seed,
             objective: ObjectiveKind::Toy,
-            replicas: draw.one_in(2),
             eval_every: draw.below(3),
             ..ScenarioInfo::default()
         },
@@ -66,18 +65,18 @@ pub fn scenario(seed: u64) -> Scenario {
         },
         codec: codec(draw),
         network: network(draw),
-        round: RoundConfig {
-            deadline_s: draw.of(&[0.0, 0.0, 0.05, 0.5]),
-            quorum: draw.of(&[0.3, 0.67, 1.0]),
-            ..RoundConfig::default()
+        protocol: ProtocolConfig {
+            byzantine_fraction: draw.of(&[None, Some(0.0), Some(0.2), Some(0.3333)]),
+            span_steps: draw.of(&[1, 7, 200]),
+            slowest_round_s: None,
         },
+        aggregate: rule(draw),
         clusters: groups(draw),
         ..Scenario::default()
     };
     scenario.train.steps = steps * (2 + draw.below(4));
     scenario.train.batch_sequences = 4;
     scenario.train.seq_len = 32;
-    scenario.aggregate = rule(draw, scenario.members().count());
     scenario
 }
 
@@ -106,10 +105,8 @@ fn groups(draw: &mut Draw) -> Vec<ClusterGroup> {
         let faults = Faults {
             crashes_per_hour: draw.of(&[0.0, 20_000.0, 200_000.0]),
             recover_s: draw.of(&[0.0, 0.02]),
-            loses: draw.of(&[CrashLoss::Work, CrashLoss::Residual, CrashLoss::All]),
             slow_rate: draw.of(&[0.0, 0.3]),
-            damage_rate: draw.of(&[0.0, 0.3]),
-            ..Faults::default()
+            slow_factor: Some(10_000.0),
         };
         let tokens_per_s = draw.of(&[5_000.0, 100_000.0]);
         let count = 1 + draw.below(3) as usize;
@@ -133,27 +130,18 @@ fn groups(draw: &mut Draw) -> Vec<ClusterGroup> {
     all
 }
 
-/// A rule for which `n` clusters are enough. In some rounds there may be fewer.
-fn rule(draw: &mut Draw, n: usize) -> aggregate::Config {
-    loop {
-        let config = aggregate::Config {
-            rule: draw.of(&[
-                Rule::Mean,
-                Rule::Median,
-                Rule::TrimmedMean,
-                Rule::Krum,
-                Rule::MultiKrum,
-                Rule::GeometricMedian,
-                Rule::CenteredClipping,
-                Rule::TrustWeighted,
-            ]),
-            clip: draw.of(&[Clip::None, Clip::Median, Clip::Adaptive, Clip::Equal]),
-            mix: draw.of(&[Mix::None, Mix::Nearest, Mix::Buckets]),
-            faulty: draw.of(&[None, Some(0), Some(1)]),
-            ..aggregate::Config::default()
-        };
-        if config.check(n).is_ok() && config.validate().is_ok() {
-            return config;
-        }
+fn rule(draw: &mut Draw) -> aggregate::Config {
+    aggregate::Config {
+        rule: draw.of(&[
+            Rule::Mean,
+            Rule::Median,
+            Rule::TrimmedMean,
+            Rule::Krum,
+            Rule::MultiKrum,
+            Rule::GeometricMedian,
+            Rule::CenteredClipping,
+        ]),
+        clip: draw.of(&[Clip::None, Clip::Median, Clip::Adaptive, Clip::Equal]),
+        mix: draw.of(&[Mix::None, Mix::Nearest]),
     }
 }

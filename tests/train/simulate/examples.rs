@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use neuroshard::config::{ScenarioFile, load_scenario};
-use neuroshard::simulate::ObjectiveKind;
+use neuroshard::simulate::{Ending, ObjectiveKind};
 
 use crate::simulate::toy;
 
@@ -33,14 +33,7 @@ fn every_example_is_a_scenario_and_toys_run() {
         assert_eq!(again, scenario);
         assert_eq!(again.hash(), scenario.hash());
         if scenario.scenario.objective == ObjectiveKind::Toy {
-            let mut scenario = scenario;
-            // A tenth of many clusters shows as well that it runs.
-            let many = scenario.clusters.iter().map(|group| group.count).sum::<usize>() > 100;
-            for group in scenario.clusters.iter_mut().filter(|_| many) {
-                group.count = group.count.div_ceil(10);
-            }
-            let (_, records) = toy(&scenario);
-            assert!(records.len() > 1, "{}", path.display());
+            assert_eq!(toy(&scenario).0.ending, Ending::Finished, "{}", path.display());
         }
     }
 }

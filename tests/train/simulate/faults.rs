@@ -1,6 +1,6 @@
 //! One fault or feature at a time.
 
-use neuroshard::simulate::{PeerStatus, Record};
+use neuroshard::simulate::{Ending, PeerStatus, Record};
 
 use crate::simulate::{read, toy};
 
@@ -9,7 +9,6 @@ use crate::simulate::{read, toy};
 const BASE: &str = r#"
 [scenario]
 objective = "toy"
-replicas = true
 [train]
 steps = 100
 batch_sequences = 10
@@ -70,82 +69,106 @@ fn with_overlap_sending_costs_no_time() {
     assert!(fast[5].utilization > 0.9999);
 }
 
-#[test]
-fn who_is_late_is_left_out_and_counts_later() {
-    // The last cluster needs 2.5 s for what the others do in 1 s.
-    let sets = ["clusters.1.tokens_per_s=4000", "round.deadline_s=1.2", "round.quorum=0.7"];
-    let all = records(&sets);
-    use PeerStatus::{Counted, Straggler};
-    let expected = [
-        Straggler, Straggler, Counted, Straggler, Straggler, Counted, Straggler, Straggler,
-        Counted, Straggler,
-    ];
-    assert_eq!(fates(&all, 3), expected);
-    assert_eq!(fates(&all, 0), [Counted; 10]);
-    // Two rounds close at the deadline. The third closes when the last cluster is done, 0.1 s after
-    // its start.
-    assert!((all[0].time_s - 1.2).abs() < 1e-3 && (all[1].time_s - 2.4).abs() < 1e-3);
-    assert!((all[2].time_s - 3.4).abs() < 2e-3, "{}", all[2].time_s);
-    // Its late update is what it has computed, with one decay for every round of waiting.
-    let norms: Vec<f64> = all.iter().filter_map(|r| r.peers[3].norm).collect();
-    assert_eq!(norms.len(), 3);
-    assert!(norms[0] > 0.5 * all[0].peers[0].norm.unwrap(), "{norms:?}");
-    // Without a deadline, all clusters wait for it.
-    let all = records(&["clusters.1.tokens_per_s=4000"]);
-    assert!(all.iter().all(|r| r.counted == 4) && (all[9].time_s - 25.0).abs() < 1e-2);
+fn durations(records: &[Record]) -> Vec<u64> {
+    let times: Vec<f64> = [0.0].into_iter().chain(records.iter().map(|r| r.time_s)).collect();
+    times.windows(2).map(|pair| (pair[1] - pair[0]).round() as u64).collect()
+}
+
+fn span_starts(records: &[Record], cluster: usize) -> Vec<u64> {
+    records.iter().filter_map(|record| record.peers[cluster].span_start).collect()
 }
 
 #[test]
-fn who_crashes_is_missed_and_comes_back() {
-    let sets = ["clusters.1.faults={crashes_per_hour=1200.0,recover_s=1.5,loses=\"all\"}"];
-    let all = records(&sets);
+fn a_slower_cluster_is_awaited() {
+    let all = records(&["clusters.1.tokens_per_s=2500"]);
+    assert_eq!(fates(&all, 3), [PeerStatus::Counted; 10]);
+    assert_eq!(durations(&all), [4; 10]);
+}
+
+#[test]
+fn a_straggler_is_awaited_ever_more_rarely_and_the_others_make_up_its_tokens() {
+    let all = records(&["clusters.1.tokens_per_s=100"]);
+    assert_eq!(fates(&all, 3), [PeerStatus::Straggler; 14]);
+    // After the quorum, nodes wait for four usual exchanges and ten seconds.
+    assert_eq!(durations(&all), [15, 15, 1, 15, 1, 1, 1, 15, 1, 1, 1, 1, 1, 1]);
+    assert_eq!(all[13].tokens, 14 * 3 * 10_000);
+    let patient = records(&["clusters.1.tokens_per_s=100", "protocol.slowest_round_s=30"]);
+    assert_eq!(fates(&patient, 3), [PeerStatus::Counted; 10]);
+}
+
+#[test]
+fn the_byzantine_fraction_sets_the_quorum() {
+    let halves = ["clusters.0.count=2", "clusters.1.count=2", "clusters.1.tokens_per_s=100"];
+    assert_eq!(durations(&records(&halves)), [100; 10]);
+    let trusting = records(&[&halves[..], &["protocol.byzantine_fraction=0.2"]].concat());
+    assert_eq!(trusting.iter().map(|r| r.counted).collect::<Vec<_>>(), [2; 20]);
+}
+
+#[test]
+fn without_a_quorum_a_run_stalls() {
+    let sets = ["clusters.0.count=2", "clusters.1.count=2", "clusters.1.leave_round=3"];
+    let (outcome, all) = toy(&read(BASE, &sets));
+    assert_eq!(outcome.ending, Ending::Stalled { exchange: 3 });
+    assert_eq!((all[3].tokens, all[3].eval_loss), (all[2].tokens, all[2].eval_loss));
+    // A trainer that never survives an exchange does not make the simulation run forever.
+    let sets = ["clusters.0.faults={crashes_per_hour=1e6}"];
+    assert_eq!(toy(&read(BASE, &sets)).0.ending, Ending::Stalled { exchange: 0 });
+}
+
+#[test]
+fn weights_are_stakes_unless_every_update_is_trusted() {
+    let weight = |f: &str| records(&["clusters.1.stake=2", f])[0].peers[3].weight.unwrap();
+    assert!((weight("protocol.byzantine_fraction=0.1") - 0.4).abs() < 1e-6);
+    assert!((weight("protocol.byzantine_fraction=0") - 0.25).abs() < 1e-6);
+}
+
+#[test]
+fn a_span_ends_after_its_steps_and_drops_the_residual() {
+    let short = records(&["protocol.span_steps=25", "codec.kind=top_k", "codec.k=2"]);
+    assert_eq!(span_starts(&short, 0), [0, 0, 0, 3, 3, 3, 6, 6, 6, 9]);
+    let endless = records(&["protocol.span_steps=1000000", "codec.kind=top_k", "codec.k=2"]);
+    assert_eq!(span_starts(&endless, 0), [0; 10]);
+    let residual = |all: &[Record], round: usize| all[round].peers[0].residual_norm.unwrap();
+    assert_eq!(residual(&short, 2), residual(&endless, 2));
+    assert!(residual(&short, 3) < 0.7 * residual(&endless, 3));
+}
+
+#[test]
+fn a_crash_ends_the_span_and_nobody_waits_for_the_restart() {
+    let all = records(&["clusters.1.faults={crashes_per_hour=1200.0,recover_s=1.5}"]);
     let last = fates(&all, 3);
-    assert!(last.contains(&PeerStatus::Crashed) && last.contains(&PeerStatus::Counted), "{last:?}");
-    for pair in last.windows(2) {
-        // The cluster is down for 1.5 s after a crash. Rounds take 1 s, so it misses the next one.
-        assert_eq!(pair[0] == PeerStatus::Crashed, pair[1] == PeerStatus::Down, "{last:?}");
+    assert!(last.contains(&PeerStatus::Down) && last.contains(&PeerStatus::Counted), "{last:?}");
+    for pair in all.windows(2) {
+        let [before, peer] = [0, 1].map(|i| &pair[i].peers[3]);
+        if peer.fate == PeerStatus::Counted {
+            let continues = before.fate == PeerStatus::Counted && peer.crashes == 0;
+            assert_eq!(peer.span_start == Some(pair[1].exchange), !continues, "{last:?}");
+        } else {
+            assert_eq!(durations(pair)[1], 1, "{last:?}");
+        }
     }
-    assert!(all.iter().all(|r| r.counted == r.members && r.skipped.is_none()));
-    assert!((all[9].time_s - 10.0).abs() < 1e-2, "nobody waits for it");
 }
 
 #[test]
-fn who_joins_takes_over_and_who_leaves_is_gone() {
+fn an_exchange_without_a_quorum_waits_for_restarts() {
+    let (outcome, all) =
+        toy(&read(BASE, &["clusters.0.faults={crashes_per_hour=3600.0,recover_s=86400.0}"]));
+    assert_eq!(outcome.ending, Ending::Finished);
+    assert!(all.iter().all(|record| record.counted >= 3));
+    assert!(all.last().unwrap().time_s > 86_400.0 && outcome.utilization < 0.01);
+}
+
+#[test]
+fn trainers_join_and_leave() {
     let all = records(&["clusters.1.join_round=3", "clusters.1.leave_round=6"]);
-    let there: Vec<usize> = all.iter().map(|r| r.members).collect();
-    assert_eq!(there, [3, 3, 3, 4, 4, 4, 3, 3, 3, 3]);
-    assert!(all.iter().all(|r| r.counted == r.members));
-    assert_eq!(all[9].tokens, (3 * 10 + 3) * 10_000);
+    let counted: Vec<usize> = all.iter().map(|r| r.counted).collect();
+    assert_eq!(counted, [3, 3, 3, 4, 4, 4, 3, 3, 3, 3, 3, 3, 3]);
+    assert_eq!(durations(&all), [1; 13]);
 }
 
 #[test]
-fn damaged_updates_are_refused_and_kept() {
-    let all = records(&["clusters.1.faults={damage_rate=0.6}"]);
-    let refused: Vec<_> = all.iter().filter(|r| r.rejected > 0).collect();
-    assert!(refused.len() >= 2);
-    for record in refused {
-        assert_eq!((record.counted, record.skipped.as_ref()), (3, None));
-        assert!(record.peers[3].why.as_ref().is_some_and(|why| !why.is_empty()));
-        assert!(record.peers[3].weight.is_none());
-    }
-}
-
-#[test]
-fn too_few_for_the_rule_is_a_round_without_a_step() {
-    // Krum with f = 0 needs three clusters. One group of three is away for some rounds.
-    let sets = ["aggregate.rule=krum", "aggregate.faulty=0", "clusters.0.join_round=2"];
-    let all = records(&sets);
-    for record in &all[..2] {
-        let why = record.skipped.as_ref().unwrap();
-        assert!(why.contains("krum") && why.contains("there are 1"), "{why}");
-        assert_eq!((record.aggregate_norm, record.counted), (None, 0));
-    }
-    assert!(all[2..].iter().all(|r| r.skipped.is_none() && r.counted == 4));
-    // The weights stay, and the next update is no longer than others: from there it learns the same
-    // again.
-    assert_eq!(all[0].eval_loss, all[1].eval_loss);
-    let norms: Vec<f64> = all[2].peers.iter().filter_map(|p| p.norm).collect();
-    assert!(norms[3] < 1.1 * norms[0], "{norms:?}");
+fn a_run_can_outlast_the_ledgers_history() {
+    assert_eq!(records(&["train.steps=1000", "outer.inner_steps=1"]).len(), 1000);
 }
 
 #[test]

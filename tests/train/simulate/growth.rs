@@ -29,10 +29,7 @@ fn a_growth_changes_no_loss_and_jobs_do_not_show() {
     assert!(grown.weights > plain.weights && grown.totals.time_s > plain.totals.time_s);
     assert!(grown.eval_loss < large[1].eval_loss, "{grown:?}");
     assert_eq!((bytes(&again), other.outer_hash), (bytes(&large), grown.outer_hash));
-    // Every cluster computes the aggregate itself, bitwise identically.
-    let (other, again) =
-        trained(&read(MICRO, &[&GROWS[..], &["scenario.replicas=true"]].concat()), 2);
-    assert_eq!((bytes(&again), other.outer_hash), (bytes(&large), grown.outer_hash));
+    assert!(large[2].peers.iter().all(|peer| peer.span_start == Some(2)));
 }
 
 #[test]
@@ -42,20 +39,19 @@ fn clusters_that_are_away_or_late_go_on_with_the_larger_model() {
         "growth.at_step=40",
         "codec.kind=sign",
         "clusters.0.count=5",
-        "clusters.0.faults={slow_rate=0.3,slow_factor=20.0,\
-         crashes_per_hour=10000.0,recover_s=0.15}",
-        "round.deadline_s=0.1",
-        "round.quorum=0.3",
+        "clusters.0.faults={slow_rate=0.3,slow_factor=1e4,\
+         crashes_per_hour=100000.0,recover_s=20.0}",
+        "protocol.byzantine_fraction=0",
         "clusters.1.join_round=6",
-        "clusters.2.leave_round=5",
-        "scenario.replicas=true",
     ];
     let (summary, records) = trained(&read(MICRO, &[&GROWS[..], &ROBUST, &sets].concat()), 2);
-    let fates =
-        |round: usize| records[round].peers.iter().map(|peer| peer.fate).collect::<Vec<_>>();
     // The fourth round is the last one of the smaller model.
-    assert!(fates(3).contains(&PeerStatus::Down) && fates(3).contains(&PeerStatus::Straggler));
-    assert!(fates(4).contains(&PeerStatus::Counted));
+    let missed = records[3].peers.iter().filter(|peer| peer.fate != PeerStatus::Counted);
+    let counts_later = |cluster: usize| {
+        records[4..].iter().any(|record| record.peers[cluster].fate == PeerStatus::Counted)
+    };
+    assert!(missed.map(|peer| peer.cluster).any(counts_later));
+    assert_eq!(records[6].peers[5].span_start, Some(6));
     assert!(summary.is_sound(), "{summary:?}");
 }
 

@@ -72,10 +72,6 @@ fn clusters_learn_and_threads_do_not_show() {
     let (other, again) = trained(&scenario, 3);
     assert_eq!(bytes(&again), bytes(&records));
     assert_eq!(other.outer_hash, summary.outer_hash);
-    // Every cluster computes the aggregate itself, bitwise identically.
-    let (other, again) = trained(&read(MICRO, &["scenario.replicas=true"]), 2);
-    assert_eq!(bytes(&again), bytes(&records));
-    assert_eq!(other.outer_hash, summary.outer_hash);
     // Another seed gives other bits.
     let (other, _) = trained(&read(MICRO, &["scenario.seed=2"]), 2);
     assert_ne!(other.outer_hash, summary.outer_hash);
@@ -94,6 +90,14 @@ fn averaged_moments_count_from_the_second_round_on_and_only_among_several() {
         "{own:?} {mean:?}"
     );
     assert_eq!(losses(&["clusters.0.count=0"]), losses(&["clusters.0.count=0", averaged]));
+}
+
+#[test]
+fn a_new_span_restarts_the_optimizer_with_a_ramp() {
+    let run = |sets: &[&str]| trained(&read(MICRO, sets), 1).1;
+    let (endless, spans) = (run(&[]), run(&["protocol.span_steps=20"]));
+    assert_eq!(bytes(&spans[..2]), bytes(&endless[..2]));
+    assert!(spans[2].step_norm.unwrap() < 0.5 * endless[2].step_norm.unwrap());
 }
 
 #[test]
@@ -125,14 +129,13 @@ fn streaming_faults_and_attackers_run_on_real_training() {
         "aggregate.rule=geometric_median",
         "clusters.0.count=4",
         "clusters.1.attack={kind=\"label_flip\"}",
-        "clusters.0.faults={damage_rate=0.2,crashes_per_hour=30000.0,loses=\"all\"}",
-        "scenario.replicas=true",
+        "clusters.0.faults={crashes_per_hour=60000.0,recover_s=0.02}",
     ];
     let scenario = read(MICRO, &sets);
     let (summary, records) = trained(&scenario, 2);
-    assert_eq!(records.len(), 12);
+    assert!(records.len() >= 12 && summary.ending == "finished");
     assert!(records.iter().all(|r| r.fragment == (r.exchange % 3) as usize));
-    assert!(summary.totals.crashes > 0 && summary.totals.rejected > 0, "{:?}", summary.totals);
+    assert!(summary.totals.crashes > 0, "{:?}", summary.totals);
     let (other, again) = trained(&scenario, 1);
     assert_eq!(bytes(&again), bytes(&records));
     assert_eq!(other.outer_hash, summary.outer_hash);

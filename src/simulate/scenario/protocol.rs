@@ -1,0 +1,100 @@
+//! The `[protocol]` table, and the ledger rules of a scenario.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Scenario;
+use crate::crypto::PeerId;
+use crate::protocol::{
+    ATOMS_PER_NEURO, ArithmeticId, ByzantineFraction, Economy, GrowthRules, MAX_MEMBERS, Member,
+    Quorum, Rules,
+};
+use crate::validation::ValidationErrors;
+
+/// `[protocol]`: the keys of a genesis file's `[federation]` table that affect training.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct ProtocolConfig {
+    /// The share of all stake whose updates may be adversarial (f), 0 to 1/3. An exchange needs
+    /// updates from more than 2f of all stake. Default: 1/3 with four clusters or more, else 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub byzantine_fraction: Option<f64>,
+    /// Inner steps after which a cluster restarts from the outer weights with a fresh optimizer
+    /// state, rounded up to whole rounds. A value above the length of the run means never.
+    pub span_steps: u64,
+    /// The planned duration of a round with its transfers, in seconds, which lengthens the wait for stragglers.
+    /// Default: unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub slowest_round_s: Option<u64>,
+}
+
+impl Default for ProtocolConfig {
+    fn default() -> Self {
+        Self { byzantine_fraction: None, span_steps: 200, slowest_round_s: None }
+    }
+}
+
+impl ProtocolConfig {
+    /// Errors in the table.
+    pub(super) fn validate(&self) -> Result<(), ValidationErrors> {
+        let mut errors = ValidationErrors::new();
+        if let Some(f) = self.byzantine_fraction {
+            let is_valid = f >= 0.0 && byzantine_fraction(f) <= ByzantineFraction::THIRD;
+            let why = format!("{f} is not from 0 to 1/3; write 0.3333 for a third");
+            errors.require(is_valid, "protocol.byzantine_fraction", why);
+        }
+        errors.require_within("protocol.span_steps", self.span_steps, 1..=1 << 40);
+        errors.require_within(
+            "protocol.slowest_round_s",
+            self.slowest_round_s.unwrap_or(1),
+            1..=1_000_000,
+        );
+        errors.into_result()
+    }
+}
+
+fn byzantine_fraction(f: f64) -> ByzantineFraction {
+    ByzantineFraction((f * f64::from(ByzantineFraction::ONE)).round() as u16)
+}
+
+impl Scenario {
+    /// The ledger rules of a valid scenario: its clusters are the founders, and audits are off.
+    pub(crate) fn rules(&self) -> Rules {
+        let (inner_steps, fragments) = (self.outer.inner_steps, self.outer.fragments as u64);
+        let founders = self.members().map(|member| Member {
+            id: PeerId::from_index(member.cluster as u64),
+            stake: member.config.stake * ATOMS_PER_NEURO,
+        });
+        let (members, federation) = (founders.collect::<Vec<_>>(), self.hash());
+        Rules {
+            federation,
+            outer_state: federation,
+            inner_steps,
+            fragments,
+            batch_tokens: self.tokens_per_step(),
+            total_batches: self.train.steps.saturating_mul(members.len() as u64),
+            span_exchanges: self.protocol.span_steps.div_ceil(inner_steps) * fragments,
+            byzantine_fraction: self.protocol.byzantine_fraction.map(byzantine_fraction),
+            exchange_ms: self.protocol.slowest_round_s.unwrap_or(0) * 1000 / fragments,
+            members,
+            private_members: BTreeMap::new(),
+            snapshot_exchanges: 8,
+            max_batches: 1,
+            replay_factor: 1,
+            max_update_bytes: u64::MAX,
+            growth: GrowthRules::default(),
+            invited_stake: None,
+            is_open: false,
+            max_members: MAX_MEMBERS,
+            audit_percent: 0,
+            arithmetic: ArithmeticId::default(),
+            allows_unaudited: true,
+            draw_window_s: 1,
+            audit_window_s: 1,
+            quorum: Quorum::TwoThirds,
+            economy: Economy::default(),
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The federation's real ledger and straggler timer, on the virtual clock.
+//!
+//! Consensus is instantaneous, so all nodes see each block at the same time and share one timer.
+//! Audits are off, and nothing here reads hashes, losses or keys, so those are placeholders.
+
+use std::time::Duration;
+
+use crate::crypto::{Hash, PeerId};
+use crate::protocol::participant::StragglerTimer;
+use crate::protocol::{
+    ArithmeticId, BlobRef, ByzantineFraction, ExchangePlan, Ledger, MemberRecord, Payload, Receipt,
+    Rules, WorkResult,
+};
+use crate::simulate::network::{Arrival, Nanos};
+
+/// The ledger, and the statements that the clusters' nodes make to it.
+#[derive(Debug)]
+pub struct Chain {
+    ledger: Ledger,
+    timer: StragglerTimer,
+    /// When the nodes stop waiting for stragglers.
+    late_at: Option<Nanos>,
+    /// The statements for the next block.
+    mempool: Vec<(PeerId, Payload)>,
+    /// By author: the stake of the nodes that hold its update.
+    holding: Vec<u64>,
+    /// By node: the receipts whose updates it holds but has not stated yet.
+    unstated: Vec<Vec<Hash>>,
+}
+
+/// The identity of a cluster.
+pub fn id(cluster: usize) -> PeerId {
+    PeerId::from_index(cluster as u64)
+}
+
+impl Chain {
+    /// The chain at genesis.
+    pub fn new(rules: &Rules) -> Self {
+        Self {
+            ledger: Ledger::new(rules),
+            timer: StragglerTimer::default(),
+            late_at: None,
+            mempool: Vec::new(),
+            holding: vec![0; rules.members.len()],
+            unstated: vec![Vec::new(); rules.members.len()],
+        }
+    }
+
+    /// The ledger after the last block.
+    pub fn ledger(&self) -> &Ledger {
+        &self.ledger
+    }
+
+    /// A cluster's record. Every cluster is a founder, and stays a member.
+    pub fn member(&self, cluster: usize) -> &MemberRecord {
+        &self.ledger.members()[&id(cluster)]
+    }
+
+    /// The weight that the ledger will give to a cluster's update of one batch per step.
+    pub fn weight(&self, cluster: usize) -> u64 {
+        let is_trusted = self.ledger.byzantine_fraction() == ByzantineFraction::ZERO;
+        if is_trusted { 1 } else { self.member(cluster).stake }
+    }
+
+    /// When the next block is due even if nothing else happens.
+    pub fn wake_at(&self) -> Option<Nanos> {
+        self.late_at
+    }
+
+    /// States whether a cluster's trainer runs, unless the ledger knows that.
+    pub fn announce(&mut self, cluster: usize, is_running: bool) {
+        let known = &self.member(cluster).trainer;
+        if known.is_running != is_running {
+            let (sequence, replays) = (known.sequence, known.replays);
+            self.mempool.push((id(cluster), Payload::Trainer { sequence, is_running, replays }));
+        }
+    }
+
+    /// Submits the receipt for a cluster's update.
+    pub fn publish(&mut self, cluster: usize, plan: &ExchangePlan, span_start: u64, bytes: u64) {
+        let placeholder = self.ledger.rules().outer_state;
+        let receipt = Receipt {
+            exchange: plan.exchange,
+            span_start,
+            outer_state: placeholder,
+            arithmetic: ArithmeticId::default(),
+            batches: 1,
+            requested_batches: 1,
+            largest_size: 0,
+            result: WorkResult {
+                update: BlobRef { hash: placeholder, size_bytes: bytes },
+                losses: vec![0; plan.steps as usize],
+                execution_key: Some(id(cluster)),
+                epsilon_millionths: None,
+            },
+        };
+        self.mempool.push((id(cluster), Payload::Receipt(receipt)));
+    }
+
+    /// Notes that a node has a valid update. The nodes' `Held` statements are batched until an
+    /// update becomes available, because earlier ones would cost blocks and decide nothing.
+    pub fn hold(&mut self, Arrival { author, node }: Arrival) {
+        let Some(update) = self.ledger.pending().get(&id(author)) else { return };
+        self.unstated[node].push(update.id);
+        let before = self.holding[author];
+        self.holding[author] += self.member(node).stake;
+        let (quorum, all) = (self.ledger.rules().quorum, self.ledger.all_stake());
+        if quorum.is_reached(before, all) || !quorum.is_reached(self.holding[author], all) {
+            return;
+        }
+        let exchange = self.ledger.open_exchange();
+        for (node, receipts) in self.unstated.iter_mut().enumerate() {
+            if !receipts.is_empty() {
+                let mut receipts = std::mem::take(receipts);
+                receipts.sort_unstable();
+                let held = Payload::Held { exchange, receipts, received: Vec::new() };
+                self.mempool.push((id(node), held));
+            }
+        }
+    }
+
+    /// Commits the statements so far, and those that are due at `now`.
+    pub fn commit(&mut self, now: Nanos) {
+        let exchange = self.ledger.open_exchange();
+        self.apply_block(now);
+        if self.late_at.is_some_and(|at| at <= now) {
+            self.all_state(&Payload::Late { exchange });
+            self.apply_block(now);
+        }
+        let open = self.ledger.open_exchange();
+        if open == exchange {
+            return;
+        }
+        self.holding.fill(0);
+        self.unstated.iter_mut().for_each(Vec::clear);
+        // Without snapshots the ledger's history would fill up.
+        if self.ledger.is_snapshot_due(open) {
+            let hash = self.ledger.rules().outer_state;
+            let blob = BlobRef { hash, size_bytes: 0 };
+            self.all_state(&Payload::Snapshot { exchange: open, blob, states: vec![hash] });
+        }
+    }
+
+    fn all_state(&mut self, payload: &Payload) {
+        self.mempool.extend(self.ledger.members().keys().map(|id| (*id, payload.clone())));
+    }
+
+    fn apply_block(&mut self, now: Nanos) {
+        if !self.mempool.is_empty() {
+            let statements = self.mempool.iter().map(|(id, payload)| (*id, payload));
+            self.ledger.apply_unsigned(self.ledger.last_block(), statements);
+            self.mempool.clear();
+        } else if self.ledger.height() > 0 {
+            return;
+        }
+        let deadline = self.timer.deadline(Duration::from_nanos(now), &self.ledger);
+        self.late_at = deadline.map(|at| at.as_nanos().try_into().unwrap_or(Nanos::MAX));
+    }
+}
