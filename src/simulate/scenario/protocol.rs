@@ -24,8 +24,8 @@ pub struct ProtocolConfig {
     /// Inner steps after which a cluster restarts from the outer weights with a fresh optimizer
     /// state, rounded up to whole rounds. A value above the length of the run means never.
     pub span_steps: u64,
-    /// The planned duration of a round with its transfers, in seconds, which lengthens the wait for stragglers.
-    /// Default: unknown.
+    /// The planned duration of a round with its transfers, in seconds. It lengthens the wait for
+    /// stragglers. Default: unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slowest_round_s: Option<u64>,
 }
