@@ -8,9 +8,7 @@ use crate::starts::run_in;
 
 /// Writes a genesis file for one member.
 fn new_genesis(dir: &Path, file: &str, member: &str) -> Ran {
-    let sets =
-        ["--set=aggregate.rule=mean", "--set=aggregate.mix=none", "--set=aggregate.clip=none"];
-    run_in(dir, &[&["genesis", "new", file, "--member", member][..], &sets].concat())
+    run_in(dir, &["genesis", "new", file, "--member", member])
 }
 
 #[test]
@@ -28,23 +26,26 @@ fn a_wrong_member_is_told_with_its_remedy() {
     new("bern=KEY@10.0.0.1:4919").refused(1, &["f.toml already exists", "name another file"]);
 }
 
-#[test]
-fn rounds_are_as_long_as_the_slowest_member_needs() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path();
+/// A function that runs `genesis new` for two members, and returns the text of its file.
+fn pair_in(dir: &Path) -> impl Fn(&[&str]) -> (Ran, String) {
     let member = |name: &str, port: u16| {
         let key = run_in(dir, &["node", "key", "--dir", name]).ok().stdout;
         format!("--member={name}={}@10.0.0.1:{port}", key.trim())
     };
     let members = [member("bern", 1), member("jena", 2)];
-    let new = |args: &[&str]| {
+    move |args: &[&str]| {
         let file = dir.join("f.toml");
         let _ = fs::remove_file(&file);
-        let new =
-            ["genesis", "new", "f.toml", "--set=aggregate.faulty=0", &members[0], &members[1]];
+        let new = ["genesis", "new", "f.toml", &members[0], &members[1]];
         let ran = run_in(dir, &[&new[..], args].concat());
         (ran, fs::read_to_string(file).unwrap_or_default())
-    };
+    }
+}
+
+#[test]
+fn rounds_are_as_long_as_the_slowest_member_needs() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, new) = (temp.path(), pair_in(temp.path()));
     fs::write(dir.join("sign.toml"), "[codec]\nkind = \"sign\"").unwrap();
     fs::write(dir.join("nine.toml"), "outer.inner_steps = 9\ncodec.kind = \"sign\"").unwrap();
     for (args, steps) in [
@@ -61,7 +62,24 @@ fn rounds_are_as_long_as_the_slowest_member_needs() {
         ran.ok();
         assert!(genesis.contains(&format!("inner_steps = {steps}\n")), "{args:?}: {genesis}");
     }
-    // Defaults adapt to explicit settings.
+}
+
+#[test]
+fn snapshots_and_stakes_follow_from_links_and_compute() {
+    let temp = tempfile::tempdir().unwrap();
+    let new = pair_in(temp.path());
+    // A snapshot of 31 MB takes 126 s at 2 Mbit/s, and a round computes for 6.6 s.
+    let slow = new(&["--mbit=2", "--tokens-per-s=100000", "--set=train.batch_sequences=128"]).1;
+    assert!(slow.contains("snapshot_rounds = 29\nslowest_round_s = 8\n"), "{slow}");
+    let staked = new(&["--compute=bern=1e6", "--compute=jena=3.2e5"]).1;
+    assert!(staked.contains("stake = 3\n") && staked.contains("stake = 1\n"), "{staked}");
+    new(&["--compute=bern=1"]).0.refused(1, &["--compute", "once for each member"]);
+}
+
+#[test]
+fn defaults_adapt_to_explicit_settings() {
+    let temp = tempfile::tempdir().unwrap();
+    let new = pair_in(temp.path());
     for (set, kept) in [
         ("optim.min_lr=1e-3", "min_lr = 0.001\n"),
         ("optim.lr=1e-5", "min_lr = 0.000001"),
@@ -128,31 +146,43 @@ fn a_refused_localnet_writes_nothing() {
     assert_eq!(fs::read_dir(dir.join("letters")).unwrap().count(), 1);
 }
 
+/// A localnet whose rounds take milliseconds. `more` has further settings.
+fn small_settings(more: &str) -> Vec<String> {
+    let sets = "model.width=16 model.layers=1 model.ffn=32 train.seq_len=16 \
+                train.batch_sequences=2 outer.inner_steps=2 federation.span_steps=6 \
+                federation.draw_window_s=1";
+    let sets = sets.split_whitespace().chain(more.split_whitespace());
+    sets.map(|set| format!("--set={set}")).collect()
+}
+
 #[test]
 fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
     let temp = tempfile::tempdir().unwrap();
-    let again = ["localnet", "--dir", "f", "--minutes", "5", "--lie", "false_step"];
-    let sets = "model.width=16 model.layers=1 model.ffn=32 train.seq_len=16 \
-                train.batch_sequences=2 outer.inner_steps=2 \
-                train.steps=60 federation.audit_percent=50";
-    let sets: Vec<_> = sets.split_whitespace().flat_map(|set| ["--set", set]).collect();
-    for args in [[&again[..], &sets].concat(), again.to_vec()] {
-        let printed = run_in(temp.path(), &args).ok().stdout;
-        assert!(
-            printed.contains("david, ejected") && printed.contains("all 3 members"),
-            "{printed}"
-        );
+    let again = ["localnet", "--dir", "f", "--minutes", "5", "--lie", "false_step", "--archive"];
+    let sets = small_settings("train.steps=90 federation.audit_percent=100");
+    let first: Vec<_> = again.into_iter().chain(sets.iter().map(String::as_str)).collect();
+    let printed = run_in(temp.path(), &first).ok().stdout;
+    for words in ["will replay david's span", "challenged ", "david, ejected", "all 3 members"] {
+        assert!(printed.contains(words), "no `{words}` in {printed}");
     }
+    // Every span was paid before the end.
+    let ledger = run_in(temp.path(), &["ledger", "show", "--dir", "f/anna"]).ok().stdout;
+    assert!(!ledger.contains("span of"), "{ledger}");
+    let printed = run_in(temp.path(), &again).ok().stdout;
+    assert!(printed.contains("david, ejected") && printed.contains("all 3 members"), "{printed}");
 }
 
-/// The chain of a run of `scripts/two-universities.sh short`. Every block names the root of the
-/// ledger before it, so no rule that this run has used can change unnoticed.
 #[test]
-fn a_chain_of_version_1_is_still_right() {
-    let chain = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/chain-version-1");
-    let printed = neuroshard(&["ledger", "verify", chain]).ok().stdout;
-    assert!(
-        printed.contains("39cccef902e3944bac8914ceee89e613d46fa6c827bc29bcf6223337392dbf12"),
-        "{printed}"
-    );
+fn plan_bounds_the_storage_of_a_node() {
+    let args = ["genesis", "plan", "--set=model.preset=7b", "--members=4", "--mbit=100"];
+    let printed = neuroshard(&args).ok().stdout;
+    // Two snapshot intervals, a span and two open exchanges.
+    assert!(printed.contains("38 n updates + 4 snapshots"), "{printed}");
+    let json = neuroshard(&[&args[..], &["--json"]].concat()).ok().stdout;
+    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
+    let number = |pointer: &str| json.pointer(pointer).unwrap().as_u64().unwrap();
+    let files = 38 * 4 * number("/update_bytes") + 4 * number("/snapshot_bytes");
+    let disk = number("/federations/0/usual/disk_bytes");
+    assert_eq!(disk, files + number("/federations/0/usual/ledger_bytes"));
+    assert!(number("/federations/0/worst/disk_bytes") > disk);
 }

@@ -24,7 +24,7 @@ struct View {
 #[ignore = "needs Chromium: scripts/test-node-page.sh"]
 fn shows_a_running_node_and_notices_when_it_dies() {
     // A member alone is a federation too.
-    let mut federation = Federation::with(11, 1, 0, &["train.seq_len=32", "outer.inner_steps=20"]);
+    let mut federation = Federation::with(11, 1, &["train.seq_len=32", "outer.inner_steps=20"]);
     federation.start_all();
     federation.wait("three rounds", |this| this.next(0) >= 3);
     let address = NodeStatus::read(&federation.path(0)).unwrap().page.unwrap();

@@ -2,14 +2,12 @@
 
 use std::fs;
 
-use neuroshard::backend;
-use neuroshard::config::{ScenarioFile, load_genesis};
-use neuroshard::node::{MemberList, OUTER_STATE, OuterModel};
+use neuroshard::history::History;
+use neuroshard::node::{MemberList, SPOOL};
 
 use super::{Federation, Process, ok, program, refused};
 
-/// Nodes keep the updates of few rounds, so a newcomer soon needs the weights of others.
-const KEEPS_LITTLE: &[&str] = &["federation.kept_exchanges=8", "federation.admission=automatic"];
+const AUTOMATIC: &[&str] = &["federation.admission=automatic"];
 
 impl Federation {
     /// Creates the directory of another member. Returns its index.
@@ -20,6 +18,17 @@ impl Federation {
         self.nodes.push(None);
         self.trainers.push(None);
         index
+    }
+
+    /// Waits until the first node has deleted an exchange, so that others need a snapshot.
+    fn wait_until_pruned(&self, exchange: u64) {
+        self.wait("old rounds are deleted", |this| {
+            this.history(0).exchanges().unwrap().first().is_some_and(|first| *first > exchange)
+        });
+    }
+
+    fn history(&self, index: usize) -> History {
+        History::new(&self.path(index).join(SPOOL).join("history"))
     }
 
     fn invite(&self, index: usize) -> String {
@@ -45,9 +54,9 @@ impl Federation {
 
 #[test]
 fn later_members_join_with_an_invitation_and_count() {
-    let mut federation = Federation::with(3, 3, 0, KEEPS_LITTLE);
+    let mut federation = Federation::with(3, 3, AUTOMATIC);
     federation.start_all();
-    federation.wait_for_exchanges(0, 12);
+    federation.wait_until_pruned(0);
 
     let first = federation.invite(0);
     let fourth = federation.add_dir();
@@ -62,7 +71,7 @@ fn later_members_join_with_an_invitation_and_count() {
     federation.wait_until_counted(fifth);
     federation.check_agreement();
     let log = fs::read_to_string(federation.path(fifth).join("node.log")).unwrap();
-    assert!(log.contains("fetching the weights") && log.contains("back it up"), "{log}");
+    assert!(log.contains("back it up"), "{log}");
 
     // Those that came later find each other, and come back by themselves.
     let knows_all = |this: &Federation, index| {
@@ -106,58 +115,35 @@ fn later_members_join_with_an_invitation_and_count() {
 
 #[test]
 fn a_node_that_was_away_for_long_comes_back_by_itself() {
-    let mut federation = Federation::with(4, 4, 1, KEEPS_LITTLE);
+    let mut federation = Federation::with(4, 4, AUTOMATIC);
     federation.start_all();
     federation.wait_for_exchanges(3, 1);
     (federation.nodes[3], federation.trainers[3]) = (None, None);
-    federation.wait_for_exchanges(0, 12);
+    federation.wait_until_pruned(federation.next(3) + 1);
     federation.start_node(3);
     federation.start_trainer(3);
     federation.wait_until_counted(3);
-    let log = fs::read_to_string(federation.path(3).join("node.log")).unwrap();
-    assert!(log.contains("fetching the weights"), "{log}");
 
-    // The same if a bit of its weights has changed on disk.
-    federation.nodes[3] = None;
-    let path = federation.path(3).join(OUTER_STATE);
-    let mut bytes = fs::read(&path).unwrap();
-    let middle = bytes.len() / 5;
-    bytes[middle] ^= 1;
-    fs::write(&path, bytes).unwrap();
-    federation.wait_for_exchanges(0, 1);
+    // The same if a bit of its snapshots has changed on disk.
+    (federation.nodes[3], federation.trainers[3]) = (None, None);
+    let history = federation.history(3);
+    let snapshots = history.snapshots().unwrap();
+    assert!(!snapshots.is_empty());
+    for path in snapshots.into_iter().map(|exchange| history.snapshot_path(exchange)) {
+        let mut bytes = fs::read(&path).unwrap();
+        let middle = bytes.len() / 5;
+        bytes[middle] ^= 1;
+        fs::write(&path, bytes).unwrap();
+    }
     federation.start_node(3);
+    federation.start_trainer(3);
     federation.wait_until_counted(3);
     federation.check_agreement();
-    changed_weights_are_not_believed(&federation);
-}
-
-/// A fetched state must be bitwise identical to the agreed one.
-fn changed_weights_are_not_believed(federation: &Federation) {
-    let file = ScenarioFile::read(federation.genesis().as_ref()).unwrap();
-    let genesis = load_genesis(&file, &[]).unwrap();
-    let plan = genesis.plan(genesis.federation.dataset.unwrap()).unwrap();
-    let device = backend::Config { threads: 1, ..backend::Config::cpu() };
-    let mut model = OuterModel::new(&genesis, &plan, backend::select(&device).unwrap()).unwrap();
-    let sent = fs::read(federation.path(0).join(OUTER_STATE)).unwrap();
-    let mut right = model.clone();
-    let exchange = right.restore(&sent[..]).unwrap();
-    let (first, agreed) = (model.hash(), Some(right.hash()));
-    for at in (0..sent.len()).step_by(sent.len() / 50) {
-        let mut changed = sent.clone();
-        changed[at] ^= 1;
-        assert!(model.restore_agreed(&changed, exchange, agreed).is_err(), "byte {at}");
-        assert!(model.restore_agreed(&sent[..at], exchange, agreed).is_err(), "{at} bytes");
-    }
-    assert!(model.restore_agreed(&sent, exchange + 1, agreed).is_err());
-    assert!(model.restore_agreed(&sent, exchange, Some(first)).is_err());
-    assert_eq!(model.hash(), first);
-    model.restore_agreed(&sent, exchange, agreed).unwrap();
-    assert_eq!(Some(model.hash()), agreed);
 }
 
 #[test]
 fn a_node_that_misses_the_end_of_its_membership_stops() {
-    let mut federation = Federation::with(9, 4, 0, KEEPS_LITTLE);
+    let mut federation = Federation::with(9, 4, AUTOMATIC);
     federation.start_all();
     federation.wait_for_exchanges(3, 1);
     ok(&["ledger", "leave", "--dir", &federation.dir(3)]);
@@ -179,7 +165,7 @@ fn a_node_that_misses_the_end_of_its_membership_stops() {
 
 #[test]
 fn a_third_member_with_a_key_from_a_backup_does_not_stop_the_others() {
-    let mut federation = Federation::with(10, 2, 0, KEEPS_LITTLE);
+    let mut federation = Federation::with(10, 2, AUTOMATIC);
     federation.start_all();
     federation.wait_for_exchanges(0, 1);
     let (invitation, third) = (federation.invite(0), federation.add_dir());
@@ -194,7 +180,7 @@ fn a_third_member_with_a_key_from_a_backup_does_not_stop_the_others() {
 #[test]
 fn operators_accept_a_newcomer() {
     let sets = ["federation.admission=confirmed"];
-    let mut federation = Federation::with(5, 3, 0, &sets);
+    let mut federation = Federation::with(5, 3, &sets);
     federation.start_all();
     federation.wait_for_exchanges(0, 1);
     let invitation = federation.invite(0);
@@ -211,10 +197,9 @@ fn operators_accept_a_newcomer() {
 
 #[test]
 fn a_stranger_with_the_genesis_file_joins_and_earns_its_stake() {
-    // So audited work of four rounds is enough.
-    let sets =
-        ["federation.admission=open", "federation.audit_percent=50", "federation.kept_exchanges=8"];
-    let mut federation = Federation::with(8, 3, 0, &sets);
+    // So audited work of two spans is enough.
+    let sets = ["federation.admission=open", "federation.audit_percent=100"];
+    let mut federation = Federation::with(8, 3, &sets);
     federation.start_all();
     federation.wait_for_exchanges(0, 3);
     let stranger = federation.add_dir();

@@ -6,6 +6,7 @@
 mod dashboard;
 mod joining;
 mod rewards;
+mod supervision;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +16,8 @@ use std::time::{Duration, Instant};
 
 use crate::program::{Process, TIMEOUT, ok, program};
 use neuroshard::crypto::PeerId;
-use neuroshard::node::{NodePhase, NodeStatus};
+use neuroshard::node::{NodePhase, NodeStatus, RoundWait};
+use neuroshard::protocol::{ATOMS_PER_NEURO, Offence};
 use rustix::process::Signal;
 
 /// A model with some thousand weights, and rounds below a second.
@@ -36,6 +38,10 @@ pub const SMALL: &[&str] = &[
     "outer.correlation=false",
 ];
 
+/// Spans, snapshots and windows that end within seconds.
+const SHORT: &[&str] =
+    &["federation.span_steps=8", "federation.snapshot_rounds=4", "federation.draw_window_s=1"];
+
 /// The processes are dropped before the directory.
 struct Federation {
     nodes: Vec<Option<Process>>,
@@ -48,21 +54,23 @@ struct Federation {
 impl Federation {
     /// Creates keys and a genesis file. Each member has its own address, to avoid port conflicts.
     /// `number` must be unique per test.
-    fn new(number: usize, members: usize, faulty: usize) -> Self {
-        Self::with(number, members, faulty, &[])
+    fn new(number: usize, members: usize) -> Self {
+        Self::with(number, members, &[])
     }
 
     /// As [`Self::new`], with further settings.
-    fn with(number: usize, members: usize, faulty: usize, sets: &[&str]) -> Self {
+    fn with(number: usize, members: usize, sets: &[&str]) -> Self {
         let temp = tempfile::tempdir().unwrap();
         let (nodes, trainers, keys) = Default::default();
         let mut this = Self { nodes, trainers, keys, temp, number };
         let file = this.genesis();
         let mut args = vec!["genesis".to_owned(), "new".into(), file];
-        args.extend(["--set".to_owned(), format!("aggregate.faulty={faulty}")]);
-        args.extend(["--set".to_owned(), "federation.grace_blocks=2".into()]);
         args.extend(
-            SMALL.iter().chain(sets).flat_map(|set| ["--set".to_owned(), (*set).to_owned()]),
+            SMALL
+                .iter()
+                .chain(SHORT)
+                .chain(sets)
+                .flat_map(|set| ["--set".to_owned(), (*set).to_owned()]),
         );
         for index in 0..members {
             let key = ok(&["node", "key", "--dir", &this.dir(index)]);
@@ -94,9 +102,14 @@ impl Federation {
     }
 
     fn start_node(&mut self, index: usize) {
+        self.start_node_with(index, &[]);
+    }
+
+    fn start_node_with(&mut self, index: usize, flags: &[&str]) {
         let address = self.address(index);
         let (dir, genesis) = (self.dir(index), self.genesis());
         let args = ["node", "--dir", &dir, "--genesis", &genesis, "--listen", &address];
+        let args = [&args, flags].concat();
         self.nodes[index] =
             Some(Process::start(&self.path(index).join("node.log"), program(&args)));
         self.wait("the node starts", |this| this.path(index).join("genesis.toml").exists());
@@ -129,6 +142,11 @@ impl Federation {
             // An interrupted trainer exits with its own code.
             assert!([Some(0), Some(85)].contains(&status.code()), "{status}");
         }
+    }
+
+    /// Whether a node has a status, and it satisfies `is_so`.
+    fn shows(&self, index: usize, is_so: impl FnOnce(NodeStatus) -> bool) -> bool {
+        NodeStatus::read(&self.path(index)).is_some_and(is_so)
     }
 
     /// The first exchange that is not done by a node.
@@ -175,11 +193,12 @@ impl Federation {
         let mut states = BTreeMap::new();
         for index in 0..self.keys.len() {
             for done in NodeStatus::read(&self.path(index)).unwrap().exchanges {
-                let state = done.outer_state.to_string();
+                let Some(state) = done.outer_state.map(|hash| hash.to_string()) else { continue };
                 let first = states.entry(done.exchange).or_insert_with(|| state.clone());
                 assert_eq!(*first, state, "m{index} after exchange {}", done.exchange);
             }
         }
+        assert!(!states.is_empty());
         let logs = self.logs();
         assert!(!logs.contains("equivocat") && !logs.contains("panicked"), "{logs}");
         states
@@ -212,9 +231,9 @@ fn refused(args: &[&str], words: &str) {
 
 #[test]
 fn killed_frozen_and_stopped_members_go_on() {
-    // Audit every update, to notice a crash that makes a member look Byzantine.
+    // Audit every span, to notice a crash that makes a member look Byzantine.
     let sets = ["federation.audit_percent=100", "optim.kind=muon", "codec.kind=sign"];
-    let mut federation = Federation::with(0, 4, 1, &sets);
+    let mut federation = Federation::with(0, 4, &sets);
     federation.start_all();
     (0..4).for_each(|index| federation.wait_for_exchanges(index, 1));
 
@@ -224,10 +243,15 @@ fn killed_frozen_and_stopped_members_go_on() {
     federation.start_node(0);
     federation.wait_until_counted(0);
 
-    // The same for a trainer, and for a node that hangs.
+    // Without a trainer and with a node that hangs, half the stake is no quorum.
     federation.trainers[1] = None;
     federation.nodes[2].as_ref().unwrap().signal(Signal::STOP);
-    federation.wait_for_exchanges(3, 1);
+    federation.wait("the round waits", |this| {
+        this.shows(3, |status| {
+            let has_lost_trainer = status.members.iter().any(|m| m.name == "m1" && !m.is_training);
+            has_lost_trainer && matches!(status.wait, RoundWait::Quorum { ready: 0.5, .. })
+        })
+    });
     federation.start_trainer(1);
     federation.nodes[2].as_ref().unwrap().signal(Signal::CONT);
     federation.wait_until_counted(1);
@@ -247,22 +271,33 @@ fn killed_frozen_and_stopped_members_go_on() {
     assert!(before.iter().all(|(exchange, state)| after.get(exchange) == Some(state)));
     let status = NodeStatus::read(&federation.path(0)).unwrap();
     assert!(status.convictions.is_empty(), "{:?}\n{}", status.convictions, federation.logs());
+    assert!(status.audits.attestations > 0, "{}", federation.logs());
 }
 
 #[test]
-fn a_member_that_trains_less_than_it_says_is_excluded_and_the_others_go_on() {
-    let mut federation = Federation::with(6, 4, 1, &["federation.audit_percent=50"]);
+fn a_member_that_trains_less_than_it_says_is_ejected_and_the_others_go_on() {
+    let mut federation = Federation::with(6, 4, &["federation.audit_percent=1"]);
     (0..4).for_each(|index| federation.start_node(index));
     (0..3).for_each(|index| federation.start_trainer(index));
     federation.start_attacker(3, &["--lie", "fewer_steps"]);
     let status = |this: &Federation, index| NodeStatus::read(&this.path(index));
-    federation.wait("the liar is excluded", |this| {
+    // The lottery would rarely draw it, so a suspicious member buys a draw.
+    federation.wait_until_counted(3);
+    let draw = ["ledger", "draw", "--dir", &federation.dir(0)];
+    refused(&[&draw[..], &["m0"]].concat(), "this member cannot audit m0");
+    // It may miss a draw window of a second.
+    federation.wait("a bought draw", |this| {
+        this.shows(0, |status| status.is_ejected(this.keys[3]))
+            || program(&[&draw[..], &["m3"]].concat()).output().unwrap().status.success()
+    });
+    federation.wait("the liar is ejected", |this| {
         (0..3).all(|index| status(this, index).is_some_and(|status| !status.convictions.is_empty()))
     });
     let convicted = status(&federation, 0).unwrap().convictions;
     let found: Vec<_> =
-        convicted.iter().map(|convicted| (convicted.id, convicted.offence.name())).collect();
-    assert_eq!(found, [(federation.keys[3], "training")]);
+        convicted.iter().map(|convicted| (convicted.id, convicted.offence)).collect();
+    assert_eq!(found, [(federation.keys[3], Offence::FalseTraining)]);
+    assert!(convicted[0].lost.0 >= ATOMS_PER_NEURO, "{convicted:?}");
     (0..3).for_each(|index| federation.wait_for_exchanges(index, 2));
     federation.check_agreement();
     // Its own node reports this too, and does not restart.
@@ -276,7 +311,7 @@ fn a_member_that_trains_less_than_it_says_is_excluded_and_the_others_go_on() {
 
 #[test]
 fn without_half_of_the_members_nothing_is_decided() {
-    let mut federation = Federation::new(1, 4, 1);
+    let mut federation = Federation::new(1, 4);
     federation.start_all();
     federation.wait_for_exchanges(0, 1);
     (federation.nodes[2], federation.nodes[3]) = (None, None);
@@ -289,9 +324,6 @@ fn without_half_of_the_members_nothing_is_decided() {
     federation.wait("a newer status", |this| height(this).0 >= time + 4);
     assert!(federation.next(0) <= begin + 1, "two of four members decided without the others");
 
-    // A damaged file costs one exchange, and only its member.
-    let updates = federation.path(0).join("spool/updates");
-    fs::write(updates.join(format!("{:012}", begin + 2)), "no update").unwrap();
     federation.start_node(2);
     federation.start_node(3);
     (0..4).for_each(|index| federation.wait_for_exchanges(index, 3));
@@ -301,7 +333,7 @@ fn without_half_of_the_members_nothing_is_decided() {
 
 #[test]
 fn a_node_refuses_what_is_not_its_own() {
-    let mut federation = Federation::new(2, 1, 0);
+    let mut federation = Federation::new(2, 1);
     let (dir, genesis) = (federation.dir(0), federation.genesis());
     let empty = federation.temp.path().join("empty").display().to_string();
     refused(&["train", "--node", &empty], "has no node; start one with");

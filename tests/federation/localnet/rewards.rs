@@ -6,13 +6,14 @@ use neuroshard::node::NodeStatus;
 
 use super::{Federation, ok, refused};
 
-/// Everything is audited and little is kept, so rewards are released after ten rounds.
-const PAYS_SOON: &[&str] = &["federation.audit_percent=100", "federation.kept_exchanges=8"];
+/// With the highest audit rate, the deposit is complete after two spans of ten rounds.
+const PAYS_SOON: &[&str] = &["federation.audit_percent=100", "federation.span_steps=20"];
 
 #[test]
 fn rewards_are_spent_proved_and_counted_to_the_atom() {
-    let mut federation = Federation::with(7, 1, 0, PAYS_SOON);
-    federation.start_all();
+    let mut federation = Federation::with(7, 1, PAYS_SOON);
+    federation.start_node_with(0, &["--archive"]);
+    federation.start_trainer(0);
     federation.wait("free money", |this| {
         NodeStatus::read(&this.path(0)).is_some_and(|status| status.funds.balance.0 > 3_000_000)
     });
@@ -38,6 +39,7 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     ledger("propose", &propose("1000000"));
     let shown = ledger("show", &[]);
     assert!(shown.contains("version 2 from block 1000000 on; this program does not"), "{shown}");
+    assert!(shown.contains("deposit") && shown.contains("span of"), "{shown}");
     let log = fs::read_to_string(federation.path(0).join("node.log")).unwrap();
     assert!(log.contains("UPGRADE REQUIRED"), "{log}");
 
@@ -82,7 +84,7 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     // A stopped node can be queried, but submits nothing.
     federation.stop_all();
     let history = ledger("history", &["--of", "m0"]);
-    for words in ["training in round 0", "its vote in", "transfer"] {
+    for words in ["training in rounds 0 to 9", "confirming the weights", "transfer"] {
         assert!(history.contains(words), "no `{words}` in {history}");
     }
     refused("transfer", &["--to", key, "0.001"], "is not running");

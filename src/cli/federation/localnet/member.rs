@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure};
+use crate::cli::{Failure, STOPPED};
 use crate::crypto::PeerId;
 use crate::genesis::GenesisMember;
 use crate::node::NodeStatus;
@@ -81,7 +81,7 @@ impl Member {
                 }
                 // A trainer exits normally at the end of the run, a node after SIGTERM.
                 (None, Some(status)) if role == "node" || !status.success() => {
-                    let stopped = [0, CommandStatus::Stopped as i32].map(Some);
+                    let stopped = [0, STOPPED.into()].map(Some);
                     if status.signal().is_none() && !stopped.contains(&status.code()) {
                         let why = process.last_words();
                         return Err(format!("{name}'s {role} failed ({status}); {why}").into());

@@ -1,0 +1,59 @@
+//! `neuroshard localnet` itself, while its members are killed.
+
+use std::fs;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use neuroshard::node::NodeStatus;
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{Process, SHORT, SMALL, TIMEOUT, program};
+
+#[test]
+fn localnet_carries_on_when_a_member_is_killed() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, log) = (temp.path().join("f"), temp.path().join("localnet.log"));
+    let mut localnet = program(&["localnet", "--liars=0", "--minutes=10", "--dir"]);
+    localnet.arg(&dir).args(SMALL.iter().chain(SHORT).map(|set| format!("--set={set}")));
+    let mut localnet = Process::start(&log, localnet);
+    let printed = || fs::read_to_string(&log).unwrap_or_default();
+    let wait_for = |after: &str, words: &str| {
+        let begun = Instant::now();
+        while !printed().split_once(after).is_some_and(|(_, later)| later.contains(words)) {
+            assert!(begun.elapsed() < TIMEOUT, "no `{words}` after `{after}` in\n{}", printed());
+            sleep(Duration::from_millis(50));
+        }
+    };
+    wait_for("", "round    1");
+
+    // The first member is the one whose rounds are printed.
+    for command in ["node", "train"] {
+        kill_process(child(&localnet, command, &dir.join("anna")), Signal::KILL).unwrap();
+    }
+    wait_for("lost        anna's node", "counted ben clara david");
+    wait_for("restarted   anna's trainer", "counted anna");
+
+    localnet.signal(Signal::TERM);
+    assert_eq!(localnet.0.wait().unwrap().code(), Some(0), "{}", printed());
+    assert!(printed().contains("bitwise identical on all"), "{}", printed());
+    assert_eq!(NodeStatus::read(&dir.join("ben")).unwrap().convictions, []);
+}
+
+/// The child process that runs `command` for the member in `dir`.
+fn child(parent: &Process, command: &str, dir: &Path) -> Pid {
+    let parent = parent.0.id().to_string();
+    let is_meant = |pid: &i32| {
+        let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+        let (line, stat) = (read("cmdline"), read("stat"));
+        let words: Vec<_> = line.split('\0').collect();
+        // After the program's name come the state and the parent.
+        let of = stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1));
+        of == Some(&parent)
+            && words.get(1) == Some(&command)
+            && words.get(3).copied() == dir.to_str()
+    };
+    let names = fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.file_name());
+    let mut pids = names.filter_map(|name| name.to_str()?.parse().ok());
+    Pid::from_raw(pids.find(is_meant).unwrap()).unwrap()
+}
