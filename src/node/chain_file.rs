@@ -43,7 +43,7 @@ pub enum ChainFileError {
 
 /// Writes all blocks that a node has.
 pub(super) fn write_chain(chain: &StoredChain, genesis: &str, path: &Path) -> Result<(), Error> {
-    let base = chain.base()?.ok_or(Error::OldDir)?;
+    let base = chain.base()?;
     let draft = files::draft_path(path);
     let failed = files::Error::new("write", path);
     let mut file = BufWriter::new(files::create_draft(path)?);
@@ -132,7 +132,7 @@ fn read_bytes(file: &mut impl Read, most: usize) -> Result<Vec<u8>, &'static str
     }
 }
 
-const MAGIC: &[u8; 19] = b"neuroshard chain 1\n";
+const MAGIC: &[u8; 19] = b"neuroshard chain 2\n";
 const TRUNCATED: &str = "it is truncated";
 /// The end marker. No block is this short.
 const END: [u8; 1] = [0];

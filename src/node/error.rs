@@ -8,7 +8,7 @@ use crate::p2p::StartError;
 use crate::protocol::consensus::ConsensusError;
 use crate::protocol::{Offence, Refusal, SnapshotError};
 use crate::validation::ValidationErrors;
-use crate::{diloco, files, spool, train};
+use crate::{files, history, spool};
 
 /// The remedy for a lost directory. Voting immediately could contradict forgotten votes.
 const NEW_DIR: &str = "wait until the others have completed a few more rounds, then start with \
@@ -69,18 +69,13 @@ pub enum Error {
     #[error("{0}")]
     OldProgram(Refusal),
     /// This member was convicted of fraud.
-    #[error("this member was slashed and ejected: {}, in round {exchange}", .offence.words())]
+    #[error("this member was slashed and ejected: {offence}, in round {exchange}")]
     Ejected {
         /// The offence.
         offence: Offence,
         /// The exchange.
         exchange: u64,
     },
-    /// An earlier version created the directory.
-    #[error(
-        "this directory is from an earlier version, which did not record the start of its chain"
-    )]
-    OldDir,
     /// The command needs a running node.
     #[error(
         "the node is not running; start it first. Without a node, sign with --sign, and let a \
@@ -108,15 +103,6 @@ pub enum Error {
     /// The node has never run, so it does not know the members.
     #[error("the node has not run yet; start it first")]
     NotStarted,
-    /// Another process has signed with this node's key.
-    #[error(
-        "another node uses this node's key: it signed a different update for exchange {exchange}; \
-         stop both, and restart only one"
-    )]
-    KeyInUse {
-        /// The exchange.
-        exchange: u64,
-    },
     /// Another node is running with this node's key.
     #[error(
         "another node with this node's key is connected to the federation; each node needs its own \
@@ -155,16 +141,17 @@ pub enum Error {
     /// The spool cannot be used.
     #[error(transparent)]
     Spool(#[from] spool::Error),
-    /// The outer loop failed.
+    /// The outer model or its history failed.
     #[error(transparent)]
-    Outer(#[from] diloco::Error),
-    /// The inner training failed.
-    #[error(transparent)]
-    Train(#[from] train::Error),
+    History(#[from] history::Error),
+    /// A background task has panicked.
+    #[error("a background task of the node has failed; please report this")]
+    Task(#[from] tokio::task::JoinError),
     /// This node's outer state differs from the agreed one.
     #[error(
-        "after exchange {exchange} this node has the outer state {own}, but the members agreed on \
-         {agreed}; check its memory and its program"
+        "this node has twice computed the outer state {own} before exchange {exchange}, but the \
+         members agreed on {agreed}; check that it runs the same release as they do, and test \
+         its memory"
     )]
     Diverged {
         /// The exchange.
@@ -177,20 +164,6 @@ pub enum Error {
     /// The network cannot start.
     #[error(transparent)]
     Network(#[from] StartError),
-    /// The model of the federation has become too large for this machine.
-    #[error(
-        "the model grows to {parameters} parameters, and this node needs {needed_mib} MiB for \
-         that, but {free_mib} MiB are free; stop other programs, or copy the node's directory to a \
-         machine with more memory"
-    )]
-    LittleMemory {
-        /// Weights of the larger model.
-        parameters: u64,
-        /// Memory that the node needs for it.
-        needed_mib: u64,
-        /// Memory that is free.
-        free_mib: u64,
-    },
 }
 
 impl Error {

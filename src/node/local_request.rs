@@ -14,7 +14,7 @@ use super::Error;
 use super::chain_file::write_chain;
 use super::runtime::database;
 use super::store::Store;
-use crate::crypto::{Hash, PeerId, random_bytes};
+use crate::crypto::{Hash, random_bytes};
 use crate::files;
 use crate::protocol::{Block, CertifiedLedger, Ledger, Refusal, RefusalReason, Transaction};
 
@@ -53,16 +53,7 @@ impl SubmitResponse {
 /// The ledger of the node in `dir`.
 pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
     match open_store(dir)? {
-        Some(store) => {
-            let chain = store.chain();
-            let base = match chain.base()? {
-                Some(base) => base,
-                // The directory has only a key.
-                None if chain.block(1)?.is_none() => return Err(Error::NotStarted),
-                None => return Err(Error::OldDir),
-            };
-            Ok(store.restore(base)?.ledger)
-        }
+        Some(store) => Ok(store.restore()?.ledger),
         None => {
             let response = ask(dir, &LocalRequest::Ledger)?;
             let bytes = files::read(response.path())?.unwrap_or_default();
@@ -89,7 +80,7 @@ pub fn read_decided_ledger(dir: &Path) -> Result<(Ledger, Block, Vec<u8>), Error
 /// Exports the blocks of the node in `dir` to `out`. `genesis` is the text of its genesis file.
 pub fn export_chain(dir: &Path, genesis: &str, out: &Path) -> Result<(), Error> {
     match open_store(dir)? {
-        Some(store) => write_chain(&store.chain(), genesis, out),
+        Some(store) => write_chain(&store.chain()?, genesis, out),
         None => {
             let response = ask(dir, &LocalRequest::Chain)?;
             // `out` may be on another file system.

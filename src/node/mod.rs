@@ -1,23 +1,21 @@
-//! The node daemon of a federation member: networking, consensus, the ledger and the outer model.
+//! The node daemon of a federation member: networking, consensus, the ledger and snapshots.
 //!
-//! [`run`] executes the effects of the pure [`Replica`](crate::protocol::replica::Replica) on a
-//! real [network](crate::p2p), disk and clock. The member's trainer is a separate process without
-//! key or socket: it exchanges updates and results through a [`Spool`](crate::spool::Spool).
+//! [`run`] executes the effects of the pure [`Replica`](crate::protocol::replica::Replica) and the
+//! orders of the pure [`Participant`](crate::protocol::participant::Participant) on a real
+//! [network](crate::p2p), disk and clock. The member's trainer is a separate process without key or
+//! socket: it exchanges orders and updates through a [`Spool`](crate::spool::Spool).
 //!
-//! * [`OuterModel`]: the outer state, which every node computes from the accepted updates.
 //! * [`Invitation`], [`Newcomer`]: joining a running federation.
-//! * `follower`: applies committed exchanges to the outer model. `store`: durable storage.
+//! * `store`: the chain on disk. [`ChainFile`]: its export.
 //! * [`NodeStatus`]: the node's status. [`PageServer`]: its dashboard.
 
 mod address_book;
-mod batch_choice;
 mod chain_file;
 mod directory;
 mod error;
 mod join;
 mod local_request;
 mod member_list;
-mod outer;
 mod request;
 mod runtime;
 mod status;
@@ -34,13 +32,8 @@ pub use join::preflight::Readiness;
 pub use join::{Entrance, JoinError, Newcomer};
 pub use local_request::{export_chain, read_decided_ledger, read_ledger, submit_transaction};
 pub use member_list::{ListedMember, MemberList};
-pub use outer::file::{RestoreError, SavedOuter};
-pub use outer::snapshot::OuterSnapshot;
-pub use outer::{OuterModel, OuterStep};
-pub use runtime::{
-    BLOBS, NodeSetup, OUTER_STATE, Report, SPOOL, accept_newcomer, invite, run, vote_at_once,
-};
 pub use status::audits::{AuditLogEntry, AuditsStatus, ConvictionStatus, OpenAudit};
+pub use runtime::{BLOBS, NodeSetup, Report, SPOOL, accept_newcomer, invite, run, vote_at_once};
 pub use status::overview::{Condition, Fact, StartCommands, Topic};
 pub use status::page::{ContinueText, PageServer};
 pub use status::{

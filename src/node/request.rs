@@ -3,7 +3,7 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::address_book::SignedContact;
-use crate::crypto::{Hash, PeerId};
+use crate::crypto::Hash;
 use crate::p2p::MAX_REQUEST_BYTES;
 use crate::protocol::Transaction;
 
@@ -11,8 +11,6 @@ use crate::protocol::Transaction;
 pub(super) enum NodeRequest {
     /// The ledger, as a [`CertifiedLedger`](crate::protocol::CertifiedLedger). For members.
     Ledger,
-    /// The saved outer states, as a list of [`OuterSnapshot`](super::OuterSnapshot). For members.
-    OuterSnapshots,
     /// Names and addresses, as a list of [`SignedContact`]. For members.
     Contacts,
     /// The federation's [`Welcome`](super::Welcome), or a refusal. For invitees, or for anyone if
@@ -35,14 +33,6 @@ pub(super) enum NodeRequest {
         invitation: Hash,
         /// The requester's contact.
         contact: SignedContact,
-    },
-    /// A member's trainer state after an exchange, as the hashes and sizes of its
-    /// [`own_state_files`](crate::diloco::own_state_files). For members that audit the next update.
-    TrainerState {
-        /// The member.
-        member: PeerId,
-        /// The exchange.
-        exchange: u64,
     },
     /// Whether the requester's membership has ended, as a `bool`. For anyone.
     MembershipEnded {

@@ -1,4 +1,6 @@
-//! Durable storage: the chain, the consensus write-ahead log, and this member's signed statements.
+//! Durable storage: the chain and the consensus write-ahead log.
+//!
+//! The chain is a *base* ledger and every block after it. Pruning moves the base forward.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -6,24 +8,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use borsh::BorshDeserialize;
-use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::Error;
+use super::request::encode;
 use crate::crypto::Hash;
-use crate::protocol::{Block, Ledger, Transaction};
+use crate::protocol::{Block, CertifiedLedger, Ledger};
 
 /// Blocks with their certificates, by height.
 const BLOCKS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("blocks");
 /// The log of the height after the last block, in the order of the entries.
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// This member's statements about exchanges, in signing order.
-const STATEMENTS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("statements");
-/// The ledger after a block: its root and its bytes, by height.
-const LEDGERS: TableDefinition<'_, u64, (&[u8; 32], &[u8])> = TableDefinition::new("ledgers");
-
-/// The ledger with which this copy of the chain begins: its root and its bytes.
-const BASE: TableDefinition<'_, (), (&[u8; 32], &[u8])> = TableDefinition::new("base");
-
+/// Root and bytes of up to three ledgers, by height: the base, the next base, and a recent one.
+const LEDGERS: TableDefinition<'_, u64, (&[u8; 32], &[u8])> = TableDefinition::new("checkpoints");
 /// The height from which the member votes. Without an entry, its earlier votes are unknown.
 const VOTES_FROM: TableDefinition<'_, (), u64> = TableDefinition::new("votes-from");
 
@@ -33,7 +30,8 @@ pub struct Store {
     database: Arc<Database>,
     /// What was appended since the last sync.
     log: Vec<Vec<u8>>,
-    statements: Vec<Transaction>,
+    /// Between this many blocks and twice as many are kept.
+    pub kept_blocks: u64,
 }
 
 /// The state that a node recovers at startup.
@@ -43,8 +41,6 @@ pub struct Restored {
     pub ledger: Ledger,
     /// The log of the next height.
     pub log: Vec<Vec<u8>>,
-    /// The member's statements.
-    pub statements: Vec<Transaction>,
     /// See [`Replica::new`](crate::protocol::replica::Replica::new).
     pub votes_from: Option<u64>,
 }
@@ -60,29 +56,28 @@ impl Store {
             }
             source => Error::store("open", source),
         })?;
-        let store = Self { database: Arc::new(database), log: Vec::new(), statements: Vec::new() };
+        let store =
+            Self { database: Arc::new(database), log: Vec::new(), kept_blocks: KEPT_BLOCKS };
         // Readers expect that every table exists.
         store.write(|transaction| {
             transaction.open_table(BLOCKS)?;
             transaction.open_table(LOG)?;
-            transaction.open_table(STATEMENTS)?;
             transaction.open_table(LEDGERS)?;
             transaction.open_table(VOTES_FROM)?;
-            transaction.open_table(BASE)?;
             Ok(())
         })?;
         Ok(store)
     }
 
     /// Opens the database and recovers the node's state. `first` is the genesis ledger.
-    pub fn load(path: &Path, first: Ledger) -> Result<(Self, Restored), Error> {
+    pub fn load(path: &Path, first: &Ledger) -> Result<(Self, Restored), Error> {
         let load = || {
             let store = Self::open(path)?;
-            let chain = store.chain();
-            if chain.base()?.is_none() && chain.block(1)?.is_none() {
-                store.write(|transaction| save_base(transaction, &first))?;
-            }
-            let restored = store.restore(first)?;
+            store.write(|transaction| {
+                let is_new = transaction.open_table(LEDGERS)?.first()?.is_none();
+                if is_new { save_ledger(transaction, first) } else { Ok(()) }
+            })?;
+            let restored = store.restore()?;
             Ok((store, restored))
         };
         // Damaged pages make the database panic.
@@ -91,33 +86,16 @@ impl Store {
         catch_unwind(AssertUnwindSafe(load)).unwrap_or_else(panicked)
     }
 
-    /// The node's state at its last sync. `first` is the genesis ledger.
-    pub fn restore(&self, first: Ledger) -> Result<Restored, Error> {
-        let transaction = self.database.begin_read().map_err(|e| Error::store("read", e))?;
-        let read = || -> Result<_, redb::Error> {
-            let ledgers = transaction.open_table(LEDGERS)?;
-            let saved = ledgers.last()?.map(|(_, saved)| {
-                let (root, bytes) = saved.value();
-                (Hash(*root), bytes.to_vec())
-            });
-            let values =
-                |table: TableDefinition<'_, u64, &[u8]>| -> Result<Vec<Vec<u8>>, redb::Error> {
-                    let table = transaction.open_table(table)?;
-                    table.iter()?.map(|entry| Ok(entry?.1.value().to_vec())).collect()
-                };
-            let votes_from = transaction.open_table(VOTES_FROM)?.get(())?.map(|from| from.value());
-            Ok((saved, values(LOG)?, values(STATEMENTS)?, votes_from))
-        };
-        let (saved, log, statements, votes_from) = read().map_err(|e| Error::store("read", e))?;
-        let mut ledger = match saved {
-            Some((root, bytes)) => Ledger::from_snapshot(&bytes, root)?,
-            None => first,
-        };
-        while let Some((block, _)) = self.block(ledger.height() + 1)? {
-            ledger = ledger.apply(&block)?.0;
-        }
-        let statements = statements.iter().map(|bytes| decode(bytes)).collect::<Result<_, _>>()?;
-        Ok(Restored { ledger, log, statements, votes_from })
+    /// The node's state at its last sync.
+    pub fn restore(&self) -> Result<Restored, Error> {
+        let chain = self.chain()?;
+        let (log, votes_from) = chain.read(|transaction| {
+            let log = transaction.open_table(LOG)?;
+            let log = log.iter()?.map(|entry| Ok(entry?.1.value().to_vec()));
+            let log = log.collect::<Result<_, redb::Error>>()?;
+            Ok((log, transaction.open_table(VOTES_FROM)?.get(())?.map(|from| from.value())))
+        })?;
+        Ok(Restored { ledger: chain.replay(u64::MAX)?, log, votes_from })
     }
 
     /// Remembers from which height on the member votes.
@@ -128,24 +106,25 @@ impl Store {
         })
     }
 
-    /// Atomically adopts a later ledger and deletes the consensus log. Skipped blocks stay unknown.
-    pub fn adopt(&mut self, ledger: &Ledger) -> Result<(), Error> {
+    /// Atomically replaces the chain with a verified later ledger, and deletes the consensus log.
+    pub fn adopt(&mut self, certified: &CertifiedLedger) -> Result<(), Error> {
+        let CertifiedLedger { snapshot, block, certificate } = certified;
         self.log.clear();
+        let is_archive = self.kept_blocks == u64::MAX;
         self.write(|transaction| {
-            transaction.open_table(LOG)?.retain(|_, _| false)?;
-            save_base(transaction, ledger)?;
-            save_ledger(transaction, ledger)
+            transaction.open_table(BLOCKS)?.retain(|_, _| is_archive)?;
+            let mut ledgers = transaction.open_table(LEDGERS)?;
+            ledgers.retain(|_, _| false)?;
+            let base = (block.ledger.as_bytes(), snapshot.as_slice());
+            ledgers.insert(block.height.saturating_sub(1), base)?;
+            save_block(transaction, block, certificate)
         })
     }
 
-    /// A block and its certificate.
-    pub fn block(&self, height: u64) -> Result<Option<(Block, Vec<u8>)>, Error> {
-        self.chain().block(height)
-    }
-
-    /// The chain, for another thread.
-    pub fn chain(&self) -> StoredChain {
-        StoredChain(self.database.clone())
+    /// The chain as it is now. Later writes and pruning do not affect it.
+    pub fn chain(&self) -> Result<StoredChain, Error> {
+        let transaction = self.database.begin_read().map_err(|e| Error::store("read", e))?;
+        Ok(StoredChain { transaction, _database: self.database.clone() })
     }
 
     /// Appends to the log. Durable after [`Store::sync`].
@@ -153,47 +132,59 @@ impl Store {
         self.log.push(entry);
     }
 
-    /// Appends a statement. Durable after [`Store::sync`].
-    pub fn append_statement(&mut self, statement: Transaction) {
-        self.statements.push(statement);
-    }
-
     /// Waits until everything that was appended is on disk.
     pub fn sync(&mut self) -> Result<(), Error> {
-        let (log, statements) =
-            (std::mem::take(&mut self.log), std::mem::take(&mut self.statements));
-        if log.is_empty() && statements.is_empty() {
+        let log = std::mem::take(&mut self.log);
+        if log.is_empty() {
             return Ok(());
         }
         self.write(|transaction| {
-            append(transaction, LOG, log)?;
-            append(transaction, STATEMENTS, statements.iter().map(encode))?;
-            let mut table = transaction.open_table(STATEMENTS)?;
-            while redb::ReadableTableMetadata::len(&table)? > KEPT_STATEMENTS {
-                table.pop_first()?;
+            let mut table = transaction.open_table(LOG)?;
+            let next = table.last()?.map_or(0, |(key, _)| key.value() + 1);
+            for (key, entry) in (next..).zip(log) {
+                table.insert(key, entry.as_slice())?;
             }
             Ok(())
         })
     }
 
-    /// Atomically stores a decided block and deletes its log. `ledger` is the state after the
-    /// block.
+    /// Atomically stores a decided block, deletes its log, and prunes. `before` becomes a
+    /// checkpoint from time to time, if it is the ledger right before the block.
     pub fn store(
         &mut self,
         block: &Block,
         certificate: &[u8],
-        ledger: &Ledger,
+        before: Option<&Ledger>,
     ) -> Result<(), Error> {
         self.log.clear();
         self.write(|transaction| {
-            let bytes = encode(&(block, certificate));
-            transaction.open_table(BLOCKS)?.insert(block.height, bytes.as_slice())?;
-            transaction.open_table(LOG)?.retain(|_, _| false)?;
-            if block.height.is_multiple_of(BLOCKS_PER_LEDGER) {
-                save_ledger(transaction, ledger)?;
+            save_block(transaction, block, certificate)?;
+            match before.filter(|ledger| ledger.height() + 1 == block.height) {
+                Some(ledger) => self.checkpoint(transaction, ledger),
+                None => Ok(()),
             }
-            Ok(())
         })
+    }
+
+    fn checkpoint(
+        &self,
+        transaction: &redb::WriteTransaction,
+        ledger: &Ledger,
+    ) -> Result<(), redb::Error> {
+        let (height, mut ledgers) = (ledger.height(), transaction.open_table(LEDGERS)?);
+        if ledgers.last()?.is_some_and(|(last, _)| height < last.value() + BLOCKS_PER_LEDGER) {
+            return Ok(());
+        }
+        let next_base = ledgers.iter()?.nth(1).transpose()?.map(|(height, _)| height.value());
+        if let Some(next_base) = next_base {
+            let prunes = height - next_base >= self.kept_blocks;
+            ledgers.retain(|other, _| other == next_base || (other < next_base && !prunes))?;
+            if prunes {
+                transaction.open_table(BLOCKS)?.retain_in(..=next_base, |_, _| false)?;
+            }
+        }
+        drop(ledgers);
+        save_ledger(transaction, ledger)
     }
 
     fn write(
@@ -209,63 +200,82 @@ impl Store {
     }
 }
 
-/// A read handle to the stored chain, usable during concurrent writes.
-#[derive(Clone, Debug)]
-pub struct StoredChain(Arc<Database>);
+/// A consistent view of the stored chain, usable on another thread.
+#[derive(Debug)]
+pub struct StoredChain {
+    transaction: ReadTransaction,
+    _database: Arc<Database>,
+}
 
 impl StoredChain {
-    /// A block and its certificate.
+    /// A block and its certificate. `None` if it is pruned or not decided yet.
     pub fn block(&self, height: u64) -> Result<Option<(Block, Vec<u8>)>, Error> {
-        let read = || -> Result<_, redb::Error> {
-            let table = self.0.begin_read()?.open_table(BLOCKS)?;
-            Ok(table.get(height)?.map(|bytes| bytes.value().to_vec()))
-        };
-        let bytes = read().map_err(|error| Error::store("read", error))?;
+        let bytes = self.read(|transaction| {
+            Ok(transaction.open_table(BLOCKS)?.get(height)?.map(|bytes| bytes.value().to_vec()))
+        })?;
         bytes.map(|bytes| decode(&bytes)).transpose()
     }
 
-    /// The ledger at which the stored blocks begin. `None` in a database that predates it.
-    pub fn base(&self) -> Result<Option<Ledger>, Error> {
-        let read = || -> Result<_, redb::Error> {
-            let table = self.0.begin_read()?.open_table(BASE)?;
-            Ok(table.get(())?.map(|saved| (Hash(*saved.value().0), saved.value().1.to_vec())))
-        };
-        let saved = read().map_err(|error| Error::store("read", error))?;
-        Ok(saved.map(|(root, bytes)| Ledger::from_snapshot(&bytes, root)).transpose()?)
+    /// The ledger at which the stored blocks begin.
+    pub fn base(&self) -> Result<Ledger, Error> {
+        self.checkpoint(false)
     }
-}
 
-fn save_base(transaction: &redb::WriteTransaction, ledger: &Ledger) -> Result<(), redb::Error> {
-    let (root, bytes) = (ledger.root(), ledger.to_snapshot());
-    transaction.open_table(BASE)?.insert((), (root.as_bytes(), bytes.as_slice()))?;
-    Ok(())
+    /// The last block with the ledger before it. `None` before the first block.
+    pub fn certified(&self) -> Result<Option<CertifiedLedger>, Error> {
+        let last = self.read(|transaction| {
+            Ok(transaction.open_table(BLOCKS)?.last()?.map_or(0, |(height, _)| height.value()))
+        })?;
+        let Some((block, certificate)) = self.block(last)? else { return Ok(None) };
+        let snapshot = self.replay(last - 1)?.to_snapshot();
+        Ok(Some(CertifiedLedger { snapshot, block, certificate }))
+    }
+
+    /// The newest checkpoint with the blocks up to `height` applied.
+    fn replay(&self, height: u64) -> Result<Ledger, Error> {
+        let mut ledger = self.checkpoint(true)?;
+        while ledger.height() < height
+            && let Some((block, _)) = self.block(ledger.height() + 1)?
+        {
+            ledger = ledger.apply(&block)?.0;
+        }
+        Ok(ledger)
+    }
+
+    fn checkpoint(&self, is_newest: bool) -> Result<Ledger, Error> {
+        let saved = self.read(|transaction| {
+            let ledgers = transaction.open_table(LEDGERS)?;
+            let entry = if is_newest { ledgers.last()? } else { ledgers.first()? };
+            Ok(entry.map(|(_, saved)| (Hash(*saved.value().0), saved.value().1.to_vec())))
+        })?;
+        let (root, bytes) = saved.ok_or(Error::NotStarted)?;
+        Ok(Ledger::from_snapshot(&bytes, root)?)
+    }
+
+    fn read<T>(
+        &self,
+        body: impl FnOnce(&ReadTransaction) -> Result<T, redb::Error>,
+    ) -> Result<T, Error> {
+        body(&self.transaction).map_err(|error| Error::store("read", error))
+    }
 }
 
 fn save_ledger(transaction: &redb::WriteTransaction, ledger: &Ledger) -> Result<(), redb::Error> {
-    let mut table = transaction.open_table(LEDGERS)?;
     let (root, bytes) = (ledger.root(), ledger.to_snapshot());
-    table.insert(ledger.height(), (root.as_bytes(), bytes.as_slice()))?;
-    table.retain(|height, _| height == ledger.height())?;
+    transaction
+        .open_table(LEDGERS)?
+        .insert(ledger.height(), (root.as_bytes(), bytes.as_slice()))?;
     Ok(())
 }
 
-/// Adds values after the last one of a table.
-fn append(
+fn save_block(
     transaction: &redb::WriteTransaction,
-    table: TableDefinition<'_, u64, &[u8]>,
-    values: impl IntoIterator<Item = Vec<u8>>,
+    block: &Block,
+    certificate: &[u8],
 ) -> Result<(), redb::Error> {
-    let mut table = transaction.open_table(table)?;
-    let next = table.last()?.map_or(0, |(key, _)| key.value() + 1);
-    for (key, value) in (next..).zip(values) {
-        table.insert(key, value.as_slice())?;
-    }
-    Ok(())
-}
-
-fn encode(value: &impl borsh::BorshSerialize) -> Vec<u8> {
-    // Writing to memory cannot fail for these types.
-    borsh::to_vec(value).unwrap_or_default()
+    let bytes = encode(&(block, certificate));
+    transaction.open_table(BLOCKS)?.insert(block.height, bytes.as_slice())?;
+    Ok(transaction.open_table(LOG)?.retain(|_, _| false)?)
 }
 
 fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T, Error> {
@@ -274,78 +284,107 @@ fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T, Error> {
 
 /// Old blocks are read only for block sync. Without a bound, the cache grows with the chain.
 const CACHE_BYTES: usize = 8 << 20;
-/// A restart replays at most this many blocks.
+/// A restart replays about this many blocks.
 const BLOCKS_PER_LEDGER: u64 = 64;
-/// Older statements are about exchanges that the ledger has forgotten.
-const KEPT_STATEMENTS: u64 = 1024;
+/// More than a thousand rounds.
+const KEPT_BLOCKS: u64 = 8192;
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::crypto::SigningKey;
-    use crate::protocol::{Economy, GrowthRules, Member, Payload, Quorum, Rules};
+    use crate::protocol::{ArithmeticId, Economy, GrowthRules, Member, Quorum, Rules};
 
-    fn first() -> (SigningKey, Ledger) {
-        let key = SigningKey::from_secret(&[1; 32]);
+    fn first() -> Ledger {
+        let id = SigningKey::from_secret(&[1; 32]).public_key();
         let rules = Rules {
             federation: Hash([7; 32]),
-            members: vec![Member { id: key.public_key(), stake: 1 }],
+            members: vec![Member { id, stake: 1 }],
             private_members: Default::default(),
             outer_state: Hash([2; 32]),
-            open_exchanges: 2,
+            inner_steps: 1,
             fragments: 1,
+            batch_tokens: 1,
+            total_batches: 100,
+            span_exchanges: 4,
+            snapshot_exchanges: 4,
+            byzantine_fraction: None,
             max_batches: 16,
-            grace_blocks: 4,
-            settle_blocks: 10,
+            replay_factor: 4,
+            exchange_ms: 1000,
             max_update_bytes: 100,
             growth: GrowthRules::default(),
             invited_stake: None,
             is_open: false,
             max_members: 4,
-            kept_exchanges: 4,
-            away_exchanges: 0,
-            min_stake_percent: 0,
             audit_percent: 0,
+            arithmetic: ArithmeticId(0),
+            allows_unaudited: false,
+            draw_window_s: 60,
+            audit_window_s: 600,
             quorum: Quorum::TwoThirds,
-            round_tokens: 1,
             economy: Economy::default(),
         };
         rules.check().unwrap();
-        (key, Ledger::new(&rules))
+        Ledger::new(&rules)
+    }
+
+    fn extend(store: &mut Store, ledger: &mut Ledger, blocks: u64) {
+        for _ in 0..blocks {
+            store.append_log(vec![1]);
+            let block = ledger.next_block([]);
+            store.store(&block, &[block.height as u8], Some(ledger)).unwrap();
+            *ledger = ledger.apply(&block).unwrap().0;
+        }
     }
 
     #[test]
     fn what_was_synced_is_found_again() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("chain");
-        let (key, mut ledger) = first();
-        let mut store = Store::open(&path).unwrap();
-        let late = |exchange| Transaction::new(&key, Hash([7; 32]), Payload::Late { exchange });
-        for height in 1..=BLOCKS_PER_LEDGER + 3 {
-            store.append_log(vec![1]);
-            store.sync().unwrap();
-            let block = ledger.next_block([]);
-            assert_eq!(block.height, height);
-            ledger = ledger.apply(&block).unwrap().0;
-            store.store(&block, &[height as u8], &ledger).unwrap();
-        }
+        let (path, mut ledger) = (dir.path().join("chain"), first());
+        let (mut store, _) = Store::load(&path, &ledger).unwrap();
+        extend(&mut store, &mut ledger, BLOCKS_PER_LEDGER + 3);
         store.append_log(vec![2]);
-        store.append_statement(late(0));
         store.sync().unwrap();
         store.append_log(vec![3]);
-        store.append_statement(late(1));
         assert!(matches!(Store::open(&path), Err(Error::InUse { .. })));
         drop(store);
-        let store = Store::open(&path).unwrap();
-        let restored = store.restore(first().1).unwrap();
-        assert_eq!(restored.ledger, ledger);
-        assert_eq!(restored.log, [vec![2]]);
-        assert_eq!(restored.statements, [late(0)]);
-        assert_eq!(store.block(3).unwrap().unwrap().1, [3]);
-        assert_eq!(store.block(BLOCKS_PER_LEDGER + 4).unwrap(), None);
+        let (store, restored) = Store::load(&path, &first()).unwrap();
+        assert_eq!((restored.ledger, restored.log), (ledger, vec![vec![2]]));
+        assert_eq!(store.chain().unwrap().block(3).unwrap().unwrap().1, [3]);
         // The key was not declared new.
         assert_eq!(restored.votes_from, None);
         store.set_votes_from(71).unwrap();
-        assert_eq!(store.restore(first().1).unwrap().votes_from, Some(71));
+        assert_eq!(store.restore().unwrap().votes_from, Some(71));
+    }
+
+    #[test]
+    fn pruning_keeps_a_base_and_every_block_after_it() {
+        for (kept, expected_base) in [(128, 320), (u64::MAX, 0)] {
+            let (dir, mut ledger) = (tempfile::tempdir().unwrap(), first());
+            let (mut store, _) = Store::load(&dir.path().join("chain"), &ledger).unwrap();
+            store.kept_blocks = kept;
+            extend(&mut store, &mut ledger, 500);
+            let chain = store.chain().unwrap();
+            let mut replayed = chain.base().unwrap();
+            assert_eq!(replayed.height(), expected_base);
+            assert_eq!(chain.block(expected_base).unwrap(), None);
+            while let Some((block, _)) = chain.block(replayed.height() + 1).unwrap() {
+                replayed = replayed.apply(&block).unwrap().0;
+            }
+            assert_eq!(replayed, ledger);
+        }
+    }
+
+    #[test]
+    fn an_adopted_ledger_can_be_passed_on() {
+        let (dir, mut ledger) = (tempfile::tempdir().unwrap(), first());
+        let load = |name| Store::load(&dir.path().join(name), &first()).unwrap().0;
+        let (mut ahead, mut behind) = (load("ahead"), load("behind"));
+        extend(&mut ahead, &mut ledger, BLOCKS_PER_LEDGER + 1);
+        let certified = ahead.chain().unwrap().certified().unwrap().unwrap();
+        behind.adopt(&certified).unwrap();
+        assert_eq!(behind.restore().unwrap().ledger, ledger);
+        assert_eq!(behind.chain().unwrap().certified().unwrap(), Some(certified));
     }
 }

@@ -21,7 +21,7 @@ use tokio::runtime::Runtime;
 use super::Error;
 use super::address_book::{AddressBook, Contact, MAX_SOCKETS, SignedContact};
 use super::request::NodeRequest;
-use super::runtime::{BLOBS, CONTACTS, database, fetch_ledger, new_runtime};
+use super::runtime::{BLOBS, CONTACTS, SyncedLedger, database, fetch_ledger, new_runtime};
 use super::status::unix_time;
 use super::store::Store;
 use crate::crypto::{Hash, PeerId, SigningKey};
@@ -176,9 +176,9 @@ impl Newcomer {
         rules: &Rules,
         welcome: &Welcome,
     ) -> Result<Ledger, JoinError> {
-        let (mut store, restored) = Store::load(&database(&self.dir), Ledger::new(rules))?;
-        let known = restored.ledger;
-        if known.members().contains_key(&self.key.public_key()) {
+        let (mut store, restored) = Store::load(&database(&self.dir), &Ledger::new(rules))?;
+        let (known, id) = (restored.ledger, self.key.public_key());
+        if known.members().contains_key(&id) {
             return Ok(known);
         }
         let mut book = AddressBook::open(self.dir.join(CONTACTS), genesis)?;
@@ -189,10 +189,10 @@ impl Newcomer {
         let others = others.map(|member| book.address(member.id));
         let members: Vec<_> = first.cloned().into_iter().chain(others).collect();
         for _ in 0..MAX_LEDGER_TRIES {
-            let fetched = fetch_ledger(&self.network, &members, rules, &welcome.validators);
+            let fetched = fetch_ledger(&self.network, &members, rules, &welcome.validators, 0);
             match self.runtime.block_on(fetched) {
-                Some(ledger) if ledger.members().contains_key(&self.key.public_key()) => {
-                    store.adopt(&ledger)?;
+                Some(SyncedLedger { ledger, certified }) if ledger.members().contains_key(&id) => {
+                    store.adopt(&certified)?;
                     return Ok(ledger);
                 }
                 // A member may be a block behind.

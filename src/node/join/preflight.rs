@@ -3,9 +3,11 @@
 use std::io;
 use std::path::Path;
 
+use crate::crypto::Hash;
 use crate::genesis::{Genesis, UpdateFormat};
 use crate::node::unix_time;
 use crate::parallel::{self, RankMemory, RankPosition, TrainingJob};
+use crate::protocol::StorageBounds;
 
 /// The result of one check, with what was found and the remedy.
 pub enum Readiness {
@@ -38,12 +40,13 @@ impl Readiness {
     ) -> io::Result<Self> {
         let disk = rustix::fs::statvfs(dir)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        let kept = genesis.federation.kept_exchanges + 2;
-        let members = genesis.members.len() as u64 + 1;
-        let update = format.max_update_bytes().get(size).copied().unwrap_or(0);
-        let updates = update.saturating_mul(kept).saturating_mul(members);
-        // The state, two snapshots, one that is being written, and results for the trainer.
-        let needed = updates + 8 * format.max_saved_bytes(size) + (256 << 20);
+        let updates = format.max_update_bytes();
+        // The bounds do not depend on the initial state.
+        let rules = genesis.rules(Hash([0; 32]), &updates);
+        let stored = StorageBounds::usual(&rules, genesis.members.len() as u64 + 1);
+        let updates = updates.get(size).copied().unwrap_or(0).saturating_mul(stored.updates);
+        let snapshots = format.max_snapshot_bytes(size).saturating_mul(stored.snapshots);
+        let needed = updates.saturating_add(snapshots).saturating_add(256 << 20);
         let what = format!("{} free, about {} needed", gib(free), gib(needed));
         let remedy = "free up space, or choose another disk with --dir";
         Ok(if free >= needed { Self::Good(what) } else { Self::Bad(what, remedy) })

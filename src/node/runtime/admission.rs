@@ -144,15 +144,12 @@ impl Node {
         self.membership.asked = now;
         self.membership.questions += 1;
         let peer = connected[self.membership.questions % connected.len()];
-        let (network, tell) = (self.network.clone(), self.tell.clone());
-        tokio::spawn(async move {
+        let network = self.network.clone();
+        self.tasks.spawn(async move {
             let request = NodeRequest::Contacts.encode();
             let to = super::state_sync::address(peer);
-            if let Ok(response) = network.ask(&to, &request, MAX_CONTACTS_BYTES).await
-                && let Ok(contacts) = borsh::from_slice(&response)
-            {
-                _ = tell.send(Done::Contacts(contacts));
-            }
+            let response = network.ask(&to, &request, MAX_CONTACTS_BYTES).await.unwrap_or_default();
+            Ok(borsh::from_slice(&response).map_or(Done::Nothing, Done::Contacts))
         });
     }
 

@@ -3,7 +3,7 @@
 use super::Node;
 use crate::node::Error;
 use crate::protocol::replica::{ReplicaEffect, decided_message, separated_message};
-use crate::protocol::{Conviction, LedgerEvent, MemberStanding, RulesUpgrade};
+use crate::protocol::{Conviction, LedgerEvent, MemberStanding, Offence, RulesUpgrade};
 
 impl Node {
     /// Executes the effects in order.
@@ -30,17 +30,17 @@ impl Node {
                 ReplicaEffect::CancelTimer(timer) => self.timers.cancel(timer),
                 ReplicaEffect::CancelConsensusTimers => self.timers.cancel_consensus(),
                 ReplicaEffect::AppendLog(entry) => self.store.append_log(entry),
-                ReplicaEffect::AppendStatement(said) => self.store.append_statement(said),
                 ReplicaEffect::Sync => self.store.sync()?,
                 ReplicaEffect::Store { block, certificate } => {
-                    self.store.store(&block, &certificate, self.replica.ledger())?;
-                    self.write_assignments()?;
+                    self.store.store(&block, &certificate, self.replica.previous_ledger())?;
+                    self.has_changed = true;
                     self.confirm_submitted(&block)?;
                 }
                 ReplicaEffect::SendBlocks { to, heights: (first, last) } => {
+                    let chain = self.store.chain()?;
                     for height in first..=last {
-                        // After state sync, earlier blocks are missing.
-                        let Some((block, certificate)) = self.store.block(height)? else { break };
+                        // A member that gets no blocks falls back on state sync.
+                        let Some((block, certificate)) = chain.block(height)? else { break };
                         _ = self.network.send(to, decided_message(block, certificate));
                     }
                 }
@@ -48,10 +48,7 @@ impl Node {
                     self.store.set_votes_from(height)?;
                     (self.report)(&format!("votes from block {height} on"));
                 }
-                ReplicaEffect::Happened(event) => self.notice(&event)?,
-                ReplicaEffect::Evidence(_) => {
-                    tracing::warn!("equivocation: a member signed two conflicting votes");
-                }
+                ReplicaEffect::Happened(event) => self.notice(&event),
             }
         }
         Ok(())
@@ -70,47 +67,35 @@ impl Node {
         }
     }
 
-    fn notice(&mut self, event: &LedgerEvent) -> Result<(), Error> {
+    /// Tells the operator about an event.
+    fn notice(&mut self, event: &LedgerEvent) {
+        self.reporter.note_event(self.replica.ledger(), event);
         match event {
-            LedgerEvent::ReceiptAdded { receipt, .. } => self.note_receipt(*receipt),
-            // This node never equivocates, so another has its key. Old blocks do not count: a node
-            // with a new directory replays them.
-            LedgerEvent::Contradiction { exchange, member, .. }
-                if *member == self.replica.id() && self.published.contains(exchange) =>
-            {
-                return Err(Error::KeyInUse { exchange: *exchange });
-            }
-            LedgerEvent::Contradiction { exchange, member, .. } => {
-                tracing::warn!("{member} equivocated in exchange {exchange}");
-            }
             LedgerEvent::OuterStateDiffers { exchange, member } => {
-                tracing::warn!("{member} has a different outer state after exchange {exchange}");
+                let name = self.membership.book.name(member);
+                tracing::warn!("{name} has trained from a wrong outer state in round {exchange}");
             }
             LedgerEvent::Convicted(Conviction { member, exchange, offence, .. }) => {
                 let name = match *member == self.replica.id() {
                     true => "THIS MEMBER".to_owned(),
                     false => self.membership.book.name(member),
                 };
-                let what = match offence.is_slashable() {
-                    true => "is slashed and ejected",
-                    false => "is suspended",
+                let what = match offence {
+                    Offence::WrongState => "is suspended",
+                    _ if offence.is_slashable() => "is slashed and ejected",
+                    _ => "loses its bond",
                 };
-                (self.report)(&format!("{name} {what}: {}, round {exchange}", offence.words()));
+                (self.report)(&format!("{name} {what}: {offence}, round {exchange}"));
             }
             LedgerEvent::MemberLeft { member } if *member == self.replica.id() => {
-                (self.report)(
-                    "this member has left the federation, and its earnings were paid to its owner",
-                );
-                self.has_left = true;
-            }
-            LedgerEvent::NewcomerLeft { member } if *member == self.replica.id() => {
-                (self.report)(LOST_PLACE);
+                (self.report)(if self.is_on_probation { LOST_PLACE } else { HAS_LEFT });
                 self.has_left = true;
             }
             LedgerEvent::StandingChanged { member, standing: MemberStanding::Validator }
                 if *member == self.replica.id() =>
             {
                 (self.report)("this member votes, and its updates count");
+                self.is_on_probation = false;
             }
             LedgerEvent::UpgradeAgreed(_) => self.warn_of_upgrade(),
             LedgerEvent::GrowthAgreed { exchange, size } => {
@@ -122,15 +107,13 @@ impl Node {
                     self.format.dims(then).parameters()
                 ));
             }
-            LedgerEvent::Paid { .. } | LedgerEvent::Burnt { .. } => {
-                self.reporter.note_payment(self.replica.ledger().height(), event);
-            }
             _ => tracing::debug!("{event:?}"),
         }
-        Ok(())
     }
 }
 
+const HAS_LEFT: &str =
+    "this member has left the federation, and its earnings were paid to its owner";
 const LOST_PLACE: &str = "this node has lost its place as a newcomer: none of its updates has \
     passed an audit for too long; check that its trainer is running, and rejoin with a new \
     directory";

@@ -54,8 +54,7 @@ impl Node {
             Ok(LocalRequest::DecidedLedger) => respond(path, &encode(&self.certified_ledger()?)),
             Ok(LocalRequest::Chain) => {
                 let genesis = self.membership.genesis.clone();
-                self.respond_later(path, move |chain, path| write_chain(&chain, &genesis, path));
-                Ok(())
+                self.respond_later(path, move |chain, path| write_chain(&chain, &genesis, path))
             }
             Ok(LocalRequest::Submit(transaction)) => {
                 if let Some(refused) = self.refuse(&transaction) {
@@ -98,14 +97,15 @@ impl Node {
         &self,
         request: &Path,
         write: impl FnOnce(StoredChain, &Path) -> Result<(), Error> + Send + 'static,
-    ) {
+    ) -> Result<(), Error> {
         _ = fs::remove_file(request);
-        let (chain, path) = (self.store.chain(), response_path(request));
+        let (chain, path) = (self.store.chain()?, response_path(request));
         tokio::task::spawn_blocking(move || {
             if let Err(error) = write(chain, &path) {
                 tracing::warn!("cannot answer a command: {error}");
             }
         });
+        Ok(())
     }
 
     /// Responds to the commands whose transactions were committed.

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use super::Node;
-use super::done::Done;
 use super::poll::is_confirmed;
+use super::{Done, Node};
 use crate::node::Error;
 use crate::node::request::NodeRequest;
 
@@ -19,16 +18,14 @@ impl Node {
             return;
         }
         self.membership.next_check = now + CHECK_INTERVAL;
-        let (network, tell) = (self.network.clone(), self.tell.clone());
+        let network = self.network.clone();
         let request = NodeRequest::MembershipEnded { height: ledger.height() }.encode();
         let has_ended = is_confirmed(ledger, &self.membership.book, id, move |address| {
             let (network, request) = (network.clone(), request.clone());
             async move { network.ask(&address, &request, 1).await.is_ok_and(|reply| reply == [1]) }
         });
-        tokio::spawn(async move {
-            if has_ended.await {
-                _ = tell.send(Done::MembershipEnded);
-            }
+        self.tasks.spawn(async move {
+            Ok(if has_ended.await { Done::MembershipEnded } else { Done::Nothing })
         });
     }
 

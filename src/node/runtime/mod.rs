@@ -1,57 +1,61 @@
-//! The node's event loop: executes the replica's effects on a real network, disk and clock.
+//! The node's event loop: executes the replica's effects and the participant's orders on a real
+//! network, disk and clock. It takes no protocol decision of its own.
 //!
-//! * `start`: startup and recovery. `effects`: the replica's effects.
+//! * `start`: startup. `effects`: the replica's effects. `reconcile`: the participant's orders.
+//! * `downloads`, `blobs`: fetching, recovering and deleting updates and snapshots.
+//! * `outer_state`: outer steps and snapshots. `spool_reader`, `spool_writer`: the trainer.
+//! * `admission`: membership. `state_sync`: the ledger from other members.
 //! * `key_check`, `membership_check`: `poll` the validators about this node's key and membership.
-//! * `duties`: starts background tasks. `done`: handles their results.
-//! * `admission`: membership. `state_sync`: the ledger and weights from other members.
-//! * `local_requests`: requests from commands. `trainer`: the node's side of the spool.
-//! * `audits`: inputs for replay. `audited_state`, `shared_states`: fetching and serving states.
+//! * `local_requests`: requests from commands.
 
 mod admission;
-mod audited_state;
-mod audits;
-mod done;
-mod duties;
+mod blobs;
+mod downloads;
 mod effects;
 mod key_check;
 mod local_requests;
 mod membership_check;
+mod outer_state;
 mod poll;
-mod shared_states;
+mod reconcile;
+mod spool_reader;
+mod spool_writer;
 mod start;
 mod state_sync;
-mod trainer;
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::batch_choice::BatchChoice;
-use super::outer::follower::Follower;
-use super::status::reporter::{NodeEnd, Reporter};
+use super::status::reporter::{NodeEnd, NodeView, Reporter};
 use super::store::Store;
 use super::timers::Timers;
-use super::{Error, OuterModel, PageServer};
+use super::{Error, PageServer};
 use crate::crypto::{Hash, PeerId, SigningKey};
-use crate::diloco;
 use crate::error_chain::one_line;
 use crate::genesis::{Genesis, UpdateFormat};
+use crate::history::OuterModel;
 use crate::p2p::{IncomingRequest, Network};
 use crate::protocol::consensus::Tendermint;
-use crate::protocol::replica::{Duty, Pace, Replica};
+use crate::protocol::participant::{Inventory, Orders, Participant};
+use crate::protocol::replica::{Pace, Replica};
 use crate::spool::Spool;
 use admission::Membership;
 pub use admission::{accept_newcomer, invite};
-use audits::Audits;
-use done::Done;
+use blobs::BlobCollector;
+use downloads::Downloads;
 use local_requests::LocalRequests;
+use outer_state::OuterWorker;
+use reconcile::Done;
+use spool_reader::SpoolReader;
+use spool_writer::SpoolWriter;
 use state_sync::StateSync;
-pub(super) use state_sync::fetch_ledger;
+pub(super) use state_sync::{SyncedLedger, fetch_ledger};
 
 /// The inputs of [`run`].
 pub struct NodeSetup {
@@ -71,6 +75,9 @@ pub struct NodeSetup {
     pub page: Option<PageServer>,
     /// The display name. Founding members use the one in the genesis file.
     pub name: Option<String>,
+    /// Whether to keep all blocks, exchanges, updates and snapshots. This lasts for later starts,
+    /// until the file `archive` in the directory is deleted.
+    pub archive: bool,
     /// Receives log lines for the operator.
     pub report: Report,
 }
@@ -104,8 +111,8 @@ async fn run_node(mut setup: NodeSetup, stop: impl Fn() -> bool) -> Result<(), E
         Ok(()) => NodeEnd::Stopped,
         Err(error) => NodeEnd::Failed(one_line(error)),
     };
-    let state = &node.follower_state;
-    let written = node.reporter.write(&node.replica, state, &node.network, end);
+    let written = node.write_status(Some(end));
+    node.tasks.abort_all();
     // Peers also detect an unannounced disconnect.
     _ = node.network.shutdown().await;
     // On a full disk both fail, and the first error is more informative.
@@ -125,41 +132,30 @@ struct Node {
     spool: Spool,
     timers: Timers,
     format: Arc<UpdateFormat>,
-    tokens_per_batch: u64,
-    batch_choice: BatchChoice,
-    outer: diloco::Settings,
-    /// Results of background tasks.
-    done: mpsc::UnboundedReceiver<Done>,
-    tell: mpsc::UnboundedSender<Done>,
-    /// Updates that are being fetched.
-    fetching: BTreeSet<Duty>,
-    /// Updates that count and that the follower waits for.
-    missing: BTreeSet<Hash>,
-    /// `None` while it computes.
-    follower: Option<Follower>,
-    follower_state: FollowerState,
-    /// Exchanges for which an update was read from the spool.
-    published: BTreeSet<u64>,
-    is_reading_update: bool,
-    /// The last exchange for which the trainer knows its data.
-    assigned: Option<u64>,
-    /// Whether the trainer knows that it can begin.
-    is_trainer_called: bool,
+    participant: Participant,
+    inventory: Inventory,
+    /// The participant's latest orders.
+    orders: Orders,
+    /// Whether the ledger or the inventory has changed since then.
+    has_changed: bool,
+    /// Background work. An error in any of it stops the node.
+    tasks: JoinSet<Result<Done, Error>>,
+    downloads: Downloads,
+    collector: BlobCollector,
+    outer: OuterWorker,
+    /// `None` while it runs in the background.
+    spool_reader: Option<SpoolReader>,
+    /// The same.
+    spool_writer: Option<SpoolWriter>,
     reporter: Reporter,
     sync: StateSync,
     membership: Membership,
-    audits: Audits,
     local: LocalRequests,
+    is_archive: bool,
+    is_on_probation: bool,
     /// The membership has ended.
     has_left: bool,
     report: Report,
-}
-
-/// What is known of the follower while it computes.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct FollowerState {
-    pub next: u64,
-    pub hash: Hash,
 }
 
 impl Node {
@@ -168,41 +164,72 @@ impl Node {
         self.begun.elapsed()
     }
 
+    fn is_member(&self) -> bool {
+        self.replica.ledger().members().contains_key(&self.replica.id())
+    }
+
     async fn work(&mut self, stop: &impl Fn() -> bool) -> Result<(), Error> {
-        let mut looked = Duration::ZERO;
+        let mut polled = Duration::ZERO;
         while !stop() && !self.has_left {
-            let next = self.timers.next().unwrap_or(Duration::MAX);
-            // The spool is polled: writes from another host raise no file events.
-            let pause = next.saturating_sub(self.now()).min(SPOOL_INTERVAL);
-            let effects = tokio::select! {
+            let next = self.timers.next().unwrap_or(Duration::MAX).min(polled + POLL_INTERVAL);
+            let pause = next.saturating_sub(self.now());
+            tokio::select! {
                 Some((from, message)) = self.inbox.recv() => {
-                    self.replica.receive(self.begun.elapsed(), from, &message)?
+                    let effects = self.replica.receive(self.now(), from, &message)?;
+                    self.perform(effects)?;
                 }
-                Some(done) = self.done.recv() => self.take_done(done)?,
-                Some(request) = self.requests.recv() => {
-                    self.respond(request)?;
-                    Vec::new()
-                }
-                () = sleep(pause) => Vec::new(),
-            };
-            self.perform(effects)?;
+                Some(ended) = self.tasks.join_next() => match ended {
+                    Err(error) if error.is_cancelled() => {}
+                    ended => self.take_done(ended??)?,
+                },
+                Some(request) = self.requests.recv() => self.respond(request)?,
+                () = sleep(pause) => {}
+            }
             self.replica.ledger().check_version().map_err(Error::OldProgram)?;
             while let Some(timer) = self.timers.take_elapsed(self.now()) {
                 let effects = self.replica.timer(self.now(), timer)?;
                 self.perform(effects)?;
             }
-            if self.now() >= looked + SPOOL_INTERVAL {
-                looked = self.now();
-                self.find_updates()?;
-                self.update_audits()?;
-                self.reporter.write_if_due(&self.replica, &self.follower_state, &self.network)?;
-                self.update_members()?;
-                self.serve_commands()?;
+            let is_poll_due = self.now() >= polled + POLL_INTERVAL;
+            if is_poll_due {
+                polled = self.now();
+                self.poll()?;
             }
-            self.begin_duties();
-            self.dismiss_trainer()?;
+            // A burst of messages is handled first.
+            if is_poll_due || self.inbox.is_empty() {
+                self.reconcile()?;
+            }
         }
-        Ok(())
+        self.dismiss_trainer()
+    }
+
+    /// The periodic work, most of which has a longer interval of its own.
+    fn poll(&mut self) -> Result<(), Error> {
+        self.read_spool();
+        self.sync_if_behind();
+        self.collect_garbage();
+        self.write_status(None)?;
+        self.update_members()?;
+        self.serve_commands()?;
+        self.dismiss_trainer()
+    }
+
+    /// Stops the trainer if the membership has ended.
+    fn dismiss_trainer(&self) -> Result<(), Error> {
+        match self.is_member() || self.spool.has_membership_ended() {
+            true => Ok(()),
+            false => Ok(self.spool.end_membership()?),
+        }
+    }
+
+    /// Writes the status if it is due, or if the node has come to this `end`.
+    fn write_status(&mut self, end: Option<NodeEnd>) -> Result<(), Error> {
+        let Self { replica, network, inventory, orders, reporter, .. } = self;
+        let view = NodeView { replica, network, inventory, orders };
+        match end {
+            Some(end) => reporter.write(&view, end),
+            None => reporter.write_if_due(&view),
+        }
     }
 }
 
@@ -217,8 +244,6 @@ pub fn vote_at_once(dir: &Path) -> Result<(), Error> {
 
 /// The address book in a node's directory.
 pub(super) const CONTACTS: &str = "contacts";
-/// The saved outer state in the directory of a node; see [`OuterModel::restore`].
-pub const OUTER_STATE: &str = "outer-state";
 /// The blob store in a node's directory.
 pub const BLOBS: &str = "blobs";
 /// The spool in the directory of a node.
@@ -226,4 +251,4 @@ pub const SPOOL: &str = "spool";
 
 /// How long background tasks may take to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-const SPOOL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -8,7 +8,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -78,14 +78,15 @@ impl BlobStore {
 
     /// Adds bytes. Returns their hash.
     pub fn add_bytes(&self, bytes: &[u8]) -> Result<Hash, Error> {
-        self.add(bytes, bytes.len() as u64)
+        let draft = self.draft_path();
+        let written = fs::write(&draft, bytes).map_err(Error::new("write", &draft));
+        written.and_then(|()| self.move_file(&draft)).inspect_err(|_| _ = fs::remove_file(&draft))
     }
 
-    /// Adds a copy of a file. Returns its hash and size.
-    pub fn add_file(&self, path: &Path) -> Result<(Hash, u64), Error> {
-        let file = File::open(path).map_err(Error::new("open", path))?;
-        let size = file.metadata().map_err(Error::new("read", path))?.len();
-        Ok((self.add(file, size)?, size))
+    /// Moves a file of the same file system into the store, without copying it. Returns its hash.
+    pub fn move_file(&self, path: &Path) -> Result<Hash, Error> {
+        let tree = self.draft_path();
+        self.move_with_tree(path, &tree).inspect_err(|_| _ = fs::remove_file(&tree))
     }
 
     /// The bytes of a blob, if present.
@@ -180,35 +181,21 @@ impl BlobStore {
         Ok(())
     }
 
-    fn add(&self, source: impl Read, size_bytes: u64) -> Result<Hash, Error> {
-        let number = self.drafts.fetch_add(1, Ordering::Relaxed);
-        let data_path = self.dir.join(format!("{DRAFT_PREFIX}{number}"));
-        let tree_path = tree_path(&data_path);
-        let added = self.add_draft(source, size_bytes, &data_path, &tree_path);
-        if added.is_err() {
-            _ = fs::remove_file(&data_path);
-            _ = fs::remove_file(&tree_path);
-        }
-        added
+    fn draft_path(&self) -> PathBuf {
+        self.dir.join(format!("{DRAFT_PREFIX}{}", self.drafts.fetch_add(1, Ordering::Relaxed)))
     }
 
-    fn add_draft(
-        &self,
-        source: impl Read,
-        size_bytes: u64,
-        data_path: &Path,
-        tree_path: &Path,
-    ) -> Result<Hash, Error> {
-        let data = File::create(data_path).map_err(Error::new("create", data_path))?;
+    fn move_with_tree(&self, data_path: &Path, tree_path: &Path) -> Result<Hash, Error> {
+        let data = File::open(data_path).map_err(Error::new("open", data_path))?;
+        let size_bytes = data.metadata().map_err(Error::new("read", data_path))?.len();
         let tree = File::create(tree_path).map_err(Error::new("create", tree_path))?;
         let nodes = PreOrderOutboard {
             root: blake3::Hash::from_bytes([0; 32]),
             tree: tree_of(size_bytes),
             data: tree.try_clone().map_err(Error::new("write", tree_path))?,
         };
-        let copied = Copied { source, copy: &data };
-        let root = bao_tree::io::sync::outboard(copied, nodes.tree, nodes)
-            .map_err(Error::new("write", data_path))?;
+        let root = bao_tree::io::sync::outboard(&data, nodes.tree, nodes)
+            .map_err(Error::new("write", tree_path))?;
         let hash = Hash(*root.as_bytes());
         self.publish_files(hash, size_bytes, (&data, data_path), (&tree, tree_path))?;
         Ok(hash)
@@ -250,20 +237,6 @@ impl Drop for FetchLock {
     fn drop(&mut self) {
         lock(&self.store.fetching).remove(&self.key);
         self.store.fetched.notify_waiters();
-    }
-}
-
-/// Copies what is read.
-struct Copied<'a, R> {
-    source: R,
-    copy: &'a File,
-}
-
-impl<R: Read> Read for Copied<'_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.source.read(buffer)?;
-        self.copy.write_all(&buffer[..bytes])?;
-        Ok(bytes)
     }
 }
 

@@ -1,0 +1,81 @@
+//! The blob store and the inventory: recovery after a restart, and garbage collection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::replace;
+use std::time::Duration;
+
+use super::{Done, Node};
+use crate::files;
+use crate::node::Error;
+use crate::protocol::BlobRef;
+use crate::protocol::participant::{StoredUpdate, UpdateKey};
+
+/// The state of the garbage collector.
+#[derive(Debug, Default)]
+pub(super) struct BlobCollector {
+    /// Whether the inventory has been rebuilt from disk. Until then nothing is garbage.
+    is_recovered: bool,
+    /// What nothing referred to at the last collection.
+    unreferenced: BTreeSet<BlobRef>,
+    collected_at: Duration,
+}
+
+impl Node {
+    /// Rebuilds the inventory from disk, once. Updates of the open exchange are left out: their
+    /// download ends at once, and validates them again.
+    pub(super) fn recover_inventory(&mut self) -> Result<(), Error> {
+        if replace(&mut self.collector.is_recovered, true) {
+            return Ok(());
+        }
+        let (ledger, blobs) = (self.replica.ledger(), self.network.blobs());
+        let is_here = |blob: &BlobRef| blobs.size_bytes(blob.hash) == Some(blob.size_bytes);
+        let closed = ledger.exchanges().values().filter_map(|record| record.closed.as_ref());
+        let counted = closed.flat_map(|closed| closed.counted().map(UpdateKey::of));
+        let stored = counted.filter(|key| is_here(&key.blob));
+        self.inventory.updates.extend(stored.map(|key| (key, StoredUpdate::Valid([].into()))));
+        let index = files::read(&self.dir.join(SNAPSHOT_INDEX))?.unwrap_or_default();
+        // A lost index costs a download.
+        let mut snapshots: BTreeMap<_, _> = serde_json::from_slice(&index).unwrap_or_default();
+        snapshots.retain(|_, blob| is_here(blob));
+        self.inventory.snapshots = snapshots;
+        Ok(())
+    }
+
+    /// Records which blobs are snapshots. The ledger knows only the agreed ones.
+    pub(super) fn save_snapshot_index(&self) -> Result<(), Error> {
+        let index = serde_json::to_vec(&self.inventory.snapshots).unwrap_or_default();
+        Ok(files::replace(&self.dir.join(SNAPSHOT_INDEX), &index)?)
+    }
+
+    /// Deletes the blobs and partial downloads to which nothing has referred for a whole interval.
+    /// The delay covers blobs that a background task has added but not reported yet.
+    pub(super) fn collect_garbage(&mut self) {
+        let now = self.now();
+        if !self.collector.is_recovered || now < self.collector.collected_at + COLLECT_INTERVAL {
+            return;
+        }
+        let blobs = self.network.blobs().clone();
+        let updates = self.inventory.updates.keys().map(|key| key.blob);
+        let snapshots = self.inventory.snapshots.values().copied();
+        let used: BTreeSet<_> = updates.chain(snapshots).chain(self.downloads.blobs()).collect();
+        let stored = blobs.list().into_iter().chain(blobs.list_partial());
+        let stored = stored.map(|(hash, size_bytes)| BlobRef { hash, size_bytes });
+        let (garbage, unreferenced): (BTreeSet<_>, _) = stored
+            .filter(|blob| !used.contains(blob))
+            .partition(|blob| self.collector.unreferenced.contains(blob));
+        (self.collector.unreferenced, self.collector.collected_at) = (unreferenced, now);
+        self.tasks.spawn_blocking(move || {
+            for BlobRef { hash, size_bytes } in garbage {
+                // A receipt may name a needed blob with a false size.
+                match blobs.size_bytes(hash) == Some(size_bytes) {
+                    true => blobs.remove(hash)?,
+                    false => blobs.remove_partial(hash, size_bytes)?,
+                }
+            }
+            Ok(Done::Nothing)
+        });
+    }
+}
+
+const SNAPSHOT_INDEX: &str = "snapshots.json";
+const COLLECT_INTERVAL: Duration = Duration::from_secs(3);

@@ -1,0 +1,198 @@
+//! Downloads the ordered updates and snapshots.
+//!
+//! Each blob has a task that retries until it succeeds or is no longer ordered. There is no total
+//! timeout, and every attempt resumes the last. The updates of the open exchange never queue. Older
+//! ones take turns, so blobs that nobody serves cannot block the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::time::sleep;
+
+use super::{Done, Node};
+use crate::codec;
+use crate::crypto::PeerId;
+use crate::error_chain::one_line;
+use crate::node::Error;
+use crate::p2p::{FetchError, Network};
+use crate::protocol::BlobRef;
+use crate::protocol::participant::{StoredUpdate, UpdateKey};
+
+/// The running downloads.
+#[derive(Debug)]
+pub(super) struct Downloads {
+    running: BTreeMap<Download, AbortHandle>,
+    /// Turns for the updates of closed exchanges.
+    backlog: Arc<Semaphore>,
+    /// Turns for validation, which has a whole update in memory.
+    checks: Arc<Semaphore>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Download {
+    Update(UpdateKey),
+    Snapshot(u64, BlobRef),
+}
+
+/// How many bytes of a blob came from each member.
+pub(super) type Senders = BTreeMap<PeerId, u64>;
+
+impl Downloads {
+    pub fn new() -> Self {
+        let [backlog, checks] = [MAX_BACKLOG, MAX_CHECKS].map(|n| Arc::new(Semaphore::new(n)));
+        Self { running: BTreeMap::new(), backlog, checks }
+    }
+
+    /// The blobs that are being downloaded.
+    pub fn blobs(&self) -> impl Iterator<Item = BlobRef> {
+        self.running.keys().map(|download| match download {
+            Download::Update(key) => key.blob,
+            Download::Snapshot(_, blob) => *blob,
+        })
+    }
+}
+
+impl Node {
+    /// Starts the ordered downloads, and cancels all others.
+    pub(super) fn update_downloads(&mut self) {
+        let updates = self.orders.fetch_updates.iter().map(|key| Download::Update(*key));
+        let snapshots = self.orders.fetch_snapshots.iter();
+        let snapshots = snapshots.map(|(exchange, blob)| Download::Snapshot(*exchange, *blob));
+        let ordered: Vec<_> = updates.chain(snapshots).collect();
+        let is_ordered = BTreeSet::from_iter(&ordered);
+        let cancelled = self.downloads.running.extract_if(.., |it, _| !is_ordered.contains(it));
+        cancelled.for_each(|(_, task)| task.abort());
+        for download in ordered {
+            if !self.downloads.running.contains_key(&download) {
+                let task = match download {
+                    Download::Update(key) => self.download_update(key),
+                    Download::Snapshot(exchange, blob) => self.download_snapshot(exchange, blob),
+                };
+                self.downloads.running.insert(download, task);
+            }
+        }
+    }
+
+    fn download_update(&mut self, key: UpdateKey) -> AbortHandle {
+        let (network, format, ledger) =
+            (self.network.clone(), self.format.clone(), self.replica.ledger());
+        let size = ledger.growths().size(key.exchange).into();
+        let is_closed = key.exchange < ledger.open_exchange();
+        let (backlog, checks) = (self.downloads.backlog.clone(), self.downloads.checks.clone());
+        self.tasks.spawn(async move {
+            let turns = is_closed.then_some(&*backlog);
+            let senders = fetch(&network, key.blob, turns, MAX_UPDATE_PAUSE).await;
+            let turn = checks.acquire_owned().await;
+            let check = move || -> Result<Done, Error> {
+                let _turn = turn;
+                let Some(bytes) = network.blobs().read(key.blob.hash)? else {
+                    return Ok(Done::Lost(key.blob));
+                };
+                let checked = format.check(key.exchange, size, key.author, &bytes);
+                Ok(Done::Update(key, checked.map(|()| senders)))
+            };
+            spawn_blocking(check).await?
+        })
+    }
+
+    fn download_snapshot(&mut self, exchange: u64, blob: BlobRef) -> AbortHandle {
+        let (network, report) = (self.network.clone(), self.report.clone());
+        let total = mib(blob.size_bytes);
+        report(&format!("fetching the weights before round {exchange}: {total:.1} MiB"));
+        self.tasks.spawn(async move {
+            let report_progress = async {
+                for minutes in 1_u64.. {
+                    sleep(Duration::from_secs(60)).await;
+                    if let Some(missing) = network.blobs().missing_bytes(blob.hash).map(mib) {
+                        report(&format!("{missing:.1} MiB are missing after {minutes} min"));
+                    }
+                }
+            };
+            tokio::select! {
+                _ = fetch(&network, blob, None, MAX_SNAPSHOT_PAUSE) => {}
+                () = report_progress => {}
+            }
+            report(&format!("synced the weights before round {exchange}"));
+            Ok(Done::Snapshot(exchange, blob))
+        })
+    }
+
+    /// Adds a downloaded update to the inventory.
+    pub(super) fn take_update(&mut self, key: UpdateKey, checked: Result<Senders, codec::Error>) {
+        self.downloads.running.remove(&Download::Update(key));
+        if let Err(why) = &checked {
+            self.reporter.refuse(key.exchange, key.author, one_line(why));
+        }
+        let stored = checked.map_or(StoredUpdate::Invalid, StoredUpdate::Valid);
+        self.inventory.updates.insert(key, stored);
+    }
+
+    /// Adds a downloaded or computed snapshot to the inventory.
+    pub(super) fn take_snapshot(&mut self, exchange: u64, blob: BlobRef) -> Result<(), Error> {
+        self.downloads.running.remove(&Download::Snapshot(exchange, blob));
+        self.inventory.snapshots.insert(exchange, blob);
+        self.save_snapshot_index()
+    }
+
+    /// Forgets a blob that is missing or damaged on disk, so that it is downloaded again.
+    pub(super) fn take_lost(&mut self, blob: BlobRef) -> Result<(), Error> {
+        self.downloads.running.retain(|_, task| !task.is_finished());
+        self.network.blobs().remove(blob.hash)?;
+        self.inventory.updates.retain(|key, _| key.blob != blob);
+        self.inventory.snapshots.retain(|_, other| *other != blob);
+        self.save_snapshot_index()
+    }
+}
+
+/// Fetches a blob from the connected members, however long that takes.
+async fn fetch(
+    network: &Network,
+    blob: BlobRef,
+    turns: Option<&Semaphore>,
+    max_pause: Duration,
+) -> Senders {
+    let (mut senders, mut pause) = (Senders::new(), FIRST_PAUSE);
+    loop {
+        let turn = match turns {
+            Some(turns) => turns.acquire().await.ok(),
+            None => None,
+        };
+        // Waiting for disconnected holders to time out would be slow.
+        let holders = Vec::from_iter(network.connected());
+        let fetched = network.fetch(blob.hash, blob.size_bytes, &holders).await;
+        drop(turn);
+        match &fetched {
+            Ok(report) | Err(FetchError::Unavailable { report, .. }) => {
+                for (sender, bytes) in &report.received_bytes {
+                    *senders.entry(*sender).or_default() += bytes;
+                    pause = FIRST_PAUSE;
+                }
+            }
+            Err(error) => {
+                tracing::warn!("cannot download {}: {}", blob.hash, one_line(error));
+                pause = MAX_SNAPSHOT_PAUSE;
+            }
+        }
+        if fetched.is_ok() {
+            return senders;
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(max_pause);
+    }
+}
+
+fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}
+
+/// Concurrent downloads for closed exchanges.
+const MAX_BACKLOG: usize = 4;
+const MAX_CHECKS: usize = 2;
+/// Without a connection to the author, another member usually has an update this much later.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(2);
+/// Longer, because every attempt verifies what is on disk already.
+const MAX_SNAPSHOT_PAUSE: Duration = Duration::from_secs(30);

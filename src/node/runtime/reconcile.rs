@@ -1,0 +1,100 @@
+//! The reconciliation loop: asks the participant for orders, starts the work that they require, and
+//! enters its results in the inventory.
+
+use std::collections::BTreeSet;
+
+use super::downloads::Senders;
+use super::outer_state::OuterProgress;
+use super::spool_reader::{SpoolNews, SpoolReader};
+use super::spool_writer::SpoolWriter;
+use super::{Node, SyncedLedger};
+use crate::codec;
+use crate::node::{Error, SignedContact};
+use crate::protocol::BlobRef;
+use crate::protocol::participant::UpdateKey;
+
+/// The result of a background task.
+pub(super) enum Done {
+    /// An update was downloaded and validated.
+    Update(UpdateKey, Result<Senders, codec::Error>),
+    /// The snapshot before this exchange was downloaded.
+    Snapshot(u64, BlobRef),
+    /// A blob is missing or damaged on disk.
+    Lost(BlobRef),
+    /// Work on the outer state has ended.
+    Outer(Box<OuterProgress>),
+    /// The trainer's side of the spool was read.
+    SpoolRead(Box<(SpoolReader, SpoolNews)>),
+    /// The node's side of the spool was written, unless this blob was missing.
+    SpoolWritten(Box<SpoolWriter>, Option<BlobRef>),
+    /// Another member's ledger, if a valid one was found.
+    Ledger(Option<Box<SyncedLedger>>),
+    /// Contacts from another member.
+    Contacts(Vec<SignedContact>),
+    /// The validators report that this node's membership has ended.
+    MembershipEnded,
+    /// The task has nothing to report.
+    Nothing,
+}
+
+impl Node {
+    /// Whether the ledger is recent enough for the participant's decisions.
+    pub(super) fn is_participating(&self) -> bool {
+        self.replica.is_current() && self.is_member()
+    }
+
+    /// Carries out new orders, if the ledger or the inventory has changed or the time has come.
+    pub(super) fn reconcile(&mut self) -> Result<(), Error> {
+        let now = self.now();
+        let is_due = self.has_changed || self.orders.wake_at.is_some_and(|at| at <= now);
+        if !is_due || !self.is_participating() {
+            return Ok(());
+        }
+        self.has_changed = false;
+        self.recover_inventory()?;
+        self.orders = self.participant.step(now, self.replica.ledger(), &self.inventory);
+        self.drop_files()?;
+        self.update_downloads();
+        self.advance_outer_state()?;
+        self.write_spool();
+        // Last, because a member that is a quorum by itself may commit a block at once.
+        let effects = self.replica.state(now, std::mem::take(&mut self.orders.statements))?;
+        self.perform(effects)
+    }
+
+    fn drop_files(&mut self) -> Result<(), Error> {
+        let dropped = BTreeSet::from_iter(&self.orders.drop_updates);
+        self.inventory.updates.retain(|key, _| !dropped.contains(key));
+        self.has_changed |= !dropped.is_empty();
+        if self.orders.drop_snapshots.is_empty() {
+            return Ok(());
+        }
+        self.inventory.snapshots.retain(|n, _| !self.orders.drop_snapshots.contains(n));
+        self.has_changed = true;
+        self.save_snapshot_index()
+    }
+
+    /// Handles the result of a background task.
+    pub(super) fn take_done(&mut self, done: Done) -> Result<(), Error> {
+        match done {
+            Done::Update(key, checked) => self.take_update(key, checked),
+            Done::Snapshot(exchange, blob) => self.take_snapshot(exchange, blob)?,
+            Done::Lost(blob) => self.take_lost(blob)?,
+            Done::Outer(progress) => self.take_outer_progress(*progress)?,
+            Done::SpoolWritten(writer, lost) => {
+                self.spool_writer = Some(*writer);
+                lost.map_or(Ok(()), |blob| self.take_lost(blob))?;
+            }
+            Done::SpoolRead(read) => {
+                self.take_spool_news(read.0, read.1);
+                return Ok(());
+            }
+            Done::Ledger(synced) => return self.adopt_ledger(synced),
+            Done::Contacts(contacts) => return self.take_contacts(contacts),
+            Done::MembershipEnded => return Err(self.end_as_former_member()),
+            Done::Nothing => return Ok(()),
+        }
+        self.has_changed = true;
+        Ok(())
+    }
+}

@@ -1,0 +1,132 @@
+//! Reads what the trainer writes: its heartbeat, its update and its testimonies.
+//!
+//! The spool is polled, because writes from another host raise no file events. That happens in the
+//! background, so a slow file system never delays a vote.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{Done, Node};
+use crate::codec;
+use crate::crypto::PeerId;
+use crate::genesis::UpdateFormat;
+use crate::node::Error;
+use crate::p2p::BlobStore;
+use crate::protocol::participant::{TrainerOffer, UpdateKey};
+use crate::protocol::{Receipt, SpanId, Testimony};
+use crate::spool::{Spool, SpooledUpdate, TrainerMonitor, UpdateWork};
+
+/// The state between polls.
+#[derive(Debug)]
+pub(super) struct SpoolReader {
+    spool: Spool,
+    member: PeerId,
+    format: Arc<UpdateFormat>,
+    blobs: Arc<BlobStore>,
+    monitor: TrainerMonitor,
+    /// When the testimonies are read next.
+    testimonies_at: Instant,
+    /// A damaged update is not read again before this.
+    update_at: Instant,
+}
+
+/// The result of a poll.
+pub(super) struct SpoolNews {
+    trainer: Option<TrainerOffer>,
+    update: Option<OwnUpdate>,
+    testimonies: Option<BTreeMap<SpanId, Testimony>>,
+}
+
+/// A new update, which is in the blob store now.
+struct OwnUpdate {
+    receipt: Receipt,
+    work: UpdateWork,
+    checked: Result<(), codec::Error>,
+}
+
+/// The update that a poll looks for.
+struct WantedUpdate {
+    exchange: u64,
+    size: usize,
+    max_bytes: u64,
+    /// The receipt of an update that was read already.
+    known: Option<Receipt>,
+}
+
+impl SpoolReader {
+    pub fn new(
+        spool: Spool,
+        member: PeerId,
+        format: Arc<UpdateFormat>,
+        blobs: Arc<BlobStore>,
+    ) -> Self {
+        let (monitor, now) = (TrainerMonitor::default(), Instant::now());
+        Self { spool, member, format, blobs, monitor, testimonies_at: now, update_at: now }
+    }
+
+    fn poll(&mut self, wanted: &WantedUpdate) -> Result<SpoolNews, Error> {
+        let (now, mut testimonies) = (Instant::now(), None);
+        if now >= self.testimonies_at {
+            self.testimonies_at = now + TESTIMONY_INTERVAL;
+            let all = self.spool.testimonies()?.into_iter();
+            testimonies = Some(all.map(|testimony| (testimony.span, testimony)).collect());
+        }
+        let trainer = self.monitor.poll(&self.spool, now)?;
+        Ok(SpoolNews { trainer, testimonies, update: self.read_update(wanted)? })
+    }
+
+    fn read_update(&mut self, wanted: &WantedUpdate) -> Result<Option<OwnUpdate>, Error> {
+        let is_new =
+            |it: &Receipt| it.exchange == wanted.exchange && wanted.known.as_ref() != Some(it);
+        if Instant::now() < self.update_at || !self.spool.receipt()?.is_some_and(|it| is_new(&it)) {
+            return Ok(None);
+        }
+        let update = self.spool.read_update(wanted.max_bytes)?;
+        let Some(SpooledUpdate { receipt, work, bytes }) = update else {
+            tracing::warn!("the trainer's update for round {} is damaged", wanted.exchange);
+            self.update_at = Instant::now() + RETRY_INTERVAL;
+            return Ok(None);
+        };
+        let checked = self.format.check(receipt.exchange, wanted.size, self.member, &bytes);
+        self.blobs.add_bytes(&bytes)?;
+        Ok(Some(OwnUpdate { receipt, work, checked }))
+    }
+}
+
+impl Node {
+    /// Starts a poll, unless one is running.
+    pub(super) fn read_spool(&mut self) {
+        let Some(mut reader) = self.spool_reader.take() else { return };
+        let (ledger, id) = (self.replica.ledger(), self.replica.id());
+        let (exchange, inventory) = (ledger.open_exchange(), &self.inventory);
+        let size = ledger.growths().size(exchange);
+        let is_stored = |it: &Receipt| inventory.updates.contains_key(&UpdateKey::new(id, it));
+        let known = inventory.receipt.clone().filter(is_stored);
+        let max_bytes = ledger.max_update_bytes(size);
+        let wanted = WantedUpdate { exchange, size: size.into(), max_bytes, known };
+        self.tasks.spawn_blocking(move || {
+            let news = reader.poll(&wanted)?;
+            Ok(Done::SpoolRead(Box::new((reader, news))))
+        });
+    }
+
+    pub(super) fn take_spool_news(&mut self, reader: SpoolReader, news: SpoolNews) {
+        self.spool_reader = Some(reader);
+        self.has_changed |= self.inventory.trainer != news.trainer;
+        self.inventory.trainer = news.trainer;
+        if let Some(testimonies) = news.testimonies {
+            self.has_changed |= self.inventory.testimonies != testimonies;
+            self.inventory.testimonies = testimonies;
+        }
+        if let Some(OwnUpdate { receipt, work, checked }) = news.update {
+            self.reporter.add_work(&receipt, &work);
+            let key = UpdateKey::new(self.replica.id(), &receipt);
+            self.take_update(key, checked.map(|()| BTreeMap::new()));
+            (self.inventory.receipt, self.has_changed) = (Some(receipt), true);
+        }
+    }
+}
+
+const TESTIMONY_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);

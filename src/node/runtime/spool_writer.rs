@@ -1,0 +1,116 @@
+//! Keeps the node's side of the spool equal to the orders, in the background: first additions to
+//! the history, then the trainer's orders, then removals.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::{Done, Node};
+use crate::node::Error;
+use crate::p2p::BlobStore;
+use crate::protocol::participant::{AuditOrder, TrainingOrder};
+use crate::protocol::{BlobRef, ClosedExchange, SpanId};
+use crate::spool::Spool;
+
+/// Knows what it has written. After a restart it writes everything again, which repairs damage.
+#[derive(Debug)]
+pub(super) struct SpoolWriter {
+    spool: Spool,
+    blobs: Arc<BlobStore>,
+    is_archive: bool,
+    written: Option<SpoolContents>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct SpoolContents {
+    training: Option<TrainingOrder>,
+    audits: Vec<AuditOrder>,
+    /// The spans whose testimonies may still matter.
+    spans: BTreeSet<SpanId>,
+    exchanges: BTreeSet<u64>,
+    snapshots: BTreeMap<u64, BlobRef>,
+    /// [`Ledger::history_start`](crate::protocol::Ledger::history_start).
+    start: u64,
+}
+
+impl SpoolWriter {
+    pub fn new(spool: Spool, blobs: Arc<BlobStore>, is_archive: bool) -> Self {
+        Self { spool, blobs, is_archive, written: None }
+    }
+
+    /// Writes `wanted`, of whose exchanges `added` are new. Returns a blob that it lacks for this.
+    fn write(
+        &mut self,
+        wanted: SpoolContents,
+        added: &[ClosedExchange],
+    ) -> Result<Option<BlobRef>, Error> {
+        let (history, blobs) = (self.spool.history(), &self.blobs);
+        let is_lost = |blob: &BlobRef| !blobs.path(blob.hash).is_some_and(|path| path.exists());
+        for (exchange, blob) in &wanted.snapshots {
+            if self.written.as_ref().is_none_or(|it| it.snapshots.get(exchange) != Some(blob)) {
+                match history.add_snapshot(*exchange, &blobs.path(blob.hash).unwrap_or_default()) {
+                    Err(_) if is_lost(blob) => return Ok(Some(*blob)),
+                    added => added?,
+                }
+            }
+        }
+        for closed in added {
+            if let Err(error) = history.add_exchange(closed, |hash| blobs.path(hash)) {
+                let lost = closed.counted().map(|it| it.receipt.result.update).find(is_lost);
+                return lost.map(Some).ok_or(error.into());
+            }
+        }
+        self.spool.write_training_order(wanted.training.as_ref())?;
+        self.spool.write_audit_orders(&wanted.audits)?;
+        self.spool.retain_audits(|span| wanted.spans.contains(span))?;
+        self.prune(&wanted, added)?;
+        self.written = Some(wanted);
+        Ok(None)
+    }
+
+    fn prune(&self, wanted: &SpoolContents, added: &[ClosedExchange]) -> Result<(), Error> {
+        let history = self.spool.history();
+        for exchange in history.snapshots()? {
+            // A recent snapshot is dropped only if it is wrong, so an archive drops it too.
+            let is_archived = self.is_archive && exchange < wanted.start;
+            if !is_archived && !wanted.snapshots.contains_key(&exchange) {
+                history.remove_snapshot(exchange)?;
+            }
+        }
+        if !self.is_archive {
+            let mut old =
+                history.exchanges()?.into_iter().filter(|n| !wanted.exchanges.contains(n));
+            return Ok(old.try_for_each(|exchange| history.remove_exchange(exchange))?);
+        }
+        for before in added.iter().filter_map(|closed| closed.plan.exchange.checked_sub(1)) {
+            let is_coming = wanted.training.as_ref().is_some_and(|it| it.snapshot <= before);
+            if !is_coming && !history.exchange_path(before).exists() {
+                tracing::warn!("the archive lacks round {before}, which this node has missed");
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Node {
+    /// Starts writing the current orders, unless they are written or a write is running.
+    pub(super) fn write_spool(&mut self) {
+        let (ledger, orders) = (self.replica.ledger(), &self.orders);
+        let wanted = SpoolContents {
+            training: orders.training.clone(),
+            audits: orders.audits.clone(),
+            spans: ledger.spans().keys().copied().collect(),
+            exchanges: orders.history.iter().copied().collect(),
+            snapshots: self.inventory.snapshots.clone(),
+            start: ledger.history_start(),
+        };
+        let is_stale = |writer: &mut SpoolWriter| writer.written.as_ref() != Some(&wanted);
+        let Some(mut writer) = self.spool_writer.take_if(is_stale) else { return };
+        let is_new = |n: &&u64| writer.written.as_ref().is_none_or(|it| !it.exchanges.contains(n));
+        let added = wanted.exchanges.iter().filter(is_new);
+        let added: Vec<_> = added.filter_map(|n| ledger.closed(*n).cloned()).collect();
+        self.tasks.spawn_blocking(move || {
+            let lost = writer.write(wanted, &added)?;
+            Ok(Done::SpoolWritten(Box::new(writer), lost))
+        });
+    }
+}
