@@ -2,8 +2,8 @@
 //!
 //! A blob's file is named by its hash in hex; `HASH.tree` has the inner nodes of its hash tree.
 //! Both are written atomically (temporary name, sync, rename). `HASH.SIZE.part` and
-//! `HASH.SIZE.part-tree` hold a fetch in progress, and survive a crash. Fetches are keyed by size too,
-//! so one with a false size can neither block nor truncate the true one.
+//! `HASH.SIZE.part-tree` hold a fetch in progress, and survive a crash. Fetches are keyed by size
+//! too, so one with a false size can neither block nor truncate the true one.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
