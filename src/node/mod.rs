@@ -32,11 +32,11 @@ pub use join::preflight::Readiness;
 pub use join::{Entrance, JoinError, Newcomer};
 pub use local_request::{export_chain, read_decided_ledger, read_ledger, submit_transaction};
 pub use member_list::{ListedMember, MemberList};
-pub use status::audits::{AuditLogEntry, AuditsStatus, ConvictionStatus, OpenAudit};
 pub use runtime::{BLOBS, NodeSetup, Report, SPOOL, accept_newcomer, invite, run, vote_at_once};
+pub use status::audits::{AuditLogEntry, AuditsStatus, ConvictionStatus, OpenAudit};
 pub use status::overview::{Condition, Fact, StartCommands, Topic};
 pub use status::page::{ContinueText, PageServer};
 pub use status::{
-    ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus,
-    OwnContribution, OwnWork, PaymentStatus, RoundWait, describe_batches, short_id, unix_time,
+    ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus, OwnContribution, OwnWork,
+    PaymentStatus, RoundWait, describe_batches, short_id, unix_time,
 };

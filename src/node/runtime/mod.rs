@@ -151,6 +151,8 @@ struct Node {
     sync: StateSync,
     membership: Membership,
     local: LocalRequests,
+    /// Whether the trainer's heartbeat is running.
+    has_trainer: bool,
     is_archive: bool,
     is_on_probation: bool,
     /// The membership has ended.
@@ -225,7 +227,7 @@ impl Node {
     /// Writes the status if it is due, or if the node has come to this `end`.
     fn write_status(&mut self, end: Option<NodeEnd>) -> Result<(), Error> {
         let Self { replica, network, inventory, orders, reporter, .. } = self;
-        let view = NodeView { replica, network, inventory, orders };
+        let view = NodeView { replica, network, inventory, orders, has_trainer: self.has_trainer };
         match end {
             Some(end) => reporter.write(&view, end),
             None => reporter.write_if_due(&view),

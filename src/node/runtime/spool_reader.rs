@@ -112,6 +112,7 @@ impl Node {
     }
 
     pub(super) fn take_spool_news(&mut self, reader: SpoolReader, news: SpoolNews) {
+        self.has_trainer = reader.monitor.is_alive();
         self.spool_reader = Some(reader);
         self.has_changed |= self.inventory.trainer != news.trainer;
         self.inventory.trainer = news.trainer;

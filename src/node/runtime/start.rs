@@ -65,6 +65,7 @@ impl Node {
             sync: Default::default(),
             timers: Default::default(),
             has_changed: true,
+            has_trainer: false,
             has_left: false,
             is_archive,
             is_on_probation,
