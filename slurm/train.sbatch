@@ -58,6 +58,10 @@ CONTAINER=${CONTAINER:-}
 LAUNCH=${LAUNCH:-}
 # What to do when the run stops with a checkpoint: `requeue` this job, or `exit` with code 85.
 ON_STOP=${ON_STOP:-requeue}
+# A federation's trainer that exits because it is idle starts again after this many seconds. The
+# delay doubles with every further idle start without a round, up to IDLE_DELAY_MAX.
+IDLE_DELAY=${IDLE_DELAY:-600}
+IDLE_DELAY_MAX=${IDLE_DELAY_MAX:-7200}
 
 # ---- What runs.
 
@@ -172,9 +176,25 @@ if [ $code != 85 ]; then
   tail -n 20 "$log"
   exit $code
 fi
-say "stopped with a checkpoint"
+delay=0
+if tail -n "+$((before + 1))" "$log" | grep '^idle: ' > /dev/null; then
+  say "stopped because the federation has no work for it"
+  delay=$(awk -v first="$IDLE_DELAY" -v most="$IDLE_DELAY_MAX" '/^round / { delay = 0 }
+    /^idle: / { delay = delay ? 2 * delay : first; if (delay > most) delay = most } END { print delay }' "$log")
+elif [[ $given == *" --node "* ]]; then
+  say "stopped"
+else
+  say "stopped with a checkpoint"
+fi
 [ "$ON_STOP" = requeue ] || exit 85
 say "back into the queue"
+if [ "$delay" -gt 0 ]; then
+  # Only a pending job takes a start time, so this must outlive the SIGTERM of the requeue.
+  trap '' TERM
+  scontrol requeue "$job" && scontrol update JobId="$job" StartTime="now+$delay" &&
+    say "not before $delay s from now"
+  exit 85
+fi
 # Slurm ends this script now.
 trap 'exit 85' TERM
 scontrol requeue "$job" || exit 85

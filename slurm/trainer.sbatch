@@ -5,8 +5,9 @@
 #     sbatch slurm/trainer.sbatch /shared/member
 #     sbatch --nodes=4 --ntasks-per-node=2 slurm/trainer.sbatch /shared/member --set parallel.zero=2
 #
-# The first argument is the node's directory; the rest go to `neuroshard train`. At the time limit,
-# the job saves its state, is requeued and resumes. See docs/FEDERATION.md.
+# The first argument is the node's directory; the rest go to `neuroshard train`. The trainer keeps no
+# state. At the time limit the job is requeued at once. If the federation keeps it waiting (--idle),
+# it is requeued with a delay (IDLE_DELAY in train.sbatch). See docs/CLUSTERS.md.
 
 # ---- Resources; train.sbatch explains each line.
 
@@ -28,6 +29,6 @@
 
 # ADAPT if you submit from outside the NeuroShard directory: the path to its scripts.
 SCRIPTS=${SCRIPTS:-slurm}
-node=${1:?the folder of the node}
+node=${1:?the directory of the node}
 shift
 exec bash "$SCRIPTS/train.sbatch" --node "$node" "$@"

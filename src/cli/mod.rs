@@ -87,7 +87,7 @@ enum Command {
     /// Inspect, hash, verify or compare checkpoints; print logits.
     #[command(subcommand)]
     Checkpoint(checkpoint::Command),
-    /// Verify a run or a completion by bitwise deterministic replay.
+    /// Verify a run, federation or completion by bitwise deterministic replay.
     Audit(AuditArgs),
     /// Measure a checkpoint's loss and perplexity on held-out data.
     Eval(eval::Args),
@@ -141,6 +141,9 @@ enum AuditCommand {
     Judge(judge::Args),
     /// Replay a completion from `serve` and compare every token.
     Completion(completion::Args),
+    /// Replay spans of a federation from an archive, offline.
+    #[cfg(feature = "federation")]
+    Federation(federation::audit::ArchiveArgs),
 }
 
 impl AuditArgs {
@@ -149,6 +152,8 @@ impl AuditArgs {
             (Some(AuditCommand::Receipts(command)), _) => return receipt::run(&command, out),
             (Some(AuditCommand::Judge(args)), _) => judge::run(&args, out),
             (Some(AuditCommand::Completion(args)), _) => completion::run(&args, out),
+            #[cfg(feature = "federation")]
+            (Some(AuditCommand::Federation(args)), _) => federation::audit::run(&args, out),
             (None, Some(args)) => audit::run(&args, out),
             (None, None) => unreachable!("clap requires RUN unless there is a subcommand"),
         })
@@ -290,7 +295,8 @@ Exit codes:
   0   done
   1   failed; stderr lists the causes
   2   usage error; for `audit`, also a claim that cannot be checked
-  85  stopped by SIGTERM, SIGUSR1, SIGINT or SIGHUP after a checkpoint; continue with --resume";
+  85  stopped by SIGTERM, SIGUSR1, SIGINT or SIGHUP after a checkpoint; continue with --resume.
+      Also a federation's trainer that had nothing to do; start it again later";
 
 #[cfg(test)]
 mod tests {

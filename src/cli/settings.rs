@@ -9,6 +9,7 @@ use clap::parser::ValueSource;
 
 /// Command, flag (empty: always), and the prefixes of the keys that then have no effect.
 const INEFFECTIVE: &[(&str, &str, &str)] = &[
+    ("audit federation", "", "numerics. run. growth. metrics."),
     ("bench", "", "run. data. parallel. train. optim. growth. privacy. metrics. numerics.profile"),
     ("bench equal", "", "model."),
     ("bench tensor-core", "", "model."),
@@ -32,6 +33,8 @@ const INEFFECTIVE: &[(&str, &str, &str)] = &[
     ("simulate", "seeds", "scenario.seed"),
     ("train", "node", SINGLE_RUN),
     ("train", "node", "train.stop_after train.eval_sequences growth. metrics."),
+    ("train", "node", "train.checkpoint_every"),
+    ("train", "audits_only", "numerics."),
     ("train", "threads", "device.threads"),
 ];
 

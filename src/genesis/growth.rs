@@ -1,11 +1,8 @@
 //! The sequence of model sizes through which a federation can grow (Dynamic Layer Pool).
 
 use super::Genesis;
-use crate::crypto::Hash;
-use crate::model;
 use crate::model::Dims;
 use crate::protocol::{GrowthRules, MAX_MODEL_SIZES, ModelSize};
-use crate::train::{Parent, Plan, PlanSections};
 use crate::validation::ValidationErrors;
 
 impl Genesis {
@@ -25,28 +22,6 @@ impl Genesis {
     /// How many inner steps a member has done after an exchange. For models with one fragment.
     pub fn steps_after(&self, exchange: u64) -> u64 {
         exchange.saturating_add(1).saturating_mul(self.outer.inner_steps)
-    }
-
-    /// The inner training plans, initially and after each growth. `sections` are a member's
-    /// settings, and `growths` the exchanges after which the model grew.
-    pub fn plans(
-        &self,
-        sections: &PlanSections<'_>,
-        dataset: Hash,
-        growths: &[u64],
-    ) -> Result<Vec<Plan>, ValidationErrors> {
-        let mut plans = vec![Plan::new(sections, dataset)?];
-        for (&exchange, dims) in growths.iter().zip(self.model_sizes()?.iter().skip(1)) {
-            let model = model::Config {
-                recompute: sections.model.recompute,
-                ..model::Config::of_dims(dims)
-            };
-            let larger = Plan::new(&PlanSections { model: &model, ..*sections }, dataset)?;
-            let before = &plans[plans.len() - 1];
-            let parent = Parent::in_training(before, self.steps_after(exchange));
-            plans.push(larger.with_parent(parent));
-        }
-        Ok(plans)
     }
 
     /// The ledger's growth rules. `max_update_bytes` has the largest update for each size.

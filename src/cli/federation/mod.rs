@@ -1,5 +1,6 @@
 //! The commands and flags of the cargo feature `federation`.
 
+pub mod audit;
 mod genesis;
 mod genesis_plan;
 mod genesis_rounds;
@@ -11,6 +12,7 @@ mod proxy;
 mod serve;
 mod simulate;
 mod train;
+mod train_report;
 
 pub use serve::ServeArgs;
 pub use train::MemberArgs;

@@ -126,7 +126,7 @@ pub enum Command {
     },
 }
 
-const GENESIS_FILE: &str = "genesis.toml";
+pub(super) const GENESIS_FILE: &str = "genesis.toml";
 const ARCHIVE_MARKER: &str = "archive";
 
 /// The port of a node that is not in the genesis file.

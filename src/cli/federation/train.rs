@@ -1,4 +1,4 @@
-//! `neuroshard train --node`: the trainer of a federation member.
+//! `neuroshard train --node`: the trainer or the auditor job of a federation member.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,24 +6,35 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::node::{genesis_of, has_genesis};
-use crate::cli::output::{Stdout, print_to_stderr};
+use super::train_report::MemberPrinter;
+use crate::cli::output::Stdout;
 use crate::cli::train::Args;
-use crate::cli::{CommandStatus, Failure, error_text, ranks, summary};
+use crate::cli::{CommandStatus, Failure, error_text, ranks};
 use crate::config::RunConfig;
-use crate::job::federation::{MemberEvent, MemberRun, PrivateText, federation_settings};
-use crate::member::{MemberAttack, MemberEnding, RoundReport, TrainingEvent};
-use crate::node::{KEY_FILE, describe_batches};
-use crate::protocol::AuditFinding;
-use crate::train::StopSignal;
+use crate::genesis::Genesis;
+use crate::job::federation::{MemberRun, PrivateText, default_idle, federation_settings};
+use crate::member::{MemberAttack, MemberEnding, TrainerRole};
+use crate::node::KEY_FILE;
+use crate::train::{StopSignal, all_reduce_or};
 use crate::{collective, job};
 
 #[derive(Debug, clap::Args)]
 pub struct MemberArgs {
     /// Train for the federation member whose node runs in this directory. The federation fixes all
-    /// settings that affect results; the member chooses the rest, such as device.kind or
-    /// parallel.zero. Run the same command again to resume.
+    /// settings that affect results, except numerics.profile and numerics.tensor_core; the member
+    /// chooses the rest, such as device.kind or parallel.zero. The trainer keeps no state: stop it
+    /// at any time, and run the same command to continue.
     #[arg(long, value_name = "DIR", conflicts_with_all = NOT_WITH_NODE)]
     node: Option<PathBuf>,
+    /// With --node: replay the spans that the node has drawn for audits, train nothing, and exit.
+    /// This may run beside the trainer, on other hardware.
+    #[arg(long, requires = "node")]
+    audits_only: bool,
+    /// With --node: exit with code 85 after waiting this long with nothing to train or audit, to
+    /// free the allocation; 0: never. Default: under Slurm, PBS or LSF, 900 or three planned rounds
+    /// if that is more; otherwise never.
+    #[arg(long, value_name = "SECONDS", requires = "node", conflicts_with = "audits_only")]
+    idle: Option<u64>,
     /// With --node: shorthand for --set device.threads=N.
     #[arg(long, value_name = "N", requires = "node", default_value_t = 0)]
     threads: usize,
@@ -50,15 +61,15 @@ impl MemberArgs {
              set data.dir and privacy.epsilon"
         } else if self.threads > 0 {
             "--threads: only with --node; for a run, use --set device.threads=N"
-        } else if self.lie.is_some() {
-            "--lie: only with --node"
+        } else if self.lie.is_some() || self.audits_only || self.idle.is_some() {
+            "--audits-only, --idle and --lie: only with --node"
         } else {
             return Ok(None);
         };
         Err(misplaced.into())
     }
 
-    /// Trains for the node in `dir` until the federation's last step or a stop request.
+    /// Trains or audits for the node in `dir`.
     pub fn run(
         &self,
         dir: &Path,
@@ -67,22 +78,59 @@ impl MemberArgs {
         started: Instant,
         out: &mut Stdout,
     ) -> Result<CommandStatus, Failure> {
-        wait_for_first_start(dir, stop, out)?;
+        let is_idle = !self.audits_only && wait_for_first_start(dir, stop, self.idle(None), out)?;
         // A rank with an error must still meet the others.
         let member = self.open(dir, args, stop, started).map_err(Arc::new);
-        ranks::run(args.ranks, &dir.join(STATE), out, |rank, out| {
-            if !stop.reasons().gather(rank.world.as_ref()).map_err(job::Error::from)?.is_empty() {
-                // The node may never have started, in which case there is nothing to read.
+        let rendezvous = dir.join(if self.audits_only { AUDITOR } else { STATE });
+        ranks::run(args.ranks, &rendezvous, out, |rank, out| {
+            let world = rank.world.as_ref();
+            let is_stopped = !stop.reasons().gather(world).map_err(job::Error::from)?.is_empty();
+            let is_idle = all_reduce_or(world, is_idle.into()).map_err(job::Error::from)? > 0;
+            if is_stopped || is_idle {
+                // The node has never started, so there is nothing to read.
+                _ = is_idle.then(|| out.line(IDLE));
                 rank.barrier()?;
                 return Ok(CommandStatus::Stopped);
             }
             let member = rank.agree(member.clone())?;
+            let mut printer = MemberPrinter::new(dir, &member.genesis);
             // Training continues even if nobody reads its output.
-            Ok(match member.train(rank, &mut |event| _ = print_event(event, dir, out))? {
-                MemberEnding::Stopped(_) => CommandStatus::Stopped,
-                _ => CommandStatus::Done,
-            })
+            let ending = member.run(rank, &mut |event| _ = printer.print(event, out))?;
+            let (line, status) = self.conclude(ending, &printer);
+            _ = out.line(line).and_then(|()| out.line(printer.usage_line(started.elapsed())));
+            rank.barrier()?;
+            Ok(status)
         })
+    }
+
+    fn conclude(&self, ending: MemberEnding, printer: &MemberPrinter) -> (String, CommandStatus) {
+        match ending {
+            MemberEnding::Finished if self.audits_only => {
+                let (done, failed) = (printer.audits, printer.failed_audits);
+                let status = if failed > 0 { CommandStatus::Failed } else { CommandStatus::Done };
+                (format!("no audit is left for this job: {done} done, {failed} failed"), status)
+            }
+            MemberEnding::Finished => {
+                ("the federation's last step is done".into(), CommandStatus::Done)
+            }
+            MemberEnding::NoMember => {
+                let line = "no longer a member of the federation; the node has reported why";
+                (line.into(), CommandStatus::Done)
+            }
+            MemberEnding::Stopped(by) => {
+                (format!("stopped by {by}; the same command continues"), CommandStatus::Stopped)
+            }
+            MemberEnding::Idle => (IDLE.into(), CommandStatus::Stopped),
+        }
+    }
+
+    fn idle(&self, genesis: Option<&Genesis>) -> Option<Duration> {
+        match self.idle {
+            // An auditor job never waits.
+            _ if self.audits_only => Some(Duration::ZERO),
+            None => default_idle(genesis),
+            Some(seconds) => (seconds > 0).then(|| Duration::from_secs(seconds)),
+        }
     }
 
     fn open(
@@ -100,16 +148,31 @@ impl MemberArgs {
         if self.threads > 0 {
             config.device.threads = self.threads;
         }
-        let (private_texts, attack, stop) = (self.private_text.clone(), self.lie, stop.clone());
-        Ok(MemberRun { dir: dir.to_owned(), genesis, config, private_texts, attack, stop, started })
+        Ok(MemberRun {
+            dir: dir.to_owned(),
+            role: if self.audits_only { TrainerRole::Auditor } else { TrainerRole::Trainer },
+            idle: self.idle(Some(&genesis)),
+            private_texts: self.private_text.clone(),
+            attack: self.lie,
+            stop: stop.clone(),
+            genesis,
+            config,
+            started,
+        })
     }
 }
 
 /// If `dir` has a node's key, waits for that node's first start, so that both can be launched at
-/// the same time. Every process of a job waits, and the first one reports it.
-fn wait_for_first_start(dir: &Path, stop: &StopSignal, out: &mut Stdout) -> Result<(), Failure> {
+/// the same time. Every process of a job waits, and the first one reports it. Returns whether it
+/// gave up after `idle`.
+fn wait_for_first_start(
+    dir: &Path,
+    stop: &StopSignal,
+    idle: Option<Duration>,
+    out: &mut Stdout,
+) -> Result<bool, Failure> {
     if has_genesis(dir) || !dir.join(KEY_FILE).exists() {
-        return Ok(());
+        return Ok(false);
     }
     if collective::is_rank_zero() {
         let dir = dir.display();
@@ -118,102 +181,20 @@ fn wait_for_first_start(dir: &Path, stop: &StopSignal, out: &mut Stdout) -> Resu
              (or --join INVITATION)"
         ))?;
     }
+    let begun = Instant::now();
     while !has_genesis(dir) && !stop.is_requested() {
+        if idle.is_some_and(|idle| begun.elapsed() >= idle) {
+            return Ok(true);
+        }
         sleep(POLL_PERIOD);
     }
-    Ok(())
-}
-
-fn print_event(event: MemberEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
-    let dir = dir.display();
-    out.line(match event {
-        MemberEvent::Connected(ranks) => return summary::print_ranks(ranks, out),
-        MemberEvent::WaitingForLock(owner) => {
-            print_to_stderr(format_args!(
-                "{owner} is training for {dir}; waiting for it to exit\n"
-            ));
-            return Ok(());
-        }
-        MemberEvent::WaitingForNode => format!("waiting for the node of {dir} to start"),
-        MemberEvent::MissingText(name) => {
-            format!("audits    of {name} need its dataset; restart with --private-text {name}=DIR")
-        }
-        MemberEvent::LimitedBatches { fitting, allowed } => {
-            format!("memory    for at most {fitting} of {allowed} batches per step")
-        }
-        MemberEvent::Training(TrainingEvent::Started(step)) => {
-            format!("training for {dir} from step {step}")
-        }
-        MemberEvent::Training(TrainingEvent::Round(round)) => round_line(round),
-        MemberEvent::Training(TrainingEvent::LeftOut(round)) => format!(
-            "round {round:>4}  left out: it may have started from another state before, and noise \
-             must not be reused"
-        ),
-        MemberEvent::Training(TrainingEvent::Audited { name, exchange, finding, time }) => {
-            let found = finding.map_or("it could not be replayed".to_owned(), AuditFinding::words);
-            format!("audit of {name}, round {exchange}: {found}; {:.1} s", time.as_secs_f64())
-        }
-        MemberEvent::Ended(MemberEnding::Finished) => "the federation's last step is done".into(),
-        MemberEvent::Ended(MemberEnding::NoMember) => {
-            "no longer a member of the federation; the node has reported why".into()
-        }
-        MemberEvent::Ended(MemberEnding::Stopped(by)) => {
-            format!("stopped by {by}; the same command resumes from here")
-        }
-        MemberEvent::Ended(MemberEnding::Grown) => {
-            "the model has grown: members with most of the stake can train a larger one".into()
-        }
-    })
-}
-
-fn round_line(round: &RoundReport) -> String {
-    let work = &round.work;
-    let waited = work.waited_ms as f64 / 1e3;
-    let done = match work.steps {
-        // After a restart, the result of an earlier update may come first.
-        0 => format!("took over the agreed weights, waited {waited:.1} s"),
-        _ => {
-            let (loss, computed) =
-                (work.loss_micronats as f64 / 1e6, work.computed_ms as f64 / 1e3);
-            let batches = describe_batches(work.batches_per_step());
-            let learnt = match work.epsilon_millionths {
-                Some(epsilon) => format!("epsilon {:.4}", epsilon as f64 / 1e6),
-                None => format!("loss {loss:.4}"),
-            };
-            format!("{learnt}  computed {computed:.1} s, waited {waited:.1} s{batches}")
-        }
-    };
-    let is_counted = round.record.contributed.is_some();
-    format!(
-        "round {:>4}  step {:>6}  {done}{}",
-        round.exchange,
-        round.record.step,
-        if is_counted { "" } else { "; its update did not count" }
-    )
+    Ok(false)
 }
 
 /// The trainer's subdirectory of the node's directory.
 const STATE: &str = "trainer";
+/// Where the ranks of an auditor job meet, apart from those of the trainer.
+const AUDITOR: &str = "auditor";
+/// slurm/train.sbatch looks for the first word.
+const IDLE: &str = "idle: nothing to train or audit for too long (--idle); start again later";
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::diloco::{OuterStepStats, RoundRecord};
-    use crate::spool::UpdateWork;
-
-    #[test]
-    fn a_round_without_steps_has_no_loss() {
-        let moved = OuterStepStats::NONE;
-        let record = RoundRecord { round: 7, fragment: 0, step: 80, contributed: None, moved };
-        let line = |work| round_line(&RoundReport { exchange: 7, record, work });
-        let mut work = UpdateWork { waited_ms: 1200, ..UpdateWork::default() };
-        let expected = "round    7  step     80  took over the agreed weights, waited 1.2 s; \
-                        its update did not count";
-        assert_eq!(line(work.clone()), expected);
-        (work.steps, work.batches) = (10, 20);
-        assert!(
-            line(work).contains("loss 0.0000  computed 0.0 s, waited 1.2 s, 2 batches per step")
-        );
-    }
-}

@@ -1,42 +1,39 @@
 //! The model that the members of a federation have agreed on, read from a node's directory.
 
 use std::path::Path;
+use std::time::Instant;
 
 use super::{FederatedJob, FederationError, federation_settings};
+use crate::crypto::Hash;
 use crate::data::Batch;
-use crate::diloco::{Fragment, OuterState, fragments};
-use crate::genesis::{Genesis, UpdateFormat};
-use crate::job::{Error, attachments};
+use crate::genesis::Genesis;
+use crate::history::{History, OuterModel, OuterSetup};
+use crate::job::{Error, attachments, open_device};
 use crate::metrics::RunDir;
-use crate::model::Dims;
-use crate::node::{OUTER_STATE, SavedOuter};
+use crate::node::SPOOL;
 use crate::parallel::Mesh;
+use crate::spool::Spool;
 use crate::train::{EvalOutcome, Evaluation, StopSignal, Trainer};
-use crate::{backend, export, files, model, train};
+use crate::{backend, export, model, train};
 
-/// The weights on which the members have agreed.
-pub struct AgreedWeights {
-    /// The number of exchanges that they include.
-    pub exchanges: u64,
-    /// The dimensions of the model, which may have grown.
-    pub dims: Dims,
-    /// By fragment.
-    pub parts: Vec<(Fragment, OuterState)>,
+/// The history of the node in `dir`.
+pub fn node_history(dir: &Path) -> History {
+    History::new(&dir.join(SPOOL).join(Spool::HISTORY))
 }
 
-impl AgreedWeights {
-    /// Reads what the node in `dir` has saved after its last exchange. `None` if there was none.
-    pub fn read(dir: &Path, genesis: &Genesis) -> Result<Option<Self>, Error> {
-        let path = dir.join(OUTER_STATE);
-        let Some(file) = files::open(&path)? else { return Ok(None) };
-        let format = UpdateFormat::new(genesis)?;
-        let saved = SavedOuter::read(file, genesis.hash(), &format.all_elements())
-            .map_err(|error| FederationError::OuterState(path, error))?;
-        let dims = *format.dims(saved.size);
-        let states = saved.parts.into_iter();
-        let parts = fragments(&dims, genesis.outer.fragments).into_iter().zip(states).collect();
-        Ok(Some(Self { exchanges: saved.next, dims, parts }))
-    }
+/// The newest outer state in a node's history: its last snapshot, plus the outer steps since then
+/// that can begin before `deadline`.
+pub(super) fn newest_state(
+    history: &History,
+    setup: &OuterSetup,
+    deadline: Option<Instant>,
+) -> Result<OuterModel, Error> {
+    let mut model = history.load(setup, history.snapshots()?.pop().unwrap_or(0))?;
+    // A running node could otherwise keep this going forever.
+    let end = history.exchanges()?.pop().map_or(0, |last| last + 1);
+    let has_time = || deadline.is_none_or(|deadline| Instant::now() < deadline);
+    while model.next() < end && has_time() && history.advance(&mut model)?.is_some() {}
+    Ok(model)
 }
 
 /// The agreed weights, ready to compute.
@@ -48,6 +45,7 @@ pub struct AgreedModel {
     grown: Genesis,
     trainer: Trainer,
     exchanges: u64,
+    hash: Option<Hash>,
 }
 
 impl AgreedModel {
@@ -56,23 +54,30 @@ impl AgreedModel {
         let job = FederatedJob::open(genesis)?;
         let trainer = job.trainer(&backend::Config::cpu())?;
         let (genesis, grown) = (genesis.clone(), genesis.clone());
-        Ok(Self { job, genesis, grown, trainer, exchanges: 0 })
+        Ok(Self { job, genesis, grown, trainer, exchanges: 0, hash: None })
     }
 
-    /// Loads what the node in `dir` has saved after its last exchange, if there was one.
+    /// Loads the weights after the last exchange that the node in `dir` has. It may be running.
     pub fn read(&mut self, dir: &Path) -> Result<(), Error> {
-        let weights = AgreedWeights::read(dir, &self.genesis)?;
-        let Some(AgreedWeights { exchanges, dims, parts }) = weights else { return Ok(()) };
+        let kernels = open_device(&backend::Config::cpu())?;
+        let setup = OuterSetup::new(&self.genesis, self.job.plan(), kernels)?;
+        let outer = newest_state(&node_history(dir), &setup, None)?;
+        let dims = *outer.dims();
         if dims != self.job.plan().dims {
             self.grown.model = model::Config::of_dims(&dims);
             self.job = FederatedJob::open(&self.grown)?;
             self.trainer = self.job.trainer(&backend::Config::cpu())?;
         }
-        for (fragment, outer) in parts {
-            self.trainer.write_tensors(&fragment.tensors, outer.weights())?;
+        for (index, fragment) in outer.fragments().iter().enumerate() {
+            self.trainer.write_tensors(&fragment.tensors, outer.outer(index).weights())?;
         }
-        self.exchanges = exchanges;
+        (self.exchanges, self.hash) = (outer.next(), Some(outer.hash()));
         Ok(())
+    }
+
+    /// The hash of the outer state, once it has been read.
+    pub fn hash(&self) -> Option<Hash> {
+        self.hash
     }
 
     /// The number of exchanges that the weights include.

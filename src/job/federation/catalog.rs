@@ -1,216 +1,189 @@
-//! The jobs of all members, as far as this machine has their datasets.
+//! The jobs of all members on these ranks: any model size, any arithmetic, and any dataset that this
+//! machine has.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::str::FromStr;
+use std::path::Path;
+use std::sync::Arc;
 
-use super::member_run::growths_so_far;
-use super::{FederatedJob, FederationError, MemberRun};
+use super::private_text::invalid;
+use super::{FederatedJob, FederationError, PrivateText, check_texts};
+use crate::config::RunConfig;
 use crate::crypto::PeerId;
-use crate::diloco::Resume;
-use crate::files;
-use crate::genesis::{Genesis, GenesisMember};
-use crate::job::{Error, Rank, place_in_memory};
-use crate::member::{BegunRounds, MemberJob, MemberJobs};
+use crate::genesis::{Genesis, arithmetic_name, arithmetic_numerics, replayable_arithmetics};
+use crate::history::{History, OuterSetup};
+use crate::job::{Error, Rank, RankMesh, memory_of_ranks, open_device, place_in_memory};
+use crate::member::{
+    BegunRounds, EngineSetup, JobFailure, JobSource, JobSpec, MemberJob, SpanEngine,
+};
 use crate::metrics::RunDir;
 use crate::ops::Kernels;
-use crate::spool::Spool;
-use crate::train::{PrivacySecret, PrivateTraining};
+use crate::parallel::Placement;
+use crate::protocol::{ArithmeticId, ArithmeticSet};
+use crate::train::{Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer};
+use crate::{backend, files, train};
 
-/// The location of a private member's dataset.
-#[derive(Clone, Debug)]
-pub struct PrivateText {
-    /// Name of the member.
-    pub name: String,
-    dir: PathBuf,
-}
-
-/// An argument that is not a [`PrivateText`].
-#[derive(Debug, thiserror::Error)]
-#[error("expected NAME=DIR")]
-pub struct InvalidPrivateText;
-
-impl FromStr for PrivateText {
-    type Err = InvalidPrivateText;
-
-    fn from_str(text: &str) -> Result<Self, InvalidPrivateText> {
-        match text.split_once('=') {
-            Some((name, dir)) if !name.is_empty() && !dir.is_empty() => {
-                Ok(Self { name: name.to_owned(), dir: dir.into() })
-            }
-            _ => Err(InvalidPrivateText),
-        }
-    }
-}
-
-impl PrivateText {
-    /// The argument for a trainer.
-    pub fn argument(&self) -> String {
-        format!("--private-text={}={}", self.name, self.dir.display())
-    }
-
-    /// Whether the trainer of `member` needs it: as its own dataset, or for audits.
-    pub fn is_for(&self, member: &GenesisMember, genesis: &Genesis) -> bool {
-        let owner = genesis.members.iter().find(|owner| owner.name == self.name);
-        let is_auditor = owner.is_some_and(|owner| owner.auditors.contains(&member.name));
-        member.name == self.name || (is_auditor && RunDir::new(&self.dir).privacy_secret().exists())
-    }
-}
-
-/// The jobs of all members.
-pub struct JobCatalog {
+/// The jobs that these ranks can compute.
+pub(super) struct JobCatalog<'a> {
+    genesis: &'a Genesis,
+    rank: &'a Rank,
+    kernels: Arc<dyn Kernels>,
+    pub ranks: RankMesh,
+    /// The memory of each rank in bytes, measured before any model was allocated.
+    memory: Vec<u64>,
+    /// The arithmetics that the devices of all ranks support.
+    supported: ArithmeticSet,
     public: FederatedJob,
-    /// Those of private members. `None` if their dataset is not on this machine.
-    private: BTreeMap<PeerId, Option<FederatedJob>>,
-    /// This member.
-    peer: PeerId,
-    /// The rounds that it has begun, if it is private.
-    begun_rounds: Option<BegunRounds>,
+    private: BTreeMap<PeerId, FederatedJob>,
+    /// The rounds that this member has begun, if it is private.
+    pub begun_rounds: Option<BegunRounds>,
 }
 
-impl JobCatalog {
-    /// Opens the datasets of `peer` and of the members that it may audit. Collective.
-    pub fn open(run: &MemberRun, peer: PeerId, spool: &Spool, rank: &Rank) -> Result<Self, Error> {
-        let MemberRun { genesis, config, private_texts: texts, .. } = run;
-        let growths = &growths_so_far(spool, rank)?;
-        rank.agree(check_texts(genesis, peer, texts))?;
-        let public = rank.agree(FederatedJob::with_settings(genesis, config, growths))?;
-        let (mut private, mut begun_rounds) = (BTreeMap::new(), None);
+/// The member for which a catalog trains.
+#[derive(Clone, Copy)]
+pub(super) struct OwnMember<'a> {
+    pub peer: PeerId,
+    /// The directory of its trainer, which holds a private member's secret.
+    pub dir: &'a Path,
+    /// Whether it has ever handed its node an update.
+    pub has_published: bool,
+}
+
+impl<'a> JobCatalog<'a> {
+    /// Opens the device and the public dataset, and connects the ranks. Collective.
+    pub fn new(genesis: &'a Genesis, config: &RunConfig, rank: &'a Rank) -> Result<Self, Error> {
+        let world = rank.world.as_ref();
+        let device = rank.open_device(config)?;
+        train::check_equal(world, "another genesis file", genesis.hash().as_bytes())?;
+        let public = rank.agree(FederatedJob::with_settings(genesis, config))?;
+        rank.check_same_job(config, &public.dataset, public.plan())?;
+        let ranks = rank.connect_mesh(public.plan(), &device)?;
+        let kernels = device.kernels;
+        let memory = memory_of_ranks(public.plan(), &ranks.mesh, kernels.as_ref())?;
+        let unsupported = !replayable_arithmetics(kernels.as_ref()).0;
+        let supported = ArithmeticSet(!train::all_reduce_or(world, unsupported.into())? as u32);
+        let (private, begun_rounds) = (BTreeMap::new(), None);
+        Ok(Self { genesis, rank, kernels, ranks, memory, supported, public, private, begun_rounds })
+    }
+
+    /// Opens the datasets of private members: `own`'s to train, and the others' to audit.
+    /// Collective.
+    pub fn add_private_texts(
+        &mut self,
+        texts: &[PrivateText],
+        own: Option<OwnMember<'_>>,
+    ) -> Result<(), Error> {
+        let (genesis, rank) = (self.genesis, self.rank);
+        rank.agree(check_texts(genesis, own.map_or(PeerId([0; 32]), |own| own.peer), texts))?;
+        let on_gpu = !texts.is_empty() && self.kernels.memory().is_some();
+        let reason = "steps on private text run on CPUs only; set device.kind = \"cpu\"";
+        rank.agree(if on_gpu { Err(invalid(reason)) } else { Ok(()) })?;
         for member in genesis.members.iter().filter(|member| member.private) {
-            let Some(text) = texts.iter().find(|text| text.name == member.name) else {
-                private.insert(member.key, None);
-                continue;
-            };
-            let job = rank.agree(public.on_private_text(genesis, config, growths, &text.dir))?;
-            let is_own = member.key == peer;
-            let dir = if is_own { &config.run.dir } else { &text.dir };
-            if is_own {
-                rank.agree(make_secret(rank, dir, spool))?;
-            }
+            let Some(text) = texts.iter().find(|text| text.name == member.name) else { continue };
+            let mut job = rank.agree(self.public.on_private_text(genesis, &text.dir))?;
+            let own = own.filter(|own| own.peer == member.key);
+            let dir = own.map_or(text.dir.as_path(), |own| own.dir);
             let file = RunDir::new(dir).privacy_secret();
             let missing =
                 |file: &Path| FederationError::MissingCopy(file.into(), text.name.clone());
-            let is_missing = !is_own && rank.is_rank_zero() && !file.exists();
-            rank.agree(if is_missing { Err(missing(&file)) } else { Ok(()) })?;
+            rank.agree(match own {
+                _ if !rank.is_rank_zero() || file.exists() => Ok(()),
+                Some(own) => make_secret(own, &file),
+                None => Err(missing(&file).into()),
+            })?;
             let secret = PrivacySecret::share(rank.world.as_ref(), || PrivacySecret::read(&file))?;
-            let training = PrivateTraining::new(secret, &job.plans[0], job.loader.num_train());
+            let training = PrivateTraining::new(secret, job.plan(), job.loader.num_train());
             let begun = rank.agree(BegunRounds::open(dir, training.name()))?;
-            if is_own {
-                begun_rounds = Some(begun);
+            if own.is_some() {
+                self.begun_rounds = Some(begun);
             } else if begun.is_empty() {
                 return Err(missing(begun.path()).into());
             }
-            private.insert(member.key, Some(FederatedJob { private: Some(training), ..job }));
-        }
-        Ok(Self { public, private, peer, begun_rounds })
-    }
-
-    /// Checks that `kernels` can train on the private datasets of this machine.
-    pub fn check_device(&self, kernels: &dyn Kernels) -> Result<(), Error> {
-        if self.private.values().any(Option::is_some) && kernels.memory().is_some() {
-            return Err(invalid(
-                "steps on private text run on CPUs only; set device.kind = \"cpu\"",
-            ));
+            job.private = Some(training);
+            self.private.insert(member.key, job);
         }
         Ok(())
     }
 
-    /// The private members that this one should audit, but whose datasets it lacks.
-    pub fn missing_texts<'g>(&self, genesis: &'g Genesis) -> impl Iterator<Item = &'g str> {
-        let own = genesis.members.iter().find(|member| member.key == self.peer);
-        let audited = genesis.members.iter().filter(move |member| {
-            member.private && own.is_some_and(|own| member.auditors.contains(&own.name))
-        });
-        let missing =
-            audited.filter(|member| self.private.get(&member.key).is_none_or(Option::is_none));
-        missing.map(|member| member.name.as_str())
-    }
-
-    /// The job of this member.
-    pub fn own(&self) -> &FederatedJob {
-        self.private.get(&self.peer).and_then(Option::as_ref).unwrap_or(&self.public)
-    }
-
-    /// Places the jobs on ranks with `memory` bytes each. `resume` is the template for all of them,
-    /// apart from plan and layers. Collective.
-    pub fn on_ranks<'a>(
+    /// An engine that computes these jobs from `history`.
+    pub fn engine(
         &'a self,
-        resume: &Resume<'a>,
-        memory: &[u64],
-        rank: &Rank,
-    ) -> Result<MemberJobs<'a>, Error> {
-        let place = |job: &'a FederatedJob| {
-            let mut resumes = Vec::new();
-            for plan in &job.plans {
-                let placement = place_in_memory(plan, memory.to_vec());
-                let placement =
-                    rank.agree(placement.map_err(|error| explain_growth(job, error)))?;
-                let layers = placement.stages[resume.mesh.stage()].clone();
-                resumes.push(Resume { plan, layers, ..resume.clone() });
-            }
-            Ok::<_, Error>(MemberJob {
-                resumes,
-                loader: &job.loader,
-                private: job.private.as_ref(),
-            })
+        history: &History,
+        stop: &'a StopSignal,
+        timeouts: Timeouts,
+    ) -> Result<SpanEngine<'a>, Error> {
+        // The outer state is in host memory.
+        let kernels = match self.kernels.memory() {
+            None => self.kernels.clone(),
+            Some(_) => open_device(&backend::Config::cpu())?,
         };
-        let mut private = BTreeMap::new();
-        for (member, job) in &self.private {
-            private.insert(*member, job.as_ref().map(place).transpose()?);
+        let (genesis, history, world) = (self.genesis, history.clone(), self.rank.world.clone());
+        let outer = OuterSetup::new(genesis, self.public.plan(), kernels)?;
+        let setup = EngineSetup { genesis, outer, history, jobs: self, world, stop, timeouts };
+        Ok(SpanEngine::new(setup)?)
+    }
+
+    /// The device, for logs.
+    pub fn device(&self) -> String {
+        self.kernels.describe()
+    }
+
+    /// The arithmetics in which these ranks can compute the initial model.
+    pub fn replays(&self) -> ArithmeticSet {
+        let spec = |arithmetic| JobSpec { size: 0, arithmetic, private_member: None };
+        (0..32).map(ArithmeticId).filter(|id| self.place(spec(*id)).is_ok()).collect()
+    }
+
+    /// Places a job on the ranks, or says why they cannot compute it. The same on all ranks.
+    pub fn place(&self, spec: JobSpec) -> Result<(Plan, Placement), Error> {
+        let numerics = arithmetic_numerics(spec.arithmetic);
+        let Some(numerics) = numerics.filter(|_| self.supported.contains(spec.arithmetic)) else {
+            let (device, arithmetic) = (self.device(), arithmetic_name(spec.arithmetic));
+            return Err(FederationError::Unsupported { device, arithmetic }.into());
+        };
+        let plan = self.job(spec)?.plan_at(self.genesis, spec.size, &numerics)?;
+        match place_in_memory(&plan, self.memory.clone()) {
+            Ok(placement) => Ok((plan, placement)),
+            Err(error) if spec.size == 0 => Err(error),
+            Err(error) => {
+                Err(FederationError::Outgrown(plan.dims.parameters(), error.into()).into())
+            }
         }
-        let (own, public) = (place(self.own())?, place(&self.public)?);
-        Ok(MemberJobs { own, public, private, begun_rounds: self.begun_rounds.as_ref() })
+    }
+
+    fn job(&self, spec: JobSpec) -> Result<&FederatedJob, Error> {
+        let Some(member) = spec.private_member else { return Ok(&self.public) };
+        self.private.get(&member).ok_or_else(|| {
+            let name = self.genesis.members.iter().find(|other| other.key == member);
+            let name = name.map_or_else(|| member.to_string(), |member| member.name.clone());
+            FederationError::NoPrivateText(name).into()
+        })
+    }
+
+    fn open_job(&self, spec: JobSpec) -> Result<MemberJob<'_>, Error> {
+        let (plan, placement) = self.rank.agree(self.place(spec))?;
+        let (mesh, job) = (&self.ranks.mesh, self.job(spec)?);
+        let layers = placement.stages[mesh.stage()].clone();
+        let trainer = Trainer::with_zero_weights(self.kernels.clone(), &plan, mesh, layers);
+        let trainer = self.rank.agree(trainer)?;
+        Ok(MemberJob { trainer, loader: &job.loader, private: job.private.as_ref() })
     }
 }
 
-fn invalid(reason: &str) -> Error {
-    Error::invalid("--private-text", reason)
-}
-
-/// Checks that all `texts` belong to private members, and that `peer` has its own.
-pub fn check_texts(genesis: &Genesis, peer: PeerId, texts: &[PrivateText]) -> Result<(), Error> {
-    let mut private = genesis.members.iter().filter(|member| member.private);
-    for (i, PrivateText { name, .. }) in texts.iter().enumerate() {
-        if texts[..i].iter().any(|text| text.name == *name) {
-            return Err(invalid(&format!("{name} has two texts; leave out one")));
-        }
-        if !private.clone().any(|member| member.name == *name) {
-            let known: Vec<_> = private.map(|member| member.name.as_str()).collect();
-            return Err(match known.join(", ").as_str() {
-                "" => invalid("the genesis file has no private member"),
-                known => invalid(&format!("{name} is not a private member; those are: {known}")),
-            });
-        }
-    }
-    match private.find(|member| member.key == peer) {
-        Some(own) if !texts.iter().any(|text| text.name == own.name) => {
-            Err(FederationError::NoPrivateText(own.name.clone()).into())
-        }
-        _ => Ok(()),
+impl JobSource for JobCatalog<'_> {
+    fn open(&self, spec: JobSpec) -> Result<MemberJob<'_>, JobFailure> {
+        Ok(self.open_job(spec)?)
     }
 }
 
-/// Creates this member's secret in `dir`, unless it has or once had one.
-fn make_secret(rank: &Rank, dir: &Path, spool: &Spool) -> Result<(), Error> {
-    let file = RunDir::new(dir).privacy_secret();
-    if !rank.is_rank_zero() || file.exists() {
-        return Ok(());
-    }
+/// Creates a private member's secret, unless it once had one.
+fn make_secret(own: OwnMember<'_>, file: &Path) -> Result<(), Error> {
     // Auditors with the old secret would report all later updates as fraud.
-    if !spool.updates()?.is_empty() {
-        return Err(FederationError::LostSecret(file).into());
+    if own.has_published {
+        return Err(FederationError::LostSecret(file.to_owned()).into());
     }
-    files::create_dir(dir, OWNER_ONLY)?;
-    PrivacySecret::read_or_make(&file)?;
+    files::create_dir(own.dir, OWNER_ONLY)?;
+    PrivacySecret::read_or_make(file)?;
     Ok(())
-}
-
-/// Adds the remedy to a placement error if a growth of the model has caused it.
-fn explain_growth(job: &FederatedJob, error: Error) -> Error {
-    match job.plans.len() {
-        1 => error,
-        _ => FederationError::Outgrown(job.plan().dims.parameters(), Box::new(error)).into(),
-    }
 }
 
 /// Permissions of a directory that only its owner can access.

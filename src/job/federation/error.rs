@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use super::ChainError;
 use crate::crypto::Hash;
 use crate::data::DataError;
 use crate::job::{Error, ModelError};
-use crate::node::RestoreError;
-use crate::{diloco, export, member, spool};
+use crate::{diloco, export, history, member, spool};
 
 /// Why a member cannot train, or the agreed model cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub enum FederationError {
     },
     /// The member has overridden settings that affect results.
     #[error(
-        "the federation decides all settings that change results: {}; leave them out",
+        "the federation decides all settings that change results, except [numerics]: {}; leave them out",
         .0.join("; ")
     )]
     OtherSettings(Vec<String>),
@@ -68,9 +68,30 @@ pub enum FederationError {
          consensus and serves data."
     )]
     Outgrown(u64, Box<Error>),
-    /// The node's saved outer state cannot be used.
-    #[error("cannot read {}", .0.display())]
-    OuterState(PathBuf, #[source] RestoreError),
+    /// The device cannot compute in the member's arithmetic.
+    #[error(
+        "{device} cannot compute in the arithmetic `{arithmetic}`; choose this device's own with \
+         --set numerics.profile=tc --set numerics.tensor_core=hopper (or ampere), or use --set \
+         numerics.profile=bf16"
+    )]
+    Unsupported {
+        /// The device.
+        device: String,
+        /// The name of the arithmetic.
+        arithmetic: &'static str,
+    },
+    /// The chain of an archive is not valid.
+    #[error(transparent)]
+    Chain(#[from] ChainError),
+    /// A file of an archive differs from what the members have committed.
+    #[error(
+        "{} contradicts the chain, so this archive is damaged or forged; use another member's",
+        .0.display()
+    )]
+    ForgedArchive(PathBuf),
+    /// The history cannot be read, or its outer steps cannot be replayed.
+    #[error(transparent)]
+    History(#[from] history::Error),
     /// No round has ended yet.
     #[error("the model is still untrained; try again after the first round")]
     Untrained,
@@ -111,19 +132,24 @@ impl From<spool::Error> for Error {
     }
 }
 
-impl From<member::Error> for Error {
-    fn from(error: member::Error) -> Self {
+impl From<history::Error> for Error {
+    fn from(error: history::Error) -> Self {
         Self::Federation(error.into())
     }
 }
 
-/// Unwraps failures of the inner training, from which the ranks decide who reports them.
-impl From<diloco::Error> for Error {
-    fn from(error: diloco::Error) -> Self {
+/// Unwraps failures of ranks and of the inner training, from which the ranks decide who reports them.
+impl From<member::Error> for Error {
+    fn from(error: member::Error) -> Self {
         match error {
-            diloco::Error::Train(error) => Self::Train(error),
-            diloco::Error::Checkpoint(error) => Self::Train(error.into()),
-            other => member::Error::from(other).into(),
+            member::Error::Outer(diloco::Error::Train(error)) => error.into(),
+            member::Error::Collective(error) => error.into(),
+            member::Error::Rank(failure) => failure.into(),
+            member::Error::Job(error) => match error.downcast() {
+                Ok(error) => *error,
+                Err(error) => Self::Federation(member::Error::Job(error).into()),
+            },
+            other => Self::Federation(other.into()),
         }
     }
 }

@@ -7,15 +7,15 @@ use super::FederationError;
 use crate::config::RunConfig;
 use crate::data::{Dataset, Loader, Manifest};
 use crate::genesis::Genesis;
-use crate::job::{Error, check_vocab, open_device};
+use crate::job::{Error, check_vocab, open_device, plan_for};
 use crate::parallel::Mesh;
-use crate::train::{Plan, PrivateTraining, Trainer};
-use crate::{backend, train};
+use crate::train::{Numerics, Plan, PrivateTraining, Profile, Trainer};
+use crate::{backend, model, train};
 
-/// What the members of a federation train: the same on every member.
+/// What the members of a federation train, on one dataset.
 pub struct FederatedJob {
-    /// The plan of the inner training for each size that the model has had, the current one last.
-    pub plans: Vec<Plan>,
+    config: RunConfig,
+    plan: Plan,
     pub dataset: Arc<Dataset>,
     pub loader: Loader,
     /// DP-SGD, for a private member.
@@ -25,69 +25,77 @@ pub struct FederatedJob {
 impl FederatedJob {
     /// Opens the dataset and checks that it is the federation's.
     pub fn open(genesis: &Genesis) -> Result<Self, Error> {
-        Self::with_settings(genesis, &federation_settings(genesis, Path::new("federation")), &[])
+        Self::with_settings(genesis, &federation_settings(genesis, Path::new("federation")))
     }
 
-    /// Like [`Self::open`], with a member's own settings, which must not affect results. The model
-    /// has grown after the exchanges `growths`.
-    pub fn with_settings(
-        genesis: &Genesis,
-        config: &RunConfig,
-        growths: &[u64],
-    ) -> Result<Self, Error> {
+    /// Like [`Self::open`], with a member's own settings. Only its arithmetic may affect results.
+    pub fn with_settings(genesis: &Genesis, config: &RunConfig) -> Result<Self, Error> {
         let dims = genesis.model.dims()?;
         let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);
         if let Some(expected) = genesis.federation.dataset.filter(|hash| *hash != dataset.hash()) {
             return Err(FederationError::OtherDataset { found: dataset.hash(), expected }.into());
         }
         check_vocab(dims.vocab, &dataset)?;
-        let agreed = genesis.plan(dataset.hash())?;
-        let plans = genesis.plans(&config.parts(), dataset.hash(), growths)?;
-        let plan = &plans[0];
+        let agreed = genesis.plan_in(&config.numerics, dataset.hash())?;
+        let plan = plan_for(config, &dataset)?;
         let differences = plan.differences(&agreed.hashed_settings, agreed.hash);
         if !differences.is_empty() {
             return Err(FederationError::OtherSettings(differences).into());
         }
-        let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);
-        let loader = Loader::new(dataset.clone(), plan.seed, seq_len, batch)?;
-        Ok(Self { plans, dataset, loader, private: None })
+        let loader = plan.loader(dataset.clone())?;
+        Ok(Self { config: config.clone(), plan, dataset, loader, private: None })
     }
 
-    /// The same job on the private dataset in `dir`. The caller adds the secret.
-    pub fn on_private_text(
-        &self,
-        genesis: &Genesis,
-        config: &RunConfig,
-        growths: &[u64],
-        dir: &Path,
-    ) -> Result<Self, Error> {
-        let mut config = config.clone();
+    /// The same job on the private dataset in `dir`, in the federation's default arithmetic. The
+    /// caller adds the secret.
+    pub fn on_private_text(&self, genesis: &Genesis, dir: &Path) -> Result<Self, Error> {
+        let mut config = self.config_in(genesis, &genesis.numerics);
         config.data.dir = Some(dir.to_owned());
         config.train = config.train.without_losses();
         config.privacy = genesis.privacy;
-        let dataset = Arc::new(Dataset::open(&config.data, self.plans[0].dims.vocab)?);
+        let dataset = Arc::new(Dataset::open(&config.data, self.plan.dims.vocab)?);
         let tokenizer = |data: &Dataset| data.corpus().map(|corpus| corpus.manifest().tokenizer);
         if tokenizer(&dataset) != tokenizer(&self.dataset) {
             let public = self.dataset.corpus().ok_or(FederationError::SyntheticData)?;
             let file = public.dir().join(Manifest::TOKENIZER_FILE);
             return Err(FederationError::OtherTokenizer(dir.to_owned(), file).into());
         }
-        let (seq_len, batch) = (config.train.seq_len, config.train.batch_sequences);
-        let loader = Loader::new(dataset.clone(), self.plans[0].seed, seq_len, batch)?;
+        let loader = self.plan.loader(dataset.clone())?;
         config.fit_noise(loader.num_train(), 0)?;
-        let plans = genesis.plans(&config.parts(), dataset.hash(), growths)?;
-        Ok(Self { plans, dataset, loader, private: None })
+        let plan = plan_for(&config, &dataset)?;
+        Ok(Self { config, plan, dataset, loader, private: None })
     }
 
-    /// The plan of the inner training, for the current model.
+    /// The plan of the inner training, for the initial model.
     pub fn plan(&self) -> &Plan {
-        &self.plans[self.plans.len() - 1]
+        &self.plan
+    }
+
+    /// The plan in any arithmetic, for a model that has grown `size` times.
+    pub fn plan_at(&self, genesis: &Genesis, size: u8, numerics: &Numerics) -> Result<Plan, Error> {
+        let mut config = self.config_in(genesis, numerics);
+        if size > 0 {
+            let sizes = genesis.model_sizes()?;
+            let exceeded = || Error::invalid("federation.max_growths", format!("is below {size}"));
+            let dims = sizes.get(usize::from(size)).ok_or_else(exceeded)?;
+            let recompute = config.model.recompute;
+            config.model = model::Config { recompute, ..model::Config::of_dims(dims) };
+        }
+        plan_for(&config, &self.dataset)
+    }
+
+    fn config_in(&self, genesis: &Genesis, numerics: &Numerics) -> RunConfig {
+        let mut config = RunConfig { numerics: numerics.clone(), ..self.config.clone() };
+        // Only in this profile does the micro-batch affect results, so elsewhere it is the member's.
+        if numerics.profile == Profile::Tc {
+            config.train.micro_batch_sequences = genesis.train.micro_batch_sequences;
+        }
+        config
     }
 
     /// A new single-rank trainer.
     pub fn trainer(&self, device: &backend::Config) -> Result<Trainer, Error> {
-        let kernels = open_device(device)?;
-        let plan = self.plan();
+        let (kernels, plan) = (open_device(device)?, &self.plan);
         let mesh = Mesh::single(plan.parallel.shards);
         Ok(Trainer::new(kernels, plan, &mesh, 0..plan.dims.layers)?)
     }

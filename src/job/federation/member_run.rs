@@ -1,28 +1,26 @@
-//! Sets up a member's trainer on its ranks, and again whenever the model grows.
+//! Sets up a member's trainer, or its auditor job, on its ranks.
 
-use std::convert::Infallible;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::catalog::JobCatalog;
-use super::{FederatedJob, PrivateText, federation_settings};
+use super::PrivateText;
+use super::catalog::{JobCatalog, OwnMember};
+use super::private_text::invalid;
 use crate::config::RunConfig;
 use crate::crypto::PeerId;
-use crate::diloco::Resume;
-use crate::genesis::{Genesis, UpdateFormat};
-use crate::job::{Error, Rank, RankMesh, deadline, memory_of_ranks, place_in_memory};
+use crate::genesis::{Genesis, arithmetic_id};
+use crate::job::{Error, Rank, RankMesh, deadline};
 use crate::member::{
-    Behavior, Byzantine, Honest, MemberAttack, MemberEnding, MemberSetup, MemberTrainer,
-    TrainerDir, TrainingEvent, WorkCounter, from_rank_zero,
+    Behavior, Byzantine, Honest, JobSpec, MemberAttack, MemberEnding, MemberSetup, MemberTrainer,
+    TrainerRole, TrainingEvent, from_rank_zero,
 };
 use crate::node::{BLOBS, SPOOL};
-use crate::parallel::{PlacementInput, TrainingJob};
+use crate::protocol::{ArithmeticId, ArithmeticSet};
 use crate::spool::Spool;
 use crate::train::{StopSignal, Timeouts};
-use crate::{parallel, spool, train};
 
-/// One invocation of a member's trainer.
+/// One invocation of a member's trainer or auditor job.
 #[derive(Clone)]
 pub struct MemberRun {
     /// The directory of the member's node.
@@ -30,6 +28,9 @@ pub struct MemberRun {
     pub genesis: Genesis,
     /// The federation's settings, with the member's own overrides.
     pub config: RunConfig,
+    pub role: TrainerRole,
+    /// The longest wait without anything to compute, after which the trainer exits.
+    pub idle: Option<Duration>,
     /// The member's private dataset, and those of the members that it audits.
     pub private_texts: Vec<PrivateText>,
     pub attack: Option<MemberAttack>,
@@ -46,30 +47,43 @@ pub enum MemberEvent<'a> {
     /// The private member with this name cannot be audited without its dataset.
     MissingText(&'a str),
     Connected(&'a RankMesh),
-    /// Memory limits the batches per step.
-    LimitedBatches {
-        fitting: usize,
-        allowed: usize,
+    /// The ranks train in `own` (an auditor job does not), and offer to replay `replays`.
+    Arithmetic {
+        own: Option<ArithmeticId>,
+        replays: ArithmeticSet,
     },
+    /// The ranks have no memory to accumulate gradients over several batches.
+    SingleBatch,
     Training(&'a TrainingEvent),
-    /// Training at the current model size has ended.
-    Ended(MemberEnding),
 }
 
 type Report<'a> = &'a mut dyn FnMut(MemberEvent<'_>);
 
+/// How long a trainer waits before it gives up its allocation. Under a batch scheduler that is
+/// three planned rounds, and at least a quarter of an hour. Elsewhere nothing would restart it.
+pub fn default_idle(genesis: Option<&Genesis>) -> Option<Duration> {
+    let is_scheduled = SCHEDULER_VARIABLES.iter().any(|name| std::env::var_os(name).is_some());
+    let federation = genesis.map(|genesis| &genesis.federation);
+    let round_s = federation.and_then(|it| it.slowest_round_s.max(it.round_s)).unwrap_or(0);
+    is_scheduled.then(|| Duration::from_secs(round_s.saturating_mul(3).max(MIN_IDLE_S)))
+}
+
 impl MemberRun {
-    /// Trains until the federation's last step, a stop request or the end of the membership.
-    /// Collective.
-    pub fn train(&self, rank: &Rank, report: Report<'_>) -> Result<MemberEnding, Error> {
+    /// Trains and audits until the run or the membership ends, a stop request, or the idle limit. An
+    /// auditor job ends when no audit is left for it. Collective.
+    pub fn run(&self, rank: &Rank, report: Report<'_>) -> Result<MemberEnding, Error> {
         let world = rank.world.as_ref();
         let spool = rank.agree(Spool::open(&self.dir.join(SPOOL)))?;
         let notify = |owner: &str| report(MemberEvent::WaitingForLock(owner));
-        let _lock = rank.agree(rank.is_rank_zero().then(|| spool.lock(notify)).transpose())?;
+        let needs_lock = rank.is_rank_zero() && self.role == TrainerRole::Trainer;
+        let _lock = rank.agree(needs_lock.then(|| spool.lock(notify)).transpose())?;
         let mut notice = Some(MemberEvent::WaitingForNode);
         let ending = loop {
-            if let Some(peer) = from_rank_zero(world, || Ok::<_, Infallible>(spool.member()))? {
-                break self.train_as(peer, &spool, rank, report)?;
+            let is_idle = self.idle.is_some_and(|idle| self.started.elapsed() >= idle);
+            match from_rank_zero(world, || Ok((spool.member(), is_idle)))? {
+                (Some(peer), _) => break self.run_as(peer, &spool, rank, report)?,
+                (None, true) => break MemberEnding::Idle,
+                (None, false) => {}
             }
             let stop = self.stop.reasons().gather(world)?;
             if !stop.is_empty() {
@@ -83,101 +97,92 @@ impl MemberRun {
         Ok(ending)
     }
 
-    fn train_as(
+    fn run_as(
         &self,
         peer: PeerId,
         spool: &Spool,
         rank: &Rank,
         report: Report<'_>,
     ) -> Result<MemberEnding, Error> {
-        let Self { genesis, config, stop, .. } = self;
-        let device = rank.open_device(config)?;
-        let written = rank.is_rank_zero().then(|| spool.write_trainer_dir(&config.run.dir));
-        rank.agree(written.transpose())?;
-        train::check_equal(rank.world.as_ref(), "another genesis file", genesis.hash().as_bytes())?;
+        let Self { genesis, config, stop, role, idle, .. } = self;
+        let is_trainer = *role == TrainerRole::Trainer;
+        let mut catalog = JobCatalog::new(genesis, config, rank)?;
+        report(MemberEvent::Connected(&catalog.ranks));
+        let has_published = rank.agree(spool.receipt())?.is_some();
+        let own = is_trainer.then_some(OwnMember { peer, dir: &config.run.dir, has_published });
+        catalog.add_private_texts(&self.private_texts, own)?;
+        self.missing_texts(peer).for_each(|name| report(MemberEvent::MissingText(name)));
+        let (arithmetic, replays) = (arithmetic_id(&config.numerics), catalog.replays());
+        let (max_batches, largest_size) = if is_trainer {
+            rank.agree(self.capacity(&catalog, peer, report))?
+        } else {
+            let declared = rank.is_rank_zero().then(|| spool.write_auditor_replays(replays));
+            rank.agree(declared.transpose())?;
+            (1, 0)
+        };
+        report(MemberEvent::Arithmetic { own: is_trainer.then_some(arithmetic), replays });
         let byzantine = |attack| Byzantine::new(attack, genesis, peer, self.dir.join(BLOBS));
         let byzantine = self.attack.map(byzantine);
-        let behavior = byzantine.as_ref().map_or::<&dyn Behavior, _>(&Honest, |member| member);
-        let mut connected = None;
-        loop {
-            let catalog = JobCatalog::open(self, peer, spool, rank)?;
-            catalog.missing_texts(genesis).for_each(|name| report(MemberEvent::MissingText(name)));
-            let (job, plan) = (catalog.own(), catalog.own().plan());
-            rank.agree(catalog.check_device(device.kernels.as_ref()))?;
-            rank.check_same_job(config, &job.dataset, plan)?;
-            let mesh = match &connected {
-                Some(mesh) => mesh,
-                None => {
-                    let ranks = rank.connect_mesh(plan, &device)?;
-                    report(MemberEvent::Connected(&ranks));
-                    connected.insert(ranks.mesh)
-                }
-            };
-            let timeouts = Timeouts::new(deadline(plan.train.wall_clock_s, self.started));
-            let memory = memory_of_ranks(plan, mesh, device.kernels.as_ref())?;
-            let resume = Resume {
-                kernels: device.kernels.clone(),
-                plan,
-                mesh,
-                layers: 0..plan.dims.layers,
-                settings: genesis.outer_settings()?,
-                codec: genesis.codec.codec()?.into(),
-                job: genesis.hash(),
-                peer,
-            };
-            let jobs = catalog.on_ranks(&resume, &memory, rank)?;
-            let (work, dir) = (self.work_counter(job, &memory, report)?, self.trainer_dir()?);
-            let setup = MemberSetup { spool, jobs, dir, work, behavior, stop, timeouts };
-            let trainer = MemberTrainer::new(genesis, setup)?;
-            let ending = trainer.run(&mut |event| report(MemberEvent::Training(event)))?;
-            report(MemberEvent::Ended(ending));
-            if ending != MemberEnding::Grown {
-                return Ok(ending);
-            }
-        }
-    }
-
-    /// A counter that also tells the node how many batches and how large a model fit in `memory`.
-    fn work_counter(
-        &self,
-        job: &FederatedJob,
-        memory: &[u64],
-        report: Report<'_>,
-    ) -> Result<WorkCounter, Error> {
-        let (genesis, plan) = (&self.genesis, job.plan());
-        // The number of sequences in a private step is secret, and one batch on average.
-        let allowed = if job.private.is_some() { 1 } else { usize::from(genesis.max_batches()) };
-        let fitting = place_in_memory(plan, memory.to_vec())?.fitting_batches(&plan.job(), allowed);
-        if fitting < allowed {
-            report(MemberEvent::LimitedBatches { fitting, allowed });
-        }
-        let (format, size) = (UpdateFormat::new(genesis)?, job.plans.len() - 1);
-        let fits = |size: &usize| {
-            let job = TrainingJob { dims: *format.dims(*size), ..plan.job() };
-            let input = PlacementInput::new(job, self.config.parallel.stages, memory.to_vec());
-            input.is_ok_and(|input| parallel::place(&input).is_ok())
+        let timeouts = Timeouts::new(deadline(config.train.wall_clock_s, self.started));
+        let engine = catalog.engine(spool.history(), stop, timeouts)?;
+        let setup = MemberSetup {
+            spool,
+            peer,
+            role: *role,
+            arithmetic,
+            replays,
+            max_batches,
+            largest_size,
+            idle: *idle,
+            begun_rounds: catalog.begun_rounds.as_ref(),
+            behavior: byzantine.as_ref().map_or::<&dyn Behavior, _>(&Honest, |member| member),
         };
-        let largest = (size + 1..=genesis.max_growths()).take_while(fits).last().unwrap_or(size);
-        Ok(WorkCounter::new(fitting as u64).with_largest_size(largest as u64))
+        let trainer = MemberTrainer::new(engine, setup);
+        Ok(trainer.run(&mut |event| report(MemberEvent::Training(event)))?)
     }
 
-    fn trainer_dir(&self) -> Result<TrainerDir, Error> {
-        // Auditors fetch the saved states, and should not see this machine's paths.
-        let mut public = federation_settings(&self.genesis, Path::new("federation"));
-        public.data.dir = None;
-        let is_audited = self.genesis.audit_percent() > 0;
-        Ok(TrainerDir::new(&self.config.run.dir, public.to_toml()?, is_audited))
+    /// The most batches per step and the largest model size for which the ranks have memory. Fails
+    /// if they cannot train at all.
+    fn capacity(
+        &self,
+        catalog: &JobCatalog<'_>,
+        peer: PeerId,
+        report: Report<'_>,
+    ) -> Result<(u16, u8), Error> {
+        let (genesis, arithmetic) = (&self.genesis, arithmetic_id(&self.config.numerics));
+        let is_private = genesis.members.iter().any(|it| it.key == peer && it.private);
+        // Its noise does not depend on the arithmetic, and must never mask two different gradients.
+        if is_private && arithmetic != genesis.arithmetic() {
+            return Err(invalid("a private member must keep the federation's [numerics]"));
+        }
+        let spec = |size| JobSpec { size, arithmetic, private_member: is_private.then_some(peer) };
+        let (plan, placement) = catalog.place(spec(0))?;
+        // The number of sequences in a private step is secret, and one batch on average.
+        let mut max_batches = if is_private { 1 } else { genesis.max_batches() };
+        if max_batches > 1 && !placement.fits_accumulation(&plan.job()) {
+            report(MemberEvent::SingleBatch);
+            max_batches = 1;
+        }
+        let larger = 1..=genesis.federation.max_growths.unwrap_or(0);
+        let largest = larger.take_while(|size| catalog.place(spec(*size)).is_ok()).last();
+        Ok((max_batches, largest.unwrap_or(0)))
     }
-}
 
-/// The exchanges after which the model has grown so far. Collective.
-pub(super) fn growths_so_far(spool: &Spool, rank: &Rank) -> Result<Vec<u64>, Error> {
-    Ok(from_rank_zero(rank.world.as_ref(), || {
-        let mut growths = spool.growths()?;
-        growths.truncate(spool.newest_size()?);
-        Ok::<_, spool::Error>(growths)
-    })?)
+    /// The private members that `peer` should audit, but whose datasets it was not given.
+    fn missing_texts(&self, peer: PeerId) -> impl Iterator<Item = &str> {
+        let members = &self.genesis.members;
+        let own = members.iter().find(|member| member.key == peer);
+        let audited = members.iter().filter(move |member| {
+            member.private && own.is_some_and(|own| member.auditors.contains(&own.name))
+        });
+        let names = audited.map(|member| member.name.as_str());
+        names.filter(|name| self.private_texts.iter().all(|text| text.name != *name))
+    }
 }
 
 /// How often the trainer checks whether its node has started.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
+/// Slurm, PBS and LSF set one of these in a job.
+const SCHEDULER_VARIABLES: [&str; 3] = ["SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID"];
+/// A shorter wait costs less than queueing and loading again.
+const MIN_IDLE_S: u64 = 900;

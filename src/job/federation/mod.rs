@@ -1,15 +1,22 @@
-//! Jobs of a federation: a member's trainer, and the model that the members have agreed on.
+//! Jobs of a federation: a member's trainer and auditor, offline audits, and the agreed model.
 
 mod agreed_model;
+mod archive;
+mod archive_audit;
 mod catalog;
+mod chain;
 mod completion;
 mod error;
 mod job;
 mod member_run;
+mod private_text;
 
-pub use agreed_model::AgreedModel;
-pub use catalog::{PrivateText, check_texts};
+pub use agreed_model::{AgreedModel, node_history};
+pub use archive::{Archive, ArchivedSpan};
+pub use archive_audit::{ArchiveAudit, SpanVerdict};
+pub use chain::{ChainError, verify_chain};
 pub use completion::continue_prompt;
 pub use error::FederationError;
 pub use job::{FederatedJob, federation_settings};
-pub use member_run::{MemberEvent, MemberRun};
+pub use member_run::{MemberEvent, MemberRun, default_idle};
+pub use private_text::{PrivateText, check_texts};

@@ -14,10 +14,10 @@ use crate::cli::{CommandStatus, Failure};
 use crate::config::{ScenarioFile, load_genesis};
 use crate::crypto::PeerId;
 use crate::genesis::Genesis;
+use crate::job::federation::{ChainError, verify_chain};
 use crate::node;
 use crate::node::ChainFile;
-use crate::protocol::consensus::verify_certificate;
-use crate::protocol::{Amount, Block, Ledger, LedgerEvent, Payload};
+use crate::protocol::{Amount, Block, LedgerEvent, Payload};
 
 /// Arguments of `ledger history`.
 #[derive(Debug, clap::Args)]
@@ -191,35 +191,16 @@ pub fn export(args: &ExportArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
 /// Runs `ledger verify`.
 pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut chain = ChainFile::open(&args.file)?;
-    let name = args.file.display().to_string();
     let genesis = match &args.genesis {
         Some(file) => genesis::load(file)?,
         None => genesis_in(&chain, &args.file)?,
     };
-    let mut ledger = chain.base.clone();
-    let (rules, federation) = (ledger.rules().clone(), genesis.hash());
-    let sizes = rules.growth.sizes.iter().skip(1).map(|size| size.max_update_bytes);
-    let sizes: Vec<u64> = std::iter::once(rules.max_update_bytes).chain(sizes).collect();
-    if rules != genesis.rules(rules.outer_state, &sizes) {
-        return Err(format!("{name} is not the chain of federation {federation}").into());
-    }
-    if ledger.height() == 0 && ledger != Ledger::new(&rules) {
-        return Err(format!("{name} does not begin as its genesis file says").into());
-    }
-    let (first, begun, mut transactions) = (ledger.height(), Instant::now(), 0);
-    while let Some((block, certificate)) = chain.next_block()? {
-        let height = block.height;
-        let validators = ledger.validators();
-        verify_certificate(federation, rules.quorum, &block, &certificate, &validators)
-            .map_err(|error| format!("block {height} was not committed: {error}"))?;
-        ledger = ledger.apply(&block)?.0;
+    let (federation, first) = (genesis.hash(), chain.base.height());
+    let (begun, mut transactions) = (Instant::now(), 0);
+    let ledger = verify_chain(&mut chain, &genesis, |block, _, _| {
         transactions += block.transactions.len();
-        let supply = ledger.supply();
-        let sum = [supply.liquid, supply.staked, supply.escrowed, supply.burnt];
-        if sum.iter().map(|atoms| u128::from(*atoms)).sum::<u128>() != u128::from(supply.minted) {
-            return Err(format!("block {height}: the supply is not conserved").into());
-        }
-    }
+        Ok::<_, ChainError>(())
+    })?;
     let seconds = begun.elapsed().as_secs_f64();
     out.line(format_args!("federation  {federation}"))?;
     out.line(format_args!(

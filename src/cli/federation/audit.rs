@@ -1,0 +1,311 @@
+//! `neuroshard audit federation`: replays spans of a federation from an archive, offline.
+
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use serde_json::json;
+
+use super::genesis;
+use super::node::{GENESIS_FILE, has_genesis};
+use crate::cli::output::Stdout;
+use crate::cli::progress::SlowNotice;
+use crate::cli::{CommandStatus, Failure, ranks};
+use crate::config::RunConfig;
+use crate::crypto::{Domain, Hash, PeerId, random_bytes};
+use crate::files::{self, ScratchDir};
+use crate::genesis::{Genesis, arithmetic_name};
+use crate::history::History;
+use crate::job::federation::{
+    Archive, ArchiveAudit, ArchivedSpan, PrivateText, SpanVerdict, federation_settings,
+    node_history,
+};
+use crate::job::{self, Rank};
+use crate::node::{self, short_id};
+
+/// Arguments of `audit federation`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct ArchiveArgs {
+    /// A node's directory, or a copy of its spool/history. A node keeps the whole run only with
+    /// `neuroshard node --archive`. It may be running.
+    #[arg(value_name = "ARCHIVE")]
+    archive: PathBuf,
+    /// The genesis file that you trust. Default: ARCHIVE/genesis.toml, whose hash is printed.
+    #[arg(long, value_name = "FILE")]
+    genesis: Option<PathBuf>,
+    /// The chain to verify the archive against, from `neuroshard ledger export`. Default: the
+    /// node's own, or ARCHIVE/chain. Without one, the archive is taken on trust.
+    #[arg(long, value_name = "FILE")]
+    chain: Option<PathBuf>,
+    /// Only spans of this member: a name, or the beginning of a public key.
+    #[arg(long, value_name = "MEMBER")]
+    member: Option<String>,
+    /// Only spans that contain this round, numbered as in the logs. Replays all of them.
+    #[arg(long, value_name = "N")]
+    round: Option<u64>,
+    /// Replay this many spans, chosen at random. Default: 1.
+    #[arg(long, value_name = "N", conflicts_with_all = ["all", "list"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    sample: Option<u32>,
+    /// Replay all spans.
+    #[arg(long, conflicts_with = "list")]
+    all: bool,
+    /// List the spans, and replay none. Needs no dataset.
+    #[arg(long)]
+    list: bool,
+    /// Run this many ranks as threads of one process. Under mpirun or srun, each process is a rank
+    /// and this flag is not needed. Does not affect the result.
+    #[arg(long, value_name = "N")]
+    ranks: Option<usize>,
+    /// Override a setting that does not affect results, such as data.dir or device.kind=cpu.
+    /// Repeatable.
+    #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
+    overrides: Vec<String>,
+    /// The dataset of a private member, with its `privacy-*` files. Repeatable.
+    #[arg(long, value_name = "NAME=DIR")]
+    private_text: Vec<PrivateText>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  neuroshard audit federation runs/archived/member-0 --list
+  neuroshard audit federation runs/archived/member-0 --sample 2
+Exit codes: 0 every replay matches, 1 a member did not compute what it claims, 2 something that
+was asked for cannot be checked.";
+
+/// Runs the command.
+pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let (history, genesis) = (args.history()?, args.genesis()?);
+    let federation = federation_settings(&genesis, Path::new("federation"));
+    let config =
+        RunConfig::load_over("the federation", &federation, |_| true, None, &args.overrides)?;
+    // The ranks rendezvous in the working directory: the archive may be read-only.
+    ranks::run(args.ranks, ".".as_ref(), out, |rank, out| {
+        let notice = rank.is_rank_zero().then(|| SlowNotice::new("reading the archive"));
+        let archive = rank.on_rank_zero(|| args.read(&history, &genesis))?;
+        drop(notice);
+        let mut report = Report { genesis: &genesis, archive: &archive, rows: Vec::new(), args };
+        report.print_archive(&history, out)?;
+        let spans = rank.agree(args.matching(&archive, &genesis))?;
+        if args.list {
+            spans.iter().try_for_each(|span| report.add(span, None, out))?;
+            return report.finish(out);
+        }
+        let audit = ArchiveAudit::open(&genesis, &history, &config, &args.private_text, rank)?;
+        let (count, spans) = (spans.len(), args.choose(spans, &audit, rank)?);
+        report.line(
+            format!("replaying   {} of {count} spans on {}", spans.len(), audit.device()),
+            out,
+        )?;
+        let mut begun = Instant::now();
+        audit.replay(&spans, |span, verdict| {
+            let seconds = std::mem::replace(&mut begun, Instant::now()).elapsed().as_secs_f64();
+            report.add(span, Some((verdict, seconds)), out)
+        })?;
+        report.finish(out)
+    })
+}
+
+impl ArchiveArgs {
+    fn history(&self) -> Result<History, Failure> {
+        let candidates = [History::new(&self.archive), node_history(&self.archive)];
+        candidates.into_iter().find(|history| History::is_in(history.dir())).ok_or_else(|| {
+            let dir = self.archive.display();
+            format!("{dir} is neither a node's directory nor a copy of its spool/history").into()
+        })
+    }
+
+    fn genesis(&self) -> Result<Genesis, Failure> {
+        match &self.genesis {
+            Some(file) => genesis::load(file),
+            None if has_genesis(&self.archive) => genesis::load(&self.archive.join(GENESIS_FILE)),
+            None => {
+                let dir = self.archive.display();
+                Err(format!("{dir} has no {GENESIS_FILE}; name one with --genesis FILE").into())
+            }
+        }
+    }
+
+    fn read(&self, history: &History, genesis: &Genesis) -> Result<Archive, job::Error> {
+        let exchanges = history.exchanges()?;
+        let beside = Some(self.archive.join(CHAIN_FILE)).filter(|file| file.is_file());
+        let chain = self.chain.clone().or(beside);
+        if chain.is_some() || History::is_in(&self.archive) {
+            return Archive::read(history, &exchanges, genesis, chain.as_deref());
+        }
+        let scratch = ScratchDir::create()?;
+        let chain = scratch.path().join(CHAIN_FILE);
+        node::export_chain(&self.archive, &genesis.to_toml(), &chain).map_err(|error| {
+            let reason = format!("the node's own chain cannot be read ({error}); name a file");
+            job::Error::invalid("--chain", reason)
+        })?;
+        Archive::read(history, &exchanges, genesis, Some(&chain))
+    }
+
+    /// The spans that `--member` and `--round` select.
+    fn matching(
+        &self,
+        archive: &Archive,
+        genesis: &Genesis,
+    ) -> Result<Vec<ArchivedSpan>, job::Error> {
+        let mut spans = archive.spans.clone();
+        if let Some(member) = &self.member {
+            let key = genesis.key_of(member).map_or(member.clone(), |key| key.to_string());
+            spans.retain(|span| span.id.author.to_string().starts_with(&key));
+            if spans.is_empty() || spans.iter().any(|span| span.id.author != spans[0].id.author) {
+                let reason =
+                    format!("{member} does not name one author in the archive; see --list");
+                return Err(job::Error::invalid("--member", reason));
+            }
+        }
+        if let Some(round) = self.round {
+            spans.retain(|span| (span.id.first..span.end).contains(&round));
+            if spans.is_empty() {
+                let reason = format!("no such span contains round {round}; see --list");
+                return Err(job::Error::invalid("--round", reason));
+            }
+        }
+        if spans.is_empty() && !self.list {
+            return Err(job::Error::invalid("ARCHIVE", "it has no closed round yet"));
+        }
+        Ok(spans)
+    }
+
+    /// All of `spans`, or a uniform sample of those that can be replayed here. Collective.
+    fn choose(
+        &self,
+        mut spans: Vec<ArchivedSpan>,
+        audit: &ArchiveAudit<'_>,
+        rank: &Rank,
+    ) -> Result<Vec<ArchivedSpan>, job::Error> {
+        let Some(count) = self.sample.or((!self.all && self.round.is_none()).then_some(1)) else {
+            return Ok(spans);
+        };
+        let unreadable = files::Error::new("read", "/dev/urandom".as_ref());
+        let seed = rank.on_rank_zero(|| Ok(random_bytes().map_err(unreadable)?))?;
+        // If none can be replayed, one is left to say why.
+        let first = spans[0];
+        spans.retain(|span| audit.obstacle(span).is_none());
+        spans.sort_by_cached_key(|ArchivedSpan { id, .. }| {
+            Hash::digest(Domain::Plan, &[&seed[..], &id.author.0, &id.first.to_le_bytes()].concat())
+        });
+        spans.truncate(count as usize);
+        spans.sort_by_key(|span| span.id);
+        Ok(if spans.is_empty() { vec![first] } else { spans })
+    }
+}
+
+/// Prints results as they arrive, or collects them for `--json`.
+struct Report<'a> {
+    args: &'a ArchiveArgs,
+    genesis: &'a Genesis,
+    archive: &'a Archive,
+    rows: Vec<(ArchivedSpan, Option<SpanVerdict>)>,
+}
+
+impl Report<'_> {
+    fn line(&self, text: String, out: &mut Stdout) -> Result<(), Failure> {
+        if self.args.json { Ok(()) } else { out.line(text) }
+    }
+
+    fn print_archive(&self, history: &History, out: &mut Stdout) -> Result<(), Failure> {
+        let (Archive { exchanges, spans, gaps, chain }, genesis) = (self.archive, self.genesis);
+        self.line(format!("federation  {} ({})", genesis.hash(), genesis.federation.name), out)?;
+        let (dir, spans) = (history.dir().display(), spans.len());
+        self.line(format!("archive     {dir}: {exchanges} rounds, {spans} spans"), out)?;
+        for gap in gaps {
+            let (first, last) = (gap.start, gap.end - 1);
+            self.line(format!("missing     rounds {first} to {last}; see `node --archive`"), out)?;
+        }
+        let Some(chain) = chain else {
+            let text = "chain       NOT VERIFIED: there is none, so nothing shows that the members \
+                        signed these receipts; see --chain";
+            return self.line(text.into(), out);
+        };
+        let (first, last, confirmed) = (chain.base + 1, chain.height, chain.confirmed);
+        let text = format!("blocks {first} to {last} confirm {confirmed} of {exchanges} rounds");
+        self.line(format!("chain       {text}; ledger {}", chain.root), out)?;
+        if chain.base > 0 {
+            let text = "the members at its beginning are taken on trust, since earlier blocks are \
+                        missing";
+            self.line(format!("            {text}"), out)?;
+        }
+        Ok(())
+    }
+
+    fn add(
+        &mut self,
+        span: &ArchivedSpan,
+        replay: Option<(SpanVerdict, f64)>,
+        out: &mut Stdout,
+    ) -> Result<(), Failure> {
+        let (name, arithmetic) = (member_name(self.genesis, &span.id.author), span.arithmetic);
+        let mut about = format!("{name}, rounds {} to {}", span.id.first, span.end - 1);
+        about += &format!(" ({}, {} batches)", arithmetic_name(arithmetic), span.batches);
+        if self.archive.chain.is_some() && !self.archive.confirms(span) {
+            about += ", NOT IN THE CHAIN";
+        }
+        let text = match &replay {
+            None if span.snapshot.is_some() => format!("span        {about}"),
+            None => format!("span        {about}: its history is incomplete"),
+            Some((SpanVerdict::Equal, seconds)) => format!("equal       {about}; {seconds:.1} s"),
+            Some((SpanVerdict::Different { exchange, what }, _)) => {
+                format!("DIFFERENT   {about}: in round {exchange}, {what}")
+            }
+            Some((SpanVerdict::NotChecked(why), _)) => format!("NOT CHECKED {about}: {why}"),
+        };
+        self.rows.push((*span, replay.map(|(verdict, _)| verdict)));
+        self.line(text, out)
+    }
+
+    fn finish(self, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+        let verdicts = || self.rows.iter().filter_map(|(_, verdict)| verdict.as_ref());
+        let equal = verdicts().filter(|it| **it == SpanVerdict::Equal).count();
+        let different = verdicts().filter(|it| matches!(it, SpanVerdict::Different { .. })).count();
+        let unchecked = verdicts().count() - equal - different;
+        // Whoever keeps an archive could leave out exactly the false rounds.
+        let has_gaps = self.args.all && self.args.round.is_none() && !self.archive.gaps.is_empty();
+        if self.args.json {
+            let Archive { gaps, chain, .. } = self.archive;
+            let spans: Vec<_> =
+                self.rows.iter().map(|(span, it)| self.json(span, it.as_ref())).collect();
+            let federation = self.genesis.hash();
+            out.json(&json!({ "federation": federation, "missing": gaps, "chain": chain, "spans": spans }))?;
+        } else if !self.args.list {
+            let gaps = if has_gaps { ", and some rounds are missing" } else { "" };
+            let counts = format!("{equal} equal, {different} different, {unchecked} not checked");
+            out.line(format_args!("result      {counts}{gaps}"))?;
+        }
+        Ok(match (different, unchecked, has_gaps) {
+            (0, 0, false) => CommandStatus::Done,
+            (0, ..) => CommandStatus::Unusable,
+            _ => CommandStatus::Failed,
+        })
+    }
+
+    fn json(&self, span: &ArchivedSpan, verdict: Option<&SpanVerdict>) -> serde_json::Value {
+        json!({
+            "member": member_name(self.genesis, &span.id.author),
+            "key": span.id.author,
+            "first_round": span.id.first,
+            "last_round": span.end - 1,
+            "arithmetic": arithmetic_name(span.arithmetic),
+            "batches": span.batches,
+            "has_history": span.snapshot.is_some(),
+            "is_in_chain": self.archive.confirms(span),
+            "replay": verdict,
+        })
+    }
+}
+
+/// A founder's name, or the beginning of another member's key.
+pub(super) fn member_name(genesis: &Genesis, key: &PeerId) -> String {
+    let founder = genesis.members.iter().find(|member| member.key == *key);
+    founder.map_or_else(|| short_id(key), |member| member.name.clone())
+}
+
+/// The name of the chain in an archive.
+const CHAIN_FILE: &str = "chain";

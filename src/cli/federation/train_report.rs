@@ -1,0 +1,132 @@
+//! What a member's trainer or auditor job prints.
+
+use std::path::Path;
+use std::time::Duration;
+
+use super::audit::member_name;
+use crate::cli::output::{Stdout, print_to_stderr};
+use crate::cli::{Failure, summary};
+use crate::genesis::{Genesis, arithmetic_name};
+use crate::job::federation::MemberEvent;
+use crate::member::{RoundReport, TrainingEvent};
+use crate::node::describe_batches;
+use crate::protocol::{ArithmeticId, AuditFinding};
+
+/// Prints events, and adds up how the allocation was used.
+pub struct MemberPrinter<'a> {
+    dir: &'a Path,
+    genesis: &'a Genesis,
+    loading: Duration,
+    training: Duration,
+    auditing: Duration,
+    /// The audits that have ended with a finding.
+    pub audits: usize,
+    /// Those that failed for a local reason.
+    pub failed_audits: usize,
+}
+
+impl<'a> MemberPrinter<'a> {
+    pub fn new(dir: &'a Path, genesis: &'a Genesis) -> Self {
+        let (loading, training, auditing) = Default::default();
+        Self { dir, genesis, loading, training, auditing, audits: 0, failed_audits: 0 }
+    }
+
+    pub fn print(&mut self, event: MemberEvent<'_>, out: &mut Stdout) -> Result<(), Failure> {
+        let dir = self.dir.display();
+        out.line(match event {
+            MemberEvent::Connected(ranks) => return summary::print_ranks(ranks, out),
+            MemberEvent::WaitingForLock(owner) => {
+                print_to_stderr(format_args!(
+                    "{owner} is training for {dir}; waiting for it to exit\n"
+                ));
+                return Ok(());
+            }
+            MemberEvent::WaitingForNode => format!("waiting for the node of {dir} to start"),
+            MemberEvent::MissingText(name) => format!(
+                "audits    of {name} need its dataset; restart with --private-text {name}=DIR"
+            ),
+            MemberEvent::Arithmetic { own, replays } => {
+                let replays = (0..32).map(ArithmeticId).filter(|id| replays.contains(*id));
+                let replays = replays.map(arithmetic_name).collect::<Vec<_>>().join(", ");
+                let own = own.map(|own| format!("trains in {}, ", arithmetic_name(own)));
+                format!("numerics  {}replays {replays}", own.unwrap_or_default())
+            }
+            MemberEvent::SingleBatch => "memory    for only one batch per step".into(),
+            MemberEvent::Training(event) => self.training_line(event),
+        })
+    }
+
+    fn training_line(&mut self, event: &TrainingEvent) -> String {
+        match event {
+            TrainingEvent::SpanStarted { exchange, step, loading } => {
+                self.loading += *loading;
+                let dir = self.dir.display();
+                format!("training for {dir} from step {step}: a span begins at round {exchange}")
+            }
+            TrainingEvent::Round(round) => {
+                self.training += round.computed;
+                round_line(round)
+            }
+            TrainingEvent::Abandoned(round) => {
+                format!("round {round:>4}  abandoned: it closed before this trainer had finished")
+            }
+            TrainingEvent::Reloading(round) => {
+                format!("round {round:>4}  the outer state is not the agreed one; reloading it")
+            }
+            TrainingEvent::LeftOut(round) => format!(
+                "round {round:>4}  left out: it may have started from another state before, and \
+                 noise must not be reused"
+            ),
+            TrainingEvent::BudgetSpent => "the privacy budget is spent; only audits remain".into(),
+            TrainingEvent::Grown { parameters } => {
+                format!("the model has grown to {parameters} parameters")
+            }
+            TrainingEvent::Audited { span, end, finding, time } => {
+                self.auditing += *time;
+                *(if finding.is_some() { &mut self.audits } else { &mut self.failed_audits }) += 1;
+                let found = match finding {
+                    Some(AuditFinding::Correct) => "correct".to_owned(),
+                    Some(AuditFinding::Differs { exchange, .. }) => {
+                        format!("round {exchange} DIFFERS")
+                    }
+                    None => "it could not be replayed".to_owned(),
+                };
+                let (name, seconds) = (member_name(self.genesis, &span.author), time.as_secs_f64());
+                let rounds = format!("rounds {} to {}", span.first, end.saturating_sub(1));
+                format!("audit of {name}, {rounds}: {found}; {seconds:.1} s")
+            }
+        }
+    }
+
+    /// How the `total` time of this process was used.
+    pub fn usage_line(&self, total: Duration) -> String {
+        let Self { loading, training, auditing, .. } = *self;
+        // The rest includes start-up, and the steps of an abandoned round.
+        let waiting = total.saturating_sub(loading + training + auditing);
+        let parts = [
+            ("training", training),
+            ("auditing", auditing),
+            ("loading", loading),
+            ("waiting", waiting),
+        ];
+        let share = |(name, time): (&str, Duration)| {
+            format!(
+                "{name} {:.0}%",
+                100.0 * time.div_duration_f64(total.max(Duration::from_millis(1)))
+            )
+        };
+        format!("allocation {:.1} s: {}", total.as_secs_f64(), parts.map(share).join(", "))
+    }
+}
+
+fn round_line(round: &RoundReport) -> String {
+    let RoundReport { exchange, step, .. } = round;
+    let loss = round.loss.map_or("private".to_owned(), |loss| format!("loss {loss:.4}"));
+    let (computed, waited) = (round.computed.as_secs_f64(), round.waited.as_secs_f64());
+    let batches = describe_batches(round.batches.into());
+    let fate = if round.is_accepted { "" } else { "; its update did not count" };
+    format!(
+        "round {exchange:>4}  step {step:>6}  {loss}  computed {computed:.1} s, waited {waited:.1} \
+         s{batches}{fate}"
+    )
+}

@@ -1,0 +1,188 @@
+//! The index of a federation's archive: its spans, and how far a chain vouches for its files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use super::{FederationError, verify_chain};
+use crate::crypto::Hash;
+use crate::files;
+use crate::genesis::Genesis;
+use crate::history::History;
+use crate::job::Error;
+use crate::node::ChainFile;
+use crate::protocol::{ArithmeticId, BlobRef, Ledger, LedgerEvent, SpanId};
+
+/// What a history directory holds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Archive {
+    /// The number of exchanges that have a record here.
+    pub exchanges: u64,
+    /// The exchanges that have closed, but have no record here.
+    pub gaps: Vec<Range<u64>>,
+    /// Their spans, oldest first. A span that is still running ends at the last record.
+    pub spans: Vec<ArchivedSpan>,
+    /// `None` without a chain: the records are then taken on trust.
+    pub chain: Option<ChainCoverage>,
+}
+
+/// A span in an archive.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ArchivedSpan {
+    pub id: SpanId,
+    /// The exchange after its last.
+    pub end: u64,
+    pub arithmetic: ArithmeticId,
+    /// The batches that a replay trains on.
+    pub batches: u64,
+    /// The snapshot from which its start can be reached; 0: the initial state. `None` if the
+    /// archive lacks a part of that history.
+    pub snapshot: Option<u64>,
+    /// That snapshot's file, if the chain names it.
+    pub snapshot_blob: Option<BlobRef>,
+}
+
+/// What a verified chain covers.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ChainCoverage {
+    /// The height of its first ledger, which is taken on trust unless it is 0.
+    pub base: u64,
+    /// The height of its last block.
+    pub height: u64,
+    /// The root of its last ledger.
+    pub root: Hash,
+    /// The archive's exchange records that equal the chain's. The others are outside of it.
+    pub confirmed: u64,
+    /// The first exchange that has closed in it.
+    pub first: u64,
+    /// The exchange after the last one that has.
+    pub closed: u64,
+}
+
+/// Snapshots by exchange, with their agreed file if that is known.
+type Snapshots = BTreeMap<u64, Option<BlobRef>>;
+
+impl Archive {
+    /// Reads the records of `exchanges`, and compares them with `chain`. This reads no update. For a
+    /// running node, list the exchanges before exporting the chain, so that it covers them.
+    pub fn read(
+        history: &History,
+        exchanges: &[u64],
+        genesis: &Genesis,
+        chain: Option<&Path>,
+    ) -> Result<Self, Error> {
+        let mut snapshots: Snapshots =
+            history.snapshots()?.into_iter().map(|n| (n, None)).collect();
+        let compare = |path| compare(history, exchanges, &mut snapshots, genesis, path);
+        let chain = chain.map(compare).transpose()?;
+        if chain.is_some_and(|chain| chain.base == 0) {
+            // A forged snapshot could cover for a member that names the same forged state.
+            snapshots.retain(|_, agreed| agreed.is_some());
+        }
+        snapshots.insert(0, None);
+        let (mut spans, mut present) = (BTreeMap::new(), BTreeSet::new());
+        for &exchange in exchanges {
+            // A running node may have pruned it since.
+            let Some(closed) = history.closed(exchange)? else { continue };
+            present.insert(exchange);
+            for update in &closed.updates {
+                let id = SpanId { first: update.receipt.span_start, author: update.member };
+                let span = spans.entry(id).or_insert(ArchivedSpan {
+                    id,
+                    end: 0,
+                    arithmetic: update.receipt.arithmetic,
+                    batches: 0,
+                    snapshot: None,
+                    snapshot_blob: None,
+                });
+                let batches = closed.plan.steps.saturating_mul(update.receipt.batches.into());
+                span.end = exchange.saturating_add(1);
+                span.batches = span.batches.saturating_add(batches);
+            }
+        }
+        let gaps = gaps(&present, chain.map_or(0, |chain| chain.closed));
+        for span in spans.values_mut() {
+            let newest = snapshots.range(..=span.id.first).next_back();
+            let is_reachable =
+                |n: u64| gaps.iter().all(|gap| gap.end <= n || gap.start >= span.end);
+            if let Some((&snapshot, &blob)) = newest.filter(|(n, _)| is_reachable(**n)) {
+                (span.snapshot, span.snapshot_blob) = (Some(snapshot), blob);
+            }
+        }
+        let (exchanges, spans) = (present.len() as u64, spans.into_values().collect());
+        Ok(Self { exchanges, gaps, spans, chain })
+    }
+
+    /// Whether the chain shows that the span's author has signed all its receipts.
+    pub fn confirms(&self, span: &ArchivedSpan) -> bool {
+        self.chain.is_some_and(|chain| chain.first <= span.id.first && span.end <= chain.closed)
+    }
+}
+
+impl ArchivedSpan {
+    /// Checks that the span's snapshot is the agreed one, if the chain names it.
+    pub(super) fn check_snapshot(&self, history: &History) -> Result<(), Error> {
+        let Some((snapshot, blob)) = self.snapshot.zip(self.snapshot_blob) else { return Ok(()) };
+        let (path, mut hasher) = (history.snapshot_path(snapshot), blake3::Hasher::new());
+        hasher.update_mmap_rayon(&path).map_err(files::Error::new("read", &path))?;
+        if hasher.finalize() != blob.hash.0 {
+            return Err(FederationError::ForgedArchive(path).into());
+        }
+        Ok(())
+    }
+}
+
+/// Verifies the chain in `path`, compares the records with it, and notes its agreed snapshots.
+fn compare(
+    history: &History,
+    exchanges: &[u64],
+    snapshots: &mut Snapshots,
+    genesis: &Genesis,
+    path: &Path,
+) -> Result<ChainCoverage, FederationError> {
+    let mut chain = ChainFile::open(path).map_err(super::ChainError::from)?;
+    let (base, first, mut confirmed) = (chain.base.height(), chain.base.open_exchange(), 0);
+    let visit = |_: &_, events: &[LedgerEvent], ledger: &Ledger| {
+        for event in events {
+            let LedgerEvent::ExchangeClosed { exchange } = *event else { continue };
+            let record = exchanges.binary_search(&exchange).ok().map(|_| history.closed(exchange));
+            match record.transpose()?.flatten().zip(ledger.closed(exchange)) {
+                Some((record, committed)) if record == *committed => confirmed += 1,
+                Some(_) => {
+                    return Err(FederationError::ForgedArchive(history.exchange_path(exchange)));
+                }
+                None => {}
+            }
+        }
+        for (exchange, record) in ledger.exchanges() {
+            if let Some((agreed, slot)) = record.agreed_snapshot().zip(snapshots.get_mut(exchange))
+            {
+                *slot = Some(agreed);
+            }
+        }
+        Ok(())
+    };
+    let ledger = verify_chain(&mut chain, genesis, visit)?;
+    let (height, root, closed) = (ledger.height(), ledger.root(), ledger.open_exchange());
+    Ok(ChainCoverage { base, height, root, confirmed, first, closed })
+}
+
+/// The exchanges that are absent, below `end` or below one that is present.
+fn gaps(present: &BTreeSet<u64>, end: u64) -> Vec<Range<u64>> {
+    let starts = std::iter::once(0).chain(present.iter().map(|n| n.saturating_add(1)));
+    let ends = present.iter().copied().chain([end]);
+    starts.zip(ends).map(|(start, end)| start..end).filter(|gap| !gap.is_empty()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_include_a_withheld_end() {
+        assert_eq!(gaps(&[2, 3, 5].into(), 8), [0..2, 4..5, 6..8]);
+        assert!(gaps(&[0, 1].into(), 0).is_empty());
+    }
+}

@@ -1,0 +1,149 @@
+//! Replays spans from an archive. This needs no node, no key and no network.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::catalog::JobCatalog;
+use super::{ArchivedSpan, PrivateText};
+use crate::config::RunConfig;
+use crate::genesis::Genesis;
+use crate::history::History;
+use crate::job::{Error, Rank};
+use crate::member::{JobSpec, ReplayOutcome, SpanEngine, from_rank_zero};
+use crate::protocol::participant::AuditOrder;
+use crate::protocol::{AuditFinding, WorkResult};
+use crate::train::{StopSignal, Timeouts};
+
+/// The devices and datasets for replaying the spans of one archive.
+pub struct ArchiveAudit<'a> {
+    genesis: &'a Genesis,
+    history: &'a History,
+    rank: &'a Rank,
+    catalog: JobCatalog<'a>,
+}
+
+/// The result of replaying a span.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SpanVerdict {
+    /// Every loss, execution key and update is bitwise identical.
+    Equal,
+    /// The receipt of this exchange is false, in this respect.
+    Different { exchange: u64, what: String },
+    /// There is no verdict, for this reason.
+    NotChecked(String),
+}
+
+impl<'a> ArchiveAudit<'a> {
+    /// Opens the device and the datasets. `config` has the federation's settings with the
+    /// auditor's overrides. Collective.
+    pub fn open(
+        genesis: &'a Genesis,
+        history: &'a History,
+        config: &RunConfig,
+        private_texts: &[PrivateText],
+        rank: &'a Rank,
+    ) -> Result<Self, Error> {
+        let mut catalog = JobCatalog::new(genesis, config, rank)?;
+        catalog.add_private_texts(private_texts, None)?;
+        Ok(Self { genesis, history, rank, catalog })
+    }
+
+    /// The device, for logs.
+    pub fn device(&self) -> String {
+        self.catalog.device()
+    }
+
+    /// Why a span cannot be replayed here, if it cannot.
+    pub fn obstacle(&self, span: &ArchivedSpan) -> Option<String> {
+        if span.snapshot.is_none() {
+            return Some("the archive lacks a part of the history before it".into());
+        }
+        let author = span.id.author;
+        let is_private = self.genesis.members.iter().any(|it| it.key == author && it.private);
+        let private_member = is_private.then_some(author);
+        let spec = JobSpec { size: 0, arithmetic: span.arithmetic, private_member };
+        self.catalog.place(spec).err().map(|error| error.to_string())
+    }
+
+    /// Replays the spans in order, and reports each verdict. Collective.
+    pub fn replay<E: From<Error>>(
+        &self,
+        spans: &[ArchivedSpan],
+        mut report: impl FnMut(&ArchivedSpan, SpanVerdict) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let stop = StopSignal::new();
+        let mut engine = self.catalog.engine(self.history, &stop, Timeouts::new(None))?;
+        for span in spans {
+            let verdict = match self.obstacle(span) {
+                Some(why) => SpanVerdict::NotChecked(why),
+                None => self.replay_span(&mut engine, span)?,
+            };
+            report(span, verdict)?;
+        }
+        Ok(())
+    }
+
+    fn replay_span(
+        &self,
+        engine: &mut SpanEngine<'_>,
+        span: &ArchivedSpan,
+    ) -> Result<SpanVerdict, Error> {
+        let (rank, ArchivedSpan { id, end, arithmetic, .. }) = (self.rank, *span);
+        rank.on_rank_zero(|| span.check_snapshot(self.history))?;
+        let snapshot = span.snapshot.unwrap_or(0);
+        let order = AuditOrder { span: id, end, snapshot, arithmetic, is_disputed: false };
+        Ok(match engine.replay(&order, &mut |_| true)? {
+            ReplayOutcome::Finished { finding: AuditFinding::Correct, .. } => SpanVerdict::Equal,
+            ReplayOutcome::Finished {
+                finding: AuditFinding::Differs { exchange, result }, ..
+            } => {
+                let what = rank.on_rank_zero(|| {
+                    let closed = self.history.require_closed(exchange)?;
+                    let claim = closed.update_from(&id.author).map(|it| &it.receipt.result);
+                    Ok(difference(claim.unwrap_or(&result), &result, closed.plan.first_step))
+                })?;
+                SpanVerdict::Different { exchange, what }
+            }
+            ReplayOutcome::WrongState { exchange } => SpanVerdict::NotChecked(format!(
+                "in round {exchange} its author started from another outer state than the \
+                 archive's; the ledger does not pay such a span"
+            )),
+            ReplayOutcome::Interrupted(by) => SpanVerdict::NotChecked(format!("stopped by {by}")),
+        })
+    }
+}
+
+impl Rank {
+    /// Runs `read` on rank 0, however long it takes, and returns its result on every rank.
+    /// Collective.
+    pub(crate) fn on_rank_zero<T: Serialize + DeserializeOwned>(
+        &self,
+        read: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        self.world.set_timeout(ARCHIVE_TIMEOUT);
+        let value = self.agree(self.is_rank_zero().then(read).transpose())?;
+        let shared: Option<T> = from_rank_zero(self.world.as_ref(), || Ok(value))?;
+        shared.ok_or_else(|| Error::invalid("--ranks", "rank 0 has sent nothing"))
+    }
+}
+
+/// The first thing in which a claim differs from the replay.
+fn difference(claim: &WorkResult, replay: &WorkResult, first_step: u64) -> String {
+    let mut losses = claim.losses.iter().zip(&replay.losses).zip(first_step.saturating_add(1)..);
+    if let Some(((claimed, found), step)) = losses.find(|((claimed, found), _)| claimed != found) {
+        let (claimed, found) = (f32::from_bits(*claimed), f32::from_bits(*found));
+        format!("step {step} has the loss {found}, but the receipt claims {claimed}")
+    } else if claim.execution_key != replay.execution_key {
+        "the execution key does not result from the assigned training".into()
+    } else if claim.update != replay.update {
+        "the published update does not result from the assigned training".into()
+    } else {
+        "the receipt misstates the privacy budget".into()
+    }
+}
+
+/// Verifying the chain of a long run can take hours.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(86_400);

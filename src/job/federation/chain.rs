@@ -1,0 +1,77 @@
+//! Verifies an exported chain against a genesis file.
+
+use crate::crypto::Hash;
+use crate::genesis::Genesis;
+use crate::node::{ChainFile, ChainFileError};
+use crate::protocol::consensus::verify_certificate;
+use crate::protocol::{Block, Ledger, LedgerEvent, Refusal};
+
+/// Why a chain is not that of a federation.
+#[derive(Debug, thiserror::Error)]
+pub enum ChainError {
+    /// The file cannot be read.
+    #[error(transparent)]
+    File(#[from] ChainFileError),
+    /// It has other rules.
+    #[error("this is not the chain of federation {0}")]
+    OtherFederation(Hash),
+    /// Its first ledger is not the initial one.
+    #[error("the chain does not begin as its genesis file says")]
+    OtherStart,
+    /// A block lacks a valid commit certificate.
+    #[error("block {height} was not committed: {why}")]
+    NotCommitted {
+        /// The block.
+        height: u64,
+        /// What is wrong with its certificate.
+        why: String,
+    },
+    /// A block breaks the rules.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// A block creates or destroys atoms.
+    #[error("block {0}: the supply is not conserved")]
+    Supply(u64),
+}
+
+/// Checks every certificate and applies every block. `visit` gets each block with its events and the
+/// ledger after it. Returns the last ledger. A first ledger above height 0 is taken on trust.
+pub fn verify_chain<E: From<ChainError>>(
+    chain: &mut ChainFile,
+    genesis: &Genesis,
+    mut visit: impl FnMut(&Block, &[LedgerEvent], &Ledger) -> Result<(), E>,
+) -> Result<Ledger, E> {
+    let mut ledger = chain.base.clone();
+    let rules = ledger.rules();
+    let sizes = rules.growth.sizes.iter().skip(1).map(|size| size.max_update_bytes);
+    let sizes: Vec<u64> = std::iter::once(rules.max_update_bytes).chain(sizes).collect();
+    if *rules != genesis.rules(rules.outer_state, &sizes) {
+        return Err(ChainError::OtherFederation(genesis.hash()).into());
+    }
+    if ledger.height() == 0 && ledger != Ledger::new(rules) {
+        return Err(ChainError::OtherStart.into());
+    }
+    while let Some((block, certificate)) = chain.next_block().map_err(ChainError::from)? {
+        let (next, events) = apply(&ledger, &block, &certificate)?;
+        visit(&block, &events, &next)?;
+        ledger = next;
+    }
+    Ok(ledger)
+}
+
+fn apply(
+    ledger: &Ledger,
+    block: &Block,
+    certificate: &[u8],
+) -> Result<(Ledger, Vec<LedgerEvent>), ChainError> {
+    let (rules, height) = (ledger.rules(), block.height);
+    verify_certificate(rules.federation, rules.quorum, block, certificate, &ledger.validators())
+        .map_err(|error| ChainError::NotCommitted { height, why: error.to_string() })?;
+    let (next, events) = ledger.apply(block)?;
+    let supply = next.supply();
+    let parts = [supply.liquid, supply.staked, supply.escrowed, supply.burnt];
+    if parts.into_iter().map(u128::from).sum::<u128>() != u128::from(supply.minted) {
+        return Err(ChainError::Supply(height));
+    }
+    Ok((next, events))
+}

@@ -1,0 +1,77 @@
+//! The datasets of private members that a trainer or an auditor is given.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use super::FederationError;
+use crate::crypto::PeerId;
+use crate::genesis::{Genesis, GenesisMember};
+use crate::job::Error;
+use crate::metrics::RunDir;
+
+/// The location of a private member's dataset.
+#[derive(Clone, Debug)]
+pub struct PrivateText {
+    /// Name of the member.
+    pub name: String,
+    pub(super) dir: PathBuf,
+}
+
+/// An argument that is not a [`PrivateText`].
+#[derive(Debug, thiserror::Error)]
+#[error("expected NAME=DIR")]
+pub struct InvalidPrivateText;
+
+impl FromStr for PrivateText {
+    type Err = InvalidPrivateText;
+
+    fn from_str(text: &str) -> Result<Self, InvalidPrivateText> {
+        match text.split_once('=') {
+            Some((name, dir)) if !name.is_empty() && !dir.is_empty() => {
+                Ok(Self { name: name.to_owned(), dir: dir.into() })
+            }
+            _ => Err(InvalidPrivateText),
+        }
+    }
+}
+
+impl PrivateText {
+    /// The argument for a trainer.
+    pub fn argument(&self) -> String {
+        format!("--private-text={}={}", self.name, self.dir.display())
+    }
+
+    /// Whether the trainer of `member` needs it: as its own dataset, or for audits.
+    pub fn is_for(&self, member: &GenesisMember, genesis: &Genesis) -> bool {
+        let owner = genesis.members.iter().find(|owner| owner.name == self.name);
+        let is_auditor = owner.is_some_and(|owner| owner.auditors.contains(&member.name));
+        member.name == self.name || (is_auditor && RunDir::new(&self.dir).privacy_secret().exists())
+    }
+}
+
+pub(super) fn invalid(reason: &str) -> Error {
+    Error::invalid("--private-text", reason)
+}
+
+/// Checks that all `texts` belong to private members, and that `peer` has its own.
+pub fn check_texts(genesis: &Genesis, peer: PeerId, texts: &[PrivateText]) -> Result<(), Error> {
+    let mut private = genesis.members.iter().filter(|member| member.private);
+    for (i, PrivateText { name, .. }) in texts.iter().enumerate() {
+        if texts[..i].iter().any(|text| text.name == *name) {
+            return Err(invalid(&format!("{name} has two texts; leave out one")));
+        }
+        if !private.clone().any(|member| member.name == *name) {
+            let known: Vec<_> = private.map(|member| member.name.as_str()).collect();
+            return Err(match known.join(", ").as_str() {
+                "" => invalid("the genesis file has no private member"),
+                known => invalid(&format!("{name} is not a private member; those are: {known}")),
+            });
+        }
+    }
+    match private.find(|member| member.key == peer) {
+        Some(own) if !texts.iter().any(|text| text.name == own.name) => {
+            Err(FederationError::NoPrivateText(own.name.clone()).into())
+        }
+        _ => Ok(()),
+    }
+}
