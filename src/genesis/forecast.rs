@@ -63,9 +63,9 @@ impl TrafficForecast {
         10 * (steps / 10.0).ceil().clamp(1.0, LONGEST_ROUND as f64 / 10.0) as u64
     }
 
-    /// The rounds, of `compute_s` seconds plus transfers, that a joiner needs to download a snapshot
-    /// with the bandwidth that the updates leave, and half as many again. At most what the ledger
-    /// allows.
+    /// The rounds, of `compute_s` seconds plus transfers, that a joiner needs to download a
+    /// snapshot with the bandwidth that the updates leave, and half as many again. At most what the
+    /// ledger allows.
     pub fn snapshot_rounds(&self, bits_per_s: f64, compute_s: f64) -> u64 {
         let download_s = 8.0 * self.snapshot_bytes as f64 / bits_per_s;
         let rounds = (1.5 * download_s / compute_s).ceil() as u64;

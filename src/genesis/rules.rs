@@ -102,8 +102,8 @@ impl Genesis {
         self.federation.byzantine_fraction.map(|fraction| ByzantineFraction(units(fraction)))
     }
 
-    /// How many times its own span a member can replay in a quarter of the audit window. It may have
-    /// two draws open, and must also wait in its batch queue.
+    /// How many times its own span a member can replay in a quarter of the audit window. It may
+    /// have two draws open, and must also wait in its batch queue.
     fn replay_factor(&self) -> u16 {
         let span_s = self.federation.round_s.unwrap_or(0).saturating_mul(self.span_rounds());
         let factor = self.federation.audit_window_s / 4 / span_s.max(1);

@@ -239,7 +239,7 @@ fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     out.line(match genesis.byzantine_fraction() {
         ByzantineFraction::ZERO => "quorum      any one member; every update is trusted".to_owned(),
         _ => format!(
-            "quorum      more than {:.0}% of the stake; the updates of {percent:.0}% may be Byzantine",
+            "quorum      more than {:.0}% of the stake; {percent:.0}% may be Byzantine",
             2.0 * percent
         ),
     })?;

@@ -148,11 +148,11 @@ fn print_formulas(rules: &Rules, out: &mut Stdout) -> Result<(), Failure> {
     out.line("\nfor n members, per node:")?;
     out.line("memory      2 snapshots + n updates + 3 ledgers")?;
     out.line(format_args!(
-        "disk        {} n updates + {} snapshots + ledger, and up to as much again for an open audit",
+        "disk        {} n updates + {} snapshots + ledger; up to as much again per open audit",
         usual.updates, usual.snapshots
     ))?;
     out.line(format_args!(
-        "worst disk  ({} + {exchanges} n) n updates + ({} + {} n) snapshots + ledger, under any attack",
+        "worst disk  ({} + {exchanges} n) n updates + ({} + {} n) snapshots + ledger",
         one.updates - exchanges,
         none.snapshots,
         one.snapshots - none.snapshots

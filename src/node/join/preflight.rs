@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use crate::crypto::Hash;
-use crate::genesis::{Genesis, UpdateFormat};
+use crate::genesis::{Genesis, NodeFootprint, UpdateFormat};
 use crate::node::unix_time;
 use crate::parallel::{self, RankMemory, RankPosition, TrainingJob};
 use crate::protocol::StorageBounds;
@@ -43,10 +43,13 @@ impl Readiness {
         let updates = format.max_update_bytes();
         // The bounds do not depend on the initial state.
         let rules = genesis.rules(Hash([0; 32]), &updates);
-        let stored = StorageBounds::usual(&rules, genesis.members.len() as u64 + 1);
-        let updates = updates.get(size).copied().unwrap_or(0).saturating_mul(stored.updates);
-        let snapshots = format.max_snapshot_bytes(size).saturating_mul(stored.snapshots);
-        let needed = updates.saturating_add(snapshots).saturating_add(256 << 20);
+        let members = genesis.members.len() as u64 + 1;
+        let (update, snapshot) =
+            (updates.get(size).copied().unwrap_or(0), format.max_snapshot_bytes(size));
+        let stored = StorageBounds::usual(&rules, members);
+        let footprint = NodeFootprint::new(stored, members, update, snapshot);
+        // The chain and the logs are small.
+        let needed = footprint.disk_bytes.saturating_add(256 << 20);
         let what = format!("{} free, about {} needed", gib(free), gib(needed));
         let remedy = "free up space, or choose another disk with --dir";
         Ok(if free >= needed { Self::Good(what) } else { Self::Bad(what, remedy) })

@@ -6,23 +6,6 @@ use super::*;
 /// one Byzantine.
 pub(super) fn example() -> NodeStatus {
     let id = PeerId::from_index;
-    let member = |index: u64, name: &str, route: Option<&str>| MemberStatus {
-        id: id(index),
-        name: name.into(),
-        standing: "votes".into(),
-        earned: Amount(index * 5_000_000),
-        is_training: true,
-        arithmetic: Some("bf16".into()),
-        is_unaudited: index == 3,
-        last_update: Some(if route.is_some() || index == 1 { 2 } else { 0 }),
-        epsilon: (index == 2).then_some(0.75),
-        route: route.map(str::to_owned),
-        round_trip: route.map(|_| 0.01),
-        reached_us: route.map(|_| 1_000_000),
-        received_bytes: 1 << index,
-        sent_bytes: 3 << index,
-        last_error: route.is_none().then(|| "the peer is silent".into()),
-    };
     NodeStatus {
         time: 1_000_003,
         started: 999_990,
@@ -88,5 +71,25 @@ fn example_exchange(exchange: u64) -> ExchangeStatus {
         skipped: None,
         outer_state: Some(Hash([exchange as u8; 32])),
         grown_to: None,
+    }
+}
+
+fn member(index: u64, name: &str, route: Option<&str>) -> MemberStatus {
+    MemberStatus {
+        id: PeerId::from_index(index),
+        name: name.into(),
+        standing: "votes".into(),
+        earned: Amount(index * 5_000_000),
+        is_training: true,
+        arithmetic: Some("bf16".into()),
+        is_unaudited: index == 3,
+        last_update: Some(if route.is_some() || index == 1 { 2 } else { 0 }),
+        epsilon: (index == 2).then_some(0.75),
+        route: route.map(str::to_owned),
+        round_trip: route.map(|_| 0.01),
+        reached_us: route.map(|_| 1_000_000),
+        received_bytes: 1 << index,
+        sent_bytes: 3 << index,
+        last_error: route.is_none().then(|| "the peer is silent".into()),
     }
 }

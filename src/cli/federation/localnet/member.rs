@@ -69,8 +69,8 @@ impl Member {
         self.node.restart_at.is_none()
     }
 
-    /// Restarts the processes that were killed or stopped, after a pause. Fails if one has failed by
-    /// itself, because it would only fail again.
+    /// Restarts the processes that were killed or stopped, after a pause. Fails if one has failed
+    /// by itself, because it would only fail again.
     pub fn supervise(&mut self, out: &mut Stdout) -> Result<(), Failure> {
         let name = &self.name;
         for (role, process) in [("node", &mut self.node), ("trainer", &mut self.trainer)] {

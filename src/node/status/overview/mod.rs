@@ -159,7 +159,7 @@ impl NodeStatus {
             NodePhase::TooFewMembers => Fact::new(
                 "phase",
                 format!(
-                    "no consensus: {here} of {} members are online; start the nodes that are offline",
+                    "no consensus: {here} of {} members are online; start the offline nodes",
                     self.members.len()
                 ),
             )
