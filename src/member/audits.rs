@@ -1,95 +1,119 @@
-//! The audits that a member's trainer runs while it waits for the result of an exchange.
+//! The audits that the node orders: claiming one, replaying its span, and testifying.
 
-use std::time::Instant;
+use std::time::Duration;
 
-use super::replay::UpdateAudit;
-use super::trainer::Phase;
-use super::{MemberJob, MemberTrainer, TrainingEvent};
-use crate::crypto::Hash;
-use crate::diloco;
-use crate::diloco::{Cluster, RoundHost};
-use crate::protocol::AuditFinding;
-use crate::spool::{AuditOrder, Spool};
+use super::trainer::{Exit, Report};
+use super::{Error, MemberTrainer, ReplayOutcome, TrainingEvent, from_rank_zero};
+use crate::error_chain;
+use crate::protocol::participant::AuditOrder;
+use crate::protocol::{AuditFinding, Testimony};
 
 impl MemberTrainer<'_> {
-    /// The next phase of a member whose update for `round` is in flight. Collective.
-    pub(super) fn schedule_audits(&mut self, round: u64) -> Result<Phase, diloco::Error> {
-        if let Some((receipt, order)) = self.link.query(Spool::next_order)? {
-            return Ok(Phase::Audit(receipt, Box::new(order)));
+    /// Runs as many audits as are pending now, most urgent first, so that new ones cannot keep the
+    /// member from training. Returns whether there was one. Collective.
+    pub(super) fn run_audits(&mut self, report: Report<'_>) -> Result<bool, Exit> {
+        let mut has_audited = false;
+        for _ in 0..self.count_audits()? {
+            // Rank 0 holds the audit's lock until the end of this pass.
+            let mut claim = None;
+            let order = from_rank_zero(self.engine.world(), || {
+                claim = self.setup.spool.claim_audit(|order| self.can_audit(order))?;
+                Ok(claim.as_ref().map(|claim| claim.order))
+            })?;
+            let Some(order) = order else { break };
+            self.announce(false);
+            self.observe(report)?;
+            self.audit(&order, report)?;
+            has_audited = true;
         }
-        if self.link.has_forgotten(round)? {
-            return Ok(Phase::Restart);
-        }
-        if let Some(until) = self.rejoin_by
-            && self.link.query(|s| Ok(s.newest(0, 1)? <= Some(round) && Instant::now() < until))?
-        {
-            return Ok(Phase::Wait);
-        }
-        self.rejoin_by = None;
-        Ok(Phase::Advance)
+        Ok(has_audited)
     }
 
-    /// Replays another member's update. There may be memory for only one cluster, so `own` is
-    /// saved, freed and loaded again. There is no event if the audited member is private and its
-    /// data is not on this machine. Collective.
-    pub(super) fn audit(
-        &mut self,
-        mut own: Cluster,
-        receipt: Hash,
-        order: &AuditOrder,
-    ) -> Result<(Cluster, Option<TrainingEvent>), diloco::Error> {
-        let begun = Instant::now();
-        let mut finding = self.setup.behavior.finding_without_replay();
-        let job = self.setup.jobs.audited(order.member).filter(|_| finding.is_none());
-        if let Some(job) = &job {
-            self.save(&own)?;
-            let saved = self.setup.dir.state(own.steps_done());
-            drop(own);
-            finding = self.replay(job, receipt, order)?;
-            own = Cluster::load(&saved, self.setup.jobs.own.resume())?;
-        }
-        // After a stop request the order stays open, and the next start repeats the audit.
-        self.link.query(|spool| {
-            if self.setup.stop.is_requested() {
-                Ok(())
-            } else {
-                spool.write_finding(receipt, finding)
-            }
-        })?;
-        let time = begun.elapsed();
-        if job.is_some() {
-            // The others have kept training. Without a pause this member would be a straggler in
-            // the next exchange and in all later ones.
-            self.rejoin_by = (!order.is_disputed).then(|| Instant::now() + time);
-        }
-        let (name, exchange) = (order.name.clone(), order.receipt.exchange);
-        let event = TrainingEvent::Audited { name, exchange, finding, time };
-        Ok((own, (job.is_some() || finding.is_some()).then_some(event)))
+    /// Whether there is an audit that no other process works on. Collective.
+    pub(super) fn has_audits(&self) -> Result<bool, Error> {
+        let claim = || Ok(self.setup.spool.claim_audit(|order| self.can_audit(order))?.is_some());
+        from_rank_zero(self.engine.world(), claim)
     }
 
-    /// Replays an update, twice if that leads to an accusation: a bit flip does not repeat.
-    fn replay(
-        &self,
-        job: &MemberJob<'_>,
-        receipt: Hash,
-        order: &AuditOrder,
-    ) -> Result<Option<AuditFinding>, diloco::Error> {
-        let audit = UpdateAudit {
-            order,
-            state: &self.setup.spool.audited_state(receipt),
-            job,
-            link: &self.link,
-            timeout: self.setup.timeouts.disk_timeout(),
-            stop_request: &|| self.stop_request(),
+    fn count_audits(&self) -> Result<usize, Error> {
+        from_rank_zero(self.engine.world(), || {
+            let pending = self.setup.spool.pending_audits()?;
+            Ok(pending.iter().filter(|order| self.can_audit(order)).count())
+        })
+    }
+
+    fn can_audit(&self, order: &AuditOrder) -> bool {
+        self.setup.replays.contains(order.arithmetic)
+            && self.postponed.get(&order.span).is_none_or(|until| *until <= self.now)
+    }
+
+    /// One audit. A replay that fails for a local reason gives no testimony.
+    fn audit(&mut self, order: &AuditOrder, report: Report<'_>) -> Result<(), Exit> {
+        let (AuditOrder { span, end, .. }, begun) = (*order, self.now);
+        let (mut testified, mut retry_after) = (None, LONG_RETRY);
+        let warn = |why: &str| {
+            tracing::warn!("cannot audit {} from exchange {}: {why}", span.author, span.first);
         };
-        let finding = audit.run()?;
-        if !finding.is_some_and(AuditFinding::is_accusation) {
-            return Ok(finding);
+        match self.confirmed_replay(order) {
+            Ok(Some(ReplayOutcome::Finished { finding, key })) => {
+                let (federation, peer) = (self.engine.setup.genesis.hash(), self.setup.peer);
+                let testimony = Testimony::new(federation, peer, span, finding, key.as_ref());
+                let write = || Ok(self.setup.spool.write_testimony(&testimony)?);
+                from_rank_zero(self.engine.world(), write)?;
+                testified = Some(testimony.finding);
+            }
+            // It was withdrawn, or it stays pending for the next trainer.
+            Ok(Some(ReplayOutcome::Interrupted(_))) => return self.observe(report),
+            Ok(Some(ReplayOutcome::WrongState { exchange })) => {
+                self.engine.forget_state();
+                warn(&format!("its receipt for exchange {exchange} names another outer state"));
+            }
+            Ok(None) => warn("two replays differ; check this machine's memory"),
+            Err(Error::History { is_missing: true, cause, .. }) => {
+                retry_after = SHORT_RETRY;
+                warn(&cause);
+            }
+            Err(error @ (Error::History { .. } | Error::Job(_) | Error::NoSuchSpan { .. })) => {
+                warn(&error_chain(&error));
+            }
+            Err(error) => return Err(error.into()),
         }
-        let again = audit.run()?;
-        if again.is_some() && again != finding {
-            tracing::warn!("two audits of the same update differ; check this machine's memory");
+        let observed = self.observe(report);
+        self.postponed.retain(|_, until| *until > self.now);
+        if testified.is_some() {
+            self.busy_at = self.now;
+        } else {
+            self.postponed.insert(span, self.now + retry_after);
         }
-        Ok(finding.filter(|_| again == finding))
+        report(&TrainingEvent::Audited { span, end, finding: testified, time: self.now - begun });
+        observed
+    }
+
+    /// Replays a span, twice if that leads to a challenge: a false one costs a bond, and a bit flip
+    /// does not repeat. `None` if the two differ.
+    fn confirmed_replay(&mut self, order: &AuditOrder) -> Result<Option<ReplayOutcome>, Error> {
+        let (_, first) = self.engine.claim(order.span, order.span.first)?;
+        if let Some(outcome) = self.setup.behavior.outcome_without_replay(&first) {
+            return Ok(Some(outcome));
+        }
+        let spool = self.setup.spool;
+        let mut is_wanted = |_| {
+            let is_listed = |all: Vec<AuditOrder>| all.iter().any(|it| it.span == order.span);
+            spool.pending_audits().map_or(true, is_listed)
+        };
+        let finding = match self.engine.replay(order, &mut is_wanted)? {
+            ReplayOutcome::Finished { finding: finding @ AuditFinding::Differs { .. }, .. } => finding,
+            outcome => return Ok(Some(outcome)),
+        };
+        self.engine.forget_state();
+        Ok(match self.engine.replay(order, &mut is_wanted)? {
+            ReplayOutcome::Finished { finding: again, .. } if again != finding => None,
+            outcome => Some(outcome),
+        })
     }
 }
+
+/// When to try an audit again whose history was incomplete.
+const SHORT_RETRY: Duration = Duration::from_secs(30);
+/// The same after any other failure.
+const LONG_RETRY: Duration = Duration::from_secs(3600);

@@ -1,13 +1,12 @@
-//! Ensures that a private member never takes the same step from two different states.
+//! Ensures that a private member releases at most one update for each exchange.
 //!
-//! The noise of a round is derived from its starting state, so the same noise never masks two
-//! gradients. But every further attempt leaks information, and the privacy budget counts each step
-//! only once. Signing one receipt per exchange is not enough: optimizer moments carry over, so a
-//! second attempt after a crash would show in later updates, next to the first.
+//! The privacy budget counts each inner step once, but a trainer may take a step several times:
+//! after a crash, an abandoned exchange or a reload. Attempts that stay in its memory reveal
+//! nothing, because every span starts with zero optimizer state. The ledger accepts only one receipt
+//! per exchange, but a node may have broadcast others.
 //!
-//! The trainer therefore records the state from which it begins a round. Everything that follows
-//! from that state is bitwise deterministic, so repeating the round from there is safe. From any
-//! other state, or if the record is lost, the trainer waits for the next round.
+//! The trainer therefore records each update before it hands it to the node. The same one may be
+//! released again. For any other, or if the record is lost, it waits for the next exchange.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +16,7 @@ use super::Error;
 use crate::crypto::Hash;
 use crate::files;
 
-/// The rounds that the trainer of a private member has begun. Only the last one matters.
+/// The exchanges for which a private member has released an update. Only the last one matters.
 #[derive(Clone, Debug)]
 pub struct BegunRounds {
     path: PathBuf,
@@ -29,9 +28,9 @@ pub struct BegunRounds {
 struct BegunRound {
     /// Identity of the private run, which covers dataset and secret.
     training: Hash,
-    round: u64,
-    /// Root of the training state, or `None` if it is lost.
-    state: Option<Hash>,
+    exchange: u64,
+    /// Identifies the update, or `None` if that is unknown.
+    update: Option<Hash>,
 }
 
 impl BegunRounds {
@@ -57,22 +56,18 @@ impl BegunRounds {
         !self.path.exists()
     }
 
-    /// Whether a round may begin with this state.
-    pub fn begin(&self, round: u64, state: Hash) -> Result<bool, Error> {
+    /// Whether `update` may be released for `exchange`. Records it durably before saying yes.
+    pub fn release(&self, exchange: u64, update: Hash) -> Result<bool, Error> {
         let last = self.last()?;
-        let is_known = round == 0 || last.is_some();
-        let new = BegunRound { training: self.training, round, state: is_known.then_some(state) };
-        if last.is_none_or(|last| last.round < round) {
+        let is_known = exchange == 0 || last.is_some();
+        let update = is_known.then_some(update);
+        let new = BegunRound { training: self.training, exchange, update };
+        if last.is_none_or(|last| last.exchange < exchange) {
             let text = serde_json::to_vec(&new).unwrap_or_default();
             files::replace(&self.path, &text)?;
             return Ok(is_known);
         }
         Ok(last == Some(new))
-    }
-
-    /// The state with which a round has begun, if it is the last one.
-    pub fn state(&self, round: u64) -> Result<Option<Hash>, Error> {
-        Ok(self.last()?.filter(|last| last.round == round).and_then(|last| last.state))
     }
 
     fn last(&self) -> Result<Option<BegunRound>, Error> {
@@ -92,20 +87,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_begins_again_only_with_the_same_state() {
+    fn an_exchange_has_only_one_update() {
         let dir = tempfile::tempdir().unwrap();
         let [training, one, other] = [1, 2, 3].map(|byte| Hash([byte; 32]));
         let open = || BegunRounds::open(dir.path(), training);
-        let begin = |round, state| open().unwrap().begin(round, state).unwrap();
+        let release = |exchange, update| open().unwrap().release(exchange, update).unwrap();
         assert!(open().unwrap().is_empty());
-        // The first round is certainly new. A trainer that lost its directory may have begun any
-        // other.
-        assert!(begin(0, one) && begin(0, one) && !begin(0, other));
+        // The first exchange is certainly new. A trainer that lost its record may have released an
+        // update for any other.
+        assert!(release(0, one) && release(0, one) && !release(0, other));
         fs::remove_file(dir.path().join(FILE)).unwrap();
-        assert!(!begin(3, one) && !begin(3, one));
-        assert!(begin(4, one) && begin(4, one) && !begin(4, other) && !begin(3, one));
-        assert!(begin(5, other) && !begin(4, one) && begin(5, other));
-        assert_eq!([4, 5].map(|round| open().unwrap().state(round).unwrap()), [None, Some(other)]);
+        assert!(!release(3, one) && !release(3, one));
+        assert!(release(4, one) && release(4, one) && !release(4, other) && !release(3, one));
+        assert!(release(5, other) && !release(4, one) && release(5, other));
         let error = BegunRounds::open(dir.path(), other).unwrap_err().to_string();
         assert!(error.contains("another text"), "{error}");
         fs::write(dir.path().join(FILE), "").unwrap();

@@ -1,53 +1,42 @@
 //! The only points at which a trainer can deviate from the protocol.
 
-use std::path::Path;
+use std::sync::Arc;
 
-use super::WorkCounter;
-use crate::diloco::{Cluster, Error, Exchange, InnerStep, Resume, RoundPhase};
-use crate::protocol::AuditFinding;
+use super::{Error, ReplayOutcome};
+use crate::diloco::Cluster;
+use crate::protocol::{ExchangePlan, Receipt};
 
 /// Hooks for testing a federation with a [`Byzantine`](super::Byzantine) member. The defaults do
 /// nothing, and audit replay never calls them.
 #[allow(unused_variables, reason = "the defaults ignore their arguments")]
 pub trait Behavior {
-    /// Wraps the exchange through which `job` publishes its updates.
-    fn wrap_exchange(
-        &self,
-        exchange: Box<dyn Exchange>,
-        job: &Resume<'_>,
-    ) -> Result<Box<dyn Exchange>, Error> {
-        Ok(exchange)
-    }
-
-    /// Called before the round driver runs `phase`.
-    fn before_phase(
-        &self,
-        phase: RoundPhase,
-        cluster: &mut Cluster,
-        work: &WorkCounter,
-    ) -> Result<(), Error> {
+    /// Called on all ranks before every inner step of an exchange.
+    fn before_step(&self, cluster: &mut Cluster, plan: &ExchangePlan) -> Result<(), Error> {
         Ok(())
     }
 
-    /// Called after an inner step has been added to `counters`.
-    fn after_step(
-        &self,
-        cluster: &mut Cluster,
-        step: &InnerStep,
-        counters: &[&WorkCounter],
-    ) -> Result<(), Error> {
+    /// Called on rank 0 before an update is published. The receipt is then made to name its bytes.
+    fn before_publish(&self, update: &mut OutgoingUpdate<'_>) -> Result<(), Error> {
         Ok(())
     }
 
-    /// Called after an update is published. Auditors fetch its state from `saved_state`.
-    fn after_publish(&self, saved_state: &Path) -> Result<(), Error> {
-        Ok(())
-    }
-
-    /// A finding to report instead of replaying an update.
-    fn finding_without_replay(&self) -> Option<AuditFinding> {
+    /// What to testify instead of replaying the span that begins with `first`.
+    fn outcome_without_replay(&self, first: &Receipt) -> Option<ReplayOutcome> {
         None
     }
+}
+
+/// An update that is about to be published.
+#[derive(Debug)]
+pub struct OutgoingUpdate<'a> {
+    /// The cluster that has computed it.
+    pub cluster: &'a Cluster,
+    /// The outer weights of its fragment.
+    pub weights: &'a [f32],
+    /// Its receipt.
+    pub receipt: Receipt,
+    /// Its bytes, or `None` to publish nothing.
+    pub bytes: Option<Arc<[u8]>>,
 }
 
 /// Follows the protocol.

@@ -2,8 +2,11 @@
 
 use std::path::PathBuf;
 
+use super::JobFailure;
+use crate::collective::{RankError, RankFailure};
+use crate::protocol::SpanId;
 use crate::validation::ValidationErrors;
-use crate::{aggregate, diloco, files};
+use crate::{collective, diloco, files, spool, train};
 
 /// Why a member's trainer stops.
 #[derive(Debug, thiserror::Error)]
@@ -32,10 +35,48 @@ pub enum Error {
     /// The genesis file has invalid settings.
     #[error(transparent)]
     Genesis(#[from] ValidationErrors),
-    /// The aggregation rule cannot be created.
+    /// The node's history lacks something, or is damaged. All ranks fail alike.
+    #[error("cannot compute the outer state before exchange {exchange}: {cause}")]
+    History {
+        /// The exchange.
+        exchange: u64,
+        /// Whether a file is absent, which may change.
+        is_missing: bool,
+        /// The error on rank 0.
+        cause: String,
+    },
+    /// The history has no such span.
+    #[error("exchange {exchange} is no part of the span of {} from {}", .span.author, .span.first)]
+    NoSuchSpan {
+        /// The span.
+        span: SpanId,
+        /// The exchange that should belong to it.
+        exchange: u64,
+    },
+    /// The trainer for a span cannot be set up. All ranks fail alike.
     #[error(transparent)]
-    Aggregate(#[from] aggregate::Error),
-    /// The outer loop failed.
+    Job(JobFailure),
+    /// A test member cannot forge its update.
+    #[error("cannot run the attack")]
+    Attack(#[source] JobFailure),
+    /// The spool cannot be used.
+    #[error(transparent)]
+    Spool(#[from] spool::Error),
+    /// An inner step or an update failed.
     #[error(transparent)]
     Outer(#[from] diloco::Error),
+    /// The ranks cannot communicate.
+    #[error(transparent)]
+    Collective(#[from] collective::Error),
+    /// A rank failed.
+    #[error(transparent)]
+    Rank(#[from] RankFailure),
+}
+
+impl RankError for Error {}
+
+impl From<train::Error> for Error {
+    fn from(error: train::Error) -> Self {
+        Self::Outer(error.into())
+    }
 }

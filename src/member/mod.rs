@@ -1,31 +1,35 @@
 //! The trainer process of a federation member.
 //!
-//! It runs on any number of ranks and never sees a key or a socket: it talks to the member's node
-//! only through the [`Spool`](crate::spool::Spool).
+//! It runs on any number of ranks, saves nothing, and never sees a key or a socket: it talks to the
+//! member's node only through the [`Spool`](crate::spool::Spool). Rank 0 alone reads and writes
+//! files, holds the outer state and encodes updates, and all ranks act on what it broadcasts.
 //!
-//! * [`MemberTrainer`]: the main loop, a state machine around the
-//!   [`RoundDriver`](crate::diloco::RoundDriver).
-//! * `audits`, `replay`: Proof of Neural Work. The same driver replays other members' updates.
-//! * [`Behavior`]: the hooks through which a [`Byzantine`] test member attacks.
+//! * [`SpanEngine`] computes spans. Training and audit replay both go through it, so they cannot
+//!   differ.
+//! * [`MemberTrainer`] is the main loop, which decides what to train and when to audit.
+//! * [`Behavior`] has the hooks through which a [`Byzantine`] test member attacks.
 
 mod audits;
+mod batch_choice;
 mod begun_rounds;
 mod behavior;
 mod byzantine;
-mod dir;
+mod engine;
 mod error;
-mod exchange;
+mod events;
 mod job;
+mod rank_zero;
 mod replay;
+mod spans;
 mod trainer;
-mod work;
 
 pub use begun_rounds::BegunRounds;
-pub use behavior::{Behavior, Honest};
+pub use behavior::{Behavior, Honest, OutgoingUpdate};
 pub use byzantine::{Byzantine, MemberAttack, TrainingAttack, UnknownAttack};
-pub use dir::TrainerDir;
+pub use engine::{EngineSetup, SpanEngine};
 pub use error::Error;
-pub(crate) use exchange::from_rank_zero;
-pub use job::{MemberJob, MemberJobs};
-pub use trainer::{MemberEnding, MemberSetup, MemberTrainer, RoundReport, TrainingEvent};
-pub use work::WorkCounter;
+pub use events::{MemberEnding, RoundReport, TrainingEvent};
+pub use job::{JobFailure, JobSource, JobSpec, MemberJob};
+pub(crate) use rank_zero::from_rank_zero;
+pub use replay::ReplayOutcome;
+pub use trainer::{MemberSetup, MemberTrainer, TrainerRole};

@@ -36,6 +36,11 @@ impl Timeouts {
         self.longest_batch = self.longest_batch.max(took / self.batches_per_step);
     }
 
+    /// Forgets the durations of steps, because another model or arithmetic follows.
+    pub fn forget_steps(&mut self) {
+        self.longest_batch = Duration::ZERO;
+    }
+
     /// Records how long a checkpoint took to reach the disk.
     pub fn record_save(&mut self, took: Duration) {
         self.longest_save = self.longest_save.max(took);

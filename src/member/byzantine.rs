@@ -1,0 +1,209 @@
+//! Byzantine trainers, for testing a federation. Attacks on the update alone are shared with the
+//! simulator, in `simulate::attack`.
+
+use std::cell::RefCell;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::{Behavior, Error, OutgoingUpdate, ReplayOutcome};
+use crate::crypto::{PeerId, SigningKey};
+use crate::diloco::{Cluster, StepAssignment};
+use crate::genesis::Genesis;
+use crate::protocol::{AuditFinding, ExchangePlan, Receipt};
+use crate::simulate::attack::{AttackKind, UpdateForger, updates_in};
+
+/// An attack by a member, as `--lie` names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberAttack {
+    /// The member trains honestly but publishes a different update.
+    Update(AttackKind),
+    /// The trainer itself cheats.
+    Training(TrainingAttack),
+}
+
+impl MemberAttack {
+    /// Its name on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Update(kind) => kind.name(),
+            Self::Training(attack) => attack.name(),
+        }
+    }
+
+    fn all() -> impl Iterator<Item = Self> {
+        let updates = AttackKind::ALL.into_iter().filter(|kind| kind.is_possible_alone());
+        updates.map(Self::Update).chain(TrainingAttack::ALL.map(Self::Training))
+    }
+}
+
+/// A name that is not that of a [`MemberAttack`].
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("one of {}", MemberAttack::all().map(MemberAttack::name).collect::<Vec<_>>().join(", "))]
+pub struct UnknownAttack;
+
+impl FromStr for MemberAttack {
+    type Err = UnknownAttack;
+
+    fn from_str(name: &str) -> Result<Self, UnknownAttack> {
+        Self::all().find(|attack| attack.name() == name).ok_or(UnknownAttack)
+    }
+}
+
+/// How a trainer cheats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TrainingAttack {
+    /// It computes half of the steps, and claims all.
+    FewerSteps,
+    /// It repeats the first batch of the dataset.
+    SameBatch,
+    /// It moves the weights a little between two steps of a round.
+    FalseStep,
+    /// It claims half of its loss.
+    ForgedLoss,
+    /// It resets its optimizer moments in every exchange.
+    ForgedMoments,
+    /// It drops its residual, which changes nothing if the codec has no error feedback.
+    ForgedResidual,
+    /// It accuses every member that it audits.
+    FalseAccusation,
+    /// It approves every update without replaying it.
+    SleepingAuditor,
+}
+
+impl TrainingAttack {
+    /// All of them.
+    pub const ALL: [Self; 8] = [
+        Self::FewerSteps,
+        Self::SameBatch,
+        Self::FalseStep,
+        Self::ForgedLoss,
+        Self::ForgedMoments,
+        Self::ForgedResidual,
+        Self::FalseAccusation,
+        Self::SleepingAuditor,
+    ];
+
+    /// Its name on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::FewerSteps => "fewer_steps",
+            Self::SameBatch => "same_batch",
+            Self::FalseStep => "false_step",
+            Self::ForgedLoss => "forged_loss",
+            Self::ForgedMoments => "forged_moments",
+            Self::ForgedResidual => "forged_residual",
+            Self::FalseAccusation => "false_accusation",
+            Self::SleepingAuditor => "sleeping_auditor",
+        }
+    }
+}
+
+/// The [`Behavior`] of a member that runs an attack.
+#[derive(Debug)]
+pub struct Byzantine {
+    attack: MemberAttack,
+    /// Attackers with different indices send different noise.
+    index: usize,
+    blobs: PathBuf,
+    /// The forger, and the number of parameters that it was made for.
+    forger: RefCell<Option<(u64, UpdateForger)>>,
+}
+
+impl Byzantine {
+    /// The member `peer`, whose node stores the updates that it fetches in `blobs`.
+    pub fn new(attack: MemberAttack, genesis: &Genesis, peer: PeerId, blobs: PathBuf) -> Self {
+        let mut keys: Vec<_> = genesis.members.iter().map(|member| member.key).collect();
+        keys.sort();
+        let index = keys.iter().position(|key| *key == peer).unwrap_or(keys.len());
+        Self { attack, index, blobs, forger: RefCell::default() }
+    }
+
+    fn training_attack(&self) -> Option<TrainingAttack> {
+        if let MemberAttack::Training(attack) = self.attack { Some(attack) } else { None }
+    }
+
+    fn forge(&self, kind: AttackKind, update: &mut OutgoingUpdate<'_>) -> Result<(), Error> {
+        let (cluster, Some(own)) = (update.cluster, &update.bytes) else { return Ok(()) };
+        let (id, codec) = (cluster.update_id(update.receipt.exchange), cluster.codec());
+        let layout = &cluster.fragment(id.fragment as usize).layout;
+        let (mut others, begun) = (Vec::new(), Instant::now());
+        while kind.needs_others() && others.is_empty() && begun.elapsed() < WAIT_FOR_OTHERS {
+            sleep(POLL_PERIOD);
+            others = updates_in(&self.blobs, codec.as_ref(), layout, &id);
+        }
+        let parameters = cluster.inner().plan().dims.parameters();
+        let mut forger = match self.forger.take() {
+            Some((made_for, forger)) if made_for == parameters => forger,
+            _ => {
+                let layouts = (0..cluster.fragments()).map(|p| cluster.fragment(p).layout.clone());
+                UpdateForger::new(kind, self.index, codec.clone(), layouts.collect())
+                    .map_err(|error| Error::Attack(error.into()))?
+            }
+        };
+        let forged = forger.forge(&id, own, &others, update.weights);
+        update.bytes = forged.map_err(|error| Error::Attack(error.into()))?;
+        self.forger.replace(Some((parameters, forger)));
+        Ok(())
+    }
+}
+
+impl Behavior for Byzantine {
+    fn before_step(&self, cluster: &mut Cluster, plan: &ExchangePlan) -> Result<(), Error> {
+        let done = cluster.steps_done();
+        let step = done - plan.first_step;
+        match self.training_attack() {
+            Some(TrainingAttack::SameBatch) => {
+                let first = StepAssignment { peer: 0, peers: 0, first: 0, ..cluster.assignment() };
+                cluster.assign(first, plan.schedule);
+            }
+            Some(TrainingAttack::ForgedMoments) if step == 0 => cluster.inner_mut().restart(done)?,
+            Some(TrainingAttack::ForgedResidual) if step == 0 => cluster.forget_residuals(),
+            Some(TrainingAttack::FewerSteps) if step == 0 => cluster.skip(plan.steps / 2),
+            Some(TrainingAttack::FalseStep) if step == plan.steps / 2 => {
+                let fragment = cluster.fragment(0).clone();
+                let mut weights = vec![0.0; fragment.layout.elements()];
+                cluster.inner().read_tensors(&fragment.tensors, &mut weights)?;
+                weights.iter_mut().for_each(|weight| *weight *= 1.0001);
+                cluster.inner_mut().write_tensors(&fragment.tensors, &weights)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn before_publish(&self, update: &mut OutgoingUpdate<'_>) -> Result<(), Error> {
+        match self.attack {
+            MemberAttack::Update(kind) => self.forge(kind, update)?,
+            MemberAttack::Training(TrainingAttack::ForgedLoss) => {
+                for bits in &mut update.receipt.result.losses {
+                    *bits = (f32::from_bits(*bits) / 2.0).to_bits();
+                }
+            }
+            MemberAttack::Training(_) => {}
+        }
+        Ok(())
+    }
+
+    fn outcome_without_replay(&self, first: &Receipt) -> Option<ReplayOutcome> {
+        // Without computing, it can only invent an execution key.
+        let invented = SigningKey::from_secret(first.result.update.hash.as_bytes());
+        let key = first.result.execution_key.map(|_| invented);
+        let finding = match self.training_attack()? {
+            TrainingAttack::SleepingAuditor => AuditFinding::Correct,
+            TrainingAttack::FalseAccusation => {
+                let mut result = first.result.clone();
+                result.update.hash.0[0] ^= 1;
+                result.execution_key = key.as_ref().map(SigningKey::public_key);
+                AuditFinding::Differs { exchange: first.exchange, result }
+            }
+            _ => return None,
+        };
+        Some(ReplayOutcome::Finished { finding, key })
+    }
+}
+
+/// How long an attack that builds on another member's update waits for one.
+const WAIT_FOR_OTHERS: Duration = Duration::from_secs(3);
+const POLL_PERIOD: Duration = Duration::from_millis(20);

@@ -1,0 +1,79 @@
+//! What a member's trainer reports.
+
+use std::time::Duration;
+
+use crate::protocol::{AuditFinding, SpanId};
+use crate::train::StopReasons;
+
+/// Why a member's trainer has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberEnding {
+    /// The run is over, or this is an auditor, and no audit is left.
+    Finished,
+    /// A stop was requested.
+    Stopped(StopReasons),
+    /// It has had nothing to do for too long.
+    Idle,
+    /// The member has left the federation or was ejected.
+    NoMember,
+}
+
+/// Progress of a member's trainer.
+#[derive(Clone, Debug, PartialEq)]
+pub enum TrainingEvent {
+    /// A span begins.
+    SpanStarted {
+        /// Its first exchange.
+        exchange: u64,
+        /// The inner steps of the run before it.
+        step: u64,
+        /// How long it took to reach its outer state and to set up the trainer.
+        loading: Duration,
+    },
+    /// An exchange for which this trainer has published an update is closed.
+    Round(RoundReport),
+    /// The steps taken for this exchange were in vain, usually because it closed without them.
+    Abandoned(u64),
+    /// The trainer's outer state before this exchange is not the agreed one, so it reloads.
+    Reloading(u64),
+    /// A private member withholds its update for this exchange, because it may have released
+    /// another one before.
+    LeftOut(u64),
+    /// A private member has used up its privacy budget, and only audits from now on.
+    BudgetSpent,
+    /// The model has grown.
+    Grown {
+        /// Its new number of parameters.
+        parameters: u64,
+    },
+    /// An audit is over.
+    Audited {
+        /// The span.
+        span: SpanId,
+        /// The exchange after its last.
+        end: u64,
+        /// The result, or `None` if the span could not be replayed.
+        finding: Option<AuditFinding>,
+        /// How long it took.
+        time: Duration,
+    },
+}
+
+/// A member's part in an exchange.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct RoundReport {
+    /// The exchange.
+    pub exchange: u64,
+    /// The inner steps of the run up to its update.
+    pub step: u64,
+    /// The mean loss of its steps in nats; `None` for a private member.
+    pub loss: Option<f64>,
+    /// Batches per inner step.
+    pub batches: u16,
+    /// The time for its steps and its update.
+    pub computed: Duration,
+    /// The idle time until it closed.
+    pub waited: Duration,
+    /// Whether it closed with this update.
+    pub is_accepted: bool,
+}

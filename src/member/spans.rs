@@ -1,0 +1,244 @@
+//! The member's own spans: when one begins, how its updates are published, and when it ends.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::engine::{Advance, ExchangeRun, blob_ref};
+use super::trainer::{Exit, Outstanding, Report};
+use super::{Error, MemberTrainer, OutgoingUpdate, RoundReport, TrainingEvent, from_rank_zero};
+use crate::crypto::{Domain, Hash, Hasher};
+use crate::protocol::participant::{TrainingOrder, WorkAssignment};
+use crate::protocol::{Receipt, SpanId, WorkResult};
+use crate::spool::UpdateWork;
+
+impl MemberTrainer<'_> {
+    /// Trains a span from the open exchange. Returns `false` if none can begin now. Collective.
+    pub(super) fn train_span(&mut self, report: Report<'_>) -> Result<bool, Exit> {
+        let Some(mut work) = self.begin_span(report)? else { return Ok(false) };
+        let end = work.plan.exchange + self.engine.setup.genesis.span_exchanges();
+        while self.train_exchange(work, report)? {
+            let (next, size) = (work.plan.exchange + 1, work.plan.size);
+            match self.assignment(next).filter(|work| next < end && work.plan.size == size) {
+                Some(following) if self.has_budget(&following) => work = following,
+                _ => break,
+            }
+        }
+        Ok(true)
+    }
+
+    /// The member's work in an exchange, according to the newest order.
+    fn assignment(&self, exchange: u64) -> Option<WorkAssignment> {
+        let work = self.order.as_ref()?.assignments.get(&exchange).copied()?;
+        (work.plan.exchange == exchange && self.engine.is_plausible(&work.plan)).then_some(work)
+    }
+
+    /// A private member's budget covers the run's first `train.steps` inner steps.
+    fn has_budget(&self, work: &WorkAssignment) -> bool {
+        !self.engine.is_private(&self.setup.peer)
+            || work.plan.first_step < self.engine.setup.genesis.train.steps
+    }
+
+    /// Restarts from the outer state before the open exchange, if there is work in that.
+    fn begin_span(&mut self, report: Report<'_>) -> Result<Option<WorkAssignment>, Exit> {
+        let Some(order) = self.order.clone().filter(|_| self.is_order_current) else {
+            return Ok(None);
+        };
+        // A receipt cannot be replaced, even one that a killed trainer has left.
+        let is_free = order.open >= self.not_before && order.published.is_none();
+        let Some(work) = self.assignment(order.open).filter(|_| is_free) else { return Ok(None) };
+        if !self.has_budget(&work) {
+            self.announce(false);
+            self.not_before = u64::MAX;
+            report(&TrainingEvent::BudgetSpent);
+            return Ok(None);
+        }
+        let (begun, size) = (self.now, work.plan.size);
+        if !self.reach_agreed_state(&order, report)? {
+            return Ok(None);
+        }
+        self.engine.prepare(self.setup.peer, self.setup.arithmetic, size)?;
+        if self.size.replace(size).is_some_and(|before| before != size) {
+            self.choice.reset();
+            let parameters = self.engine.cluster().inner().plan().dims.parameters();
+            report(&TrainingEvent::Grown { parameters });
+        }
+        self.engine.begin_span(SpanId { first: order.open, author: self.setup.peer })?;
+        self.observe(report)?;
+        self.announce(true);
+        self.busy_at = self.now;
+        let (step, loading) = (work.plan.first_step, self.now - begun);
+        report(&TrainingEvent::SpanStarted { exchange: order.open, step, loading });
+        Ok(Some(work))
+    }
+
+    /// Whether the engine has the outer state before the open exchange, and nothing contradicts it.
+    fn reach_agreed_state(
+        &mut self,
+        order: &TrainingOrder,
+        report: Report<'_>,
+    ) -> Result<bool, Error> {
+        let Some(state) = self.try_reach(order.open, order.snapshot)? else { return Ok(false) };
+        if order.agreed_state.is_none_or(|agreed| agreed == state) {
+            return Ok(true);
+        }
+        self.announce(false);
+        // If the node's snapshot is wrong too, only a newer one can help.
+        let attempt = Some((order.open, order.snapshot));
+        if self.reloaded != attempt {
+            self.reloaded = attempt;
+            self.engine.forget_state();
+            report(&TrainingEvent::Reloading(order.open));
+        }
+        Ok(false)
+    }
+
+    /// The hash of the state before `exchange`, or `None` while the node lacks a file for it.
+    fn try_reach(&mut self, exchange: u64, snapshot: u64) -> Result<Option<Hash>, Error> {
+        match self.engine.reach(exchange, snapshot) {
+            Err(Error::History { is_missing: true, .. }) => Ok(None),
+            reached => reached,
+        }
+    }
+
+    /// Trains an exchange and publishes its update. Returns `false` if that ends the span.
+    fn train_exchange(&mut self, work: WorkAssignment, report: Report<'_>) -> Result<bool, Exit> {
+        let (exchange, batches) = (work.plan.exchange, work.data.batches.min(self.choice.chosen()));
+        let (mut run, mut computed) = (self.engine.begin_exchange(work, batches), Duration::ZERO);
+        let update = loop {
+            if self.is_in_vain(&work) {
+                break None;
+            }
+            let begun = self.now;
+            let advance = self.engine.advance(&mut run, self.setup.behavior)?;
+            self.observe(report)?;
+            if !matches!(advance, Advance::NeedsOuterStep) {
+                computed += self.now - begun;
+                self.busy_at = self.now;
+            }
+            match advance {
+                // `observe` has acted on the stop requests.
+                Advance::Stepped(_) => {}
+                Advance::NeedsOuterStep if self.await_outer_step(&work, report)? => {}
+                Advance::NeedsOuterStep => break None,
+                Advance::Done(result, bytes) => break Some((result, bytes)),
+                Advance::Diverged(_, error) => return Err(Error::from(error).into()),
+            }
+        };
+        self.choice.add(computed, run.losses.len() as u64, batches);
+        match update.filter(|_| !self.is_in_vain(&work)) {
+            Some((result, bytes)) => Ok(self.publish(&run, result, bytes, computed, report)?),
+            None => {
+                if !run.losses.is_empty() {
+                    report(&TrainingEvent::Abandoned(exchange));
+                }
+                Ok(false)
+            }
+        }
+    }
+
+    /// Whether the ledger can no longer accept the update for `work` in the current span.
+    fn is_in_vain(&self, work: &WorkAssignment) -> bool {
+        let (exchange, Some(order)) = (work.plan.exchange, &self.order) else { return true };
+        let is_linked = exchange == self.engine.cluster().span().first
+            || self.outstanding.is_some()
+            || self.accepted == Some(exchange - 1);
+        let states = order.agreed_state.zip(self.engine.state_before(exchange));
+        let is_taken = order.published.is_some() || states.is_some_and(|(all, own)| all != own);
+        // The order has no assignment for an exchange that is closed.
+        !is_linked || self.assignment(exchange) != Some(*work) || (order.open == exchange && is_taken)
+    }
+
+    /// Waits for the exchange before `work` to close, and takes its outer step. Returns `false` if
+    /// the span ends instead.
+    fn await_outer_step(&mut self, work: &WorkAssignment, report: Report<'_>) -> Result<bool, Exit> {
+        while !self.is_in_vain(work) {
+            if self.outstanding.is_none() {
+                let snapshot = self.order.as_ref().map_or(0, |order| order.snapshot);
+                if self.try_reach(work.plan.exchange, snapshot)?.is_some() {
+                    self.observe(report)?;
+                    return Ok(true);
+                }
+            }
+            // An audit needs the span's memory, so it has to wait until the span seems lost anyway.
+            let limit = self.patience().min(self.setup.idle.unwrap_or(Duration::MAX));
+            if self.now - self.busy_at >= limit && self.has_audits()? {
+                return Ok(false);
+            }
+            self.pause()?;
+            self.observe(report)?;
+        }
+        Ok(false)
+    }
+
+    /// Hands the node an update and its receipt. Returns `false` if it was withheld.
+    fn publish(
+        &mut self,
+        run: &ExchangeRun,
+        result: WorkResult,
+        bytes: Arc<[u8]>,
+        computed: Duration,
+        report: Report<'_>,
+    ) -> Result<bool, Error> {
+        let (plan, batches) = (run.work.plan, run.batches);
+        let exchange = plan.exchange;
+        let Some(outer_state) = self.engine.state_before(exchange) else {
+            unreachable!("an update follows the previous outer step")
+        };
+        let receipt = Receipt {
+            exchange,
+            span_start: self.engine.cluster().span().first,
+            outer_state,
+            arithmetic: self.setup.arithmetic,
+            batches,
+            requested_batches: self.choice.chosen(),
+            largest_size: self.setup.largest_size.max(plan.size),
+            result,
+        };
+        let waited = std::mem::take(&mut self.waited);
+        let work = UpdateWork {
+            computed_ms: computed.as_millis() as u64,
+            waited_ms: waited.as_millis() as u64,
+        };
+        let receipt = from_rank_zero(self.engine.world(), || self.release(receipt, work, bytes))?;
+        self.not_before = exchange + 1;
+        let Some(receipt) = receipt else {
+            self.announce(false);
+            report(&TrainingEvent::LeftOut(exchange));
+            return Ok(false);
+        };
+        let (step, loss) = (plan.first_step + plan.steps, receipt.result.mean_loss());
+        let report =
+            RoundReport { exchange, step, loss, batches, computed, waited, is_accepted: false };
+        self.outstanding = Some(Outstanding { receipt, report, published_at: self.now });
+        Ok(true)
+    }
+
+    /// Writes an update to the spool, on rank 0. Returns its receipt, unless it was withheld.
+    fn release(
+        &self,
+        receipt: Receipt,
+        work: UpdateWork,
+        bytes: Arc<[u8]>,
+    ) -> Result<Option<Receipt>, Error> {
+        let (cluster, outer) = (self.engine.cluster(), self.engine.outer());
+        let weights = outer[cluster.update_id(receipt.exchange).fragment as usize].weights();
+        let mut update = OutgoingUpdate { cluster, weights, receipt, bytes: Some(bytes.clone()) };
+        self.setup.behavior.before_publish(&mut update)?;
+        let OutgoingUpdate { mut receipt, bytes: Some(sent), .. } = update else { return Ok(None) };
+        if !Arc::ptr_eq(&sent, &bytes) {
+            receipt.result.update = blob_ref(&sent);
+        }
+        if self.engine.is_private(&self.setup.peer) {
+            // The span determines the optimizer state that later updates will reveal.
+            let mut name = Hasher::new(Domain::OuterState);
+            name.update(&receipt.span_start.to_le_bytes());
+            name.update(receipt.result.update.hash.as_bytes());
+            let Some(record) = self.setup.begun_rounds else { return Ok(None) };
+            if !record.release(receipt.exchange, name.finish())? {
+                return Ok(None);
+            }
+        }
+        self.setup.spool.write_update(&receipt, work, &sent)?;
+        Ok(Some(receipt))
+    }
+}
