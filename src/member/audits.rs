@@ -74,7 +74,7 @@ impl MemberTrainer<'_> {
                 warn(&cause);
             }
             Err(error @ (Error::History { .. } | Error::Job(_) | Error::NoSuchSpan { .. })) => {
-                warn(&error_chain(&error));
+                warn(&error_chain::one_line(&error));
             }
             Err(error) => return Err(error.into()),
         }

@@ -165,7 +165,7 @@ impl<'a> SpanEngine<'a> {
     ) -> Result<T, Error> {
         let fail = |e: history::Error| HistoryFailure {
             is_missing: e.is_missing(),
-            cause: error_chain(&e),
+            cause: error_chain::one_line(&e),
         };
         let Self { setup, model, .. } = self;
         from_rank_zero(setup.world.as_ref(), || Ok(read(setup, model).map_err(fail)))?
