@@ -102,7 +102,9 @@ impl MemberTrainer<'_> {
             spool.pending_audits().map_or(true, is_listed)
         };
         let finding = match self.engine.replay(order, &mut is_wanted)? {
-            ReplayOutcome::Finished { finding: finding @ AuditFinding::Differs { .. }, .. } => finding,
+            ReplayOutcome::Finished { finding: finding @ AuditFinding::Differs { .. }, .. } => {
+                finding
+            }
             outcome => return Ok(Some(outcome)),
         };
         self.engine.forget_state();

@@ -158,7 +158,9 @@ impl Behavior for Byzantine {
                 let first = StepAssignment { peer: 0, peers: 0, first: 0, ..cluster.assignment() };
                 cluster.assign(first, plan.schedule);
             }
-            Some(TrainingAttack::ForgedMoments) if step == 0 => cluster.inner_mut().restart(done)?,
+            Some(TrainingAttack::ForgedMoments) if step == 0 => {
+                cluster.inner_mut().restart(done)?
+            }
             Some(TrainingAttack::ForgedResidual) if step == 0 => cluster.forget_residuals(),
             Some(TrainingAttack::FewerSteps) if step == 0 => cluster.skip(plan.steps / 2),
             Some(TrainingAttack::FalseStep) if step == plan.steps / 2 => {

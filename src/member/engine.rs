@@ -168,12 +168,9 @@ impl<'a> SpanEngine<'a> {
             cause: error_chain::one_line(&e),
         };
         let Self { setup, model, .. } = self;
-        from_rank_zero(setup.world.as_ref(), || Ok(read(setup, model).map_err(fail)))?
-            .map_err(|HistoryFailure { is_missing, cause }| Error::History {
-                exchange,
-                is_missing,
-                cause,
-            })
+        from_rank_zero(setup.world.as_ref(), || Ok(read(setup, model).map_err(fail)))?.map_err(
+            |HistoryFailure { is_missing, cause }| Error::History { exchange, is_missing, cause },
+        )
     }
 
     /// Brings the outer state to the one before `exchange`, from `snapshot` if necessary, and
@@ -349,7 +346,12 @@ impl Worker<'_> {
             let steps = (plan.first_step + plan.steps).min(self.private_steps());
             let epsilon_millionths = Some((private.epsilon_after(steps) * 1e6).ceil() as u64);
             // A private step's loss and gradient norms would reveal more than the budget covers.
-            return WorkResult { update, losses: Vec::new(), execution_key: None, epsilon_millionths };
+            return WorkResult {
+                update,
+                losses: Vec::new(),
+                execution_key: None,
+                epsilon_millionths,
+            };
         }
         let mut losses = run.losses.clone();
         losses.resize(plan.steps as usize, losses.last().copied().unwrap_or(0));

@@ -145,12 +145,18 @@ impl MemberTrainer<'_> {
         let states = order.agreed_state.zip(self.engine.state_before(exchange));
         let is_taken = order.published.is_some() || states.is_some_and(|(all, own)| all != own);
         // The order has no assignment for an exchange that is closed.
-        !is_linked || self.assignment(exchange) != Some(*work) || (order.open == exchange && is_taken)
+        !is_linked
+            || self.assignment(exchange) != Some(*work)
+            || (order.open == exchange && is_taken)
     }
 
     /// Waits for the exchange before `work` to close, and takes its outer step. Returns `false` if
     /// the span ends instead.
-    fn await_outer_step(&mut self, work: &WorkAssignment, report: Report<'_>) -> Result<bool, Exit> {
+    fn await_outer_step(
+        &mut self,
+        work: &WorkAssignment,
+        report: Report<'_>,
+    ) -> Result<bool, Exit> {
         while !self.is_in_vain(work) {
             if self.outstanding.is_none() {
                 let snapshot = self.order.as_ref().map_or(0, |order| order.snapshot);

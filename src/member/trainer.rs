@@ -202,7 +202,11 @@ impl<'a> MemberTrainer<'a> {
             && let Some(Outstanding { report: round, .. }) = self.outstanding.take()
         {
             self.accepted = is_accepted.then_some(round.exchange);
-            report(&TrainingEvent::Round(RoundReport { waited: self.waited, is_accepted, ..round }));
+            report(&TrainingEvent::Round(RoundReport {
+                waited: self.waited,
+                is_accepted,
+                ..round
+            }));
         } else if self.is_refused()
             && let Some(Outstanding { receipt, .. }) = self.outstanding.take()
         {
