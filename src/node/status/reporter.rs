@@ -236,11 +236,6 @@ impl Reporter {
         }
     }
 
-    /// The exchange that closed last.
-    pub fn last_exchange(&self) -> Option<&ExchangeStatus> {
-        self.exchanges.back()
-    }
-
     /// The name of a member, or the first digits of its key.
     pub fn name(&self, id: &PeerId) -> String {
         name_in(&self.names, id)

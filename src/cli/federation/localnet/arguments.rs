@@ -39,7 +39,8 @@ pub struct Args {
     /// Their attack. Poisoned updates (docs/ATTACKERS.md): sign_flip, noise, fixed_direction,
     /// norm_inflation, zero, stale_replay, burst, wire, copy, hidden_spike, blind_spike or
     /// camouflage. Fraud in training or audits (docs/TRUST.md): fewer_steps, same_batch,
-    /// false_step, forged_loss, false_accusation or sleeping_auditor.
+    /// false_step, forged_loss, forged_moments, forged_residual, false_accusation or
+    /// sleeping_auditor.
     #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK, alias = "attack")]
     pub lie: MemberAttack,
     /// Total running time, including startup and shutdown. Open audits may add half a minute.
