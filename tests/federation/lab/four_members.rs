@@ -26,6 +26,7 @@ const ALL: &[Site] = &[BERN, JENA, BASEL, GRAZ];
 
 const START_NODE: &[&str] = &["node", "--dir", "member", "--genesis", GENESIS];
 const START_TRAINER: &[&str] = &["train", "--node", "member"];
+const HISTORY_DIRS: [&str; 3] = ["history/snapshots", "history/updates", "history/exchanges"];
 /// The exit code of a trainer that was interrupted and can resume.
 const INTERRUPTED: Option<i32> = Some(85);
 
@@ -52,6 +53,7 @@ fn survive_failures() {
     lab.step("a link cut in both directions", || cut_link(lab, "cut"));
     lab.step("a node is frozen; of the others, two have no connection", || frozen(lab));
     lab.step("a node counts again after kill -9", || killed(lab, &invitation));
+    lab.step("a node replaces its damaged updates and snapshots", || damaged(lab, &invitation));
     lab.step("without half of the stake nothing is decided", || partition(lab));
     lab.step("a second node with the same key is rejected", || duplicate_key(lab));
     lab.step("a full disk stops one node until there is room", || full_disk(lab));
@@ -69,6 +71,7 @@ impl Lab {
         self.wait(seconds, &format!("{sites:?} complete round {since} or a later one"), || {
             let rounds = |site: &Site| -> Vec<u64> {
                 let done = site.status().into_iter().flat_map(|status| status.exchanges);
+                let done = done.filter(|done| done.outer_state.is_some());
                 done.map(|done| done.exchange).filter(|round| *round >= since).collect()
             };
             let all: Vec<_> = sites.iter().map(rounds).collect();
@@ -83,8 +86,7 @@ impl Lab {
         self.wait_for_common_round(20, sites, self.next_round(sites) + 1);
     }
 
-    /// Waits until Bern counts an update of the site in a round that has not begun yet. Two rounds
-    /// are open at a time.
+    /// Waits until Bern counts an update of the site in a round that has not begun yet.
     #[track_caller]
     fn wait_for_new_update(&self, site: Site) {
         let (member, since) = (self.status(site).member, self.next_round(ALL) + 2);
@@ -130,7 +132,8 @@ fn firewalls() {
 
 /// "Two universities, step by step".
 fn genesis(lab: &Lab) {
-    create_genesis([BERN, JENA], &[SMALL, &["aggregate.faulty=0"]].concat());
+    // Those who join start from a snapshot.
+    create_genesis(&[BERN, JENA], &[SMALL, &["federation.snapshot_rounds=4"]].concat(), &[]);
     let shown = JENA.neuroshard(&["genesis", "show", GENESIS]);
     for site in [BERN, JENA] {
         lab.start(site, Node, START_NODE);
@@ -143,15 +146,15 @@ fn genesis(lab: &Lab) {
 /// Jena's trainer moves to another machine, and back.
 fn lagging_spool(lab: &Lab) {
     assert_eq!(lab.stop(JENA, Trainer, Signal::TERM).code(), INTERRUPTED);
-    for dir in ["member/spool/updates", "member/spool/results"] {
-        fs::create_dir_all(SPARE.path(dir)).unwrap();
+    for dir in HISTORY_DIRS {
+        fs::create_dir_all(SPARE.path("member/spool").join(dir)).unwrap();
     }
     copy(&JENA.path("member/genesis.toml"), &SPARE.path("member"));
     let (keep_syncing, stop) = mpsc::channel();
     let syncing = thread::spawn(move || sync_spools(&stop));
     lab.start(SPARE, Trainer, START_TRAINER);
 
-    let (jena, since) = (lab.status(JENA).member, lab.next_round(&[BERN]) + 2);
+    let (jena, since) = (lab.status(JENA).member, lab.next_round(&[BERN]) + 1);
     lab.wait(20, "the trainer learns that its update counted", || {
         let is_counted = |line: &str| {
             let round = line.strip_prefix("round ").and_then(|rest| rest.split_whitespace().next());
@@ -187,13 +190,17 @@ fn sync_spools(stop: &Receiver<()>) {
         if stop.recv_timeout(Duration::from_secs(seconds)) != Err(RecvTimeoutError::Timeout) {
             return;
         }
-        let results = list(&node, "results");
-        let results = results.iter().map(String::as_str);
-        for file in ["assignments.json", "member"].into_iter().chain(results) {
+        // The orders arrive before the history to which they refer.
+        for file in ["member", "training.json"] {
             _ = carry(&node, &trainer, file);
         }
-        for file in list(&trainer, "updates") {
-            _ = carry(&trainer, &node, &file).and_then(|()| fs::remove_file(trainer.join(&file)));
+        for file in HISTORY_DIRS.iter().flat_map(|dir| list(&node, dir)) {
+            if !trainer.join(&file).exists() {
+                _ = carry(&node, &trainer, &file);
+            }
+        }
+        for file in ["update", "heartbeat.json"] {
+            _ = carry(&trainer, &node, file);
         }
     }
 }
@@ -257,6 +264,22 @@ fn killed(lab: &Lab, invitation: &str) {
     lab.start_command(BASEL, Node, &join_command(BASEL, invitation));
     lab.wait_for_new_update(BASEL);
     lab.wait_for_progress(ALL);
+}
+
+fn damaged(lab: &Lab, invitation: &str) {
+    lab.stop(BASEL, Trainer, Signal::KILL);
+    lab.stop(BASEL, Node, Signal::KILL);
+    for path in fs::read_dir(BASEL.path("member/blobs")).unwrap().map(|it| it.unwrap().path()) {
+        let mut bytes = fs::read(&path).unwrap();
+        if let (None, Some(last)) = (path.extension(), bytes.last_mut()) {
+            *last ^= 1;
+            fs::write(&path, bytes).unwrap();
+        }
+    }
+    lab.start_command(BASEL, Node, &join_command(BASEL, invitation));
+    lab.wait_for_progress(ALL);
+    assert!(BASEL.log(Node).contains("fetching it again"));
+    lab.begin_training(BASEL);
 }
 
 /// Two of the four members are on each side of a cut.

@@ -4,6 +4,7 @@
 //! run them inside it, in an empty directory and with `neuroshard` in the `PATH`.
 
 mod four_members;
+mod slow_links;
 mod two_universities;
 
 use std::cell::RefCell;
@@ -184,8 +185,9 @@ impl Lab {
         let mut states = self.states.borrow_mut();
         for site in &self.sites {
             for done in site.status().into_iter().flat_map(|status| status.exchanges) {
-                let first = *states.entry(done.exchange).or_insert(done.outer_state);
-                assert_eq!(done.outer_state, first, "{} after round {}", site.name, done.exchange);
+                let Some(state) = done.outer_state else { continue };
+                let first = *states.entry(done.exchange).or_insert(state);
+                assert_eq!(state, first, "{} after round {}", site.name, done.exchange);
             }
         }
     }
@@ -257,16 +259,21 @@ fn probe(host: &str, address: &str) -> Probe {
     }
 }
 
-/// Creates federation.toml at the first site, and copies it to the second.
-fn create_genesis(founders: [Site; 2], settings: &[&str]) {
+/// Creates federation.toml at the first site, and copies it to the others. Returns the output of
+/// `genesis new`.
+fn create_genesis(founders: &[Site], settings: &[&str], options: &[String]) -> String {
     let mut args = ["genesis", "new", GENESIS].map(str::to_owned).to_vec();
     args.extend(settings.iter().map(|setting| format!("--set={setting}")));
+    args.extend_from_slice(options);
     for site in founders {
         let number = site.host.strip_prefix('n').unwrap();
         args.push(format!("--member={}={}@10.77.0.{number}:4919", site.name, site.key()));
     }
-    founders[0].neuroshard(&args.iter().map(String::as_str).collect::<Vec<_>>());
-    fs::copy(founders[0].path(GENESIS), founders[1].path(GENESIS)).unwrap();
+    let shown = founders[0].neuroshard(&args.iter().map(String::as_str).collect::<Vec<_>>());
+    for site in &founders[1..] {
+        fs::copy(founders[0].path(GENESIS), site.path(GENESIS)).unwrap();
+    }
+    shown
 }
 
 /// Copies a file or a directory with its permissions.

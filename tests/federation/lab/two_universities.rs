@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use neuroshard::crypto::PeerId;
+use neuroshard::history::History;
 use neuroshard::node::NodePhase;
 use neuroshard::protocol::{ATOMS_PER_NEURO, Amount};
 use rustix::process::Signal;
@@ -27,9 +28,9 @@ const ALL: [Site; 5] = [BERN, JENA, LAPTOP, MALLORY, NEWCOMER];
 const SETTINGS: &str = "data.dir=prepared model.width=24 model.layers=2 model.heads=3 \
     model.kv_heads=1 model.ffn=64 model.tied=true numerics.profile=f32 train.steps=1000000 \
     train.seq_len=16 train.batch_sequences=2 parallel.shards=2 optim.warmup_steps=10 \
-    outer.inner_steps=2 codec.kind=sign federation.admission=open federation.audit_percent=20 \
-    federation.round_s=1 federation.max_growths=1";
-const KEPT_EXCHANGES: u64 = 12;
+    outer.inner_steps=2 codec.kind=sign federation.admission=open federation.audit_percent=50 \
+    federation.round_s=1 federation.max_growths=1 federation.span_steps=4 \
+    federation.snapshot_rounds=4 federation.draw_window_s=2";
 const VOCAB: u32 = 320;
 
 /// How long things take, in seconds, and the latency of the links.
@@ -95,8 +96,7 @@ impl Scenario {
     fn genesis(&self) {
         let (text, vocab) = (env::var("TEXT").unwrap(), VOCAB.to_string());
         BERN.neuroshard(&["data", "prepare", &text, "--out", "prepared", "--vocab-size", &vocab]);
-        let settings = format!("{SETTINGS} federation.kept_exchanges={KEPT_EXCHANGES}");
-        create_genesis([BERN, JENA], &settings.split(' ').collect::<Vec<_>>());
+        create_genesis(&[BERN, JENA], &SETTINGS.split(' ').collect::<Vec<_>>(), &[]);
         // Nobody has the data where the genesis file says.
         ALL.iter().for_each(|site| copy(&BERN.path("prepared"), &site.path("data")));
         fs::remove_dir_all(BERN.path("prepared")).unwrap();
@@ -119,7 +119,6 @@ impl Scenario {
         self.wait_until_counted(LAPTOP, JENA);
 
         let key = self.join(MALLORY, &["--join", &JENA.invite()]).to_string();
-        // Jena needs no second member for this if it has earned more than a third of the stake.
         let accept = ["neuroshard", "node", "accept", "--dir", "member", &key];
         self.lab.wait(20, "Mallory is accepted", || {
             MALLORY.status().is_some() || BERN.output(&accept).status.success()
@@ -173,17 +172,23 @@ impl Scenario {
     fn cut_link(&self) {
         let lab = &self.lab;
         switch(&["cut", JENA.host]);
-        let forgotten = lab.status(BERN).exchange + KEPT_EXCHANGES + 2;
+        let missed = lab.status(BERN).exchange + 2;
+        let history = History::new(&BERN.path("member/spool/history"));
         self.pause(self.pace.link_cut);
-        lab.wait(60, "the others continue", || lab.status(BERN).next_exchange > forgotten);
+        lab.wait(60, "the others continue", || {
+            history.snapshots().unwrap().last().is_some_and(|newest| *newest > missed + 12)
+        });
         lab.wait(10, "Jena is alone", || lab.status(JENA).phase == NodePhase::TooFewMembers);
         switch(&["heal"]);
         self.wait_until_counted(JENA, BERN);
+        assert!(JENA.log(Node).contains("synced the weights"));
     }
 
     fn fraud(&self) {
         let key = MALLORY.key();
-        let before = self.wait_for_ledger(30, "Mallory earns a stake", |l| l.has_earned_stake(key));
+        let before = self.wait_for_ledger(30, "Mallory is paid", |ledger| {
+            ledger.member(key).is_some_and(|member| member.deposit.0 > 0)
+        });
         self.lab.stop(MALLORY, Trainer, Signal::TERM);
         self.begin_training(MALLORY, &["--lie", "fewer_steps"]);
         let after = self.wait_for_ledger(90, "Mallory is ejected", |l| l.member(key).is_none());
@@ -197,7 +202,9 @@ impl Scenario {
         copy(&BERN.path(GENESIS), &NEWCOMER.path(GENESIS));
         let key = self.join(NEWCOMER, &["--genesis", GENESIS]);
         self.begin_training(NEWCOMER, &[]);
-        self.wait_for_ledger(90, "the newcomer earns a stake", |l| l.has_earned_stake(key));
+        self.wait_for_ledger(90, "the newcomer earns a stake", |ledger| {
+            ledger.member(key).is_some_and(|member| member.stake.0 > 0)
+        });
         self.wait_until_counted(NEWCOMER, JENA);
     }
 
@@ -221,7 +228,7 @@ impl Scenario {
     fn farewell(&self) {
         let (key, ledger) = (LAPTOP.key(), Ledger::show(BERN).unwrap());
         let member = ledger.member(key).unwrap();
-        let earned = member.balance.0 + member.earned_stake.0;
+        let earned = member.balance.0 + member.deposit.0;
         LAPTOP.neuroshard(&["ledger", "leave", "--dir", "member"]);
         self.lab.wait_for_exit(60, LAPTOP, Node);
         self.wait_for_ledger(10, "the laptop has its NEURO", |ledger| {
@@ -250,7 +257,7 @@ impl Scenario {
         assert!(!self.lab.states.borrow().is_empty(), "no rounds were compared");
         let status = self.lab.status(BERN);
         let (rounds, blocks) = (status.next_exchange, status.height);
-        println!("{rounds} rounds, {blocks} blocks, weights {}", status.outer_state);
+        println!("{rounds} rounds, {blocks} blocks, weights {}", status.outer_state.unwrap());
         let convicted: BTreeSet<_> = status.convictions.iter().map(|member| member.id).collect();
         assert_eq!(convicted, BTreeSet::from([MALLORY.key()]));
     }
@@ -261,7 +268,7 @@ impl Scenario {
         println!("{}", NEWCOMER.neuroshard(&verify));
         let Ledger { supply, members, accounts } = Ledger::show(JENA).unwrap();
         let liquid: u64 = accounts.iter().map(|account| account.balance.0).sum();
-        let staked: u64 = members.iter().map(|member| member.stake.0).sum();
+        let staked: u64 = members.iter().map(|member| member.stake.0 + member.deposit.0).sum();
         assert_eq!(supply.minted.0, liquid + staked + supply.escrowed.0 + supply.burnt.0);
     }
 
@@ -358,7 +365,7 @@ struct Member {
     key: PeerId,
     name: String,
     stake: Amount,
-    earned_stake: Amount,
+    deposit: Amount,
     balance: Amount,
 }
 
@@ -377,10 +384,6 @@ impl Ledger {
 
     fn member(&self, key: PeerId) -> Option<&Member> {
         self.members.iter().find(|member| member.key == key)
-    }
-
-    fn has_earned_stake(&self, key: PeerId) -> bool {
-        self.member(key).is_some_and(|member| member.earned_stake.0 > 0)
     }
 }
 
