@@ -75,8 +75,7 @@ pub struct NodeSetup {
     pub page: Option<PageServer>,
     /// The display name. Founding members use the one in the genesis file.
     pub name: Option<String>,
-    /// Whether to keep all blocks, exchanges, updates and snapshots. This lasts for later starts,
-    /// until the file `archive` in the directory is deleted.
+    /// Whether to keep all blocks, exchanges, updates and snapshots.
     pub archive: bool,
     /// Receives log lines for the operator.
     pub report: Report,

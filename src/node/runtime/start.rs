@@ -1,6 +1,5 @@
 //! Startup: opens the node's files and port, and recovers its state.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -34,7 +33,7 @@ impl Node {
         let rules = genesis.rules(model.hash(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(&dir), &Ledger::new(&rules))?;
         let is_on_probation = own_record(&restored.ledger, id)?.is_newcomer();
-        let is_archive = is_archive(&dir, setup.archive)?;
+        let is_archive = setup.archive;
         store.kept_blocks = if is_archive { u64::MAX } else { store.kept_blocks };
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
         let spool = Spool::open(&dir.join(SPOOL))?;
@@ -92,15 +91,6 @@ impl Node {
         self.warn_of_upgrade();
         Ok(self)
     }
-}
-
-/// Whether the node is an archive. It stays one, so that a forgotten option cannot erase it.
-fn is_archive(dir: &Path, is_requested: bool) -> Result<bool, Error> {
-    let marker = dir.join("archive");
-    if is_requested {
-        files::replace(&marker, b"Delete this file to let the node prune its history.\n")?;
-    }
-    Ok(marker.exists())
 }
 
 /// This member's record, or why it is not a member.

@@ -134,21 +134,33 @@ impl Fetch {
     async fn run(self: &Arc<Self>, holders: Vec<Arc<Peer>>) -> Result<(), FetchError> {
         let mut spares = self.in_own_order(holders);
         let mut sources = JoinSet::new();
-        let mut max_sources = MAX_SOURCES;
+        let (mut max_sources, mut retired) = (MAX_SOURCES, Vec::new());
         loop {
             while sources.len() < max_sources
                 && let Some(peer) = spares.pop_front()
             {
-                sources.spawn(fetch_from(self.clone(), peer));
+                let source = fetch_from(self.clone(), peer.clone());
+                sources.spawn(async move {
+                    source.await;
+                    peer
+                });
             }
             let is_last = tokio::select! {
                 () = self.ended.notified() => true,
-                ended = sources.join_next() => ended.is_none(),
+                ended = sources.join_next() => {
+                    let is_last = ended.is_none();
+                    retired.extend(ended.and_then(Result::ok));
+                    is_last
+                }
                 () = sleep(STALL_TIMEOUT) => {
-                    // A few stalling holders cannot lock out the others.
                     let stalled = self.state().last_progress.elapsed();
-                    max_sources += if stalled > STALL_TIMEOUT { MAX_SOURCES } else { 0 };
-                    stalled > PROGRESS_TIMEOUT
+                    // Those that lacked the blob may have it by now.
+                    retired.retain(|peer| !self.state().report.wrong.contains_key(&peer.id));
+                    spares.extend(retired.drain(..));
+                    // A few stalling holders cannot lock out the others.
+                    let is_idle = !self.is_link_busy();
+                    max_sources += if is_idle && stalled > STALL_TIMEOUT { MAX_SOURCES } else { 0 };
+                    is_idle && stalled > PROGRESS_TIMEOUT
                 }
             };
             if let Some(error) = self.state().error.take() {
@@ -175,6 +187,10 @@ impl Fetch {
         });
         holders.dedup_by_key(|peer| peer.id);
         holders.into()
+    }
+
+    pub(super) fn is_link_busy(&self) -> bool {
+        lock(&self.provider.download_rate).is_busy(Instant::now())
     }
 
     pub(super) fn hash(&self) -> Hash {
@@ -249,5 +265,5 @@ const MAX_SOURCES: usize = 8;
 /// More holders are added after this long without a new range. One range may take as long on a slow
 /// link.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A fetch fails after this long without a new range.
+/// A fetch fails after this long without a new range, unless the downlink is busy.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);

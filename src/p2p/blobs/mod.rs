@@ -8,6 +8,7 @@
 //! database and 23 crates, is not production-ready according to its authors, fetches from one
 //! holder at a time, and sends an unsigned size.
 
+mod download_rate;
 mod fetch;
 mod partial;
 mod provide;

@@ -1,7 +1,7 @@
 //! Serves ranges of blobs to other members.
 
 use std::num::NonZeroU64;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use borsh::BorshDeserialize;
@@ -10,8 +10,9 @@ use iroh::endpoint::{Connection, RecvStream, SendStream, VarInt};
 use iroh::protocol::{AcceptError, ProtocolHandler};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::download_rate::DownloadRate;
 use super::request::{REQUEST_BYTES, RangeRequest, RangeStatus};
 use super::store::BlobStore;
 use super::upload_limit::UploadLimit;
@@ -27,6 +28,7 @@ pub(in crate::p2p) struct BlobProvider {
     pub(in crate::p2p) protocol: Vec<u8>,
     pub(in crate::p2p) store: Arc<BlobStore>,
     pub(super) max_blob_bytes: u64,
+    pub(super) download_rate: Mutex<DownloadRate>,
     limit: UploadLimit,
     /// One permit for each range that is sent. They bound memory.
     uploads: Semaphore,
@@ -43,7 +45,8 @@ impl BlobProvider {
         let limit = UploadLimit::new(upload_bytes_per_second);
         // Each range must progress every second, or its receiver times out.
         let uploads = Semaphore::new(limit.senders(PART_BYTES as u64).min(MAX_UPLOADS));
-        Self { endpoint, protocol, store, max_blob_bytes, limit, uploads }
+        let download_rate = Mutex::new(DownloadRate::new(Instant::now()));
+        Self { endpoint, protocol, store, max_blob_bytes, download_rate, limit, uploads }
     }
 }
 

@@ -13,9 +13,9 @@ use super::request::{RangeRequest, RangeStatus};
 use super::schedule::Next;
 use super::verified::{DecodeFailure, encoded_bytes};
 use crate::error_chain::one_line;
-use crate::p2p::Peer;
 use crate::p2p::messages::CONNECT_TIMEOUT;
 use crate::p2p::peer::{RANGES_IN_FLIGHT, is_open};
+use crate::p2p::{Peer, lock};
 
 /// Why a holder sends no more ranges.
 #[derive(Debug)]
@@ -94,7 +94,8 @@ async fn fetch_ranges(fetch: Arc<Fetch>, peer: Arc<Peer>, connection: Connection
     loop {
         // Other fetches from this peer may hold all permits.
         let Ok(permit) = peer.downloads.acquire().await else { return End::Complete };
-        let next = fetch.schedule().next(peer.id, Instant::now());
+        let is_link_busy = fetch.is_link_busy();
+        let next = fetch.schedule().next(peer.id, Instant::now(), is_link_busy);
         let range = match next {
             Next::Request(range) => range,
             Next::Complete => return End::Complete,
@@ -151,6 +152,7 @@ async fn request(
         let part = part.map_err(|_| End::Failed("no progress".to_owned()))?;
         let Some(part) = part.map_err(|e| failed(&e))? else { break };
         peer.add_received(part.len());
+        lock(&fetch.provider.download_rate).add(part.len(), Instant::now());
         let mut part = &part[..];
         if response.is_none()
             && let Some((first, rest)) = part.split_first()

@@ -105,8 +105,11 @@ fn received_bytes() -> BTreeMap<String, u64> {
     let output = netlab("ctl").arg("stat").output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     let parse = |line: &str| {
-        let bytes = line.split_whitespace().find_map(|word| word.strip_prefix("received="))?;
-        Some((line.split_whitespace().next()?.to_owned(), bytes.parse().ok()?))
+        let [host, "sent", _, "received", bytes, ..] = line.split(' ').collect::<Vec<_>>()[..]
+        else {
+            return None;
+        };
+        Some((host.to_owned(), bytes.parse().ok()?))
     };
     let received: BTreeMap<_, _> = text.lines().filter_map(parse).collect();
     assert_eq!(received.len(), ALL.len(), "{text}");
