@@ -81,7 +81,7 @@ pub fn aggregate_round(
             }
             Err(source) => {
                 let (round, rejected) = (about.round, rejected.len());
-                return Err(Error::Aggregate { round, rejected, source });
+                return Err(Error::Aggregate { round, rejected, source: Box::new(source) });
             }
         }
     }

@@ -26,7 +26,7 @@ pub enum Error {
         /// How many updates did not count.
         rejected: usize,
         /// The cause.
-        source: aggregate::Error,
+        source: Box<aggregate::Error>,
     },
     /// A value is infinite or NaN.
     #[error("round {round}: {what} has a value that is not finite; nothing was applied")]
