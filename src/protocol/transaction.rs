@@ -13,7 +13,7 @@ use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, VrfProof};
 pub enum Payload {
     /// Announces that the member's trainer has started or stopped, and so whether to wait for it.
     Trainer {
-        /// How many of these the member has sent before, for replay protection.
+        /// The next number in the member's record, for replay protection.
         sequence: u64,
         /// Whether it is training.
         is_running: bool,

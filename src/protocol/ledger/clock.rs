@@ -70,7 +70,9 @@ impl Ledger {
     pub fn needs_tick(&self, window: Window) -> bool {
         let mut spans = self.spans.values();
         match window {
-            Window::Draw => spans.any(|span| matches!(span.phase, SpanPhase::Drawing { .. })),
+            Window::Draw => spans.any(
+                |span| matches!(span.phase, SpanPhase::Drawing { until, .. } if until > self.epoch(window)),
+            ),
             Window::Audit => {
                 spans.any(|span| !span.draws.is_empty() && !span.is_disputed())
                     || self.members.values().any(|member| {

@@ -8,9 +8,9 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::member::Seats;
 use super::traffic::UpdateTraffic;
-use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason};
+use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, SpanPhase};
 use crate::crypto::{Hash, PeerId};
-use crate::protocol::{AcceptedUpdate, ByzantineFraction, ClosedExchange, Receipt};
+use crate::protocol::{AcceptedUpdate, ByzantineFraction, ClosedExchange, Receipt, SpanId};
 
 /// The statements about the open exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -77,9 +77,7 @@ impl Ledger {
     pub fn missing(&self) -> Vec<(PeerId, MissingPart)> {
         let open = self.progress.open;
         let is_awaited = |member: &MemberRecord| {
-            member.trainer.is_running
-                && member.trainer.awaited_from.max(member.counts_from) <= open
-                && self.data_share(open, member).is_some()
+            member.trainer.is_running && member.trainer.awaited_from.max(member.counts_from) <= open
         };
         let missing = self.members.iter().filter(|(id, m)| is_awaited(m) && !self.is_ready(id));
         let part = |id| match self.pending.updates.contains_key(id) {
@@ -111,11 +109,8 @@ impl Ledger {
         if member.counts_from > *exchange {
             return Err(RefusalReason::Suspended { until: member.counts_from });
         }
-        let (Some(record), Some(data)) =
-            (self.exchanges.get(exchange), self.data_share(*exchange, member))
-        else {
-            return Err(RefusalReason::NoData);
-        };
+        let assigned = self.exchanges.get(exchange).zip(self.data_share(*exchange, member));
+        let (record, data) = assigned.ok_or(RefusalReason::Leaving)?;
         for (batches, max) in
             [(*batches, data.batches), (*requested_batches, self.rules.max_batches)]
         {
@@ -127,16 +122,17 @@ impl Ledger {
         if record.agreed_state().is_some_and(|agreed| agreed != receipt.outer_state) {
             return Err(RefusalReason::OuterState);
         }
-        let is_checked = self.rules.audit_percent > 0
-            && !self.rules.allows_unaudited
-            && !self.rules.private_members.contains_key(id);
-        if is_checked && !self.is_replayable(receipt.arithmetic) {
-            return Err(RefusalReason::Arithmetic);
+        let id = SpanId { first: receipt.span_start, author: *id };
+        if receipt.span_start == *exchange {
+            // Only here: announcements that change later must not stop a running span.
+            let is_refused = self.rules.audit_percent > 0
+                && !self.rules.allows_unaudited
+                && !self.rules.private_members.contains_key(&id.author)
+                && !self.is_replayable(receipt.arithmetic);
+            return if is_refused { Err(RefusalReason::Arithmetic) } else { Ok(()) };
         }
-        let continues = self.running_span(member.seat).is_some_and(|(span, record)| {
-            (span.first, record.arithmetic) == (receipt.span_start, receipt.arithmetic)
-        });
-        match receipt.span_start == *exchange || continues {
+        let span = self.spans.get(&id).filter(|span| span.phase == SpanPhase::Running);
+        match span.is_some_and(|it| (it.seat, it.arithmetic) == (member.seat, receipt.arithmetic)) {
             true => Ok(()),
             false => Err(RefusalReason::SpanStart { start: receipt.span_start }),
         }
@@ -173,7 +169,6 @@ impl Ledger {
         self.earn(&closed, &traffic, events);
         self.end_spans(&closed);
         if self.is_finished() {
-            self.exchanges.remove(&number.saturating_add(2));
             events.push(LedgerEvent::Finished);
         } else {
             self.consider_growth(&closed, events);

@@ -30,7 +30,7 @@ pub struct ExchangeRecord {
     state: Tally<Hash>,
     /// The snapshot of that state, if one is due.
     snapshot: Tally<BlobRef>,
-    /// The block in which the plan was fixed. Only members of that time have data.
+    /// The block in which the plan was fixed. Only members of that time have slots of their own.
     height: u64,
 }
 
@@ -78,12 +78,31 @@ impl Ledger {
         self.exchanges.get(&exchange)?.agreed_state()
     }
 
-    /// A member's data in the open or the next exchange. `None` if it has joined since.
+    /// A member's data in the open or the next exchange, unless it is leaving.
+    ///
+    /// One that has joined since the plan was fixed shares one slot with another member. Its stake
+    /// already raises the quorum, so without data the exchange might never close.
     pub fn data_share(&self, exchange: u64, member: &MemberRecord) -> Option<DataShare> {
-        let record = self.exchanges.get(&exchange).filter(|it| it.height >= member.key_height)?;
-        let slot = record.batches.range(..member.seat).map(|(_, own)| u64::from(*own)).sum();
-        let batches = *record.batches.get(&member.seat)?;
-        Some(DataShare { slot, batches, slots: record.slots, first: record.first_batch })
+        let record = self.exchanges.get(&exchange).filter(|it| it.closed.is_none())?;
+        let own = record.batches.get(&member.seat).filter(|_| record.height >= member.key_height);
+        let slots = record.slots.max(1);
+        let slot = match own {
+            Some(_) => record.batches.range(..member.seat).map(|(_, own)| u64::from(*own)).sum(),
+            None => u64::from(member.seat) % slots,
+        };
+        let batches = own.copied().unwrap_or(1);
+        (!member.is_leaving()).then_some(DataShare {
+            slot,
+            batches,
+            slots,
+            first: record.first_batch,
+        })
+    }
+
+    /// Whether a member has got its key since the open exchange opened.
+    pub(super) fn has_new_key(&self, member: &MemberRecord) -> bool {
+        let next = self.exchanges.get(&self.progress.open.saturating_add(1));
+        next.is_some_and(|next| next.height < member.key_height)
     }
 
     /// Whether nodes write a snapshot of the outer state before this exchange.

@@ -6,7 +6,12 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Ledger;
 use crate::crypto::PeerId;
-use crate::protocol::{ArithmeticSet, Economy, MAX_MEMBERS, Member, Rules, RulesUpgrade};
+use crate::protocol::{
+    ArithmeticSet, Economy, MAX_MEMBERS, MAX_TRANSACTIONS, Member, Rules, RulesUpgrade,
+};
+
+/// A bond is this fraction of a member's collateral.
+pub(super) const BOND_DIVISOR: u64 = 10;
 
 /// Whether a member votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -67,7 +72,7 @@ pub struct MemberRecord {
 pub struct TrainerRecord {
     /// Whether it has announced itself, and has not missed an exchange since.
     pub is_running: bool,
-    /// The number of its announcements.
+    /// The sequence number of its next announcement.
     pub sequence: u64,
     /// The arithmetics that it can replay.
     pub replays: ArithmeticSet,
@@ -79,7 +84,7 @@ pub struct TrainerRecord {
     pub allowed_batches: u16,
     /// The largest model size that it can train, judging by its last accepted update.
     pub shown_size: u8,
-    /// Consecutive exchanges that waited for it in vain.
+    /// Exchanges that waited for it in vain, less those that it has delivered since.
     pub(super) misses: u32,
     /// No exchange before this one waits for it.
     pub(super) awaited_from: u64,
@@ -99,7 +104,8 @@ impl MemberRecord {
     pub(super) fn new(rules: &Rules, member: Member, seat: u32, height: u64) -> Self {
         let trainer = TrainerRecord {
             is_running: false,
-            sequence: 0,
+            // Above all announcements of an earlier membership, which anybody could replay.
+            sequence: height.saturating_mul(MAX_TRANSACTIONS as u64),
             replays: [rules.arithmetic].into_iter().collect(),
             batches: 1,
             requested: (1, 0),
@@ -154,6 +160,16 @@ impl MemberRecord {
     /// What a conviction would cost it, apart from pending rewards.
     pub fn collateral(&self) -> u64 {
         self.stake.saturating_add(self.deposit)
+    }
+
+    /// What a false challenge or an abandoned bought draw costs it.
+    pub fn bond(&self) -> u64 {
+        self.collateral() / BOND_DIVISOR
+    }
+
+    /// Whether it is a newcomer, or has left without stake while its spans are still open.
+    pub(super) fn holds_newcomer_place(&self) -> bool {
+        self.is_newcomer() || (self.is_leaving() && self.stake == 0)
     }
 
     /// Its current invitee.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
+use super::member::BOND_DIVISOR;
 use super::traffic::{UpdateTraffic, bandwidth_cost, bandwidth_shares};
 use super::{Ledger, LedgerEvent, MemberRecord, SpanRecord};
 use crate::crypto::PeerId;
@@ -121,9 +122,6 @@ impl Ledger {
         span: &SpanRecord,
         events: &mut Vec<LedgerEvent>,
     ) {
-        if span.is_from_newcomer && span.attested.is_empty() {
-            return self.burn(span.pay);
-        }
         let reason = PayReason::Training { first: id.first, end: span.end };
         self.pay(span.seat, reason, span.pay, events);
         for &seat in &span.attested {
@@ -182,7 +180,7 @@ impl Ledger {
             return;
         }
         let Some((member, escrow)) = self.remove_member(&offender) else { return };
-        if member.is_newcomer() {
+        if member.holds_newcomer_place() {
             self.close_to_newcomers();
         }
         self.convict(offender, exchange, offence, events);
@@ -207,7 +205,7 @@ impl Ledger {
             unlocking.amount -= part;
             part
         });
-        let bond = member.collateral() / BOND_DIVISOR;
+        let bond = member.bond();
         let own = member.take_own(bond);
         let granted = (bond - own).min(member.granted);
         (member.stake, member.granted) = (member.stake - granted, member.granted - granted);
@@ -252,6 +250,3 @@ pub(super) fn share(amount: u64, part: u64, whole: u64) -> u64 {
     let share = u128::from(amount) * u128::from(part) / u128::from(whole.max(1));
     u64::try_from(share).unwrap_or(u64::MAX)
 }
-
-/// A bond is this fraction of a member's collateral.
-const BOND_DIVISOR: u64 = 10;

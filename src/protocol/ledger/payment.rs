@@ -84,6 +84,9 @@ impl Ledger {
                 if !key.is_valid_key() {
                     return Err(RefusalReason::NoKey(*key));
                 }
+                if self.has_new_key(record) && self.pending.updates.contains_key(member) {
+                    return Err(RefusalReason::NewKey);
+                }
                 self.examine_height(record.used_height, *height)
             }
             _ => Err(RefusalReason::NotMember),

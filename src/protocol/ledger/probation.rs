@@ -25,7 +25,7 @@ impl Ledger {
             self.members.values().filter(|member| is_meant(member)).count()
         };
         let places = count(MemberRecord::is_validator).div_ceil(VALIDATORS_PER_NEWCOMER);
-        (count(MemberRecord::is_newcomer), places)
+        (count(MemberRecord::holds_newcomer_place), places)
     }
 
     /// When the next newcomer may join.

@@ -141,9 +141,9 @@ pub enum RefusalReason {
         /// The first exchange in which it may take part again.
         until: u64,
     },
-    /// The exchange was planned before the member joined or replaced its key.
-    #[error("the member has no data assigned in this exchange")]
-    NoData,
+    /// Each new key could publish an update, which all nodes would have to fetch.
+    #[error("the member has just got its key and published with it; wait for the next round")]
+    NewKey,
     /// The update is too large.
     #[error("the update has {bytes} bytes; at most {max} are allowed")]
     UpdateSize {
@@ -203,8 +203,14 @@ pub enum RefusalReason {
     #[error("the span's draw window is not open")]
     DrawWindow,
     /// The auditor has too many audits to finish.
-    #[error("the member has {MAX_OPEN_DRAWS} draws open already")]
+    #[error("the member has {MAX_OPEN_DRAWS} draws open already, or one on a newcomer's span")]
     OpenDraws,
+    /// A tenth of the member's collateral is less than the span is worth.
+    #[error("buying this draw needs a bond of {} NEURO, and ten times that as collateral", Amount(*.least))]
+    Bond {
+        /// In atoms.
+        least: u64,
+    },
     /// The lottery did not choose the member, or it has posted no draw.
     #[error("the member has not drawn this span")]
     NotDrawn,

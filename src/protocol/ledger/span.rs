@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
+use super::pay::share;
 use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, Window};
 use crate::crypto::{Hash, PeerId, VrfProof};
 use crate::protocol::transaction::encode;
@@ -113,26 +114,21 @@ impl Ledger {
             && auditors.is_none_or(|auditors| auditors.contains(auditor))
     }
 
-    /// A member's ticket for a span in its draw window. The chance is such that the member spends
-    /// `audit_percent` of its compute on audits. A newcomer's span is drawn once on average.
+    /// A member's ticket for a span in its draw window. The auditors share a total chance of
+    /// `audit_percent` by stake, so splitting into many identities dilutes nothing. One that is
+    /// slower than the author draws less often. A newcomer's span is drawn once on average.
     pub fn audit_lot(&self, auditor: &PeerId, span: &SpanId) -> Option<AuditLot> {
         let (member, record) = (self.members.get(auditor)?, self.spans.get(span)?);
         let SpanPhase::Drawing { height, block, .. } = record.phase else { return None };
         if !self.may_audit(auditor, span) || member.key_height >= height {
             return None;
         }
-        let auditors = match self.rules.private_members.get(&span.author) {
-            Some(auditors) => auditors.len(),
-            None => self.members.keys().filter(|id| self.may_audit(id, span)).count(),
-        };
-        let (percent, speed, work) = match record.is_from_newcomer {
-            true => (100, 1, 1),
-            false => (self.rules.audit_percent, member.trainer.batches, record.batches.1),
-        };
-        let chance = AuditLot::CERTAIN * u64::from(percent) * u64::from(speed)
-            / (100 * auditors.max(1) as u64 * u64::from(work.max(1)));
-        let input = encode(&(self.rules.federation, span, block));
-        Some(AuditLot { input, chance: chance.min(AuditLot::CERTAIN) })
+        let percent = if record.is_from_newcomer { 100 } else { self.rules.audit_percent };
+        let total = share(AuditLot::CERTAIN, percent.into(), 100);
+        let own = share(total, member.stake, self.stake_where(|id, _| self.may_audit(id, span)));
+        let work = record.batches.1;
+        let chance = share(own, member.trainer.batches.min(work).into(), work.into());
+        Some(AuditLot { input: encode(&(self.rules.federation, span, block)), chance })
     }
 
     pub(super) fn examine_draw(
@@ -152,15 +148,19 @@ impl Ledger {
         if record.involves(member.seat) {
             return Err(RefusalReason::Repeated);
         }
-        let open = self.spans.values().filter(|other| other.draws.contains_key(&member.seat));
-        if open.count() >= MAX_OPEN_DRAWS {
+        let open = || self.spans.values().filter(|other| other.draws.contains_key(&member.seat));
+        // Newcomers risk nothing, so they must not be able to keep every auditor busy.
+        if open().count() >= MAX_OPEN_DRAWS
+            || (record.is_from_newcomer && open().any(|other| other.is_from_newcomer))
+        {
             return Err(RefusalReason::OpenDraws);
         }
-        let is_drawn = |proof: &VrfProof| {
-            let lot = self.audit_lot(id, span)?;
-            proof.verify(id, &lot.input).filter(|output| lot.is_drawn_by(output))
+        let Some(proof) = proof else {
+            let least = record.worth.max(1);
+            return if member.bond() < least { Err(RefusalReason::Bond { least }) } else { Ok(()) };
         };
-        match proof.is_none_or(|proof| is_drawn(proof).is_some()) {
+        let lot = self.audit_lot(id, span).ok_or(RefusalReason::NotDrawn)?;
+        match proof.verify(id, &lot.input).is_some_and(|output| lot.is_drawn_by(&output)) {
             true => Ok(()),
             false => Err(RefusalReason::NotDrawn),
         }
@@ -173,7 +173,8 @@ impl Ledger {
             let (arithmetic, batches) = (update.receipt.arithmetic, update.receipt.batches);
             let has_auditors = match self.rules.private_members.get(&update.member) {
                 Some(auditors) => auditors.iter().any(|id| self.members.contains_key(id)),
-                None => self.is_replayable(arithmetic),
+                // The receipt was checked. Withdrawing an announcement since then changes nothing.
+                None => !self.rules.allows_unaudited || self.is_replayable(arithmetic),
             };
             let new = SpanRecord {
                 seat: member.seat,
@@ -226,11 +227,12 @@ impl Ledger {
 
     fn open_draw_window(&mut self, id: &SpanId) {
         let (until, height, block) = (self.deadline(Window::Draw), self.height, self.last_block);
-        if let Some(span) = self.spans.get_mut(id) {
-            span.phase = match span.is_audited {
-                true => SpanPhase::Drawing { until, height, block },
-                false => SpanPhase::Drawn,
-            };
+        match self.spans.get_mut(id) {
+            Some(span) if span.is_audited => {
+                span.phase = SpanPhase::Drawing { until, height, block }
+            }
+            // It has no pay, and nobody can draw it.
+            _ => _ = self.spans.remove(id),
         }
     }
 
@@ -257,9 +259,16 @@ impl Ledger {
     /// Ends draw windows, expires draws, and pays the spans that nobody audits any more.
     pub(super) fn settle_spans(&mut self, events: &mut Vec<LedgerEvent>) {
         let (draw_epoch, audit_epoch) = (self.epoch(Window::Draw), self.epoch(Window::Audit));
-        let mut expired = Vec::new();
+        // A challenge needs agreed states, and with a small f the author can delay those.
+        let is_early = |(id, span): &(&SpanId, &SpanRecord)| {
+            !span.draws.is_empty() && !self.has_agreed_states(id.first, span.end)
+        };
+        let early: Vec<_> = self.spans.iter().filter(is_early).map(|(id, _)| *id).collect();
+        let (renewed, mut expired) = (self.deadline(Window::Audit), Vec::new());
         for (id, span) in &mut self.spans {
-            if !span.is_disputed() {
+            if early.contains(id) {
+                span.draws.values_mut().for_each(|draw| draw.until = renewed);
+            } else if !span.is_disputed() {
                 let over = span.draws.extract_if(.., |_, draw| draw.until <= audit_epoch);
                 expired.extend(over.map(|(seat, draw)| (*id, seat, draw.is_bought)));
             }
@@ -282,7 +291,10 @@ impl Ledger {
             span.phase == SpanPhase::Drawn && span.draws.is_empty() && !span.is_disputed()
         };
         for (id, span) in self.spans.extract_if(.., is_final).collect::<Vec<_>>() {
-            self.pay_span(&id, &span, events);
+            match span.is_from_newcomer && span.attested.is_empty() {
+                true => self.burn(span.pay),
+                false => self.pay_span(&id, &span, events),
+            }
         }
     }
 

@@ -78,7 +78,7 @@ impl Participant {
             wanted.extend(self.held(ledger, own, inventory));
             wanted.extend(self.timed_statements(now, ledger, &mut orders));
             wanted.extend(snapshots(ledger, inventory).filter(|_| !storage.has_diverged()));
-            wanted.extend(self.draws(ledger, own, &storage));
+            wanted.extend(self.draws(ledger, own));
             wanted.extend(inventory.testimonies.values().cloned().map(Payload::Audited));
             self.order_audits(ledger, own, inventory, &storage, &mut orders);
         }
@@ -164,15 +164,16 @@ impl Participant {
         timed.into_iter().filter(|(at, _)| *at <= now).map(|(_, payload)| payload).collect()
     }
 
-    /// The draws that the lottery gives this member, for spans whose history it has.
-    fn draws(&mut self, ledger: &Ledger, own: &MemberRecord, storage: &Storage) -> Vec<Payload> {
+    /// The draws that the lottery gives this member. They do not wait for the span's history: its
+    /// transfer can outlast the draw window, and a draw pins it.
+    fn draws(&mut self, ledger: &Ledger, own: &MemberRecord) -> Vec<Payload> {
         self.lots.retain(|span, _| ledger.spans().contains_key(span));
         let mut draws = Vec::new();
-        for (span, record) in ledger.spans().iter().filter(|(_, it)| !it.involves(own.seat)) {
+        for (span, _) in ledger.spans().iter().filter(|(_, it)| !it.involves(own.seat)) {
             let Some(lot) = ledger.audit_lot(&self.id, span) else { continue };
             let (proof, output) =
                 self.lots.entry(*span).or_insert_with(|| VrfProof::new(&self.key, &lot.input));
-            if lot.is_drawn_by(output) && storage.audit_order(span, record).is_some() {
+            if lot.is_drawn_by(output) {
                 draws.push(Payload::Draw { span: *span, proof: Some(*proof) });
             }
         }

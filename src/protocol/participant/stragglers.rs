@@ -43,8 +43,11 @@ impl StragglerTimer {
             return None;
         }
         // Nobody can stretch an exchange beyond this, by slowing down or by announcing itself late.
-        let limit = *self.quorum_at.get_or_insert(now) + self.usual(ledger) * MAX_DELAY + 2 * SLACK;
+        let (start, usual) = (*self.quorum_at.get_or_insert(now) + 2 * SLACK, self.usual(ledger));
         let deadlines = self.awaited.iter().map(|(id, since)| {
+            // An update without stake adds nothing to the model, and anybody can promise one.
+            let has_stake = ledger.members().get(id).is_some_and(|member| member.stake > 0);
+            let limit = start + if has_stake { usual * MAX_DELAY } else { usual / 2 };
             let expected = self.expected(id, ledger);
             expected.map_or(limit, |time| (*since + time * OWN_DELAY + SLACK).min(limit))
         });
