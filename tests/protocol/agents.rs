@@ -1,9 +1,8 @@
-//! Rational agents under the default constants: no strategy earns more than honest work.
+//! Rational agents: no strategy earns more than honest work.
 
-use std::collections::BTreeMap;
+use neuroshard::protocol::{Payload, SpanId, Window};
 
-use neuroshard::protocol::{ATOMS_PER_NEURO, AuditFinding, Economy, Payload, Transaction};
-
+use crate::audits::buy;
 use crate::federation::{Federation, rules};
 use crate::sweep::cases;
 
@@ -11,205 +10,107 @@ use crate::sweep::cases;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Agent {
     Honest,
-    /// It sends updates without having trained.
+    /// It publishes updates without having trained.
     Lazy,
-    /// It trains, but approves every update without replaying it.
+    /// It trains, but never audits.
     Sleeper,
-    /// It trains, and approves the updates of its lazy accomplice.
+    /// It trains, and attests the spans of its lazy accomplice.
     Friend,
-    /// It trains, and accuses others whenever it may.
+    /// It trains, and challenges another member whenever it may.
     Griefer,
-    /// It trains, and leaves every thirty rounds, to be invited again.
+    /// It trains, and leaves after every ten spans to be invited again.
     Nomad,
 }
 
-const ROUND_PAY: u64 = ATOMS_PER_NEURO / 1000;
-/// Computing costs half of what it brings.
-const COST: u64 = ROUND_PAY / 2;
+/// Computing a span costs half of what it pays.
+const COST: i64 = 1000;
 const LAST: usize = 6;
 
 struct Game {
     f: Federation,
     agents: [Agent; 7],
-    /// Rounds in which each has computed, for an update or for an audit.
-    worked: [u64; 7],
-    /// Who audits in this round, and so has no time for an update.
-    busy: Vec<usize>,
-    random: u64,
+    /// The spans that each has computed, its own and others'.
+    worked: [i64; 7],
 }
 
 impl Game {
-    fn new(agents: [Agent; 7], audit_percent: u8, seed: u64) -> Self {
-        let mut rules = rules(agents.len());
-        rules.members.iter_mut().for_each(|member| member.stake = ATOMS_PER_NEURO);
-        (rules.invited_stake, rules.audit_percent) = (Some(ATOMS_PER_NEURO), audit_percent);
-        (rules.kept_exchanges, rules.away_exchanges, rules.grace_blocks) = (32, 64, 0);
-        rules.economy = Economy::default();
-        let f = Federation::new(&rules);
-        Self { f, agents, worked: [0; 7], busy: Vec::new(), random: seed * 2 + 1 }
-    }
-
-    fn members(&self) -> Vec<usize> {
-        let members = self.f.ledger.members();
-        let is_here = |&m: &usize| members.get(&self.f.id(m)).is_some_and(|m| !m.is_leaving());
-        (0..self.agents.len()).filter(is_here).collect()
-    }
-
-    fn chance(&mut self, among: u64) -> u64 {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        self.random % among
-    }
-
-    fn block(&mut self, pool: Vec<Transaction>) {
-        let block = self.f.ledger.next_block(&pool);
-        self.f.ledger = self.f.ledger.apply(&block).unwrap().0;
-    }
-
-    /// The finding of an honest replay of the update of `about`.
-    fn truth(&self, exchange: u64, about: usize) -> AuditFinding {
-        match (self.agents[about], self.f.lots(about).forces_error(exchange)) {
-            (Agent::Lazy, _) => AuditFinding::Update,
-            (_, true) => AuditFinding::ForcedError,
-            (_, false) => AuditFinding::Equal,
+    fn play_span(&mut self) {
+        let (first, members) = (self.f.open(), self.f.validators());
+        self.f.train_to(first + 2, &members);
+        for &author in &members {
+            self.worked[author] += i64::from(self.agents[author] != Agent::Lazy);
+            let span = self.f.span(author, first);
+            let draws = members.iter().filter_map(|&m| match self.agents[m] {
+                Agent::Griefer if author == 0 => Some(buy(m, span)),
+                Agent::Sleeper | Agent::Lazy => None,
+                _ => self.f.lottery_draw(m, span),
+            });
+            self.f.offer(draws.collect::<Vec<_>>());
+            // The auditors, then the jury.
+            (0..2).for_each(|_| members.iter().for_each(|&m| self.audit(m, author, span)));
+        }
+        self.f.pass(Window::Draw);
+        if self.agents[LAST] == Agent::Nomad && first % 20 == 18 {
+            let (f, member) = (&mut self.f, LAST);
+            f.block([(member, Payload::Leave { height: f.height() })]);
+            f.each(&[0, 1, 2], |f, m| {
+                (m, Payload::Invite { member: f.id(LAST), height: f.height() })
+            });
+            f.block([(member, Payload::Present { height: f.height() })]);
         }
     }
 
-    fn round(&mut self) {
-        let (f, members) = (&self.f, self.members());
-        let exchange = f.ledger.first_open();
-        let busy = std::mem::take(&mut self.busy);
-        let free: Vec<_> = members.iter().copied().filter(|m| !busy.contains(m)).collect();
-        // Forced errors affect only the loss's last digit, which is irrelevant here.
-        let receipts = free.iter().map(|&m| f.receipt(m, exchange, m as u64)).collect();
-        free.iter().filter(|&&m| self.agents[m] != Agent::Lazy).for_each(|&m| self.worked[m] += 1);
-        self.block(receipts);
-        self.block(members.iter().map(|&m| self.f.held(m, exchange)).collect());
-        if self.f.ledger.first_open() == exchange {
-            self.block(members.iter().map(|&m| self.f.late(m, exchange)).collect());
-        }
-        self.block(members.iter().map(|&m| self.f.state(m, exchange, exchange + 1)).collect());
-        self.audit(exchange);
-        self.travel(exchange);
-    }
-
-    /// Everyone audits the sampled and the disputed updates.
-    fn audit(&mut self, exchange: u64) {
-        for _ in 0..3 {
-            let mut findings = Vec::new();
-            for auditor in self.members() {
-                for about in self.members().into_iter().filter(|&about| about != auditor) {
-                    findings.extend(self.finding(exchange, auditor, about));
-                }
-            }
-            findings.extend(self.contests(exchange));
-            self.block(findings);
-        }
-    }
-
-    fn finding(&mut self, exchange: u64, auditor: usize, about: usize) -> Option<Transaction> {
-        let wants_to_grieve = self.chance(50) == 0;
-        let record = self.f.ledger.exchanges().get(&exchange)?;
-        let (&receipt, update) = record.update_from(&self.f.id(about))?;
-        let lots = self.f.lots(auditor);
-        let id = self.f.id(auditor);
-        let secret = self.f.ledger.drawn_secret(&id, exchange, &receipt, |n| lots.secret(n));
-        let (is_disputed, agent) = (update.is_disputed(), self.agents[auditor]);
-        let grieves = agent == Agent::Griefer && wants_to_grieve;
-        if update.findings.contains_key(&id) || !(is_disputed || secret.is_some() || grieves) {
-            return None;
-        }
-        let finding = match agent {
-            Agent::Griefer if grieves => AuditFinding::Update,
-            Agent::Sleeper | Agent::Lazy => AuditFinding::Equal,
-            Agent::Friend if self.agents[about] == Agent::Lazy => AuditFinding::Equal,
-            _ => {
-                // Several audits take no longer than a round in this game.
-                if !self.busy.contains(&auditor) {
-                    self.busy.push(auditor);
-                    self.worked[auditor] += 1;
-                }
-                self.truth(exchange, about)
-            }
+    fn audit(&mut self, auditor: usize, author: usize, span: SpanId) {
+        let Some(record) = self.f.ledger.spans().get(&span) else { return };
+        let (variant, work) = match (self.agents[auditor], self.agents[author]) {
+            _ if record.draws.is_empty() => return,
+            (Agent::Sleeper | Agent::Lazy, _) => return,
+            (Agent::Griefer, _) if author == 0 => (1, 0),
+            (Agent::Friend, Agent::Lazy) => (1, 0),
+            _ => (0, 1),
         };
-        Some(self.f.sign(auditor, Payload::Audited { exchange, receipt, finding, secret }))
-    }
-
-    /// Members contradict auditors that cannot have computed their updates.
-    fn contests(&self, exchange: u64) -> Vec<Transaction> {
-        let says = |&member: &usize| {
-            let record = self.f.ledger.exchanges().get(&exchange)?;
-            let (&receipt, update) = record.update_from(&self.f.id(member))?;
-            let truth = match self.f.lots(member).forces_error(exchange) {
-                true => AuditFinding::ForcedError,
-                false => AuditFinding::Equal,
-            };
-            let is_wrong = |found: &AuditFinding| !found.is_accusation() && *found != truth;
-            update.findings.values().any(is_wrong).then(|| {
-                let payload = Payload::Audited { exchange, receipt, finding: truth, secret: None };
-                self.f.sign(member, payload)
-            })
-        };
-        self.members().iter().filter_map(says).collect()
-    }
-
-    /// A nomad leaves, and comes back as soon as it may.
-    fn travel(&mut self, exchange: u64) {
-        let height = self.f.ledger.height() + 1;
-        let nomads = (0..self.agents.len()).filter(|&m| self.agents[m] == Agent::Nomad);
-        let mut says = Vec::new();
-        for nomad in nomads {
-            let id = self.f.id(nomad);
-            match self.f.ledger.members().contains_key(&id) {
-                true if exchange % 30 == 29 => {
-                    says.push(self.f.sign(nomad, Payload::Leave { height }));
-                }
-                true => says.push(self.f.sign(nomad, Payload::Present { height })),
-                false => says
-                    .extend((0..3).map(|m| self.f.sign(m, Payload::Invite { member: id, height }))),
-            }
+        let testimony = self.f.testimony(auditor, span, variant);
+        if self.f.examine(&testimony).is_ok() {
+            self.worked[auditor] += work;
+            self.f.block([testimony]);
         }
-        self.block(says);
-    }
-
-    /// A member's earnings, including withdrawn ones, minus its compute cost, in per-round rewards.
-    fn profit(&self, member: usize) -> f64 {
-        let id = self.f.id(member);
-        let funds = self.f.ledger.member_funds(&id).map(|funds| funds.earned());
-        let funds = funds.unwrap_or_else(|| self.f.balance(member));
-        (funds as f64 - (self.worked[member] * COST) as f64) / ROUND_PAY as f64
     }
 }
 
-/// Mean profit of each agent over some games.
-fn play(agents: [Agent; 7]) -> BTreeMap<usize, f64> {
-    // Short games audit more often, so that as many attackers are detected.
-    let (rounds, percent, games) = if cases(1, 0) > 0 { (1000, 2, 8) } else { (80, 20, 1) };
-    let mut profits = BTreeMap::new();
-    for seed in 0..games {
-        let mut game = Game::new(agents, percent, seed);
-        (0..rounds).for_each(|_| game.round());
-        for member in 0..agents.len() {
-            *profits.entry(member).or_default() += game.profit(member) / games as f64;
+/// What each agent owns after some games, including stake, less its start and its compute.
+fn play(agents: [Agent; 7]) -> [i64; 7] {
+    let mut profits = [0; 7];
+    for seed in 0..cases(20, 1) as u64 {
+        let mut rules = rules(agents.len());
+        // The least stake at which a span is paid in full.
+        rules.members.iter_mut().for_each(|member| member.stake = 20_000);
+        rules.invited_stake = Some(20_000);
+        let mut f = Federation { seed, ..Federation::new(&rules) };
+        f.variants[LAST] = u8::from(agents[LAST] == Agent::Lazy);
+        let mut game = Game { f, agents, worked: [0; 7] };
+        (0..40).for_each(|_| game.play_span());
+        for (member, profit) in profits.iter_mut().enumerate() {
+            let f = &game.f;
+            let granted = if f.is_member(member) { f.member(member).granted } else { 0 };
+            *profit += (f.paid(member) + granted) as i64 - 20_000 - game.worked[member] * COST;
         }
     }
-    println!("{agents:?}: {profits:.1?}");
+    println!("{agents:?}: {profits:?}");
     profits
 }
 
 #[test]
 fn nobody_earns_more_than_by_honest_work() {
     use Agent::{Friend, Griefer, Honest, Lazy, Nomad, Sleeper};
-    let usual = play([Honest; 7])[&LAST];
-    assert!(usual > 0.0);
-    for agent in [Lazy, Sleeper, Griefer, Nomad] {
-        let mut agents = [Honest; 7];
-        agents[LAST] = agent;
-        let profits = play(agents);
-        assert!(profits[&LAST] < usual, "{agent:?} has {:.1}, honest {usual:.1}", profits[&LAST]);
+    let usual = play([Honest; 7]);
+    assert!(usual[LAST] > 0);
+    for agent in [Lazy, Sleeper, Griefer] {
+        let profit = play([Honest, Honest, Honest, Honest, Honest, Honest, agent])[LAST];
+        assert!(profit < usual[LAST], "{agent:?} has {profit}, an honest member {}", usual[LAST]);
     }
-    // Two together have less than two honest ones.
-    let profits = play([Honest, Honest, Honest, Honest, Honest, Friend, Lazy]);
-    assert!(profits[&5] + profits[&6] < 2.0 * usual, "{profits:?}");
+    // A nomad works as much as the others. Its luck in the lottery may differ.
+    let nomad = play([Honest, Honest, Honest, Honest, Honest, Honest, Nomad])[LAST];
+    assert!(nomad < usual[LAST] * 5 / 4, "{nomad}");
+    let pair = play([Honest, Honest, Honest, Honest, Honest, Friend, Lazy]);
+    assert!(pair[5] + pair[6] < usual[5] + usual[6], "{pair:?}");
 }

@@ -1,72 +1,79 @@
-//! Data assignment. L20
+//! Which batches the ledger assigns, and how many.
 
 use std::collections::BTreeSet;
 
-use neuroshard::diloco::StepAssignment;
-use neuroshard::protocol::Payload;
+use neuroshard::protocol::{DataShare, Payload, Rules};
 
-use crate::federation::{Federation, rules};
+use crate::federation::{ALL, Federation, rules};
 
-/// Inner steps of a round.
-const STEPS: u64 = 3;
+fn share(f: &Federation, exchange: u64, member: usize) -> DataShare {
+    f.ledger.data_share(exchange, f.member(member)).unwrap()
+}
+
+/// Member 0's batches in the next exchanges, in which everybody trains.
+fn assigned<const N: usize>(f: &mut Federation) -> [u16; N] {
+    [0; N].map(|_| {
+        let batches = share(f, f.open(), 0).batches;
+        f.exchange(&ALL);
+        batches
+    })
+}
 
 #[test]
 fn no_batch_is_read_twice_and_none_is_left_out() {
     for fragments in [1, 3] {
-        let mut rules = rules(4);
-        (rules.fragments, rules.open_exchanges, rules.away_exchanges) =
-            (fragments, fragments + 1, 0);
-        let mut f = Federation::new(&rules);
-        let (mut read, mut most) = (BTreeSet::new(), 0);
-        while f.ledger.first_pending() < 12 * fragments {
-            let exchange = f.ledger.first_pending();
-            let since = exchange / fragments * STEPS;
-            for id in f.ledger.members().keys() {
-                let share = f.ledger.data_share(exchange, id).unwrap();
-                let (peer, peers, batches) = (share.place, share.places, share.batches);
-                let first = share.first * STEPS;
-                let mine = StepAssignment { peer, peers, since, first, batches };
-                most = most.max(batches);
-                // All exchanges of a round have the same data.
-                let steps = if exchange.is_multiple_of(fragments) { STEPS } else { 0 };
-                for step in since..since + steps {
-                    let first = mine.loader_step(step).unwrap();
-                    assert!((first..first + batches).all(|step| read.insert(step)));
+        let mut f = Federation::new(&Rules { fragments, inner_steps: 7, ..rules(4) });
+        let (mut read, mut steps) = (BTreeSet::new(), 0);
+        for exchange in 0..30 {
+            let plan = f.ledger.exchanges()[&exchange].plan;
+            assert_eq!(plan.first_step, steps);
+            steps += plan.steps;
+            for member in ALL {
+                let DataShare { slot, batches, slots, first } = share(&f, exchange, member);
+                for start in (0..plan.steps).map(|step| first + step * slots + slot) {
+                    assert!((start..start + u64::from(batches)).all(|batch| read.insert(batch)));
                 }
+                f.requested_batches[member] = 1 + (exchange as u16 + 1) * (member as u16 + 5) % 16;
             }
-            for (member, requested) in f.requested_batches.iter_mut().enumerate() {
-                *requested = 1 + ((exchange + 1) * (member as u64 + 5) % 16) as u8;
-            }
-            f.exchange(&[0, 1, 2, 3]);
+            f.exchange(&ALL);
         }
-        assert_eq!(most, 16);
+        assert!(steps == 7 * 30 / fragments && read.len() as u64 > 8 * steps);
         assert!(read.iter().copied().eq(0..read.len() as u64), "some batches are left out");
     }
 }
 
 #[test]
-fn the_rules_limit_what_a_member_can_ask_for() {
-    let mut rules = rules(4);
-    rules.max_batches = 4;
-    let mut f = Federation::new(&rules);
-    for requested in [0, 5, 255] {
-        f.requested_batches[0] = requested;
-        let refusal = f.ledger.check(&f.receipt(0, 0, 0)).unwrap_err().to_string();
-        assert!(refusal.contains("1 to 4 are allowed"), "{refusal}");
+fn batches_double_after_each_full_span_up_to_what_others_can_replay() {
+    let mut f = Federation::new(&Rules { replay_factor: 6, ..rules(4) });
+    f.requested_batches[0] = 16;
+    assert_eq!(assigned(&mut f), [1, 1, 1, 2, 2, 2, 2, 4, 4, 4, 4, 6, 6, 6, 6, 6]);
+    // One accomplice, with a quarter of the stake, does not raise the limit. Two members do.
+    f.requested_batches[1] = 2;
+    assert_eq!(assigned(&mut f), [6; 6]);
+    f.requested_batches[2] = 2;
+    assert_eq!(assigned(&mut f), [6, 6, 6, 6, 12]);
+}
+
+#[test]
+fn short_spans_double_nothing() {
+    let mut f = Federation::new(&rules(4));
+    f.requested_batches[0] = 16;
+    for exchange in 0..8 {
+        f.block([f.receipt_with(0, |receipt| receipt.span_start = exchange)]);
+        f.exchange(&[1, 2, 3]);
     }
-    f.requested_batches[0] = 4;
-    f.exchange(&[0, 1, 2, 3]);
-    let share = |f: &Federation, exchange, member| {
-        f.ledger.data_share(exchange, &f.id(member)).map(|share| (share.batches, share.places))
-    };
-    // Exchange 1 was open before.
-    assert_eq!((share(&f, 1, 0), share(&f, 2, 0)), (Some((1, 4)), Some((4, 7))));
-    // A late joiner starts with one batch, and needs no slot of its own before the next round.
-    let height = f.ledger.height() + 1;
-    let invite = |member| f.sign(member, Payload::Invite { member: f.id(5), height });
-    let invitations = vec![invite(0), invite(1)];
-    f.block(invitations);
-    assert_eq!(share(&f, 2, 5), Some((1, 7)));
-    f.exchange(&[0, 1, 2, 3]);
-    assert_eq!(share(&f, 3, 5), Some((1, 8)));
+    assert_eq!(share(&f, 9, 0).batches, 1);
+}
+
+#[test]
+fn a_joiner_inherits_no_batches_with_its_seat_and_soon_has_a_slot_of_its_own() {
+    let mut f = Federation::new(&Rules { audit_percent: 0, ..rules(4) });
+    f.requested_batches[3] = 2;
+    f.train_to(4, &ALL);
+    f.block([(3, Payload::Leave { height: f.height() })]);
+    f.each(&[0, 1], |f, m| (m, Payload::Invite { member: f.id(5), height: f.height() }));
+    assert_eq!(f.member(5).seat, 3);
+    f.exchange(&[0, 1, 2]);
+    let shares = [5, 6].map(|exchange| share(&f, exchange, 5));
+    assert_eq!(shares.map(|it| (it.slot, it.batches, it.slots)), [(3, 1, 5), (3, 1, 4)]);
 }

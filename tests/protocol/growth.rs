@@ -1,100 +1,60 @@
-//! The model grows when enough members have shown that they can train a larger one: L38, L39.
+//! The model grows when enough members have shown that they can train a larger one.
 
-use neuroshard::protocol::{GrowthRules, LedgerEvent, ModelSize, Payload, Rules};
+use neuroshard::protocol::{GrowthRules, LedgerEvent, ModelSize, RefusalReason, Rules};
 
-use crate::federation::{Federation, paying_rules};
-
-const EVERYBODY: [usize; 4] = [0, 1, 2, 3];
+use crate::federation::{ALL, Federation, rules};
 
 /// Four members and three sizes, with one, two and three times the work.
-fn growing_rules() -> Rules {
+fn growing(last_batches: u64) -> Federation {
     let size = |work: u64| ModelSize { flops_per_token: 100 * work, max_update_bytes: 1000 * work };
-    let sizes = (1..4).map(size).collect();
-    let growth = GrowthRules { sizes, rounds: 2, last_exchange: 100 };
-    Rules { growth, away_exchanges: 0, ..paying_rules(4) }
+    let growth = GrowthRules { sizes: (1..4).map(size).collect(), rounds: 2, last_batches };
+    Federation::new(&Rules { growth, ..rules(4) })
 }
 
-/// Not yet.
-const NEVER: [u64; 0] = [];
-
-/// The exchanges with whose results the model has grown, after this many exchanges.
-fn growths(f: &mut Federation, exchanges: u64) -> Vec<u64> {
-    while f.ledger.first_pending() < exchanges {
-        f.exchange(&EVERYBODY);
-    }
-    f.ledger.growths().exchanges.clone()
+/// The exchanges after which the model grows, as known when `open` opens.
+fn growths(f: &mut Federation, open: u64) -> &[u64] {
+    f.train_to(open, &ALL);
+    &f.ledger.growths().exchanges
 }
 
 #[test]
 fn three_quarters_of_the_stake_must_have_done_as_much_work() {
-    let mut f = Federation::new(&growing_rules());
-    (f.batches[0], f.batches[1]) = (2, 2);
-    assert_eq!(growths(&mut f, 6), NEVER);
-    // Two batches of the first size equal one of the second. Two rounds show it, and two are open.
-    f.batches[2] = 2;
-    assert_eq!(growths(&mut f, 8), [10]);
-    let size = |f: &Federation, exchange| f.ledger.growths().size(exchange);
-    assert_eq!([10, 11].map(|exchange| size(&f, exchange)), [0, 1]);
-    // With the second size, two batches are enough for the third one, too.
-    assert_eq!(growths(&mut f, 13), [10, 15]);
-    assert_eq!((size(&f, 15), size(&f, 16)), (1, 2));
-    // There is no fourth one.
+    let mut f = growing(u64::MAX);
+    f.requested_batches[..2].fill(2);
+    assert!(growths(&mut f, 6).is_empty());
+    // Two batches of the first size equal one of the second. They are assigned from exchange 8.
+    f.requested_batches[2] = 2;
+    assert!(growths(&mut f, 9).is_empty());
+    assert_eq!(growths(&mut f, 10), [10]);
+    assert_eq!([10, 11].map(|exchange| f.ledger.exchanges()[&exchange].plan.size), [0, 1]);
+    assert!(f.exchange(&ALL).contains(&LedgerEvent::ModelGrown { exchange: 10, size: 1 }));
+    assert!(f.ledger.closed(10).unwrap().grows);
+    assert_eq!(f.ledger.running_span(0), None, "a growth ends all spans");
+    // Two batches of the second size suffice for the third, and there is no fourth.
     assert_eq!(growths(&mut f, 30), [10, 15]);
 }
 
 #[test]
-fn who_has_no_memory_and_who_comes_too_late_keep_the_model_small() {
-    let mut rules = growing_rules();
-    rules.growth.last_exchange = 9;
-    let mut f = Federation::new(&rules);
-    f.batches = [16; 12];
-    f.largest_size = [0, 0, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2];
-    assert_eq!(growths(&mut f, 6), NEVER);
-    f.largest_size[1] = 1;
-    // It would grow with exchange 10, where the learning rate falls.
-    assert_eq!(growths(&mut f, 20), NEVER);
-}
-
-#[test]
-fn an_exchange_without_a_result_postpones_the_growth() {
-    let mut f = Federation::new(&growing_rules());
-    f.batches = [2; 12];
-    assert_eq!(growths(&mut f, 4), [4]);
-    let exchange = f.ledger.first_open();
-    f.block(EVERYBODY.map(|m| f.receipt(m, exchange, m as u64)).into());
-    f.block(EVERYBODY.map(|m| f.held(m, exchange)).into());
-    // Everybody computes something else.
-    f.block(EVERYBODY.map(|m| f.state(m, exchange, m as u64)).into());
-    assert_eq!((f.ledger.first_pending(), growths(&mut f, 5)), (5, vec![5]));
-    let mut grown = Vec::new();
-    for exchange in 5..7 {
-        f.block(EVERYBODY.map(|m| f.receipt(m, exchange, m as u64)).into());
-        f.block(EVERYBODY.map(|m| f.held(m, exchange)).into());
-        let events = f.block(EVERYBODY.map(|m| f.state(m, exchange, 7)).into());
-        grown.extend(events.into_iter().filter(|e| matches!(e, LedgerEvent::ModelGrown { .. })));
+fn too_little_memory_or_a_decaying_learning_rate_keeps_the_model_small() {
+    for (memory, last_batches, grows) in [(1, 1000, true), (0, 1000, false), (1, 50, false)] {
+        let mut f = growing(last_batches);
+        f.requested_batches = [2; 12];
+        f.largest_size[..2].fill(memory);
+        assert_eq!(growths(&mut f, 12).len(), usize::from(grows));
     }
-    assert_eq!(grown, [LedgerEvent::ModelGrown { exchange: 5, size: 1 }]);
 }
 
 #[test]
 fn a_larger_model_has_larger_updates_less_data_and_more_pay() {
-    let mut f = Federation::new(&growing_rules());
-    (f.batches, f.requested_batches) = ([4; 12], [4; 12]);
-    assert_eq!(growths(&mut f, 4), [4]);
-    let with_size = |f: &Federation, exchange, bytes| {
-        let Payload::Receipt(mut receipt) = f.receipt(0, exchange, 0).payload else { panic!() };
-        receipt.update.size_bytes = bytes;
-        f.ledger.check(&f.sign(0, Payload::Receipt(receipt))).map_err(|error| error.to_string())
+    let mut f = growing(u64::MAX);
+    f.requested_batches = [2; 12];
+    assert_eq!(growths(&mut f, 5), [5]);
+    let with_size = |f: &Federation, bytes| {
+        f.examine(&f.receipt_with(0, |receipt| receipt.result.update.size_bytes = bytes))
     };
-    assert!(with_size(&f, 4, 1001).unwrap_err().contains("1000"));
-    f.exchange(&EVERYBODY);
-    assert_eq!(with_size(&f, 5, 2000), Ok(()));
-    assert!(with_size(&f, 5, 2001).unwrap_err().contains("2000"));
-    let batches = |f: &Federation, exchange| {
-        f.ledger.data_share(exchange, &f.id(0)).map(|share| share.batches)
-    };
-    // They have asked for four batches of the small model, which are two of the large one.
-    assert_eq!([4, 5, 6].map(|exchange| batches(&f, exchange)), [Some(4), Some(2), Some(2)]);
-    let member = &f.ledger.members()[&f.id(0)];
-    assert_eq!([4, 5].map(|e| f.ledger.pay_for(member, e, 1000)), [1000, 2000]);
+    assert_eq!(with_size(&f, 1001), Err(RefusalReason::UpdateSize { bytes: 1001, max: 1000 }));
+    assert_eq!([5, 6].map(|n| f.ledger.data_share(n, f.member(0)).unwrap().batches), [2, 1]);
+    f.exchange(&ALL);
+    assert!(with_size(&f, 2000).is_ok() && with_size(&f, 2001).is_err());
+    assert_eq!([0, 1].map(|size| f.ledger.pay_for(2, size)), [1000, 2000]);
 }

@@ -1,364 +1,308 @@
-//! The rules of docs/protocol/LEDGER.md, step by step.
+//! The ledger's rules for blocks, exchanges, history and membership, each at its boundary.
 
 use neuroshard::protocol::{
-    AuditFinding, Block, Conviction, ExchangePhase, Ledger, LedgerEvent, MemberStanding,
-    MissingPart, Offence, PassReason, Payload, Refusal, Transaction, WEIGHT_ONE,
+    ArithmeticSet, Block, ByzantineFraction, Ledger, LedgerEvent, MemberStanding, MissingPart,
+    Offence, Payload, Receipt, RefusalReason, Rules, SpanPhase, Window,
 };
 
-use crate::federation::{Federation, hash, rules};
+use crate::federation::{
+    ALL, Federation, STAKE, Statement, hash, rules, rules_with, snapshot, state,
+};
 
-fn phase(f: &Federation, exchange: u64) -> ExchangePhase {
-    f.ledger.exchanges()[&exchange].phase
+fn with_f(fraction: u16, rules: Rules) -> Federation {
+    Federation::new(&Rules { byzantine_fraction: Some(ByzantineFraction(fraction)), ..rules })
 }
 
-fn refusal(f: &Federation, transaction: &Transaction) -> String {
-    f.ledger.check(transaction).unwrap_err().to_string()
+fn announce(f: &Federation, member: usize) -> Statement {
+    let sequence = f.member(member).trainer.sequence;
+    (member, Payload::Trainer { sequence, is_running: true, replays: ArithmeticSet(1) })
 }
 
-fn all<T>(count: usize, make: impl Fn(usize) -> T) -> Vec<T> {
-    (0..count).map(make).collect()
+fn weights(f: &Federation, exchange: u64) -> Vec<u64> {
+    f.ledger.closed(exchange).unwrap().updates.iter().map(|update| update.weight).collect()
 }
 
-/// L5, L6, L8, L11
 #[test]
-fn an_exchange_closes_when_all_updates_are_held_and_settles_on_one_hash() {
+fn an_exchange_closes_when_more_than_two_thirds_hold_every_expected_update() {
     let mut f = Federation::new(&rules(4));
-    f.block(all(4, |m| f.receipt(m, 0, m as u64)));
-    assert_eq!(f.ledger.missing().len(), 4);
-    f.block(all(2, |m| f.held(m, 0)));
-    assert_eq!(f.ledger.missing()[0], (f.ledger.validators()[0].id, MissingPart::Bytes));
-    assert_eq!(f.ledger.first_open(), 0);
-    let events = f.block(vec![f.held(2, 0)]);
-    assert!(events.contains(&LedgerEvent::ExchangeClosed { exchange: 0 }));
-    let counted = &f.ledger.exchanges()[&0].counted;
-    assert_eq!(counted.iter().map(|c| c.weight).collect::<Vec<_>>(), [WEIGHT_ONE / 4; 4]);
-    assert!(f.ledger.needs_blocks());
-    let events = f.block(vec![f.state(0, 0, 5), f.state(1, 0, 6), f.state(2, 0, 5)]);
-    assert!(events.is_empty());
-    let events = f.block(vec![f.state(3, 0, 5)]);
-    let differs = LedgerEvent::OuterStateDiffers { exchange: 0, member: f.id(1) };
+    f.each(&ALL, Federation::receipt);
+    assert_eq!(f.examine(&f.receipt(0)), Err(RefusalReason::Repeated));
+    f.each(&[0, 1], Federation::held);
     assert_eq!(
-        events,
-        [LedgerEvent::ExchangeSettled { exchange: 0, outer_state: hash(5) }, differs]
+        f.ledger.missing().iter().map(|it| it.1).collect::<Vec<_>>(),
+        [MissingPart::Bytes; 4]
     );
-    assert_eq!((f.ledger.outer_state(), f.ledger.first_pending()), (hash(5), 1));
-    assert!(!f.ledger.needs_blocks());
+    assert_eq!(f.examine(&f.held(0)), Err(RefusalReason::Repeated));
+    let late = f.late(3);
+    assert_eq!(f.block([f.held(2)]), [LedgerEvent::ExchangeClosed { exchange: 0 }]);
+    assert_eq!(weights(&f, 0), [STAKE; 4]);
+    assert_eq!(f.ledger.closed(0).unwrap().byzantine_weight, 4 * STAKE / 3);
+    assert!(matches!(f.examine(&late), Err(RefusalReason::TooLate { .. })));
 }
 
-/// L7, L9
 #[test]
-fn a_member_that_stops_costs_one_wait() {
+fn a_quorum_is_more_than_twice_f_of_all_stake() {
+    // f in 3000ths, and the fewest of six equal members that close an exchange.
+    for (fraction, least) in [(0, 1), (249, 1), (250, 2), (500, 3), (999, 4), (1000, 5)] {
+        let mut f = with_f(fraction, rules(6));
+        for member in 0..least {
+            assert_eq!(f.open(), 0, "f = {fraction}");
+            f.block([f.receipt(member)]);
+            f.close();
+        }
+        assert_eq!(f.open(), 1, "f = {fraction}");
+    }
+}
+
+#[test]
+fn waiting_consumes_nothing() {
     let mut f = Federation::new(&rules(4));
-    f.exchange(&[0, 1, 2, 3]);
-    f.block(all(3, |m| f.receipt(m, 1, m as u64)));
-    f.block(all(3, |m| f.held(m, 1)));
-    assert_eq!(f.ledger.missing(), [(f.id(3), MissingPart::Receipt)]);
-    f.block(all(2, |m| f.late(m, 1)));
-    assert_eq!(phase(&f, 1), ExchangePhase::Open);
-    f.block(vec![f.late(2, 1)]);
-    assert!(matches!(phase(&f, 1), ExchangePhase::Late { .. }) && f.ledger.needs_blocks());
-    f.block(vec![]);
-    f.block(vec![]);
-    assert_eq!(f.ledger.exchanges()[&1].counted.len(), 3);
-    f.block(all(3, |m| f.state(m, 1, 2)));
-    // The next exchange does not wait for it, and its late receipt brings it back.
-    f.block(all(3, |m| f.receipt(m, 2, m as u64)));
-    assert_eq!(f.ledger.missing().len(), 3);
-    f.block(all(3, |m| f.held(m, 2)));
-    assert_eq!(f.ledger.first_open(), 3);
-    f.block(vec![f.receipt(3, 2, 3)]);
+    f.each(&[0, 1], Federation::receipt);
+    f.close();
+    let before = (f.ledger.exchanges().clone(), f.ledger.pending().clone());
+    (0..50).for_each(|_| Window::ALL.into_iter().for_each(|window| f.tick(window, 1)));
+    assert_eq!((f.ledger.exchanges(), f.ledger.pending()), (&before.0, &before.1));
+    assert_eq!((f.ledger.counted_batches(), f.validators().len()), (0, 4));
+    f.exchange(&[2]);
+    assert_eq!(weights(&f, 0).len(), 3);
+}
+
+#[test]
+fn a_straggler_costs_one_wait_and_then_exponentially_fewer() {
+    let mut f = Federation::new(&rules(4));
+    f.each(&[0, 1, 2], Federation::receipt);
+    f.each(&ALL, Federation::held);
+    f.each(&[0, 1], Federation::late);
+    assert_eq!((f.open(), f.ledger.missing()), (0, vec![(f.id(3), MissingPart::Receipt)]));
+    f.block([f.late(2)]);
+    assert_eq!((f.open(), f.ledger.missing().len()), (1, 3));
+    // It keeps announcing itself, and never delivers.
+    let mut awaited = Vec::new();
+    while f.open() < 200 {
+        f.offer([announce(&f, 3)]);
+        awaited.extend((f.ledger.missing().len() == 4).then_some(f.open()));
+        f.exchange(&[0, 1, 2]);
+        f.tick(Window::Draw, 1);
+    }
+    assert_eq!(awaited, [1, 3, 7, 15, 31, 63, 127, 191]);
+    f.exchange(&ALL);
     assert_eq!(f.ledger.missing().len(), 4);
-    assert_eq!(f.ledger.exchanges()[&2].counted.len(), 3);
 }
 
-/// L9: a member that has moved on to a later exchange is not waited for.
 #[test]
-fn skipped_exchanges_do_not_wait() {
-    let mut f = Federation::new(&rules(4));
-    f.block(vec![f.receipt(3, 1, 0)]);
-    f.block(all(3, |m| f.receipt(m, 0, 0)));
-    assert!(refusal(&f, &f.receipt(3, 0, 0)).contains("last one is for 1"));
-    f.block(all(3, |m| f.held(m, 0)));
-    assert_eq!(f.ledger.first_open(), 1);
-}
-
-/// L12
-#[test]
-fn exchanges_pass_without_updates_agreement_or_time() {
-    let mut f = Federation::new(&rules(4));
-    f.block(all(4, |m| f.late(m, 0)));
-    f.block(vec![]);
-    f.block(vec![]);
-    let passed = |reason| ExchangePhase::Passed { reason };
-    assert_eq!(phase(&f, 0), passed(PassReason::TooFewUpdates));
-    assert_eq!((f.ledger.first_pending(), f.ledger.missing().len()), (1, 4));
-    f.block(all(4, |m| f.receipt(m, 1, 0)));
-    f.block(all(4, |m| f.held(m, 1)));
-    f.block(vec![f.state(0, 1, 1), f.state(1, 1, 2)]);
-    assert!(matches!(phase(&f, 1), ExchangePhase::Closed { .. }));
-    f.block(vec![f.state(2, 1, 1), f.state(3, 1, 2)]);
-    assert_eq!(phase(&f, 1), passed(PassReason::Disagreement));
-    f.block(all(4, |m| f.receipt(m, 2, 0)));
-    f.block(all(4, |m| f.held(m, 2)));
-    for _ in 0..4 {
-        f.block(vec![]);
+fn malformed_receipts_are_refused() {
+    use RefusalReason::{Batches, OuterState, ResultForm, SpanStart, TooEarly, UpdateSize};
+    let f = Federation::new(&rules(4));
+    type Change = fn(&mut Receipt);
+    let cases: [(Change, _); 10] = [
+        (|r| r.exchange = 1, TooEarly { what: "exchange", number: 1, now: 0 }),
+        (|r| r.batches = 0, Batches { batches: 0, max: 1 }),
+        (|r| r.batches = 2, Batches { batches: 2, max: 1 }),
+        (|r| r.requested_batches = 17, Batches { batches: 17, max: 16 }),
+        (|r| r.result.update.size_bytes = 1001, UpdateSize { bytes: 1001, max: 1000 }),
+        (|r| r.result.losses.push(0), ResultForm),
+        (|r| r.result.execution_key = None, ResultForm),
+        (|r| r.result.epsilon_millionths = Some(1), ResultForm),
+        (|r| r.outer_state = hash(1), OuterState),
+        (|r| r.span_start = 1, SpanStart { start: 1 }),
+    ];
+    for (change, reason) in cases {
+        assert_eq!(f.examine(&f.receipt_with(0, change)), Err(reason));
     }
-    assert_eq!(f.ledger.first_pending(), 2);
-    f.block(vec![]);
-    assert_eq!(phase(&f, 2), passed(PassReason::Timeout));
-    assert_eq!(f.ledger.outer_state(), hash(0));
+    assert_eq!(f.examine(&f.receipt_with(0, |r| r.result.update.size_bytes = 1000)), Ok(()));
+    assert_eq!(f.examine(&f.receipt(5)), Err(RefusalReason::NotMember));
 }
 
-/// L12: one small member cannot move the model alone.
 #[test]
-fn too_little_stake_makes_no_step() {
-    let mut rules = rules(4);
-    rules.min_stake_percent = 50;
-    let mut f = Federation::new(&rules);
-    f.block(vec![f.receipt(0, 0, 0)]);
-    f.block(all(4, |m| f.held(m, 0)));
-    f.block(all(4, |m| f.late(m, 0)));
-    f.block(vec![]);
-    f.block(vec![]);
-    assert_eq!(phase(&f, 0), ExchangePhase::Passed { reason: PassReason::TooFewUpdates });
-}
-
-/// L10
-#[test]
-fn contradictions_are_evidence_once_and_the_first_statement_holds() {
-    let mut f = Federation::new(&rules(4));
-    let receipts = all(4, |m| f.receipt(m, 0, 0));
-    let (second, third) = (f.receipt(0, 0, 1), f.receipt(0, 0, 2));
-    f.block(receipts.clone());
-    assert!(refusal(&f, &receipts[0]).contains("already stated this"));
-    let events = f.block(vec![second.clone()]);
-    let (exchange, member) = (0, f.id(0));
-    let (first, second) = (receipts[0].id(), second.id());
-    assert_eq!(events, [LedgerEvent::Contradiction { exchange, member, first, second }]);
-    assert!(refusal(&f, &third).contains("already recorded"));
-    assert_eq!(f.ledger.exchanges()[&0].updates.len(), 4);
-    f.block(all(4, |m| f.held(m, 0)));
-    f.block(vec![f.state(1, 0, 1)]);
-    let events = f.block(vec![f.state(1, 0, 2)]);
-    assert!(matches!(events[..], [LedgerEvent::Contradiction { .. }]));
-    assert_eq!(f.ledger.exchanges()[&0].outer_states[&f.id(1)], hash(1));
-}
-
-/// L4, L13, L14, L15
-#[test]
-fn members_join_by_a_third_and_leave() {
-    let mut f = Federation::new(&rules(4));
-    let invite =
-        |f: &Federation, m: usize, height| f.sign(m, Payload::Invite { member: f.id(5), height });
-    assert!(refusal(&f, &f.late(5, 0)).contains("not a member"));
-    f.block(vec![invite(&f, 0, 1)]);
-    assert_eq!(f.ledger.members().len(), 4);
-    assert!(refusal(&f, &invite(&f, 1, 3)).contains("too early: it refers to block 3"));
-    let old = invite(&f, 1, 2);
-    f.block(vec![old.clone()]);
-    assert_eq!(f.ledger.members()[&f.id(5)].standing, MemberStanding::Invited);
-    assert_eq!(f.ledger.validators().len(), 4);
-    f.block(vec![f.sign(5, Payload::Present { height: 3 })]);
-    assert_eq!(f.ledger.validators().len(), 5);
-    let leave = f.sign(5, Payload::Leave { height: 4 });
-    f.block(vec![leave.clone()]);
-    assert_eq!(f.ledger.validators().len(), 4);
-    assert!(refusal(&f, &f.late(5, 0)).contains("has left"));
-    // It is removed once none of its work can be audited.
-    (0..3).for_each(|_| f.exchange(&[0, 1, 2, 3]));
-    assert!(f.ledger.members()[&f.id(5)].is_leaving());
-    f.exchange(&[0, 1, 2, 3]);
-    assert_eq!(f.ledger.members().len(), 4);
-    // An old invitation is not valid again. After a new one, the old request to leave is not.
-    assert!(refusal(&f, &old).contains("too late"));
-    let height = f.ledger.height() + 1;
-    f.block(vec![invite(&f, 0, height), invite(&f, 1, height)]);
-    assert!(refusal(&f, &leave).contains("too late"));
-    // The last member stays.
-    let height = f.ledger.height() + 1;
-    f.block(all(4, |m| f.sign(m, Payload::Leave { height })));
-    assert_eq!(f.ledger.validators().len(), 1);
-}
-
-/// L16
-#[test]
-fn silent_members_go_away_while_two_thirds_remain() {
-    let mut f = Federation::new(&rules(7));
-    while f.ledger.first_pending() < 6 {
-        f.exchange(&[0, 1, 2, 3, 4]);
-    }
-    assert_eq!(f.ledger.validators().len(), 5);
-    // Now four decide. A third silent member stays a validator, because it would be too many.
-    while f.ledger.first_pending() < 14 {
-        f.exchange(&[0, 1, 2, 3]);
-    }
-    assert_eq!(f.ledger.validators().len(), 5);
-    let height = f.ledger.height() + 1;
-    f.block(vec![f.sign(6, Payload::Present { height }), f.late(5, 14)]);
-    // Two are back, so the third silent one can go.
-    assert_eq!(f.ledger.validators().len(), 6);
-    assert_eq!(f.ledger.members()[&f.id(4)].standing, MemberStanding::Away);
-}
-
-/// L21, L22
-#[test]
-fn a_fraudulent_member_and_its_accomplice_are_ejected() {
-    let mut f = Federation::new(&rules(7));
-    f.block(all(7, |m| f.receipt(m, 0, m as u64)));
-    let receipt = *f.ledger.exchanges()[&0].update_from(&f.id(6)).unwrap().0;
-    assert!(refusal(&f, &f.audited(6, 0, 6, AuditFinding::Work)).contains("its own update"));
-    f.block(vec![f.audited(5, 0, 6, AuditFinding::Equal)]);
-    let is_disputed = |f: &Federation| f.ledger.exchanges()[&0].updates[&receipt].is_disputed();
-    assert!(!is_disputed(&f));
-    f.block(all(4, |m| f.audited(m, 0, 6, AuditFinding::Update)));
-    assert!(is_disputed(&f));
-    let events = f.block(vec![f.audited(4, 0, 6, AuditFinding::Training { right_steps: 20 })]);
-    let convicted =
-        |member, offence| Conviction { member: f.id(member), exchange: 0, receipt, offence };
-    let all = [convicted(6, Offence::Update), convicted(5, Offence::FalseAudit)];
-    assert_eq!(events, all.map(LedgerEvent::Convicted));
-    assert_eq!((f.ledger.convictions(), f.ledger.members().len()), (&all[..], 5));
-    let height = f.ledger.height() + 1;
-    let invitation = f.sign(0, Payload::Invite { member: f.id(6), height });
-    assert!(refusal(&f, &invitation).contains("convicted of fraud and ejected"));
-}
-
-/// L22: each ejection changes the quorum.
-#[test]
-fn four_members_exclude_only_one() {
-    let mut f = Federation::new(&rules(4));
-    f.block(all(4, |m| f.receipt(m, 0, m as u64)));
-    let accuse = |f: &Federation, m, about| f.audited(m, 0, about, AuditFinding::Update);
-    f.block(vec![accuse(&f, 0, 2), accuse(&f, 1, 3)]);
-    f.block(vec![accuse(&f, 1, 2), accuse(&f, 0, 3)]);
-    // Both have three of four votes in the same block.
-    let events = f.block(vec![accuse(&f, 3, 2), accuse(&f, 2, 3)]);
-    assert!(matches!(events[..], [LedgerEvent::Convicted(_)]), "{events:?}");
-    assert_eq!(f.ledger.members().len(), 3);
-}
-
-/// L22: members without a running trainer are not needed.
-#[test]
-fn trainers_that_run_decide_about_an_update() {
-    let mut f = Federation::new(&rules(8));
-    // Only four members train, but all have nodes.
-    for exchange in 0..3 {
-        f.block(all(4, |m| f.receipt(m, exchange, m as u64)));
-        f.block(all(8, |m| f.held(m, exchange)));
-        if f.ledger.first_open() == exchange {
-            f.block(all(8, |m| f.late(m, exchange)));
-        }
-        while f.ledger.first_open() == exchange {
-            f.block(Vec::new());
-        }
-        f.block(all(8, |m| f.state(m, exchange, exchange + 1)));
-    }
-    let accuse = |f: &Federation, m, about| f.audited(m, 2, about, AuditFinding::Update);
-    // Two of eight may both be Byzantine.
-    assert!(f.block(vec![accuse(&f, 0, 3), accuse(&f, 1, 3)]).is_empty());
-    let events = f.block(vec![accuse(&f, 2, 3)]);
-    assert!(
-        matches!(&events[..], [LedgerEvent::Convicted(c)] if c.member == f.id(3)),
-        "{events:?}"
-    );
-    // The others have stopped training. Two alone cannot eject anyone.
-    f.block(vec![accuse(&f, 0, 2), accuse(&f, 1, 2)]);
-    assert_eq!(f.ledger.members().len(), 7);
-}
-
-/// L21, L23
-#[test]
-fn a_false_accusation_and_a_hidden_state_cost_many_rounds() {
-    let mut f = Federation::new(&rules(4));
-    f.block(all(4, |m| f.receipt(m, 0, m as u64)));
-    f.block(vec![f.audited(3, 0, 0, AuditFinding::Update)]);
-    assert!(refusal(&f, &f.audited(3, 0, 1, AuditFinding::Update)).contains("anyone else"));
-    f.block(vec![f.audited(1, 0, 0, AuditFinding::Equal)]);
-    assert_eq!(f.ledger.members()[&f.id(3)].counts_from, 0);
-    // The accused member's receipt counts as an approval.
-    f.block(vec![f.audited(2, 0, 0, AuditFinding::Equal)]);
-    assert_eq!(f.ledger.members()[&f.id(3)].counts_from, 10);
-    // The second time lasts twice as long.
-    while f.ledger.first_open() < 10 {
-        f.exchange(&[0, 1, 2, 3]);
-    }
-    f.block(all(4, |m| f.receipt(m, 10, m as u64)));
-    f.block(vec![f.audited(3, 10, 0, AuditFinding::Update)]);
-    f.block([1, 2].map(|m| f.audited(m, 10, 0, AuditFinding::Equal)).to_vec());
-    assert_eq!(f.ledger.members()[&f.id(3)].counts_from, 30);
-
-    let mut f = Federation::new(&rules(7));
-    f.block(all(7, |m| f.receipt(m, 0, m as u64)));
-    f.block(vec![f.audited(6, 0, 0, AuditFinding::Update)]);
-    let events = f.block((1..6).map(|m| f.audited(m, 0, 0, AuditFinding::Equal)).collect());
-    let receipt = |f: &Federation, m| *f.ledger.exchanges()[&0].update_from(&f.id(m)).unwrap().0;
-    let convicted = |f: &Federation, m, about, offence| {
-        // 20 of 100 updates are audited.
-        assert_eq!(f.ledger.members()[&f.id(m)].counts_from, 10);
-        let (member, receipt) = (f.id(m), receipt(f, about));
-        [LedgerEvent::Convicted(Conviction { member, exchange: 0, receipt, offence })]
-    };
-    assert_eq!(events, convicted(&f, 6, 0, Offence::FalseAccusation));
-    assert!(refusal(&f, &f.audited(6, 0, 1, AuditFinding::Update)).contains("suspended"));
-    let events = f.block((0..5).map(|m| f.audited(m, 0, 5, AuditFinding::NoState)).collect());
-    assert_eq!(events, convicted(&f, 5, 5, Offence::NoState));
-    // A member that falsely reports a missing state may not dispute again immediately.
-    f.block(vec![f.audited(4, 0, 1, AuditFinding::NoState)]);
-    let right = |m: usize| f.audited(m, 0, 1, AuditFinding::Equal);
-    let events = f.block([0, 2, 3, 5, 6].map(right).to_vec());
-    assert!(events.is_empty(), "{events:?}");
-    assert_eq!(f.ledger.members()[&f.id(4)].counts_from, 0);
-    assert!(refusal(&f, &f.audited(4, 0, 2, AuditFinding::NoState)).contains("suspended"));
-    // Nobody waits for the two, and their updates do not count.
-    f.block((0..5).map(|m| f.held(m, 0)).collect());
-    assert_eq!((f.ledger.first_open(), f.ledger.exchanges()[&0].counted.len()), (1, 5));
-}
-
-/// L24
-#[test]
-fn a_forced_error_convicts_a_sleeping_auditor() {
-    use AuditFinding::{Equal, ForcedError};
-    // The member knows whether there is a mistake, and the others compute it.
-    for (truth, wrong) in [(ForcedError, Equal), (Equal, ForcedError)] {
-        let mut f = Federation::new(&rules(4));
-        f.block(all(4, |m| f.receipt(m, 0, m as u64)));
-        f.block(vec![f.audited(2, 0, 0, wrong)]);
-        assert!(f.block(vec![f.audited(0, 0, 0, truth)]).is_empty());
-        assert!(f.ledger.exchanges()[&0].updates.values().any(|update| update.is_disputed()));
-        f.block(vec![f.audited(1, 0, 0, truth)]);
-        let events = f.block(vec![f.audited(3, 0, 0, truth)]);
-        let is_false_audit =
-            |c: &Conviction| (c.member, c.exchange, c.offence) == (f.id(2), 0, Offence::FalseAudit);
-        assert!(
-            matches!(&events[..], [LedgerEvent::Convicted(convicted)] if is_false_audit(convicted))
+fn the_schedule_credits_at_most_twice_the_honest_work_per_stake() {
+    for (fraction, credited, weight) in [(1000, 3 + 2, STAKE), (0, 3 + 8, 8)] {
+        let mut f = with_f(fraction, rules(4));
+        f.requested_batches[3] = 8;
+        f.train_to(14, &ALL);
+        let before = f.ledger.counted_batches();
+        f.exchange(&ALL);
+        assert_eq!(f.ledger.closed(14).unwrap().update_from(&f.id(3)).unwrap().weight, weight);
+        assert_eq!(f.ledger.counted_batches() - before, 2 * credited);
+        // The plan after next estimates the open exchange.
+        let schedule = f.ledger.exchanges()[&16].plan.schedule;
+        assert_eq!(
+            (schedule.batches_before, schedule.batches_per_step),
+            (before + 4 * credited, credited)
         );
-        assert_eq!(f.ledger.members().len(), 3);
     }
 }
 
-/// L5: what the ledger does not know, nobody can audit.
 #[test]
-fn a_member_that_was_away_begins_with_the_agreed_weights_alone() {
-    let mut f = Federation::new(&rules(4));
-    f.exchange(&[0, 1, 2, 3]);
-    let receipt = |f: &Federation, is_fresh| {
-        let mut receipt = f.receipt(3, f.ledger.first_open(), 7);
-        if let Payload::Receipt(receipt) = &mut receipt.payload {
-            receipt.is_fresh = is_fresh;
-        }
-        f.sign(3, receipt.payload)
-    };
-    assert_eq!(f.ledger.check(&receipt(&f, false)), Ok(()));
-    (0..4).for_each(|_| f.exchange(&[0, 1, 2]));
-    assert!(refusal(&f, &receipt(&f, false)).contains("has pruned"));
-    assert_eq!(f.ledger.check(&receipt(&f, true)), Ok(()));
+fn the_run_ends_with_its_budget_and_a_last_snapshot() {
+    let mut f = Federation::new(&Rules { total_batches: 17, ..rules(4) });
+    f.train_to(2, &ALL);
+    assert!(!f.ledger.is_finished());
+    assert!(f.exchange(&ALL).contains(&LedgerEvent::Finished));
+    assert_eq!(f.examine(&f.receipt(0)), Err(RefusalReason::Finished));
+    assert_eq!(f.ledger.snapshot_before(3), 3);
+    f.pass(Window::Draw);
+    assert_eq!((ALL.map(|m| f.paid(m)), f.ledger.spans().len()), ([3000; 4], 0));
 }
 
-/// L1, L2
+#[test]
+fn a_span_ends_when_it_is_full_or_not_extended() {
+    let mut f = Federation::new(&Rules { span_exchanges: 3, ..rules(4) });
+    let is_running =
+        |f: &Federation, m, first| f.ledger.spans()[&f.span(m, first)].phase == SpanPhase::Running;
+    let from = |f: &Federation, m, start| f.examine(&f.receipt_with(m, |r| r.span_start = start));
+    f.exchange(&ALL);
+    // Member 2 restarts, and member 3 misses the exchange.
+    f.block([f.receipt_with(2, |receipt| receipt.span_start = 1)]);
+    f.exchange(&[0, 1]);
+    assert_eq!(ALL.map(|m| is_running(&f, m, 0)), [true, true, false, false]);
+    assert_eq!(ALL.map(|m| from(&f, m, 0).is_ok()), [true, true, false, false]);
+    f.exchange(&ALL);
+    assert_eq!((is_running(&f, 0, 0), is_running(&f, 2, 1)), (false, true));
+    assert_eq!(from(&f, 0, 0), Err(RefusalReason::SpanStart { start: 0 }));
+}
+
+#[test]
+fn a_state_is_agreed_by_more_than_a_third_and_other_receipts_can_be_replaced() {
+    let mut f = Federation::new(&rules(6));
+    f.exchange(&[0, 1, 2, 3, 4, 5]);
+    f.block([f.receipt_with(5, |r| r.outer_state = hash(1)), f.receipt(0), f.receipt(1)]);
+    assert_eq!((f.ledger.agreed_state(1), f.ledger.pending().len()), (None, 3));
+    let events = f.block([f.receipt(2)]);
+    assert!(events.contains(&LedgerEvent::OuterStateDiffers { exchange: 1, member: f.id(5) }));
+    assert_eq!(f.ledger.agreed_state(1), Some(state(1)));
+    f.exchange(&[3, 4, 5]);
+    assert_eq!((weights(&f, 1).len(), f.convictions()), (6, vec![]));
+}
+
+#[test]
+fn a_wrong_state_that_comes_out_later_voids_the_span_and_then_suspends() {
+    let mut f = with_f(0, rules(4));
+    for (round, counts_from) in [(0, 0), (4, 8 + 2), (12, 16 + 4)] {
+        f.train_to(round + 1, &[0]);
+        f.block([f.receipt_with(3, |receipt| receipt.outer_state = hash(1))]);
+        f.close();
+        f.train_to(round + 3, &[0]);
+        // Neither span is paid before the snapshot has settled the states.
+        f.pass(Window::Draw);
+        assert!(f.ledger.spans().contains_key(&f.span(3, round + 1)));
+        f.exchange(&[0]);
+        assert!(!f.ledger.spans().contains_key(&f.span(3, round + 1)));
+        assert_eq!((f.paid(3), f.member(3).counts_from), (0, counts_from));
+    }
+    assert_eq!(f.convictions(), [(3, Offence::WrongState); 2]);
+    f.train_to(19, &[0]);
+    assert_eq!(f.examine(&f.receipt(3)), Err(RefusalReason::Suspended { until: 20 }));
+    f.exchange(&[0]);
+    f.exchange(&[3]);
+}
+
+#[test]
+fn a_snapshot_is_agreed_by_more_than_a_third() {
+    let (mut f, all) = (Federation::new(&rules(6)), [0, 1, 2, 3, 4, 5]);
+    f.train_to(3, &all);
+    assert!(matches!(f.examine(&f.snapshot(0, 4)), Err(RefusalReason::TooEarly { .. })));
+    assert_eq!(f.examine(&f.snapshot(0, 3)), Err(RefusalReason::Snapshot));
+    f.each(&all, Federation::receipt);
+    f.close();
+    let other = |states| (5, Payload::Snapshot { exchange: 4, blob: snapshot(9), states });
+    for states in [0, 5] {
+        assert_eq!(f.examine(&other(vec![hash(1); states])), Err(RefusalReason::Snapshot));
+    }
+    f.block([f.snapshot(0, 4), f.snapshot(1, 4), other(vec![hash(1)])]);
+    assert_eq!(f.examine(&f.snapshot(5, 4)), Err(RefusalReason::Repeated));
+    assert_eq!(f.ledger.snapshot_before(4), 0);
+    f.block([f.snapshot(2, 4)]);
+    assert_eq!(f.ledger.exchanges()[&4].agreed_snapshot(), Some(snapshot(4)));
+}
+
+#[test]
+fn history_reaches_back_two_snapshots_and_to_what_audits_pin() {
+    let mut f = Federation::new(&rules(4));
+    let known = |f: &Federation| f.ledger.exchanges().keys().copied().collect::<Vec<_>>();
+    f.train_to(6, &ALL);
+    let span = f.span(1, 4);
+    f.block([(0, Payload::Draw { span, proof: None })]);
+    f.train_to(16, &ALL);
+    assert_eq!(f.ledger.history_start(), 0, "the first spans can still be drawn");
+    f.pass(Window::Draw);
+    assert_eq!(known(&f), [4, 5, 12, 13, 14, 15, 16, 17]);
+    f.block([f.testimony(0, span, 0)]);
+    assert_eq!(known(&f), [12, 13, 14, 15, 16, 17]);
+}
+
+#[test]
+fn a_full_history_delays_the_close_until_the_block_that_frees_it() {
+    let mut f = Federation::new(&rules(4));
+    let most = f.ledger.rules().max_history();
+    f.train_to(most, &ALL);
+    f.each(&ALL, Federation::receipt);
+    f.close();
+    f.tick(Window::Draw, 1);
+    assert!(f.ledger.is_history_full() && f.open() == most);
+    f.tick(Window::Draw, 1);
+    assert_eq!(f.open(), most + 1);
+}
+
+#[test]
+fn a_clock_ticks_on_more_than_two_thirds() {
+    let mut f = Federation::new(&rules(6));
+    let tick = |_: &Federation, m| (m, Payload::Tick { window: Window::Audit, epoch: 0 });
+    assert_eq!(Window::ALL.map(|window| f.ledger.needs_tick(window)), [false; 2]);
+    f.each(&[0, 1, 2, 3], tick);
+    assert_eq!(
+        (f.ledger.epoch(Window::Audit), f.examine(&tick(&f, 0))),
+        (0, Err(RefusalReason::Repeated))
+    );
+    f.each(&[4], tick);
+    assert_eq!(Window::ALL.map(|window| f.ledger.epoch(window)), [0, 1]);
+    assert!(matches!(f.examine(&tick(&f, 5)), Err(RefusalReason::TooLate { .. })));
+}
+
+#[test]
+fn members_join_by_more_than_a_third_and_leave() {
+    let mut f = Federation::new(&rules(3));
+    let invite = |f: &Federation, m| (m, Payload::Invite { member: f.id(5), height: f.height() });
+    let old = invite(&f, 0);
+    f.block([old.clone()]);
+    assert!(!f.is_member(5));
+    f.each(&[1], invite);
+    assert_eq!((f.member(5).standing, f.ledger.all_stake()), (MemberStanding::Invited, 3 * STAKE));
+    assert_eq!(f.ledger.byzantine_fraction(), ByzantineFraction::ZERO);
+    f.block([(5, Payload::Present { height: f.height() })]);
+    f.exchange(&[0, 1, 2, 5]);
+    let leave = (5, Payload::Leave { height: f.height() });
+    f.block([leave.clone()]);
+    assert_eq!((f.validators().len(), f.examine(&f.late(5))), (3, Err(RefusalReason::Leaving)));
+    assert_eq!(f.ledger.byzantine_fraction(), ByzantineFraction::THIRD, "f never falls");
+    f.pass(Window::Draw);
+    assert_eq!((f.is_member(5), f.balance(5), f.ledger.supply().burnt), (false, 1000, STAKE));
+    // Neither the old invitation nor, after a new one, the old request to leave is valid again.
+    assert!(matches!(f.examine(&old), Err(RefusalReason::TooLate { .. })));
+    f.each(&[0, 1], invite);
+    assert!(matches!(f.examine(&leave), Err(RefusalReason::TooLate { .. })));
+    f.tick(Window::Audit, 4);
+    assert!(f.is_member(5));
+    f.tick(Window::Audit, 1);
+    assert!(!f.is_member(5), "the invitation has lapsed");
+    f.each(&[0, 1, 2], |f, m| (m, Payload::Leave { height: f.height() }));
+    assert_eq!(f.validators().len(), 1, "the last validator stays");
+}
+
+#[test]
+fn weights_follow_stake() {
+    let mut f = Federation::new(&rules_with(&[1, 2, 3, 4]));
+    f.exchange(&[0, 1, 3]);
+    let closed = f.ledger.closed(0).unwrap();
+    assert_eq!(
+        ALL.map(|m| closed.update_from(&f.id(m)).map(|it| it.weight)),
+        [Some(1), Some(2), None, Some(4)]
+    );
+}
+
 #[test]
 fn wrong_blocks_change_nothing_and_are_named() {
     let f = Federation::new(&rules(4));
-    let good = f.ledger.next_block(&[f.late(0, 0), f.late(1, 0)]);
+    let good = f.ledger.next_block(&[f.sign(f.late(0)), f.sign(f.late(1))]);
     assert!(f.ledger.apply(&good).is_ok());
     type Change = fn(&mut Block);
     let changes: [(&str, Change); 6] = [
@@ -372,16 +316,16 @@ fn wrong_blocks_change_nothing_and_are_named() {
     for (message, change) in changes {
         let mut block = good.clone();
         change(&mut block);
-        let error: Refusal = f.ledger.apply(&block).unwrap_err();
+        let error = f.ledger.apply(&block).unwrap_err();
         assert!(error.to_string().contains(message), "{error}");
     }
 }
 
-/// L18, L19
 #[test]
-fn proofs_and_snapshots_fit_their_root_alone() {
+fn proofs_and_snapshots_fit_only_their_root() {
     let mut f = Federation::new(&rules(4));
-    f.exchange(&[0, 1, 2, 3]);
+    f.train_to(2, &ALL);
+    f.block([f.receipt(0), (0, Payload::Draw { span: f.span(1, 0), proof: None })]);
     let root = f.ledger.root();
     for (id, record) in f.ledger.members() {
         let proof = f.ledger.prove_member(id).unwrap();

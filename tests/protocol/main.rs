@@ -1,6 +1,7 @@
 //! The state machines of `protocol`: alone, and together in a simulated network.
 
 mod agents;
+mod audits;
 mod codec;
 mod consensus;
 mod data_division;
@@ -10,9 +11,11 @@ mod frozen;
 mod growth;
 mod hostile;
 mod ledger;
+mod ledger_attacks;
 mod ledger_steps;
 mod mutations;
 mod network;
+mod participant;
 mod private_members;
 mod probation;
 mod replicas;

@@ -114,6 +114,17 @@ impl Member {
         self.replica.as_ref().map(Replica::ledger)
     }
 
+    /// Its replica's state, for failed runs.
+    pub fn describe(&self) -> String {
+        let replica = self.replica.as_ref().unwrap();
+        let votes = self.disk.log.len();
+        format!(
+            "current: {}, voting: {}, {votes} log entries",
+            replica.is_current(),
+            replica.is_voting()
+        )
+    }
+
     /// Makes an operator's statement, which carries the next height.
     pub fn state(&mut self, now: Duration, payload: impl Fn(u64) -> Payload) -> Vec<MemberEffect> {
         self.with(now, |replica| replica.state(now, vec![payload(replica.ledger().height() + 1)]))

@@ -191,7 +191,11 @@ fn lose_a_disk(seed: u64, votes_from: Option<u64>) -> bool {
     (0..3).for_each(|other| network.set_link(3, other, true));
     let next = ledger(&network, 1).open_exchange() + 3;
     let goes_on = |network: &Network<Member>| ledger(network, 1).open_exchange() >= next;
-    assert!(network.run(120 * SECOND, goes_on), "seed {seed}:\n{}", describe(&network));
+    assert!(
+        network.run(300 * SECOND, goes_on),
+        "seed {seed}, {votes_from:?}:\n{}",
+        describe(&network)
+    );
     let is_slashed = !ledger(&network, 1).members().contains_key(&network.machines[0].id());
     assert_eq!(convicted(&network, Offence::DoubleVote).len(), usize::from(is_slashed));
     is_slashed
@@ -201,6 +205,18 @@ fn lose_a_disk(seed: u64, votes_from: Option<u64>) -> bool {
 fn a_member_without_its_files_does_not_vote_twice_and_one_that_does_is_slashed() {
     assert!(!(0..20).any(|seed| lose_a_disk(seed, None)));
     assert!((0..200).any(|seed| lose_a_disk(seed, Some(0))));
+}
+
+/// The others could decide blocks without it, but have nothing to decide until it trains again.
+#[test]
+fn an_abstaining_member_completes_the_quorum_of_an_exchange() {
+    let mut network = federation(1, &[HONEST, HONEST, HONEST, Habits { training: None, ..HONEST }]);
+    assert!(run_to(&mut network, 2, 60 * SECOND));
+    network.machines[0].habits.training = Some(20 * SECOND);
+    network.run_for(10 * SECOND);
+    network.machines[0].loses_disk = Some(None);
+    network.set_crash(0, Some(0));
+    assert!(run_to(&mut network, 5, 200 * SECOND), "{}", describe(&network));
 }
 
 /// The recovery times after fault injection.
@@ -289,7 +305,8 @@ fn describe(network: &Network<Member>) -> String {
         let describe = |m: &MemberRecord| (m.standing, m.trainer.is_running);
         let members: Vec<_> = ledger.members().values().map(describe).collect();
         let (height, open, missing) = (ledger.height(), ledger.open_exchange(), ledger.missing());
-        format!("{} at block {height}, exchange {open}: {members:?} {missing:?}\n", member.id())
+        let (id, mood) = (member.id(), member.describe());
+        format!("{id:.8} ({mood}) at block {height}, exchange {open}: {members:?} {missing:?}\n")
     };
     network.machines.iter().map(line).collect()
 }

@@ -1,0 +1,85 @@
+//! An honest node's timers and draws, against a scripted ledger.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard::protocol::participant::{Inventory, Orders, Participant};
+use neuroshard::protocol::{Payload, Rules, Window};
+
+use crate::audits::replays;
+use crate::federation::{ALL, Federation, key, rules};
+use crate::probation::{NEWCOMER, with_newcomer};
+
+/// Member 0's node, which has no files.
+struct Node(Participant);
+
+impl Node {
+    fn new() -> Self {
+        Self(Participant::new(Arc::new(key(0))))
+    }
+
+    fn step(&mut self, f: &Federation, seconds: u64) -> Orders {
+        self.0.step(Duration::from_secs(seconds), &f.ledger, &Inventory::default())
+    }
+
+    /// The second, from `now` on, in which it first makes this statement.
+    fn states_at(&mut self, f: &Federation, now: u64, payload: &Payload) -> Option<u64> {
+        (now..now + 1000).find(|&second| self.step(f, second).statements.contains(payload))
+    }
+
+    /// Watches `members` deliver in the open exchange, from `start` to `end`.
+    fn watch(&mut self, f: &mut Federation, members: &[usize], start: u64, end: u64) {
+        self.step(f, start);
+        f.each(members, Federation::receipt);
+        f.each(&ALL, Federation::held);
+        self.step(f, end);
+    }
+}
+
+#[test]
+fn a_straggler_gets_twice_its_own_time_and_receipts_without_bytes_start_no_clock() {
+    let (mut f, mut node) = (Federation::new(&rules(4)), Node::new());
+    node.watch(&mut f, &[0, 1, 2], 0, 100);
+    node.watch(&mut f, &[3], 100, 150);
+    node.watch(&mut f, &[0, 1, 2], 150, 250);
+    assert_eq!(node.states_at(&f, 250, &f.late(0).1), Some(150 + 2 * 150 + 5));
+    f.close();
+    f.each(&ALL, Federation::receipt);
+    assert_eq!(node.states_at(&f, 500, &f.late(0).1), None);
+}
+
+#[test]
+fn an_unknown_member_stretches_an_exchange_by_a_bounded_factor_and_a_newcomer_hardly() {
+    for (straggler, wait) in [(3, 4 * 100), (NEWCOMER, 100 / 2)] {
+        let (mut f, mut node) = (with_newcomer(), Node::new());
+        f.block([replays(&f, straggler, 3)]);
+        node.watch(&mut f, &ALL[..straggler], 0, 100);
+        assert_eq!(node.states_at(&f, 100, &f.late(0).1), Some(100 + wait + 10));
+    }
+}
+
+#[test]
+fn a_tick_is_stated_a_full_tick_after_the_last_and_only_if_needed() {
+    let (mut f, mut node) = (Federation::new(&rules(4)), Node::new());
+    let tick = |epoch| Payload::Tick { window: Window::Draw, epoch };
+    assert_eq!(node.states_at(&f, 0, &tick(0)), None);
+    f.train_to(2, &ALL);
+    assert_eq!(node.states_at(&f, 1000, &tick(0)), Some(1000));
+    f.tick(Window::Draw, 1);
+    assert_eq!(node.states_at(&f, 1001, &tick(1)), Some(1005));
+}
+
+/// On a slow link the last update arrives after the draw window, and its author can arrange that.
+#[test]
+fn a_draw_does_not_wait_for_the_history() {
+    let (mut f, mut node) =
+        (Federation::new(&Rules { audit_percent: 100, ..rules(2) }), Node::new());
+    f.train_to(2, &[0, 1]);
+    let draw = f.lottery_draw(0, f.span(1, 0)).unwrap();
+    assert!(node.step(&f, 0).statements.contains(&draw.1));
+    f.block([draw]);
+    f.train_to(12, &[0, 1]);
+    f.pass(Window::Draw);
+    let orders = node.step(&f, 1);
+    assert!(orders.audits.is_empty() && orders.fetch_updates.iter().any(|key| key.exchange == 0));
+}
