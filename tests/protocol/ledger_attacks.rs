@@ -1,4 +1,4 @@
-//! Attacks on the ledger's rules by less than a third of the stake. Each has worked once.
+//! Attacks on the ledger's rules by less than a third of the stake.
 
 use neuroshard::protocol::{
     Amount, ArithmeticId, ByzantineFraction, Offence, Payload, RefusalReason, Rules, Window,

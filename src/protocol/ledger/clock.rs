@@ -70,9 +70,10 @@ impl Ledger {
     pub fn needs_tick(&self, window: Window) -> bool {
         let mut spans = self.spans.values();
         match window {
-            Window::Draw => spans.any(
-                |span| matches!(span.phase, SpanPhase::Drawing { until, .. } if until > self.epoch(window)),
-            ),
+            Window::Draw => spans.any(|span| match span.phase {
+                SpanPhase::Drawing { until, .. } => until > self.epoch(window),
+                _ => false,
+            }),
             Window::Audit => {
                 spans.any(|span| !span.draws.is_empty() && !span.is_disputed())
                     || self.members.values().any(|member| {

@@ -206,7 +206,7 @@ pub enum RefusalReason {
     #[error("the member has {MAX_OPEN_DRAWS} draws open already, or one on a newcomer's span")]
     OpenDraws,
     /// A tenth of the member's collateral is less than the span is worth.
-    #[error("buying this draw needs a bond of {} NEURO, and ten times that as collateral", Amount(*.least))]
+    #[error("buying this draw needs collateral of ten times {} NEURO", Amount(*.least))]
     Bond {
         /// In atoms.
         least: u64,

@@ -45,7 +45,7 @@ pub struct SpanRecord {
     pub arithmetic: ArithmeticId,
     /// Its phase.
     pub phase: SpanPhase,
-    /// Whether enough members could replay it when it began. Otherwise it is neither drawn nor paid.
+    /// Whether enough members could replay it when it began. If not, it is neither drawn nor paid.
     pub is_audited: bool,
     /// The pay in escrow, in atoms.
     pub pay: u64,

@@ -1,4 +1,4 @@
-//! Which updates and snapshots a node keeps and fetches, and how its outer state follows the ledger.
+//! What a node keeps and fetches, and how its outer state follows the ledger.
 
 use std::ops::Range;
 

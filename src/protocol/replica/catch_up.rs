@@ -77,10 +77,11 @@ impl<O: Consensus> Replica<O> {
         height.saturating_sub(self.chain.ledger.height())
     }
 
-    /// Whether this replica has caught up since it started, and votes. Until then its member must
-    /// make no statement about exchanges, which would rest on a stale ledger.
+    /// Whether this replica has caught up since it started. Until then its member must make no
+    /// statement about exchanges, which would rest on a stale ledger. An abstaining member does:
+    /// the blocks that end its abstention may come only from its statements.
     pub fn is_current(&self) -> bool {
-        self.catch_up.is_current && self.is_voting()
+        self.catch_up.is_current
     }
 
     /// Handles a height announcement.

@@ -17,9 +17,9 @@ impl<O: Consensus> Replica<O> {
         self.challenge = Some(challenge);
     }
 
-    /// Requests the others' heights until this replica is current.
+    /// Requests the others' heights until this replica is current and votes.
     pub(super) fn challenge_others(&self) -> Option<ReplicaEffect> {
-        let challenge = self.challenge.filter(|_| !self.is_current())?;
+        let challenge = self.challenge.filter(|_| !(self.is_current() && self.is_voting()))?;
         let message = Message::Challenge { from: self.id(), challenge };
         Some(ReplicaEffect::Broadcast(message.encode()))
     }
