@@ -87,9 +87,10 @@ impl Outcome {
         out: &mut Stdout,
     ) -> Result<CommandStatus, Failure> {
         // A node that has loaded a later snapshot never had this state.
-        let known: Vec<_> = self.states.iter().flatten().collect();
-        let hash = known.first();
-        let agree = hash.is_some() && known.iter().all(|state| Some(state) == hash);
+        let known: Vec<Hash> = self.states.iter().flatten().copied().collect();
+        let hash = known.first().copied();
+        let exported = self.model.hash().filter(|_| self.model.exchanges() == self.rounds);
+        let agree = hash.is_some() && known.iter().chain(&exported).all(|it| Some(*it) == hash);
         let run = dir.join("model");
         if run.exists() {
             files::remove_dir(&run)?;
