@@ -145,26 +145,47 @@ launched() {
     same_state runs/launched "$STEPS" "$WANT"
 }
 
-# A federation of one member. Its node runs beside the job, which is interrupted once.
+# A federation of two members, whose nodes run beside the jobs. The first one's trainer waits in vain for
+# the second node, gives up, and is interrupted once more later. The second member only audits.
 federated() {
-  local key job set node outcome sets=(--set aggregate.faulty=0 --set outer.inner_steps=50 --set train.steps=400)
+  local me other job set nodes=() outcome sets=(--set outer.inner_steps=25 --set train.steps=200
+    --set federation.span_steps=50 --set federation.audit_percent=100)
   for set in $(small_run); do
-    case $set in device.* | parallel.* | train.eval_every=*) ;; *) sets+=(--set "$set") ;; esac
+    case $set in device.* | parallel.* | train.eval_every=* | train.checkpoint_every=*) ;; *) sets+=(--set "$set") ;; esac
   done
-  key=$("$NEUROSHARD" node key --dir member) &&
-    "$NEUROSHARD" genesis new federation.toml --member "me=$key@127.0.0.1:4919" "${sets[@]}" > genesis.out || return
-  "$NEUROSHARD" node --dir member --genesis federation.toml > node.out 2>&1 &
-  node=$!
-  job=$(SCRIPTS=$project/slurm SETS="device.threads=1 parallel.oversubscribe=true" submit --nodes=2 \
-    --ntasks-per-node=2 --cpus-per-task=1 --time=10 "$project/slurm/trainer.sbatch" member) &&
+  me=$("$NEUROSHARD" node key --dir member) && other=$("$NEUROSHARD" node key --dir other) &&
+    "$NEUROSHARD" genesis new federation.toml --member "me=$me@127.0.0.1:4919" \
+      --member "other=$other@127.0.0.1:4929" "${sets[@]}" > genesis.out || return
+  start_node() {
+    "$NEUROSHARD" node --dir "$1" --genesis federation.toml --listen "127.0.0.1:$2" > "node-$1.out" 2>&1 &
+    nodes+=($!)
+  }
+  member_job() {
+    SCRIPTS=$project/slurm SETS="device.threads=1 parallel.oversubscribe=true" submit --nodes=2 \
+      --ntasks-per-node=2 --cpus-per-task=1 --time=10 "$project/slurm/$1.sbatch" "${@:2}"
+  }
+  start_node member 4919
+  job=$(member_job trainer member --idle 3) &&
+    within 40 grep -qs "not before 600 s" "trainer-$job.out" && within 20 is "$job" PENDING &&
+    starts_in_minutes "$job" && start_node other 4929 && within 30 restarted "$job" &&
     within 40 grep -qs "^round  *1 " "trainer-$job.ranks.log" &&
     timeout 5 scancel --batch --signal=USR1 "$job" &&
-    within 20 grep -q "back into the queue" "trainer-$job.out" && goes_on "$job" &&
+    within 20 grep -q " stopped$" "trainer-$job.out" && within 20 is "$job" PENDING && goes_on "$job" &&
     grep -q "training for member from step [1-9]" "trainer-$job.ranks.log" &&
-    grep -q "last step is done" "trainer-$job.ranks.log"
+    grep -q "last step is done" "trainer-$job.ranks.log" &&
+    job=$(member_job auditor other) && within 60 ended "$job" && is "$job" COMPLETED &&
+    grep -q "^audit of me, .*: correct" "auditor-$job.ranks.log"
   outcome=$?
-  kill $node
+  kill "${nodes[@]}"
   return $outcome
+}
+
+# Slurm's own delay after a requeue is two minutes.
+starts_in_minutes() {
+  local at
+  sleep 2
+  at=$(timeout 5 scontrol -o show job "$1" | grep -o 'EligibleTime=[^ ]*' | cut -d= -f2)
+  [ $(($(date -d "$at" +%s) - $(date +%s))) -gt 500 ]
 }
 
 for launch in plain pmix mpirun; do
@@ -179,6 +200,6 @@ check "launch slurm: submitted, the same state" launched
 check "array-sweep.sbatch: a run for each line" swept
 check "resume.sbatch: a chain of jobs ends at the same state" chained
 check "bench.sbatch: 1, 2, 4 ranks, the same state" benched
-check "trainer.sbatch: a member of a federation trains on 4 ranks, and goes on after SIGUSR1" federated
+check "trainer.sbatch: requeued with a delay when idle, and at once after SIGUSR1; auditor.sbatch replays it" federated
 check "a wrong setting: the job fails with the reason in its output" refused
 summary

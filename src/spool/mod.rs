@@ -183,6 +183,60 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+    use crate::crypto::Hash;
+    use crate::protocol::participant::{AuditOrder, TrainerOffer};
+    use crate::protocol::{ArithmeticId, ArithmeticSet, AuditFinding, SpanId, Testimony};
+
+    #[test]
+    fn an_audit_is_claimed_once_and_ends_with_its_testimony() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool::open(dir.path()).unwrap();
+        let order = |first| {
+            let (span, arithmetic) = (SpanId { first, author: PeerId([7; 32]) }, ArithmeticId(0));
+            AuditOrder { span, end: first + 1, snapshot: 0, arithmetic, is_disputed: false }
+        };
+        spool.write_audit_orders(&[order(4), order(2)]).unwrap();
+        let claim = || spool.claim_audit(|_| true).unwrap();
+        let (first, second) = (claim().unwrap(), claim().unwrap());
+        assert_eq!((first.order, second.order), (order(4), order(2)));
+        assert!(claim().is_none());
+        let testimony = Testimony::new(
+            Hash([1; 32]),
+            PeerId([2; 32]),
+            order(4).span,
+            AuditFinding::Correct,
+            None,
+        );
+        spool.write_testimony(&testimony).unwrap();
+        drop((first, second));
+        assert_eq!(claim().unwrap().order, order(2));
+        assert_eq!(spool.testimonies().unwrap(), std::slice::from_ref(&testimony));
+        spool.retain_audits(|span| span.first == 2).unwrap();
+        // A replay that ends after its audit was withdrawn leaves nothing behind.
+        spool.write_testimony(&testimony).unwrap();
+        assert_eq!(spool.testimonies().unwrap(), []);
+    }
+
+    #[test]
+    fn a_trainer_is_alive_while_its_heartbeat_changes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (spool, now) = (Spool::open(dir.path()).unwrap(), Instant::now());
+        let offer = |is_training, bits| TrainerOffer { is_training, replays: ArithmeticSet(bits) };
+        let mut monitor = TrainerMonitor::default();
+        assert_eq!(monitor.poll(&spool, now).unwrap(), None);
+        let heartbeat = spool.start_heartbeat(offer(true, 1)).unwrap();
+        spool.write_auditor_replays(ArithmeticSet(4)).unwrap();
+        // What a killed trainer leaves behind.
+        let path = dir.path().join("heartbeat.json");
+        let last_beat = fs::read(&path).unwrap();
+        drop(heartbeat);
+        assert_eq!(monitor.poll(&spool, now).unwrap(), Some(offer(false, 5)));
+        fs::write(&path, last_beat).unwrap();
+        for (seconds, is_alive) in [(1, true), (15, true), (25, false)] {
+            let found = monitor.poll(&spool, now + Duration::from_secs(seconds)).unwrap();
+            assert_eq!((found, monitor.is_alive()), (Some(offer(is_alive, 5)), is_alive));
+        }
+    }
 
     #[test]
     fn a_spool_is_for_one_user_and_one_trainer() {

@@ -1,0 +1,122 @@
+//! The jobs beside a node: a trainer that gives up waiting, a separate auditor, and an outsider who
+//! audits the archive.
+
+use std::fs;
+use std::path::Path;
+
+use neuroshard::history::History;
+use serde_json::Value;
+
+use super::Federation;
+use crate::program::{Process, ok, program};
+
+/// Runs the program, which must exit with `code` and print all `words`. Returns its stdout.
+#[track_caller]
+fn exits(args: &[&str], code: i32, words: &[&str]) -> String {
+    let output = program(args).output().unwrap();
+    let (text, errors) = (String::from_utf8(output.stdout).unwrap(), output.stderr);
+    let all = format!("{text}{}", String::from_utf8_lossy(&errors));
+    assert_eq!(output.status.code(), Some(code), "{args:?}: {all}");
+    words.iter().for_each(|word| assert!(all.contains(word), "{args:?}: no `{word}` in: {all}"));
+    text
+}
+
+const AMX: [&str; 2] = ["--set=numerics.profile=tc", "--set=numerics.tensor_core=amx"];
+
+#[test]
+fn an_auditor_job_replays_another_arithmetic_and_an_idle_trainer_exits() {
+    let mut federation = Federation::with(20, 2, &["federation.audit_percent=100"]);
+    let (author, auditor) = (federation.dir(0), federation.dir(1));
+    let train = [&["train", "--node", &author, "--threads=1", "--idle=1"], &AMX[..]].concat();
+    let audit = ["train", "--node", &auditor, "--threads=1", "--audits-only"];
+
+    // Alone, the first node cannot commit a block, so no round closes.
+    federation.start_node(0);
+    let usage = ["trains in amx", "\nidle: ", "\nallocation ", "waiting "];
+    exits(&train, 85, &usage);
+
+    // The second member has no trainer. Its auditor job declares that it can replay `amx`.
+    federation.start_node(1);
+    federation.wait("the node has its spool", |this| this.path(1).join("spool/member").exists());
+    exits(&audit, 0, &["replays bf16, f32, hopper, ampere, amx", "0 done, 0 failed"]);
+    federation.start_attacker(0, &AMX);
+    let orders = federation.path(1).join("spool/audits.json");
+    federation.wait("a span is drawn", |_| fs::read(&orders).is_ok_and(|list| list.len() > 2));
+    federation.trainers[0] = None;
+    let ranks = ["--ranks=2", "--set=parallel.oversubscribe=true"];
+    exits(&[&audit, &ranks[..]].concat(), 0, &["audit of m0, rounds ", ": correct", " 0 failed"]);
+    federation.wait("the ledger has the attestation", |this| {
+        let log = fs::read_to_string(this.path(0).join("node.log")).unwrap_or_default();
+        log.contains("m1 reproduced")
+    });
+}
+
+#[test]
+fn an_outsider_finds_the_false_spans_in_an_archive() {
+    let sets = ["federation.audit_percent=0", "federation.tokens=1536", "model.layers=2"];
+    let sets = [&sets[..], &["outer.fragments=2", "federation.snapshot_rounds=2"]].concat();
+    // Both updates are needed for every round.
+    let sets = [&sets[..], &["federation.byzantine_fraction=0.33"]].concat();
+    let mut federation = Federation::with(21, 2, &sets);
+    federation.start_node_with(0, &["--archive"]);
+    federation.start_node(1);
+    federation.start_attacker(0, &AMX);
+    federation.start_attacker(1, &["--lie=same_batch"]);
+    let history = History::new(&federation.path(0).join("spool/history"));
+    federation.wait("the run ends", |_| history.snapshots().unwrap().contains(&24));
+    let (node, genesis) = (federation.dir(0), federation.genesis());
+
+    // From the directory of a node, which supplies the chain.
+    let audit = |more: &[&str], code, words: &[&str]| {
+        let args = ["audit", "federation", &node, "--set=device.threads=1"];
+        exits(&[&args, more].concat(), code, words)
+    };
+    audit(&["--list"], 0, &["confirm 24 of 24 rounds", "m0, rounds 8 to 15 (amx, 8 batches)"]);
+    audit(&["--member=m0", "--all"], 0, &["3 equal, 0 different, 0 not checked"]);
+    audit(&["--member=m1", "--round=20"], 1, &["DIFFERENT   m1, rounds 16 to 23", "has the loss"]);
+    audit(&["--member=nobody"], 2, &["--member", "--list"]);
+    let ranks = ["--sample=4", "--json", "--ranks=2", "--set=parallel.oversubscribe=true"];
+    let report: Value = serde_json::from_str(&audit(&ranks, 1, &[])).unwrap();
+    let spans = report["spans"].as_array().unwrap();
+    assert_eq!(spans.len(), 4);
+    assert!(spans.iter().all(|span| (span["member"] == "m0") == (span["replay"] == "equal")));
+
+    let chain = federation.temp.path().join("chain").display().to_string();
+    ok(&["ledger", "export", "--dir", &node, "--out", &chain]);
+    federation.nodes.fill_with(|| None::<Process>);
+    a_copy_is_checked_against_the_chain(history.dir(), &genesis, &chain);
+}
+
+fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
+    let (history, dir) = (History::new(dir), dir.to_str().unwrap());
+    let audit = |more: &[&str], code, words: &[&str]| {
+        let args = ["audit", "federation", dir, "--genesis", genesis, "--member=m0"];
+        exits(&[&args, more, &["--set=device.threads=1"]].concat(), code, words);
+    };
+    audit(&["--round=9"], 0, &["NOT VERIFIED", "1 equal"]);
+
+    // Damage is never blamed on a member.
+    let flip = |path: &Path| {
+        let mut bytes = fs::read(path).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        fs::write(path, bytes).unwrap();
+    };
+    let closed = history.require_closed(8).unwrap();
+    let update = history.update_path(closed.updates[0].receipt.result.update.hash);
+    for (file, words) in [(update, "is damaged"), (history.snapshot_path(8), "contradicts")] {
+        flip(&file);
+        audit(&["--round=9", "--chain", chain], 2, &[words]);
+        flip(&file);
+    }
+
+    // Only the chain tells a forged receipt from a false one.
+    let mut forged = closed.clone();
+    forged.updates.iter_mut().for_each(|update| update.receipt.result.losses[0] ^= 1);
+    history.add_exchange(&forged, |hash| Some(history.update_path(hash))).unwrap();
+    audit(&["--round=9"], 1, &["NOT VERIFIED", "in round 8, step 9 has the loss"]);
+    audit(&["--round=9", "--chain", chain], 2, &["exchanges/000000000008 contradicts the chain"]);
+
+    history.remove_exchange(8).unwrap();
+    let words = ["missing     rounds 8 to 8", "2 equal, 0 different, 1 not checked"];
+    audit(&["--all", "--chain", chain], 2, &words);
+}
