@@ -1,9 +1,9 @@
 //! The spool: the directory through which a node and its trainer communicate.
 //!
 //! The node writes what to train and to audit, and keeps the [`History`] here. The trainer writes
-//! its update, its testimonies and a heartbeat, and never sees a key or a socket. Files are replaced
-//! atomically, so either side can crash or restart at any time, and no timestamps are compared, so
-//! the two can run on different hosts of a network file system.
+//! its update, its testimonies and a heartbeat, and never sees a key or a socket. Files are
+//! replaced atomically, so either side can crash or restart at any time, and no timestamps are
+//! compared, so the two can run on different hosts of a network file system.
 
 mod audit;
 mod error;

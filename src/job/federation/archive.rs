@@ -65,8 +65,8 @@ pub struct ChainCoverage {
 type Snapshots = BTreeMap<u64, Option<BlobRef>>;
 
 impl Archive {
-    /// Reads the records of `exchanges`, and compares them with `chain`. This reads no update. For a
-    /// running node, list the exchanges before exporting the chain, so that it covers them.
+    /// Reads the records of `exchanges`, and compares them with `chain`. This reads no update. For
+    /// a running node, list the exchanges before exporting the chain, so that it covers them.
     pub fn read(
         history: &History,
         exchanges: &[u64],

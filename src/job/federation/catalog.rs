@@ -1,5 +1,5 @@
-//! The jobs of all members on these ranks: any model size, any arithmetic, and any dataset that this
-//! machine has.
+//! The jobs of all members on these ranks: any model size, any arithmetic, and any dataset that
+//! this machine has.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -34,8 +34,8 @@ pub enum ChainError {
     Supply(u64),
 }
 
-/// Checks every certificate and applies every block. `visit` gets each block with its events and the
-/// ledger after it. Returns the last ledger. A first ledger above height 0 is taken on trust.
+/// Checks every certificate and applies every block. `visit` gets each block with its events and
+/// the ledger after it. Returns the last ledger. A first ledger above height 0 is taken on trust.
 pub fn verify_chain<E: From<ChainError>>(
     chain: &mut ChainFile,
     genesis: &Genesis,

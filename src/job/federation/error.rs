@@ -138,7 +138,8 @@ impl From<history::Error> for Error {
     }
 }
 
-/// Unwraps failures of ranks and of the inner training, from which the ranks decide who reports them.
+/// Unwraps failures of ranks and of the inner training, from which the ranks decide who reports
+/// them.
 impl From<member::Error> for Error {
     fn from(error: member::Error) -> Self {
         match error {

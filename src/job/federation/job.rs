@@ -86,7 +86,8 @@ impl FederatedJob {
 
     fn config_in(&self, genesis: &Genesis, numerics: &Numerics) -> RunConfig {
         let mut config = RunConfig { numerics: numerics.clone(), ..self.config.clone() };
-        // Only in this profile does the micro-batch affect results, so elsewhere it is the member's.
+        // Only in this profile does the micro-batch affect results, so elsewhere it is the
+        // member's.
         if numerics.profile == Profile::Tc {
             config.train.micro_batch_sequences = genesis.train.micro_batch_sequences;
         }

@@ -69,8 +69,8 @@ pub fn default_idle(genesis: Option<&Genesis>) -> Option<Duration> {
 }
 
 impl MemberRun {
-    /// Trains and audits until the run or the membership ends, a stop request, or the idle limit. An
-    /// auditor job ends when no audit is left for it. Collective.
+    /// Trains and audits until the run or the membership ends, a stop request, or the idle limit.
+    /// An auditor job ends when no audit is left for it. Collective.
     pub fn run(&self, rank: &Rank, report: Report<'_>) -> Result<MemberEnding, Error> {
         let world = rank.world.as_ref();
         let spool = rank.agree(Spool::open(&self.dir.join(SPOOL)))?;
