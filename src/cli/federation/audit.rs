@@ -273,7 +273,9 @@ impl Report<'_> {
             let spans: Vec<_> =
                 self.rows.iter().map(|(span, it)| self.json(span, it.as_ref())).collect();
             let federation = self.genesis.hash();
-            out.json(&json!({ "federation": federation, "missing": gaps, "chain": chain, "spans": spans }))?;
+            out.json(&json!({
+                "federation": federation, "missing": gaps, "chain": chain, "spans": spans,
+            }))?;
         } else if !self.args.list {
             let gaps = if has_gaps { ", and some rounds are missing" } else { "" };
             let counts = format!("{equal} equal, {different} different, {unchecked} not checked");

@@ -24,7 +24,8 @@ pub enum FederationError {
     },
     /// The member has overridden settings that affect results.
     #[error(
-        "the federation decides all settings that change results, except [numerics]: {}; leave them out",
+        "the federation decides all settings that change results, except [numerics]: {}; leave \
+         them out",
         .0.join("; ")
     )]
     OtherSettings(Vec<String>),
