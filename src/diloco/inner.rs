@@ -6,8 +6,8 @@ use crate::train::Trainer;
 
 /// A trainer whose weights can be read and overwritten between steps.
 ///
-/// [`Trainer`] is the real one. The simulator has cheap ones that drive the same [`Cluster`](super::Cluster)
-/// through thousands of rounds per second.
+/// [`Trainer`] is the real one. The simulator has cheap ones that drive the same
+/// [`Cluster`](super::Cluster) through thousands of rounds per second.
 pub trait InnerTrainer {
     /// The `count` fragments that its tensors are exchanged in.
     fn fragments(&self, count: usize) -> Vec<Fragment>;

@@ -2,8 +2,8 @@
 //!
 //! The privacy budget counts each inner step once, but a trainer may take a step several times:
 //! after a crash, an abandoned exchange or a reload. Attempts that stay in its memory reveal
-//! nothing, because every span starts with zero optimizer state. The ledger accepts only one receipt
-//! per exchange, but a node may have broadcast others.
+//! nothing, because every span starts with zero optimizer state. The ledger accepts only one
+//! receipt per exchange, but a node may have broadcast others.
 //!
 //! The trainer therefore records each update before it hands it to the node. The same one may be
 //! released again. For any other, or if the record is lost, it waits for the next exchange.

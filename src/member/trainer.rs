@@ -236,8 +236,8 @@ impl<'a> MemberTrainer<'a> {
         Ok(Observation { now, has_membership_ended, order, is_accepted })
     }
 
-    /// Whether the ledger will not take the outstanding receipt, so that a new span must replace it:
-    /// it names a wrong outer state, or seems to extend a span that the ledger has ended.
+    /// Whether the ledger will not take the outstanding receipt, so that a new span must replace
+    /// it: it names a wrong outer state, or seems to extend a span that the ledger has ended.
     fn is_refused(&self) -> bool {
         let (Some(own), Some(order)) = (&self.outstanding, &self.order) else { return false };
         let Outstanding { receipt, published_at, .. } = own;

@@ -74,8 +74,8 @@ impl<'a> MemberPrinter<'a> {
                 format!("round {round:>4}  the outer state is not the agreed one; reloading it")
             }
             TrainingEvent::LeftOut(round) => format!(
-                "round {round:>4}  left out: it may have started from another state before, and \
-                 noise must not be reused"
+                "round {round:>4}  left out: another update may have been released for it, and \
+                 the privacy budget covers only one"
             ),
             TrainingEvent::BudgetSpent => "the privacy budget is spent; only audits remain".into(),
             TrainingEvent::Grown { parameters } => {

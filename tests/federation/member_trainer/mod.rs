@@ -1,12 +1,13 @@
-//! A member's trainer as real processes, on any number of ranks. The test plays the node: it reads
-//! updates from the spool and writes the results there.
+//! A member's trainer as real processes, on any number of ranks. The test plays the node: it writes
+//! orders and history to the spool, and reads updates and testimonies there.
 
 mod audits;
 mod private;
+mod real_node;
+mod spans;
 
-use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -14,12 +15,17 @@ use std::time::{Duration, Instant};
 use crate::program::{Process, TIMEOUT, ok, program};
 use neuroshard::backend;
 use neuroshard::config::{ScenarioFile, load_genesis};
-use neuroshard::crypto::{Hash, PeerId};
+use neuroshard::crypto::PeerId;
 use neuroshard::data::Dataset;
-use neuroshard::diloco::{OuterStepStats, Received, Settings, StepAssignment};
+use neuroshard::diloco::RoundSchedule;
 use neuroshard::genesis::Genesis;
-use neuroshard::node::{NodeStatus, OuterModel};
-use neuroshard::spool::{ExchangeResult, Spool, UpdateFate};
+use neuroshard::history::OuterModel;
+use neuroshard::protocol::participant::{AuditOrder, TrainingOrder, WorkAssignment};
+use neuroshard::protocol::{
+    AcceptedUpdate, AuditFinding, ClosedExchange, DataShare, ExchangePlan, Receipt,
+    SchedulePosition, SpanId, Testimony,
+};
+use neuroshard::spool::{Spool, SpooledUpdate};
 use rustix::process::Signal;
 
 /// A model with some thousand weights.
@@ -33,9 +39,9 @@ const SMALL: &[&str] = &[
     "train.steps=600000",
     "train.seq_len=16",
     "train.batch_sequences=8",
-    "train.checkpoint_every=7",
     "optim.schedule=constant",
-    "aggregate.faulty=0",
+    "outer.inner_steps=3",
+    "federation.span_steps=12",
 ];
 
 /// Two fragments, exchanged while training continues.
@@ -45,30 +51,25 @@ const STREAMING: &[&str] = &["outer.inner_steps=6", "outer.fragments=2", "outer.
 const MUON: &str = "optim.kind=muon";
 const ADAMW: &str = "optim.kind=adamw";
 
-/// A published update: inner steps, batches, loss, bytes, and the state roots of its segments.
-type Published = (u64, u64, u64, Vec<u8>, Vec<Hash>);
+/// Members may read several batches in an inner step, and even a busy machine has time for them.
+const BY_SPEED: &str = "federation.round_s=3000";
 
-/// Members may read several batches in an inner step.
-const BY_SPEED: &str = "federation.round_s=1";
-
-/// The model may grow once, from two layers to four.
+/// The model may grow once.
 const GROWING: &str = "federation.max_growths=1";
-
-/// How many batches the node gives to the trainer in the steps of a round.
-fn batches(round: u64) -> u64 {
-    1 + round % 3
-}
 
 /// The directory of a member's node, and what the node knows.
 struct Member {
     temp: tempfile::TempDir,
     key: PeerId,
-    outer: Settings,
+    genesis: Genesis,
     model: OuterModel,
     spool: Spool,
-    next: u64,
-    /// The model grows with the result of this exchange.
+    /// The snapshot that orders name.
+    snapshot: u64,
+    /// The model grows after this exchange.
     grows_with: Option<u64>,
+    /// The member's accepted receipts.
+    receipts: Vec<Receipt>,
 }
 
 impl Member {
@@ -80,18 +81,29 @@ impl Member {
         let mut args = vec!["genesis", "new", file.to_str().unwrap(), "--member", &member];
         args.extend(SMALL.iter().chain(sets).flat_map(|set| ["--set", *set]));
         ok(&args);
-        let genesis = load_genesis(&ScenarioFile::read(&file).unwrap(), &[]).unwrap();
-        let (key, spool) = (key.parse().unwrap(), Spool::open(&dir.join("spool")).unwrap());
+        Self::open(temp)
+    }
+
+    /// The same member of the same federation, from the start.
+    fn twin(&self) -> Self {
+        let temp = tempfile::tempdir().unwrap();
+        fs::create_dir(temp.path().join("member")).unwrap();
+        fs::copy(self.dir().join("genesis.toml"), temp.path().join("member/genesis.toml")).unwrap();
+        Self { grows_with: self.grows_with, ..Self::open(temp) }
+    }
+
+    fn open(temp: tempfile::TempDir) -> Self {
+        let file = ScenarioFile::read(&temp.path().join("member/genesis.toml")).unwrap();
+        let genesis = load_genesis(&file, &[]).unwrap();
+        let spool = Spool::open(&temp.path().join("member/spool")).unwrap();
+        let key = genesis.members[0].key;
         spool.write_member(key).unwrap();
-        // The node has the data of the next rounds there. The only member reads all.
-        let assignment = |round| {
-            let first = (0..round).map(batches).sum::<u64>() * genesis.outer.inner_steps;
-            let (peers, batches) = (batches(round), batches(round));
-            (round, StepAssignment { peer: 0, peers, since: 0, first, batches })
-        };
-        spool.write_assignments(&(0..20).map(assignment).collect()).unwrap();
-        let (outer, model) = (genesis.outer_settings().unwrap(), first_model(&genesis));
-        Self { temp, key, outer, model, spool, next: 0, grows_with: None }
+        let dataset = Dataset::open(&genesis.data, genesis.model.dims().unwrap().vocab).unwrap();
+        let kernels = backend::select(&backend::Config { threads: 1, ..backend::Config::cpu() });
+        let plan = genesis.plan(dataset.hash()).unwrap();
+        let model = OuterModel::new(&genesis, &plan, kernels.unwrap()).unwrap();
+        let (snapshot, grows_with, receipts) = Default::default();
+        Self { temp, key, genesis, model, spool, snapshot, grows_with, receipts }
     }
 
     fn dir(&self) -> PathBuf {
@@ -110,7 +122,11 @@ impl Member {
         command
     }
 
+    /// Starts a process, with the current order in the spool.
     fn start(&self, command: Command) -> Process {
+        if self.spool.training_order().unwrap().is_none() {
+            self.order(|_| ());
+        }
         Process::start(&self.log(), command)
     }
 
@@ -148,57 +164,141 @@ impl Member {
         }
     }
 
-    /// Waits for the update of the next exchange.
+    /// Waits until the trainer has printed `words`.
     #[track_caller]
-    fn update(&self) -> Published {
-        let max_bytes = self.model.format().max_update_bytes()[self.model.size()];
-        let look = || self.spool.read_update(self.next, max_bytes).unwrap();
-        let (work, bytes) = self.wait("an update", look);
-        (work.steps, work.batches, work.loss_micronats, bytes, work.states)
+    fn wait_for_words(&self, words: &str) {
+        self.wait(words, || fs::read_to_string(self.log()).unwrap().contains(words).then_some(()));
     }
 
-    /// Ends the next exchange as a node does.
-    fn respond(&mut self, bytes: &[u8]) {
-        let step = self
-            .model
-            .step(self.next, &[Received { peer: self.key, weight: 1, bytes: bytes.into() }], 0)
-            .unwrap();
-        if self.grows_with == Some(self.next) {
-            self.model.grow(self.next).unwrap();
-            self.spool.write_growths(&[self.next]).unwrap();
+    /// The member's work in an exchange: 1 to 3 of 5 slots.
+    fn work(&self, exchange: u64) -> WorkAssignment {
+        let rounds = RoundSchedule::new(&self.genesis.outer_settings().unwrap());
+        let first_step = rounds.first_step(exchange);
+        let (steps, first) = (rounds.first_step(exchange + 1) - first_step, 5 * first_step);
+        let size = self.grows_with.is_some_and(|last| exchange > last).into();
+        let total_batches = 5 * self.genesis.train.steps;
+        let schedule =
+            SchedulePosition { batches_before: first, batches_per_step: 5, total_batches };
+        let batches = (1 + exchange as u16 % 3).min(self.genesis.max_batches());
+        WorkAssignment {
+            plan: ExchangePlan { exchange, first_step, steps, size, schedule },
+            data: DataShare { slot: 1, batches, slots: 5, first },
         }
-        self.write_result(step.moved, UpdateFate::Counted);
     }
 
-    /// Ends the next exchange without this member.
-    fn pass(&mut self) {
-        self.model.pass(self.next);
-        self.write_result(OuterStepStats::NONE, UpdateFate::NotCounted);
-    }
-
-    fn write_result(&mut self, moved: OuterStepStats, fate: UpdateFate) {
-        let outer = self.model.outer(self.next).clone();
-        self.spool.write_result(self.next, &ExchangeResult { outer, moved, fate }).unwrap();
-        self.next += 1;
-    }
-
-    /// Plays the node for some exchanges.
-    #[track_caller]
-    fn exchange(&mut self, exchanges: u64) -> Vec<Published> {
-        let one = |_| {
-            let update = self.update();
-            self.respond(&update.3);
-            update
+    /// Writes the order for the open exchange, after a `change`.
+    fn order(&self, change: impl FnOnce(&mut TrainingOrder)) {
+        let open = self.model.next();
+        let mut order = TrainingOrder {
+            open,
+            is_finished: false,
+            snapshot: self.snapshot,
+            agreed_state: Some(self.model.hash()),
+            published: None,
+            assignments: [open, open + 1].map(|exchange| (exchange, self.work(exchange))).into(),
         };
-        (0..exchanges).map(one).collect()
+        change(&mut order);
+        self.spool.write_training_order(Some(&order)).unwrap();
     }
-}
 
-fn first_model(genesis: &Genesis) -> OuterModel {
-    let vocab = genesis.model.dims().unwrap().vocab;
-    let dataset = Dataset::open(&genesis.data, vocab).unwrap();
-    let kernels = backend::select(&backend::Config { threads: 1, ..backend::Config::cpu() });
-    OuterModel::new(genesis, &genesis.plan(dataset.hash()).unwrap(), kernels.unwrap()).unwrap()
+    /// The trainer's update for the open exchange, if it is there.
+    fn spooled(&self) -> Option<SpooledUpdate> {
+        let update = self.spool.read_update(1 << 24).unwrap();
+        update.filter(|update| update.receipt.exchange == self.model.next())
+    }
+
+    /// Waits for it.
+    #[track_caller]
+    fn update(&self) -> SpooledUpdate {
+        self.wait("an update", || self.spooled())
+    }
+
+    /// Closes the open exchange, with the member's update or without any.
+    fn close(&mut self, update: Option<SpooledUpdate>) {
+        self.close_quietly(update);
+        self.order(|_| ());
+    }
+
+    /// The same without a new order.
+    fn close_quietly(&mut self, update: Option<SpooledUpdate>) {
+        let (exchange, file) = (self.model.next(), self.temp.path().join("update"));
+        let WorkAssignment { plan, data } = self.work(exchange);
+        let accept = |SpooledUpdate { receipt, bytes, .. }| {
+            assert_eq!(receipt.outer_state, self.model.hash());
+            fs::write(&file, bytes).unwrap();
+            self.receipts.push(receipt.clone());
+            AcceptedUpdate { member: self.key, weight: 1, data, receipt }
+        };
+        let (updates, grows) =
+            (Vec::from_iter(update.map(accept)), self.grows_with == Some(exchange));
+        let closed = ClosedExchange { plan, grows, byzantine_weight: 0, updates };
+        self.spool.history().add_exchange(&closed, |_| Some(file.clone())).unwrap();
+        _ = fs::remove_file(&file);
+        self.spool.history().advance(&mut self.model).unwrap();
+    }
+
+    /// Accepts the member's updates for this many exchanges.
+    #[track_caller]
+    fn exchange(&mut self, exchanges: u64) {
+        for _ in 0..exchanges {
+            let update = self.update();
+            self.close(Some(update));
+        }
+    }
+
+    /// Takes a snapshot before the open exchange, which later orders name.
+    fn take_snapshot(&mut self) {
+        self.snapshot = self.model.next();
+        self.model.write_snapshot(&self.spool.history().snapshot_path(self.snapshot)).unwrap();
+    }
+
+    /// The first exchange of the span of each accepted receipt.
+    fn span_starts(&self) -> Vec<u64> {
+        self.receipts.iter().map(|receipt| receipt.span_start).collect()
+    }
+
+    /// Orders an audit of every span so far, and returns the orders.
+    fn order_audits(&self) -> Vec<AuditOrder> {
+        let order = |span: &[Receipt]| AuditOrder {
+            span: SpanId { first: span[0].span_start, author: self.key },
+            end: span[span.len() - 1].exchange + 1,
+            snapshot: Some(self.snapshot).filter(|at| *at <= span[0].span_start).unwrap_or(0),
+            arithmetic: span[0].arithmetic,
+            is_disputed: false,
+        };
+        let orders: Vec<_> =
+            self.receipts.chunk_by(|a, b| a.span_start == b.span_start).map(order).collect();
+        self.spool.retain_audits(|_| false).unwrap();
+        self.spool.write_audit_orders(&orders).unwrap();
+        orders
+    }
+
+    /// What another member's auditor job with these arguments testifies about each span. No trainer
+    /// may be running.
+    fn audit(&self, args: &[&str]) -> Vec<Option<Testimony>> {
+        let (orders, mut command) = (self.order_audits(), self.command(&[]));
+        self.spool.write_member(PeerId::from_index(7)).unwrap();
+        command.arg("--audits-only").args(args);
+        let mut job = self.start(command);
+        self.wait("the end of the auditor job", || job.0.try_wait().unwrap());
+        self.spool.write_member(self.key).unwrap();
+        let all = orders.iter().map(|order| self.spool.testimony(&order.span).unwrap()).collect();
+        self.spool.write_audit_orders(&[]).unwrap();
+        all
+    }
+
+    /// Checks that an audit confirms every span, with the execution key of its last receipt.
+    #[track_caller]
+    fn assert_correct(&self, args: &[&str]) {
+        let spans = self.receipts.chunk_by(|a, b| a.span_start == b.span_start);
+        for (span, testimony) in spans.zip(self.audit(args)) {
+            let Some(Testimony { finding, proof, .. }) = testimony else {
+                panic!("no testimony:\n{}", fs::read_to_string(self.log()).unwrap())
+            };
+            assert_eq!(finding, AuditFinding::Correct, "from {}", span[0].exchange);
+            assert_eq!(proof.map(|proof| proof.signer), span[span.len() - 1].result.execution_key);
+        }
+    }
 }
 
 /// Sends a signal to all ranks, and returns their exit codes.
@@ -214,178 +314,4 @@ fn refused(mut command: Command, words: &str) {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{errors}");
     assert!(errors.contains(words), "no `{words}` in: {errors}");
-}
-
-#[test]
-fn updates_have_the_same_bytes_on_any_ranks_and_across_restarts() {
-    let growing = &["outer.inner_steps=3", GROWING, ADAMW];
-    let streaming = &[STREAMING, &[MUON]].concat();
-    for (sets, fragments, grows_with) in [(&growing[..], 1, Some(4)), (streaming, 2, None)] {
-        let sets = [sets, &[BY_SPEED]].concat();
-        let mut alone = Member::new(&sets);
-        alone.grows_with = grows_with;
-        let trainer = alone.start_ranks(1, &[]);
-        let expected = alone.exchange(8);
-        drop(trainer);
-        let bytes: Vec<usize> = expected.iter().map(|update| update.3.len()).collect();
-        assert!(grows_with.is_none() || 4 * bytes[5] > 5 * bytes[4], "it has not grown: {bytes:?}");
-        for (exchange, (steps, read, _, _, states)) in (0..).zip(&expected) {
-            assert_eq!((*steps, *read), (3, 3 * batches(exchange / fragments)));
-            assert!(states.len() <= 1, "a short round has one segment");
-        }
-        let states: BTreeSet<_> = expected.iter().flat_map(|update| &update.4).collect();
-        assert!(states.len() as u64 >= 8 / fragments, "a state for each round");
-
-        let mut many = Member::new(&sets);
-        many.grows_with = grows_with;
-        // The federation's identity, and so its updates, depend on the key.
-        let copy = |name: &str| {
-            fs::copy(alone.dir().join(name), many.dir().join(name)).unwrap();
-        };
-        copy("genesis.toml");
-        many.spool.write_member(alone.key).unwrap();
-        (many.key, many.model) = (alone.key, first_model_of(&alone.dir()));
-        let mut found = Vec::new();
-        let trainer = many.start_processes(2, &["parallel.stages=2"]);
-        found.extend(many.exchange(3));
-        assert_eq!(stop(trainer, Signal::TERM), [Some(85); 2]);
-        let trainer = many.start_ranks(4, &["parallel.zero=3"]);
-        found.extend(many.exchange(3));
-        assert_eq!(stop(trainer, Signal::USR1), [Some(85)]);
-        let _trainer = many.start_ranks(1, &[]);
-        found.extend(many.exchange(2));
-        let same = expected.iter().zip(&found).map(|(a, b)| a == b).collect::<Vec<_>>();
-        assert_eq!(same, [true; 8], "{sets:?}");
-    }
-}
-
-fn first_model_of(dir: &Path) -> OuterModel {
-    let file = ScenarioFile::read(&dir.join("genesis.toml")).unwrap();
-    first_model(&load_genesis(&file, &[]).unwrap())
-}
-
-#[test]
-fn a_trainer_goes_on_from_the_newest_agreed_state() {
-    let mut member = Member::new(&["outer.inner_steps=3"]);
-    (0..4).for_each(|_| member.pass());
-    let trainer = member.start_ranks(1, &[]);
-    let (steps, read, _, update, _) = member.update();
-    // This federation gives everybody one batch.
-    assert_eq!((steps, read), (3, 3));
-    // It was late in one exchange, and the others have done three more.
-    member.respond(&update);
-    (0..3).for_each(|_| member.pass());
-    member.update();
-    // As after a crash in the middle of a round.
-    stop(trainer, Signal::KILL);
-    (0..5).for_each(|_| member.pass());
-    let _trainer = member.start_ranks(1, &[]);
-    let update = member.update().3;
-    member.respond(&update);
-    member.update();
-}
-
-/// With overlap, the next round has already begun when the trainer learns that it must restart. If
-/// it then read other data than assigned, an audit would convict it.
-#[test]
-fn a_restart_within_a_round_keeps_the_assignment() {
-    let overlap = ["outer.inner_steps=4", "outer.overlap_steps=2", "federation.audit_percent=9"];
-    let mut member = Member::new(&[&overlap[..], &[BY_SPEED]].concat());
-    let _trainer = member.start_ranks(1, &[]);
-    member.update();
-    member.model.pass(0);
-    member.write_result(OuterStepStats::NONE, UpdateFate::Unknown);
-    let (steps, batches_read, ..) = member.update();
-    assert_eq!((steps, batches_read), (4, 4 * batches(1)));
-}
-
-#[test]
-fn a_member_decides_only_what_changes_no_result() {
-    let member = Member::new(&[]);
-    refused(member.command(&["optim.lr=0.5"]), "optim.lr was");
-    let _trainer = member.start_ranks(1, &[]);
-    member.wait("the first trainer", || {
-        fs::read_to_string(member.log()).unwrap().contains("training for").then_some(())
-    });
-    refused(member.command(&[]), "is its trainer; stop that one first");
-}
-
-#[test]
-fn a_trainer_waits_until_its_node_starts_for_the_first_time() {
-    let member = Member::new(&["outer.inner_steps=3"]);
-    let (file, away) = (member.dir().join("genesis.toml"), member.dir().join("later.toml"));
-    fs::rename(&file, &away).unwrap();
-    let count = || {
-        let log = fs::read_to_string(member.log()).unwrap_or_default();
-        log.matches("waiting for the node").count()
-    };
-    let trainer = member.start_ranks(1, &[]);
-    member.wait("a line", || (count() == 1).then_some(()));
-    assert_eq!(stop(trainer, Signal::TERM), [Some(85)]);
-    // Only one of the processes prints it.
-    let _trainer = member.start_processes(2, &[]);
-    member.wait("another line", || (count() == 2).then_some(()));
-    fs::rename(&away, &file).unwrap();
-    member.update();
-    assert_eq!(count(), 2);
-}
-
-#[test]
-fn fragments_overlap_with_training_through_a_real_node() {
-    let member = Member::new(&[STREAMING, &["federation.round_s=4"]].concat());
-    let mut command = program(&[]);
-    command.args(["node", "--listen", "127.0.0.1:0", "--dir"]).arg(member.dir());
-    let _node = member.start(command);
-    let _trainer = member.start_ranks(2, &[]);
-    member.wait("six exchanges, and several batches a step", || {
-        let done = NodeStatus::read(&member.dir())?.exchanges;
-        let counted = done.iter().filter(|done| done.counted == [member.key]);
-        // A round takes far less, even on a busy machine, so the trainer requests ever more
-        // batches.
-        let most = done.iter().filter_map(|done| done.own).map(|own| own.batches_per_step).max();
-        (counted.count() >= 6 && most > Some(1)).then_some(())
-    });
-}
-
-#[test]
-fn who_was_away_takes_over_a_model_that_has_grown() {
-    let mut member = Member::new(&["outer.inner_steps=3", BY_SPEED, GROWING]);
-    let mut away = member.model.clone();
-    let update = {
-        let _trainer = member.start_ranks(1, &[]);
-        member.update().3
-    };
-    let before = member.model.hash();
-    member.grows_with = Some(0);
-    member.respond(&update);
-    let (bytes, agreed) = (member.model.to_bytes(1), member.model.hash());
-    assert!(away.restore_agreed(&bytes, 1, Some(before)).is_err());
-    assert_eq!((away.size(), away.hash()), (0, before));
-    away.restore_agreed(&bytes, 1, Some(agreed)).unwrap();
-    assert_eq!((away.size(), away.hash()), (1, agreed));
-    assert!(away.dims().parameters() > away.format().dims(0).parameters());
-}
-
-#[test]
-fn the_model_of_a_real_node_grows_and_both_go_on_after_a_restart() {
-    let sets = ["outer.inner_steps=2", "federation.round_s=2", "federation.growth_rounds=1"];
-    let member = Member::new(&[&sets[..], &["federation.max_growths=2"]].concat());
-    let start = || {
-        let mut command = program(&[]);
-        command.args(["node", "--listen", "127.0.0.1:0", "--dir"]).arg(member.dir());
-        (member.start(command), member.start_ranks(1, &[]))
-    };
-    let grown = |times: usize| {
-        let done = NodeStatus::read(&member.dir())?.exchanges;
-        let growths: Vec<_> = done.iter().filter(|done| done.grown_to.is_some()).collect();
-        let last = growths.get(times - 1)?.exchange;
-        // The trainer has an update of the larger model.
-        done.iter().any(|done| done.exchange > last && !done.counted.is_empty()).then_some(last)
-    };
-    let (node, trainer) = start();
-    let first = member.wait("the first growth", || grown(1));
-    stop(trainer, Signal::TERM);
-    stop(vec![node], Signal::KILL);
-    let (_node, _trainer) = start();
-    assert!(member.wait("the second growth", || grown(2)) > first);
 }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use neuroshard::protocol::AuditFinding;
 use rustix::process::Signal;
 
-use crate::member_trainer::audits::{STEPS, copy_files, findings, train_member};
-use crate::member_trainer::{Member, audits, ok, stop};
+use crate::member_trainer::{Member, ok, refused, stop};
+use crate::program::Process;
 
 /// The text of the federation, and that of its private member.
 struct Texts(tempfile::TempDir);
@@ -44,8 +44,20 @@ impl Texts {
     /// A member of a federation that trains on the public text. It is private itself.
     fn member(&self, sets: &[&str]) -> Member {
         let data = format!("data.dir={}", self.dir("public").display());
-        let private = ["members.0.private=true", "privacy.epsilon=8", "train.steps=80"];
-        Member::new(&[audits::SETS, &["model.vocab=270", &data], &private, sets].concat())
+        let private = [
+            "members.0.private=true",
+            "privacy.epsilon=8",
+            "train.steps=17",
+            "optim.warmup_steps=2",
+        ];
+        Member::new(&[&["model.vocab=270", &data][..], &private, sets].concat())
+    }
+
+    /// Starts the private member's trainer.
+    fn start(&self, member: &Member, args: &[&str]) -> Vec<Process> {
+        let mut command = member.command(&[]);
+        command.arg(self.argument("private")).args(args);
+        vec![member.start(command)]
     }
 }
 
@@ -57,101 +69,76 @@ fn copy_secret(member: &Member, to: &Path) {
 }
 
 #[test]
-fn who_has_text_and_secret_can_audit_a_private_member_and_nobody_else() {
-    use AuditFinding::{Equal, ForcedError};
+fn a_private_member_stops_at_its_budget_and_only_its_auditors_can_replay_it() {
     let texts = Texts::new();
-    let restart = |member: &mut Member, exchange, trainer: &mut Vec<_>| {
-        if exchange == 1 {
-            stop(std::mem::take(trainer), Signal::KILL);
-            let mut command = member.command(&["parallel.zero=1"]);
-            command.args(["--ranks", "2", &texts.argument("private")]);
-            trainer.push(member.start(command));
-        }
-    };
-    let trained = train_member(texts.member(&[]), &[&texts.argument("private")], 4, restart);
-    for published in &trained.1 {
-        let work = &published.work;
-        assert_eq!((work.steps, work.batches, work.loss_micronats), (STEPS, STEPS, 0));
+    let mut member = texts.member(&["outer.overlap_steps=1"]);
+    let trainer = texts.start(&member, &["--ranks", "2", "--set", "parallel.zero=1"]);
+    // The last of these has one step more than the budget covers.
+    member.exchange(6);
+    member.wait_for_words("the privacy budget is spent");
+    assert!(member.spooled().is_none());
+    stop(trainer, Signal::KILL);
+    let results = member.receipts.iter().map(|receipt| &receipt.result);
+    assert!(results.clone().all(|it| it.losses.is_empty() && it.execution_key.is_none()));
+    let spent: Vec<_> = results.map(|result| result.epsilon_millionths.unwrap()).collect();
+    assert!(
+        spent.is_sorted_by(|a, b| a < b) && (7_900_000..=8_000_000).contains(&spent[5]),
+        "{spent:?}"
+    );
+    assert_eq!(member.audit(&[]), [None, None]);
+    copy_secret(&member, &texts.dir("private"));
+    member.assert_correct(&[&texts.argument("private")]);
+}
+
+#[test]
+fn auditors_compute_the_steps_the_update_noise_and_the_epsilon_of_a_private_member() {
+    let texts = Texts::new();
+    let mut member = texts.member(&["privacy.update_noise=10", "privacy.update_clip=0.1"]);
+    for (args, understatement) in [(&[][..], 0), (&["--lie", "false_step"], 0), (&[], 1)] {
+        let trainer = texts.start(&member, args);
+        let mut update = member.update();
+        stop(trainer, Signal::KILL);
+        *update.receipt.result.epsilon_millionths.as_mut().unwrap() -= understatement;
+        member.close(Some(update));
     }
-    let log = fs::read_to_string(trained.0.log()).unwrap();
-    let spent = log.split("  epsilon ").skip(1).map(|rest| rest[..6].parse::<f64>().unwrap());
-    let spent: Vec<_> = spent.collect();
-    assert!(spent.len() >= 2 && spent.is_sorted() && spent.iter().all(|e| *e > 0.0 && *e <= 8.0));
-    assert_eq!(findings(&trained, &[]), [None; 4]);
-    let copy = texts.dir("copy");
-    fs::create_dir(&copy).unwrap();
-    copy_files(&texts.dir("private"), &copy);
-    copy_secret(&trained.0, &copy);
-    let expected = [Equal, Equal, ForcedError, Equal].map(Some);
-    assert_eq!(findings(&trained, &[&texts.argument("copy")]), expected);
+    copy_secret(&member, &texts.dir("private"));
+    let testimonies = member.audit(&[&texts.argument("private")]).into_iter();
+    let differs = testimonies.map(|testimony| testimony.unwrap().finding != AuditFinding::Correct);
+    assert_eq!(differs.collect::<Vec<_>>(), [false, true, true]);
 }
 
 #[test]
-fn attacks_by_a_private_member_are_detected() {
-    let texts = Texts::new();
-    let args = [&texts.argument("private")[..], "--lie", "false_step"];
-    let trained = train_member(texts.member(&[]), &args, 2, |_, _, _| ());
-    copy_secret(&trained.0, &texts.dir("private"));
-    let training = AuditFinding::Training { right_steps: 0 };
-    assert_eq!(findings(&trained, &[&texts.argument("private")]), [Some(training); 2]);
-}
-
-#[test]
-fn auditors_compute_the_noise_of_updates_and_the_epsilon_of_receipts() {
-    let texts = Texts::new();
-    let member = texts.member(&["privacy.update_noise=10", "privacy.update_clip=0.1"]);
-    let args = [&texts.argument("private")[..]];
-    let mut trained = train_member(member, &args, 2, |_, _, _| ());
-    copy_secret(&trained.0, &texts.dir("private"));
-    let weights = trained.0.model.outer(0).weights();
-    // Without noise, only the weights of norms are so large.
-    assert!(weights.iter().filter(|weight| weight.abs() > 0.4).count() > weights.len() / 4);
-    *trained.1[1].work.epsilon_millionths.as_mut().unwrap() -= 1;
-    assert_eq!(findings(&trained, &args), [AuditFinding::Equal, AuditFinding::Work].map(Some));
-}
-
-#[test]
-fn a_private_member_does_no_round_twice_from_two_states() {
+fn a_private_member_never_releases_two_updates_for_one_exchange() {
     let texts = Texts::new();
     let mut member = texts.member(&[]);
-    let start = |member: &Member| {
-        let mut command = member.command(&[]);
-        command.arg(texts.argument("private"));
-        vec![member.start(command)]
-    };
-    let trainer = start(&member);
+    let trainer = texts.start(&member, &[]);
     member.exchange(2);
     member.update();
     stop(trainer, Signal::KILL);
-    // Its states are lost, and its last update.
-    let dir = member.dir().join("trainer");
-    for entry in fs::read_dir(&dir).unwrap().map(Result::unwrap) {
-        if entry.path().is_dir() {
-            fs::remove_dir_all(entry.path()).unwrap();
-        }
-    }
-    fs::remove_file(member.dir().join("spool/updates/000000000002")).unwrap();
-    let trainer = start(&member);
-    let log = member.log();
-    let is_left_out = |round: u64| {
-        let words = format!("round {round:>4}  left out: it may have started");
-        fs::read_to_string(&log).unwrap().contains(&words).then_some(())
-    };
-    member.wait("a refusal", || is_left_out(2));
-    member.pass();
-    member.update();
-    assert_eq!(member.spool.updates().unwrap(), [0, 1, 3]);
+    // The node may have broadcast that update, but the ledger does not have it.
+    fs::remove_file(member.dir().join("spool/update")).unwrap();
+    let trainer = texts.start(&member, &[]);
+    member.wait_for_words("round    2  left out");
+    assert!(member.spooled().is_none());
+    member.close(None);
+    let released = member.update();
+    stop(trainer, Signal::KILL);
+    // A span that starts here repeats the same update, which reveals nothing new.
+    fs::remove_file(member.dir().join("spool/update")).unwrap();
+    let trainer = texts.start(&member, &[]);
+    assert_eq!(member.update().bytes, released.bytes);
     stop(trainer, Signal::KILL);
     // Without its secret, it needs another one, which its auditors know.
+    let dir = member.dir().join("trainer");
     fs::remove_dir_all(&dir).unwrap();
     let mut command = member.command(&[]);
     command.arg(texts.argument("private"));
-    crate::member_trainer::refused(command, "privacy-secret is lost; restore it from a backup");
+    refused(command, "privacy-secret is lost; restore it from a backup");
     fs::create_dir_all(&dir).unwrap();
     fs::write(dir.join("privacy-secret"), [7; 32]).unwrap();
-    let _trainer = start(&member);
-    member.wait("a refusal", || is_left_out(3));
-    member.pass();
+    let _trainer = texts.start(&member, &[]);
+    member.wait_for_words("round    3  left out");
+    member.close(None);
     member.update();
 }
 
@@ -159,12 +146,12 @@ fn a_private_member_does_no_round_twice_from_two_states() {
 fn private_members_need_their_text_and_the_same_tokenizer() {
     let (texts, other) = (Texts::new(), Texts::new());
     let member = texts.member(&[]);
-    crate::member_trainer::refused(member.command(&[]), "--private-text anna=DIR");
+    refused(member.command(&[]), "--private-text anna=DIR");
     other.prepare("own", 3, &["--vocab-size", "270"]);
     let mut command = member.command(&[]);
     command.arg(other.argument("own"));
-    crate::member_trainer::refused(command, "prepare it again with --tokenizer");
+    refused(command, "prepare it again with --tokenizer");
     let mut command = member.command(&[]);
     command.arg("--private-text=berta=x");
-    crate::member_trainer::refused(command, "berta is not a private member");
+    refused(command, "berta is not a private member");
 }

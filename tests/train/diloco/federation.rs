@@ -1,21 +1,23 @@
 //! Clusters in one process that exchange updates in memory.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use neuroshard::aggregate::Aggregator;
-use neuroshard::codec::{Codec, UpdateId};
+use neuroshard::aggregate::{Aggregator, RoundLimits};
+use neuroshard::codec::Codec;
 use neuroshard::config::RunConfig;
 use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::diloco::{
-    AdvanceOutcome, Cluster, ClusterSetup, Error, Exchange, InMemoryExchange, RoundDriver,
-    RoundHost, RoundPhase, RoundRecord, RoundResult, Settings, StepAssignment,
+    Cluster, ClusterSetup, ContributionStats, OuterState, Received, RoundSchedule, Settings,
+    StepAssignment, aggregate_round, fragments,
 };
 use neuroshard::ops::Kernels;
 use neuroshard::parallel::Mesh;
-use neuroshard::train::{Plan, StepOutcome, Trainer};
+use neuroshard::protocol::{SchedulePosition, SpanId};
+use neuroshard::train::{Plan, StopReasons, Trainer};
 use neuroshard::{aggregate, backend, codec, diloco};
+
+use crate::stages::even_stages;
 
 /// A model with odd dimensions that trains in milliseconds.
 const MICRO: &str = r#"
@@ -73,7 +75,7 @@ impl Job {
 
     /// A rank's trainer. It needs its own kernels: ranks wait for each other on their threads.
     pub fn trainer_on(&self, mesh: &Mesh, kernels: &Arc<dyn Kernels>) -> Trainer {
-        let layers = 0..self.plan.dims.layers;
+        let layers = even_stages(self.plan.dims.layers, mesh.stages())[mesh.stage()].clone();
         Trainer::new(kernels.clone(), &self.plan, mesh, layers).unwrap()
     }
 
@@ -81,33 +83,9 @@ impl Job {
         Settings::new(outer, peers, self.codec.as_ref(), self.plan.dims.layers).unwrap()
     }
 
-    pub fn setup(&self, outer: &diloco::Config, peer: u64, peers: u64) -> ClusterSetup {
-        self.setup_of(self.trainer(), outer, peer, peers)
-    }
-
-    pub fn setup_of(
-        &self,
-        trainer: Trainer,
-        outer: &diloco::Config,
-        peer: u64,
-        peers: u64,
-    ) -> ClusterSetup {
-        ClusterSetup {
-            trainer,
-            settings: self.settings(outer, peers),
-            codec: self.codec.clone(),
-            job: self.id,
-            peer: PeerId::from_index(peer),
-            assignment: StepAssignment::new(peer, peers),
-        }
-    }
-
-    /// The plain mean, the only rule for two clusters.
+    /// The plain mean.
     pub fn aggregator(&self) -> Aggregator {
-        use aggregate::{Clip, Mix, Rule};
-        let (rule, clip, mix, faulty) = (Rule::Mean, Clip::None, Mix::None, Some(0));
-        let config = aggregate::Config { rule, clip, mix, faulty, ..Default::default() };
-        Aggregator::new(&config).unwrap()
+        Aggregator::new(&aggregate::Config::plain_mean())
     }
 }
 
@@ -121,155 +99,99 @@ pub fn averaging(inner_steps: u64) -> diloco::Config {
     diloco::Config { inner_steps, lr, momentum, ..diloco::Config::default() }
 }
 
-/// Clusters, each with its end of the exchange and its rule.
+/// What a cluster has computed in an exchange.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Work {
+    pub losses: Vec<f64>,
+    pub key: PeerId,
+    /// Only on rank 0.
+    pub update: Option<(Received, ContributionStats)>,
+}
+
+/// One rank of every cluster, which all train in every exchange.
 pub struct Federation<'a> {
     pub job: &'a Job,
     pub clusters: Vec<Cluster>,
-    pub exchanges: Vec<InMemoryExchange>,
-    /// By cluster, one per fragment.
-    pub rules: Vec<Vec<Aggregator>>,
-    /// By cluster: every round applied.
-    pub records: Vec<Vec<RoundRecord>>,
-    /// By cluster: the loss of every inner step.
-    pub losses: Vec<Vec<f64>>,
-    /// By round and fragment: the hash that every cluster must reach.
-    pub hashes: BTreeMap<(u64, usize), Hash>,
+    /// Empty on ranks other than 0.
+    pub outer: Vec<Arc<OuterState>>,
+    /// By exchange and cluster.
+    pub work: Vec<Vec<Work>>,
+    /// All clusters restart after this many exchanges.
+    pub span: u64,
+    /// Batches per inner step.
+    pub batches: u64,
 }
 
 impl<'a> Federation<'a> {
     pub fn new(job: &'a Job, outer: &diloco::Config, peers: u64) -> Self {
-        let cluster = |peer| Cluster::new(job.setup(outer, peer, peers)).unwrap();
-        Self::of(job, (0..peers).map(cluster).collect())
+        Self::on(job, outer, peers, &Mesh::single(job.plan.parallel.shards))
     }
 
-    pub fn of(job: &'a Job, clusters: Vec<Cluster>) -> Self {
-        let peers: Vec<_> = clusters.iter().map(Cluster::peer).collect();
-        let mut exchanges = InMemoryExchange::group(&peers);
-        // What was in flight when these were saved.
-        for (cluster, exchange) in clusters.iter().zip(&mut exchanges) {
-            for (about, bytes) in (0..cluster.fragments()).filter_map(|p| cluster.update(p)) {
-                diloco::Exchange::publish(exchange, &about, &bytes).unwrap();
-            }
+    pub fn on(job: &'a Job, outer: &diloco::Config, peers: u64, mesh: &Mesh) -> Self {
+        let (kernels, settings) =
+            (backend::select(&job.device).unwrap(), job.settings(outer, peers));
+        let cluster = |_| {
+            let (trainer, settings) = (job.trainer_on(mesh, &kernels), settings.clone());
+            Cluster::new(ClusterSetup { trainer, settings, codec: job.codec.clone(), job: job.id })
+        };
+        let clusters: Vec<Cluster> = (0..peers).map(cluster).collect();
+        let mut states = Vec::new();
+        for fragment in fragments(&job.plan.dims, outer.fragments) {
+            let mut weights = vec![0.0; fragment.layout.elements()];
+            clusters[0].inner().read_tensors(&fragment.tensors, &mut weights).unwrap();
+            states.extend(mesh.is_rank_zero().then(|| Arc::new(OuterState::new(weights))));
         }
-        Self {
-            exchanges,
-            rules: clusters
-                .iter()
-                .map(|cluster| (0..cluster.fragments()).map(|_| job.aggregator()).collect())
-                .collect(),
-            records: vec![Vec::new(); peers.len()],
-            losses: vec![Vec::new(); peers.len()],
-            hashes: BTreeMap::new(),
-            clusters,
-            job,
-        }
+        Self { job, clusters, outer: states, work: Vec::new(), span: u64::MAX, batches: 1 }
     }
 
-    /// Trains to inner step `until` of `steps`, or to the end.
-    pub fn run(&mut self, steps: u64, until: u64) {
-        let order: Vec<_> = (0..self.clusters.len()).collect();
-        self.run_in_order(&order, steps, until);
-    }
-
-    /// As [`Self::run`], with the clusters' turns in this order. A cluster that has reached `until`
-    /// exchanges nothing more.
-    pub fn run_in_order(&mut self, order: &[usize], steps: u64, until: u64) {
-        let mut is_idle = false;
-        while !is_idle {
-            is_idle = true;
-            for &i in order {
-                if until < steps && self.clusters[i].steps_done() >= until {
-                    continue;
-                }
-                is_idle &= !self.advance(i, steps);
-            }
+    /// Trains and applies this many more exchanges.
+    pub fn run(&mut self, exchanges: u64) {
+        for _ in 0..exchanges {
+            let exchange = self.work.len() as u64;
+            let work: Vec<_> = (0..self.clusters.len()).map(|i| self.train(i, exchange)).collect();
+            let received: Vec<_> = work.iter().filter_map(|w| Some(w.update.clone()?.0)).collect();
+            self.work.push(work);
+            let (cluster, rule) = (&self.clusters[0], self.job.aggregator());
+            let id = cluster.update_id(exchange);
+            let Some(outer) = self.outer.get_mut(id.fragment as usize) else { continue };
+            let (codec, layout) =
+                (self.job.codec.as_ref(), &cluster.fragment(id.fragment as usize).layout);
+            let round =
+                aggregate_round(&rule, RoundLimits::default(), &id, codec, layout, &received);
+            Arc::make_mut(outer).step(cluster.settings(), &round.unwrap().aggregate).unwrap();
         }
     }
 
-    /// One turn of cluster `i`; whether it did anything.
-    pub fn advance(&mut self, i: usize, steps: u64) -> bool {
-        let losses = &mut self.losses[i];
-        let progress = advance(
-            &mut self.clusters[i],
-            steps,
-            &self.job.loader,
-            &mut self.exchanges[i],
-            &mut self.rules[i],
-            &mut |step| losses.push(step.loss),
+    /// Cluster `i`'s part of an exchange.
+    pub fn train(&mut self, i: usize, exchange: u64) -> Work {
+        let (peers, batches) = (self.clusters.len() as u64 * self.batches, self.batches);
+        let (cluster, peer) = (&mut self.clusters[i], PeerId::from_index(i as u64));
+        let schedule = RoundSchedule::new(cluster.settings());
+        let (since, end) = (schedule.first_step(exchange), schedule.first_step(exchange + 1));
+        let restarts = exchange.is_multiple_of(self.span);
+        if restarts {
+            cluster.restart(SpanId { first: exchange, author: peer }, &self.outer).unwrap();
+        }
+        let first = since * peers;
+        let total_batches = self.job.plan.train.steps * peers;
+        cluster.assign(
+            StepAssignment { peer: i as u64 * batches, peers, since, first, batches },
+            SchedulePosition { batches_before: first, batches_per_step: peers, total_batches },
         );
-        match progress.unwrap_or_else(|e| panic!("cluster {i}: {e}")) {
-            AdvanceOutcome::Done | AdvanceOutcome::Waiting => false,
-            AdvanceOutcome::Trained(_) | AdvanceOutcome::Published => true,
-            AdvanceOutcome::Begun | AdvanceOutcome::LeftOut(_) | AdvanceOutcome::SittingOut => {
-                unreachable!()
+        let mut losses = Vec::new();
+        for step in 0..end - since {
+            if !restarts && step == cluster.settings().overlap_steps {
+                let previous = cluster.update_id(exchange - 1).fragment as usize;
+                cluster.follow(previous, &self.outer).unwrap();
             }
-            AdvanceOutcome::Skipped { why, .. } => panic!("cluster {i}: {why}"),
-            AdvanceOutcome::Applied { record, rejected } => {
-                assert_eq!(rejected, []);
-                let hash = self.clusters[i].outer(record.fragment).hash();
-                let first = *self.hashes.entry((record.round, record.fragment)).or_insert(hash);
-                assert_eq!(hash, first, "cluster {i} after {record:?}");
-                self.records[i].push(record);
-                true
-            }
+            losses.push(cluster.step(&self.job.loader, StopReasons::NONE).unwrap().loss);
         }
-    }
-
-    pub fn state_hashes(&self) -> Vec<Hash> {
-        self.clusters.iter().map(|c| c.state_hash().unwrap()).collect()
-    }
-}
-
-/// Mean loss of the first and of the last few steps.
-pub fn ends(losses: &[f64]) -> (f64, f64) {
-    let mean = |part: &[f64]| part.iter().sum::<f64>() / part.len() as f64;
-    (mean(&losses[..4]), mean(&losses[losses.len() - 4..]))
-}
-
-/// Hosts a round driver on any exchange. The cluster keeps its assignment.
-struct Host<'a> {
-    exchange: &'a mut dyn Exchange,
-    rules: &'a mut [Aggregator],
-}
-
-impl RoundHost for Host<'_> {
-    fn assignment(&mut self, cluster: &Cluster, _: u64) -> Result<Option<StepAssignment>, Error> {
-        Ok(Some(cluster.assignment()))
-    }
-
-    fn publish(&mut self, _: &Cluster, id: &UpdateId, bytes: &Arc<[u8]>) -> Result<(), Error> {
-        self.exchange.publish(id, bytes)
-    }
-
-    fn collect(&mut self, id: &UpdateId) -> Result<Option<RoundResult>, Error> {
-        self.exchange.collect(id)
-    }
-
-    fn rules(&mut self) -> &mut [Aggregator] {
-        self.rules
-    }
-}
-
-/// One turn of a cluster in a run of `steps` inner steps: it trains until something else is due,
-/// or publishes, or applies. `each` sees every inner step.
-pub fn advance(
-    cluster: &mut Cluster,
-    steps: u64,
-    loader: &Loader,
-    exchange: &mut dyn Exchange,
-    rules: &mut [Aggregator],
-    each: &mut dyn FnMut(&StepOutcome),
-) -> Result<AdvanceOutcome, Error> {
-    let (mut driver, mut host) = (RoundDriver::new(steps, loader, None), Host { exchange, rules });
-    loop {
-        let outcome = driver.advance(cluster, &mut host)?;
-        match &outcome {
-            AdvanceOutcome::Begun => continue,
-            AdvanceOutcome::Trained(step) => each(&step.outcome),
-            _ => return Ok(outcome),
-        }
-        if !matches!(driver.phase(cluster), RoundPhase::Begin(_) | RoundPhase::Train) {
-            return Ok(outcome);
-        }
+        let fragment = cluster.update_id(exchange).fragment as usize;
+        let delta = cluster.pseudo_gradient(fragment, &self.outer).unwrap();
+        let update = (!self.outer.is_empty()).then(|| {
+            let (bytes, stats) = cluster.contribute(exchange, delta).unwrap();
+            (Received { peer, weight: 1, bytes }, stats)
+        });
+        Work { losses, key: cluster.execution_key().public_key(), update }
     }
 }

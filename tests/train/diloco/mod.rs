@@ -1,11 +1,9 @@
-//! The outer loop on a tiny real model: against a plain reference, between clusters, and under
-//! faults.
+//! The outer loop on a tiny real model: against a plain reference, between clusters, and on any
+//! ranks.
 
 mod federation;
 mod golden;
-mod own_state;
 mod ranks;
 mod reference;
-mod resume;
 mod rounds;
 mod trainer;

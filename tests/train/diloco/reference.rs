@@ -1,11 +1,11 @@
 //! DiLoCo and Streaming DiLoCo as plain loops over flat vectors, for bitwise comparison.
 
-use neuroshard::aggregate::Input;
+use neuroshard::aggregate::{Input, RoundLimits};
 use neuroshard::codec;
 use neuroshard::codec::{Codes, Layout, Update, UpdateId};
 use neuroshard::crypto::PeerId;
 use neuroshard::diloco::{Optimizer, Settings, weights_layout};
-use neuroshard::train::{StopReasons, Trainer};
+use neuroshard::train::{SpanRate, StopReasons, Trainer};
 
 use crate::diloco::federation::Job;
 
@@ -16,40 +16,42 @@ struct Piece {
     due: u64,
 }
 
-/// Outer weights of all of the model after `steps` inner steps of `peers` clusters, and the local
-/// weights of the first.
-pub fn train(job: &Job, settings: &Settings, peers: usize, steps: u64) -> (Vec<f32>, Vec<f32>) {
-    let mut trainers: Vec<Trainer> = (0..peers).map(|_| job.trainer()).collect();
-    let whole = weights_layout(&job.plan.dims);
-    let mut outer = flat(&trainers[0]);
+/// Outer weights of the whole model after `steps` inner steps of `peers` clusters, which are
+/// replaced by new trainers every `span` steps.
+pub fn train(job: &Job, settings: &Settings, peers: usize, span: u64, steps: u64) -> Vec<f32> {
+    let mut outer = flat(&job.trainer());
     let mut momentum = vec![0.0; outer.len()];
-    let mut residuals = vec![vec![0.0; outer.len()]; peers];
-    let mut sent: Vec<Vec<(u64, Vec<f32>)>> = Vec::new();
-    let pieces = pieces(&whole, settings);
-    sent.resize_with(pieces.len(), Vec::new);
-    for step in 1..=steps {
-        for (peer, trainer) in trainers.iter_mut().enumerate() {
-            let place = (step - 1) * peers as u64 + peer as u64;
-            trainer.step(&job.loader.batch(place).unwrap(), StopReasons::NONE).unwrap();
-        }
-        for (p, piece) in pieces.iter().enumerate() {
-            if step >= piece.due && (step - piece.due).is_multiple_of(settings.inner_steps) {
-                let round = (step - piece.due) / settings.inner_steps;
-                let about = UpdateId { job: job.id, round, fragment: p as u32 };
-                let locals: Vec<_> = trainers.iter().map(flat).collect();
-                let mean = exchange(job, settings, piece, about, &outer, &locals, &mut residuals);
-                sent[p].push((step + settings.overlap_steps, mean));
+    let pieces = pieces(&weights_layout(&job.plan.dims), settings);
+    for first in (0..steps).step_by(span as usize) {
+        let mut trainers: Vec<Trainer> = (0..peers).map(|_| job.trainer()).collect();
+        trainers.iter_mut().for_each(|trainer| trainer.write_weights(&outer).unwrap());
+        let mut residuals = vec![vec![0.0; outer.len()]; peers];
+        let (mut sent, last) = (None, steps.min(first + span));
+        for step in first + 1..=last {
+            let ramp = (step - first) as f64 / settings.restart_ramp_steps as f64;
+            let lr = job.plan.optim.learning_rate(step - 1, job.plan.train.steps);
+            let adamw_factor = if first == 0 { 1.0 } else { ramp.min(1.0) };
+            for (peer, trainer) in trainers.iter_mut().enumerate() {
+                let place = (step - 1) * peers as u64 + peer as u64;
+                trainer.set_rate(SpanRate { lr, adamw_factor });
+                trainer.step(&job.loader.batch(place).unwrap(), StopReasons::NONE).unwrap();
             }
-            while sent[p].first().is_some_and(|(at, _)| *at <= step || step == steps) {
-                let (_, mean) = sent[p].remove(0);
+            let (round, due) =
+                ((step - 1) / settings.inner_steps, (step - 1) % settings.inner_steps + 1);
+            if let Some(p) = pieces.iter().position(|piece| piece.due == due) {
+                let author = PeerId::from_index(0);
+                let id = UpdateId { job: job.id, round, fragment: p as u32, author };
+                let locals: Vec<_> = trainers.iter().map(flat).collect();
+                let mean = exchange(job, settings, &pieces[p], id, &outer, &locals, &mut residuals);
+                sent = Some((step + settings.overlap_steps, &pieces[p], mean));
+            }
+            if let Some((_, piece, mean)) = sent.take_if(|(at, ..)| *at == step || step == last) {
                 outer_step(settings, piece, &mean, &mut outer, &mut momentum);
-                for trainer in &mut trainers {
-                    blend(settings, piece, trainer, &outer);
-                }
+                trainers.iter_mut().for_each(|trainer| blend(settings, piece, trainer, &outer));
             }
         }
     }
-    (outer, flat(&trainers[0]))
+    outer
 }
 
 fn flat(trainer: &Trainer) -> Vec<f32> {
@@ -104,7 +106,7 @@ fn exchange(
         inputs.push(input((i, update)));
     }
     let mut mean = vec![f32::NAN; piece.elements.len()];
-    job.aggregator().aggregate(about.round, &piece.layout, &inputs, &mut mean).unwrap();
+    job.aggregator().aggregate(RoundLimits::default(), &piece.layout, &inputs, &mut mean).unwrap();
     mean
 }
 

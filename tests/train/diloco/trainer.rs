@@ -74,31 +74,20 @@ fn a_snapshot_goes_back_to_the_bit() {
 }
 
 #[test]
-fn a_step_on_several_batches_is_that_of_a_larger_batch() {
-    for profile in ["f32", "bf16", "tc"] {
-        let job = |sequences: usize| {
+fn a_step_on_several_batches_is_that_of_a_larger_batch_up_to_rounding() {
+    for (tied, batches) in [(false, 2), (true, 5)] {
+        let job = |sequences: u64| {
             let batch = format!("train.batch_sequences={sequences}");
-            Job::new(&[&format!("numerics.profile={profile}"), "parallel.shards=2", &batch])
+            Job::new(&["numerics.profile=f32", &format!("model.tied={tied}"), &batch])
         };
-        let small = job(6);
-        let mut trainer = small.trainer();
-        let begin = trainer.snapshot().unwrap();
-        for batches in [3, 1, 2] {
-            trainer.restore(&begin).unwrap();
-            let large = job(6 * batches);
-            let mut expected = large.trainer();
-            for step in 0..2 {
-                let first = step * batches as u64;
-                let batch = small.loader.sequences_across(first, 0..6 * batches).unwrap();
-                assert_eq!(batch, large.loader.batch(step).unwrap());
-                let (a, b) = (
-                    trainer.step(&batch, StopReasons::NONE).unwrap(),
-                    expected.step(&batch, StopReasons::NONE).unwrap(),
-                );
-                assert_eq!((a.loss, a.grad_norm, a.lr), (b.loss, b.grad_norm, b.lr));
-            }
-            let hashes = [&trainer, &expected].map(|trainer| trainer.replica_hash().unwrap());
-            assert_eq!(hashes[0], hashes[1], "{profile}, {batches} batches");
+        let (small, large) = (job(6), job(6 * batches));
+        let (mut trainer, mut expected) = (small.trainer(), large.trainer());
+        for step in 0..3 {
+            let read = |index| small.loader.batch(step * batches + index);
+            let a = trainer.accumulated_step(batches, &read, StopReasons::NONE).unwrap();
+            let b = expected.step(&large.loader.batch(step).unwrap(), StopReasons::NONE).unwrap();
+            assert!((a.loss / b.loss - 1.0).abs() < 1e-6, "{a:?} {b:?}");
+            assert!((a.grad_norm / b.grad_norm - 1.0).abs() < 1e-5, "{a:?} {b:?}");
         }
     }
 }

@@ -1,0 +1,53 @@
+//! A trainer with a real node, as the only member of a federation.
+
+use neuroshard::node::NodeStatus;
+use rustix::process::Signal;
+
+use crate::member_trainer::{Member, STREAMING, stop};
+use crate::program::{Process, program};
+
+/// Starts the node and then a trainer, which sees only the node's orders.
+fn start(member: &Member, ranks: usize) -> (Process, Vec<Process>) {
+    let (mut node, mut trainer) = (program(&[]), member.command(&[]));
+    node.args(["node", "--listen", "127.0.0.1:0", "--dir"]).arg(member.dir());
+    trainer.args(["--ranks", &ranks.to_string()]);
+    (Process::start(&member.log(), node), vec![Process::start(&member.log(), trainer)])
+}
+
+#[test]
+fn fragments_overlap_with_training_through_a_real_node() {
+    let member = Member::new(&[STREAMING, &["federation.round_s=4"]].concat());
+    let _running = start(&member, 2);
+    member.wait("six exchanges, and several batches a step", || {
+        let done = NodeStatus::read(&member.dir())?.exchanges;
+        let counted = done.iter().filter(|done| done.counted == [member.key]);
+        // A round takes far less, even on a busy machine, so the trainer requests ever more
+        // batches.
+        let most = done.iter().filter_map(|done| done.own).map(|own| own.batches_per_step).max();
+        (counted.count() >= 6 && most > Some(1)).then_some(())
+    });
+}
+
+#[test]
+fn the_model_of_a_real_node_grows_and_both_go_on_after_a_restart() {
+    let sets = [
+        "outer.inner_steps=2",
+        "federation.round_s=2",
+        "federation.growth_rounds=1",
+        "federation.span_steps=2",
+    ];
+    let member = Member::new(&[&sets[..], &["federation.max_growths=2"]].concat());
+    let grown = |times: usize| {
+        let done = NodeStatus::read(&member.dir())?.exchanges;
+        let growths: Vec<_> = done.iter().filter(|done| done.grown_to.is_some()).collect();
+        let last = growths.get(times - 1)?.exchange;
+        // The trainer has an update of the larger model.
+        done.iter().any(|done| done.exchange > last && !done.counted.is_empty()).then_some(last)
+    };
+    let (node, trainer) = start(&member, 1);
+    let first = member.wait("the first growth", || grown(1));
+    stop(trainer, Signal::TERM);
+    stop(vec![node], Signal::KILL);
+    let (_node, _trainer) = start(&member, 1);
+    assert!(member.wait("the second growth", || grown(2)) > first);
+}

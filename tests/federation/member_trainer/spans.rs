@@ -1,0 +1,201 @@
+//! When a trainer begins, extends and abandons its spans.
+
+use std::fs;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use neuroshard::protocol::participant::AuditOrder;
+use neuroshard::protocol::{AuditFinding, Receipt};
+use neuroshard::spool::TrainerMonitor;
+use rustix::process::Signal;
+
+use crate::member_trainer::{ADAMW, BY_SPEED, GROWING, MUON, Member, STREAMING, refused, stop};
+
+#[test]
+fn spans_have_the_same_bits_on_any_ranks_and_replay_reproduces_them() {
+    let streaming = [STREAMING, &[MUON, BY_SPEED, "codec.kind=top_k", "outer.blend=0.5"]].concat();
+    let growing = [GROWING, ADAMW, BY_SPEED, "outer.overlap_steps=1"];
+    for (sets, grows_with, starts) in [
+        (&streaming[..], None, [0, 0, 0, 0, 4, 4, 4, 4]),
+        (&growing, Some(5), [0, 0, 0, 0, 4, 4, 6, 6]),
+    ] {
+        let mut alone = Member { grows_with, ..Member::new(sets) };
+        let trainer = alone.start_ranks(1, &[]);
+        alone.exchange(8);
+        drop(trainer);
+        assert_eq!(alone.span_starts(), starts);
+        let batches: Vec<_> = alone.receipts.iter().map(|receipt| receipt.batches).collect();
+        assert_eq!(batches, [1, 2, 3, 1, 2, 3, 1, 2]);
+        assert_eq!(alone.model.size(), usize::from(grows_with.is_some()));
+
+        let mut many = alone.twin();
+        let trainer = many.start_processes(2, &["parallel.stages=2"]);
+        many.exchange(3);
+        let last = many.update();
+        assert_eq!(stop(trainer, Signal::TERM), [Some(85); 2]);
+        many.close_quietly(Some(last));
+        many.take_snapshot();
+        many.order(|_| ());
+        let trainer = many.start_ranks(4, &["parallel.zero=3"]);
+        many.exchange(4);
+        assert_eq!(stop(trainer, Signal::USR1), [Some(85)]);
+        let results = |member: &Member| {
+            member.receipts.iter().map(|receipt| receipt.result.clone()).collect::<Vec<_>>()
+        };
+        assert_eq!(results(&many), results(&alone), "{sets:?}");
+        many.assert_correct(&["--ranks", "2", "--set", "parallel.zero=2"]);
+    }
+}
+
+#[test]
+fn a_kill_at_any_moment_loses_only_the_open_exchange() {
+    let mut member = Member::new(&[STREAMING, &[BY_SPEED]].concat());
+    for delay_ms in [0, 1, 3, 6, 12, 25] {
+        let trainer = member.start_ranks(1, &[]);
+        member.exchange(1);
+        sleep(Duration::from_millis(delay_ms));
+        stop(trainer, Signal::KILL);
+        if let Some(update) = member.spooled() {
+            member.close(Some(update));
+        }
+    }
+    assert_eq!(member.receipts.len() as u64, member.model.next());
+    member.assert_correct(&[]);
+}
+
+#[test]
+fn an_exchange_that_closes_without_the_trainer_ends_its_span() {
+    let mut member = Member::new(&["outer.overlap_steps=2", "federation.span_steps=300"]);
+    let trainer = member.start_ranks(2, &[]);
+    member.exchange(2);
+    // By now it has begun the next exchange on top of this one.
+    member.update();
+    member.close(None);
+    member.exchange(2);
+    member.wait_for_words("its update did not count");
+    // It falls far behind, and the node prunes the exchanges that it has missed.
+    member.update();
+    (0..6).for_each(|_| member.close_quietly(None));
+    member.take_snapshot();
+    let history = member.spool.history().clone();
+    (5..11).for_each(|exchange| history.remove_exchange(exchange).unwrap());
+    member.order(|_| ());
+    member.exchange(2);
+    drop(trainer);
+    assert_eq!(member.span_starts(), [0, 0, 3, 3, 11, 11]);
+    member.assert_correct(&[]);
+}
+
+#[test]
+fn a_successor_leaves_a_published_receipt_alone() {
+    let mut member = Member::new(&[]);
+    let trainer = member.start_ranks(1, &[]);
+    member.exchange(1);
+    let update = member.update();
+    stop(trainer, Signal::KILL);
+    member.order(|order| order.published = Some(update.receipt.clone()));
+    let mut command = member.command(&[]);
+    command.args(["--idle", "1"]);
+    assert_eq!(member.start(command).0.wait().unwrap().code(), Some(85));
+    member.wait_for_words("idle");
+    assert_eq!(member.spooled().as_ref(), Some(&update));
+    let _trainer = member.start_ranks(1, &[]);
+    member.close(Some(update));
+    member.exchange(2);
+    assert_eq!(member.span_starts(), [0, 0, 2, 2]);
+}
+
+#[test]
+fn a_trainer_with_a_wrong_outer_state_reloads_and_replaces_its_receipt() {
+    let mut member = Member::new(&[]);
+    let (mut wrong, trainer) = (member.twin(), member.start_ranks(1, &[]));
+    let first = member.update();
+    drop(trainer);
+    member.close(Some(first));
+    // The next trainer starts from a snapshot that is well-formed but wrong.
+    wrong.close(None);
+    member.take_snapshot();
+    wrong.model.write_snapshot(&member.spool.history().snapshot_path(1)).unwrap();
+    member.order(|order| order.agreed_state = None);
+    let _trainer = member.start_ranks(2, &[]);
+    assert_eq!(member.update().receipt.outer_state, wrong.model.hash());
+    member.take_snapshot();
+    member.order(|_| ());
+    let is_right = |receipt: &Receipt| receipt.outer_state == member.model.hash();
+    member.wait("a new receipt", || member.spool.receipt().unwrap().filter(is_right));
+    member.wait_for_words("reloading");
+    member.exchange(2);
+    assert_eq!(member.span_starts(), [0, 1, 1]);
+}
+
+#[test]
+fn a_trainer_audits_between_spans_and_after_the_end_of_the_run() {
+    let mut member = Member::new(&["federation.draw_window_s=1"]);
+    let mut trainer = member.start_ranks(1, &[]);
+    let testimony = |member: &Member, index: usize, orders: &[AuditOrder]| {
+        member.spool.testimony(&orders[index].span).unwrap().map(|testimony| testimony.finding)
+    };
+    member.exchange(5);
+    member.update();
+    let mut monitor = TrainerMonitor::default();
+    let mut is_training =
+        |member: &Member| monitor.poll(&member.spool, Instant::now()).unwrap().unwrap().is_training;
+    member.wait("the announcement", || is_training(&member).then_some(()));
+    let orders = member.order_audits();
+    member.spool.write_audit_orders(&orders[..1]).unwrap();
+    member.exchange(1);
+    member.update();
+    assert_eq!(testimony(&member, 0, &orders), None, "an audit has interrupted the span");
+    member.exchange(1);
+    let last = member.update();
+    assert_eq!(member.wait("an audit", || testimony(&member, 0, &orders)), AuditFinding::Correct);
+    member.wait("the announcement", || (!is_training(&member)).then_some(()));
+    member.close(Some(last));
+    member.exchange(1);
+    assert_eq!(member.span_starts()[4..], [4, 4, 4, 4, 8]);
+    let orders = member.order_audits();
+    member.order(|order| (order.is_finished, order.assignments) = (true, [].into()));
+    assert_eq!(member.wait("the end", || trainer[0].0.try_wait().unwrap()).code(), Some(0));
+    assert_eq!(
+        [1, 2].map(|index| testimony(&member, index, &orders)),
+        [const { Some(AuditFinding::Correct) }; 2]
+    );
+}
+
+#[test]
+fn a_trainer_ends_with_its_membership() {
+    let member = Member::new(&[]);
+    let mut trainer = member.start_ranks(2, &[]);
+    member.update();
+    member.spool.end_membership().unwrap();
+    assert_eq!(member.wait("the end", || trainer[0].0.try_wait().unwrap()).code(), Some(0));
+}
+
+#[test]
+fn a_member_decides_only_what_changes_no_result() {
+    let member = Member::new(&[]);
+    refused(member.command(&["optim.lr=0.5"]), "optim.lr was");
+    let _trainer = member.start_ranks(1, &[]);
+    member.wait_for_words("training for");
+    refused(member.command(&[]), "is its trainer; stop that one first");
+}
+
+#[test]
+fn a_trainer_waits_until_its_node_starts_for_the_first_time() {
+    let member = Member::new(&[]);
+    let (file, away) = (member.dir().join("genesis.toml"), member.dir().join("later.toml"));
+    fs::rename(&file, &away).unwrap();
+    let count = || {
+        let log = fs::read_to_string(member.log()).unwrap_or_default();
+        log.matches("waiting for the node").count()
+    };
+    let trainer = member.start_ranks(1, &[]);
+    member.wait("a line", || (count() == 1).then_some(()));
+    assert_eq!(stop(trainer, Signal::TERM), [Some(85)]);
+    // Only one of the processes prints it.
+    let _trainer = member.start_processes(2, &[]);
+    member.wait("another line", || (count() == 2).then_some(()));
+    fs::rename(&away, &file).unwrap();
+    member.update();
+    assert_eq!(count(), 2);
+}
