@@ -207,6 +207,24 @@ fn a_member_without_its_files_does_not_vote_twice_and_one_that_does_is_slashed()
     assert!((0..200).any(|seed| lose_a_disk(seed, Some(0))));
 }
 
+/// No block can be decided without it, so it cannot sit out four of them. It must resume if it
+/// crashed between blocks, and must never vote twice if it crashed within one.
+#[test]
+fn a_federation_of_three_survives_a_lost_directory() {
+    let survives = |seed: u64| {
+        let mut network = federation(seed, &[HONEST; 3]);
+        assert!(run_to(&mut network, 2, 60 * SECOND));
+        network.machines[0].loses_disk = Some(None);
+        network.set_crash(0, Some(seed * 7));
+        let resumed = run_to(&mut network, 5, 30 * SECOND);
+        check(&network);
+        resumed
+    };
+    let resumed: Vec<_> = (0..10).map(survives).collect();
+    assert!(resumed[0] && resumed.contains(&false), "both cases must occur: {resumed:?}");
+    println!("resumed: {resumed:?}");
+}
+
 /// The others could decide blocks without it, but have nothing to decide until it trains again.
 #[test]
 fn an_abstaining_member_completes_the_quorum_of_an_exchange() {
