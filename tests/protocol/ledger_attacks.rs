@@ -1,12 +1,14 @@
 //! Attacks on the ledger's rules by less than a third of the stake.
 
+use neuroshard::crypto::PeerId;
 use neuroshard::protocol::{
     Amount, ArithmeticId, ByzantineFraction, Offence, Payload, RefusalReason, Rules, Window,
 };
 
 use crate::audits::{buy, chance, replays};
-use crate::federation::{ALL, Federation, STAKE, Statement, rules, rules_with};
+use crate::federation::{ALL, Federation, STAKE, Statement, hash, rules, rules_with};
 use crate::probation::{NEWCOMER, join, with_newcomer};
+use crate::sweep::cases;
 
 fn invite(f: &mut Federation, member: usize) {
     let (member, height) = (f.id(member), f.height());
@@ -177,4 +179,27 @@ fn a_false_challenge_does_not_burn_a_newcomers_pay() {
     f.block([buy(3, span)]);
     f.offer([f.testimony(3, span, 1), f.testimony(0, span, 0), f.testimony(1, span, 0)]);
     assert_eq!(f.paid(NEWCOMER), 2000);
+}
+
+/// Takes some seconds, so only the full sweep runs it.
+#[test]
+fn changing_owners_creates_no_accounts_beyond_the_limit() {
+    if cases(1, 0) == 0 {
+        return;
+    }
+    let mut rules = Rules { audit_percent: 100, ..rules_with(&[1 << 40]) };
+    (rules.economy.vote_pay, rules.economy.transfer_fee) = (Amount(1 << 30), Amount(0));
+    let mut f = Federation::new(&rules);
+    f.train_to(4, &[0]);
+    let mut keys = (0..).map(PeerId::from_index).filter(PeerId::is_valid_key);
+    for _ in 0..18 {
+        let height = f.height();
+        let split = f.ledger.accounts().zip(&mut keys).map(|((from, account), to)| {
+            (from, Payload::Transfer { to, amount: Amount(account.balance / 2), height })
+        });
+        let all: Vec<_> = split.collect();
+        f.ledger.apply_unsigned(hash(height), all.iter().map(|(from, payload)| (*from, payload)));
+    }
+    let change = Payload::SetOwner { member: f.id(0), owner: f.id(9), height: f.height() };
+    assert_eq!(f.examine(&(0, change)), Err(RefusalReason::TooManyAccounts));
 }

@@ -59,6 +59,15 @@ fn an_unknown_member_stretches_an_exchange_by_a_bounded_factor_and_a_newcomer_ha
 }
 
 #[test]
+fn an_outage_is_not_waited_for_again() {
+    let (mut f, mut node) = (Federation::new(&rules(4)), Node::new());
+    node.watch(&mut f, &ALL, 0, 10);
+    node.watch(&mut f, &ALL, 10, 86_400);
+    node.watch(&mut f, &[0, 1, 2], 86_400, 86_410);
+    assert_eq!(node.states_at(&f, 86_410, &f.late(0).1), Some(86_400 + 2 * 45 + 5));
+}
+
+#[test]
 fn a_tick_is_stated_a_full_tick_after_the_last_and_only_if_needed() {
     let (mut f, mut node) = (Federation::new(&rules(4)), Node::new());
     let tick = |epoch| Payload::Tick { window: Window::Draw, epoch };

@@ -72,6 +72,10 @@ impl Ledger {
                 if !owner.is_valid_key() {
                     return Err(RefusalReason::NoKey(*owner));
                 }
+                // Rewards and withdrawals create the owner's account, and cannot be refused.
+                if !self.has_room_for_account(owner) {
+                    return Err(RefusalReason::TooManyAccounts);
+                }
                 self.examine_height(record.used_height, *height)
             }
             Payload::ReplaceKey { member, key, height } => {
@@ -117,12 +121,14 @@ impl Ledger {
         }
         let is_new_payer =
             self.members.contains_key(to) && self.payments.get(&payment_key(signer, to)).is_none();
-        if (self.account(to).is_none() && self.accounts.len() >= MAX_ACCOUNTS)
-            || (is_new_payer && self.payments.len() >= MAX_ACCOUNTS)
-        {
+        if !self.has_room_for_account(to) || (is_new_payer && self.payments.len() >= MAX_ACCOUNTS) {
             return Err(RefusalReason::TooManyAccounts);
         }
         self.examine_balance(signer, cost, height)
+    }
+
+    fn has_room_for_account(&self, id: &PeerId) -> bool {
+        self.account(id).is_some() || self.accounts.len() < MAX_ACCOUNTS
     }
 
     fn examine_balance(&self, id: &PeerId, cost: u64, height: u64) -> Result<(), RefusalReason> {

@@ -70,10 +70,13 @@ impl StragglerTimer {
 
     fn measure(&mut self, now: Duration, id: &PeerId, batches: u16) {
         let Some(since) = self.awaited.remove(id) else { return };
-        // A node that catches up sees exchanges in quick succession, so estimates fall slowly.
-        let before = self.recent.get(id).map_or(Duration::ZERO, |before| before.time * 3 / 4);
-        self.recent
-            .insert(*id, Measurement { time: now.saturating_sub(since).max(before), batches });
+        let mut time = now.saturating_sub(since);
+        if let Some(before) = self.recent.get(id) {
+            // One sample must not set the estimate. A node that catches up sees exchanges in quick
+            // succession, and a network outage would be waited for again several times over.
+            time = time.clamp(before.time * 3 / 4, before.time * MAX_DELAY + SLACK);
+        }
+        self.recent.insert(*id, Measurement { time, batches });
     }
 
     /// A member's recent time, scaled up if it now has more batches.
