@@ -65,7 +65,7 @@ pub enum Error {
          invitation, and use a new --dir. Keep this directory: its key may own NEURO"
     )]
     MembershipEnded,
-    /// This program is too old for the next block. L37
+    /// This program is too old for the next block.
     #[error("{0}")]
     OldProgram(Refusal),
     /// This member was convicted of fraud.

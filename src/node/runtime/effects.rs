@@ -54,7 +54,7 @@ impl Node {
         Ok(())
     }
 
-    /// Warns the operator that an agreed upgrade needs a newer program. L37
+    /// Warns the operator that an agreed upgrade needs a newer program.
     pub(super) fn warn_of_upgrade(&self) {
         let ledger = self.replica.ledger();
         if let Some(RulesUpgrade { version, block }) = ledger.unknown_upgrade() {
