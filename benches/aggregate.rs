@@ -51,14 +51,14 @@ fn cases() -> Vec<Case> {
         |name, codec, own, peers, blocks, config| Case { name, codec, own, peers, blocks, config };
     let (top, f32) = (codec::CodecKind::TopK, codec::CodecKind::F32);
     vec![
-        case("default, top_k, apart", top, 1.0, 16, SMALL, rule(Rule::GeometricMedian)),
-        case("default, top_k, near", top, 0.1, 16, SMALL, rule(Rule::GeometricMedian)),
+        case("default, top_k, apart", top, 1.0, 16, SMALL, rule(Rule::default())),
+        case("default, top_k, near", top, 0.1, 16, SMALL, rule(Rule::default())),
         case("plain mean, top_k, apart", top, 1.0, 16, SMALL, Config::plain_mean()),
         case("median, top_k, near", top, 0.1, 16, SMALL, bare(Rule::Median)),
-        case("default, top_k, apart", top, 1.0, 64, SLICE, rule(Rule::GeometricMedian)),
-        case("default, top_k, near", top, 0.1, 64, SLICE, rule(Rule::GeometricMedian)),
-        case("default, sign", codec::CodecKind::Sign, 0.7, 16, SLICE, rule(Rule::GeometricMedian)),
-        case("default, f32", f32, 1.0, 16, SLICE, rule(Rule::GeometricMedian)),
+        case("default, top_k, apart", top, 1.0, 64, SLICE, rule(Rule::default())),
+        case("default, top_k, near", top, 0.1, 64, SLICE, rule(Rule::default())),
+        case("default, sign", codec::CodecKind::Sign, 0.7, 16, SLICE, rule(Rule::default())),
+        case("default, f32", f32, 1.0, 16, SLICE, rule(Rule::default())),
         case("trimmed mean, f32", f32, 1.0, 16, SLICE, bare(Rule::TrimmedMean)),
         case("median, f32", f32, 1.0, 64, SLICE / 8, bare(Rule::Median)),
     ]

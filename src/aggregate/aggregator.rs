@@ -8,7 +8,7 @@ use super::coordinate::{CoordinateMean, CoordinateRule};
 use super::gram::Gram;
 use super::points::{Points, clip_factors};
 use super::products::Pairs;
-use super::rules::{centered_clipping, geometric_median, krum};
+use super::rules::{centered_clipping, filtered_mean, geometric_median, krum};
 use super::space::{Point, Space, mean_of};
 use super::weights::Weights;
 use super::{AggregationStats, Clip, Config, Error, Input, Mix, RoundLimits, Rule, UpdateStats};
@@ -85,7 +85,7 @@ impl Aggregator {
             .map_err(|fault| fault.into_error(&inputs))?;
         let norms: Vec<f64> = (0..inputs.len()).map(|i| gram.norm(i)).collect();
         let factors = clip_factors(config.clip, &norms, &weights);
-        let (method, distances) = solve(config, &gram, &weights, &factors);
+        let method = solve(config, &gram, &weights, &factors, out.len());
         let cap = (config.clip != Clip::None).then(|| ChunkCap::new(&norms, &weights, out.len()));
 
         let how = Combination { weights: &weights, factors, cap, method, lr_sum: limits.lr_sum };
@@ -98,13 +98,14 @@ impl Aggregator {
             CombineMethod::WeightedSum(coefficients) => Some(coefficients),
             CombineMethod::PerCoordinate(_) => None,
         };
+        let squared = coefficients.map_or(stats.squared, |c| gram.squared_distances_to(c));
         let update = |(i, input): (usize, &Input<'_>)| UpdateStats {
             peer: input.peer,
             share: weights.weight(i) / weights.total(),
             norm: norms[i],
             clip: how.factors[i],
             weight: coefficients.map(|coefficients| coefficients[i]),
-            distance: distances.get(i).copied().unwrap_or_else(|| stats.squared[i].sqrt()),
+            distance: squared[i].sqrt(),
             capped_chunks: stats.capped[i],
         };
         Ok(AggregationStats {
@@ -116,18 +117,24 @@ impl Aggregator {
     }
 }
 
-/// Decides how to combine the updates. For a weighted sum, also returns their distances to it.
+/// Decides how to combine the updates.
 fn solve<'a>(
     config: Config,
     gram: &Gram,
     weights: &'a Weights,
     factors: &[f64],
-) -> (CombineMethod<'a>, Vec<f64>) {
+    elements: usize,
+) -> CombineMethod<'a> {
     let per_coordinate =
-        |middle| (CombineMethod::PerCoordinate(CoordinateRule::new(middle, weights)), Vec::new());
+        |middle| CombineMethod::PerCoordinate(CoordinateRule::new(middle, weights));
     let rule: fn(&Space, &Points<'_>) -> Point = match config.rule {
         Rule::Median => return per_coordinate(CoordinateMean::Median),
         Rule::TrimmedMean => return per_coordinate(CoordinateMean::Trimmed),
+        Rule::FilteredMean => {
+            return CombineMethod::WeightedSum(filtered_mean::solve(
+                gram, weights, factors, elements,
+            ));
+        }
         Rule::Mean => |_, points| mean_of(&points.rows, &points.weights.all()),
         Rule::Krum => |_, points| krum::select(points, 1),
         Rule::MultiKrum => |_, points| krum::select(points, points.weights.honest()),
@@ -140,10 +147,9 @@ fn solve<'a>(
         points = points.mixed(&space);
     }
     let mut point = rule(&space, &points);
-    let distances = (0..weights.len()).map(|i| space.distance(&space.vector(i), &point)).collect();
     // The last coefficient is the origin's.
     point.pop();
-    (CombineMethod::WeightedSum(point), distances)
+    CombineMethod::WeightedSum(point)
 }
 
 /// The weighted inputs, sorted by peer ID. Two inputs from one peer are an error.

@@ -18,21 +18,21 @@ pub const STEP_CAP: f64 = 4.0;
 
 /// The chunk cap of the updates of one tensor.
 pub(super) struct ChunkCap {
-    /// The weighted lower median of the updates' root mean squares in the whole tensor.
+    /// The weighted median of the updates' root mean squares in the whole tensor.
     typical_rms: f64,
 }
 
 impl ChunkCap {
     /// The cap for a tensor of `elements` elements whose updates have these `norms`.
     pub fn new(norms: &[f64], weights: &Weights, elements: usize) -> Self {
-        Self { typical_rms: weights.lower_median(norms) / (elements as f64).sqrt() }
+        Self { typical_rms: weights.median(norms) / (elements as f64).sqrt() }
     }
 
     /// The largest norm allowed in a chunk of `elements` elements in which the updates, after all
     /// rescaling, have these `norms`. The second term lets a row that only a minority has trained,
     /// such as a rare token's embedding, keep learning.
     pub fn limit(&self, norms: &[f64], weights: &Weights, elements: usize) -> f64 {
-        CHUNK_CAP * weights.lower_median(norms).max(self.typical_rms * (elements as f64).sqrt())
+        CHUNK_CAP * weights.median(norms).max(self.typical_rms * (elements as f64).sqrt())
     }
 }
 

@@ -13,8 +13,8 @@ pub struct Config {
     pub rule: Rule,
     /// Norm clipping, applied first. All methods but `"none"` also cap the norm of every chunk.
     pub clip: Clip,
-    /// Pre-aggregation, applied after clipping and before the rule. Coordinate-wise rules do not
-    /// use it.
+    /// Pre-aggregation, applied after clipping and before the rule. Only `mean`, the Krum rules,
+    /// `geometric_median` and `centered_clipping` use it.
     pub mix: Mix,
 }
 
@@ -37,6 +37,10 @@ pub struct RoundLimits {
 pub enum Rule {
     /// The mean. Without clipping, a single attacker can move it arbitrarily.
     Mean,
+    /// The mean without the updates whose direction agrees with the others clearly less than is
+    /// typical. It relies on `clip` to bound norms.
+    #[default]
+    FilteredMean,
     /// The coordinate-wise median, over the updates that contain each coordinate.
     Median,
     /// The coordinate-wise mean without the f lowest and f highest values, over the updates that
@@ -47,7 +51,6 @@ pub enum Rule {
     /// Multi-Krum: the mean of the n - f updates that are closest to their nearest neighbours.
     MultiKrum,
     /// The point that minimizes the sum of distances to all updates.
-    #[default]
     GeometricMedian,
     /// Centered clipping: a mean in which no update pulls from further than the median distance.
     CenteredClipping,
@@ -59,12 +62,12 @@ pub enum Rule {
 pub enum Clip {
     /// No clipping and no chunk caps. Unsafe; for experiments.
     None,
-    /// Clip all updates to the lower median norm.
+    /// Clip all updates to the median norm.
     Median,
     /// Adaptive clipping: clip the `floor(2 f (n - f) / n)` largest updates to the largest norm
     /// among the rest.
     Adaptive,
-    /// Rescale all updates to the lower median norm, so that only their directions differ.
+    /// Rescale all updates to the median norm, so that only their directions differ.
     /// Otherwise an attacker's small update would be a near neighbour of every other update.
     #[default]
     Equal,
@@ -86,6 +89,11 @@ impl Rule {
     /// Whether the rule treats every element separately.
     pub fn is_coordinate_wise(self) -> bool {
         matches!(self, Self::Median | Self::TrimmedMean)
+    }
+
+    /// Whether the rule uses [`Config::mix`].
+    pub fn uses_mixing(self) -> bool {
+        !self.is_coordinate_wise() && self != Self::FilteredMean
     }
 }
 

@@ -68,6 +68,21 @@ impl Gram {
         self.product(i, i).to_f64().sqrt()
     }
 
+    /// The cosine of two vectors; 0 if one of them is zero.
+    pub fn cosine(&self, i: usize, j: usize) -> f64 {
+        let squares = self.product(i, i).to_f64() * self.product(j, j).to_f64();
+        if squares > 0.0 { (self.product(i, j).to_f64() / squares.sqrt()).min(1.0) } else { 0.0 }
+    }
+
+    /// The approximate squared distance of every vector to their sum with these `coefficients`.
+    pub fn squared_distances_to(&self, coefficients: &[f64]) -> Vec<f64> {
+        let terms = || coefficients.iter().enumerate();
+        let dot = |i: usize| terms().map(|(j, c)| c * self.product(i, j).to_f64()).sum();
+        let dots: Vec<f64> = (0..coefficients.len()).map(dot).collect();
+        let own: f64 = terms().map(|(i, c)| c * dots[i]).sum();
+        terms().map(|(i, _)| (self.product(i, i).to_f64() - 2.0 * dots[i] + own).max(0.0)).collect()
+    }
+
     /// The squared distance of two vectors, rounded once.
     pub fn squared_distance(&self, i: usize, j: usize) -> f64 {
         if i == j {

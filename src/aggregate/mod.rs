@@ -8,7 +8,7 @@
 //!
 //! Each tensor is aggregated on its own, in two passes. `block` decodes updates to integers times
 //! powers of two. In the first pass, `gram` accumulates their dot products exactly. `points` clips
-//! and mixes, `space` computes distances, and `rules` chooses a coefficient per update; these three
+//! and mixes, `space` computes distances, and `rules` chooses a coefficient per update; these
 //! see only the Gram matrix. In the second pass, `combine` applies the `caps` and computes the
 //! weighted sum, or one of the two rules in `coordinate`.
 

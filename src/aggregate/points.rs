@@ -16,14 +16,14 @@ pub(super) struct Points<'a> {
 
 /// The clip factor of every update, from their norms.
 ///
-/// * `median`: norms above the lower median are clipped to it (Templar; arXiv:2603.08163).
+/// * `median`: norms above the median are clipped to it (Templar; arXiv:2603.08163).
 /// * `adaptive`: the `floor(2 f (n - f) / n)` largest are clipped to the largest of the others
 ///   (ARC; Allouah et al. 2024, arXiv:2405.14432).
-/// * `equal`: all get the lower median. Norms below [`SHORTEST`] of it become zero.
+/// * `equal`: all get the median. Norms below [`SHORTEST`] of it become zero.
 pub(super) fn clip_factors(clip: Clip, norms: &[f64], weights: &Weights) -> Vec<f64> {
     let bound = match clip {
         Clip::None => return vec![1.0; norms.len()],
-        Clip::Median | Clip::Equal => weights.lower_median(norms),
+        Clip::Median | Clip::Equal => weights.median(norms),
         Clip::Adaptive => weights.largest_after(norms, weights.clipped()),
     };
     let factor = |&norm: &f64| match clip {
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(clip_factors(Clip::Adaptive, &norms, 2), [1.0, 0.25, 1.0, 0.5, 1.0]);
         assert_eq!(clip_factors(Clip::Adaptive, &norms, 0), [1.0; 5]);
         assert_eq!(clip_factors(Clip::Median, &[0.0, 0.0, 5.0], 1), [1.0, 1.0, 0.0]);
-        assert_eq!(clip_factors(Clip::Median, &[2.0, 4.0], 0), [1.0, 0.5], "the lower median");
+        assert_eq!(clip_factors(Clip::Median, &[2.0, 4.0], 0), [1.0, 0.75]);
         assert_eq!(clip_factors(Clip::Equal, &norms, 1), [2.0, 0.25, 1.0, 0.5, 0.0]);
         let short = [4.0, 4.0 / 1024.0, 4.0 / 1025.0, 8.0, 8.0];
         assert_eq!(clip_factors(Clip::Equal, &short, 1), [1.0, 1024.0, 0.0, 0.5, 0.5]);

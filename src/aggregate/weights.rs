@@ -97,6 +97,11 @@ impl Weights {
         self.largest_after(values, self.total / 2)
     }
 
+    /// The median: if two values are in the middle, their mean. It lies between honest values too.
+    pub fn median(&self, values: &[f64]) -> f64 {
+        (self.lower_median(values) + self.largest_after(values, (self.total - 1) / 2)) / 2.0
+    }
+
     /// The largest value after dropping the largest ones up to a total weight of `weight`.
     pub fn largest_after(&self, values: &[f64], weight: u128) -> f64 {
         let mut order: Vec<usize> = (0..values.len()).collect();
@@ -131,7 +136,7 @@ mod tests {
     fn the_byzantine_weight_is_never_lowered() {
         assert_eq!(weights(&[30; 3], 39), weights(&[1; 3], 1));
         assert_eq!(weights(&[25, 25, 24], 33).faulty(), 33.0);
-        // Of stakes 25, 25, 24 and 26, two are absent, and the attacker is the majority of the rest.
+        // Of stakes 25, 25, 24 and 26, two are absent, and the attacker has most of the rest.
         let error = Error::NoQuorum { total: 51, byzantine: 33 };
         assert_eq!(Weights::new(&[25, 26], 33), Err(error));
         assert!(Weights::new(&[33, 33], 33).is_err() && Weights::new(&[33, 34], 33).is_ok());
@@ -143,6 +148,7 @@ mod tests {
         assert_eq!(w.lower_median(&[1.0, 2.0, 9.0, 3.0]), 9.0);
         assert_eq!(weights(&[1; 4], 0).lower_median(&[4.0, 1.0, 3.0, 2.0]), 2.0);
         assert_eq!(weights(&[1, 1, 2], 0).lower_median(&[1.0, 2.0, 3.0]), 2.0);
+        assert_eq!(weights(&[1, 1, 2], 0).median(&[1.0, 2.0, 3.0]), 2.5);
         assert_eq!(w.largest_after(&[1.0, 2.0, 9.0, 3.0], 3), 9.0);
         assert_eq!(w.largest_after(&[1.0, 2.0, 9.0, 3.0], 4), 3.0);
         let close = weights(&[u64::MAX - 1, u64::MAX], u64::MAX - 1);

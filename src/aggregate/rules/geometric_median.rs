@@ -6,8 +6,8 @@ use super::super::space::{Point, Space};
 use super::ITERATIONS;
 
 /// Repeats `y <- sum s_i x_i / sum s_i` with `s_i = w_i / max(nu, |y - x_i|)`, from the points'
-/// core. `nu` is [`SMOOTHING`] times the lower median of the distances from there. If this median is
-/// zero, most points are equal to the start, and the start is the result.
+/// core. `nu` is [`SMOOTHING`] times the lower median of the distances from there. If that is zero,
+/// most points are equal to the start, and the start is the result.
 pub fn solve(space: &Space, points: &Points<'_>) -> Point {
     let Points { rows, weights, .. } = points;
     let mut y = points.core();

@@ -1,6 +1,7 @@
-//! The rules whose result is a weighted sum. Each maps points and their distances to one point.
+//! The rules whose result is a weighted sum. They see only the Gram matrix.
 
 pub(super) mod centered_clipping;
+pub(super) mod filtered_mean;
 pub(super) mod geometric_median;
 pub(super) mod krum;
 

@@ -18,11 +18,11 @@ use crate::codec::CHUNK;
 #[serde(rename_all = "snake_case")]
 pub enum AttackPayload {
     /// Moves every weight towards zero.
-    #[default]
     Shrink,
     /// Moves every weight away from zero.
     Grow,
     /// Lowers every weight: a matrix of rank one, which has the largest possible spectral norm.
+    #[default]
     Shift,
     /// Lowers and raises every weight in turns, so that honest members correct the wrong way.
     Oscillate,
@@ -105,7 +105,7 @@ fn largest_cosine(updates: &[&[f32]]) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::super::testing::TestRound;
-    use super::super::{AttackKind, Config};
+    use super::super::{AttackKind, Config, Strength};
     use super::*;
     use crate::rng::{Address, Purpose, fill_normal};
 
@@ -123,9 +123,9 @@ mod tests {
         let update = |i| normal(9).iter().zip(normal(i)).map(|(a, b)| 0.4 * a + b).collect();
         let round =
             TestRound { honest: (0..3).map(update).collect(), ..TestRound::new(3, 1, 20_000) };
-        let payload = Some(AttackPayload::Shift);
+        let strength = Some(Strength::Given(1.1));
         let sent =
-            &round.dense(&Config { payload, ..Config::from_kind(AttackKind::Camouflage) })[0];
+            &round.dense(&Config { strength, ..Config::from_kind(AttackKind::Camouflage) })[0];
         let honest: Vec<&[f32]> = round.honest.iter().map(Vec::as_slice).collect();
         for update in &honest {
             assert!(largest_cosine(&[sent, update]) > 0.9 * largest_cosine(&honest));

@@ -53,11 +53,11 @@ pub struct Config {
     /// of each tensor's chunks that `camouflage` sets (default `1`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub density: Option<f64>,
-    /// The attacked tensor, named as in `neuroshard model`. Default: for spikes the final norm, else
-    /// the tensor whose honest mean is largest per element.
+    /// The attacked tensor, named as in `neuroshard model`. Default: for spikes the final norm,
+    /// else the tensor whose honest mean is largest per element.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tensor: Option<String>,
-    /// What `camouflage` does to the weights. Default: `"shrink"`.
+    /// What `camouflage` does to the weights. Default: `"shift"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub payload: Option<AttackPayload>,
     /// How the encoded update is malformed. Default: `"garbage"`.
@@ -188,7 +188,7 @@ impl Config {
             AttackKind::BlindSpike => Box::new(spike(true, strength(0.25))),
             AttackKind::Camouflage => Box::new(Camouflage {
                 payload: self.payload.unwrap_or_default(),
-                strength: strength(1.1),
+                strength: strength(0.6),
                 density: self.density.unwrap_or(1.0),
             }),
             AttackKind::Wire => Box::new(Wire { fault: self.fault.unwrap_or_default() }),

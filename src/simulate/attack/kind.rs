@@ -61,7 +61,7 @@ pub enum AttackKind {
     /// The attacker's own update, with such a spike. Formula: a quarter of its norm.
     BlindSpike,
     /// A `payload` in every tensor, with just enough of the honest mean to pass as honest. Formula:
-    /// 1.1 times the largest cosine between honest updates.
+    /// 0.6 times the largest cosine between honest updates.
     Camouflage,
     /// A malformed encoding, selected by `fault`.
     Wire,

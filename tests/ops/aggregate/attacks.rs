@@ -41,8 +41,9 @@ fn attackers_do_not_leave_the_honest_spread() {
             let mut vectors = dense(&layout, &values);
             places.iter().enumerate().for_each(|(i, &at)| vectors.insert(at, attack(i, &layout)));
             for config in all_cases(f as u64) {
-                // The mean has no protection.
-                let is_bare = config.rule == Rule::Mean;
+                // The mean has no protection, and the filtered mean relies on clipping.
+                let is_bare = config.rule == Rule::Mean
+                    || (config.rule, config.clip) == (Rule::FilteredMean, Clip::None);
                 let out = wide(&aggregate(&config, &layout, &vectors).0);
                 // Clipped honest updates are other points, nearer to the origin.
                 let reach = match config.clip {
@@ -83,6 +84,35 @@ fn short_attackers_are_nobodys_neighbours() {
             // Limits: a third of all weight, which is what mixing can give to two attackers.
             assert_eq!(attackers > 0.3, is_owned, "{name} {clip:?}: {attackers}");
             assert_eq!(found < 0.12, !is_owned, "{name} {clip:?}: {found}");
+        }
+    }
+}
+
+/// Honest updates with cosines of 0.15. Whatever the attackers add to a copy of the honest mean,
+/// they get at most their share of the weight, and all honest updates still count.
+#[test]
+fn the_filtered_mean_keeps_the_honest_and_drops_what_disagrees() {
+    let layout = Layout::new([("a", 10_000)]);
+    let mix = |a: &[f64], share: f64, seed: u64| -> Vec<f64> {
+        a.iter().zip(noise(seed, a.len())).map(|(a, own)| share * a + own).collect()
+    };
+    let common = noise(0, 10_000);
+    for (n, f) in [(4, 1), (16, 5)] {
+        let mut values: Vec<_> = (1..=n - f).map(|seed| mix(&common, 0.42, seed)).collect();
+        for (share, is_kept) in [(-0.42, false), (-0.05, false), (0.42, true), (1e3, true)] {
+            values.truncate((n - f) as usize);
+            values.resize(n as usize, mix(&common, share, 99));
+            let (_, stats) =
+                aggregate(&Case::new(Rule::default(), f), &layout, &dense(&layout, &values));
+            for (i, update) in stats.peers.iter().enumerate() {
+                let expected = if is_kept {
+                    1.0 / n as f64
+                } else {
+                    f64::from(i < (n - f) as usize) / (n - f) as f64
+                };
+                let found = update.weight.expect("a sum") / update.clip;
+                assert!((found - expected).abs() < 1e-9, "{n} {share} {i}: {found}");
+            }
         }
     }
 }

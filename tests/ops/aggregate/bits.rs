@@ -1,6 +1,6 @@
 //! Results must not depend on order, threads or sharding.
 
-use neuroshard::aggregate::{AggregationStats, Clip};
+use neuroshard::aggregate::{AggregationStats, Clip, Rule};
 use neuroshard::codec::{BLOCK, CHUNK, Layout};
 use neuroshard::crypto::{Domain, Hash};
 
@@ -67,7 +67,7 @@ fn rules_keep_their_bits() {
         }
     }
     let hash = Hash::digest(Domain::Bench, &all).to_string();
-    assert!(hash.starts_with("1dfb3c0dd85928403d1410d366e213a8"), "{hash}");
+    assert!(hash.starts_with("687249d86436e2fe0cfc827cd0b322d5"), "{hash}");
 }
 
 /// Scaling by a power of two changes only exponents, so it must scale the result exactly.
@@ -93,7 +93,8 @@ fn translation_goes_through() {
     let values = honest(&layout, 9, 18);
     let offset = noise(99, 50);
     for config in all_cases(2) {
-        if config.clip != Clip::None {
+        // Cosines depend on the origin.
+        if config.clip != Clip::None || config.rule == Rule::FilteredMean {
             continue;
         }
         let plain = aggregate(&config, &layout, &dense(&layout, &values)).0;

@@ -123,7 +123,7 @@ fn rare_rows_keep_learning_and_unused_rows_are_bounded() {
         }
         let trained = round.norms(0)[0];
         let moved = round.aggregate(Config::default());
-        // Under the mean, all 120 rare rows would move by a quarter.
+        // Under the mean, all 120 rare rows would move by a quarter; the cap leaves 45% of that.
         let rare = moved[20..140].iter().sum::<f64>() / 120.0;
         assert!(rare > 0.1 * trained, "{kind:?}: {rare} of {trained}");
         round.updates.pop();

@@ -161,8 +161,9 @@ pub fn aggregate(case: &Case, layout: &Layout, vectors: &[Vector]) -> (Vec<f32>,
     case.run(layout, &inputs(vectors))
 }
 
-const RULES: [Rule; 7] = [
+const RULES: [Rule; 8] = [
     Rule::Mean,
+    Rule::FilteredMean,
     Rule::Median,
     Rule::TrimmedMean,
     Rule::Krum,
@@ -181,7 +182,7 @@ pub fn all_cases(f: u64) -> Vec<Case> {
             }
         }
     }
-    all.retain(|case| !case.rule.is_coordinate_wise() || case.mix == Mix::None);
+    all.retain(|case| case.rule.uses_mixing() || case.mix == Mix::None);
     all
 }
 
