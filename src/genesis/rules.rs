@@ -21,6 +21,7 @@ impl Genesis {
             fragments,
             batch_tokens: self.tokens_per_batch(),
             total_batches: self.total_batches(),
+            max_exchanges: self.max_exchanges(),
             span_exchanges: self.span_exchanges(),
             snapshot_exchanges: federation.snapshot_rounds.saturating_mul(fragments),
             byzantine_fraction: self.fixed_byzantine_fraction(),
@@ -51,6 +52,19 @@ impl Genesis {
         }
     }
 
+    /// Private members stop after `train.steps` inner steps. If the others are no quorum, so must
+    /// the run, or a single missed round would leave it waiting forever.
+    fn max_exchanges(&self) -> Option<u64> {
+        let stake = |members: &mut dyn Iterator<Item = &GenesisMember>| {
+            members.map(|member| member.stake).fold(0, u64::saturating_add)
+        };
+        let all = stake(&mut self.members.iter());
+        let public = stake(&mut self.members.iter().filter(|member| !member.private));
+        // Private members exclude fragments, so an exchange is a round.
+        let rounds = self.train.steps.div_ceil(self.outer.inner_steps.max(1));
+        (!self.byzantine_fraction().is_quorum(public, all)).then_some(rounds)
+    }
+
     /// The rounds of the run if every founder reads one batch in every step. Absent members make it
     /// longer, and fast or new members shorter.
     pub fn rounds(&self) -> u64 {
@@ -76,7 +90,7 @@ impl Genesis {
         }
     }
 
-    /// The percentage of its compute that each member spends on audits.
+    /// The percentage of all work that is audited.
     pub fn audit_percent(&self) -> u8 {
         self.federation.audit_percent
     }
@@ -129,7 +143,10 @@ mod tests {
         let first = rules(&genesis);
         assert_eq!((first.span_exchanges, first.snapshot_exchanges), (14, 32));
         assert_eq!((first.total_batches, genesis.rounds()), (900, 10));
-        assert_eq!((first.max_batches, first.exchange_ms), (1, 0));
+        assert_eq!((first.max_batches, first.exchange_ms, first.max_exchanges), (1, 0, None));
+        let mut private = genesis.clone();
+        private.members.iter_mut().for_each(|member| member.private = true);
+        assert_eq!(rules(&private).max_exchanges, Some(10));
 
         genesis.federation.tokens = Some(genesis.tokens_per_batch() as f64 * 90.5);
         (genesis.federation.round_s, genesis.federation.slowest_round_s) = (Some(60), Some(90));

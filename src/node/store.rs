@@ -306,6 +306,7 @@ mod tests {
             fragments: 1,
             batch_tokens: 1,
             total_batches: 100,
+            max_exchanges: None,
             span_exchanges: 4,
             snapshot_exchanges: 4,
             byzantine_fraction: None,

@@ -92,6 +92,9 @@ pub struct Rules {
     pub batch_tokens: u64,
     /// The run ends when this many batches have counted.
     pub total_batches: u64,
+    /// It also ends after this many exchanges, if its quorum needs private members, whose privacy
+    /// budgets then run out.
+    pub max_exchanges: Option<u64>,
     /// The maximum length of a span (K), in exchanges.
     pub span_exchanges: u64,
     /// Exchanges between two snapshots of the outer state (C).
@@ -115,7 +118,7 @@ pub struct Rules {
     pub is_open: bool,
     /// The maximum number of members.
     pub max_members: u32,
-    /// Percentage of its compute that each member spends on audits. 0: no audits and no rewards.
+    /// Percentage of all work that is audited. 0: no audits and no rewards.
     pub audit_percent: u8,
     /// The arithmetic that every member can replay until it announces otherwise.
     pub arithmetic: ArithmeticId,
@@ -167,6 +170,7 @@ impl Rules {
             ("fragments", self.fragments, 1, self.inner_steps),
             ("the inner steps of an exchange", steps, 1, MAX_EXCHANGE_STEPS),
             ("total_batches", self.total_batches, 1, u64::MAX),
+            ("max_exchanges", self.max_exchanges.unwrap_or(1), 1, u64::MAX),
             ("span_exchanges", self.span_exchanges, 1, MAX_SPAN_EXCHANGES),
             ("snapshot_exchanges", self.snapshot_exchanges, 1, MAX_SPAN_EXCHANGES),
             ("byzantine_fraction in 3000ths", fraction, 0, ByzantineFraction::THIRD.0.into()),

@@ -33,6 +33,7 @@ pub fn rules_with(stakes: &[u64]) -> Rules {
         fragments: 1,
         batch_tokens: 100,
         total_batches: 1 << 40,
+        max_exchanges: None,
         span_exchanges: 2,
         snapshot_exchanges: 4,
         byzantine_fraction: None,

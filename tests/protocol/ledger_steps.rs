@@ -145,6 +145,13 @@ fn the_run_ends_with_its_budget_and_a_last_snapshot() {
 }
 
 #[test]
+fn a_run_that_needs_private_members_ends_with_their_budget() {
+    let mut f = Federation::new(&Rules { max_exchanges: Some(2), ..rules(4) });
+    assert!(!f.exchange(&ALL).contains(&LedgerEvent::Finished));
+    assert!(f.exchange(&ALL).contains(&LedgerEvent::Finished));
+}
+
+#[test]
 fn a_span_ends_when_it_is_full_or_not_extended() {
     let mut f = Federation::new(&Rules { span_exchanges: 3, ..rules(4) });
     let is_running =

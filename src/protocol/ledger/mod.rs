@@ -247,9 +247,10 @@ impl Ledger {
         self.progress.batches
     }
 
-    /// Whether the run has used its budget of batches. Audits and payments continue.
+    /// Whether the run has used its budget of batches or exchanges. Audits and payments continue.
     pub fn is_finished(&self) -> bool {
         self.progress.batches >= self.rules.total_batches
+            || self.rules.max_exchanges.is_some_and(|most| self.progress.open >= most)
     }
 
     /// All members, in the order of their keys.

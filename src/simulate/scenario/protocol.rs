@@ -75,6 +75,7 @@ impl Scenario {
             fragments,
             batch_tokens: self.tokens_per_step(),
             total_batches: self.train.steps.saturating_mul(members.len() as u64),
+            max_exchanges: None,
             span_exchanges: self.protocol.span_steps.div_ceil(inner_steps) * fragments,
             byzantine_fraction: self.protocol.byzantine_fraction.map(byzantine_fraction),
             exchange_ms: self.protocol.slowest_round_s.unwrap_or(0) * 1000 / fragments,
