@@ -3,7 +3,7 @@
 
 use rayon::prelude::*;
 
-use super::{Codec, Codes, Error, Layout, Update, UpdateId, encode};
+use super::{Codec, Error, Layout, UpdateId, encode};
 
 /// The part of a cluster's updates that was not sent yet, as a flat vector. The default has no
 /// elements and keeps nothing: it is the residual of a codec without error feedback.
@@ -18,18 +18,14 @@ impl Residual {
         Self { values: vec![0.0; elements] }
     }
 
-    /// A zero residual for `codec`. It allocates nothing unless the codec uses error feedback.
-    pub fn for_codec(codec: &dyn Codec, elements: usize) -> Self {
-        Self::new(if codec.uses_error_feedback() { elements } else { 0 })
-    }
-
-    /// Makes this a zero residual for `codec`, in the memory that it has.
+    /// Makes this a zero residual for `codec`, in the memory that it has. It stays empty unless
+    /// the codec uses error feedback.
     pub fn reset(&mut self, codec: &dyn Codec, elements: usize) {
         self.values.clear();
         self.values.resize(if codec.uses_error_feedback() { elements } else { 0 }, 0.0);
     }
 
-    /// A saved residual.
+    /// A residual with these elements.
     pub fn from_values(values: Vec<f32>) -> Self {
         Self { values }
     }
@@ -58,27 +54,6 @@ impl Residual {
         encode(codec, layout, id, &mut self.values)
     }
 
-    /// Adds `delta` to the residual without sending an update: `residual = decay * residual +
-    /// delta`. After an error it is unchanged.
-    pub fn accumulate(&mut self, decay: f32, delta: &[f32]) -> Result<(), Error> {
-        self.check(decay, delta)?;
-        self.fold(decay, delta);
-        Ok(())
-    }
-
-    /// Takes back an update of `layout` that was not used: `residual = residual + decoded`.
-    pub fn take_back(&mut self, update: &Update<'_>, layout: &Layout) -> Result<(), Error> {
-        let mut decoded = vec![0.0; layout.elements()];
-        let mut codes = Codes::default();
-        for (i, block) in layout.blocks().iter().enumerate() {
-            update.block(i, &mut codes)?;
-            codes.write_to(&mut decoded[block.clone()]);
-        }
-        self.check(1.0, &decoded)?;
-        self.fold(1.0, &decoded);
-        Ok(())
-    }
-
     fn check(&self, decay: f32, delta: &[f32]) -> Result<(), Error> {
         assert!([0, delta.len()].contains(&self.values.len()), "elements of an update");
         let pairs = self.values.par_iter().zip(delta);
@@ -96,7 +71,7 @@ impl Residual {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::{CodecKind, Config};
+    use crate::codec::{CodecKind, Codes, Config, Update};
     use crate::crypto::{Hash, PeerId};
 
     const UPDATE_ID: UpdateId =
@@ -119,11 +94,7 @@ mod tests {
         let delta = [0.0, 0.0, 0.0, 1.0, 0.0];
         let bytes = residual.encode(0.5, &delta, codec, &layout, &UPDATE_ID).expect("finite");
         assert_eq!(residual.values(), [0.0, 0.0, 0.0, 0.0, 0.5e-30]);
-        let update = Update::parse(&bytes, codec, &layout, &UPDATE_ID).expect("an update");
-        residual.take_back(&update, &layout).expect("decodes");
-        assert_eq!(residual.values(), [0.5, 1.0, -2.0, 1.0, 0.5e-30]);
-        residual.accumulate(2.0, &[1.0; 5]).expect("finite");
-        assert_eq!(residual.values(), [2.0, 3.0, -3.0, 3.0, 1.0]);
+        Update::parse(&bytes, codec, &layout, &UPDATE_ID).expect("an update");
     }
 
     /// Sends `delta` in `rounds` updates. Returns the sum of the decoded updates, and the residual.
@@ -172,7 +143,9 @@ mod tests {
     #[test]
     fn signs_have_no_error_feedback() {
         let sign = Config { kind: CodecKind::Sign, ..Config::default() }.codec().expect("a codec");
-        assert!(Residual::for_codec(sign.as_ref(), 5000).values().is_empty());
+        let mut unused = Residual::new(1);
+        unused.reset(sign.as_ref(), 5000);
+        assert!(unused.values().is_empty());
         let (once, _) = send(CodecKind::Sign, 1.0, &delta(), 1);
         let (thrice, _) = send(CodecKind::Sign, 1.0, &delta(), 3);
         assert!(once.iter().zip(thrice).all(|(once, thrice)| 3.0 * once == thrice));

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    ContributionStats, Error, Fragment, InnerTrainer, OuterState, RoundSchedule, Settings,
-    StepAssignment, reduce,
+    ContributionStats, Error, Fragment, InnerTrainer, OuterState, Settings, StepAssignment, reduce,
 };
 use crate::codec::{Codec, Residual, UpdateId};
 use crate::crypto::{Domain, Hash, Hasher, PeerId, SigningKey};
@@ -64,7 +63,7 @@ impl<I: InnerTrainer> Cluster<I> {
         Self {
             parts: trainer.fragments(settings.fragments).into_iter().map(part).collect(),
             span: SpanId { first: 0, author: PeerId([0; 32]) },
-            assignment: StepAssignment::new(0, 1),
+            assignment: StepAssignment::default(),
             schedule: SchedulePosition { batches_before: 0, batches_per_step: 0, total_batches: 1 },
             execution: Hasher::new(Domain::ExecutionKey),
             trainer,
@@ -234,7 +233,7 @@ impl<I: InnerTrainer> Cluster<I> {
     }
 
     fn first_step(&self) -> u64 {
-        RoundSchedule::new(&self.settings).first_step(self.span.first)
+        self.settings.first_step(self.span.first)
     }
 }
 
@@ -282,23 +281,6 @@ impl Cluster {
     /// because it derives from gradient norms that are never published.
     pub fn execution_key(&self) -> SigningKey {
         SigningKey::from_secret(self.execution.finish().as_bytes())
-    }
-
-    /// Runs `body` with the outer weights in place of the local ones, to evaluate them. Collective.
-    pub fn with_outer_weights<T, E: From<Error>>(
-        &mut self,
-        outer: &[Arc<OuterState>],
-        body: impl FnOnce(&mut Trainer) -> Result<T, E>,
-    ) -> Result<T, E> {
-        let mut local = vec![0.0; self.parts.iter().map(|p| p.fragment.layout.elements()).sum()];
-        self.trainer.read_weights(&mut local).map_err(Error::from)?;
-        for (index, FragmentState { fragment, .. }) in self.parts.iter().enumerate() {
-            let weights = weights_of(outer, index);
-            self.trainer.write_tensors(&fragment.tensors, weights).map_err(Error::from)?;
-        }
-        let result = body(&mut self.trainer);
-        self.trainer.write_weights(&local).map_err(Error::from)?;
-        result
     }
 
     fn set_rate(&mut self) {

@@ -22,7 +22,6 @@ mod inner;
 mod outer;
 mod record;
 mod reduce;
-mod schedule;
 mod settings;
 
 pub use aggregate_round::{AggregatedRound, Received, Rejection, aggregate_round};
@@ -34,5 +33,4 @@ pub use fragment::{Fragment, fragments, weights_layout};
 pub use inner::InnerTrainer;
 pub use outer::{OuterState, OuterStepStats, outer_hash};
 pub use record::ContributionStats;
-pub use schedule::RoundSchedule;
 pub use settings::Settings;

@@ -71,12 +71,6 @@ impl OuterState {
         &self.momentum
     }
 
-    /// `delta = outer - local`, each element rounded once: subtracting it moves toward `local`.
-    pub fn pseudo_gradient(&self, local: &[f32], delta: &mut [f32]) {
-        let pairs = self.weights.par_iter().zip(local);
-        delta.par_iter_mut().zip(pairs).for_each(|(d, (w, l))| *d = w - l);
-    }
-
     /// Moves the outer weights w against `aggregate` a (momentum in the form of PyTorch's SGD,
     /// which begins with b = a):
     ///
@@ -244,9 +238,7 @@ mod tests {
     fn a_step_moves_toward_where_the_peers_went() {
         let mut outer = OuterState::new(vec![1.0, -2.0]);
         let local = [2.0, -3.0];
-        let mut delta = [f32::NAN; 2];
-        outer.pseudo_gradient(&local, &mut delta);
-        assert_eq!(delta, [-1.0, 1.0]);
+        let delta = [-1.0, 1.0];
         let plain = settings(Optimizer::Sgd, 1.0, 0.0);
         outer.step(&plain, &delta).expect("finite");
         assert_eq!(outer.weights(), local);

@@ -102,6 +102,13 @@ impl Settings {
         sum * optim.max_lr_factor()
     }
 
+    /// Inner steps before an exchange. Fragment p of P is sent in exchange `round·P + p`, so the
+    /// fragments are spread evenly over a round (arXiv:2501.18512, algorithm 2).
+    pub fn first_step(&self, exchange: u64) -> u64 {
+        let steps = u128::from(exchange) * u128::from(self.inner_steps);
+        u64::try_from(steps / self.fragments as u128).unwrap_or(u64::MAX)
+    }
+
     fn validate(&self, layers: usize) -> Result<(), ValidationErrors> {
         let mut errors = ValidationErrors::new();
         let (steps, parts, tau) = (self.inner_steps, self.fragments, self.overlap_steps);
@@ -188,6 +195,13 @@ mod tests {
         assert_eq!(of(500, 8), (Optimizer::Nesterov, 0.7, 0.9));
         let streaming = settings(|c| c.fragments = 2, 4).expect("valid");
         assert_eq!((streaming.lr, streaming.momentum), (0.4, 0.9));
+    }
+
+    #[test]
+    fn fragments_are_spread_over_the_round() {
+        let s = settings(|c| (c.inner_steps, c.fragments) = (10, 3), 4).expect("valid");
+        assert_eq!([0, 1, 2, 3, 14].map(|x| s.first_step(x)), [0, 3, 6, 10, 46]);
+        assert_eq!(s.first_step(u64::MAX), u64::MAX);
     }
 
     #[test]

@@ -51,11 +51,11 @@ impl Genesis {
         };
         let reason = format!("set a privacy budget for {name}, such as privacy.epsilon = 8");
         errors.require(self.privacy.is_on(), "members.private", reason);
-        // Otherwise the steps of a round would depend on when the results of others arrive.
-        let is_whole = self.outer.fragments == 1 && self.outer.overlap_steps == 0;
+        // The accountant for update noise counts one update per round.
+        let is_whole = self.outer.fragments == 1 || self.privacy.update_noise.is_none();
         let reason = format!(
-            "{name} can train only if the whole model is exchanged at the end of a round; leave \
-             out outer.fragments and outer.overlap_steps"
+            "{name} can add privacy.update_noise only to updates of the whole model; leave out \
+             outer.fragments"
         );
         errors.require(is_whole, "members.private", reason);
         errors.into_result()
@@ -106,7 +106,9 @@ mod tests {
             }),
             ("m2 cannot audit itself", |g| g.members[1].auditors.push("m2".into())),
             ("everybody audits m2", |g| g.members[1].private = false),
-            ("leave out outer.fragments", |g| g.outer.overlap_steps = 1),
+            ("leave out outer.fragments", |g| {
+                (g.outer.fragments, g.privacy.update_noise) = (2, Some(1.0));
+            }),
         ];
         for (words, change) in changes {
             let mut wrong = private();

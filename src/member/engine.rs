@@ -16,7 +16,7 @@ use crate::codec::Codec;
 use crate::collective::Communicator;
 use crate::crypto::{Domain, Hash, Hasher, PeerId};
 use crate::data::Loader;
-use crate::diloco::{Cluster, ClusterSetup, OuterState, RoundSchedule, Settings, StepAssignment};
+use crate::diloco::{Cluster, ClusterSetup, OuterState, Settings, StepAssignment};
 use crate::genesis::Genesis;
 use crate::history::{History, OuterModel, OuterSetup};
 use crate::protocol::participant::WorkAssignment;
@@ -119,9 +119,9 @@ impl<'a> SpanEngine<'a> {
 
     /// Whether a plan that was read from a file has the steps of its exchange.
     pub(super) fn is_plausible(&self, plan: &ExchangePlan) -> bool {
-        let schedule = RoundSchedule::new(&self.settings);
-        let end = schedule.first_step(plan.exchange.saturating_add(1));
-        plan.first_step == schedule.first_step(plan.exchange) && plan.steps == end - plan.first_step
+        let end = self.settings.first_step(plan.exchange.saturating_add(1));
+        plan.first_step == self.settings.first_step(plan.exchange)
+            && plan.steps == end - plan.first_step
     }
 
     /// This rank's stop request.

@@ -17,7 +17,6 @@ use neuroshard::backend;
 use neuroshard::config::{ScenarioFile, load_genesis};
 use neuroshard::crypto::PeerId;
 use neuroshard::data::Dataset;
-use neuroshard::diloco::RoundSchedule;
 use neuroshard::genesis::Genesis;
 use neuroshard::history::OuterModel;
 use neuroshard::protocol::participant::{AuditOrder, TrainingOrder, WorkAssignment};
@@ -172,7 +171,7 @@ impl Member {
 
     /// The member's work in an exchange: 1 to 3 of 5 slots.
     fn work(&self, exchange: u64) -> WorkAssignment {
-        let rounds = RoundSchedule::new(&self.genesis.outer_settings().unwrap());
+        let rounds = self.genesis.outer_settings().unwrap();
         let first_step = rounds.first_step(exchange);
         let (steps, first) = (rounds.first_step(exchange + 1) - first_step, 5 * first_step);
         let size = self.grows_with.is_some_and(|last| exchange > last).into();

@@ -71,7 +71,8 @@ fn copy_secret(member: &Member, to: &Path) {
 #[test]
 fn a_private_member_stops_at_its_budget_and_only_its_auditors_can_replay_it() {
     let texts = Texts::new();
-    let mut member = texts.member(&["outer.overlap_steps=1"]);
+    let mut member =
+        texts.member(&["outer.inner_steps=6", "outer.fragments=2", "outer.overlap_steps=1"]);
     let trainer = texts.start(&member, &["--ranks", "2", "--set", "parallel.zero=1"]);
     // The last of these has one step more than the budget covers.
     member.exchange(6);

@@ -8,8 +8,8 @@ use neuroshard::config::RunConfig;
 use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::diloco::{
-    Cluster, ClusterSetup, ContributionStats, OuterState, Received, RoundSchedule, Settings,
-    StepAssignment, aggregate_round, fragments,
+    Cluster, ClusterSetup, ContributionStats, OuterState, Received, Settings, StepAssignment,
+    aggregate_round, fragments,
 };
 use neuroshard::ops::Kernels;
 use neuroshard::parallel::Mesh;
@@ -166,7 +166,7 @@ impl<'a> Federation<'a> {
     pub fn train(&mut self, i: usize, exchange: u64) -> Work {
         let (peers, batches) = (self.clusters.len() as u64 * self.batches, self.batches);
         let (cluster, peer) = (&mut self.clusters[i], PeerId::from_index(i as u64));
-        let schedule = RoundSchedule::new(cluster.settings());
+        let schedule = cluster.settings();
         let (since, end) = (schedule.first_step(exchange), schedule.first_step(exchange + 1));
         let restarts = exchange.is_multiple_of(self.span);
         if restarts {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use neuroshard::aggregate::RoundLimits;
-use neuroshard::diloco::{Error, Optimizer, Received, Rejection, aggregate_round};
+use neuroshard::diloco::{Optimizer, Received, Rejection, aggregate_round};
 use neuroshard::train::StopReasons;
 use neuroshard::{codec, diloco};
 
@@ -11,11 +11,14 @@ use crate::diloco::federation::{Federation, Job, averaging};
 use crate::diloco::reference;
 
 /// Outer weights of all fragments, in the model's order.
-fn outer_weights(federation: &mut Federation<'_>) -> Vec<f32> {
+fn outer_weights(federation: &Federation<'_>) -> Vec<f32> {
+    let mut trainer = federation.job.trainer();
+    for (index, outer) in federation.outer.iter().enumerate() {
+        let tensors = &federation.clusters[0].fragment(index).tensors;
+        trainer.write_tensors(tensors, outer.weights()).unwrap();
+    }
     let mut weights = vec![f32::NAN; federation.job.plan.dims.parameters() as usize];
-    let read: Result<(), Error> = federation.clusters[0]
-        .with_outer_weights(&federation.outer, |trainer| Ok(trainer.read_weights(&mut weights)?));
-    read.unwrap();
+    trainer.read_weights(&mut weights).unwrap();
     weights
 }
 
@@ -39,7 +42,7 @@ fn plain_and_streaming_spans_are_the_reference_to_the_bit() {
         let mut federation = Federation { span: 2 * fragments, ..Federation::new(&job, outer, 2) };
         federation.run(4 * fragments);
         let expected = reference::train(&job, &job.settings(outer, 2), 2, 2 * steps, 4 * steps);
-        let found = outer_weights(&mut federation);
+        let found = outer_weights(&federation);
         let off = found.iter().zip(&expected).position(|(a, b)| a.to_bits() != b.to_bits());
         assert_eq!(off, None, "{name}");
     }
@@ -107,7 +110,7 @@ fn alone_with_averaging_it_is_plain_training_to_rounding() {
         for step in 5 * round..5 * round + 5 {
             plain.step(&job.loader.batch(step).unwrap(), StopReasons::NONE).unwrap();
         }
-        let got = outer_weights(&mut alone);
+        let got = outer_weights(&alone);
         let mut want = vec![f32::NAN; got.len()];
         plain.read_weights(&mut want).unwrap();
         let far = got.iter().zip(&want).map(|(g, w)| f64::from((g - w).abs())).fold(0.0, f64::max);
