@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use neuroshard::protocol::participant::{Inventory, Orders, Participant};
-use neuroshard::protocol::{Payload, Rules, Window};
+use neuroshard::crypto::Hash;
+use neuroshard::protocol::participant::{Inventory, Orders, Participant, StoredUpdate, UpdateKey};
+use neuroshard::protocol::{BlobRef, Payload, Rules, Window};
 
 use crate::audits::replays;
 use crate::federation::{ALL, Federation, key, rules};
@@ -91,4 +92,16 @@ fn a_draw_does_not_wait_for_the_history() {
     f.pass(Window::Draw);
     let orders = node.step(&f, 1);
     assert!(orders.audits.is_empty() && orders.fetch_updates.iter().any(|key| key.exchange == 0));
+}
+
+/// The first receipt may still reach the ledger, and then nobody else would have its bytes.
+#[test]
+fn an_own_update_is_kept_after_a_restarted_trainer_has_replaced_it() {
+    let (f, mut node) = (Federation::new(&rules(4)), Node::new());
+    let blob = BlobRef { hash: Hash([1; 32]), size_bytes: 1 };
+    let [own, other] = [0, 1].map(|i| UpdateKey { exchange: 0, author: key(i).public_key(), blob });
+    let updates = [own, other].map(|key| (key, StoredUpdate::Valid([].into()))).into();
+    let orders =
+        node.0.step(Duration::ZERO, &f.ledger, &Inventory { updates, ..Inventory::default() });
+    assert_eq!(orders.drop_updates, [other]);
 }

@@ -156,8 +156,10 @@ impl<'a> Storage<'a> {
                 && *stored != StoredUpdate::Invalid
                 && counted.is_some_and(|it| it.weight > 0 && UpdateKey::of(it) == *key);
         }
-        let published = self.ledger.pending().get(&key.author).map(|update| &update.receipt);
-        let own = self.inventory.receipt.as_ref().filter(|_| key.author == self.id);
-        published.into_iter().chain(own).any(|it| UpdateKey::new(key.author, it) == *key)
+        // A restarted trainer may replace a receipt that is already on its way to the ledger. If
+        // that one's bytes were gone, an exchange that needs this member could never close.
+        let published = self.ledger.pending().get(&key.author);
+        key.author == self.id
+            || published.is_some_and(|it| UpdateKey::new(key.author, &it.receipt) == *key)
     }
 }
