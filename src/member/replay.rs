@@ -9,6 +9,7 @@ use crate::train::StopReasons;
 
 /// How a replay has ended.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "there is one per replay")]
 pub enum ReplayOutcome {
     /// With a finding.
     Finished {
