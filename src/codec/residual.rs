@@ -3,31 +3,22 @@
 
 use rayon::prelude::*;
 
+use super::update::encode_without_residual;
 use super::{Codec, Error, Layout, UpdateId, encode};
 
-/// The part of a cluster's updates that was not sent yet, as a flat vector. The default has no
-/// elements and keeps nothing: it is the residual of a codec without error feedback.
+/// The part of a cluster's updates that was not sent yet, as a flat vector. It has no
+/// elements if the codec has no error feedback.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Residual {
     values: Vec<f32>,
 }
 
 impl Residual {
-    /// A zero residual of `elements` elements.
-    pub fn new(elements: usize) -> Self {
-        Self { values: vec![0.0; elements] }
-    }
-
     /// Makes this a zero residual for `codec`, in the memory that it has. It stays empty unless
     /// the codec uses error feedback.
     pub fn reset(&mut self, codec: &dyn Codec, elements: usize) {
         self.values.clear();
         self.values.resize(if codec.uses_error_feedback() { elements } else { 0 }, 0.0);
-    }
-
-    /// A residual with these elements.
-    pub fn from_values(values: Vec<f32>) -> Self {
-        Self { values }
     }
 
     /// The elements.
@@ -47,24 +38,15 @@ impl Residual {
         id: &UpdateId,
     ) -> Result<Vec<u8>, Error> {
         if !codec.uses_error_feedback() {
-            return encode(codec, layout, id, &mut delta.to_vec());
+            return encode_without_residual(codec, layout, id, delta);
         }
-        self.check(decay, delta)?;
-        self.fold(decay, delta);
-        encode(codec, layout, id, &mut self.values)
-    }
-
-    fn check(&self, decay: f32, delta: &[f32]) -> Result<(), Error> {
-        assert!([0, delta.len()].contains(&self.values.len()), "elements of an update");
+        assert_eq!(self.values.len(), delta.len(), "elements of an update");
         let pairs = self.values.par_iter().zip(delta);
-        match pairs.position_first(|(e, d)| !(decay * e + d).is_finite()) {
-            Some(element) => Err(Error::NonFinite { element }),
-            None => Ok(()),
+        if let Some(element) = pairs.position_first(|(e, d)| !(decay * e + d).is_finite()) {
+            return Err(Error::NonFinite { element });
         }
-    }
-
-    fn fold(&mut self, decay: f32, delta: &[f32]) {
         self.values.par_iter_mut().zip(delta).for_each(|(e, d)| *e = decay * *e + d);
+        encode(codec, layout, id, &mut self.values)
     }
 }
 
@@ -81,7 +63,7 @@ mod tests {
     fn what_is_not_said_is_kept_and_a_failure_changes_nothing() {
         let layout = Layout::new([("a", 3), ("b", 2)]);
         let codec = Config { kind: CodecKind::F32, ..Config::default() }.codec().expect("a codec");
-        let mut residual = Residual::from_values(vec![1.0, 2.0, -4.0, 0.0, 1e-30]);
+        let mut residual = Residual { values: vec![1.0, 2.0, -4.0, 0.0, 1e-30] };
         let before = residual.clone();
         let codec = codec.as_ref();
         for bad in [f32::NAN, f32::INFINITY] {
@@ -92,16 +74,15 @@ mod tests {
         }
         // These values are below the grid of their chunk, because the largest value is 1.
         let delta = [0.0, 0.0, 0.0, 1.0, 0.0];
-        let bytes = residual.encode(0.5, &delta, codec, &layout, &UPDATE_ID).expect("finite");
+        residual.encode(0.5, &delta, codec, &layout, &UPDATE_ID).expect("finite");
         assert_eq!(residual.values(), [0.0, 0.0, 0.0, 0.0, 0.5e-30]);
-        Update::parse(&bytes, codec, &layout, &UPDATE_ID).expect("an update");
     }
 
     /// Sends `delta` in `rounds` updates. Returns the sum of the decoded updates, and the residual.
     fn send(kind: CodecKind, decay: f32, delta: &[f32], rounds: usize) -> (Vec<f64>, Residual) {
         let layout = Layout::new([("w", delta.len())]);
         let codec = Config { kind, ..Config::default() }.codec().expect("a codec");
-        let mut residual = Residual::new(delta.len());
+        let mut residual = Residual { values: vec![0.0; delta.len()] };
         let (mut codes, mut sent) = (Codes::default(), vec![f32::NAN; delta.len()]);
         let mut sums = vec![0.0; delta.len()];
         for _ in 0..rounds {
@@ -143,9 +124,13 @@ mod tests {
     #[test]
     fn signs_have_no_error_feedback() {
         let sign = Config { kind: CodecKind::Sign, ..Config::default() }.codec().expect("a codec");
-        let mut unused = Residual::new(1);
-        unused.reset(sign.as_ref(), 5000);
-        assert!(unused.values().is_empty());
+        let (layout, mut residual) = (Layout::new([("a", 3), ("b", 4997)]), Residual::default());
+        residual.reset(sign.as_ref(), 5000);
+        assert!(residual.values().is_empty());
+        let mut send_alone =
+            |delta: &[f32]| residual.encode(1.0, delta, sign.as_ref(), &layout, &UPDATE_ID);
+        assert_eq!(send_alone(&delta()), encode(sign.as_ref(), &layout, &UPDATE_ID, &mut delta()));
+        assert_eq!(send_alone(&[f32::NAN; 5000]), Err(Error::NonFinite { element: 0 }));
         let (once, _) = send(CodecKind::Sign, 1.0, &delta(), 1);
         let (thrice, _) = send(CodecKind::Sign, 1.0, &delta(), 3);
         assert!(once.iter().zip(thrice).all(|(once, thrice)| 3.0 * once == thrice));

@@ -66,7 +66,7 @@ impl Codec for Sign {
         Ok(())
     }
 
-    // Training is better without it: the error is a third of the update, and stale a round later.
+    // Training is better without it, and a member then has no residual to keep in memory.
     fn uses_error_feedback(&self) -> bool {
         false
     }

@@ -62,10 +62,7 @@ pub fn encode_to(
     id: &UpdateId,
     values: &mut [f32],
 ) -> Result<u64, Error> {
-    assert_eq!(values.len(), layout.elements(), "elements of an update");
-    if let Some(element) = values.par_iter().position_first(|x| !x.is_finite()) {
-        return Err(Error::NonFinite { element });
-    }
+    check_values(layout, values)?;
     let mut put = |bytes: &[u8]| {
         let failed =
             |e: std::io::Error| Error::Io { done: "written", kind: e.kind(), why: e.to_string() };
@@ -95,6 +92,35 @@ pub fn encode_to(
         }
     }
     Ok(written)
+}
+
+/// The same bytes as [`encode`], without changing or copying `values`.
+pub(super) fn encode_without_residual(
+    codec: &dyn Codec,
+    layout: &Layout,
+    id: &UpdateId,
+    values: &[f32],
+) -> Result<Vec<u8>, Error> {
+    check_values(layout, values)?;
+    let mut bytes = header(codec, layout, id);
+    for blocks in layout.blocks().chunks(BLOCKS_PER_THREAD * rayon::current_num_threads()) {
+        let encoded = blocks.par_iter().map_init(Codes::default, |codes, block| {
+            let mut out = Vec::new();
+            codec.encode(&values[block.clone()], codes, &mut out);
+            out
+        });
+        for block in encoded.collect::<Vec<_>>() {
+            bytes.extend((block.len() as u32).to_le_bytes());
+            bytes.extend(block);
+        }
+    }
+    Ok(bytes)
+}
+
+fn check_values(layout: &Layout, values: &[f32]) -> Result<(), Error> {
+    assert_eq!(values.len(), layout.elements(), "elements of an update");
+    let first = values.par_iter().position_first(|x| !x.is_finite());
+    first.map_or(Ok(()), |element| Err(Error::NonFinite { element }))
 }
 
 impl<'a> Update<'a> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::{Attack, AttackKind, AttackerOutput, AttackerView, Config, Error, KnownUpdate};
 use crate::codec;
-use crate::codec::{Codec, Codes, Layout, Update, UpdateId};
+use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::diloco::Received;
 
 /// Replaces a member's updates with those of an attack.
@@ -51,15 +51,8 @@ impl UpdateForger {
     ) -> Result<Option<Arc<[u8]>>, codec::Error> {
         let (layout, attack) = &mut self.fragments[id.fragment as usize];
         let (layout, codec) = (&*layout, self.codec.as_ref());
-        let decode = |bytes: &[u8], id: &UpdateId| -> Result<Vec<f32>, codec::Error> {
-            let (update, mut codes) = (Update::parse(bytes, codec, layout, id)?, Codes::default());
-            let mut values = vec![0.0; layout.elements()];
-            for (index, block) in layout.blocks().iter().enumerate() {
-                update.block(index, &mut codes)?;
-                codes.write_to(&mut values[block.clone()]);
-            }
-            Ok(values)
-        };
+        let decode =
+            |bytes: &[u8], id: &UpdateId| Update::parse(bytes, codec, layout, id)?.to_dense();
         let encode = |values: &[f32], round| {
             codec::encode(codec, layout, &UpdateId { round, ..*id }, &mut values.to_vec())
         };
