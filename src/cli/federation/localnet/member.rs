@@ -73,12 +73,14 @@ impl Member {
     /// by itself, because it would only fail again.
     pub fn supervise(&mut self, out: &mut Stdout) -> Result<(), Failure> {
         let name = &self.name;
+        let is_ejected = || NodeStatus::read(&self.dir).is_some_and(|it| it.is_ejected(self.id));
         for (role, process) in [("node", &mut self.node), ("trainer", &mut self.trainer)] {
             match (process.restart_at, process.child.try_wait()?) {
                 (Some(at), _) if at <= Instant::now() => {
                     *process = Process::start(process.log.clone(), process.arguments.clone())?;
                     out.line(format_args!("restarted   {name}'s {role}"))?;
                 }
+                (None, Some(_)) if is_ejected() => {}
                 // A trainer exits normally at the end of the run, a node after SIGTERM.
                 (None, Some(status)) if role == "node" || !status.success() => {
                     let stopped = [0, STOPPED.into()].map(Some);
