@@ -1,0 +1,82 @@
+#!/usr/bin/env bash
+# Runs the protocol simulator (tests/protocol/simulator) as an optimized crate of its own, which
+# builds much faster than the project.
+#
+#   scripts/simulate-protocol.sh seeds COUNT [FIRST]   check the invariants on COUNT seeds
+#   scripts/simulate-protocol.sh planted [NAME...]     check that the search finds each planted bug
+#   scripts/simulate-protocol.sh test [ARGUMENT...]    run the simulator's tests with these arguments
+#
+# NEUROSHARD_SIMULATOR_TRACE=1 prints every block.
+set -euo pipefail
+root=$(cd "$(dirname "$0")/.." && pwd)
+crate=${NEUROSHARD_SIMULATOR_DIR:-$root/target/simulate-protocol}
+planted=$root/tests/protocol/simulator/planted
+dependencies='blake3|borsh|bytemuck|core-consensus|core-types|ed25519-dalek|libm|memmap2|rayon'
+dependencies+='|schemars|serde|serde_json|thiserror|tracing|vrf-rfc9381'
+
+# Writes standard input to a file of the crate. An unchanged file keeps its time, for Cargo.
+write() {
+    mkdir -p "$(dirname "$crate/$1")"
+    cat > "$crate/new"
+    cmp -s "$crate/new" "$crate/$1" || mv "$crate/new" "$crate/$1"
+}
+
+copy_sources() {
+    cd "$root"
+    for file in $(find src/{crypto,protocol,rng} tests/protocol/simulator -type f) \
+        tests/protocol/network/random.rs tests/support/sweep.rs; do
+        write "$file" < "$file"
+    done
+    echo 'pub mod crypto; pub mod protocol; pub mod rng;' | write src/lib.rs
+    echo 'mod network { pub mod random; pub use random::Random; } mod simulator;
+          #[path = "../support/sweep.rs"] mod sweep;' | write tests/protocol/main.rs
+    write Cargo.toml <<TOML
+[package]
+name = "neuroshard"
+edition = "2024"
+[workspace]
+[features]
+default = ["federation"]
+federation = []
+[profile.dev]
+opt-level = 2
+debug = false
+[profile.dev.package."*"]
+opt-level = 3
+debug-assertions = false
+overflow-checks = false
+[dependencies]
+$(sed -n '/^\[dependencies\]/,/^\[/p' Cargo.toml | grep -E "^($dependencies) " |
+    sed 's/, optional = true//; s/optional = true, //')
+TOML
+    [ -f "$crate/Cargo.lock" ] || cp Cargo.lock "$crate"
+    cd "$crate"
+}
+
+run() { cargo test --quiet --test protocol -- "$@"; }
+
+search() {
+    NEUROSHARD_TEST_CASES=$1 NEUROSHARD_TEST_SEED=$2 run --nocapture random_federations
+}
+
+# A patch's name begins with the invariant that it breaks.
+find_planted() {
+    copy_sources
+    patch --quiet --no-backup-if-mismatch -p1 < "$planted/$1.patch"
+    local invariant=${1%%-*}
+    if ! (search 2000 0 2>&1 || true) | grep -m1 "^seed .*: ${invariant^^}: " | sed "s/^/$1: /"; then
+        echo "$1: NOT FOUND"
+        return 1
+    fi
+}
+
+case ${1:-} in
+seeds) copy_sources && search "${2:?how many seeds?}" "${3:-0}" ;;
+test) copy_sources && run "${@:2}" ;;
+planted)
+    names=("${@:2}")
+    [ $# -gt 1 ] || mapfile -t names < <(basename -s .patch "$planted"/*.patch)
+    for name in "${names[@]}"; do find_planted "$name"; done
+    ;;
+*) sed -n '2,9s/^# \?//p' "$0" >&2 && exit 2 ;;
+esac

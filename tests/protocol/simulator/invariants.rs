@@ -1,0 +1,463 @@
+//! The protocol's invariants I1 to I6, checked against the simulator's own records.
+//!
+//! All of them assume that the coalition has less than a third of all stake, however it is split
+//! into identities. Those that promise progress also assume that faults end, that delays are
+//! bounded, and that the last honest copy of an update or snapshot is not destroyed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use neuroshard::crypto::{Hash, PeerId};
+use neuroshard::protocol::participant::UpdateKey;
+use neuroshard::protocol::{
+    AuditFinding, ClosedExchange, Economy, Ledger, LedgerEvent, MAX_OPEN_DRAWS, MemberStanding,
+    PayReason, SpanId, SpanPhase, StorageBounds,
+};
+
+use super::links::Item;
+use super::node::Node;
+use super::scenario::{Millis, SECOND};
+use super::world::World;
+
+/// Events without progress after which a run counts as livelocked.
+const MAX_FUTILE_EVENTS: u64 = 30_000;
+
+pub struct Checker {
+    /// The spans that have been neither paid nor dropped.
+    spans: BTreeMap<SpanId, OpenSpan>,
+    members: Vec<Record>,
+    /// The loader steps that closed exchanges have used.
+    used_data: u64,
+    last_progress: Millis,
+    futile_events: u64,
+    /// When newcomers were promoted, and their stakes.
+    promotions: Vec<(Millis, u64)>,
+}
+
+struct OpenSpan {
+    node: usize,
+    end: u64,
+    /// The fewest batches per step in its exchanges.
+    batches: u16,
+    /// What it must pay if it is honest, and what it may pay at most.
+    least_pay: i64,
+    most_pay: u64,
+    /// When it ended, and with which block.
+    ended: Option<(Millis, Hash)>,
+    /// When each node posted its open draw.
+    draws: BTreeMap<usize, Millis>,
+    is_challenged_by_honest: bool,
+}
+
+#[derive(Clone, Default)]
+struct Record {
+    /// The batches per step that it has sustained for a full span.
+    shown_batches: u16,
+    /// Training pay that has not become stake.
+    unvested: u64,
+    vested_at: Option<Millis>,
+}
+
+impl Checker {
+    pub fn new(world: &World) -> Self {
+        Self {
+            spans: BTreeMap::new(),
+            members: vec![Record::default(); world.nodes.len()],
+            used_data: 0,
+            last_progress: 0,
+            futile_events: 0,
+            promotions: Vec::new(),
+        }
+    }
+
+    pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
+        let closed = events.iter().any(|it| matches!(it, LedgerEvent::ExchangeClosed { .. }));
+        let closed = world.truth.closed.last().filter(|_| closed);
+        if let Some(closed) = closed {
+            check_weights(world, closed);
+            self.check_assignments(world, closed);
+        }
+        self.check_waiting(world, before, closed);
+        check_honest_members(world, before, events);
+        self.check_votes(world, before, events);
+        self.check_audits(world, events);
+        let gone = |id: &SpanId, _: &mut OpenSpan| !world.ledger.spans().contains_key(id);
+        let gone: Vec<_> = self.spans.extract_if(.., gone).collect();
+        for (id, span) in &gone {
+            check_pay(world, id, span, events);
+            check_verdict(world, id, span, events);
+        }
+        self.check_lottery(world);
+        check_supply(&world.ledger);
+        check_ledger_size(world);
+        if closed.is_some() || (world.ledger.is_finished() && !gone.is_empty()) {
+            (self.last_progress, self.futile_events) = (world.now, 0);
+        }
+    }
+
+    /// **I2 (windows).** A draw stays open for at least the audit window. It does not expire once
+    /// its honest auditor has found the span false and has been able to reach the chain.
+    fn check_audits(&mut self, world: &World, events: &[LedgerEvent]) {
+        let (now, scenario) = (world.now, &world.scenario);
+        for event in events {
+            match event {
+                LedgerEvent::SpanDrawn { span, auditor } => {
+                    self.spans.get_mut(span).unwrap().draws.insert(world.node_of[auditor], now);
+                }
+                LedgerEvent::SpanAttested { span, auditor } => {
+                    self.spans.get_mut(span).unwrap().draws.remove(&world.node_of[auditor]);
+                }
+                LedgerEvent::SpanChallenged { span, auditor, .. } => {
+                    self.spans.get_mut(span).unwrap().is_challenged_by_honest |= world.is_honest(auditor);
+                }
+                LedgerEvent::DrawExpired { span, auditor } => {
+                    let node = &world.nodes[world.node_of[auditor]];
+                    let drawn_at = self.spans.get_mut(span).unwrap().draws.remove(&node.index).unwrap();
+                    let window = scenario.rules.audit_window_s * SECOND;
+                    assert!(now >= drawn_at + window, "I2: a draw of {span:?} expired early");
+                    let Some(testified_at) = node.testified_at.get(span) else { continue };
+                    let able_from = node.up_from.max(*testified_at).max(world.live_since.unwrap());
+                    let is_ignored = world.honest_validators().any(|it| it.index == node.index)
+                        && !world.truth.replays[span].is_correct()
+                        && now > able_from.max(drawn_at) + 4 * scenario.max_delay + 60 * SECOND;
+                    assert!(!is_ignored, "I2: node {} found {span:?} false in vain", node.index);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// **I2 (lottery).** Nobody has a lot for a span while it can be extended. The lot depends on
+    /// the block that ended the span, and on a key that the auditor had before.
+    fn check_lottery(&mut self, world: &World) {
+        let ledger = &world.ledger;
+        for (id, span) in &mut self.spans {
+            let phase = ledger.spans()[id].phase;
+            if phase == SpanPhase::Running || span.ended.is_none() {
+                let lot = ledger.members().keys().find_map(|auditor| ledger.audit_lot(auditor, id));
+                let is_fresh = |input: &[u8]| {
+                    phase != SpanPhase::Running && input.ends_with(&ledger.last_block().0)
+                };
+                assert!(lot.is_none_or(|lot| is_fresh(&lot.input)), "I2: {id:?} has an early lot");
+            }
+            if phase != SpanPhase::Running {
+                span.ended.get_or_insert((world.now, ledger.last_block()));
+            }
+        }
+    }
+
+    /// **I4 (waiting).** A block that closes no exchange consumes no schedule and no data. One that
+    /// does consumes at most the batches that it accepts, and plans are fixed two closes ahead.
+    fn check_waiting(&self, world: &World, before: &Ledger, closed: Option<&ClosedExchange>) {
+        let (ledger, open) = (&world.ledger, before.open_exchange());
+        let batches = closed.map_or(0, |closed| {
+            closed.counted().map(|it| u64::from(it.receipt.batches) * closed.plan.steps).sum()
+        });
+        let counted = ledger.counted_batches() - before.counted_batches();
+        assert!(counted <= batches, "I4: {counted} batches counted, but {batches} were trained");
+        assert_eq!(counted > 0, closed.is_some(), "I4: an exchange closed without work");
+        assert_eq!(ledger.open_exchange(), open + u64::from(closed.is_some()), "I4: a round passed");
+        for (number, record) in before.exchanges().range(open..) {
+            assert_eq!(ledger.exchanges()[number].plan, record.plan, "I4: a plan changed");
+        }
+    }
+
+    /// **I4 (progress).** While honest trainers with more than 2f of all stake run, and honest
+    /// nodes are online, exchanges close, whatever the coalition does. After the last one, every
+    /// span that involves an honest member is settled once honest trainers run, and every honest
+    /// validator reaches the final outer state.
+    pub fn check_progress(&mut self, world: &World, next_event: Option<Millis>) {
+        let from = self.last_progress.max(world.calm_from);
+        self.futile_events += 1;
+        let is_on_time = |at: Millis| at <= from + world.scenario.compute_time || at <= from + patience(world);
+        if self.futile_events < MAX_FUTILE_EVENTS && next_event.is_some_and(is_on_time) {
+            return;
+        }
+        let ledger = &world.ledger;
+        let spans = ledger.spans().iter().map(|(id, it)| {
+            (id.first, world.node_of[&id.author], it.phase == SpanPhase::Drawn, it.draws.len(), it.findings.len())
+        });
+        panic!(
+            "I4: no progress in exchange {} (finished: {}, next event: {next_event:?}, futile \
+             events: {}); spans with their author, draws and findings: {:?}",
+            ledger.open_exchange(),
+            ledger.is_finished(),
+            self.futile_events,
+            spans.collect::<Vec<_>>()
+        );
+    }
+
+    /// **I5 (assigned work).** An update has at most the batches that were assigned to it, on data
+    /// that nobody else was assigned. An assignment is one batch per step, or at most twice what
+    /// the member has sustained for a full span.
+    fn check_assignments(&mut self, world: &World, closed: &ClosedExchange) {
+        let (plan, rules, mut slots) = (closed.plan, &world.scenario.rules, BTreeSet::new());
+        for update in &closed.updates {
+            let (node, data, receipt) = (world.node_of[&update.member], update.data, &update.receipt);
+            let allowed = data.batches.min((2 * self.members[node].shown_batches).max(1));
+            assert!(receipt.batches <= allowed, "I5: {} batches, of {allowed}", receipt.batches);
+            let is_own = (data.slot..data.slot + u64::from(data.batches)).all(|it| slots.insert(it));
+            assert!(is_own && data.first >= self.used_data, "I5: data was assigned twice");
+            let id = SpanId { first: receipt.span_start, author: update.member };
+            let span = self.spans.entry(id).or_insert(OpenSpan {
+                node,
+                end: plan.exchange,
+                batches: receipt.batches,
+                least_pay: 0,
+                most_pay: 0,
+                ended: None,
+                draws: BTreeMap::new(),
+                is_challenged_by_honest: false,
+            });
+            let is_running = span.ended.is_none() && span.end == plan.exchange;
+            assert!(is_running && span.end - id.first < rules.span_exchanges, "I2: {id:?} had ended");
+            (span.end, span.batches) = (plan.exchange + 1, span.batches.min(receipt.batches));
+            if span.end - id.first == rules.span_exchanges {
+                self.members[node].shown_batches = self.members[node].shown_batches.max(span.batches);
+            }
+            span.earn(world, closed, &update.member);
+        }
+        let data = closed.updates[0].data;
+        self.used_data = data.first + data.slots * plan.steps;
+    }
+
+    /// **I5 (votes).** By invitation, nobody's stake ever grows. With open admission it grows only
+    /// by training pay for assigned work whose draw window has passed: by at most a tenth per audit
+    /// window for a validator, and for all newcomers together by at most a tenth of all stake per
+    /// window of the ledger's clock. A private member's stake never grows.
+    pub fn check_votes(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
+        let (now, rules) = (world.now, &world.scenario.rules);
+        let window = rules.audit_window_s * SECOND;
+        for event in events {
+            if let LedgerEvent::Paid { member, reason: PayReason::Training { .. }, amount, .. } = event {
+                let vests = rules.is_open && !rules.private_members.contains_key(member);
+                self.members[world.node_of[member]].unvested += if vests { *amount } else { 0 };
+            }
+        }
+        for (id, member) in world.ledger.members() {
+            let node = world.node_of[id];
+            let old = before.members().iter().find(|(id, _)| world.node_of[id] == node);
+            let Some((_, old)) = old else {
+                assert!(member.stake == 0 || world.is_honest(id), "I5: node {node} got free stake");
+                continue;
+            };
+            let (gain, record) = (member.stake.saturating_sub(old.stake), &mut self.members[node]);
+            if gain == 0 {
+                continue;
+            }
+            assert!(gain <= record.unvested, "I5: node {node} gained {gain} atoms without work");
+            record.unvested -= gain;
+            if old.standing == MemberStanding::Newcomer {
+                self.promotions.push((now, gain));
+                // Any window of real time overlaps at most two of the clock's.
+                let recent = self.promotions.iter().filter(|(at, _)| at + window > now);
+                let recent: u64 = recent.map(|(_, stake)| stake).sum();
+                assert!(5 * recent <= world.ledger.all_stake(), "I5: newcomers got {recent} atoms");
+            } else {
+                let is_due = record.vested_at.replace(now).is_none_or(|at| now >= at + window);
+                assert!(is_due && gain <= old.stake / 10, "I5: node {node} gained stake too fast");
+            }
+        }
+    }
+
+    /// **I6 (disk).** An honest node never stores more updates and snapshots than
+    /// [`StorageBounds::worst`] allows for `max_members`.
+    pub fn check_nodes(&self, world: &World) {
+        let bounds = StorageBounds::worst(&world.scenario.rules, world.nodes.len() as u64);
+        world.nodes.iter().filter(|node| node.is_honest).for_each(|it| check_storage(it, bounds));
+    }
+
+    /// **I6 (at rest).** Once no audit is open, nodes and ledger are within
+    /// [`StorageBounds::usual`], however long the run was.
+    pub fn check_end(&self, world: &World) {
+        let ledger = &world.ledger;
+        let is_current = ledger.snapshot_before(ledger.open_exchange()) == ledger.open_exchange();
+        if ledger.spans().is_empty() && is_current {
+            let bounds = StorageBounds::usual(&world.scenario.rules, world.nodes.len() as u64);
+            world.honest_validators().for_each(|node| check_storage(node, bounds));
+            assert!(ledger_bytes(ledger) <= bounds.ledger_bytes, "I6: the ledger stays large");
+        }
+    }
+}
+
+impl OpenSpan {
+    /// Adds the bounds on the pay for an update, from the documented formula.
+    fn earn(&mut self, world: &World, closed: &ClosedExchange, author: &PeerId) {
+        let (rules, plan) = (&world.scenario.rules, closed.plan);
+        let receipt = &closed.update_from(author).unwrap().receipt;
+        let work = u64::from(receipt.batches) * plan.steps * world.scenario.scale(plan.size);
+        let pay = work * rules.economy.round_pay.0 / rules.inner_steps;
+        self.most_pay += pay;
+        // The cap is lowest if the others can replay only one batch per step of the most allowed.
+        let stake = world.ledger.members()[author].stake;
+        let cap = Economy::most_pay(stake, rules.audit_percent) / u64::from(rules.max_batches.min(128));
+        let bytes = world.nodes.len() as u64 * world.ledger.max_update_bytes(plan.size);
+        let bandwidth = (bytes >> 20) * rules.economy.data_price.0 / 1024 + 20;
+        self.least_pay += pay.min(cap / rules.span_exchanges).saturating_sub(bandwidth) as i64;
+    }
+}
+
+/// **I1 (funds).** No honest member is convicted, suspended or ejected, or loses any of its funds.
+/// This needs no assumption about timing, crashes or lost disks. The exception is a private member
+/// that names auditors of whom more than two thirds are Byzantine.
+fn check_honest_members(world: &World, before: &Ledger, events: &[LedgerEvent]) {
+    for event in events {
+        let loser = match event {
+            LedgerEvent::Convicted(conviction) => conviction.member,
+            LedgerEvent::Burnt { member, .. } | LedgerEvent::OuterStateDiffers { member, .. } => *member,
+            _ => continue,
+        };
+        assert!(!world.is_honest(&loser), "I1: honest node {}: {event:?}", world.node_of[&loser]);
+    }
+    for (id, old) in before.members().iter().filter(|(id, _)| world.is_honest(id)) {
+        let node = &world.nodes[world.node_of[id]];
+        let Some(new) = world.ledger.members().get(&node.id) else {
+            let has_left = events.contains(&LedgerEvent::MemberLeft { member: *id });
+            assert!(has_left, "I1: honest node {} was removed", node.index);
+            continue;
+        };
+        let funds = |ledger: &Ledger, id| ledger.member_funds(id).map(|it| it.earned() + it.stake);
+        let has_lost = funds(&world.ledger, &node.id) < funds(before, id) && old.stake > 0;
+        assert!(!has_lost && new.counts_from == 0, "I1: honest node {} lost funds", node.index);
+    }
+}
+
+/// **I1 (pay).** Every span of an honest validator is paid, if more than two thirds of the stake
+/// can replay its arithmetic: the price of its work up to the cap, less the price of the updates
+/// that the member has fetched. A newcomer's span is paid only if an auditor attests it.
+///
+/// **I5 (pay).** No span pays more than the price of its assigned work, or before it has been open
+/// to draws for the draw window.
+fn check_pay(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) {
+    let paid = events.iter().find_map(|event| match event {
+        LedgerEvent::Paid { member, reason: PayReason::Training { first, .. }, amount, .. } => {
+            (world.node_of[member] == span.node && *first == id.first).then_some(*amount)
+        }
+        _ => None,
+    });
+    let (rules, setup) = (&world.scenario.rules, &world.scenario.members[span.node]);
+    let has_auditors = rules.private_members.get(&id.author).is_none_or(|it| !it.is_empty());
+    if setup.is_honest && setup.arithmetic == rules.arithmetic && has_auditors {
+        let paid = paid.unwrap_or(0);
+        assert!(paid as i64 >= span.least_pay, "I1: {id:?} paid {paid}, not {}", span.least_pay);
+    }
+    if let Some(paid) = paid {
+        assert!(paid <= span.most_pay, "I5: {id:?} paid {paid} for work worth {}", span.most_pay);
+        let was_open = span.ended.is_some_and(|(at, _)| world.now >= at + rules.draw_window_s * SECOND);
+        assert!(was_open, "I5: {id:?} was paid before its draw window had passed");
+    }
+}
+
+/// **I2 (verdicts).** A span is not paid while an honest member's draw is open. If an honest member
+/// challenges it, it is never paid: its author is slashed, or the span is void because it also
+/// named a wrong outer state. A private member's span needs the verdict of its own auditors. No
+/// span with a wrong outer state is paid, and no correct span gets its author slashed.
+fn check_verdict(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) {
+    let is_author = |member: &PeerId| world.node_of[member] == span.node;
+    let is_punished = events.iter().any(|event| match event {
+        LedgerEvent::Convicted(it) => is_author(&it.member) && it.offence.is_slashable(),
+        LedgerEvent::OuterStateDiffers { member, exchange } => {
+            *member == id.author && (id.first..span.end).contains(exchange)
+        }
+        _ => false,
+    });
+    if is_punished || world.scenario.rules.private_members.contains_key(&id.author) {
+        return;
+    }
+    let replay = &world.truth.replays[id];
+    assert!(!span.is_challenged_by_honest, "I2: the false {id:?} went unpunished");
+    assert!(!replay.has_wrong_state, "I2: {id:?} was settled with a wrong outer state");
+    let is_drawn = span.draws.keys().any(|node| world.nodes[*node].is_honest);
+    let is_false = replay.finding != AuditFinding::Correct;
+    assert!(!(is_false && is_drawn), "I2: the false {id:?} was settled during an honest audit");
+}
+
+/// **I3 (weights).** Every counted update is well-formed and on an honest node's disk. If f > 0,
+/// weights are stakes, and the aggregation's Byzantine weight is less than half of the counted
+/// weight. If the coalition also has at most f of all stake, its weight is at most that Byzantine
+/// weight. The aggregation rule's bound on every chunk, which tests/ops/aggregate checks, needs
+/// exactly this.
+fn check_weights(world: &World, closed: &ClosedExchange) {
+    let (ledger, mut all, mut coalition) = (&world.ledger, 0, 0);
+    let fraction = u128::from(ledger.byzantine_fraction().0);
+    for update in closed.counted() {
+        let key = UpdateKey::of(update);
+        assert!(world.truth.is_well_formed(&key), "I3: a malformed update counts: {key:?}");
+        let is_held = world.nodes.iter().any(|it| it.is_honest && it.has(&Item::Update(key)));
+        assert!(is_held, "I3: no honest node has {key:?}");
+        let stake = ledger.members()[&update.member].stake;
+        let weight = if fraction > 0 { stake } else { update.receipt.batches.into() };
+        assert_eq!(update.weight, weight, "I3: an update has a wrong weight");
+        all += weight;
+        coalition += if world.is_honest(&update.member) { 0 } else { weight };
+    }
+    let tolerated = closed.byzantine_weight;
+    assert!(2 * tolerated < all, "I3: {tolerated} of the counted weight {all} may be Byzantine");
+    if 3000 * u128::from(world.coalition_stake(ledger)) <= fraction * u128::from(ledger.all_stake()) {
+        assert!(coalition <= tolerated, "I3: the coalition has weight {coalition} > {tolerated}");
+    }
+}
+
+/// **I5 (supply).** Every minted atom is in an account, a stake, a deposit or escrow, or is burnt.
+fn check_supply(ledger: &Ledger) {
+    let accounts: u64 = ledger.accounts().map(|(_, account)| account.balance).sum();
+    let members = ledger.members().values();
+    let members: u64 = members.map(|it| it.stake + it.deposit + it.unlocking.map_or(0, |it| it.amount)).sum();
+    let escrow: u64 = ledger.spans().values().map(|span| span.pay).sum();
+    let supply = ledger.supply();
+    assert_eq!(supply.minted, accounts + members + escrow + supply.burnt, "I5: atoms went astray");
+}
+
+/// **I6 (ledger).** The ledger is within [`StorageBounds::worst`]: recent history is at most
+/// `Rules::max_history` exchanges, and each member pins at most two more stretches with its draws.
+fn check_ledger_size(world: &World) {
+    let (ledger, rules) = (&world.ledger, &world.scenario.rules);
+    let recent = ledger.open_exchange() - ledger.history_start();
+    assert!(recent <= rules.max_history(), "I6: the recent history has {recent} exchanges");
+    let pins = ledger.spans().values().filter(|span| span.phase == SpanPhase::Drawn && span.is_audited);
+    assert!(pins.count() <= MAX_OPEN_DRAWS * world.nodes.len(), "I6: too many spans pin history");
+    for member in ledger.members().values() {
+        let draws = ledger.spans().values().filter(|span| span.draws.contains_key(&member.seat));
+        assert!(draws.count() <= MAX_OPEN_DRAWS, "I6: a member pins too much history");
+    }
+    // Encoding is slow, and the bound for the exchanges that the ledger has is the tighter one.
+    if ledger.height().is_multiple_of(16) {
+        let worst = StorageBounds::worst(rules, world.nodes.len() as u64);
+        let most = worst.updates / world.nodes.len() as u64;
+        let share = worst.ledger_bytes * (ledger.exchanges().len() as u64 + 8) / most;
+        assert!(ledger_bytes(ledger) <= share.min(worst.ledger_bytes), "I6: the ledger is large");
+    }
+}
+
+fn ledger_bytes(ledger: &Ledger) -> u64 {
+    let apart = 48 * ledger.accounts().count() + 41 * ledger.convictions().len();
+    (ledger.to_snapshot().len() - apart) as u64
+}
+
+fn check_storage(node: &Node, bounds: StorageBounds) {
+    let (updates, snapshots) = (node.inventory.updates.len(), node.inventory.snapshots.len());
+    assert!(
+        updates as u64 <= bounds.updates && snapshots as u64 <= bounds.snapshots,
+        "I6: node {} stores {updates} updates and {snapshots} snapshots, above {bounds:?}",
+        node.index
+    );
+}
+
+/// A time within which the slowest honest member can catch up, finish its audits and train.
+fn patience(world: &World) -> Millis {
+    let (scenario, rules) = (&world.scenario, &world.scenario.rules);
+    let (nodes, size) = (world.nodes.len() as u64, world.truth.size(world.ledger.open_exchange()));
+    let history = world.ledger.exchanges().len() as u64;
+    let bytes = 3 * scenario.snapshot_bytes(size) + history * nodes * world.ledger.max_update_bytes(size);
+    let batches = world.ledger.members().values().map(|it| it.trainer.allowed_batches).max();
+    let span = u64::from(batches.unwrap_or(1)) * rules.first_step(rules.span_exchanges + 1);
+    let slowest = (0..world.nodes.len()).map(|node| {
+        let transfer = (nodes * bytes) as f64 / 125.0 / scenario.members[node].mbit;
+        transfer as Millis + history * scenario.disk_time(node, size) + 2 * nodes * scenario.work_time(node, span, size)
+    });
+    let windows = match world.ledger.is_finished() {
+        true => rules.audit_window_s + rules.draw_window_s,
+        false => rules.draw_window_s,
+    };
+    let queue = scenario.queue.map_or(0, |queue| 100 * (queue.mean_wait + queue.mean_allocation));
+    4 * (slowest.max().unwrap() + windows * SECOND) + 100 * scenario.max_delay + queue
+}
