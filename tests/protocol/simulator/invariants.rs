@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use neuroshard::crypto::{Hash, PeerId};
+use neuroshard::crypto::PeerId;
 use neuroshard::protocol::participant::UpdateKey;
 use neuroshard::protocol::{
     AuditFinding, ClosedExchange, Economy, Ledger, LedgerEvent, MAX_OPEN_DRAWS, MemberStanding,
@@ -15,7 +15,7 @@ use neuroshard::protocol::{
 
 use super::links::Item;
 use super::node::Node;
-use super::scenario::{Millis, SECOND};
+use super::scenario::{Admission, Millis, SECOND};
 use super::world::World;
 
 /// Events without progress after which a run counts as livelocked.
@@ -27,6 +27,8 @@ pub struct Checker {
     members: Vec<Record>,
     /// The loader steps that closed exchanges have used.
     used_data: u64,
+    /// The exchange that was open when each key was admitted, except for the founders'.
+    admitted_in: BTreeMap<PeerId, u64>,
     last_progress: Millis,
     futile_events: u64,
     /// When newcomers were promoted, and their stakes.
@@ -41,8 +43,7 @@ struct OpenSpan {
     /// What it must pay if it is honest, and what it may pay at most.
     least_pay: i64,
     most_pay: u64,
-    /// When it ended, and with which block.
-    ended: Option<(Millis, Hash)>,
+    ended: Option<Millis>,
     /// When each node posted its open draw.
     draws: BTreeMap<usize, Millis>,
     is_challenged_by_honest: bool,
@@ -63,6 +64,7 @@ impl Checker {
             spans: BTreeMap::new(),
             members: vec![Record::default(); world.nodes.len()],
             used_data: 0,
+            admitted_in: BTreeMap::new(),
             last_progress: 0,
             futile_events: 0,
             promotions: Vec::new(),
@@ -72,6 +74,8 @@ impl Checker {
     pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
         let closed = events.iter().any(|it| matches!(it, LedgerEvent::ExchangeClosed { .. }));
         let closed = world.truth.closed.last().filter(|_| closed);
+        let admitted = world.ledger.members().keys().filter(|id| !before.members().contains_key(id));
+        self.admitted_in.extend(admitted.map(|id| (*id, before.open_exchange())));
         if let Some(closed) = closed {
             check_weights(world, closed);
             self.check_assignments(world, closed);
@@ -140,7 +144,7 @@ impl Checker {
                 assert!(lot.is_none_or(|lot| is_fresh(&lot.input)), "I2: {id:?} has an early lot");
             }
             if phase != SpanPhase::Running {
-                span.ended.get_or_insert((world.now, ledger.last_block()));
+                span.ended.get_or_insert(world.now);
             }
         }
     }
@@ -187,7 +191,7 @@ impl Checker {
     }
 
     /// **I5 (assigned work).** An update has at most the batches that were assigned to it, on data
-    /// that nobody else was assigned. An assignment is one batch per step, or at most twice what
+    /// that nobody else was assigned (but in its first two exchanges, a new key shares a slot). An assignment is one batch per step, or at most twice what
     /// the member has sustained for a full span.
     fn check_assignments(&mut self, world: &World, closed: &ClosedExchange) {
         let (plan, rules, mut slots) = (closed.plan, &world.scenario.rules, BTreeSet::new());
@@ -195,7 +199,8 @@ impl Checker {
             let (node, data, receipt) = (world.node_of[&update.member], update.data, &update.receipt);
             let allowed = data.batches.min((2 * self.members[node].shown_batches).max(1));
             assert!(receipt.batches <= allowed, "I5: {} batches, of {allowed}", receipt.batches);
-            let is_own = (data.slot..data.slot + u64::from(data.batches)).all(|it| slots.insert(it));
+            let is_new = self.admitted_in.get(&update.member).is_some_and(|it| it + 2 > plan.exchange);
+            let is_own = is_new || (data.slot..data.slot + u64::from(data.batches)).all(|it| slots.insert(it));
             assert!(is_own && data.first >= self.used_data, "I5: data was assigned twice");
             let id = SpanId { first: receipt.span_start, author: update.member };
             let span = self.spans.entry(id).or_insert(OpenSpan {
@@ -308,15 +313,16 @@ fn check_honest_members(world: &World, before: &Ledger, events: &[LedgerEvent]) 
         };
         assert!(!world.is_honest(&loser), "I1: honest node {}: {event:?}", world.node_of[&loser]);
     }
-    for (id, old) in before.members().iter().filter(|(id, _)| world.is_honest(id)) {
+    for id in before.members().keys().filter(|id| world.is_honest(id)) {
         let node = &world.nodes[world.node_of[id]];
         let Some(new) = world.ledger.members().get(&node.id) else {
             let has_left = events.contains(&LedgerEvent::MemberLeft { member: *id });
             assert!(has_left, "I1: honest node {} was removed", node.index);
             continue;
         };
+        let had_newcomer_span = world.scenario.members[node.index].admission == Admission::Newcomer;
         let funds = |ledger: &Ledger, id| ledger.member_funds(id).map(|it| it.earned() + it.stake);
-        let has_lost = funds(&world.ledger, &node.id) < funds(before, id) && old.stake > 0;
+        let has_lost = funds(&world.ledger, &node.id) < funds(before, id) && !had_newcomer_span;
         assert!(!has_lost && new.counts_from == 0, "I1: honest node {} lost funds", node.index);
     }
 }
@@ -326,7 +332,7 @@ fn check_honest_members(world: &World, before: &Ledger, events: &[LedgerEvent]) 
 /// that the member has fetched. A newcomer's span is paid only if an auditor attests it.
 ///
 /// **I5 (pay).** No span pays more than the price of its assigned work, or before it has been open
-/// to draws for the draw window.
+/// to draws for the draw window or a jury has confirmed it.
 fn check_pay(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) {
     let paid = events.iter().find_map(|event| match event {
         LedgerEvent::Paid { member, reason: PayReason::Training { first, .. }, amount, .. } => {
@@ -336,13 +342,14 @@ fn check_pay(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]
     });
     let (rules, setup) = (&world.scenario.rules, &world.scenario.members[span.node]);
     let has_auditors = rules.private_members.get(&id.author).is_none_or(|it| !it.is_empty());
-    if setup.is_honest && setup.arithmetic == rules.arithmetic && has_auditors {
+    if setup.is_honest && setup.arithmetic == rules.arithmetic && has_auditors && setup.admission != Admission::Newcomer {
         let paid = paid.unwrap_or(0);
         assert!(paid as i64 >= span.least_pay, "I1: {id:?} paid {paid}, not {}", span.least_pay);
     }
     if let Some(paid) = paid {
         assert!(paid <= span.most_pay, "I5: {id:?} paid {paid} for work worth {}", span.most_pay);
-        let was_open = span.ended.is_some_and(|(at, _)| world.now >= at + rules.draw_window_s * SECOND);
+        let was_open = span.ended.is_some_and(|at| world.now >= at + rules.draw_window_s * SECOND)
+            || events.contains(&LedgerEvent::SpanAcquitted { span: *id });
         assert!(was_open, "I5: {id:?} was paid before its draw window had passed");
     }
 }

@@ -27,7 +27,7 @@ pub struct World {
     pub nodes: Vec<Node>,
     pub truth: Truth,
     pub links: Links,
-    /// The node behind every key that has been a member.
+    /// The node behind every key.
     pub node_of: BTreeMap<PeerId, usize>,
     /// Since when more than two thirds of the stake have been online, if they are.
     pub live_since: Option<Millis>,
@@ -89,7 +89,7 @@ impl World {
         let mut world = Self {
             now: 0,
             ledger,
-            node_of: nodes.iter().map(|node| (node.id, node.index)).collect(),
+            node_of: nodes.iter().flat_map(|it| [(it.id, it.index), (it.next_id, it.index)]).collect(),
             nodes,
             truth: Truth::new(&rules),
             links: Links::default(),
@@ -211,11 +211,11 @@ impl World {
         let statements = block.iter().map(|(signer, payload)| (*signer, payload));
         let events = Rc::make_mut(&mut self.ledger).apply_unsigned(id, statements);
         self.trace(&block, &events);
-        self.overheard.extend(block.into_iter().filter(|(id, _)| self.node_of.contains_key(id)));
+        self.overheard.extend(block.into_iter().filter(|(id, _)| self.nodes[self.node_of[id]].is_honest));
         for node in &mut self.nodes {
             if self.ledger.members().contains_key(&node.next_id) {
                 node.replace_key(now);
-                self.node_of.insert(node.id, node.index);
+                self.node_of.insert(node.next_id, node.index);
             }
         }
         for event in &events {
