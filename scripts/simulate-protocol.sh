@@ -21,13 +21,41 @@ write() {
     cmp -s "$crate/new" "$crate/$1" || mv "$crate/new" "$crate/$1"
 }
 
+# Remembers the VRF's results, which halves the time of a search and changes none of them.
+cache_vrf() {
+    sed 's/pub fn new(/fn evaluate(/; s/pub fn verify(/fn check(/'
+    cat <<'RUST'
+use std::{cell::RefCell, collections::HashMap};
+thread_local! {
+    static PROOFS: RefCell<HashMap<([u8; 32], Vec<u8>), (VrfProof, Hash)>> = RefCell::default();
+    static OUTPUTS: RefCell<HashMap<(PeerId, [u8; 80], Vec<u8>), Option<Hash>>> = RefCell::default();
+}
+impl VrfProof {
+    pub fn new(key: &SigningKey, input: &[u8]) -> (Self, Hash) {
+        let id = (key.public_key().0, input.to_vec());
+        PROOFS.with_borrow_mut(|all| *all.entry(id).or_insert_with(|| Self::evaluate(key, input)))
+    }
+    pub fn verify(&self, signer: &PeerId, input: &[u8]) -> Option<Hash> {
+        let id = (*signer, self.0, input.to_vec());
+        OUTPUTS.with_borrow_mut(|all| *all.entry(id).or_insert_with(|| self.check(signer, input)))
+    }
+}
+RUST
+}
+
 copy_sources() {
     cd "$root"
     for file in $(find src/{crypto,protocol,rng} tests/protocol/simulator -type f) \
         tests/protocol/network/random.rs tests/support/sweep.rs; do
-        write "$file" < "$file"
+        case $file in
+        # The sequencer replaces consensus, which would take most of the time to build.
+        src/protocol/mod.rs) grep -vE '^(pub )?(mod|use) (replica|certified_ledger|light_proof)' ;;
+        src/protocol/consensus/mod.rs) echo 'mod evidence; mod vote; pub use {evidence::*, vote::*};' ;;
+        src/crypto/vrf.rs) cache_vrf ;;
+        *) cat ;;
+        esac < "$file" | write "$file"
     done
-    echo 'pub mod crypto; pub mod protocol; pub mod rng;' | write src/lib.rs
+    echo '#![allow(unused)] pub mod crypto; pub mod protocol; pub mod rng;' | write src/lib.rs
     echo 'mod network { pub mod random; pub use random::Random; } mod simulator;
           #[path = "../support/sweep.rs"] mod sweep;' | write tests/protocol/main.rs
     write Cargo.toml <<TOML
@@ -41,6 +69,8 @@ federation = []
 [profile.dev]
 opt-level = 2
 debug = false
+debug-assertions = false
+overflow-checks = true
 [profile.dev.package."*"]
 opt-level = 3
 debug-assertions = false

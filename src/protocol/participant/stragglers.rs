@@ -32,7 +32,7 @@ impl StragglerTimer {
         }
         for (id, update) in ledger.pending() {
             if self.awaited.contains_key(id) && ledger.is_ready(id) {
-                self.measure(now, id, update.receipt.batches);
+                self.measure(now, id, update.receipt.batches, ledger);
             }
         }
         let missing = ledger.missing();
@@ -58,7 +58,7 @@ impl StragglerTimer {
         let closed = ledger.closed(self.exchange);
         for id in self.awaited.keys().copied().collect::<Vec<_>>() {
             match closed.and_then(|closed| closed.update_from(&id)) {
-                Some(update) => self.measure(now, &id, update.receipt.batches),
+                Some(update) => self.measure(now, &id, update.receipt.batches, ledger),
                 // It may have become slower, so it gets the longest wait next time.
                 None => _ = self.recent.remove(&id),
             }
@@ -68,7 +68,7 @@ impl StragglerTimer {
         self.awaited.clear();
     }
 
-    fn measure(&mut self, now: Duration, id: &PeerId, batches: u16) {
+    fn measure(&mut self, now: Duration, id: &PeerId, batches: u16, ledger: &Ledger) {
         let Some(since) = self.awaited.remove(id) else { return };
         let mut time = now.saturating_sub(since);
         if let Some(before) = self.recent.get(id) {

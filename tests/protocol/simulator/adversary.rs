@@ -143,7 +143,8 @@ impl Strategy {
             all.iter().copied().filter(|_| random.chance(share)).collect()
         }
         let rare_lies = [Lie::NoBytes, Lie::Garbage, Lie::OthersBlob, Lie::OuterState];
-        let lies = [some(random, &[Lie::Training, Lie::Update], 0.5), some(random, &rare_lies, 0.2)];
+        let lies =
+            [some(random, &[Lie::Training, Lie::Update], 0.5), some(random, &rare_lies, 0.2)];
         let only = Serving::Only(random.bits64() as u16 | random.bits64() as u16);
         let servings = [Serving::Never, Serving::Trickle, only, Serving::NoHistory];
         let (silence, habit) = (pick(random, &[0.0, 0.2, 0.6]), pick(random, &[0.0, 0.15, 0.4]));
@@ -172,7 +173,12 @@ impl Strategy {
     }
 
     /// What one identity signs for the block after `ledger`.
-    pub fn act(&self, node: &mut Node, ledger: &Ledger, context: &mut Context) -> Vec<(PeerId, Payload)> {
+    pub fn act(
+        &self,
+        node: &mut Node,
+        ledger: &Ledger,
+        context: &mut Context,
+    ) -> Vec<(PeerId, Payload)> {
         let Some(member) = ledger.members().get(&node.id) else {
             let join = Payload::Join { height: ledger.height() + 1 };
             let joins = ledger.rules().is_open && self.habits.contains(&Move::Join);
@@ -186,7 +192,10 @@ impl Strategy {
         }
         if context.random.chance(self.noise) {
             let is_escape = context.random.chance(0.02);
-            moves.push(pick(context.random, if is_escape { &Move::ESCAPES } else { &Move::REPEATABLE }));
+            moves.push(pick(
+                context.random,
+                if is_escape { &Move::ESCAPES } else { &Move::REPEATABLE },
+            ));
         }
         let id = node.id;
         let mut identity = Identity { node, member, ledger, context };
@@ -299,7 +308,9 @@ impl Identity<'_, '_> {
                 let amount = Amount(self.member.own_stake() >> random.below(2));
                 Payload::Unstake { member, amount, height }
             }
-            Move::SetOwner => Payload::SetOwner { member, owner: pick(random, &[member, stranger]), height },
+            Move::SetOwner => {
+                Payload::SetOwner { member, owner: pick(random, &[member, stranger]), height }
+            }
             Move::ReplaceKey => Payload::ReplaceKey { member, key: stranger, height },
         })
     }
@@ -353,7 +364,8 @@ impl Identity<'_, '_> {
     /// Names a snapshot without having it: a wrong one, or the true one with wrong or few states.
     fn snapshot(&mut self) -> Option<Payload> {
         let Context { scenario, truth, random, .. } = &mut *self.context;
-        let exchange = (0..=self.ledger.open_exchange()).rfind(|n| self.ledger.is_snapshot_due(*n))?;
+        let exchange =
+            (0..=self.ledger.open_exchange()).rfind(|n| self.ledger.is_snapshot_due(*n))?;
         let blob = truth.snapshot(scenario, exchange);
         let blob = pick(random, &[blob, blob, BlobRef { hash: digest(&exchange), ..blob }]);
         let count = 1 + random.below(scenario.rules.snapshot_exchanges.min(exchange));
@@ -366,7 +378,8 @@ impl Identity<'_, '_> {
     /// Attests a span without checking it, or challenges it with an invented result.
     fn testimony(&mut self, kind: Move) -> Option<Payload> {
         let (ledger, seat, id) = (self.ledger, self.member.seat, self.node.id);
-        let is_due = |until: u64| kind != Move::LateChallenge || until <= ledger.epoch(Window::Audit) + 1;
+        let is_due =
+            |until: u64| kind != Move::LateChallenge || until <= ledger.epoch(Window::Audit) + 1;
         let span = self.span(|span, record| {
             (record.is_disputed() || record.draws.get(&seat).is_some_and(|draw| is_due(draw.until)))
                 && !record.findings.contains_key(&seat)
@@ -382,8 +395,10 @@ impl Identity<'_, '_> {
         let state = InnerState(digest(&("challenge", span)));
         let exchange = span.first + u64::from(state.0.0[0]) % (end - span.first);
         let closed = &truth.closed[exchange as usize];
-        let work = WorkAssignment { plan: closed.plan, data: closed.update_from(&span.author)?.data };
-        let finding = AuditFinding::Differs { exchange, result: truth.result(span.author, &work, state) };
+        let work =
+            WorkAssignment { plan: closed.plan, data: closed.update_from(&span.author)?.data };
+        let finding =
+            AuditFinding::Differs { exchange, result: truth.result(span.author, &work, state) };
         Some(Payload::Audited(truth.testimony(id, span, finding, Some(state))))
     }
 
@@ -394,7 +409,11 @@ impl Identity<'_, '_> {
             SignedVote::new(self.node.key(), self.ledger.rules().federation, vote)
         };
         let evidence = borsh::to_vec(&(vote(None), vote(Some(digest(&0))))).unwrap();
-        let other = pick(self.context.random, &Vec::from_iter(self.ledger.members().keys().copied()));
-        Payload::DoubleVote { offender: pick(self.context.random, &[self.node.id, other]), evidence }
+        let other =
+            pick(self.context.random, &Vec::from_iter(self.ledger.members().keys().copied()));
+        Payload::DoubleVote {
+            offender: pick(self.context.random, &[self.node.id, other]),
+            evidence,
+        }
     }
 }

@@ -74,7 +74,8 @@ impl Checker {
     pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
         let closed = events.iter().any(|it| matches!(it, LedgerEvent::ExchangeClosed { .. }));
         let closed = world.truth.closed.last().filter(|_| closed);
-        let admitted = world.ledger.members().keys().filter(|id| !before.members().contains_key(id));
+        let admitted =
+            world.ledger.members().keys().filter(|id| !before.members().contains_key(id));
         self.admitted_in.extend(admitted.map(|id| (*id, before.open_exchange())));
         if let Some(closed) = closed {
             check_weights(world, closed);
@@ -111,11 +112,13 @@ impl Checker {
                     self.spans.get_mut(span).unwrap().draws.remove(&world.node_of[auditor]);
                 }
                 LedgerEvent::SpanChallenged { span, auditor, .. } => {
-                    self.spans.get_mut(span).unwrap().is_challenged_by_honest |= world.is_honest(auditor);
+                    self.spans.get_mut(span).unwrap().is_challenged_by_honest |=
+                        world.is_honest(auditor);
                 }
                 LedgerEvent::DrawExpired { span, auditor } => {
                     let node = &world.nodes[world.node_of[auditor]];
-                    let drawn_at = self.spans.get_mut(span).unwrap().draws.remove(&node.index).unwrap();
+                    let drawn_at =
+                        self.spans.get_mut(span).unwrap().draws.remove(&node.index).unwrap();
                     let window = scenario.rules.audit_window_s * SECOND;
                     assert!(now >= drawn_at + window, "I2: a draw of {span:?} expired early");
                     let Some(testified_at) = node.testified_at.get(span) else { continue };
@@ -159,7 +162,11 @@ impl Checker {
         let counted = ledger.counted_batches() - before.counted_batches();
         assert!(counted <= batches, "I4: {counted} batches counted, but {batches} were trained");
         assert_eq!(counted > 0, closed.is_some(), "I4: an exchange closed without work");
-        assert_eq!(ledger.open_exchange(), open + u64::from(closed.is_some()), "I4: a round passed");
+        assert_eq!(
+            ledger.open_exchange(),
+            open + u64::from(closed.is_some()),
+            "I4: a round passed"
+        );
         for (number, record) in before.exchanges().range(open..) {
             assert_eq!(ledger.exchanges()[number].plan, record.plan, "I4: a plan changed");
         }
@@ -172,13 +179,20 @@ impl Checker {
     pub fn check_progress(&mut self, world: &World, next_event: Option<Millis>) {
         let from = self.last_progress.max(world.calm_from);
         self.futile_events += 1;
-        let is_on_time = |at: Millis| at <= from + world.scenario.compute_time || at <= from + patience(world);
+        let is_on_time =
+            |at: Millis| at <= from + world.scenario.compute_time || at <= from + patience(world);
         if self.futile_events < MAX_FUTILE_EVENTS && next_event.is_some_and(is_on_time) {
             return;
         }
         let ledger = &world.ledger;
         let spans = ledger.spans().iter().map(|(id, it)| {
-            (id.first, world.node_of[&id.author], it.phase == SpanPhase::Drawn, it.draws.len(), it.findings.len())
+            (
+                id.first,
+                world.node_of[&id.author],
+                it.phase == SpanPhase::Drawn,
+                it.draws.len(),
+                it.findings.len(),
+            )
         });
         panic!(
             "I4: no progress in exchange {} (finished: {}, next event: {next_event:?}, futile \
@@ -196,11 +210,14 @@ impl Checker {
     fn check_assignments(&mut self, world: &World, closed: &ClosedExchange) {
         let (plan, rules, mut slots) = (closed.plan, &world.scenario.rules, BTreeSet::new());
         for update in &closed.updates {
-            let (node, data, receipt) = (world.node_of[&update.member], update.data, &update.receipt);
+            let (node, data, receipt) =
+                (world.node_of[&update.member], update.data, &update.receipt);
             let allowed = data.batches.min((2 * self.members[node].shown_batches).max(1));
             assert!(receipt.batches <= allowed, "I5: {} batches, of {allowed}", receipt.batches);
-            let is_new = self.admitted_in.get(&update.member).is_some_and(|it| it + 2 > plan.exchange);
-            let is_own = is_new || (data.slot..data.slot + u64::from(data.batches)).all(|it| slots.insert(it));
+            let is_new =
+                self.admitted_in.get(&update.member).is_some_and(|it| it + 2 > plan.exchange);
+            let is_own = is_new
+                || (data.slot..data.slot + u64::from(data.batches)).all(|it| slots.insert(it));
             assert!(is_own && data.first >= self.used_data, "I5: data was assigned twice");
             let id = SpanId { first: receipt.span_start, author: update.member };
             let span = self.spans.entry(id).or_insert(OpenSpan {
@@ -214,10 +231,14 @@ impl Checker {
                 is_challenged_by_honest: false,
             });
             let is_running = span.ended.is_none() && span.end == plan.exchange;
-            assert!(is_running && span.end - id.first < rules.span_exchanges, "I2: {id:?} had ended");
+            assert!(
+                is_running && span.end - id.first < rules.span_exchanges,
+                "I2: {id:?} had ended"
+            );
             (span.end, span.batches) = (plan.exchange + 1, span.batches.min(receipt.batches));
             if span.end - id.first == rules.span_exchanges {
-                self.members[node].shown_batches = self.members[node].shown_batches.max(span.batches);
+                self.members[node].shown_batches =
+                    self.members[node].shown_batches.max(span.batches);
             }
             span.earn(world, closed, &update.member);
         }
@@ -233,7 +254,10 @@ impl Checker {
         let (now, rules) = (world.now, &world.scenario.rules);
         let window = rules.audit_window_s * SECOND;
         for event in events {
-            if let LedgerEvent::Paid { member, reason: PayReason::Training { .. }, amount, .. } = event {
+            if let LedgerEvent::Paid {
+                member, reason: PayReason::Training { .. }, amount, ..
+            } = event
+            {
                 let vests = rules.is_open && !rules.private_members.contains_key(member);
                 self.members[world.node_of[member]].unvested += if vests { *amount } else { 0 };
             }
@@ -294,7 +318,8 @@ impl OpenSpan {
         self.most_pay += pay;
         // The cap is lowest if the others can replay only one batch per step of the most allowed.
         let stake = world.ledger.members()[author].stake;
-        let cap = Economy::most_pay(stake, rules.audit_percent) / u64::from(rules.max_batches.min(128));
+        let cap =
+            Economy::most_pay(stake, rules.audit_percent) / u64::from(rules.max_batches.min(128));
         let bytes = world.nodes.len() as u64 * world.ledger.max_update_bytes(plan.size);
         let bandwidth = (bytes >> 20) * rules.economy.data_price.0 / 1024 + 20;
         self.least_pay += pay.min(cap / rules.span_exchanges).saturating_sub(bandwidth) as i64;
@@ -308,7 +333,9 @@ fn check_honest_members(world: &World, before: &Ledger, events: &[LedgerEvent]) 
     for event in events {
         let loser = match event {
             LedgerEvent::Convicted(conviction) => conviction.member,
-            LedgerEvent::Burnt { member, .. } | LedgerEvent::OuterStateDiffers { member, .. } => *member,
+            LedgerEvent::Burnt { member, .. } | LedgerEvent::OuterStateDiffers { member, .. } => {
+                *member
+            }
             _ => continue,
         };
         assert!(!world.is_honest(&loser), "I1: honest node {}: {event:?}", world.node_of[&loser]);
@@ -342,7 +369,11 @@ fn check_pay(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]
     });
     let (rules, setup) = (&world.scenario.rules, &world.scenario.members[span.node]);
     let has_auditors = rules.private_members.get(&id.author).is_none_or(|it| !it.is_empty());
-    if setup.is_honest && setup.arithmetic == rules.arithmetic && has_auditors && setup.admission != Admission::Newcomer {
+    if setup.is_honest
+        && setup.arithmetic == rules.arithmetic
+        && has_auditors
+        && setup.admission != Admission::Newcomer
+    {
         let paid = paid.unwrap_or(0);
         assert!(paid as i64 >= span.least_pay, "I1: {id:?} paid {paid}, not {}", span.least_pay);
     }
@@ -399,7 +430,8 @@ fn check_weights(world: &World, closed: &ClosedExchange) {
     }
     let tolerated = closed.byzantine_weight;
     assert!(2 * tolerated < all, "I3: {tolerated} of the counted weight {all} may be Byzantine");
-    if 3000 * u128::from(world.coalition_stake(ledger)) <= fraction * u128::from(ledger.all_stake()) {
+    if 3000 * u128::from(world.coalition_stake(ledger)) <= fraction * u128::from(ledger.all_stake())
+    {
         assert!(coalition <= tolerated, "I3: the coalition has weight {coalition} > {tolerated}");
     }
 }
@@ -408,7 +440,8 @@ fn check_weights(world: &World, closed: &ClosedExchange) {
 fn check_supply(ledger: &Ledger) {
     let accounts: u64 = ledger.accounts().map(|(_, account)| account.balance).sum();
     let members = ledger.members().values();
-    let members: u64 = members.map(|it| it.stake + it.deposit + it.unlocking.map_or(0, |it| it.amount)).sum();
+    let members: u64 =
+        members.map(|it| it.stake + it.deposit + it.unlocking.map_or(0, |it| it.amount)).sum();
     let escrow: u64 = ledger.spans().values().map(|span| span.pay).sum();
     let supply = ledger.supply();
     assert_eq!(supply.minted, accounts + members + escrow + supply.burnt, "I5: atoms went astray");
@@ -420,7 +453,8 @@ fn check_ledger_size(world: &World) {
     let (ledger, rules) = (&world.ledger, &world.scenario.rules);
     let recent = ledger.open_exchange() - ledger.history_start();
     assert!(recent <= rules.max_history(), "I6: the recent history has {recent} exchanges");
-    let pins = ledger.spans().values().filter(|span| span.phase == SpanPhase::Drawn && span.is_audited);
+    let pins =
+        ledger.spans().values().filter(|span| span.phase == SpanPhase::Drawn && span.is_audited);
     assert!(pins.count() <= MAX_OPEN_DRAWS * world.nodes.len(), "I6: too many spans pin history");
     for member in ledger.members().values() {
         let draws = ledger.spans().values().filter(|span| span.draws.contains_key(&member.seat));
@@ -454,17 +488,22 @@ fn patience(world: &World) -> Millis {
     let (scenario, rules) = (&world.scenario, &world.scenario.rules);
     let (nodes, size) = (world.nodes.len() as u64, world.truth.size(world.ledger.open_exchange()));
     let history = world.ledger.exchanges().len() as u64;
-    let bytes = 3 * scenario.snapshot_bytes(size) + history * nodes * world.ledger.max_update_bytes(size);
+    let bytes =
+        3 * scenario.snapshot_bytes(size) + history * nodes * world.ledger.max_update_bytes(size);
     let batches = world.ledger.members().values().map(|it| it.trainer.allowed_batches).max();
     let span = u64::from(batches.unwrap_or(1)) * rules.first_step(rules.span_exchanges + 1);
     let slowest = (0..world.nodes.len()).map(|node| {
         let transfer = (nodes * bytes) as f64 / 125.0 / scenario.members[node].mbit;
-        transfer as Millis + history * scenario.disk_time(node, size) + 2 * nodes * scenario.work_time(node, span, size)
+        transfer as Millis
+            + history * scenario.disk_time(node, size)
+            + 2 * nodes * scenario.work_time(node, span, size)
     });
     let windows = match world.ledger.is_finished() {
         true => rules.audit_window_s + rules.draw_window_s,
         false => rules.draw_window_s,
     };
     let queue = scenario.queue.map_or(0, |queue| 100 * (queue.mean_wait + queue.mean_allocation));
-    4 * (slowest.max().unwrap() + windows * SECOND) + 100 * scenario.max_delay + queue
+    // Without a planned duration, nodes cannot tell an outage in their first exchange from work.
+    let outage = if rules.exchange_ms == 0 { 8 * world.calm_from } else { 0 };
+    outage + 4 * (slowest.max().unwrap() + windows * SECOND) + 100 * scenario.max_delay + queue
 }

@@ -33,7 +33,7 @@ pub struct Links {
     updated_at: Millis,
     /// When the next download finishes.
     pub next_event: Option<Millis>,
-    pub transferred_bytes: u64,
+
     pub transferred_snapshots: u64,
 }
 
@@ -75,11 +75,10 @@ impl Links {
                             false => StoredUpdate::Invalid,
                         };
                         inventory.updates.insert(key, stored);
-                        self.transferred_bytes += key.blob.size_bytes;
                     }
                     Item::Snapshot(exchange, blob) => {
                         inventory.snapshots.insert(exchange, blob);
-                        self.transferred_bytes += blob.size_bytes;
+
                         self.transferred_snapshots += 1;
                     }
                 }
@@ -101,7 +100,8 @@ impl Links {
                     (share > 0.0 && nodes[from].serves(&download.item)).then_some((from, share))
                 };
                 let speed = |&(from, share): &(usize, f64)| {
-                    (1e6 * share * scenario.members[from].mbit / f64::from(uploads[from] + 1)) as u64
+                    (1e6 * share * scenario.members[from].mbit / f64::from(uploads[from] + 1))
+                        as u64
                 };
                 // A node asks several peers at once, so the best of them sets the pace.
                 if let Some((from, share)) = (0..nodes.len()).filter_map(offer).max_by_key(speed) {

@@ -8,6 +8,7 @@
 //! `planted/`.
 
 mod adversary;
+mod cases;
 mod invariants;
 mod links;
 mod node;
@@ -16,7 +17,11 @@ mod trainer;
 mod work;
 mod world;
 
+use std::collections::BTreeSet;
+use std::fs;
+use std::ops::Range;
 use std::panic::catch_unwind;
+use std::path::Path;
 use std::sync::LazyLock;
 
 use crate::sweep;
@@ -26,11 +31,65 @@ use world::{Coverage, World};
 static IS_TRACING: LazyLock<bool> =
     LazyLock::new(|| std::env::var_os("NEUROSHARD_SIMULATOR_TRACE").is_some());
 
+/// What a search must have seen, or it has checked little.
+const EXPECTED: &str = "acquittals, attestations, expired draws, chain halted, departures, growths, \
+    snapshot downloads, wrong outer states, blocks below quorum with nobody to wait for, \
+    convicted: FalseTraining, convicted: FalseUpdate, convicted: FalseChallenge, \
+    convicted: AbandonedDraw, fault: lost disk, fault: node crash, fault: preemption, \
+    standing: Invited, standing: Newcomer";
+/// What a long search must have seen too.
+const EXPECTED_RARELY: &str = "convicted: FalseAttestation, convicted: WrongState, \
+    convicted: DoubleVote, fault: replaced key, fault: honest member leaves, stake vested, \
+    newcomers promoted";
+/// A search gives up after this many violations.
+const MAX_VIOLATIONS: u32 = 20;
+
 #[test]
 fn random_federations_keep_the_invariants() {
-    let (first, count) = (sweep::seed(), sweep::cases(2000, 60) as u64);
+    let (first, count) = (sweep::seed(), sweep::cases(2000, 30) as u64);
+    let coverage = search(first..first + count);
+    coverage.iter().for_each(|(what, count)| println!("{count:>10} {what}"));
+    if count >= 2000 {
+        check_coverage(&coverage, EXPECTED);
+        check_coverage(&coverage, EXPECTED_RARELY);
+    }
+}
+
+#[test]
+fn a_fixed_sample_reaches_verdicts_faults_and_waits() {
+    check_coverage(&search(0..60), EXPECTED);
+}
+
+#[test]
+fn a_seed_repeats_its_run() {
+    let run = || World::run(Scenario::random(1));
+    let (first, second) = (run(), run());
+    assert_eq!((first.ledger, first.events), (second.ledger, second.events));
+}
+
+/// The script takes minutes, so it does not run with the tests. This keeps its patches current.
+#[test]
+fn every_invariant_has_a_planted_bug_that_still_applies() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut invariants = BTreeSet::new();
+    for entry in fs::read_dir(root.join("tests/protocol/simulator/planted")).unwrap() {
+        let path = entry.unwrap().path();
+        let patch = fs::read_to_string(&path).unwrap();
+        let file = patch.lines().find_map(|line| line.strip_prefix("+++ b/")).unwrap();
+        let source = fs::read_to_string(root.join(file)).unwrap();
+        for hunk in patch.split("\n@@").skip(1) {
+            let old = hunk.lines().skip(1).filter_map(|line| line.strip_prefix([' ', '-']));
+            let old = old.collect::<Vec<_>>().join("\n");
+            assert_eq!(source.matches(&old).count(), 1, "update {} for {file}", path.display());
+        }
+        invariants.insert(path.file_name().unwrap().to_str().unwrap()[..2].to_owned());
+    }
+    assert_eq!(Vec::from_iter(invariants), ["i1", "i2", "i3", "i4", "i5", "i6"]);
+}
+
+fn search(seeds: Range<u64>) -> Coverage {
     let (mut coverage, mut violations) = (Coverage::new(), 0);
-    for seed in first..first + count {
+    for (done, seed) in (1..).zip(seeds) {
         let scenario = Scenario::random(seed);
         if *IS_TRACING {
             println!("{scenario:?}");
@@ -44,7 +103,19 @@ fn random_federations_keep_the_invariants() {
                 violations += 1;
             }
         }
+        if done % 1000 == 0 {
+            println!("{done} seeds, {violations} violations");
+        }
+        if violations == MAX_VIOLATIONS {
+            break;
+        }
     }
-    coverage.iter().for_each(|(what, count)| println!("{count:>10} {what}"));
-    assert_eq!(violations, 0);
+    assert_eq!(violations, 0, "`scripts/simulate-protocol.sh seeds 1 SEED` repeats a seed");
+    coverage
+}
+
+fn check_coverage(coverage: &Coverage, expected: &str) {
+    let is_missing = |what: &&str| coverage.get(*what).is_none_or(|count| *count == 0);
+    let missing: Vec<_> = expected.split(", ").filter(is_missing).collect();
+    assert!(missing.is_empty(), "the search never saw {missing:?}");
 }

@@ -143,7 +143,9 @@ impl Node {
         let wake_at = self.orders.wake_at.filter(|_| has_timers).map(round_up);
         let own = match self.is_up {
             false => [Some(self.up_from), None, None],
-            true => [wake_at, self.inbox.front().map(|it| it.0), self.outer.as_ref().map(|it| it.0)],
+            true => {
+                [wake_at, self.inbox.front().map(|it| it.0), self.outer.as_ref().map(|it| it.0)]
+            }
         };
         own.into_iter().chain([self.trainer.next_event()]).flatten().min()
     }

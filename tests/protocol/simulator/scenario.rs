@@ -217,11 +217,13 @@ impl Scenario {
         let speed_spread: f64 = pick(random, &[1.0, 1.5, 4.0, 1e3_f64.sqrt()]);
         let everyone_replays_all = random.chance(0.3);
         for member in &mut self.members {
-            member.mbit = (mbit * log_uniform(random, 1.0 / link_spread, link_spread)).clamp(10.0, 1e4);
+            member.mbit =
+                (mbit * log_uniform(random, 1.0 / link_spread, link_spread)).clamp(10.0, 1e4);
             member.speed = pick(random, &[1.0 / speed_spread, 1.0, 1.0, speed_spread]);
             member.disk_speed = log_uniform(random, 50.0, 5000.0);
             let wait = log_uniform(random, 1e3, (5 * DAY) as f64) as Millis;
-            member.first_wait = pick(random, &[Some(0), Some(0), Some(0), Some(0), Some(wait), None]);
+            member.first_wait =
+                pick(random, &[Some(0), Some(0), Some(0), Some(0), Some(wait), None]);
             if everyone_replays_all || random.chance(0.4) {
                 member.replays = [ArithmeticId::default(), RARE_ARITHMETIC].into_iter().collect();
                 // An honest operator checks that enough others can replay its arithmetic.
@@ -235,12 +237,13 @@ impl Scenario {
         let transfer_time = bits / mbit / 1000.0;
         self.compute_time = (transfer_time * log_uniform(random, 0.3, 30.0)).max(5e3) as Millis;
         self.overlap = pick(random, &[0.0, 0.0, 0.5]);
-        self.rules.exchange_ms = pick(random, &[0, self.compute_time + transfer_time as Millis]);
+        let planned = self.compute_time + transfer_time as Millis;
+        self.rules.exchange_ms = pick(random, &[0, planned, planned]);
     }
 
     fn draw_rules(&mut self, random: &mut Random) {
         let rules = &mut self.rules;
-        rules.federation = digest(&self.seed);
+
         rules.fragments = pick(random, &[1, 1, 1, 2, 3]);
         rules.inner_steps = rules.fragments + random.below(5);
         rules.span_exchanges = rules.fragments * (1 + random.below(4 / rules.fragments + 1));
@@ -253,14 +256,16 @@ impl Scenario {
         rules.allows_unaudited = random.chance(0.2);
         rules.draw_window_s = pick(random, &[60, 60, 600, 6000]);
         rules.audit_window_s = pick(random, &[6000, 3 * DAY / SECOND]);
-        let exchanges = if random.chance(0.01) { 60 } else { 5 + random.below(8) };
+        let exchanges = if random.chance(0.005) { 50 } else { 4 + random.below(7) };
         let steps = rules.first_step(exchanges);
         rules.total_batches = steps * self.members.len() as u64;
         if rules.fragments == 1 && random.chance(0.2) {
             let bytes = rules.max_update_bytes;
-            let size = |scale| ModelSize { flops_per_token: scale, max_update_bytes: scale * bytes };
+            let size =
+                |scale| ModelSize { flops_per_token: scale, max_update_bytes: scale * bytes };
             let last_batches = rules.total_batches;
-            rules.growth = GrowthRules { sizes: [1, 2, 4].map(size).into(), rounds: 1, last_batches };
+            rules.growth =
+                GrowthRules { sizes: [1, 2, 4].map(size).into(), rounds: 1, last_batches };
             rules.max_batches = 4096;
             self.members.iter_mut().for_each(|member| member.speed *= 4.0);
         }

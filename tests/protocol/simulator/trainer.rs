@@ -85,12 +85,15 @@ impl Trainer {
             let idle_exit = queue.and_then(|queue| queue.idle_exit);
             let is_idle = matches!(job.task, Task::Wait)
                 && idle_exit.is_some_and(|limit| now >= job.since + limit);
-            if let Some(queue) = queue.filter(|_| is_idle || job.ends_at.is_some_and(|at| at <= now)) {
+            if let Some(queue) =
+                queue.filter(|_| is_idle || job.ends_at.is_some_and(|at| at <= now))
+            {
                 node.trainer.starts_at = Some(now + exponential(context.random, queue.mean_wait));
             } else {
                 let is_training = job.loaded.is_some() && !matches!(job.task, Task::Audit(_));
                 let replays = context.scenario.members[node.index].replays;
-                (offer, node.trainer.job) = (Some(TrainerOffer { is_training, replays }), Some(job));
+                (offer, node.trainer.job) =
+                    (Some(TrainerOffer { is_training, replays }), Some(job));
             }
         }
         if node.inventory.trainer != offer {
@@ -136,7 +139,9 @@ impl Job {
             self.since = now;
         }
         match self.next_task(node, context) {
-            Some((task, time)) => (self.task, self.since, self.until) = (task, now, Some(now + time)),
+            Some((task, time)) => {
+                (self.task, self.since, self.until) = (task, now, Some(now + time))
+            }
             None => {
                 let idle_exit = context.scenario.queue.and_then(|queue| queue.idle_exit);
                 let audit = (!node.orders.audits.is_empty()).then(|| patience(context));
@@ -206,7 +211,8 @@ impl Job {
     }
 
     fn has_published(&self, order: &TrainingOrder) -> bool {
-        order.published.is_some() || self.last.as_ref().is_some_and(|it| it.0.exchange == order.open)
+        order.published.is_some()
+            || self.last.as_ref().is_some_and(|it| it.0.exchange == order.open)
     }
 
     /// The start and the state of the span that continues in the open exchange.
@@ -239,7 +245,12 @@ impl Job {
             batches: wanted.min(work.data.batches),
             requested_batches: wanted,
             largest_size: 2,
-            result: WorkResult { update, losses: vec![], execution_key: None, epsilon_millionths: None },
+            result: WorkResult {
+                update,
+                losses: vec![],
+                execution_key: None,
+                epsilon_millionths: None,
+            },
         };
         let lie = scenario.strategy.lie(context.random).filter(|_| !node.is_honest);
         let state = Lie::train(lie, node, work, &mut receipt, before, context.truth);

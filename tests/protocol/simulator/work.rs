@@ -83,7 +83,12 @@ impl Truth {
     }
 
     /// What a trainer publishes when it has reached `state`. This creates the update.
-    pub fn result(&mut self, author: PeerId, work: &WorkAssignment, state: InnerState) -> WorkResult {
+    pub fn result(
+        &mut self,
+        author: PeerId,
+        work: &WorkAssignment,
+        state: InnerState,
+    ) -> WorkResult {
         let size = self.rules.growth.sizes.get(usize::from(work.plan.size));
         let size_bytes = size.map_or(self.rules.max_update_bytes, |size| size.max_update_bytes);
         let update = BlobRef { hash: digest(&("update", state.0)), size_bytes };

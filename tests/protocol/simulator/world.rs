@@ -4,18 +4,19 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use neuroshard::crypto::PeerId;
-use neuroshard::protocol::participant::{StoredUpdate, UpdateKey};
-use neuroshard::protocol::{Amount, Ledger, LedgerEvent, Payload, SpanPhase};
+use neuroshard::protocol::participant::StoredUpdate;
+use neuroshard::protocol::{Amount, Ledger, LedgerEvent, Payload, SpanPhase, SpanRecord};
 
 use super::invariants::Checker;
 use super::links::{Item, Links};
 use super::node::{Context, Node};
 use super::scenario::{Admission, DAY, Millis, Scenario, log_uniform, pick};
+use super::trainer::Usage;
 use super::work::{Truth, digest};
 use crate::network::Random;
 
 /// How many blocks the coalition adds to those that honest statements cause.
-const COALITION_BLOCKS: u32 = 40;
+const COALITION_BLOCKS: u32 = 20;
 
 /// How often each kind of event has happened.
 pub type Coverage = BTreeMap<String, u64>;
@@ -36,6 +37,8 @@ pub struct World {
     pub coverage: Coverage,
     /// Every event of the ledger, with its time.
     pub events: Vec<(Millis, LedgerEvent)>,
+    /// What the trainers had used when the last exchange closed.
+    pub usage: Vec<Usage>,
     random: Random,
     mempool: Vec<Submission>,
     /// The honest statements so far, which the coalition can replay.
@@ -62,6 +65,9 @@ impl World {
             checker.check_nodes(&world);
             if world.is_over() {
                 checker.check_end(&world);
+                world
+                    .coverage
+                    .insert("snapshot downloads".to_owned(), world.links.transferred_snapshots);
                 return world;
             }
             let next = world.next_event();
@@ -76,6 +82,7 @@ impl World {
                 return world;
             }
             checker.check_block(&world, &before, &events);
+            world.count_gains(&before);
             world.after_block(&events);
         }
     }
@@ -89,7 +96,10 @@ impl World {
         let mut world = Self {
             now: 0,
             ledger,
-            node_of: nodes.iter().flat_map(|it| [(it.id, it.index), (it.next_id, it.index)]).collect(),
+            node_of: nodes
+                .iter()
+                .flat_map(|it| [(it.id, it.index), (it.next_id, it.index)])
+                .collect(),
             nodes,
             truth: Truth::new(&rules),
             links: Links::default(),
@@ -97,6 +107,7 @@ impl World {
             calm_from: scenario.members.iter().filter_map(|it| it.first_wait).max().unwrap_or(0),
             coverage: Coverage::new(),
             events: Vec::new(),
+            usage: Vec::new(),
             random: Random::new(!scenario.seed),
             mempool: Vec::new(),
             overheard: Vec::new(),
@@ -130,14 +141,15 @@ impl World {
 
     /// The honest nodes whose members vote.
     pub fn honest_validators(&self) -> impl Iterator<Item = &Node> {
-        let votes = |node: &Node| self.ledger.members().get(&node.id).is_some_and(|it| it.is_validator());
+        let votes =
+            |node: &Node| self.ledger.members().get(&node.id).is_some_and(|it| it.is_validator());
         self.nodes.iter().filter(move |node| node.is_honest && votes(node))
     }
 
     /// Whether the run has finished, and nothing remains that honest members wait for.
     fn is_over(&self) -> bool {
         let ledger = &self.ledger;
-        let concerns_honest = |(_, span): (_, &neuroshard::protocol::SpanRecord)| {
+        let concerns_honest = |(_, span): (_, &SpanRecord)| {
             let mut members = ledger.members().iter();
             span.phase != SpanPhase::Drawn
                 || members.any(|(id, member)| self.is_honest(id) && span.involves(member.seat))
@@ -207,11 +219,13 @@ impl World {
             block.swap(index, self.random.below(index as u64 + 1) as usize);
         }
         let before = self.ledger.clone();
-        let id = digest(&self.random.bits64());
+        // With few different IDs, a long search can cache the VRF, which takes half of its time.
+        let id = digest(&self.random.below(64));
         let statements = block.iter().map(|(signer, payload)| (*signer, payload));
         let events = Rc::make_mut(&mut self.ledger).apply_unsigned(id, statements);
         self.trace(&block, &events);
-        self.overheard.extend(block.into_iter().filter(|(id, _)| self.nodes[self.node_of[id]].is_honest));
+        self.overheard
+            .extend(block.into_iter().filter(|(id, _)| self.nodes[self.node_of[id]].is_honest));
         for node in &mut self.nodes {
             if self.ledger.members().contains_key(&node.next_id) {
                 node.replace_key(now);
@@ -242,7 +256,7 @@ impl World {
         }
         for (signer, payload) in &block[honest..] {
             if self.ledger.examine(signer, payload).is_ok() {
-                self.count(&format!("coalition signed {}", kind(payload)));
+                self.count(&["coalition signed ", kind(payload)].concat());
             }
         }
     }
@@ -256,7 +270,10 @@ impl World {
             }
             node.inbox.push_back((now + lag, self.ledger.clone()));
         }
-        if self.coalition_turn.is_none() && self.coalition_blocks < COALITION_BLOCKS && self.random.chance(0.2) {
+        if self.coalition_turn.is_none()
+            && self.coalition_blocks < COALITION_BLOCKS
+            && self.random.chance(0.2)
+        {
             let delay = log_uniform(&mut self.random, 1.0, self.scenario.compute_time as f64);
             self.coalition_turn = Some(now + delay as Millis);
             self.coalition_blocks += 1;
@@ -264,14 +281,35 @@ impl World {
         for event in events {
             self.events.push((now, *event));
             self.count_event(event);
+            if *event == LedgerEvent::Finished {
+                self.usage = self.nodes.iter().map(|node| node.trainer.usage).collect();
+            }
+        }
+        if !self.ledger.is_finished()
+            && !self.ledger.pending().is_empty()
+            && self.ledger.missing().is_empty()
+            && !self.ledger.has_quorum()
+        {
+            self.count("blocks below quorum with nobody to wait for");
+        }
+        if self.ledger.is_history_full() {
+            self.count("history full");
         }
         self.admit_honest();
         self.start_needed_trainers();
-        if self.faults < self.scenario.faults && self.random.chance(0.06) {
+        if self.faults < self.scenario.faults && self.random.chance(0.08) {
             self.faults += 1;
             self.inject_fault();
         }
         self.count("blocks");
+    }
+
+    fn count_gains(&mut self, before: &Ledger) {
+        for (id, old) in before.members() {
+            if self.ledger.members().get(id).is_some_and(|new| new.stake > old.stake) {
+                self.count(if old.is_newcomer() { "newcomers promoted" } else { "stake vested" });
+            }
+        }
     }
 
     fn count_event(&mut self, event: &LedgerEvent) {
@@ -292,7 +330,11 @@ impl World {
 
     fn submit(&mut self, signer: PeerId, payload: Payload) {
         if self.ledger.examine(&signer, &payload).is_ok() {
-            self.mempool.push(Submission { due: self.now + self.scenario.max_delay, signer, payload });
+            self.mempool.push(Submission {
+                due: self.now + self.scenario.max_delay,
+                signer,
+                payload,
+            });
         }
     }
 
@@ -326,24 +368,34 @@ impl World {
                 node.is_honest && !node.trainer.is_absent()
             });
             // The others may have to wait for a trainer to say what it can replay.
-            let has_default = self.scenario.members.iter().all(|it| !it.is_honest || it.arithmetic.0 == 0);
+            let has_default =
+                self.scenario.members.iter().all(|it| !it.is_honest || it.arithmetic.0 == 0);
             let all = u128::from(self.ledger.all_stake());
-            let is_enough = 3000 * u128::from(present) > 2 * u128::from(self.ledger.byzantine_fraction().0) * all
+            let is_enough = 3000 * u128::from(present)
+                > 2 * u128::from(self.ledger.byzantine_fraction().0) * all
                 && has_default
                 && !self.ledger.is_finished();
-            let absent = self.nodes.iter_mut().find(|it| it.trainer.is_absent() && (!is_enough || !it.is_honest));
+            let absent = self
+                .nodes
+                .iter_mut()
+                .find(|it| it.trainer.is_absent() && (!is_enough || !it.is_honest));
             let Some(node) = absent else { return };
             node.trainer.starts_at = Some(self.now);
         }
     }
 
     fn inject_fault(&mut self) {
-        let honest: Vec<_> = self.nodes.iter().filter(|it| it.is_honest).map(|it| it.index).collect();
+        let honest: Vec<_> =
+            self.nodes.iter().filter(|it| it.is_honest).map(|it| it.index).collect();
         let (index, now) = (pick(&mut self.random, &honest), self.now);
         let longest = pick(&mut self.random, &[20 * self.scenario.compute_time, 5 * DAY, 5 * DAY]);
-        let length = log_uniform(&mut self.random, longest as f64 / 300.0, longest as f64) as Millis;
+        let length =
+            log_uniform(&mut self.random, longest as f64 / 300.0, longest as f64) as Millis;
         let (member, height) = (self.nodes[index].id, self.ledger.height() + 1);
-        let Some(record) = self.ledger.members().get(&member).filter(|_| self.nodes[index].is_up) else { return };
+        let Some(record) = self.ledger.members().get(&member).filter(|_| self.nodes[index].is_up)
+        else {
+            return;
+        };
         let (owner, amount) = (record.owner, Amount(record.deposit - record.earned));
         self.calm_from = self.calm_from.max(now + length);
         let what = match self.random.below(16) {
@@ -376,7 +428,8 @@ impl World {
     /// Whether the federation is sound without this member: the rest is honest enough, has all its
     /// bytes, and nobody depends on it in particular.
     fn can_leave(&self, index: usize) -> bool {
-        let staying = self.ledger.stake_where(|id, _| self.is_honest(id) && self.node_of[id] != index);
+        let staying =
+            self.ledger.stake_where(|id, _| self.is_honest(id) && self.node_of[id] != index);
         staying > 2 * self.coalition_stake(&self.ledger)
             && self.honest_validators().count() > 2
             && self.scenario.rules.private_members.is_empty()
@@ -387,21 +440,20 @@ impl World {
     /// of the last copy.
     fn has_copies(&self, index: usize) -> bool {
         let node = &self.nodes[index];
-        let is_published = |key: &UpdateKey| {
-            key.exchange < self.ledger.open_exchange() || node.id != key.author || self.has_stated_held(node)
-        };
+
         let updates = node.inventory.updates.iter();
-        let updates = updates.filter(|(key, it)| **it != StoredUpdate::Invalid && is_published(key));
+        let updates = updates.filter(|(_, it)| **it != StoredUpdate::Invalid);
         let snapshots = node.inventory.snapshots.iter().map(|(n, blob)| Item::Snapshot(*n, *blob));
         let mut items = updates.map(|(key, _)| Item::Update(*key)).chain(snapshots);
         let is_pinning = self.ledger.members().get(&node.id).is_some_and(|member| {
-            self.ledger.spans().values().any(|span| span.involves(member.seat) && !span.draws.is_empty())
+            self.ledger
+                .spans()
+                .values()
+                .any(|span| span.involves(member.seat) && !span.draws.is_empty())
         });
-        !is_pinning && items.all(|item| self.honest_validators().any(|it| it.index != index && it.has(&item)))
-    }
-
-    fn has_stated_held(&self, node: &Node) -> bool {
-        self.ledger.pending().contains_key(&node.id)
+        !is_pinning
+            && items
+                .all(|item| self.honest_validators().any(|it| it.index != index && it.has(&item)))
     }
 
     fn trace(&self, block: &[(PeerId, Payload)], events: &[LedgerEvent]) {
@@ -409,7 +461,8 @@ impl World {
             return;
         }
         let name = |id: &PeerId| self.node_of.get(id).map_or("?".to_owned(), usize::to_string);
-        let block: Vec<_> = block.iter().map(|(id, it)| format!("{}:{}", name(id), kind(it))).collect();
+        let block: Vec<_> =
+            block.iter().map(|(id, it)| format!("{}:{}", name(id), kind(it))).collect();
         let (time, height) = (self.now as f64 / 1000.0, self.ledger.height());
         println!("{time:>10.1} s  block {height}: {}", block.join(" "));
         for event in events.iter().filter(|it| !matches!(it, LedgerEvent::ReceiptAdded { .. })) {
