@@ -100,6 +100,8 @@ impl Ledger {
         let Some(record) = self.spans.get_mut(&span) else { return };
         record.findings.insert(seat, testimony.finding.clone());
         if let AuditFinding::Differs { exchange, .. } = testimony.finding {
+            // A private member's other auditors get a full window to decide.
+            record.draws.entry(seat).and_modify(|draw| draw.until = lapses_at);
             return events.push(LedgerEvent::SpanChallenged { span, auditor, exchange });
         }
         events.push(LedgerEvent::SpanAttested { span, auditor });
@@ -119,8 +121,12 @@ impl Ledger {
         // All are decided before any is applied, so slashing lowers no threshold within a block.
         for (id, verdict) in verdicts.collect::<Vec<_>>() {
             let Some(span) = self.spans.get(&id).cloned() else { continue };
+            let is_public = !self.rules.private_members.contains_key(&id.author);
             let said = |is_meant: &dyn Fn(&AuditFinding) -> bool| -> Vec<PeerId> {
-                let seats = span.findings.iter().filter(|(_, finding)| is_meant(finding));
+                // A private member's auditors may be mostly Byzantine, so they can only punish it.
+                let seats = span.findings.iter().filter(|(_, finding)| {
+                    is_meant(finding) && (is_public || **finding == verdict)
+                });
                 seats.filter_map(|(seat, _)| Some(self.seated(*seat)?.0)).collect()
             };
             let attestors = said(&|finding| *finding == AuditFinding::Correct);

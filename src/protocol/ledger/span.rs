@@ -72,9 +72,16 @@ pub struct DrawRecord {
 }
 
 impl SpanRecord {
-    /// Whether it has been challenged. A dispute ends only with the jury's verdict.
+    /// Whether it has been challenged.
     pub fn is_disputed(&self) -> bool {
         self.findings.values().any(|finding| *finding != AuditFinding::Correct)
+    }
+
+    /// Whether it has a dispute that only a verdict ends. A private member's dispute can expire:
+    /// the coalition may be most of its auditors, and would tie up the others' draws forever.
+    pub(super) fn awaits_jury(&self) -> bool {
+        let is_proved = |finding: &AuditFinding| matches!(finding, AuditFinding::Differs { result, .. } if result.execution_key.is_some());
+        self.findings.values().any(is_proved)
     }
 
     /// Whether the member on a seat could still be punished because of it.
@@ -265,12 +272,14 @@ impl Ledger {
         };
         let early: Vec<_> = self.spans.iter().filter(is_early).map(|(id, _)| *id).collect();
         let (renewed, mut expired) = (self.deadline(Window::Audit), Vec::new());
+
         for (id, span) in &mut self.spans {
             if early.contains(id) {
                 span.draws.values_mut().for_each(|draw| draw.until = renewed);
-            } else if !span.is_disputed() {
+            } else if !span.awaits_jury() {
                 let over = span.draws.extract_if(.., |_, draw| draw.until <= audit_epoch);
-                expired.extend(over.map(|(seat, draw)| (*id, seat, draw.is_bought)));
+                let unfinished = over.filter(|(seat, _)| !span.findings.contains_key(seat));
+                expired.extend(unfinished.map(|(seat, draw)| (*id, seat, draw.is_bought)));
             }
         }
         for (span, seat, is_bought) in expired {
@@ -288,10 +297,10 @@ impl Ledger {
             self.spans.entry(id).and_modify(|span| span.phase = SpanPhase::Drawn);
         }
         let is_final = |_: &SpanId, span: &mut SpanRecord| {
-            span.phase == SpanPhase::Drawn && span.draws.is_empty() && !span.is_disputed()
+            span.phase == SpanPhase::Drawn && span.draws.is_empty() && !span.awaits_jury()
         };
         for (id, span) in self.spans.extract_if(.., is_final).collect::<Vec<_>>() {
-            match span.is_from_newcomer && span.attested.is_empty() {
+            match span.is_disputed() || (span.is_from_newcomer && span.attested.is_empty()) {
                 true => self.burn(span.pay),
                 false => self.pay_span(&id, &span, events),
             }

@@ -70,12 +70,12 @@ impl StragglerTimer {
 
     fn measure(&mut self, now: Duration, id: &PeerId, batches: u16, ledger: &Ledger) {
         let Some(since) = self.awaited.remove(id) else { return };
-        let mut time = now.saturating_sub(since);
-        if let Some(before) = self.recent.get(id) {
-            // One sample must not set the estimate. A node that catches up sees exchanges in quick
-            // succession, and a network outage would be waited for again several times over.
-            time = time.clamp(before.time * 3 / 4, before.time * MAX_DELAY + SLACK);
-        }
+        // One sample must not set the estimate. A node that catches up sees exchanges in quick
+        // succession, and a network outage would be waited for again several times over.
+        let before = self.recent.get(id).map_or(Duration::ZERO, |before| before.time);
+        let known = before.max(self.usual(ledger));
+        let most = if known.is_zero() { Duration::MAX } else { known * MAX_DELAY + SLACK };
+        let time = now.saturating_sub(since).clamp(before * 3 / 4, most);
         self.recent.insert(*id, Measurement { time, batches });
     }
 

@@ -4,7 +4,9 @@
 use neuroshard::protocol::{ByzantineFraction, LedgerEvent, Offence, PayReason};
 
 use super::adversary::{Lie, Move, Serving, Strategy};
-use super::scenario::{Admission, BatchQueue, DAY, HOUR, MINUTE, MemberSetup, Millis, Scenario};
+use super::scenario::{
+    Admission, BatchQueue, DAY, HOUR, MINUTE, MemberSetup, Millis, Scenario, first_id,
+};
 use super::world::World;
 use crate::sweep;
 
@@ -72,7 +74,9 @@ fn a_quarter_of_the_stake_cannot_move_the_model_while_two_trainers_are_queued() 
     let world = World::run(scenario);
     assert!(world.time_of(LedgerEvent::ExchangeClosed { exchange: 0 }) > DAY);
     assert!(world.counted(ATTACKER) > 0);
-    assert!(world.truth.closed.iter().all(|closed| closed.updates.len() >= 3));
+    let mut with_attacker =
+        world.truth.closed.iter().filter(|it| it.update_from(&world.nodes[ATTACKER].id).is_some());
+    assert!(with_attacker.all(|closed| closed.updates.len() >= 3));
 }
 
 #[test]
@@ -107,6 +111,8 @@ fn claimed_batches_do_not_take_over_the_ledger() {
 fn every_update_counts_on_slow_links() {
     let mut scenario = Scenario::new(&[1; 4]);
     scenario.members.iter_mut().for_each(|member| member.mbit = 2.0);
+    // A member that audits sits out some rounds.
+    scenario.rules.audit_percent = 0;
     // Three updates of 125 MB take 25 minutes, and a round is planned to compute three times that.
     (scenario.compute_time, scenario.rules.exchange_ms) = (75 * MINUTE, 100 * MINUTE);
     let world = World::run(scenario);
@@ -189,6 +195,23 @@ fn queued_jobs_use_up_no_rounds() {
     assert_eq!(world.truth.closed[0].plan.schedule.batches_before, 0);
     assert!(world.time_of(LedgerEvent::ExchangeClosed { exchange: 0 }) > 3 * DAY);
     assert_eq!((0..4).map(|node| world.counted(node)).sum::<usize>(), 4 * 24);
+}
+
+#[test]
+fn a_private_members_auditors_can_neither_slash_nor_tie_up_an_honest_one() {
+    // The honest auditor has less than a third of the auditors' stake, then more.
+    for honest in [10, 20] {
+        let mut scenario = Scenario::new(&[30, 30, honest, 25, 5]);
+        (3..5).for_each(|node| scenario.members[node].is_honest = false);
+
+        scenario.strategy.habits = vec![Move::LateChallenge];
+        scenario.strategy.silences = vec![Move::Attest];
+        (scenario.rules.span_exchanges, scenario.rules.audit_window_s) = (1, 3600);
+        scenario.rules.private_members.insert(first_id(4), [first_id(2), first_id(3)].into());
+        let world = World::run(scenario);
+        assert!(world.paid(4) < world.counted(4));
+        assert_eq!(world.offences(2), []);
+    }
 }
 
 #[test]

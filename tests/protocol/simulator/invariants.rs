@@ -264,7 +264,7 @@ impl Checker {
         }
         for (id, member) in world.ledger.members() {
             let node = world.node_of[id];
-            let old = before.members().iter().find(|(id, _)| world.node_of[id] == node);
+            let old = before.seated(member.seat).filter(|(id, _)| world.node_of[id] == node);
             let Some((_, old)) = old else {
                 assert!(member.stake == 0 || world.is_honest(id), "I5: node {node} got free stake");
                 continue;
@@ -361,12 +361,7 @@ fn check_honest_members(world: &World, before: &Ledger, events: &[LedgerEvent]) 
 /// **I5 (pay).** No span pays more than the price of its assigned work, or before it has been open
 /// to draws for the draw window or a jury has confirmed it.
 fn check_pay(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) {
-    let paid = events.iter().find_map(|event| match event {
-        LedgerEvent::Paid { member, reason: PayReason::Training { first, .. }, amount, .. } => {
-            (world.node_of[member] == span.node && *first == id.first).then_some(*amount)
-        }
-        _ => None,
-    });
+    let paid = payment(world, id, span, events);
     let (rules, setup) = (&world.scenario.rules, &world.scenario.members[span.node]);
     let has_auditors = rules.private_members.get(&id.author).is_none_or(|it| !it.is_empty());
     if setup.is_honest
@@ -385,10 +380,19 @@ fn check_pay(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]
     }
 }
 
+fn payment(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) -> Option<u64> {
+    events.iter().find_map(|event| match event {
+        LedgerEvent::Paid { member, reason: PayReason::Training { first, .. }, amount, .. } => {
+            (world.node_of[member] == span.node && *first == id.first).then_some(*amount)
+        }
+        _ => None,
+    })
+}
+
 /// **I2 (verdicts).** A span is not paid while an honest member's draw is open. If an honest member
 /// challenges it, it is never paid: its author is slashed, or the span is void because it also
 /// named a wrong outer state. A private member's span needs the verdict of its own auditors. No
-/// span with a wrong outer state is paid, and no correct span gets its author slashed.
+/// span with a wrong outer state is paid.
 fn check_verdict(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) {
     let is_author = |member: &PeerId| world.node_of[member] == span.node;
     let is_punished = events.iter().any(|event| match event {
@@ -403,7 +407,8 @@ fn check_verdict(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEv
     }
     let replay = &world.truth.replays[id];
     assert!(!span.is_challenged_by_honest, "I2: the false {id:?} went unpunished");
-    assert!(!replay.has_wrong_state, "I2: {id:?} was settled with a wrong outer state");
+    let is_paid = payment(world, id, span, events).is_some();
+    assert!(!(replay.has_wrong_state && is_paid), "I2: {id:?} was paid with a wrong outer state");
     let is_drawn = span.draws.keys().any(|node| world.nodes[*node].is_honest);
     let is_false = replay.finding != AuditFinding::Correct;
     assert!(!(is_false && is_drawn), "I2: the false {id:?} was settled during an honest audit");

@@ -114,6 +114,7 @@ impl Scenario {
             fragments: 1,
             batch_tokens: 1 << 19,
             total_batches: 24 * 4 * stakes.len() as u64,
+            max_exchanges: None,
             span_exchanges: 4,
             snapshot_exchanges: 4,
             byzantine_fraction: None,
@@ -289,7 +290,7 @@ impl Scenario {
             let setup = like_a_founder(&self.members, random);
             self.members.push(MemberSetup { admission: Admission::Newcomer, ..setup });
         }
-        if random.chance(0.15) {
+        if random.chance(0.2) {
             // An honest private member names only auditors that deserve its trust.
             let private = random.below(founders as u64) as usize;
             let is_trusted =
