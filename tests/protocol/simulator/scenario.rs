@@ -8,7 +8,7 @@ use neuroshard::protocol::{
     ModelSize, Quorum, Rules,
 };
 
-use super::adversary::Strategy;
+use super::adversary::{Lie, Move, Strategy};
 use super::work::digest;
 use crate::network::Random;
 
@@ -158,7 +158,36 @@ impl Scenario {
         scenario.max_delay = log_uniform(random, 100.0, 40_000.0) as Millis;
         scenario.faults = pick(random, &[0, 1, 3, 6, 10]);
         scenario.strategy = Strategy::random(random);
+        scenario.focus(random);
         scenario
+    }
+
+    /// Sometimes combines the settings that an attack needs, which would rarely meet by chance.
+    fn focus(&mut self, random: &mut Random) {
+        let strategy = &mut self.strategy;
+        match random.below(12) {
+            // Few receipts name each outer state, and most nodes lag behind the snapshots.
+            0 => {
+                self.rules.byzantine_fraction = Some(ByzantineFraction::ZERO);
+                self.rules.snapshot_exchanges = 2;
+                strategy.lies = vec![Lie::OuterState];
+                strategy.habits.push(Move::Snapshot);
+                strategy.silences = vec![Move::Snapshot];
+                let slow = self.parameters as f64 * 8e-3 / (4 * self.compute_time) as f64;
+                for member in self.members.iter_mut().skip(1).filter(|it| it.is_honest) {
+                    member.disk_speed = slow;
+                }
+            }
+            // The coalition cheats in an arithmetic that few honest members can replay.
+            1 => {
+                (strategy.lies, strategy.silences) = (vec![Lie::Training], vec![Move::Challenge]);
+                self.rules.audit_percent = 100;
+                for member in self.members.iter_mut().filter(|it| !it.is_honest) {
+                    (member.arithmetic, member.replays) = (RARE_ARITHMETIC, ArithmeticSet(3));
+                }
+            }
+            _ => {}
+        }
     }
 
     pub fn rules(&self) -> Rules {
