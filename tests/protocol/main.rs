@@ -19,5 +19,6 @@ mod participant;
 mod private_members;
 mod probation;
 mod replicas;
+mod simulator;
 #[path = "../support/sweep.rs"]
 mod sweep;
