@@ -68,9 +68,9 @@ fn rounds_are_as_long_as_the_slowest_member_needs() {
 fn snapshots_and_stakes_follow_from_links_and_compute() {
     let temp = tempfile::tempdir().unwrap();
     let new = pair_in(temp.path());
-    // A snapshot of 31 MB takes 126 s at 2 Mbit/s, and a round computes for 6.6 s.
+    // A snapshot of 15.7 MB takes 63 s at 2 Mbit/s, and a round computes for 3.3 s.
     let slow = new(&["--mbit=2", "--tokens-per-s=100000", "--set=train.batch_sequences=128"]).1;
-    assert!(slow.contains("snapshot_rounds = 29\nslowest_round_s = 8\n"), "{slow}");
+    assert!(slow.contains("snapshot_rounds = 29\nslowest_round_s = 5\n"), "{slow}");
     let staked = new(&["--compute=bern=1e6", "--compute=jena=3.2e5"]).1;
     assert!(staked.contains("stake = 3\n") && staked.contains("stake = 1\n"), "{staked}");
     new(&["--compute=bern=1"]).0.refused(1, &["--compute", "once for each member"]);
