@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::crypto::PeerId;
+use crate::protocol::participant::Orders;
 use crate::protocol::{Amount, AuditFinding, Ledger, LedgerEvent, Offence, SpanId, SpanPhase};
 
 /// The state of all audits.
@@ -14,6 +15,8 @@ pub struct AuditsStatus {
     pub ended_spans: usize,
     /// The spans that are being audited, oldest first.
     pub open: Vec<OpenAudit>,
+    /// The replays that wait for this member's trainer, as auditor or juror.
+    pub own_pending: usize,
     /// Replays that have reproduced a span, as far as this node has seen them.
     pub attestations: u64,
     /// Recent events, newest last.
@@ -119,7 +122,8 @@ impl OpenAudit {
 
 impl AuditsStatus {
     /// Brings the spans up to date.
-    pub(super) fn follow(&mut self, ledger: &Ledger) {
+    pub(super) fn follow(&mut self, ledger: &Ledger, orders: &Orders) {
+        self.own_pending = orders.audits.len();
         let spans = ledger.spans();
         self.running_spans = spans.values().filter(|it| it.phase == SpanPhase::Running).count();
         self.ended_spans = spans.len() - self.running_spans;

@@ -263,7 +263,7 @@ impl Reporter {
         self.written_at = Instant::now();
         let ledger = view.replica.ledger();
         self.members = self.members(view);
-        self.audits.follow(ledger);
+        self.audits.follow(ledger, view.orders);
         let (phase, failure) = match end {
             NodeEnd::Running => (self.phase(view), None),
             NodeEnd::Stopped => (NodePhase::Stopped, None),

@@ -73,14 +73,15 @@ impl Member {
     /// by itself, because it would only fail again.
     pub fn supervise(&mut self, out: &mut Stdout) -> Result<(), Failure> {
         let name = &self.name;
-        let is_ejected = || NodeStatus::read(&self.dir).is_some_and(|it| it.is_ejected(self.id));
+        let shows =
+            |is_so: &dyn Fn(NodeStatus) -> bool| NodeStatus::read(&self.dir).is_some_and(is_so);
         for (role, process) in [("node", &mut self.node), ("trainer", &mut self.trainer)] {
             match (process.restart_at, process.child.try_wait()?) {
                 (Some(at), _) if at <= Instant::now() => {
                     *process = Process::start(process.log.clone(), process.arguments.clone())?;
                     out.line(format_args!("restarted   {name}'s {role}"))?;
                 }
-                (None, Some(_)) if is_ejected() => {}
+                (None, Some(_)) if shows(&|node| node.is_ejected(self.id)) => {}
                 // A trainer exits normally at the end of the run, a node after SIGTERM.
                 (None, Some(status)) if role == "node" || !status.success() => {
                     let stopped = [0, STOPPED.into()].map(Some);
@@ -92,6 +93,10 @@ impl Member {
                     out.line(format_args!(
                         "lost        {name}'s {role} ({status}); the others carry on"
                     ))?;
+                }
+                // A jury may be called after the trainers have finished.
+                (None, Some(_)) if shows(&|node| node.audits.own_pending > 0) => {
+                    *process = Process::start(process.log.clone(), process.arguments.clone())?;
                 }
                 _ => {}
             }

@@ -272,7 +272,7 @@ impl NodeStatus {
         let last = self.exchanges.iter().rev().find_map(|done| Some((done, done.own?)));
         let since = last.map_or(0, |(done, _)| done.time).max(self.started);
         let is_silent = !self.has_trainer
-            && self.wait != RoundWait::Nothing
+            && (self.wait != RoundWait::Nothing || self.audits.own_pending > 0)
             && now.saturating_sub(since) > SILENCE_SECONDS;
         let fact = match last {
             None => Fact::new("trainer", "has submitted no update yet"),
@@ -352,7 +352,8 @@ impl NodeStatus {
         });
         let log = audits.log.iter().rev().take(SHOWN_AUDIT_EVENTS);
         let log = log.map(|entry| Fact::new(&entry.kind, &entry.text).at(entry.time));
-        [Fact::new("spans", spans)].into_iter().chain(open).chain(log).collect()
+        let own = Fact::new("to replay here", audits.own_pending.to_string());
+        [Fact::new("spans", spans), own].into_iter().chain(open).chain(log).collect()
     }
 
     fn reachability(&self) -> Fact {
