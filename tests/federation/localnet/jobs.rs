@@ -46,8 +46,7 @@ fn an_auditor_job_replays_another_arithmetic_and_an_idle_trainer_exits() {
     let ranks = ["--ranks=2", "--set=parallel.oversubscribe=true"];
     exits(&[&audit, &ranks[..]].concat(), 0, &["audit of m0, rounds ", ": correct", " 0 failed"]);
     federation.wait("the ledger has the attestation", |this| {
-        let log = fs::read_to_string(this.path(0).join("node.log")).unwrap_or_default();
-        log.contains("m1 reproduced")
+        this.shows(0, |status| status.audits.attestations > 0)
     });
 }
 
