@@ -145,8 +145,8 @@ launched() {
     same_state runs/launched "$STEPS" "$WANT"
 }
 
-# A federation of two members, whose nodes run beside the jobs. The first one's trainer waits in vain for
-# the second node, gives up, and is interrupted once more later. The second member only audits.
+# A federation of two members, whose nodes run beside the jobs. A trainer of the first member gives up
+# waiting for the second node; the next one is interrupted once. The second member only audits.
 federated() {
   local me other job set nodes=() outcome sets=(--set outer.inner_steps=25 --set train.steps=200
     --set federation.span_steps=50 --set federation.audit_percent=100)
@@ -167,8 +167,9 @@ federated() {
   start_node member 4919
   job=$(member_job trainer member --idle 3) &&
     within 40 grep -qs "not before 600 s" "trainer-$job.out" && within 20 is "$job" PENDING &&
-    starts_in_minutes "$job" && start_node other 4929 && within 30 restarted "$job" &&
-    within 40 grep -qs "^round  *1 " "trainer-$job.ranks.log" &&
+    starts_in_minutes "$job" && timeout 5 scancel "$job" && start_node other 4929 &&
+    job=$(member_job trainer member) &&
+    within 40 grep -qs "^round  *1  step" "trainer-$job.ranks.log" &&
     timeout 5 scancel --batch --signal=USR1 "$job" &&
     within 20 grep -q " stopped$" "trainer-$job.out" && within 20 is "$job" PENDING && goes_on "$job" &&
     grep -q "training for member from step [1-9]" "trainer-$job.ranks.log" &&

@@ -57,6 +57,13 @@ pub enum TrainingEvent {
         /// How long it took.
         time: Duration,
     },
+    /// The last event, unless the trainer fails.
+    Ended {
+        /// The time for all its own steps and updates, including those of unfinished exchanges.
+        training: Duration,
+        /// The exchange that is still open with an update from this process.
+        published: Option<u64>,
+    },
 }
 
 /// A member's part in an exchange.

@@ -113,6 +113,7 @@ impl MemberTrainer<'_> {
             self.observe(report)?;
             if !matches!(advance, Advance::NeedsOuterStep) {
                 computed += self.now - begun;
+                self.training += self.now - begun;
                 self.busy_at = self.now;
             }
             match advance {

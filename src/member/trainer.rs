@@ -74,6 +74,8 @@ pub struct MemberTrainer<'a> {
     pub(super) not_before: u64,
     /// The time spent waiting since the last update.
     pub(super) waited: Duration,
+    /// The time spent on its own spans so far.
+    pub(super) training: Duration,
     pub(super) choice: BatchChoice,
     /// The model size of the last span.
     pub(super) size: Option<u8>,
@@ -131,6 +133,7 @@ impl<'a> MemberTrainer<'a> {
             accepted: None,
             not_before: 0,
             waited: Duration::ZERO,
+            training: Duration::ZERO,
             choice: BatchChoice::new(round_s, genesis.outer.inner_steps, max_batches),
             size: None,
             reloaded: None,
@@ -146,11 +149,14 @@ impl<'a> MemberTrainer<'a> {
             TrainerRole::Trainer => self.train(report),
             TrainerRole::Auditor => self.audit_all(report),
         };
-        match worked {
-            Ok(()) => Ok(MemberEnding::Finished),
-            Err(Exit::Ended(ending)) => Ok(ending),
-            Err(Exit::Failed(error)) => Err(error),
-        }
+        let ending = match worked {
+            Ok(()) => MemberEnding::Finished,
+            Err(Exit::Ended(ending)) => ending,
+            Err(Exit::Failed(error)) => return Err(error),
+        };
+        let published = self.outstanding.map(|own| own.receipt.exchange);
+        report(&TrainingEvent::Ended { training: self.training, published });
+        Ok(ending)
     }
 
     fn audit_all(&mut self, report: Report<'_>) -> Result<(), Exit> {

@@ -52,20 +52,24 @@ impl<'a> MemberPrinter<'a> {
                 format!("numerics  {}replays {replays}", own.unwrap_or_default())
             }
             MemberEvent::SingleBatch => "memory    for only one batch per step".into(),
-            MemberEvent::Training(event) => self.training_line(event),
+            MemberEvent::Training(event) => match self.training_line(event) {
+                Some(line) => line,
+                None => return Ok(()),
+            },
         })
     }
 
-    fn training_line(&mut self, event: &TrainingEvent) -> String {
-        match event {
+    fn training_line(&mut self, event: &TrainingEvent) -> Option<String> {
+        Some(match event {
             TrainingEvent::SpanStarted { exchange, step, loading } => {
                 self.loading += *loading;
                 let dir = self.dir.display();
                 format!("training for {dir} from step {step}: a span begins at round {exchange}")
             }
-            TrainingEvent::Round(round) => {
-                self.training += round.computed;
-                round_line(round)
+            TrainingEvent::Round(round) => round_line(round),
+            TrainingEvent::Ended { training, published } => {
+                self.training = *training;
+                format!("round {:>4}  published; it has not closed yet", (*published)?)
             }
             TrainingEvent::Abandoned(round) => {
                 format!("round {round:>4}  abandoned: it closed before this trainer had finished")
@@ -95,13 +99,13 @@ impl<'a> MemberPrinter<'a> {
                 let rounds = format!("rounds {} to {}", span.first, end.saturating_sub(1));
                 format!("audit of {name}, {rounds}: {found}; {seconds:.1} s")
             }
-        }
+        })
     }
 
     /// How the `total` time of this process was used.
     pub fn usage_line(&self, total: Duration) -> String {
         let Self { loading, training, auditing, .. } = *self;
-        // The rest includes start-up, and the steps of an abandoned round.
+        // The rest includes start-up and the outer steps within a span.
         let waiting = total.saturating_sub(loading + training + auditing);
         let parts = [
             ("training", training),

@@ -8,7 +8,7 @@ use neuroshard::history::History;
 use serde_json::Value;
 
 use super::Federation;
-use crate::program::{Process, ok, program};
+use crate::program::{ok, program};
 
 /// Runs the program, which must exit with `code` and print all `words`. Returns its stdout.
 #[track_caller]
@@ -52,17 +52,24 @@ fn an_auditor_job_replays_another_arithmetic_and_an_idle_trainer_exits() {
 
 #[test]
 fn an_outsider_finds_the_false_spans_in_an_archive() {
-    let sets = ["federation.audit_percent=0", "federation.tokens=1536", "model.layers=2"];
-    let sets = [&sets[..], &["outer.fragments=2", "federation.snapshot_rounds=2"]].concat();
-    // Both updates are needed for every round.
-    let sets = [&sets[..], &["federation.byzantine_fraction=0.33"]].concat();
-    let mut federation = Federation::with(21, 2, &sets);
+    // Every round needs the updates of all three members.
+    let sets = [
+        "federation.byzantine_fraction=0.3333",
+        "federation.audit_percent=0",
+        "federation.tokens=1152",
+        "federation.span_steps=4",
+        "federation.snapshot_rounds=2",
+        "model.layers=2",
+        "outer.fragments=2",
+    ];
+    let mut federation = Federation::with(21, 3, &sets);
     federation.start_node_with(0, &["--archive"]);
-    federation.start_node(1);
+    (1..3).for_each(|index| federation.start_node(index));
+    federation.start_trainer(2);
     federation.start_attacker(0, &AMX);
     federation.start_attacker(1, &["--lie=same_batch"]);
     let history = History::new(&federation.path(0).join("spool/history"));
-    federation.wait("the run ends", |_| history.snapshots().unwrap().contains(&24));
+    federation.wait("the run ends", |_| history.snapshots().unwrap().contains(&12));
     let (node, genesis) = (federation.dir(0), federation.genesis());
 
     // From the directory of a node, which supplies the chain.
@@ -70,19 +77,19 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
         let args = ["audit", "federation", &node, "--set=device.threads=1"];
         exits(&[&args, more].concat(), code, words)
     };
-    audit(&["--list"], 0, &["confirm 24 of 24 rounds", "m0, rounds 8 to 15 (amx, 8 batches)"]);
+    audit(&["--list"], 0, &["confirm 12 of 12 rounds", "m0, rounds 4 to 7 (amx, 4 batches)"]);
     audit(&["--member=m0", "--all"], 0, &["3 equal, 0 different, 0 not checked"]);
-    audit(&["--member=m1", "--round=20"], 1, &["DIFFERENT   m1, rounds 16 to 23", "has the loss"]);
+    audit(&["--member=m1", "--round=10"], 1, &["DIFFERENT   m1, rounds 8 to 11", "has the loss"]);
     audit(&["--member=nobody"], 2, &["--member", "--list"]);
-    let ranks = ["--sample=4", "--json", "--ranks=2", "--set=parallel.oversubscribe=true"];
+    let ranks = ["--sample=7", "--json", "--ranks=2", "--set=parallel.oversubscribe=true"];
     let report: Value = serde_json::from_str(&audit(&ranks, 1, &[])).unwrap();
     let spans = report["spans"].as_array().unwrap();
-    assert_eq!(spans.len(), 4);
-    assert!(spans.iter().all(|span| (span["member"] == "m0") == (span["replay"] == "equal")));
+    assert_eq!(spans.len(), 7);
+    assert!(spans.iter().all(|span| (span["member"] != "m1") == (span["replay"] == "equal")));
 
     let chain = federation.temp.path().join("chain").display().to_string();
     ok(&["ledger", "export", "--dir", &node, "--out", &chain]);
-    federation.nodes.fill_with(|| None::<Process>);
+    federation.nodes.fill_with(|| None);
     a_copy_is_checked_against_the_chain(history.dir(), &genesis, &chain);
 }
 
@@ -92,7 +99,7 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
         let args = ["audit", "federation", dir, "--genesis", genesis, "--member=m0"];
         exits(&[&args, more, &["--set=device.threads=1"]].concat(), code, words);
     };
-    audit(&["--round=9"], 0, &["NOT VERIFIED", "1 equal"]);
+    audit(&["--round=5"], 0, &["NOT VERIFIED", "1 equal"]);
 
     // Damage is never blamed on a member.
     let flip = |path: &Path| {
@@ -100,11 +107,11 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
         *bytes.last_mut().unwrap() ^= 1;
         fs::write(path, bytes).unwrap();
     };
-    let closed = history.require_closed(8).unwrap();
+    let closed = history.require_closed(4).unwrap();
     let update = history.update_path(closed.updates[0].receipt.result.update.hash);
-    for (file, words) in [(update, "is damaged"), (history.snapshot_path(8), "contradicts")] {
+    for (file, words) in [(update, "is damaged"), (history.snapshot_path(4), "contradicts")] {
         flip(&file);
-        audit(&["--round=9", "--chain", chain], 2, &[words]);
+        audit(&["--round=5", "--chain", chain], 2, &[words]);
         flip(&file);
     }
 
@@ -112,10 +119,10 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     let mut forged = closed.clone();
     forged.updates.iter_mut().for_each(|update| update.receipt.result.losses[0] ^= 1);
     history.add_exchange(&forged, |hash| Some(history.update_path(hash))).unwrap();
-    audit(&["--round=9"], 1, &["NOT VERIFIED", "in round 8, step 9 has the loss"]);
-    audit(&["--round=9", "--chain", chain], 2, &["exchanges/000000000008 contradicts the chain"]);
+    audit(&["--round=5"], 1, &["NOT VERIFIED", "in round 4, step 5 has the loss"]);
+    audit(&["--round=5", "--chain", chain], 2, &["exchanges/000000000004 contradicts the chain"]);
 
-    history.remove_exchange(8).unwrap();
-    let words = ["missing     rounds 8 to 8", "2 equal, 0 different, 1 not checked"];
+    history.remove_exchange(4).unwrap();
+    let words = ["missing     rounds 4 to 4", "0 different", "NOT CHECKED m0, rounds 4 to 7"];
     audit(&["--all", "--chain", chain], 2, &words);
 }
