@@ -1,6 +1,7 @@
 //! `neuroshard audit federation`: replays spans of a federation from an archive, offline.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use serde_json::json;
@@ -83,7 +84,8 @@ pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
     let config =
         RunConfig::load_over("the federation", &federation, |_| true, None, &args.overrides)?;
     // The ranks rendezvous in the working directory: the archive may be read-only.
-    ranks::run(args.ranks, ".".as_ref(), out, |rank, out| {
+    let has_result = AtomicBool::new(false);
+    let status = ranks::run(args.ranks, ".".as_ref(), out, |rank, out| {
         let notice = rank.is_rank_zero().then(|| SlowNotice::new("reading the archive"));
         let archive = rank.on_rank_zero(|| args.read(&history, &genesis))?;
         drop(notice);
@@ -105,8 +107,12 @@ pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
             let seconds = std::mem::replace(&mut begun, Instant::now()).elapsed().as_secs_f64();
             report.add(span, Some((verdict, seconds)), out)
         })?;
+        has_result.store(true, Ordering::Relaxed);
         report.finish(out)
-    })
+    })?;
+    // Several processes report an error themselves, which must not look like a verdict.
+    let is_error = status == CommandStatus::Failed && !has_result.into_inner();
+    Ok(if is_error { CommandStatus::Unusable } else { status })
 }
 
 impl ArchiveArgs {
