@@ -72,8 +72,8 @@ pub struct ArchiveArgs {
 
 const EXAMPLES: &str = "\
 Examples:
-  neuroshard audit federation runs/archived/member-0 --list
-  neuroshard audit federation runs/archived/member-0 --sample 2
+  neuroshard audit federation runs/archived/anna --list
+  neuroshard audit federation runs/archived/anna --member anna --sample 2
 Exit codes: 0 every replay matches, 1 a member did not compute what it claims, 2 something that
 was asked for cannot be checked.";
 
