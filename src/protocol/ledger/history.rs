@@ -118,6 +118,15 @@ impl Ledger {
         earlier.find(|(_, record)| record.snapshot.agreed.is_some()).map_or(0, |(n, _)| *n)
     }
 
+    /// The newest snapshot on which more than two thirds of all stake have voted, or 0.
+    pub(super) fn confirmed_snapshot(&self) -> u64 {
+        let is_confirmed = |record: &ExchangeRecord| {
+            record.snapshot.agreed.is_some()
+                && self.is_decided(|_, member| record.snapshot.has_voted(member.seat))
+        };
+        self.exchanges.iter().rfind(|(_, record)| is_confirmed(record)).map_or(0, |(n, _)| *n)
+    }
+
     /// The oldest exchange that every node keeps: two snapshots back, so that a download of the
     /// older one can finish, and far enough to replay every span that can still be drawn.
     pub fn history_start(&self) -> u64 {

@@ -80,7 +80,10 @@ impl SpanRecord {
     /// Whether it has a dispute that only a verdict ends. A private member's dispute can expire:
     /// the coalition may be most of its auditors, and would tie up the others' draws forever.
     pub(super) fn awaits_jury(&self) -> bool {
-        let is_proved = |finding: &AuditFinding| matches!(finding, AuditFinding::Differs { result, .. } if result.execution_key.is_some());
+        let is_proved = |finding: &AuditFinding| match finding {
+            AuditFinding::Differs { result, .. } => result.execution_key.is_some(),
+            AuditFinding::Correct => false,
+        };
         self.findings.values().any(is_proved)
     }
 
@@ -307,12 +310,14 @@ impl Ledger {
         }
     }
 
-    /// Whether the outer states before these exchanges are agreed, or never will be because the
-    /// nodes have moved on by two snapshots.
+    /// Whether the outer states before these exchanges are agreed, or never will be because more
+    /// than two thirds of the stake have moved on by two snapshots. A third would not do: the
+    /// coalition and one fast node could then hide a wrong state from the rest.
     pub(super) fn has_agreed_states(&self, first: u64, end: u64) -> bool {
-        let newest = self.snapshot_before(self.progress.open);
-        let passed = self.snapshot_before(newest.saturating_sub(1));
-        (first.max(passed)..end).all(|exchange| self.agreed_state(exchange).is_some())
+        let unagreed = (first..end).rfind(|exchange| self.agreed_state(*exchange).is_none());
+        unagreed.is_none_or(|exchange| {
+            exchange < self.snapshot_before(self.confirmed_snapshot().saturating_sub(1))
+        })
     }
 }
 

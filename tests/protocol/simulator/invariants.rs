@@ -174,8 +174,8 @@ impl Checker {
 
     /// **I4 (progress).** While honest trainers with more than 2f of all stake run, and honest
     /// nodes are online, exchanges close, whatever the coalition does. After the last one, every
-    /// span that involves an honest member is settled once honest trainers run, and every honest
-    /// validator reaches the final outer state.
+    /// span that involves an honest member is settled once two honest trainers run that can replay
+    /// it, and every honest validator reaches the final outer state.
     pub fn check_progress(&mut self, world: &World, next_event: Option<Millis>) {
         let from = self.last_progress.max(world.calm_from);
         self.futile_events += 1;
@@ -205,8 +205,9 @@ impl Checker {
     }
 
     /// **I5 (assigned work).** An update has at most the batches that were assigned to it, on data
-    /// that nobody else was assigned (but in its first two exchanges, a new key shares a slot). An assignment is one batch per step, or at most twice what
-    /// the member has sustained for a full span.
+    /// that nobody else was assigned (but in its first two exchanges, a new key shares a slot). An
+    /// assignment is one batch per step, or at most twice what the member
+    /// has sustained for a full span.
     fn check_assignments(&mut self, world: &World, closed: &ClosedExchange) {
         let (plan, rules, mut slots) = (closed.plan, &world.scenario.rules, BTreeSet::new());
         for update in &closed.updates {
@@ -328,7 +329,7 @@ impl OpenSpan {
 
 /// **I1 (funds).** No honest member is convicted, suspended or ejected, or loses any of its funds.
 /// This needs no assumption about timing, crashes or lost disks. The exception is a private member
-/// that names auditors of whom more than two thirds are Byzantine.
+/// that names Byzantine auditors.
 fn check_honest_members(world: &World, before: &Ledger, events: &[LedgerEvent]) {
     for event in events {
         let loser = match event {
@@ -392,7 +393,7 @@ fn payment(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) 
 /// **I2 (verdicts).** A span is not paid while an honest member's draw is open. If an honest member
 /// challenges it, it is never paid: its author is slashed, or the span is void because it also
 /// named a wrong outer state. A private member's span needs the verdict of its own auditors. No
-/// span with a wrong outer state is paid.
+/// span with a wrong outer state is paid, unless crashes have made honest nodes skip that state.
 fn check_verdict(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) {
     let is_author = |member: &PeerId| world.node_of[member] == span.node;
     let is_punished = events.iter().any(|event| match event {

@@ -32,8 +32,8 @@ static IS_TRACING: LazyLock<bool> =
     LazyLock::new(|| std::env::var_os("NEUROSHARD_SIMULATOR_TRACE").is_some());
 
 /// What a search must have seen, or it has checked little.
-const EXPECTED: &str = "acquittals, attestations, expired draws, chain halted, departures, growths, \
-    snapshot downloads, wrong outer states, blocks below quorum with nobody to wait for, \
+const EXPECTED: &str = "acquittals, attestations, expired draws, chain halted, departures, \
+    growths, snapshot downloads, wrong outer states, blocks below quorum with nobody to wait for, \
     convicted: FalseTraining, convicted: FalseUpdate, convicted: FalseChallenge, \
     convicted: AbandonedDraw, fault: lost disk, fault: node crash, fault: preemption, \
     standing: Invited, standing: Newcomer";

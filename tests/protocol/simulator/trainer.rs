@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use neuroshard::protocol::participant::{
     AuditOrder, StoredUpdate, TrainerOffer, TrainingOrder, UpdateKey, WorkAssignment,
 };
-use neuroshard::protocol::{BlobRef, Receipt, SpanId, WorkResult};
+use neuroshard::protocol::{ArithmeticSet, BlobRef, Receipt, SpanId, WorkResult};
 
 use super::adversary::Lie;
 use super::node::{Context, Node};
@@ -91,7 +91,14 @@ impl Trainer {
                 node.trainer.starts_at = Some(now + exponential(context.random, queue.mean_wait));
             } else {
                 let is_training = job.loaded.is_some() && !matches!(job.task, Task::Audit(_));
-                let replays = context.scenario.members[node.index].replays;
+                // Any arithmetic can be emulated. Operators do that for a dispute that lacks jurors.
+                let ledger = &node.ledger;
+                let lacks_jurors =
+                    ledger.is_finished() && ledger.spans().values().any(|it| it.is_disputed());
+                let replays = match node.is_honest && lacks_jurors {
+                    true => ArithmeticSet(u32::MAX),
+                    false => context.scenario.members[node.index].replays,
+                };
                 (offer, node.trainer.job) =
                     (Some(TrainerOffer { is_training, replays }), Some(job));
             }
@@ -219,11 +226,11 @@ impl Job {
     fn running_span(&self, node: &Node, open: u64, context: &Context) -> Option<(u64, InnerState)> {
         let (receipt, state) = self.last.as_ref().filter(|it| it.0.exchange + 1 == open)?;
         let closed = &context.truth.closed[receipt.exchange as usize];
+        let is_void = !node.ledger.spans().contains_key(&span_of(node, receipt.span_start));
         let continues = closed.update_from(&node.id).is_some_and(|it| it.receipt == *receipt)
             && !closed.grows
             && open - receipt.span_start < context.scenario.rules.span_exchanges
-            // The ledger has voided a span of the coalition's.
-            && (node.is_honest || node.ledger.spans().contains_key(&span_of(node, receipt.span_start)));
+            && (node.is_honest || !is_void);
         continues.then_some((receipt.span_start, *state))
     }
 
