@@ -15,30 +15,20 @@ pub(super) struct Storage<'a> {
     start: u64,
     /// Whether one of the node's outer states is not the agreed one.
     has_diverged: bool,
-    /// The exchanges to keep: recent ones, and those of audits that concern this member.
-    kept: Vec<Range<u64>>,
-    /// Those of them that are closed and whose updates are all here, ascending.
+    /// The closed exchanges whose updates are all here, ascending.
     complete: Vec<u64>,
 }
 
 impl<'a> Storage<'a> {
     pub fn new(id: PeerId, ledger: &'a Ledger, inventory: &'a Inventory) -> Self {
-        let seat = ledger.members().get(&id).map(|member| member.seat);
-        let is_pinned =
-            |span: &SpanRecord| span.is_disputed() || seat.is_some_and(|seat| span.involves(seat));
         let start = ledger.history_start();
-        let pinned = ledger.spans().iter().filter(|(_, span)| is_pinned(span));
-        let pinned = pinned.map(|(id, span)| ledger.replay_range(id.first, span.end));
-        let mut kept: Vec<_> = pinned.filter(|range| range.start < start).collect();
-        kept.push(start..ledger.open_exchange().saturating_add(1));
         let differs = |(exchange, hash): (&u64, _)| {
             ledger.agreed_state(*exchange).is_some_and(|agreed| &agreed != hash)
         };
         let has_diverged = inventory.states.iter().any(differs);
-        let mut storage =
-            Self { id, ledger, inventory, start, has_diverged, kept, complete: Vec::new() };
+        let mut storage = Self { id, ledger, inventory, start, has_diverged, complete: Vec::new() };
         let closed = ledger.exchanges().keys().copied().filter(|n| ledger.closed(*n).is_some());
-        let is_complete = |n: &u64| storage.keeps(*n) && storage.missing(*n).next().is_none();
+        let is_complete = |n: &u64| storage.missing(*n).next().is_none();
         storage.complete = closed.filter(is_complete).collect();
         storage
     }
@@ -66,7 +56,7 @@ impl<'a> Storage<'a> {
         let base = self.base();
         *target = match base {
             Some(_) => None,
-            None => target.filter(|n| *n >= self.start).or(Some(ledger.snapshot_before(open))),
+            None => target.filter(|n| *n >= self.start).or_else(|| Some(self.newest_start())),
         };
         self.fetch(base.or(*target).unwrap_or(0)..open, orders);
         orders.outer = base.and_then(|base| self.outer_order(base));
@@ -109,6 +99,14 @@ impl<'a> Storage<'a> {
         }
     }
 
+    /// The snapshot from which to catch up. It skips no state that is not agreed yet, because the
+    /// ledger needs this node's hash of it to tell whether a span is void.
+    fn newest_start(&self) -> u64 {
+        let open = self.ledger.open_exchange();
+        let unagreed = (self.start..open).find(|n| self.ledger.agreed_state(*n).is_none());
+        self.ledger.snapshot_before(unagreed.unwrap_or(open))
+    }
+
     fn outer_order(&self, base: u64) -> Option<OuterOrder> {
         let next = self.inventory.states.keys().next_back().copied();
         let Some(next) = next.filter(|next| *next >= base && !self.has_diverged) else {
@@ -132,8 +130,10 @@ impl<'a> Storage<'a> {
         }
     }
 
+    /// Every node keeps all that the ledger does. The parties to an audit would not be enough: an
+    /// author whose node lags may never have had the agreed snapshot before its span.
     fn keeps(&self, exchange: u64) -> bool {
-        self.kept.iter().any(|range| range.contains(&exchange))
+        self.ledger.exchanges().contains_key(&exchange)
     }
 
     fn is_complete(&self, exchange: u64) -> bool {
@@ -152,8 +152,7 @@ impl<'a> Storage<'a> {
             // A counted update that seems invalid was damaged here, and is fetched again.
             let counted =
                 self.ledger.closed(key.exchange).and_then(|it| it.update_from(&key.author));
-            return self.keeps(key.exchange)
-                && *stored != StoredUpdate::Invalid
+            return *stored != StoredUpdate::Invalid
                 && counted.is_some_and(|it| it.weight > 0 && UpdateKey::of(it) == *key);
         }
         // A restarted trainer may replace a receipt that is already on its way to the ledger. If

@@ -173,6 +173,10 @@ impl Scenario {
                 strategy.lies = vec![Lie::OuterState];
                 strategy.habits.push(Move::Snapshot);
                 strategy.silences = vec![Move::Snapshot];
+                if random.chance(0.5) {
+                    strategy.habits.extend([Move::Draw, Move::LateChallenge]);
+                    strategy.silences.push(Move::Attest);
+                }
                 let slow = self.parameters as f64 * 8e-3 / (4 * self.compute_time) as f64;
                 for member in self.members.iter_mut().skip(1).filter(|it| it.is_honest) {
                     member.disk_speed = slow;

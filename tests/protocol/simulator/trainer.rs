@@ -91,7 +91,7 @@ impl Trainer {
                 node.trainer.starts_at = Some(now + exponential(context.random, queue.mean_wait));
             } else {
                 let is_training = job.loaded.is_some() && !matches!(job.task, Task::Audit(_));
-                // Any arithmetic can be emulated. Operators do that for a dispute that lacks jurors.
+                // Any arithmetic can be emulated. Operators do so if a dispute lacks jurors.
                 let ledger = &node.ledger;
                 let lacks_jurors =
                     ledger.is_finished() && ledger.spans().values().any(|it| it.is_disputed());

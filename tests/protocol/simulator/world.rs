@@ -445,15 +445,7 @@ impl World {
         let updates = updates.filter(|(_, it)| **it != StoredUpdate::Invalid);
         let snapshots = node.inventory.snapshots.iter().map(|(n, blob)| Item::Snapshot(*n, *blob));
         let mut items = updates.map(|(key, _)| Item::Update(*key)).chain(snapshots);
-        let is_pinning = self.ledger.members().get(&node.id).is_some_and(|member| {
-            self.ledger
-                .spans()
-                .values()
-                .any(|span| span.involves(member.seat) && !span.draws.is_empty())
-        });
-        !is_pinning
-            && items
-                .all(|item| self.honest_validators().any(|it| it.index != index && it.has(&item)))
+        items.all(|item| self.honest_validators().any(|it| it.index != index && it.has(&item)))
     }
 
     fn trace(&self, block: &[(PeerId, Payload)], events: &[LedgerEvent]) {
