@@ -73,7 +73,7 @@ impl StragglerTimer {
         // One sample must not set the estimate. A node that catches up sees exchanges in quick
         // succession, and a network outage would be waited for again several times over.
         let before = self.recent.get(id).map_or(Duration::ZERO, |before| before.time);
-        let known = before.max(self.usual(ledger));
+        let known = if before.is_zero() { self.usual(ledger) } else { before };
         let most = if known.is_zero() { Duration::MAX } else { known * MAX_DELAY + SLACK };
         let time = now.saturating_sub(since).clamp(before * 3 / 4, most);
         self.recent.insert(*id, Measurement { time, batches });

@@ -220,7 +220,7 @@ impl World {
         }
         let before = self.ledger.clone();
         // With few different IDs, a long search can cache the VRF, which takes half of its time.
-        let id = digest(&self.random.below(64));
+        let id = digest(&self.random.below(16));
         let statements = block.iter().map(|(signer, payload)| (*signer, payload));
         let events = Rc::make_mut(&mut self.ledger).apply_unsigned(id, statements);
         self.trace(&block, &events);
