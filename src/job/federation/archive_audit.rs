@@ -125,8 +125,9 @@ impl Rank {
     ) -> Result<T, Error> {
         self.world.set_timeout(ARCHIVE_TIMEOUT);
         let value = self.agree(self.is_rank_zero().then(read).transpose())?;
-        let shared: Option<T> = from_rank_zero(self.world.as_ref(), || Ok(value))?;
-        shared.ok_or_else(|| Error::invalid("--ranks", "rank 0 has sent nothing"))
+        // As JSON, `Some(())` would arrive as `None`.
+        let mut shared = from_rank_zero(self.world.as_ref(), || Ok(Vec::from_iter(value)))?;
+        shared.pop().ok_or_else(|| Error::invalid("--ranks", "rank 0 has sent nothing"))
     }
 }
 

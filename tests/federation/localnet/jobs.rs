@@ -32,6 +32,7 @@ fn an_auditor_job_replays_another_arithmetic_and_an_idle_trainer_exits() {
 
     // Alone, the first node cannot commit a block, so no round closes.
     federation.start_node(0);
+    federation.wait("the node has its spool", |this| this.path(0).join("spool/member").exists());
     let usage = ["trains in amx", "\nidle: ", "\nallocation ", "waiting "];
     exits(&train, 85, &usage);
 
