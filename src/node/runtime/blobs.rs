@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::{Done, Node};
 use crate::files;
 use crate::node::Error;
+use crate::p2p::BlobStore;
 use crate::protocol::BlobRef;
 use crate::protocol::participant::{StoredUpdate, UpdateKey};
 
@@ -75,6 +76,12 @@ impl Node {
             Ok(Done::Nothing)
         });
     }
+}
+
+/// The bytes of an update. `None` if it is missing or damaged.
+pub(super) fn read_intact(blobs: &BlobStore, blob: BlobRef) -> Result<Option<Vec<u8>>, Error> {
+    let Some(path) = blobs.path(blob.hash) else { return Ok(None) };
+    Ok(files::read(&path)?.filter(|bytes| blake3::hash(bytes) == blob.hash.0))
 }
 
 const SNAPSHOT_INDEX: &str = "snapshots.json";

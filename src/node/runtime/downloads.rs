@@ -12,6 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
+use super::blobs::read_intact;
 use super::{Done, Node};
 use crate::codec;
 use crate::crypto::PeerId;
@@ -88,8 +89,8 @@ impl Node {
             let turn = checks.acquire_owned().await;
             let check = move || -> Result<Done, Error> {
                 let _turn = turn;
-                let Some(bytes) = network.blobs().read(key.blob.hash)? else {
-                    return Ok(Done::Lost(key.blob));
+                let Some(bytes) = read_intact(network.blobs(), key.blob)? else {
+                    return Ok(Done::LostUpdate(key));
                 };
                 let checked = format.check(key.exchange, size, key.author, &bytes);
                 Ok(Done::Update(key, checked.map(|()| senders)))
@@ -137,13 +138,22 @@ impl Node {
         self.save_snapshot_index()
     }
 
+    /// Restarts a download that has found its update damaged on disk.
+    pub(super) fn take_lost_update(&mut self, key: UpdateKey) -> Result<(), Error> {
+        self.downloads.running.remove(&Download::Update(key));
+        self.take_lost(key.blob)
+    }
+
     /// Forgets a blob that is missing or damaged on disk, so that it is downloaded again.
     pub(super) fn take_lost(&mut self, blob: BlobRef) -> Result<(), Error> {
-        self.downloads.running.retain(|_, task| !task.is_finished());
+        // Another task may have reported it before.
+        if self.downloads.blobs().any(|other| other == blob) {
+            return Ok(());
+        }
         self.network.blobs().remove(blob.hash)?;
         self.inventory.updates.retain(|key, _| key.blob != blob);
         self.inventory.snapshots.retain(|_, other| *other != blob);
-        self.save_snapshot_index()
+        Ok(())
     }
 }
 
@@ -173,7 +183,7 @@ async fn fetch(
             }
             Err(error) => {
                 tracing::warn!("cannot download {}: {}", blob.hash, one_line(error));
-                pause = MAX_SNAPSHOT_PAUSE;
+                pause = max_pause;
             }
         }
         if fetched.is_ok() {

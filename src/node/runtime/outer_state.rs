@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use super::blobs::read_intact;
 use super::{Done, Node};
 use crate::crypto::Hash;
 use crate::diloco::Received;
@@ -41,7 +42,7 @@ enum OuterOutcome {
         state: Hash,
         snapshot: Option<BlobRef>,
     },
-    LostUpdate(BlobRef),
+    LostUpdates(Vec<BlobRef>),
     LostSnapshot(BlobRef, history::Error),
 }
 
@@ -140,9 +141,11 @@ impl Node {
                     self.take_snapshot(exchange + 1, blob)?;
                 }
             }
-            OuterOutcome::LostUpdate(blob) => {
-                tracing::warn!("update {} is damaged on disk; fetching it again", blob.hash);
-                self.take_lost(blob)?;
+            OuterOutcome::LostUpdates(blobs) => {
+                for blob in blobs {
+                    tracing::warn!("update {} is damaged on disk; fetching it again", blob.hash);
+                    self.take_lost(blob)?;
+                }
             }
             OuterOutcome::LostSnapshot(blob, why) => {
                 if self.outer.unreadable.replace(blob) == Some(blob) {
@@ -167,12 +170,17 @@ fn apply(
     blobs: &BlobStore,
     draft: Option<&Path>,
 ) -> Result<OuterOutcome, Error> {
-    let mut received = Vec::new();
+    let (mut received, mut lost) = (Vec::new(), Vec::new());
     for update in closed.counted() {
         let blob = update.receipt.result.update;
-        let bytes = blobs.read(blob.hash)?.filter(|bytes| blake3::hash(bytes) == blob.hash.0);
-        let Some(bytes) = bytes else { return Ok(OuterOutcome::LostUpdate(blob)) };
+        let Some(bytes) = read_intact(blobs, blob)? else {
+            lost.push(blob);
+            continue;
+        };
         received.push(Received { peer: update.member, weight: update.weight, bytes: bytes.into() });
+    }
+    if !lost.is_empty() {
+        return Ok(OuterOutcome::LostUpdates(lost));
     }
     let step = model.apply(closed, &received)?;
     drop(received);

@@ -19,8 +19,8 @@ pub(super) enum Done {
     Update(UpdateKey, Result<Senders, codec::Error>),
     /// The snapshot before this exchange was downloaded.
     Snapshot(u64, BlobRef),
-    /// A blob is missing or damaged on disk.
-    Lost(BlobRef),
+    /// An update that needed no download is damaged on disk.
+    LostUpdate(UpdateKey),
     /// Work on the outer state has ended.
     Outer(Box<OuterProgress>),
     /// The trainer's side of the spool was read.
@@ -79,7 +79,7 @@ impl Node {
         match done {
             Done::Update(key, checked) => self.take_update(key, checked),
             Done::Snapshot(exchange, blob) => self.take_snapshot(exchange, blob)?,
-            Done::Lost(blob) => self.take_lost(blob)?,
+            Done::LostUpdate(key) => self.take_lost_update(key)?,
             Done::Outer(progress) => self.take_outer_progress(*progress)?,
             Done::SpoolWritten(writer, lost) => {
                 self.spool_writer = Some(*writer);

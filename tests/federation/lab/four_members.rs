@@ -133,7 +133,9 @@ fn firewalls() {
 /// "Two universities, step by step".
 fn genesis(lab: &Lab) {
     // Those who join start from a snapshot.
-    create_genesis(&[BERN, JENA], &[SMALL, &["federation.snapshot_rounds=4"]].concat(), &[]);
+    let short_history =
+        ["federation.snapshot_rounds=4", "federation.span_steps=8", "federation.draw_window_s=2"];
+    create_genesis(&[BERN, JENA], &[SMALL, &short_history].concat(), &[]);
     let shown = JENA.neuroshard(&["genesis", "show", GENESIS]);
     for site in [BERN, JENA] {
         lab.start(site, Node, START_NODE);
