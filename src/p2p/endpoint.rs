@@ -107,12 +107,18 @@ pub(super) async fn bind(
     gate: Gate,
     addresses: MemoryLookup,
 ) -> Result<Endpoint, StartError> {
-    let transport = transport(config.peer_timeout, config.congestion_control, STREAMS);
+    let timeout = config.peer_timeout * TRANSFER_TIMEOUT_FACTOR;
+    let transport = transport(timeout, config.congestion_control, STREAMS);
     let mut builder = builder(key, transport).address_lookup(addresses).hooks(gate);
     if let Some(address) = config.external {
         builder = builder.external_addr(address);
     }
     bind_to(builder, config.listen).await
+}
+
+/// The transport config for dialing a message connection, whose shorter idle timeout binds both sides.
+pub(super) fn message_transport(config: &Config) -> QuicTransportConfig {
+    transport(config.peer_timeout, config.congestion_control, STREAMS)
 }
 
 /// An endpoint that uses no third-party servers.
@@ -164,6 +170,8 @@ pub(super) fn transport(
 
 /// Version of messages and blobs on the wire.
 const VERSION: u32 = 10;
+/// Transfers outlast longer silences than messages, because a broken one loses its partial ranges.
+const TRANSFER_TIMEOUT_FACTOR: u32 = 8;
 /// With less, a late packet would end a connection.
 const MIN_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Streams of each kind that a peer may have open on one connection.

@@ -8,7 +8,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use iroh::Endpoint;
-use iroh::endpoint::{Connection, ReadToEndError, RecvStream, WriteError};
+use iroh::endpoint::{
+    ConnectError, ConnectOptions, Connection, QuicTransportConfig, ReadToEndError, RecvStream,
+    WriteError,
+};
 use iroh::protocol::{AcceptError, ProtocolHandler};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -27,6 +30,7 @@ pub(super) struct Messages {
     pub(super) endpoint: Endpoint,
     pub(super) own_id: PeerId,
     pub(super) protocol: Vec<u8>,
+    pub(super) transport: QuicTransportConfig,
     pub(super) max_message_bytes: usize,
     pub(super) inbox: mpsc::Sender<(PeerId, Vec<u8>)>,
 }
@@ -75,7 +79,12 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
             continue;
         }
         let started = Instant::now();
-        let dial = messages.endpoint.connect(peer.endpoint_id, &messages.protocol);
+        let dial = async {
+            let options = ConnectOptions::new().with_transport_config(messages.transport.clone());
+            let endpoint = &messages.endpoint;
+            let dial = endpoint.connect_with_opts(peer.endpoint_id, &messages.protocol, options);
+            Ok::<_, ConnectError>(dial.await?.await?)
+        };
         match timeout(CONNECT_TIMEOUT, dial).await {
             Ok(Ok(connection)) => match timeout(CONNECT_TIMEOUT, connection.accept_uni()).await {
                 Ok(Ok(_welcome)) => receive(&messages, &peer, connection).await,

@@ -111,6 +111,7 @@ impl Network {
             endpoint: endpoint.clone(),
             own_id: key.public_key(),
             protocol: name(MESSAGE_PROTOCOL),
+            transport: endpoint::message_transport(&config),
             max_message_bytes: config.max_message_bytes,
             inbox,
         });

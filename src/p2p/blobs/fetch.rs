@@ -158,9 +158,9 @@ impl Fetch {
                     retired.retain(|peer| !self.state().report.wrong.contains_key(&peer.id));
                     spares.extend(retired.drain(..));
                     // A few stalling holders cannot lock out the others.
-                    let is_idle = !self.is_link_busy();
-                    max_sources += if is_idle && stalled > STALL_TIMEOUT { MAX_SOURCES } else { 0 };
-                    is_idle && stalled > PROGRESS_TIMEOUT
+                    let patience = self.patience();
+                    max_sources += if stalled > STALL_TIMEOUT.max(patience) { MAX_SOURCES } else { 0 };
+                    stalled > PROGRESS_TIMEOUT + 2 * patience
                 }
             };
             if let Some(error) = self.state().error.take() {
@@ -189,8 +189,9 @@ impl Fetch {
         holders.into()
     }
 
-    pub(super) fn is_link_busy(&self) -> bool {
-        lock(&self.provider.download_rate).is_busy(Instant::now())
+    /// How long a range may take on this node's link.
+    pub(super) fn patience(&self) -> Duration {
+        lock(&self.provider.download_rate).patience()
     }
 
     pub(super) fn hash(&self) -> Hash {
@@ -262,8 +263,7 @@ async fn blocking<T: Send + 'static>(
 
 /// Concurrent holders. Each may have 8 unverified ranges in memory.
 const MAX_SOURCES: usize = 8;
-/// More holders are added after this long without a new range. One range may take as long on a slow
-/// link.
+/// More holders are added after this long without a new range.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A fetch fails after this long without a new range, unless the downlink is busy.
+/// A fetch fails after this long without a new range, plus what a slow link needs for one.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);

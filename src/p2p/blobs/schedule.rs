@@ -39,16 +39,15 @@ impl Schedule {
         Self { waiting: missing.into(), requested: BTreeMap::new() }
     }
 
-    /// A range for `holder`. In the endgame this may duplicate a slow request, so that one slow
-    /// holder cannot delay the blob.
-    pub(super) fn next(&mut self, holder: PeerId, now: Instant, is_link_busy: bool) -> Next {
+    /// A range for `holder`. In the endgame this may duplicate a request that is older than
+    /// `patience`, so that one slow holder cannot delay the blob.
+    pub(super) fn next(&mut self, holder: PeerId, now: Instant, patience: Duration) -> Next {
         if let Some(range) = self.waiting.pop_front() {
             let requested = Requested { end: range.end, since: now, holders: vec![holder] };
             self.requested.insert(range.start, requested);
             return Next::Request(range);
         }
         let is_complete = self.requested.is_empty();
-        let patience = if is_link_busy { BUSY_SECOND_REQUEST_AFTER } else { SECOND_REQUEST_AFTER };
         let is_late = |requested: &Requested| {
             now.saturating_duration_since(requested.since) >= patience
                 && !requested.holders.contains(&holder)
@@ -100,11 +99,6 @@ impl Schedule {
     }
 }
 
-/// A slower range is also requested from a second holder, if nothing else is left.
-pub(super) const SECOND_REQUEST_AFTER: Duration = Duration::from_millis(500);
-/// The same while the downlink is busy.
-const BUSY_SECOND_REQUEST_AFTER: Duration = Duration::from_secs(60);
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -113,22 +107,22 @@ mod tests {
     fn late_ranges_go_to_a_second_holder() {
         let [a, b] = [1, 2].map(PeerId::from_index);
         let mut schedule = Schedule::new(vec![0..10, 10..15]);
-        let start = Instant::now();
-        assert_eq!(schedule.next(a, start, false), Next::Request(0..10));
-        assert_eq!(schedule.next(b, start, false), Next::Request(10..15));
-        assert_eq!(schedule.next(b, start, false), Next::Wait);
-        let later = start + SECOND_REQUEST_AFTER;
-        assert_eq!(schedule.next(b, later, true), Next::Wait);
-        assert_eq!(schedule.next(b, later, false), Next::Request(0..10));
-        assert_eq!(schedule.next(b, later, false), Next::Wait);
+        let (start, patience) = (Instant::now(), Duration::from_secs(1));
+        assert_eq!(schedule.next(a, start, patience), Next::Request(0..10));
+        assert_eq!(schedule.next(b, start, patience), Next::Request(10..15));
+        assert_eq!(schedule.next(b, start, patience), Next::Wait);
+        let later = start + patience;
+        assert_eq!(schedule.next(b, later, 2 * patience), Next::Wait);
+        assert_eq!(schedule.next(b, later, patience), Next::Request(0..10));
+        assert_eq!(schedule.next(b, later, patience), Next::Wait);
         assert_eq!(schedule.missing_bytes(), 15);
         assert!(schedule.finish(&(0..10)));
         assert!(!schedule.finish(&(0..10)));
         schedule.give_back(&(0..10), a);
         schedule.give_back_all(b);
-        assert_eq!(schedule.next(a, later, false), Next::Request(10..15));
+        assert_eq!(schedule.next(a, later, patience), Next::Request(10..15));
         assert!(schedule.finish(&(10..15)));
         assert!(schedule.is_complete());
-        assert_eq!(schedule.next(a, later, false), Next::Complete);
+        assert_eq!(schedule.next(a, later, patience), Next::Complete);
     }
 }

@@ -8,6 +8,7 @@ use iroh::endpoint::Connection;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::download_rate::RangeInFlight;
 use super::fetch::Fetch;
 use super::request::{RangeRequest, RangeStatus};
 use super::schedule::Next;
@@ -94,8 +95,8 @@ async fn fetch_ranges(fetch: Arc<Fetch>, peer: Arc<Peer>, connection: Connection
     loop {
         // Other fetches from this peer may hold all permits.
         let Ok(permit) = peer.downloads.acquire().await else { return End::Complete };
-        let is_link_busy = fetch.is_link_busy();
-        let next = fetch.schedule().next(peer.id, Instant::now(), is_link_busy);
+        let patience = fetch.patience();
+        let next = fetch.schedule().next(peer.id, Instant::now(), patience);
         let range = match next {
             Next::Request(range) => range,
             Next::Complete => return End::Complete,
@@ -145,7 +146,7 @@ async fn request(
 
     let expected = encoded_bytes(size_bytes, range);
     let mut response = None;
-    let mut encoded = Vec::new();
+    let (mut encoded, mut _in_flight) = (Vec::new(), None);
     // One extra byte proves the response invalid.
     while encoded.len() <= expected {
         let part = timeout(STALL_TIMEOUT, receive.read_chunk(PART_BYTES)).await;
@@ -163,6 +164,7 @@ async fn request(
                 Some(refused) => return Err(End::Refused(format!("{refused:?}"))),
                 None => return Err(End::Wrong(format!("unknown response {first}"))),
             }
+            _in_flight = Some(RangeInFlight::new(&fetch.provider.download_rate, expected as u64));
             response = Some(*first);
             part = rest;
         }
@@ -176,8 +178,9 @@ async fn request(
     }
 }
 
-/// A range that brings no byte for this time goes to another holder.
-const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// A range that brings no byte for this time is given up. On a congested link, repeated loss of one
+/// packet stalls a stream for seconds; a second request covers a holder that has really stopped.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Consecutive failures after which a holder is dropped.
 const MAX_FAILURES: u32 = 3;
 /// The initial retry backoff.
