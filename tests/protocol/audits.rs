@@ -124,6 +124,17 @@ fn an_attestation_releases_the_pay_and_earns_as_much() {
 }
 
 #[test]
+fn a_member_that_leaves_can_finish_its_audits_but_start_none() {
+    let (mut f, span, auditor) = with_lottery_draw();
+    f.block([(auditor, Payload::Leave { height: f.height() })]);
+    let other = f.span((auditor + 1) % 3, 0);
+    assert_eq!(f.examine(&buy(auditor, other)), Err(RefusalReason::Leaving));
+    f.block([f.testimony(auditor, span, 0)]);
+    f.pass(Window::Draw);
+    assert_eq!((f.paid(3), f.is_member(auditor)), (2000, false));
+}
+
+#[test]
 fn an_unfinished_audit_expires_and_a_bought_one_costs_its_bond() {
     let (mut f, span, auditor) = with_lottery_draw();
     let buyer = (auditor + 1) % 3;

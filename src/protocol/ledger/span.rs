@@ -117,7 +117,8 @@ impl Ledger {
             return false;
         };
         let auditors = self.rules.private_members.get(&span.author);
-        member.is_validator()
+        // A member that leaves may finish the audits that it has drawn.
+        (member.is_validator() || (member.is_leaving() && record.draws.contains_key(&member.seat)))
             && member.seat != record.seat
             && record.is_audited
             && member.trainer.replays.contains(record.arithmetic)

@@ -21,7 +21,9 @@ impl Ledger {
             Payload::Trainer { .. } | Payload::Receipt(_) | Payload::Leave { .. }
         );
         match member.standing {
-            MemberStanding::Leaving => Err(RefusalReason::Leaving),
+            MemberStanding::Leaving if !matches!(payload, Payload::Audited(_)) => {
+                Err(RefusalReason::Leaving)
+            }
             MemberStanding::Newcomer if !is_own_business => Err(RefusalReason::OnProbation),
             _ => self.examine_statement(id, member, payload),
         }

@@ -79,6 +79,8 @@ impl Participant {
             wanted.extend(self.timed_statements(now, ledger, &mut orders));
             wanted.extend(snapshots(ledger, inventory).filter(|_| !storage.has_diverged()));
             wanted.extend(self.draws(ledger, own));
+        }
+        if own.is_validator() || own.is_leaving() {
             wanted.extend(inventory.testimonies.values().cloned().map(Payload::Audited));
             self.order_audits(ledger, own, inventory, &storage, &mut orders);
         }
