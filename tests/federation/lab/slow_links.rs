@@ -23,8 +23,8 @@ const SETTINGS: &str = "model.width=192 model.layers=2 model.heads=4 model.kv_he
     train.eval_sequences=2 optim.kind=adamw optim.schedule=constant codec.kind=int8 \
     numerics.profile=f32 federation.audit_percent=100";
 const START_TRAINER: &[&str] = &["train", "--node", "member", "--set", "device.threads=1"];
-/// Packet headers, acknowledgements and consensus may add this much to the updates.
-const MAX_OVERHEAD: f64 = 0.3;
+/// Consensus, and the first bytes of the next round, may add this much to the updates.
+const MAX_OVERHEAD: f64 = 0.25;
 
 #[test]
 #[ignore = "needs the network lab: scripts/test-slow-links.sh"]
@@ -88,12 +88,15 @@ fn check_traffic(status: &NodeStatus) {
     let closed = history.require_closed(history.exchanges().unwrap()[0]).unwrap();
     let update_bytes = closed.updates[0].receipt.result.update.size_bytes;
     for site in ALL {
-        let (id, bytes) = (site.status().unwrap().member, received[site.host]);
+        let own = site.status().unwrap();
+        let payload: u64 = own.members.iter().map(|member| member.received_bytes).sum();
         let counted = status.exchanges.iter().flat_map(|done| &done.counted);
-        let updates = counted.filter(|author| **author != id).count() as u64;
-        let ratio = bytes as f64 / (updates * update_bytes) as f64;
-        println!("{}: {bytes} bytes, {ratio:.3} times {updates} x {update_bytes}", site.name);
-        assert!(ratio < 1.0 + MAX_OVERHEAD, "{}", site.name);
+        let updates = counted.filter(|author| **author != own.member).count() as u64;
+        let [payload, frames] = [payload, received[site.host]]
+            .map(|bytes| bytes as f64 / (updates * update_bytes) as f64);
+        let name = site.name;
+        println!("{name}: {updates} x {update_bytes} B; payload {payload:.3}, frames {frames:.3}");
+        assert!(payload < 1.0 + MAX_OVERHEAD && frames < 1.0 + 2.0 * MAX_OVERHEAD, "{name}");
     }
 }
 
