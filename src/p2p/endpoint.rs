@@ -116,7 +116,7 @@ pub(super) async fn bind(
     bind_to(builder, config.listen).await
 }
 
-/// The transport config for dialing a message connection, whose shorter idle timeout binds both sides.
+/// The config for dialing a message connection, whose shorter idle timeout binds both sides.
 pub(super) fn message_transport(config: &Config) -> QuicTransportConfig {
     transport(config.peer_timeout, config.congestion_control, STREAMS)
 }
@@ -169,7 +169,7 @@ pub(super) fn transport(
 }
 
 /// Version of messages and blobs on the wire.
-const VERSION: u32 = 10;
+const VERSION: u32 = 11;
 /// Transfers outlast longer silences than messages, because a broken one loses its partial ranges.
 const TRANSFER_TIMEOUT_FACTOR: u32 = 8;
 /// With less, a late packet would end a connection.

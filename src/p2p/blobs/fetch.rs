@@ -159,7 +159,9 @@ impl Fetch {
                     spares.extend(retired.drain(..));
                     // A few stalling holders cannot lock out the others.
                     let patience = self.patience();
-                    max_sources += if stalled > STALL_TIMEOUT.max(patience) { MAX_SOURCES } else { 0 };
+                    if stalled > STALL_TIMEOUT.max(patience) {
+                        max_sources += MAX_SOURCES;
+                    }
                     stalled > PROGRESS_TIMEOUT + 2 * patience
                 }
             };
