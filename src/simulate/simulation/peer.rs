@@ -90,4 +90,4 @@ impl<'a, I> SimulatedPeer<'a, I> {
 }
 
 /// A trainer gives up on an exchange after this many crashes, or a simulation might never end.
-const MAX_CRASHES: u64 = 10_000;
+const MAX_CRASHES: u64 = 1000;

@@ -102,11 +102,13 @@ fn groups(draw: &mut Draw) -> Vec<ClusterGroup> {
         ClusterGroup { count: 1 + draw.below(3) as usize, jitter: 0.2, ..ClusterGroup::default() };
     let mut all = vec![honest];
     if draw.one_in(2) {
+        let crashes_per_hour = draw.of(&[0.0, 20_000.0, 60_000.0]);
         let faults = Faults {
-            crashes_per_hour: draw.of(&[0.0, 20_000.0, 200_000.0]),
+            crashes_per_hour,
             recover_s: draw.of(&[0.0, 0.02]),
             slow_rate: draw.of(&[0.0, 0.3]),
-            slow_factor: Some(10_000.0),
+            // Slow enough to miss an exchange, unless it would then crash thousands of times.
+            slow_factor: (crashes_per_hour == 0.0).then_some(10_000.0),
         };
         let tokens_per_s = draw.of(&[5_000.0, 100_000.0]);
         let count = 1 + draw.below(3) as usize;

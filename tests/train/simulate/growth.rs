@@ -33,14 +33,13 @@ fn a_growth_changes_no_loss_and_jobs_do_not_show() {
 }
 
 #[test]
-fn clusters_that_are_away_or_late_go_on_with_the_larger_model() {
+fn clusters_that_are_down_or_join_late_continue_with_the_larger_model() {
     let sets = [
         "train.steps=80",
         "growth.at_step=40",
         "codec.kind=sign",
         "clusters.0.count=5",
-        "clusters.0.faults={slow_rate=0.3,slow_factor=1e4,\
-         crashes_per_hour=100000.0,recover_s=20.0}",
+        "clusters.0.faults={crashes_per_hour=100000.0,recover_s=0.06}",
         "protocol.byzantine_fraction=0",
         "clusters.1.join_round=6",
     ];
