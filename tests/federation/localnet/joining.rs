@@ -136,6 +136,8 @@ fn a_node_that_was_away_for_long_comes_back_by_itself() {
         fs::write(&path, bytes).unwrap();
     }
     federation.start_node(3);
+    federation.wait_for_exchanges(3, 2);
+    assert!(federation.logs().contains("is damaged"), "{}", federation.logs());
     federation.start_trainer(3);
     federation.wait_until_counted(3);
     federation.check_agreement();

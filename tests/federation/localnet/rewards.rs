@@ -29,7 +29,7 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
 
     refused("transfer", &["--to", key, "0.001"], "add --new");
     refused("transfer", &["--to", "nobody", "0.001"], "nor a public key");
-    refused("transfer", &["--to", key, "--new", "1000"], "this costs 1000.0001");
+    refused("transfer", &["--to", key, "--new", "1000"], "this costs 1000.00001");
     assert!(ledger("transfer", &["--to", key, "--new", "0.001"]).contains("done, in block"));
     assert_eq!(ledger("balance", &[key]), "0.001\n");
 
