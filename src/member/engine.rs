@@ -287,10 +287,6 @@ impl Worker<'_> {
         setup: &mut EngineSetup<'_>,
         stop: StopReasons,
     ) -> Result<(f64, StopReasons), diloco::Error> {
-        if self.seeded.is_some() && self.cluster.steps_done() >= self.private_steps() {
-            self.cluster.skip(1);
-            return Ok((0.0, StopReasons::NONE));
-        }
         let (begun, timeout) = (Instant::now(), setup.timeouts.step_timeout());
         setup.world.set_timeout(timeout);
         self.cluster.inner_mut().set_timeout(timeout);
@@ -302,11 +298,6 @@ impl Worker<'_> {
         setup.world.set_timeout(setup.timeouts.disk_timeout());
         setup.timeouts.record_step(begun.elapsed());
         outcome.map(|outcome| (outcome.loss, outcome.stop))
-    }
-
-    /// The inner steps that a private member's budget covers. The run may have more.
-    fn private_steps(&self) -> u64 {
-        self.cluster.inner().plan().train.steps
     }
 
     fn encode(
@@ -343,7 +334,7 @@ impl Worker<'_> {
         let plan = &run.work.plan;
         if let Some(private) = self.private {
             // An upper bound, as if the member had taken every step of the run so far.
-            let steps = (plan.first_step + plan.steps).min(self.private_steps());
+            let steps = plan.first_step + plan.steps;
             let epsilon_millionths = Some((private.epsilon_after(steps) * 1e6).ceil() as u64);
             // A private step's loss and gradient norms would reveal more than the budget covers.
             return WorkResult {

@@ -35,7 +35,7 @@ impl MemberTrainer<'_> {
     /// A private member's budget covers the run's first `train.steps` inner steps.
     fn has_budget(&self, work: &WorkAssignment) -> bool {
         !self.engine.is_private(&self.setup.peer)
-            || work.plan.first_step < self.engine.setup.genesis.train.steps
+            || work.plan.first_step + work.plan.steps <= self.engine.setup.genesis.train.steps
     }
 
     /// Restarts from the outer state before the open exchange, if there is work in that.

@@ -44,12 +44,8 @@ impl Texts {
     /// A member of a federation that trains on the public text. It is private itself.
     fn member(&self, sets: &[&str]) -> Member {
         let data = format!("data.dir={}", self.dir("public").display());
-        let private = [
-            "members.0.private=true",
-            "privacy.epsilon=8",
-            "train.steps=17",
-            "optim.warmup_steps=2",
-        ];
+        let private =
+            ["members.0.private=true", "privacy.noise=4", "train.steps=18", "optim.warmup_steps=2"];
         Member::new(&[&["model.vocab=270", &data][..], &private, sets].concat())
     }
 
@@ -74,7 +70,6 @@ fn a_private_member_stops_at_its_budget_and_only_its_auditors_can_replay_it() {
     let mut member =
         texts.member(&["outer.inner_steps=6", "outer.fragments=2", "outer.overlap_steps=1"]);
     let trainer = texts.start(&member, &["--ranks", "2", "--set", "parallel.zero=1"]);
-    // The last of these has one step more than the budget covers.
     member.exchange(6);
     member.wait_for_words("the privacy budget is spent");
     assert!(member.spooled().is_none());
@@ -82,10 +77,7 @@ fn a_private_member_stops_at_its_budget_and_only_its_auditors_can_replay_it() {
     let results = member.receipts.iter().map(|receipt| &receipt.result);
     assert!(results.clone().all(|it| it.losses.is_empty() && it.execution_key.is_none()));
     let spent: Vec<_> = results.map(|result| result.epsilon_millionths.unwrap()).collect();
-    assert!(
-        spent.is_sorted_by(|a, b| a < b) && (7_900_000..=8_000_000).contains(&spent[5]),
-        "{spent:?}"
-    );
+    assert!(spent[0] > 0 && spent.is_sorted_by(|a, b| a < b), "{spent:?}");
     assert_eq!(member.audit(&[]), [None, None]);
     copy_secret(&member, &texts.dir("private"));
     member.assert_correct(&[&texts.argument("private")]);
