@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Builds NeuroShard and runs a federation of four members on this machine, over real connections. One member is
-# Byzantine: its updates are rejected and its stake is slashed. After the build it takes three minutes, and prints
-# samples from the model before, during and after training.
+# Byzantine: its updates are rejected, an auditor challenges one of its spans, a jury replays it, and its stake is slashed.
+# After the build it takes three minutes, and prints samples from the model before, during and after training.
 #
 #   scripts/quickstart.sh [--resume] [ARGUMENTS of `neuroshard localnet`]
 #
-# Ctrl-C stops all members. --resume continues the latest quickstart.
+# Ctrl-C stops all members. --resume continues the latest quickstart. The first member keeps an archive (about
+# 1 MB per round), so `neuroshard audit federation runs/quickstart-*/anna` can replay any span afterwards.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/requirements.sh
@@ -13,12 +14,12 @@ require_rust
 require_cc
 
 dir=runs/quickstart-$(date +%Y%m%d-%H%M%S)
-arguments=()
+arguments=(--archive)
 for argument in "$@"; do
   if [ "$argument" = --resume ]; then
     dir=$(find runs -maxdepth 1 -name 'quickstart-*' 2>/dev/null | sort | tail -n 1) || true
     [ -n "$dir" ] || { echo "no quickstart to resume in runs/; start one without --resume" >&2; exit 1; }
-  else
+  elif [ "$argument" != --archive ]; then
     arguments+=("$argument")
   fi
 done
