@@ -60,9 +60,9 @@ impl Genesis {
         };
         let all = stake(&mut self.members.iter());
         let public = stake(&mut self.members.iter().filter(|member| !member.private));
-        // Private members exclude fragments, so an exchange is a round.
-        let rounds = self.train.steps.div_ceil(self.outer.inner_steps.max(1));
-        (!self.byzantine_fraction().is_quorum(public, all)).then_some(rounds)
+        let steps = self.train.steps.saturating_mul(self.outer.fragments as u64);
+        let exchanges = steps.div_ceil(self.outer.inner_steps.max(1));
+        (!self.byzantine_fraction().is_quorum(public, all)).then_some(exchanges)
     }
 
     /// The rounds of the run if every founder reads one batch in every step. Absent members make it
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!((first.max_batches, first.exchange_ms, first.max_exchanges), (1, 0, None));
         let mut private = genesis.clone();
         private.members.iter_mut().for_each(|member| member.private = true);
-        assert_eq!(rules(&private).max_exchanges, Some(10));
+        assert_eq!(rules(&private).max_exchanges, Some(20));
 
         genesis.federation.tokens = Some(genesis.tokens_per_batch() as f64 * 90.5);
         (genesis.federation.round_s, genesis.federation.slowest_round_s) = (Some(60), Some(90));
