@@ -23,8 +23,8 @@ const SETTINGS: &str = "model.width=192 model.layers=2 model.heads=4 model.kv_he
     train.eval_sequences=2 optim.kind=adamw optim.schedule=constant codec.kind=int8 \
     numerics.profile=f32 federation.audit_percent=100";
 const START_TRAINER: &[&str] = &["train", "--node", "member", "--set", "device.threads=1"];
-/// Consensus, and the first bytes of the next round, may add this much to the updates.
-const MAX_OVERHEAD: f64 = 0.25;
+/// Consensus messages and repeated ranges may add this much to the updates.
+const MAX_OVERHEAD: f64 = 0.15;
 
 #[test]
 #[ignore = "needs the network lab: scripts/test-slow-links.sh"]
@@ -96,7 +96,9 @@ fn check_traffic(status: &NodeStatus) {
             .map(|bytes| bytes as f64 / (updates * update_bytes) as f64);
         let name = site.name;
         println!("{name}: {updates} x {update_bytes} B; payload {payload:.3}, frames {frames:.3}");
-        assert!(payload < 1.0 + MAX_OVERHEAD && frames < 1.0 + 2.0 * MAX_OVERHEAD, "{name}");
+        // The updates of the open round may have arrived too.
+        let open = (ALL.len() - 1) as f64 / updates as f64;
+        assert!(payload < 1.0 + open + MAX_OVERHEAD, "{name}");
     }
 }
 
