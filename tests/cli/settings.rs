@@ -99,8 +99,7 @@ fn a_resumed_run_rejects_another_preset() {
 fn the_demo_defaults_of_localnet_yield_to_settings() {
     let temp = tempfile::tempdir().unwrap();
     let start = |dir: &str, flags: &str| {
-        let small = "--members 1 --liars 0 --minutes 0.001 --set train.eval_sequences=1 \
-                     --set aggregate.rule=mean --set aggregate.mix=none --set aggregate.clip=none";
+        let small = "--members 1 --liars 0 --minutes 0.001 --set train.eval_sequences=1";
         let ran = run(temp.path(), &format!("localnet --dir {dir} {small} {flags}"));
         let genesis = fs::read_to_string(temp.path().join(dir).join("genesis.toml"));
         (ran.stdout, genesis.expect(&ran.stderr))
