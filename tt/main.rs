@@ -1,0 +1,2 @@
+//! t
+#[path = "/work/w/simulate/tests/train/simulate/mod.rs"] mod simulate;
