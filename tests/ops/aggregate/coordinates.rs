@@ -57,7 +57,7 @@ fn attackers_alone_never_set_an_element() {
                 assert_eq!(*x, expected, "{rule:?} {n} {f} {place}");
             }
             let support = outcome.support.expect("support");
-            assert_eq!(support.supported, 2 + honest as u64);
+            assert_eq!(support.supported, 2 + honest);
         }
     }
 }
