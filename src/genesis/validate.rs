@@ -67,7 +67,7 @@ impl Genesis {
         ] {
             let least = u64::from(key != "audit_percent");
             let reason = format!("{value} must be from {least} to {most}");
-            errors.require((least..=most).contains(&value), &format!("federation.{key}"), reason);
+            errors.require((least..=most).contains(&value), format!("federation.{key}"), reason);
         }
         if let Some(tokens) = federation.tokens.filter(|tokens| !(1.0..=1e18).contains(tokens)) {
             errors.push("federation.tokens", format!("{tokens} must be from 1 to 1e18"));
