@@ -39,7 +39,7 @@ impl<'a> Storage<'a> {
 
     /// The newest snapshot here from which the recent history continues.
     pub fn base(&self) -> Option<u64> {
-        self.snapshot_within(self.start, self.ledger.open_exchange())
+        self.snapshot_within(self.start, self.first_unagreed())
     }
 
     /// Orders the downloads, deletions and outer steps. `target` is the snapshot that is being
@@ -56,7 +56,9 @@ impl<'a> Storage<'a> {
         let base = self.base();
         *target = match base {
             Some(_) => None,
-            None => target.filter(|n| *n >= self.start).or_else(|| Some(self.newest_start())),
+            None => target
+                .filter(|n| *n >= self.start)
+                .or_else(|| Some(ledger.snapshot_before(self.first_unagreed()))),
         };
         self.fetch(base.or(*target).unwrap_or(0)..open, orders);
         orders.outer = base.and_then(|base| self.outer_order(base));
@@ -99,12 +101,11 @@ impl<'a> Storage<'a> {
         }
     }
 
-    /// The snapshot from which to catch up. It skips no state that is not agreed yet, because the
-    /// ledger needs this node's hash of it to tell whether a span is void.
-    fn newest_start(&self) -> u64 {
+    /// The exchange beyond which no snapshot may take this node. It must not skip a state that is
+    /// not agreed yet, because the ledger needs its hash of it to tell whether a span is void.
+    fn first_unagreed(&self) -> u64 {
         let open = self.ledger.open_exchange();
-        let unagreed = (self.start..open).find(|n| self.ledger.agreed_state(*n).is_none());
-        self.ledger.snapshot_before(unagreed.unwrap_or(open))
+        (self.start..open).find(|n| self.ledger.agreed_state(*n).is_none()).unwrap_or(open)
     }
 
     fn outer_order(&self, base: u64) -> Option<OuterOrder> {
