@@ -267,7 +267,9 @@ impl Checker {
             let node = world.node_of[id];
             let old = before.seated(member.seat).filter(|(id, _)| world.node_of[id] == node);
             let Some((_, old)) = old else {
-                assert!(member.stake == 0 || world.is_honest(id), "I5: node {node} got free stake");
+                // In the block in which it earns a third, the coalition can already invite.
+                let may_invite = world.is_honest(id) || world.has_lost_honest_supermajority();
+                assert!(member.stake == 0 || may_invite, "I5: node {node} got free stake");
                 continue;
             };
             let (gain, record) = (member.stake.saturating_sub(old.stake), &mut self.members[node]);

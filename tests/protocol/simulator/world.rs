@@ -135,7 +135,7 @@ impl World {
         ledger.stake_where(|id, _| !self.is_honest(id))
     }
 
-    fn has_lost_honest_supermajority(&self) -> bool {
+    pub fn has_lost_honest_supermajority(&self) -> bool {
         3 * self.coalition_stake(&self.ledger) >= self.ledger.all_stake()
     }
 
