@@ -3,8 +3,8 @@
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
 use neuroshard::crypto::{Hash, SigningKey};
 use neuroshard::protocol::{
-    ATOMS_PER_NEURO, Amount, AuditSampler, Block, Economy, GrowthRules, Ledger, Member, Payload,
-    Quorum, Receipt, Rules, Transaction, UpdateBlob,
+    ATOMS_PER_NEURO, Amount, ArithmeticId, BlobRef, Block, ByzantineFraction, Economy, GrowthRules,
+    Ledger, Member, Payload, Quorum, Receipt, Rules, Transaction, WorkResult,
 };
 
 const ACCOUNTS: usize = 200;
@@ -17,64 +17,66 @@ fn rules(keys: &[SigningKey]) -> Rules {
         members: keys.iter().map(member).collect(),
         private_members: Default::default(),
         outer_state: Hash([0; 32]),
-        open_exchanges: 1,
+        inner_steps: 1,
         fragments: 1,
+        batch_tokens: 1,
+        total_batches: 1,
+        max_exchanges: None,
+        span_exchanges: 1,
+        snapshot_exchanges: 1,
+        byzantine_fraction: Some(ByzantineFraction::ZERO),
         max_batches: 1,
-        grace_blocks: 0,
-        settle_blocks: 10,
+        replay_factor: 1,
+        exchange_ms: 0,
         max_update_bytes: 100,
         growth: GrowthRules::default(),
         invited_stake: None,
         is_open: false,
         max_members: ACCOUNTS as u32,
-        kept_exchanges: 0,
-        away_exchanges: 0,
-        min_stake_percent: 0,
         audit_percent: 100,
+        arithmetic: ArithmeticId(0),
+        allows_unaudited: false,
+        draw_window_s: 1,
+        audit_window_s: 1,
         quorum: Quorum::TwoThirds,
-        round_tokens: 1,
-        economy: Economy { transfer_fee: Amount(1), ..Economy::default() },
+        economy: Economy { round_pay: Amount(0), transfer_fee: Amount(1), ..Economy::default() },
     }
 }
 
-/// A ledger in which every member has a balance.
+/// A ledger in which every member has a balance, from confirming the snapshot of a one-round run.
 fn rich(keys: &[SigningKey]) -> Ledger {
-    let mut ledger = Ledger::new(&rules(keys));
-    while ledger.accounts().filter(|(_, account)| account.balance > 1).count() < keys.len() {
-        let exchange = ledger.first_open();
-        let receipt = |key: &SigningKey| {
-            let member = &ledger.members()[&key.public_key()];
-            Payload::Receipt(Receipt {
-                exchange,
-                previous: member.last_receipt.map(|(_, receipt)| receipt),
-                update: UpdateBlob { hash: Hash([1; 32]), size_bytes: 10 },
-                steps: 1,
-                tokens: 1,
-                loss_micronats: 1,
-                epsilon_millionths: None,
-                requested_batches: 1,
-                largest_size: 0,
-                states: Vec::new(),
-                state: Some(Hash([1; 32])),
-                is_fresh: true,
-                audit_secret: AuditSampler::commitment(&Hash([1; 32])),
-            })
-        };
-        let receipts = keys.iter().map(receipt).collect::<Vec<_>>();
-        ledger = say(ledger, keys, |index| receipts[index].clone());
-        let updates = ledger.exchanges()[&exchange].updates.keys().copied().collect::<Vec<_>>();
-        ledger = say(ledger, keys, |_| {
-            let (receipts, received) = (updates.clone(), Vec::new());
-            Payload::Held { exchange, receipts, received }
-        });
-        ledger = say(ledger, keys, |_| Payload::OuterState { exchange, hash: Hash([2; 32]) });
+    let (author, blob) = (keys[0].public_key(), BlobRef { hash: Hash([1; 32]), size_bytes: 10 });
+    let execution_key = Some(author);
+    let receipt = Receipt {
+        exchange: 0,
+        span_start: 0,
+        outer_state: Hash([0; 32]),
+        arithmetic: ArithmeticId(0),
+        batches: 1,
+        requested_batches: 1,
+        largest_size: 0,
+        result: WorkResult {
+            update: blob,
+            losses: vec![0],
+            execution_key,
+            epsilon_millionths: None,
+        },
+    };
+    let mut ledger = say(Ledger::new(&rules(keys)), &keys[..1], &Payload::Receipt(receipt));
+    let receipts = vec![ledger.pending()[&author].id];
+    for payload in [
+        Payload::Held { exchange: 0, receipts, received: Vec::new() },
+        Payload::Late { exchange: 0 },
+        Payload::Snapshot { exchange: 1, blob, states: vec![Hash([2; 32])] },
+    ] {
+        ledger = say(ledger, keys, &payload);
     }
     ledger
 }
 
-fn say(ledger: Ledger, keys: &[SigningKey], payload: impl Fn(usize) -> Payload) -> Ledger {
-    let sign = |(index, key)| Transaction::new(key, FEDERATION, payload(index));
-    let pool: Vec<_> = keys.iter().enumerate().map(sign).collect();
+fn say(ledger: Ledger, keys: &[SigningKey], payload: &Payload) -> Ledger {
+    let sign = |key| Transaction::new(key, FEDERATION, payload.clone());
+    let pool: Vec<_> = keys.iter().map(sign).collect();
     ledger.apply(&ledger.next_block(&pool)).unwrap().0
 }
 

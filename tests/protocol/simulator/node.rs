@@ -158,7 +158,8 @@ impl Node {
             Trainer::run(self, context);
             return statements;
         }
-        while let Some((_, ledger)) = self.inbox.pop_front_if(|(at, _)| *at <= now) {
+        while self.inbox.front().is_some_and(|(at, _)| *at <= now) {
+            let (_, ledger) = self.inbox.pop_front().unwrap();
             (self.ledger, self.has_changed) = (ledger, true);
         }
         self.has_changed |= self.orders.wake_at.is_some_and(|at| round_up(at) <= now);
