@@ -118,7 +118,7 @@ impl Ledger {
     pub(super) fn judge(&mut self, events: &mut Vec<LedgerEvent>) {
         let disputed = self.spans.iter().filter(|(_, span)| span.is_disputed());
         let verdicts = disputed.filter_map(|(id, span)| Some((*id, self.verdict(id, span)?)));
-        // All are decided before any is applied, so slashing lowers no threshold within a block.
+        // All are decided before any is applied, so their order cannot matter.
         for (id, verdict) in verdicts.collect::<Vec<_>>() {
             let Some(span) = self.spans.get(&id).cloned() else { continue };
             let is_public = !self.rules.private_members.contains_key(&id.author);

@@ -10,6 +10,20 @@ impl Ledger {
     /// Ends a block: decides everything that its transactions have made true.
     pub(super) fn finish_block(&mut self, events: &mut Vec<LedgerEvent>) {
         self.height = self.height.saturating_add(1);
+        // A change of stakes can complete a tally, and no transaction may follow to reveal that.
+        loop {
+            let validators = self.validators();
+            self.apply_tallies(events);
+            if self.validators() == validators {
+                break;
+            }
+        }
+        self.close_exchange(events);
+        self.release_funds(events);
+        self.prune_history();
+    }
+
+    fn apply_tallies(&mut self, events: &mut Vec<LedgerEvent>) {
         self.agree_on_states(events);
         self.judge(events);
         for (offender, reporter) in std::mem::take(&mut self.double_votes) {
@@ -26,9 +40,6 @@ impl Ledger {
         self.raise_byzantine_fraction();
         self.change_economy(events);
         self.agree_on_upgrade(events);
-        self.close_exchange(events);
-        self.release_funds(events);
-        self.prune_history();
     }
 
     /// Unless genesis fixes f, it becomes a third with the fourth validator and never falls again.

@@ -60,6 +60,12 @@ fn a_fixed_sample_reaches_verdicts_faults_and_waits() {
     check_coverage(&search(0..60), EXPECTED);
 }
 
+/// A member leaves in the block that has the others' ticks, which are then a quorum.
+#[test]
+fn a_departure_completes_a_tally_without_another_block() {
+    search(11_650..11_651);
+}
+
 #[test]
 fn a_seed_repeats_its_run() {
     let run = || World::run(Scenario::random(1));
