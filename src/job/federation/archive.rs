@@ -83,7 +83,10 @@ impl Archive {
         }
         snapshots.insert(0, None);
         let (mut spans, mut present) = (BTreeMap::new(), BTreeSet::new());
-        for &exchange in exchanges {
+        // Nobody has signed a record outside of the chain. A forged one could frame a member, or
+        // extend a false span so that it cannot be replayed.
+        let is_signed = |n: &&u64| chain.is_none_or(|it| (it.first..it.closed).contains(*n));
+        for &exchange in exchanges.iter().filter(is_signed) {
             // A running node may have pruned it since.
             let Some(closed) = history.closed(exchange)? else { continue };
             present.insert(exchange);

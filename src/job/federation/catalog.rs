@@ -127,9 +127,24 @@ impl<'a> JobCatalog<'a> {
         self.kernels.describe()
     }
 
-    /// The arithmetics in which these ranks can compute the initial model.
-    pub fn replays(&self) -> ArithmeticSet {
-        let spec = |arithmetic| JobSpec { size: 0, arithmetic, private_member: None };
+    /// The largest model size at which these ranks can compute `own`, and also replay the
+    /// federation's default arithmetic.
+    pub fn largest_size(&self, own: JobSpec) -> u8 {
+        let default =
+            JobSpec { size: 0, arithmetic: self.genesis.arithmetic(), private_member: None };
+        let fits = |size: &u8| {
+            [own, default]
+                .into_iter()
+                .all(|spec| self.place(JobSpec { size: *size, ..spec }).is_ok())
+        };
+        let larger = 1..=self.genesis.federation.max_growths.unwrap_or(0);
+        larger.take_while(fits).last().unwrap_or(0)
+    }
+
+    /// The arithmetics in which these ranks can compute the model up to this size. Announcing one
+    /// that stops fitting after a growth would let a cheater choose it, and outwait every audit.
+    pub fn replays(&self, size: u8) -> ArithmeticSet {
+        let spec = |arithmetic| JobSpec { size, arithmetic, private_member: None };
         (0..32).map(ArithmeticId).filter(|id| self.place(spec(*id)).is_ok()).collect()
     }
 

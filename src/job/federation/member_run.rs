@@ -112,14 +112,17 @@ impl MemberRun {
         let own = is_trainer.then_some(OwnMember { peer, dir: &config.run.dir, has_published });
         catalog.add_private_texts(&self.private_texts, own)?;
         self.missing_texts(peer).for_each(|name| report(MemberEvent::MissingText(name)));
-        let (arithmetic, replays) = (arithmetic_id(&config.numerics), catalog.replays());
+        let arithmetic = arithmetic_id(&config.numerics);
         let (max_batches, largest_size) = if is_trainer {
             rank.agree(self.capacity(&catalog, peer, report))?
         } else {
+            (1, catalog.largest_size(JobSpec { size: 0, arithmetic, private_member: None }))
+        };
+        let replays = catalog.replays(largest_size);
+        if !is_trainer {
             let declared = rank.is_rank_zero().then(|| spool.write_auditor_replays(replays));
             rank.agree(declared.transpose())?;
-            (1, 0)
-        };
+        }
         report(MemberEvent::Arithmetic { own: is_trainer.then_some(arithmetic), replays });
         let byzantine = |attack| Byzantine::new(attack, genesis, peer, self.dir.join(BLOBS));
         let byzantine = self.attack.map(byzantine);
@@ -155,17 +158,15 @@ impl MemberRun {
         if is_private && arithmetic != genesis.arithmetic() {
             return Err(invalid("a private member must keep the federation's [numerics]"));
         }
-        let spec = |size| JobSpec { size, arithmetic, private_member: is_private.then_some(peer) };
-        let (plan, placement) = catalog.place(spec(0))?;
+        let spec = JobSpec { size: 0, arithmetic, private_member: is_private.then_some(peer) };
+        let (plan, placement) = catalog.place(spec)?;
         // The number of sequences in a private step is secret, and one batch on average.
         let mut max_batches = if is_private { 1 } else { genesis.max_batches() };
         if max_batches > 1 && !placement.fits_accumulation(&plan.job()) {
             report(MemberEvent::SingleBatch);
             max_batches = 1;
         }
-        let larger = 1..=genesis.federation.max_growths.unwrap_or(0);
-        let largest = larger.take_while(|size| catalog.place(spec(*size)).is_ok()).last();
-        Ok((max_batches, largest.unwrap_or(0)))
+        Ok((max_batches, catalog.largest_size(spec)))
     }
 
     /// The private members that `peer` should audit, but whose datasets it was not given.

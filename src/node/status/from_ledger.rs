@@ -40,16 +40,13 @@ impl FundsStatus {
 impl ExchangeStatus {
     /// An exchange that has closed at Unix time `time`, without what only this node knows.
     pub(super) fn new(ledger: &Ledger, closed: &ClosedExchange, time: u64) -> Self {
-        let losses = closed.counted().filter_map(|update| update.receipt.result.mean_loss());
-        // A Byzantine member may claim any bits, and JSON has no NaN.
-        let losses: Vec<_> = losses.filter(|loss| loss.is_finite()).collect();
         let batches: u64 = closed.counted().map(|update| u64::from(update.receipt.batches)).sum();
         let per_batch = closed.plan.steps.saturating_mul(ledger.rules().batch_tokens);
         Self {
             exchange: closed.plan.exchange,
             time,
             seconds: 0.0,
-            loss: (!losses.is_empty()).then(|| losses.iter().sum::<f64>() / losses.len() as f64),
+            loss: median_loss(closed),
             tokens: batches.saturating_mul(per_batch),
             own: None,
             counted: closed.counted().map(|update| update.member).collect(),
@@ -60,6 +57,20 @@ impl ExchangeStatus {
             grown_to: None,
         }
     }
+}
+
+/// The weighted median of the claimed losses. One Byzantine member could set a mean to anything.
+fn median_loss(closed: &ClosedExchange) -> Option<f64> {
+    let claims =
+        closed.counted().filter_map(|it| Some((it.receipt.result.mean_loss()?, it.weight)));
+    // JSON has no NaN.
+    let mut claims: Vec<_> = claims.filter(|(loss, _)| loss.is_finite()).collect();
+    claims.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let (all, mut below) = (claims.iter().map(|(_, weight)| weight).sum::<u64>(), 0);
+    claims.into_iter().find_map(|(loss, weight)| {
+        below += weight;
+        (below > all / 2).then_some(loss)
+    })
 }
 
 impl MemberStatus {

@@ -200,7 +200,7 @@ pub struct ExchangeStatus {
     pub time: u64,
     /// Seconds since the previous exchange.
     pub seconds: f64,
-    /// Mean training loss of the counted updates, in nats per token.
+    /// Weighted median of the counted updates' losses, in nats per token.
     pub loss: Option<f64>,
     /// Training tokens in the counted updates.
     pub tokens: u64,

@@ -116,6 +116,13 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
         flip(&file);
     }
 
+    // A record past the chain's end can neither frame a member nor extend its span.
+    let mut appended = closed.clone();
+    appended.plan.exchange = 14;
+    history.add_exchange(&appended, |hash| Some(history.update_path(hash))).unwrap();
+    audit(&["--all", "--chain", chain], 0, &["3 equal, 0 different, 0 not checked"]);
+    history.remove_exchange(14).unwrap();
+
     // Only the chain tells a forged receipt from a false one.
     let mut forged = closed.clone();
     forged.updates.iter_mut().for_each(|update| update.receipt.result.losses[0] ^= 1);

@@ -32,7 +32,7 @@ pub(super) fn render(status: &NodeStatus) -> String {
     );
     add_protocol(&mut out, status);
     if let Some(loss) = last.and_then(|done| done.loss) {
-        out.add("loss", "gauge", "Mean training loss of the last round, in nats per token.", loss);
+        out.add("loss", "gauge", "Median loss of the last round, in nats per token.", loss);
     }
     if let Some(done) = last {
         out.add("round_seconds", "gauge", "Duration of the last round.", done.seconds);
