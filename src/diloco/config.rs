@@ -36,7 +36,7 @@ pub struct Config {
     /// Share of the local weights (alpha) that is kept after an outer step; from 0 to below 1.
     pub blend: f64,
     /// Inner steps over which AdamW's learning rate rises linearly at the start of a span, when its
-    /// moments have been reset. 0: no ramp.
+    /// moments have been reset. Keep it well below the span's length. 0: no ramp.
     pub restart_ramp_steps: u64,
     /// Log the correlation of each pseudo-gradient and aggregate with the previous one. Costs two
     /// more copies of the weights; does not affect results.

@@ -30,7 +30,7 @@ const SETTINGS: &str = "data.dir=prepared model.width=24 model.layers=2 model.he
     train.seq_len=16 train.batch_sequences=2 parallel.shards=2 optim.warmup_steps=10 \
     outer.inner_steps=2 codec.kind=sign federation.admission=open federation.audit_percent=50 \
     federation.round_s=1 federation.max_growths=1 federation.span_steps=4 \
-    federation.snapshot_rounds=4 federation.draw_window_s=2";
+    federation.snapshot_rounds=4 federation.draw_window_s=2 outer.restart_ramp_steps=0";
 const VOCAB: u32 = 320;
 
 /// How long things take, in seconds, and the latency of the links.
