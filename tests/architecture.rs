@@ -58,6 +58,7 @@ const CFG: &[&str] = &[
     "src/cli/watch.rs",
     "src/config/mod.rs",
     "src/config/reference/mod.rs",
+    "src/crypto/mod.rs",
     "src/job/error.rs",
     "src/job/mod.rs",
     "src/serve/mod.rs",

@@ -110,12 +110,8 @@ impl OuterModel {
         Ok(Self::from_parts(setup, 0, 0, parts.collect::<Result<_, _>>()?))
     }
 
-    pub(super) fn from_parts(
-        setup: &OuterSetup,
-        next: u64,
-        size: usize,
-        parts: Vec<OuterState>,
-    ) -> Self {
+    /// The model before exchange `next`, from the states of its fragments at this model `size`.
+    pub fn from_parts(setup: &OuterSetup, next: u64, size: usize, parts: Vec<OuterState>) -> Self {
         Self { setup: setup.clone(), next, size, parts: parts.into_iter().map(Part::new).collect() }
     }
 

@@ -63,7 +63,7 @@ impl ByzantineFraction {
     pub const ONE: u16 = 3000;
 
     /// f times `all`, rounded down.
-    pub fn of(self, all: u64) -> u64 {
+    pub fn times(self, all: u64) -> u64 {
         (u128::from(all) * u128::from(self.0) / u128::from(Self::ONE)) as u64
     }
 

@@ -31,7 +31,7 @@ impl Node {
         let (ledger, blobs) = (self.replica.ledger(), self.network.blobs());
         let is_here = |blob: &BlobRef| blobs.size_bytes(blob.hash) == Some(blob.size_bytes);
         let closed = ledger.exchanges().values().filter_map(|record| record.closed.as_ref());
-        let counted = closed.flat_map(|closed| closed.counted().map(UpdateKey::of));
+        let counted = closed.flat_map(|closed| closed.counted().map(UpdateKey::from_accepted));
         let stored = counted.filter(|key| is_here(&key.blob));
         self.inventory.updates.extend(stored.map(|key| (key, StoredUpdate::Valid([].into()))));
         let index = files::read(&self.dir.join(SNAPSHOT_INDEX))?.unwrap_or_default();

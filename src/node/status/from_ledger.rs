@@ -9,7 +9,7 @@ use crate::protocol::{
 
 impl RoundWait {
     /// What the ledger's open exchange waits for.
-    pub fn of(ledger: &Ledger) -> Self {
+    pub fn new(ledger: &Ledger) -> Self {
         if ledger.is_finished() {
             Self::Nothing
         } else if ledger.is_history_full() {
@@ -26,7 +26,7 @@ impl RoundWait {
 
 impl FundsStatus {
     /// The funds of a member; zero for any other key.
-    pub fn of(ledger: &Ledger, id: &PeerId) -> Self {
+    pub fn new(ledger: &Ledger, id: &PeerId) -> Self {
         let funds = ledger.member_funds(id).unwrap_or_default();
         Self {
             stake: Amount(funds.stake),

@@ -285,7 +285,7 @@ impl Reporter {
             failure,
             height: ledger.height(),
             exchange: ledger.open_exchange(),
-            wait: RoundWait::of(ledger),
+            wait: RoundWait::new(ledger),
             missing: missing(ledger),
             members: self.members.clone(),
             counted_tokens: ledger.counted_batches().saturating_mul(rules.batch_tokens),
@@ -296,7 +296,7 @@ impl Reporter {
             audits: self.audits.clone(),
             convictions: ledger.convictions().iter().map(|it| self.conviction(it)).collect(),
             contribution: self.contribution,
-            funds: FundsStatus::of(ledger, &self.member),
+            funds: FundsStatus::new(ledger, &self.member),
             payments: self.payments.iter().cloned().collect(),
             exchanges: self.exchanges.iter().cloned().collect(),
         };

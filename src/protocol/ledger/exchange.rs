@@ -194,7 +194,7 @@ impl Ledger {
         Some(ClosedExchange {
             plan: self.exchanges.get(&open)?.plan,
             grows: false,
-            byzantine_weight: fraction.of(self.all_stake()),
+            byzantine_weight: fraction.times(self.all_stake()),
             updates: updates.collect(),
         })
     }

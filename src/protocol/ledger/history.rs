@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::member::Tally;
+use super::member::ValueVotes;
 use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, SpanPhase};
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{
@@ -27,9 +27,9 @@ pub struct ExchangeRecord {
     /// The sum of `batches` when they were assigned.
     slots: u64,
     /// The hash of the outer state before it.
-    state: Tally<Hash>,
+    state: ValueVotes<Hash>,
     /// The snapshot of that state, if one is due.
-    snapshot: Tally<BlobRef>,
+    snapshot: ValueVotes<BlobRef>,
     /// The block in which the plan was fixed. Only members of that time have slots of their own.
     height: u64,
 }
@@ -174,8 +174,8 @@ impl Ledger {
             first_batch,
             slots: batches.values().map(|own| u64::from(*own)).sum(),
             batches,
-            state: Tally::new((number == 0).then_some(self.rules.outer_state)),
-            snapshot: Tally::new(None),
+            state: ValueVotes::new((number == 0).then_some(self.rules.outer_state)),
+            snapshot: ValueVotes::new(None),
             height: self.height,
         };
         self.exchanges.insert(number, record);
@@ -264,7 +264,7 @@ impl Ledger {
             record.snapshot.agreed = record.snapshot.agreed.or(snapshot);
             let voters = snapshot.and_then(|blob| record.snapshot.votes.get(&blob)).cloned();
             if let Some(hash) = state {
-                record.state = Tally::new(state);
+                record.state = ValueVotes::new(state);
                 self.exclude_wrong_states(number, hash, events);
             }
             for seat in voters.unwrap_or_default() {

@@ -193,13 +193,13 @@ pub(super) type Seats = BTreeSet<u32>;
 
 /// Members' statements of a value. One is agreed once more than a third of all stake has named it.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(super) struct Tally<T: Ord> {
+pub(super) struct ValueVotes<T: Ord> {
     pub agreed: Option<T>,
     /// Each member names at most one value.
     pub votes: BTreeMap<T, Seats>,
 }
 
-impl<T: Ord + Copy> Tally<T> {
+impl<T: Ord + Copy> ValueVotes<T> {
     pub fn new(agreed: Option<T>) -> Self {
         Self { agreed, votes: BTreeMap::new() }
     }

@@ -59,7 +59,7 @@ impl UpdateKey {
     }
 
     /// The key of an update in a closed exchange.
-    pub fn of(update: &AcceptedUpdate) -> Self {
+    pub fn from_accepted(update: &AcceptedUpdate) -> Self {
         Self::new(update.member, &update.receipt)
     }
 }

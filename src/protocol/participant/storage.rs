@@ -145,7 +145,7 @@ impl<'a> Storage<'a> {
         let counted = self.ledger.closed(exchange).into_iter().flat_map(|closed| closed.counted());
         let is_valid =
             |key: &_| matches!(self.inventory.updates.get(key), Some(StoredUpdate::Valid(_)));
-        counted.map(UpdateKey::of).filter(move |key| !is_valid(key))
+        counted.map(UpdateKey::from_accepted).filter(move |key| !is_valid(key))
     }
 
     fn needs(&self, key: &UpdateKey, stored: &StoredUpdate) -> bool {
@@ -154,7 +154,7 @@ impl<'a> Storage<'a> {
             let counted =
                 self.ledger.closed(key.exchange).and_then(|it| it.update_from(&key.author));
             return *stored != StoredUpdate::Invalid
-                && counted.is_some_and(|it| it.weight > 0 && UpdateKey::of(it) == *key);
+                && counted.is_some_and(|it| it.weight > 0 && UpdateKey::from_accepted(it) == *key);
         }
         // A restarted trainer may replace a receipt that is already on its way to the ledger. If
         // that one's bytes were gone, an exchange that needs this member could never close.

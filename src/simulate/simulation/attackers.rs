@@ -134,7 +134,7 @@ impl<O: Objective> Simulation<'_, O> {
             Some(Received { peer, weight, bytes: bytes? })
         });
         let ledger = self.chain.ledger();
-        let byzantine_weight = ledger.byzantine_fraction().of(ledger.all_stake());
+        let byzantine_weight = ledger.byzantine_fraction().times(ledger.all_stake());
         let aggregated = self.aggregate(plan, byzantine_weight, &received.collect::<Vec<_>>());
         Some(aggregated.ok()?.aggregate)
     }

@@ -426,7 +426,7 @@ fn check_weights(world: &World, closed: &ClosedExchange) {
     let (ledger, mut all, mut coalition) = (&world.ledger, 0, 0);
     let fraction = u128::from(ledger.byzantine_fraction().0);
     for update in closed.counted() {
-        let key = UpdateKey::of(update);
+        let key = UpdateKey::from_accepted(update);
         assert!(world.truth.is_well_formed(&key), "I3: a malformed update counts: {key:?}");
         let is_held = world.nodes.iter().any(|it| it.is_honest && it.has(&Item::Update(key)));
         assert!(is_held, "I3: no honest node has {key:?}");

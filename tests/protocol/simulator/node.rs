@@ -135,7 +135,9 @@ impl Node {
 
     fn has_updates(&self, first: u64, end: u64, truth: &Truth) -> bool {
         let closed = truth.closed[first as usize..end as usize].iter();
-        closed.flat_map(|it| it.counted()).all(|it| self.has(&Item::Update(UpdateKey::of(it))))
+        closed
+            .flat_map(|it| it.counted())
+            .all(|it| self.has(&Item::Update(UpdateKey::from_accepted(it))))
     }
 
     /// When it next has something to do. Its timers are ignored unless `has_timers`.

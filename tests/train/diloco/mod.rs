@@ -6,4 +6,5 @@ mod golden;
 mod ranks;
 mod reference;
 mod rounds;
+mod snapshot;
 mod trainer;

@@ -77,7 +77,7 @@ fn print_funds(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), F
         "member", "stake", "deposit", "in escrow"
     ))?;
     for id in ledger.members().keys() {
-        let FundsStatus { stake, deposit, escrowed, .. } = FundsStatus::of(ledger, id);
+        let FundsStatus { stake, deposit, escrowed, .. } = FundsStatus::new(ledger, id);
         out.line(format_args!("{:16} {stake:>16} {deposit:>16} {escrowed:>16}", names.of(id)))?;
     }
     if ledger.accounts().next().is_some() {

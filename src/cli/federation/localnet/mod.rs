@@ -22,7 +22,7 @@ use crate::protocol::ByzantineFraction;
 use crate::train::StopSignal;
 use member::Member;
 use outcome::Outcome;
-use progress::ProgressPrinter;
+use progress::RoundPrinter;
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -120,7 +120,7 @@ fn watch(
     stop: &StopSignal,
     out: &mut Stdout,
 ) -> Result<Option<NodeStatus>, Failure> {
-    let mut printer = ProgressPrinter::new(NodeStatus::read(&members[0].dir), times.started);
+    let mut printer = RoundPrinter::new(NodeStatus::read(&members[0].dir), times.started);
     let (mut last, mut is_middle_over, mut last_round) = (None::<NodeStatus>, false, None);
     while Instant::now() < times.end + SETTLE_TIME && !stop.is_requested() {
         sleep(POLL_PERIOD);
@@ -186,7 +186,7 @@ fn describe_attackers(
 ) -> String {
     let members = honest.len() + byzantine.len();
     // Both consensus and aggregation tolerate less than a third.
-    let most = (fraction.of(members as u64) as usize).min((members - 1) / 3);
+    let most = (fraction.times(members as u64) as usize).min((members - 1) / 3);
     let verdict = if byzantine.len() <= most { "" } else { "TOO MANY: " };
     let names = byzantine.join(", ");
     format!("Byzantine   {names} ({attack}); {verdict}{members} members tolerate {most}")

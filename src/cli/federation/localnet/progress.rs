@@ -5,7 +5,7 @@ use crate::cli::output::Stdout;
 use crate::node::NodeStatus;
 
 /// Remembers what has been printed. The statuses may come from different nodes.
-pub struct ProgressPrinter {
+pub struct RoundPrinter {
     /// Unix time at which the members started.
     started: u64,
     has_printed_page: bool,
@@ -15,7 +15,7 @@ pub struct ProgressPrinter {
     events: Vec<String>,
 }
 
-impl ProgressPrinter {
+impl RoundPrinter {
     /// Begins after the rounds in the status of an `earlier` run.
     pub fn new(earlier: Option<NodeStatus>, started: u64) -> Self {
         let next_exchange = earlier.map_or(0, |status| status.next_exchange);
