@@ -110,7 +110,7 @@ pub struct FederationConfig {
     /// The number of consecutive rounds that must show this. Default: 16.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub growth_rounds: Option<u64>,
-    /// Percentage of its compute that each member spends on replaying random spans of others. Fraud
+    /// Percentage of all spans that other members draw at random and replay. Fraud
     /// is slashed. 0: no audits and no rewards.
     pub audit_percent: u8,
     /// Seconds after the end of a span in which nodes post their draws. A span that nobody has

@@ -49,8 +49,8 @@ pub struct Config {
     /// The perturbation direction of `min_max` and `min_sum`. Default: `"std"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deviation: Option<Deviation>,
-    /// In (0, 1]: the fraction of each chunk's elements that `unselected` sets (default `1/64`), or
-    /// of each tensor's chunks that `camouflage` sets (default `1`).
+    /// In (0, 1]: the fraction of each chunk's elements that `unselected` sets, or of each tensor's
+    /// chunks that `camouflage` sets. Default: `1/64` and `1`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub density: Option<f64>,
     /// The attacked tensor, named as in `neuroshard model`. Default: for spikes the final norm,

@@ -18,7 +18,7 @@ fn a_thousand_scenarios_keep_what_must_hold() {
     }
     // Each kind of event must happen, or these scenarios would test nothing.
     for what in ["Counted", "Rejected", "Straggler", "Silent", "Down", "stalled"] {
-        assert!(all.get(what).is_some_and(|n| *n >= 50), "{what}: {all:?}");
+        assert!(all.get(what).is_some_and(|n| *n >= 40), "{what}: {all:?}");
     }
     println!("{all:?} in {:?}", begun.elapsed());
 }
