@@ -136,8 +136,8 @@ impl Node {
                 self.reporter.note_outer_step(exchange, &step, state);
                 self.inventory.states.insert(exchange + 1, state);
                 if let Some(blob) = snapshot {
-                    let period = self.replica.ledger().rules().snapshot_exchanges;
-                    self.inventory.states.retain(|n, _| n + period > exchange);
+                    let start = self.replica.ledger().history_start().min(exchange);
+                    self.inventory.states.retain(|n, _| *n >= start);
                     self.take_snapshot(exchange + 1, blob)?;
                 }
             }

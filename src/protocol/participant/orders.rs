@@ -24,9 +24,9 @@ pub struct Inventory {
     /// The snapshots on disk, by the exchange before which they were taken.
     pub snapshots: BTreeMap<u64, BlobRef>,
     /// Hashes of the node's own outer states, by the exchange before which it had them. The last
-    /// is its current state. Loading a snapshot starts the list anew, and
-    /// [`Rules::snapshot_exchanges`](crate::protocol::Rules) entries before the newest snapshot
-    /// suffice. Empty if the node has no state yet.
+    /// is its current state. Loading a snapshot starts the list anew. The node keeps the entries
+    /// from `Ledger::history_start` on, because the ledger may still need them. Empty if the node
+    /// has no state yet.
     pub states: BTreeMap<u64, Hash>,
     /// The results of finished audits.
     pub testimonies: BTreeMap<SpanId, Testimony>,

@@ -66,6 +66,12 @@ fn a_departure_completes_a_tally_without_another_block() {
     search(11_650..11_651);
 }
 
+/// A node that runs ahead of a halted chain must still be able to name its older states.
+#[test]
+fn a_wrong_state_is_found_out_after_a_halt() {
+    search(18_626..18_627);
+}
+
 #[test]
 fn a_seed_repeats_its_run() {
     let run = || World::run(Scenario::random(1));

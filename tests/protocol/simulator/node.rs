@@ -224,10 +224,10 @@ impl Node {
                     let snapshot = context.truth.snapshot(context.scenario, end);
                     self.inventory.snapshots.insert(end, snapshot);
                 }
+                let start = self.ledger.history_start().min(end);
                 let states = &mut self.change_inventory().states;
                 states.extend(exchanges.map(|exchange| state(exchange + 1)));
-                let kept = 2 * context.scenario.rules.snapshot_exchanges;
-                states.retain(|exchange, _| exchange + kept >= end);
+                states.retain(|exchange, _| *exchange >= start);
             }
         }
     }
