@@ -1,2 +1,0 @@
-//! t
-#[path = "/work/w/simulate/tests/train/simulate/mod.rs"] mod simulate;
