@@ -32,8 +32,8 @@ pub use memory::{ActivationSizes, WeightSizes};
 pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
 pub use packed::PackedModel;
 pub use params::{
-    BlockMatrix, BlockParams, Initialization, MatrixWeight, Params, compute_dtype, initial_weight,
-    is_block_matrix, is_embedding, is_norm, to_compute_dtype,
+    BlockMatrix, BlockParams, Initialization, MatrixWeight, Params, compute_dtype,
+    fill_initial_weight, initial_weight, is_block_matrix, is_embedding, is_norm, to_compute_dtype,
 };
 pub use pass::{ModelContext, Pass};
 pub use sampling::{Sampling, sample_token};

@@ -252,34 +252,44 @@ pub struct Initialization {
     pub embedding_scale: f64,
 }
 
-/// Elements `range` of the initial weight `name`, as a tensor of `shape`.
+/// Fills `values` with the initial weight `name` from its element `first` on, in parallel.
 ///
 /// Norms are 1. All other weights are normally distributed with standard deviation 0.02. For the
 /// two projections back to the residual stream this is divided by sqrt(2L). Tensor `i` in canonical
 /// order uses the random numbers of step `i` of the stream `Init`, so any rank can create any part.
+pub fn fill_initial_weight(
+    dims: &Dims,
+    init: Initialization,
+    name: &str,
+    first: usize,
+    values: &mut [f32],
+) {
+    if is_norm(name) {
+        return values.fill(1.0);
+    }
+    // A tied head with its own tensor has no name of its own in the canonical order.
+    let names = Params::shapes(dims).into_named();
+    let step = names.iter().position(|(known, _)| known == name).unwrap_or(0) as u64;
+    let (purpose, index) = (rng::Purpose::Init, first as u64);
+    let back = name.ends_with("attn_out") || name.ends_with("ffn_out");
+    let std = if back { INIT_STD / (2.0 * dims.layers as f64).sqrt() } else { INIT_STD };
+    let is_table = is_embedding(name) || dims.tied && name == "lm_head";
+    let std = if is_table { std * init.embedding_scale } else { std };
+    rng::fill_normal(rng::Address { seed: init.seed, purpose, step, index }, std, values);
+}
+
+/// Elements `range` of the initial weight `name`, as a tensor of `shape`; see
+/// [`fill_initial_weight`].
 pub fn initial_weight(
     kernels: &dyn Kernels,
     dims: &Dims,
-    Initialization { seed, embedding_scale }: Initialization,
+    init: Initialization,
     name: &str,
     range: Range<usize>,
     shape: &[usize],
 ) -> Result<Tensor, OpError> {
     let mut host = Tensor::zeros(DType::F32, shape);
-    let values = host.host_mut::<f32>();
-    if is_norm(name) {
-        values.fill(1.0);
-    } else {
-        // A tied head with its own tensor has no name of its own in the canonical order.
-        let names = Params::shapes(dims).into_named();
-        let step = names.iter().position(|(known, _)| known == name).unwrap_or(0) as u64;
-        let (purpose, index) = (rng::Purpose::Init, range.start as u64);
-        let back = name.ends_with("attn_out") || name.ends_with("ffn_out");
-        let std = if back { INIT_STD / (2.0 * dims.layers as f64).sqrt() } else { INIT_STD };
-        let is_table = is_embedding(name) || dims.tied && name == "lm_head";
-        let std = if is_table { std * embedding_scale } else { std };
-        rng::fill_normal(rng::Address { seed, purpose, step, index }, std, values);
-    }
+    fill_initial_weight(dims, init, name, range.start, host.host_mut());
     let mut tensor = kernels.zeros(DType::F32, shape)?;
     elementwise::copy(kernels, tensor.view_mut(), host.view())?;
     Ok(tensor)

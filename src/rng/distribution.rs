@@ -3,7 +3,7 @@
 
 use rayon::prelude::*;
 
-use super::{Address, join};
+use super::{Address, estimate, join};
 
 impl Address {
     /// Uniform in `[0, 1)`: the top 24 bits of the first word.
@@ -57,28 +57,58 @@ impl Address {
 pub fn fill_normal(first: Address, std: f64, out: &mut [f32]) {
     out.par_chunks_mut(CHUNK).enumerate().for_each(|(chunk, out)| {
         let mut index = first.index.wrapping_add((chunk * CHUNK) as u64);
-        let mut rest = out;
-        while !rest.is_empty() {
-            let pair = normal_pair(first.with_index(index / 2));
+        // Batches begin with the first number of a pair.
+        let (odd, even) = out.split_at_mut((index % 2) as usize);
+        for out in odd.chunks_mut(1).chain(even.chunks_mut(2 * PAIRS)) {
             let skip = (index % 2) as usize;
-            let take = rest.len().min(2 - skip);
-            let (current, remaining) = rest.split_at_mut(take);
-            for (o, z) in current.iter_mut().zip(&pair[skip..]) {
-                *o = (std * z) as f32;
-            }
-            index = index.wrapping_add(take as u64);
-            rest = remaining;
+            let batch = normal_batch(first.with_index(index - skip as u64), std);
+            out.copy_from_slice(&batch.as_flattened()[skip..skip + out.len()]);
+            index = index.wrapping_add(out.len() as u64);
         }
     });
 }
 
-/// Two independent standard normal numbers. `libm` is software, so results are equal on all
-/// machines.
+/// The numbers of [`fill_normal`] from the even index of `first` on. Estimates decide all but about
+/// one in a thousand, with the same bits as [`normal_pair`].
+fn normal_batch(first: Address, std: f64) -> [[f32; 2]; PAIRS] {
+    let address = |pair: usize| first.with_index(first.index.wrapping_add(2 * pair as u64) / 2);
+    let (mut xs, mut turns) = ([0.0; PAIRS], [0.0; PAIRS]);
+    for pair in 0..PAIRS {
+        [xs[pair], turns[pair]] = uniform_pair(address(pair));
+    }
+    // Never zero, so that the sign of a zero is not left to an estimate.
+    let error = std.abs() * estimate::MAX_ERROR + f64::MIN_POSITIVE;
+    let (mut low, mut high) = ([[0.0; 2]; PAIRS], [[0.0; 2]; PAIRS]);
+    for pair in 0..PAIRS {
+        let [cos, sin] = estimate::box_muller(xs[pair], turns[pair]);
+        low[pair] = [(std * cos - error) as f32, (std * sin - error) as f32];
+        high[pair] = [(std * cos + error) as f32, (std * sin + error) as f32];
+    }
+    for (pair, (low, high)) in low.iter_mut().zip(&high).enumerate() {
+        if low[0].to_bits() != high[0].to_bits() || low[1].to_bits() != high[1].to_bits() {
+            *low = normal_pair(address(pair)).map(|z| (std * z) as f32);
+        }
+    }
+    low
+}
+
+/// Two independent standard normal numbers.
 fn normal_pair(address: Address) -> [f64; 2] {
+    let [x, turns] = uniform_pair(address);
+    box_muller(x, turns)
+}
+
+/// A number in `(0, 1]`, whose logarithm is finite, and one in `[0, 1)`.
+#[inline]
+fn uniform_pair(address: Address) -> [f64; 2] {
     let [a, b, c, d] = address.words();
-    // 1 - u is in (0, 1], so the logarithm is finite.
-    let radius = (-2.0 * libm::log(1.0 - unit(join(a, b)))).sqrt();
-    let (sin, cos) = libm::sincos(std::f64::consts::TAU * unit(join(c, d)));
+    [1.0 - unit(join(a, b)), unit(join(c, d))]
+}
+
+/// The Box-Muller transform. `libm` is software, so results are equal on all machines.
+fn box_muller(x: f64, turns: f64) -> [f64; 2] {
+    let radius = (-2.0 * libm::log(x)).sqrt();
+    let (sin, cos) = libm::sincos(std::f64::consts::TAU * turns);
     [radius * cos, radius * sin]
 }
 
@@ -89,6 +119,8 @@ fn unit(bits: u64) -> f64 {
 
 /// Elements per task of [`fill_normal`].
 const CHUNK: usize = 4096;
+/// Pairs of normal numbers per batch.
+const PAIRS: usize = 32;
 
 #[cfg(test)]
 mod tests {
@@ -122,6 +154,35 @@ mod tests {
                     out[i].to_bits(),
                     STREAM.with_index(first + i as u64).normal_f32().to_bits()
                 );
+            }
+        }
+    }
+
+    #[test]
+    fn filling_has_the_bits_of_libm_at_any_scale() {
+        for (std, first) in [(0.02, 0), (1.0, 7), (-3e38, 1), (1e-42, 2), (0.0, u64::MAX - 99)] {
+            let mut out = vec![f32::NAN; 1 << 18];
+            fill_normal(STREAM.with_index(first), std, &mut out);
+            for (i, got) in out.into_iter().enumerate() {
+                let index = first.wrapping_add(i as u64);
+                let z = normal_pair(STREAM.with_index(index / 2))[(index % 2) as usize];
+                assert_eq!(got.to_bits(), ((std * z) as f32).to_bits(), "{std}, number {index}");
+            }
+        }
+    }
+
+    /// The series are worst at the ends of their intervals: odd eighths of a turn, and odd powers
+    /// of the square root of two.
+    #[test]
+    fn estimates_are_far_within_their_error_bound() {
+        let around = |x: f64| [x.next_down(), x, x.next_up()];
+        let xs = (0..=106 * 4).flat_map(|i| around(libm::exp2(f64::from(i) / -8.0)));
+        for x in xs.filter(|x| *x <= 1.0) {
+            let turns = (0..=64).flat_map(|i| around(f64::from(i) / 64.0));
+            for turns in turns.filter(|turns| (0.0..1.0).contains(turns)) {
+                let (got, want) = (estimate::box_muller(x, turns), box_muller(x, turns));
+                let error = (got[0] - want[0]).abs() + (got[1] - want[1]).abs();
+                assert!(error < estimate::MAX_ERROR / 16.0, "{x}, {turns}: {error:e}");
             }
         }
     }

@@ -4,6 +4,7 @@
 //! the distributions use only exact or software floating-point operations.
 
 mod distribution;
+mod estimate;
 mod philox;
 
 pub use distribution::fill_normal;
@@ -61,6 +62,7 @@ impl Address {
     }
 
     /// The 128 bits at this address, as four words.
+    #[inline]
     pub fn words(self) -> [u32; 4] {
         self.attempt(0)
     }
@@ -71,6 +73,7 @@ impl Address {
         join(lo, hi)
     }
 
+    #[inline]
     fn attempt(self, attempt: u8) -> [u32; 4] {
         let step_high = (self.step >> 32) as u32 & 0xffff;
         let tag = (self.purpose as u32) << 24 | u32::from(attempt) << 16 | step_high;

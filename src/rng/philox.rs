@@ -2,6 +2,7 @@
 //! 3", section 3.3). It maps a 128-bit counter to 128 random bits in ten rounds, with a key.
 
 /// The 128 random bits at `counter` under `key`, low words first.
+#[inline]
 pub fn philox4x32(counter: [u32; 4], key: [u32; 2]) -> [u32; 4] {
     let mut c = counter;
     let mut k = key;
