@@ -1,4 +1,4 @@
-//! Applies an aggregation rule to the updates of all peers, one tensor at a time.
+//! Applies an aggregation rule to the updates of all peers, one slab at a time.
 
 use rayon::prelude::*;
 
@@ -12,9 +12,9 @@ use super::rules::{centered_clipping, filtered_mean, geometric_median, krum};
 use super::space::{Point, Space, mean_of};
 use super::weights::Weights;
 use super::{AggregationStats, Clip, Config, Error, Input, Mix, RoundLimits, Rule, UpdateStats};
-use crate::codec::Layout;
+use crate::codec::{Layout, Slab};
 
-/// An aggregation rule. It has no state: the aggregate of a tensor depends only on that tensor of
+/// An aggregation rule. It has no state: the aggregate of a slab depends only on that slab of
 /// the round's updates, their weights and the [`RoundLimits`].
 #[derive(Clone, Copy, Debug)]
 pub struct Aggregator {
@@ -31,7 +31,7 @@ impl Aggregator {
     /// order.
     ///
     /// If an update cannot be decoded, the error names its peer (the first by ID in the first such
-    /// tensor), so the caller can drop that peer and retry. After an error `out` is unspecified.
+    /// slab), so the caller can drop that peer and retry. After an error `out` is unspecified.
     ///
     /// # Panics
     /// If `out` does not have as many elements as `layout`.
@@ -44,13 +44,13 @@ impl Aggregator {
     ) -> Result<AggregationStats, Error> {
         assert_eq!(out.len(), layout.elements(), "elements of an aggregate");
         let mut rest = out;
-        let split = layout.tensors().iter().map(|tensor| {
-            let (own, others) = std::mem::take(&mut rest).split_at_mut(tensor.range.len());
+        let split = layout.slabs().iter().map(|slab| {
+            let (own, others) = std::mem::take(&mut rest).split_at_mut(slab.range.len());
             rest = others;
             own
         });
-        let parts = split.collect::<Vec<_>>().into_par_iter().enumerate();
-        let done = parts.map(|(i, out)| self.aggregate_tensor(limits, layout, i, inputs, out));
+        let parts = split.collect::<Vec<_>>().into_par_iter().zip(layout.slabs());
+        let done = parts.map(|(out, slab)| self.aggregate_slab(limits, layout, slab, inputs, out));
         let mut whole = AggregationStats::default();
         for stats in done.collect::<Vec<_>>() {
             whole.merge(&stats?);
@@ -58,27 +58,26 @@ impl Aggregator {
         Ok(whole)
     }
 
-    /// Like [`Self::aggregate`], for tensor number `tensor` of `layout` alone, with bitwise
-    /// identical results. It reads only that tensor's blocks, twice. A thread holds one decoded
-    /// block of every update.
+    /// Like [`Self::aggregate`], for one slab of `layout` alone, with bitwise identical results. It
+    /// reads only that slab's blocks, twice. A thread holds one block of every update.
     ///
     /// # Panics
-    /// If there is no such tensor, or `out` does not have as many elements.
-    pub fn aggregate_tensor(
+    /// If `out` does not have as many elements as the slab.
+    pub fn aggregate_slab(
         &self,
         limits: RoundLimits,
         layout: &Layout,
-        tensor: usize,
+        slab: &Slab,
         inputs: &[Input<'_>],
         out: &mut [f32],
     ) -> Result<AggregationStats, Error> {
-        assert_eq!(out.len(), layout.tensors()[tensor].range.len(), "elements of a tensor");
+        assert_eq!(out.len(), slab.range.len(), "elements of a slab");
         let inputs = sorted_by_peer(inputs)?;
         let stakes: Vec<u64> = inputs.iter().map(|input| input.weight).collect();
         let weights = Weights::new(&stakes, limits.byzantine_weight)?;
         let config = if weights.faulty() == 0.0 { Config::plain_mean() } else { self.config };
         let vectors: Vec<_> = inputs.iter().map(|input| input.update).collect();
-        let blocks = layout.blocks_of(tensor);
+        let blocks = slab.blocks.clone();
 
         let pairs = if config.rule.is_coordinate_wise() { Pairs::Squares } else { Pairs::All };
         let gram = Gram::from_blocks(layout, &vectors, blocks.clone(), pairs)
@@ -91,8 +90,9 @@ impl Aggregator {
         let how = Combination { weights: &weights, factors, cap, method, lr_sum: limits.lr_sum };
         let stats = how.combine(layout, &vectors, blocks, out);
         let stats = stats.map_err(|fault| fault.into_error(&inputs))?;
-        if !out.par_iter().all(|x| x.is_finite()) {
-            return Err(Error::Overflow { tensor: layout.tensors()[tensor].name.clone() });
+        // The step cap keeps it finite.
+        if limits.lr_sum <= 0.0 && !out.par_iter().all(|x| x.is_finite()) {
+            return Err(Error::Overflow { tensor: layout.tensors()[slab.tensor].name.clone() });
         }
         let coefficients = match &how.method {
             CombineMethod::WeightedSum(coefficients) => Some(coefficients),

@@ -4,11 +4,12 @@ use std::ops::Range;
 
 use super::{Contribution, Error, Input};
 use crate::codec;
-use crate::codec::{CHUNK, Chunk, Codes, Layout};
+use crate::codec::{CHUNK, Chunk, Codes, Layout, SignBlock, SignChunk};
 
 /// Buffers for one block of several vectors. Each thread has one and reuses it.
 pub(super) struct Block {
     codes: Vec<Codes>,
+    signs: Vec<SignBlock>,
 }
 
 /// An invalid block of a vector.
@@ -30,7 +31,36 @@ pub(super) enum BlockErrorKind {
 
 impl Block {
     pub fn new(vectors: usize) -> Self {
-        Self { codes: vec![Codes::default(); vectors] }
+        Self { codes: vec![Codes::default(); vectors], signs: vec![SignBlock::default(); vectors] }
+    }
+
+    /// Reads block `index` of every vector as packed signs. Returns `false` if one has another
+    /// codec.
+    pub fn read_signs(
+        &mut self,
+        vectors: &[&dyn Contribution],
+        index: usize,
+    ) -> Result<bool, BlockError> {
+        for (vector, (signs, update)) in self.signs.iter_mut().zip(vectors).enumerate() {
+            let Some(read) = update.signs(index, signs) else { return Ok(false) };
+            let fault = |what| BlockError { vector, block: index, what };
+            read.map_err(|source| fault(BlockErrorKind::Codec(source)))?;
+        }
+        Ok(true)
+    }
+
+    /// Like [`Self::for_each_chunk`], after [`Self::read_signs`].
+    pub fn for_each_sign_chunk<'a>(
+        &'a self,
+        elements: usize,
+        mut visit: impl FnMut(Range<usize>, &[SignChunk<'a>]),
+    ) {
+        let mut chunks = Vec::with_capacity(self.signs.len());
+        for (index, length) in lengths(elements).enumerate() {
+            chunks.clear();
+            chunks.extend(self.signs.iter().map(|signs| signs.chunk(index)));
+            visit(index * CHUNK..index * CHUNK + length, &chunks);
+        }
     }
 
     /// Decodes block `index` of every vector.

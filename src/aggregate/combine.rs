@@ -1,4 +1,4 @@
-//! The second pass over a tensor: caps the chunks and computes the elements of the aggregate.
+//! The second pass over a slab: caps the chunks and computes the elements of the aggregate.
 
 use std::ops::Range;
 
@@ -9,10 +9,10 @@ use super::caps::{ChunkCap, cap_step, chunk_norm, sum_of_squares};
 use super::coordinate::{CoordinateBuffers, CoordinateRule, for_each_value};
 use super::exact_sum::power_of_two;
 use super::weights::Weights;
-use super::{Contribution, SupportCounts};
-use crate::codec::{BLOCK, CHUNK, Chunk, Layout};
+use super::{Contribution, SupportCounts, signs};
+use crate::codec::{BLOCK, CHUNK, Chunk, Layout, SignChunk};
 
-/// How the updates of one tensor become its aggregate.
+/// How the updates of one slab become its aggregate.
 pub(super) struct Combination<'a> {
     pub weights: &'a Weights,
     /// The clip factor of each update.
@@ -52,7 +52,7 @@ struct Buffers {
 }
 
 impl Combination<'_> {
-    /// Overwrites `out`, the elements of the `blocks` of one tensor, with the aggregate.
+    /// Overwrites `out`, the elements of the `blocks` of one slab, with the aggregate.
     pub fn combine(
         &self,
         layout: &Layout,
@@ -63,8 +63,16 @@ impl Combination<'_> {
         let scratch = || (Block::new(vectors.len()), Buffers::default());
         let parts = out.par_chunks_mut(BLOCK).zip(blocks);
         let done = parts.map_init(scratch, |(block, buffers), (out, index)| {
-            block.read(vectors, layout, index)?;
             let mut stats = CombineStats::new(vectors.len());
+            if let CombineMethod::WeightedSum(coefficients) = &self.method
+                && block.read_signs(vectors, index)?
+            {
+                block.for_each_sign_chunk(out.len(), |range, chunks| {
+                    self.sign_chunk(buffers, coefficients, chunks, &mut stats, &mut out[range]);
+                });
+                return Ok(stats);
+            }
+            block.read(vectors, layout, index)?;
             block.for_each_chunk(out.len(), |range, chunks| {
                 self.chunk(buffers, chunks, &mut stats, &mut out[range]);
             });
@@ -88,7 +96,8 @@ impl Combination<'_> {
         let Buffers { sums, factors, coordinates } = buffers;
         sums.resize(CHUNK, 0.0);
         let sums = &mut sums[..out.len()];
-        self.cap_factors(chunks, factors, &mut stats.capped);
+        let norms = chunks.iter().map(|(_, chunk)| chunk_norm(chunk));
+        self.cap_factors(norms, out.len(), factors, &mut stats.capped);
         match &self.method {
             CombineMethod::WeightedSum(coefficients) => {
                 sums.fill(0.0);
@@ -106,21 +115,44 @@ impl Combination<'_> {
                 }
             }
         }
+        self.finish(sums, stats, out);
+    }
+
+    /// Like [`Self::chunk`] for a weighted sum of packed signs, with bitwise identical results.
+    fn sign_chunk(
+        &self,
+        buffers: &mut Buffers,
+        coefficients: &[f64],
+        chunks: &[SignChunk<'_>],
+        stats: &mut CombineStats,
+        out: &mut [f32],
+    ) {
+        let Buffers { sums, factors, .. } = buffers;
+        sums.resize(CHUNK, 0.0);
+        self.cap_factors(chunks.iter().map(signs::norm), out.len(), factors, &mut stats.capped);
+        let scales = coefficients.iter().zip(&*factors).map(|(coefficient, cap)| coefficient * cap);
+        signs::weighted_sum(chunks, scales, sums);
+        self.finish(&mut sums[..out.len()], stats, out);
+    }
+
+    fn finish(&self, sums: &mut [f64], stats: &mut CombineStats, out: &mut [f32]) {
         stats.capped_steps += u64::from(cap_step(sums, self.lr_sum));
         out.iter_mut().zip(sums).for_each(|(x, sum)| *x = *sum as f32);
     }
 
-    /// Writes to `factors` what each clipped chunk must be multiplied by to meet the cap.
+    /// Writes to `factors` what each clipped chunk must be multiplied by to meet the cap. The
+    /// chunks have `elements` elements, and these `norms` before clipping.
     fn cap_factors(
         &self,
-        chunks: &[(usize, Chunk<'_>)],
+        norms: impl Iterator<Item = f64>,
+        elements: usize,
         factors: &mut Vec<f64>,
         capped: &mut [u64],
     ) {
         factors.clear();
-        let Some(cap) = &self.cap else { return factors.resize(chunks.len(), 1.0) };
-        factors.extend(chunks.iter().map(|(i, chunk)| self.factors[*i] * chunk_norm(chunk)));
-        let limit = cap.limit(factors, self.weights, chunks[0].1.elements);
+        let Some(cap) = &self.cap else { return factors.resize(self.factors.len(), 1.0) };
+        factors.extend(self.factors.iter().zip(norms).map(|(factor, norm)| factor * norm));
+        let limit = cap.limit(factors, self.weights, elements);
         for (norm, capped) in factors.iter_mut().zip(capped) {
             *capped += u64::from(*norm > limit);
             *norm = if *norm > limit { limit / *norm } else { 1.0 };

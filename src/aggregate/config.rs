@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// The aggregation rule, which runs once per tensor.
+    /// The aggregation rule, which runs once per tensor, or per 4M elements of a larger one.
     pub rule: Rule,
     /// Norm clipping, applied first. All methods but `"none"` also cap the norm of every chunk.
     pub clip: Clip,

@@ -8,6 +8,7 @@ use super::Contribution;
 use super::block::{Block, BlockError};
 use super::exact_sum::ExactSum;
 use super::products::{Pairs, Products};
+use super::signs::add_products;
 use crate::codec::Layout;
 
 /// The Gram matrix of several vectors, as exact integers. The matrices of different blocks can
@@ -38,12 +39,17 @@ impl Gram {
         let sum = blocks.into_par_iter().fold(start, |mut partial, index| {
             let (block, products) =
                 partial.block.get_or_insert_with(|| (Block::new(n), Products::new(n)));
-            match block.read(vectors, layout, index) {
-                Ok(()) => block.for_each_chunk(layout.blocks()[index].len(), |_, chunks| {
-                    products.add_chunk(chunks, pairs, &mut partial.gram.products);
-                }),
-                Err(fault) => partial.fault = BlockError::first(partial.fault.take(), Some(fault)),
-            }
+            let (elements, gram) = (layout.blocks()[index].len(), &mut partial.gram.products);
+            let added = block.read_signs(vectors, index).and_then(|has_signs| {
+                if has_signs {
+                    block.for_each_sign_chunk(elements, |_, all| add_products(all, pairs, gram));
+                } else {
+                    block.read(vectors, layout, index)?;
+                    block.for_each_chunk(elements, |_, all| products.add_chunk(all, pairs, gram));
+                }
+                Ok(())
+            });
+            partial.fault = BlockError::first(partial.fault.take(), added.err());
             partial
         });
         let whole = sum.reduce(start, |mut a, b| {

@@ -6,11 +6,12 @@
 //! result therefore does not depend on threads, partitioning or arrival order. docs/AGGREGATION.md
 //! describes the rules, their assumptions and our variants.
 //!
-//! Each tensor is aggregated on its own, in two passes. `block` decodes updates to integers times
-//! powers of two. In the first pass, `gram` accumulates their dot products exactly. `points` clips
-//! and mixes, `space` computes distances, and `rules` chooses a coefficient per update; these
-//! see only the Gram matrix. In the second pass, `combine` applies the `caps` and computes the
-//! weighted sum, or one of the two rules in `coordinate`.
+//! Each slab (a tensor, or 4M elements of one) is aggregated on its own, in two passes. `block`
+//! decodes updates to integers times powers of two. In the first pass, `gram` accumulates their dot
+//! products exactly. `points` clips and mixes, `space` computes distances, and `rules` chooses a
+//! coefficient per update; these see only the Gram matrix. In the second pass, `combine` applies
+//! the `caps` and computes the weighted sum, or one of the two rules in `coordinate`. `signs` does
+//! both passes on packed bits.
 
 mod aggregator;
 mod block;
@@ -24,6 +25,7 @@ mod gram;
 mod points;
 mod products;
 mod rules;
+mod signs;
 mod sorting_network;
 mod space;
 mod weights;
@@ -35,7 +37,7 @@ pub use coordinate::SupportCounts;
 pub use error::Error;
 
 use crate::codec;
-use crate::codec::{Codes, Update};
+use crate::codec::{Codes, SignBlock, Update};
 use crate::crypto::PeerId;
 
 /// Maximum number of updates in one aggregate. Each thread's Gram matrix then takes 5 MB.
@@ -45,11 +47,20 @@ pub const MAX_PEERS: usize = 256;
 pub trait Contribution: Sync {
     /// Writes the codes of block `index` of the layout to `codes`.
     fn block(&self, index: usize, codes: &mut Codes) -> Result<(), codec::Error>;
+
+    /// The same without unpacking, if the update has the `sign` codec.
+    fn signs(&self, _index: usize, _signs: &mut SignBlock) -> Option<Result<(), codec::Error>> {
+        None
+    }
 }
 
 impl Contribution for Update<'_> {
     fn block(&self, index: usize, codes: &mut Codes) -> Result<(), codec::Error> {
         Update::block(self, index, codes)
+    }
+
+    fn signs(&self, index: usize, signs: &mut SignBlock) -> Option<Result<(), codec::Error>> {
+        Update::signs(self, index, signs)
     }
 }
 
@@ -98,7 +109,7 @@ pub struct UpdateStats {
 }
 
 impl AggregationStats {
-    /// Adds the statistics of other tensors of the same updates.
+    /// Adds the statistics of other slabs of the same updates.
     pub fn merge(&mut self, other: &Self) {
         if self.elements == 0 {
             return self.clone_from(other);

@@ -42,16 +42,15 @@ pub enum Error {
     /// A value to encode is infinite or NaN.
     #[error("the update has a value that is not finite, at element {element}")]
     NonFinite { element: usize },
-    /// Reading or writing failed.
-    #[error("the update cannot be {done}: {why}")]
-    Io {
-        /// "read" or "written".
-        done: &'static str,
-        /// The kind of error.
-        kind: io::ErrorKind,
-        /// The text of the operating system.
-        why: String,
-    },
+    /// Reading failed.
+    #[error("the update cannot be read: {why}")]
+    Io { kind: io::ErrorKind, why: String },
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Self {
+        Self::Io { kind: error.kind(), why: error.to_string() }
+    }
 }
 
 /// Checks the length of a block, for codecs whose blocks have a fixed length.

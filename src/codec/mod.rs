@@ -12,10 +12,10 @@ mod config;
 mod dense;
 mod e3m0;
 mod error;
+mod file;
 mod int8;
 mod layout;
 mod reader;
-mod residual;
 mod sign;
 mod top_k;
 mod update;
@@ -23,10 +23,13 @@ mod update;
 pub use codes::{Chunk, Codes, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT, Support};
 pub use config::{CodecKind, Config};
 pub use error::Error;
-pub use layout::{BLOCK, CHUNK, Layout, TensorRange};
+pub use file::UpdateFile;
+pub use layout::{BLOCK, CHUNK, Layout, SLAB, Slab, TensorRange};
 pub use reader::UpdateReader;
-pub use residual::Residual;
-pub use update::{MAX_HEADER_BYTES, Update, UpdateId, author_of, encode, encode_to};
+pub use sign::{SignBlock, SignChunk};
+pub use update::{
+    MAX_HEADER_BYTES, Update, UpdateId, author_of, check_finite, encode, encode_slab, header,
+};
 
 use std::fmt;
 
@@ -48,8 +51,14 @@ pub trait Codec: Send + Sync + fmt::Debug {
     /// Maximum size of a block of `elements` elements.
     fn max_bytes(&self, elements: usize) -> usize;
 
-    /// Whether the compression error of one update is added to the next ([`Residual`]).
+    /// Whether this is the `sign` codec, whose blocks can stay packed ([`SignBlock`]).
+    fn is_sign(&self) -> bool {
+        false
+    }
+
+    /// Whether the compression error of one update is added to the next (Karimireddy et al. 2019,
+    /// arXiv:1901.09847; with decay: SparseLoCo, arXiv:2508.15706). `sign` trains better without.
     fn uses_error_feedback(&self) -> bool {
-        true
+        !self.is_sign()
     }
 }

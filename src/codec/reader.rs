@@ -1,10 +1,9 @@
 //! A streaming reader for updates.
 
-use std::io;
 use std::io::Read;
 
 use super::update::{check_header, check_length, header};
-use super::{Codec, Codes, Error, Layout, UpdateId};
+use super::{Codec, Codes, Error, Layout, SignBlock, UpdateId};
 
 /// Reads an update block by block. It never stores more than the bytes of one block.
 #[derive(Debug)]
@@ -34,6 +33,20 @@ impl<'a, R: Read> UpdateReader<'a, R> {
     /// Decodes the next block and returns its number. After the last block it returns `None`, and
     /// there must be no more bytes. After an error the rest cannot be read.
     pub fn next_block(&mut self, codes: &mut Codes) -> Result<Option<usize>, Error> {
+        let codec = self.codec;
+        self.next(|bytes, elements| codec.decode(bytes, elements, codes))
+    }
+
+    /// Like [`Self::next_block`], but only validates the block, which may be much faster. `scratch`
+    /// is unspecified afterwards.
+    pub fn check_block(&mut self, scratch: &mut Codes) -> Result<Option<usize>, Error> {
+        if self.codec.is_sign() { self.next(SignBlock::check) } else { self.next_block(scratch) }
+    }
+
+    fn next(
+        &mut self,
+        decode: impl FnOnce(&[u8], usize) -> Result<(), Error>,
+    ) -> Result<Option<usize>, Error> {
         let Some(block) = self.layout.blocks().get(self.next) else {
             return match fetch(&mut self.from, 1, &mut self.bytes)? {
                 0 => Ok(None),
@@ -41,13 +54,13 @@ impl<'a, R: Read> UpdateReader<'a, R> {
             };
         };
         let index = self.next;
-        self.read(block.len(), codes)
+        self.read(block.len()).and_then(|()| decode(&self.bytes, block.len()))
             .map_err(|source| Error::Block { block: index, source: Box::new(source) })?;
         self.next += 1;
         Ok(Some(index))
     }
 
-    fn read(&mut self, elements: usize, codes: &mut Codes) -> Result<(), Error> {
+    fn read(&mut self, elements: usize) -> Result<(), Error> {
         let bytes = fetch(&mut self.from, 4, &mut self.bytes)?;
         let Some(length) = self.bytes.first_chunk() else {
             return Err(Error::Truncated { bytes, place: "a block's length" });
@@ -57,13 +70,12 @@ impl<'a, R: Read> UpdateReader<'a, R> {
         if bytes < length {
             return Err(Error::Truncated { bytes, place: "a block" });
         }
-        self.codec.decode(&self.bytes, elements, codes)
+        Ok(())
     }
 }
 
 /// Overwrites `bytes` with the next `count` bytes, or fewer at the end. Returns their number.
 fn fetch(from: &mut impl Read, count: usize, bytes: &mut Vec<u8>) -> Result<usize, Error> {
     bytes.clear();
-    let read = from.by_ref().take(count as u64).read_to_end(bytes);
-    read.map_err(|e: io::Error| Error::Io { done: "read", kind: e.kind(), why: e.to_string() })
+    Ok(from.by_ref().take(count as u64).read_to_end(bytes)?)
 }

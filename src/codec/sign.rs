@@ -12,6 +12,90 @@ use super::{CHUNK, Codec, Codes, Error, MAX_EXPONENT, MIN_EXPONENT};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sign;
 
+/// A valid block of the `sign` codec, still packed: a 32nd of the memory of its [`Codes`].
+#[derive(Clone, Debug, Default)]
+pub struct SignBlock {
+    bytes: Vec<u8>,
+    elements: usize,
+}
+
+/// A chunk of a [`SignBlock`].
+#[derive(Clone, Copy, Debug)]
+pub struct SignChunk<'a> {
+    /// Number of elements.
+    pub elements: usize,
+    /// Every element has the magnitude `2^exponent`. `None` if all are zero.
+    pub exponent: Option<i32>,
+    /// Bit `i % 8` of byte `i / 8` is set if element `i` is negative. Spare bits are zero.
+    pub bits: &'a [u8],
+}
+
+impl SignBlock {
+    /// Chunk number `index`.
+    pub fn chunk(&self, index: usize) -> SignChunk<'_> {
+        chunk(&self.bytes, self.elements, index)
+    }
+
+    pub(super) fn read(&mut self, bytes: &[u8], elements: usize) -> Result<(), Error> {
+        Self::check(bytes, elements)?;
+        bytes.clone_into(&mut self.bytes);
+        self.elements = elements;
+        Ok(())
+    }
+
+    pub(super) fn encode(values: &[f32], out: &mut Vec<u8>) {
+        for chunk in values.chunks(CHUNK) {
+            let Some(exponent) = exponent(chunk) else {
+                out.push(ZEROS);
+                out.resize(out.len() + chunk.len().div_ceil(8), 0);
+                continue;
+            };
+            out.push(exponent as i8 as u8);
+            // Subnormal numbers count as +0.
+            let bit = |(i, x): (usize, &f32)| u8::from(*x <= -f32::MIN_POSITIVE) << i;
+            let pack = |eight: &[f32]| eight.iter().enumerate().map(bit).fold(0, |a, b| a | b);
+            let (whole, rest) = chunk.as_chunks::<8>();
+            out.extend(whole.iter().map(|eight| pack(eight)));
+            out.extend((!rest.is_empty()).then(|| pack(rest)));
+        }
+    }
+
+    pub(super) fn check(bytes: &[u8], elements: usize) -> Result<(), Error> {
+        expect_length(bytes, Sign.max_bytes(elements))?;
+        if !elements.is_multiple_of(8) && bytes[bytes.len() - 1] >> (elements % 8) > 0 {
+            return Err(Error::NotCanonical { what: "a chunk has trailing bits" });
+        }
+        for chunk in bytes.chunks(CHUNK_BYTES) {
+            if chunk[0] != ZEROS {
+                read_exponent(chunk[0])?;
+            } else if chunk[1..].iter().any(|&byte| byte > 0) {
+                return Err(Error::NotCanonical { what: "negative zero" });
+            }
+        }
+        Ok(())
+    }
+}
+
+fn chunk(block: &[u8], elements: usize, index: usize) -> SignChunk<'_> {
+    let (bytes, elements) = (&block[index * CHUNK_BYTES..], CHUNK.min(elements - index * CHUNK));
+    let exponent = (bytes[0] != ZEROS).then_some(i32::from(bytes[0] as i8));
+    SignChunk { elements, exponent, bits: &bytes[1..][..elements.div_ceil(8)] }
+}
+
+fn unpack(block: &[u8], elements: usize, codes: &mut Codes) {
+    codes.clear();
+    for index in 0..elements.div_ceil(CHUNK) {
+        let SignChunk { elements, exponent, bits } = chunk(block, elements, index);
+        let code = |i: usize| 1 - 2 * i32::from(bits[i / 8] >> (i % 8) & 1);
+        match exponent {
+            Some(exponent) => codes.push_dense(exponent, (0..elements).map(code)),
+            None => codes.push_dense(MIN_EXPONENT, std::iter::repeat_n(0, elements)),
+        };
+    }
+}
+
+/// An exponent and the signs.
+const CHUNK_BYTES: usize = 1 + CHUNK / 8;
 /// Replaces the exponent of a chunk that has only zeros.
 const ZEROS: u8 = 0x80;
 
@@ -21,58 +105,23 @@ impl Codec for Sign {
     }
 
     fn encode(&self, values: &[f32], codes: &mut Codes, out: &mut Vec<u8>) {
-        codes.clear();
-        for chunk in values.chunks(CHUNK) {
-            let first = out.len();
-            out.resize(first + 1 + chunk.len().div_ceil(8), 0);
-            let Some(exponent) = exponent(chunk) else {
-                out[first] = ZEROS;
-                codes.push_dense(MIN_EXPONENT, std::iter::repeat_n(0, chunk.len()));
-                continue;
-            };
-            out[first] = exponent as i8 as u8;
-            let is_negative = |x: &f32| flushed(*x) < 0.0;
-            for (byte, eight) in out[first + 1..].iter_mut().zip(chunk.chunks(8)) {
-                let bits = eight.iter().enumerate();
-                *byte = bits.fold(0, |byte, (i, x)| byte | u8::from(is_negative(x)) << i);
-            }
-            codes.push_dense(exponent, chunk.iter().map(|x| if is_negative(x) { -1 } else { 1 }));
-        }
+        let first = out.len();
+        SignBlock::encode(values, out);
+        unpack(&out[first..], values.len(), codes);
     }
 
     fn decode(&self, bytes: &[u8], elements: usize, codes: &mut Codes) -> Result<(), Error> {
-        codes.clear();
-        expect_length(bytes, self.max_bytes(elements))?;
-        for (i, chunk) in bytes.chunks(1 + CHUNK / 8).enumerate() {
-            let elements = CHUNK.min(elements - i * CHUNK);
-            let (first, signs) = (chunk[0], &chunk[1..]);
-            let after = signs
-                .last()
-                .filter(|_| !elements.is_multiple_of(8))
-                .map_or(0, |b| b >> (elements % 8));
-            if after > 0 {
-                return Err(Error::NotCanonical { what: "a chunk has trailing bits" });
-            }
-            if first == ZEROS {
-                if signs.iter().any(|&byte| byte > 0) {
-                    return Err(Error::NotCanonical { what: "negative zero" });
-                }
-                codes.push_dense(MIN_EXPONENT, std::iter::repeat_n(0, elements));
-                continue;
-            }
-            let code = |i: usize| 1 - 2 * i32::from(signs[i / 8] >> (i % 8) & 1);
-            codes.push_dense(read_exponent(first)?, (0..elements).map(code));
-        }
+        SignBlock::check(bytes, elements)?;
+        unpack(bytes, elements, codes);
         Ok(())
     }
 
-    // Training is better without it, and a member then has no residual to keep in memory.
-    fn uses_error_feedback(&self) -> bool {
-        false
+    fn is_sign(&self) -> bool {
+        true
     }
 
     fn max_bytes(&self, elements: usize) -> usize {
-        elements / CHUNK * (1 + CHUNK / 8)
+        elements / CHUNK * CHUNK_BYTES
             + if !elements.is_multiple_of(CHUNK) { 1 + (elements % CHUNK).div_ceil(8) } else { 0 }
     }
 }

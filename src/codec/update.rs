@@ -1,11 +1,12 @@
 //! The framing of an update: a header, followed by length-prefixed blocks.
 
-use std::io::Write;
+use std::fs::File;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 
 use rayon::prelude::*;
 
-use super::{Codec, Codes, Error, Layout};
+use super::{BLOCK, Codec, Codes, Error, Layout, SignBlock};
 use crate::crypto::{Hash, PeerId};
 
 /// Identifies an update. Readers check it before anything else.
@@ -29,98 +30,69 @@ impl UpdateId {
     }
 }
 
-/// An update whose header was read. Its blocks are decoded and checked one by one.
+/// An update, or some consecutive blocks of it, whose header was read. Blocks are decoded and
+/// checked one by one.
 #[derive(Debug)]
 pub struct Update<'a> {
-    bytes: &'a [u8],
-    codec: &'a dyn Codec,
-    /// For each block, its range in `bytes` and its number of elements.
-    blocks: Vec<(Range<usize>, usize)>,
+    pub(super) source: Source<'a>,
+    pub(super) codec: &'a dyn Codec,
+    /// The number of the first block.
+    pub(super) first: usize,
+    /// For each block, its range in the source and its number of elements.
+    pub(super) blocks: Vec<(Range<usize>, usize)>,
 }
 
-/// Encodes the update `values` (flat, of `layout`). `values` becomes the residual: each element is
-/// `u - decoded`, rounded once. Values that are not finite are an error; then `values` is
-/// unchanged.
+#[derive(Debug)]
+pub(super) enum Source<'a> {
+    Memory(&'a [u8]),
+    File(File),
+}
+
+/// Encodes the update `values` (flat, of `layout`). With error feedback, `values` becomes the
+/// residual. Values that are not finite are an error; then `values` is unchanged.
 pub fn encode(
     codec: &dyn Codec,
     layout: &Layout,
     id: &UpdateId,
     values: &mut [f32],
 ) -> Result<Vec<u8>, Error> {
-    let mut bytes = Vec::new();
-    encode_to(&mut bytes, codec, layout, id, values)?;
-    Ok(bytes)
-}
-
-/// The same as [`encode`], but writes to `out` and returns the number of bytes. It stores only some
-/// blocks per thread. If `out` fails, some blocks of `values` may already be residuals although
-/// their bytes were not written.
-pub fn encode_to(
-    mut out: impl Write,
-    codec: &dyn Codec,
-    layout: &Layout,
-    id: &UpdateId,
-    values: &mut [f32],
-) -> Result<u64, Error> {
-    check_values(layout, values)?;
-    let mut put = |bytes: &[u8]| {
-        let failed =
-            |e: std::io::Error| Error::Io { done: "written", kind: e.kind(), why: e.to_string() };
-        out.write_all(bytes).map(|()| bytes.len() as u64).map_err(failed)
-    };
-    let mut written = put(&header(codec, layout, id))?;
-    let mut rest = values;
-    for blocks in layout.blocks().chunks(BLOCKS_PER_THREAD * rayon::current_num_threads()) {
-        let mut parts = Vec::with_capacity(blocks.len());
-        for block in blocks {
-            let (current, remaining) = rest.split_at_mut(block.len());
-            parts.push(current);
-            rest = remaining;
-        }
-        let encoded: Vec<Vec<u8>> = parts
-            .into_par_iter()
-            .map_init(Codes::default, |codes, values| {
-                let mut out = Vec::new();
-                codec.encode(values, codes, &mut out);
-                codes.subtract_from(values);
-                out
-            })
-            .collect();
-        for block in encoded {
-            written += put(&(block.len() as u32).to_le_bytes())?;
-            written += put(&block)?;
-        }
-    }
-    Ok(written)
-}
-
-/// The same bytes as [`encode`], without changing or copying `values`.
-pub(super) fn encode_without_residual(
-    codec: &dyn Codec,
-    layout: &Layout,
-    id: &UpdateId,
-    values: &[f32],
-) -> Result<Vec<u8>, Error> {
-    check_values(layout, values)?;
-    let mut bytes = header(codec, layout, id);
-    for blocks in layout.blocks().chunks(BLOCKS_PER_THREAD * rayon::current_num_threads()) {
-        let encoded = blocks.par_iter().map_init(Codes::default, |codes, block| {
-            let mut out = Vec::new();
-            codec.encode(&values[block.clone()], codes, &mut out);
-            out
-        });
-        for block in encoded.collect::<Vec<_>>() {
-            bytes.extend((block.len() as u32).to_le_bytes());
-            bytes.extend(block);
-        }
-    }
-    Ok(bytes)
-}
-
-fn check_values(layout: &Layout, values: &[f32]) -> Result<(), Error> {
     assert_eq!(values.len(), layout.elements(), "elements of an update");
-    let first = values.par_iter().position_first(|x| !x.is_finite());
-    first.map_or(Ok(()), |element| Err(Error::NonFinite { element }))
+    check_finite(values, 0)?;
+    let mut bytes = header(codec, layout, id);
+    for slab in layout.slabs() {
+        encode_slab(codec, &mut values[slab.range.clone()], &mut bytes);
+    }
+    Ok(bytes)
+}
+
+/// Appends the blocks of one slab, whose `values` must be finite. An update is its [`header`]
+/// followed by all its slabs. If the codec [uses error feedback](Codec::uses_error_feedback),
+/// each value becomes `value - decoded`, rounded once.
+pub fn encode_slab(codec: &dyn Codec, values: &mut [f32], out: &mut Vec<u8>) {
+    let encoded = values.par_chunks_mut(BLOCK).map_init(Codes::default, |codes, values| {
+        let mut bytes = Vec::new();
+        if codec.is_sign() {
+            SignBlock::encode(values, &mut bytes);
+        } else {
+            codec.encode(values, codes, &mut bytes);
+            codes.subtract_from(values);
+        }
+        bytes
+    });
+    for block in encoded.collect::<Vec<_>>() {
+        out.extend((block.len() as u32).to_le_bytes());
+        out.extend(block);
+    }
+}
+
+/// Checks the values that begin at element `first` of an update.
+pub fn check_finite(values: &[f32], first: usize) -> Result<(), Error> {
+    // Without an early exit, this loop is vectorized.
+    let is_finite = |block: &[f32]| block.iter().fold(true, |all, x| all & x.is_finite());
+    if values.par_chunks(BLOCK).all(is_finite) {
+        return Ok(());
+    }
+    Err(Error::NonFinite { element: first + values.iter().take_while(|x| x.is_finite()).count() })
 }
 
 impl<'a> Update<'a> {
@@ -149,22 +121,42 @@ impl<'a> Update<'a> {
             next += length;
         }
         match bytes.len() - next {
-            0 => Ok(Self { bytes, codec, blocks }),
+            0 => Ok(Self { source: Source::Memory(bytes), codec, first: 0, blocks }),
             bytes => Err(Error::TrailingBytes { bytes, place: "the update" }),
         }
     }
 
     /// Decodes block `index` of the layout.
     pub fn block(&self, index: usize, codes: &mut Codes) -> Result<(), Error> {
-        let (range, elements) = &self.blocks[index];
-        let decoded = self.codec.decode(&self.bytes[range.clone()], *elements, codes);
+        self.read(index, |bytes, elements| self.codec.decode(bytes, elements, codes))
+    }
+
+    /// Reads block `index` without unpacking its bits. `None` if the codec is not `sign`.
+    pub fn signs(&self, index: usize, signs: &mut SignBlock) -> Option<Result<(), Error>> {
+        self.codec.is_sign().then(|| self.read(index, |bytes, elements| signs.read(bytes, elements)))
+    }
+
+    fn read(
+        &self,
+        index: usize,
+        decode: impl FnOnce(&[u8], usize) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (range, elements) = self.blocks[index - self.first].clone();
+        let decoded = match &self.source {
+            Source::Memory(bytes) => decode(&bytes[range], elements),
+            Source::File(file) => {
+                let mut bytes = vec![0; range.len()];
+                file.read_exact_at(&mut bytes, range.start as u64)?;
+                decode(&bytes, elements)
+            }
+        };
         decoded.map_err(|source| Error::Block { block: index, source: Box::new(source) })
     }
 
     /// Decodes all blocks into one vector.
     pub fn to_dense(&self) -> Result<Vec<f32>, Error> {
         let (mut values, mut codes) = (Vec::new(), Codes::default());
-        for (index, (_, elements)) in self.blocks.iter().enumerate() {
+        for (index, (_, elements)) in (self.first..).zip(&self.blocks) {
             self.block(index, &mut codes)?;
             let start = values.len();
             values.resize(start + elements, 0.0);
@@ -201,7 +193,7 @@ pub(super) fn check_length(
 }
 
 /// The header: format and version, codec, layout, job, round, fragment, author.
-pub(super) fn header(codec: &dyn Codec, layout: &Layout, id: &UpdateId) -> Vec<u8> {
+pub fn header(codec: &dyn Codec, layout: &Layout, id: &UpdateId) -> Vec<u8> {
     let spec = codec.spec();
     let mut bytes = FORMAT.to_vec();
     bytes.push(spec.len() as u8);
@@ -271,6 +263,3 @@ pub const MAX_HEADER_BYTES: usize = 256;
 
 /// `NSU` and the version.
 const FORMAT: [u8; 4] = *b"NSU2";
-
-/// Blocks that each thread encodes before they are written.
-const BLOCKS_PER_THREAD: usize = 4;

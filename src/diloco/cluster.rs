@@ -1,11 +1,13 @@
 //! One cluster of the federation: its spans of inner training, and their updates.
 
+use std::ops::Range;
 use std::sync::Arc;
 
-use super::{
-    ContributionStats, Error, Fragment, InnerTrainer, OuterState, Settings, StepAssignment, reduce,
-};
-use crate::codec::{Codec, Residual, UpdateId};
+use rayon::prelude::*;
+
+use super::fragment::SlabGroup;
+use super::{Error, Fragment, InnerTrainer, OuterState, Settings, StepAssignment};
+use crate::codec::{self, BLOCK, Codec, UpdateId};
 use crate::crypto::{Domain, Hash, Hasher, PeerId, SigningKey};
 use crate::data::{Batch, Loader};
 use crate::protocol::{SchedulePosition, SpanId};
@@ -17,8 +19,7 @@ use crate::train::{PrivateTraining, SpanRate, StepOutcome, StopReasons, Trainer}
 /// [`Self::contribute`]. [`Self::follow`] takes in an exchange's outer step, `overlap_steps` into
 /// the next one.
 ///
-/// The caller owns the outer states, and passes those of all fragments as `outer`. Only rank 0
-/// needs them: the other ranks pass an empty slice, and hold nothing but their share of the model.
+/// The caller owns the outer state, and passes this rank's slice of every fragment as `outer`.
 #[derive(Debug)]
 pub struct Cluster<I = Trainer> {
     trainer: I,
@@ -26,6 +27,8 @@ pub struct Cluster<I = Trainer> {
     codec: Arc<dyn Codec>,
     job: Hash,
     parts: Vec<FragmentState>,
+    /// With overlap: this rank's slice of the local weights when the last update was made.
+    sent: Vec<f32>,
     span: SpanId,
     assignment: StepAssignment,
     schedule: SchedulePosition,
@@ -49,9 +52,8 @@ pub struct ClusterSetup<I = Trainer> {
 #[derive(Debug)]
 struct FragmentState {
     fragment: Fragment,
-    residual: Residual,
-    /// The span's last pseudo-gradient; empty before the first one, or without `correlation`.
-    last: Vec<f32>,
+    /// This rank's slice of what has not been sent yet; empty without error feedback.
+    residual: Vec<f32>,
 }
 
 impl<I: InnerTrainer> Cluster<I> {
@@ -59,9 +61,10 @@ impl<I: InnerTrainer> Cluster<I> {
     pub fn new(setup: ClusterSetup<I>) -> Self {
         let ClusterSetup { trainer, settings, codec, job } = setup;
         let part =
-            |fragment| FragmentState { fragment, residual: Residual::default(), last: Vec::new() };
+            |fragment| FragmentState { fragment, residual: Vec::new() };
         Self {
             parts: trainer.fragments(settings.fragments).into_iter().map(part).collect(),
+            sent: Vec::new(),
             span: SpanId { first: 0, author: PeerId([0; 32]) },
             assignment: StepAssignment::default(),
             schedule: SchedulePosition { batches_before: 0, batches_per_step: 0, total_batches: 1 },
@@ -75,15 +78,14 @@ impl<I: InnerTrainer> Cluster<I> {
 
     /// Begins `span` from the outer weights before its first exchange, with zero optimizer state
     /// and zero residuals. Nothing that the cluster did before affects it. Collective.
-    pub fn restart(&mut self, span: SpanId, outer: &[Arc<OuterState>]) -> Result<(), Error> {
+    pub fn restart(&mut self, span: SpanId, outer: &[OuterState]) -> Result<(), Error> {
         self.span = span;
         self.trainer.restart(self.first_step())?;
-        for (index, part) in self.parts.iter_mut().enumerate() {
-            let weights = weights_of(outer, index);
-            self.trainer.write_tensors(&part.fragment.tensors, weights)?;
-            part.residual.reset(self.codec.as_ref(), weights.len());
-            part.last.clear();
+        for (part, OuterState { weights, .. }) in self.parts.iter_mut().zip(outer) {
+            part.fragment.write(&mut self.trainer, weights)?;
+            part.residual.resize(if self.codec.uses_error_feedback() { weights.len() } else { 0 }, 0.0);
         }
+        self.forget_residuals();
         self.execution = Hasher::new(Domain::ExecutionKey);
         self.execution.update(self.job.as_bytes()).update(&span.first.to_le_bytes());
         self.execution.update(&span.author.0);
@@ -103,64 +105,89 @@ impl<I: InnerTrainer> Cluster<I> {
         if first == 0 || step >= length { 1.0 } else { step as f64 / length as f64 }
     }
 
-    /// The pseudo-gradient of a fragment, flat: outer minus local weights. Collective, and empty on
-    /// ranks other than 0.
+    /// Encodes this rank's part of the update of `exchange`, one slab at a time. The parts of all
+    /// ranks, in order, are the update. Collective, but [`Error::NonFinite`] is this rank's alone.
+    pub fn contribute(&mut self, exchange: u64, outer: &[OuterState]) -> Result<Vec<u8>, Error> {
+        let id = self.update_id(exchange);
+        let (mut encoder, mut residual) = self.encoder(&id);
+        self.for_each_delta(id.fragment as usize, outer, |own, delta| {
+            encoder.add(delta, residual.get_mut(own));
+        })?;
+        self.parts[id.fragment as usize].residual = residual;
+        encoder.bytes.ok_or(Error::NonFinite { round: id.round })
+    }
+
+    /// This rank's slice of the pseudo-gradient of a fragment: outer minus local weights. With
+    /// [`Self::contribute_delta`] it replaces [`Self::contribute`], for callers that change it.
+    /// Collective.
     pub fn pseudo_gradient(
-        &self,
-        fragment: usize,
-        outer: &[Arc<OuterState>],
-    ) -> Result<Vec<f32>, Error> {
-        let outer = weights_of(outer, fragment);
-        let mut local = vec![0.0; outer.len()];
-        self.trainer.read_tensors(&self.parts[fragment].fragment.tensors, &mut local)?;
-        reduce::apply_elementwise(&mut local, outer, |local, outer| outer - local);
-        Ok(local)
-    }
-
-    /// Encodes the update of `exchange` from the residual and `delta`, the pseudo-gradient of its
-    /// fragment. For rank 0 only.
-    pub fn contribute(
         &mut self,
-        exchange: u64,
-        delta: Vec<f32>,
-    ) -> Result<(Arc<[u8]>, ContributionStats), Error> {
-        let (id, decay) = (self.update_id(exchange), self.settings.residual_decay as f32);
-        let (round, fragment) = (id.round, id.fragment as usize);
-        let part = &mut self.parts[fragment];
-        let (codec, layout) = (self.codec.as_ref(), &part.fragment.layout);
-        let bytes = part.residual.encode(decay, &delta, codec, layout, &id);
-        let bytes = bytes.map_err(|source| Error::Update { round, fragment, source })?;
-        let squares = reduce::sum_of_squares(&delta);
-        let lag1 = (!part.last.is_empty()).then(|| {
-            let before = reduce::sum_of_squares(&part.last);
-            reduce::cosine(squares, before, reduce::inner_product(&delta, &part.last))
-        });
-        let stats = ContributionStats {
-            pseudo_gradient_norm: squares.sqrt(),
-            pseudo_gradient_lag1: lag1.flatten(),
-            residual_norm: reduce::sum_of_squares(part.residual.values()).sqrt(),
-            update_bytes: bytes.len() as u64,
-            bits_per_weight: bytes.len() as f64 * 8.0 / delta.len().max(1) as f64,
-        };
-        if self.settings.correlation {
-            part.last = delta;
-        }
-        Ok((bytes.into(), stats))
+        fragment: usize,
+        outer: &[OuterState],
+    ) -> Result<Vec<f32>, Error> {
+        let mut slice = Vec::with_capacity(outer[fragment].weights.len());
+        self.for_each_delta(fragment, outer, |_, delta| slice.extend_from_slice(delta))?;
+        Ok(slice)
     }
 
-    /// Follows the outer step that a fragment has just taken: its local weights become
-    /// `alpha·local + (1 - alpha)·outer`. Collective.
-    pub fn follow(&mut self, fragment: usize, outer: &[Arc<OuterState>]) -> Result<(), Error> {
-        let (tensors, outer) =
-            (&self.parts[fragment].fragment.tensors, weights_of(outer, fragment));
-        let (alpha, rest) = (self.settings.blend as f32, (1.0 - self.settings.blend) as f32);
-        if alpha == 0.0 {
-            return Ok(self.trainer.write_tensors(tensors, outer)?);
+    /// Like [`Self::contribute`], from this rank's slice of a pseudo-gradient.
+    pub fn contribute_delta(&mut self, exchange: u64, delta: &mut [f32]) -> Result<Vec<u8>, Error> {
+        let id = self.update_id(exchange);
+        let (mut encoder, mut residual) = self.encoder(&id);
+        let part = &mut self.parts[id.fragment as usize];
+        for (_, own) in part.fragment.owned_slabs(self.trainer.place()) {
+            encoder.add(&mut delta[own.clone()], residual.get_mut(own));
         }
-        let mut local = vec![0.0; outer.len()];
-        self.trainer.read_tensors(tensors, &mut local)?;
-        reduce::apply_elementwise(&mut local, outer, |local, outer| alpha * local + rest * outer);
-        Ok(self.trainer.write_tensors(tensors, &local)?)
+        part.residual = residual;
+        encoder.bytes.ok_or(Error::NonFinite { round: id.round })
+    }
+
+    /// An encoder, and the residual that it needs, which the caller must put back.
+    fn encoder(&mut self, id: &UpdateId) -> (Encoder, Vec<f32>) {
+        let (part, codec) = (&mut self.parts[id.fragment as usize], self.codec.clone());
+        let header = || codec::header(codec.as_ref(), &part.fragment.layout, id);
+        let bytes = Some(if self.trainer.place().rank == 0 { header() } else { Vec::new() });
+        let decay = self.settings.residual_decay as f32;
+        (Encoder { codec, decay, bytes }, std::mem::take(&mut part.residual))
+    }
+
+    /// Calls `visit` with the range and the pseudo-gradient of each of this rank's slabs.
+    fn for_each_delta(
+        &mut self,
+        fragment: usize,
+        outer: &[OuterState],
+        mut visit: impl FnMut(Range<usize>, &mut [f32]),
+    ) -> Result<(), Error> {
+        let (outer, mut slab) = (&outer[fragment].weights, Vec::new());
+        self.sent.resize(if self.settings.overlap_steps > 0 { outer.len() } else { 0 }, 0.0);
+        for SlabGroup { ranges, own } in self.parts[fragment].fragment.groups(self.trainer.place()) {
+            slab.resize(own.len(), 0.0);
+            self.trainer.read_ranges(&ranges, &mut slab)?;
+            if let Some(sent) = self.sent.get_mut(own.clone()) {
+                sent.copy_from_slice(&slab);
+            }
+            combine(&mut slab, &outer[own.clone()], |local, outer| outer - local);
+            visit(own, &mut slab);
+        }
+        Ok(())
+    }
+
+    /// Follows the outer step that a fragment has just taken. Its local weights become the outer
+    /// ones, plus what the overlapping steps have added since its update. Collective.
+    pub fn follow(&mut self, fragment: usize, outer: &[OuterState]) -> Result<(), Error> {
+        let (outer, fragment) = (&outer[fragment].weights, &self.parts[fragment].fragment);
+        if self.settings.overlap_steps == 0 {
+            return Ok(fragment.write(&mut self.trainer, outer)?);
+        }
+        let mut slab = Vec::new();
+        for SlabGroup { ranges, own } in fragment.groups(self.trainer.place()) {
+            slab.resize(own.len(), 0.0);
+            self.trainer.read_ranges(&ranges, &mut slab)?;
+            combine(&mut slab, &self.sent[own.clone()], |local, sent| local - sent);
+            combine(&mut slab, &outer[own], |progress, outer| outer + progress);
+            self.trainer.write_ranges(&ranges, &mut slab)?;
+        }
+        Ok(self.trainer.round_weights()?)
     }
 
     /// Counts `steps` inner steps without computing them.
@@ -168,11 +195,9 @@ impl<I: InnerTrainer> Cluster<I> {
         self.trainer.skip(steps);
     }
 
-    /// Drops the residuals, as an attack.
+    /// Zeroes the residuals. Within a span, that is an attack.
     pub fn forget_residuals(&mut self) {
-        for part in &mut self.parts {
-            part.residual.reset(self.codec.as_ref(), part.residual.values().len());
-        }
+        self.parts.iter_mut().for_each(|part| part.residual.fill(0.0));
     }
 
     /// The identity of this cluster's update for `exchange`.
@@ -197,8 +222,8 @@ impl<I: InnerTrainer> Cluster<I> {
         &self.parts[fragment].fragment
     }
 
-    /// The error-feedback residual of a fragment; empty if the codec has none.
-    pub fn residual(&self, fragment: usize) -> &Residual {
+    /// This rank's slice of a fragment's error-feedback residual; empty if the codec has none.
+    pub fn residual(&self, fragment: usize) -> &[f32] {
         &self.parts[fragment].residual
     }
 
@@ -292,7 +317,34 @@ impl Cluster {
     }
 }
 
-/// The outer weights of a fragment; empty on a rank that has none.
-fn weights_of(outer: &[Arc<OuterState>], fragment: usize) -> &[f32] {
-    outer.get(fragment).map_or(&[], |state| state.weights())
+/// Appends slabs to an update.
+struct Encoder {
+    codec: Arc<dyn Codec>,
+    decay: f32,
+    /// `None` after a value that is not finite.
+    bytes: Option<Vec<u8>>,
+}
+
+impl Encoder {
+    /// Encodes `delta`, or with error feedback `decay * residual + delta`.
+    fn add(&mut self, delta: &mut [f32], residual: Option<&mut [f32]>) {
+        let decay = self.decay;
+        let values = match residual {
+            Some(residual) => {
+                combine(residual, delta, |error, delta| decay * error + delta);
+                residual
+            }
+            None => delta,
+        };
+        self.bytes.take_if(|_| codec::check_finite(values, 0).is_err());
+        if let Some(bytes) = &mut self.bytes {
+            codec::encode_slab(self.codec.as_ref(), values, bytes);
+        }
+    }
+}
+
+/// `x = f(x, y)`, element by element.
+fn combine(x: &mut [f32], y: &[f32], f: impl Fn(f32, f32) -> f32 + Sync) {
+    let blocks = x.par_chunks_mut(BLOCK).zip(y.par_chunks(BLOCK));
+    blocks.for_each(|(x, y)| x.iter_mut().zip(y).for_each(|(x, y)| *x = f(*x, *y)));
 }

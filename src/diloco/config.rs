@@ -23,24 +23,18 @@ pub struct Config {
     /// Outer momentum, below 1. Default: 0 for `"sgd"`, else 0.9.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub momentum: Option<f64>,
-    /// Clips the Euclidean norm of a fragment's outer step to this value. 0: no clipping.
-    pub max_step_norm: f64,
     /// Decay of the error-feedback residual before it is added to the next update; 0 to 1.
     pub residual_decay: f64,
     /// Number of fragments (P), which are exchanged at different times (Streaming DiLoCo); 1 to the
     /// number of layers.
     pub fragments: usize,
     /// Inner steps (tau) between a fragment's update and its outer step, which overlap the exchange
-    /// with training. Below `inner_steps / fragments`.
+    /// with training. Their progress is kept. Below `inner_steps / fragments`. `genesis new` writes
+    /// a fifth of that, or with `--mbit` enough for the transfers, unless the model may grow.
     pub overlap_steps: u64,
-    /// Share of the local weights (alpha) that is kept after an outer step; from 0 to below 1.
-    pub blend: f64,
     /// Inner steps over which AdamW's learning rate rises linearly at the start of a span, when its
     /// moments have been reset. Keep it well below the span's length. 0: no ramp.
     pub restart_ramp_steps: u64,
-    /// Log the correlation of each pseudo-gradient and aggregate with the previous one. Costs two
-    /// more copies of the weights; does not affect results.
-    pub correlation: bool,
 }
 
 /// The outer optimizer.
@@ -62,13 +56,10 @@ impl Default for Config {
             optimizer: None,
             lr: None,
             momentum: None,
-            max_step_norm: 0.0,
             residual_decay: 0.95,
             fragments: 1,
             overlap_steps: 0,
-            blend: 0.0,
             restart_ramp_steps: 40,
-            correlation: true,
         }
     }
 }

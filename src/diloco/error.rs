@@ -1,6 +1,6 @@
 //! Why a round of the outer loop failed.
 
-use crate::{aggregate, codec, train};
+use crate::{aggregate, train};
 
 /// A failure of the outer loop.
 #[derive(Debug, thiserror::Error)]
@@ -8,16 +8,6 @@ pub enum Error {
     /// The inner trainer failed.
     #[error(transparent)]
     Train(#[from] train::Error),
-    /// This cluster's update cannot be encoded.
-    #[error("cannot encode the update of fragment {fragment} in round {round}")]
-    Update {
-        /// Which round, from 0.
-        round: u64,
-        /// Which fragment, from 0.
-        fragment: usize,
-        /// The cause.
-        source: codec::Error,
-    },
     /// The updates of a round cannot be aggregated.
     #[error("round {round}: no aggregate; {rejected} updates were rejected")]
     Aggregate {
@@ -28,11 +18,9 @@ pub enum Error {
         /// The cause.
         source: Box<aggregate::Error>,
     },
-    /// A value is infinite or NaN.
-    #[error("round {round}: {what} has a value that is not finite; nothing was applied")]
+    /// This cluster's pseudo-gradient has an infinite value or a NaN.
+    #[error("round {round}: the update has a value that is not finite")]
     NonFinite {
-        /// The affected quantity.
-        what: &'static str,
         /// In which round, from 0.
         round: u64,
     },

@@ -1,8 +1,12 @@
 //! Model fragments that are exchanged at different times (Streaming DiLoCo: Douillard et al. 2025,
 //! arXiv:2501.18512).
 
+use std::ops::Range;
+
+use super::{InnerTrainer, RankPlace};
 use crate::codec::Layout;
 use crate::model::{Bucket, Dims, Params, TiedHead};
+use crate::train::{self, WeightRange};
 
 /// Whole tensors of a model, in canonical order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,6 +17,65 @@ pub struct Fragment {
     pub tensors: Vec<usize>,
     /// Its flat vector.
     pub layout: Layout,
+}
+
+/// At most one slab of every rank. The ranks move these at once, and then each works on its own.
+pub(super) struct SlabGroup {
+    pub ranges: Vec<WeightRange>,
+    /// This rank's slab within its slice; empty if it has none here.
+    pub own: Range<usize>,
+}
+
+impl Fragment {
+    /// The elements of a rank's slice in the flat vector.
+    pub fn owned_elements(&self, place: RankPlace) -> Range<usize> {
+        self.layout.elements_in(&self.layout.slice(place.rank, place.ranks))
+    }
+
+    /// The numbers of a rank's slabs, and their elements within its slice.
+    pub fn owned_slabs(&self, place: RankPlace) -> impl Iterator<Item = (usize, Range<usize>)> {
+        let first = self.owned_elements(place).start;
+        self.layout.slice(place.rank, place.ranks).map(move |index| {
+            let range = &self.layout.slabs()[index].range;
+            (index, range.start - first..range.end - first)
+        })
+    }
+
+    /// This rank's slice of a trainer's weights. Collective.
+    pub fn read(&self, trainer: &impl InnerTrainer) -> Result<Vec<f32>, train::Error> {
+        let mut slice = vec![0.0; self.owned_elements(trainer.place()).len()];
+        for SlabGroup { ranges, own } in self.groups(trainer.place()) {
+            trainer.read_ranges(&ranges, &mut slice[own])?;
+        }
+        Ok(slice)
+    }
+
+    /// Overwrites a trainer's weights with every rank's `slice`. Collective.
+    pub fn write(&self, trainer: &mut impl InnerTrainer, slice: &[f32]) -> Result<(), train::Error> {
+        let mut slab = Vec::new();
+        for SlabGroup { ranges, own } in self.groups(trainer.place()) {
+            slice[own].clone_into(&mut slab);
+            trainer.write_ranges(&ranges, &mut slab)?;
+        }
+        trainer.round_weights()
+    }
+
+    /// The first slab of every rank, then the second, and so on.
+    pub(super) fn groups(&self, place: RankPlace) -> impl Iterator<Item = SlabGroup> {
+        let (layout, mut owned) = (&self.layout, self.owned_slabs(place));
+        let mut slices: Vec<_> = (0..place.ranks).map(|r| layout.slice(r, place.ranks)).collect();
+        std::iter::from_fn(move || {
+            let next_range = |(owner, slice): (usize, &mut Range<usize>)| {
+                let slab = &layout.slabs()[slice.next()?];
+                let tensor_len = layout.tensors()[slab.tensor].range.len();
+                let (tensor, range) = (self.tensors[slab.tensor], layout.within_tensor(slab));
+                Some(WeightRange { tensor, tensor_len, range, owner })
+            };
+            let ranges: Vec<_> = slices.iter_mut().enumerate().filter_map(next_range).collect();
+            let own = owned.next().map_or(0..0, |(_, range)| range);
+            (!ranges.is_empty()).then_some(SlabGroup { ranges, own })
+        })
+    }
 }
 
 /// The tensors of a model's flat vector.

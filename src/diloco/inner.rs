@@ -2,7 +2,7 @@
 
 use super::{Fragment, fragments};
 use crate::train;
-use crate::train::Trainer;
+use crate::train::{Trainer, WeightRange};
 
 /// A trainer whose weights can be read and overwritten between steps.
 ///
@@ -12,25 +12,56 @@ pub trait InnerTrainer {
     /// The `count` fragments that its tensors are exchanged in.
     fn fragments(&self, count: usize) -> Vec<Fragment>;
 
+    /// This rank's place among the trainer's ranks.
+    fn place(&self) -> RankPlace {
+        RankPlace::SINGLE
+    }
+
     /// Steps done, including skipped ones.
     fn steps_done(&self) -> u64;
 
     /// Counts `steps` steps that are not computed.
     fn skip(&mut self, steps: u64);
 
-    /// Concatenates the tensors with these ascending indices into rank 0's `out`.
-    fn read_tensors(&self, tensors: &[usize], out: &mut [f32]) -> Result<(), train::Error>;
+    /// See [`Trainer::read_ranges`].
+    fn read_ranges(&self, ranges: &[WeightRange], own: &mut [f32]) -> Result<(), train::Error>;
 
-    /// Overwrites the tensors with these ascending indices with rank 0's `values`.
-    fn write_tensors(&mut self, tensors: &[usize], values: &[f32]) -> Result<(), train::Error>;
+    /// See [`Trainer::write_ranges`].
+    fn write_ranges(&mut self, ranges: &[WeightRange], own: &mut [f32])
+    -> Result<(), train::Error>;
+
+    /// See [`Trainer::round_weights`].
+    fn round_weights(&mut self) -> Result<(), train::Error> {
+        Ok(())
+    }
 
     /// Zeroes the optimizer's state, and continues as if `steps` steps were done.
     fn restart(&mut self, steps: u64) -> Result<(), train::Error>;
 }
 
+/// One of several ranks, each of which owns a [slice](crate::codec::Layout::slice) of every
+/// fragment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RankPlace {
+    /// This rank, from 0.
+    pub rank: usize,
+    /// Their number.
+    pub ranks: usize,
+}
+
+impl RankPlace {
+    /// The only rank, which owns everything.
+    pub const SINGLE: Self = Self { rank: 0, ranks: 1 };
+}
+
 impl InnerTrainer for Trainer {
     fn fragments(&self, count: usize) -> Vec<Fragment> {
         fragments(&self.plan().dims, count)
+    }
+
+    fn place(&self) -> RankPlace {
+        let world = self.mesh().world();
+        RankPlace { rank: world.rank(), ranks: world.size() }
     }
 
     fn steps_done(&self) -> u64 {
@@ -41,12 +72,20 @@ impl InnerTrainer for Trainer {
         Self::skip(self, steps);
     }
 
-    fn read_tensors(&self, tensors: &[usize], out: &mut [f32]) -> Result<(), train::Error> {
-        Self::read_tensors(self, tensors, out)
+    fn read_ranges(&self, ranges: &[WeightRange], own: &mut [f32]) -> Result<(), train::Error> {
+        Self::read_ranges(self, ranges, own)
     }
 
-    fn write_tensors(&mut self, tensors: &[usize], values: &[f32]) -> Result<(), train::Error> {
-        Self::write_tensors(self, tensors, values)
+    fn write_ranges(
+        &mut self,
+        ranges: &[WeightRange],
+        own: &mut [f32],
+    ) -> Result<(), train::Error> {
+        Self::write_ranges(self, ranges, own)
+    }
+
+    fn round_weights(&mut self) -> Result<(), train::Error> {
+        Self::round_weights(self)
     }
 
     fn restart(&mut self, steps: u64) -> Result<(), train::Error> {

@@ -3,8 +3,8 @@
 //!
 //! A [`Cluster`] takes `inner_steps` steps from the outer weights and sends the pseudo-gradient
 //! (old minus new). [`aggregate_round`] combines the updates, and the [`OuterState`] moves by the
-//! aggregate. The arithmetic is bitwise deterministic: elementwise f32 without FMA, and f64
-//! accumulation in a fixed order (docs/ARITHMETIC.md, section 17).
+//! aggregate. The arithmetic is bitwise deterministic: elementwise f32 without FMA
+//! (docs/ARITHMETIC.md, section 17). Each rank does all of this only for its own slice.
 //!
 //! A cluster trains in *spans*, each of which starts from the outer weights with zero optimizer
 //! state and zero residual. Every update is thus a pure function of public data, and nothing here
@@ -17,11 +17,8 @@ mod cluster;
 mod config;
 mod error;
 mod fragment;
-mod growth;
 mod inner;
 mod outer;
-mod record;
-mod reduce;
 mod settings;
 
 pub use aggregate_round::{AggregatedRound, Received, Rejection, aggregate_round};
@@ -30,7 +27,6 @@ pub use cluster::{Cluster, ClusterSetup};
 pub use config::{Config, Optimizer};
 pub use error::Error;
 pub use fragment::{Fragment, fragments, weights_layout};
-pub use inner::InnerTrainer;
-pub use outer::{OuterState, OuterStepStats, outer_hash};
-pub use record::ContributionStats;
+pub use inner::{InnerTrainer, RankPlace};
+pub use outer::OuterState;
 pub use settings::Settings;

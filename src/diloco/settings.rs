@@ -19,20 +19,14 @@ pub struct Settings {
     pub lr: f64,
     /// Outer momentum (mu); 0 without one.
     pub momentum: f64,
-    /// Clipping norm of a fragment's outer step; 0: none.
-    pub max_step_norm: f64,
     /// Decay of residuals.
     pub residual_decay: f64,
     /// Fragments (P).
     pub fragments: usize,
     /// Inner steps between update and outer step (tau).
     pub overlap_steps: u64,
-    /// Share of the local weights kept after an outer step (alpha).
-    pub blend: f64,
     /// Length of AdamW's learning-rate ramp at the start of a span.
     pub restart_ramp_steps: u64,
-    /// Whether to log correlations with the previous round. Does not affect results.
-    pub correlation: bool,
 }
 
 impl Settings {
@@ -75,16 +69,18 @@ impl Settings {
             optimizer,
             lr: config.lr.unwrap_or(published.1),
             momentum: config.momentum.unwrap_or(momentum),
-            max_step_norm: config.max_step_norm,
             residual_decay: config.residual_decay,
             fragments: config.fragments,
             overlap_steps: config.overlap_steps,
-            blend: config.blend,
             restart_ramp_steps: config.restart_ramp_steps,
-            correlation: config.correlation,
         };
         settings.validate(layers)?;
         Ok(settings)
+    }
+
+    /// Whether the outer state has a momentum.
+    pub fn has_momentum(&self) -> bool {
+        self.optimizer != Optimizer::Sgd
     }
 
     /// The [`lr_sum`](crate::aggregate::RoundLimits::lr_sum) of the round that ends with an
@@ -123,7 +119,7 @@ impl Settings {
         let why = format!("{tau} is not below outer.inner_steps / outer.fragments = {shortest}");
         errors.require(tau < shortest, "outer.overlap_steps", why);
         errors.require_positive("outer.lr", self.lr);
-        let Self { optimizer, momentum, blend, residual_decay: decay, max_step_norm: norm, .. } =
+        let Self { optimizer, momentum, residual_decay: decay, .. } =
             *self;
         let why = format!("{momentum} is not in [0, 1)");
         errors.require((0.0..1.0).contains(&momentum), "outer.momentum", why);
@@ -132,12 +128,8 @@ impl Settings {
              \"heavy_ball\""
         );
         errors.require(optimizer != Optimizer::Sgd || momentum == 0.0, "outer.momentum", why);
-        let why = format!("{blend} is not in [0, 1)");
-        errors.require((0.0..1.0).contains(&blend), "outer.blend", why);
         let why = format!("{decay} is not in [0, 1]");
         errors.require((0.0..=1.0).contains(&decay), "outer.residual_decay", why);
-        let why = format!("{norm} is not a finite number of at least 0 (no clipping)");
-        errors.require(norm.is_finite() && norm >= 0.0, "outer.max_step_norm", why);
         errors.into_result()
     }
 }
@@ -220,13 +212,12 @@ mod tests {
         let wrong = settings(
             |c| {
                 (c.inner_steps, c.lr, c.momentum) = (0, Some(f64::NAN), Some(1.0));
-                (c.fragments, c.overlap_steps, c.blend) = (5, 9, 1.0);
-                (c.residual_decay, c.max_step_norm) = (1.5, -1.0);
+                (c.fragments, c.overlap_steps, c.residual_decay) = (5, 9, 1.5);
             },
             4,
         );
         let wrong = wrong.expect_err("all of it is wrong");
-        assert_eq!(wrong.iter().len(), 8, "{wrong:?}");
+        assert_eq!(wrong.iter().len(), 6, "{wrong:?}");
         assert!(wrong.iter().all(|w| w.key.starts_with("outer.")), "{wrong:?}");
         let overlap = |tau| settings(|c| (c.fragments, c.overlap_steps) = (3, tau), 4);
         assert!(overlap(15).is_ok() && overlap(16).is_err());

@@ -14,6 +14,11 @@ const LONGEST_ROUND: u64 = 500;
 /// (docs/results/2026-12-20-federation.md).
 const BLOCKS_S: f64 = 0.7;
 
+/// A node's memory apart from its peers and the ledger (docs/results/2026-12-26-real-sizes.md).
+const BASE_BYTES: u64 = 300_000_000;
+/// A connection's buffers, and a decoded block.
+const BYTES_PER_MEMBER: u64 = 2_000_000;
+
 /// The typical sizes of what a member transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct TrafficForecast {
@@ -76,8 +81,8 @@ impl TrafficForecast {
 /// What a node needs, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct NodeFootprint {
-    /// The outer state and an aggregate of at most its size, the updates of one exchange, and three
-    /// copies of the ledger.
+    /// One slab of the outer state, a block of every update for each thread, network buffers, and
+    /// three copies of the ledger. It does not grow with the model beyond a slab.
     pub memory_bytes: u64,
     /// Updates, snapshots and the ledger.
     pub disk_bytes: u64,
@@ -100,7 +105,7 @@ impl NodeFootprint {
         };
         let StorageBounds { updates, snapshots, ledger_bytes } = bounds;
         Self {
-            memory_bytes: sum([(2, snapshot_bytes), (members, update_bytes), (3, ledger_bytes)]),
+            memory_bytes: sum([(1, BASE_BYTES), (members, BYTES_PER_MEMBER), (3, ledger_bytes)]),
             disk_bytes: sum([
                 (updates, update_bytes),
                 (snapshots, snapshot_bytes),
@@ -108,6 +113,13 @@ impl NodeFootprint {
             ]),
             ledger_bytes,
         }
+    }
+
+    /// The threads with which a node aggregates the updates of `members` members. Each holds up to
+    /// 1 MiB of every update.
+    pub fn threads(members: usize) -> usize {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        (128 / members.max(1)).clamp(1, cores.min(16))
     }
 }
 

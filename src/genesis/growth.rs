@@ -77,9 +77,9 @@ impl Genesis {
              step; set federation.round_s, the target round time",
         );
         check(
-            self.outer.fragments == 1 && self.outer.overlap_steps == 0 && self.outer.blend == 0.0,
+            self.outer.fragments == 1 && self.outer.overlap_steps == 0,
             "only a model that is exchanged as a whole at the end of a round can grow; leave out \
-             outer.fragments, outer.overlap_steps and outer.blend",
+             outer.fragments and outer.overlap_steps",
         );
         check(
             self.rounds_before_decay() > 0,

@@ -1,11 +1,12 @@
 //! The layout and codec of a federation's updates, for each model size.
 
+use std::io::Read;
 use std::sync::Arc;
 
 use super::Genesis;
 use crate::codec;
-use crate::codec::{Codec, Codes, Layout, Update, UpdateId};
-use crate::crypto::{Hash, PeerId};
+use crate::codec::{Codec, Codes, Layout, UpdateId, UpdateReader};
+use crate::crypto::{Domain, Hash, PeerId};
 use crate::diloco::{Fragment, fragments};
 use crate::model::Dims;
 use crate::validation::ValidationErrors;
@@ -15,6 +16,8 @@ use crate::validation::ValidationErrors;
 pub struct UpdateFormat {
     pub(crate) job: Hash,
     pub(crate) codec: Arc<dyn Codec>,
+    /// Bytes of the outer state per weight.
+    pub(crate) state_bytes: u64,
     /// By size.
     sizes: Vec<(Dims, Vec<Fragment>)>,
 }
@@ -26,7 +29,19 @@ impl UpdateFormat {
         let codec = genesis.codec.codec()?;
         let with_fragments = |dims: Dims| (dims, fragments(&dims, settings.fragments));
         let sizes = genesis.model_sizes()?.into_iter().map(with_fragments).collect();
-        Ok(Self { job: genesis.hash(), codec: codec.into(), sizes })
+        let state_bytes = if settings.has_momentum() { 8 } else { 4 };
+        Ok(Self { job: genesis.hash(), codec: codec.into(), state_bytes, sizes })
+    }
+
+    /// The hash by which receipts name the state before the first exchange. It derives from the
+    /// genesis file, not from the weights, so that a node can start without computing them.
+    pub fn initial_state(&self) -> Hash {
+        Hash::digest(Domain::OuterState, self.job.as_bytes())
+    }
+
+    /// The number of sizes that the model can have.
+    pub fn sizes(&self) -> usize {
+        self.sizes.len()
     }
 
     /// The identity that `author`'s update for an exchange must carry.
@@ -50,16 +65,6 @@ impl UpdateFormat {
         &self.of(size).1
     }
 
-    /// Number of weights, by fragment.
-    pub fn elements(&self, size: usize) -> Vec<usize> {
-        self.fragments_of(size).iter().map(|fragment| fragment.layout.elements()).collect()
-    }
-
-    /// The same for each size.
-    pub fn all_elements(&self) -> Vec<Vec<usize>> {
-        (0..self.sizes.len()).map(|size| self.elements(size)).collect()
-    }
-
     /// The largest update for each size, in bytes.
     pub fn max_update_bytes(&self) -> Vec<u64> {
         let bytes = |layout: &Layout| {
@@ -72,20 +77,20 @@ impl UpdateFormat {
         self.sizes.iter().map(largest).collect()
     }
 
-    /// Decodes all `bytes` to check that they are `author`'s update for this exchange and model
-    /// `size`.
+    /// Checks that `bytes` are `author`'s update for this exchange and model `size`, one block at a
+    /// time.
     pub fn check(
         &self,
         exchange: u64,
         size: usize,
         author: PeerId,
-        bytes: &[u8],
+        bytes: impl Read,
     ) -> Result<(), codec::Error> {
-        let parts = self.fragments_of(size);
-        let layout = &parts[(exchange % parts.len() as u64) as usize].layout;
-        let update = Update::parse(bytes, self.codec.as_ref(), layout, &self.id(exchange, author))?;
-        let mut codes = Codes::default();
-        (0..layout.blocks().len()).try_for_each(|block| update.block(block, &mut codes))
+        let (parts, id) = (self.fragments_of(size), self.id(exchange, author));
+        let (layout, mut codes) = (&parts[id.fragment as usize].layout, Codes::default());
+        let mut reader = UpdateReader::open(bytes, self.codec.as_ref(), layout, &id)?;
+        while reader.check_block(&mut codes)?.is_some() {}
+        Ok(())
     }
 
     /// Clamps to the largest size.

@@ -2,13 +2,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::{Error, OuterModel, OuterSetup, OuterStep};
+use super::{Error, OuterModel, OuterSetup, ReplayInputs};
 use crate::crypto::Hash;
-use crate::diloco::Received;
+use crate::diloco::RankPlace;
 use crate::files;
-use crate::protocol::{AcceptedUpdate, ClosedExchange};
+use crate::protocol::{BlobRef, ClosedExchange};
 
 /// A directory with `exchanges/N`, `updates/HASH` and `snapshots/N`. One node writes it, while any
 /// number of processes read it. An exchange's record exists only while all its updates do.
@@ -72,58 +73,44 @@ impl History {
         self.closed(exchange)?.ok_or_else(|| Error::Missing { path: self.exchange_path(exchange) })
     }
 
-    /// The counted updates of an exchange, each verified against its receipt.
-    pub fn updates(&self, closed: &ClosedExchange) -> Result<Vec<Received>, Error> {
-        let receive = |update: &AcceptedUpdate| {
-            let blob = update.receipt.result.update;
-            let path = self.update_path(blob.hash);
-            let Some(bytes) = read(&path, blob.size_bytes.saturating_add(1))? else {
-                return Err(Error::Missing { path });
-            };
-            if blake3::Hasher::new().update_rayon(&bytes).finalize() != blob.hash.0 {
-                return Err(Error::Damaged { path, what: "it does not match its receipt" });
-            }
-            Ok(Received { peer: update.member, weight: update.weight, bytes: bytes.into() })
-        };
-        closed.counted().map(receive).collect()
-    }
-
-    /// Applies the model's next exchange. `None` if that is not here.
-    pub fn advance(
-        &self,
-        model: &mut OuterModel,
-    ) -> Result<Option<(ClosedExchange, OuterStep)>, Error> {
-        let Some(closed) = self.closed(model.next())? else { return Ok(None) };
-        let step = model.apply(&closed, &self.updates(&closed)?)?;
-        Ok(Some((closed, step)))
-    }
-
-    /// The state in the snapshot before an exchange; for 0, the initial state.
-    pub fn load(&self, setup: &OuterSetup, snapshot: u64) -> Result<OuterModel, Error> {
-        if snapshot == 0 {
-            return OuterModel::initial(setup);
-        }
-        let path = self.snapshot_path(snapshot);
-        let model = OuterModel::load_snapshot(setup, &path)?;
-        if model.next() != snapshot {
-            return Err(Error::Damaged { path, what: "it belongs to another exchange" });
-        }
-        Ok(model)
-    }
-
-    /// The state before `exchange`, replayed from a snapshot that is not later.
-    pub fn model_before(
+    /// Brings a rank's slice of the outer state in `slot` to the state after `exchanges`. It
+    /// starts from the snapshot before them if the slot is empty or too old, or if the model grows.
+    /// Returns `false` if `proceed` does. After an error the slot may be empty.
+    pub fn catch_up(
         &self,
         setup: &OuterSetup,
-        exchange: u64,
-        snapshot: u64,
-    ) -> Result<OuterModel, Error> {
-        let mut model = self.load(setup, snapshot)?;
-        while model.next() < exchange {
-            let closed = self.require_closed(model.next())?;
-            model.apply(&closed, &self.updates(&closed)?)?;
+        slot: &mut Option<OuterModel>,
+        place: RankPlace,
+        exchanges: Range<u64>,
+        proceed: &dyn Fn() -> bool,
+    ) -> Result<bool, Error> {
+        let (snapshot, exchange) = (exchanges.start, exchanges.end);
+        let locate = |blob: BlobRef| self.update_path(blob.hash);
+        // Only the last exchanges before a snapshot are cheaper to replay than it is to load.
+        let is_near = |next: u64| next + 2 >= snapshot && self.exchange_path(next).exists();
+        let is_usable = |next| next == exchange || next < exchange && (next >= snapshot || is_near(next));
+        while let Some(next) = slot.as_ref().map(OuterModel::next).filter(|next| is_usable(*next)) {
+            if next == exchange || !proceed() {
+                return Ok(next == exchange);
+            }
+            let closed = self.require_closed(next)?;
+            let model = slot.take().filter(|_| !closed.grows);
+            *slot = model.map(|model| model.apply(&closed, &locate)).transpose()?;
         }
-        Ok(model)
+        *slot = None;
+        let records = exchanges.map(|exchange| self.require_closed(exchange));
+        let exchanges = &records.collect::<Result<Vec<_>, _>>()?;
+        let (first, snapshot) = (snapshot, &self.snapshot_path(snapshot));
+        let inputs = ReplayInputs { first, snapshot, exchanges, locate: &locate };
+        *slot = OuterModel::load(setup, inputs, place, proceed)?;
+        Ok(slot.is_some())
+    }
+
+    /// The whole state after `exchanges`, from the snapshot before them.
+    pub fn load(&self, setup: &OuterSetup, exchanges: Range<u64>) -> Result<OuterModel, Error> {
+        let (mut slot, path) = (None, self.snapshot_path(exchanges.start));
+        self.catch_up(setup, &mut slot, RankPlace::SINGLE, exchanges, &|| true)?;
+        slot.ok_or(Error::Missing { path })
     }
 
     /// Adds or repairs an exchange. `locate` gives the file of each counted update, which is

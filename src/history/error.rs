@@ -1,9 +1,10 @@
 //! Why the outer state cannot be computed.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use crate::validation::ValidationErrors;
-use crate::{diloco, files, train};
+use crate::{codec, files};
 
 /// A failure to read the history, or to advance the outer state.
 #[derive(Debug, thiserror::Error)]
@@ -21,12 +22,24 @@ pub enum Error {
         path: PathBuf,
     },
     /// A file of the history has the wrong contents.
-    #[error("{} is damaged: {what}; replace it with another member's copy", .path.display())]
+    #[error(
+        "{} is damaged: {what}; restart the node, which fetches it again, or in an archive replace \
+         it with another member's copy",
+        .path.display()
+    )]
     Damaged {
         /// The file.
         path: PathBuf,
         /// What is wrong.
         what: &'static str,
+    },
+    /// A counted update cannot be decoded.
+    #[error("{} is not a valid update", .path.display())]
+    InvalidUpdate {
+        /// The file.
+        path: PathBuf,
+        /// Why not.
+        source: codec::Error,
     },
     /// A snapshot belongs to another federation.
     #[error("{} belongs to another federation than the genesis file", .path.display())]
@@ -42,25 +55,19 @@ pub enum Error {
         /// The one that the state needs.
         next: u64,
     },
-    /// The grown model does not fit in memory.
+    /// A rank's slice of the outer state does not fit in memory.
     #[error(
-        "the model grows to {parameters} parameters, whose outer state needs {needed_mib} MiB, but \
-         {free_mib} MiB are free; stop other programs, or move to a machine with more memory"
+        "the outer state of {parameters} parameters needs {needed_mib} MiB here, but {free_mib} \
+         MiB are free; stop other programs, or use more hosts"
     )]
     LittleMemory {
-        /// Weights of the larger model.
+        /// Weights of the model.
         parameters: u64,
         /// The memory that it needs.
         needed_mib: u64,
         /// The memory that is free.
         free_mib: u64,
     },
-    /// The initial weights cannot be computed.
-    #[error(transparent)]
-    Train(#[from] train::Error),
-    /// An outer step failed for a local reason.
-    #[error(transparent)]
-    Diloco(#[from] diloco::Error),
     /// A file cannot be read or written.
     #[error(transparent)]
     Files(#[from] files::Error),
@@ -70,5 +77,36 @@ impl Error {
     /// Whether a file is absent. In a running node's history, newer orders may not need it.
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Missing { .. })
+    }
+
+    /// The file that is absent or has the wrong contents, if that is the error.
+    pub fn lost_file(&self) -> Option<&Path> {
+        match self {
+            Self::Missing { path }
+            | Self::Damaged { path, .. }
+            | Self::InvalidUpdate { path, .. }
+            | Self::OtherFederation { path } => Some(path),
+            _ => None,
+        }
+    }
+
+    /// A failure to read `path`, which may have been removed meanwhile.
+    pub(super) fn from_io(path: &Path, error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle => {
+                Self::Missing { path: path.to_owned() }
+            }
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => {
+                Self::Damaged { path: path.to_owned(), what: "it is too short" }
+            }
+            _ => files::Error::new("read", path)(error).into(),
+        }
+    }
+
+    pub(super) fn from_update(path: &Path, error: codec::Error) -> Self {
+        match error {
+            codec::Error::Io { kind, why } => Self::from_io(path, io::Error::new(kind, why)),
+            source => Self::InvalidUpdate { path: path.to_owned(), source },
+        }
     }
 }

@@ -1,14 +1,23 @@
 //! The public history of a federation, and the outer state that follows from it.
 //!
-//! The outer state is a pure function of the genesis file and the closed exchanges. A node, a
-//! trainer and an auditor therefore all obtain it the same way: they load a snapshot from a
-//! [`History`] directory and replay the outer steps since then on an [`OuterModel`].
+//! The outer state is a pure function of the genesis file and the closed exchanges, and each slab
+//! of it (up to 4M weights) depends only on the same slab of the updates. `replay` computes any
+//! slab from a snapshot and the exchanges since. A node streams all slabs through it into its next
+//! snapshot ([`OuterSetup::stream`]), and so never holds a model. Each rank of a trainer or an
+//! auditor keeps its own slice in an [`OuterModel`].
 
 mod directory;
 mod error;
+mod exchange;
 mod outer_model;
+mod replay;
+mod setup;
 mod snapshot;
 
 pub use directory::History;
 pub use error::Error;
-pub use outer_model::{OuterModel, OuterSetup, OuterStep};
+pub use exchange::{OuterStep, verify_update};
+pub use outer_model::{OuterModel, SlabHashes};
+pub use replay::{ReplayInputs, StreamedStates};
+pub use setup::OuterSetup;
+pub use snapshot::SnapshotWriter;

@@ -1,21 +1,23 @@
 //! Snapshot files of the outer state. Nodes agree on their hash, so their bytes are a pure function
 //! of the state.
 //!
-//! Layout (little-endian): a header; then per fragment one byte that says whether it has momentum,
-//! its weights, and its momentum if any.
+//! Layout (little-endian): a header; then, for each slab of each fragment, its weights, its
+//! momentum if the optimizer has one, and a CRC-32 of both. A rank can thus check its own slice for
+//! damage without reading the others'.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
-use std::path::Path;
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::{Error, OuterModel, OuterSetup};
+use super::{Error, OuterSetup};
+use crate::codec::Layout;
 use crate::crypto::Hash;
 use crate::diloco::OuterState;
 use crate::files;
 use crate::genesis::UpdateFormat;
-use crate::protocol::BlobRef;
 
 #[derive(BorshSerialize, BorshDeserialize)]
 struct Header {
@@ -23,92 +25,135 @@ struct Header {
     federation: Hash,
     next: u64,
     size: u32,
-    /// [`OuterModel::hash`].
-    state: Hash,
 }
 
-impl OuterModel {
-    /// Atomically writes the state to `path`, without a copy in memory.
-    pub fn write_snapshot(&self, path: &Path) -> Result<BlobRef, Error> {
-        let (mut file, draft) = (files::create_draft(path)?, files::draft_path(path));
-        let written = self.write_to(&mut file).map_err(files::Error::new("write", path));
-        let written =
-            written.and_then(|blob| files::publish_file(&file, &draft, path).and(Ok(blob)));
-        Ok(written.inspect_err(|_| _ = fs::remove_file(&draft))?)
+/// Writes a snapshot slab by slab. The file appears only when it is complete.
+#[derive(Debug)]
+pub struct SnapshotWriter {
+    path: PathBuf,
+    file: File,
+    position: u64,
+}
+
+/// An open snapshot.
+#[derive(Debug)]
+pub(super) struct SnapshotFile {
+    path: PathBuf,
+    file: File,
+    /// How often its model has grown.
+    pub size: usize,
+}
+
+impl SnapshotWriter {
+    /// Begins the snapshot before exchange `next`, of a model that has grown `size` times.
+    pub fn create(setup: &OuterSetup, path: &Path, next: u64, size: usize) -> Result<Self, Error> {
+        let file = files::create_draft(path)?;
+        let mut writer = Self { path: path.to_owned(), file, position: 0 };
+        let header = Header { format: FORMAT, federation: setup.format.job, next, size: size as u32 };
+        // Writing to memory cannot fail for this type.
+        writer.write(&borsh::to_vec(&header).unwrap_or_default())?;
+        Ok(writer)
     }
 
-    fn write_to(&self, file: &mut File) -> io::Result<BlobRef> {
-        let mut hasher = blake3::Hasher::new();
-        let mut write = |bytes: &[u8]| {
-            hasher.update_rayon(bytes);
-            file.write_all(bytes)
-        };
-        let (federation, next, size) = (self.format().job, self.next(), self.size() as u32);
-        let header = Header { format: FORMAT, federation, next, size, state: self.hash() };
-        write(&borsh::to_vec(&header)?)?;
-        for outer in (0..self.fragments().len()).map(|fragment| self.outer(fragment)) {
-            write(&[u8::from(!outer.momentum().is_empty())])?;
-            write(bytemuck::cast_slice(outer.weights()))?;
-            write(bytemuck::cast_slice(outer.momentum()))?;
-        }
-        Ok(BlobRef { hash: Hash(hasher.finalize().into()), size_bytes: hasher.count() })
+    /// Appends the next slab.
+    pub fn add(&mut self, slab: &OuterState) -> Result<(), Error> {
+        let checksum = checksum(self.position, slab);
+        self.write(bytemuck::cast_slice(&slab.weights))?;
+        self.write(bytemuck::cast_slice(&slab.momentum))?;
+        self.write(&checksum)
     }
 
-    /// Reads a snapshot, and checks it against the state hash in its header. The genesis file, not
-    /// the snapshot, bounds the allocations.
-    pub fn load_snapshot(setup: &OuterSetup, path: &Path) -> Result<Self, Error> {
-        let mut file = files::open(path)?.ok_or_else(|| Error::Missing { path: path.into() })?;
-        let damaged = |what| Error::Damaged { path: path.to_owned(), what };
-        let failed = |error: io::Error| match error.kind() {
-            io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData => damaged("it is malformed"),
-            io::ErrorKind::StaleNetworkFileHandle => Error::Missing { path: path.to_owned() },
-            _ => files::Error::new("read", path)(error).into(),
-        };
-        let Header { format, federation, next, size, state } =
-            Header::deserialize_reader(&mut file).map_err(failed)?;
-        if format != FORMAT {
-            return Err(damaged("it is not a snapshot of this version"));
+    /// Syncs the file and gives it its name.
+    pub fn finish(self) -> Result<(), Error> {
+        Ok(files::publish_file(&self.file, &files::draft_path(&self.path), &self.path)?)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.position += bytes.len() as u64;
+        Ok(self.file.write_all(bytes).map_err(files::Error::new("write", &self.path))?)
+    }
+}
+
+impl Drop for SnapshotWriter {
+    /// An unfinished snapshot must not keep a disk full.
+    fn drop(&mut self) {
+        _ = fs::remove_file(files::draft_path(&self.path));
+    }
+}
+
+impl SnapshotFile {
+    /// Opens the snapshot before exchange `next`. The genesis file, not the snapshot, bounds what
+    /// is read.
+    pub fn open(setup: &OuterSetup, path: &Path, next: u64) -> Result<Self, Error> {
+        let file = files::open(path)?.ok_or_else(|| Error::Missing { path: path.into() })?;
+        let damaged = |what| Err(Error::Damaged { path: path.to_owned(), what });
+        let failed = |error| Error::from_io(path, error);
+        let header = Header::deserialize_reader(&mut &file).map_err(failed)?;
+        let (size, length) = (header.size as usize, file.metadata().map_err(failed)?.len());
+        if header.format != FORMAT {
+            damaged("it is not a snapshot of this version")
+        } else if header.federation != setup.format.job {
+            Err(Error::OtherFederation { path: path.to_owned() })
+        } else if header.next != next {
+            damaged("it belongs to another exchange")
+        } else if size >= setup.format.sizes() || length != setup.format.snapshot_bytes(size) {
+            damaged("its length is wrong")
+        } else {
+            Ok(Self { path: path.to_owned(), file, size })
         }
-        if federation != setup.format().job {
-            return Err(Error::OtherFederation { path: path.to_owned() });
+    }
+
+    /// Reads a slab into `out`, which has its length.
+    pub fn read(
+        &self,
+        format: &UpdateFormat,
+        fragment: usize,
+        slab: usize,
+        out: &mut OuterState,
+    ) -> Result<(), Error> {
+        let fragments = format.fragments_of(self.size);
+        let before = fragments[..fragment].iter().map(|it| format.fragment_bytes(&it.layout));
+        let within = format.bytes_before(&fragments[fragment].layout, slab);
+        let (start, mut stored) = (HEADER_BYTES + before.sum::<u64>() + within, [0; 4]);
+        let (weights, momentum) = (&mut out.weights[..], &mut out.momentum[..]);
+        let mut position = start;
+        let [weights, momentum] = [weights, momentum].map(bytemuck::cast_slice_mut::<f32, u8>);
+        for part in [weights, momentum, &mut stored] {
+            self.file.read_exact_at(part, position).map_err(|e| Error::from_io(&self.path, e))?;
+            position += part.len() as u64;
         }
-        let (size, sizes) = (size as usize, setup.format().all_elements());
-        let elements = sizes.get(size).ok_or_else(|| damaged("its model size is unknown"))?;
-        let parts = read_parts(&mut file, next, elements).map_err(failed)?;
-        let model = Self::from_parts(setup, next, size, parts);
-        if model.hash() != state || file.read(&mut [0]).map_err(failed)? > 0 {
-            return Err(damaged("its contents do not match their hash"));
+        if stored != checksum(start, out) {
+            let what = "its contents do not match their checksum";
+            return Err(Error::Damaged { path: self.path.clone(), what });
         }
-        Ok(model)
+        Ok(())
     }
 }
 
 impl UpdateFormat {
-    /// An upper bound on the snapshot of a model that has grown `size` times, in bytes.
-    pub fn max_snapshot_bytes(&self, size: usize) -> u64 {
-        let parts = self.elements(size).into_iter().map(|elements| 1 + 8 * elements as u64);
-        HEADER_BYTES + parts.sum::<u64>()
+    /// The length of a snapshot of a model that has grown `size` times, in bytes.
+    pub fn snapshot_bytes(&self, size: usize) -> u64 {
+        let fragments = self.fragments_of(size).iter();
+        HEADER_BYTES + fragments.map(|it| self.fragment_bytes(&it.layout)).sum::<u64>()
+    }
+
+    fn fragment_bytes(&self, layout: &Layout) -> u64 {
+        self.bytes_before(layout, layout.slabs().len())
+    }
+
+    fn bytes_before(&self, layout: &Layout, slab: usize) -> u64 {
+        layout.elements_in(&(0..slab)).len() as u64 * self.state_bytes + 4 * slab as u64
     }
 }
 
-fn read_parts(file: &mut File, next: u64, elements: &[usize]) -> io::Result<Vec<OuterState>> {
-    let fragments = elements.len() as u64;
-    let part = |(&elements, index): (&usize, u64)| {
-        let has_momentum = bool::deserialize_reader(file)?;
-        let weights = read_values(file, elements)?;
-        let momentum = read_values(file, if has_momentum { elements } else { 0 })?;
-        // The exchanges of this fragment before `next`.
-        let round = next.saturating_sub(index).div_ceil(fragments);
-        Ok(OuterState::from_parts(round, weights, momentum))
-    };
-    elements.iter().zip(0..).map(part).collect()
+/// It covers the position, so that misplaced data does not pass.
+fn checksum(position: u64, slab: &OuterState) -> [u8; 4] {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(&position.to_le_bytes());
+    crc.update(bytemuck::cast_slice(&slab.weights));
+    crc.update(bytemuck::cast_slice(&slab.momentum));
+    crc.finalize().to_le_bytes()
 }
 
-fn read_values(file: &mut File, count: usize) -> io::Result<Vec<f32>> {
-    let mut values = vec![0.0; count];
-    file.read_exact(bytemuck::cast_slice_mut(&mut values))?;
-    Ok(values)
-}
-
-const FORMAT: [u8; 4] = *b"NSO5";
-const HEADER_BYTES: u64 = 80;
+const FORMAT: [u8; 4] = *b"NSO6";
+const HEADER_BYTES: u64 = 48;

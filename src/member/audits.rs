@@ -65,7 +65,7 @@ impl MemberTrainer<'_> {
             // It was withdrawn, or it stays pending for the next trainer.
             Ok(Some(ReplayOutcome::Interrupted(_))) => return self.observe(report),
             Ok(Some(ReplayOutcome::WrongState { exchange })) => {
-                self.engine.forget_state();
+                self.engine.outer.forget();
                 warn(&format!("its receipt for exchange {exchange} names another outer state"));
             }
             Ok(None) => warn("two replays differ; check this machine's memory"),
@@ -107,7 +107,7 @@ impl MemberTrainer<'_> {
             }
             outcome => return Ok(Some(outcome)),
         };
-        self.engine.forget_state();
+        self.engine.outer.forget();
         Ok(match self.engine.replay(order, &mut is_wanted)? {
             ReplayOutcome::Finished { finding: again, .. } if again != finding => None,
             outcome => Some(outcome),

@@ -1,7 +1,5 @@
 //! The only points at which a trainer can deviate from the protocol.
 
-use std::sync::Arc;
-
 use super::{Error, ReplayOutcome};
 use crate::diloco::Cluster;
 use crate::protocol::{ExchangePlan, Receipt};
@@ -15,7 +13,7 @@ pub trait Behavior {
         Ok(())
     }
 
-    /// Called on rank 0 before an update is published. The receipt is then made to name its bytes.
+    /// Called on rank 0 before an update is published.
     fn before_publish(&self, update: &mut OutgoingUpdate<'_>) -> Result<(), Error> {
         Ok(())
     }
@@ -31,12 +29,12 @@ pub trait Behavior {
 pub struct OutgoingUpdate<'a> {
     /// The cluster that has computed it.
     pub cluster: &'a Cluster,
-    /// The outer weights of its fragment.
+    /// Rank 0's slice of its fragment's outer weights.
     pub weights: &'a [f32],
     /// Its receipt.
     pub receipt: Receipt,
     /// Its bytes, or `None` to publish nothing.
-    pub bytes: Option<Arc<[u8]>>,
+    pub bytes: Option<Vec<u8>>,
 }
 
 /// Follows the protocol.

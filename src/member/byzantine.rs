@@ -7,6 +7,7 @@ use std::str::FromStr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use super::engine::blob_ref;
 use super::{Behavior, Error, OutgoingUpdate, ReplayOutcome};
 use crate::crypto::{PeerId, SigningKey};
 use crate::diloco::{Cluster, StepAssignment};
@@ -128,6 +129,9 @@ impl Byzantine {
         let (cluster, Some(own)) = (update.cluster, &update.bytes) else { return Ok(()) };
         let (id, codec) = (cluster.update_id(update.receipt.exchange), cluster.codec());
         let layout = &cluster.fragment(id.fragment as usize).layout;
+        if update.weights.len() < layout.elements() {
+            return Err(Error::Attack("it forges whole updates, so it needs a single rank".into()));
+        }
         let (mut others, begun) = (Vec::new(), Instant::now());
         while kind.needs_others() && others.is_empty() && begun.elapsed() < WAIT_FOR_OTHERS {
             sleep(POLL_PERIOD);
@@ -142,8 +146,9 @@ impl Byzantine {
                     .map_err(|error| Error::Attack(error.into()))?
             }
         };
-        let forged = forger.forge(&id, own, &others, update.weights);
-        update.bytes = forged.map_err(|error| Error::Attack(error.into()))?;
+        let forged = forger.forge(&id, &own[..].into(), &others, update.weights);
+        update.bytes = forged.map_err(|error| Error::Attack(error.into()))?.map(|it| it.to_vec());
+        update.receipt.result.update = blob_ref(update.bytes.as_deref().unwrap_or_default());
         self.forger.replace(Some((parameters, forger)));
         Ok(())
     }
@@ -165,10 +170,9 @@ impl Behavior for Byzantine {
             Some(TrainingAttack::FewerSteps) if step == 0 => cluster.skip(plan.steps / 2),
             Some(TrainingAttack::FalseStep) if step == plan.steps / 2 => {
                 let fragment = cluster.fragment(0).clone();
-                let mut weights = vec![0.0; fragment.layout.elements()];
-                cluster.inner().read_tensors(&fragment.tensors, &mut weights)?;
+                let mut weights = fragment.read(cluster.inner())?;
                 weights.iter_mut().for_each(|weight| *weight *= 1.0001);
-                cluster.inner_mut().write_tensors(&fragment.tensors, &weights)?;
+                fragment.write(cluster.inner_mut(), &weights)?;
             }
             _ => {}
         }

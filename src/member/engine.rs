@@ -8,21 +8,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 
+use super::outer_state::{HistoryFailure, ShardedOuterState};
+use super::rank_zero::concatenate;
 use super::{Behavior, Error, JobSource, JobSpec, MemberJob, from_rank_zero};
 use crate::codec::Codec;
 use crate::collective::Communicator;
 use crate::crypto::{Domain, Hash, Hasher, PeerId};
 use crate::data::Loader;
-use crate::diloco::{Cluster, ClusterSetup, OuterState, Settings, StepAssignment};
+use crate::diloco::{Cluster, ClusterSetup, OuterState, RankPlace, Settings, StepAssignment};
 use crate::genesis::Genesis;
-use crate::history::{History, OuterModel, OuterSetup};
+use crate::history::{History, OuterSetup};
 use crate::protocol::participant::WorkAssignment;
 use crate::protocol::{ArithmeticId, BlobRef, ExchangePlan, SpanId, WorkResult};
 use crate::train::{PrivateTraining, StopReasons, StopSignal, Timeouts};
-use crate::{codec, diloco, error_chain, history, train};
+use crate::{diloco, history, train};
 
 /// The inputs of a [`SpanEngine`].
 pub struct EngineSetup<'a> {
@@ -30,7 +32,7 @@ pub struct EngineSetup<'a> {
     pub genesis: &'a Genesis,
     /// What defines its outer states.
     pub outer: OuterSetup,
-    /// Its closed exchanges and snapshots. Only rank 0 reads them.
+    /// Its closed exchanges and snapshots.
     pub history: History,
     /// Builds the trainers.
     pub jobs: &'a dyn JobSource,
@@ -48,10 +50,7 @@ pub struct SpanEngine<'a> {
     settings: Settings,
     codec: Arc<dyn Codec>,
     private_members: BTreeSet<PeerId>,
-    /// The outer state, on rank 0.
-    model: Option<OuterModel>,
-    /// The next exchange and the hash of `model`, on all ranks.
-    state: Option<(u64, Hash)>,
+    pub(super) outer: ShardedOuterState,
     worker: Option<Worker<'a>>,
 }
 
@@ -82,28 +81,21 @@ pub(super) enum Advance {
     /// Nothing: it must first [`SpanEngine::reach`] the exchange.
     NeedsOuterStep,
     /// It has encoded the update, whose bytes only rank 0 has.
-    Done(WorkResult, Arc<[u8]>),
+    Done(WorkResult, Vec<u8>),
     /// A value is not finite, on all ranks alike. The result has an empty update.
     Diverged(WorkResult, diloco::Error),
-}
-
-/// An error of rank 0's history, in a form that all ranks can act on.
-#[derive(Serialize, Deserialize)]
-struct HistoryFailure {
-    is_missing: bool,
-    cause: String,
 }
 
 impl<'a> SpanEngine<'a> {
     /// An engine that has loaded nothing yet.
     pub fn new(setup: EngineSetup<'a>) -> Result<Self, Error> {
         let private = setup.genesis.members.iter().filter(|member| member.private);
+        let (history, world) = (setup.history.clone(), setup.world.clone());
         Ok(Self {
             settings: setup.genesis.outer_settings()?,
             codec: setup.genesis.codec.codec()?.into(),
             private_members: private.map(|member| member.key).collect(),
-            model: None,
-            state: None,
+            outer: ShardedOuterState::new(setup.outer.clone(), history, world),
             worker: None,
             setup,
         })
@@ -132,58 +124,26 @@ impl<'a> SpanEngine<'a> {
         self.setup.stop.reasons()
     }
 
-    /// The hash of the outer state, if that is the one before `exchange`.
-    pub(super) fn state_before(&self, exchange: u64) -> Option<Hash> {
-        self.state.filter(|(next, _)| *next == exchange).map(|(_, hash)| hash)
-    }
-
-    /// Drops the outer state, so that it is loaded anew.
-    pub(super) fn forget_state(&mut self) {
-        (self.model, self.state) = (None, None);
-    }
-
     /// The cluster of the current span.
     pub(super) fn cluster(&self) -> &Cluster {
         let Some(worker) = &self.worker else { unreachable!("a span has begun") };
         &worker.cluster
     }
 
-    /// The outer states of all fragments; none on ranks other than 0. An outer step would have to
-    /// copy its state if these were kept.
-    pub(super) fn outer(&self) -> Vec<Arc<OuterState>> {
-        let all = |model: &OuterModel| {
-            (0..model.fragments().len()).map(|index| model.outer(index).clone()).collect()
-        };
-        self.model.as_ref().map_or_else(Vec::new, all)
-    }
-
     /// Reads from the history on rank 0, on the way to `exchange`. Collective.
     pub(super) fn read_history<T: Serialize + DeserializeOwned>(
-        &mut self,
+        &self,
         exchange: u64,
-        read: impl FnOnce(&EngineSetup<'_>, &mut Option<OuterModel>) -> Result<T, history::Error>,
+        read: impl FnOnce(&History) -> Result<T, history::Error>,
     ) -> Result<T, Error> {
-        let fail = |e: history::Error| HistoryFailure {
-            is_missing: e.is_missing(),
-            cause: error_chain::one_line(&e),
-        };
-        let Self { setup, model, .. } = self;
-        from_rank_zero(setup.world.as_ref(), || Ok(read(setup, model).map_err(fail)))?.map_err(
-            |HistoryFailure { is_missing, cause }| Error::History { exchange, is_missing, cause },
-        )
+        let read = || Ok(read(&self.setup.history).map_err(HistoryFailure::new));
+        from_rank_zero(self.world(), read)?.map_err(|failure| failure.into_error(exchange))
     }
 
     /// Brings the outer state to the one before `exchange`, from `snapshot` if necessary, and
-    /// returns its hash. `None` if rank 0 was asked to stop. Collective.
+    /// returns its hash. `None` if a rank was asked to stop. Collective.
     pub(super) fn reach(&mut self, exchange: u64, snapshot: u64) -> Result<Option<Hash>, Error> {
-        if self.state_before(exchange).is_none() {
-            self.state = None;
-            let replay = |setup: &EngineSetup<'_>, model: &mut Option<OuterModel>| {
-                replay_outer_steps(setup, model, exchange, snapshot)
-            };
-            self.state = self.read_history(exchange, replay)?.map(|hash| (exchange, hash));
-        }
-        Ok(self.state_before(exchange))
+        self.outer.reach(snapshot..exchange, self.setup.stop)
     }
 
     /// Sets up the trainer for a span, unless the previous one's will do. Collective.
@@ -214,11 +174,11 @@ impl<'a> SpanEngine<'a> {
     /// Begins a span that has been prepared, from the outer state that has been reached.
     /// Collective.
     pub(super) fn begin_span(&mut self, span: SpanId) -> Result<(), Error> {
-        let (outer, state) = (self.outer(), self.state_before(span.first));
+        let (outer, state) = (self.outer.parts(), self.outer.hash_before(span.first));
         let (Some(worker), Some(state)) = (&mut self.worker, state) else {
             unreachable!("the span has its trainer and its outer state")
         };
-        worker.cluster.restart(span, &outer)?;
+        worker.cluster.restart(span, outer)?;
         // Different spans never share noise, so subtracting their updates cannot cancel it.
         let mut seed = Hasher::new(Domain::OuterState);
         seed.update(state.as_bytes()).update(&span.first.to_le_bytes());
@@ -249,8 +209,8 @@ impl<'a> SpanEngine<'a> {
         run: &mut ExchangeRun,
         behavior: &dyn Behavior,
     ) -> Result<Advance, Error> {
-        let (plan, outer, stop) = (run.work.plan, self.outer(), self.stop_request());
-        let has_state = self.state_before(plan.exchange).is_some();
+        let (plan, outer, stop) = (run.work.plan, self.outer.parts(), self.stop_request());
+        let has_state = self.outer.hash_before(plan.exchange).is_some();
         let Self { setup, settings, worker: Some(worker), .. } = self else {
             unreachable!("in a span")
         };
@@ -260,11 +220,11 @@ impl<'a> SpanEngine<'a> {
                 return Ok(Advance::NeedsOuterStep);
             }
             let previous = worker.cluster.update_id(plan.exchange - 1).fragment;
-            worker.cluster.follow(previous as usize, &outer)?;
+            worker.cluster.follow(previous as usize, outer)?;
             run.has_followed = true;
         }
         if done >= plan.steps {
-            return worker.encode(run, &outer, setup.world.as_ref());
+            return worker.encode(run, outer, setup.world.as_ref());
         }
         behavior.before_step(&mut worker.cluster, &plan)?;
         match worker.step(setup, stop) {
@@ -303,30 +263,47 @@ impl Worker<'_> {
     fn encode(
         &mut self,
         run: &ExchangeRun,
-        outer: &[Arc<OuterState>],
+        outer: &[OuterState],
         world: &dyn Communicator,
     ) -> Result<Advance, Error> {
-        let (id, mut bytes) = (self.cluster.update_id(run.work.plan.exchange), Arc::default());
-        let mut delta = self.cluster.pseudo_gradient(id.fragment as usize, outer)?;
-        let update = from_rank_zero(world, || {
-            if let Some(private) = &self.seeded {
-                private.add_update_noise(self.cluster.steps_done(), &mut delta);
-            }
-            match self.cluster.contribute(run.work.plan.exchange, delta) {
-                Ok((encoded, _)) => bytes = encoded,
-                Err(diloco::Error::Update { source: codec::Error::NonFinite { .. }, .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
-            Ok(blob_ref(&bytes))
-        })?;
-        let result = self.result(run, update);
-        Ok(match update.size_bytes {
-            0 => {
-                let error = diloco::Error::NonFinite { what: "the update", round: id.round };
-                Advance::Diverged(result, error)
-            }
-            _ => Advance::Done(result, bytes),
-        })
+        let exchange = run.work.plan.exchange;
+        let part = match self.seeded.as_ref().is_some_and(PrivateTraining::has_update_noise) {
+            true => self.contribute_with_noise(exchange, outer, world),
+            false => self.cluster.contribute(exchange, outer),
+        };
+        let part = match part {
+            Err(diloco::Error::NonFinite { .. }) => None,
+            part => Some(part?),
+        };
+        let Some(bytes) = concatenate(world, part)? else {
+            let error = diloco::Error::NonFinite { round: self.cluster.update_id(exchange).round };
+            return Ok(Advance::Diverged(self.result(run, blob_ref(&[])), error));
+        };
+        let update = from_rank_zero(world, || Ok(blob_ref(&bytes)))?;
+        Ok(Advance::Done(self.result(run, update), bytes))
+    }
+
+    /// The noise depends on the whole pseudo-gradient, so every rank needs memory for all of it.
+    fn contribute_with_noise(
+        &mut self,
+        exchange: u64,
+        outer: &[OuterState],
+        world: &dyn Communicator,
+    ) -> Result<Vec<u8>, diloco::Error> {
+        let index = self.cluster.update_id(exchange).fragment as usize;
+        let own = self.cluster.pseudo_gradient(index, outer)?;
+        let (fragment, ranks) = (self.cluster.fragment(index), world.size());
+        let slice = |rank| fragment.owned_elements(RankPlace { rank, ranks });
+        let (mut delta, mine) = (vec![0.0; fragment.layout.elements()], slice(world.rank()));
+        delta[mine.clone()].copy_from_slice(&own);
+        for rank in 0..ranks {
+            let bytes = bytemuck::cast_slice_mut(&mut delta[slice(rank)]);
+            world.broadcast(rank, bytes).map_err(train::Error::from)?;
+        }
+        if let Some(private) = &self.seeded {
+            private.add_update_noise(self.cluster.steps_done(), &mut delta);
+        }
+        self.cluster.contribute_delta(exchange, &mut delta[mine])
     }
 
     /// What the receipt says. Steps that were not taken repeat the last loss.
@@ -349,31 +326,6 @@ impl Worker<'_> {
         let execution_key = Some(self.cluster.execution_key().public_key());
         WorkResult { update, losses, execution_key, epsilon_millionths: None }
     }
-}
-
-/// Brings `slot` to the state before `exchange` and returns its hash, unless a stop is requested.
-fn replay_outer_steps(
-    setup: &EngineSetup<'_>,
-    slot: &mut Option<OuterModel>,
-    exchange: u64,
-    snapshot: u64,
-) -> Result<Option<Hash>, history::Error> {
-    let history = &setup.history;
-    // Only the last exchanges before a snapshot are cheaper to replay than it is to load.
-    let is_near = |next: u64| next + 2 >= snapshot && history.exchange_path(next).exists();
-    let is_usable = |next| next <= exchange && (next >= snapshot || is_near(next));
-    let model = match slot.take().filter(|model| is_usable(model.next())) {
-        Some(model) => slot.insert(model),
-        None => slot.insert(history.load(&setup.outer, snapshot)?),
-    };
-    while model.next() < exchange {
-        if setup.stop.is_requested() {
-            return Ok(None);
-        }
-        let closed = history.require_closed(model.next())?;
-        model.apply(&closed, &history.updates(&closed)?)?;
-    }
-    Ok((model.next() == exchange).then(|| model.hash()))
 }
 
 /// The hash and size by which a receipt names an update.

@@ -42,7 +42,7 @@ pub enum Error {
         exchange: u64,
         /// Whether a file is absent, which may change.
         is_missing: bool,
-        /// The error on rank 0.
+        /// The error of the first rank that failed.
         cause: String,
     },
     /// The history has no such span.

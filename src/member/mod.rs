@@ -1,8 +1,9 @@
 //! The trainer process of a federation member.
 //!
 //! It runs on any number of ranks, saves nothing, and never sees a key or a socket: it talks to the
-//! member's node only through the [`Spool`](crate::spool::Spool). Rank 0 alone reads and writes
-//! files, holds the outer state and encodes updates, and all ranks act on what it broadcasts.
+//! member's node only through the [`Spool`](crate::spool::Spool). Rank 0 reads the orders and
+//! publishes the updates, and all ranks act on what it broadcasts. Every rank reads its own slice of
+//! the history.
 //!
 //! * [`SpanEngine`] computes spans. Training and audit replay both go through it, so they cannot
 //!   differ.
@@ -18,6 +19,7 @@ mod engine;
 mod error;
 mod events;
 mod job;
+mod outer_state;
 mod rank_zero;
 mod replay;
 mod spans;

@@ -70,12 +70,12 @@ impl SpanEngine<'_> {
 
     /// What a span's author was assigned in an exchange, and what it has claimed. Collective.
     pub(super) fn claim(
-        &mut self,
+        &self,
         span: SpanId,
         exchange: u64,
     ) -> Result<(WorkAssignment, Receipt), Error> {
-        let claim = self.read_history(exchange, |setup, _| {
-            let closed = setup.history.require_closed(exchange)?;
+        let claim = self.read_history(exchange, |history| {
+            let closed = history.require_closed(exchange)?;
             let update = closed.update_from(&span.author);
             let work = |data| WorkAssignment { plan: closed.plan, data };
             Ok(update.map(|update| (work(update.data), update.receipt.clone())))

@@ -1,9 +1,8 @@
 //! The member's own spans: when one begins, how its updates are published, and when it ends.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use super::engine::{Advance, ExchangeRun, blob_ref};
+use super::engine::{Advance, ExchangeRun};
 use super::trainer::{Exit, Outstanding, Report};
 use super::{Error, MemberTrainer, OutgoingUpdate, RoundReport, TrainingEvent, from_rank_zero};
 use crate::crypto::{Domain, Hash, Hasher};
@@ -86,7 +85,7 @@ impl MemberTrainer<'_> {
         let attempt = Some((order.open, order.snapshot));
         if self.reloaded != attempt {
             self.reloaded = attempt;
-            self.engine.forget_state();
+            self.engine.outer.forget();
             report(&TrainingEvent::Reloading(order.open));
         }
         Ok(false)
@@ -107,6 +106,9 @@ impl MemberTrainer<'_> {
         let update = loop {
             if self.is_in_vain(&work) {
                 break None;
+            }
+            if let Some(order) = self.order.as_ref().filter(|_| self.outstanding.is_none()) {
+                self.engine.outer.prefetch(exchange, order.snapshot);
             }
             let begun = self.now;
             let advance = self.engine.advance(&mut run, self.setup.behavior)?;
@@ -143,7 +145,7 @@ impl MemberTrainer<'_> {
         let is_linked = exchange == self.engine.cluster().span().first
             || self.outstanding.is_some()
             || self.accepted == Some(exchange - 1);
-        let states = order.agreed_state.zip(self.engine.state_before(exchange));
+        let states = order.agreed_state.zip(self.engine.outer.hash_before(exchange));
         let is_taken = order.published.is_some() || states.is_some_and(|(all, own)| all != own);
         // The order has no assignment for an exchange that is closed.
         !is_linked
@@ -182,13 +184,13 @@ impl MemberTrainer<'_> {
         &mut self,
         run: &ExchangeRun,
         result: WorkResult,
-        bytes: Arc<[u8]>,
+        bytes: Vec<u8>,
         computed: Duration,
         report: Report<'_>,
     ) -> Result<bool, Error> {
         let (plan, batches) = (run.work.plan, run.batches);
         let exchange = plan.exchange;
-        let Some(outer_state) = self.engine.state_before(exchange) else {
+        let Some(outer_state) = self.engine.outer.hash_before(exchange) else {
             unreachable!("an update follows the previous outer step")
         };
         let receipt = Receipt {
@@ -225,16 +227,13 @@ impl MemberTrainer<'_> {
         &self,
         receipt: Receipt,
         work: UpdateWork,
-        bytes: Arc<[u8]>,
+        bytes: Vec<u8>,
     ) -> Result<Option<Receipt>, Error> {
-        let (cluster, outer) = (self.engine.cluster(), self.engine.outer());
-        let weights = outer[cluster.update_id(receipt.exchange).fragment as usize].weights();
-        let mut update = OutgoingUpdate { cluster, weights, receipt, bytes: Some(bytes.clone()) };
+        let (cluster, outer) = (self.engine.cluster(), self.engine.outer.parts());
+        let weights = &outer[cluster.update_id(receipt.exchange).fragment as usize].weights;
+        let mut update = OutgoingUpdate { cluster, weights, receipt, bytes: Some(bytes) };
         self.setup.behavior.before_publish(&mut update)?;
-        let OutgoingUpdate { mut receipt, bytes: Some(sent), .. } = update else { return Ok(None) };
-        if !Arc::ptr_eq(&sent, &bytes) {
-            receipt.result.update = blob_ref(&sent);
-        }
+        let OutgoingUpdate { receipt, bytes: Some(sent), .. } = update else { return Ok(None) };
         if self.engine.is_private(&self.setup.peer) {
             // The span determines the optimizer state that later updates will reveal.
             let mut name = Hasher::new(Domain::OuterState);

@@ -13,6 +13,9 @@
 //! | width | zero embedding columns, zero `attn_out` and `ffn_out` rows, random other columns |
 //! | vocabulary | in the head, a new token has the mean of all rows |
 
+use std::convert::Infallible;
+use std::ops::Range;
+
 use rayon::prelude::*;
 
 use super::config::Dims;
@@ -141,61 +144,95 @@ impl Growth {
     }
 
     /// Computes the weight `name` of the larger model, or its moments, from those of its
-    /// [`Self::source`] in `old`. `new` must be zeroed.
+    /// [`Self::source`] in `old`.
     ///
     /// # Panics
     /// If a slice has another length than its weight.
     pub fn fill(&self, state: GrownState, name: &str, old: &[f32], new: &mut [f32]) {
-        let Self { from, to, .. } = self;
+        let (rows, columns) = self.axes(name);
+        assert_eq!(old.len(), rows.old_len() * columns.old_len(), "elements of {name} before");
+        assert_eq!(new.len(), rows.0.len() * columns.0.len(), "elements of {name}");
+        let read = |range: Range<usize>, out: &mut [f32]| {
+            out.copy_from_slice(&old[range]);
+            Ok::<_, Infallible>(())
+        };
+        let Ok(()) = self.fill_range(state, name, 0, new, read);
+    }
+
+    /// Like [`Self::fill`], for the elements from `first` on. `read_old` copies a range of the
+    /// source, so that neither tensor has to be in memory.
+    pub fn fill_range<E>(
+        &self,
+        state: GrownState,
+        name: &str,
+        first: usize,
+        new: &mut [f32],
+        mut read_old: impl FnMut(Range<usize>, &mut [f32]) -> Result<(), E>,
+    ) -> Result<(), E> {
         let weight = block_weight(name).map_or(name, |(_, weight)| weight);
+        // A copied layer starts with zero output projections and zero moments.
+        if new.is_empty() || self.is_new(name) && (state == GrownState::Moments || writes(weight)) {
+            new.fill(0.0);
+            return Ok(());
+        }
+        let ((rows, columns), is_weight) = (self.axes(name), state == GrownState::Weights);
+        let (width, old_width) = (columns.0.len(), columns.old_len());
+        let wanted = first / width..(first + new.len()).div_ceil(width);
+        let (sources, mut lines) = (&rows.0[wanted.clone()], vec![0.0; wanted.len() * width]);
+        let mut scale = 1.0;
+        if is_weight && is_norm(name) {
+            scale = (self.from.width as f64 / self.to.width as f64).sqrt();
+            lines.fill(scale as f32);
+        } else if is_weight && !writes(weight) {
+            // Otherwise new tokens would take most of the probability mass from the old ones.
+            let is_head = weight == "lm_head" || weight == "embedding" && self.to.tied;
+            let mean = (is_head && sources.contains(&None))
+                .then(|| mean_row(rows.old_len(), old_width, &mut read_old));
+            self.fill_new(name, wanted.start, sources, mean.transpose()?, &mut lines);
+        }
+        let mut old = vec![0.0; old_width];
+        for (line, source) in lines.chunks_mut(width).zip(sources) {
+            let Some(row) = *source else { continue };
+            read_old(row * old_width..(row + 1) * old_width, &mut old)?;
+            for (new, column) in line.iter_mut().zip(&columns.0) {
+                if let Some(column) = *column {
+                    *new = (f64::from(old[column]) * scale) as f32;
+                }
+            }
+        }
+        new.copy_from_slice(&lines[first % width..][..new.len()]);
+        Ok(())
+    }
+
+    /// Where the rows and the columns of the weight `name` come from.
+    fn axes(&self, name: &str) -> (Axis, Axis) {
+        let Self { from, to, .. } = self;
         let (width, heads) = (Axis::longer(from.width, to.width), Heads::new(from, to));
-        let (rows, columns) = match weight {
+        match block_weight(name).map_or(name, |(_, weight)| weight) {
             "qkv" => (heads.qkv_rows(from, to), width),
             "attn_out" => (width, heads.queries(from, to).times(to.head_dim)),
             "ffn_in" => (Axis::longer(from.ffn, to.ffn).twice(from.ffn), width),
             "ffn_out" => (width, Axis::longer(from.ffn, to.ffn)),
             name if is_norm(name) => (Axis::longer(1, 1), width),
             _ => (Axis::longer(from.vocab, to.vocab), width),
-        };
-        assert_eq!(old.len(), rows.old_len() * columns.old_len(), "elements of {name} before");
-        assert_eq!(new.len(), rows.0.len() * columns.0.len(), "elements of {name}");
-        // A copied layer starts with zero output projections and zero moments.
-        if self.is_new(name) && (state == GrownState::Moments || writes(weight)) {
-            return;
         }
-        let mut scale = 1.0;
-        if state == GrownState::Weights {
-            if is_norm(name) {
-                scale = (from.width as f64 / to.width as f64).sqrt();
-                new.fill(scale as f32);
-            } else if !writes(weight) {
-                self.fill_new(name, weight, &rows, old, new);
-            }
-        }
-        let old_columns = columns.old_len();
-        let lines = new.par_chunks_mut(columns.0.len()).zip(&rows.0);
-        lines.for_each(|(new, row)| {
-            let Some(row) = *row else { return };
-            let old = &old[row * old_columns..][..old_columns];
-            for (column, new) in columns.0.iter().zip(new) {
-                if let Some(column) = *column {
-                    *new = (f64::from(old[column]) * scale) as f32;
-                }
-            }
-        });
     }
 
     /// Initial values for the new elements of a table, or of a weight that reads the residual
-    /// stream.
-    fn fill_new(&self, name: &str, weight: &str, rows: &Axis, old: &[f32], new: &mut [f32]) {
+    /// stream. `new` has the rows from `first_row` on, and new rows begin with `mean` if given.
+    fn fill_new(
+        &self,
+        name: &str,
+        first_row: usize,
+        sources: &[Option<usize>],
+        mean: Option<Vec<f32>>,
+        new: &mut [f32],
+    ) {
         let (width, columns) = (self.from.width, self.to.width);
-        let (is_embedding, is_head) = (weight == "embedding", weight == "lm_head");
         let names = Params::shapes(&self.to).into_named();
         let step = names.iter().position(|(known, _)| known == name).unwrap_or(0) as u64;
         let first = rng::Address { seed: self.seed, purpose: rng::Purpose::Growth, step, index: 0 };
-        // Otherwise new tokens would take most of the probability mass from the old ones.
-        let mean = (is_head || is_embedding && self.to.tied).then(|| mean_row(old, width));
-        let lines = new.par_chunks_mut(columns).zip(&rows.0).enumerate();
+        let lines = new.par_chunks_mut(columns).zip(sources).enumerate();
         lines.for_each(|(index, (line, row))| {
             let begin = match (row, &mean) {
                 (None, Some(mean)) => {
@@ -206,9 +243,9 @@ impl Growth {
                 (Some(_), _) => width,
             };
             // The new coordinates of the residual stream are zero.
-            let end = if is_embedding { width } else { columns };
+            let end = if name == "embedding" { width } else { columns };
             if begin < end {
-                let first = first.with_index((index * columns + begin) as u64);
+                let first = first.with_index(((first_row + index) * columns + begin) as u64);
                 rng::fill_normal(first, INIT_STD, &mut line[begin..end]);
             }
         });
@@ -226,14 +263,18 @@ fn block_weight(name: &str) -> Option<(usize, &str)> {
     Some((layer.parse().ok()?, weight))
 }
 
-/// The mean of all rows of `width` elements, each a chain of additions in f64.
-fn mean_row(table: &[f32], width: usize) -> Vec<f32> {
-    let mut sums = vec![0.0; width];
-    for row in table.chunks_exact(width) {
+/// The mean of `rows` rows of `width` elements, each a chain of additions in f64.
+fn mean_row<E>(
+    rows: usize,
+    width: usize,
+    mut read: impl FnMut(Range<usize>, &mut [f32]) -> Result<(), E>,
+) -> Result<Vec<f32>, E> {
+    let (mut sums, mut row) = (vec![0.0; width], vec![0.0; width]);
+    for index in 0..rows {
+        read(index * width..(index + 1) * width, &mut row)?;
         row.iter().zip(&mut sums).for_each(|(x, sum)| *sum += f64::from(*x));
     }
-    let rows = (table.len() / width) as f64;
-    sums.iter().map(|sum| (sum / rows) as f32).collect()
+    Ok(sums.iter().map(|sum| (sum / rows as f64) as f32).collect())
 }
 
 /// For each new row or column, the old one that initializes it.

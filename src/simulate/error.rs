@@ -58,9 +58,6 @@ impl Error {
         let inner = match self {
             Self::Train(error) | Self::Outer(diloco::Error::Train(error)) => error,
             Self::Outer(diloco::Error::NonFinite { .. }) => return true,
-            Self::Outer(diloco::Error::Update { source, .. }) => {
-                return matches!(source, crate::codec::Error::NonFinite { .. });
-            }
             _ => return false,
         };
         matches!(inner, train::Error::NonFinite { .. })

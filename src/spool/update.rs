@@ -2,7 +2,7 @@
 //! previous exchange has closed.
 
 use std::fs::{self, File};
-use std::io::{BufReader, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -21,13 +21,13 @@ pub struct UpdateWork {
 
 /// An update that a trainer has handed to its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SpooledUpdate {
+pub struct SpooledUpdate<Bytes = io::Take<BufReader<File>>> {
     /// The claim for the node to sign.
     pub receipt: Receipt,
     /// The trainer's timings.
     pub work: UpdateWork,
-    /// The update, which has the hash and size in the receipt.
-    pub bytes: Vec<u8>,
+    /// The update. Unless it is damaged, it has the hash and size in the receipt.
+    pub bytes: Bytes,
 }
 
 impl Spool {
@@ -50,31 +50,20 @@ impl Spool {
 
     /// The receipt of the newest update. This is cheap enough for polling.
     pub fn receipt(&self) -> Result<Option<Receipt>, Error> {
-        Ok(self.open_update()?.map(|(update, _)| update.receipt))
+        Ok(self.open_update()?.map(|update| update.receipt))
     }
 
-    /// The newest update. `None` if there is none, or it is damaged or above `max_bytes`.
-    pub fn read_update(&self, max_bytes: u64) -> Result<Option<SpooledUpdate>, Error> {
-        let Some((mut update, mut file)) = self.open_update()? else { return Ok(None) };
-        let blob = update.receipt.result.update;
-        if blob.size_bytes > max_bytes {
-            return Ok(None);
-        }
-        update.bytes = vec![0; blob.size_bytes as usize];
-        let is_intact = file.read_exact(&mut update.bytes).is_ok()
-            && blake3::Hasher::new().update_rayon(&update.bytes).finalize() == blob.hash.0;
-        Ok(is_intact.then_some(update))
-    }
-
-    /// The newest update without its bytes, and the file positioned at them.
-    fn open_update(&self) -> Result<Option<(SpooledUpdate, BufReader<File>)>, Error> {
+    /// The newest update, unless there is none or its header is damaged.
+    pub fn open_update(&self) -> Result<Option<SpooledUpdate>, Error> {
         self.refresh(&self.dir);
         let Some(mut file) = open(&self.dir.join(UPDATE))?.map(BufReader::new) else {
             return Ok(None);
         };
-        let header = BorshDeserialize::deserialize_reader(&mut (&mut file).take(MAX_HEADER_BYTES));
+        let mut header = (&mut file).take(MAX_HEADER_BYTES);
+        let header = <([u8; 4], Receipt, UpdateWork)>::deserialize_reader(&mut header);
         let Ok((FORMAT, receipt, work)) = header else { return Ok(None) };
-        Ok(Some((SpooledUpdate { receipt, work, bytes: Vec::new() }, file)))
+        let bytes = file.take(receipt.result.update.size_bytes);
+        Ok(Some(SpooledUpdate { receipt, work, bytes }))
     }
 }
 

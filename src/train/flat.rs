@@ -1,4 +1,4 @@
-//! A trainer's state as flat vectors, which the DiLoCo outer loop reads and writes.
+//! A trainer's state as flat vectors.
 //!
 //! The flat vector is the model's tensors concatenated in the canonical order of
 //! [`Params::shapes`]. A tied embedding appears once.
@@ -30,62 +30,23 @@ pub struct Snapshot {
 }
 
 impl Trainer {
-    /// Copies all weights to `out`, flat.
-    pub fn read_weights(&self, out: &mut [f32]) -> Result<(), Error> {
-        self.gather(None, out)
-    }
-
     /// Overwrites all weights with the flat `values`, and refreshes their rounded copies. All ranks
     /// must pass the same values.
     pub fn write_weights(&mut self, values: &[f32]) -> Result<(), Error> {
-        let places = places(&self.plan.dims, None, Some(values.len()));
-        places.into_iter().try_for_each(|(number, place)| self.scatter(number, &values[place]))?;
-        Ok(self.state.round(self.kernels.as_ref(), Rounding::All)?)
+        let places = places(&self.plan.dims, values.len());
+        for (tensor, place) in places.into_iter().enumerate() {
+            self.scatter(tensor, &values[place])?;
+        }
+        self.round_weights()
     }
 
-    /// Concatenates the tensors with these ascending canonical indices into rank 0's `out`. The
-    /// other ranks ignore theirs, and need memory for one tensor at a time.
-    pub fn read_tensors(&self, tensors: &[usize], out: &mut [f32]) -> Result<(), Error> {
-        if self.mesh.world().size() == 1 {
-            return self.gather(Some(tensors), out);
-        }
-        let (is_root, mut spare) = (self.mesh.is_rank_zero(), Vec::new());
-        for (number, place) in places(&self.plan.dims, Some(tensors), is_root.then_some(out.len()))
-        {
-            let to = if is_root {
-                &mut out[place]
-            } else {
-                spare.resize(place.len(), 0.0);
-                &mut spare[..]
-            };
-            self.gather(Some(&[number]), to)?;
-        }
-        Ok(())
-    }
-
-    /// Overwrites the tensors with these ascending canonical indices with rank 0's `values`. The
-    /// other ranks ignore theirs, and need memory for one tensor at a time.
-    pub fn write_tensors(&mut self, tensors: &[usize], values: &[f32]) -> Result<(), Error> {
-        let (is_root, mut tensor) = (self.mesh.is_rank_zero(), Vec::new());
-        let elements = is_root.then_some(values.len());
-        for (number, place) in places(&self.plan.dims, Some(tensors), elements) {
-            tensor.resize(place.len(), 0.0);
-            if is_root {
-                tensor.copy_from_slice(&values[place]);
-            }
-            self.mesh.world().broadcast(0, bytemuck::cast_slice_mut(&mut tensor))?;
-            self.scatter(number, &tensor)?;
-        }
-        Ok(self.state.round(self.kernels.as_ref(), Rounding::All)?)
-    }
-
-    /// Copies this rank's part, and gathers the rest from the other ranks.
-    fn gather(&self, which: Option<&[usize]>, out: &mut [f32]) -> Result<(), Error> {
-        let places = places(&self.plan.dims, which, Some(out.len()));
+    /// Copies all weights to `out`, flat.
+    pub fn read_weights(&self, out: &mut [f32]) -> Result<(), Error> {
+        let places = places(&self.plan.dims, out.len());
         let (kernels, division) = (self.kernels(), &self.state.division);
         let held = self.state.weights.iter().map(Bucket::as_ref);
         for (number, tensor) in self.numbered(held) {
-            let Some(place) = place_of(&places, number) else { continue };
+            let place = &places[number];
             let (all, part) = (&mut out[place.clone()], division.weights(place.len()));
             let to = ViewMut::from_slice(&mut all[part.clone()], &[part.len()]);
             elementwise::copy(kernels, to, tensor.view().reshape(&[part.len()]))?;
@@ -95,9 +56,7 @@ impl Trainer {
         }
         if self.stages.len() > 1 {
             for stage in 0..self.stages.len() {
-                let numbers = self.first_tensor(stage)..self.first_tensor(stage + 1);
-                let inside = places.iter().filter(|(number, _)| numbers.contains(number));
-                let places: Vec<_> = inside.map(|(_, place)| place).collect();
+                let places = &places[self.first_tensor(stage)..self.first_tensor(stage + 1)];
                 let (Some(first), Some(last)) = (places.first(), places.last()) else { continue };
                 let from = stage * self.mesh.dp_group().size();
                 let all = &mut out[first.start..last.end];
@@ -122,7 +81,7 @@ impl Trainer {
 
     /// The tensors of this rank's buckets, with their canonical indices. A tied head on another
     /// stage is a copy of the embedding, and has its index.
-    fn numbered<T>(&self, buckets: impl Iterator<Item = Bucket<T>>) -> Vec<(usize, T)> {
+    pub(super) fn numbered<T>(&self, buckets: impl Iterator<Item = Bucket<T>>) -> Vec<(usize, T)> {
         let layout = self.state.layout;
         let has_copy = layout.is_tied && !layout.has_embedding();
         let named = buckets.flat_map(Bucket::into_named);
@@ -242,28 +201,16 @@ impl Trainer {
     }
 }
 
-/// The indices of the tensors in `which` (or of all), and their ranges in a flat vector, which must
-/// have `elements` elements if that is given.
-fn places(
-    dims: &Dims,
-    which: Option<&[usize]>,
-    elements: Option<usize>,
-) -> Vec<(usize, Range<usize>)> {
+/// The ranges of the tensors in a flat vector, which must have `elements` elements.
+fn places(dims: &Dims, elements: usize) -> Vec<Range<usize>> {
     let (mut places, mut end) = (Vec::new(), 0);
-    for (number, (_, shape)) in Params::shapes(dims).into_named().into_iter().enumerate() {
-        if which.is_none_or(|list| list.binary_search(&number).is_ok()) {
-            let start = end;
-            end += shape.iter().product::<usize>();
-            places.push((number, start..end));
-        }
+    for (_, shape) in Params::shapes(dims).into_named() {
+        let start = end;
+        end += shape.iter().product::<usize>();
+        places.push(start..end);
     }
-    assert_eq!(end, elements.unwrap_or(end), "elements of the tensors");
+    assert_eq!(end, elements, "elements of the tensors");
     places
-}
-
-fn place_of(places: &[(usize, Range<usize>)], number: usize) -> Option<Range<usize>> {
-    let found = places.binary_search_by_key(&number, |(number, _)| *number).ok()?;
-    Some(places[found].1.clone())
 }
 
 /// The tensors of all buckets, in canonical order.

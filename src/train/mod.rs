@@ -59,6 +59,7 @@ mod timeouts;
 mod trainer;
 mod update;
 mod weight_gatherer;
+mod weight_ranges;
 
 pub use agree::{all_reduce_or, check_equal};
 pub use attachments::inherit as inherit_attachments;
@@ -89,3 +90,4 @@ pub use step::StepOutcome;
 pub use timeouts::Timeouts;
 pub use trainer::Trainer;
 pub use update::SpanRate;
+pub use weight_ranges::WeightRange;

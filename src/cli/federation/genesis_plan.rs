@@ -121,7 +121,7 @@ impl Args {
     ) -> Result<Vec<PlanRow>, Failure> {
         let (format, largest) = (UpdateFormat::new(genesis)?, genesis.max_growths());
         let max_update = format.max_update_bytes().last().copied().unwrap_or(0);
-        let max_snapshot = format.max_snapshot_bytes(largest);
+        let max_snapshot = format.snapshot_bytes(largest);
         let (update, snapshot) = (traffic.update_bytes / traffic.fragments, traffic.snapshot_bytes);
         let row = |&members: &u64| {
             let traffic = TrafficForecast { members, ..traffic };

@@ -9,11 +9,11 @@ use clap::Subcommand;
 use super::{genesis, join};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure, device};
+use crate::cli::{CommandStatus, Failure};
 use crate::crypto::PeerId;
 use crate::data::Dataset;
 use crate::genesis::{Admission, Genesis};
-use crate::history::OuterModel;
+use crate::history::OuterSetup;
 use crate::job::federation::{AgreedModel, FederatedJob, continue_prompt};
 use crate::node::{
     AdmissionRefusal, Condition, ContinueText, MemberList, NodeSetup, NodeStatus, PageServer,
@@ -22,7 +22,7 @@ use crate::node::{
 use crate::plot::format_duration;
 use crate::protocol::replica::Pace;
 use crate::train::StopSignal;
-use crate::{backend, files, node};
+use crate::{files, node};
 
 /// Arguments of `node`.
 #[derive(Debug, clap::Args)]
@@ -187,16 +187,14 @@ pub fn other_federation(dir: &Path) -> Failure {
     format!("{} belongs to another federation; use another directory", dir.display()).into()
 }
 
-/// The model before the first exchange.
-pub fn first_model(genesis: &Genesis, threads: usize) -> Result<OuterModel, Failure> {
+/// What defines the outer states of a federation.
+pub fn outer_setup(genesis: &Genesis) -> Result<OuterSetup, Failure> {
     let dims = genesis.model.dims()?;
     let dataset = match genesis.federation.dataset {
         Some(hash) => hash,
         None => Dataset::open(&genesis.data, dims.vocab)?.hash(),
     };
-    let plan = genesis.plan(dataset)?;
-    let kernels = device::open(&backend::Config { threads, ..backend::Config::cpu() })?;
-    Ok(OuterModel::new(genesis, &plan, kernels)?)
+    Ok(OuterSetup::new(genesis, &genesis.plan(dataset)?)?)
 }
 
 /// Sets the local dataset directory: `--data`, else that of `genesis` if it exists, else the one
@@ -275,7 +273,7 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
     let port = addresses.filter_map(|text| text.parse::<SocketAddr>().ok()).next();
     let port = port.map_or(DEFAULT_PORT, |address| address.port());
     let listen = args.listen.unwrap_or(all_addresses(port));
-    let model = first_model(&genesis, 1)?;
+    let outer = outer_setup(&genesis)?;
     let name = member.map(|member| member.name.clone()).or_else(|| args.name.clone());
     out.line(format_args!(
         "member      {}{id}",
@@ -292,7 +290,7 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
     let report: node::Report = Arc::new(|text: &str| _ = Stdout::new().line(text));
     let node_dir = dir.to_owned();
     let setup =
-        NodeSetup { dir: node_dir, genesis, model, key, listen, pace, name, report, page, archive };
+        NodeSetup { dir: node_dir, genesis, outer, key, listen, pace, name, report, page, archive };
     node::run(setup, || stop.is_requested())?;
     if NodeStatus::read(dir).is_none_or(|status| status.members.iter().any(|m| m.id == id)) {
         out.line("the node has stopped; restart it with the same command")?;

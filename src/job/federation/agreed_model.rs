@@ -1,14 +1,14 @@
 //! The model that the members of a federation have agreed on, read from a node's directory.
 
+use std::ops::Range;
 use std::path::Path;
-use std::time::Instant;
 
 use super::{FederatedJob, FederationError, federation_settings};
 use crate::crypto::Hash;
 use crate::data::Batch;
 use crate::genesis::Genesis;
-use crate::history::{History, OuterModel, OuterSetup};
-use crate::job::{Error, attachments, open_device};
+use crate::history::{History, OuterSetup};
+use crate::job::{Error, attachments};
 use crate::metrics::RunDir;
 use crate::node::SPOOL;
 use crate::parallel::Mesh;
@@ -21,19 +21,10 @@ pub fn node_history(dir: &Path) -> History {
     History::new(&dir.join(SPOOL).join(Spool::HISTORY))
 }
 
-/// The newest outer state in a node's history: its last snapshot, plus the outer steps since then
-/// that can begin before `deadline`.
-pub(super) fn newest_state(
-    history: &History,
-    setup: &OuterSetup,
-    deadline: Option<Instant>,
-) -> Result<OuterModel, Error> {
-    let mut model = history.load(setup, history.snapshots()?.pop().unwrap_or(0))?;
-    // A running node could otherwise keep this going forever.
-    let end = history.exchanges()?.pop().map_or(0, |last| last + 1);
-    let has_time = || deadline.is_none_or(|deadline| Instant::now() < deadline);
-    while model.next() < end && has_time() && history.advance(&mut model)?.is_some() {}
-    Ok(model)
+/// The newest snapshot in a node's history, and the exchanges after it that are there.
+pub(super) fn newest_exchanges(history: &History) -> Result<Range<u64>, Error> {
+    let (first, present) = (history.snapshots()?.pop().unwrap_or(0), history.exchanges()?);
+    Ok(first..(first..).find(|n| present.binary_search(n).is_err()).unwrap_or(first))
 }
 
 /// The agreed weights, ready to compute.
@@ -59,20 +50,27 @@ impl AgreedModel {
 
     /// Loads the weights after the last exchange that the node in `dir` has. It may be running.
     pub fn read(&mut self, dir: &Path) -> Result<(), Error> {
-        let kernels = open_device(&backend::Config::cpu())?;
-        let setup = OuterSetup::new(&self.genesis, self.job.plan(), kernels)?;
-        let outer = newest_state(&node_history(dir), &setup, None)?;
+        let (setup, history) = (OuterSetup::new(&self.genesis, self.job.plan())?, node_history(dir));
+        let outer = history.load(&setup, newest_exchanges(&history)?)?;
         let dims = *outer.dims();
         if dims != self.job.plan().dims {
             self.grown.model = model::Config::of_dims(&dims);
             self.job = FederatedJob::open(&self.grown)?;
             self.trainer = self.job.trainer(&backend::Config::cpu())?;
         }
-        for (index, fragment) in outer.fragments().iter().enumerate() {
-            self.trainer.write_tensors(&fragment.tensors, outer.outer(index).weights())?;
+        for (fragment, part) in outer.fragments().iter().zip(outer.parts()) {
+            fragment.write(&mut self.trainer, &part.weights)?;
         }
         (self.exchanges, self.hash) = (outer.next(), Some(outer.hash()));
         Ok(())
+    }
+
+    /// The hash of the outer state before `exchange` that follows from the history of the node in
+    /// `dir`, if that reaches it.
+    pub fn hash_in(&self, dir: &Path, exchange: u64) -> Option<Hash> {
+        let (setup, history) = (OuterSetup::new(&self.genesis, self.job.plan()).ok()?, node_history(dir));
+        let first = history.snapshots().ok()?.into_iter().rfind(|n| *n <= exchange).unwrap_or(0);
+        Some(history.load(&setup, first..exchange).ok()?.hash())
     }
 
     /// The hash of the outer state, once it has been read.

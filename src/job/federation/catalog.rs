@@ -11,7 +11,7 @@ use crate::config::RunConfig;
 use crate::crypto::PeerId;
 use crate::genesis::{Genesis, arithmetic_name, arithmetic_numerics, replayable_arithmetics};
 use crate::history::{History, OuterSetup};
-use crate::job::{Error, Rank, RankMesh, memory_of_ranks, open_device, place_in_memory};
+use crate::job::{Error, Rank, RankMesh, memory_of_ranks, place_in_memory};
 use crate::member::{
     BegunRounds, EngineSetup, JobFailure, JobSource, JobSpec, MemberJob, SpanEngine,
 };
@@ -20,7 +20,7 @@ use crate::ops::Kernels;
 use crate::parallel::Placement;
 use crate::protocol::{ArithmeticId, ArithmeticSet};
 use crate::train::{Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer};
-use crate::{backend, files, train};
+use crate::{files, train};
 
 /// The jobs that these ranks can compute.
 pub(super) struct JobCatalog<'a> {
@@ -111,13 +111,8 @@ impl<'a> JobCatalog<'a> {
         stop: &'a StopSignal,
         timeouts: Timeouts,
     ) -> Result<SpanEngine<'a>, Error> {
-        // The outer state is in host memory.
-        let kernels = match self.kernels.memory() {
-            None => self.kernels.clone(),
-            Some(_) => open_device(&backend::Config::cpu())?,
-        };
         let (genesis, history, world) = (self.genesis, history.clone(), self.rank.world.clone());
-        let outer = OuterSetup::new(genesis, self.public.plan(), kernels)?;
+        let outer = OuterSetup::new(genesis, self.public.plan())?;
         let setup = EngineSetup { genesis, outer, history, jobs: self, world, stop, timeouts };
         Ok(SpanEngine::new(setup)?)
     }

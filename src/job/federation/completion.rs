@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::FederationError;
-use super::agreed_model::{newest_state, node_history};
+use super::agreed_model::{newest_exchanges, node_history};
 use super::error::model_error;
 use crate::backend;
 use crate::data::Dataset;
@@ -14,7 +14,6 @@ use crate::history::{History, OuterModel, OuterSetup};
 use crate::job::{Error, GenerateOptions, generate_tokens, open_device};
 use crate::model::{NeuroLlm, PackedModel, Params};
 use crate::ops::{Kernels, elementwise};
-use crate::parallel::available_bytes;
 use crate::tensor::View;
 
 /// Completes `prompt` with recent weights from the history of the node in `dir`, without involving
@@ -23,7 +22,7 @@ pub fn continue_prompt(dir: &Path, genesis: &Genesis, prompt: &str) -> Result<St
     let begun = Instant::now();
     let dims = genesis.model.dims()?;
     let history = node_history(dir);
-    check_memory(&history, genesis)?;
+    check_size(&history, genesis)?;
     let dataset = Dataset::open(&genesis.data, dims.vocab).map_err(FederationError::NoDataset)?;
     if let Some(expected) = genesis.federation.dataset.filter(|hash| *hash != dataset.hash()) {
         return Err(FederationError::OtherDataset { found: dataset.hash(), expected }.into());
@@ -35,8 +34,8 @@ pub fn continue_prompt(dir: &Path, genesis: &Genesis, prompt: &str) -> Result<St
     let max_tokens = MAX_TOKENS.min(positions / 2);
     let tokens = &tokens[tokens.len().saturating_sub(positions - max_tokens)..];
     let kernels = open_device(&backend::Config { threads: 1, ..backend::Config::cpu() })?;
-    let setup = OuterSetup::new(genesis, &genesis.plan(dataset.hash())?, kernels.clone())?;
-    let outer = newest_state(&history, &setup, Some(begun + MAX_DURATION / 2))?;
+    let setup = OuterSetup::new(genesis, &genesis.plan(dataset.hash())?)?;
+    let outer = history.load(&setup, newest_exchanges(&history)?)?;
     if outer.next() == 0 {
         return Err(FederationError::Untrained.into());
     }
@@ -60,8 +59,8 @@ fn pack(outer: OuterModel, genesis: &Genesis, kernels: &dyn Kernels) -> Result<P
     let dims = *outer.dims();
     let mut params = Params::zeros(kernels, &dims).map_err(model_error)?;
     let mut named = params.as_mut().into_named();
-    for (index, fragment) in outer.fragments().iter().enumerate() {
-        let mut rest = outer.outer(index).weights();
+    for (fragment, part) in outer.fragments().iter().zip(outer.parts()) {
+        let mut rest = &part.weights[..];
         for &tensor in &fragment.tensors {
             let weights = &mut named[tensor].1;
             let (own, others) = rest.split_at(weights.shape().len());
@@ -77,21 +76,19 @@ fn pack(outer: OuterModel, genesis: &Genesis, kernels: &dyn Kernels) -> Result<P
     PackedModel::new(kernels, model).map_err(model_error)
 }
 
-/// The node must not run out of memory because of a prompt.
-fn check_memory(history: &History, genesis: &Genesis) -> Result<(), Error> {
+/// A prompt must not take the node beyond its memory bound.
+fn check_size(history: &History, genesis: &Genesis) -> Result<(), Error> {
     let last = history.exchanges()?.pop().ok_or(FederationError::Untrained)?;
     let last = history.require_closed(last)?;
     let size = usize::from(last.plan.size) + usize::from(last.grows);
-    // Weights and momentum; then an aggregate, or the model's copy of the weights.
-    let needed = UpdateFormat::new(genesis)?.max_snapshot_bytes(size).saturating_mul(2);
-    let free = available_bytes().unwrap_or(u64::MAX);
-    if needed > free / 2 {
-        return Err(
-            FederationError::OutOfMemory { free_mb: free >> 20, needed_mb: needed >> 19 }.into()
-        );
+    let parameters = UpdateFormat::new(genesis)?.dims(size).parameters();
+    if parameters > MAX_PARAMETERS {
+        return Err(FederationError::TooLargeForNode { parameters, limit: MAX_PARAMETERS }.into());
     }
     Ok(())
 }
 
+/// Each takes 12 bytes: weights, momentum and the model's copy.
+const MAX_PARAMETERS: u64 = 20_000_000;
 const MAX_TOKENS: usize = 80;
 const MAX_DURATION: Duration = Duration::from_secs(30);

@@ -45,7 +45,7 @@ impl Readiness {
         let rules = genesis.rules(Hash([0; 32]), &updates);
         let members = genesis.members.len() as u64 + 1;
         let (update, snapshot) =
-            (updates.get(size).copied().unwrap_or(0), format.max_snapshot_bytes(size));
+            (updates.get(size).copied().unwrap_or(0), format.snapshot_bytes(size));
         let stored = StorageBounds::usual(&rules, members);
         let footprint = NodeFootprint::new(stored, members, update, snapshot);
         // The chain and the logs are small.

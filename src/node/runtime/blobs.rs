@@ -5,11 +5,13 @@ use std::mem::replace;
 use std::time::Duration;
 
 use super::{Done, Node};
-use crate::files;
+use crate::genesis::UpdateFormat;
+use crate::history::verify_update;
 use crate::node::Error;
 use crate::p2p::BlobStore;
 use crate::protocol::BlobRef;
 use crate::protocol::participant::{StoredUpdate, UpdateKey};
+use crate::{codec, files};
 
 /// The state of the garbage collector.
 #[derive(Debug, Default)]
@@ -78,10 +80,21 @@ impl Node {
     }
 }
 
-/// The bytes of an update. `None` if it is missing or damaged.
-pub(super) fn read_intact(blobs: &BlobStore, blob: BlobRef) -> Result<Option<Vec<u8>>, Error> {
-    let Some(path) = blobs.path(blob.hash) else { return Ok(None) };
-    Ok(files::read(&path)?.filter(|bytes| blake3::hash(bytes) == blob.hash.0))
+/// Validates a stored update of a model of this `size`. `None` if it is missing or damaged.
+pub(super) fn check_update(
+    blobs: &BlobStore,
+    format: &UpdateFormat,
+    key: UpdateKey,
+    size: usize,
+) -> Result<Option<Result<(), codec::Error>>, Error> {
+    let path = blobs.path(key.blob.hash).unwrap_or_default();
+    match verify_update(&path, key.blob) {
+        Err(error) if error.lost_file().is_some() => return Ok(None),
+        verified => verified?,
+    }
+    let checked = files::open(&path)?.map(|file| format.check(key.exchange, size, key.author, file));
+    // A failure of this disk says nothing about the update.
+    Ok(checked.filter(|checked| !matches!(checked, Err(codec::Error::Io { .. }))))
 }
 
 const SNAPSHOT_INDEX: &str = "snapshots.json";

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
-use super::blobs::read_intact;
+use super::blobs::check_update;
 use super::{Done, Node};
 use crate::codec;
 use crate::crypto::PeerId;
@@ -28,7 +28,7 @@ pub(super) struct Downloads {
     running: BTreeMap<Download, AbortHandle>,
     /// Turns for the updates of closed exchanges.
     backlog: Arc<Semaphore>,
-    /// Turns for validation, which has a whole update in memory.
+    /// Turns for validation, which takes a core.
     checks: Arc<Semaphore>,
 }
 
@@ -89,11 +89,10 @@ impl Node {
             let turn = checks.acquire_owned().await;
             let check = move || -> Result<Done, Error> {
                 let _turn = turn;
-                let Some(bytes) = read_intact(network.blobs(), key.blob)? else {
-                    return Ok(Done::LostUpdate(key));
-                };
-                let checked = format.check(key.exchange, size, key.author, &bytes);
-                Ok(Done::Update(key, checked.map(|()| senders)))
+                Ok(match check_update(network.blobs(), &format, key, size)? {
+                    Some(checked) => Done::Update(key, checked.map(|()| senders)),
+                    None => Done::LostUpdate(key),
+                })
             };
             spawn_blocking(check).await?
         })

@@ -39,7 +39,7 @@ use super::{Error, PageServer};
 use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::error_chain::one_line;
 use crate::genesis::{Genesis, UpdateFormat};
-use crate::history::OuterModel;
+use crate::history::OuterSetup;
 use crate::p2p::{IncomingRequest, Network};
 use crate::protocol::consensus::Tendermint;
 use crate::protocol::participant::{Inventory, Orders, Participant};
@@ -63,8 +63,8 @@ pub struct NodeSetup {
     pub dir: PathBuf,
     /// The federation.
     pub genesis: Genesis,
-    /// The model before the first exchange.
-    pub model: OuterModel,
+    /// What defines its outer states.
+    pub outer: OuterSetup,
     /// The key of the member.
     pub key: Arc<SigningKey>,
     /// Address and port.

@@ -1,69 +1,77 @@
-//! The node's own outer state, which it advances in the background in order to write snapshots.
+//! The node's snapshots, each of which it streams from the previous one in the background.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 
-use super::blobs::read_intact;
 use super::{Done, Node};
 use crate::crypto::Hash;
-use crate::diloco::Received;
 use crate::error_chain::one_line;
-use crate::history::{self, OuterModel, OuterSetup, OuterStep};
+use crate::genesis::NodeFootprint;
+use crate::history::{self, OuterSetup, ReplayInputs, StreamedStates, verify_update};
 use crate::node::Error;
 use crate::p2p::BlobStore;
 use crate::protocol::participant::OuterOrder;
 use crate::protocol::{BlobRef, ClosedExchange};
 
-/// The outer model, which does one job at a time.
+/// The work on the outer state, one job at a time.
 #[derive(Debug)]
 pub(super) struct OuterWorker {
     setup: OuterSetup,
-    /// `None` during a job, and after a failed load.
-    model: Option<OuterModel>,
     is_busy: bool,
     /// The states of the last divergence, by exchange.
     wrong_states: BTreeSet<(u64, Hash)>,
-    /// The last snapshot that could not be loaded.
+    /// The last blob that could not be read.
     unreadable: Option<BlobRef>,
 }
 
-/// The model after a job, and what the job did.
-pub(super) struct OuterProgress {
-    model: Option<OuterModel>,
-    outcome: OuterOutcome,
+/// What a job did.
+pub(super) enum OuterProgress {
+    /// The snapshot before this exchange is intact, and has this state.
+    Loaded(u64, Hash),
+    /// These exchanges have given these states, and this snapshot of the last.
+    Applied(Range<u64>, StreamedStates, BlobRef),
+    /// A file is missing or damaged.
+    Lost(BlobRef, history::Error),
 }
 
-enum OuterOutcome {
-    /// The model has this state before this exchange.
-    Loaded(u64, Hash),
-    Applied {
-        exchange: u64,
-        step: OuterStep,
-        state: Hash,
-        snapshot: Option<BlobRef>,
-    },
-    LostUpdates(Vec<BlobRef>),
-    LostSnapshot(BlobRef, history::Error),
+/// A snapshot and the exchanges after it.
+struct OuterJob {
+    setup: OuterSetup,
+    first: u64,
+    snapshot: Option<BlobRef>,
+    exchanges: Vec<ClosedExchange>,
 }
 
 impl OuterWorker {
-    pub fn new(initial: OuterModel) -> Self {
-        let (setup, model) = (initial.setup().clone(), Some(initial));
-        Self { setup, model, is_busy: false, wrong_states: BTreeSet::new(), unreadable: None }
+    pub fn new(setup: OuterSetup) -> Self {
+        Self { setup, is_busy: false, wrong_states: BTreeSet::new(), unreadable: None }
     }
 }
 
 impl Node {
     /// Starts the next ordered job, unless one is running.
     pub(super) fn advance_outer_state(&mut self) -> Result<(), Error> {
-        match self.orders.outer.clone().filter(|_| !self.outer.is_busy) {
-            Some(OuterOrder::Load(exchange)) => {
+        let Some(order) = self.orders.outer.clone().filter(|_| !self.outer.is_busy) else {
+            return Ok(());
+        };
+        let (Range { start: first, end }, draft) = match order {
+            OuterOrder::Load(first) => {
                 self.check_divergence()?;
-                self.load_outer_state(exchange);
+                self.inventory.states.clear();
+                (first..self.orders.first_incomplete(first), None)
             }
-            Some(OuterOrder::Apply(exchanges)) => self.apply_exchange(exchanges.start),
-            None => {}
-        }
+            OuterOrder::Apply(exchanges) => (exchanges, Some(self.dir.join(SNAPSHOT_DRAFT))),
+        };
+        let job = OuterJob {
+            setup: self.outer.setup.clone(),
+            first,
+            snapshot: self.inventory.snapshots.get(&first).copied(),
+            exchanges: (first..end).map_while(|n| self.replica.ledger().closed(n).cloned()).collect(),
+        };
+        let blobs = self.network.blobs().clone();
+        self.outer.is_busy = true;
+        self.tasks.spawn_blocking(move || job.run(&blobs, draft).map(Box::new).map(Done::Outer));
         Ok(())
     }
 
@@ -89,69 +97,29 @@ impl Node {
         Ok(())
     }
 
-    fn load_outer_state(&mut self, exchange: u64) {
-        let snapshot = self.inventory.snapshots.get(&exchange).copied();
-        let (setup, blobs) = (self.outer.setup.clone(), self.network.blobs().clone());
-        let old = self.outer.model.take();
-        self.outer.is_busy = true;
-        self.inventory.states.clear();
-        self.tasks.spawn_blocking(move || {
-            // Two models may not fit in memory.
-            let initial = old.filter(|model| model.next() == 0 && exchange == 0);
-            let model = match snapshot {
-                None => initial.map_or_else(|| OuterModel::initial(&setup), Ok)?,
-                Some(blob) => {
-                    let path = blobs.path(blob.hash).unwrap_or_default();
-                    match OuterModel::load_snapshot(&setup, &path) {
-                        Ok(model) => model,
-                        Err(why) => return Ok(done(None, OuterOutcome::LostSnapshot(blob, why))),
-                    }
-                }
-            };
-            let outcome = OuterOutcome::Loaded(model.next(), model.hash());
-            Ok(done(Some(model), outcome))
-        });
-    }
-
-    fn apply_exchange(&mut self, exchange: u64) {
-        let ledger = self.replica.ledger();
-        let Some(closed) = ledger.closed(exchange).cloned() else { return };
-        let Some(mut model) = self.outer.model.take() else { return };
-        self.outer.is_busy = true;
-        let draft = ledger.is_snapshot_due(exchange + 1).then(|| self.dir.join(SNAPSHOT_DRAFT));
-        let blobs = self.network.blobs().clone();
-        self.tasks.spawn_blocking(move || {
-            let outcome = apply(&mut model, &closed, &blobs, draft.as_deref())?;
-            Ok(done(Some(model), outcome))
-        });
-    }
-
     pub(super) fn take_outer_progress(&mut self, progress: OuterProgress) -> Result<(), Error> {
-        (self.outer.model, self.outer.is_busy) = (progress.model, false);
-        match progress.outcome {
-            OuterOutcome::Loaded(exchange, state) => {
+        self.outer.is_busy = false;
+        match progress {
+            OuterProgress::Loaded(exchange, state) => {
                 self.inventory.states = [(exchange, state)].into()
             }
-            OuterOutcome::Applied { exchange, step, state, snapshot } => {
-                self.reporter.note_outer_step(exchange, &step, state);
-                self.inventory.states.insert(exchange + 1, state);
-                if let Some(blob) = snapshot {
-                    let start = self.replica.ledger().history_start().min(exchange);
-                    self.inventory.states.retain(|n, _| *n >= start);
-                    self.take_snapshot(exchange + 1, blob)?;
+            OuterProgress::Applied(exchanges, StreamedStates { hashes, steps }, blob) => {
+                for ((exchange, state), step) in exchanges.clone().zip(hashes).zip(steps) {
+                    self.reporter.note_outer_step(exchange, &step, state);
+                    self.inventory.states.insert(exchange + 1, state);
                 }
+                let start = self.replica.ledger().history_start().min(exchanges.end - 1);
+                self.inventory.states.retain(|n, _| *n >= start);
+                self.take_snapshot(exchanges.end, blob)?;
+                self.outer.unreadable = None;
             }
-            OuterOutcome::LostUpdates(blobs) => {
-                for blob in blobs {
-                    tracing::warn!("update {} is damaged on disk; fetching it again", blob.hash);
-                    self.take_lost(blob)?;
-                }
-            }
-            OuterOutcome::LostSnapshot(blob, why) => {
-                if self.outer.unreadable.replace(blob) == Some(blob) {
+            OuterProgress::Lost(blob, why) => {
+                // Fetching it again has not helped. A missing file may just have been pruned.
+                if !why.is_missing() && self.outer.unreadable.replace(blob) == Some(blob) {
                     return Err(why.into());
                 }
-                tracing::warn!("{}; fetching it again", one_line(&why));
+                let why = why.lost_file().map_or_else(|| one_line(&why), |it| it.display().to_string());
+                tracing::warn!("{why} is missing or damaged; fetching it again");
                 self.take_lost(blob)?;
             }
         }
@@ -159,37 +127,48 @@ impl Node {
     }
 }
 
-fn done(model: Option<OuterModel>, outcome: OuterOutcome) -> Done {
-    Done::Outer(Box::new(OuterProgress { model, outcome }))
-}
-
-/// Takes an outer step. With a `draft` path, also adds a snapshot to the blob store.
-fn apply(
-    model: &mut OuterModel,
-    closed: &ClosedExchange,
-    blobs: &BlobStore,
-    draft: Option<&Path>,
-) -> Result<OuterOutcome, Error> {
-    let (mut received, mut lost) = (Vec::new(), Vec::new());
-    for update in closed.counted() {
-        let blob = update.receipt.result.update;
-        let Some(bytes) = read_intact(blobs, blob)? else {
-            lost.push(blob);
-            continue;
+impl OuterJob {
+    fn run(&self, blobs: &BlobStore, draft: Option<PathBuf>) -> Result<OuterProgress, Error> {
+        let members = self.exchanges.iter().map(|closed| closed.updates.len()).max().unwrap_or(1);
+        let pool = rayon::ThreadPoolBuilder::new().num_threads(NodeFootprint::threads(members));
+        let pool = pool.build().map_err(|error| Error::Runtime(std::io::Error::other(error)))?;
+        let why = match pool.install(|| self.stream(blobs, draft.as_deref())) {
+            Err(why) => why,
+            Ok(progress) => return Ok(progress),
         };
-        received.push(Received { peer: update.member, weight: update.weight, bytes: bytes.into() });
+        let is_lost = |blob: &BlobRef| why.lost_file() == Some(&blobs.path_of(blob.hash));
+        match self.updates().chain(self.snapshot).find(is_lost) {
+            Some(blob) => Ok(OuterProgress::Lost(blob, why)),
+            None => Err(why.into()),
+        }
     }
-    if !lost.is_empty() {
-        return Ok(OuterOutcome::LostUpdates(lost));
+
+    /// Writes the next snapshot to `draft` and stores it, or without one only checks the files.
+    fn stream(
+        &self,
+        blobs: &BlobStore,
+        draft: Option<&Path>,
+    ) -> Result<OuterProgress, history::Error> {
+        let (first, locate) = (self.first, &|blob: BlobRef| blobs.path_of(blob.hash));
+        let snapshot = &self.snapshot.map(locate).unwrap_or_default();
+        let inputs = ReplayInputs { first, snapshot, exchanges: &self.exchanges, locate };
+        let Some(draft) = draft else {
+            self.updates().try_for_each(|blob| verify_update(&locate(blob), blob))?;
+            let state = match first {
+                0 => self.setup.format().initial_state(),
+                _ => self.setup.stream(ReplayInputs { exchanges: &[], ..inputs }, None)?.hashes[0],
+            };
+            return Ok(OuterProgress::Loaded(first, state));
+        };
+        let states = self.setup.stream(inputs, Some(draft))?;
+        let hash = blobs.move_file(draft).inspect_err(|_| _ = std::fs::remove_file(draft))?;
+        let blob = BlobRef { hash, size_bytes: blobs.size_bytes(hash).unwrap_or(0) };
+        Ok(OuterProgress::Applied(first..first + self.exchanges.len() as u64, states, blob))
     }
-    let step = model.apply(closed, &received)?;
-    drop(received);
-    let (exchange, state, mut snapshot) = (closed.plan.exchange, model.hash(), None);
-    if let Some(draft) = draft {
-        snapshot = Some(model.write_snapshot(draft)?);
-        blobs.move_file(draft)?;
+
+    fn updates(&self) -> impl Iterator<Item = BlobRef> {
+        self.exchanges.iter().flat_map(ClosedExchange::counted).map(|it| it.receipt.result.update)
     }
-    Ok(OuterOutcome::Applied { exchange, step, state, snapshot })
 }
 
 /// In the node's directory, on the file system of the blob store.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::blobs::check_update;
 use super::{Done, Node};
 use crate::codec;
 use crate::crypto::PeerId;
@@ -82,14 +83,18 @@ impl SpoolReader {
         if Instant::now() < self.update_at || !self.spool.receipt()?.is_some_and(|it| is_new(&it)) {
             return Ok(None);
         }
-        let update = self.spool.read_update(wanted.max_bytes)?;
-        let Some(SpooledUpdate { receipt, work, bytes }) = update else {
+        let Some(SpooledUpdate { receipt, work, bytes }) = self.spool.open_update()? else {
+            return Ok(None);
+        };
+        let key = UpdateKey::new(self.member, &receipt);
+        let is_stored =
+            key.blob.size_bytes <= wanted.max_bytes && self.blobs.add_stream(bytes)? == key.blob.hash;
+        let checked = is_stored.then(|| check_update(&self.blobs, &self.format, key, wanted.size));
+        let Some(checked) = checked.transpose()?.flatten() else {
             tracing::warn!("the trainer's update for round {} is damaged", wanted.exchange);
             self.update_at = Instant::now() + RETRY_INTERVAL;
             return Ok(None);
         };
-        let checked = self.format.check(receipt.exchange, wanted.size, self.member, &bytes);
-        self.blobs.add_bytes(&bytes)?;
         Ok(Some(OwnUpdate { receipt, work, checked }))
     }
 }

@@ -28,9 +28,9 @@ use crate::{files, p2p};
 impl Node {
     /// Opens everything and starts the replica.
     pub(super) async fn start(setup: NodeSetup) -> Result<Self, Error> {
-        let NodeSetup { dir, genesis, model, key, listen, pace, name, report, .. } = setup;
-        let (id, format) = (key.public_key(), model.format().clone());
-        let rules = genesis.rules(model.hash(), &format.max_update_bytes());
+        let NodeSetup { dir, genesis, outer, key, listen, pace, name, report, .. } = setup;
+        let (id, format) = (key.public_key(), outer.format().clone());
+        let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(&dir), &Ledger::new(&rules))?;
         let is_on_probation = own_record(&restored.ledger, id)?.is_newcomer();
         let is_archive = setup.archive;
@@ -52,7 +52,7 @@ impl Node {
             participant: Participant::new(key.clone()),
             spool_reader: Some(SpoolReader::new(spool.clone(), id, format.clone(), blobs.clone())),
             spool_writer: Some(SpoolWriter::new(spool.clone(), blobs, is_archive)),
-            outer: OuterWorker::new(model),
+            outer: OuterWorker::new(outer),
             federation: rules.federation,
             begun: Instant::now(),
             tasks: JoinSet::new(),

@@ -67,7 +67,6 @@ fn example_exchange(exchange: u64) -> ExchangeStatus {
         }),
         counted: vec![id(1), id(2)],
         refused: vec![(id(3), "it is <b>far</b>".into())],
-        step_norm: Some(1.0),
         skipped: None,
         outer_state: Some(Hash([exchange as u8; 32])),
         grown_to: None,

@@ -51,7 +51,6 @@ impl ExchangeStatus {
             own: None,
             counted: closed.counted().map(|update| update.member).collect(),
             refused: Vec::new(),
-            step_norm: None,
             skipped: None,
             outer_state: None,
             grown_to: None,

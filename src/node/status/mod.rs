@@ -57,7 +57,7 @@ pub struct NodeStatus {
     pub counted_tokens: u64,
     /// The run ends at this many.
     pub total_tokens: u64,
-    /// Hash of this node's outer state, if it has one.
+    /// Hash of the outer state before `next_exchange`, if this node has a snapshot of it.
     pub outer_state: Option<Hash>,
     /// Bytes of snapshots that it has yet to download.
     pub missing_snapshot_bytes: u64,
@@ -210,11 +210,9 @@ pub struct ExchangeStatus {
     pub counted: Vec<PeerId>,
     /// Whose updates did not, and why.
     pub refused: Vec<(PeerId, String)>,
-    /// Norm of the outer step, once this node has taken it.
-    pub step_norm: Option<f64>,
     /// Why there was no outer step.
     pub skipped: Option<String>,
-    /// Hash of the outer state after it, once this node has computed it.
+    /// Hash of the outer state after it, once this node has computed its next snapshot.
     pub outer_state: Option<Hash>,
     /// The new parameter count, if the model has grown.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -225,15 +225,9 @@ impl Reporter {
         let mut newest = self.exchanges.iter_mut().rev();
         let Some(done) = newest.find(|done| done.exchange == exchange) else { return };
         done.outer_state = Some(state_after);
-        done.step_norm = Some(step.moved.step_norm).filter(|norm| norm.is_finite());
         done.skipped.clone_from(&step.skipped);
-        let rejected = step.rejected.iter().map(|(member, why)| (*member, why.to_string()));
-        let outvoted = step.outvoted.iter().map(|member| (*member, OUTVOTED.to_owned()));
-        for (member, why) in rejected.chain(outvoted) {
-            done.counted.retain(|id| *id != member);
-            done.refused.retain(|(id, _)| *id != member);
-            done.refused.push((member, why));
-        }
+        done.refused.extend(step.outvoted.iter().map(|member| (*member, OUTVOTED.to_owned())));
+        done.counted.retain(|id| !step.outvoted.contains(id));
     }
 
     /// The name of a member, or the first digits of its key.
@@ -290,9 +284,9 @@ impl Reporter {
             members: self.members.clone(),
             counted_tokens: ledger.counted_batches().saturating_mul(rules.batch_tokens),
             total_tokens: rules.total_batches.saturating_mul(rules.batch_tokens),
-            outer_state: state.map(|(_, hash)| *hash),
+            outer_state: view.inventory.states.get(&next_exchange).copied(),
             missing_snapshot_bytes: view.orders.fetch_snapshots.values().map(missing_bytes).sum(),
-            next_exchange: state.map_or(0, |(next, _)| *next),
+            next_exchange,
             audits: self.audits.clone(),
             convictions: ledger.convictions().iter().map(|it| self.conviction(it)).collect(),
             contribution: self.contribution,

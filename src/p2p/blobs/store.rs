@@ -78,8 +78,14 @@ impl BlobStore {
 
     /// Adds bytes. Returns their hash.
     pub fn add_bytes(&self, bytes: &[u8]) -> Result<Hash, Error> {
+        self.add_stream(bytes)
+    }
+
+    /// Adds all bytes of `source`, without holding them in memory. Returns their hash.
+    pub fn add_stream(&self, mut source: impl io::Read) -> Result<Hash, Error> {
         let draft = self.draft_path();
-        let written = fs::write(&draft, bytes).map_err(Error::new("write", &draft));
+        let written = File::create(&draft).and_then(|mut file| io::copy(&mut source, &mut file));
+        let written = written.map(drop).map_err(Error::new("write", &draft));
         written.and_then(|()| self.move_file(&draft)).inspect_err(|_| _ = fs::remove_file(&draft))
     }
 
@@ -216,7 +222,8 @@ impl BlobStore {
         Ok(())
     }
 
-    fn path_of(&self, hash: Hash) -> PathBuf {
+    /// Where a blob is, if it is present.
+    pub fn path_of(&self, hash: Hash) -> PathBuf {
         self.dir.join(hash.to_string())
     }
 

@@ -99,13 +99,19 @@ pub struct Orders {
     pub wake_at: Option<Duration>,
 }
 
+impl Orders {
+    /// The first exchange from `first` on whose updates are not all here.
+    pub fn first_incomplete(&self, first: u64) -> u64 {
+        (first..).find(|n| self.history.binary_search(n).is_err()).unwrap_or(first)
+    }
+}
+
 /// Background work on the node's outer state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OuterOrder {
-    /// Replace it with the snapshot before this exchange, or for 0 with the initial state.
+    /// Start anew from the snapshot before this exchange, or for 0 from the initial state.
     Load(u64),
-    /// Take the outer steps of these exchanges, and write a snapshot wherever
-    /// [`Ledger::is_snapshot_due`](crate::protocol::Ledger::is_snapshot_due).
+    /// From the snapshot before these exchanges, take their outer steps and write the next one.
     Apply(Range<u64>),
 }
 

@@ -110,11 +110,12 @@ impl<'a> Storage<'a> {
 
     fn outer_order(&self, base: u64) -> Option<OuterOrder> {
         let next = self.inventory.states.keys().next_back().copied();
-        let Some(next) = next.filter(|next| *next >= base && !self.has_diverged) else {
+        let has_file = |next: u64| next == 0 || self.inventory.snapshots.contains_key(&next);
+        let Some(next) = next.filter(|it| *it >= base && has_file(*it) && !self.has_diverged) else {
             return Some(OuterOrder::Load(base));
         };
-        let end = (next..).find(|n| !self.is_complete(*n)).unwrap_or(next);
-        (end > next).then_some(OuterOrder::Apply(next..end))
+        let mut ends = (next..).take_while(|n| self.is_complete(*n)).map(|n| n + 1);
+        ends.find(|end| self.ledger.is_snapshot_due(*end)).map(|end| OuterOrder::Apply(next..end))
     }
 
     fn snapshot_within(&self, oldest: u64, newest: u64) -> Option<u64> {

@@ -10,6 +10,7 @@ use crate::simulate::Error;
 use crate::simulate::attack::Training;
 use crate::simulate::network::{DrawPurpose, ExchangeRng};
 use crate::simulate::scenario::{Scenario, Toy, ToyKind};
+use crate::train::WeightRange;
 use crate::{diloco, train};
 
 /// The toy of a scenario.
@@ -185,22 +186,16 @@ impl diloco::InnerTrainer for ToyTrainer {
         self.done += steps;
     }
 
-    fn read_tensors(&self, tensors: &[usize], out: &mut [f32]) -> Result<(), train::Error> {
-        let mut rest = out;
-        for &tensor in tensors {
-            let (mine, others) = rest.split_at_mut(self.tensors[tensor].len());
-            mine.copy_from_slice(&self.weights[self.tensors[tensor].clone()]);
-            rest = others;
+    fn read_ranges(&self, ranges: &[WeightRange], own: &mut [f32]) -> Result<(), train::Error> {
+        for WeightRange { tensor, range, .. } in ranges {
+            own.copy_from_slice(&self.weights[self.tensors[*tensor].clone()][range.clone()]);
         }
         Ok(())
     }
 
-    fn write_tensors(&mut self, tensors: &[usize], values: &[f32]) -> Result<(), train::Error> {
-        let mut rest = values;
-        for &tensor in tensors {
-            let (mine, others) = rest.split_at(self.tensors[tensor].len());
-            self.weights[self.tensors[tensor].clone()].copy_from_slice(mine);
-            rest = others;
+    fn write_ranges(&mut self, ranges: &[WeightRange], own: &mut [f32]) -> Result<(), train::Error> {
+        for WeightRange { tensor, range, .. } in ranges {
+            self.weights[self.tensors[*tensor].clone()][range.clone()].copy_from_slice(own);
         }
         Ok(())
     }

@@ -37,9 +37,7 @@ pub struct Record {
     pub skipped: Option<String>,
     /// Norm of the aggregate.
     pub aggregate_norm: Option<f64>,
-    /// Cosine between this aggregate and the previous one.
-    pub aggregate_lag1: Option<f64>,
-    /// Norm of the outer step before any limit.
+    /// Norm of the outer step.
     pub step_norm: Option<f64>,
     /// All clusters that have joined and not left.
     pub peers: Vec<PeerRecord>,
@@ -68,8 +66,6 @@ pub struct PeerRecord {
     pub clip: Option<f64>,
     /// Its weight in the aggregate, if the rule has weights.
     pub weight: Option<f64>,
-    /// Cosine between its pseudo-gradient and the previous one.
-    pub lag1: Option<f64>,
     /// Norm of the residual: what its update did not contain.
     pub residual_norm: Option<f64>,
     /// Why its update was rejected or is missing.
@@ -109,7 +105,6 @@ impl PeerRecord {
             norm: None,
             clip: None,
             weight: None,
-            lag1: None,
             residual_norm: None,
             why: None,
         }

@@ -110,7 +110,6 @@ fn growth(scenario: &Scenario) -> Result<(), ValidationErrors> {
     let needed = [
         ("fragments", outer.fragments as f64, 1.0),
         ("overlap_steps", outer.overlap_steps as f64, 0.0),
-        ("blend", outer.blend, 0.0),
     ];
     for (key, value, needed) in needed.into_iter().filter(|(_, value, needed)| value != needed) {
         errors.push(

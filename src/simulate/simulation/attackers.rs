@@ -89,7 +89,7 @@ impl<O: Objective> Simulation<'_, O> {
             let Some(delta) = delta else { continue };
             let (mut values, decay) = (delta.clone(), self.settings.residual_decay as f32);
             let state = self.peers[cluster].cluster.iter();
-            let residual = state.flat_map(|state| state.residual(fragment).values());
+            let residual = state.flat_map(|state| state.residual(fragment));
             values.iter_mut().zip(residual).for_each(|(value, error)| *value += decay * error);
             own.push(DenseUpdate { cluster, values });
             deltas.push(delta);
@@ -101,7 +101,7 @@ impl<O: Objective> Simulation<'_, O> {
             fragment: id.fragment,
             seed: self.scenario.scenario.seed,
             layout: &self.fragments[fragment].layout,
-            weights: self.outers[fragment].weights(),
+            weights: &self.outers[fragment].weights,
             honest: &honest.iter().map(as_known).collect::<Vec<_>>(),
             colluders: &own.iter().map(as_known).collect::<Vec<_>>(),
             previous: self.previous[fragment].as_deref(),

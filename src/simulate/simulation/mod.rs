@@ -20,8 +20,9 @@ use super::objective::Objective;
 use super::results::{PeerStatus, Record};
 use super::scenario::Scenario;
 use crate::codec::Codec;
-use crate::crypto::Hash;
-use crate::diloco::{Fragment, InnerTrainer, OuterState, Settings, outer_hash};
+use crate::crypto::{Domain, Hash, Hasher};
+use crate::diloco::{Fragment, InnerTrainer, OuterState, Settings};
+use crate::model::GrownState;
 use crate::protocol::ExchangePlan;
 use crate::train::StopSignal;
 use attackers::{AttackerGroup, attacker_groups};
@@ -99,7 +100,7 @@ pub fn run<O: Objective>(
         ending,
         first_loss,
         utilization: fraction(simulation.useful_s, simulation.present_s),
-        outer_hash: outer_hash(simulation.outers.iter().map(Arc::as_ref)),
+        outer_hash: outer_hash(&simulation.outers),
         spent: TimeSpent { all: begun.elapsed(), ..simulation.spent },
     })
 }
@@ -117,7 +118,7 @@ struct Simulation<'a, O: Objective> {
     attackers: Vec<AttackerGroup>,
     fragments: Vec<Fragment>,
     /// By fragment: the outer state before the open exchange.
-    outers: Vec<Arc<OuterState>>,
+    outers: Vec<OuterState>,
     /// By fragment: the previous aggregate, for attackers.
     previous: Vec<Option<Vec<f32>>>,
     /// Measures the outer weights, whichever clusters are running.
@@ -134,18 +135,15 @@ impl<'a, O: Objective> Simulation<'a, O> {
         let peers: Vec<_> = scenario.members().map(SimulatedPeer::new).collect();
         let evaluator = objective.inner(0, 0)?;
         let fragments = evaluator.fragments(scenario.outer.fragments);
-        let mut outers = Vec::new();
-        for fragment in &fragments {
-            let mut weights = vec![0.0; fragment.layout.elements()];
-            evaluator.read_tensors(&fragment.tensors, &mut weights)?;
-            outers.push(Arc::new(OuterState::new(weights)));
-        }
-        let clusters = peers.len() as u64;
+        let settings = Settings::new(&scenario.outer, peers.len() as u64, &*codec, usize::MAX)?;
+        let initial = fragments.iter().map(|fragment| fragment.read(&evaluator));
+        let outers = initial.map(|weights| Ok(OuterState::new(&settings, weights?)));
+        let outers = outers.collect::<Result<_, Error>>()?;
         Ok(Self {
             scenario,
             objective,
             net,
-            settings: Settings::new(&scenario.outer, clusters, codec.as_ref(), usize::MAX)?,
+            settings,
             codec: codec.into(),
             chain: Chain::new(&scenario.rules()),
             now: 0,
@@ -173,10 +171,8 @@ impl<'a, O: Objective> Simulation<'a, O> {
         };
         let mut record = self.record(&plan, opened, &delivery);
         match moved {
-            Ok(moved) => {
-                record.aggregate_norm = Some(moved.aggregate_norm);
-                record.aggregate_lag1 = moved.aggregate_lag1;
-                record.step_norm = Some(moved.step_norm);
+            Ok([aggregate, step]) => {
+                (record.aggregate_norm, record.step_norm) = (Some(aggregate), Some(step));
             }
             Err(why) => record.skipped = Some(why),
         }
@@ -239,7 +235,7 @@ impl<'a, O: Objective> Simulation<'a, O> {
     fn evaluate(&mut self) -> Result<Option<f64>, Error> {
         let begun = Instant::now();
         for (fragment, outer) in self.fragments.iter().zip(&self.outers) {
-            self.evaluator.write_tensors(&fragment.tensors, outer.weights())?;
+            fragment.write(&mut self.evaluator, &outer.weights)?;
         }
         let loss = self.objective.evaluate(&mut self.evaluator);
         self.spent.evaluations += begun.elapsed();
@@ -258,12 +254,31 @@ impl<'a, O: Objective> Simulation<'a, O> {
         let Some(growth) = self.objective.growth() else { return Ok(()) };
         self.peers.iter_mut().for_each(|peer| (peer.cluster, peer.span) = (None, None));
         self.evaluator = self.objective.inner(0, step)?;
-        self.fragments = self.evaluator.fragments(1);
-        self.outers = self.outers.iter().map(|outer| Arc::new(outer.grow(&growth))).collect();
+        let smaller = std::mem::replace(&mut self.fragments, self.evaluator.fragments(1));
+        let [old, new] = [&smaller[0].layout, &self.fragments[0].layout];
+        let OuterState { weights, momentum } = &mut self.outers[0];
+        for (state, values) in [(GrownState::Weights, weights), (GrownState::Moments, momentum)] {
+            let mut grown = vec![0.0; if values.is_empty() { 0 } else { new.elements() }];
+            for tensor in new.tensors() {
+                let source = old.tensors().iter().find(|it| it.name == growth.source(&tensor.name));
+                if let Some((source, out)) = source.zip(grown.get_mut(tensor.range.clone())) {
+                    growth.fill(state, &tensor.name, &values[source.range.clone()], out);
+                }
+            }
+            *values = grown;
+        }
         self.attackers = attacker_groups(self.scenario, &self.fragments)?;
         self.previous = vec![None];
         Ok(())
     }
+}
+
+fn outer_hash(parts: &[OuterState]) -> Hash {
+    let mut hasher = Hasher::new(Domain::OuterState);
+    for OuterState { weights, momentum } in parts {
+        hasher.update(bytemuck::cast_slice(weights)).update(bytemuck::cast_slice(momentum));
+    }
+    hasher.finish()
 }
 
 /// `part / whole`, at most 1: with overlap, an exchange's steps start before it opens.

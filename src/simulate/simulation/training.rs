@@ -1,12 +1,11 @@
 //! The arithmetic of an exchange: a cluster's inner steps and update, and the outer step.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use super::{Simulation, chain};
 use crate::aggregate::{Aggregator, RoundLimits};
 use crate::codec::UpdateId;
-use crate::diloco::{Cluster, ClusterSetup, OuterStepStats, Received, StepAssignment};
+use crate::diloco::{AggregatedRound, Cluster, ClusterSetup, Received, StepAssignment};
 use crate::protocol::{ClosedExchange, ExchangePlan, SpanId};
 use crate::simulate::Error;
 use crate::simulate::attack::Training;
@@ -93,15 +92,15 @@ impl<O: Objective> Simulation<'_, O> {
         &mut self,
         number: usize,
         plan: &ExchangePlan,
-        delta: Vec<f32>,
+        mut delta: Vec<f32>,
     ) -> Result<(), Error> {
+        let fragment = self.update_id(plan, number).fragment as usize;
         let Some(cluster) = &mut self.peers[number].cluster else { return Ok(()) };
-        let encoded = cluster.contribute(plan.exchange, delta).map_err(Error::from);
-        if let Some((bytes, stats)) = self.unless_diverged(number, encoded)? {
+        let encoded = cluster.contribute_delta(plan.exchange, &mut delta).map_err(Error::from);
+        let residual_norm = norm(cluster.residual(fragment).iter().copied());
+        if let Some(bytes) = self.unless_diverged(number, encoded)? {
             let peer = &mut self.peers[number];
-            peer.update = Some(bytes);
-            peer.record.lag1 = stats.pseudo_gradient_lag1;
-            peer.record.residual_norm = Some(stats.residual_norm);
+            (peer.update, peer.record.residual_norm) = (Some(bytes.into()), Some(residual_norm));
         }
         Ok(())
     }
@@ -123,12 +122,12 @@ impl<O: Objective> Simulation<'_, O> {
         }
     }
 
-    /// Takes the outer step of a closed exchange. On an error only the round number advances, as
-    /// in a federation.
+    /// Takes the outer step of a closed exchange. Returns the norms of the aggregate and of
+    /// the step.
     pub(super) fn outer_step(
         &mut self,
         closed: &ClosedExchange,
-    ) -> Result<OuterStepStats, diloco::Error> {
+    ) -> Result<[f64; 2], diloco::Error> {
         let fragment = self.update_id(&closed.plan, 0).fragment as usize;
         let received = self.peers.iter().filter_map(|peer| {
             let accepted = closed.update_from(&chain::id(peer.record.cluster))?;
@@ -137,20 +136,21 @@ impl<O: Objective> Simulation<'_, O> {
         });
         let aggregated =
             self.aggregate(&closed.plan, closed.byzantine_weight, &received.collect::<Vec<_>>());
-        let outer = Arc::make_mut(&mut self.outers[fragment]);
-        let moved = aggregated.and_then(|aggregated| {
-            for peer in &mut self.peers {
-                let (record, mut shares) = (&mut peer.record, aggregated.outcome.peers.iter());
-                if let Some(share) = shares.find(|it| it.peer == chain::id(record.cluster)) {
-                    (record.norm, record.clip) = (Some(share.norm), Some(share.clip));
-                    record.weight = share.weight;
-                }
+        let AggregatedRound { aggregate, outcome, .. } = aggregated?;
+        for peer in &mut self.peers {
+            let (record, mut shares) = (&mut peer.record, outcome.peers.iter());
+            if let Some(share) = shares.find(|it| it.peer == chain::id(record.cluster)) {
+                (record.norm, record.clip) = (Some(share.norm), Some(share.clip));
+                record.weight = share.weight;
             }
-            let moved = outer.step(&self.settings, &aggregated.aggregate)?;
-            self.previous[fragment] = (!self.attackers.is_empty()).then_some(aggregated.aggregate);
-            Ok(moved)
-        });
-        moved.inspect_err(|_| outer.skip_outer_step())
+        }
+        let outer = &mut self.outers[fragment];
+        let before = outer.weights.clone();
+        outer.step(&self.settings, 0, &aggregate);
+        let step = before.iter().zip(&outer.weights).map(|(before, after)| before - after);
+        let norms = [norm(aggregate.iter().copied()), norm(step)];
+        self.previous[fragment] = (!self.attackers.is_empty()).then_some(aggregate);
+        Ok(norms)
     }
 
     /// The aggregate of these updates for an exchange.
@@ -159,7 +159,7 @@ impl<O: Objective> Simulation<'_, O> {
         plan: &ExchangePlan,
         byzantine_weight: u64,
         received: &[Received],
-    ) -> Result<diloco::AggregatedRound, diloco::Error> {
+    ) -> Result<AggregatedRound, diloco::Error> {
         let (id, rule) = (self.update_id(plan, 0), Aggregator::new(&self.scenario.aggregate));
         let lr_sum = self.objective.lr_sum(&self.settings, plan);
         let (limits, codec) = (RoundLimits { byzantine_weight, lr_sum }, self.codec.as_ref());
@@ -177,4 +177,8 @@ impl<O: Objective> Simulation<'_, O> {
             author: chain::id(number),
         }
     }
+}
+
+fn norm(values: impl Iterator<Item = f32>) -> f64 {
+    values.fold(0.0, |sum, x| sum + f64::from(x) * f64::from(x)).sqrt()
 }

@@ -62,6 +62,11 @@ impl PrivateTraining {
         PrivacyStatement { epsilon, delta: self.delta }
     }
 
+    /// Whether [`Self::add_update_noise`] does anything.
+    pub fn has_update_noise(&self) -> bool {
+        self.update_noise.is_some()
+    }
+
     /// Adds noise, if configured, to the flat pseudo-gradient `delta` of the round that ends with
     /// `step`.
     pub fn add_update_noise(&self, step: u64, delta: &mut [f32]) {

@@ -49,12 +49,12 @@ impl Outcome {
         // A node may have stopped during a round that the others completed.
         let done = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_exchange));
         let rounds = done.min().unwrap_or(0);
-        let state = |status: &Option<NodeStatus>| {
+        let state = |(status, dir): (&Option<NodeStatus>, &PathBuf)| {
             let status = status.as_ref().filter(|_| rounds > 0)?;
-            let done = status.exchanges.iter().find(|done| done.exchange + 1 == rounds);
             let current = status.outer_state.filter(|_| status.next_exchange == rounds);
-            current.or_else(|| done?.outer_state)
+            current.or_else(|| model.hash_in(dir, rounds))
         };
+        let states = statuses.iter().zip(dirs).map(state).collect();
         let mut refused = BTreeMap::new();
         if let Some(first) = first {
             for (id, _) in first.exchanges.iter().flat_map(|done| &done.refused) {
@@ -63,7 +63,6 @@ impl Outcome {
         }
         model.read(observer)?;
         let evaluation = model.evaluate(&StopSignal::new())?;
-        let states = statuses.iter().map(state).collect();
         Ok(Self {
             rounds,
             is_finished,

@@ -1,0 +1,124 @@
+//! A closed exchange with its updates on disk, which is aggregated one slab at a time.
+
+use std::path::{Path, PathBuf};
+
+use super::{Error, OuterSetup};
+use crate::aggregate::{self, AggregationStats, Input, RoundLimits, UpdateStats};
+use crate::codec::{Layout, Slab, UpdateFile};
+use crate::crypto::PeerId;
+use crate::diloco::RankPlace;
+use crate::protocol::{AcceptedUpdate, BlobRef, ClosedExchange};
+use crate::{codec, files};
+
+/// Finds the file of an update.
+pub(super) type Locate<'a> = &'a (dyn Fn(BlobRef) -> PathBuf + Sync);
+
+/// An exchange whose updates are being read.
+pub(super) struct OpenExchange<'a> {
+    setup: &'a OuterSetup,
+    pub fragment: usize,
+    layout: &'a Layout,
+    limits: RoundLimits,
+    updates: Vec<(&'a AcceptedUpdate, UpdateFile)>,
+    stats: AggregationStats,
+    skipped: Option<String>,
+}
+
+/// What an exchange did to the outer state.
+#[derive(Clone, Debug)]
+pub struct OuterStep {
+    /// Outliers, to which the rule gave almost no weight.
+    pub outvoted: Vec<PeerId>,
+    /// Why there was no outer step.
+    pub skipped: Option<String>,
+}
+
+impl<'a> OpenExchange<'a> {
+    /// Opens the counted updates. The ranks divide the work of verifying them against their
+    /// receipts, so none may use a result before all have succeeded.
+    pub fn new(
+        setup: &'a OuterSetup,
+        closed: &'a ClosedExchange,
+        locate: Locate<'_>,
+        place: RankPlace,
+    ) -> Result<Self, Error> {
+        let (format, exchange) = (&setup.format, closed.plan.exchange);
+        let fragment = (exchange % format.fragments()) as usize;
+        let layout = &format.fragments_of(closed.plan.size.into())[fragment].layout;
+        let open = |(index, update): (usize, &'a AcceptedUpdate)| {
+            let blob = update.receipt.result.update;
+            let (path, id) = (locate(blob), format.id(exchange, update.member));
+            if index % place.ranks == place.rank {
+                verify_update(&path, blob)?;
+            }
+            let file = UpdateFile::open(&path, format.codec.as_ref(), layout, &id);
+            Ok((update, file.map_err(|source| Error::from_update(&path, source))?))
+        };
+        let updates = closed.counted().enumerate().map(open).collect::<Result<_, Error>>()?;
+        let (limits, stats) = (setup.limits(closed), AggregationStats::default());
+        Ok(Self { setup, fragment, layout, limits, updates, stats, skipped: None })
+    }
+
+    /// Overwrites `out` with the aggregate of a slab. Returns `false` if there is none, which
+    /// depends only on the record of the exchange.
+    pub fn aggregate(&mut self, slab: &Slab, out: &mut Vec<f32>) -> Result<bool, Error> {
+        let (codec, mut opened) = (self.setup.format.codec.as_ref(), Vec::new());
+        for (accepted, file) in &mut self.updates {
+            let update = file.slab(codec, self.layout, slab);
+            opened.push((*accepted, update.map_err(|why| Error::from_update(file.path(), why))?));
+        }
+        let inputs = opened.iter();
+        let inputs = inputs.map(|(it, update)| Input { peer: it.member, weight: it.weight, update });
+        let inputs: Vec<_> = inputs.collect();
+        out.resize(slab.range.len(), 0.0);
+        match self.setup.aggregator.aggregate_slab(self.limits, self.layout, slab, &inputs, out) {
+            Ok(stats) => self.stats.merge(&stats),
+            Err(aggregate::Error::Update { peer, source }) => return Err(self.blame(peer, source)),
+            Err(error) => self.skipped = Some(error.to_string()),
+        }
+        Ok(self.skipped.is_none())
+    }
+
+    /// What the slabs so far have shown.
+    pub fn outcome(&self) -> OuterStep {
+        OuterStep { outvoted: outvoted(&self.stats.peers), skipped: self.skipped.clone() }
+    }
+
+    fn blame(&self, peer: PeerId, source: codec::Error) -> Error {
+        let file = self.updates.iter().find(|(update, _)| update.member == peer);
+        Error::from_update(file.map_or(Path::new(""), |(_, file)| file.path()), source)
+    }
+}
+
+/// Checks that a file is the update that a receipt names, without holding it in memory.
+pub fn verify_update(path: &Path, blob: BlobRef) -> Result<(), Error> {
+    let file = files::open(path)?.ok_or_else(|| Error::Missing { path: path.to_owned() })?;
+    let mut hasher = blake3::Hasher::new();
+    let bounded = std::io::Read::take(file, blob.size_bytes.saturating_add(1));
+    hasher.update_reader(bounded).map_err(|error| Error::from_io(path, error))?;
+    if hasher.finalize() != blob.hash.0 {
+        return Err(Error::Damaged { path: path.to_owned(), what: "it does not match its receipt" });
+    }
+    Ok(())
+}
+
+/// The members whose updates got almost no weight as outliers. Rules also drop an update that is
+/// only slightly farther than the rest, which is not worth reporting.
+fn outvoted(updates: &[UpdateStats]) -> Vec<PeerId> {
+    let median = |number: fn(&UpdateStats) -> f64| {
+        let mut all: Vec<f64> = updates.iter().map(number).collect();
+        all.sort_by(f64::total_cmp);
+        all.get(all.len() / 2).copied().unwrap_or(0.0)
+    };
+    let (distance, norm) = (median(|update| update.distance), median(|update| update.norm));
+    let is_other = |update: &&UpdateStats| {
+        let is_far = update.distance > FAR * distance || update.norm * 10.0 < norm;
+        is_far && update.weight.is_some_and(|weight| weight < LITTLE_WEIGHT * update.share)
+    };
+    updates.iter().filter(is_other).map(|update| update.peer).collect()
+}
+
+/// An update counts as outvoted below this part of its own weight, ...
+const LITTLE_WEIGHT: f64 = 0.25;
+/// ... and if it is this many times as far from the aggregate as usual.
+const FAR: f64 = 2.0;

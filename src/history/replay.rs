@@ -1,0 +1,239 @@
+//! Computes any slab of an outer state from a snapshot and the exchanges since, in bounded memory.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use super::exchange::OpenExchange;
+use super::setup::slab_hash;
+use super::snapshot::SnapshotFile;
+use super::{Error, OuterSetup, OuterStep, SnapshotWriter};
+use crate::crypto::{Domain, Hash, Hasher};
+use crate::diloco::{OuterState, RankPlace};
+use crate::model::{GrownState, Growth, fill_initial_weight};
+use crate::protocol::{BlobRef, ClosedExchange};
+use crate::validation::ValidationErrors;
+
+/// The files from which an outer state follows.
+#[derive(Clone, Copy)]
+pub struct ReplayInputs<'a> {
+    /// The exchange before which the snapshot was taken. 0: the initial state, which has no file.
+    pub first: u64,
+    /// The snapshot.
+    pub snapshot: &'a Path,
+    /// The exchanges from `first` on.
+    pub exchanges: &'a [ClosedExchange],
+    /// Finds the file of an update.
+    pub locate: &'a (dyn Fn(BlobRef) -> PathBuf + Sync),
+}
+
+/// What [`OuterSetup::stream`] has computed.
+#[derive(Clone, Debug, Default)]
+pub struct StreamedStates {
+    /// The hash of the state after each exchange, or of the snapshot if there is none.
+    pub hashes: Vec<Hash>,
+    /// What each exchange did.
+    pub steps: Vec<OuterStep>,
+}
+
+/// A state, and the exchanges after it that have the same model size.
+pub(super) struct Replay<'a> {
+    setup: &'a OuterSetup,
+    base: Base<'a>,
+    pub size: usize,
+    /// The exchange after `base`.
+    first: u64,
+    exchanges: Vec<OpenExchange<'a>>,
+    aggregate: Vec<f32>,
+}
+
+enum Base<'a> {
+    Initial,
+    Snapshot(SnapshotFile),
+    Grown(Box<(Growth, SmallerModel<'a>)>),
+}
+
+/// The state before a growth, whose slabs are computed on demand.
+struct SmallerModel<'a> {
+    replay: Replay<'a>,
+    /// The last slab that was computed.
+    cached: Option<usize>,
+    state: OuterState,
+}
+
+impl OuterSetup {
+    /// Computes the state after the exchanges of `inputs` in one pass, and writes it to `out`. The
+    /// memory for this does not depend on the size of the model.
+    pub fn stream(
+        &self,
+        inputs: ReplayInputs<'_>,
+        out: Option<&Path>,
+    ) -> Result<StreamedStates, Error> {
+        let (mut replay, mut states) = (Replay::new(self, inputs, RankPlace::SINGLE)?, <_>::default());
+        let next = inputs.first + inputs.exchanges.len() as u64;
+        let writer = out.map(|path| SnapshotWriter::create(self, path, next, replay.size));
+        let mut writer = writer.transpose()?;
+        replay.stream(writer.as_mut(), inputs.exchanges.is_empty(), &mut states)?;
+        writer.map(SnapshotWriter::finish).transpose()?;
+        Ok(states)
+    }
+}
+
+impl<'a> Replay<'a> {
+    /// Opens the files. See [`OpenExchange::new`] for `place`.
+    pub fn new(
+        setup: &'a OuterSetup,
+        inputs: ReplayInputs<'a>,
+        place: RankPlace,
+    ) -> Result<Self, Error> {
+        let mut replay = Self::from_base(setup, Base::Initial, 0, 0);
+        if inputs.first > 0 {
+            let file = SnapshotFile::open(setup, inputs.snapshot, inputs.first)?;
+            let size = file.size;
+            replay = Self::from_base(setup, Base::Snapshot(file), size, inputs.first);
+        }
+        for (closed, next) in inputs.exchanges.iter().zip(inputs.first..) {
+            let (plan, size) = (&closed.plan, replay.size);
+            if (plan.exchange, usize::from(plan.size)) != (next, size) {
+                return Err(Error::OutOfOrder { exchange: plan.exchange, next });
+            }
+            replay.exchanges.push(OpenExchange::new(setup, closed, inputs.locate, place)?);
+            if closed.grows {
+                let step = plan.first_step.saturating_add(plan.steps);
+                let (from, to) = (*setup.format.dims(size), *setup.format.dims(size + 1));
+                let growth = Growth::at_step(from, to, setup.plan.seed, step);
+                let exceeded = || ValidationErrors::single("federation.max_growths", "is exceeded");
+                let growth = growth.ok_or_else(|| Error::Genesis(exceeded()))?;
+                let smaller = SmallerModel { replay, cached: None, state: OuterState::default() };
+                let base = Base::Grown(Box::new((growth, smaller)));
+                replay = Self::from_base(setup, base, size + 1, next + 1);
+            }
+        }
+        Ok(replay)
+    }
+
+    fn from_base(setup: &'a OuterSetup, base: Base<'a>, size: usize, first: u64) -> Self {
+        Self { setup, base, size, first, exchanges: Vec::new(), aggregate: Vec::new() }
+    }
+
+    /// Overwrites `out` with a slab after all exchanges. `visit` sees its weights at the start
+    /// (with `None`), and after each exchange of its fragment (with the index of that).
+    pub fn slab(
+        &mut self,
+        fragment: usize,
+        index: usize,
+        out: &mut OuterState,
+        mut visit: impl FnMut(Option<usize>, &[f32]),
+    ) -> Result<(), Error> {
+        let OuterSetup { settings, format, plan, .. } = self.setup;
+        let layout = &format.fragments_of(self.size)[fragment].layout;
+        let slab = &layout.slabs()[index];
+        let (name, first) = (&layout.tensors()[slab.tensor].name, layout.within_tensor(slab).start);
+        out.weights.resize(slab.range.len(), 0.0);
+        out.momentum.resize(if settings.has_momentum() { slab.range.len() } else { 0 }, 0.0);
+        match &mut self.base {
+            Base::Initial => {
+                let init = plan.initialization();
+                fill_initial_weight(format.dims(0), init, name, first, &mut out.weights);
+                out.momentum.fill(0.0);
+            }
+            Base::Snapshot(file) => file.read(format, fragment, index, out)?,
+            Base::Grown(grown) => grown.1.grow(&grown.0, name, first, out)?,
+        }
+        visit(None, &out.weights);
+        let exchanges = self.exchanges.iter_mut().enumerate();
+        for (number, exchange) in exchanges.filter(|(_, it)| it.fragment == fragment) {
+            if exchange.aggregate(slab, &mut self.aggregate)? {
+                out.step(settings, 0, &self.aggregate);
+            }
+            visit(Some(number), &out.weights);
+        }
+        Ok(())
+    }
+
+    /// Computes all slabs, and adds the state after each exchange to `states`, and with `has_base`
+    /// the one before them.
+    fn stream(
+        &mut self,
+        mut writer: Option<&mut SnapshotWriter>,
+        mut has_base: bool,
+        states: &mut StreamedStates,
+    ) -> Result<(), Error> {
+        if let Base::Grown(grown) = &mut self.base {
+            // The state after the exchange that grows is that of the larger model.
+            grown.1.replay.stream(None, false, states)?;
+            states.hashes.pop();
+            has_base = true;
+        }
+        let (setup, mut slab) = (self.setup, OuterState::default());
+        let fragments = setup.format.fragments_of(self.size);
+        let hashers = |count| Vec::from_iter((0..count).map(|_| Hasher::new(Domain::OuterState)));
+        let (mut before, mut after) = (hashers(fragments.len()), hashers(self.exchanges.len()));
+        let needs_base = has_base || fragments.len() > 1;
+        for fragment in fragments {
+            for index in 0..fragment.layout.slabs().len() {
+                self.slab(fragment.index, index, &mut slab, |exchange, weights| {
+                    let hasher = match exchange {
+                        Some(number) => &mut after[number],
+                        None if needs_base => &mut before[fragment.index],
+                        None => return,
+                    };
+                    hasher.update(slab_hash(weights).as_bytes());
+                })?;
+                writer.as_mut().map(|writer| writer.add(&slab)).transpose()?;
+            }
+        }
+        let mut hashes: Vec<Hash> = before.iter().map(Hasher::finish).collect();
+        states.hashes.extend(has_base.then(|| setup.state_hash(self.first, &hashes)));
+        for ((exchange, hasher), next) in self.exchanges.iter().zip(after).zip(self.first + 1..) {
+            hashes[exchange.fragment] = hasher.finish();
+            states.hashes.push(setup.state_hash(next, &hashes));
+            states.steps.push(exchange.outcome());
+        }
+        Ok(())
+    }
+}
+
+impl SmallerModel<'_> {
+    /// Overwrites `out` with the larger model's weight `name`, from element `first` on.
+    fn grow(
+        &mut self,
+        growth: &Growth,
+        name: &str,
+        first: usize,
+        out: &mut OuterState,
+    ) -> Result<(), Error> {
+        let source = growth.source(name);
+        let parts = [(GrownState::Weights, &mut out.weights), (GrownState::Moments, &mut out.momentum)];
+        parts.into_iter().try_for_each(|(part, new)| {
+            let old = |range, values: &mut [f32]| self.read(part, &source, range, values);
+            growth.fill_range(part, name, first, new, old)
+        })
+    }
+
+    /// Reads elements of a tensor. A model that grows has a single fragment.
+    fn read(
+        &mut self,
+        part: GrownState,
+        name: &str,
+        range: Range<usize>,
+        mut out: &mut [f32],
+    ) -> Result<(), Error> {
+        let layout = &self.replay.setup.format.fragments_of(self.replay.size)[0].layout;
+        let tensor = layout.tensors().iter().find(|tensor| tensor.name == name);
+        let mut next = tensor.map_or(0, |tensor| tensor.range.start) + range.start;
+        while !out.is_empty() {
+            let index = layout.slabs().partition_point(|slab| slab.range.end <= next);
+            if self.cached != Some(index) {
+                self.replay.slab(0, index, &mut self.state, |_, _| ())?;
+                self.cached = Some(index);
+            }
+            let OuterState { weights, momentum } = &self.state;
+            let values = if part == GrownState::Weights { weights } else { momentum };
+            let values = &values[next - layout.slabs()[index].range.start..];
+            let (own, rest) = out.split_at_mut(out.len().min(values.len()));
+            own.copy_from_slice(&values[..own.len()]);
+            (next, out) = (next + own.len(), rest);
+        }
+        Ok(())
+    }
+}

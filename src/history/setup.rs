@@ -1,0 +1,62 @@
+//! What defines a federation's outer states.
+
+use std::sync::Arc;
+
+use super::Error;
+use crate::aggregate::{Aggregator, RoundLimits};
+use crate::crypto::{Domain, Hash, Hasher};
+use crate::diloco::Settings;
+use crate::genesis::{Genesis, UpdateFormat};
+use crate::protocol::ClosedExchange;
+use crate::train::Plan;
+
+/// What defines a federation's outer states, without any weights. Clones are cheap.
+#[derive(Clone, Debug)]
+pub struct OuterSetup {
+    pub(super) settings: Settings,
+    pub(super) aggregator: Aggregator,
+    pub(super) format: Arc<UpdateFormat>,
+    pub(super) plan: Arc<Plan>,
+}
+
+impl OuterSetup {
+    /// The setup for `plan`, which is [`Genesis::plan`] in any arithmetic.
+    pub fn new(genesis: &Genesis, plan: &Plan) -> Result<Self, Error> {
+        Ok(Self {
+            settings: genesis.outer_settings().map_err(Error::Genesis)?,
+            aggregator: Aggregator::new(&genesis.aggregate),
+            format: Arc::new(UpdateFormat::new(genesis).map_err(Error::Genesis)?),
+            plan: Arc::new(plan.clone()),
+        })
+    }
+
+    /// The format of updates.
+    pub fn format(&self) -> &Arc<UpdateFormat> {
+        &self.format
+    }
+
+    /// The bounds for aggregating an exchange. The step cap always applies, so no update can make a
+    /// weight overflow.
+    pub(super) fn limits(&self, closed: &ClosedExchange) -> RoundLimits {
+        let lr_sum = self.settings.lr_sum(&self.plan, &closed.plan).max(f64::MIN_POSITIVE);
+        RoundLimits { byzantine_weight: closed.byzantine_weight, lr_sum }
+    }
+
+    /// The hash that receipts name for the state before exchange `next`, from those of its
+    /// fragments. It covers the weights; a wrong momentum shows in them one round later.
+    pub(super) fn state_hash(&self, next: u64, fragments: &[Hash]) -> Hash {
+        if next == 0 { self.format.initial_state() } else { combine_hashes(fragments) }
+    }
+}
+
+/// The hash of a slab's weights.
+pub(super) fn slab_hash(weights: &[f32]) -> Hash {
+    Hasher::new(Domain::OuterState).update_rayon(bytemuck::cast_slice(weights)).finish()
+}
+
+/// The hash of a fragment from those of its slabs, or of a state from those of its fragments.
+pub(super) fn combine_hashes(parts: &[Hash]) -> Hash {
+    let mut hasher = Hasher::new(Domain::OuterState);
+    parts.iter().for_each(|hash| _ = hasher.update(hash.as_bytes()));
+    hasher.finish()
+}

@@ -1,0 +1,137 @@
+//! The outer state of a trainer's ranks. Each rank follows the history for its own slice, if
+//! possible while it trains, and they only combine their hashes.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+
+use serde::{Deserialize, Serialize};
+
+use super::Error;
+use super::rank_zero::from_all_ranks;
+use crate::collective::Communicator;
+use crate::crypto::Hash;
+use crate::diloco::{OuterState, RankPlace};
+use crate::history::{self, History, OuterModel, OuterSetup, SlabHashes};
+use crate::train::StopSignal;
+use crate::error_chain;
+
+/// This rank's slice of the outer state, and the hash of all of it.
+pub(super) struct ShardedOuterState {
+    setup: OuterSetup,
+    history: History,
+    world: Arc<dyn Communicator>,
+    model: Option<OuterModel>,
+    /// The thread that has `model` while it takes an outer step.
+    background: Option<JoinHandle<CaughtUp>>,
+    /// The next exchange and the hash, the same on all ranks.
+    state: Option<(u64, Hash)>,
+}
+
+/// The slice after [`History::catch_up`], and what that has returned.
+type CaughtUp = (Option<OuterModel>, Result<bool, history::Error>);
+
+/// An error of the history, in a form that all ranks can act on.
+#[derive(Serialize, Deserialize)]
+pub(super) struct HistoryFailure {
+    is_missing: bool,
+    cause: String,
+}
+
+impl ShardedOuterState {
+    pub fn new(setup: OuterSetup, history: History, world: Arc<dyn Communicator>) -> Self {
+        Self { setup, history, world, model: None, background: None, state: None }
+    }
+
+    /// The hash of the outer state, if that is the one before `exchange`.
+    pub fn hash_before(&self, exchange: u64) -> Option<Hash> {
+        self.state.filter(|(next, _)| *next == exchange).map(|(_, hash)| hash)
+    }
+
+    /// This rank's slice of each fragment; none during an outer step.
+    pub fn parts(&self) -> &[OuterState] {
+        self.model.as_ref().map_or(&[], OuterModel::parts)
+    }
+
+    /// Drops the state, so that it is loaded anew.
+    pub fn forget(&mut self) {
+        _ = self.join();
+        (self.model, self.state) = (None, None);
+    }
+
+    /// Starts on the outer step before `exchange`, so that [`Self::reach`] finds it done. All ranks
+    /// must call this alike.
+    pub fn prefetch(&mut self, exchange: u64, snapshot: u64) {
+        if self.state.take_if(|(next, _)| *next + 1 == exchange).is_none() {
+            return;
+        }
+        let (setup, history, place) = (self.setup.clone(), self.history.clone(), self.place());
+        let mut model = self.model.take();
+        self.background = Some(thread::spawn(move || {
+            let outcome = history.catch_up(&setup, &mut model, place, snapshot..exchange, &|| true);
+            (model, outcome)
+        }));
+    }
+
+    /// Brings the state to the one after `exchanges`, from the snapshot before them if necessary,
+    /// and returns its hash. `None` if a rank was asked to stop. Collective.
+    pub fn reach(
+        &mut self,
+        exchanges: Range<u64>,
+        stop: &StopSignal,
+    ) -> Result<Option<Hash>, Error> {
+        let exchange = exchanges.end;
+        if let Some(hash) = self.hash_before(exchange) {
+            return Ok(Some(hash));
+        }
+        let (place, proceed) = (self.place(), || !stop.is_requested());
+        self.state = None;
+        let reached = self.join().and_then(|()| {
+            self.history.catch_up(&self.setup, &mut self.model, place, exchanges, &proceed)
+        });
+        let hashes = |is_done| Some(self.model.as_ref().filter(|_| is_done)?.hashes().clone());
+        let mine = reached.map(hashes).map_err(HistoryFailure::new);
+        match from_all_ranks(self.world.as_ref(), mine, merge)? {
+            Ok(hashes) => self.state = hashes.map(|all| (exchange, all.state(&self.setup, exchange))),
+            Err(failure) => {
+                // The other ranks may have used an update that this one has found damaged.
+                self.model.take_if(|_| !failure.is_missing);
+                return Err(failure.into_error(exchange));
+            }
+        }
+        Ok(self.hash_before(exchange))
+    }
+
+    /// Takes the slice back from the background thread. A missing file may have arrived since.
+    fn join(&mut self) -> Result<(), history::Error> {
+        let Some(thread) = self.background.take() else { return Ok(()) };
+        let (model, outcome) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        self.model = model;
+        outcome.err().filter(|error| !error.is_missing()).map_or(Ok(()), Err)
+    }
+
+    fn place(&self) -> RankPlace {
+        RankPlace { rank: self.world.rank(), ranks: self.world.size() }
+    }
+}
+
+type RankOutcome = Result<Option<SlabHashes>, HistoryFailure>;
+
+/// Joins the outcomes of consecutive ranks. Damage has precedence over a missing file.
+fn merge(first: RankOutcome, second: RankOutcome) -> RankOutcome {
+    match (first, second) {
+        (Ok(first), Ok(second)) => Ok(first.zip(second).map(|(a, b)| a.followed_by(b))),
+        (_, Err(failure)) if !failure.is_missing => Err(failure),
+        (Err(failure), _) | (_, Err(failure)) => Err(failure),
+    }
+}
+
+impl HistoryFailure {
+    pub fn new(error: history::Error) -> Self {
+        Self { is_missing: error.is_missing(), cause: error_chain::one_line(&error) }
+    }
+
+    pub fn into_error(self, exchange: u64) -> Error {
+        Error::History { exchange, is_missing: self.is_missing, cause: self.cause }
+    }
+}

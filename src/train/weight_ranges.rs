@@ -1,0 +1,182 @@
+//! Moves ranges of weights between the ranks that hold them for training, and the rank that owns
+//! them in the DiLoCo outer loop.
+
+use std::ops::Range;
+
+use super::state::Rounding;
+use super::{Error, Trainer};
+use crate::model::{Bucket, TiedHead};
+use crate::ops::elementwise;
+use crate::parallel::ZeroLayout;
+use crate::tensor::{View, ViewMut};
+
+/// Consecutive elements of a weight, and the rank that reads or writes them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WeightRange {
+    /// The tensor's index in the canonical order.
+    pub tensor: usize,
+    /// The number of elements in the tensor.
+    pub tensor_len: usize,
+    /// The elements.
+    pub range: Range<usize>,
+    /// The rank.
+    pub owner: usize,
+}
+
+/// A rank that holds a part of a [`WeightRange`].
+struct Holder {
+    rank: usize,
+    /// Its elements, relative to the start of the range.
+    part: Range<usize>,
+}
+
+impl Trainer {
+    /// Copies each range to its owner's `own`. A rank may own at most one. Ranks that hold their
+    /// own range send nothing. Collective.
+    pub fn read_ranges(&self, ranges: &[WeightRange], own: &mut [f32]) -> Result<(), Error> {
+        let (world, mut sent, mut awaited) = (self.mesh.world(), Vec::new(), Vec::new());
+        for range in ranges {
+            for Holder { rank, part } in self.sources(range) {
+                match (rank == world.rank(), range.owner == world.rank()) {
+                    (true, true) => self.copy_out(range, &part, &mut own[part.clone()])?,
+                    (true, false) => {
+                        let mut values = vec![0.0; part.len()];
+                        self.copy_out(range, &part, &mut values)?;
+                        let bytes = bytemuck::cast_slice(&values).to_vec();
+                        sent.push(world.send(range.owner, TAG, bytes));
+                    }
+                    (false, true) => awaited.push((world.receive(rank, TAG, 4 * part.len()), part)),
+                    (false, false) => {}
+                }
+            }
+        }
+        for (request, part) in awaited {
+            let bytes = request.wait(world.timeout())?;
+            bytemuck::cast_slice_mut(&mut own[part]).copy_from_slice(&bytes);
+        }
+        Ok(sent.into_iter().try_for_each(|request| request.wait(world.timeout()).map(drop))?)
+    }
+
+    /// Overwrites each range with its owner's `own`. A rank may own at most one. Call
+    /// [`Self::round_weights`] after the last. Collective.
+    pub fn write_ranges(&mut self, ranges: &[WeightRange], own: &mut [f32]) -> Result<(), Error> {
+        let (world, mut values) = (self.mesh.world().clone(), Vec::new());
+        if self.stages.len() == 1 && self.state.division.has_whole_weights() {
+            for range in ranges {
+                let is_owner = range.owner == world.rank();
+                values.resize(if is_owner { 0 } else { range.range.len() }, 0.0);
+                let values = if is_owner { &mut *own } else { &mut values };
+                world.broadcast(range.owner, bytemuck::cast_slice_mut(values))?;
+                self.copy_in(range, &(0..values.len()), values)?;
+            }
+            return Ok(());
+        }
+        let (mut sent, mut awaited) = (Vec::new(), Vec::new());
+        for range in ranges {
+            for Holder { rank, part } in self.holders(range) {
+                match (rank == world.rank(), range.owner == world.rank()) {
+                    (true, true) => self.copy_in(range, &part, &own[part.clone()])?,
+                    (true, false) => {
+                        awaited.push((world.receive(range.owner, TAG, 4 * part.len()), range, part))
+                    }
+                    (false, true) => {
+                        sent.push(world.send(rank, TAG, bytemuck::cast_slice(&own[part]).to_vec()))
+                    }
+                    (false, false) => {}
+                }
+            }
+        }
+        for (request, range, part) in awaited {
+            values.resize(part.len(), 0.0);
+            bytemuck::cast_slice_mut(&mut values).copy_from_slice(&request.wait(world.timeout())?);
+            self.copy_in(range, &part, &values)?;
+        }
+        Ok(sent.into_iter().try_for_each(|request| request.wait(world.timeout()).map(drop))?)
+    }
+
+    /// Refreshes the rounded copies of the weights.
+    pub fn round_weights(&mut self) -> Result<(), Error> {
+        Ok(self.state.round(self.kernels.as_ref(), Rounding::All)?)
+    }
+
+    /// All ranks that hold a part of a range, including the copy of a tied embedding.
+    fn holders(&self, range: &WeightRange) -> Vec<Holder> {
+        let (stage, last) = (self.stage_of(range.tensor), self.stages.len() - 1);
+        let copy = (self.plan.dims.tied && range.tensor == 0 && last > 0).then_some(last);
+        [stage].into_iter().chain(copy).flat_map(|stage| self.holders_in(stage, range)).collect()
+    }
+
+    /// One holder of each element: the owner itself if possible.
+    fn sources(&self, range: &WeightRange) -> Vec<Holder> {
+        let mut holders = self.holders_in(self.stage_of(range.tensor), range);
+        let ranks = self.state.division.ranks;
+        if self.state.division.has_whole_weights() {
+            holders.retain(|holder| holder.rank % ranks == range.owner % ranks);
+        }
+        holders
+    }
+
+    fn holders_in(&self, stage: usize, range: &WeightRange) -> Vec<Holder> {
+        let (division, Range { start, end }) = (self.state.division, range.range.clone());
+        let holder = |rank: usize| {
+            let held = ZeroLayout { rank, ..division }.weights(range.tensor_len);
+            let part = held.start.clamp(start, end) - start..held.end.clamp(start, end) - start;
+            (!part.is_empty()).then_some(Holder { rank: stage * division.ranks + rank, part })
+        };
+        (0..division.ranks).filter_map(holder).collect()
+    }
+
+    fn stage_of(&self, tensor: usize) -> usize {
+        let mut end = 0;
+        let contains = |layers: &Range<usize>| {
+            let buckets = Bucket::shapes(&self.plan.dims, layers.clone(), TiedHead::Shared);
+            end += buckets.into_iter().flat_map(Bucket::into_named).count();
+            tensor < end
+        };
+        self.stages.iter().position(contains).unwrap_or(0)
+    }
+
+    /// A part of a range within what this rank holds of the tensor.
+    fn held_rows(&self, range: &WeightRange, part: &Range<usize>) -> Range<usize> {
+        let held = self.state.division.weights(range.tensor_len);
+        let first = range.range.start + part.start - held.start;
+        first..first + part.len()
+    }
+
+    fn copy_out(
+        &self,
+        range: &WeightRange,
+        part: &Range<usize>,
+        out: &mut [f32],
+    ) -> Result<(), Error> {
+        let held = self.numbered(self.state.weights.iter().map(Bucket::as_ref));
+        for (_, tensor) in held.into_iter().filter(|(number, _)| *number == range.tensor) {
+            let from = tensor.view().reshape(&[tensor.shape().len()]);
+            let to = ViewMut::from_slice(out, &[part.len()]);
+            elementwise::copy(self.kernels(), to, from.rows(self.held_rows(range, part)))?;
+        }
+        Ok(())
+    }
+
+    fn copy_in(
+        &mut self,
+        range: &WeightRange,
+        part: &Range<usize>,
+        values: &[f32],
+    ) -> Result<(), Error> {
+        let (rows, mut weights) =
+            (self.held_rows(range, part), std::mem::take(&mut self.state.weights));
+        let held = self.numbered(weights.iter_mut().map(Bucket::as_mut));
+        let mut held = held.into_iter().filter(|(number, _)| *number == range.tensor);
+        let copied = held.try_for_each(|(_, tensor)| {
+            let len = tensor.shape().len();
+            let to = tensor.view_mut().reshape(&[len]).rows(rows.clone());
+            elementwise::copy(self.kernels(), to, View::from_slice(values, &[part.len()]))
+        });
+        self.state.weights = weights;
+        Ok(copied?)
+    }
+}
+
+/// The tag of these messages.
+const TAG: u32 = 3_990;
