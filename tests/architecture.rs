@@ -51,6 +51,7 @@ const CFG: &[&str] = &[
     "src/collective/",
     "src/lib.rs",
     // The boundaries of the feature `federation`.
+    "src/cli/bench/mod.rs",
     "src/cli/help.rs",
     "src/cli/mod.rs",
     "src/cli/serve.rs",

@@ -219,7 +219,7 @@ pub(super) fn check_header(
         let truncated = Error::Truncated { bytes: bytes.len(), place: "its header" };
         let (field, remaining) = rest.split_at_checked(count).ok_or(truncated)?;
         rest = remaining;
-        Ok(field)
+        Ok::<_, Error>(field)
     };
     let found = take(FORMAT.len())?;
     if found != FORMAT {

@@ -60,7 +60,10 @@ fn fit_outer_loop(genesis: &mut Genesis, given: &BTreeSet<String>) {
         genesis.codec.kind = CodecKind::Sign;
     }
     let has_momentum = genesis.outer_settings().is_ok_and(|published| published.momentum > 0.0);
-    let outer = &mut genesis.outer;
+    let (may_grow, outer) = (genesis.max_growths() > 0, &mut genesis.outer);
+    if !given.contains("outer.overlap_steps") && !may_grow {
+        outer.overlap_steps = outer.inner_steps / outer.fragments.max(1) as u64 / 5;
+    }
     if rounds < MOMENTUM_ROUNDS && has_momentum && outer.momentum.is_none() && outer.lr.is_none() {
         (outer.momentum, outer.lr) = (Some(0.5), Some(0.8));
     }
@@ -87,7 +90,7 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
         if is_open("weight_decay") {
             optim.weight_decay /= members as f64;
         }
-        let is_whole = genesis.outer.fragments == 1 && genesis.outer.overlap_steps == 0;
+        let is_whole = genesis.outer.fragments == 1;
         // A complete file has `betas`, and keeps its earlier meaning.
         if genesis.outer.lr.is_none() && is_open("betas") && is_whole && members > 1 {
             genesis.outer.lr = Some(OUTER_LR[members - 2]);

@@ -59,8 +59,12 @@ pub struct ScratchDir {
 impl ScratchDir {
     /// Creates an empty one.
     pub fn create() -> Result<Self, Error> {
-        let (temporary, process) = (std::env::temp_dir(), std::process::id());
-        let mut number = 0u64;
+        Self::create_in(&std::env::temp_dir())
+    }
+
+    /// Creates an empty one in `temporary` instead.
+    pub fn create_in(temporary: &Path) -> Result<Self, Error> {
+        let (process, mut number) = (std::process::id(), 0u64);
         loop {
             let path = temporary.join(format!("neuroshard-{process}-{number}"));
             match fs::create_dir(&path) {

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::Genesis;
-use crate::codec::{BLOCK, Codec, Codes};
+use crate::codec::{BLOCK, Codec, CodecKind, Codes};
 use crate::protocol::{MAX_SPAN_EXCHANGES, StorageBounds};
 use crate::rng::{Address, Purpose, fill_normal};
 use crate::validation::ValidationErrors;
@@ -58,14 +58,22 @@ impl TrafficForecast {
     /// The best round length (10 to 500) for inner steps of `step_s` seconds and a bandwidth in
     /// bits per second.
     ///
-    /// Long rounds cost loss; short ones cost time, because members wait for each exchange. An `x`
-    /// times longer round costs `3% * ln(x)` in loss, and `x` times fewer tokens cost `12% * ln(x)`
-    /// (measured in docs/SCALING.md). The optimum is to compute 3 times as long as the exchange
-    /// takes.
+    /// Long rounds cost loss, and so does an overlap of much more than a third of a round
+    /// (docs/SCALING.md). So a round computes 3 times as long as its exchange takes.
     pub fn best_inner_steps(&self, bits_per_s: f64, step_s: f64) -> u64 {
         let steps = 3.0 * self.transfer_s(bits_per_s) / step_s;
         // Shorter rounds were not measured, and differences below ten steps do not matter.
         10 * (steps / 10.0).ceil().clamp(1.0, LONGEST_ROUND as f64 / 10.0) as u64
+    }
+
+    /// The estimated relative cost in loss of the round length and the codec of `genesis`
+    /// (docs/SCALING.md). Only differences are meaningful.
+    pub fn loss_penalty(genesis: &Genesis) -> f64 {
+        let codec = match genesis.codec.kind {
+            CodecKind::TopK => 12.0 / genesis.rounds().max(1) as f64,
+            _ => 0.01,
+        };
+        codec + 0.03 * (genesis.outer.inner_steps as f64).ln()
     }
 
     /// The rounds, of `compute_s` seconds plus transfers, that a joiner needs to download a

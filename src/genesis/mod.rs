@@ -152,7 +152,7 @@ impl Default for FederationConfig {
             invited_stake: 1,
             max_members: 64,
             span_steps: 200,
-            snapshot_rounds: 16,
+            snapshot_rounds: 6,
             slowest_round_s: None,
             round_s: None,
             max_growths: None,

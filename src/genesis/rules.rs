@@ -141,7 +141,7 @@ mod tests {
         (genesis.outer.inner_steps, genesis.outer.fragments, genesis.train.steps) = (30, 2, 300);
         let rules = |genesis: &Genesis| genesis.rules(Hash([0; 32]), &[0]);
         let first = rules(&genesis);
-        assert_eq!((first.span_exchanges, first.snapshot_exchanges), (14, 32));
+        assert_eq!((first.span_exchanges, first.snapshot_exchanges), (14, 12));
         assert_eq!((first.total_batches, genesis.rounds()), (900, 10));
         assert_eq!((first.max_batches, first.exchange_ms, first.max_exchanges), (1, 0, None));
         let mut private = genesis.clone();

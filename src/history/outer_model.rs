@@ -64,14 +64,14 @@ impl OuterModel {
 
     /// Applies the next exchange, which must not grow the model: aggregation and outer step.
     pub(super) fn apply(mut self, closed: &ClosedExchange, locate: Locate) -> Result<Self, Error> {
-        let Self { setup, place, next, size, .. } = &self;
+        let Self { setup, place, next, size, parts, hashes } = &mut self;
         if (closed.plan.exchange, usize::from(closed.plan.size)) != (*next, *size) {
             return Err(Error::OutOfOrder { exchange: closed.plan.exchange, next: *next });
         }
         let mut exchange = OpenExchange::new(setup, closed, locate, *place)?;
         let fragment = &setup.format.fragments_of(*size)[exchange.fragment];
-        let (part, mut aggregate) = (&mut self.parts[fragment.index], Vec::new());
-        let hashes = &mut self.hashes.0[fragment.index];
+        let (part, mut aggregate) = (&mut parts[fragment.index], Vec::new());
+        let hashes = &mut hashes.0[fragment.index];
         for ((index, range), hash) in fragment.owned_slabs(*place).zip(hashes) {
             if exchange.aggregate(&fragment.layout.slabs()[index], &mut aggregate)? {
                 part.step(&setup.settings, range.start, &aggregate);

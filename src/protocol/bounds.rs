@@ -14,9 +14,15 @@ pub struct StorageBounds {
 }
 
 impl StorageBounds {
-    /// While no audit is open, and snapshots and draw windows keep up with the exchanges.
+    /// The peak, just before a snapshot is complete, while no audit is open and snapshots keep up
+    /// with the exchanges. The history reaches back two snapshots, or to the one before the oldest
+    /// span that can be drawn. Without a planned round time, a draw window counts as one exchange.
     pub fn usual(rules: &Rules, members: u64) -> Self {
-        Self::new(rules, members, 2 * rules.snapshot_exchanges + rules.span_exchanges, 1)
+        let window = (2_000 * rules.draw_window_s).checked_div(rules.exchange_ms).unwrap_or(0);
+        let drawable = (rules.span_exchanges + window.max(1)).min(rules.max_history());
+        let intervals = drawable.div_ceil(rules.snapshot_exchanges).max(2);
+        let bounds = Self::new(rules, members, intervals * rules.snapshot_exchanges, 1);
+        Self { snapshots: intervals + 1, ..bounds }
     }
 
     /// Under any attack: the recent history at its limit, and as much again for every draw that

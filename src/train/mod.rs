@@ -73,7 +73,7 @@ pub use hugging_face::{ExportOptions, export_checkpoint};
 pub use identity::{NOT_PART_OF_THE_JOB, differing_settings, is_part_of_job};
 pub use loss_spike::{LossSpikeDetector, SpikeDecision};
 pub use loss_trend::LossTrend;
-pub use memory::resident_bytes;
+pub use memory::{peak_resident_bytes, resident_bytes};
 pub use observer::{Observer, SilentObserver, TrainEvent};
 pub use parent::Parent;
 pub use plan::{DEFAULT_MICRO_BATCH, MAX_STEPS, Plan, PlanSections};

@@ -9,7 +9,7 @@ use super::genesis::with_members;
 use crate::aggregate::MAX_PEERS;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
-use crate::config::{ScenarioFile, load_genesis};
+use crate::config::{ScenarioFile, load_new_genesis};
 use crate::crypto::{Hash, PeerId};
 use crate::genesis::{Genesis, GenesisMember, NodeFootprint, TrafficForecast, UpdateFormat};
 use crate::plot::{format_duration, format_si};
@@ -52,7 +52,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
     };
     // Validation needs a member, but its identity does not matter here.
     let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };
-    let genesis = load_genesis(&with_members(file, vec![member])?, &args.overrides)?;
+    let genesis = load_new_genesis(&with_members(file, vec![member])?, &args.overrides)?;
     if let Some(wrong) = args.members.iter().find(|members| !(1..=MOST_MEMBERS).contains(*members))
     {
         return Err(format!("--members {wrong}: use 1 to {MOST_MEMBERS}").into());
@@ -146,7 +146,7 @@ fn print_formulas(rules: &Rules, out: &mut Stdout) -> Result<(), Failure> {
     let [none, one, two] = [0, 1, 2].map(|members| StorageBounds::worst(rules, members));
     let exchanges = two.updates / 2 - one.updates;
     out.line("\nfor n members, per node:")?;
-    out.line("memory      2 snapshots + n updates + 3 ledgers")?;
+    out.line("memory      300 MB + 2 n MB + 3 ledgers, for any model")?;
     out.line(format_args!(
         "disk        {} n updates + {} snapshots + ledger; up to as much again per open audit",
         usual.updates, usual.snapshots

@@ -1,4 +1,4 @@
-//! Chooses the round length and snapshot interval of a new federation.
+//! Fits the codec, rounds, spans and snapshots of a new federation to its slowest member.
 
 use crate::cli::Failure;
 use crate::genesis::{Genesis, TrafficForecast};
@@ -6,8 +6,9 @@ use crate::genesis::{Genesis, TrafficForecast};
 /// The bandwidth and throughput of the slowest member.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct SlowestMember {
-    /// Bandwidth of the slowest member, in Mbit/s. With --tokens-per-s, it sets the length of a
-    /// round (outer.inner_steps), federation.snapshot_rounds and federation.slowest_round_s.
+    /// Bandwidth of the slowest member, in Mbit/s. With --tokens-per-s, it chooses the codec, the
+    /// length of a round and of its overlap, and federation.span_steps, snapshot_rounds and
+    /// slowest_round_s.
     #[arg(long, value_name = "MBIT/S", requires = "tokens_per_s")]
     mbit: Option<f64>,
     /// Throughput of the slowest member. `neuroshard plan` on its machine estimates it.
@@ -30,29 +31,48 @@ impl SlowestMember {
             }
         }
         let step_s = |genesis: &Genesis| genesis.tokens_per_batch() as f64 / tokens_per_s;
-        let (bits_per_s, mut genesis, mut settings) = (mbit * 1e6, load(&[])?, Vec::new());
-        // Twice, because fewer rounds may change the default codec, and with it the transfers.
-        for _ in 0..2 {
+        let bits_per_s = mbit * 1e6;
+        let with_codec = |codec: &str| {
+            let mut settings = vec![format!("codec.kind={codec}")];
+            let genesis = load(&settings)?;
             let steps =
                 TrafficForecast::new(&genesis)?.best_inner_steps(bits_per_s, step_s(&genesis));
-            settings = vec![format!("outer.inner_steps={steps}")];
-            genesis = load(&settings)?;
-        }
-        let traffic = TrafficForecast::new(&genesis)?;
-        let compute_s = (genesis.outer.inner_steps as f64 * step_s(&genesis))
-            .max(genesis.federation.round_s.unwrap_or(0) as f64);
-        let rounds = traffic.snapshot_rounds(bits_per_s, compute_s);
-        let round_s = (compute_s + traffic.transfer_s(bits_per_s)).ceil().min(MAX_ROUND_S);
-        settings.extend([
-            format!(
-                "federation.snapshot_rounds={}",
-                rounds.max(genesis.federation.snapshot_rounds)
-            ),
-            format!("federation.slowest_round_s={round_s}"),
-        ]);
+            settings.push(format!("outer.inner_steps={steps}"));
+            Ok::<_, Failure>((load(&settings)?, settings))
+        };
+        let (sign, sparse) = (with_codec("sign")?, with_codec("top_k")?);
+        let [dense_cost, sparse_cost] = [&sign.0, &sparse.0].map(TrafficForecast::loss_penalty);
+        let (genesis, mut settings) = if sparse_cost < dense_cost { sparse } else { sign };
+        settings.extend(timing(&genesis, bits_per_s, step_s(&genesis))?);
         Ok(settings)
     }
 }
 
+/// The settings that follow from the length of a round, for inner steps of `step_s` seconds.
+fn timing(genesis: &Genesis, bits_per_s: f64, step_s: f64) -> Result<Vec<String>, Failure> {
+    let (traffic, federation) = (TrafficForecast::new(genesis)?, &genesis.federation);
+    let (steps, transfer_s) = (genesis.outer.inner_steps, traffic.transfer_s(bits_per_s));
+    let compute_s = (steps as f64 * step_s).max(federation.round_s.unwrap_or(0) as f64);
+    let rounds = traffic.snapshot_rounds(bits_per_s, compute_s).max(federation.snapshot_rounds);
+    let round_s = (compute_s + transfer_s).ceil().min(MAX_ROUND_S);
+    let mut settings = vec![
+        format!("federation.snapshot_rounds={rounds}"),
+        format!("federation.slowest_round_s={round_s}"),
+    ];
+    if genesis.max_growths() == 0 {
+        let exchange_steps = transfer_s / traffic.fragments as f64 * steps as f64 / compute_s;
+        let overlap = ((1.5 * exchange_steps).ceil() as u64).min(steps / traffic.fragments / 2);
+        // The last exchange of a span cannot overlap, so it should be about 2% of the span.
+        let span_steps = ((50.0 * exchange_steps) as u64).min(MAX_SPAN_ROUNDS * steps);
+        settings.extend([
+            format!("outer.overlap_steps={overlap}"),
+            format!("federation.span_steps={}", span_steps.max(federation.span_steps)),
+        ]);
+    }
+    Ok(settings)
+}
+
+/// Longer spans would make audits and the nodes' history too long.
+const MAX_SPAN_ROUNDS: u64 = 20;
 /// Keeps absurd flags within the range of a TOML integer.
 const MAX_ROUND_S: f64 = 1e9;

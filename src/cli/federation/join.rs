@@ -81,13 +81,13 @@ pub fn join(
     let mut welcome = newcomer.ask_for_welcome()?;
     let genesis = welcomed_genesis(choices, &welcome, federation)?;
     out.line(format_args!("joins   {} ({federation})", genesis.federation.name))?;
-    let model = node::first_model(&genesis, 0)?;
-    let checks = check_machine(dir, &genesis, model.format(), &welcome)?;
+    let format = UpdateFormat::new(&genesis)?;
+    let checks = check_machine(dir, &genesis, &format, &welcome)?;
     print_checks(&checks, choices.listen.port(), out)?;
     if !wait_for_admission(&newcomer, &name, id, stop, out)? {
         return Ok(None);
     }
-    let rules = genesis.rules(model.hash(), &model.format().max_update_bytes());
+    let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
     if let Way::Open(_) = choices.way {
         // The inviting member's claims about them are untrusted.
         welcome.validators = rules.members.clone();
@@ -170,7 +170,7 @@ fn check_machine(
     ];
     match FederatedJob::open(genesis) {
         Ok(job) => {
-            let memory = Readiness::of_memory(&job.plan().job(), format.max_snapshot_bytes(size));
+            let memory = Readiness::of_memory(&job.plan().job(), format.snapshot_bytes(size));
             let fits = !matches!(memory, Readiness::Bad(..));
             let data = Readiness::Good("matches the federation's dataset".into());
             checks.extend([("data", data), ("memory", memory)]);

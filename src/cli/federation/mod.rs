@@ -1,6 +1,7 @@
 //! The commands and flags of the cargo feature `federation`.
 
 pub mod audit;
+pub mod bench;
 mod genesis;
 mod genesis_plan;
 mod genesis_rounds;

@@ -104,14 +104,14 @@ pub enum FederationError {
     Prompt(DataError),
     /// A copy of the model would endanger the node.
     #[error(
-        "this machine has too little memory for a copy of the model: {free_mb} of {needed_mb} MB \
-         are free"
+        "a node generates text only with models of up to {limit} parameters, and this one has \
+         {parameters}; use `neuroshard node model`, then `neuroshard generate`"
     )]
-    OutOfMemory {
-        /// Free memory.
-        free_mb: u64,
-        /// The memory that must be free.
-        needed_mb: u64,
+    TooLargeForNode {
+        /// The size of the model.
+        parameters: u64,
+        /// The largest size.
+        limit: u64,
     },
     /// The agreed model cannot be written.
     #[error(transparent)]

@@ -9,6 +9,7 @@ mod completion;
 mod error;
 mod job;
 mod member_run;
+mod overhead;
 mod private_text;
 
 pub use agreed_model::{AgreedModel, node_history};
@@ -19,4 +20,5 @@ pub use completion::continue_prompt;
 pub use error::FederationError;
 pub use job::{FederatedJob, federation_settings};
 pub use member_run::{MemberEvent, MemberRun, default_idle};
+pub use overhead::{OverheadBench, PhaseCost, ProcessCosts};
 pub use private_text::{PrivateText, check_texts};

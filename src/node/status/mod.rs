@@ -61,7 +61,7 @@ pub struct NodeStatus {
     pub outer_state: Option<Hash>,
     /// Bytes of snapshots that it has yet to download.
     pub missing_snapshot_bytes: u64,
-    /// The first exchange that this node has not applied.
+    /// The first exchange whose outcome is not here yet, with all its updates.
     pub next_exchange: u64,
     /// Spans, draws and disputes.
     pub audits: AuditsStatus,

@@ -263,7 +263,9 @@ impl Reporter {
             NodeEnd::Stopped => (NodePhase::Stopped, None),
             NodeEnd::Failed(why) => (NodePhase::Stopped, Some(why)),
         };
-        let (rules, state) = (ledger.rules(), view.inventory.states.last_key_value());
+        let (rules, state) = (ledger.rules(), view.inventory.states.keys().next_back().copied());
+        let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
+        let next_exchange = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));
         let missing_bytes = |blob: &BlobRef| {
             view.network.blobs().missing_bytes(blob.hash).unwrap_or(blob.size_bytes)
         };

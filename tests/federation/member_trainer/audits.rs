@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use neuroshard::protocol::{AuditFinding, Testimony, WorkResult};
+use neuroshard::codec::encode;
+use neuroshard::crypto::Hash;
+use neuroshard::protocol::{AuditFinding, BlobRef, Testimony, WorkResult};
 
 use crate::member_trainer::{ADAMW, Member};
 
@@ -101,6 +103,11 @@ fn training_that_truly_diverges_is_a_difference() {
     let other = Member::new(&[]);
     let mut update = (other.start_ranks(1, &[]), other.update()).1;
     update.receipt.outer_state = member.model.hash();
+    let fragment = &member.model.fragments()[0];
+    let (codec, id) = (member.genesis.codec.codec().unwrap(), member.setup.format().id(0, member.key));
+    update.bytes = encode(&*codec, &fragment.layout, &id, &mut vec![1.0; fragment.layout.elements()]).unwrap();
+    let hash = Hash(blake3::hash(&update.bytes).into());
+    update.receipt.result.update = BlobRef { hash, size_bytes: update.bytes.len() as u64 };
     member.close(Some(update));
     let (exchange, result) = challenge(member.audit(&["--ranks", "2"]).remove(0), "divergence");
     assert_eq!((exchange, result.update.size_bytes, result.losses.len()), (0, 0, 3));

@@ -1,5 +1,7 @@
 //! A member's trainer as real processes, on any number of ranks. The test plays the node: it writes
 //! orders and history to the spool, and reads updates and testimonies there.
+//!
+//! scripts/test-emulator.sh runs these tests again with `NEUROSHARD_TEST_DEVICE=emulator`.
 
 mod audits;
 mod private;
@@ -7,25 +9,28 @@ mod real_node;
 mod spans;
 
 use std::fs;
+use std::io::Read;
 use std::path::PathBuf;
 use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::program::{Process, TIMEOUT, ok, program};
-use neuroshard::backend;
 use neuroshard::config::{ScenarioFile, load_genesis};
 use neuroshard::crypto::PeerId;
 use neuroshard::data::Dataset;
+use neuroshard::diloco::{OuterState, RankPlace};
 use neuroshard::genesis::Genesis;
-use neuroshard::history::OuterModel;
+use neuroshard::history::{OuterModel, OuterSetup, SnapshotWriter};
 use neuroshard::protocol::participant::{AuditOrder, TrainingOrder, WorkAssignment};
 use neuroshard::protocol::{
     AcceptedUpdate, AuditFinding, ClosedExchange, DataShare, ExchangePlan, Receipt,
     SchedulePosition, SpanId, Testimony,
 };
-use neuroshard::spool::{Spool, SpooledUpdate};
+use neuroshard::spool::{self, Spool};
 use rustix::process::Signal;
+
+type SpooledUpdate = spool::SpooledUpdate<Vec<u8>>;
 
 /// A model with some thousand weights.
 const SMALL: &[&str] = &[
@@ -61,6 +66,7 @@ struct Member {
     temp: tempfile::TempDir,
     key: PeerId,
     genesis: Genesis,
+    setup: OuterSetup,
     model: OuterModel,
     spool: Spool,
     /// The snapshot that orders name.
@@ -98,11 +104,10 @@ impl Member {
         let key = genesis.members[0].key;
         spool.write_member(key).unwrap();
         let dataset = Dataset::open(&genesis.data, genesis.model.dims().unwrap().vocab).unwrap();
-        let kernels = backend::select(&backend::Config { threads: 1, ..backend::Config::cpu() });
-        let plan = genesis.plan(dataset.hash()).unwrap();
-        let model = OuterModel::new(&genesis, &plan, kernels.unwrap()).unwrap();
+        let setup = OuterSetup::new(&genesis, &genesis.plan(dataset.hash()).unwrap()).unwrap();
+        let model = spool.history().load(&setup, 0..0).unwrap();
         let (snapshot, grows_with, receipts) = Default::default();
-        Self { temp, key, genesis, model, spool, snapshot, grows_with, receipts }
+        Self { temp, key, genesis, setup, model, spool, snapshot, grows_with, receipts }
     }
 
     fn dir(&self) -> PathBuf {
@@ -117,6 +122,9 @@ impl Member {
         let mut command = program(&["train", "--node"]);
         command.arg(self.dir());
         command.args(["--set", "device.threads=1", "--set", "parallel.oversubscribe=true"]);
+        if let Ok(kind) = std::env::var("NEUROSHARD_TEST_DEVICE") {
+            command.args(["--set", &format!("device.kind={kind}")]);
+        }
         command.args(sets.iter().flat_map(|set| ["--set", *set]));
         command
     }
@@ -202,8 +210,10 @@ impl Member {
 
     /// The trainer's update for the open exchange, if it is there.
     fn spooled(&self) -> Option<SpooledUpdate> {
-        let update = self.spool.read_update(1 << 24).unwrap();
-        update.filter(|update| update.receipt.exchange == self.model.next())
+        let spool::SpooledUpdate { receipt, work, bytes: mut file } = self.spool.open_update().unwrap()?;
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes).unwrap();
+        (receipt.exchange == self.model.next()).then_some(SpooledUpdate { receipt, work, bytes })
     }
 
     /// Waits for it.
@@ -233,7 +243,10 @@ impl Member {
         let closed = ClosedExchange { plan, grows, byzantine_weight: 0, updates };
         self.spool.history().add_exchange(&closed, |_| Some(file.clone())).unwrap();
         _ = fs::remove_file(&file);
-        self.spool.history().advance(&mut self.model).unwrap();
+        let (mut slot, exchanges) = (Some(self.model.clone()), self.snapshot..exchange + 1);
+        let history = self.spool.history();
+        history.catch_up(&self.setup, &mut slot, RankPlace::SINGLE, exchanges, &|| true).unwrap();
+        self.model = slot.unwrap();
     }
 
     /// Accepts the member's updates for this many exchanges.
@@ -248,7 +261,20 @@ impl Member {
     /// Takes a snapshot before the open exchange, which later orders name.
     fn take_snapshot(&mut self) {
         self.snapshot = self.model.next();
-        self.model.write_snapshot(&self.spool.history().snapshot_path(self.snapshot)).unwrap();
+        self.write_snapshot(&self.model);
+    }
+
+    fn write_snapshot(&self, model: &OuterModel) {
+        let (next, size) = (model.next(), self.work(model.next()).plan.size.into());
+        let path = self.spool.history().snapshot_path(next);
+        let mut writer = SnapshotWriter::create(&self.setup, &path, next, size).unwrap();
+        for (fragment, part) in model.fragments().iter().zip(model.parts()) {
+            for (_, range) in fragment.owned_slabs(RankPlace::SINGLE) {
+                let momentum = part.momentum.get(range.clone()).unwrap_or_default().to_vec();
+                writer.add(&OuterState { weights: part.weights[range].to_vec(), momentum }).unwrap();
+            }
+        }
+        writer.finish().unwrap();
     }
 
     /// The first exchange of the span of each accepted receipt.

@@ -1,5 +1,7 @@
 //! A trainer with a real node, as the only member of a federation.
 
+use std::fs;
+
 use neuroshard::node::NodeStatus;
 use rustix::process::Signal;
 
@@ -50,4 +52,29 @@ fn the_model_of_a_real_node_grows_and_both_go_on_after_a_restart() {
     stop(vec![node], Signal::KILL);
     let (_node, _trainer) = start(&member, 1);
     assert!(member.wait("the second growth", || grown(2)) > first);
+}
+
+#[test]
+fn a_node_alone_outlives_a_kill_and_rebuilds_what_is_damaged() {
+    let member = Member::new(&["federation.snapshot_rounds=2", "federation.draw_window_s=3600"]);
+    let history = member.spool.history();
+    let newest = || history.snapshots().unwrap().pop();
+    let (node, trainer) = start(&member, 1);
+    let before = member.wait("two snapshots", || newest().filter(|next| *next >= 4));
+    stop(vec![node], Signal::KILL);
+    stop(trainer, Signal::KILL);
+    let path = history.snapshot_path(newest().unwrap());
+    let mut bytes = fs::read(&path).unwrap();
+    bytes[100] ^= 1;
+    // In place, as a disk would: the node's own file is another link to it.
+    fs::write(&path, bytes).unwrap();
+    let (_node, mut trainer) = start(&member, 1);
+    member.wait("more snapshots", || {
+        // The trainer may read the snapshot before the node has replaced it.
+        if trainer[0].0.try_wait().unwrap().is_some() {
+            member.wait_for_words("is damaged");
+            trainer = member.start_ranks(1, &[]);
+        }
+        newest().filter(|next| *next >= before + 8)
+    });
 }

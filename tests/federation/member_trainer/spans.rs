@@ -13,7 +13,7 @@ use crate::member_trainer::{ADAMW, BY_SPEED, GROWING, MUON, Member, STREAMING, r
 
 #[test]
 fn spans_have_the_same_bits_on_any_ranks_and_replay_reproduces_them() {
-    let streaming = [STREAMING, &[MUON, BY_SPEED, "codec.kind=top_k", "outer.blend=0.5"]].concat();
+    let streaming = [STREAMING, &[MUON, BY_SPEED, "codec.kind=top_k"]].concat();
     let growing = [GROWING, ADAMW, BY_SPEED];
     for (sets, grows_with, starts) in [
         (&streaming[..], None, [0, 0, 0, 0, 4, 4, 4, 4]),
@@ -26,7 +26,7 @@ fn spans_have_the_same_bits_on_any_ranks_and_replay_reproduces_them() {
         assert_eq!(alone.span_starts(), starts);
         let batches: Vec<_> = alone.receipts.iter().map(|receipt| receipt.batches).collect();
         assert_eq!(batches, [1, 2, 3, 1, 2, 3, 1, 2]);
-        assert_eq!(alone.model.size(), usize::from(grows_with.is_some()));
+        assert_eq!(alone.model.dims() != alone.setup.format().dims(0), grows_with.is_some());
 
         let mut many = alone.twin();
         let trainer = many.start_processes(2, &["parallel.stages=2"]);
@@ -115,7 +115,7 @@ fn a_trainer_with_a_wrong_outer_state_reloads_and_replaces_its_receipt() {
     // The next trainer starts from a snapshot that is well-formed but wrong.
     wrong.close(None);
     member.take_snapshot();
-    wrong.model.write_snapshot(&member.spool.history().snapshot_path(1)).unwrap();
+    member.write_snapshot(&wrong.model);
     member.order(|order| order.agreed_state = None);
     let _trainer = member.start_ranks(2, &[]);
     assert_eq!(member.update().receipt.outer_state, wrong.model.hash());

@@ -40,13 +40,48 @@ fn neither_order_nor_threads_nor_shards_show() {
         assert!(bits(&one) == bits(&three) && stats == other, "{case:?}");
         assert!(stats.peers[0].capped_chunks > 0, "{case:?}");
         let ((aggregator, limits), mut merged) = (case.aggregator(), AggregationStats::default());
-        for (index, tensor) in layout.tensors().iter().enumerate() {
-            let mut out = vec![f32::NAN; tensor.range.len()];
-            let part = aggregator.aggregate_tensor(limits, &layout, index, &inputs, &mut out);
+        for (index, slab) in layout.slabs().iter().enumerate() {
+            let mut out = vec![f32::NAN; slab.range.len()];
+            let part = aggregator.aggregate_slab(limits, &layout, slab, &inputs, &mut out);
             merged.merge(&part.expect("decodes"));
-            assert!(bits(&out) == bits(&one[tensor.range.clone()]), "{case:?} {index}");
+            assert!(bits(&out) == bits(&one[slab.range.clone()]), "{case:?} {index}");
         }
         assert_eq!(merged, stats);
+    }
+}
+
+/// An update that hides its packed signs.
+struct Unpacked<'a>(&'a Update<'a>);
+
+impl Contribution for Unpacked<'_> {
+    fn block(&self, index: usize, codes: &mut codec::Codes) -> Result<(), codec::Error> {
+        self.0.block(index, codes)
+    }
+}
+
+#[test]
+fn packed_signs_give_the_same_bits_as_their_codes() {
+    let (layout, sign) = (layout(), codec::Config { kind: CodecKind::Sign, ..Default::default() });
+    let (sign, author) = (sign.codec().unwrap(), PeerId::from_index(0));
+    let id = UpdateId { job: Hash([0; 32]), round: 0, fragment: 0, author };
+    // Correlated values, with chunks of zeros and chunks above the cap.
+    let encode = |member: usize| {
+        let value = |i: usize| {
+            let noise = (i * (2 * member + 3) * 7919 % 1009) as f32 + (i % 701) as f32 - 850.0;
+            noise * [1.0, 0.0, 1.5, 9.0, 1.0][(i / codec::CHUNK + member) % 5]
+        };
+        let mut values: Vec<f32> = (0..layout.elements()).map(value).collect();
+        codec::encode(sign.as_ref(), &layout, &id, &mut values).unwrap()
+    };
+    let bytes: Vec<_> = (0..5).map(encode).collect();
+    let parse = |bytes| Update::parse(bytes, sign.as_ref(), &layout, &id).unwrap();
+    let packed: Vec<_> = bytes.iter().map(|bytes| parse(bytes)).collect();
+    let unpacked: Vec<_> = packed.iter().map(Unpacked).collect();
+    for case in all_cases(2).into_iter().filter(|case| case.clip == Clip::Equal) {
+        let (fast, stats) = case.run(&layout, &inputs(&packed));
+        let (plain, expected) = case.run(&layout, &inputs(&unpacked));
+        assert!(bits(&fast) == bits(&plain) && stats == expected, "{case:?}");
+        assert!(stats.peers.iter().any(|update| update.capped_chunks > 0), "{case:?}");
     }
 }
 

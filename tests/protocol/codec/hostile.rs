@@ -105,9 +105,12 @@ fn at_once(codec: &dyn Codec, layout: &Layout, bytes: &[u8]) -> Option<Vec<f32>>
 
 fn stream(codec: &dyn Codec, layout: &Layout, bytes: &[u8]) -> Option<Vec<f32>> {
     let mut stream = UpdateReader::open(bytes, codec, layout, &UPDATE_ID).ok()?;
+    let mut checker = UpdateReader::open(bytes, codec, layout, &UPDATE_ID).ok()?;
     let (mut codes, mut values) = (Codes::default(), vec![f32::NAN; layout.elements()]);
-    while let Some(i) = stream.next_block(&mut codes).ok()? {
+    loop {
+        let checked = checker.check_block(&mut codes);
+        assert_eq!(checked, stream.next_block(&mut codes));
+        let Some(i) = checked.ok()? else { return Some(values) };
         codes.write_to(&mut values[layout.blocks()[i].clone()]);
     }
-    Some(values)
 }

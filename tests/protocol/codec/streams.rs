@@ -3,7 +3,7 @@
 use std::io;
 
 use neuroshard::codec::{
-    BLOCK, CodecKind, Codes, Error, Layout, Update, UpdateId, UpdateReader, encode, encode_to,
+    BLOCK, CodecKind, Codes, Error, Layout, SLAB, Update, UpdateId, UpdateFile, UpdateReader, encode,
 };
 use neuroshard::crypto::{Hash, PeerId};
 
@@ -34,29 +34,8 @@ fn an_update_comes_back_and_leaves_its_residual() {
             codes.write_to(&mut decoded[block.clone()]);
         }
         for ((v, d), r) in values.iter().zip(&decoded).zip(&residual) {
-            assert_eq!(v - d, *r, "{kind:?}");
+            assert_eq!(if codec.uses_error_feedback() { v - d } else { *v }, *r, "{kind:?}");
         }
-    }
-}
-
-/// A writer that accepts only a few bytes at a time, and finally fails.
-struct Narrow {
-    bytes: Vec<u8>,
-    room: usize,
-}
-
-impl io::Write for Narrow {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = bytes.len().min(1000).min(self.room - self.bytes.len());
-        if count == 0 {
-            return Err(io::Error::other("no room"));
-        }
-        self.bytes.extend_from_slice(&bytes[..count]);
-        Ok(count)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 
@@ -74,14 +53,6 @@ fn neither_threads_nor_streams_show_in_the_bytes() {
     let (bytes, rest) = on(1);
     assert_eq!(on(4), (bytes.clone(), rest.clone()));
     let codec = codec(CodecKind::TopK, 64);
-    let mut narrow = Narrow { bytes: Vec::new(), room: usize::MAX };
-    let mut left = values.clone();
-    let written = encode_to(&mut narrow, codec.as_ref(), &layout, &UPDATE_ID, &mut left).unwrap();
-    assert_eq!((written, &narrow.bytes, &left), (bytes.len() as u64, &bytes, &rest));
-    let mut narrow = Narrow { bytes: Vec::new(), room: bytes.len() - 1 };
-    let error = encode_to(&mut narrow, codec.as_ref(), &layout, &UPDATE_ID, &mut values.clone());
-    assert!(matches!(error, Err(Error::Io { done: "written", .. })), "{error:?}");
-
     let mut stream = UpdateReader::open(&bytes[..], codec.as_ref(), &layout, &UPDATE_ID).unwrap();
     let update = Update::parse(&bytes, codec.as_ref(), &layout, &UPDATE_ID).unwrap();
     let (mut streamed, mut parsed) = (Codes::default(), Codes::default());
@@ -91,6 +62,28 @@ fn neither_threads_nor_streams_show_in_the_bytes() {
         assert_eq!(streamed, parsed);
     }
     assert_eq!(stream.next_block(&mut streamed), Ok(None));
+}
+
+#[test]
+fn a_file_gives_its_slabs_in_any_order() {
+    let layout = Layout::new([("a", 70), ("b", SLAB + BLOCK + 9), ("c", 0), ("d", 5000)]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for kind in [CodecKind::TopK, CodecKind::Sign] {
+        let codec = codec(kind, 2);
+        let bytes = encode(codec.as_ref(), &layout, &UPDATE_ID, &mut values(&layout)).unwrap();
+        std::fs::write(&file, &bytes).unwrap();
+        let update = Update::parse(&bytes, codec.as_ref(), &layout, &UPDATE_ID).unwrap();
+        let mut stored = UpdateFile::open(file.path(), codec.as_ref(), &layout, &UPDATE_ID).unwrap();
+        let (mut found, mut expected) = (Codes::default(), Codes::default());
+        for slab in [2, 3, 0, 2, 1, 3].map(|index| &layout.slabs()[index]) {
+            let blocks = stored.slab(codec.as_ref(), &layout, slab).unwrap();
+            for index in [slab.blocks.start, slab.blocks.end - 1] {
+                blocks.block(index, &mut found).unwrap();
+                update.block(index, &mut expected).unwrap();
+                assert!(found == expected, "{kind:?} {index}");
+            }
+        }
+    }
 }
 
 /// A reader that never ends.

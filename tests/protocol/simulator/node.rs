@@ -198,18 +198,12 @@ impl Node {
     }
 
     fn start_outer(&self, order: OuterOrder, context: &Context) -> (Millis, OuterOrder) {
-        let (first, passes, order) = match order {
-            OuterOrder::Load(exchange) => {
-                assert!(self.has_history(exchange, exchange, context), "I4: {order:?} is not here");
-                (exchange, 1, order)
-            }
-            OuterOrder::Apply(all) => {
-                let due = (all.start + 1..all.end).find(|n| self.ledger.is_snapshot_due(*n));
-                let (first, end) = (all.start, due.unwrap_or(all.end));
-                assert!(self.has_updates(first, end, context.truth), "I4: {all:?} is not here");
-                (first, end - first, OuterOrder::Apply(first..end))
-            }
+        let (first, end) = match order {
+            OuterOrder::Load(exchange) => (exchange, exchange),
+            OuterOrder::Apply(ref all) => (all.start, all.end),
         };
+        assert!(self.has_history(first, end, context), "I4: {order:?} is not here");
+        let passes = (end - first).max(1);
         let pass = context.scenario.disk_time(self.index, context.truth.size(first));
         (context.now + passes * pass / context.scenario.rules.fragments + 1, order)
     }
@@ -220,10 +214,8 @@ impl Node {
             OuterOrder::Load(exchange) => self.change_inventory().states = [state(exchange)].into(),
             OuterOrder::Apply(exchanges) => {
                 let end = exchanges.end;
-                if self.ledger.is_snapshot_due(end) {
-                    let snapshot = context.truth.snapshot(context.scenario, end);
-                    self.inventory.snapshots.insert(end, snapshot);
-                }
+                let snapshot = context.truth.snapshot(context.scenario, end);
+                self.inventory.snapshots.insert(end, snapshot);
                 let start = self.ledger.history_start().min(end);
                 let states = &mut self.change_inventory().states;
                 states.extend(exchanges.map(|exchange| state(exchange + 1)));

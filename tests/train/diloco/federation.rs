@@ -8,7 +8,7 @@ use neuroshard::config::RunConfig;
 use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::diloco::{
-    Cluster, ClusterSetup, ContributionStats, OuterState, Received, Settings, StepAssignment,
+    Cluster, ClusterSetup, Fragment, InnerTrainer, OuterState, Received, Settings, StepAssignment,
     aggregate_round, fragments,
 };
 use neuroshard::ops::Kernels;
@@ -104,16 +104,16 @@ pub fn averaging(inner_steps: u64) -> diloco::Config {
 pub struct Work {
     pub losses: Vec<f64>,
     pub key: PeerId,
-    /// Only on rank 0.
-    pub update: Option<(Received, ContributionStats)>,
+    /// With the bytes of all ranks.
+    pub update: Received,
 }
 
 /// One rank of every cluster, which all train in every exchange.
 pub struct Federation<'a> {
     pub job: &'a Job,
     pub clusters: Vec<Cluster>,
-    /// Empty on ranks other than 0.
-    pub outer: Vec<Arc<OuterState>>,
+    /// This rank's slices.
+    pub outer: Vec<OuterState>,
     /// By exchange and cluster.
     pub work: Vec<Vec<Work>>,
     /// All clusters restart after this many exchanges.
@@ -135,12 +135,8 @@ impl<'a> Federation<'a> {
             Cluster::new(ClusterSetup { trainer, settings, codec: job.codec.clone(), job: job.id })
         };
         let clusters: Vec<Cluster> = (0..peers).map(cluster).collect();
-        let mut states = Vec::new();
-        for fragment in fragments(&job.plan.dims, outer.fragments) {
-            let mut weights = vec![0.0; fragment.layout.elements()];
-            clusters[0].inner().read_tensors(&fragment.tensors, &mut weights).unwrap();
-            states.extend(mesh.is_rank_zero().then(|| Arc::new(OuterState::new(weights))));
-        }
+        let initial = |it: &Fragment| OuterState::new(&settings, it.read(clusters[0].inner()).unwrap());
+        let states = fragments(&job.plan.dims, outer.fragments).iter().map(initial).collect();
         Self { job, clusters, outer: states, work: Vec::new(), span: u64::MAX, batches: 1 }
     }
 
@@ -149,16 +145,15 @@ impl<'a> Federation<'a> {
         for _ in 0..exchanges {
             let exchange = self.work.len() as u64;
             let work: Vec<_> = (0..self.clusters.len()).map(|i| self.train(i, exchange)).collect();
-            let received: Vec<_> = work.iter().filter_map(|w| Some(w.update.clone()?.0)).collect();
+            let received: Vec<_> = work.iter().map(|work| work.update.clone()).collect();
             self.work.push(work);
             let (cluster, rule) = (&self.clusters[0], self.job.aggregator());
             let id = cluster.update_id(exchange);
-            let Some(outer) = self.outer.get_mut(id.fragment as usize) else { continue };
-            let (codec, layout) =
-                (self.job.codec.as_ref(), &cluster.fragment(id.fragment as usize).layout);
+            let (codec, fragment) = (self.job.codec.as_ref(), cluster.fragment(id.fragment as usize));
+            let (layout, own) = (&fragment.layout, fragment.owned_elements(cluster.inner().place()));
             let round =
                 aggregate_round(&rule, RoundLimits::default(), &id, codec, layout, &received);
-            Arc::make_mut(outer).step(cluster.settings(), &round.unwrap().aggregate).unwrap();
+            self.outer[fragment.index].step(cluster.settings(), 0, &round.unwrap().aggregate[own]);
         }
     }
 
@@ -186,12 +181,16 @@ impl<'a> Federation<'a> {
             }
             losses.push(cluster.step(&self.job.loader, StopReasons::NONE).unwrap().loss);
         }
-        let fragment = cluster.update_id(exchange).fragment as usize;
-        let delta = cluster.pseudo_gradient(fragment, &self.outer).unwrap();
-        let update = (!self.outer.is_empty()).then(|| {
-            let (bytes, stats) = cluster.contribute(exchange, delta).unwrap();
-            (Received { peer, weight: 1, bytes }, stats)
-        });
+        let (part, mut bytes) = (cluster.contribute(exchange, &self.outer).unwrap(), Vec::new());
+        let world = cluster.inner().mesh().world();
+        for rank in 0..world.size() {
+            let (mut length, mut theirs) = (part.len().to_le_bytes(), part.clone());
+            world.broadcast(rank, &mut length).unwrap();
+            theirs.resize(usize::from_le_bytes(length), 0);
+            world.broadcast(rank, &mut theirs).unwrap();
+            bytes.extend(theirs);
+        }
+        let update = Received { peer, weight: 1, bytes: bytes.into() };
         Work { losses, key: cluster.execution_key().public_key(), update }
     }
 }

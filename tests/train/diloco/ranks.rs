@@ -9,7 +9,7 @@ use crate::diloco::federation::{Federation, Job, Work, averaging};
 
 /// The work of two spans with fragments, overlap and a changing number of batches, by rank.
 fn on_ranks(job: &Job, ranks: usize) -> Vec<Vec<Vec<Work>>> {
-    let outer = diloco::Config { fragments: 2, overlap_steps: 1, blend: 0.5, ..averaging(4) };
+    let outer = diloco::Config { fragments: 2, overlap_steps: 1, ..averaging(4) };
     let rank = |world| {
         let mesh = Mesh::new(world, job.plan.parallel.stages, job.plan.parallel.shards).unwrap();
         let mut federation = Federation { span: 3, ..Federation::on(job, &outer, 1, &mesh) };
@@ -38,13 +38,11 @@ fn ranks_stages_and_zero_levels_change_no_bit() {
             (2, &["parallel.zero=1"]),
             (2, &["parallel.zero=3"]),
             (2, &["parallel.stages=2"]),
+            (3, &["parallel.stages=3"]),
+            (4, &["parallel.stages=2", "parallel.zero=3"]),
             (4, &["parallel.stages=2", "parallel.zero=2"]),
         ] {
-            let found = on_ranks(&job(sets), ranks);
-            assert!(found[0] == expected, "{model:?} {sets:?}");
-            for (own, all) in found.iter().flat_map(|rank| rank.iter().zip(&expected)) {
-                assert_eq!((&own[0].losses, own[0].key), (&all[0].losses, all[0].key));
-            }
+            assert!(on_ranks(&job(sets), ranks).iter().all(|it| *it == expected), "{model:?} {sets:?}");
         }
     }
 }

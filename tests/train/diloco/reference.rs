@@ -43,11 +43,13 @@ pub fn train(job: &Job, settings: &Settings, peers: usize, span: u64, steps: u64
                 let id = UpdateId { job: job.id, round, fragment: p as u32, author };
                 let locals: Vec<_> = trainers.iter().map(flat).collect();
                 let mean = exchange(job, settings, &pieces[p], id, &outer, &locals, &mut residuals);
-                sent = Some((step + settings.overlap_steps, &pieces[p], mean));
+                sent = Some((step + settings.overlap_steps, &pieces[p], mean, locals));
             }
-            if let Some((_, piece, mean)) = sent.take_if(|(at, ..)| *at == step || step == last) {
+            if let Some((_, piece, mean, locals)) = sent.take_if(|(at, ..)| *at == step || step == last) {
                 outer_step(settings, piece, &mean, &mut outer, &mut momentum);
-                trainers.iter_mut().for_each(|trainer| blend(settings, piece, trainer, &outer));
+                for (trainer, sent) in trainers.iter_mut().zip(locals) {
+ follow(piece, trainer, &sent, &outer);
+ }
             }
         }
     }
@@ -128,11 +130,10 @@ fn outer_step(
     }
 }
 
-fn blend(settings: &Settings, piece: &Piece, trainer: &mut Trainer, outer: &[f32]) {
-    let (alpha, rest) = (settings.blend as f32, (1.0 - settings.blend) as f32);
+fn follow(piece: &Piece, trainer: &mut Trainer, sent: &[f32], outer: &[f32]) {
     let mut local = flat(trainer);
     for &i in &piece.elements {
-        local[i] = if alpha == 0.0 { outer[i] } else { alpha * local[i] + rest * outer[i] };
+        local[i] = outer[i] + (local[i] - sent[i]);
     }
     trainer.write_weights(&local).unwrap();
 }

@@ -14,8 +14,7 @@ use crate::diloco::reference;
 fn outer_weights(federation: &Federation<'_>) -> Vec<f32> {
     let mut trainer = federation.job.trainer();
     for (index, outer) in federation.outer.iter().enumerate() {
-        let tensors = &federation.clusters[0].fragment(index).tensors;
-        trainer.write_tensors(tensors, outer.weights()).unwrap();
+        federation.clusters[0].fragment(index).write(&mut trainer, &outer.weights).unwrap();
     }
     let mut weights = vec![f32::NAN; federation.job.plan.dims.parameters() as usize];
     trainer.read_weights(&mut weights).unwrap();
@@ -27,8 +26,8 @@ fn plain_and_streaming_spans_are_the_reference_to_the_bit() {
     let (lr, momentum) = (Some(0.7), Some(0.9));
     let plain = diloco::Config { lr, momentum, restart_ramp_steps: 4, ..averaging(6) };
     let heavy = diloco::Config { optimizer: Some(Optimizer::HeavyBall), ..plain.clone() };
-    let streaming = diloco::Config { fragments: 3, overlap_steps: 1, blend: 0.5, ..plain.clone() };
-    let late = diloco::Config { overlap_steps: 5, blend: 0.25, ..averaging(6) };
+    let streaming = diloco::Config { fragments: 3, overlap_steps: 1, ..plain.clone() };
+    let late = diloco::Config { overlap_steps: 5, ..averaging(6) };
     let uneven = diloco::Config { fragments: 2, overlap_steps: 1, ..averaging(5) };
     let guarded = ["numerics.profile=bf16", "train.guard_deviations=1.0", "train.guard_after=3"];
     for (name, sets, outer) in [
@@ -55,7 +54,7 @@ fn a_span_depends_on_nothing_that_its_cluster_did_before() {
     job.codec = sparse.codec().unwrap().into();
     let mut used = Federation { span: 2, batches: 2, ..Federation::new(&job, &averaging(3), 2) };
     used.run(2);
-    assert!(used.clusters[1].residual(0).values().iter().any(|value| *value != 0.0));
+    assert!(used.clusters[1].residual(0).iter().any(|value| *value != 0.0));
     let mut new = Federation { span: 2, batches: 2, ..Federation::new(&job, &averaging(3), 2) };
     new.outer = used.outer.clone();
     used.run(1);
@@ -90,12 +89,9 @@ fn clusters_learn_across_restarts_with_every_codec() {
         let mean = |losses: &[f64]| losses.iter().sum::<f64>() / losses.len() as f64;
         let (first, last) = (&federation.work[0][0], &federation.work[7][0]);
         assert!(mean(&last.losses) < mean(&first.losses[..4]) - gain, "{kind:?} {:?}", last.losses);
-        for (exchange, work) in federation.work.iter().enumerate() {
-            let sent = work[0].update.as_ref().unwrap().1;
-            assert!(sent.pseudo_gradient_norm > 0.0 && sent.bits_per_weight < bits, "{sent:?}");
-            assert_eq!(sent.pseudo_gradient_lag1.is_some(), exchange % 4 > 0);
-            assert_eq!(sent.residual_norm == 0.0, kind == Sign);
-        }
+        let per_weight = 8.0 * last.update.bytes.len() as f64 / job.plan.dims.parameters() as f64;
+        assert!(per_weight < bits, "{kind:?} {per_weight}");
+        assert_eq!(federation.clusters[0].residual(0).is_empty(), kind == Sign);
     }
 }
 
@@ -122,7 +118,7 @@ fn alone_with_averaging_it_is_plain_training_to_rounding() {
 fn aggregation_ignores_order_and_names_the_updates_that_do_not_count() {
     let job = Job::new(&[]);
     let mut federation = Federation::new(&job, &averaging(2), 3);
-    let [a, b, c] = [0, 1, 2].map(|i| federation.train(i, 0).update.unwrap().0);
+    let [a, b, c] = [0, 1, 2].map(|i| federation.train(i, 0).update);
     let (id, layout) =
         (federation.clusters[0].update_id(0), &federation.clusters[0].fragment(0).layout);
     let aggregate = |all: &[&Received]| {

@@ -1,47 +1,188 @@
-//! The snapshot file of the outer state.
+//! Snapshots and the ranks' slices, against whole vectors in memory.
 
 use std::fs;
+use std::path::PathBuf;
 
-use neuroshard::backend::{Config, select};
-use neuroshard::crypto::Hash;
-use neuroshard::diloco::OuterState;
+use neuroshard::aggregate::{Aggregator, RoundLimits};
+use neuroshard::codec::{self, CodecKind, SLAB};
+use neuroshard::crypto::{Hash, PeerId};
+use neuroshard::diloco::{Fragment, OuterState, RankPlace, Received, aggregate_round, fragments};
 use neuroshard::genesis::{Genesis, GenesisMember};
-use neuroshard::history::{OuterModel, OuterSetup};
-use neuroshard::model;
+use neuroshard::history::{Error, History, OuterSetup, ReplayInputs, StreamedStates};
+use neuroshard::model::{self, GrownState, Growth};
+use neuroshard::protocol::{
+    AcceptedUpdate, BlobRef, ClosedExchange, DataShare, ExchangePlan, Receipt, SchedulePosition,
+    WorkResult,
+};
+use neuroshard::rng::{Address, Purpose, fill_normal};
+
+/// A history of random updates, and the outer state that plain loops compute from them.
+struct Run {
+    temp: tempfile::TempDir,
+    genesis: Genesis,
+    setup: OuterSetup,
+    history: History,
+    exchanges: Vec<ClosedExchange>,
+    expected: Vec<OuterState>,
+    size: usize,
+}
+
+impl Run {
+    fn new(vocab: usize, change: impl FnOnce(&mut Genesis)) -> Self {
+        let mut genesis = Genesis { members: vec![GenesisMember::default()], ..Genesis::default() };
+        let dims = genesis.model.dims().unwrap();
+        // Rows of this width straddle the end of a slab.
+        let dims = model::Dims { layers: 2, width: 96, ffn: 64, vocab, tied: true, ..dims };
+        (genesis.model, genesis.codec.kind) = (model::Config::of_dims(&dims), CodecKind::Sign);
+        change(&mut genesis);
+        let setup = OuterSetup::new(&genesis, &genesis.plan(Hash([1; 32])).unwrap()).unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let history = History::create(temp.path()).unwrap();
+        let expected = history.load(&setup, 0..0).unwrap().parts().to_vec();
+        Self { temp, genesis, setup, history, exchanges: Vec::new(), expected, size: 0 }
+    }
+
+    fn fragments(&self) -> Vec<Fragment> {
+        fragments(self.setup.format().dims(self.size), self.genesis.outer.fragments)
+    }
+
+    /// Closes an exchange with two updates.
+    fn close(&mut self, grows: bool) {
+        let (exchange, format) = (self.exchanges.len() as u64, self.setup.format().clone());
+        let (codec, id) = (self.genesis.codec.codec().unwrap(), format.id(exchange, PeerId([0; 32])));
+        let layout = &self.fragments()[id.fragment as usize].layout;
+        let mut noise = vec![0.0; 10_007];
+        let update = |index: u64| {
+            fill_normal(Address { seed: index, purpose: Purpose::Test, step: exchange, index }, 1e-6, &mut noise);
+            let (peer, mut values) = (PeerId::from_index(index), noise.repeat(layout.elements() / noise.len() + 1));
+            let bytes = codec::encode(codec.as_ref(), layout, &id.with_author(peer), &mut values[..layout.elements()]);
+            Received { peer, weight: 1 + index, bytes: bytes.unwrap().into() }
+        };
+        let received: Vec<_> = (0..2).map(update).collect();
+        let schedule = SchedulePosition { batches_before: 9, batches_per_step: 1, total_batches: 99 };
+        let plan = ExchangePlan { exchange, first_step: 0, steps: 9, size: self.size as u8, schedule };
+        let updates = received.iter().map(|it| self.store(exchange, it)).collect();
+        let closed = ClosedExchange { plan, grows, byzantine_weight: 0, updates };
+        self.history.add_exchange(&closed, |hash| Some(self.temp.path().join(hash.to_string()))).unwrap();
+        self.exchanges.push(closed);
+        let (rule, limits) = (Aggregator::new(&self.genesis.aggregate), RoundLimits::default());
+        let round = aggregate_round(&rule, limits, &id, codec.as_ref(), layout, &received).unwrap();
+        let settings = self.genesis.outer_settings().unwrap();
+        self.expected[id.fragment as usize].step(&settings, 0, &round.aggregate);
+        if grows {
+            self.grow();
+        }
+    }
+
+    fn store(&self, exchange: u64, received: &Received) -> AcceptedUpdate {
+        let hash = Hash(blake3::hash(&received.bytes).into());
+        fs::write(self.temp.path().join(hash.to_string()), &received.bytes).unwrap();
+        let update = BlobRef { hash, size_bytes: received.bytes.len() as u64 };
+        let receipt = Receipt {
+            exchange,
+            span_start: 0,
+            outer_state: hash,
+            arithmetic: Default::default(),
+            batches: 1,
+            requested_batches: 1,
+            largest_size: 0,
+            result: WorkResult { update, losses: vec![], execution_key: None, epsilon_millionths: None },
+        };
+        let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
+        AcceptedUpdate { member: received.peer, weight: received.weight, data, receipt }
+    }
+
+    fn grow(&mut self) {
+        let (format, old) = (self.setup.format(), self.fragments().remove(0).layout);
+        let (from, to) = (*format.dims(self.size), *format.dims(self.size + 1));
+        let seed = self.genesis.plan(Hash([1; 32])).unwrap().seed;
+        let growth = Growth::at_step(from, to, seed, 9).unwrap();
+        self.size += 1;
+        let new = self.fragments().remove(0).layout;
+        let OuterState { weights, momentum } = &mut self.expected[0];
+        for (state, values) in [(GrownState::Weights, weights), (GrownState::Moments, momentum)] {
+            let mut grown = vec![f32::NAN; new.elements()];
+            for tensor in new.tensors() {
+                let source = old.tensors().iter().find(|it| it.name == growth.source(&tensor.name));
+                let source = &values[source.unwrap().range.clone()];
+                growth.fill(state, &tensor.name, source, &mut grown[tensor.range.clone()]);
+            }
+            *values = grown;
+        }
+    }
+
+    /// Streams the snapshot before `end` from the one before `first`.
+    fn stream(&self, first: u64, end: u64) -> Result<StreamedStates, Error> {
+        let locate = &|blob: BlobRef| self.history.update_path(blob.hash);
+        let exchanges = &self.exchanges[first as usize..end as usize];
+        let inputs = ReplayInputs { first, snapshot: &self.snapshot(first), exchanges, locate };
+        self.setup.stream(inputs, Some(&self.snapshot(end)))
+    }
+
+    fn snapshot(&self, exchange: u64) -> PathBuf {
+        self.history.snapshot_path(exchange)
+    }
+
+    /// Checks a node, and three ranks that follow the exchanges one by one.
+    fn check(&self) {
+        let end = self.exchanges.len() as u64;
+        let hashes = [self.stream(0, 1).unwrap().hashes, self.stream(1, end).unwrap().hashes].concat();
+        let size = fs::metadata(self.snapshot(end)).unwrap().len();
+        assert_eq!(size, self.setup.format().snapshot_bytes(self.size));
+        let loaded = self.history.load(&self.setup, end..end).unwrap();
+        assert!(loaded.parts() == self.expected && hashes.last() == Some(&loaded.hash()));
+        let mut slots = [None, None, None];
+        for (next, expected) in (1..).zip(hashes) {
+            let catch_up = |(rank, slot): (usize, &mut Option<_>)| {
+                let place = RankPlace { rank, ranks: 3 };
+                assert!(self.history.catch_up(&self.setup, slot, place, 1..next, &|| true).unwrap());
+                slot.as_ref().unwrap().hashes().clone()
+            };
+            let all = slots.iter_mut().enumerate().map(catch_up).reduce(|a, b| a.followed_by(b));
+            assert_eq!(all.unwrap().state(&self.setup, next), expected, "before {next}");
+        }
+    }
+}
 
 #[test]
-fn a_snapshot_loads_only_if_it_is_intact() {
-    let mut genesis = Genesis { members: vec![GenesisMember::default()], ..Genesis::default() };
-    let dims = genesis.model.dims().unwrap();
-    genesis.model = model::Config::of_dims(&model::Dims { layers: 2, vocab: 64, ..dims });
-    genesis.outer.fragments = 2;
-    let (plan, kernels) = (genesis.plan(Hash([1; 32])).unwrap(), select(&Config::cpu()).unwrap());
-    let setup = OuterSetup::new(&genesis, &plan, kernels).unwrap();
-    let [first, second] = setup.format().elements(0)[..] else { panic!("two fragments") };
-    // Before exchange 3, the first fragment has had two rounds and the second one.
-    let first = OuterState::from_parts(2, vec![-0.0; first], vec![0.5; first]);
-    let second = OuterState::from_parts(1, vec![f32::MIN_POSITIVE; second], Vec::new());
-    let model = OuterModel::from_parts(&setup, 3, 0, vec![first, second]);
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("snapshot");
-    let blob = model.write_snapshot(&path).unwrap();
-    let bytes = fs::read(&path).unwrap();
-    assert_eq!((blob.hash.0, blob.size_bytes), (blake3::hash(&bytes).into(), bytes.len() as u64));
-    assert!(blob.size_bytes <= setup.format().max_snapshot_bytes(0));
-    let loaded = OuterModel::load_snapshot(&setup, &path).unwrap();
-    assert_eq!(
-        (loaded.next(), loaded.outer(0), loaded.outer(1)),
-        (3, model.outer(0), model.outer(1))
-    );
-    let is_refused = |bytes: &[u8]| {
+fn a_node_and_any_ranks_reach_the_state_of_plain_loops() {
+    let mut run = Run::new(64, |it| (it.outer.fragments, it.codec.kind) = (2, CodecKind::TopK));
+    (0..5).for_each(|_| run.close(false));
+    run.check();
+}
+
+#[test]
+fn a_tensor_of_several_slabs_grows_in_the_middle_of_a_pass() {
+    let mut run = Run::new(SLAB / 96 + 50, |genesis| {
+        (genesis.federation.max_growths, genesis.federation.round_s) = (Some(2), Some(60));
+    });
+    assert!(run.setup.format().dims(2).width > 96);
+    [false, true, true, false].into_iter().for_each(|grows| run.close(grows));
+    run.check();
+}
+
+#[test]
+fn damage_names_its_file_and_leaves_no_snapshot() {
+    let mut run = Run::new(64, |_| ());
+    (0..2).for_each(|_| run.close(false));
+    run.stream(0, 1).unwrap();
+    let update = run.history.update_path(run.exchanges[1].updates[1].receipt.result.update.hash);
+    for path in [run.snapshot(1), update] {
+        let bytes = fs::read(&path).unwrap();
+        let is_refused = |bytes: &[u8]| {
+            fs::write(&path, bytes).unwrap();
+            let errors = [run.stream(1, 2).err(), run.history.load(&run.setup, 1..2).err()];
+            assert_eq!(fs::read_dir(run.snapshot(1).parent().unwrap()).unwrap().count(), 1);
+            errors.iter().all(|it| it.as_ref().and_then(Error::lost_file) == Some(&path))
+        };
+        // In a snapshot: format, federation, exchange, size, first value, and last checksum.
+        for at in [0, 4, 36, 44, 48, bytes.len() / 2, bytes.len() - 1] {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1;
+            assert!(is_refused(&changed) && is_refused(&bytes[..at]), "byte {at} of {path:?}");
+        }
+        assert!(is_refused(&[&bytes[..], &[0]].concat()));
         fs::write(&path, bytes).unwrap();
-        OuterModel::load_snapshot(&setup, &path).is_err()
-    };
-    // Format, federation, size, state hash, momentum flag, first and last value.
-    for at in [0, 4, 47, 48, 80, 81, bytes.len() - 1] {
-        let mut changed = bytes.clone();
-        changed[at] ^= 1;
-        assert!(is_refused(&changed) && is_refused(&bytes[..at]), "byte {at}");
     }
-    assert!(is_refused(&[&bytes[..], &[0]].concat()));
+    run.stream(1, 2).unwrap();
 }

@@ -1,9 +1,9 @@
 //! A trainer's state as flat vectors.
 
 use neuroshard::collective;
-use neuroshard::diloco::weights_layout;
+use neuroshard::diloco::{fragments, weights_layout};
 use neuroshard::parallel::Mesh;
-use neuroshard::train::{Error, StopReasons, Trainer};
+use neuroshard::train::{Error, StopReasons, Trainer, WeightRange};
 
 use crate::diloco::federation::Job;
 
@@ -28,22 +28,16 @@ fn weights_come_back_as_they_were_written() {
         assert_eq!(a.losses(&batch).unwrap(), b.losses(&batch).unwrap(), "{sets:?}");
         assert_eq!(a.replica_hash().unwrap(), b.replica_hash().unwrap());
         assert_ne!(a.state_hash().unwrap(), b.state_hash().unwrap(), "moments are others");
-        // Some tensors alone, from the middle.
-        let some = [1, 4, 9];
-        let values: Vec<f32> = some
-            .iter()
-            .flat_map(|&i: &usize| layout.tensors()[i].range.clone())
-            .map(|at| at as f32 * 1e-6)
-            .collect();
-        b.write_tensors(&some, &values).unwrap();
-        let mut read = vec![f32::NAN; values.len()];
-        b.read_tensors(&some, &mut read).unwrap();
-        assert_eq!(read, values);
+        // One fragment alone.
+        let fragment = &fragments(&job.plan.dims, 3)[1];
+        let values = Vec::from_iter((0..fragment.layout.elements()).map(|at| at as f32 * 1e-6));
+        fragment.write(&mut b, &values).unwrap();
+        assert_eq!(fragment.read(&b).unwrap(), values);
         let mut others = vec![f32::NAN; layout.elements()];
         b.read_weights(&mut others).unwrap();
         for (i, section) in layout.tensors().iter().enumerate() {
             let (now, then) = (&others[section.range.clone()], &weights[section.range.clone()]);
-            assert_eq!(now == then, !some.contains(&i), "{}", section.name);
+            assert_eq!(now == then, !fragment.tensors.contains(&i), "{}", section.name);
         }
     }
 }
@@ -122,7 +116,8 @@ fn every_rank_reads_and_writes_the_whole_model() {
         (&["parallel.stages=2", "model.tied=true"], false),
     ] {
         let job = Job::new(sets);
-        let whole = weights_layout(&job.plan.dims).elements();
+        let layout = weights_layout(&job.plan.dims);
+ let whole = layout.elements();
         let rank = |world: std::sync::Arc<dyn collective::Communicator>| {
             let mesh =
                 Mesh::new(world, job.plan.parallel.stages, job.plan.parallel.shards).unwrap();
@@ -135,8 +130,19 @@ fn every_rank_reads_and_writes_the_whole_model() {
                 weights
             };
             let weights = read(&trainer);
-            let doubled: Vec<f32> = weights.iter().map(|weight| 2.0 * weight).collect();
+            let mut doubled: Vec<f32> = weights.iter().map(|weight| 2.0 * weight).collect();
             trainer.write_weights(&doubled).unwrap();
+            assert_eq!(read(&trainer), doubled, "{sets:?}");
+            // A range in the middle of a tensor, which may lie on both ranks or on the other one.
+            let last = layout.tensors().iter().rposition(|it| it.name.ends_with("ffn_in")).unwrap();
+            let (start, tensor_len) = (layout.tensors()[last].range.start, layout.tensors()[last].range.len());
+            let range = [WeightRange { tensor: last, tensor_len, range: 4000..4200, owner: 0 }];
+            let mut own = vec![f32::NAN; if mesh.is_rank_zero() { 200 } else { 0 }];
+            trainer.read_ranges(&range, &mut own).unwrap();
+            assert_eq!(own, doubled[start + 4000..][..own.len()], "{sets:?}");
+            own.fill(7.0);
+            trainer.write_ranges(&range, &mut own).unwrap();
+            doubled[start + 4000..][..200].fill(7.0);
             assert_eq!(read(&trainer), doubled, "{sets:?}");
             let refused = matches!(trainer.snapshot(), Err(Error::UnsupportedSharding { .. }));
             assert_eq!(refused, !snaps, "{sets:?}");

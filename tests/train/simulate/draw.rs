@@ -58,7 +58,6 @@ pub fn scenario(seed: u64) -> Scenario {
             inner_steps: steps,
             fragments,
             overlap_steps,
-            blend: draw.of(&[0.0, 0.0, 0.5]),
             lr: draw.of(&[None, Some(0.7)]),
             momentum: draw.of(&[None, Some(0.0), Some(0.9)]),
             ..diloco::Config::default()

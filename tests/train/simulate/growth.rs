@@ -88,7 +88,6 @@ fn a_growth_that_cannot_be_is_refused() {
         ),
         ("outer.fragments=3", "outer.fragments: 3, but a model that grows needs 1"),
         ("outer.overlap_steps=2", "outer.overlap_steps: 2, but a model that grows needs 0"),
-        ("outer.blend=0.5", "outer.blend: 0.5, but a model that grows needs 0"),
         ("scenario.control=true", "growth.at_step: needs scenario.control = false"),
         ("scenario.objective=toy", "growth.at_step: needs scenario.objective = \"neurollm\""),
     ] {

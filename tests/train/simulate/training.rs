@@ -123,7 +123,6 @@ fn streaming_faults_and_attackers_run_on_real_training() {
     let sets = [
         "outer.fragments=3",
         "outer.overlap_steps=2",
-        "outer.blend=0.5",
         "outer.inner_steps=10",
         "codec.kind=top_k",
         "aggregate.rule=geometric_median",

@@ -1,0 +1,274 @@
+//! Measures what a round costs a member apart from training, with synthetic updates.
+//!
+//! Everything but the weights is real: files, hashes, QUIC over loopback, aggregation and snapshots.
+
+use std::fs::File;
+use std::io::Read;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustix::time::{ClockId, clock_gettime};
+use serde::Serialize;
+
+use crate::codec::{self, SLAB};
+use crate::crypto::{Hash, PeerId, SigningKey};
+use crate::diloco::{self, Cluster, ClusterSetup, Fragment, InnerTrainer, OuterState, RankPlace};
+use crate::genesis::{Genesis, NodeFootprint};
+use crate::history::{History, OuterSetup, ReplayInputs, SnapshotWriter, verify_update};
+use crate::member::JobFailure;
+use crate::model::Dims;
+use crate::p2p::{self, BlobStore, Network};
+use crate::protocol::{
+    AcceptedUpdate, BlobRef, ClosedExchange, DataShare, ExchangePlan, Receipt, SchedulePosition,
+    SpanId, WorkResult,
+};
+use crate::rng::{Address, Purpose, fill_normal};
+use crate::spool::{Spool, UpdateWork};
+use crate::train::{self, WeightRange, peak_resident_bytes};
+
+/// The cost of one phase, per round.
+#[derive(Clone, Debug, Serialize)]
+pub struct PhaseCost {
+    /// What it does.
+    pub phase: &'static str,
+    /// Elapsed seconds.
+    pub wall_s: f64,
+    /// Seconds of all cores together.
+    pub cpu_s: f64,
+    /// The size of the files that it writes.
+    pub written_bytes: u64,
+}
+
+/// The costs of one process.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct ProcessCosts {
+    /// Its phases, in order.
+    pub phases: Vec<PhaseCost>,
+    /// The node's peak memory, or what the outer state adds to a trainer's rank.
+    pub memory_bytes: u64,
+}
+
+/// A federation with synthetic updates in a scratch directory.
+pub struct OverheadBench<'a> {
+    genesis: &'a Genesis,
+    setup: OuterSetup,
+    dir: &'a Path,
+    /// The other members' files.
+    peers: Arc<BlobStore>,
+    /// Normal numbers, from which all weights and updates are cut.
+    noise: Vec<f32>,
+    /// One snapshot interval, after the snapshot in `history`.
+    exchanges: Vec<ClosedExchange>,
+    history: History,
+}
+
+impl<'a> OverheadBench<'a> {
+    /// Writes a snapshot and the updates of one snapshot interval into `dir`. `genesis` must have a
+    /// single fragment.
+    pub fn new(genesis: &'a Genesis, dir: &'a Path) -> Result<Self, JobFailure> {
+        let setup = OuterSetup::new(genesis, &genesis.plan(Hash([0; 32]))?)?;
+        let mut noise = vec![0.0; SLAB + genesis.members.len()];
+        let address = Address { seed: 1, purpose: Purpose::Test, step: 0, index: 0 };
+        fill_normal(address, 1e-4, &mut noise);
+        let peers = Arc::new(BlobStore::open(&dir.join("peers"))?);
+        let history = History::create(&dir.join("history"))?;
+        let mut bench = Self { genesis, setup, dir, peers, noise, exchanges: Vec::new(), history };
+        bench.write_snapshot()?;
+        bench.write_exchanges(1..1 + genesis.federation.snapshot_rounds)?;
+        Ok(bench)
+    }
+
+    /// The node's phases. Call this first, because it reports the peak memory of this process.
+    pub fn node(&self) -> Result<ProcessCosts, JobFailure> {
+        let (format, mut costs) = (self.setup.format(), ProcessCosts::default());
+        let own = Arc::new(BlobStore::open(&self.dir.join("blobs"))?);
+        let updates = &self.exchanges[0].updates;
+        let blobs: Vec<_> = updates.iter().map(|it| it.receipt.result.update).collect();
+        costs.measure("store its update; download and upload the others'", 1, || {
+            own.add_stream(File::open(self.peers.path_of(blobs[0].hash))?)?;
+            tokio::runtime::Runtime::new()?.block_on(self.transfer(&own, &blobs[1..]))?;
+            Ok(own.total_bytes())
+        })?;
+        costs.measure("validate the updates", 1, || {
+            for (update, blob) in updates.iter().zip(&blobs) {
+                verify_update(&own.path_of(blob.hash), *blob)?;
+                format.check(1, 0, update.member, File::open(own.path_of(blob.hash))?)?;
+            }
+            Ok(0)
+        })?;
+        let (draft, rounds) = (self.dir.join("blobs/snapshot"), self.exchanges.len() as u64);
+        let pool = rayon::ThreadPoolBuilder::new().num_threads(NodeFootprint::threads(blobs.len()));
+        let (pool, snapshot) = (pool.build()?, &self.history.snapshot_path(1));
+        costs.measure("aggregate, step and hash into the next snapshot", rounds, || {
+            let (exchanges, locate) = (&self.exchanges, &|it: BlobRef| self.peers.path_of(it.hash));
+            let inputs = ReplayInputs { first: 1, snapshot, exchanges, locate };
+            pool.install(|| self.setup.stream(inputs, Some(&draft)))?;
+            Ok(format.snapshot_bytes(0))
+        })?;
+        costs.measure("hash the snapshot for serving", rounds, || {
+            own.remove(own.move_file(&draft)?)?;
+            Ok(0)
+        })?;
+        costs.memory_bytes = peak_resident_bytes().unwrap_or(0);
+        Ok(costs)
+    }
+
+    /// The phases of rank 0 of `ranks`, without copies from a device or between ranks.
+    pub fn trainer(&self, ranks: usize) -> Result<ProcessCosts, JobFailure> {
+        let (place, format) = (RankPlace { rank: 0, ranks }, self.setup.format());
+        let (mut costs, mut model, mut bytes) = (ProcessCosts::default(), None, Vec::new());
+        let trainer = NoTraining { dims: *format.dims(0), place, weights: self.noise.clone() };
+        let before = train::resident_bytes().unwrap_or(0);
+        let (settings, codec, job) = (self.genesis.outer_settings()?, format.codec.clone(), format.job);
+        let mut cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
+        self.history.catch_up(&self.setup, &mut model, place, 1..1, &|| true)?;
+        let outer = model.as_ref().map_or(&[][..], |model| model.parts());
+        cluster.restart(SpanId { first: 1, author: PeerId::from_index(0) }, outer)?;
+        // The first round also pays for page faults.
+        cluster.contribute(1, outer)?;
+        costs.measure("read the weights and encode the update", 1, || {
+            bytes = cluster.contribute(1, outer)?;
+            Ok(0)
+        })?;
+        let (spool, own) = (Spool::open(&self.dir.join("spool"))?, &self.exchanges[0].updates[0]);
+        bytes.resize(own.receipt.result.update.size_bytes as usize, 1);
+        costs.measure("hash and publish the update", 1, || {
+            std::hint::black_box(blake3::Hasher::new().update_rayon(&bytes).finalize());
+            spool.write_update(&own.receipt, UpdateWork::default(), &bytes)?;
+            Ok(bytes.len() as u64)
+        })?;
+        costs.measure("aggregate, step and hash (overlapped)", 1, || {
+            self.history.catch_up(&self.setup, &mut model, place, 1..2, &|| true)?;
+            Ok(0)
+        })?;
+        costs.measure("merge the outer step into the weights", 1, || {
+            cluster.follow(0, model.as_ref().map_or(&[], |model| model.parts()))?;
+            Ok(0)
+        })?;
+        costs.memory_bytes = train::resident_bytes().unwrap_or(0).saturating_sub(before);
+        Ok(costs)
+    }
+
+    /// Both ends run here, so this costs as much as a node's downloads and its share of uploads.
+    async fn transfer(&self, own: &Arc<BlobStore>, blobs: &[BlobRef]) -> Result<(), JobFailure> {
+        let config = || p2p::Config::new(self.genesis.hash(), ([127, 0, 0, 1], 0).into());
+        let [key, other] = [[1; 32], [2; 32]].map(|secret| SigningKey::from_secret(&secret));
+        let (node, _inbox) = Network::start(config(), &key, own.clone()).await?;
+        let (peer, _inbox) = Network::start(config(), &other, self.peers.clone()).await?;
+        [&node, &peer].iter().for_each(|it| it.set_members(&[node.address(), peer.address()]));
+        for blob in blobs {
+            node.fetch(blob.hash, blob.size_bytes, &[other.public_key()]).await?;
+        }
+        _ = tokio::join!(node.shutdown(), peer.shutdown());
+        Ok(())
+    }
+
+    fn write_snapshot(&self) -> Result<(), JobFailure> {
+        let settings = self.genesis.outer_settings()?;
+        let mut writer = SnapshotWriter::create(&self.setup, &self.history.snapshot_path(1), 1, 0)?;
+        for slab in self.setup.format().fragments_of(0)[0].layout.slabs() {
+            writer.add(&OuterState::new(&settings, self.noise[..slab.range.len()].to_vec()))?;
+        }
+        Ok(writer.finish()?)
+    }
+
+    /// A member sends the same values in every exchange.
+    fn write_exchanges(&mut self, numbers: Range<u64>) -> Result<(), JobFailure> {
+        let (format, steps) = (self.setup.format(), self.genesis.outer.inner_steps);
+        let members = self.genesis.members.len() as u64;
+        let byzantine_weight = self.genesis.byzantine_fraction().times(members);
+        let schedule = SchedulePosition { batches_before: 0, batches_per_step: 1, total_batches: 1 };
+        let plan = |exchange| ExchangePlan { exchange, first_step: 0, steps, size: 0, schedule };
+        let empty = |plan| ClosedExchange { plan, grows: false, byzantine_weight, updates: vec![] };
+        self.exchanges = numbers.map(plan).map(empty).collect();
+        let (codec, layout) = (format.codec.as_ref(), &format.fragments_of(0)[0].layout);
+        let body = self.dir.join("body");
+        for index in 0..members {
+            let (member, mut file) = (PeerId::from_index(index), File::create(&body)?);
+            for slab in layout.slabs() {
+                let (values, mut bytes) = (&self.noise[index as usize..][..slab.range.len()], vec![]);
+                codec::encode_slab(codec, &mut values.to_vec(), &mut bytes);
+                std::io::Write::write_all(&mut file, &bytes)?;
+            }
+            for closed in &mut self.exchanges {
+                let exchange = closed.plan.exchange;
+                let header = codec::header(codec, layout, &format.id(exchange, member));
+                let hash = self.peers.add_stream(header.chain(File::open(&body)?))?;
+                let update = BlobRef { hash, size_bytes: self.peers.size_bytes(hash).unwrap_or(0) };
+                closed.updates.push(accepted(member, exchange, update));
+            }
+        }
+        Ok(self.history.add_exchange(&self.exchanges[0], |hash| self.peers.path(hash))?)
+    }
+}
+
+fn accepted(member: PeerId, exchange: u64, update: BlobRef) -> AcceptedUpdate {
+    let receipt = Receipt {
+        exchange,
+        span_start: exchange,
+        outer_state: Hash([0; 32]),
+        arithmetic: Default::default(),
+        batches: 1,
+        requested_batches: 1,
+        largest_size: 0,
+        result: WorkResult { update, losses: vec![], execution_key: None, epsilon_millionths: None },
+    };
+    let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
+    AcceptedUpdate { member, weight: 1, data, receipt }
+}
+
+impl ProcessCosts {
+    /// Runs a phase that serves `rounds` rounds, and returns the bytes that it has written.
+    fn measure(
+        &mut self,
+        phase: &'static str,
+        rounds: u64,
+        run: impl FnOnce() -> Result<u64, JobFailure>,
+    ) -> Result<(), JobFailure> {
+        let cpu = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
+        let (begun, used) = (Instant::now(), cpu());
+        let written_bytes = run()? / rounds;
+        let [wall_s, cpu_s] = [begun.elapsed(), cpu() - used].map(|it| it.as_secs_f64() / rounds as f64);
+        self.phases.push(PhaseCost { phase, wall_s, cpu_s, written_bytes });
+        Ok(())
+    }
+}
+
+/// A trainer all of whose slabs share one buffer.
+struct NoTraining {
+    dims: Dims,
+    place: RankPlace,
+    weights: Vec<f32>,
+}
+
+impl InnerTrainer for NoTraining {
+    fn fragments(&self, count: usize) -> Vec<Fragment> {
+        diloco::fragments(&self.dims, count)
+    }
+
+    fn place(&self) -> RankPlace {
+        self.place
+    }
+
+    fn steps_done(&self) -> u64 {
+        0
+    }
+
+    fn skip(&mut self, _: u64) {}
+
+    fn read_ranges(&self, _: &[WeightRange], own: &mut [f32]) -> Result<(), train::Error> {
+        own.copy_from_slice(&self.weights[1..][..own.len()]);
+        Ok(())
+    }
+
+    fn write_ranges(&mut self, _: &[WeightRange], own: &mut [f32]) -> Result<(), train::Error> {
+        self.weights[..own.len()].copy_from_slice(own);
+        Ok(())
+    }
+
+    fn restart(&mut self, _: u64) -> Result<(), train::Error> {
+        Ok(())
+    }
+}
