@@ -34,7 +34,12 @@ impl UpdateFile {
         let start = check_header(&header, codec, layout, id)?;
         let longest = layout.blocks().iter().map(|block| 4 + codec.max_bytes(block.len()));
         let is_full = file.metadata()?.len() == (start + longest.sum::<usize>()) as u64;
-        Ok(Self { path: path.to_owned(), is_full, positions: [(0, start)].into(), next: (0, start) })
+        Ok(Self {
+            path: path.to_owned(),
+            is_full,
+            positions: [(0, start)].into(),
+            next: (0, start),
+        })
     }
 
     /// Its path.

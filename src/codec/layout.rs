@@ -57,7 +57,11 @@ impl Layout {
             for slab in split(&range, SLAB) {
                 let first = blocks.len();
                 blocks.extend(split(&slab, BLOCK));
-                slabs.push(Slab { tensor: tensors.len(), range: slab, blocks: first..blocks.len() });
+                slabs.push(Slab {
+                    tensor: tensors.len(),
+                    range: slab,
+                    blocks: first..blocks.len(),
+                });
             }
             end = range.end;
             tensors.push(TensorRange { name, range });

@@ -54,7 +54,8 @@ impl<'a, R: Read> UpdateReader<'a, R> {
             };
         };
         let index = self.next;
-        self.read(block.len()).and_then(|()| decode(&self.bytes, block.len()))
+        self.read(block.len())
+            .and_then(|()| decode(&self.bytes, block.len()))
             .map_err(|source| Error::Block { block: index, source: Box::new(source) })?;
         self.next += 1;
         Ok(Some(index))

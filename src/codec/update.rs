@@ -133,7 +133,9 @@ impl<'a> Update<'a> {
 
     /// Reads block `index` without unpacking its bits. `None` if the codec is not `sign`.
     pub fn signs(&self, index: usize, signs: &mut SignBlock) -> Option<Result<(), Error>> {
-        self.codec.is_sign().then(|| self.read(index, |bytes, elements| signs.read(bytes, elements)))
+        self.codec
+            .is_sign()
+            .then(|| self.read(index, |bytes, elements| signs.read(bytes, elements)))
     }
 
     fn read(

@@ -60,8 +60,7 @@ impl<I: InnerTrainer> Cluster<I> {
     /// A cluster that is ready for [`Self::restart`].
     pub fn new(setup: ClusterSetup<I>) -> Self {
         let ClusterSetup { trainer, settings, codec, job } = setup;
-        let part =
-            |fragment| FragmentState { fragment, residual: Vec::new() };
+        let part = |fragment| FragmentState { fragment, residual: Vec::new() };
         Self {
             parts: trainer.fragments(settings.fragments).into_iter().map(part).collect(),
             sent: Vec::new(),
@@ -83,7 +82,8 @@ impl<I: InnerTrainer> Cluster<I> {
         self.trainer.restart(self.first_step())?;
         for (part, OuterState { weights, .. }) in self.parts.iter_mut().zip(outer) {
             part.fragment.write(&mut self.trainer, weights)?;
-            part.residual.resize(if self.codec.uses_error_feedback() { weights.len() } else { 0 }, 0.0);
+            part.residual
+                .resize(if self.codec.uses_error_feedback() { weights.len() } else { 0 }, 0.0);
         }
         self.forget_residuals();
         self.execution = Hasher::new(Domain::ExecutionKey);
@@ -160,7 +160,8 @@ impl<I: InnerTrainer> Cluster<I> {
     ) -> Result<(), Error> {
         let (outer, mut slab) = (&outer[fragment].weights, Vec::new());
         self.sent.resize(if self.settings.overlap_steps > 0 { outer.len() } else { 0 }, 0.0);
-        for SlabGroup { ranges, own } in self.parts[fragment].fragment.groups(self.trainer.place()) {
+        for SlabGroup { ranges, own } in self.parts[fragment].fragment.groups(self.trainer.place())
+        {
             slab.resize(own.len(), 0.0);
             self.trainer.read_ranges(&ranges, &mut slab)?;
             if let Some(sent) = self.sent.get_mut(own.clone()) {

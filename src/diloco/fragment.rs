@@ -51,7 +51,11 @@ impl Fragment {
     }
 
     /// Overwrites a trainer's weights with every rank's `slice`. Collective.
-    pub fn write(&self, trainer: &mut impl InnerTrainer, slice: &[f32]) -> Result<(), train::Error> {
+    pub fn write(
+        &self,
+        trainer: &mut impl InnerTrainer,
+        slice: &[f32],
+    ) -> Result<(), train::Error> {
         let mut slab = Vec::new();
         for SlabGroup { ranges, own } in self.groups(trainer.place()) {
             slice[own].clone_into(&mut slab);

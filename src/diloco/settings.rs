@@ -119,8 +119,7 @@ impl Settings {
         let why = format!("{tau} is not below outer.inner_steps / outer.fragments = {shortest}");
         errors.require(tau < shortest, "outer.overlap_steps", why);
         errors.require_positive("outer.lr", self.lr);
-        let Self { optimizer, momentum, residual_decay: decay, .. } =
-            *self;
+        let Self { optimizer, momentum, residual_decay: decay, .. } = *self;
         let why = format!("{momentum} is not in [0, 1)");
         errors.require((0.0..1.0).contains(&momentum), "outer.momentum", why);
         let why = format!(

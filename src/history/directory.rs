@@ -88,7 +88,8 @@ impl History {
         let locate = |blob: BlobRef| self.update_path(blob.hash);
         // Only the last exchanges before a snapshot are cheaper to replay than it is to load.
         let is_near = |next: u64| next + 2 >= snapshot && self.exchange_path(next).exists();
-        let is_usable = |next| next == exchange || next < exchange && (next >= snapshot || is_near(next));
+        let is_usable =
+            |next| next == exchange || next < exchange && (next >= snapshot || is_near(next));
         while let Some(next) = slot.as_ref().map(OuterModel::next).filter(|next| is_usable(*next)) {
             if next == exchange || !proceed() {
                 return Ok(next == exchange);

@@ -68,7 +68,8 @@ impl<'a> OpenExchange<'a> {
             opened.push((*accepted, update.map_err(|why| Error::from_update(file.path(), why))?));
         }
         let inputs = opened.iter();
-        let inputs = inputs.map(|(it, update)| Input { peer: it.member, weight: it.weight, update });
+        let inputs =
+            inputs.map(|(it, update)| Input { peer: it.member, weight: it.weight, update });
         let inputs: Vec<_> = inputs.collect();
         out.resize(slab.range.len(), 0.0);
         match self.setup.aggregator.aggregate_slab(self.limits, self.layout, slab, &inputs, out) {
@@ -97,7 +98,10 @@ pub fn verify_update(path: &Path, blob: BlobRef) -> Result<(), Error> {
     let bounded = std::io::Read::take(file, blob.size_bytes.saturating_add(1));
     hasher.update_reader(bounded).map_err(|error| Error::from_io(path, error))?;
     if hasher.finalize() != blob.hash.0 {
-        return Err(Error::Damaged { path: path.to_owned(), what: "it does not match its receipt" });
+        return Err(Error::Damaged {
+            path: path.to_owned(),
+            what: "it does not match its receipt",
+        });
     }
     Ok(())
 }

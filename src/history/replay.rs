@@ -68,7 +68,8 @@ impl OuterSetup {
         inputs: ReplayInputs<'_>,
         out: Option<&Path>,
     ) -> Result<StreamedStates, Error> {
-        let (mut replay, mut states) = (Replay::new(self, inputs, RankPlace::SINGLE)?, <_>::default());
+        let (mut replay, mut states) =
+            (Replay::new(self, inputs, RankPlace::SINGLE)?, <_>::default());
         let next = inputs.first + inputs.exchanges.len() as u64;
         let writer = out.map(|path| SnapshotWriter::create(self, path, next, replay.size));
         let mut writer = writer.transpose()?;
@@ -203,7 +204,8 @@ impl SmallerModel<'_> {
         out: &mut OuterState,
     ) -> Result<(), Error> {
         let source = growth.source(name);
-        let parts = [(GrownState::Weights, &mut out.weights), (GrownState::Moments, &mut out.momentum)];
+        let parts =
+            [(GrownState::Weights, &mut out.weights), (GrownState::Moments, &mut out.momentum)];
         parts.into_iter().try_for_each(|(part, new)| {
             let old = |range, values: &mut [f32]| self.read(part, &source, range, values);
             growth.fill_range(part, name, first, new, old)

@@ -49,7 +49,8 @@ impl SnapshotWriter {
     pub fn create(setup: &OuterSetup, path: &Path, next: u64, size: usize) -> Result<Self, Error> {
         let file = files::create_draft(path)?;
         let mut writer = Self { path: path.to_owned(), file, position: 0 };
-        let header = Header { format: FORMAT, federation: setup.format.job, next, size: size as u32 };
+        let header =
+            Header { format: FORMAT, federation: setup.format.job, next, size: size as u32 };
         // Writing to memory cannot fail for this type.
         writer.write(&borsh::to_vec(&header).unwrap_or_default())?;
         Ok(writer)

@@ -2,8 +2,8 @@
 //!
 //! It runs on any number of ranks, saves nothing, and never sees a key or a socket: it talks to the
 //! member's node only through the [`Spool`](crate::spool::Spool). Rank 0 reads the orders and
-//! publishes the updates, and all ranks act on what it broadcasts. Every rank reads its own slice of
-//! the history.
+//! publishes the updates, and all ranks act on what it broadcasts. Every rank reads its own slice
+//! of the history.
 //!
 //! * [`SpanEngine`] computes spans. Training and audit replay both go through it, so they cannot
 //!   differ.

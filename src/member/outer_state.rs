@@ -12,9 +12,9 @@ use super::rank_zero::from_all_ranks;
 use crate::collective::Communicator;
 use crate::crypto::Hash;
 use crate::diloco::{OuterState, RankPlace};
+use crate::error_chain;
 use crate::history::{self, History, OuterModel, OuterSetup, SlabHashes};
 use crate::train::StopSignal;
-use crate::error_chain;
 
 /// This rank's slice of the outer state, and the hash of all of it.
 pub(super) struct ShardedOuterState {
@@ -92,7 +92,9 @@ impl ShardedOuterState {
         let hashes = |is_done| Some(self.model.as_ref().filter(|_| is_done)?.hashes().clone());
         let mine = reached.map(hashes).map_err(HistoryFailure::new);
         match from_all_ranks(self.world.as_ref(), mine, merge)? {
-            Ok(hashes) => self.state = hashes.map(|all| (exchange, all.state(&self.setup, exchange))),
+            Ok(hashes) => {
+                self.state = hashes.map(|all| (exchange, all.state(&self.setup, exchange)))
+            }
             Err(failure) => {
                 // The other ranks may have used an update that this one has found damaged.
                 self.model.take_if(|_| !failure.is_missing);
@@ -105,7 +107,8 @@ impl ShardedOuterState {
     /// Takes the slice back from the background thread. A missing file may have arrived since.
     fn join(&mut self) -> Result<(), history::Error> {
         let Some(thread) = self.background.take() else { return Ok(()) };
-        let (model, outcome) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let (model, outcome) =
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         self.model = model;
         outcome.err().filter(|error| !error.is_missing()).map_or(Ok(()), Err)
     }

@@ -22,7 +22,8 @@ pub(super) fn from_all_ranks<T: Serialize + DeserializeOwned>(
     mine: T,
     merge: impl Fn(T, T) -> T,
 ) -> Result<T, Error> {
-    let merged = merge_outcomes::<_, Error>(world, Ok(Json(mine)), |a, b| Ok(Json(merge(a.0, b.0))));
+    let merged =
+        merge_outcomes::<_, Error>(world, Ok(Json(mine)), |a, b| Ok(Json(merge(a.0, b.0))));
     Ok(merged?.0)
 }
 

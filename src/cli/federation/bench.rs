@@ -93,7 +93,11 @@ fn print_process(
         out.line(format_args!("  {phase:50}{}", values.map(|it| format!("{it:>11.2}")).concat()))?;
     }
     let memory = costs.memory_bytes as f64;
-    out.line(format_args!("  memory: {} ({:.2} B/weight)", format_si(memory, "B"), per_weight(memory)))
+    out.line(format_args!(
+        "  memory: {} ({:.2} B/weight)",
+        format_si(memory, "B"),
+        per_weight(memory)
+    ))
 }
 
 const ALLOW_ALL_MEMBERS: &str = "[federation]\nmax_members = 256\n";

@@ -50,7 +50,8 @@ impl AgreedModel {
 
     /// Loads the weights after the last exchange that the node in `dir` has. It may be running.
     pub fn read(&mut self, dir: &Path) -> Result<(), Error> {
-        let (setup, history) = (OuterSetup::new(&self.genesis, self.job.plan())?, node_history(dir));
+        let (setup, history) =
+            (OuterSetup::new(&self.genesis, self.job.plan())?, node_history(dir));
         let outer = history.load(&setup, newest_exchanges(&history)?)?;
         let dims = *outer.dims();
         if dims != self.job.plan().dims {
@@ -68,7 +69,8 @@ impl AgreedModel {
     /// The hash of the outer state before `exchange` that follows from the history of the node in
     /// `dir`, if that reaches it.
     pub fn hash_in(&self, dir: &Path, exchange: u64) -> Option<Hash> {
-        let (setup, history) = (OuterSetup::new(&self.genesis, self.job.plan()).ok()?, node_history(dir));
+        let (setup, history) =
+            (OuterSetup::new(&self.genesis, self.job.plan()).ok()?, node_history(dir));
         let first = history.snapshots().ok()?.into_iter().rfind(|n| *n <= exchange).unwrap_or(0);
         Some(history.load(&setup, first..exchange).ok()?.hash())
     }

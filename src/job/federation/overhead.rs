@@ -1,6 +1,6 @@
 //! Measures what a round costs a member apart from training, with synthetic updates.
 //!
-//! Everything but the weights is real: files, hashes, QUIC over loopback, aggregation and snapshots.
+//! Everything but the weights is real: files, hashes, QUIC on loopback, aggregation, snapshots.
 
 use std::fs::File;
 use std::io::Read;
@@ -121,7 +121,8 @@ impl<'a> OverheadBench<'a> {
         let (mut costs, mut model, mut bytes) = (ProcessCosts::default(), None, Vec::new());
         let trainer = NoTraining { dims: *format.dims(0), place, weights: self.noise.clone() };
         let before = train::resident_bytes().unwrap_or(0);
-        let (settings, codec, job) = (self.genesis.outer_settings()?, format.codec.clone(), format.job);
+        let (settings, codec, job) =
+            (self.genesis.outer_settings()?, format.codec.clone(), format.job);
         let mut cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
         self.history.catch_up(&self.setup, &mut model, place, 1..1, &|| true)?;
         let outer = model.as_ref().map_or(&[][..], |model| model.parts());
@@ -179,7 +180,8 @@ impl<'a> OverheadBench<'a> {
         let (format, steps) = (self.setup.format(), self.genesis.outer.inner_steps);
         let members = self.genesis.members.len() as u64;
         let byzantine_weight = self.genesis.byzantine_fraction().times(members);
-        let schedule = SchedulePosition { batches_before: 0, batches_per_step: 1, total_batches: 1 };
+        let schedule =
+            SchedulePosition { batches_before: 0, batches_per_step: 1, total_batches: 1 };
         let plan = |exchange| ExchangePlan { exchange, first_step: 0, steps, size: 0, schedule };
         let empty = |plan| ClosedExchange { plan, grows: false, byzantine_weight, updates: vec![] };
         self.exchanges = numbers.map(plan).map(empty).collect();
@@ -188,7 +190,8 @@ impl<'a> OverheadBench<'a> {
         for index in 0..members {
             let (member, mut file) = (PeerId::from_index(index), File::create(&body)?);
             for slab in layout.slabs() {
-                let (values, mut bytes) = (&self.noise[index as usize..][..slab.range.len()], vec![]);
+                let (values, mut bytes) =
+                    (&self.noise[index as usize..][..slab.range.len()], vec![]);
                 codec::encode_slab(codec, &mut values.to_vec(), &mut bytes);
                 std::io::Write::write_all(&mut file, &bytes)?;
             }
@@ -213,7 +216,12 @@ fn accepted(member: PeerId, exchange: u64, update: BlobRef) -> AcceptedUpdate {
         batches: 1,
         requested_batches: 1,
         largest_size: 0,
-        result: WorkResult { update, losses: vec![], execution_key: None, epsilon_millionths: None },
+        result: WorkResult {
+            update,
+            losses: vec![],
+            execution_key: None,
+            epsilon_millionths: None,
+        },
     };
     let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
     AcceptedUpdate { member, weight: 1, data, receipt }
@@ -230,7 +238,8 @@ impl ProcessCosts {
         let cpu = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
         let (begun, used) = (Instant::now(), cpu());
         let written_bytes = run()? / rounds;
-        let [wall_s, cpu_s] = [begun.elapsed(), cpu() - used].map(|it| it.as_secs_f64() / rounds as f64);
+        let [wall_s, cpu_s] =
+            [begun.elapsed(), cpu() - used].map(|it| it.as_secs_f64() / rounds as f64);
         self.phases.push(PhaseCost { phase, wall_s, cpu_s, written_bytes });
         Ok(())
     }

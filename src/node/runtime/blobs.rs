@@ -92,7 +92,8 @@ pub(super) fn check_update(
         Err(error) if error.lost_file().is_some() => return Ok(None),
         verified => verified?,
     }
-    let checked = files::open(&path)?.map(|file| format.check(key.exchange, size, key.author, file));
+    let checked =
+        files::open(&path)?.map(|file| format.check(key.exchange, size, key.author, file));
     // A failure of this disk says nothing about the update.
     Ok(checked.filter(|checked| !matches!(checked, Err(codec::Error::Io { .. }))))
 }

@@ -67,7 +67,9 @@ impl Node {
             setup: self.outer.setup.clone(),
             first,
             snapshot: self.inventory.snapshots.get(&first).copied(),
-            exchanges: (first..end).map_while(|n| self.replica.ledger().closed(n).cloned()).collect(),
+            exchanges: (first..end)
+                .map_while(|n| self.replica.ledger().closed(n).cloned())
+                .collect(),
         };
         let blobs = self.network.blobs().clone();
         self.outer.is_busy = true;
@@ -118,7 +120,8 @@ impl Node {
                 if !why.is_missing() && self.outer.unreadable.replace(blob) == Some(blob) {
                     return Err(why.into());
                 }
-                let why = why.lost_file().map_or_else(|| one_line(&why), |it| it.display().to_string());
+                let why =
+                    why.lost_file().map_or_else(|| one_line(&why), |it| it.display().to_string());
                 tracing::warn!("{why} is missing or damaged; fetching it again");
                 self.take_lost(blob)?;
             }

@@ -87,8 +87,8 @@ impl SpoolReader {
             return Ok(None);
         };
         let key = UpdateKey::new(self.member, &receipt);
-        let is_stored =
-            key.blob.size_bytes <= wanted.max_bytes && self.blobs.add_stream(bytes)? == key.blob.hash;
+        let is_stored = key.blob.size_bytes <= wanted.max_bytes
+            && self.blobs.add_stream(bytes)? == key.blob.hash;
         let checked = is_stored.then(|| check_update(&self.blobs, &self.format, key, wanted.size));
         let Some(checked) = checked.transpose()?.flatten() else {
             tracing::warn!("the trainer's update for round {} is damaged", wanted.exchange);

@@ -111,7 +111,8 @@ impl<'a> Storage<'a> {
     fn outer_order(&self, base: u64) -> Option<OuterOrder> {
         let next = self.inventory.states.keys().next_back().copied();
         let has_file = |next: u64| next == 0 || self.inventory.snapshots.contains_key(&next);
-        let Some(next) = next.filter(|it| *it >= base && has_file(*it) && !self.has_diverged) else {
+        let Some(next) = next.filter(|it| *it >= base && has_file(*it) && !self.has_diverged)
+        else {
             return Some(OuterOrder::Load(base));
         };
         let mut ends = (next..).take_while(|n| self.is_complete(*n)).map(|n| n + 1);

@@ -104,8 +104,10 @@ fn training_that_truly_diverges_is_a_difference() {
     let mut update = (other.start_ranks(1, &[]), other.update()).1;
     update.receipt.outer_state = member.model.hash();
     let fragment = &member.model.fragments()[0];
-    let (codec, id) = (member.genesis.codec.codec().unwrap(), member.setup.format().id(0, member.key));
-    update.bytes = encode(&*codec, &fragment.layout, &id, &mut vec![1.0; fragment.layout.elements()]).unwrap();
+    let (codec, id) =
+        (member.genesis.codec.codec().unwrap(), member.setup.format().id(0, member.key));
+    update.bytes =
+        encode(&*codec, &fragment.layout, &id, &mut vec![1.0; fragment.layout.elements()]).unwrap();
     let hash = Hash(blake3::hash(&update.bytes).into());
     update.receipt.result.update = BlobRef { hash, size_bytes: update.bytes.len() as u64 };
     member.close(Some(update));

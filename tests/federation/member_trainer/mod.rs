@@ -210,7 +210,8 @@ impl Member {
 
     /// The trainer's update for the open exchange, if it is there.
     fn spooled(&self) -> Option<SpooledUpdate> {
-        let spool::SpooledUpdate { receipt, work, bytes: mut file } = self.spool.open_update().unwrap()?;
+        let spool::SpooledUpdate { receipt, work, bytes: mut file } =
+            self.spool.open_update().unwrap()?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).unwrap();
         (receipt.exchange == self.model.next()).then_some(SpooledUpdate { receipt, work, bytes })
@@ -271,7 +272,9 @@ impl Member {
         for (fragment, part) in model.fragments().iter().zip(model.parts()) {
             for (_, range) in fragment.owned_slabs(RankPlace::SINGLE) {
                 let momentum = part.momentum.get(range.clone()).unwrap_or_default().to_vec();
-                writer.add(&OuterState { weights: part.weights[range].to_vec(), momentum }).unwrap();
+                writer
+                    .add(&OuterState { weights: part.weights[range].to_vec(), momentum })
+                    .unwrap();
             }
         }
         writer.finish().unwrap();

@@ -1,8 +1,8 @@
 //! Results must not depend on order, threads or sharding.
 
-use neuroshard::aggregate::{AggregationStats, Clip, Rule};
-use neuroshard::codec::{BLOCK, CHUNK, Layout};
-use neuroshard::crypto::{Domain, Hash};
+use neuroshard::aggregate::{AggregationStats, Clip, Contribution, Rule};
+use neuroshard::codec::{self, BLOCK, CHUNK, CodecKind, Layout, Update, UpdateId};
+use neuroshard::crypto::{Domain, Hash, PeerId};
 
 use super::updates::{Vector, aggregate, all_cases, dense, honest, inputs, noise};
 

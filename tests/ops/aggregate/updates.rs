@@ -96,7 +96,7 @@ pub fn dense(layout: &Layout, values: &[Vec<f64>]) -> Vec<Vector> {
     values.iter().map(|v| Vector::dense(layout, v, 0)).collect()
 }
 
-pub fn inputs(vectors: &[Vector]) -> Vec<Input<'_>> {
+pub fn inputs(vectors: &[impl Contribution]) -> Vec<Input<'_>> {
     weighted(vectors, &vec![1; vectors.len()])
 }
 

@@ -3,7 +3,8 @@
 use std::io;
 
 use neuroshard::codec::{
-    BLOCK, CodecKind, Codes, Error, Layout, SLAB, Update, UpdateId, UpdateFile, UpdateReader, encode,
+    BLOCK, CodecKind, Codes, Error, Layout, SLAB, Update, UpdateFile, UpdateId, UpdateReader,
+    encode,
 };
 use neuroshard::crypto::{Hash, PeerId};
 
@@ -73,7 +74,8 @@ fn a_file_gives_its_slabs_in_any_order() {
         let bytes = encode(codec.as_ref(), &layout, &UPDATE_ID, &mut values(&layout)).unwrap();
         std::fs::write(&file, &bytes).unwrap();
         let update = Update::parse(&bytes, codec.as_ref(), &layout, &UPDATE_ID).unwrap();
-        let mut stored = UpdateFile::open(file.path(), codec.as_ref(), &layout, &UPDATE_ID).unwrap();
+        let mut stored =
+            UpdateFile::open(file.path(), codec.as_ref(), &layout, &UPDATE_ID).unwrap();
         let (mut found, mut expected) = (Codes::default(), Codes::default());
         for slab in [2, 3, 0, 2, 1, 3].map(|index| &layout.slabs()[index]) {
             let blocks = stored.slab(codec.as_ref(), &layout, slab).unwrap();

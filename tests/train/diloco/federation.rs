@@ -135,7 +135,8 @@ impl<'a> Federation<'a> {
             Cluster::new(ClusterSetup { trainer, settings, codec: job.codec.clone(), job: job.id })
         };
         let clusters: Vec<Cluster> = (0..peers).map(cluster).collect();
-        let initial = |it: &Fragment| OuterState::new(&settings, it.read(clusters[0].inner()).unwrap());
+        let initial =
+            |it: &Fragment| OuterState::new(&settings, it.read(clusters[0].inner()).unwrap());
         let states = fragments(&job.plan.dims, outer.fragments).iter().map(initial).collect();
         Self { job, clusters, outer: states, work: Vec::new(), span: u64::MAX, batches: 1 }
     }
@@ -149,8 +150,10 @@ impl<'a> Federation<'a> {
             self.work.push(work);
             let (cluster, rule) = (&self.clusters[0], self.job.aggregator());
             let id = cluster.update_id(exchange);
-            let (codec, fragment) = (self.job.codec.as_ref(), cluster.fragment(id.fragment as usize));
-            let (layout, own) = (&fragment.layout, fragment.owned_elements(cluster.inner().place()));
+            let (codec, fragment) =
+                (self.job.codec.as_ref(), cluster.fragment(id.fragment as usize));
+            let (layout, own) =
+                (&fragment.layout, fragment.owned_elements(cluster.inner().place()));
             let round =
                 aggregate_round(&rule, RoundLimits::default(), &id, codec, layout, &received);
             self.outer[fragment.index].step(cluster.settings(), 0, &round.unwrap().aggregate[own]);

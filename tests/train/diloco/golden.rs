@@ -15,7 +15,10 @@ const AGGREGATES: [[f32; 6]; 3] = [
 /// The weights after three steps.
 const ROWS: [(Optimizer, [u32; 6]); 3] = [
     (Optimizer::Nesterov, [0x3fb18ec9, 0xbf9a6613, 0x3f6c230e, 0x3a82a8a2, 0x42dfae8b, 0x45ecdacd]),
-    (Optimizer::HeavyBall, [0x3f854951, 0xbf5fa440, 0x3f2f559a, 0x3a82c449, 0x42e40dd3, 0x45f2dc00]),
+    (
+        Optimizer::HeavyBall,
+        [0x3f854951, 0xbf5fa440, 0x3f2f559a, 0x3a82c449, 0x42e40dd3, 0x45f2dc00],
+    ),
     (Optimizer::Sgd, [0x3faccccd, 0xbf866666, 0x3f1a5e35, 0x3a82eef7, 0x42f0a76c, 0xc574b000]),
 ];
 
@@ -23,7 +26,8 @@ const ROWS: [(Optimizer, [u32; 6]); 3] = [
 fn outer_steps_have_their_golden_bits() {
     for (optimizer, weights) in ROWS {
         let momentum = Some(if optimizer == Optimizer::Sgd { 0.0 } else { 0.9 });
-        let config = Config { optimizer: Some(optimizer), lr: Some(0.7), momentum, ..Config::default() };
+        let config =
+            Config { optimizer: Some(optimizer), lr: Some(0.7), momentum, ..Config::default() };
         let settings = Settings::new(&config, 4, dense().as_ref(), 3).unwrap();
         let mut outer = OuterState::new(&settings, WEIGHTS.to_vec());
         for aggregate in AGGREGATES {

@@ -42,7 +42,10 @@ fn ranks_stages_and_zero_levels_change_no_bit() {
             (4, &["parallel.stages=2", "parallel.zero=3"]),
             (4, &["parallel.stages=2", "parallel.zero=2"]),
         ] {
-            assert!(on_ranks(&job(sets), ranks).iter().all(|it| *it == expected), "{model:?} {sets:?}");
+            assert!(
+                on_ranks(&job(sets), ranks).iter().all(|it| *it == expected),
+                "{model:?} {sets:?}"
+            );
         }
     }
 }

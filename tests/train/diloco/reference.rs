@@ -45,11 +45,13 @@ pub fn train(job: &Job, settings: &Settings, peers: usize, span: u64, steps: u64
                 let mean = exchange(job, settings, &pieces[p], id, &outer, &locals, &mut residuals);
                 sent = Some((step + settings.overlap_steps, &pieces[p], mean, locals));
             }
-            if let Some((_, piece, mean, locals)) = sent.take_if(|(at, ..)| *at == step || step == last) {
+            if let Some((_, piece, mean, locals)) =
+                sent.take_if(|(at, ..)| *at == step || step == last)
+            {
                 outer_step(settings, piece, &mean, &mut outer, &mut momentum);
                 for (trainer, sent) in trainers.iter_mut().zip(locals) {
- follow(piece, trainer, &sent, &outer);
- }
+                    follow(piece, trainer, &sent, &outer);
+                }
             }
         }
     }

@@ -49,21 +49,36 @@ impl Run {
     /// Closes an exchange with two updates.
     fn close(&mut self, grows: bool) {
         let (exchange, format) = (self.exchanges.len() as u64, self.setup.format().clone());
-        let (codec, id) = (self.genesis.codec.codec().unwrap(), format.id(exchange, PeerId([0; 32])));
+        let (codec, id) =
+            (self.genesis.codec.codec().unwrap(), format.id(exchange, PeerId([0; 32])));
         let layout = &self.fragments()[id.fragment as usize].layout;
         let mut noise = vec![0.0; 10_007];
         let update = |index: u64| {
-            fill_normal(Address { seed: index, purpose: Purpose::Test, step: exchange, index }, 1e-6, &mut noise);
-            let (peer, mut values) = (PeerId::from_index(index), noise.repeat(layout.elements() / noise.len() + 1));
-            let bytes = codec::encode(codec.as_ref(), layout, &id.with_author(peer), &mut values[..layout.elements()]);
+            fill_normal(
+                Address { seed: index, purpose: Purpose::Test, step: exchange, index },
+                1e-6,
+                &mut noise,
+            );
+            let (peer, mut values) =
+                (PeerId::from_index(index), noise.repeat(layout.elements() / noise.len() + 1));
+            let bytes = codec::encode(
+                codec.as_ref(),
+                layout,
+                &id.with_author(peer),
+                &mut values[..layout.elements()],
+            );
             Received { peer, weight: 1 + index, bytes: bytes.unwrap().into() }
         };
         let received: Vec<_> = (0..2).map(update).collect();
-        let schedule = SchedulePosition { batches_before: 9, batches_per_step: 1, total_batches: 99 };
-        let plan = ExchangePlan { exchange, first_step: 0, steps: 9, size: self.size as u8, schedule };
+        let schedule =
+            SchedulePosition { batches_before: 9, batches_per_step: 1, total_batches: 99 };
+        let plan =
+            ExchangePlan { exchange, first_step: 0, steps: 9, size: self.size as u8, schedule };
         let updates = received.iter().map(|it| self.store(exchange, it)).collect();
         let closed = ClosedExchange { plan, grows, byzantine_weight: 0, updates };
-        self.history.add_exchange(&closed, |hash| Some(self.temp.path().join(hash.to_string()))).unwrap();
+        self.history
+            .add_exchange(&closed, |hash| Some(self.temp.path().join(hash.to_string())))
+            .unwrap();
         self.exchanges.push(closed);
         let (rule, limits) = (Aggregator::new(&self.genesis.aggregate), RoundLimits::default());
         let round = aggregate_round(&rule, limits, &id, codec.as_ref(), layout, &received).unwrap();
@@ -86,7 +101,12 @@ impl Run {
             batches: 1,
             requested_batches: 1,
             largest_size: 0,
-            result: WorkResult { update, losses: vec![], execution_key: None, epsilon_millionths: None },
+            result: WorkResult {
+                update,
+                losses: vec![],
+                execution_key: None,
+                epsilon_millionths: None,
+            },
         };
         let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
         AcceptedUpdate { member: received.peer, weight: received.weight, data, receipt }
@@ -126,7 +146,8 @@ impl Run {
     /// Checks a node, and three ranks that follow the exchanges one by one.
     fn check(&self) {
         let end = self.exchanges.len() as u64;
-        let hashes = [self.stream(0, 1).unwrap().hashes, self.stream(1, end).unwrap().hashes].concat();
+        let hashes =
+            [self.stream(0, 1).unwrap().hashes, self.stream(1, end).unwrap().hashes].concat();
         let size = fs::metadata(self.snapshot(end)).unwrap().len();
         assert_eq!(size, self.setup.format().snapshot_bytes(self.size));
         let loaded = self.history.load(&self.setup, end..end).unwrap();
@@ -135,7 +156,9 @@ impl Run {
         for (next, expected) in (1..).zip(hashes) {
             let catch_up = |(rank, slot): (usize, &mut Option<_>)| {
                 let place = RankPlace { rank, ranks: 3 };
-                assert!(self.history.catch_up(&self.setup, slot, place, 1..next, &|| true).unwrap());
+                assert!(
+                    self.history.catch_up(&self.setup, slot, place, 1..next, &|| true).unwrap()
+                );
                 slot.as_ref().unwrap().hashes().clone()
             };
             let all = slots.iter_mut().enumerate().map(catch_up).reduce(|a, b| a.followed_by(b));

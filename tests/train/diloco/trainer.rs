@@ -117,7 +117,7 @@ fn every_rank_reads_and_writes_the_whole_model() {
     ] {
         let job = Job::new(sets);
         let layout = weights_layout(&job.plan.dims);
- let whole = layout.elements();
+        let whole = layout.elements();
         let rank = |world: std::sync::Arc<dyn collective::Communicator>| {
             let mesh =
                 Mesh::new(world, job.plan.parallel.stages, job.plan.parallel.shards).unwrap();
@@ -135,7 +135,8 @@ fn every_rank_reads_and_writes_the_whole_model() {
             assert_eq!(read(&trainer), doubled, "{sets:?}");
             // A range in the middle of a tensor, which may lie on both ranks or on the other one.
             let last = layout.tensors().iter().rposition(|it| it.name.ends_with("ffn_in")).unwrap();
-            let (start, tensor_len) = (layout.tensors()[last].range.start, layout.tensors()[last].range.len());
+            let (start, tensor_len) =
+                (layout.tensors()[last].range.start, layout.tensors()[last].range.len());
             let range = [WeightRange { tensor: last, tensor_len, range: 4000..4200, owner: 0 }];
             let mut own = vec![f32::NAN; if mesh.is_rank_zero() { 200 } else { 0 }];
             trainer.read_ranges(&range, &mut own).unwrap();
