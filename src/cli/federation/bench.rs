@@ -45,7 +45,7 @@ pub struct BenchArgs {
 pub fn run(args: &BenchArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let member = |index: u16| GenesisMember {
         name: format!("member-{index}"),
-        key: PeerId::from_index(index.into()),
+        key: PeerId::from_index(u64::from(index) + 1),
         ..GenesisMember::default()
     };
     let file = ScenarioFile::from_text("the defaults", "").with_defaults(ALLOW_ALL_MEMBERS);

@@ -100,8 +100,8 @@ pub fn inputs(vectors: &[impl Contribution]) -> Vec<Input<'_>> {
     weighted(vectors, &vec![1; vectors.len()])
 }
 
-pub fn weighted<'a>(vectors: &'a [Vector], weights: &[u64]) -> Vec<Input<'a>> {
-    let input = |(i, (update, &weight)): (usize, (&'a Vector, &u64))| Input {
+pub fn weighted<'a, V: Contribution>(vectors: &'a [V], weights: &[u64]) -> Vec<Input<'a>> {
+    let input = |(i, (update, &weight)): (usize, (&'a V, &u64))| Input {
         peer: PeerId::from_index(i as u64),
         weight,
         update,
