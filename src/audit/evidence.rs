@@ -72,7 +72,7 @@ struct ResultSize {
 }
 
 const FORMAT: &str = "neuroshard evidence";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 impl ResultBytes {
     fn size(&self) -> usize {

@@ -82,7 +82,7 @@ pub enum TraceFile {
 }
 
 const FORMAT: &str = "neuroshard trace";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 /// A line has some hundred bytes.
 const MAX_LINE_BYTES: u64 = 64 << 10;
 /// The first line of evidence has a hundred bytes for each result.

@@ -7,12 +7,13 @@
 //! Random numbers are addressed by (seed, purpose, step, index), so seed and step are their whole
 //! state. Threads, level, micro-batch and directory names do not enter.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::span::FileSpan;
+use super::span::{FileSpan, ZeroSpan};
 use super::subtree::{Duplicates, Tree};
 use super::{Error, TensorSlice, TensorSpec, slice};
 use crate::collective::Communicator;
@@ -97,6 +98,22 @@ pub fn hash_range(file: &File, start: u64, len: u64) -> io::Result<Hash> {
     Tree::new().root(FileSpan { file, at: start, len })
 }
 
+/// The hashes of tensors of zeros. Each size is hashed once, without memory for it.
+#[derive(Debug, Default)]
+pub struct ZeroHashes(BTreeMap<usize, Hash>);
+
+impl ZeroHashes {
+    /// [`hash_bytes`] of `elements` zeros in f32.
+    pub fn get(&mut self, elements: usize) -> Hash {
+        *self.0.entry(elements).or_insert_with(|| {
+            match Tree::new().root(ZeroSpan(4 * elements as u64)) {
+                Ok(hash) => hash,
+                Err(_) => unreachable!("zeros need no I/O"),
+            }
+        })
+    }
+}
+
 /// Version of docs/ARITHMETIC.md whose results these states are.
 pub const ARITHMETIC: u32 = 1;
 
@@ -104,6 +121,13 @@ pub const ARITHMETIC: u32 = 1;
 mod tests {
     use super::*;
     use std::io::Write;
+
+    #[test]
+    fn zeros_hash_as_their_bytes() {
+        for elements in [0, 1, 65_536, 65_537, 300_001] {
+            assert_eq!(ZeroHashes::default().get(elements), hash_bytes(&vec![0; 4 * elements]));
+        }
+    }
 
     #[test]
     fn ranges_of_files_hash_as_their_bytes() {

@@ -7,7 +7,7 @@ use super::{Error, TensorGroup, TensorSpec};
 pub(super) struct CheckpointLayout {
     /// In the order of the manifest.
     pub files: Vec<FileLayout>,
-    /// The byte offset of each tensor of the table in its file.
+    /// The byte offset of each tensor of the table in its file, if it is stored.
     pub offsets: Vec<u64>,
     /// Bytes of each tensor of the table.
     pub sizes: Vec<u64>,
@@ -37,7 +37,7 @@ impl CheckpointLayout {
     /// Places the tensors of file `name`.
     fn place(&mut self, name: &'static str, table: &[TensorSpec]) -> Result<FileLayout, Error> {
         let mut inside: Vec<(String, usize)> = (0..table.len())
-            .filter(|&i| table[i].group.file() == name)
+            .filter(|&i| table[i].group.file() == name && table[i].zeros.is_none())
             .map(|i| (table[i].group.key(&table[i].name), i))
             .collect();
         inside.sort();

@@ -15,8 +15,9 @@ use crate::crypto::Hash;
 /// The value of the `format` field.
 pub const FORMAT: &str = "neuroshard checkpoint";
 
-/// The version that is written.
-pub const VERSION: u64 = 1;
+/// The newest version. Version 2 may list tensors of zeros without storing them. A checkpoint that
+/// stores all its tensors is written as version 1, which older programs can read.
+pub const VERSION: u64 = 2;
 
 /// Contents of `manifest.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -26,7 +27,7 @@ pub struct Manifest {
     pub seal: String,
     /// [`FORMAT`].
     pub format: String,
-    /// [`VERSION`] of the layout.
+    /// The version of the layout, at most [`VERSION`].
     pub version: u64,
     /// Version of docs/ARITHMETIC.md.
     pub arithmetic: u32,
@@ -74,8 +75,9 @@ pub struct TensorEntry {
     pub dtype: String,
     /// Extents.
     pub shape: Vec<usize>,
-    /// Its byte offset in the file.
-    pub offset: u64,
+    /// Its byte offset in the file. `None`: it is all zeros, and not stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset: Option<u64>,
     /// BLAKE3 of its bytes.
     pub hash: Hash,
 }
@@ -118,7 +120,7 @@ impl Manifest {
         if head.format != FORMAT {
             return Err(malformed(format!("format is {:?}, not {FORMAT:?}", head.format)));
         }
-        if head.version != VERSION {
+        if !(1..=VERSION).contains(&head.version) {
             return Err(Error::Version { path, found: head.version, newest: VERSION });
         }
         if !is_seal_valid(&text, &head.seal) {

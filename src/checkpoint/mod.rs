@@ -5,6 +5,9 @@
 //! written under a temporary name, synced and renamed, and BLAKE3 hashes cover every byte. Input is
 //! untrusted: sizes, offsets and shapes are bounded before memory is allocated.
 //!
+//! Tensors that are always zero (the second moments of Muon's matrices) are only listed in the
+//! manifest.
+//!
 //! All ranks write and read together, each its own slices. The bytes on disk do not depend on who
 //! wrote them, so a run can resume with any number of ranks (resharding).
 
@@ -27,7 +30,7 @@ mod wire;
 mod write;
 
 pub use background::{BackgroundWriter, WrittenCheckpoint};
-pub use digest::{ARITHMETIC, Progress, hash_bytes, hash_range, state_hash};
+pub use digest::{ARITHMETIC, Progress, ZeroHashes, hash_bytes, hash_range, state_hash};
 pub use dir::{Latest, find_latest, list_steps, path_for_step, remove_old, remove_unfinished};
 pub use error::Error;
 pub use manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
@@ -36,6 +39,7 @@ pub use roots::{StateRoots, state_roots};
 pub use seal::{UNSEALED, is_seal_valid, seal};
 pub use write::{Attachment, Contents, write};
 
+use crate::crypto::Hash;
 use crate::tensor::{Shape, View, ViewMut};
 
 /// The files of a checkpoint without attachments: the manifest, the weights, and both moments.
@@ -86,12 +90,19 @@ pub struct TensorSpec {
     pub name: String,
     /// The shape of the full tensor.
     pub shape: Shape,
+    /// The hash of a tensor that is always zero. It is part of the state's hashes like any other,
+    /// but no rank has a slice of it and no file stores it.
+    pub zeros: Option<Hash>,
 }
 
 /// The table of a model's weights and moments, in canonical order.
 pub fn tensor_specs(weights: &[NamedShape]) -> Vec<TensorSpec> {
-    let row =
-        |group, (name, shape): &NamedShape| TensorSpec { group, name: name.clone(), shape: *shape };
+    let row = |group, (name, shape): &NamedShape| TensorSpec {
+        group,
+        name: name.clone(),
+        shape: *shape,
+        zeros: None,
+    };
     TensorGroup::ALL.iter().flat_map(|&g| weights.iter().map(move |w| row(g, w))).collect()
 }
 

@@ -48,6 +48,7 @@ impl SavedCheckpoint {
             name: entry.name.clone(),
             // The shape was checked against a header that fits the file.
             shape: Shape::new(&entry.shape),
+            zeros: entry.offset.is_none().then_some(entry.hash),
         };
         saved.table = saved.manifest.tensors.iter().map(row).collect();
         Ok(saved)
@@ -164,11 +165,22 @@ impl SavedCheckpoint {
         for group in &self.groups {
             left.extend(offsets(&self.path.join(group.file()))?);
         }
+        let weights = self.manifest.tensors.iter().filter(|t| t.group == TensorGroup::Weights);
+        let shapes: BTreeMap<_, _> = weights.map(|entry| (&entry.name, &entry.shape)).collect();
         for entry in &self.manifest.tensors {
             let key = entry.group.key(&entry.name);
-            let place = entry.size_bytes().map(|size| (entry.offset, size));
-            let is_there =
-                place.is_some() && (!self.has(entry.group) || left.remove(&key) == place);
+            let is_there = match (entry.offset, entry.size_bytes()) {
+                (_, None) => false,
+                (Some(offset), Some(size)) => {
+                    !self.has(entry.group) || left.remove(&key) == Some((offset, size))
+                }
+                // The stored weight bounds the size of its moments.
+                (None, Some(_)) => {
+                    self.manifest.version > 1
+                        && entry.group == TensorGroup::SecondMoments
+                        && shapes.get(&entry.name) == Some(&&entry.shape)
+                }
+            };
             if entry.dtype != "f32" || entry.shape.len() > 4 || !is_there {
                 let path = self.path.join(entry.group.file());
                 let why = format!("tensor {key} is not where the manifest says");

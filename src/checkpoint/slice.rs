@@ -14,7 +14,7 @@ use crate::crypto::Hash;
 use crate::ops::{Kernels, digest, elementwise};
 use crate::tensor::{DType, HostBuffer, Mem, Shape, View};
 
-/// The table of all tensors, by name.
+/// The stored tensors of a table, by name.
 pub(super) struct Index<'a> {
     table: &'a [TensorSpec],
     places: HashMap<(TensorGroup, &'a str), usize>,
@@ -23,7 +23,8 @@ pub(super) struct Index<'a> {
 impl<'a> Index<'a> {
     pub fn new(table: &'a [TensorSpec]) -> Self {
         let place = |(i, row): (usize, &'a TensorSpec)| ((row.group, row.name.as_str()), i);
-        Self { table, places: table.iter().enumerate().map(place).collect() }
+        let stored = table.iter().enumerate().filter(|(_, row)| row.zeros.is_none());
+        Self { table, places: stored.map(place).collect() }
     }
 
     /// The index of the tensor with this group, name and shape, if there is one.
@@ -189,7 +190,8 @@ pub(super) fn hashes(
 /// The hashes of all tensors, if none is missing.
 pub(super) fn all(table: &[TensorSpec], hashes: Vec<Option<Hash>>) -> Result<Vec<Hash>, Error> {
     let one = |(row, hash): (&TensorSpec, Option<Hash>)| {
-        hash.ok_or_else(|| Error::InvalidSlices { name: row.name.clone(), why: "no rank has it" })
+        let missing = || Error::InvalidSlices { name: row.name.clone(), why: "no rank has it" };
+        hash.or(row.zeros).ok_or_else(missing)
     };
     table.iter().zip(hashes).map(one).collect()
 }

@@ -41,6 +41,25 @@ impl Span for MemorySpan<'_> {
     }
 }
 
+/// This many zero bytes.
+pub(super) struct ZeroSpan(pub u64);
+
+impl Span for ZeroSpan {
+    const PIECE_BYTES: u64 = 64 << 10;
+
+    fn len(&self) -> u64 {
+        self.0
+    }
+
+    fn split_at(self, at: u64) -> (Self, Self) {
+        (Self(at), Self(self.0 - at))
+    }
+
+    fn visit<R>(self, look: impl FnOnce(&[u8]) -> R) -> io::Result<R> {
+        Ok(look(&vec![0; self.0 as usize]))
+    }
+}
+
 /// Bytes to be written to a file.
 pub(super) struct WriteSpan<'a> {
     pub bytes: &'a [u8],

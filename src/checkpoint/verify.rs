@@ -51,8 +51,10 @@ impl SavedCheckpoint {
         };
         let (path, file) = self.file(group)?;
         let bytes: &mut [u8] = bytemuck::cast_slice_mut(values);
-        let read = file.read_exact_at(bytes, self.manifest().tensors[tensor].offset);
-        read.map_err(Error::io("read", &path))?;
+        match self.manifest().tensors[tensor].offset {
+            Some(offset) => file.read_exact_at(bytes, offset).map_err(Error::io("read", &path))?,
+            None => bytes.fill(0),
+        }
         self.compare(tensor, digest::hash_bytes(bytes))
     }
 
@@ -63,6 +65,7 @@ impl SavedCheckpoint {
         let mine = self.scan(&tree, comm.rank(), comm.size());
         let hashes = slice::hashes(&tree, self.table(), mine, Duplicates::Refused, comm)?;
         let hashes = slice::all(self.table(), hashes)?;
+        self.verify_zeros()?;
         hashes.iter().enumerate().try_for_each(|(i, &hash)| self.compare(i, hash))?;
         let hash = digest::combine(&self.manifest().progress, self.table(), &hashes);
         if hash != self.manifest().state_hash {
@@ -76,14 +79,29 @@ impl SavedCheckpoint {
     pub fn verify_open(&self) -> Result<(), Error> {
         let mut bytes = Vec::new();
         for (i, row) in self.table().iter().enumerate().filter(|(_, row)| self.has(row.group)) {
+            let Some(offset) = self.manifest().tensors[i].offset else { continue };
             let (path, file) = self.file(row.group)?;
             // The file has as many bytes.
             bytes.resize(self.size_of(i) as usize, 0);
-            let read = file.read_exact_at(&mut bytes, self.manifest().tensors[i].offset);
-            read.map_err(Error::io("read", &path))?;
+            file.read_exact_at(&mut bytes, offset).map_err(Error::io("read", &path))?;
             self.compare(i, digest::hash_bytes(&bytes))?;
         }
-        Ok(())
+        if self.has(TensorGroup::SecondMoments) { self.verify_zeros() } else { Ok(()) }
+    }
+
+    /// Checks that the tensors which `table` takes for zeros are zeros here, whether they are
+    /// stored (version 1) or not. The two tables must have the same rows.
+    pub fn check_zeros(&self, table: &[TensorSpec]) -> Result<(), Error> {
+        let rows = table.iter().zip(self.table()).enumerate();
+        let mut zeros = rows.filter_map(|(i, (row, _))| Some((i, row.zeros?)));
+        zeros.try_for_each(|(i, hash)| self.compare(i, hash))
+    }
+
+    /// Verifies the hashes of the tensors that are not stored.
+    fn verify_zeros(&self) -> Result<(), Error> {
+        let mut hashes = digest::ZeroHashes::default();
+        let mut rows = self.table().iter().enumerate().filter(|(_, row)| row.zeros.is_some());
+        rows.try_for_each(|(i, row)| self.compare(i, hashes.get(row.shape.len())))
     }
 
     /// Reads targets, verifies those that are whole, and returns the pieces of the others.
@@ -134,7 +152,8 @@ impl SavedCheckpoint {
         target: TensorSliceMut<'a>,
     ) -> Result<Option<Block<ReadSpan<'a>>>, Error> {
         let TensorSliceMut { group, name, shape, first, view } = target;
-        let Some(tensor) = index.find(group, &name, &shape) else {
+        let stored = |i: usize| Some((i, self.manifest().tensors[i].offset?));
+        let Some((tensor, offset)) = index.find(group, &name, &shape).and_then(stored) else {
             let what = format!("no tensor {} of shape {shape:?}", group.key(&name));
             return Err(Error::Mismatch { path: self.path().to_owned(), what });
         };
@@ -146,13 +165,14 @@ impl SavedCheckpoint {
         }
         let (_, file) = self.file(group)?;
         let (total, first) = (self.size_of(tensor), first as u64 * 4);
-        let at = self.manifest().tensors[tensor].offset + first;
+        let at = offset + first;
         Ok(Some(Block { tensor, total, first, span: ReadSpan { bytes, file, at } }))
     }
 
     /// Hashes share `rank` of `ranks` of the bytes on disk.
     fn scan(&self, tree: &Tree, rank: usize, ranks: usize) -> Result<Vec<HashPiece>, Error> {
-        let sizes: Vec<u64> = (0..self.table().len()).map(|i| self.size_of(i)).collect();
+        let stored = |(i, row): (usize, &TensorSpec)| row.zeros.map_or(self.size_of(i), |_| 0);
+        let sizes: Vec<u64> = self.table().iter().enumerate().map(stored).collect();
         let all = sizes.iter().map(|&s| u128::from(s)).sum::<u128>();
         let border = |r: usize| all * r as u128 / ranks as u128;
         let (mut slices, mut base) = (Vec::new(), 0);
@@ -164,9 +184,9 @@ impl SavedCheckpoint {
             };
             let (first, end) = (inside(border(rank)), inside(border(rank + 1)));
             let entry = &self.manifest().tensors[tensor];
-            if first < end {
+            if let Some(offset) = entry.offset.filter(|_| first < end) {
                 let (_, file) = self.file(entry.group)?;
-                let span = FileSpan { file, at: entry.offset + first, len: end - first };
+                let span = FileSpan { file, at: offset + first, len: end - first };
                 slices.push(Block { tensor, total, first, span });
             }
             base += u128::from(total);

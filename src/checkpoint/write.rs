@@ -202,13 +202,13 @@ fn describe(
         name: row.name.clone(),
         dtype: "f32".into(),
         shape: row.shape.to_vec(),
-        offset,
+        offset: row.zeros.is_none().then_some(offset),
         hash,
     });
     let manifest = Manifest {
         seal: String::new(),
         format: FORMAT.into(),
-        version: VERSION,
+        version: if contents.table.iter().any(|row| row.zeros.is_some()) { VERSION } else { 1 },
         arithmetic: ARITHMETIC,
         state_hash,
         progress: contents.progress.clone(),

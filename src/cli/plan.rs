@@ -10,11 +10,12 @@ use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::speed::{measure_rank_speed, ranks_on_a_device};
 use super::{CommandStatus, Failure, device};
+use crate::backend::DeviceKind;
 use crate::config::RunConfig;
 use crate::job::warn_of_amx;
 use crate::ops::Kernels;
 use crate::parallel;
-use crate::parallel::{FastestPlacement, MachineSpeeds, Zero, find_fastest};
+use crate::parallel::{FastestPlacement, MachineSpeeds, MemoryBudget, Zero, find_fastest};
 use crate::plot::{format_duration, format_si};
 use crate::train::Numerics;
 
@@ -27,11 +28,14 @@ pub struct Args {
     /// Number of ranks in the job (world size).
     #[arg(long, value_name = "N", default_value_t = 1)]
     ranks: usize,
-    /// Memory per rank, such as 24GiB or 141GB: one value for all, one per pipeline stage, or one
-    /// per rank. Default: plan for this machine, with its free memory (or parallel.memory_gib) and
-    /// its throughput, which takes about a second to measure.
+    /// GPU memory per rank, such as 24GiB or 141GB: one value for all, one per pipeline stage, or
+    /// one per rank. With device.kind=cpu it is host memory. Default: plan for this machine, with
+    /// its free memory (or parallel.memory_gib) and its throughput, measured in about a second.
     #[arg(long, value_name = "SIZE[,SIZE...]")]
     memory: Option<String>,
+    /// Host memory per rank with a GPU. Default: this machine's, or unlimited with --memory.
+    #[arg(long, value_name = "SIZE")]
+    host_memory: Option<String>,
     /// Number of pipeline stages, or `auto` for the fastest. Default: parallel.stages.
     #[arg(long, value_name = "auto|N")]
     stages: Option<String>,
@@ -90,8 +94,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         None => Some(device::open(&config.device)?),
     };
     let memory_bytes = args.memory_bytes(&config.parallel, &stages, kernels.as_deref())?;
+    let host_bytes = args.host_bytes(config.device.kind, kernels.as_deref())?;
+    let budget = |bytes| MemoryBudget { bytes, host_bytes };
+    let budgets: Vec<_> = memory_bytes.into_iter().map(budget).collect();
     let machine = args.machine(kernels.as_ref(), &config.numerics)?;
-    let choice = find_fastest(&job, &memory_bytes, &stages, &zeros, &machine);
+    let choice = find_fastest(&job, &budgets, &stages, &zeros, &machine);
     let choice = choice.map_err(|error| match kernels {
         Some(_) => format!("{error}\nThis plan is for this machine; for another, use --memory"),
         None => error.to_string(),
@@ -228,6 +235,24 @@ impl Args {
         }
     }
 
+    /// The host memory of each rank, if the ranks compute on GPUs.
+    fn host_bytes(
+        &self,
+        kind: DeviceKind,
+        kernels: Option<&dyn Kernels>,
+    ) -> Result<Option<u64>, Failure> {
+        let has_gpus = kernels.map_or(kind != DeviceKind::Cpu, |k| k.memory().is_some());
+        let Some(text) = &self.host_memory else {
+            let here = kernels.and_then(|_| parallel::available_bytes());
+            return Ok(has_gpus.then(|| here.map_or(u64::MAX, |bytes| bytes / self.ranks as u64)));
+        };
+        if !has_gpus {
+            return Err("--host-memory is for ranks with GPUs; give theirs with --memory".into());
+        }
+        let invalid = || format!("--host-memory {text}: use a size such as 24GiB or 141GB");
+        Ok(Some(parse_size(text).ok_or_else(invalid)?))
+    }
+
     /// Memory of every rank. If there is one value per stage, `stages` must contain only that
     /// number of stages.
     fn memory_bytes(
@@ -309,7 +334,7 @@ fn print(choice: &FastestPlacement, out: &mut Stdout) -> Result<(), Failure> {
     out.line("")?;
     out.print(&placement.to_string())?;
     out.line("")?;
-    if input.memory_bytes.len() == 1 {
+    if input.budgets.len() == 1 {
         return Ok(());
     }
     out.line(format_args!(
@@ -341,7 +366,7 @@ fn print_forecast(
         format_si(machine.flops_per_s, "FLOP/s"),
         format_si(machine.memory_bytes_per_s, "B/s")
     ))?;
-    if input.memory_bytes.len() > 1 {
+    if input.budgets.len() > 1 {
         out.line(format_args!(
             "            {} between hosts, {} among the {} ranks of a host, latency {} us",
             format_si(machine.network_bytes_per_s, "B/s"),
@@ -350,7 +375,7 @@ fn print_forecast(
             machine.latency_s * 1e6
         ))?;
     }
-    let communication = match input.memory_bytes.len() {
+    let communication = match input.budgets.len() {
         1 => String::new(),
         _ => format!(
             " + {} exposed communication (of {})",
@@ -371,7 +396,7 @@ fn print_forecast(
     out.line(format_args!(
         "speed       {:.0} tokens/s, {:.0} per rank",
         forecast.tokens_per_s,
-        forecast.tokens_per_s / input.memory_bytes.len() as f64
+        forecast.tokens_per_s / input.budgets.len() as f64
     ))?;
     let tokens = steps as f64 * (input.job.batch_sequences * input.job.seq_len) as f64;
     out.line(format_args!(
@@ -390,7 +415,7 @@ fn as_json(choice: &FastestPlacement, machine: &MachineSpeeds) -> serde_json::Va
     let FastestPlacement { input, placement, forecast } = choice;
     let job = &input.job;
     json!({
-        "ranks": input.memory_bytes.len(),
+        "ranks": input.budgets.len(),
         "stages": input.stages,
         "data_ranks": input.dp_size(),
         "zero": u8::from(job.zero),
@@ -399,7 +424,7 @@ fn as_json(choice: &FastestPlacement, machine: &MachineSpeeds) -> serde_json::Va
         "micro_batch_sequences": job.micro_batch_sequences,
         "micro_batches": job.micro_batches(input.dp_size()),
         "placement": placement,
-        "total_bytes": placement.memory.iter().map(|memory| memory.total()).collect::<Vec<_>>(),
+        "total_bytes": placement.used_bytes(),
         "machine": machine,
         "forecast": forecast,
     })

@@ -135,11 +135,16 @@ fn print_parent(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
 
 /// Prints the predicted memory of the ranks.
 fn print_memory(placement: &Placement, out: &mut Stdout) -> Result<(), Failure> {
-    let all: Vec<String> = placement.memory.iter().map(|stage| mib(stage.total())).collect();
+    let all: Vec<String> = placement.used_bytes().into_iter().map(mib).collect();
+    let host = placement.memory.iter().map(|stage| stage.on_host()).max().unwrap_or(0);
+    let host = placement.has_gpus().then(|| format!("; {} MiB more on the host", mib(host)));
+    let host = host.unwrap_or_default();
     match &all[..] {
-        [one] if placement.dp_size == 1 => out.line(format_args!("memory    {one} MiB predicted")),
-        [one] => out.line(format_args!("memory    {one} MiB predicted, on every rank")),
-        all => out.line(format_args!("memory    {} MiB predicted, by stage", all.join(", "))),
+        [one] if placement.dp_size == 1 => {
+            out.line(format_args!("memory    {one} MiB predicted{host}"))
+        }
+        [one] => out.line(format_args!("memory    {one} MiB predicted, on every rank{host}")),
+        all => out.line(format_args!("memory    {} MiB predicted, by stage{host}", all.join(", "))),
     }
 }
 

@@ -58,7 +58,7 @@ impl RunConfig {
         self.device.kind = DeviceKind::Cpu;
         // The default of this profile is for GPUs, and needs far more memory.
         if self.train.micro_batch_sequences == 0 {
-            self.train.micro_batch_sequences = train::DEFAULT_MICRO_BATCH;
+            self.train.micro_batch_sequences = train::default_micro_batch(self.train.seq_len);
         }
         true
     }

@@ -144,6 +144,9 @@ impl RunConfig {
         // Every entry was checked alone, so any remaining error concerns their combination.
         let mut config = Self::deserialize(toml::Value::Table(table))
             .map_err(|e| Error::invalid_file(name, e.message().to_owned()))?;
+        if let (OptimizerDefaults::Fitted, Ok(dims)) = (defaults, config.model.dims()) {
+            config.train.fit_to_model(&dims, |key| given.contains(key));
+        }
         if document.text("train", "batch_sequences").is_none() {
             config.fit_default_batch();
         }

@@ -17,6 +17,13 @@ use crate::optim::{InnerOptimizer, Schedule, best_batch_tokens};
 /// job.
 pub fn load_new_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Genesis, Error> {
     let fit = |genesis: &mut Genesis, given: &BTreeSet<String>| {
+        if let Ok(dims) = genesis.model.dims() {
+            genesis.train.fit_to_model(&dims, |key| given.contains(key));
+        }
+        if !given.contains("train.batch_sequences") {
+            let (batch, shards) = (genesis.train.batch_sequences, genesis.parallel.shards);
+            genesis.train.batch_sequences = batch.checked_next_multiple_of(shards).unwrap_or(batch);
+        }
         fit_length(genesis, given, DEFAULT_ROUNDS);
         fit_outer_loop(genesis, given);
         fit_optimizer(genesis, given);

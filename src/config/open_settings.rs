@@ -138,6 +138,26 @@ mod tests {
     }
 
     #[test]
+    fn only_new_runs_of_large_models_get_long_sequences() {
+        let batch = |run: RunConfig| (run.train.batch_sequences, run.train.seq_len);
+        for (sets, want) in [
+            (&["model.preset=tiny"][..], (16, 256)),
+            (&["model.preset=125m"], (8, 2048)),
+            (&["model.preset=125m", "model.vocab=512", "parallel.shards=16"], (16, 2048)),
+            (&["model.preset=125m", "train.seq_len=512"], (16, 512)),
+            (&["model.preset=1b", "train.batch_sequences=3"], (3, 2048)),
+            (&["model.preset=125m", "train.tokens=1e9"], (32, 2048)),
+        ] {
+            assert_eq!(batch(new_run(sets).unwrap()), want, "{sets:?}");
+        }
+        let old = RunConfig::from_text("old", "[model]\npreset = \"125m\"\n", &[]).unwrap();
+        let resumed = RunConfig::load_over("old", &old, |_| true, None, &[]).unwrap();
+        assert_eq!(batch(resumed), (16, 256));
+        let micro_batches = [256, 1024, 2048, 8192].map(train::default_micro_batch);
+        assert_eq!(micro_batches, [4, 2, 1, 1]);
+    }
+
+    #[test]
     fn scales_are_for_new_models_that_they_suit() {
         let scales = |optim: optim::Config| {
             (optim.embedding_scale, optim.embedding_lr_factor(), optim.query_key_lr_factor)

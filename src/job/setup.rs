@@ -8,7 +8,7 @@ use crate::config::RunConfig;
 use crate::data::{Dataset, TOKENIZER_CONFIG};
 use crate::ops::Kernels;
 use crate::parallel;
-use crate::parallel::{Mesh, Placement, PlacementInput};
+use crate::parallel::{HostState, MemoryBudget, Mesh, Placement, PlacementInput, TrainingJob};
 use crate::train::Plan;
 
 /// The plan of a run with `config` on `dataset`.
@@ -36,17 +36,26 @@ pub fn attachments(dataset: &Dataset) -> Vec<Attachment> {
 
 /// Assigns layers to pipeline stages according to the memory of all ranks. Collective.
 pub fn place_layers(plan: &Plan, mesh: &Mesh, kernels: &dyn Kernels) -> Result<Placement, Error> {
-    place_in_memory(plan, memory_of_ranks(plan, mesh, kernels)?)
+    place_in_memory(plan, HostState::CheckpointCopy, memory_of_ranks(plan, mesh, kernels)?)
 }
 
-/// The memory that each rank may use, in bytes. Collective.
-pub fn memory_of_ranks(plan: &Plan, mesh: &Mesh, kernels: &dyn Kernels) -> Result<Vec<u64>, Error> {
+/// The memory that each rank may use. Collective.
+pub fn memory_of_ranks(
+    plan: &Plan,
+    mesh: &Mesh,
+    kernels: &dyn Kernels,
+) -> Result<Vec<MemoryBudget>, Error> {
     Ok(parallel::memory_of_ranks(mesh.world().as_ref(), &plan.parallel, kernels.memory().as_ref())?)
 }
 
-/// [`place_layers`] for ranks with `memory` bytes each.
-pub fn place_in_memory(plan: &Plan, memory: Vec<u64>) -> Result<Placement, Error> {
-    let input = PlacementInput::new(plan.job(), plan.parallel.stages, memory);
+/// [`place_layers`] for ranks with these budgets, which keep `host_state` besides the model.
+pub fn place_in_memory(
+    plan: &Plan,
+    host_state: HostState,
+    memory: Vec<MemoryBudget>,
+) -> Result<Placement, Error> {
+    let job = TrainingJob { host_state, ..plan.job() };
+    let input = PlacementInput::new(job, plan.parallel.stages, memory);
     let input = input.map_err(|reason| Error::invalid("parallel.stages", reason))?;
     Ok(parallel::place(&input).map_err(Box::new)?)
 }

@@ -5,26 +5,41 @@ use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
 
+use super::budget::MemoryBudget;
 use super::config::Config;
 use crate::collective::{Communicator, Error};
 use crate::ops::DeviceMemory;
 
-/// Each rank's memory budget in bytes, by world rank. Collective. `parallel.memory_gib` takes
-/// precedence. Otherwise the ranks on one `device` or host share what is free now, so call this
-/// before large allocations. [`u64::MAX`] if unknown.
+/// Each rank's memory budget, by world rank. Collective. Where a rank computes,
+/// `parallel.memory_gib` takes precedence. Otherwise the ranks on one `device` or host share what
+/// is free now, so call this before large allocations. [`u64::MAX`] if unknown.
 pub fn memory_of_ranks(
     world: &dyn Communicator,
     config: &Config,
     device: Option<&DeviceMemory>,
-) -> Result<Vec<u64>, Error> {
-    if let Some(declared) = config.declared_bytes(world.size()) {
-        return Ok(declared);
-    }
+) -> Result<Vec<MemoryBudget>, Error> {
+    let hosts = gather_shares(world, "", available_bytes().unwrap_or(u64::MAX))?;
+    let devices = match device {
+        Some(device) => gather_shares(world, &device.bus_id, device.free_bytes)?,
+        None => gather_shares(world, "", u64::MAX)?,
+    };
+    let limit = address_space_left().filter(|_| device.is_none()).unwrap_or(u64::MAX);
+    let (mine, mut all) = ([u64::from(device.is_some()), limit], vec![[0u64; 2]; world.size()]);
+    world.all_gather(bytemuck::cast_slice(&mine), bytemuck::cast_slice_mut(&mut all))?;
+    let declared = config.declared_bytes(world.size()).unwrap_or_default();
+    let budget = |(rank, [has_device, limit]): (usize, [u64; 2])| {
+        let free = if has_device == 1 { devices[rank] } else { hosts[rank].min(limit) };
+        let bytes = declared.get(rank).copied().unwrap_or(free);
+        MemoryBudget { bytes, host_bytes: (has_device == 1).then_some(hosts[rank]) }
+    };
+    Ok(all.into_iter().enumerate().map(budget).collect())
+}
+
+/// Each rank's share of the `free` bytes at its `place` on its host. Collective.
+fn gather_shares(world: &dyn Communicator, place: &str, free: u64) -> Result<Vec<u64>, Error> {
     let mut mine = host_id().to_vec();
-    let place = device.map_or("", |device| &device.bus_id);
     mine.extend(place.bytes().chain(std::iter::repeat(0)).take(PLACE_BYTES));
-    let left = device.map(|device| device.free_bytes).or_else(available_bytes);
-    mine.extend(left.unwrap_or(u64::MAX).to_le_bytes());
+    mine.extend(free.to_le_bytes());
     let mut all = vec![0; mine.len() * world.size()];
     world.all_gather(&mine, &mut all)?;
     let ranks: Vec<(&[u8], u64)> = all
@@ -34,11 +49,7 @@ pub fn memory_of_ranks(
             (host, left.iter().rev().fold(0, |bytes, &byte| bytes << 8 | u64::from(byte)))
         })
         .collect();
-    let own = address_space_left().filter(|_| device.is_none()).unwrap_or(u64::MAX);
-    let mut limits = vec![[0; 8]; world.size()];
-    world.all_gather(&own.to_le_bytes(), limits.as_flattened_mut())?;
-    let limits = limits.into_iter().map(u64::from_le_bytes);
-    Ok(shares(&ranks).into_iter().zip(limits).map(|(share, limit)| share.min(limit)).collect())
+    Ok(shares(&ranks))
 }
 
 /// Remaining address space in bytes, if limited (`ulimit -v`), as on many login nodes.

@@ -23,7 +23,8 @@ pub struct Config {
     /// per rank. 2 and 3 require `stages = 1` (docs/SCALING.md).
     pub zero: Zero,
     /// Memory per rank, in GiB: one value for all, or one per pipeline stage. Stages get as many
-    /// layers as fit. Empty: the ranks of a host share its free memory.
+    /// layers as fit. For a rank with a GPU, this is the GPU's memory. Empty: the ranks on a GPU or
+    /// host share its free memory.
     pub memory_gib: Vec<f64>,
     /// Steps between checks that all replicas have the same weights (by hash); 0: never.
     pub compare_every: u64,

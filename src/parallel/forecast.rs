@@ -204,7 +204,7 @@ impl<'a> Stage<'a> {
 
     /// Seconds for a transfer from one stage to the next.
     fn hop_s(&self) -> f64 {
-        let inside = self.input.memory_bytes.len() <= self.machine.host_ranks;
+        let inside = self.input.budgets.len() <= self.machine.host_ranks;
         self.machine.latency_s + self.boundary_bytes() / self.machine.bandwidth(inside)
     }
 

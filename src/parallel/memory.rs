@@ -6,8 +6,9 @@ use serde::Serialize;
 
 use super::config::Zero;
 use super::matrices::muon_bytes;
+use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
-use crate::model::{ActivationMode, ActivationSizes, Dims, WeightSizes};
+use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, WeightSizes};
 use crate::ops::Precision;
 use crate::optim::InnerOptimizer;
 use crate::tensor::DType;
@@ -36,6 +37,20 @@ pub struct TrainingJob {
     pub optimizer: InnerOptimizer,
     /// Whether steps use DP-SGD, which keeps a sequence's gradient apart from its shard's sum.
     pub is_private: bool,
+    /// What stays in host memory even if the ranks compute on GPUs.
+    pub host_state: HostState,
+}
+
+/// The state that a rank keeps in host memory on any device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostState {
+    /// A copy of its weights and moments, from which checkpoints are written.
+    CheckpointCopy,
+    /// Its slice of the outer state. A member of a federation writes no checkpoints.
+    OuterState {
+        /// The size of the whole outer state, which all ranks divide evenly.
+        bytes_per_parameter: u64,
+    },
 }
 
 /// A rank's position in the mesh.
@@ -65,9 +80,9 @@ pub struct RankMemory {
     /// Gradients of shards that wait for the next sum in the tree. If ranks store only parts of the
     /// gradients, also the complete gradients of the current layer.
     pub tree: u64,
-    /// Two f32 moments. Muon does not use the second ones.
+    /// Two f32 moments per weight, but only one for Muon's matrices.
     pub moments: u64,
-    /// With Muon, a block's directions and the orthogonalizer's scratch.
+    /// With Muon, a block's directions and scratch memory.
     pub muon: u64,
     /// Activations that forward keeps for all micro-batches in flight.
     pub activations: u64,
@@ -79,8 +94,10 @@ pub struct RankMemory {
     pub packing: u64,
     /// Sums and layer boundaries that are being sent or received.
     pub communication: u64,
-    /// Copies of the weights and moments that the rank writes to checkpoints.
+    /// Copies of the weights and moments that the rank writes to checkpoints; on the host.
     pub checkpoint: u64,
+    /// A federation member's slice of the outer state; on the host.
+    pub outer_state: u64,
     /// Evaluation between steps: only forward, one sequence at a time.
     pub evaluation: u64,
     /// The program itself with its libraries, threads and tables.
@@ -125,17 +142,28 @@ impl TrainingJob {
         self.zero >= Zero::Gradients
     }
 
-    /// Number of micro-batches whose activations a rank holds at once. In the depth-first (1F1B)
-    /// schedule, this is at most the number of stages from its own to the last.
+    /// Number of micro-batches whose activations a rank holds at once: a wave, or in the 1F1B
+    /// schedule at most the number of stages from its own to the last.
     pub fn micro_batches_in_flight(&self, position: &RankPosition) -> usize {
-        let micro_batches = self.micro_batches(position.dp_size);
         if self.activation_mode == ActivationMode::ForwardOnly {
-            1
-        } else if self.is_breadth_first() {
-            micro_batches
-        } else {
-            (position.stages - position.stage).min(micro_batches)
+            return 1;
         }
+        let ahead = (position.stages - position.stage).min(self.micro_batches(position.dp_size));
+        ahead.max(self.wave(position).micro_batches)
+    }
+
+    /// Bytes of the activations that forward keeps for each micro-batch in flight.
+    pub(super) fn micro_batch_bytes(&self, position: &RankPosition) -> u128 {
+        let (sequences, layers) = (self.micro_batch_sequences, position.layers as u128);
+        let acts = ActivationSizes::new(&self.dims, self.precision, sequences, self.seq_len);
+        let kept = match self.activation_mode {
+            // The residual stream alternates between two tensors.
+            ActivationMode::ForwardOnly => 2 * acts.residual,
+            ActivationMode::Stored => layers * (acts.block + 2 * acts.residual) + acts.residual,
+            ActivationMode::Recomputed => (layers + 1) * acts.residual,
+        };
+        // Each micro-batch has tokens, targets and losses.
+        kept + 3 * acts.tokens
     }
 }
 
@@ -196,6 +224,14 @@ impl Buckets {
             |&len: &u128| (len.div_ceil(block).div_ceil(ranks as u128) * block).min(len);
         let of_bucket = |tensors: &[u128]| tensors.iter().map(of_tensor).sum::<u128>();
         self.0.iter().map(|(tensors, count)| of_bucket(tensors) * count).sum()
+    }
+
+    /// The matrices of the blocks, without any other tensor.
+    fn block_matrices(&self, dims: &Dims) -> Self {
+        let shapes = BlockParams::shapes(dims);
+        let matrices = [shapes.qkv, shapes.attn_out, shapes.ffn_in, shapes.ffn_out];
+        let sizes = matrices.map(|shape| shape.iter().map(|&extent| extent as u128).product());
+        Self([(Vec::new(), 0), (sizes.to_vec(), self.0[1].1), (Vec::new(), 0)])
     }
 
     /// Number of elements in one block.
@@ -318,19 +354,18 @@ impl RankMemory {
         }
         let gradients = buckets(TensorKind::Gradients);
         self.gradients = bytes(held(&gradients, Zero::Gradients));
-        let moments = buckets(TensorKind::Moments);
-        self.moments = bytes(2 * held(&moments, Zero::Moments));
-        self.muon = bounded(muon_bytes(job));
-        self.checkpoint = bytes(3 * moments.slices(ranks));
-        // Like a binary counter: each level of the tree keeps one finished sum while the next shard
-        // computes.
-        let waiting = u128::from((job.shards / ranks).max(1).ilog2() + u32::from(job.is_private));
+        self.add_optimizer(job, position);
+        // The embedding and the head have their own trees; the blocks share their buffers.
+        let block = gradients.block();
+        let others = gradients.elements() - position.layers as u128 * block;
+        let buffers = tree_values(job.shards / ranks) as u128 * others
+            + job.wave(position).block_buffers as u128 * block;
+        let private = u128::from(job.is_private);
         self.tree = bytes(if job.is_breadth_first() {
-            // All blocks share one tree, while a finished sum is sent to the other ranks.
-            let away = if ranks > 1 { gradients.block() } else { 0 };
-            (waiting + 1) * gradients.times(|count| count.min(1)) + away
+            buffers + private * (others + block)
         } else {
-            waiting * gradients.elements()
+            // One buffer of each bucket ends up holding its gradient.
+            buffers + private * gradients.elements() - gradients.elements()
         });
         if ranks > 1 {
             self.communication = bytes(4 * gradients.largest_tensor()).min(PIECES_BYTES);
@@ -340,20 +375,56 @@ impl RankMemory {
         self.communication += bounded(4 * boundaries as u128 * job.stream_bytes());
     }
 
+    /// Adds the moments, Muon's memory, and the state on the host.
+    fn add_optimizer(&mut self, job: &TrainingJob, position: &RankPosition) {
+        let all = Buckets::new(&job.dims, position, TensorKind::Moments);
+        let with_muon = |ranks| match job.optimizer {
+            InnerOptimizer::AdamW => 0,
+            InnerOptimizer::Muon => all.block_matrices(&job.dims).slices(ranks),
+        };
+        let moments = |ranks| 2 * all.slices(ranks) - with_muon(ranks);
+        let (ranks, layers) = (position.dp_size, position.layers.max(1) as u128);
+        let dividing = if job.zero >= Zero::Moments { ranks } else { 1 };
+        self.moments = bytes(moments(dividing));
+        // One block of zeros stands in for the second moments of all blocks.
+        self.muon = bounded(muon_bytes(job) + 4 * with_muon(dividing) / layers);
+        match job.host_state {
+            HostState::CheckpointCopy => {
+                self.checkpoint = bytes(all.slices(ranks) + moments(ranks))
+            }
+            HostState::OuterState { bytes_per_parameter } => {
+                let model = RankPosition::single_rank(&job.dims);
+                let parameters = Buckets::new(&job.dims, &model, TensorKind::Weights).elements();
+                let slice = parameters.div_ceil((position.stages * ranks) as u128);
+                self.outer_state = bounded(slice * u128::from(bytes_per_parameter));
+            }
+        }
+    }
+
+    /// The part of [`Self::total`] that stays on the host if the rank computes on a GPU.
+    pub fn on_host(&self) -> u64 {
+        self.checkpoint.saturating_add(self.outer_state)
+    }
+
+    /// The rest of [`Self::total`].
+    pub fn on_device(&self) -> u64 {
+        Self { checkpoint: 0, outer_state: 0, ..*self }.total()
+    }
+
     /// The sum of all classes.
     pub fn total(&self) -> u64 {
         self.rows().iter().fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes))
     }
 
     /// The classes with their names, in the order of tables.
-    pub fn rows(&self) -> [(&'static str, u64); 15] {
+    pub fn rows(&self) -> [(&'static str, u64); 16] {
         [
             ("weights (f32)", self.weights),
             ("weights (bf16)", self.rounded),
             ("gathered weights", self.gathered),
             ("gradients (f32)", self.gradients),
             ("partial gradients", self.tree),
-            ("moments (2 x f32)", self.moments),
+            ("moments (f32)", self.moments),
             ("muon", self.muon),
             ("activations", self.activations),
             ("activation gradients", self.scratch),
@@ -361,6 +432,7 @@ impl RankMemory {
             ("packed operands", self.packing),
             ("communication", self.communication),
             ("checkpoint copy", self.checkpoint),
+            ("outer state", self.outer_state),
             ("evaluation", self.evaluation),
             ("program", self.program),
         ]
@@ -369,17 +441,12 @@ impl RankMemory {
 
 /// Bytes of the activations that forward keeps: per micro-batch in flight, and shared by all.
 fn activations(job: &TrainingJob, position: &RankPosition, acts: &ActivationSizes) -> u128 {
-    let (layers, in_flight) =
-        (position.layers as u128, job.micro_batches_in_flight(position) as u128);
-    let (per_micro_batch, shared) = match job.activation_mode {
-        // The residual stream alternates between two tensors.
-        ActivationMode::ForwardOnly => (2 * acts.residual, acts.block + acts.residual),
-        ActivationMode::Stored => (layers * (acts.block + 2 * acts.residual) + acts.residual, 0),
-        ActivationMode::Recomputed => ((layers + 1) * acts.residual, acts.block + acts.residual),
-    };
+    let in_flight = job.micro_batches_in_flight(position) as u128;
+    let is_stored = job.activation_mode == ActivationMode::Stored;
+    let shared = if is_stored { 0 } else { acts.block + acts.residual };
     let head = if position.is_last() { acts.residual + acts.tokens } else { 0 };
-    // Each micro-batch has tokens, targets and losses. The output of a sublayer is shared.
-    in_flight * (per_micro_batch + 3 * acts.tokens) + shared + acts.residual + head
+    // The output of a sublayer is shared.
+    in_flight * job.micro_batch_bytes(position) + shared + acts.residual + head
 }
 
 /// Bytes of `elements` elements of f32.

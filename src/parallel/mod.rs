@@ -10,6 +10,7 @@
 //! hypothetical machines (docs/SCALING.md).
 
 mod available;
+mod budget;
 mod config;
 mod forecast;
 mod matrices;
@@ -20,16 +21,19 @@ mod remedy;
 mod search;
 mod table;
 mod tree;
+mod wave;
 mod zero;
 
 pub use available::{available_bytes, memory_of_ranks, total_bytes};
+pub use budget::MemoryBudget;
 pub use config::{Config, DEFAULT_SHARDS, Zero, default_shards};
 pub use forecast::{Forecast, MachineSpeeds, StageTraffic};
 pub use matrices::matrix_owners;
-pub use memory::{RankMemory, RankPosition, TrainingJob};
+pub use memory::{HostState, RankMemory, RankPosition, TrainingJob};
 pub use mesh::{Mesh, MeshError, can_divide_shards, data_parallel_size};
 pub use placement::{Placement, PlacementInput, StageCosts, place};
 pub use remedy::DoesNotFit;
 pub use search::{FastestPlacement, SearchError, find_fastest};
 pub use tree::{TreeSum, tree_sum, tree_values};
+pub use wave::Wave;
 pub use zero::{BLOCK_ELEMENTS, ZeroLayout, parts_of};

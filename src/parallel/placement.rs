@@ -11,6 +11,7 @@ use std::ops::Range;
 
 use serde::Serialize;
 
+use super::budget::MemoryBudget;
 use super::memory::{RankMemory, RankPosition, TrainingJob};
 use super::mesh::{MeshError, data_parallel_size};
 use super::remedy::{self, DoesNotFit};
@@ -23,8 +24,8 @@ pub struct PlacementInput {
     pub job: TrainingJob,
     /// Number of stages. It divides the number of ranks.
     pub stages: usize,
-    /// Memory that each rank may use, in bytes, by world rank.
-    pub memory_bytes: Vec<u64>,
+    /// Memory that each rank may use, by world rank.
+    pub budgets: Vec<MemoryBudget>,
 }
 
 /// The layers of each stage, and the memory that its ranks need.
@@ -37,20 +38,16 @@ pub struct Placement {
     pub dp_size: usize,
     /// What a rank of each stage needs.
     pub memory: Vec<RankMemory>,
-    /// The smallest memory among the ranks of each stage, in bytes.
-    pub available_bytes: Vec<u64>,
+    /// The smallest memory among the ranks of each stage.
+    pub available: Vec<MemoryBudget>,
 }
 
 impl Placement {
-    /// Whether these ranks have memory for steps on several batches of `job`. However many there
-    /// are, their sum needs one more copy of the gradients.
-    pub fn fits_accumulation(&self, job: &TrainingJob) -> bool {
-        let (stages, dp_size) = (self.stages.len(), self.dp_size);
-        let mut each_stage = self.stages.iter().zip(&self.available_bytes).enumerate();
-        each_stage.all(|(stage, (layers, available))| {
-            let position = RankPosition { stages, stage, layers: layers.len(), dp_size };
-            let memory = RankMemory::predict(job, &position);
-            memory.total().saturating_add(memory.gradients) <= *available
+    /// Whether these ranks have memory for steps on several batches. However many there are, their
+    /// sum needs one more copy of the gradients.
+    pub fn fits_accumulation(&self) -> bool {
+        self.memory.iter().zip(&self.available).all(|(memory, budget)| {
+            budget.fits(&RankMemory { gradients: memory.gradients.saturating_mul(2), ..*memory })
         })
     }
 }
@@ -61,19 +58,23 @@ pub fn place(input: &PlacementInput) -> Result<Placement, DoesNotFit> {
 }
 
 impl PlacementInput {
-    /// A job for ranks with `memory_bytes` each, in `stages` stages. An error if the numbers do not
+    /// A job for ranks with these `budgets`, in `stages` stages. An error if the numbers do not
     /// match.
-    pub fn new(job: TrainingJob, stages: usize, memory_bytes: Vec<u64>) -> Result<Self, MeshError> {
+    pub fn new(
+        job: TrainingJob,
+        stages: usize,
+        budgets: Vec<impl Into<MemoryBudget>>,
+    ) -> Result<Self, MeshError> {
         if !(1..=job.dims.layers).contains(&stages) {
             return Err(MeshError::Stages(stages, job.dims.layers));
         }
-        data_parallel_size(memory_bytes.len(), stages, job.shards)?;
-        Ok(Self { job, stages, memory_bytes })
+        data_parallel_size(budgets.len(), stages, job.shards)?;
+        Ok(Self { job, stages, budgets: budgets.into_iter().map(Into::into).collect() })
     }
 
     /// Number of ranks that share a stage.
     pub fn dp_size(&self) -> usize {
-        self.memory_bytes.len() / self.stages
+        self.budgets.len() / self.stages
     }
 
     /// The position of the ranks of `stage` if it has `layers` blocks.
@@ -82,9 +83,8 @@ impl PlacementInput {
     }
 
     /// The smallest memory among the ranks of each stage.
-    pub(super) fn available(&self) -> Vec<u64> {
-        let stages = self.memory_bytes.chunks(self.dp_size());
-        stages.map(|ranks| ranks.iter().copied().min().unwrap_or(0)).collect()
+    pub(super) fn available(&self) -> Vec<MemoryBudget> {
+        self.budgets.chunks(self.dp_size()).map(MemoryBudget::smallest).collect()
     }
 
     /// The fastest division that fits.
@@ -92,8 +92,7 @@ impl PlacementInput {
         let available = self.available();
         let most = self.job.dims.layers + 1 - self.stages;
         let fits = |stage: usize, layers: usize| {
-            RankMemory::predict(&self.job, &self.position_of(stage, layers)).total()
-                <= available[stage]
+            available[stage].fits(&RankMemory::predict(&self.job, &self.position_of(stage, layers)))
         };
         let caps: Vec<usize> = (0..self.stages)
             .map(|stage| {
@@ -116,7 +115,7 @@ impl PlacementInput {
         Some(self.placed(&balanced(&self.job, &caps)?, self.available()))
     }
 
-    fn placed(&self, counts: &[usize], available_bytes: Vec<u64>) -> Placement {
+    fn placed(&self, counts: &[usize], available: Vec<MemoryBudget>) -> Placement {
         let mut next = 0;
         let stages = counts.iter().map(|&count| {
             next += count;
@@ -130,7 +129,7 @@ impl PlacementInput {
             stages: stages.collect(),
             memory: memory.collect(),
             dp_size: self.dp_size(),
-            available_bytes,
+            available,
         }
     }
 }

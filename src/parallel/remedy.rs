@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use super::budget::MemoryBudget;
 use super::config::Zero;
-use super::memory::TrainingJob;
+use super::memory::{RankMemory, TrainingJob};
 use super::placement::{Placement, PlacementInput};
 use super::table::readable;
 use crate::model::ActivationMode;
@@ -18,6 +19,7 @@ pub struct DoesNotFit {
     /// listed.
     pub remedies: Vec<String>,
     /// Memory per rank, in bytes, with which the job fits without changes, if every rank has it.
+    /// Of a rank with a GPU, this is the memory of the GPU.
     pub needed_bytes: u64,
 }
 
@@ -33,7 +35,12 @@ impl fmt::Display for DoesNotFit {
         if self.remedies.is_empty() {
             writeln!(f, "no choice of stages, zero, recompute and micro-batch fits these ranks")?;
         }
-        write!(f, "without changes, every rank needs {}", readable(self.needed_bytes))
+        write!(f, "without changes, every rank needs {}", readable(self.needed_bytes))?;
+        if self.table.has_gpus() {
+            let host = self.table.memory.iter().map(RankMemory::on_host).max().unwrap_or(0);
+            write!(f, " on its GPU and {} on its host", readable(host))?;
+        }
+        Ok(())
     }
 }
 
@@ -43,12 +50,12 @@ pub(super) fn explain(input: &PlacementInput) -> DoesNotFit {
         stages: Vec::new(),
         dp_size: input.dp_size(),
         memory: Vec::new(),
-        available_bytes: Vec::new(),
+        available: Vec::new(),
     });
     let mut remedies = fewest(input, 1);
     // If no change is enough for these ranks, try more ranks with the smallest memory of these.
     let mut more = 2;
-    while remedies.is_empty() && more * input.memory_bytes.len() <= MOST_RANKS {
+    while remedies.is_empty() && more * input.budgets.len() <= MOST_RANKS {
         remedies = fewest(input, more);
         more *= 2;
     }
@@ -71,9 +78,9 @@ fn fewest(input: &PlacementInput, times: usize) -> Vec<String> {
 
 /// Every combination of stages, zero, recompute and micro-batch, with the smallest changes first.
 fn candidates(input: &PlacementInput, times: usize) -> Vec<PlacementInput> {
-    let mut memory_bytes = input.memory_bytes.clone();
-    let least = memory_bytes.iter().copied().min().unwrap_or(0);
-    memory_bytes.resize(memory_bytes.len() * times, least);
+    let mut budgets = input.budgets.clone();
+    let least = MemoryBudget::smallest(&budgets);
+    budgets.resize(budgets.len() * times, least);
     let job = &input.job;
     let micro = job.micro_batch_sequences;
     let micro_batch_sizes = std::iter::successors(Some(micro), |&m| {
@@ -87,7 +94,7 @@ fn candidates(input: &PlacementInput, times: usize) -> Vec<PlacementInput> {
         &recompute[..1]
     };
     let mut all = Vec::new();
-    for stages in (1..=memory_bytes.len()).filter(|n| memory_bytes.len().is_multiple_of(*n)) {
+    for stages in (1..=budgets.len()).filter(|n| budgets.len().is_multiple_of(*n)) {
         for &zero in Zero::ALL.iter().filter(|&&zero| zero >= job.zero) {
             for &activation_mode in recompute {
                 // The largest micro-batch that fits is the fastest. If it fits, smaller ones fit
@@ -95,7 +102,7 @@ fn candidates(input: &PlacementInput, times: usize) -> Vec<PlacementInput> {
                 let of = |&micro_batch_sequences: &usize| {
                     let job =
                         TrainingJob { zero, activation_mode, micro_batch_sequences, ..job.clone() };
-                    PlacementInput::new(job, stages, memory_bytes.clone()).ok()
+                    PlacementInput::new(job, stages, budgets.clone()).ok()
                 };
                 let inputs: Vec<_> = micro_batch_sizes.iter().filter_map(of).collect();
                 let fitting = inputs.iter().position(|input| input.fitting().is_some());
@@ -109,8 +116,8 @@ fn candidates(input: &PlacementInput, times: usize) -> Vec<PlacementInput> {
 /// The settings that differ in `to`, as text.
 fn changes(from: &PlacementInput, to: &PlacementInput) -> Vec<String> {
     let mut all = Vec::new();
-    if to.memory_bytes.len() != from.memory_bytes.len() {
-        all.push(format!("{} ranks", to.memory_bytes.len()));
+    if to.budgets.len() != from.budgets.len() {
+        all.push(format!("{} ranks", to.budgets.len()));
     }
     if to.stages != from.stages {
         all.push(format!("parallel.stages = {}", to.stages));
@@ -133,11 +140,15 @@ fn changes(from: &PlacementInput, to: &PlacementInput) -> Vec<String> {
     all
 }
 
-/// The smallest memory per rank with which `input` fits.
+/// The smallest memory per rank with which `input` fits, not counting the hosts of GPUs.
 fn needed(input: &PlacementInput) -> u64 {
     let fits = |bytes: u64| {
-        let memory_bytes = vec![bytes; input.memory_bytes.len()];
-        PlacementInput { memory_bytes, ..input.clone() }.fitting().is_some()
+        let with_bytes = |budget: &MemoryBudget| MemoryBudget {
+            bytes,
+            host_bytes: budget.host_bytes.map(|_| u64::MAX),
+        };
+        let budgets = input.budgets.iter().map(with_bytes).collect();
+        PlacementInput { budgets, ..input.clone() }.fitting().is_some()
     };
     let (mut too_little, mut enough) = (0, u64::MAX);
     // Exact to one MiB.

@@ -1,5 +1,6 @@
 //! Searches pipeline depths and ZeRO stages for the fastest placement that fits.
 
+use super::budget::MemoryBudget;
 use super::config::Zero;
 use super::forecast::{Forecast, MachineSpeeds};
 use super::memory::TrainingJob;
@@ -33,7 +34,7 @@ pub struct FastestPlacement {
 /// earlier one wins. Skips numbers of stages that do not match the ranks.
 pub fn find_fastest(
     job: &TrainingJob,
-    memory_bytes: &[u64],
+    budgets: &[impl Into<MemoryBudget> + Clone],
     stages: &[usize],
     zeros: &[Zero],
     machine: &MachineSpeeds,
@@ -43,7 +44,7 @@ pub fn find_fastest(
     for &stages in stages {
         for &zero in zeros {
             let job = TrainingJob { zero, ..job.clone() };
-            let input = match PlacementInput::new(job, stages, memory_bytes.to_vec()) {
+            let input = match PlacementInput::new(job, stages, budgets.to_vec()) {
                 Ok(input) => input,
                 Err(why) => {
                     invalid.get_or_insert(why);

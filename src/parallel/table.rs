@@ -2,14 +2,37 @@
 
 use std::fmt;
 
+use super::budget::MemoryBudget;
 use super::memory::RankMemory;
 use super::placement::Placement;
 
 impl Placement {
-    /// How many bytes each stage's ranks lack; 0 if they have enough.
-    pub fn shortfall_bytes(&self) -> Vec<u64> {
-        let pairs = self.memory.iter().zip(&self.available_bytes);
-        pairs.map(|(memory, &available)| memory.total().saturating_sub(available)).collect()
+    /// Whether any stage computes on GPUs, whose memory is apart from their hosts'.
+    pub fn has_gpus(&self) -> bool {
+        self.available.iter().any(|budget| budget.host_bytes.is_some())
+    }
+
+    /// The bytes that a rank of each stage needs where it computes: on its GPU, or else its host.
+    pub fn used_bytes(&self) -> Vec<u64> {
+        self.available.iter().zip(&self.memory).map(|(budget, need)| budget.used(need)).collect()
+    }
+
+    /// The rows below the classes, with a value for each stage.
+    fn summary(&self) -> Vec<(&'static str, Vec<Option<u64>>)> {
+        let row = |of: &dyn Fn(&MemoryBudget, &RankMemory) -> Option<u64>| {
+            self.available.iter().zip(&self.memory).map(|(budget, need)| of(budget, need)).collect()
+        };
+        let total = if self.has_gpus() { "total on the GPU" } else { "total" };
+        let nonzero = |bytes: u64| (bytes > 0).then_some(bytes);
+        let known = |bytes: &u64| *bytes < u64::MAX;
+        vec![
+            (total, row(&|budget, need| Some(budget.used(need)))),
+            ("available", row(&|budget, _| Some(budget.bytes))),
+            ("short by", row(&|budget, need| nonzero(budget.shortfall(need)))),
+            ("total on the host", row(&|budget, need| budget.host_bytes.map(|_| need.on_host()))),
+            ("host has", row(&|budget, _| budget.host_bytes.filter(known))),
+            ("host is short by", row(&|budget, need| nonzero(budget.host_shortfall(need)))),
+        ]
     }
 
     fn header(&self, stage: usize) -> [String; 2] {
@@ -54,14 +77,10 @@ impl fmt::Display for Placement {
                     line(f, name, &|stage| readable(bytes(stage)))?;
                 }
             }
-            line(f, "total", &|stage| readable(self.memory[stage].total()))?;
-            line(f, "available", &|stage| readable(self.available_bytes[stage]))?;
-            let short = self.shortfall_bytes();
-            if short.iter().any(|&bytes| bytes > 0) {
-                line(f, "short by", &|stage| match short[stage] {
-                    0 => "fits".to_owned(),
-                    bytes => readable(bytes),
-                })?;
+            for (name, values) in self.summary() {
+                if values.iter().any(Option::is_some) {
+                    line(f, name, &|stage| values[stage].map_or_else(|| "-".to_owned(), readable))?;
+                }
             }
         }
         Ok(())

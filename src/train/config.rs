@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::Dims;
 use crate::ops::{Precision, TensorCore};
 use crate::optim::TrainingExtent;
+use crate::parallel::DEFAULT_SHARDS;
 
 /// `[run]`: where a run is stored, and its seed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -88,14 +89,16 @@ pub struct Config {
     pub tokens: Option<f64>,
     /// Stop after this many steps, without changing the schedule; 0: run all steps.
     pub stop_after: u64,
-    /// Tokens per sequence; must be even in the bf16 profile.
+    /// Tokens per sequence; must be even in the bf16 profile. A new run or federation whose blocks
+    /// are at least as large as those of the preset `125m` takes 2048.
     pub seq_len: usize,
-    /// Global batch size: sequences per optimizer step, over all ranks.
+    /// Global batch size: sequences per optimizer step, over all ranks. Where `seq_len` defaults
+    /// to 2048, this defaults to 8.
     pub batch_sequences: usize,
     /// Maximum micro-batch size in sequences. It determines memory use, and affects results only in
     /// the tc profile, where it is part of the job. It is rounded down to a divisor of the batch
-    /// shard (`batch_sequences / parallel.shards`). 0: 4, or in the tc profile 16,384 tokens' worth
-    /// if that is more.
+    /// shard (`batch_sequences / parallel.shards`). 0: 2,048 tokens' worth, from 1 to 4; in the tc
+    /// profile 16,384 tokens' worth, and at least 4.
     pub micro_batch_sequences: usize,
     /// Steps between evaluations on held-out data; 0: only at the end.
     pub eval_every: u64,
@@ -128,6 +131,19 @@ pub struct Config {
 }
 
 impl Config {
+    /// Gives a new run of a large model long sequences, unless `train.seq_len` `is_set`. The
+    /// vocabulary does not count, because the dataset may change it.
+    pub fn fit_to_model(&mut self, dims: &Dims, is_set: impl Fn(&str) -> bool) {
+        if dims.block_parameters() < LARGE_BLOCK_PARAMETERS || is_set("train.seq_len") {
+            return;
+        }
+        self.seq_len = LARGE_SEQ_LEN;
+        if !is_set("train.batch_sequences") {
+            // One sequence per batch shard keeps a step short on a small machine.
+            self.batch_sequences = DEFAULT_SHARDS;
+        }
+    }
+
     /// What optimizer defaults depend on, for a run of the model `dims` that perhaps `grows_to`
     /// another.
     pub fn extent(&self, dims: &Dims, grows_to: Option<Dims>) -> TrainingExtent {
@@ -147,6 +163,11 @@ impl Config {
         Self { guard_deviations: 0.0, receipt_every: 0, ..self.clone() }
     }
 }
+
+/// A large model has at least this many parameters in its blocks, like the preset `125m`.
+const LARGE_BLOCK_PARAMETERS: u64 = 75_000_000;
+/// The default sequence length of a large model.
+const LARGE_SEQ_LEN: usize = 2048;
 
 impl Default for Config {
     fn default() -> Self {

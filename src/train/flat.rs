@@ -156,10 +156,11 @@ impl Trainer {
     pub fn average_moments(trainers: &mut [&mut Self]) -> Result<(), Error> {
         type Moment = fn(&mut State) -> &mut [Bucket<Tensor>];
         let moments: [Moment; 2] = [|s| &mut s.m, |s| &mut s.v];
-        let elements = trainers.first().map_or(0, |first| first.plan.dims.parameters() as usize);
-        let (count, mut own) = (trainers.len() as f32, vec![0.0; elements]);
+        let count = trainers.len() as f32;
         for moment in moments {
-            let mut mean = vec![0.0; elements];
+            let Some(first) = trainers.first_mut() else { break };
+            let elements = named(moment(&mut first.state)).iter().map(|t| t.shape().len()).sum();
+            let (mut mean, mut own) = (vec![0.0; elements], vec![0.0; elements]);
             for trainer in trainers.iter_mut() {
                 trainer.has_all_moments()?;
                 read(trainer.kernels.as_ref(), named(moment(&mut trainer.state)), &mut own)?;

@@ -12,8 +12,8 @@ use super::{Error, Plan};
 use crate::model::{Bucket, Dims, TiedHead};
 use crate::ops::matmul::AccumulatorInit;
 use crate::ops::{Kernels, elementwise, norm};
-use crate::parallel::{Mesh, TreeSum, Zero, ZeroLayout, tree_values};
-use crate::tensor::{DType, Tensor, ViewMut};
+use crate::parallel::{Mesh, TreeSum, Wave, Zero, ZeroLayout, tree_values};
+use crate::tensor::{DType, Mem, Tensor, ViewMut};
 
 /// Accumulates the gradients of this rank's micro-batches, and starts reducing finished buckets.
 #[derive(Debug)]
@@ -26,6 +26,8 @@ pub(super) struct GradAccumulator {
     /// Which pool a bucket's buffers come from and go back to.
     pub(super) pool_of: Vec<usize>,
     pub(super) pools: Vec<Vec<Bucket<Tensor>>>,
+    /// The addresses of the buffers, in the order in which they were allocated.
+    first_order: Vec<usize>,
     /// Running sums of the current batch shard; in a private step, the gradient of one sequence.
     pub(super) current: Vec<Option<Bucket<Tensor>>>,
     /// In a private step: what is done with the gradient of each sequence, ...
@@ -75,30 +77,32 @@ impl MicroBatches {
 }
 
 impl GradAccumulator {
-    /// Allocates gradient buffers for the stage whose weights `state` holds: one per bucket, or one
-    /// for all blocks if ranks keep only their partitions of the sums (ZeRO-2).
+    /// Allocates gradient buffers for the stage whose weights `state` holds. The blocks share
+    /// those of `wave`.
     pub fn new(
         kernels: Arc<dyn Kernels>,
         dims: &Dims,
         state: &State,
         micro_batches: MicroBatches,
+        wave: Wave,
     ) -> Result<Self, Error> {
         let (k, layout, division) = (kernels.as_ref(), state.layout, state.division);
         let keeps_slices = division.zero >= Zero::Gradients;
         let shapes = Bucket::shapes(dims, layout.layers(), TiedHead::Separate);
         let first_block = layout.block(layout.layers().start);
         let shared = |b: usize, shape: &Bucket<Vec<usize>>| match shape {
-            Bucket::Block { .. } if keeps_slices => first_block,
+            Bucket::Block { .. } => first_block,
             _ => b,
         };
         let pool_of: Vec<_> = shapes.iter().enumerate().map(|(b, s)| shared(b, s)).collect();
         let zeros = |shape: &Bucket<Vec<usize>>| Bucket::zeros(k, shape.clone());
-        let mut pools = Vec::new();
+        let mut pools: Vec<Vec<_>> = Vec::new();
         for (b, shape) in shapes.iter().enumerate() {
-            // If blocks share a buffer, one more is in flight to the other ranks.
-            let away = usize::from(keeps_slices && b == first_block && division.ranks > 1);
-            let count =
-                if pool_of[b] == b { tree_values(micro_batches.shards()) + away } else { 0 };
+            let count = match shape {
+                Bucket::Block { .. } if b == first_block => wave.block_buffers,
+                Bucket::Block { .. } => 0,
+                _ => tree_values(micro_batches.shards()),
+            };
             pools.push((0..count).map(|_| zeros(shape)).collect::<Result<_, _>>()?);
         }
         let slices = |shape: &Bucket<Vec<usize>>| {
@@ -118,6 +122,7 @@ impl GradAccumulator {
             in_flight: Vec::new(),
             earlier: Vec::new(),
             total: total.collect::<Result<_, _>>()?,
+            first_order: pools.iter().flatten().map(address).collect(),
             pool_of,
             pools,
             shapes,
@@ -309,11 +314,30 @@ impl GradAccumulator {
                 pool.extend(self.total[b].take());
             }
         }
+        // Every step must use the same buffers in the same order, or no CUDA graph would repeat.
+        for pool in &mut self.pools {
+            pool.sort_by_cached_key(|bucket| {
+                let address = address(bucket);
+                self.first_order.iter().position(|first| *first == address)
+            });
+        }
     }
 
     /// Whether this rank keeps only its slices of the sums.
     fn keeps_slices(&self) -> bool {
         self.division.zero >= Zero::Gradients
+    }
+}
+
+/// Identifies the memory of a bucket.
+fn address(bucket: &Bucket<Tensor>) -> usize {
+    let first = match bucket {
+        Bucket::Embedding(first) | Bucket::Head { final_norm: first, .. } => first,
+        Bucket::Block { weights, .. } => &weights.attn_norm,
+    };
+    match first.view().mem() {
+        Mem::Host(bytes) => bytes.as_ptr().addr(),
+        Mem::Device { buffer, .. } => std::ptr::from_ref(buffer).addr(),
     }
 }
 

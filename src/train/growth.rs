@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use super::resume::{expected_weights, saved_dims};
+use super::resume::{expected_weights, saved_dims, state_table};
 use super::{Error, LossSpikeDetector, Plan};
 use crate::checkpoint::{
-    Attachment, Contents, Progress, SavedCheckpoint, TensorGroup, TensorSlice,
+    Attachment, Contents, Progress, SavedCheckpoint, TensorGroup, TensorSlice, TensorSpec,
 };
 use crate::collective::single_rank;
 use crate::crypto::Hash;
@@ -57,11 +57,13 @@ fn write_grown(
         return Err(mismatch("it has another model than the parent of the run").into());
     }
     saved.check_tensors(&TensorGroup::ALL, &expected_weights(&from))?;
-    let needed = plan.dims.parameters().saturating_mul(BYTES_PER_WEIGHT);
+    let table = state_table(plan);
+    let stored: Vec<_> = table.iter().filter(|row| row.zeros.is_none()).cloned().collect();
+    let needed = stored.iter().map(|row| 4 * row.shape.len() as u64).sum();
     if let Some(free) = parallel::available_bytes().filter(|&free| free < needed) {
         return Err(Error::TooLittleMemory { needed, free });
     }
-    let tensors = grow_tensors(saved, &growth, &from, &plan.dims)?;
+    let tensors = grow_tensors(saved, &growth, &from, &stored)?;
     // The old model's gradient statistics do not apply to the new one.
     let guard =
         LossSpikeDetector::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
@@ -72,10 +74,11 @@ fn write_grown(
             seed: plan.seed,
             guard,
         },
-        table: checkpoint::tensor_specs(&expected_weights(&plan.dims)),
-        slices: tensors
-            .iter()
-            .map(|(group, name, tensor)| TensorSlice::whole(*group, name.clone(), tensor.view()))
+        table,
+        slices: stored
+            .into_iter()
+            .zip(&tensors)
+            .map(|(row, tensor)| TensorSlice::whole(row.group, row.name, tensor.view()))
             .collect(),
         plan_hash: plan.hash,
         plan: plan.hashed_settings.clone(),
@@ -86,33 +89,26 @@ fn write_grown(
     Ok(checkpoint::write(checkpoints, &contents, single_rank().as_ref())?)
 }
 
-/// The weights and moments of `saved`, grown from the dimensions `from` to `to`.
+/// The tensors `rows` of the larger model, grown from those of `saved` with the dimensions `from`.
 fn grow_tensors(
     saved: &SavedCheckpoint,
     growth: &Growth,
     from: &Dims,
-    to: &Dims,
-) -> Result<Vec<(TensorGroup, String, Tensor)>, Error> {
-    let mut tensors = Vec::new();
-    for group in TensorGroup::ALL {
+    rows: &[TensorSpec],
+) -> Result<Vec<Tensor>, Error> {
+    let shapes = Params::shapes(from).into_named();
+    let grow = |TensorSpec { group, name, shape, .. }: &TensorSpec| {
         let state = match group {
             TensorGroup::Weights => GrownState::Weights,
             TensorGroup::FirstMoments | TensorGroup::SecondMoments => GrownState::Moments,
         };
-        let shapes = Params::shapes(from).into_named();
-        for (name, shape) in Params::shapes(to).into_named() {
-            let source = growth.source(&name);
-            let old = shapes.iter().find(|(known, _)| *known == source);
-            let len = old.map_or(0, |(_, shape)| shape.iter().product());
-            let mut old = vec![0.0; len];
-            saved.read_tensor(group, &source, &mut old)?;
-            let mut new = Tensor::zeros(DType::F32, &shape);
-            growth.fill(state, &name, &old, new.host_mut());
-            tensors.push((group, name, new));
-        }
-    }
-    Ok(tensors)
+        let source = growth.source(name);
+        let old = shapes.iter().find(|(known, _)| *known == source);
+        let mut old = vec![0.0; old.map_or(0, |(_, shape)| shape.iter().product())];
+        saved.read_tensor(*group, &source, &mut old)?;
+        let mut new = Tensor::zeros(DType::F32, shape);
+        growth.fill(state, name, &old, new.host_mut());
+        Ok(new)
+    };
+    rows.iter().map(grow).collect()
 }
-
-/// A weight and two moments, all f32.
-const BYTES_PER_WEIGHT: u64 = 12;

@@ -76,13 +76,13 @@ pub use loss_trend::LossTrend;
 pub use memory::{peak_resident_bytes, resident_bytes};
 pub use observer::{Observer, SilentObserver, TrainEvent};
 pub use parent::Parent;
-pub use plan::{DEFAULT_MICRO_BATCH, MAX_STEPS, Plan, PlanSections};
+pub use plan::{MAX_STEPS, Plan, PlanSections, default_micro_batch};
 pub use private::{
     PoissonSampler, PrivacyConfig, PrivacySecret, PrivacyStatement, PrivateBatch, PrivateTraining,
     UpdateNoise,
 };
 pub use receipts::{ReceiptHead, Receipts, SegmentReceipt};
-pub use resume::{expected_weights, saved_dims};
+pub use resume::{expected_weights, saved_dims, state_table};
 pub use run::{RunEnding, RunOutcome, check_unused, run};
 pub use setup::{RunSetup, StartMode};
 pub use signals::{StopReasons, StopSignal};

@@ -14,6 +14,7 @@ use crate::model::{
     Scratch,
 };
 use crate::ops::{Kernels, OpError, elementwise};
+use crate::parallel::Wave;
 use crate::tensor::{DType, Tensor, ViewMut};
 
 /// The buffers of the forward and backward passes: activations, losses and gradients.
@@ -42,6 +43,7 @@ impl ModelStage {
         plan: &Plan,
         state: &State,
         micro_batches: MicroBatches,
+        wave: Wave,
         under_way: usize,
     ) -> Result<Self, Error> {
         let (k, dims, train, layout) = (kernels.as_ref(), &plan.dims, &plan.train, state.layout);
@@ -60,7 +62,7 @@ impl ModelStage {
         let losses = layout.has_head().then(|| zero_losses(k, &spec, micro_batches));
         Ok(Self {
             context: ModelContext::new(k, *dims, plan.precision, train.seq_len)?,
-            gradients: GradAccumulator::new(kernels.clone(), dims, state, micro_batches)?,
+            gradients: GradAccumulator::new(kernels.clone(), dims, state, micro_batches, wave)?,
             activations: activations.collect::<Result<_, _>>()?,
             scratch: Scratch::new(k, dims, &spec)?,
             losses: losses.transpose()?,

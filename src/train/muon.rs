@@ -13,8 +13,8 @@ use super::{Error, Plan};
 use crate::model::{BlockMatrix, BlockParams, Bucket, is_block_matrix};
 use crate::ops::{Kernels, OpError, elementwise};
 use crate::optim::{InnerOptimizer, Orthogonalizer};
-use crate::parallel::Zero;
-use crate::tensor::{Tensor, ViewMut};
+use crate::parallel::{Zero, ZeroLayout};
+use crate::tensor::{DType, Tensor, ViewMut};
 use crate::{optim, parallel};
 
 /// Muon's scratch memory, besides weights, moments and gradients.
@@ -27,24 +27,34 @@ pub(super) struct MuonMemory {
     query_key_lr_factor: f64,
     /// The full update directions of a block. Those of norms stay 0.
     directions: Option<Bucket<Tensor>>,
+    /// Muon runs on AdamW's kernel, which wants second moments but leaves them zero. All blocks
+    /// share these: one for each matrix of which this rank updates a part.
+    zeros: Vec<Tensor>,
 }
 
 impl MuonMemory {
-    /// For the blocks of a stage with `dp_size` ranks. None if their matrices have another
-    /// optimizer.
+    /// For this rank's part of the blocks. None if their matrices have another optimizer.
     pub fn new(
         kernels: &dyn Kernels,
         plan: &Plan,
-        dp_size: usize,
+        division: &ZeroLayout,
     ) -> Result<Option<Self>, OpError> {
         if plan.optim.kind != InnerOptimizer::Muon {
             return Ok(None);
         }
-        let matrices = parallel::matrix_owners(&plan.dims, dp_size);
+        let matrices = parallel::matrix_owners(&plan.dims, division.ranks);
         let shapes: Vec<_> = matrices.iter().map(|(matrix, _)| matrix.shape()).collect();
         let orthogonalizer = Orthogonalizer::new(kernels, plan.precision, &shapes)?;
         let query_key_lr_factor = plan.optim.query_key_lr_factor.unwrap_or(1.0);
-        Ok(Some(Self { orthogonalizer, matrices, query_key_lr_factor, directions: None }))
+        let block = Bucket::Block { layer: 0, weights: BlockParams::shapes(&plan.dims) };
+        let mut zeros = Vec::new();
+        for (name, shape) in block.into_named() {
+            let len = division.updated(shape.iter().product()).len();
+            if is_block_matrix(&name) && len > 0 {
+                zeros.push(kernels.zeros(DType::F32, &[len])?);
+            }
+        }
+        Ok(Some(Self { orthogonalizer, matrices, query_key_lr_factor, directions: None, zeros }))
     }
 
     /// Memory for the directions of the block with the weights `shapes`.
@@ -111,7 +121,8 @@ impl State {
             let mut directions = muon.take_directions(kernels, &self.shapes[b])?;
 
             // 1. Each rank updates its momentum. From here on, all need the full directions.
-            let slices = self.slices_with_directions(b, gradients, &mut directions);
+            let slices =
+                self.slices_with_directions(b, gradients, &mut directions, &mut muon.zeros);
             let momenta =
                 slices.into_iter().map(|(WeightSlice { m, v, grad, .. }, mut direction)| {
                     elementwise::copy(kernels, direction.reborrow(), grad)?;
@@ -127,7 +138,8 @@ impl State {
             directions = buckets.wait(buckets.reduce(directions))?;
 
             // 3. Update the weights.
-            let slices = self.slices_with_directions(b, gradients, &mut directions);
+            let slices =
+                self.slices_with_directions(b, gradients, &mut directions, &mut muon.zeros);
             let weights = slices.into_iter().map(|(slice, direction)| {
                 let WeightSlice { weight, v, grad, copy, .. } = slice;
                 step.weight_tensors(weight, direction, v, grad, copy)
@@ -141,12 +153,13 @@ impl State {
     }
 
     /// This rank's slices of the matrices of block `b`, each paired with the same slice of
-    /// `directions`.
+    /// `directions`, and with `zeros` as their second moments.
     fn slices_with_directions<'a>(
         &'a mut self,
         b: usize,
         gradients: &'a GradAccumulator,
         directions: &'a mut Bucket<Tensor>,
+        zeros: &'a mut [Tensor],
     ) -> Vec<(WeightSlice<'a>, ViewMut<'a>)> {
         let Self { weights, rounded, m, v, shapes, division, .. } = self;
         let (weights, copies) = (&mut weights[b], rounded.as_mut().map(|all| &mut all[b]));
@@ -162,6 +175,9 @@ impl State {
                 let direction = slice_mut(direction.view_mut(), &whole, &slice.range);
                 pairs.push((slice, direction));
             }
+        }
+        for ((slice, _), zeros) in pairs.iter_mut().zip(zeros) {
+            slice.v = zeros.view_mut();
         }
         pairs
     }

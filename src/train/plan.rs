@@ -81,8 +81,8 @@ impl Plan {
         parallel.shards = parallel.shards(train.batch_sequences);
         let shard_sequences = train.batch_sequences / parallel.shards;
         let at_most = match (train.micro_batch_sequences, parts.numerics.profile) {
-            (0, Profile::Tc) => DEFAULT_MICRO_BATCH.max(TC_MICRO_BATCH_TOKENS / train.seq_len),
-            (0, _) => DEFAULT_MICRO_BATCH,
+            (0, Profile::Tc) => MICRO_BATCH_SEQUENCES.max(TC_MICRO_BATCH_TOKENS / train.seq_len),
+            (0, _) => default_micro_batch(train.seq_len),
             (sequences, _) => sequences,
         };
         train.micro_batch_sequences =
@@ -168,7 +168,13 @@ impl Plan {
             precision: self.precision,
             optimizer: self.optim.kind,
             is_private: self.privacy.is_on(),
+            host_state: parallel::HostState::CheckpointCopy,
         }
+    }
+
+    /// Whether the weight `name` has second moments. Muon's matrices have none.
+    pub(super) fn has_second_moments(&self, name: &str) -> bool {
+        self.optim.kind != optim::InnerOptimizer::Muon || !model::is_block_matrix(name)
     }
 
     /// Whether the job with the settings `then` has the same optimizer.
@@ -251,7 +257,14 @@ const MAX_PARAMETERS: u128 = 1 << 44;
 /// Longer sequences and larger batches are taken for typos.
 const MAX_EXTENT: usize = 1 << 20;
 /// The default micro-batch size, in sequences.
-pub const DEFAULT_MICRO_BATCH: usize = 4;
+const MICRO_BATCH_SEQUENCES: usize = 4;
+/// Larger micro-batches only cost memory on a CPU.
+const MICRO_BATCH_TOKENS: usize = 2048;
 /// The default micro-batch in the tc profile, in tokens, if that is larger. There it is part of the
 /// job, so it is sized for the GPUs that such a job targets.
 const TC_MICRO_BATCH_TOKENS: usize = 16_384;
+
+/// The default micro-batch size on CPUs, in sequences of `seq_len` tokens.
+pub fn default_micro_batch(seq_len: usize) -> usize {
+    (MICRO_BATCH_TOKENS / seq_len.max(1)).clamp(1, MICRO_BATCH_SEQUENCES)
+}

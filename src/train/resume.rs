@@ -8,7 +8,7 @@ use super::{Error, Plan, Trainer};
 use crate::checkpoint;
 use crate::checkpoint::{
     Contents, NamedShape, Progress, SavedCheckpoint, StateRoots, TensorGroup, TensorSlice,
-    TensorSliceMut,
+    TensorSliceMut, TensorSpec, ZeroHashes,
 };
 use crate::crypto::{Domain, Hash, Hasher};
 use crate::model::{Bucket, Dims, Params, TiedHead};
@@ -22,6 +22,16 @@ pub fn expected_weights(dims: &Dims) -> Vec<NamedShape> {
     named.into_iter().map(|(name, shape)| (name, Shape::new(&shape))).collect()
 }
 
+/// The tensors of a plan's training state. Second moments that its optimizer lacks count as zeros.
+pub fn state_table(plan: &Plan) -> Vec<TensorSpec> {
+    let mut table = checkpoint::tensor_specs(&expected_weights(&plan.dims));
+    let mut hashes = ZeroHashes::default();
+    for row in table.iter_mut().filter(|row| row.group == TensorGroup::SecondMoments) {
+        row.zeros = (!plan.has_second_moments(&row.name)).then(|| hashes.get(row.shape.len()));
+    }
+    table
+}
+
 /// The dimensions of the model in a checkpoint, trusted only as far as its tensors confirm them.
 pub fn saved_dims(saved: &SavedCheckpoint) -> Result<Dims, Error> {
     let manifest = saved.manifest();
@@ -30,7 +40,8 @@ pub fn saved_dims(saved: &SavedCheckpoint) -> Result<Dims, Error> {
         .map_err(|e| mismatch(format!("this program does not support its model: {e}")))?;
     dims.validate().map_err(|errors| mismatch(errors.to_string()))?;
     // Only dimensions whose product is known to be small are multiplied later.
-    let elements = manifest.tensors.iter().filter_map(|t| t.size_bytes()).sum::<u64>() / 4;
+    let stored = manifest.tensors.iter().filter(|t| t.offset.is_some());
+    let elements = stored.filter_map(|t| t.size_bytes()).sum::<u64>() / 4;
     let fits = |factors: &[usize]| {
         let product = factors.iter().try_fold(1u64, |n, &x| n.checked_mul(x as u64));
         product.is_some_and(|n| n <= elements)
@@ -56,7 +67,7 @@ impl Trainer {
     ) -> Contents<'_> {
         Contents {
             progress: self.progress(),
-            table: checkpoint::tensor_specs(&expected_weights(&self.plan.dims)),
+            table: self.table().to_vec(),
             slices: self.state.owned_slices(),
             plan_hash: self.plan.hash,
             plan: self.plan.hashed_settings.clone(),
@@ -81,18 +92,16 @@ impl Trainer {
     /// Hash of the whole training state: weights, moments, data cursor, step, random numbers.
     /// Collective, and the same on all ranks.
     pub fn state_hash(&self) -> Result<Hash, Error> {
-        let table = checkpoint::tensor_specs(&expected_weights(&self.plan.dims));
         let world = self.mesh.world().as_ref();
         let (kernels, slices) = (self.kernels.as_ref(), self.state.owned_slices());
-        Ok(checkpoint::state_hash(kernels, &self.progress(), &table, &slices, world)?)
+        Ok(checkpoint::state_hash(kernels, &self.progress(), self.table(), &slices, world)?)
     }
 
     /// The hashes of the state's parts. Collective, and the same on all ranks.
     pub fn state_roots(&self) -> Result<StateRoots, Error> {
-        let table = checkpoint::tensor_specs(&expected_weights(&self.plan.dims));
         let world = self.mesh.world().as_ref();
         let (kernels, slices) = (self.kernels.as_ref(), self.state.owned_slices());
-        Ok(checkpoint::state_roots(kernels, &self.progress(), &table, &slices, world)?)
+        Ok(checkpoint::state_roots(kernels, &self.progress(), self.table(), &slices, world)?)
     }
 
     /// Loads a checkpoint of the same plan.
@@ -129,12 +138,19 @@ impl Trainer {
         groups: &[TensorGroup],
     ) -> Result<(), Error> {
         let (kernels, world) = (self.kernels.as_ref(), self.mesh.world().as_ref());
+        if saved.has(TensorGroup::SecondMoments) && groups.contains(&TensorGroup::SecondMoments) {
+            saved.check_zeros(self.table())?;
+        }
         let mut slices = self.state.held_slices_mut(&self.plan.dims);
         slices.retain(|slice| saved.has(slice.group) && groups.contains(&slice.group));
         saved.read_into(kernels, slices, world)?;
         self.state.round(kernels, Rounding::All)?;
         self.done = saved.manifest().progress.step;
         Ok(())
+    }
+
+    fn table(&self) -> &[TensorSpec] {
+        self.table.get_or_init(|| state_table(&self.plan))
     }
 
     fn progress(&self) -> Progress {
@@ -176,7 +192,7 @@ impl State {
                 for (name, (shape, tensor)) in shapes.as_ref().zip(bucket.as_ref()).into_named() {
                     let len = shape.iter().product();
                     let owned = division.owned(len);
-                    if owned.is_empty() {
+                    if owned.is_empty() || tensor.shape().is_empty() {
                         continue;
                     }
                     let view = slice(tensor.view(), &held(division, group, len), &owned);
@@ -198,7 +214,7 @@ impl State {
             for (bucket, shapes) in buckets.iter_mut().zip(&shapes) {
                 for (name, (tensor, shape)) in bucket.as_mut().zip(shapes.as_ref()).into_named() {
                     let held = held(division, group, shape.iter().product());
-                    if held.is_empty() {
+                    if tensor.shape().is_empty() {
                         continue;
                     }
                     // A tied head is saved as the embedding that it copies.

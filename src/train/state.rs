@@ -2,9 +2,10 @@
 
 use std::ops::Range;
 
+use super::bucket_comm::{BucketComm, PendingBucket};
 use super::muon::MuonMemory;
 use super::{Error, Plan};
-use crate::model::{Bucket, Dims, HeadParams, TiedHead, compute_dtype, initial_weight};
+use crate::model::{Bucket, Dims, HeadParams, TiedHead, compute_dtype, fill_initial_weight};
 use crate::ops::{Kernels, OpError, Precision, elementwise};
 use crate::parallel::ZeroLayout;
 use crate::tensor::{DType, Tensor, View, ViewMut};
@@ -32,7 +33,7 @@ pub(super) struct State {
     precision: Precision,
     /// First moments.
     pub m: Vec<Bucket<Tensor>>,
-    /// Second moments. They stay 0 for weights that use Muon.
+    /// Second moments. Those of weights that use Muon are empty.
     pub v: Vec<Bucket<Tensor>>,
     /// For the weights that have Muon.
     pub muon: Option<MuonMemory>,
@@ -121,32 +122,25 @@ impl StageLayout {
 }
 
 impl State {
-    /// The state of a stage at the beginning.
+    /// The state of a stage, with all weights and moments zero.
     pub fn new(
         kernels: &dyn Kernels,
         plan: &Plan,
         layout: StageLayout,
         division: ZeroLayout,
-        fill: Fill,
     ) -> Result<Self, Error> {
         let dims = &plan.dims;
         let shapes = Bucket::shapes(dims, layout.layers(), TiedHead::Shared);
         let shared = if layout.has_embedding() { TiedHead::Shared } else { TiedHead::Separate };
-        let weight = |name: &str, shape: Vec<usize>| {
+        let weight = |_: &str, shape: Vec<usize>| {
             let range = division.weights(shape.iter().product());
-            let held = held_shape(&shape, &range);
-            match fill {
-                Fill::Random => {
-                    initial_weight(kernels, dims, plan.initialization(), name, range, &held)
-                }
-                Fill::Zeros => kernels.zeros(DType::F32, &held),
-            }
+            kernels.zeros(DType::F32, &held_shape(&shape, &range))
         };
-        let moments = || -> Result<Vec<Bucket<Tensor>>, Error> {
+        let moments = |has_moments: &dyn Fn(&str) -> bool| -> Result<Vec<Bucket<Tensor>>, Error> {
             let zeros = |shape: &Bucket<Vec<usize>>| {
-                shape.clone().try_map(|_, shape| {
-                    let range = division.updated(shape.iter().product());
-                    kernels.zeros(DType::F32, &held_shape(&shape, &range))
+                shape.clone().try_map(|name, shape| {
+                    let len = if has_moments(name) { shape.iter().product() } else { 0 };
+                    kernels.zeros(DType::F32, &held_shape(&shape, &division.updated(len)))
                 })
             };
             Ok(shapes.iter().map(zeros).collect::<Result<_, _>>()?)
@@ -163,23 +157,52 @@ impl State {
             })
         };
         let rounded = is_rounded.then(|| weights.iter().map(zeros).collect());
-        let mut state = Self {
+        Ok(Self {
             gathered: weights.iter().map(|_| None).collect(),
             weights,
             rounded: rounded.transpose()?,
             precision,
-            m: moments()?,
-            v: moments()?,
-            muon: MuonMemory::new(kernels, plan, division.ranks)?,
+            m: moments(&|_| true)?,
+            v: moments(&|name| plan.has_second_moments(name))?,
+            muon: MuonMemory::new(kernels, plan, &division)?,
             shapes,
             table_shape: [dims.vocab, dims.width],
             layout,
             division,
-        };
-        if fill == Fill::Random {
-            state.round(kernels, Rounding::All)?;
+        })
+    }
+
+    /// Sets the weights to the plan's random ones. Each rank generates only its partition; if ranks
+    /// hold full weights, they all-gather them. Collective over the data-parallel ranks.
+    pub fn initialize(
+        &mut self,
+        kernels: &dyn Kernels,
+        plan: &Plan,
+        comm: &mut BucketComm,
+    ) -> Result<(), Error> {
+        let (dims, division) = (&plan.dims, self.division);
+        let shapes = Bucket::shapes(dims, self.layout.layers(), TiedHead::Separate);
+        let (mut values, mut pending) = (Vec::new(), Vec::new());
+        for (mut bucket, shapes) in std::mem::take(&mut self.weights).into_iter().zip(&shapes) {
+            for (name, (weight, shape)) in bucket.as_mut().zip(shapes.as_ref()).into_named() {
+                let len = shape.iter().product();
+                let (held, owned) = (division.weights(len), division.owned(len));
+                for first in owned.clone().step_by(INIT_ELEMENTS) {
+                    let part = first..owned.end.min(first + INIT_ELEMENTS);
+                    values.resize(part.len(), 0.0);
+                    fill_initial_weight(dims, plan.initialization(), &name, first, &mut values);
+                    let to = slice_mut(weight.view_mut(), &held, &part);
+                    elementwise::copy(kernels, to, View::from_slice(&values, &[part.len()]))?;
+                }
+            }
+            pending.push(if division.has_whole_weights() {
+                comm.gather(bucket)
+            } else {
+                PendingBucket::Ready(Box::new(bucket))
+            });
         }
-        Ok(state)
+        self.weights = pending.into_iter().map(|one| comm.wait(one)).collect::<Result<_, _>>()?;
+        Ok(self.round(kernels, Rounding::All)?)
     }
 
     /// The full weights of bucket `b`, as the passes read them. Partitioned weights must have been
@@ -245,3 +268,6 @@ pub(super) fn slice_mut<'a>(
     let from = wanted.start - held.start;
     view.reshape(&[held.len()]).rows(from..from + wanted.len())
 }
+
+/// Initial weights are generated on the host in parts of this many elements (16 MiB).
+const INIT_ELEMENTS: usize = 1 << 22;

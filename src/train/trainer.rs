@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::comm::Comm;
@@ -15,12 +15,12 @@ use super::schedule::Schedule;
 use super::state::{Fill, StageLayout, State};
 use super::step_reduction::StepReduction;
 use super::{Error, Plan, SpanRate, resume};
-use crate::checkpoint::{SavedCheckpoint, TensorGroup};
+use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSpec};
 use crate::crypto::Hash;
 use crate::data::Batch;
 use crate::model::{NeuroLlm, Params};
 use crate::ops::{Kernels, elementwise};
-use crate::parallel::{Mesh, ZeroLayout};
+use crate::parallel::{Mesh, RankPosition, ZeroLayout};
 use crate::{collective, ops};
 
 /// This rank's training state and buffers.
@@ -33,6 +33,8 @@ pub struct Trainer {
     pub(super) stages: Vec<Range<usize>>,
     /// Weights and moments: with the two below, what a checkpoint holds.
     pub(super) state: State,
+    /// The table of the state's tensors, made on first use.
+    pub(super) table: OnceLock<Vec<TensorSpec>>,
     pub(super) guard: LossSpikeDetector,
     /// Optimizer steps done.
     pub(super) done: u64,
@@ -127,13 +129,22 @@ impl Trainer {
         let division =
             ZeroLayout { zero, ranks: mesh.dp_group().size(), rank: mesh.dp_group().rank() };
         let micro_batches = MicroBatches::new(plan, mesh, 1);
-        let schedule = Schedule::new(zero, mesh.stages());
+        let (stage, dp_size) = (mesh.stage(), division.ranks);
+        let position = RankPosition { stages: stages.len(), stage, layers: layers.len(), dp_size };
+        let wave = plan.job().wave(&position);
+        let schedule = Schedule::new(zero, mesh.stages(), wave);
         let under_way = schedule.micro_batches_under_way(mesh, micro_batches.count);
         let layout = StageLayout::new(dims, layers);
-        let state = State::new(kernels.as_ref(), plan, layout, division, fill)?;
+        let mut state = State::new(kernels.as_ref(), plan, layout, division)?;
+        let stage = ModelStage::new(kernels.clone(), plan, &state, micro_batches, wave, under_way)?;
+        let mut comm = Comm::new(kernels.clone(), mesh, division)?;
+        if fill == Fill::Random {
+            state.initialize(kernels.as_ref(), plan, &mut comm.buckets)?;
+        }
         Ok(Self {
-            stage: ModelStage::new(kernels.clone(), plan, &state, micro_batches, under_way)?,
-            comm: Comm::new(kernels.clone(), mesh, division)?,
+            stage,
+            comm,
+            table: OnceLock::new(),
             step_reduction: StepReduction::new(
                 dims,
                 &stages,

@@ -113,6 +113,7 @@ pub(super) struct WeightSlice<'a> {
     pub range: Range<usize>,
     pub weight: ViewMut<'a>,
     pub m: ViewMut<'a>,
+    /// Empty for a weight that uses Muon.
     pub v: ViewMut<'a>,
     pub grad: View<'a>,
     /// For the new weights, rounded.
@@ -146,11 +147,12 @@ impl<'a> WeightSlice<'a> {
             let (flat, held) = ([range.len()], division.weights(len));
             // The copies of norms are f32, and are refreshed later.
             let copy = copy.filter(|copy| copy.dtype() == DType::Bf16);
+            let second_moments = v.shape().len();
             slices.push(Self {
                 name,
                 weight: slice_mut(weight.view_mut(), &held, &range),
                 m: m.view_mut().reshape(&flat),
-                v: v.view_mut().reshape(&flat),
+                v: v.view_mut().reshape(&[second_moments]),
                 grad: slice(grad.view(), &division.gradient(len), &range),
                 copy: copy.map(|copy| slice_mut(copy.view_mut(), &held, &range)),
                 range,

@@ -75,6 +75,23 @@ fn a_run_of_version_1_continues_to_the_same_bits() {
     assert!(ran.stdout.contains(&format!("state hash      {END}")), "{}", ran.stdout);
 }
 
+/// Version 1 stores the zeros of Muon's second moments, and version 2 only lists them.
+#[test]
+fn muon_runs_of_both_versions_continue_and_pass_their_audit() {
+    let end = "state hash      a6db1c6460bea59fb2674e882846f2ef731cadd0843948f7a16d724c5b68ed31";
+    for version in ["muon-version-1", "muon-version-2"] {
+        let temp = tempfile::tempdir().unwrap();
+        copy(&Path::new(RUN).with_file_name(version), temp.path());
+        let run = temp.path().to_str().unwrap();
+        let ran = neuroshard(&["train", run, "--resume", "--set", "train.stop_after=0"]).ok();
+        assert!(ran.stdout.contains(end), "{version}: {}", ran.stdout);
+        neuroshard(&["audit", run, "--all"]).ok();
+        neuroshard(&["checkpoint", "verify", run]).ok();
+        let shown = neuroshard(&["checkpoint", "show", run, "--tensors"]).ok().stdout;
+        assert!(shown.contains("version 2,"), "{shown}");
+    }
+}
+
 #[test]
 fn jobs_have_the_hash_that_they_had() {
     let temp = tempfile::tempdir().unwrap();

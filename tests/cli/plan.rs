@@ -72,10 +72,21 @@ fn a_plan_names_every_class_and_cost() {
 #[test]
 fn what_does_not_fit_is_refused_with_the_table() {
     let ran = neuroshard(&["plan", "--preset", "70b", "--ranks", "8", "--memory", "24GiB"]);
-    let words = ["does not fit", "short by", "moments (2 x f32)", "every rank needs"];
+    let words = ["does not fit", "short by", "moments (f32)", "every rank needs"];
     ran.refused(1, &words);
     let ran = neuroshard(&["plan", "--preset", "7b", "--ranks", "8", "--memory", "40GiB"]);
     ran.refused(1, &["it would fit with", "parallel."]);
+}
+
+#[test]
+fn the_checkpoint_copy_counts_against_the_host_of_a_gpu() {
+    let plan = |more: &[&str]| {
+        let args = ["plan", "--preset", "1b", "--memory", "24GB", "--set", "model.recompute=true"];
+        neuroshard(&[&args[..], more].concat())
+    };
+    assert!(plan(&[]).ok().stdout.contains("total on the host"));
+    plan(&["--host-memory", "4GiB"]).refused(1, &["host is short by", "on its host"]);
+    plan(&["--set", "device.kind=cpu"]).refused(1, &["does not fit"]);
 }
 
 #[test]
@@ -84,7 +95,7 @@ fn a_remedy_that_changes_the_bits_says_so() {
                 --set train.seq_len=1024 \
                 --set parallel.shards=1 --set numerics.profile=tc";
     let ran = neuroshard(&plan.split_whitespace().collect::<Vec<_>>());
-    ran.refused(1, &["train.micro_batch_sequences = 4 (not for a run that has begun)"]);
+    ran.refused(1, &["train.micro_batch_sequences = 8 (not for a run that has begun)"]);
 }
 
 #[test]

@@ -249,12 +249,53 @@ fn forged_manifests_are_refused() {
 }
 
 #[test]
+fn zeros_that_are_not_stored_count_like_stored_ones() {
+    let mut state = State::at(3);
+    let row = table().len() - 2;
+    state.tensors[row].2.host_mut::<f32>().fill(0.0);
+    let len = state.tensors[row].2.shape().len();
+    let hash_of_zeros = checkpoint::ZeroHashes::default().get(len);
+    let mut contents = state.contents();
+    contents.table[row].zeros = Some(hash_of_zeros);
+    contents.slices.remove(row);
+    let dir = tempfile::tempdir().unwrap();
+    let write = || checkpoint::write(dir.path(), &contents, single_rank().as_ref()).unwrap();
+    let (path, hash) = write();
+    let (stored_path, stored_hash) = state.write(&dir.path().join("stored"));
+    let [saved, stored] = [&path, &stored_path].map(|path| SavedCheckpoint::open(path).unwrap());
+    assert_eq!([hash, saved.verify(single_rank().as_ref()).unwrap()], [stored_hash; 2]);
+    assert_eq!(saved.state_roots(), stored.state_roots());
+    assert_eq!([saved.manifest().version, stored.manifest().version], [2, 1]);
+    let size = |path: &Path| fs::metadata(path.join("optimizer.safetensors")).unwrap().len();
+    assert!(size(&path) + 4 * len as u64 <= size(&stored_path));
+    let mut values = vec![1.0; len];
+    saved.read_tensor(TensorGroup::SecondMoments, "block.weight", &mut values).unwrap();
+    assert!(values.iter().all(|value| *value == 0.0));
+    // A reader that drops them notices if they are not zeros.
+    stored.check_zeros(&contents.table).unwrap();
+    let (other, _) = State::at(4).write(dir.path());
+    assert!(SavedCheckpoint::open(&other).unwrap().check_zeros(&contents.table).is_err());
+    let entry = format!("101\n      ],\n      \"hash\": \"{hash_of_zeros}");
+    for (from, to) in [
+        (hash_of_zeros.to_string(), "1".repeat(64)),
+        (entry.clone(), format!("1000000{entry}")),
+        ("\"version\": 2".to_owned(), "\"version\": 1".to_owned()),
+    ] {
+        forge(&write().0, &from, &to);
+        assert!(
+            SavedCheckpoint::open(&path).and_then(|saved| saved.verify_open()).is_err(),
+            "{to}"
+        );
+    }
+}
+
+#[test]
 fn another_version_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let (path, _) = State::at(3).write(dir.path());
-    forge(&path, "\"version\": 1", "\"version\": 2");
+    forge(&path, "\"version\": 1", "\"version\": 3");
     let text = refused(&path);
-    assert!(text.contains("version 2") && text.contains("newer one"), "{text}");
+    assert!(text.contains("version 3") && text.contains("newer one"), "{text}");
 }
 
 #[test]
@@ -381,6 +422,7 @@ fn every_part_of_the_state_shows_in_its_hash() {
             group: TensorGroup::Weights,
             name: (*name).into(),
             shape: Shape::new(shape),
+            zeros: None,
         });
         let table: Vec<_> = rows.collect();
         let view = |row: &TensorSpec| View::from_slice(&data, &row.shape);

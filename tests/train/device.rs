@@ -55,7 +55,7 @@ fn kernels(device: Device) -> Arc<dyn Kernels> {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     match device {
         Device::Host => Arc::new(cpu),
-        Device::Fake | Device::Linked => Arc::new(FakeDevice(cpu)),
+        Device::Fake | Device::Linked => Arc::new(FakeDevice(cpu, 0.into())),
     }
 }
 

@@ -8,8 +8,8 @@ use neuroshard::model::{
 use neuroshard::ops::{DeviceMemory, Precision, TensorCore};
 use neuroshard::optim::{InnerOptimizer, Orthogonalizer};
 use neuroshard::parallel::{
-    Config, Forecast, MachineSpeeds, PlacementInput, RankMemory, RankPosition, StageCosts,
-    TrainingJob, Zero, find_fastest, memory_of_ranks, place,
+    Config, Forecast, HostState, MachineSpeeds, MemoryBudget, PlacementInput, RankMemory,
+    RankPosition, StageCosts, TrainingJob, Zero, find_fastest, memory_of_ranks, place,
 };
 use neuroshard::tensor::Tensor;
 use neuroshard::{backend, collective, model, parallel};
@@ -36,6 +36,7 @@ fn job(dims: Dims) -> TrainingJob {
         precision: Precision::Bf16,
         optimizer: InnerOptimizer::AdamW,
         is_private: false,
+        host_state: HostState::CheckpointCopy,
     }
 }
 
@@ -78,9 +79,9 @@ fn best_by_trying_all(input: &PlacementInput) -> Option<u128> {
     let fits = |division: &Vec<usize>| {
         division.iter().enumerate().all(|(stage, &layers)| {
             let need = RankMemory::predict(&input.job, &place_at(input, stage, layers)).total();
-            input.memory_bytes[stage * dp_size..(stage + 1) * dp_size]
+            input.budgets[stage * dp_size..(stage + 1) * dp_size]
                 .iter()
-                .all(|&available| need <= available)
+                .all(|&available| need <= available.bytes)
         })
     };
     let slowest = |division: Vec<usize>| {
@@ -120,7 +121,7 @@ proptest! {
                     let place = place_at(&input, stage, range.len());
                     let need = RankMemory::predict(&input.job, &place);
                     prop_assert_eq!(need, placement.memory[stage]);
-                    prop_assert!(need.total() <= placement.available_bytes[stage]);
+                    prop_assert!(need.total() <= placement.available[stage].bytes);
                 }
                 prop_assert_eq!(next, input.job.dims.layers);
                 let costs = StageCosts::from_job(&input.job);
@@ -131,7 +132,7 @@ proptest! {
             Err(why) => {
                 prop_assert_eq!(best, None, "{}", why);
                 let at = |bytes: u64| PlacementInput {
-                    memory_bytes: vec![bytes; input.memory_bytes.len()],
+                    budgets: vec![bytes.into(); input.budgets.len()],
                     ..input.clone()
                 };
                 prop_assert!(place(&at(why.needed_bytes)).is_ok());
@@ -162,8 +163,8 @@ fn applied(input: &PlacementInput, remedy: &str) -> PlacementInput {
     let mut to = input.clone();
     for change in remedy.split(", ") {
         if let Some(ranks) = change.strip_suffix(" ranks") {
-            let least = *input.memory_bytes.iter().min().unwrap();
-            to.memory_bytes.resize(ranks.parse().unwrap(), least);
+            let least = *input.budgets.iter().min_by_key(|budget| budget.bytes).unwrap();
+            to.budgets.resize(ranks.parse().unwrap(), least);
             continue;
         }
         let (key, value) = change.split_once(" = ").unwrap();
@@ -177,7 +178,7 @@ fn applied(input: &PlacementInput, remedy: &str) -> PlacementInput {
             other => panic!("what is {other}?"),
         }
     }
-    PlacementInput::new(to.job, to.stages, to.memory_bytes).unwrap()
+    PlacementInput::new(to.job, to.stages, to.budgets).unwrap()
 }
 
 #[test]
@@ -207,7 +208,7 @@ fn the_memory_of_a_stage_is_the_least_of_its_ranks() {
     let input = PlacementInput::new(job, 2, vec![u64::MAX, u64::MAX, u64::MAX, small]).unwrap();
     let placement = place(&input).unwrap();
     assert_eq!(placement.stages, [0..3, 3..4]);
-    assert_eq!(placement.available_bytes, [u64::MAX, small]);
+    assert_eq!(placement.available, [u64::MAX.into(), small.into()]);
 }
 
 #[test]
@@ -219,7 +220,7 @@ fn what_does_not_fit_is_refused_with_a_table_and_what_would_help() {
     };
     let alone = refuse(&job, 1, 8 << 30);
     let text = alone.to_string();
-    for word in ["moments (2 x f32)", "short by", "ranks", "parallel.stages", "every rank needs"] {
+    for word in ["moments (f32)", "short by", "ranks", "parallel.stages", "every rank needs"] {
         assert!(text.contains(word), "no {word} in {text}");
     }
     assert!(alone.table.memory[0].total() > 8 << 30);
@@ -240,7 +241,7 @@ fn several_batches_need_a_second_copy_of_the_gradients() {
     let one = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
     for (extra, fits) in [(one.gradients - 1, false), (one.gradients, true)] {
         let input = PlacementInput::new(job.clone(), 1, vec![one.total() + extra]).unwrap();
-        assert_eq!(place(&input).unwrap().fits_accumulation(&job), fits);
+        assert_eq!(place(&input).unwrap().fits_accumulation(), fits);
     }
 }
 
@@ -275,7 +276,11 @@ fn state_is_what_the_model_has() {
         };
         let one = of(&job, 1);
         assert_eq!((one.weights, one.gradients, one.moments), (bytes, gradients, 2 * bytes));
-        assert_eq!((one.tree, one.gathered, one.communication), (3 * gradients, 0, 0));
+        assert_eq!((one.gathered, one.communication), (0, 0));
+        assert_eq!(
+            of(&TrainingJob { batch_sequences: 1024, ..job.clone() }, 1).tree,
+            3 * gradients
+        );
         assert_eq!(one.checkpoint, 3 * bytes);
         assert_eq!(of(&job, 8).tree, 0);
         let two = TrainingJob { zero: Zero::Gradients, ..job.clone() };
@@ -425,14 +430,38 @@ fn ranks_of_a_host_share_what_it_has_left() {
         assert!(all.iter().all(|memory| *memory == all[0] && memory.len() == 4), "{all:?}");
         all[0].clone()
     };
-    assert_eq!(memory_of(&[1.5], [None; 4]), [3 << 29; 4]);
-    assert_eq!(memory_of(&[1.0, 2.0], [None; 4]), [1 << 30, 1 << 30, 2 << 30, 2 << 30]);
+    assert_eq!(memory_of(&[1.5], [None; 4]), [MemoryBudget::from(3 << 29); 4]);
+    let gib = |budgets: &[MemoryBudget]| budgets.iter().map(|b| b.bytes >> 30).collect::<Vec<_>>();
+    assert_eq!(gib(&memory_of(&[1.0, 2.0], [None; 4])), [1, 1, 2, 2]);
     let measured = memory_of(&[], [None; 4]);
-    assert!(measured.iter().all(|&bytes| bytes == measured[0] && bytes > 1 << 20));
+    assert!(measured.iter().all(|&budget| budget == measured[0] && budget.bytes > 1 << 20));
     // A GPU for one rank, and one that two ranks share.
     let gpus = [Some("0000:1b:00.0"), Some("0000:3d:00.0"), Some("0000:3d:00.0"), None];
     let measured = memory_of(&[], gpus);
-    assert_eq!(measured[..3], [80 << 30, 40 << 30, 40 << 30]);
+    assert_eq!(gib(&measured[..3]), [80, 40, 40]);
+    // All four share the host, whatever is declared for their GPUs.
+    assert_eq!([measured[0].host_bytes, measured[3].host_bytes], [Some(measured[3].bytes), None]);
+    let declared = memory_of(&[1e6], gpus)[0];
+    assert!(declared.host_bytes.is_some_and(|host| host < declared.bytes));
+}
+
+#[test]
+fn a_gpu_and_its_host_are_checked_apart() {
+    let job = TrainingJob { shards: 2, ..job(preset("1b")) };
+    let need = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
+    let (device, host) = (need.total() - need.checkpoint, 12 * job.dims.parameters());
+    let on = |job: &TrainingJob, ranks: usize, bytes: u64, host: u64| {
+        let budgets = vec![MemoryBudget { bytes, host_bytes: Some(host) }; ranks];
+        place(&PlacementInput::new(job.clone(), 1, budgets).unwrap()).map_err(|e| e.to_string())
+    };
+    assert!(on(&job, 1, device, host).is_ok());
+    assert!(on(&job, 1, device - 1, u64::MAX).unwrap_err().contains("  short by"));
+    assert!(on(&job, 1, u64::MAX, host - 1).unwrap_err().contains("host is short by"));
+    assert!(!MemoryBudget::from(device).fits(&need), "a CPU holds both");
+    // A member has a slice of the outer state instead of a checkpoint copy.
+    let host_state = HostState::OuterState { bytes_per_parameter: 8 };
+    let (member, slice) = (TrainingJob { host_state, ..job }, host / 12 * 8 / 2);
+    assert!(on(&member, 2, device, slice).is_ok() && on(&member, 2, device, slice - 1).is_err());
 }
 
 #[test]
@@ -474,6 +503,7 @@ fn extents_of_any_size_overflow_nothing() {
         precision: Precision::F32,
         optimizer: InnerOptimizer::Muon,
         is_private: true,
+        host_state: HostState::CheckpointCopy,
     };
     assert_eq!(
         RankMemory::predict(&huge, &RankPosition::single_rank(&huge.dims)).total(),

@@ -17,7 +17,7 @@ use crate::member::{
 };
 use crate::metrics::RunDir;
 use crate::ops::Kernels;
-use crate::parallel::Placement;
+use crate::parallel::{HostState, MemoryBudget, Placement};
 use crate::protocol::{ArithmeticId, ArithmeticSet};
 use crate::train::{Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer};
 use crate::{files, train};
@@ -28,8 +28,8 @@ pub(super) struct JobCatalog<'a> {
     rank: &'a Rank,
     kernels: Arc<dyn Kernels>,
     pub ranks: RankMesh,
-    /// The memory of each rank in bytes, measured before any model was allocated.
-    memory: Vec<u64>,
+    /// The memory of each rank, measured before any model was allocated.
+    memory: Vec<MemoryBudget>,
     /// The arithmetics that the devices of all ranks support.
     supported: ArithmeticSet,
     public: FederatedJob,
@@ -151,7 +151,8 @@ impl<'a> JobCatalog<'a> {
             return Err(FederationError::Unsupported { device, arithmetic }.into());
         };
         let plan = self.job(spec)?.plan_at(self.genesis, spec.size, &numerics)?;
-        match place_in_memory(&plan, self.memory.clone()) {
+        let outer_state = HostState::OuterState { bytes_per_parameter: 8 };
+        match place_in_memory(&plan, outer_state, self.memory.clone()) {
             Ok(placement) => Ok((plan, placement)),
             Err(error) if spec.size == 0 => Err(error),
             Err(error) => {

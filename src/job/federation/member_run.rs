@@ -159,10 +159,10 @@ impl MemberRun {
             return Err(invalid("a private member must keep the federation's [numerics]"));
         }
         let spec = JobSpec { size: 0, arithmetic, private_member: is_private.then_some(peer) };
-        let (plan, placement) = catalog.place(spec)?;
+        let (_, placement) = catalog.place(spec)?;
         // The number of sequences in a private step is secret, and one batch on average.
         let mut max_batches = if is_private { 1 } else { genesis.max_batches() };
-        if max_batches > 1 && !placement.fits_accumulation(&plan.job()) {
+        if max_batches > 1 && !placement.fits_accumulation() {
             report(MemberEvent::SingleBatch);
             max_batches = 1;
         }

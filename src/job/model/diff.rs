@@ -98,7 +98,8 @@ impl TensorDiff {
 struct TensorBytes {
     path: PathBuf,
     file: File,
-    start: u64,
+    /// `None` for zeros that are not stored.
+    start: Option<u64>,
     size_bytes: u64,
 }
 
@@ -109,7 +110,10 @@ fn open(saved: &SavedCheckpoint, entry: &TensorEntry) -> Result<TensorBytes, Mod
     let file = File::open(&path).map_err(cannot)?;
     let damaged = || ModelError::DamagedTensor(path.clone(), entry.group.key(&entry.name));
     let size_bytes = entry.size_bytes().ok_or_else(damaged)?;
-    let hash = checkpoint::hash_range(&file, entry.offset, size_bytes).map_err(cannot)?;
+    let hash = match entry.offset {
+        Some(offset) => checkpoint::hash_range(&file, offset, size_bytes).map_err(cannot)?,
+        None => checkpoint::ZeroHashes::default().get(size_bytes as usize / 4),
+    };
     if hash != entry.hash {
         return Err(damaged());
     }
@@ -123,7 +127,8 @@ fn compare_elements(a: &TensorBytes, b: &TensorBytes) -> Result<ElementDiff, Mod
         let len = (a.size_bytes - at).min(PIECE_BYTES) as usize;
         let read = |tensor: &TensorBytes| {
             let mut bytes = vec![0; len];
-            let read = tensor.file.read_exact_at(&mut bytes, tensor.start + at);
+            let Some(start) = tensor.start else { return Ok(bytes) };
+            let read = tensor.file.read_exact_at(&mut bytes, start + at);
             read.map(|()| bytes).map_err(|error| ModelError::Read(tensor.path.clone(), error))
         };
         found.add(&read(a)?, &read(b)?);

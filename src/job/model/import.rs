@@ -11,7 +11,7 @@ use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
 use crate::metrics::RunDir;
 use crate::model::Dims;
 use crate::tensor::{DType, Tensor};
-use crate::train::{LossSpikeDetector, Plan, expected_weights};
+use crate::train::{LossSpikeDetector, Plan, state_table};
 use crate::{checkpoint, collective, export, model};
 
 /// What to import, and the settings for training it further.
@@ -201,24 +201,22 @@ fn write(
     // One buffer of zeros is used for all moments.
     let largest = tensors.iter().map(|t| t.shape().len()).max().unwrap_or(0);
     let zeros = Tensor::zeros(DType::F32, &[largest]);
-    let expected = expected_weights(&plan.dims);
+    let table = state_table(plan);
     let mut slices = Vec::new();
-    for group in TensorGroup::ALL {
-        for ((name, shape), tensor) in expected.iter().zip(&tensors) {
-            let view = match group {
-                TensorGroup::Weights => tensor.view(),
-                TensorGroup::FirstMoments | TensorGroup::SecondMoments => {
-                    zeros.view().rows(0..shape.len()).reshape(shape)
-                }
-            };
-            slices.push(TensorSlice { group, name: name.clone(), shape: *shape, first: 0, view });
-        }
+    // Each group lists all weights, in the same order.
+    for (row, tensor) in table.iter().zip(tensors.iter().cycle()) {
+        let view = match row.group {
+            TensorGroup::Weights => tensor.view(),
+            _ if row.zeros.is_some() => continue,
+            _ => zeros.view().rows(0..row.shape.len()).reshape(&row.shape),
+        };
+        slices.push(TensorSlice::whole(row.group, row.name.clone(), view));
     }
     let guard =
         LossSpikeDetector::new(plan.train.guard_deviations, plan.train.guard_after).to_words();
     let contents = Contents {
         progress: Progress { step: 0, next_sequence: 0, seed: plan.seed, guard },
-        table: checkpoint::tensor_specs(&expected),
+        table,
         slices,
         plan_hash: plan.hash,
         plan: plan.hashed_settings.clone(),

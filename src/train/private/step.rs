@@ -92,7 +92,7 @@ impl Trainer {
             stage.empty_places.clone_from(&batch.empty);
             comm.take_waited();
             let passes = match self.schedule {
-                Schedule::DepthFirst => &[ClippingPass::Whole][..],
+                Schedule::DepthFirst(_) => &[ClippingPass::Whole][..],
                 _ => &[ClippingPass::Measure, ClippingPass::Add],
             };
             let buckets = stage.gradients.shapes.len();

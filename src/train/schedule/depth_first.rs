@@ -1,4 +1,7 @@
-//! Micro-batch by micro-batch: forward through all layers, then backward.
+//! Wave by wave: each micro-batch forward through all layers, then all of them backward, layer by
+//! layer. [`crate::parallel::Wave`] explains why; most waves are a single micro-batch.
+
+use std::ops::Range;
 
 use super::super::Error;
 use super::super::comm::Comm;
@@ -6,16 +9,19 @@ use super::super::model_stage::ModelStage;
 use super::super::state::State;
 use crate::data::Batch;
 
-/// Runs all micro-batches, without a pipeline.
+/// Runs all micro-batches, `wave` at a time, without a pipeline.
 pub(super) fn forward_backward(
+    wave: usize,
     batch: &Batch,
     state: &State,
     stage: &mut ModelStage,
     comm: &mut Comm,
 ) -> Result<(), Error> {
-    for micro in 0..stage.micro_batches.count {
-        forward(micro, batch, state, stage, comm)?;
-        backward(micro, state, stage, comm)?;
+    let count = stage.micro_batches.count;
+    for first in (0..count).step_by(wave) {
+        let wave = first..count.min(first + wave);
+        wave.clone().try_for_each(|micro| forward(micro, batch, state, stage, comm))?;
+        backward(wave, state, stage, comm)?;
     }
     Ok(())
 }
@@ -46,24 +52,30 @@ pub(super) fn forward(
     stage.gradients.finish_micro_batch(layout.head(), micro, &mut comm.buckets)
 }
 
-/// The same micro-batch backward.
+/// The micro-batches of `wave` backward.
 pub(super) fn backward(
-    micro: usize,
+    wave: Range<usize>,
     state: &State,
     stage: &mut ModelStage,
     comm: &mut Comm,
 ) -> Result<(), Error> {
     let layout = state.layout;
-    if !layout.has_head() {
+    for micro in wave.clone().filter(|_| !layout.has_head()) {
         comm.peers.receive_gradient(stage.last_residual(micro))?;
     }
     for layer in layout.layers().rev() {
-        stage.backward(micro, layer, state)?;
-        stage.gradients.finish_micro_batch(layout.block(layer), micro, &mut comm.buckets)?;
+        for micro in wave.clone() {
+            stage.backward(micro, layer, state)?;
+            stage.gradients.finish_micro_batch(layout.block(layer), micro, &mut comm.buckets)?;
+        }
     }
-    if !layout.has_embedding() {
-        return comm.peers.send_gradient(stage.last_residual(micro));
+    for micro in wave {
+        if layout.has_embedding() {
+            stage.embed_backward(micro)?;
+            stage.gradients.finish_micro_batch(0, micro, &mut comm.buckets)?;
+        } else {
+            comm.peers.send_gradient(stage.last_residual(micro))?;
+        }
     }
-    stage.embed_backward(micro)?;
-    stage.gradients.finish_micro_batch(0, micro, &mut comm.buckets)
+    Ok(())
 }

@@ -9,7 +9,7 @@
 //!
 //! | schedule | used with | order |
 //! |---|---|---|
-//! | [`depth_first`] | ZeRO 0 and 1 | one micro-batch through all layers and back, then the next |
+//! | [`depth_first`] | ZeRO 0 and 1 | a [`Wave`] through all layers and back, then the next |
 //! | [`pipeline`] | the same, several stages | the same, with some micro-batches forward ahead |
 //! | [`breadth_first`] | ZeRO 2 and 3 | one layer for all micro-batches, then the next layer |
 
@@ -22,13 +22,13 @@ use super::comm::Comm;
 use super::model_stage::ModelStage;
 use super::state::State;
 use crate::data::Batch;
-use crate::parallel::{Mesh, Zero};
+use crate::parallel::{Mesh, Wave, Zero};
 
 /// The order of a step's passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Schedule {
-    /// Every bucket has its own gradient buffer.
-    DepthFirst,
+    /// Every bucket keeps its whole gradient. Holds the number of micro-batches in a wave.
+    DepthFirst(usize),
     /// As depth first, in several stages.
     Pipeline,
     /// All blocks share the memory of one gradient; activations are kept for all micro-batches.
@@ -37,10 +37,10 @@ pub(super) enum Schedule {
 
 impl Schedule {
     /// The schedule for a plan.
-    pub fn new(zero: Zero, stages: usize) -> Self {
+    pub fn new(zero: Zero, stages: usize, wave: Wave) -> Self {
         match (zero >= Zero::Gradients, stages) {
             (true, _) => Self::BreadthFirst,
-            (false, 1) => Self::DepthFirst,
+            (false, 1) => Self::DepthFirst(wave.micro_batches),
             (false, _) => Self::Pipeline,
         }
     }
@@ -48,7 +48,7 @@ impl Schedule {
     /// How many of its `count` micro-batches a rank keeps activations for at a time.
     pub fn micro_batches_under_way(self, mesh: &Mesh, count: usize) -> usize {
         match self {
-            Self::DepthFirst => 1,
+            Self::DepthFirst(wave) => wave,
             Self::Pipeline => count.min(mesh.stages() - mesh.stage()),
             Self::BreadthFirst => count,
         }
@@ -66,7 +66,9 @@ impl Schedule {
         stage.gradients.reset();
         comm.peers.start_step(stage.first_residual(0).size_bytes(), stage.micro_batches.count);
         match self {
-            Self::DepthFirst => depth_first::forward_backward(batch, state, stage, comm),
+            Self::DepthFirst(wave) => {
+                depth_first::forward_backward(wave, batch, state, stage, comm)
+            }
             Self::Pipeline => pipeline::forward_backward(batch, state, stage, comm),
             Self::BreadthFirst => breadth_first::forward_backward(batch, state, stage, comm),
         }

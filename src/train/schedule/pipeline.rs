@@ -35,7 +35,7 @@ pub(super) fn forward_backward(
         if ahead + micro < count {
             forward(ahead + micro, batch, state, stage, comm)?;
         }
-        backward(micro, state, stage, comm)?;
+        backward(micro..micro + 1, state, stage, comm)?;
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ mod link;
 pub use link::FakeDeviceGroup;
 
 use std::any::Any;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use neuroshard::backend::cpu::Cpu;
 use neuroshard::ops::{
@@ -18,9 +19,9 @@ use neuroshard::ops::{
 };
 use neuroshard::tensor::{DType, DeviceBuffer, HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
 
-/// The device.
+/// The device, and the bytes that it has allocated so far.
 #[derive(Debug)]
-pub struct FakeDevice(pub Cpu);
+pub struct FakeDevice(pub Cpu, pub AtomicU64);
 
 /// Memory of the device.
 #[derive(Debug)]
@@ -53,6 +54,7 @@ impl Kernels for FakeDevice {
     }
     fn zeros(&self, dtype: DType, shape: &[usize]) -> Result<Tensor, OpError> {
         let size_bytes = shape.iter().product::<usize>() * dtype.size_bytes();
+        self.1.fetch_add(size_bytes as u64, Ordering::Relaxed);
         Ok(Tensor::from_device(Box::new(Hidden(HostBuffer::zeroed(size_bytes))), dtype, shape))
     }
     fn peak_flops(&self, precision: Precision) -> f64 {

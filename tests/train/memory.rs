@@ -1,0 +1,77 @@
+//! A trainer allocates what the planner predicts, and nothing more while it trains.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::fake_device::FakeDevice;
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
+use neuroshard::collective::single_rank;
+use neuroshard::config::RunConfig;
+use neuroshard::crypto::Hash;
+use neuroshard::data::Dataset;
+use neuroshard::parallel::{Mesh, RankMemory, RankPosition};
+use neuroshard::train::{Plan, StopReasons, Trainer};
+
+/// Its blocks are large compared to the activations of a sequence.
+const MICRO: &str = "
+[model]
+width = 48
+layers = 5
+heads = 3
+kv_heads = 1
+ffn = 72
+vocab = 64
+[train]
+seq_len = 4
+micro_batch_sequences = 1
+";
+
+/// Trains two steps. Returns the micro-batches of a wave and the state hash.
+fn train_within_prediction(sets: &[String]) -> (usize, Hash) {
+    let config = RunConfig::from_text("micro", MICRO, sets).unwrap();
+    let dataset = Arc::new(Dataset::open(&config.data, 64).unwrap());
+    let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
+    let loader = plan.loader(dataset).unwrap();
+    let mesh = Mesh::new(single_rank(), 1, plan.parallel.shards).unwrap();
+    let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
+    let device = Arc::new(FakeDevice(cpu, AtomicU64::new(0)));
+    let mut trainer = Trainer::new(device.clone(), &plan, &mesh, 0..plan.dims.layers).unwrap();
+    for step in 0..2 {
+        let batch = loader.batch(step).unwrap();
+        trainer.step(&batch, StopReasons::NONE).unwrap();
+    }
+    let (job, position) = (plan.job(), RankPosition::single_rank(&plan.dims));
+    let need = RankMemory::predict(&job, &position);
+    let predicted = need.on_device() - need.program - need.packing - need.evaluation;
+    // RoPE's tables and the losses are too small to have classes of their own.
+    let small = 4 * job.seq_len * (job.dims.head_dim + job.batch_sequences);
+    assert_eq!(device.1.load(Ordering::Relaxed), predicted + small as u64, "{sets:?}");
+    (job.wave(&position).micro_batches, trainer.state_hash().unwrap())
+}
+
+#[test]
+fn waves_stay_within_their_buffers_and_change_no_bit() {
+    let mut waves = Vec::new();
+    for (shards, batch, seq_len, optimizer) in [
+        (8, 8, 4, "muon"),
+        (8, 16, 4, "adamw"),
+        (8, 8, 32, "adamw"),
+        (8, 32, 32, "adamw"),
+        (7, 7, 4, "muon"),
+        (16, 16, 6, "adamw"),
+    ] {
+        let with_zero = |zero: u8| {
+            train_within_prediction(&[
+                format!("parallel.zero={zero}"),
+                format!("parallel.shards={shards}"),
+                format!("train.batch_sequences={batch}"),
+                format!("train.seq_len={seq_len}"),
+                format!("optim.kind={optimizer}"),
+            ])
+        };
+        let (wave, hash) = with_zero(1);
+        assert_eq!(hash, with_zero(2).1, "{shards} shards of {batch} x {seq_len}");
+        waves.push(wave);
+    }
+    assert_eq!(waves, [4, 8, 1, 1, 4, 8]);
+}
