@@ -5,9 +5,12 @@
 #   scripts/measure-federation.sh rounds [ROUNDS] [NODES] [SETTINGS...]   memory of nodes after many rounds
 #   scripts/measure-federation.sh links [MBIT] [ROUNDS] [SETTINGS...]     how much of the time trainers compute when a
 #                                                                         round trip takes 50 ms
+#   scripts/measure-federation.sh size [SETTINGS...]                      memory, CPU time and disk of four members over a
+#                                                                         whole run; with LIE=KIND the last one attacks
 #   scripts/measure-federation.sh deaths [SETTINGS...]                    how soon a dead node is noticed, and counts again
 #
-# SETTINGS are those of a genesis file, such as model.preset=tiny. NEUROSHARD names the program; none: the release build.
+# SETTINGS are those of a genesis file, such as model.preset=tiny, or flags of `genesis new`, such as --mbit=100.
+# NEUROSHARD names the program; none: the release build.
 # `links` and `deaths` have a host for each member, so they need what scripts/test-federation.sh needs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -23,14 +26,14 @@ case $what in
       NETLAB_SECS=3600 tests/lab/netlab.sh 4 scripts/measure-federation.sh "$@"
       exit
     fi ;;
-  rest | rounds) ;;
+  rest | rounds | size) ;;
   *) sed -n '2,/^set/s/^# \{0,1\}//p' "$0" >&2; exit 2 ;;
 esac
 shift
 
+# Nodes wait for their disk at every vote, which would distort the rounds of tiny models.
+if [ -d /dev/shm ] && [ "$what" != size ] && [ "$what" != links ]; then export TMPDIR=/dev/shm; fi
 work=$(mktemp -d)
-# Nodes wait for their disk at every vote, and this measures no disk.
-[ ! -d /dev/shm ] || work=$(mktemp -d /dev/shm/measure.XXXXXX)
 trap 'kill $(jobs -p) 2>/dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"
 
@@ -51,7 +54,9 @@ genesis() {
     arguments+=(--member "$member=$("$NEUROSHARD" node key --dir "$member")@$(address "$member")")
   done
   shift
-  for setting; do arguments+=(--set "$setting"); done
+  for setting; do
+    case $setting in --*) arguments+=("$setting") ;; *) arguments+=(--set "$setting") ;; esac
+  done
   "$NEUROSHARD" genesis new federation.toml "${arguments[@]}" >/dev/null
 }
 
@@ -60,8 +65,12 @@ start_node() {
   RUST_LOG=neuroshard::p2p=debug on "$1" \
     "$NEUROSHARD" node --dir "$1" --genesis federation.toml --no-page >>"$1.node.log" 2>&1 &
 }
+# Each line of its log ends with the time in seconds.
 start_trainer() {
-  on "$1" "$NEUROSHARD" train --node "$1" --threads 1 --set parallel.oversubscribe=true >"$1.log" 2>&1 &
+  local lie=()
+  [ -z "${LIE:-}" ] || [ "$1" != n4 ] || lie=(--lie "$LIE")
+  on "$1" "$NEUROSHARD" train --node "$1" --threads 1 --set parallel.oversubscribe=true "${lie[@]}" \
+    > >(while read -r line; do echo "$line $EPOCHREALTIME"; done >"$1.log") 2>&1 &
 }
 begin() { for member in "${members[@]}"; do start_node "$member"; start_trainer "$member"; done; }
 
@@ -79,19 +88,25 @@ memory() {
 
 # The part of the time in which each trainer computed, without its first round.
 computed() {
-  awk '$1 == "round" && seen[FILENAME]++ {
-      for (i = 1; i < NF; i++) {
-        if ($i == "computed") computed[FILENAME] += $(i + 1)
-        if ($i == "waited") waited[FILENAME] += $(i + 1)
-      }
+  awk '$1 == "round" && /computed/ {
+      if (!seen[FILENAME]++) { first[FILENAME] = $NF; next }
+      for (i = 1; i < NF; i++) if ($i == "computed") computed[FILENAME] += $(i + 1)
+      last[FILENAME] = $NF
     }
     END {
       for (file in computed) {
-        all = computed[file] + waited[file]
+        all = last[file] - first[file]
         printf "%s: %d rounds of %.1f s, computed %.1f%% of the time\n", substr(file, 1, 2), seen[file] - 1,
           all / (seen[file] - 1), 100 * computed[file] / all
       }
     }' n?.log | sort
+}
+
+# usage PID: a process's peak memory, CPU time and bytes written so far.
+usage() {
+  awk '/^VmHWM/ { peak = $2 * 1024 } /^write_bytes/ { written = $2 } FILENAME ~ /stat$/ { cpu = ($14 + $15) / 100 }
+    END { printf "peak memory %.0f MB, %.1f CPU seconds, %.0f MB written\n", peak / 1e6, cpu, written / 1e6 }' \
+    "/proc/$1/status" "/proc/$1/io" "/proc/$1/stat"
 }
 
 # losses MEMBER KEY: how often a node has lost its connection to a member.
@@ -113,12 +128,14 @@ case $what in
     shift $(($# < 2 ? $# : 2))
     genesis "$nodes" model.width=24 model.layers=1 model.heads=3 model.kv_heads=1 model.ffn=32 model.vocab=256 model.tied=true \
       train.steps=10000000 train.seq_len=16 train.batch_sequences=2 train.eval_sequences=2 optim.schedule=constant \
-      outer.inner_steps=2 outer.correlation=false "$@"
+      outer.inner_steps=2 "$@"
     begin
     for part in 10 5 2 1; do
       until_round n1 $((rounds / part))
       echo "after $((rounds / part)) rounds and $SECONDS s: $(memory)"
     done
+    # A node computes its states with its next snapshot.
+    until_round n1 $((rounds + 18))
     for member in "${members[@]}"; do
       awk -v round=$((rounds - 1)) '/"exchange":/ { now = $2 + 0 } /"outer_state":/ && now == round { print $2 }' \
         "$member/status.json"
@@ -129,11 +146,33 @@ case $what in
     shift $(($# < 2 ? $# : 2))
     "$NETLAB/ctl" set all delay=12.5 rate="$rate"
     genesis 4 "$@"
+    grep -E '^(kind|inner_steps|overlap_steps|span_steps|snapshot_rounds) ' federation.toml | paste -sd,
     begin
     until_round n1 "$rounds"
     echo "$rate Mbit/s, a round trip of 50 ms, $*"
     computed
     "$NETLAB/ctl" stat | awk '{ printf "%s: sent %.2f MB\n", $1, $3 / 1e6 }'
+    ;;
+  size)
+    genesis 4 "$@"
+    "$NEUROSHARD" genesis plan --config <(sed '/^\[\[members/,$d' federation.toml) --members 4 | head -n 3
+    begin
+    most=0 trainer=$(jobs -p | sed -n 2p)
+    until grep -qs '"phase": "finished"' n1/status.json; do
+      used=$(du -sb n1 2>/dev/null | cut -f 1 || true)
+      [ "$used" -le "$most" ] || most=$used
+      usage "$trainer" >trainer.new 2>/dev/null && ! grep -q 'memory 0 MB' trainer.new && mv trainer.new trainer.usage
+      sleep 1
+    done
+    echo "$(status n1 next_exchange) rounds in $SECONDS s; the directory of n1 had at most $((most / 1000000)) MB"
+    echo "node of n1: $(usage "$(nodes "n1 ")")"
+    echo "trainer of n1: $(cat trainer.usage)"
+    grep -H 'audit' n?.log || true
+    for member in "${members[@]}"; do
+      for _ in $(seq 60); do grep -qE '"phase": "(finished|ejected)"' "$member/status.json" || sleep 1; done
+      echo "$member: $(grep -E '^  "(phase|outer_state)"' "$member/status.json" | tr -d ' \n')"
+    done
+    "$NEUROSHARD" node status --dir n1
     ;;
   deaths)
     genesis 4 "$@"

@@ -36,7 +36,6 @@ pub const SMALL: &[&str] = &[
     "train.eval_sequences=2",
     "optim.schedule=constant",
     "outer.inner_steps=2",
-    "outer.correlation=false",
 ];
 
 /// Spans, snapshots and windows that end within seconds.
