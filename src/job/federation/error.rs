@@ -102,6 +102,13 @@ pub enum FederationError {
     /// The prompt cannot be tokenized.
     #[error("{0}; leave the prompt empty, and the model starts a text with words that it knows")]
     Prompt(DataError),
+    /// A rank does not see the node's files.
+    #[error(
+        "{} is not the node's directory on this host; every rank reads from it, so put it on a \
+         shared file system",
+        .0.display()
+    )]
+    NotShared(PathBuf),
     /// A copy of the model would endanger the node.
     #[error(
         "a node generates text only with models of up to {limit} parameters, and this one has \

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::PrivateText;
 use super::catalog::{JobCatalog, OwnMember};
 use super::private_text::invalid;
+use super::{FederationError, PrivateText};
 use crate::config::RunConfig;
 use crate::crypto::PeerId;
 use crate::genesis::{Genesis, arithmetic_id};
@@ -106,6 +106,10 @@ impl MemberRun {
     ) -> Result<MemberEnding, Error> {
         let Self { genesis, config, stop, role, idle, .. } = self;
         let is_trainer = *role == TrainerRole::Trainer;
+        // Otherwise a rank would wait forever for its slice of the history.
+        let is_shared = spool.member() == Some(peer);
+        let unshared = || Error::from(FederationError::NotShared(self.dir.clone()));
+        rank.agree(is_shared.then_some(()).ok_or_else(unshared))?;
         let mut catalog = JobCatalog::new(genesis, config, rank)?;
         report(MemberEvent::Connected(&catalog.ranks));
         let has_published = rank.agree(spool.receipt())?.is_some();

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use super::{Done, Node};
 use crate::crypto::Hash;
-use crate::error_chain::one_line;
 use crate::genesis::NodeFootprint;
 use crate::history::{self, OuterSetup, ReplayInputs, StreamedStates, verify_update};
 use crate::node::Error;
@@ -120,9 +119,9 @@ impl Node {
                 if !why.is_missing() && self.outer.unreadable.replace(blob) == Some(blob) {
                     return Err(why.into());
                 }
-                let why =
-                    why.lost_file().map_or_else(|| one_line(&why), |it| it.display().to_string());
-                tracing::warn!("{why} is missing or damaged; fetching it again");
+                let state = if why.is_missing() { "missing" } else { "damaged" };
+                let path = self.network.blobs().path_of(blob.hash);
+                tracing::warn!("{} is {state}; fetching it again", path.display());
                 self.take_lost(blob)?;
             }
         }

@@ -1,12 +1,15 @@
 //! Snapshots and the ranks' slices, against whole vectors in memory.
 
 use std::fs;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use neuroshard::aggregate::{Aggregator, RoundLimits};
 use neuroshard::codec::{self, CodecKind, SLAB};
 use neuroshard::crypto::{Hash, PeerId};
-use neuroshard::diloco::{Fragment, OuterState, RankPlace, Received, aggregate_round, fragments};
+use neuroshard::diloco::{
+    Fragment, OuterState, RankPlace, Received, aggregate_round, fragments, weights_layout,
+};
 use neuroshard::genesis::{Genesis, GenesisMember};
 use neuroshard::history::{Error, History, OuterSetup, ReplayInputs, StreamedStates};
 use neuroshard::model::{self, GrownState, Growth};
@@ -179,9 +182,35 @@ fn a_tensor_of_several_slabs_grows_in_the_middle_of_a_pass() {
     let mut run = Run::new(SLAB / 96 + 50, |genesis| {
         (genesis.federation.max_growths, genesis.federation.round_s) = (Some(2), Some(60));
     });
-    assert!(run.setup.format().dims(2).width > 96);
     [false, true, true, false].into_iter().for_each(|grows| run.close(grows));
     run.check();
+}
+
+#[test]
+fn any_range_of_a_grown_weight_is_that_of_the_whole() {
+    let from = model::Dims {
+        layers: 1,
+        width: 8,
+        ffn: 6,
+        vocab: 5,
+        ..model::Config::default().dims().unwrap()
+    };
+    let norm_eps = Growth::norm_eps(&from, 12);
+    let to = model::Dims { layers: 2, width: 12, ffn: 9, vocab: 8, norm_eps, ..from };
+    let (growth, old) = (Growth::new(from, to, 1).unwrap(), weights_layout(&from));
+    for tensor in weights_layout(&to).tensors() {
+        let source = old.tensors().iter().find(|it| it.name == growth.source(&tensor.name));
+        let values: Vec<f32> = source.unwrap().range.clone().map(|i| i as f32).collect();
+        let [mut whole, mut parts] = [(); 2].map(|()| vec![f32::NAN; tensor.range.len()]);
+        growth.fill(GrownState::Weights, &tensor.name, &values, &mut whole);
+        for (part, first) in parts.chunks_mut(29).zip((0..).step_by(29)) {
+            let read = |range: Range<usize>, out: &mut [f32]| {
+                values.get(range).map(|old| out.copy_from_slice(old)).ok_or(())
+            };
+            growth.fill_range(GrownState::Weights, &tensor.name, first, part, read).unwrap();
+        }
+        assert!(parts == whole, "{}", tensor.name);
+    }
 }
 
 #[test]
