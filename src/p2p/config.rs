@@ -20,7 +20,8 @@ pub struct Config {
     pub external: Option<SocketAddr>,
     /// The congestion controller.
     pub congestion_control: CongestionControl,
-    /// A peer that is silent for this time is disconnected.
+    /// A peer that is silent for this time is disconnected. With 16 members or more it gets this
+    /// time for every 8 members, at most 8 times.
     pub peer_timeout: Duration,
     /// The maximum message size, which must fit a block. A larger message closes its connection.
     pub max_message_bytes: usize,

@@ -116,15 +116,21 @@ pub(super) async fn bind(
     bind_to(builder, config.listen).await
 }
 
-/// The config for dialing a message connection, whose shorter idle timeout binds both sides.
-pub(super) fn message_transport(config: &Config) -> QuicTransportConfig {
-    transport(config.peer_timeout, config.congestion_control, STREAMS)
+/// The timeout of the message connections of a node with this many peers. It grows with them, which
+/// keeps the rate of keep-alives constant. The dialer's shorter timeout binds both sides.
+pub(super) fn message_timeout(peer_timeout: Duration, peers: usize) -> Duration {
+    let factor = (peers + 1) / MEMBERS_PER_TIMEOUT;
+    peer_timeout * factor.clamp(1, TRANSFER_TIMEOUT_FACTOR as usize) as u32
 }
 
 /// An endpoint that uses no third-party servers.
 pub(super) fn builder(key: &SigningKey, transport: QuicTransportConfig) -> Builder {
+    // rustls would prefer P-384, whose key exchange takes many times as long.
+    let mut tls = Arc::unwrap_or_clone(iroh::tls::default_provider());
+    tls.kx_groups.retain(|group| u16::from(group.name()) == X25519);
     // The preset without iroh's relay and discovery servers.
     Endpoint::builder(presets::Minimal)
+        .crypto_provider(Arc::new(tls))
         .secret_key(key.with_secret(SecretKey::from_bytes))
         .transport_config(transport)
         .relay_mode(RelayMode::Disabled)
@@ -169,12 +175,16 @@ pub(super) fn transport(
 }
 
 /// Version of messages and blobs on the wire.
-const VERSION: u32 = 11;
+const VERSION: u32 = 12;
+/// The TLS identifier of the only key exchange.
+const X25519: u16 = 0x001d;
+/// See [`message_timeout`].
+const MEMBERS_PER_TIMEOUT: usize = 8;
 /// Transfers outlast longer silences than messages, because a broken one loses its partial ranges.
 const TRANSFER_TIMEOUT_FACTOR: u32 = 8;
 /// With less, a late packet would end a connection.
 const MIN_PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Streams of each kind that a peer may have open on one connection.
-const STREAMS: u32 = 32;
+pub(super) const STREAMS: u32 = 32;
 /// The flow-control window of a connection.
 const RECEIVE_WINDOW: u32 = 16 << 20;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use iroh::address_lookup::memory::MemoryLookup;
@@ -64,6 +65,7 @@ impl Members {
                 None => tracing::warn!("member {} is ignored: not a public key", address.peer),
             }
         }
+        self.messages.peers.store(wanted.len(), Ordering::Relaxed);
         let mut members = lock(&self.members);
         // Update the gate first, so that a removed peer cannot reconnect in between.
         self.gate.replace(wanted.values().map(|address| address.id).collect());

@@ -4,23 +4,24 @@
 //! head-of-line blocking. A connection carries messages in both directions, so a node behind a NAT
 //! receives everything over its outbound connections.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use iroh::Endpoint;
 use iroh::endpoint::{
-    ConnectError, ConnectOptions, Connection, QuicTransportConfig, ReadToEndError, RecvStream,
-    WriteError,
+    ConnectError, ConnectOptions, Connection, ReadToEndError, RecvStream, WriteError,
 };
 use iroh::protocol::{AcceptError, ProtocolHandler};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::Peer;
-use super::endpoint::CloseReason;
+use super::blobs::BlobProvider;
+use super::endpoint::{CloseReason, STREAMS, message_timeout, transport};
 use super::members::Members;
 use super::peer::describe;
+use super::{CongestionControl, Peer};
 use crate::crypto::PeerId;
 use crate::error_chain::one_line;
 
@@ -30,9 +31,19 @@ pub(super) struct Messages {
     pub(super) endpoint: Endpoint,
     pub(super) own_id: PeerId,
     pub(super) protocol: Vec<u8>,
-    pub(super) transport: QuicTransportConfig,
+    pub(super) peer_timeout: Duration,
+    pub(super) congestion_control: CongestionControl,
+    /// The number of other members.
+    pub(super) peers: AtomicUsize,
+    pub(super) blobs: Arc<BlobProvider>,
     pub(super) max_message_bytes: usize,
     pub(super) inbox: mpsc::Sender<(PeerId, Vec<u8>)>,
+}
+
+impl Messages {
+    fn timeout(&self) -> Duration {
+        message_timeout(self.peer_timeout, self.peers.load(Ordering::Relaxed))
+    }
 }
 
 /// Accepts message connections from members.
@@ -69,7 +80,7 @@ impl ProtocolHandler for MessageHandler {
 pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
     let mut current = peer.current();
     // Of two nodes that start together, one waits, to avoid a duplicate connection.
-    let mut pause = if messages.own_id < peer.id { Duration::ZERO } else { HEAD_START };
+    let mut pause = if messages.own_id < peer.id { Duration::ZERO } else { messages.timeout() / 2 };
     loop {
         if current.wait_for(Option::is_none).await.is_err() {
             return;
@@ -78,15 +89,16 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
             pause = MIN_PAUSE;
             continue;
         }
-        let started = Instant::now();
+        let (started, limit) = (Instant::now(), messages.timeout().max(CONNECT_TIMEOUT));
         let dial = async {
-            let options = ConnectOptions::new().with_transport_config(messages.transport.clone());
+            let transport = transport(messages.timeout(), messages.congestion_control, STREAMS);
+            let options = ConnectOptions::new().with_transport_config(transport);
             let endpoint = &messages.endpoint;
             let dial = endpoint.connect_with_opts(peer.endpoint_id, &messages.protocol, options);
             Ok::<_, ConnectError>(dial.await?.await?)
         };
-        match timeout(CONNECT_TIMEOUT, dial).await {
-            Ok(Ok(connection)) => match timeout(CONNECT_TIMEOUT, connection.accept_uni()).await {
+        match timeout(limit, dial).await {
+            Ok(Ok(connection)) => match timeout(limit, connection.accept_uni()).await {
                 Ok(Ok(_welcome)) => receive(&messages, &peer, connection).await,
                 Ok(Err(reason)) => peer.set_error(describe(&reason)),
                 Err(_) => peer.set_error("no answer".to_owned()),
@@ -95,7 +107,7 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
             Err(_) => peer.set_error("no answer".to_owned()),
         }
         // Back off even if the peer accepts and closes immediately.
-        pause = match started.elapsed() > MAX_PAUSE + CONNECT_TIMEOUT {
+        pause = match started.elapsed() > MAX_PAUSE + limit {
             true => MIN_PAUSE,
             false => (pause * 2).clamp(MIN_PAUSE, MAX_PAUSE),
         };
@@ -148,11 +160,12 @@ async fn send(connection: &Connection, message: &[u8]) -> Result<(), WriteError>
     Ok(())
 }
 
-/// Passes the messages of a connection to the inbox, until it ends.
+/// Passes the messages of a connection to the inbox and serves small blobs over it, until it ends.
 async fn receive(messages: &Arc<Messages>, peer: &Arc<Peer>, connection: Connection) {
     let Some(attached) = peer.attach(&connection) else { return };
     let slots = Arc::new(Semaphore::new(MESSAGES_AT_ONCE));
     let mut reading = JoinSet::new();
+    reading.spawn(messages.blobs.clone().serve(peer.clone(), connection.clone()));
     // Backpressure: without a free slot no stream is accepted, and QUIC blocks the peer.
     while let Ok(slot) = slots.clone().acquire_owned().await
         && let Ok(stream) = connection.accept_uni().await
@@ -190,8 +203,6 @@ async fn receive_one(
     }
 }
 
-/// How long the second of two nodes waits for the first.
-const HEAD_START: Duration = Duration::from_secs(1);
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(5);

@@ -5,7 +5,8 @@
 //! ([`Network::set_members`]).
 //!
 //! * Messages ([`Network::send`], [`Network::broadcast`]) are small and use persistent connections.
-//! * Blobs ([`Network::fetch`]) are large and use separate ones, so they never delay a message.
+//! * Blobs ([`Network::fetch`]) use separate ones, so they never delay a message, unless they are
+//!   no larger than a message themselves.
 //! * Requests ([`Network::ask`]) have one response, and are all that non-members may send.
 //!
 //! [`StreamListener`] and [`StreamConnector`] connect a server to clients, without a federation.
@@ -107,11 +108,21 @@ impl Network {
         let (gate, addresses) = (Gate::new(&request_protocol), MemoryLookup::new());
         let endpoint = endpoint::bind(&config, key, gate.clone(), addresses.clone()).await?;
         let (inbox, received) = mpsc::channel(config.inbox_messages.max(1));
+        let blobs = Arc::new(BlobProvider::new(
+            endpoint.clone(),
+            name(BLOB_PROTOCOL),
+            store,
+            config.max_blob_bytes,
+            config.upload_bytes_per_second,
+        ));
         let messages = Arc::new(Messages {
             endpoint: endpoint.clone(),
             own_id: key.public_key(),
             protocol: name(MESSAGE_PROTOCOL),
-            transport: endpoint::message_transport(&config),
+            peer_timeout: config.peer_timeout,
+            congestion_control: config.congestion_control,
+            peers: 0.into(),
+            blobs: blobs.clone(),
             max_message_bytes: config.max_message_bytes,
             inbox,
         });
@@ -122,13 +133,6 @@ impl Network {
             addresses,
             messages.clone(),
             runtime,
-        ));
-        let blobs = Arc::new(BlobProvider::new(
-            endpoint.clone(),
-            name(BLOB_PROTOCOL),
-            store,
-            config.max_blob_bytes,
-            config.upload_bytes_per_second,
         ));
         let mut router = Router::builder(endpoint.clone())
             .accept(&messages.protocol, MessageHandler::new(&members, &messages))
@@ -199,6 +203,7 @@ impl Network {
 
     /// Fetches a blob into the store from several `holders` at once. `hash` is plain BLAKE3, and
     /// `size_bytes` the signed size. After a failure or cancellation, the next call resumes.
+    /// The first holder is asked first, and the others in an order that differs between nodes.
     pub async fn fetch(
         &self,
         hash: Hash,

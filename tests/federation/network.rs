@@ -99,7 +99,7 @@ async fn raw_endpoint(number: u8, protocols: &[&str]) -> Endpoint {
 }
 
 fn protocol(name: &str) -> Vec<u8> {
-    format!("neuroshard/{name}/11/{FEDERATION}").into_bytes()
+    format!("neuroshard/{name}/12/{FEDERATION}").into_bytes()
 }
 
 fn address_of(endpoint: &Endpoint) -> PeerAddress {
@@ -343,7 +343,7 @@ async fn only_members_are_connected() {
         assert_eq!(refusal(&connection).await, "not a member");
     }
     // Another federation.
-    assert!(connect(&stranger, &a, b"neuroshard/messages/11/00").await.is_err());
+    assert!(connect(&stranger, &a, b"neuroshard/messages/12/00").await.is_err());
 
     b.network.send(a.id, b"first".to_vec()).unwrap();
     assert_eq!(a.next_message().await, (b.id, b"first".to_vec()));
@@ -370,6 +370,30 @@ async fn a_taken_port_is_named() {
     let error = Network::start(Config::new(FEDERATION, port), &key, store).await.unwrap_err();
     let text = error.to_string();
     assert!(text.contains(&port.to_string()) && text.contains("in use"), "{text}");
+}
+
+/// Otherwise every round costs a handshake for every triple of members.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_blob_comes_from_the_first_holder_without_a_handshake() {
+    let mut nodes = Vec::new();
+    for number in 1..=4 {
+        nodes.push(Node::start(number).await);
+    }
+    introduce(&nodes.iter().collect::<Vec<_>>());
+    let (node, holders) = nodes.split_first().unwrap();
+    wait_until("connected", || nodes.iter().all(|it| it.network.connected().len() == 3)).await;
+    let dialed = || holders.iter().map(|it| it.peer(node.id).reached_us).collect::<Vec<_>>();
+    let before = dialed();
+    for (index, author) in holders.iter().enumerate() {
+        let (bytes, mut hash) = (blob(1000 + index), FEDERATION);
+        for holder in holders {
+            hash = holder.add_blob(&bytes).await;
+        }
+        let order: Vec<_> = holders.iter().cycle().skip(index).take(3).map(|it| it.id).collect();
+        let report = node.network.fetch(hash, bytes.len() as u64, &order).await.unwrap();
+        assert_eq!(report.received_bytes.into_keys().collect::<Vec<_>>(), [author.id]);
+    }
+    assert_eq!(dialed(), before);
 }
 
 /// As behind a NAT: others have no address for it.

@@ -85,7 +85,8 @@ impl Node {
         let (backlog, checks) = (self.downloads.backlog.clone(), self.downloads.checks.clone());
         self.tasks.spawn(async move {
             let turns = is_closed.then_some(&*backlog);
-            let senders = fetch(&network, key.blob, turns, MAX_UPDATE_PAUSE).await;
+            let senders =
+                fetch(&network, key.blob, Some(key.author), turns, MAX_UPDATE_PAUSE).await;
             let turn = checks.acquire_owned().await;
             let check = move || -> Result<Done, Error> {
                 let _turn = turn;
@@ -112,7 +113,7 @@ impl Node {
                 }
             };
             tokio::select! {
-                _ = fetch(&network, blob, None, MAX_SNAPSHOT_PAUSE) => {}
+                _ = fetch(&network, blob, None, None, MAX_SNAPSHOT_PAUSE) => {}
                 () = report_progress => {}
             }
             report(&format!("synced the weights before round {exchange}"));
@@ -156,10 +157,12 @@ impl Node {
     }
 }
 
-/// Fetches a blob from the connected members, however long that takes.
+/// Fetches a blob from the connected members, however long that takes. The `author` is asked
+/// first, because at first nobody else has it.
 async fn fetch(
     network: &Network,
     blob: BlobRef,
+    author: Option<PeerId>,
     turns: Option<&Semaphore>,
     max_pause: Duration,
 ) -> Senders {
@@ -170,7 +173,8 @@ async fn fetch(
             None => None,
         };
         // Waiting for disconnected holders to time out would be slow.
-        let holders = Vec::from_iter(network.connected());
+        let mut holders = Vec::from_iter(network.connected());
+        holders.sort_by_key(|holder| Some(*holder) != author);
         let fetched = network.fetch(blob.hash, blob.size_bytes, &holders).await;
         drop(turn);
         match &fetched {

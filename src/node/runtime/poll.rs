@@ -1,13 +1,16 @@
-//! A yes-or-no poll of all validators.
+//! A yes-or-no poll of the validators.
 
 use tokio::task::JoinSet;
 
-use crate::crypto::PeerId;
+use crate::crypto::{PeerId, random_bytes};
 use crate::node::address_book::AddressBook;
 use crate::p2p::PeerAddress;
-use crate::protocol::{Ledger, Member};
+use crate::protocol::Ledger;
 
-/// Polls all validators but `own` concurrently. True if those that confirm include an honest one.
+/// Polls the validators but `own`. True if those that confirm include an honest one.
+///
+/// Each question costs a handshake, and the usual answer is no. So a random sample is asked first,
+/// and the others only if somebody in it confirms.
 pub(super) fn is_confirmed<Ask, Reply>(
     ledger: &Ledger,
     book: &AddressBook,
@@ -20,13 +23,26 @@ where
 {
     let (quorum, validators) = (ledger.rules().quorum, ledger.validators());
     let all = validators.iter().fold(0, |sum: u64, member| sum.saturating_add(member.stake));
-    let mut asked = JoinSet::new();
-    for &Member { id, stake } in validators.iter().filter(|member| member.id != own) {
-        let response = ask(book.address(id));
-        asked.spawn(async move { if response.await { stake } else { 0 } });
-    }
+    let others = validators.iter().filter(|member| member.id != own);
+    let mut sample: Vec<_> = others.map(|it| (book.address(it.id), it.stake)).collect();
+    sample.sort_by_cached_key(|_| random_bytes().ok());
+    let rest = sample.split_off(SAMPLE.min(sample.len()));
     async move {
-        let agreeing = asked.join_all().await.into_iter().fold(0, u64::saturating_add);
+        let mut agreeing = 0;
+        for group in [sample, rest] {
+            let mut asked = JoinSet::new();
+            for (address, stake) in group {
+                let response = ask(address);
+                asked.spawn(async move { if response.await { stake } else { 0 } });
+            }
+            agreeing = asked.join_all().await.into_iter().fold(agreeing, u64::saturating_add);
+            if agreeing == 0 {
+                break;
+            }
+        }
         quorum.includes_honest(agreeing, all)
     }
 }
+
+/// If two thirds of the validators would confirm, one sample in 6,000 has none of them.
+const SAMPLE: usize = 8;

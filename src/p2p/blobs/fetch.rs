@@ -10,6 +10,7 @@ use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
+use super::RANGE_BYTES;
 use super::partial::PartialBlob;
 use super::provide::BlobProvider;
 use super::schedule::Schedule;
@@ -134,7 +135,8 @@ impl Fetch {
     async fn run(self: &Arc<Self>, holders: Vec<Arc<Peer>>) -> Result<(), FetchError> {
         let mut spares = self.in_own_order(holders);
         let mut sources = JoinSet::new();
-        let (mut max_sources, mut retired) = (MAX_SOURCES, Vec::new());
+        // Every source costs a handshake, which is wasted if no range is left for it.
+        let (mut max_sources, mut retired) = (MAX_SOURCES.min(self.ranges()), Vec::new());
         loop {
             while sources.len() < max_sources
                 && let Some(peer) = spares.pop_front()
@@ -146,6 +148,10 @@ impl Fetch {
                 });
             }
             let is_last = tokio::select! {
+                () = sleep(HEDGE_DELAY), if max_sources < MAX_SOURCES => {
+                    max_sources = MAX_SOURCES.min(2 * max_sources);
+                    false
+                }
                 () = self.ended.notified() => true,
                 ended = sources.join_next() => {
                     let is_last = ended.is_none();
@@ -179,13 +185,13 @@ impl Fetch {
         }
     }
 
-    /// A different order on every node, to spread the load.
+    /// The first holder, then a different order on every node, to spread the load.
     fn in_own_order(&self, mut holders: Vec<Arc<Peer>>) -> VecDeque<Arc<Peer>> {
-        let own_id = self.provider.endpoint.id();
+        let (own_id, first) = (self.provider.endpoint.id(), holders.first().map(|peer| peer.id));
         holders.sort_by_cached_key(|peer| {
             let mut hasher = blake3::Hasher::new();
             hasher.update(own_id.as_bytes()).update(&self.hash().0).update(&peer.id.0);
-            *hasher.finalize().as_bytes()
+            (Some(peer.id) != first, *hasher.finalize().as_bytes())
         });
         holders.dedup_by_key(|peer| peer.id);
         holders.into()
@@ -202,6 +208,10 @@ impl Fetch {
 
     pub(super) fn size_bytes(&self) -> u64 {
         self.partial.file.size_bytes
+    }
+
+    pub(super) fn ranges(&self) -> usize {
+        usize::try_from(self.size_bytes().div_ceil(RANGE_BYTES)).unwrap_or(usize::MAX)
     }
 
     pub(super) fn schedule(&self) -> MutexGuard<'_, Schedule> {
@@ -265,6 +275,8 @@ async fn blocking<T: Send + 'static>(
 
 /// Concurrent holders. Each may have 8 unverified ranges in memory.
 const MAX_SOURCES: usize = 8;
+/// A blob with fewer ranges begins with fewer holders, and doubles them after this long.
+const HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// More holders are added after this long without a new range.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A fetch fails after this long without a new range, plus what a slow link needs for one.

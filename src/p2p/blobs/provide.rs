@@ -48,6 +48,16 @@ impl BlobProvider {
         let download_rate = Mutex::new(DownloadRate::new(Instant::now()));
         Self { endpoint, protocol, store, max_blob_bytes, download_rate, limit, uploads }
     }
+
+    /// Responds to a member's range requests until the connection ends.
+    pub(in crate::p2p) async fn serve(self: Arc<Self>, peer: Arc<Peer>, connection: Connection) {
+        let mut responses = JoinSet::new();
+        // QUIC bounds the number of open streams.
+        while let Ok((send, receive)) = connection.accept_bi().await {
+            while responses.try_join_next().is_some() {}
+            responses.spawn(respond(self.clone(), peer.clone(), send, receive));
+        }
+    }
 }
 
 /// Accepts blob connections from members.
@@ -74,12 +84,7 @@ impl ProtocolHandler for BlobHandler {
             return Ok(());
         }
         peer.set_reached_us();
-        let mut responses = JoinSet::new();
-        // QUIC bounds the number of open streams.
-        while let Ok((send, receive)) = connection.accept_bi().await {
-            while responses.try_join_next().is_some() {}
-            responses.spawn(respond(self.provider.clone(), peer.clone(), send, receive));
-        }
+        self.provider.clone().serve(peer, connection).await;
         Ok(())
     }
 }

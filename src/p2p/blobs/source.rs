@@ -36,7 +36,14 @@ pub(super) async fn fetch_from(fetch: Arc<Fetch>, peer: Arc<Peer>) {
     let mut failures = 0;
     while failures < MAX_FAILURES {
         let before = fetch.received_from(&peer);
-        let end = match connect(&fetch, &peer).await {
+        // A handshake would cost far more than the transfer of a small blob.
+        let is_small = fetch.size_bytes() <= SMALL_BLOB_BYTES && failures == 0;
+        let existing = peer.current().borrow().clone().filter(|it| is_small && is_open(it));
+        let connection = match existing {
+            Some(connection) => Ok(connection),
+            None => connect(&fetch, &peer).await,
+        };
+        let end = match connection {
             Ok(connection) => fetch_over(&fetch, &peer, connection).await,
             Err(end) => end,
         };
@@ -77,7 +84,7 @@ async fn connect(fetch: &Fetch, peer: &Peer) -> Result<Connection, End> {
 
 async fn fetch_over(fetch: &Arc<Fetch>, peer: &Arc<Peer>, connection: Connection) -> End {
     let mut workers = JoinSet::new();
-    for _ in 0..RANGES_IN_FLIGHT {
+    for _ in 0..RANGES_IN_FLIGHT.min(fetch.ranges()) {
         workers.spawn(fetch_ranges(fetch.clone(), peer.clone(), connection.clone()));
     }
     while let Some(end) = workers.join_next().await {
@@ -181,6 +188,8 @@ async fn request(
 /// A range that brings no byte for this time is given up. On a congested link, repeated loss of one
 /// packet stalls a stream for seconds; a second request covers a holder that has really stopped.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// A blob up to this size is fetched over the connection for messages.
+const SMALL_BLOB_BYTES: u64 = 64 << 10;
 /// Consecutive failures after which a holder is dropped.
 const MAX_FAILURES: u32 = 3;
 /// The initial retry backoff.
