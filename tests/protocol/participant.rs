@@ -105,3 +105,45 @@ fn an_own_update_is_kept_after_a_restarted_trainer_has_replaced_it() {
         node.0.step(Duration::ZERO, &f.ledger, &Inventory { updates, ..Inventory::default() });
     assert_eq!(orders.drop_updates, [other]);
 }
+
+/// The inventory with the published updates of `members`.
+fn holding(f: &Federation, members: &[usize], stored: &StoredUpdate) -> Inventory {
+    let key = |id| UpdateKey::new(id, &f.ledger.pending()[&id].receipt);
+    let updates = members.iter().map(|&member| (key(f.id(member)), stored.clone())).collect();
+    Inventory { updates, ..Inventory::default() }
+}
+
+#[test]
+fn an_update_that_is_known_to_be_malformed_is_not_waited_for() {
+    let (mut f, mut node) = (Federation::new(&rules(4)), Node::new());
+    node.watch(&mut f, &[0, 1, 2], 0, 100);
+    f.each(&[3], Federation::receipt);
+    let mut is_late = |stored| {
+        let orders = node.0.step(Duration::from_secs(101), &f.ledger, &holding(&f, &[3], &stored));
+        orders.statements.contains(&f.late(0).1)
+    };
+    assert!(!is_late(StoredUpdate::Valid([].into())));
+    assert!(is_late(StoredUpdate::Invalid));
+}
+
+#[test]
+fn a_large_federation_batches_held_statements_for_a_bounded_time() {
+    let rules = Rules { max_members: 64, ..rules(64) };
+    let (mut f, mut node) = (Federation::new(&rules), Node::new());
+    f.each(&[0, 1, 2, 3], Federation::receipt);
+    let mut stated = |second, members: &[usize]| {
+        let inventory = holding(&f, members, &StoredUpdate::Valid([].into()));
+        let orders = node.0.step(Duration::from_secs(second), &f.ledger, &inventory);
+        let count = orders.statements.iter().find_map(|payload| match payload {
+            Payload::Held { receipts, .. } => Some(receipts.len()),
+            _ => None,
+        });
+        count.ok_or(orders.wake_at.map(|at| at.as_secs()))
+    };
+    assert_eq!(stated(0, &[0]), Err(Some(7)));
+    assert_eq!(stated(6, &[0, 1]), Err(Some(7)));
+    assert_eq!(stated(7, &[0, 1]), Ok(2));
+    assert_eq!(stated(8, &[0, 1, 2]), Err(Some(15)));
+    // Nothing else is on its way.
+    assert_eq!(stated(9, &[0, 1, 2, 3]), Ok(2));
+}

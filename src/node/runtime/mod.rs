@@ -172,7 +172,8 @@ impl Node {
     async fn work(&mut self, stop: &impl Fn() -> bool) -> Result<(), Error> {
         let mut polled = Duration::ZERO;
         while !stop() && !self.has_left {
-            let next = self.timers.next().unwrap_or(Duration::MAX).min(polled + POLL_INTERVAL);
+            let poll_at = polled + POLL_INTERVAL * self.replica.ledger().pace_factor();
+            let next = self.timers.next().unwrap_or(Duration::MAX).min(poll_at);
             let pause = next.saturating_sub(self.now());
             tokio::select! {
                 Some((from, message)) = self.inbox.recv() => {
@@ -191,7 +192,7 @@ impl Node {
                 let effects = self.replica.timer(self.now(), timer)?;
                 self.perform(effects)?;
             }
-            let is_poll_due = self.now() >= polled + POLL_INTERVAL;
+            let is_poll_due = self.now() >= poll_at;
             if is_poll_due {
                 polled = self.now();
                 self.poll()?;

@@ -16,7 +16,7 @@ use super::evidence::new_evidence;
 use super::log::LogEntry;
 use super::message::Message;
 use super::proposal::{SignedEngineProposal, SignedEngineVote, signed_proposal, signed_vote};
-use super::{Effect, SignedVote, Timer};
+use super::{Effect, SignedVote, Timer, pace_factor};
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, Signature, SigningKey};
 use crate::protocol::Quorum;
 use crate::protocol::transaction::encode;
@@ -207,7 +207,8 @@ impl Host {
         self.effects.push(Effect::Broadcast(message.encode()));
     }
 
-    /// Relays a vote to one other validator, so that conflicting votes soon meet somewhere.
+    /// Relays a vote to one other validator, so that conflicting votes soon meet somewhere. Of
+    /// many validators only a random few relay each vote.
     fn relay(&mut self, vote: &SignedEngineVote) {
         let Some(validators) = &self.validators else { return };
         let signer = vote.message.validator;
@@ -216,6 +217,9 @@ impl Host {
         }
         let members = validators.members();
         let draw = Hash::digest(Domain::Vote, &encode(&(self.relay_secret, vote.signature)));
+        if u32::from(draw.0[2]) % pace_factor(members.len()) != 0 {
+            return;
+        }
         let start = usize::from(u16::from_le_bytes([draw.0[0], draw.0[1]])) % members.len();
         let concerned = [Some(self.id), Some(signer), self.sender];
         let mut others = members.iter().cycle().skip(start).take(members.len());
@@ -226,7 +230,8 @@ impl Host {
 
     fn set_timer(&mut self, timeout: Timeout) {
         if let Some(timer) = Timer::new(self.height, timeout) {
-            let after = timeouts().duration_for(timer.timeout());
+            let validators = self.validators.as_ref().map_or(0, |set| set.members().len());
+            let after = timeouts(pace_factor(validators)).duration_for(timer.timeout());
             self.effects.push(Effect::SetTimer(timer, after));
         }
     }
@@ -244,11 +249,13 @@ impl Host {
 
 /// The initial step timeouts. Each further consensus round adds half a second, so slow links only
 /// cost a few rounds. A dead proposer costs the first timeout.
-fn timeouts() -> LinearTimeouts {
+fn timeouts(factor: u32) -> LinearTimeouts {
+    let (defaults, propose) = (LinearTimeouts::default(), Duration::from_secs(1) * factor);
     LinearTimeouts {
-        propose: Duration::from_secs(1),
-        prevote: Duration::from_millis(500),
-        precommit: Duration::from_millis(500),
-        ..LinearTimeouts::default()
+        propose,
+        prevote: propose / 2,
+        precommit: propose / 2,
+        rebroadcast: defaults.rebroadcast.max(2 * propose),
+        ..defaults
     }
 }

@@ -55,6 +55,7 @@ pub use snapshot::{MAX_SNAPSHOT_BYTES, SnapshotError};
 pub use span::{DrawRecord, MAX_OPEN_DRAWS, SpanPhase, SpanRecord};
 pub use upgrade::{RULES_VERSION, RulesUpgrade, UPGRADE_NOTICE};
 
+use super::consensus::pace_factor;
 use super::transaction::{encode, transaction_id};
 use super::{
     Block, ByzantineFraction, Economy, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Payload, Rules, SpanId,
@@ -161,11 +162,23 @@ impl Ledger {
 
     /// Applies the next block. Returns the ledger after it and what happened.
     pub fn apply(&self, block: &Block) -> Result<(Self, Vec<LedgerEvent>), Refusal> {
+        self.apply_trusting(block, |_| false)
+    }
+
+    /// As [`Ledger::apply`], without verifying again the transactions that `is_verified`.
+    pub(super) fn apply_trusting(
+        &self,
+        block: &Block,
+        is_verified: impl Fn(&Transaction) -> bool,
+    ) -> Result<(Self, Vec<LedgerEvent>), Refusal> {
         self.check_header(block)?;
         let (mut next, mut events) = (self.clone(), Vec::new());
         next.begin_version(&mut events);
         for transaction in &block.transactions {
-            next.check(transaction)?;
+            match is_verified(transaction) {
+                true => next.check_content(transaction)?,
+                false => next.check(transaction)?,
+            }
             next.record(transaction.member(), transaction.id(), &transaction.payload, &mut events);
         }
         next.last_block = block.id();
@@ -256,6 +269,11 @@ impl Ledger {
     /// All members, in the order of their keys.
     pub fn members(&self) -> &BTreeMap<PeerId, MemberRecord> {
         &self.members
+    }
+
+    /// The [`pace_factor`] of the current validators.
+    pub fn pace_factor(&self) -> u32 {
+        pace_factor(self.members.values().filter(|member| member.is_validator()).count())
     }
 
     /// Current rewards and fees.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::pay::share;
-use super::{Ledger, MemberRecord, RefusalReason};
+use super::{Ledger, MemberRecord, PendingUpdate, RefusalReason};
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::Economy;
 
@@ -28,7 +28,7 @@ impl Ledger {
         if !receipts.is_sorted_by(|a, b| a < b) {
             return Err(RefusalReason::ReceiptList);
         }
-        let named = || self.pending.updates.values().filter(|it| receipts.contains(&it.id));
+        let named = || self.pending.updates.values().filter(|it| is_named(receipts, it));
         if receipts.len() > self.pending.updates.len() || named().count() < receipts.len() {
             return Err(RefusalReason::UnknownReceipt);
         }
@@ -53,7 +53,7 @@ impl Ledger {
         received: &[(PeerId, u64)],
     ) {
         let bytes = self.fetched_bytes(id, seat, receipts);
-        for update in self.pending.updates.values_mut().filter(|it| receipts.contains(&it.id)) {
+        for update in self.pending.updates.values_mut().filter(|it| is_named(receipts, it)) {
             update.holders.insert(seat);
         }
         let traffic = self.pending.traffic.entry(seat).or_default();
@@ -68,10 +68,15 @@ impl Ledger {
     /// The total size of those updates that are new to a member and not its own.
     fn fetched_bytes(&self, id: &PeerId, seat: u32, receipts: &[Hash]) -> u64 {
         let new = self.pending.updates.iter().filter(|(author, update)| {
-            *author != id && receipts.contains(&update.id) && !update.holders.contains(&seat)
+            *author != id && is_named(receipts, update) && !update.holders.contains(&seat)
         });
         new.fold(0, |sum, (_, it)| sum.saturating_add(it.receipt.result.update.size_bytes))
     }
+}
+
+/// Whether the sorted `receipts` include that of an update.
+fn is_named(receipts: &[Hash], update: &PendingUpdate) -> bool {
+    receipts.binary_search(&update.id).is_ok()
 }
 
 /// What a member owes for the updates that it has fetched. It comes out of the exchange's reward,

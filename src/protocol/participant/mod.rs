@@ -33,6 +33,8 @@ pub struct Participant {
     /// Statements on their way into a block, and when they were made.
     in_flight: Vec<(Payload, Duration)>,
     stragglers: StragglerTimer,
+    /// Since when this node has had updates that it has not stated yet.
+    held_since: Option<Duration>,
     /// The epoch of each clock, and when this node first saw it.
     epochs: BTreeMap<Window, (u64, Duration)>,
     /// The VRF evaluations for the spans that can be drawn.
@@ -49,6 +51,7 @@ impl Participant {
             key,
             in_flight: Vec::new(),
             stragglers: StragglerTimer::default(),
+            held_since: None,
             epochs: BTreeMap::new(),
             lots: BTreeMap::new(),
             target: None,
@@ -75,8 +78,7 @@ impl Participant {
             wanted.extend(inventory.receipt.clone().map(Payload::Receipt));
         }
         if own.is_validator() {
-            wanted.extend(self.held(ledger, own, inventory));
-            wanted.extend(self.timed_statements(now, ledger, &mut orders));
+            wanted.extend(self.timed_statements(now, ledger, own, inventory, &mut orders));
             wanted.extend(snapshots(ledger, inventory).filter(|_| !storage.has_diverged()));
             wanted.extend(self.draws(ledger, own));
         }
@@ -143,15 +145,39 @@ impl Participant {
         (!receipts.is_empty()).then_some(Payload::Held { exchange, receipts, received })
     }
 
-    /// The `Late` and `Tick` statements that are due. Orders a wake-up for the next one.
+    /// The `Held` statement and when it is due. While further updates are on their way, a large
+    /// federation batches them: n statements of n members, each sent to all, would be n³ messages.
+    fn batch_held(
+        &mut self,
+        now: Duration,
+        ledger: &Ledger,
+        held: Option<Payload>,
+        is_fetching: bool,
+    ) -> Option<(Duration, Payload)> {
+        let since = self.held_since.take().unwrap_or(now);
+        let delay = HELD_DELAY * (ledger.pace_factor() - 1) * u32::from(is_fetching);
+        self.held_since = (held.is_some() && now < since + delay).then_some(since);
+        Some((since + delay, held?))
+    }
+
+    /// The `Held`, `Late` and `Tick` statements that are due. Orders a wake-up for the next one.
     fn timed_statements(
         &mut self,
         now: Duration,
         ledger: &Ledger,
+        own: &MemberRecord,
+        inventory: &Inventory,
         orders: &mut Orders,
     ) -> Vec<Payload> {
-        let late = Payload::Late { exchange: ledger.open_exchange() };
-        let mut timed = Vec::from_iter(self.stragglers.deadline(now, ledger).map(|at| (at, late)));
+        let (exchange, held) = (ledger.open_exchange(), self.held(ledger, own, inventory));
+        let is_fetching = orders.fetch_updates.iter().any(|key| key.exchange == exchange);
+        let mut timed = Vec::from_iter(self.batch_held(now, ledger, held, is_fetching));
+        let is_malformed = |id: &PeerId| {
+            let key = ledger.pending().get(id).map(|it| UpdateKey::new(*id, &it.receipt));
+            key.and_then(|key| inventory.updates.get(&key)) == Some(&StoredUpdate::Invalid)
+        };
+        let late_at = self.stragglers.deadline(now, ledger, is_malformed);
+        timed.extend(late_at.map(|at| (at, Payload::Late { exchange })));
         for window in Window::ALL {
             let epoch = ledger.epoch(window);
             let seen = self.epochs.entry(window).or_insert((epoch, now));
@@ -237,3 +263,5 @@ fn snapshots<'a>(
 
 /// A statement that no block has included for this long is made again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(30);
+/// How much longer `Held` statements are batched for each step of the pace factor.
+const HELD_DELAY: Duration = Duration::from_secs(1);

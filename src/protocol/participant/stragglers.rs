@@ -25,8 +25,14 @@ struct Measurement {
 
 impl StragglerTimer {
     /// Observes the ledger. Returns when this node considers the open exchange late, if that has a
-    /// quorum and waits for someone.
-    pub fn deadline(&mut self, now: Duration, ledger: &Ledger) -> Option<Duration> {
+    /// quorum and waits for someone. It does not wait for a member whose published update
+    /// `is_malformed`: no honest node will hold it, and its receipt cannot be replaced.
+    pub fn deadline(
+        &mut self,
+        now: Duration,
+        ledger: &Ledger,
+        is_malformed: impl Fn(&PeerId) -> bool,
+    ) -> Option<Duration> {
         if ledger.open_exchange() != self.exchange {
             self.finish_exchange(now, ledger);
         }
@@ -43,13 +49,17 @@ impl StragglerTimer {
             return None;
         }
         // Nobody can stretch an exchange beyond this, by slowing down or by announcing itself late.
-        let (start, usual) = (*self.quorum_at.get_or_insert(now) + 2 * SLACK, self.usual(ledger));
+        let (slack, usual) = (slack(ledger), self.usual(ledger));
+        let start = *self.quorum_at.get_or_insert(now) + 2 * slack;
         let deadlines = self.awaited.iter().map(|(id, since)| {
+            if is_malformed(id) {
+                return now;
+            }
             // An update without stake adds nothing to the model, and anybody can promise one.
             let has_stake = ledger.members().get(id).is_some_and(|member| member.stake > 0);
             let limit = start + if has_stake { usual * MAX_DELAY } else { usual / 2 };
             let expected = self.expected(id, ledger);
-            expected.map_or(limit, |time| (*since + time * OWN_DELAY + SLACK).min(limit))
+            expected.map_or(limit, |time| (*since + time * OWN_DELAY + slack).min(limit))
         });
         deadlines.max()
     }
@@ -74,7 +84,7 @@ impl StragglerTimer {
         // succession, and a network outage would be waited for again several times over.
         let before = self.recent.get(id).map_or(Duration::ZERO, |before| before.time);
         let known = if before.is_zero() { self.usual(ledger) } else { before };
-        let most = if known.is_zero() { Duration::MAX } else { known * MAX_DELAY + SLACK };
+        let most = if known.is_zero() { Duration::MAX } else { known * MAX_DELAY + slack(ledger) };
         let time = now.saturating_sub(since).clamp(before * 3 / 4, most);
         self.recent.insert(*id, Measurement { time, batches });
     }
@@ -95,9 +105,12 @@ impl StragglerTimer {
     }
 }
 
+/// Covers blocks, polling and scheduling noise, which dominate very short exchanges.
+fn slack(ledger: &Ledger) -> Duration {
+    Duration::from_secs(3) + Duration::from_secs(2) * ledger.pace_factor()
+}
+
 /// A member is a straggler after this many times its own recent time.
 const OWN_DELAY: u32 = 2;
 /// An exchange with a quorum waits for at most this many usual exchanges.
 const MAX_DELAY: u32 = 4;
-/// Covers blocks, polling and scheduling noise, which dominate very short exchanges.
-const SLACK: Duration = Duration::from_secs(5);

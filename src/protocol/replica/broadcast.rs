@@ -3,6 +3,7 @@
 use std::mem::take;
 use std::time::Duration;
 
+use super::chain::Chain;
 use super::mempool::MAX_OF_MEMBER;
 use super::message::Message;
 use super::{Outcome, Replica, ReplicaEffect, ReplicaTimer};
@@ -40,7 +41,7 @@ impl<O: Consensus> Replica<O> {
 
     /// Announces this replica's height, and retransmits long-pending transactions.
     pub(super) fn announce(&mut self, now: Duration) -> Outcome {
-        let interval = self.pace.announce_interval;
+        let interval = self.pace.announce_interval * self.ledger().pace_factor();
         let mut effects = vec![ReplicaEffect::SetTimer(ReplicaTimer::Announce, interval)];
         // Otherwise announcements would dominate an idle node's work.
         let height = self.chain.ledger.height();
@@ -52,14 +53,26 @@ impl<O: Consensus> Replica<O> {
             effects.push(ReplicaEffect::Broadcast(Message::Height(height).encode()));
         }
         effects.extend(self.challenge_others());
-        let since = now.saturating_sub(interval * 2);
-        let waiting = self.chain.mempool.waiting_since(since, &self.chain.ledger);
-        if !waiting.is_empty() {
-            effects.push(ReplicaEffect::Broadcast(Message::Transactions(waiting).encode()));
-        }
+        effects.extend(self.retransmit(now.saturating_sub(interval * 2)));
         effects.extend(self.say(now, Vec::new())?);
         effects.extend(self.continue_chain(now)?);
         Ok(effects)
+    }
+
+    /// Repeats the transactions that have waited `since` then: this member's to everyone, and those
+    /// of others to one validator in turn. If everyone repeated everything to everyone, a slow
+    /// block would cause traffic that makes it slower still.
+    fn retransmit(&mut self, since: Duration) -> Vec<ReplicaEffect> {
+        let (id, Chain { ledger, mempool, .. }) = (self.id(), &self.chain);
+        let [own, others] = [true, false].map(|is_own| {
+            let waiting = mempool.waiting_since(since, ledger, |it| (it.member() == id) == is_own);
+            (!waiting.is_empty()).then(|| Message::Transactions(waiting).encode())
+        });
+        let peers = ledger.validators().into_iter().map(|it| it.id).filter(|peer| *peer != id);
+        let next = peers.min_by_key(|peer| (*peer <= self.gossiped_to, *peer));
+        self.gossiped_to = next.unwrap_or(id);
+        let gossip = next.zip(others).map(|(to, message)| ReplicaEffect::Send(to, message));
+        own.map(ReplicaEffect::Broadcast).into_iter().chain(gossip).collect()
     }
 
     /// Whether this member's statements, except payments, are withheld.

@@ -44,10 +44,14 @@ impl Chain {
 
     /// Applies a decided block.
     pub fn apply(&mut self, block: &Block) -> Result<Vec<LedgerEvent>, Refusal> {
-        let (ledger, events) = self.ledger.apply(block)?;
+        let (ledger, events) = self.ledger_after(block)?;
         self.previous = Some(std::mem::replace(&mut self.ledger, ledger));
         self.mempool.keep_acceptable(&self.ledger);
         Ok(events)
+    }
+
+    fn ledger_after(&self, block: &Block) -> Result<(Ledger, Vec<LedgerEvent>), Refusal> {
+        self.ledger.apply_trusting(block, |transaction| self.mempool.has_verified(transaction))
     }
 
     /// Continues from a later ledger.
@@ -73,6 +77,6 @@ impl Application for Chain {
     }
 
     fn check(&self, block: &Block) -> bool {
-        self.ledger.apply(block).is_ok()
+        self.ledger_after(block).is_ok()
     }
 }

@@ -42,6 +42,11 @@ impl Mempool {
         self.waiting.contains_key(id)
     }
 
+    /// Whether this transaction waits here with the same signature, which is therefore valid.
+    pub fn has_verified(&self, transaction: &Transaction) -> bool {
+        self.waiting.get(&transaction.id()).is_some_and(|it| it.transaction == *transaction)
+    }
+
     /// Whether another transaction of this kind and from this signer can wait.
     pub fn has_room(&self, transaction: &Transaction) -> bool {
         let of = |counts: &BTreeMap<_, _>| counts.get(&transaction.member()).copied().unwrap_or(0);
@@ -78,9 +83,14 @@ impl Mempool {
 
     /// Acceptable transactions that have waited since `time`, up to one message's worth. An
     /// attacker's statements about the far future must not displace them.
-    pub fn waiting_since(&self, time: Duration, ledger: &Ledger) -> Vec<Transaction> {
+    pub fn waiting_since(
+        &self,
+        time: Duration,
+        ledger: &Ledger,
+        is_wanted: impl Fn(&Transaction) -> bool,
+    ) -> Vec<Transaction> {
         let old = self.waiting.values().filter(|waiting| waiting.since <= time);
-        let old = old.map(|waiting| &waiting.transaction);
+        let old = old.map(|waiting| &waiting.transaction).filter(|it| is_wanted(it));
         let mut room = MAX_BLOCK_BYTES;
         let fits = |transaction: &&Transaction| {
             let rest = room.checked_sub(encode(*transaction).len());
@@ -117,6 +127,19 @@ mod tests {
     use super::*;
     use crate::crypto::SigningKey;
     use crate::protocol::Amount;
+
+    #[test]
+    fn a_waiting_transaction_does_not_vouch_for_another_signature() {
+        let key = SigningKey::from_secret(&[1; 32]);
+        let signed = Transaction::new(&key, Hash([1; 32]), Payload::Late { exchange: 0 });
+        let mut mempool = Mempool::default();
+        assert!(!mempool.has_verified(&signed));
+        mempool.insert(signed.id(), signed.clone(), Duration::ZERO);
+        let mut forged = signed.clone();
+        forged.signature.signature.0[0] ^= 1;
+        assert_eq!(forged.id(), signed.id());
+        assert!(mempool.has_verified(&signed) && !mempool.has_verified(&forged));
+    }
 
     #[test]
     fn payments_do_not_crowd_out_statements() {

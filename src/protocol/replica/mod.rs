@@ -36,7 +36,8 @@ pub use forwarding::separated_message;
 use message::Message;
 pub use message::{MAX_MESSAGE_BYTES, decided_message};
 
-/// A replica's timing parameters, which may differ between members.
+/// A replica's timing parameters, which may differ between members. They are multiplied by the
+/// ledger's [`pace_factor`](Ledger::pace_factor).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
     /// Time between a decision and the next block.
@@ -130,6 +131,8 @@ pub struct Replica<O> {
     decided_at: Duration,
     /// The last announced height, and the intervals since then.
     announced: Option<(u64, u32)>,
+    /// The last validator in the rotation of retransmissions.
+    gossiped_to: PeerId,
     catch_up: CatchUp,
     forwarding: Forwarding,
     challenge: Option<Hash>,
@@ -162,6 +165,7 @@ impl<O: Consensus> Replica<O> {
             ordered_height: 0,
             decided_at: Duration::ZERO,
             announced: None,
+            gossiped_to: key.public_key(),
             key,
             pace,
             consensus,
@@ -296,11 +300,15 @@ impl<O: Consensus> Replica<O> {
         if !self.may_start_height() || !self.chain.wants_block() {
             return Ok(Vec::new());
         }
-        let due = self.decided_at + self.pace.block_interval;
+        let due = self.decided_at + self.block_interval();
         if self.chain.ledger.height() > 0 && now < due {
             return Ok(vec![ReplicaEffect::SetTimer(ReplicaTimer::NextBlock, due - now)]);
         }
         self.start_height(now, &[])
+    }
+
+    fn block_interval(&self) -> Duration {
+        self.pace.block_interval * self.ledger().pace_factor()
     }
 
     /// The engine cannot begin to vote in the middle of a height, so a member that the next block
@@ -391,7 +399,7 @@ impl<O: Consensus> Replica<O> {
         self.check_current();
         let mut effects = vec![ReplicaEffect::Store { block, certificate }];
         effects.extend(events.into_iter().map(ReplicaEffect::Happened));
-        effects.push(ReplicaEffect::SetTimer(ReplicaTimer::NextBlock, self.pace.block_interval));
+        effects.push(ReplicaEffect::SetTimer(ReplicaTimer::NextBlock, self.block_interval()));
         Ok(effects)
     }
 }

@@ -153,7 +153,7 @@ impl Chain {
         } else if self.ledger.height() > 0 {
             return;
         }
-        let deadline = self.timer.deadline(Duration::from_nanos(now), &self.ledger);
+        let deadline = self.timer.deadline(Duration::from_nanos(now), &self.ledger, |_| false);
         self.late_at = deadline.map(|at| at.as_nanos().try_into().unwrap_or(Nanos::MAX));
     }
 }

@@ -118,7 +118,7 @@ fn statements_about_a_far_future_take_little_room_and_stop_no_repeats() {
     replica.receive(SECOND, replica_id(2, ledger), &honest).unwrap();
     let effects = replica.timer(9 * SECOND, ReplicaTimer::Announce).unwrap();
     let repeated = effects.iter().find_map(|effect| match effect {
-        ReplicaEffect::Broadcast(message) if message[0] == 1 => Some(message),
+        ReplicaEffect::Send(_, message) if message[0] == 1 => Some(message),
         _ => None,
     });
     assert_eq!(repeated, Some(&honest));

@@ -106,6 +106,22 @@ fn four_members_train_one_model() {
     assert!(blocks < 200, "{blocks} blocks for 20 exchanges");
 }
 
+/// With timers that suit four members, every block would outlast them and cause a flood of
+/// retransmissions and further consensus rounds.
+#[test]
+fn slow_blocks_of_a_large_federation_cause_no_message_storm() {
+    const COUNT: usize = 24;
+    let mut network =
+        federation_with(Rules { max_members: COUNT as u32, ..rules(COUNT) }, 1, &[HONEST; COUNT]);
+    network.conditions.delay = SECOND / 2..3 * SECOND / 2;
+    assert!(run_to(&mut network, 1, 60 * SECOND), "at {:?}", network.now);
+    check(&network);
+    assert_eq!(last_counted(ledger(&network, 0)).len(), COUNT);
+    let per_pair = network.messages as usize / (COUNT * (COUNT - 1));
+    println!("{per_pair} messages per pair in {:?}", network.now);
+    assert!(per_pair < 40, "{per_pair} messages per pair of members");
+}
+
 #[test]
 fn a_finished_run_pays_everything_and_falls_silent() {
     let rules = Rules { total_batches: 4 * 2 * 5, audit_percent: 100, ..rules(4) };
