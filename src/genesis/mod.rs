@@ -246,6 +246,12 @@ impl Genesis {
         Plan::new(&self.parts(&run), dataset)
     }
 
+    /// A founder's name, or the first digits of any other key.
+    pub fn member_name(&self, key: &PeerId) -> String {
+        let founder = self.members.iter().find(|member| member.key == *key);
+        founder.map_or_else(|| format!("{:.8}", key.to_string()), |member| member.name.clone())
+    }
+
     /// Tokens in a batch. A member reads one or more of them in an inner step.
     pub fn tokens_per_batch(&self) -> u64 {
         (self.train.batch_sequences as u64).saturating_mul(self.train.seq_len as u64)
@@ -278,6 +284,13 @@ mod tests {
             ..GenesisMember::default()
         };
         Genesis { members: (1..4).map(member).collect(), ..Genesis::default() }
+    }
+
+    #[test]
+    fn members_are_named_briefly() {
+        let genesis = genesis();
+        assert_eq!(genesis.member_name(&genesis.members[0].key), genesis.members[0].name);
+        assert_eq!(genesis.member_name(&PeerId([0xab; 32])), "abababab");
     }
 
     #[test]

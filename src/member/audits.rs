@@ -51,8 +51,9 @@ impl MemberTrainer<'_> {
     fn audit(&mut self, order: &AuditOrder, report: Report<'_>) -> Result<(), Exit> {
         let (AuditOrder { span, end, .. }, begun) = (*order, self.now);
         let (mut testified, mut retry_after) = (None, LONG_RETRY);
+        let author = self.engine.setup.genesis.member_name(&span.author);
         let warn = |why: &str| {
-            tracing::warn!("cannot audit {} from exchange {}: {why}", span.author, span.first);
+            tracing::warn!("cannot audit {author} from round {}: {why}", span.first);
         };
         match self.confirmed_replay(order) {
             Ok(Some(ReplayOutcome::Finished { finding, key })) => {

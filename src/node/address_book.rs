@@ -69,6 +69,9 @@ pub(super) struct AddressBook {
     federation: Hash,
     first: BTreeMap<PeerId, GenesisMember>,
     contacts: BTreeMap<PeerId, SignedContact>,
+    /// Other members' current invitees. They are neither stored nor passed on, because one member
+    /// can invite any number of keys in turn.
+    invitees: BTreeMap<PeerId, SignedContact>,
 }
 
 impl AddressBook {
@@ -76,7 +79,8 @@ impl AddressBook {
     pub fn open(path: PathBuf, genesis: &Genesis) -> Result<Self, Error> {
         let federation = genesis.hash();
         let first = genesis.members.iter().map(|member| (member.key, member.clone())).collect();
-        let mut book = Self { path, federation, first, contacts: BTreeMap::new() };
+        let (contacts, invitees) = Default::default();
+        let mut book = Self { path, federation, first, contacts, invitees };
         if let Some(bytes) = files::read(&book.path)? {
             // Damaged entries are fetched again from peers.
             book.merge(borsh::from_slice(&bytes).unwrap_or_default(), |_| true)?;
@@ -106,6 +110,15 @@ impl AddressBook {
         Ok(is_changed)
     }
 
+    /// Adopts the contacts of the ledger's invitees, and forgets those of earlier ones.
+    pub fn merge_invitees(&mut self, contacts: &[SignedContact], ledger: &Ledger) {
+        let is_invited = |id: PeerId| ledger.members().values().any(|it| it.invites() == Some(id));
+        self.invitees.retain(|id, _| is_invited(*id));
+        let new =
+            contacts.iter().filter(|it| is_invited(it.member()) && it.is_valid(self.federation));
+        self.invitees.extend(new.map(|it| (it.member(), it.clone())));
+    }
+
     /// All contacts.
     pub fn all(&self) -> Vec<SignedContact> {
         self.contacts.values().cloned().collect()
@@ -113,7 +126,7 @@ impl AddressBook {
 
     /// A node's contact.
     pub fn contact(&self, id: &PeerId) -> Option<&Contact> {
-        self.contacts.get(id).map(|signed| &signed.contact)
+        self.contacts.get(id).or(self.invitees.get(id)).map(|signed| &signed.contact)
     }
 
     /// A member's name, or a prefix of its key; both if it reuses a founding member's name.

@@ -1,5 +1,6 @@
 //! The member list in the node's directory, for commands and the dashboard.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -18,8 +19,8 @@ pub struct MemberList {
     pub height: u64,
     /// All members, in the order of their keys.
     pub members: Vec<ListedMember>,
-    /// Invitees that await approval.
-    pub invited: Vec<PeerId>,
+    /// Invitees that await approval, with the names that they have chosen, once these are known.
+    pub invited: BTreeMap<PeerId, Option<String>>,
 }
 
 /// A member.
@@ -47,9 +48,8 @@ impl MemberList {
             is_validator: record.standing == MemberStanding::Validator,
             sockets: book.address(key).sockets,
         });
-        let mut invited: Vec<_> = ledger.members().values().filter_map(|m| m.invites()).collect();
-        invited.sort();
-        invited.dedup();
+        let invited = ledger.members().values().filter_map(|member| member.invites());
+        let invited = invited.map(|id| (id, book.contact(&id).map(|_| book.name(&id)))).collect();
         Self { height: ledger.height(), members: members.collect(), invited }
     }
 

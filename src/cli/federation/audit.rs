@@ -12,7 +12,7 @@ use crate::cli::output::Stdout;
 use crate::cli::progress::SlowNotice;
 use crate::cli::{CommandStatus, Failure, ranks};
 use crate::config::RunConfig;
-use crate::crypto::{Domain, Hash, PeerId, random_bytes};
+use crate::crypto::{Domain, Hash, random_bytes};
 use crate::files::{self, ScratchDir};
 use crate::genesis::{Genesis, arithmetic_name};
 use crate::history::History;
@@ -21,7 +21,7 @@ use crate::job::federation::{
     node_history,
 };
 use crate::job::{self, Rank};
-use crate::node::{self, short_id};
+use crate::node;
 
 /// Arguments of `audit federation`.
 #[derive(Debug, clap::Args)]
@@ -248,7 +248,7 @@ impl Report<'_> {
         replay: Option<(SpanVerdict, f64)>,
         out: &mut Stdout,
     ) -> Result<(), Failure> {
-        let (name, arithmetic) = (member_name(self.genesis, &span.id.author), span.arithmetic);
+        let (name, arithmetic) = (self.genesis.member_name(&span.id.author), span.arithmetic);
         let mut about = format!("{name}, rounds {} to {}", span.id.first, span.end - 1);
         about += &format!(" ({}, {} batches)", arithmetic_name(arithmetic), span.batches);
         if self.archive.chain.is_some() && !self.archive.confirms(span) {
@@ -296,7 +296,7 @@ impl Report<'_> {
 
     fn json(&self, span: &ArchivedSpan, verdict: Option<&SpanVerdict>) -> serde_json::Value {
         json!({
-            "member": member_name(self.genesis, &span.id.author),
+            "member": self.genesis.member_name(&span.id.author),
             "key": span.id.author,
             "first_round": span.id.first,
             "last_round": span.end - 1,
@@ -307,12 +307,6 @@ impl Report<'_> {
             "replay": verdict,
         })
     }
-}
-
-/// A founder's name, or the beginning of another member's key.
-pub(super) fn member_name(genesis: &Genesis, key: &PeerId) -> String {
-    let founder = genesis.members.iter().find(|member| member.key == *key);
-    founder.map_or_else(|| short_id(key), |member| member.name.clone())
 }
 
 /// The name of the chain in an archive.

@@ -191,6 +191,14 @@ pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         dims.vocab
     ))?;
     show_growth(genesis, out)?;
+    let span_steps = genesis.span_rounds().saturating_mul(genesis.outer.inner_steps);
+    let ramp_steps = genesis.outer.restart_ramp_steps;
+    if ramp_steps > 1 && ramp_steps >= span_steps.div_ceil(2) {
+        tracing::warn!(
+            "outer.restart_ramp_steps: the learning rate ramps up for {ramp_steps} steps in every \
+             span of {span_steps}, which slows learning; use a fifth of federation.span_steps"
+        );
+    }
     out.line(format_args!(
         "rounds      {} if all take part, each of {} inner steps of {} tokens per member",
         genesis.rounds(),

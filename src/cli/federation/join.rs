@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::node;
 use super::node::set_genesis;
@@ -20,8 +20,7 @@ use crate::node::{
     load_or_create_key, short_id,
 };
 use crate::protocol::Amount;
-use crate::train::{StopReasons, StopSignal};
-use crate::{backend, model};
+use crate::train::StopSignal;
 
 /// A newcomer's options.
 pub struct Choices<'a> {
@@ -160,41 +159,17 @@ fn check_machine(
     genesis: &Genesis,
     format: &UpdateFormat,
     welcome: &Welcome,
-) -> Result<Vec<(&'static str, Readiness)>, Failure> {
-    let size = welcome.model_size as usize;
-    // The model may have grown since the genesis.
-    let genesis = &Genesis { model: model::Config::of_dims(format.dims(size)), ..genesis.clone() };
-    let mut checks = vec![
-        ("clock", Readiness::of_clock(welcome.time)),
-        ("disk", Readiness::of_disk(dir, genesis, format, size)?),
-    ];
-    match FederatedJob::open(genesis) {
-        Ok(job) => {
-            let memory = Readiness::of_memory(&job.plan().job(), format.snapshot_bytes(size));
-            let fits = !matches!(memory, Readiness::Bad(..));
-            let data = Readiness::Good("matches the federation's dataset".into());
-            checks.extend([("data", data), ("memory", memory)]);
-            if fits {
-                let seconds = step_seconds(&job)? * genesis.outer_settings()?.inner_steps as f64;
-                checks.push(("speed", Readiness::of_speed(seconds, welcome.round_ms)));
-            }
-        }
-        Err(error) => {
-            let remedy = "copy the dataset from another member, and pass it with --data";
-            checks.push(("data", Readiness::Bad(error.to_string(), remedy)));
-        }
-    }
-    Ok(checks)
-}
-
-/// Times an inner step, after one for warm-up.
-fn step_seconds(job: &FederatedJob) -> Result<f64, Failure> {
-    let mut trainer = job.trainer(&backend::Config::default())?;
-    let batch = job.loader.sequences(0, 0, job.plan().train.batch_sequences)?;
-    trainer.step(&batch, StopReasons::NONE)?;
-    let begun = Instant::now();
-    trainer.step(&batch, StopReasons::NONE)?;
-    Ok(begun.elapsed().as_secs_f64())
+) -> Result<[(&'static str, Readiness); 3], Failure> {
+    // The trainer finds the dataset through the node's directory.
+    let data = match FederatedJob::open(genesis) {
+        Ok(_) => Readiness::Good("matches the federation's dataset".into()),
+        Err(error) => Readiness::Bad(
+            error.to_string(),
+            "copy the dataset from another member, and pass it with --data",
+        ),
+    };
+    let disk = Readiness::of_disk(dir, genesis, format, welcome.model_size as usize)?;
+    Ok([("clock", Readiness::of_clock(welcome.time)), ("disk", disk), ("data", data)])
 }
 
 fn print_checks(checks: &[(&str, Readiness)], port: u16, out: &mut Stdout) -> Result<(), Failure> {
@@ -218,6 +193,6 @@ fn print_checks(checks: &[(&str, Readiness)], port: u16, out: &mut Stdout) -> Re
         return Ok(());
     }
     let bad = bad.join(", ");
-    Err(format!("this machine cannot be a member yet: {bad}; see above. An invitation stays valid")
+    Err(format!("this machine cannot run a node yet: {bad}; see above. An invitation stays valid")
         .into())
 }

@@ -347,7 +347,7 @@ fn start_commands(dir: &Path) -> StartCommands {
 fn accept(dir: &Path, key: Option<PeerId>, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let waiting = MemberList::read(dir).ok_or(node::Error::NotStarted)?.invited;
     match key {
-        Some(key) if !waiting.contains(&key) => {
+        Some(key) if !waiting.contains_key(&key) => {
             return Err(format!("{key} is not waiting; omit the key to list who is").into());
         }
         Some(key) => {
@@ -356,7 +356,12 @@ fn accept(dir: &Path, key: Option<PeerId>, out: &mut Stdout) -> Result<CommandSt
         }
         None if waiting.is_empty() => out.line("nobody is waiting")?,
         None => {
-            waiting.iter().try_for_each(|key| out.line(key))?;
+            for (key, name) in &waiting {
+                match name {
+                    Some(name) => out.line(format_args!("{key}  calls itself {name}"))?,
+                    None => out.line(key)?,
+                }
+            }
             let dir = dir.display().to_string();
             next_commands(
                 out,

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::audit::member_name;
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{Failure, summary};
 use crate::genesis::{Genesis, arithmetic_name};
@@ -95,7 +94,7 @@ impl<'a> MemberPrinter<'a> {
                     }
                     None => "it could not be replayed".to_owned(),
                 };
-                let (name, seconds) = (member_name(self.genesis, &span.author), time.as_secs_f64());
+                let (name, seconds) = (self.genesis.member_name(&span.author), time.as_secs_f64());
                 let rounds = format!("rounds {} to {}", span.first, end.saturating_sub(1));
                 format!("audit of {name}, {rounds}: {found}; {seconds:.1} s")
             }

@@ -17,8 +17,6 @@ pub struct Welcome {
     pub contacts: Vec<SignedContact>,
     /// The member's Unix time.
     pub time: u64,
-    /// The usual time of a round, in milliseconds, if it is known.
-    pub round_ms: Option<u64>,
     /// How often the model has grown.
     pub model_size: u32,
 }

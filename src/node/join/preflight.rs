@@ -1,4 +1,5 @@
-//! Preflight checks: whether a machine can be a member, before it asks for admission.
+//! Preflight checks: whether a machine can run a node, before it asks for admission. The trainer
+//! may run elsewhere, and checks its own machine.
 
 use std::io;
 use std::path::Path;
@@ -6,7 +7,6 @@ use std::path::Path;
 use crate::crypto::Hash;
 use crate::genesis::{Genesis, NodeFootprint, UpdateFormat};
 use crate::node::unix_time;
-use crate::parallel::{self, RankMemory, RankPosition, TrainingJob};
 use crate::protocol::StorageBounds;
 
 /// The result of one check, with what was found and the remedy.
@@ -53,27 +53,6 @@ impl Readiness {
         let what = format!("{} free, about {} needed", gib(free), gib(needed));
         let remedy = "free up space, or choose another disk with --dir";
         Ok(if free >= needed { Self::Good(what) } else { Self::Bad(what, remedy) })
-    }
-
-    /// Checks the memory for a trainer of `job`, and a node whose outer state has `state_bytes`.
-    pub fn of_memory(job: &TrainingJob, state_bytes: u64) -> Self {
-        let trainer = RankMemory::predict(job, &RankPosition::single_rank(&job.dims)).total();
-        let needed = trainer + 4 * state_bytes;
-        let Some(free) = parallel::available_bytes() else {
-            return Self::Good(format!("about {} needed", gib(needed)));
-        };
-        let what = format!("{} free, about {} needed for node and trainer", gib(free), gib(needed));
-        let remedy = "stop other programs, or use a machine with more memory";
-        if free >= needed { Self::Good(what) } else { Self::Bad(what, remedy) }
-    }
-
-    /// Compares the seconds that this machine needs for a round with the federation's round time.
-    pub fn of_speed(own: f64, round_ms: Option<u64>) -> Self {
-        let what = format!("{own:.1} s for the steps of a round");
-        let Some(usual) = round_ms.map(|ms| ms as f64 / 1000.0) else { return Self::Good(what) };
-        let what = format!("{what}; rounds take {usual:.1} s");
-        let remedy = "this member will often be a straggler; use more cores or a GPU";
-        if own <= 1.5 * usual.max(1.0) { Self::Good(what) } else { Self::Poor(what, remedy) }
     }
 }
 

@@ -131,19 +131,27 @@ impl Node {
     /// Requests contacts from the members, round-robin.
     fn ask_for_contacts(&mut self) {
         let (now, ledger) = (self.now(), self.replica.ledger());
-        let pause = match self.membership.book.is_incomplete(ledger) {
+        let (book, connected) = (&self.membership.book, self.network.connected());
+        let has_unknown_invitee = |id: &&PeerId| {
+            let invitee = ledger.members().get(id).and_then(|member| member.invites());
+            invitee.is_some_and(|invitee| book.contact(&invitee).is_none())
+        };
+        let inviters: Vec<_> = connected.iter().filter(has_unknown_invitee).collect();
+        let pause = match book.is_incomplete(ledger) || !inviters.is_empty() {
             true => INCOMPLETE_INTERVAL,
             false => CONTACTS_INTERVAL,
         };
-        let peers = self.network.peers();
-        let connected: Vec<_> =
-            peers.into_iter().filter(|(_, info)| info.route.is_some()).map(|(id, _)| id).collect();
         if connected.is_empty() || now < self.membership.asked + pause {
             return;
         }
-        self.membership.asked = now;
-        self.membership.questions += 1;
-        let peer = connected[self.membership.questions % connected.len()];
+        // Only its inviter knows a newcomer, but one that does not must not get all turns.
+        let turn = self.membership.questions;
+        let peer = match inviters.is_empty() || turn % 2 == 1 {
+            true => connected.iter().nth(turn % connected.len()),
+            false => inviters.get(turn / 2 % inviters.len()).copied(),
+        };
+        let Some(&peer) = peer else { return };
+        (self.membership.asked, self.membership.questions) = (now, turn + 1);
         let network = self.network.clone();
         self.tasks.spawn(async move {
             let request = NodeRequest::Contacts.encode();
@@ -155,6 +163,7 @@ impl Node {
 
     /// Merges received contacts of members.
     pub(super) fn take_contacts(&mut self, contacts: Vec<SignedContact>) -> Result<(), Error> {
+        self.membership.book.merge_invitees(&contacts, self.replica.ledger());
         let members = self.replica.ledger().members();
         self.membership.book.merge(contacts, |id| members.contains_key(id))?;
         Ok(())
@@ -236,7 +245,6 @@ impl Node {
             validators,
             contacts: self.membership.book.all(),
             time: unix_time(),
-            round_ms: self.reporter.round_time().map(|time| time.as_millis() as u64),
             model_size: self.replica.ledger().growths().exchanges.len() as u32,
         }))
     }

@@ -124,3 +124,46 @@ fn standing(ledger: &Ledger, member: &MemberRecord) -> String {
         MemberStanding::Validator => "votes".into(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::crypto::Hash;
+    use crate::protocol::{
+        AcceptedUpdate, ArithmeticId, BlobRef, DataShare, ExchangePlan, SchedulePosition,
+        WorkResult,
+    };
+
+    fn update(loss: f32, weight: u64) -> AcceptedUpdate {
+        let (update, losses) =
+            (BlobRef { hash: Hash([0; 32]), size_bytes: 1 }, vec![loss.to_bits()]);
+        let receipt = Receipt {
+            exchange: 0,
+            span_start: 0,
+            outer_state: Hash([0; 32]),
+            arithmetic: ArithmeticId(0),
+            batches: 1,
+            requested_batches: 1,
+            largest_size: 0,
+            result: WorkResult { update, losses, execution_key: None, epsilon_millionths: None },
+        };
+        let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
+        AcceptedUpdate { member: PeerId::from_index(0), weight, data, receipt }
+    }
+
+    #[test]
+    fn a_minority_of_the_stake_cannot_set_the_displayed_loss() {
+        let shown = |claims: &[(f32, u64)]| {
+            let schedule =
+                SchedulePosition { batches_before: 0, batches_per_step: 1, total_batches: 1 };
+            let plan = ExchangePlan { exchange: 0, first_step: 0, steps: 1, size: 0, schedule };
+            let updates = claims.iter().map(|&(loss, weight)| update(loss, weight)).collect();
+            median_loss(&ClosedExchange { plan, grows: false, byzantine_weight: 0, updates })
+        };
+        assert_eq!(shown(&[(3.0, 1), (1e30, 1), (2.0, 1)]), Some(3.0));
+        // Identities do not count, only their stake.
+        assert_eq!(shown(&[(0.0, 1), (0.0, 1), (0.0, 0), (3.0, 3)]), Some(3.0));
+        assert_eq!(shown(&[(f32::NAN, 5), (2.0, 1)]), Some(2.0));
+        assert_eq!(shown(&[(f32::INFINITY, 1)]), None);
+    }
+}

@@ -233,7 +233,7 @@ pub struct OwnWork {
     pub epsilon: Option<f64>,
     /// Seconds in which it computed.
     pub computed_seconds: f64,
-    /// Seconds in which it waited for the other members.
+    /// Seconds in which it then waited for this exchange to close.
     pub waited_seconds: f64,
 }
 

@@ -41,8 +41,10 @@ pub(crate) struct Reporter {
     exchanges: VecDeque<ExchangeStatus>,
     /// Updates that this node rejects, by exchange.
     refused: BTreeMap<u64, Vec<(PeerId, String)>>,
-    /// The trainer's work for pending exchanges.
-    trained: BTreeMap<u64, OwnWork>,
+    /// The trainer's work for pending exchanges, and when it was handed in.
+    trained: BTreeMap<u64, (OwnWork, Instant)>,
+    /// The part of an exchange's steps that a trainer takes before the previous one has closed.
+    overlap: f64,
     /// The last payments of this member, the newest last.
     payments: VecDeque<PaymentStatus>,
     audits: AuditsStatus,
@@ -105,6 +107,7 @@ impl Reporter {
             exchanges,
             refused: BTreeMap::new(),
             trained: BTreeMap::new(),
+            overlap: genesis.outer.overlap_steps as f64 / steps.max(1) as f64,
             payments: VecDeque::new(),
             audits,
             fines,
@@ -142,14 +145,22 @@ impl Reporter {
             loss: receipt.result.mean_loss().filter(|loss| loss.is_finite()),
             epsilon: receipt.result.epsilon_millionths.map(|epsilon| epsilon as f64 / 1e6),
             computed_seconds: work.computed_ms as f64 / 1e3,
-            waited_seconds: work.waited_ms as f64 / 1e3,
+            waited_seconds: 0.0,
         };
+        // What the trainer has waited before this update belongs to the previous exchange.
+        let before = self.exchanges.iter_mut().find(|done| done.exchange + 1 == exchange);
+        if let Some(before) = before.and_then(|done| done.own.as_mut()) {
+            let measured = work.waited_ms as f64 / 1e3;
+            self.contribution.waited_seconds += measured - before.waited_seconds;
+            before.waited_seconds = measured;
+        }
         // The exchange may have ended without it, and a restart finds old updates in the spool.
         let Some(done) = self.exchanges.iter_mut().find(|done| done.exchange == exchange) else {
-            self.trained.insert(exchange, own);
+            self.trained.insert(exchange, (own, Instant::now()));
             return;
         };
-        if done.own.replace(own).is_none() {
+        if done.own.is_none() {
+            done.own = Some(own);
             self.contribution.add_seconds(&own);
         }
     }
@@ -202,7 +213,11 @@ impl Reporter {
         done.refused = self.refused.remove(&exchange).unwrap_or_default();
         // Its author may have replaced it, or only this node's copy was damaged.
         done.refused.retain(|(id, _)| !done.counted.contains(id));
-        done.own = self.trained.remove(&exchange);
+        // An estimate, until the trainer's next update brings its own measurement.
+        done.own = self.trained.remove(&exchange).map(|(own, since)| {
+            let idle = since.elapsed().as_secs_f64() - self.overlap * own.computed_seconds;
+            OwnWork { waited_seconds: idle.max(0.0), ..own }
+        });
         let next_size = usize::from(closed.plan.size) + 1;
         done.grown_to = self.parameters.get(next_size).copied().filter(|_| closed.grows);
         self.refused.retain(|&number, _| number > exchange);
@@ -239,15 +254,9 @@ impl Reporter {
         self.names.extend(names);
     }
 
-    /// The usual time of a round.
-    pub fn round_time(&self) -> Option<Duration> {
-        let last = self.exchanges.iter().rev().take(8).map(|exchange| exchange.seconds);
-        let count = last.len() as f64;
-        Duration::try_from_secs_f64(last.sum::<f64>() / count).ok()
-    }
-
     pub fn write_if_due(&mut self, view: &NodeView) -> Result<(), Error> {
-        match self.written_at.elapsed() >= WRITE_INTERVAL {
+        // Its size grows with the members.
+        match self.written_at.elapsed() >= WRITE_INTERVAL * view.replica.ledger().pace_factor() {
             true => self.write(view, NodeEnd::Running),
             false => Ok(()),
         }

@@ -226,7 +226,7 @@ fn join_graz(lab: &Lab, skewed_clock: bool) {
     lab.start_command(GRAZ, Node, &[skew, &join_command(GRAZ, &BERN.invite())].concat());
     let accept = ["node", "accept", "--dir", "member"];
     let waiting = lab.wait_for(20, "Jena sees who waits", || {
-        JENA.neuroshard(&accept).lines().find_map(|line| line.parse::<PeerId>().ok())
+        JENA.neuroshard(&accept).lines().find_map(|line| line.get(..64)?.parse::<PeerId>().ok())
     });
     JENA.neuroshard(&[&accept[..], &[&waiting.to_string()]].concat());
     lab.begin_training(GRAZ);

@@ -190,11 +190,24 @@ fn operators_accept_a_newcomer() {
     federation.start_joining(newcomer, &invitation);
     let key = federation.keys[newcomer].to_string();
     let accept = |this: &Federation| ok(&["node", "accept", "--dir", &this.dir(1)]);
-    federation.wait("it waits", |this| accept(this).lines().next() == Some(&key));
+    let listed = format!("{key}  calls itself m{newcomer}");
+    federation.wait("it waits", |this| accept(this).lines().next() == Some(&listed));
     ok(&["node", "accept", "--dir", &federation.dir(1), &key]);
     federation.wait("it is a member", |this| this.path(newcomer).join("genesis.toml").exists());
     federation.start_trainer(newcomer);
     federation.wait_until_counted(newcomer);
+}
+
+/// The trainer runs elsewhere, so a login node must not be refused for it.
+#[test]
+fn a_node_joins_from_a_machine_that_could_not_train() {
+    let terabytes = ["seq_len=16384", "batch_sequences=65536", "micro_batch_sequences=65536"];
+    let terabytes = terabytes.map(|set| format!("train.{set}"));
+    let sets: Vec<_> = terabytes.iter().map(String::as_str).chain([AUTOMATIC[0]]).collect();
+    let mut federation = Federation::with(22, 1, &sets);
+    federation.start_node(0);
+    let (invitation, newcomer) = (federation.invite(0), federation.add_dir());
+    federation.start_newcomer(newcomer, &invitation);
 }
 
 #[test]

@@ -361,3 +361,29 @@ fn a_node_refuses_what_is_not_its_own() {
     fs::write(&other, text.replace("seed = 1", "seed = 2")).unwrap();
     refused(&["node", "--dir", &dir, "--genesis", &other], "belongs to another federation");
 }
+
+#[test]
+fn a_wait_is_shown_for_the_round_that_caused_it() {
+    let mut federation = Federation::with(24, 2, &["federation.slowest_round_s=100"]);
+    (0..2).for_each(|index| federation.start_node(index));
+    federation.start_trainer(0);
+    federation.wait("the round waits", |this| this.shows(0, |it| it.wait == RoundWait::Stragglers));
+    sleep(Duration::from_secs(2));
+    federation.start_trainer(1);
+    federation.wait_for_exchanges(0, 3);
+    let status = NodeStatus::read(&federation.path(0)).unwrap();
+    let waited = |round: usize| status.exchanges[round].own.unwrap().waited_seconds;
+    assert!(waited(0) >= 2.0, "{} s, then {} s", waited(0), waited(1));
+}
+
+#[test]
+fn the_restart_ramp_fits_a_short_span_or_is_warned_of() {
+    let federation = Federation::new(23, 1);
+    let (path, text) = (federation.genesis(), fs::read_to_string(federation.genesis()).unwrap());
+    let warnings =
+        || String::from_utf8(program(&["genesis", "show", &path]).output().unwrap().stderr);
+    assert!(text.contains("restart_ramp_steps = 2\n"), "{text}");
+    assert_eq!(warnings().unwrap(), "");
+    fs::write(&path, text.replace("restart_ramp_steps = 2", "restart_ramp_steps = 4")).unwrap();
+    assert!(warnings().unwrap().contains("for 4 steps in every span of 8"));
+}

@@ -104,23 +104,17 @@ impl Member {
         Ok(())
     }
 
-    /// Asks both processes to stop.
-    pub fn ask_to_stop(&mut self) {
-        for process in [&mut self.trainer, &mut self.node] {
-            // The PID of an exited process may have been reused.
-            if matches!(process.child.try_wait(), Ok(None)) {
-                _ = kill_process(Pid::from_child(&process.child), Signal::TERM);
-            }
-        }
-    }
-
-    /// Waits for both processes to exit, and kills them after a timeout.
-    pub fn wait(mut self) {
+    /// Asks all processes to stop, and kills those that have not after a timeout.
+    pub fn stop_all(members: Vec<Self>) {
+        let mut processes: Vec<_> = members.into_iter().flat_map(|m| [m.trainer, m.node]).collect();
+        let is_running = |process: &mut Process| matches!(process.child.try_wait(), Ok(None));
+        // The PID of an exited process may have been reused.
+        processes.retain_mut(is_running);
+        processes.iter().for_each(|it| _ = kill_process(Pid::from_child(&it.child), Signal::TERM));
         let end = Instant::now() + STOP_TIMEOUT;
-        for process in [&mut self.trainer, &mut self.node] {
-            while Instant::now() < end && matches!(process.child.try_wait(), Ok(None)) {
-                sleep(Duration::from_millis(20));
-            }
+        while !processes.is_empty() && Instant::now() < end {
+            sleep(Duration::from_millis(20));
+            processes.retain_mut(is_running);
         }
     }
 }

@@ -73,8 +73,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         member.is_node_running() && !last.as_ref().is_some_and(|last| last.is_ejected(member.id))
     };
     let dirs: Vec<_> = members.iter().filter(is_present).map(|member| member.dir.clone()).collect();
-    members.iter_mut().for_each(Member::ask_to_stop);
-    members.into_iter().for_each(Member::wait);
+    Member::stop_all(members);
     Outcome::find(&dirs, model)?.print(&dir, args.command(&dir), args.json, out)
 }
 
