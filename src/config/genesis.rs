@@ -38,4 +38,16 @@ mod tests {
     fn sections_are_those_of_a_genesis_file() {
         assert_fields_of::<Genesis>(GENESIS_SECTIONS);
     }
+
+    #[test]
+    fn a_key_of_protocol_1_names_its_replacement() {
+        let file = ScenarioFile::from_text("old.toml", "[aggregate]\nfaulty = 1\nseed = 1\n");
+        let error = load_genesis(&file, &[]).unwrap_err().to_string();
+        for words in [
+            "aggregate.faulty: a key of protocol 1; use federation.byzantine_fraction",
+            "aggregate.seed: a key of protocol 1; remove it",
+        ] {
+            assert!(error.contains(words), "no `{words}` in\n{error}");
+        }
+    }
 }

@@ -67,9 +67,14 @@ fn fit_outer_loop(genesis: &mut Genesis, given: &BTreeSet<String>) {
         genesis.codec.kind = CodecKind::Sign;
     }
     let has_momentum = genesis.outer_settings().is_ok_and(|published| published.momentum > 0.0);
+    let span_steps = genesis.span_rounds().saturating_mul(genesis.outer.inner_steps);
     let (may_grow, outer) = (genesis.max_growths() > 0, &mut genesis.outer);
     if !given.contains("outer.overlap_steps") && !may_grow {
         outer.overlap_steps = outer.inner_steps / outer.fragments.max(1) as u64 / 5;
+    }
+    if !given.contains("outer.restart_ramp_steps") {
+        // The default is a fifth of the default span (docs/results/2026-12-26-spans.md).
+        outer.restart_ramp_steps = outer.restart_ramp_steps.min(span_steps.div_ceil(5));
     }
     if rounds < MOMENTUM_ROUNDS && has_momentum && outer.momentum.is_none() && outer.lr.is_none() {
         (outer.momentum, outer.lr) = (Some(0.5), Some(0.8));

@@ -166,7 +166,40 @@ fn unknown_section(sections: &[Section], name: &str, key: &str) -> String {
     }
 }
 
+/// Keys of earlier genesis files, with what to do instead.
+const REMOVED_KEYS: [(&[&str], &str); 5] = [
+    (
+        &["aggregate.faulty", "federation.min_stake_percent"],
+        "use federation.byzantine_fraction (in a scenario: protocol.byzantine_fraction), a share \
+         of all stake",
+    ),
+    (&["federation.grace_blocks"], "use federation.slowest_round_s"),
+    (&["federation.kept_exchanges"], "use federation.snapshot_rounds, or `node --archive`"),
+    (
+        &["federation.settle_blocks", "federation.away_exchanges"],
+        "remove it: a round now waits for its quorum without a limit",
+    ),
+    (
+        &[
+            "aggregate.bucket_size",
+            "aggregate.chosen",
+            "aggregate.iterations",
+            "aggregate.seed",
+            "aggregate.smoothing",
+            "aggregate.tau",
+            "aggregate.trust_decay",
+            "aggregate.trust_temperature",
+        ],
+        "remove it: aggregation rules have no parameters any more",
+    ),
+];
+
 fn unknown_key(sections: &[Section], section: &Section, key: &str) -> String {
+    let is_named =
+        |(keys, _): &&(&[&str], &str)| keys.contains(&&*format!("{}.{key}", section.name));
+    if let Some((_, remedy)) = REMOVED_KEYS.iter().find(is_named) {
+        return format!("a key of protocol 1; {remedy}");
+    }
     let fields = (section.fields)();
     if let Some(near) = nearest(key, fields.iter().copied()) {
         return format!("unknown key; did you mean {}.{near}?", section.name);

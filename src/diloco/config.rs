@@ -33,7 +33,7 @@ pub struct Config {
     /// a fifth of that, or with `--mbit` enough for the transfers, unless the model may grow.
     pub overlap_steps: u64,
     /// Inner steps over which AdamW's learning rate rises linearly at the start of a span, when its
-    /// moments have been reset. Keep it well below the span's length. 0: no ramp.
+    /// moments have been reset. `genesis new` limits the default to a fifth of a span. 0: no ramp.
     pub restart_ramp_steps: u64,
 }
 

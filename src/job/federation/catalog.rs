@@ -199,3 +199,47 @@ fn make_secret(own: OwnMember<'_>, file: &Path) -> Result<(), Error> {
 
 /// Permissions of a directory that only its owner can access.
 const OWNER_ONLY: u32 = 0o700;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ScenarioFile, load_genesis};
+    use crate::crypto::SigningKey;
+    use crate::job::federation::federation_settings;
+
+    /// Claiming more would let fraud in a size or an arithmetic outwait every audit.
+    #[test]
+    fn a_member_announces_only_what_it_can_replay_after_a_growth() {
+        let key = SigningKey::from_secret(&[1; 32]).public_key();
+        let text = format!(
+            "federation = {{ max_growths = 2, round_s = 8 }}\nmodel.preset = 'nano'\n\
+             numerics.profile = 'f32'\n[[members]]\nname = 'a'\nkey = '{key}'\n"
+        );
+        let genesis = load_genesis(&ScenarioFile::from_text("test", &text), &[]).unwrap();
+        let (config, rank) = (federation_settings(&genesis, Path::new("test")), Rank::default());
+        let mut catalog = JobCatalog::new(&genesis, &config, &rank).unwrap();
+        let (default, bf16) = (genesis.arithmetic(), ArithmeticId(0));
+        let spec = |size, arithmetic| JobSpec { size, arithmetic, private_member: None };
+        let mut least_memory = |spec: JobSpec| {
+            let mut enough = 1_u64 << 40;
+            for bit in (0..40).rev() {
+                catalog.memory = vec![(enough - (1 << bit)).into()];
+                enough -= u64::from(catalog.place(spec).is_ok()) << bit;
+            }
+            enough
+        };
+        let needed = [spec(1, bf16), spec(1, default), spec(2, default)].map(&mut least_memory);
+        assert!(needed.is_sorted_by(|a, b| a < b), "{needed:?}");
+
+        // Its own arithmetic fits after one growth, but that of the others does not.
+        catalog.memory = vec![needed[0].into()];
+        assert_eq!(catalog.largest_size(spec(0, bf16)), 0);
+        assert!(catalog.replays(0).contains(default));
+        assert!(catalog.replays(1).contains(bf16) && !catalog.replays(1).contains(default));
+        for (size, memory) in [(1, needed[1]), (2, needed[2])] {
+            catalog.memory = vec![memory.into()];
+            assert_eq!(catalog.largest_size(spec(0, bf16)), size);
+            assert!(catalog.replays(size).contains(default));
+        }
+    }
+}
