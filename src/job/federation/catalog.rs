@@ -213,12 +213,12 @@ mod tests {
         let key = SigningKey::from_secret(&[1; 32]).public_key();
         let text = format!(
             "federation = {{ max_growths = 2, round_s = 8 }}\nmodel.preset = 'nano'\n\
-             numerics.profile = 'f32'\n[[members]]\nname = 'a'\nkey = '{key}'\n"
+             optim.schedule = 'constant'\n[[members]]\nname = 'a'\nkey = '{key}'\n"
         );
         let genesis = load_genesis(&ScenarioFile::from_text("test", &text), &[]).unwrap();
         let (config, rank) = (federation_settings(&genesis, Path::new("test")), Rank::default());
         let mut catalog = JobCatalog::new(&genesis, &config, &rank).unwrap();
-        let (default, bf16) = (genesis.arithmetic(), ArithmeticId(0));
+        let (default, hopper) = (genesis.arithmetic(), ArithmeticId(2));
         let spec = |size, arithmetic| JobSpec { size, arithmetic, private_member: None };
         let mut least_memory = |spec: JobSpec| {
             let mut enough = 1_u64 << 40;
@@ -228,18 +228,22 @@ mod tests {
             }
             enough
         };
-        let needed = [spec(1, bf16), spec(1, default), spec(2, default)].map(&mut least_memory);
-        assert!(needed.is_sorted_by(|a, b| a < b), "{needed:?}");
-
-        // Its own arithmetic fits after one growth, but that of the others does not.
-        catalog.memory = vec![needed[0].into()];
-        assert_eq!(catalog.largest_size(spec(0, bf16)), 0);
-        assert!(catalog.replays(0).contains(default));
-        assert!(catalog.replays(1).contains(bf16) && !catalog.replays(1).contains(default));
-        for (size, memory) in [(1, needed[1]), (2, needed[2])] {
-            catalog.memory = vec![memory.into()];
-            assert_eq!(catalog.largest_size(spec(0, bf16)), size);
-            assert!(catalog.replays(size).contains(default));
+        let needed = [1, 2].map(|size| {
+            let mut both = [default, hopper].map(|id| (least_memory(spec(size, id)), id));
+            both.sort();
+            both
+        });
+        for (size, [(less, lighter), (more, heavier)]) in (1..).zip(needed) {
+            assert!(less < more, "{needed:?}");
+            // Only one of the two arithmetics fits after this growth.
+            catalog.memory = vec![less.into()];
+            assert_eq!(catalog.largest_size(spec(0, hopper)), size - 1);
+            assert!(catalog.replays(size - 1).contains(heavier));
+            let replays = catalog.replays(size);
+            assert!(replays.contains(lighter) && !replays.contains(heavier));
+            catalog.memory = vec![more.into()];
+            assert_eq!(catalog.largest_size(spec(0, hopper)), size);
+            assert!(catalog.replays(size).contains(heavier));
         }
     }
 }
