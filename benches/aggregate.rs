@@ -16,6 +16,7 @@ use neuroshard::aggregate::{
 use neuroshard::codec;
 use neuroshard::codec::{BLOCK, Codec, Codes, Layout, Update, UpdateId, encode};
 use neuroshard::crypto::{Hash, PeerId};
+use neuroshard::protocol::UpdateScale;
 use neuroshard::rng::{Address, Purpose, fill_normal};
 
 /// An update that repeats a few blocks.
@@ -96,7 +97,12 @@ fn bench(criterion: &mut Criterion, case: &Case) {
         |bytes| Update::parse(bytes, codec.as_ref(), &short, &UPDATE_ID).expect("an update");
     let repeated: Vec<_> =
         bytes.iter().map(|b| Repeated { update: parse(b), blocks: repeat }).collect();
-    let input = |(i, update)| Input { peer: PeerId::from_index(i as u64), weight: 1, update };
+    let input = |(i, update)| Input {
+        peer: PeerId::from_index(i as u64),
+        weight: 1,
+        scale: UpdateScale::FULL,
+        update,
+    };
     let inputs: Vec<Input<'_>> =
         repeated.iter().map(|r| r as &dyn Contribution).enumerate().map(input).collect();
     let rule = Aggregator::new(&case.config);

@@ -65,7 +65,7 @@ fn rich(keys: &[SigningKey]) -> Ledger {
     let mut ledger = say(Ledger::new(&rules(keys)), &keys[..1], &Payload::Receipt(receipt));
     let receipts = vec![ledger.pending()[&author].id];
     for payload in [
-        Payload::Held { exchange: 0, receipts, received: Vec::new() },
+        Payload::Held { exchange: 0, receipts, received: Vec::new(), scales: Vec::new() },
         Payload::Late { exchange: 0 },
         Payload::Snapshot { exchange: 1, blob, states: vec![Hash([2; 32])] },
     ] {

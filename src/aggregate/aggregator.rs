@@ -5,6 +5,7 @@ use rayon::prelude::*;
 use super::caps::ChunkCap;
 use super::combine::{Combination, CombineMethod};
 use super::coordinate::{CoordinateMean, CoordinateRule};
+use super::drift::factor;
 use super::gram::Gram;
 use super::points::{Points, clip_factors};
 use super::products::Pairs;
@@ -87,7 +88,8 @@ impl Aggregator {
         let method = solve(config, &gram, &weights, &factors, out.len());
         let cap = (config.clip != Clip::None).then(|| ChunkCap::new(&norms, &weights, out.len()));
 
-        let how = Combination { weights: &weights, factors, cap, method, lr_sum: limits.lr_sum };
+        let (scales, lr_sum) = (inputs.iter().map(|it| factor(it.scale)).collect(), limits.lr_sum);
+        let how = Combination { weights: &weights, factors, scales, cap, method, lr_sum };
         let stats = how.combine(layout, &vectors, blocks, out);
         let stats = stats.map_err(|fault| fault.into_error(&inputs))?;
         // The step cap keeps it finite.

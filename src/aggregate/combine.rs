@@ -17,6 +17,8 @@ pub(super) struct Combination<'a> {
     pub weights: &'a Weights,
     /// The clip factor of each update.
     pub factors: Vec<f64>,
+    /// The agreed scale of each update.
+    pub scales: Vec<f64>,
     pub cap: Option<ChunkCap>,
     pub method: CombineMethod<'a>,
     /// See [`RoundLimits::lr_sum`](super::RoundLimits::lr_sum).
@@ -140,8 +142,8 @@ impl Combination<'_> {
         out.iter_mut().zip(sums).for_each(|(x, sum)| *x = *sum as f32);
     }
 
-    /// Writes to `factors` what each clipped chunk must be multiplied by to meet the cap. The
-    /// chunks have `elements` elements, and these `norms` before clipping.
+    /// Writes to `factors` what each clipped chunk must be multiplied by to meet the cap, times its
+    /// update's scale. The chunks have `elements` elements, and these `norms` before clipping.
     fn cap_factors(
         &self,
         norms: impl Iterator<Item = f64>,
@@ -150,12 +152,12 @@ impl Combination<'_> {
         capped: &mut [u64],
     ) {
         factors.clear();
-        let Some(cap) = &self.cap else { return factors.resize(self.factors.len(), 1.0) };
+        let Some(cap) = &self.cap else { return factors.extend(&self.scales) };
         factors.extend(self.factors.iter().zip(norms).map(|(factor, norm)| factor * norm));
         let limit = cap.limit(factors, self.weights, elements);
-        for (norm, capped) in factors.iter_mut().zip(capped) {
+        for ((norm, capped), scale) in factors.iter_mut().zip(capped).zip(&self.scales) {
             *capped += u64::from(*norm > limit);
-            *norm = if *norm > limit { limit / *norm } else { 1.0 };
+            *norm = scale * if *norm > limit { limit / *norm } else { 1.0 };
         }
     }
 }

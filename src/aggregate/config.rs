@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 pub struct Config {
     /// The aggregation rule, which runs once per tensor, or per 4M elements of a larger one.
     pub rule: Rule,
-    /// Norm clipping, applied first. All methods but `"none"` also cap the norm of every chunk.
+    /// Norm clipping, applied first. All methods but `"none"` also cap the norm of every chunk,
+    /// and limit drift.
     pub clip: Clip,
     /// Pre-aggregation, applied after clipping and before the rule. Only `mean`, the Krum rules,
     /// `geometric_median` and `centered_clipping` use it.

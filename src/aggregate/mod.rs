@@ -19,6 +19,7 @@ mod caps;
 mod combine;
 mod config;
 mod coordinate;
+mod drift;
 mod error;
 mod exact_sum;
 mod gram;
@@ -34,11 +35,13 @@ pub use aggregator::Aggregator;
 pub use caps::{CHUNK_CAP, STEP_CAP};
 pub use config::{Clip, Config, Mix, RoundLimits, Rule};
 pub use coordinate::SupportCounts;
+pub use drift::{DriftMonitor, DriftSampler, UpdateSample};
 pub use error::Error;
 
 use crate::codec;
 use crate::codec::{Codes, SignBlock, Update};
 use crate::crypto::PeerId;
+use crate::protocol::UpdateScale;
 
 /// Maximum number of updates in one aggregate. Each thread's Gram matrix then takes 5 MB.
 pub const MAX_PEERS: usize = 256;
@@ -72,6 +75,8 @@ pub struct Input<'a> {
     /// Its aggregation weight, in the unit of [`RoundLimits::byzantine_weight`]. Updates of weight
     /// 0 are ignored. docs/AGGREGATION.md describes how each rule uses weights.
     pub weight: u64,
+    /// Its agreed scale, which multiplies it after the rule has chosen the coefficients.
+    pub scale: UpdateScale,
     /// The update.
     pub update: &'a dyn Contribution,
 }
@@ -100,9 +105,9 @@ pub struct UpdateStats {
     pub norm: f64,
     /// Its clip factor; 1 if it was not clipped.
     pub clip: f64,
-    /// Its coefficient, including the clip factor, if the rule is a weighted sum.
+    /// Its coefficient, including the clip factor but not its scale, if the rule is a weighted sum.
     pub weight: Option<f64>,
-    /// Distance of the update (before clipping) to the aggregate (before caps).
+    /// Distance of the update (before clipping) to the aggregate (before caps and scales).
     pub distance: f64,
     /// How many of its chunks were capped.
     pub capped_chunks: u64,

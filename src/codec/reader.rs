@@ -37,10 +37,33 @@ impl<'a, R: Read> UpdateReader<'a, R> {
         self.next(|bytes, elements| codec.decode(bytes, elements, codes))
     }
 
-    /// Like [`Self::next_block`], but only validates the block, which may be much faster. `scratch`
-    /// is unspecified afterwards.
-    pub fn check_block(&mut self, scratch: &mut Codes) -> Result<Option<usize>, Error> {
-        if self.codec.is_sign() { self.next(SignBlock::check) } else { self.next_block(scratch) }
+    /// The layout of the update.
+    pub fn layout(&self) -> &'a Layout {
+        self.layout
+    }
+
+    /// Validates the rest of the update, and returns its elements at these ascending `positions`
+    /// of the flat vector. `sign` blocks are not unpacked.
+    pub fn sample(mut self, mut positions: &[usize]) -> Result<Vec<f32>, Error> {
+        let (mut codes, mut dense, mut values) = (Codes::default(), Vec::new(), Vec::new());
+        loop {
+            let is_sign = self.codec.is_sign();
+            let next =
+                if is_sign { self.next(SignBlock::check) } else { self.next_block(&mut codes) };
+            let Some(block) = next?.map(|index| &self.layout.blocks()[index]) else {
+                return Ok(values);
+            };
+            let own;
+            (own, positions) = positions.split_at(positions.partition_point(|it| *it < block.end));
+            let own = own.iter().filter_map(|position| position.checked_sub(block.start));
+            if is_sign {
+                values.extend(own.map(|index| SignBlock::element(&self.bytes, block.len(), index)));
+            } else {
+                dense.resize(block.len(), 0.0);
+                codes.write_to(&mut dense);
+                values.extend(own.map(|index| dense[index]));
+            }
+        }
     }
 
     fn next(

@@ -60,6 +60,13 @@ impl SignBlock {
         }
     }
 
+    /// Element `index` of the valid block `bytes`.
+    pub(super) fn element(bytes: &[u8], elements: usize, index: usize) -> f32 {
+        let (chunk, i) = (chunk(bytes, elements, index / CHUNK), index % CHUNK);
+        let magnitude = chunk.exponent.map_or(0.0, |exponent| libm::ldexpf(1.0, exponent));
+        if chunk.bits[i / 8] >> (i % 8) & 1 == 1 { -magnitude } else { magnitude }
+    }
+
     pub(super) fn check(bytes: &[u8], elements: usize) -> Result<(), Error> {
         expect_length(bytes, Sign.max_bytes(elements))?;
         if !elements.is_multiple_of(8) && bytes[bytes.len() - 1] >> (elements % 8) > 0 {

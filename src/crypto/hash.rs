@@ -91,6 +91,8 @@ pub enum Domain {
     CustomerKey,
     /// A completion, as signed by its server.
     Completion,
+    /// The secret that chooses the coordinates on which a node measures drift.
+    DriftSample,
 }
 
 impl Domain {
@@ -136,6 +138,7 @@ impl Domain {
             Self::Model => "neuroshard 2026 v1 model",
             Self::CustomerKey => "neuroshard 2026 v1 customer key",
             Self::Completion => "neuroshard 2026 v1 answer",
+            Self::DriftSample => "neuroshard 2026 v2 drift sample",
         }
     }
 }

@@ -6,6 +6,7 @@ use super::Error;
 use crate::aggregate::{AggregationStats, Aggregator, Input, RoundLimits};
 use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::crypto::PeerId;
+use crate::protocol::UpdateScale;
 use crate::{aggregate, codec};
 
 /// A cluster's update as received.
@@ -15,6 +16,8 @@ pub struct Received {
     pub peer: PeerId,
     /// Its weight, in any unit: only proportions matter.
     pub weight: u64,
+    /// Its agreed scale.
+    pub scale: UpdateScale,
     /// The update.
     pub bytes: Arc<[u8]>,
 }
@@ -69,7 +72,12 @@ pub fn aggregate_round(
     loop {
         let inputs: Vec<_> = updates
             .iter()
-            .map(|(from, update)| Input { peer: from.peer, weight: from.weight, update })
+            .map(|(from, update)| Input {
+                peer: from.peer,
+                weight: from.weight,
+                scale: from.scale,
+                update,
+            })
             .collect();
         match aggregator.aggregate(limits, layout, &inputs, &mut aggregate) {
             Ok(outcome) => return Ok(AggregatedRound { aggregate, outcome, rejected }),

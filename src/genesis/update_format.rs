@@ -4,8 +4,9 @@ use std::io::Read;
 use std::sync::Arc;
 
 use super::Genesis;
+use crate::aggregate::{DriftSampler, UpdateSample};
 use crate::codec;
-use crate::codec::{Codec, Codes, Layout, UpdateId, UpdateReader};
+use crate::codec::{Codec, Layout, UpdateId, UpdateReader};
 use crate::crypto::{Domain, Hash, PeerId};
 use crate::diloco::{Fragment, fragments};
 use crate::model::Dims;
@@ -78,19 +79,18 @@ impl UpdateFormat {
     }
 
     /// Checks that `bytes` are `author`'s update for this exchange and model `size`, one block at a
-    /// time.
+    /// time. Returns its sample for the drift limit.
     pub fn check(
         &self,
         exchange: u64,
         size: usize,
         author: PeerId,
         bytes: impl Read,
-    ) -> Result<(), codec::Error> {
+        sampler: DriftSampler,
+    ) -> Result<UpdateSample, codec::Error> {
         let (parts, id) = (self.fragments_of(size), self.id(exchange, author));
-        let (layout, mut codes) = (&parts[id.fragment as usize].layout, Codes::default());
-        let mut reader = UpdateReader::open(bytes, self.codec.as_ref(), layout, &id)?;
-        while reader.check_block(&mut codes)?.is_some() {}
-        Ok(())
+        let layout = &parts[id.fragment as usize].layout;
+        sampler.read(UpdateReader::open(bytes, self.codec.as_ref(), layout, &id)?)
     }
 
     /// Clamps to the largest size.

@@ -68,8 +68,12 @@ impl<'a> OpenExchange<'a> {
             opened.push((*accepted, update.map_err(|why| Error::from_update(file.path(), why))?));
         }
         let inputs = opened.iter();
-        let inputs =
-            inputs.map(|(it, update)| Input { peer: it.member, weight: it.weight, update });
+        let inputs = inputs.map(|(it, update)| Input {
+            peer: it.member,
+            weight: it.weight,
+            scale: it.scale,
+            update,
+        });
         let inputs: Vec<_> = inputs.collect();
         out.resize(slab.range.len(), 0.0);
         match self.setup.aggregator.aggregate_slab(self.limits, self.layout, slab, &inputs, out) {

@@ -47,7 +47,7 @@ pub use light_proof::{LightProof, LightProofError, ProvedRecord};
 pub use quorum::Quorum;
 pub use receipt::{
     AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, ClosedExchange, DataShare, ExchangePlan,
-    Receipt, SchedulePosition, WorkResult,
+    Receipt, SchedulePosition, UpdateScale, WorkResult,
 };
 pub use rules::{
     ByzantineFraction, GrowthRules, MAX_BATCHES, MAX_EXCHANGE_STEPS, MAX_MEMBERS, MAX_MODEL_SIZES,

@@ -199,10 +199,33 @@ pub struct AcceptedUpdate {
     /// Its weight in aggregation: stake, or batches if f = 0. A newcomer's update has weight 0: it
     /// extends a span and is audited, but nobody fetches or aggregates it.
     pub weight: u64,
+    /// What the outer step multiplies it by. This affects neither quorums nor pay.
+    pub scale: UpdateScale,
     /// The data that the author was assigned.
     pub data: DataShare,
     /// The author's claim.
     pub receipt: Receipt,
+}
+
+/// A factor from 0 to 1, in units of 1/255, that limits a member's drift (docs/AGGREGATION.md).
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
+)]
+pub struct UpdateScale(pub u8);
+
+impl UpdateScale {
+    /// A factor of 1.
+    pub const FULL: Self = Self(u8::MAX);
 }
 
 impl ClosedExchange {

@@ -4,7 +4,8 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::consensus::convict;
 use super::{
-    Amount, ArithmeticSet, BlobRef, Economy, Receipt, RulesUpgrade, SpanId, Testimony, Window,
+    Amount, ArithmeticSet, BlobRef, Economy, Receipt, RulesUpgrade, SpanId, Testimony, UpdateScale,
+    Window,
 };
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, VrfProof};
 
@@ -30,6 +31,8 @@ pub enum Payload {
         receipts: Vec<Hash>,
         /// How many of these bytes came from each member, ordered by key.
         received: Vec<(PeerId, u64)>,
+        /// The member's votes for those of `receipts` that should not count in full, ascending.
+        scales: Vec<(Hash, UpdateScale)>,
     },
     /// The member sees no straggler that is worth waiting for.
     Late {

@@ -181,7 +181,7 @@ fn serving_updates_earns_a_part_of_the_receivers_pay() {
     f.each(&ALL, Federation::receipt);
     let held = |member, received| {
         let Payload::Held { exchange, receipts, .. } = f.held(member).1 else { unreachable!() };
-        (member, Payload::Held { exchange, receipts, received })
+        (member, Payload::Held { exchange, receipts, received, scales: Vec::new() })
     };
     let many = |senders| (0..senders).map(|i| (PeerId::from_index(i), 0)).collect();
     for wrong in [vec![(f.id(0), 301)], vec![(f.id(1), 1)], vec![(f.id(0), 1); 2], many(25)] {

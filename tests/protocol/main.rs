@@ -5,6 +5,7 @@ mod audits;
 mod codec;
 mod consensus;
 mod data_division;
+mod drift;
 mod economy;
 mod federation;
 mod frozen;

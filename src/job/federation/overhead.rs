@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
+use crate::aggregate::DriftSampler;
 use crate::codec::{self, SLAB};
 use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::diloco::{self, Cluster, ClusterSetup, Fragment, InnerTrainer, OuterState, RankPlace};
@@ -22,7 +23,7 @@ use crate::model::Dims;
 use crate::p2p::{self, BlobStore, Network};
 use crate::protocol::{
     AcceptedUpdate, BlobRef, ClosedExchange, DataShare, ExchangePlan, Receipt, SchedulePosition,
-    SpanId, WorkResult,
+    SpanId, UpdateScale, WorkResult,
 };
 use crate::rng::{Address, Purpose, fill_normal};
 use crate::spool::{Spool, UpdateWork};
@@ -94,7 +95,8 @@ impl<'a> OverheadBench<'a> {
         costs.measure("validate the updates", 1, || {
             for (update, blob) in updates.iter().zip(&blobs) {
                 verify_update(&own.path_of(blob.hash), *blob)?;
-                format.check(1, 0, update.member, File::open(own.path_of(blob.hash))?)?;
+                let file = File::open(own.path_of(blob.hash))?;
+                format.check(1, 0, update.member, file, DriftSampler::new(blob.hash))?;
             }
             Ok(0)
         })?;
@@ -224,7 +226,7 @@ fn accepted(member: PeerId, exchange: u64, update: BlobRef) -> AcceptedUpdate {
         },
     };
     let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
-    AcceptedUpdate { member, weight: 1, data, receipt }
+    AcceptedUpdate { member, weight: 1, scale: UpdateScale::FULL, data, receipt }
 }
 
 impl ProcessCosts {

@@ -5,6 +5,7 @@ use std::mem::replace;
 use std::time::Duration;
 
 use super::{Done, Node};
+use crate::aggregate::{DriftSampler, UpdateSample};
 use crate::genesis::UpdateFormat;
 use crate::history::verify_update;
 use crate::node::Error;
@@ -86,14 +87,15 @@ pub(super) fn check_update(
     format: &UpdateFormat,
     key: UpdateKey,
     size: usize,
-) -> Result<Option<Result<(), codec::Error>>, Error> {
+    sampler: DriftSampler,
+) -> Result<Option<Result<UpdateSample, codec::Error>>, Error> {
     let path = blobs.path(key.blob.hash).unwrap_or_default();
     match verify_update(&path, key.blob) {
         Err(error) if error.lost_file().is_some() => return Ok(None),
         verified => verified?,
     }
     let checked =
-        files::open(&path)?.map(|file| format.check(key.exchange, size, key.author, file));
+        files::open(&path)?.map(|file| format.check(key.exchange, size, key.author, file, sampler));
     // A failure of this disk says nothing about the update.
     Ok(checked.filter(|checked| !matches!(checked, Err(codec::Error::Io { .. }))))
 }

@@ -14,13 +14,14 @@ use tokio::time::sleep;
 
 use super::blobs::check_update;
 use super::{Done, Node};
+use crate::aggregate::UpdateSample;
 use crate::codec;
 use crate::crypto::PeerId;
 use crate::error_chain::one_line;
 use crate::node::Error;
 use crate::p2p::{FetchError, Network};
-use crate::protocol::BlobRef;
 use crate::protocol::participant::{StoredUpdate, UpdateKey};
+use crate::protocol::{BlobRef, UpdateScale};
 
 /// The running downloads.
 #[derive(Debug)]
@@ -81,7 +82,7 @@ impl Node {
         let (network, format, ledger) =
             (self.network.clone(), self.format.clone(), self.replica.ledger());
         let size = ledger.growths().size(key.exchange).into();
-        let is_closed = key.exchange < ledger.open_exchange();
+        let (is_closed, sampler) = (key.exchange < ledger.open_exchange(), self.sampler);
         let (backlog, checks) = (self.downloads.backlog.clone(), self.downloads.checks.clone());
         self.tasks.spawn(async move {
             let turns = is_closed.then_some(&*backlog);
@@ -90,8 +91,8 @@ impl Node {
             let turn = checks.acquire_owned().await;
             let check = move || -> Result<Done, Error> {
                 let _turn = turn;
-                Ok(match check_update(network.blobs(), &format, key, size)? {
-                    Some(checked) => Done::Update(key, checked.map(|()| senders)),
+                Ok(match check_update(network.blobs(), &format, key, size, sampler)? {
+                    Some(checked) => Done::Update(key, senders, checked),
                     None => Done::LostUpdate(key),
                 })
             };
@@ -121,13 +122,27 @@ impl Node {
         })
     }
 
-    /// Adds a downloaded update to the inventory.
-    pub(super) fn take_update(&mut self, key: UpdateKey, checked: Result<Senders, codec::Error>) {
+    /// Adds a downloaded update to the inventory, with this node's vote on its scale.
+    pub(super) fn take_update(
+        &mut self,
+        key: UpdateKey,
+        senders: Senders,
+        checked: Result<UpdateSample, codec::Error>,
+    ) {
         self.downloads.running.remove(&Download::Update(key));
-        if let Err(why) = &checked {
-            self.reporter.refuse(key.exchange, key.author, one_line(why));
-        }
-        let stored = checked.map_or(StoredUpdate::Invalid, StoredUpdate::Valid);
+        let stored = match checked {
+            Ok(sample) => {
+                let (ledger, scales) = (self.replica.ledger(), &mut self.inventory.scales);
+                let scale = self.drift.observe(ledger, key, sample);
+                scales.retain(|key, _| key.exchange >= ledger.open_exchange());
+                scales.extend((scale < UpdateScale::FULL).then_some((key, scale)));
+                StoredUpdate::Valid(senders)
+            }
+            Err(why) => {
+                self.reporter.refuse(key.exchange, key.author, one_line(&why));
+                StoredUpdate::Invalid
+            }
+        };
         self.inventory.updates.insert(key, stored);
     }
 

@@ -36,6 +36,7 @@ use super::status::reporter::{NodeEnd, NodeView, Reporter};
 use super::store::Store;
 use super::timers::Timers;
 use super::{Error, PageServer};
+use crate::aggregate::{DriftMonitor, DriftSampler};
 use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::error_chain::one_line;
 use crate::genesis::{Genesis, UpdateFormat};
@@ -132,6 +133,8 @@ struct Node {
     timers: Timers,
     format: Arc<UpdateFormat>,
     participant: Participant,
+    sampler: DriftSampler,
+    drift: DriftMonitor,
     inventory: Inventory,
     /// The participant's latest orders.
     orders: Orders,

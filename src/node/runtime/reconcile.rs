@@ -8,6 +8,7 @@ use super::outer_state::OuterProgress;
 use super::spool_reader::{SpoolNews, SpoolReader};
 use super::spool_writer::SpoolWriter;
 use super::{Node, SyncedLedger};
+use crate::aggregate::UpdateSample;
 use crate::codec;
 use crate::node::{Error, SignedContact};
 use crate::protocol::BlobRef;
@@ -16,7 +17,7 @@ use crate::protocol::participant::UpdateKey;
 /// The result of a background task.
 pub(super) enum Done {
     /// An update was downloaded and validated.
-    Update(UpdateKey, Result<Senders, codec::Error>),
+    Update(UpdateKey, Senders, Result<UpdateSample, codec::Error>),
     /// The snapshot before this exchange was downloaded.
     Snapshot(u64, BlobRef),
     /// An update that needed no download is damaged on disk.
@@ -77,7 +78,7 @@ impl Node {
     /// Handles the result of a background task.
     pub(super) fn take_done(&mut self, done: Done) -> Result<(), Error> {
         match done {
-            Done::Update(key, checked) => self.take_update(key, checked),
+            Done::Update(key, senders, checked) => self.take_update(key, senders, checked),
             Done::Snapshot(exchange, blob) => self.take_snapshot(exchange, blob)?,
             Done::LostUpdate(key) => self.take_lost_update(key)?,
             Done::Outer(progress) => self.take_outer_progress(*progress)?,

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::blobs::check_update;
 use super::{Done, Node};
+use crate::aggregate::{DriftSampler, UpdateSample};
 use crate::codec;
 use crate::crypto::PeerId;
 use crate::genesis::UpdateFormat;
@@ -43,7 +44,7 @@ pub(super) struct SpoolNews {
 struct OwnUpdate {
     receipt: Receipt,
     work: UpdateWork,
-    checked: Result<(), codec::Error>,
+    checked: Result<UpdateSample, codec::Error>,
 }
 
 /// The update that a poll looks for.
@@ -51,6 +52,7 @@ struct WantedUpdate {
     exchange: u64,
     size: usize,
     max_bytes: u64,
+    sampler: DriftSampler,
     /// The receipt of an update that was read already.
     known: Option<Receipt>,
 }
@@ -89,7 +91,8 @@ impl SpoolReader {
         let key = UpdateKey::new(self.member, &receipt);
         let is_stored = key.blob.size_bytes <= wanted.max_bytes
             && self.blobs.add_stream(bytes)? == key.blob.hash;
-        let checked = is_stored.then(|| check_update(&self.blobs, &self.format, key, wanted.size));
+        let checked = is_stored
+            .then(|| check_update(&self.blobs, &self.format, key, wanted.size, wanted.sampler));
         let Some(checked) = checked.transpose()?.flatten() else {
             tracing::warn!("the trainer's update for round {} is damaged", wanted.exchange);
             self.update_at = Instant::now() + RETRY_INTERVAL;
@@ -108,8 +111,8 @@ impl Node {
         let size = ledger.growths().size(exchange);
         let is_stored = |it: &Receipt| inventory.updates.contains_key(&UpdateKey::new(id, it));
         let known = inventory.receipt.clone().filter(is_stored);
-        let max_bytes = ledger.max_update_bytes(size);
-        let wanted = WantedUpdate { exchange, size: size.into(), max_bytes, known };
+        let (max_bytes, sampler) = (ledger.max_update_bytes(size), self.sampler);
+        let wanted = WantedUpdate { exchange, size: size.into(), max_bytes, sampler, known };
         self.tasks.spawn_blocking(move || {
             let news = reader.poll(&wanted)?;
             Ok(Done::SpoolRead(Box::new((reader, news))))
@@ -128,7 +131,7 @@ impl Node {
         if let Some(OwnUpdate { receipt, work, checked }) = news.update {
             self.reporter.add_work(&receipt, &work);
             let key = UpdateKey::new(self.replica.id(), &receipt);
-            self.take_update(key, checked.map(|()| BTreeMap::new()));
+            self.take_update(key, BTreeMap::new(), checked);
             (self.inventory.receipt, self.has_changed) = (Some(receipt), true);
         }
     }

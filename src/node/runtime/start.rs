@@ -11,7 +11,8 @@ use super::{
     BLOBS, CONTACTS, Downloads, Membership, Node, NodeSetup, OuterWorker, Report, SPOOL,
     SpoolReader, SpoolWriter, database,
 };
-use crate::crypto::{Hash, PeerId, SigningKey, random_bytes};
+use crate::aggregate::{DriftMonitor, DriftSampler};
+use crate::crypto::{Domain, Hash, PeerId, SigningKey, random_bytes};
 use crate::node::Error;
 use crate::node::address_book::AddressBook;
 use crate::node::join::invitation::Invitations;
@@ -50,6 +51,8 @@ impl Node {
             membership: Membership::new(book, Invitations::open(&dir)?, &genesis, name),
             reporter: Reporter::new(dir.clone(), &genesis, id),
             participant: Participant::new(key.clone()),
+            sampler: DriftSampler::new(key.derive(Domain::DriftSample, &rules.federation.0)),
+            drift: DriftMonitor::new(&genesis.aggregate),
             spool_reader: Some(SpoolReader::new(spool.clone(), id, format.clone(), blobs.clone())),
             spool_writer: Some(SpoolWriter::new(spool.clone(), blobs, is_archive)),
             outer: OuterWorker::new(outer),

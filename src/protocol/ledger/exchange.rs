@@ -10,7 +10,9 @@ use super::member::Seats;
 use super::traffic::UpdateTraffic;
 use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, SpanPhase};
 use crate::crypto::{Hash, PeerId};
-use crate::protocol::{AcceptedUpdate, ByzantineFraction, ClosedExchange, Receipt, SpanId};
+use crate::protocol::{
+    AcceptedUpdate, ByzantineFraction, ClosedExchange, Receipt, SpanId, UpdateScale,
+};
 
 /// The statements about the open exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -28,6 +30,8 @@ pub struct PendingUpdate {
     /// The author's claim.
     pub receipt: Receipt,
     pub(super) holders: Seats,
+    /// By seat. The other holders have voted for the full scale.
+    pub(super) votes: BTreeMap<u32, UpdateScale>,
 }
 
 impl PendingUpdate {
@@ -144,7 +148,8 @@ impl Ledger {
         if let Some(record) = self.exchanges.get_mut(&receipt.exchange) {
             record.name_state(member.seat, receipt.outer_state);
         }
-        let update = PendingUpdate { id, receipt: receipt.clone(), holders: Seats::new() };
+        let update =
+            PendingUpdate { id, receipt: receipt.clone(), holders: Seats::new(), votes: [].into() };
         self.pending.updates.insert(author, update);
     }
 
@@ -189,7 +194,8 @@ impl Ledger {
                 _ => member.stake,
             };
             let (data, receipt) = (self.data_share(open, member)?, update.receipt.clone());
-            Some(AcceptedUpdate { member: *id, weight, data, receipt })
+            let scale = self.agreed_scale(update);
+            Some(AcceptedUpdate { member: *id, weight, scale, data, receipt })
         });
         Some(ClosedExchange {
             plan: self.exchanges.get(&open)?.plan,

@@ -76,7 +76,10 @@ impl Ledger {
         let member = self.members.remove(id)?;
         let seat = member.seat;
         self.pending.updates.remove(id);
-        self.pending.updates.values_mut().for_each(|update| _ = update.holders.remove(&seat));
+        for update in self.pending.updates.values_mut() {
+            update.holders.remove(&seat);
+            update.votes.remove(&seat);
+        }
         self.pending.late.remove(&seat);
         self.pending.traffic.remove(&seat);
         self.exchanges.values_mut().for_each(|exchange| exchange.forget(seat));

@@ -28,6 +28,7 @@ mod payment;
 mod probation;
 mod refusal;
 mod root;
+mod scale;
 mod snapshot;
 mod span;
 mod statement;

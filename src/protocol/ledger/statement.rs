@@ -2,6 +2,7 @@
 //!
 //! Nothing is decided here. So the order of transactions matters only where one refers to another.
 
+use super::scale::examine_votes;
 use super::{DrawRecord, Ledger, LedgerEvent, MemberRecord, MemberStanding, RefusalReason, Window};
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{MAX_REWARD_PERCENT, MAX_STAKE, Payload};
@@ -44,8 +45,9 @@ impl Ledger {
                 once((known.is_running, known.replays) == (*is_running, *replays))
             }
             Payload::Receipt(receipt) => self.examine_receipt(id, member, receipt),
-            Payload::Held { exchange, receipts, received } => {
+            Payload::Held { exchange, receipts, received, scales } => {
                 self.examine_open(*exchange)?;
+                examine_votes(receipts, scales)?;
                 self.examine_held(id, member, receipts, received)
             }
             Payload::Late { exchange } => {
@@ -103,7 +105,8 @@ impl Ledger {
                 self.record_receipt(id, transaction, receipt);
                 events.push(LedgerEvent::ReceiptAdded { exchange: receipt.exchange, member: id });
             }
-            Payload::Held { receipts, received, .. } => {
+            Payload::Held { receipts, received, scales, .. } => {
+                self.record_votes(seat, scales);
                 self.record_held(&id, seat, receipts, received);
             }
             Payload::Late { .. } => _ = self.pending.late.insert(seat),

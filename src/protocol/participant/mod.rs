@@ -125,6 +125,7 @@ impl Participant {
             )
         };
         let (mut receipts, mut received) = (Vec::new(), BTreeMap::<PeerId, u64>::new());
+        let mut scales = Vec::new();
         for (author, update) in ledger.pending() {
             let key = UpdateKey::new(*author, &update.receipt);
             let Some(StoredUpdate::Valid(senders)) = inventory.updates.get(&key) else { continue };
@@ -132,6 +133,7 @@ impl Participant {
                 continue;
             }
             receipts.push(update.id);
+            scales.extend(inventory.scales.get(&key).map(|scale| (update.id, *scale)));
             // Retries can add up to more than the update's size, which the ledger would refuse.
             let mut rest = if *author == self.id { 0 } else { key.blob.size_bytes };
             for (sender, bytes) in senders.iter().filter(|(sender, _)| **sender != self.id) {
@@ -141,8 +143,9 @@ impl Participant {
             }
         }
         receipts.sort_unstable();
+        scales.sort_unstable();
         let (exchange, received) = (ledger.open_exchange(), received.into_iter().collect());
-        (!receipts.is_empty()).then_some(Payload::Held { exchange, receipts, received })
+        (!receipts.is_empty()).then_some(Payload::Held { exchange, receipts, received, scales })
     }
 
     /// The `Held` statement and when it is due. While further updates are on their way, a large

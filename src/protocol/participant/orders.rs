@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{
     AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, DataShare, ExchangePlan, Payload,
-    Receipt, SpanId, Testimony,
+    Receipt, SpanId, Testimony, UpdateScale,
 };
 
 /// What a node has. The node keeps this up to date as its background work finishes.
@@ -21,6 +21,8 @@ pub struct Inventory {
     pub receipt: Option<Receipt>,
     /// The updates that have been downloaded completely, or read from the spool.
     pub updates: BTreeMap<UpdateKey, StoredUpdate>,
+    /// The node's votes for the updates of the open exchange that should not count in full.
+    pub scales: BTreeMap<UpdateKey, UpdateScale>,
     /// The snapshots on disk, by the exchange before which they were taken.
     pub snapshots: BTreeMap<u64, BlobRef>,
     /// Hashes of the node's own outer states, by the exchange before which it had them. The last

@@ -10,8 +10,8 @@ use std::ops::Range;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Attack, AttackerOutput, AttackerView, moments};
-use crate::codec::CHUNK;
+use super::{Attack, AttackerOutput, AttackerView, moments, noise};
+use crate::codec::{CHUNK, TensorRange};
 
 /// What a camouflaged update does to the weights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -28,6 +28,12 @@ pub enum AttackPayload {
     Oscillate,
     /// Opposes the honest mean.
     Oppose,
+    /// Adds a random matrix of rank one, and another after `rounds` rounds, so that it does not
+    /// reach the drift limit.
+    RankOne,
+    /// `shift`, but every `rounds`-th update is negated. The rule filters that one out, while it
+    /// cancels the drift that the nodes have measured.
+    Launder,
 }
 
 #[derive(Debug)]
@@ -37,6 +43,8 @@ pub(super) struct Camouflage {
     pub strength: f64,
     /// The share of the chunks that get the whole norm. A quarter of them are then at the cap.
     pub density: f64,
+    /// The period of the payloads that have one.
+    pub rounds: u64,
 }
 
 impl Attack for Camouflage {
@@ -45,13 +53,14 @@ impl Attack for Camouflage {
             return vec![AttackerOutput::Own; view.colluders.len()];
         }
         let tensors = view.layout.tensors().iter();
-        let update = tensors.flat_map(|tensor| self.tensor(view, tensor.range.clone())).collect();
+        let update = tensors.flat_map(|tensor| self.tensor(view, tensor)).collect();
         vec![AttackerOutput::Dense(update); view.colluders.len()]
     }
 }
 
 impl Camouflage {
-    fn tensor(&self, view: &AttackerView<'_>, range: Range<usize>) -> Vec<f32> {
+    fn tensor(&self, view: &AttackerView<'_>, tensor: &TensorRange) -> Vec<f32> {
+        let range = tensor.range.clone();
         let honest: Vec<&[f32]> = view.honest.iter().map(|k| &k.update[range.clone()]).collect();
         let (mean, weights) = (moments::mean(&honest), &view.weights[range]);
         let rms =
@@ -59,6 +68,9 @@ impl Camouflage {
         let mut signs: Vec<f64> = (mean.iter().zip(weights))
             .map(|(mean, weight)| self.payload.sign(view.round, *mean, *weight))
             .collect();
+        if self.payload == AttackPayload::RankOne {
+            signs = self.rank_one(view, tensor);
+        }
         let chunks = (self.density * mean.len().div_ceil(CHUNK) as f64).ceil() as usize;
         let used = mean.len().min(chunks * CHUNK);
         signs[used..].fill(0.0);
@@ -76,7 +88,24 @@ impl Camouflage {
             signs[i] = -signs[i];
             missing -= 2.0 * mean[i].abs();
         }
-        signs.into_iter().map(|sign| moments::narrow(sign * rms)).collect()
+        let is_negated =
+            self.payload == AttackPayload::Launder && (view.round + 1).is_multiple_of(self.rounds);
+        let magnitude = if is_negated { -rms } else { rms };
+        signs.into_iter().map(|sign| moments::narrow(sign * magnitude)).collect()
+    }
+
+    /// The outer product of two vectors of random signs.
+    fn rank_one(&self, view: &AttackerView<'_>, tensor: &TensorRange) -> Vec<f64> {
+        // A layout has no shapes, but its shortest tensor is a norm, which has the model's width.
+        let lengths = view.layout.tensors().iter().map(|it| it.range.len());
+        let (width, Range { start, end }) = (lengths.min().unwrap_or(1).max(1), &tensor.range);
+        let columns = if tensor.name.ends_with("ffn_out") { (end - start) / width } else { width };
+        let sign = |stream, i: usize| {
+            let address = noise::stream(view, view.round / self.rounds, stream);
+            let bits = address.with_index(address.index + (start + i) as u64).bits64();
+            if bits & 1 == 1 { -1.0 } else { 1.0 }
+        };
+        (0..end - start).map(|i| sign(0, i / columns) * sign(1, i % columns)).collect()
     }
 }
 
@@ -87,7 +116,7 @@ impl AttackPayload {
             Self::Shrink => f64::from(weight.signum()),
             Self::Grow => -f64::from(weight.signum()),
             Self::Oscillate if round % 2 == 1 => -1.0,
-            Self::Shift | Self::Oscillate => 1.0,
+            Self::Shift | Self::Oscillate | Self::RankOne | Self::Launder => 1.0,
             Self::Oppose => -mean.signum(),
         }
     }

@@ -190,6 +190,7 @@ impl Config {
                 payload: self.payload.unwrap_or_default(),
                 strength: strength(0.6),
                 density: self.density.unwrap_or(1.0),
+                rounds: rounds(3),
             }),
             AttackKind::Wire => Box::new(Wire { fault: self.fault.unwrap_or_default() }),
         }

@@ -9,6 +9,7 @@ use super::{Attack, AttackKind, AttackerOutput, AttackerView, Config, Error, Kno
 use crate::codec;
 use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::diloco::Received;
+use crate::protocol::UpdateScale;
 
 /// Replaces a member's updates with those of an attack.
 pub struct UpdateForger {
@@ -90,7 +91,7 @@ pub fn updates_in(dir: &Path, codec: &dyn Codec, layout: &Layout, id: &UpdateId)
         let peer = codec::author_of(&bytes, codec, layout, id).filter(|peer| *peer != id.author)?;
         file.read_to_end(&mut bytes).ok()?;
         Update::parse(&bytes, codec, layout, &id.with_author(peer)).ok()?;
-        Some(Received { peer, weight: 1, bytes: bytes.into() })
+        Some(Received { peer, weight: 1, scale: UpdateScale::FULL, bytes: bytes.into() })
     };
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut updates: Vec<Received> = entries.filter_map(|entry| read(&entry.path())).collect();

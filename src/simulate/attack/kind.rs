@@ -161,7 +161,7 @@ impl AttackKind {
             Self::Mimic | Self::StaleReplay => &["rounds"],
             Self::Burst => &["rounds", "strength"],
             Self::HiddenSpike | Self::BlindSpike => &["strength", "tensor"],
-            Self::Camouflage => &["strength", "payload", "density"],
+            Self::Camouflage => &["strength", "payload", "density", "rounds"],
             Self::Omission => &["probability"],
             Self::Wire => &["fault"],
             Self::LabelFlip | Self::Zero | Self::FreeRider | Self::Copy => &[],

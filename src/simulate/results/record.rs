@@ -66,6 +66,8 @@ pub struct PeerRecord {
     pub clip: Option<f64>,
     /// Its weight in the aggregate, if the rule has weights.
     pub weight: Option<f64>,
+    /// The scale of its update, in units of 1/255, if the drift limit has reduced it.
+    pub scale: Option<u8>,
     /// Norm of the residual: what its update did not contain.
     pub residual_norm: Option<f64>,
     /// Why its update was rejected or is missing.
@@ -105,6 +107,7 @@ impl PeerRecord {
             norm: None,
             clip: None,
             weight: None,
+            scale: None,
             residual_norm: None,
             why: None,
         }

@@ -4,7 +4,7 @@ use super::peer::TrainerEvent;
 use super::{Simulation, chain};
 use crate::codec::{Update, UpdateId};
 use crate::diloco::{Fragment, Received};
-use crate::protocol::ExchangePlan;
+use crate::protocol::{ExchangePlan, UpdateScale};
 use crate::simulate::Error;
 use crate::simulate::attack::{Attack, AttackerOutput, AttackerView, KnownUpdate, Training};
 use crate::simulate::objective::Objective;
@@ -131,7 +131,7 @@ impl<O: Objective> Simulation<'_, O> {
         });
         let received = honest.chain(forged).filter_map(|(cluster, bytes)| {
             let (peer, weight) = (chain::id(cluster), self.chain.weight(cluster));
-            Some(Received { peer, weight, bytes: bytes? })
+            Some(Received { peer, weight, scale: UpdateScale::FULL, bytes: bytes? })
         });
         let ledger = self.chain.ledger();
         let byzantine_weight = ledger.byzantine_fraction().times(ledger.all_stake());

@@ -5,13 +5,15 @@
 
 use std::time::Duration;
 
+use crate::aggregate::{DriftMonitor, UpdateSample};
 use crate::crypto::{Hash, PeerId};
-use crate::protocol::participant::StragglerTimer;
+use crate::protocol::participant::{StragglerTimer, UpdateKey};
 use crate::protocol::{
     ArithmeticId, BlobRef, ByzantineFraction, ExchangePlan, Ledger, MemberRecord, Payload, Receipt,
-    Rules, WorkResult,
+    UpdateScale, WorkResult,
 };
 use crate::simulate::network::{Arrival, Nanos};
+use crate::simulate::scenario::Scenario;
 
 /// The ledger, and the statements that the clusters' nodes make to it.
 #[derive(Debug)]
@@ -24,9 +26,17 @@ pub struct Chain {
     mempool: Vec<(PeerId, Payload)>,
     /// By author: the stake of the nodes that hold its update.
     holding: Vec<u64>,
-    /// By node: the receipts whose updates it holds but has not stated yet.
-    unstated: Vec<Vec<Hash>>,
+    /// By node: the receipts whose updates it holds but has not stated yet, with its votes.
+    unstated: Vec<Vec<(Hash, UpdateScale)>>,
+    /// By cluster.
+    is_honest: Vec<bool>,
+    monitors: [DriftMonitor; MONITORS],
+    /// By author and monitor: the votes on the scale of its update.
+    votes: Vec<[UpdateScale; MONITORS]>,
 }
+
+/// The honest nodes share this many drift monitors, so that the cost is linear in their number.
+pub const MONITORS: usize = 4;
 
 /// The identity of a cluster.
 pub fn id(cluster: usize) -> PeerId {
@@ -35,7 +45,8 @@ pub fn id(cluster: usize) -> PeerId {
 
 impl Chain {
     /// The chain at genesis.
-    pub fn new(rules: &Rules) -> Self {
+    pub fn new(scenario: &Scenario) -> Self {
+        let rules = &scenario.rules();
         Self {
             ledger: Ledger::new(rules),
             timer: StragglerTimer::default(),
@@ -43,6 +54,9 @@ impl Chain {
             mempool: Vec::new(),
             holding: vec![0; rules.members.len()],
             unstated: vec![Vec::new(); rules.members.len()],
+            is_honest: scenario.members().map(|it| it.config.attack.is_none()).collect(),
+            monitors: std::array::from_fn(|_| DriftMonitor::new(&scenario.aggregate)),
+            votes: vec![[UpdateScale::FULL; MONITORS]; rules.members.len()],
         }
     }
 
@@ -76,8 +90,15 @@ impl Chain {
         }
     }
 
-    /// Submits the receipt for a cluster's update.
-    pub fn publish(&mut self, cluster: usize, plan: &ExchangePlan, span_start: u64, bytes: u64) {
+    /// Submits the receipt for a cluster's update, and shows the monitors its `samples`.
+    pub fn publish(
+        &mut self,
+        cluster: usize,
+        plan: &ExchangePlan,
+        span_start: u64,
+        bytes: u64,
+        samples: Vec<UpdateSample>,
+    ) {
         let placeholder = self.ledger.rules().outer_state;
         let receipt = Receipt {
             exchange: plan.exchange,
@@ -94,6 +115,11 @@ impl Chain {
                 epsilon_millionths: None,
             },
         };
+        let key = UpdateKey::new(id(cluster), &receipt);
+        for (monitor, sample) in samples.into_iter().enumerate() {
+            self.votes[cluster][monitor] =
+                self.monitors[monitor].observe(&self.ledger, key, sample);
+        }
         self.mempool.push((id(cluster), Payload::Receipt(receipt)));
     }
 
@@ -101,7 +127,13 @@ impl Chain {
     /// update becomes available, because earlier ones would cost blocks and decide nothing.
     pub fn hold(&mut self, Arrival { author, node }: Arrival) {
         let Some(update) = self.ledger.pending().get(&id(author)) else { return };
-        self.unstated[node].push(update.id);
+        let vote = match (self.is_honest[node], self.is_honest[author]) {
+            (true, _) => self.votes[author][node % MONITORS],
+            // Attackers vote for each other, and against everybody else.
+            (false, false) => UpdateScale::FULL,
+            (false, true) => UpdateScale(0),
+        };
+        self.unstated[node].push((update.id, vote));
         let before = self.holding[author];
         self.holding[author] += self.member(node).stake;
         let (quorum, all) = (self.ledger.rules().quorum, self.ledger.all_stake());
@@ -109,11 +141,12 @@ impl Chain {
             return;
         }
         let exchange = self.ledger.open_exchange();
-        for (node, receipts) in self.unstated.iter_mut().enumerate() {
-            if !receipts.is_empty() {
-                let mut receipts = std::mem::take(receipts);
-                receipts.sort_unstable();
-                let held = Payload::Held { exchange, receipts, received: Vec::new() };
+        for (node, votes) in self.unstated.iter_mut().enumerate() {
+            if !votes.is_empty() {
+                votes.sort_unstable();
+                let receipts = votes.iter().map(|(id, _)| *id).collect();
+                let scales = votes.drain(..).filter(|(_, it)| *it < UpdateScale::FULL).collect();
+                let held = Payload::Held { exchange, receipts, received: Vec::new(), scales };
                 self.mempool.push((id(node), held));
             }
         }

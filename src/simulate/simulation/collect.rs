@@ -2,7 +2,7 @@
 
 use super::peer::TrainerEvent;
 use super::{Simulation, chain, timing};
-use crate::protocol::{ClosedExchange, ExchangePlan};
+use crate::protocol::{ClosedExchange, ExchangePlan, UpdateScale};
 use crate::simulate::Error;
 use crate::simulate::network::{Broadcast, Delivery, ExchangeRng, Nanos, from_ms, to_s};
 use crate::simulate::objective::Objective;
@@ -46,8 +46,10 @@ impl<O: Objective> Simulation<'_, O> {
         let settle = from_ms(self.scenario.network.settle_ms);
         for (number, peer) in self.peers.iter_mut().enumerate() {
             peer.merge_at = peer.merge_at.max(delivery.complete[number].saturating_add(settle));
-            if is_counted(number) {
+            if let Some(update) = closed.as_ref().and_then(|it| it.update_from(&chain::id(number)))
+            {
                 peer.record.fate = PeerStatus::Counted;
+                peer.record.scale = (update.scale < UpdateScale::FULL).then_some(update.scale.0);
             } else if peer.record.fate == PeerStatus::Straggler && !peer.is_running {
                 peer.record.fate = PeerStatus::Down;
             }
@@ -94,13 +96,15 @@ impl<O: Objective> Simulation<'_, O> {
             TrainerEvent::Restart => peer.start(now.max(peer.merge_at), rng),
             TrainerEvent::Ready => {
                 self.compute_update(number, plan)?;
+                let samples = self.sample(number, plan);
                 let peer = &mut self.peers[number];
                 (peer.ready_at, peer.record.ready_s) = (now, Some(to_s(now)));
                 peer.is_running = peer.record.fate != PeerStatus::Diverged;
                 if let Some(update) = &peer.update {
                     let bytes = update.len() as u64;
                     peer.record.bytes = Some(bytes);
-                    self.chain.publish(number, plan, peer.span.unwrap_or(plan.exchange), bytes);
+                    let span_start = peer.span.unwrap_or(plan.exchange);
+                    self.chain.publish(number, plan, span_start, bytes, samples);
                     broadcast.publish(number, bytes);
                 }
             }

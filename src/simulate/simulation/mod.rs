@@ -145,7 +145,7 @@ impl<'a, O: Objective> Simulation<'a, O> {
             net,
             settings,
             codec: codec.into(),
-            chain: Chain::new(&scenario.rules()),
+            chain: Chain::new(scenario),
             now: 0,
             peers,
             attackers: attacker_groups(scenario, &fragments)?,

@@ -3,8 +3,9 @@
 use std::time::Instant;
 
 use super::{Simulation, chain};
-use crate::aggregate::{Aggregator, RoundLimits};
-use crate::codec::UpdateId;
+use crate::aggregate::{Aggregator, DriftSampler, RoundLimits, UpdateSample};
+use crate::codec::{UpdateId, UpdateReader};
+use crate::crypto::{Domain, Hash};
 use crate::diloco::{AggregatedRound, Cluster, ClusterSetup, Received, StepAssignment};
 use crate::protocol::{ClosedExchange, ExchangePlan, SpanId};
 use crate::simulate::Error;
@@ -105,6 +106,19 @@ impl<O: Objective> Simulation<'_, O> {
         Ok(())
     }
 
+    /// The samples of a cluster's update for the nodes' drift monitors, unless it is malformed.
+    pub(super) fn sample(&self, number: usize, plan: &ExchangePlan) -> Vec<UpdateSample> {
+        let id = self.update_id(plan, number);
+        let layout = &self.fragments[id.fragment as usize].layout;
+        let sample = |monitor: u64| {
+            let bytes = self.peers[number].update.as_deref()?;
+            let reader = UpdateReader::open(bytes, self.codec.as_ref(), layout, &id).ok()?;
+            let secret = Hash::digest(Domain::DriftSample, &monitor.to_le_bytes());
+            DriftSampler::new(secret).read(reader).ok()
+        };
+        (0..chain::MONITORS as u64).map_while(sample).collect()
+    }
+
     /// Records a divergence, which is a result of the simulation and not a failure.
     fn unless_diverged<T>(
         &mut self,
@@ -132,7 +146,12 @@ impl<O: Objective> Simulation<'_, O> {
         let received = self.peers.iter().filter_map(|peer| {
             let accepted = closed.update_from(&chain::id(peer.record.cluster))?;
             let bytes = peer.update.clone()?;
-            Some(Received { peer: accepted.member, weight: accepted.weight, bytes })
+            Some(Received {
+                peer: accepted.member,
+                weight: accepted.weight,
+                scale: accepted.scale,
+                bytes,
+            })
         });
         let aggregated =
             self.aggregate(&closed.plan, closed.byzantine_weight, &received.collect::<Vec<_>>());

@@ -25,7 +25,7 @@ use neuroshard::history::{OuterModel, OuterSetup, SnapshotWriter};
 use neuroshard::protocol::participant::{AuditOrder, TrainingOrder, WorkAssignment};
 use neuroshard::protocol::{
     AcceptedUpdate, AuditFinding, ClosedExchange, DataShare, ExchangePlan, Receipt,
-    SchedulePosition, SpanId, Testimony,
+    SchedulePosition, SpanId, Testimony, UpdateScale,
 };
 use neuroshard::spool::{self, Spool};
 use rustix::process::Signal;
@@ -237,7 +237,7 @@ impl Member {
             assert_eq!(receipt.outer_state, self.model.hash());
             fs::write(&file, bytes).unwrap();
             self.receipts.push(receipt.clone());
-            AcceptedUpdate { member: self.key, weight: 1, data, receipt }
+            AcceptedUpdate { member: self.key, weight: 1, scale: UpdateScale::FULL, data, receipt }
         };
         let (updates, grows) =
             (Vec::from_iter(update.map(accept)), self.grows_with == Some(exchange));

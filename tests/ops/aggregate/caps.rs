@@ -6,6 +6,7 @@ use neuroshard::aggregate::{
 use neuroshard::codec;
 use neuroshard::codec::{CHUNK, CodecKind, Codes, Layout, Update, UpdateId};
 use neuroshard::crypto::{Hash, PeerId};
+use neuroshard::protocol::UpdateScale;
 
 use super::updates::{Case, Vector, aggregate, all_cases, dense, honest, inputs, noise, wide};
 
@@ -59,6 +60,7 @@ impl Round {
     fn aggregate(&self, config: Config) -> Vec<f64> {
         let updates: Vec<_> = (0..self.updates.len()).map(|i| self.parse(i)).collect();
         let input = |(i, update): (usize, _)| Input {
+            scale: UpdateScale::FULL,
             peer: PeerId::from_index(i as u64),
             weight: 1,
             update,

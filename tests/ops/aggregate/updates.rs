@@ -6,6 +6,7 @@ use neuroshard::aggregate::{
 use neuroshard::codec;
 use neuroshard::codec::{CHUNK, Codes, Layout, MAX_CODE, MIN_EXPONENT};
 use neuroshard::crypto::PeerId;
+use neuroshard::protocol::UpdateScale;
 use neuroshard::rng::{Address, Purpose};
 
 /// A decoded update in memory.
@@ -104,6 +105,7 @@ pub fn weighted<'a, V: Contribution>(vectors: &'a [V], weights: &[u64]) -> Vec<I
     let input = |(i, (update, &weight)): (usize, (&'a V, &u64))| Input {
         peer: PeerId::from_index(i as u64),
         weight,
+        scale: UpdateScale::FULL,
         update,
     };
     vectors.iter().zip(weights).enumerate().map(input).collect()

@@ -105,12 +105,15 @@ fn at_once(codec: &dyn Codec, layout: &Layout, bytes: &[u8]) -> Option<Vec<f32>>
 
 fn stream(codec: &dyn Codec, layout: &Layout, bytes: &[u8]) -> Option<Vec<f32>> {
     let mut stream = UpdateReader::open(bytes, codec, layout, &UPDATE_ID).ok()?;
-    let mut checker = UpdateReader::open(bytes, codec, layout, &UPDATE_ID).ok()?;
+    let positions: Vec<_> = (0..layout.elements()).step_by(61).collect();
+    let sample = UpdateReader::open(bytes, codec, layout, &UPDATE_ID).ok()?.sample(&positions);
     let (mut codes, mut values) = (Codes::default(), vec![f32::NAN; layout.elements()]);
     loop {
-        let checked = checker.check_block(&mut codes);
-        assert_eq!(checked, stream.next_block(&mut codes));
-        let Some(i) = checked.ok()? else { return Some(values) };
+        let next = stream.next_block(&mut codes);
+        let Some(i) = next.inspect_err(|error| assert_eq!(sample.as_ref(), Err(error))).ok()? else {
+            assert_eq!(sample, Ok(positions.iter().map(|i| values[*i]).collect()));
+            return Some(values);
+        };
         codes.write_to(&mut values[layout.blocks()[i].clone()]);
     }
 }

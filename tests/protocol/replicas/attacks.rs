@@ -107,7 +107,7 @@ fn statements_about_a_far_future_take_little_room_and_stop_no_repeats() {
     // The attacker fills its room, also with some that are as long as a block.
     let far = |exchange, bytes: usize| {
         let receipts = vec![Hash([0xff; 32]); bytes / 32];
-        sign(1, Payload::Held { exchange, receipts, received: Vec::new() })
+        sign(1, Payload::Held { exchange, receipts, received: Vec::new(), scales: Vec::new() })
     };
     for exchange in 0..130 {
         let bytes = if exchange < 4 { 1 << 20 } else { 16 << 10 };

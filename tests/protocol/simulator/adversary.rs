@@ -4,7 +4,7 @@
 use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard::protocol::participant::{StoredUpdate, UpdateKey, WorkAssignment};
-use neuroshard::protocol::{
+use neuroshard::protocol::{UpdateScale, 
     Amount, ArithmeticId, ArithmeticSet, AuditFinding, BlobRef, Economy, Ledger, MemberRecord,
     Payload, Receipt, RulesUpgrade, SpanId, SpanRecord, UPGRADE_NOTICE, Window,
 };
@@ -350,7 +350,8 @@ impl Identity<'_, '_> {
         Some(receipt)
     }
 
-    /// Claims to hold every update, and to have received all bytes from the coalition.
+    /// Claims to hold every update, and to have received all bytes from the coalition. Votes to
+    /// scale them all down.
     fn held(&mut self) -> Option<Payload> {
         let new = self.ledger.pending().values().filter(|it| !it.is_held_by(self.member));
         let mut receipts: Vec<_> = new.map(|update| update.id).collect();
@@ -358,7 +359,8 @@ impl Identity<'_, '_> {
         let sender = *self.ledger.members().keys().next()?;
         let bytes = self.context.random.below(2) * self.ledger.rules().max_update_bytes;
         let received = Vec::from_iter((bytes > 0).then_some((sender, bytes)));
-        Some(Payload::Held { exchange: self.ledger.open_exchange(), receipts, received })
+        let scales = receipts.iter().map(|id| (*id, UpdateScale(id.0[0] & 0x8f))).collect();
+        Some(Payload::Held { exchange: self.ledger.open_exchange(), receipts, received, scales })
     }
 
     /// Names a snapshot without having it: a wrong one, or the true one with wrong or few states.

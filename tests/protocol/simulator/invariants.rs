@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard::crypto::PeerId;
 use neuroshard::protocol::participant::UpdateKey;
-use neuroshard::protocol::{
+use neuroshard::protocol::{UpdateScale, 
     AuditFinding, ClosedExchange, Economy, Ledger, LedgerEvent, MAX_OPEN_DRAWS, MemberStanding,
     PayReason, SpanId, SpanPhase, StorageBounds,
 };
@@ -421,7 +421,7 @@ fn check_verdict(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEv
 /// weights are stakes, and the aggregation's Byzantine weight is less than half of the counted
 /// weight. If the coalition also has at most f of all stake, its weight is at most that Byzantine
 /// weight. The aggregation rule's bound on every chunk, which tests/ops/aggregate checks, needs
-/// exactly this.
+/// exactly this. Honest nodes vote for the full scale here, and the coalition cannot lower it.
 fn check_weights(world: &World, closed: &ClosedExchange) {
     let (ledger, mut all, mut coalition) = (&world.ledger, 0, 0);
     let fraction = u128::from(ledger.byzantine_fraction().0);
@@ -433,6 +433,7 @@ fn check_weights(world: &World, closed: &ClosedExchange) {
         let stake = ledger.members()[&update.member].stake;
         let weight = if fraction > 0 { stake } else { update.receipt.batches.into() };
         assert_eq!(update.weight, weight, "I3: an update has a wrong weight");
+        assert_eq!(update.scale, UpdateScale::FULL, "I3: a scale is below every honest vote");
         all += weight;
         coalition += if world.is_honest(&update.member) { 0 } else { weight };
     }

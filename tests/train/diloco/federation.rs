@@ -13,7 +13,7 @@ use neuroshard::diloco::{
 };
 use neuroshard::ops::Kernels;
 use neuroshard::parallel::Mesh;
-use neuroshard::protocol::{SchedulePosition, SpanId};
+use neuroshard::protocol::{SchedulePosition, SpanId, UpdateScale};
 use neuroshard::train::{Plan, StopReasons, Trainer};
 use neuroshard::{aggregate, backend, codec, diloco};
 
@@ -193,7 +193,7 @@ impl<'a> Federation<'a> {
             world.broadcast(rank, &mut theirs).unwrap();
             bytes.extend(theirs);
         }
-        let update = Received { peer, weight: 1, bytes: bytes.into() };
+        let update = Received { peer, weight: 1, scale: UpdateScale::FULL, bytes: bytes.into() };
         Work { losses, key: cluster.execution_key().public_key(), update }
     }
 }

@@ -5,6 +5,7 @@ use neuroshard::codec;
 use neuroshard::codec::{Codes, Layout, Update, UpdateId};
 use neuroshard::crypto::PeerId;
 use neuroshard::diloco::{Optimizer, Settings, weights_layout};
+use neuroshard::protocol::UpdateScale;
 use neuroshard::train::{SpanRate, StopReasons, Trainer};
 
 use crate::diloco::federation::Job;
@@ -103,7 +104,12 @@ fn exchange(
     }
     let parse = |blob| Update::parse(blob, codec, &piece.layout, &about).unwrap();
     let updates: Vec<_> = blobs.iter().map(|blob| parse(blob)).collect();
-    let input = |(i, update)| Input { peer: PeerId::from_index(i as u64), weight: 1, update };
+    let input = |(i, update)| Input {
+        peer: PeerId::from_index(i as u64),
+        weight: 1,
+        scale: UpdateScale::FULL,
+        update,
+    };
     let mut inputs: Vec<Input<'_>> = Vec::new();
     for (i, update) in updates.iter().enumerate() {
         update.block(0, &mut Codes::default()).unwrap();

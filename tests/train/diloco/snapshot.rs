@@ -15,7 +15,7 @@ use neuroshard::history::{Error, History, OuterSetup, ReplayInputs, StreamedStat
 use neuroshard::model::{self, GrownState, Growth};
 use neuroshard::protocol::{
     AcceptedUpdate, BlobRef, ClosedExchange, DataShare, ExchangePlan, Receipt, SchedulePosition,
-    WorkResult,
+    UpdateScale, WorkResult,
 };
 use neuroshard::rng::{Address, Purpose, fill_normal};
 
@@ -70,7 +70,12 @@ impl Run {
                 &id.with_author(peer),
                 &mut values[..layout.elements()],
             );
-            Received { peer, weight: 1 + index, bytes: bytes.unwrap().into() }
+            Received {
+                peer,
+                weight: 1 + index,
+                scale: UpdateScale(255 - 50 * index as u8),
+                bytes: bytes.unwrap().into(),
+            }
         };
         let received: Vec<_> = (0..2).map(update).collect();
         let schedule =
@@ -112,7 +117,13 @@ impl Run {
             },
         };
         let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
-        AcceptedUpdate { member: received.peer, weight: received.weight, data, receipt }
+        AcceptedUpdate {
+            member: received.peer,
+            weight: received.weight,
+            scale: received.scale,
+            data,
+            receipt,
+        }
     }
 
     fn grow(&mut self) {

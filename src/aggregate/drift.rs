@@ -1,0 +1,275 @@
+//! The drift limit: bounds what a member's updates add up to over many rounds.
+//!
+//! No rule that looks at one round can stop an attacker that pushes the same way in every round
+//! (Karimireddy et al. 2021, arXiv:2012.10333). So each node keeps an exponential moving sum of
+//! every member's updates, on a secret sample of coordinates, and votes for the scale that keeps
+//! this sum near the typical length. The ledger turns the votes into one scale per update, so
+//! nodes need not agree on anything here. See docs/AGGREGATION.md, section 6.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use super::{Clip, Config};
+use crate::codec::{self, Layout, UpdateReader};
+use crate::crypto::Hash;
+use crate::protocol::participant::UpdateKey;
+use crate::protocol::{ClosedExchange, Ledger, UpdateScale};
+
+/// Chooses the coordinates that one node watches. An attacker that knew them would avoid them.
+#[derive(Clone, Copy, Debug)]
+pub struct DriftSampler {
+    secret: Hash,
+}
+
+/// The sampled coordinates of an update.
+#[derive(Clone, Debug)]
+pub struct UpdateSample {
+    /// Identifies the layout, which changes when the model grows.
+    layout: Hash,
+    /// By tensor, with a norm of 1 or 0.
+    tensors: Vec<Vec<f32>>,
+}
+
+impl DriftSampler {
+    /// The sampler for a secret that no other member knows.
+    pub fn new(secret: Hash) -> Self {
+        Self { secret }
+    }
+
+    /// Validates the rest of an update, and returns its sample.
+    pub fn read(&self, reader: UpdateReader<'_, impl Read>) -> Result<UpdateSample, codec::Error> {
+        let layout = reader.layout();
+        let values = reader.sample(&self.positions(layout))?;
+        let mut rest = values.as_slice();
+        let tensors = layout.tensors().iter().map(|tensor| {
+            let own;
+            (own, rest) = rest.split_at(tensor.range.len().min(SAMPLES));
+            let norm = dot(own, own).sqrt().max(f64::MIN_POSITIVE);
+            own.iter().map(|x| (f64::from(*x) / norm) as f32).collect()
+        });
+        Ok(UpdateSample { layout: layout.hash(), tensors: tensors.collect() })
+    }
+
+    /// One position in each of [`SAMPLES`] equal parts of every tensor, ascending.
+    fn positions(&self, layout: &Layout) -> Vec<usize> {
+        let mut hasher = blake3::Hasher::new_keyed(self.secret.as_bytes());
+        let mut random = hasher.update(layout.hash().as_bytes()).finalize_xof();
+        let (mut positions, mut words) = (Vec::new(), [[0; 8]; SAMPLES]);
+        for range in layout.tensors().iter().map(|tensor| &tensor.range) {
+            random.fill(words.as_flattened_mut());
+            let parts = range.len().min(SAMPLES);
+            let start = |part: usize| range.start + part * range.len() / parts;
+            positions.extend(words[..parts].iter().enumerate().map(|(part, word)| {
+                let length = (start(part + 1) - start(part)) as u64;
+                start(part) + (u64::from_le_bytes(*word) % length) as usize
+            }));
+        }
+        positions
+    }
+}
+
+/// One node's memory of all members' updates. It is not saved: a new monitor votes for the full
+/// scale, and can judge a member again after a few rounds.
+#[derive(Debug)]
+pub struct DriftMonitor {
+    is_enabled: bool,
+    /// The first exchange that the sums do not include yet.
+    next: u64,
+    /// The samples of the updates for that exchange.
+    pending: BTreeMap<UpdateKey, UpdateSample>,
+    fragments: BTreeMap<u64, FragmentSums>,
+}
+
+/// The moving sums of one fragment.
+#[derive(Debug)]
+struct FragmentSums {
+    layout: Hash,
+    /// The first exchange that counts.
+    since: u64,
+    /// The `presence` of a member that has counted fully in every round since.
+    rounds: f64,
+    /// The seats that counted in the last round, and their weights, of which most is honest.
+    weights: Vec<(u32, u64)>,
+    /// By seat, so that a new key does not start afresh.
+    members: BTreeMap<u32, MovingSum>,
+}
+
+/// The moving sum of one member's scaled samples.
+#[derive(Debug, Default)]
+struct MovingSum {
+    /// The exchange after the last one that it includes.
+    next: u64,
+    /// The moving sum of its scales.
+    presence: f64,
+    tensors: Vec<TensorSum>,
+}
+
+#[derive(Debug, Default)]
+struct TensorSum {
+    values: Vec<f32>,
+    norm: f64,
+    /// Twice the relative sampling error of `norm`. It is large if few coordinates dominate.
+    error: f64,
+}
+
+impl DriftMonitor {
+    /// A monitor without history. Like the chunk cap, it is off with `clip = "none"`.
+    pub fn new(config: &Config) -> Self {
+        let is_enabled = config.clip != Clip::None;
+        Self { is_enabled, next: 0, pending: BTreeMap::new(), fragments: BTreeMap::new() }
+    }
+
+    /// Records a valid update, and returns this node's vote if its exchange is open. An update
+    /// that arrives later still counts, so its author gains nothing by delaying it.
+    pub fn observe(
+        &mut self,
+        ledger: &Ledger,
+        key: UpdateKey,
+        sample: UpdateSample,
+    ) -> UpdateScale {
+        if !self.is_enabled {
+            return UpdateScale::FULL;
+        }
+        self.follow(ledger);
+        if key.exchange != self.next {
+            self.add(ledger, &key, &sample);
+            return UpdateScale::FULL;
+        }
+        let fragment = key.exchange % ledger.rules().fragments;
+        if self.fragments.get(&fragment).is_none_or(|sums| sums.layout != sample.layout) {
+            self.fragments.insert(fragment, FragmentSums::new(sample.layout, key.exchange));
+        }
+        let seat = ledger.members().get(&key.author).map(|author| author.seat);
+        let scale = seat.map_or(1.0, |seat| self.fragments[&fragment].scale(seat, &sample));
+        self.pending.insert(key, sample);
+        UpdateScale((scale * f64::from(UpdateScale::FULL.0)) as u8)
+    }
+
+    /// Accounts for the exchanges that have closed since the last call.
+    fn follow(&mut self, ledger: &Ledger) {
+        let (open, fragments) = (ledger.open_exchange(), ledger.rules().fragments);
+        if self.next >= open {
+            return;
+        }
+        // Otherwise the node has skipped history, and the sums are stale.
+        if ledger.closed(self.next).is_none() {
+            (self.fragments, self.next) = (BTreeMap::new(), open);
+        }
+        for exchange in std::mem::replace(&mut self.next, open)..open {
+            if let Some(sums) = self.fragments.get_mut(&(exchange % fragments)) {
+                sums.close(ledger, ledger.closed(exchange));
+            }
+        }
+        for (key, sample) in std::mem::take(&mut self.pending) {
+            self.add(ledger, &key, &sample);
+        }
+    }
+
+    /// Adds an update of a closed exchange with its agreed scale, if it has counted.
+    fn add(&mut self, ledger: &Ledger, key: &UpdateKey, sample: &UpdateSample) -> Option<()> {
+        let (exchange, fragments) = (key.exchange, ledger.rules().fragments);
+        let accepted = ledger.closed(exchange)?.update_from(&key.author)?;
+        let sums = self.fragments.get_mut(&(exchange % fragments))?;
+        let sum = sums.members.entry(ledger.members().get(&key.author)?.seat).or_default();
+        let is_new = (sums.since.max(sum.next)..self.next).contains(&exchange);
+        if is_new && sums.layout == sample.layout && UpdateKey::from_accepted(accepted) == *key {
+            let age = (self.next - 1 - exchange) / fragments;
+            sum.add(sample, factor(accepted.scale) * libm::pow(DECAY, age as f64));
+            sum.next = exchange + 1;
+        }
+        Some(())
+    }
+}
+
+impl FragmentSums {
+    fn new(layout: Hash, since: u64) -> Self {
+        Self { layout, since, rounds: 0.0, weights: Vec::new(), members: BTreeMap::new() }
+    }
+
+    fn close(&mut self, ledger: &Ledger, closed: Option<&ClosedExchange>) {
+        let counted = closed.into_iter().flat_map(ClosedExchange::counted);
+        let seats =
+            counted.filter_map(|it| Some((ledger.members().get(&it.member)?.seat, it.weight)));
+        self.weights = seats.collect();
+        self.rounds = DECAY * self.rounds + 1.0;
+        for sum in self.members.values_mut() {
+            sum.presence *= DECAY;
+            for tensor in &mut sum.tensors {
+                tensor.values.iter_mut().for_each(|x| *x *= DECAY as f32);
+                tensor.norm *= DECAY;
+            }
+        }
+    }
+
+    /// The largest scale, at most 1, with which a member's next sum is within the limit in every
+    /// tensor. If there is none, the scale that comes closest.
+    fn scale(&self, seat: u32, sample: &UpdateSample) -> f64 {
+        let sums = self.members.get(&seat).into_iter().flat_map(|sum| &sum.tensors);
+        let scales = sums.zip(&sample.tensors).enumerate().map(|(tensor, (sum, new))| {
+            // The larger root of |DECAY sum + scale new|^2 = limit^2, where |new| = 1.
+            let (along, norm) = (DECAY * dot(&sum.values, new), DECAY * sum.norm);
+            let limit = self.limit(tensor);
+            let room = (along * along + limit * limit - norm * norm).max(0.0).sqrt();
+            if dot(new, new) > 0.0 { room - along } else { 1.0 }
+        });
+        scales.fold(1.0, f64::min).max(0.0)
+    }
+
+    /// The longest moving sum that a tensor may have after the open round.
+    fn limit(&self, tensor: usize) -> f64 {
+        let sum = |seat| self.members.get(&seat).and_then(|it| Some((it, it.tensors.get(tensor)?)));
+        // A member that has missed rounds counts with the longest sum that it could have had.
+        // Otherwise members that come and go would set the limit for those that stay.
+        let typical = self.median(|seat| {
+            sum(seat).map_or(self.rounds, |(all, own)| own.norm + self.rounds - all.presence)
+        });
+        // Sparse updates can miss the sample, so allow at least the sum of orthogonal updates.
+        let typical = typical.max((self.rounds / 2.0).sqrt());
+        let error = self.median(|seat| sum(seat).map_or(1.0, |(_, own)| own.error));
+        // The second term matters in the first rounds, while all sums still grow.
+        (typical * (TOLERANCE + 2.0 * error)).max(DECAY * typical + 1.0)
+    }
+
+    /// The weighted median over the members of the last round, which lies between honest values.
+    fn median(&self, value: impl Fn(u32) -> f64) -> f64 {
+        let mut values: Vec<_> = self.weights.iter().map(|(seat, w)| (value(*seat), *w)).collect();
+        values.sort_by(|a, b| a.0.total_cmp(&b.0));
+        let (all, mut sum) = (values.iter().map(|it| u128::from(it.1)).sum::<u128>(), 0);
+        let middle = values.into_iter().find(|(_, weight)| {
+            sum += u128::from(*weight);
+            2 * sum >= all
+        });
+        middle.map_or(f64::INFINITY, |(value, _)| value)
+    }
+}
+
+impl MovingSum {
+    fn add(&mut self, sample: &UpdateSample, scale: f64) {
+        self.presence += scale;
+        self.tensors.resize_with(sample.tensors.len(), TensorSum::default);
+        for (sum, new) in self.tensors.iter_mut().zip(&sample.tensors) {
+            sum.values.resize(new.len(), 0.0);
+            sum.values.iter_mut().zip(new).for_each(|(sum, new)| *sum += scale as f32 * new);
+            let squares: Vec<f32> = sum.values.iter().map(|x| x * x).collect();
+            let energy = dot(&sum.values, &sum.values);
+            sum.norm = energy.sqrt();
+            sum.error = if energy > 0.0 { dot(&squares, &squares).sqrt() / energy } else { 1.0 };
+        }
+    }
+}
+
+/// A scale as a number from 0 to 1.
+pub(super) fn factor(scale: UpdateScale) -> f64 {
+    f64::from(scale.0) / f64::from(UpdateScale::FULL.0)
+}
+
+fn dot(a: &[f32], b: &[f32]) -> f64 {
+    a.iter().zip(b).map(|(a, b)| f64::from(*a) * f64::from(*b)).sum()
+}
+
+/// Coordinates per tensor. Two samples of every member are kept: 0.8 MB per member at 7B.
+const SAMPLES: usize = 512;
+/// The decay of the moving sums per round.
+const DECAY: f64 = 0.95;
+/// A sum may be this much longer than the typical one, plus four standard errors of the sample.
+const TOLERANCE: f64 = 1.1;
