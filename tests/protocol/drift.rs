@@ -1,11 +1,13 @@
 //! The drift limit: the monitors' votes, and the scale that the ledger makes of them.
 
-use neuroshard::aggregate::{Rule, RoundLimits, Input, Aggregator, Config, DriftMonitor, DriftSampler};
-use neuroshard::codec::{Update, self, CodecKind, Layout, UpdateId, UpdateReader};
-use neuroshard::protocol::participant::UpdateKey;
-use neuroshard::protocol::{Window, Payload, RefusalReason, UpdateScale};
-use neuroshard::rng::{Address, Purpose, fill_normal};
+use neuroshard::aggregate::{
+    Aggregator, Config, DriftMonitor, DriftSampler, Input, RoundLimits, Rule,
+};
+use neuroshard::codec::{self, CodecKind, Layout, Update, UpdateId, UpdateReader};
 use neuroshard::crypto::PeerId;
+use neuroshard::protocol::participant::UpdateKey;
+use neuroshard::protocol::{Payload, RefusalReason, UpdateScale, Window};
+use neuroshard::rng::{Address, Purpose, fill_normal};
 
 use crate::federation::{ALL, Federation, GENESIS, Statement, hash, rules};
 
@@ -103,8 +105,8 @@ impl Watched {
             self.f.pass(Window::Draw);
             assert_eq!(self.f.open(), open + 1);
             if let Some(key) = late {
-self.observe(key, 3);
-}
+                self.observe(key, 3);
+            }
             let mut honest = members.iter().filter(|m| **m != 3 || self.drift == 0.0);
             assert!(honest.all(|m| agreed(&self.f, *m) == 255), "exchange {open}");
         }
@@ -152,7 +154,8 @@ fn the_aggregate_of_equal_updates_is_proportional_to_their_scale() {
     let (scale, limits) = (UpdateScale(51), RoundLimits { byzantine_weight: 1, lr_sum: 0.0 });
     let inputs = [0, 1, 2].map(|i| Input { peer: PeerId::from_index(i), weight: 1, scale, update });
     for rule in [Rule::FilteredMean, Rule::Median] {
-        let (aggregator, mut out) = (Aggregator::new(&Config { rule, ..Config::default() }), [0.0; 100]);
+        let (aggregator, mut out) =
+            (Aggregator::new(&Config { rule, ..Config::default() }), [0.0; 100]);
         aggregator.aggregate(limits, &layout, &inputs, &mut out).unwrap();
         assert_eq!(out, [0.2; 100]);
     }

@@ -237,7 +237,15 @@ impl Federation {
     pub fn held(&self, member: usize) -> Statement {
         let mut receipts: Vec<_> = self.ledger.pending().values().map(|it| it.id).collect();
         receipts.sort();
-        (member, Payload::Held { exchange: self.open(), receipts, received: Vec::new(), scales: Vec::new() })
+        (
+            member,
+            Payload::Held {
+                exchange: self.open(),
+                receipts,
+                received: Vec::new(),
+                scales: Vec::new(),
+            },
+        )
     }
 
     pub fn late(&self, member: usize) -> Statement {

@@ -110,7 +110,8 @@ fn stream(codec: &dyn Codec, layout: &Layout, bytes: &[u8]) -> Option<Vec<f32>> 
     let (mut codes, mut values) = (Codes::default(), vec![f32::NAN; layout.elements()]);
     loop {
         let next = stream.next_block(&mut codes);
-        let Some(i) = next.inspect_err(|error| assert_eq!(sample.as_ref(), Err(error))).ok()? else {
+        let Some(i) = next.inspect_err(|error| assert_eq!(sample.as_ref(), Err(error))).ok()?
+        else {
             assert_eq!(sample, Ok(positions.iter().map(|i| values[*i]).collect()));
             return Some(values);
         };

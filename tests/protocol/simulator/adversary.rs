@@ -4,9 +4,9 @@
 use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard::protocol::participant::{StoredUpdate, UpdateKey, WorkAssignment};
-use neuroshard::protocol::{UpdateScale, 
+use neuroshard::protocol::{
     Amount, ArithmeticId, ArithmeticSet, AuditFinding, BlobRef, Economy, Ledger, MemberRecord,
-    Payload, Receipt, RulesUpgrade, SpanId, SpanRecord, UPGRADE_NOTICE, Window,
+    Payload, Receipt, RulesUpgrade, SpanId, SpanRecord, UPGRADE_NOTICE, UpdateScale, Window,
 };
 
 use super::links::Item;

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard::crypto::PeerId;
 use neuroshard::protocol::participant::UpdateKey;
-use neuroshard::protocol::{UpdateScale, 
+use neuroshard::protocol::{
     AuditFinding, ClosedExchange, Economy, Ledger, LedgerEvent, MAX_OPEN_DRAWS, MemberStanding,
-    PayReason, SpanId, SpanPhase, StorageBounds,
+    PayReason, SpanId, SpanPhase, StorageBounds, UpdateScale,
 };
 
 use super::links::Item;
