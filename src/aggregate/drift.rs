@@ -142,7 +142,7 @@ impl DriftMonitor {
         let seat = ledger.members().get(&key.author).map(|author| author.seat);
         let scale = seat.map_or(1.0, |seat| self.fragments[&fragment].scale(seat, &sample));
         self.pending.insert(key, sample);
-        UpdateScale((scale * f64::from(UpdateScale::FULL.0)) as u8)
+        UpdateScale((scale * f64::from(UpdateScale::FULL.0)).round() as u8)
     }
 
     /// Accounts for the exchanges that have closed since the last call.
@@ -227,7 +227,7 @@ impl FragmentSums {
         let typical = typical.max((self.rounds / 2.0).sqrt());
         let error = self.median(|seat| sum(seat).map_or(1.0, |(_, own)| own.error));
         // The second term matters in the first rounds, while all sums still grow.
-        (typical * (TOLERANCE + 2.0 * error)).max(DECAY * typical + 1.0)
+        (typical * (TOLERANCE + 2.0 * error)).max(DECAY * typical * (1.0 + error) + 1.0)
     }
 
     /// The weighted median over the members of the last round, which lies between honest values.
