@@ -86,6 +86,17 @@ impl TrafficForecast {
     }
 }
 
+impl Genesis {
+    /// The host memory that a trainer's ranks need together for the outer loop, in bytes per
+    /// parameter: weights, momentum, residual, and with overlap the fragment that was sent.
+    pub fn outer_bytes_per_parameter(&self) -> Result<u64, ValidationErrors> {
+        let (outer, codec) = (self.outer_settings()?, self.codec.codec()?);
+        let vectors = 1 + u64::from(outer.has_momentum()) + u64::from(codec.uses_error_feedback());
+        let sent = if outer.overlap_steps > 0 { 4u64.div_ceil(outer.fragments as u64) } else { 0 };
+        Ok(4 * vectors + sent)
+    }
+}
+
 /// What a node needs, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct NodeFootprint {

@@ -151,7 +151,8 @@ impl<'a> JobCatalog<'a> {
             return Err(FederationError::Unsupported { device, arithmetic }.into());
         };
         let plan = self.job(spec)?.plan_at(self.genesis, spec.size, &numerics)?;
-        let outer_state = HostState::OuterState { bytes_per_parameter: 8 };
+        let bytes_per_parameter = self.genesis.outer_bytes_per_parameter()?;
+        let outer_state = HostState::OuterState { bytes_per_parameter };
         match place_in_memory(&plan, outer_state, self.memory.clone()) {
             Ok(placement) => Ok((plan, placement)),
             Err(error) if spec.size == 0 => Err(error),
