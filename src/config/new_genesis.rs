@@ -70,7 +70,7 @@ fn fit_outer_loop(genesis: &mut Genesis, given: &BTreeSet<String>) {
     let span_steps = genesis.span_rounds().saturating_mul(genesis.outer.inner_steps);
     let (may_grow, outer) = (genesis.max_growths() > 0, &mut genesis.outer);
     if !given.contains("outer.overlap_steps") && !may_grow {
-        outer.overlap_steps = outer.inner_steps / outer.fragments.max(1) as u64 / 5;
+        outer.overlap_steps = outer.inner_steps / outer.fragments.max(1) as u64 / 10;
     }
     if !given.contains("outer.restart_ramp_steps") {
         // The default is a fifth of the default span (docs/results/2026-12-26-spans.md).

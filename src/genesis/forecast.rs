@@ -4,6 +4,8 @@ use serde::Serialize;
 
 use super::Genesis;
 use crate::codec::{BLOCK, Codec, CodecKind, Codes};
+use crate::crypto::Hash;
+use crate::parallel::{HostState, TrainingJob};
 use crate::protocol::{MAX_SPAN_EXCHANGES, StorageBounds};
 use crate::rng::{Address, Purpose, fill_normal};
 use crate::validation::ValidationErrors;
@@ -87,6 +89,13 @@ impl TrafficForecast {
 }
 
 impl Genesis {
+    /// A member's job at the initial model size, for memory forecasts.
+    pub fn member_job(&self) -> Result<TrainingJob, ValidationErrors> {
+        let bytes_per_parameter = self.outer_bytes_per_parameter()?;
+        let host_state = HostState::OuterState { bytes_per_parameter };
+        Ok(TrainingJob { host_state, ..self.plan(Hash([0; 32]))?.job() })
+    }
+
     /// The host memory that a trainer's ranks need together for the outer loop, in bytes per
     /// parameter: weights, momentum, residual, and with overlap the fragment that was sent.
     pub fn outer_bytes_per_parameter(&self) -> Result<u64, ValidationErrors> {

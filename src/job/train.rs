@@ -286,7 +286,7 @@ fn fit_privacy(
     if !config.privacy.is_on() {
         return Ok(());
     }
-    if kernels.memory().is_some() {
+    if kernels.is_gpu() {
         let reason = "private training runs on CPUs only; set device.kind = \"cpu\"";
         return Err(Error::invalid("privacy.epsilon", reason));
     }

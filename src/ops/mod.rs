@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::tensor::{DType, Element, Tensor, View, ViewMut};
+use crate::tensor::{DType, Element, Mem, Tensor, View, ViewMut};
 
 /// All operations of the model, on one device.
 ///
@@ -70,6 +70,10 @@ pub trait Kernels:
     /// The memory of the device. `None` if this is host memory.
     fn memory(&self) -> Option<DeviceMemory> {
         None
+    }
+    /// Whether its tensors are outside of host memory, even if [`Self::memory`] is unknown.
+    fn is_gpu(&self) -> bool {
+        self.zeros(DType::F32, &[1]).is_ok_and(|it| matches!(it.view().mem(), Mem::Device { .. }))
     }
     /// Implements [`run_in_pool`].
     fn run_in_pool(&self, work: &mut (dyn FnMut() + Send)) {

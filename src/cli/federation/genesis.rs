@@ -11,7 +11,7 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis};
-use crate::crypto::{Hash, PeerId};
+use crate::crypto::PeerId;
 use crate::data::{Dataset, Manifest};
 use crate::files;
 use crate::genesis::{Genesis, GenesisMember};
@@ -284,7 +284,7 @@ fn show_update_noise(genesis: &Genesis, parameters: u64, out: &mut Stdout) -> Re
 }
 
 fn show_growth(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
-    let job = genesis.plan(Hash([0; 32]))?.job();
+    let job = genesis.member_job()?;
     let sizes = genesis.model_sizes()?;
     for dims in sizes.iter().skip(1) {
         let job = TrainingJob { dims: *dims, ..job.clone() };

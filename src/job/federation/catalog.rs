@@ -74,7 +74,7 @@ impl<'a> JobCatalog<'a> {
     ) -> Result<(), Error> {
         let (genesis, rank) = (self.genesis, self.rank);
         rank.agree(check_texts(genesis, own.map_or(PeerId([0; 32]), |own| own.peer), texts))?;
-        let on_gpu = !texts.is_empty() && self.kernels.memory().is_some();
+        let on_gpu = !texts.is_empty() && self.kernels.is_gpu();
         let reason = "steps on private text run on CPUs only; set device.kind = \"cpu\"";
         rank.agree(if on_gpu { Err(invalid(reason)) } else { Ok(()) })?;
         for member in genesis.members.iter().filter(|member| member.private) {

@@ -9,8 +9,9 @@ use crate::cli::Failure;
 use crate::cli::federation::genesis;
 use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
+use crate::codec::SLAB;
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis, load_untuned_genesis};
-use crate::crypto::{Hash, PeerId};
+use crate::crypto::PeerId;
 use crate::data::Manifest;
 use crate::files;
 use crate::genesis::{Genesis, GenesisMember};
@@ -206,10 +207,10 @@ impl Args {
 
 /// Checks that all processes fit into memory together; each checks only its own share.
 fn check_memory(genesis: &Genesis) -> Result<(), Failure> {
-    let job = genesis.plan(Hash([0; 32]))?.job();
+    let job = genesis.member_job()?;
     let trainer = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims)).total();
-    // A node holds the weights and the outer momentum in f32. This process evaluates the model.
-    let (members, node) = (genesis.members.len(), 8 * job.dims.parameters());
+    // A node holds at most one slab. This process evaluates the model.
+    let (members, node) = (genesis.members.len(), 12 * job.dims.parameters().min(SLAB as u64));
     let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
     let needed = members as f64 * (gib(trainer) + gib(node)) + gib(trainer);
     match parallel::available_bytes().map(gib) {
