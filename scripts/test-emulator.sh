@@ -47,6 +47,17 @@ NEUROSHARD_EMULATOR_TRACE=$PWD/$trace "$tests" --show-output --skip training
 [ -s $trace ] || { echo "FAIL: the tests recorded no launch" >&2; exit 1; }
 "$tests" --show-output training
 
+echo "-- a member of a federation"
+# Private steps run only on CPUs. The emulator is slow, so the other tests need a full run.
+members=(member_trainer::a_gpu_member)
+[ -z "${NEUROSHARD_TEST_FULL:-}" ] || members=(member_trainer:: --skip private::)
+federation=$(test_program federation)
+if [ -x "$federation" ]; then
+  NEUROSHARD_TEST_DEVICE=emulator "$federation" --include-ignored "${members[@]}"
+else
+  NEUROSHARD_TEST_DEVICE=emulator cargo test --locked --test federation -- --include-ignored "${members[@]}"
+fi
+
 for order in ascending descending random; do
   echo "-- $order order"
   plain $out --order $order

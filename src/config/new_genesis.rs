@@ -9,7 +9,7 @@ use super::open_settings::{MAX_TOKENS, batch_sequences_near};
 use super::scenario::ScenarioFile;
 use crate::codec::CodecKind;
 use crate::diloco::Settings;
-use crate::genesis::Genesis;
+use crate::genesis::{Genesis, MIN_OVERLAP_ROUND};
 use crate::optim;
 use crate::optim::{InnerOptimizer, Schedule, best_batch_tokens};
 
@@ -69,7 +69,8 @@ fn fit_outer_loop(genesis: &mut Genesis, given: &BTreeSet<String>) {
     let has_momentum = genesis.outer_settings().is_ok_and(|published| published.momentum > 0.0);
     let span_steps = genesis.span_rounds().saturating_mul(genesis.outer.inner_steps);
     let (may_grow, outer) = (genesis.max_growths() > 0, &mut genesis.outer);
-    if !given.contains("outer.overlap_steps") && !may_grow {
+    if !given.contains("outer.overlap_steps") && !may_grow && outer.inner_steps >= MIN_OVERLAP_ROUND
+    {
         outer.overlap_steps = outer.inner_steps / outer.fragments.max(1) as u64 / 10;
     }
     if !given.contains("outer.restart_ramp_steps") {
@@ -102,7 +103,7 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
         if is_open("weight_decay") {
             optim.weight_decay /= members as f64;
         }
-        let is_whole = genesis.outer.fragments == 1;
+        let is_whole = genesis.outer.fragments == 1 && genesis.outer.overlap_steps == 0;
         // A complete file has `betas`, and keeps its earlier meaning.
         if genesis.outer.lr.is_none() && is_open("betas") && is_whole && members > 1 {
             genesis.outer.lr = Some(OUTER_LR[members - 2]);

@@ -27,8 +27,6 @@ pub struct Cluster<I = Trainer> {
     codec: Arc<dyn Codec>,
     job: Hash,
     parts: Vec<FragmentState>,
-    /// With overlap: this rank's slice of the local weights when the last update was made.
-    sent: Vec<f32>,
     span: SpanId,
     assignment: StepAssignment,
     schedule: SchedulePosition,
@@ -63,7 +61,6 @@ impl<I: InnerTrainer> Cluster<I> {
         let part = |fragment| FragmentState { fragment, residual: Vec::new() };
         Self {
             parts: trainer.fragments(settings.fragments).into_iter().map(part).collect(),
-            sent: Vec::new(),
             span: SpanId { first: 0, author: PeerId([0; 32]) },
             assignment: StepAssignment::default(),
             schedule: SchedulePosition { batches_before: 0, batches_per_step: 0, total_batches: 1 },
@@ -121,7 +118,7 @@ impl<I: InnerTrainer> Cluster<I> {
     /// [`Self::contribute_delta`] it replaces [`Self::contribute`], for callers that change it.
     /// Collective.
     pub fn pseudo_gradient(
-        &mut self,
+        &self,
         fragment: usize,
         outer: &[OuterState],
     ) -> Result<Vec<f32>, Error> {
@@ -153,20 +150,16 @@ impl<I: InnerTrainer> Cluster<I> {
 
     /// Calls `visit` with the range and the pseudo-gradient of each of this rank's slabs.
     fn for_each_delta(
-        &mut self,
+        &self,
         fragment: usize,
         outer: &[OuterState],
         mut visit: impl FnMut(Range<usize>, &mut [f32]),
     ) -> Result<(), Error> {
         let (outer, mut slab) = (&outer[fragment].weights, Vec::new());
-        self.sent.resize(if self.settings.overlap_steps > 0 { outer.len() } else { 0 }, 0.0);
         for SlabGroup { ranges, own } in self.parts[fragment].fragment.groups(self.trainer.place())
         {
             slab.resize(own.len(), 0.0);
             self.trainer.read_ranges(&ranges, &mut slab)?;
-            if let Some(sent) = self.sent.get_mut(own.clone()) {
-                sent.copy_from_slice(&slab);
-            }
             combine(&mut slab, &outer[own.clone()], |local, outer| outer - local);
             visit(own, &mut slab);
         }
@@ -174,7 +167,7 @@ impl<I: InnerTrainer> Cluster<I> {
     }
 
     /// Follows the outer step that a fragment has just taken. Its local weights become the outer
-    /// ones, plus what the overlapping steps have added since its update. Collective.
+    /// ones, or with overlap the mean of both (arXiv:2501.18512, with alpha = 1/2). Collective.
     pub fn follow(&mut self, fragment: usize, outer: &[OuterState]) -> Result<(), Error> {
         let (outer, fragment) = (&outer[fragment].weights, &self.parts[fragment].fragment);
         if self.settings.overlap_steps == 0 {
@@ -184,8 +177,7 @@ impl<I: InnerTrainer> Cluster<I> {
         for SlabGroup { ranges, own } in fragment.groups(self.trainer.place()) {
             slab.resize(own.len(), 0.0);
             self.trainer.read_ranges(&ranges, &mut slab)?;
-            combine(&mut slab, &self.sent[own.clone()], |local, sent| local - sent);
-            combine(&mut slab, &outer[own], |progress, outer| outer + progress);
+            combine(&mut slab, &outer[own], |local, outer| 0.5 * local + 0.5 * outer);
             self.trainer.write_ranges(&ranges, &mut slab)?;
         }
         Ok(self.trainer.round_weights()?)

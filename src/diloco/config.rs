@@ -29,8 +29,9 @@ pub struct Config {
     /// number of layers.
     pub fragments: usize,
     /// Inner steps (tau) between a fragment's update and its outer step, which overlap the exchange
-    /// with training. Their progress is kept. Below `inner_steps / fragments`. `genesis new` writes
-    /// a tenth of that, or with `--mbit` enough for the transfers, unless the model may grow.
+    /// with training. The local weights then move halfway to the outer ones. Below `inner_steps /
+    /// fragments`. For rounds of 30 steps or more, `genesis new` writes a tenth of that, or with
+    /// `--mbit` enough for the transfers, unless the model may grow.
     pub overlap_steps: u64,
     /// Inner steps over which AdamW's learning rate rises linearly at the start of a span, when its
     /// moments have been reset. `genesis new` limits the default to a fifth of a span. 0: no ramp.

@@ -12,6 +12,9 @@ use crate::validation::ValidationErrors;
 
 /// The maximum of inner steps per round. Beyond it, clusters hardly learn from each other.
 const LONGEST_ROUND: u64 = 500;
+/// In shorter rounds, which have no outer momentum, overlap costs too much loss
+/// (docs/results/2026-12-26-real-sizes.md).
+pub const MIN_OVERLAP_ROUND: u64 = 30;
 /// The latency of an exchange's blocks, measured on one machine
 /// (docs/results/2026-12-20-federation.md).
 const BLOCKS_S: f64 = 0.7;
@@ -60,10 +63,12 @@ impl TrafficForecast {
     /// The best round length (10 to 500) for inner steps of `step_s` seconds and a bandwidth in
     /// bits per second.
     ///
-    /// Long rounds cost loss, and so does an overlap of much more than a third of a round
-    /// (docs/SCALING.md). So a round computes 3 times as long as its exchange takes.
+    /// Long rounds cost loss, so a round is as short as it can be with 3% of it spent waiting, or
+    /// else with a third of it overlapping its exchange (docs/SCALING.md).
     pub fn best_inner_steps(&self, bits_per_s: f64, step_s: f64) -> u64 {
-        let steps = 3.0 * self.transfer_s(bits_per_s) / step_s;
+        let exchange_steps = self.transfer_s(bits_per_s) / step_s;
+        let overlapped = (3.0 * exchange_steps).max(MIN_OVERLAP_ROUND as f64);
+        let steps = overlapped.min(exchange_steps / 0.03);
         // Shorter rounds were not measured, and differences below ten steps do not matter.
         10 * (steps / 10.0).ceil().clamp(1.0, LONGEST_ROUND as f64 / 10.0) as u64
     }
@@ -97,12 +102,11 @@ impl Genesis {
     }
 
     /// The host memory that a trainer's ranks need together for the outer loop, in bytes per
-    /// parameter: weights, momentum, residual, and with overlap the fragment that was sent.
+    /// parameter: weights, momentum and residual.
     pub fn outer_bytes_per_parameter(&self) -> Result<u64, ValidationErrors> {
         let (outer, codec) = (self.outer_settings()?, self.codec.codec()?);
         let vectors = 1 + u64::from(outer.has_momentum()) + u64::from(codec.uses_error_feedback());
-        let sent = if outer.overlap_steps > 0 { 4u64.div_ceil(outer.fragments as u64) } else { 0 };
-        Ok(4 * vectors + sent)
+        Ok(4 * vectors)
     }
 }
 
@@ -176,8 +180,8 @@ mod tests {
         let traffic = TrafficForecast { members: 4, fragments: 1, update_bytes, snapshot_bytes };
         // 3 * (3 + 0.7) s
         assert_eq!(
-            [0.1, 1.0, 1e-6].map(|step_s| traffic.best_inner_steps(1e9, step_s)),
-            [120, 20, 500]
+            [0.1, 1.0, 7.0, 100.0, 1e-6].map(|step_s| traffic.best_inner_steps(1e9, step_s)),
+            [120, 30, 20, 10, 500]
         );
         assert_eq!(traffic.best_inner_steps(1e6, 1.0), LONGEST_ROUND);
         assert_eq!(traffic.snapshot_rounds(1e9, 12.0), 8);

@@ -11,7 +11,7 @@ mod validate;
 
 pub use arithmetic::{arithmetic_id, arithmetic_name, arithmetic_numerics, replayable_arithmetics};
 pub use economics::{Cheat, Economics};
-pub use forecast::{NodeFootprint, TrafficForecast};
+pub use forecast::{MIN_OVERLAP_ROUND, NodeFootprint, TrafficForecast};
 pub use update_format::UpdateFormat;
 
 use schemars::JsonSchema;

@@ -1,7 +1,7 @@
 //! Fits the codec, rounds, spans and snapshots of a new federation to its slowest member.
 
 use crate::cli::Failure;
-use crate::genesis::{Genesis, TrafficForecast};
+use crate::genesis::{Genesis, MIN_OVERLAP_ROUND, TrafficForecast};
 
 /// The bandwidth and throughput of the slowest member.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -59,7 +59,7 @@ fn timing(genesis: &Genesis, bits_per_s: f64, step_s: f64) -> Result<Vec<String>
         format!("federation.snapshot_rounds={rounds}"),
         format!("federation.slowest_round_s={round_s}"),
     ];
-    if genesis.max_growths() == 0 {
+    if genesis.max_growths() == 0 && steps >= MIN_OVERLAP_ROUND {
         let exchange_steps = transfer_s / traffic.fragments as f64 * steps as f64 / compute_s;
         let overlap = ((1.5 * exchange_steps).ceil() as u64).min(steps / traffic.fragments / 2);
         // The last exchange of a span cannot overlap, so it should be about 2% of the span.

@@ -129,8 +129,6 @@ impl<'a> OverheadBench<'a> {
         self.history.catch_up(&self.setup, &mut model, place, 1..1, &|| true)?;
         let outer = model.as_ref().map_or(&[][..], |model| model.parts());
         cluster.restart(SpanId { first: 1, author: PeerId::from_index(0) }, outer)?;
-        // The first round also pays for page faults.
-        cluster.contribute(1, outer)?;
         costs.measure("read the weights and encode the update", 1, || {
             bytes = cluster.contribute(1, outer)?;
             Ok(0)

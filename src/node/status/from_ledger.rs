@@ -148,7 +148,13 @@ mod tests {
             result: WorkResult { update, losses, execution_key: None, epsilon_millionths: None },
         };
         let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
-        AcceptedUpdate { member: PeerId::from_index(0), weight, data, receipt }
+        AcceptedUpdate {
+            member: PeerId::from_index(0),
+            weight,
+            scale: crate::protocol::UpdateScale::FULL,
+            data,
+            receipt,
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! A member's trainer as real processes, on any number of ranks. The test plays the node: it writes
 //! orders and history to the spool, and reads updates and testimonies there.
 //!
-//! scripts/test-emulator.sh runs these tests again with `NEUROSHARD_TEST_DEVICE=emulator`.
+//! With `NEUROSHARD_TEST_DEVICE=emulator` the trainers use the GPU emulator.
 
 mod audits;
 mod private;
@@ -84,7 +84,10 @@ impl Member {
         let key = ok(&["node", "key", "--dir", dir.to_str().unwrap()]).trim().to_owned();
         let (file, member) = (dir.join("genesis.toml"), format!("anna={key}@127.0.0.1:0"));
         let mut args = vec!["genesis", "new", file.to_str().unwrap(), "--member", &member];
-        args.extend(SMALL.iter().chain(sets).flat_map(|set| ["--set", *set]));
+        // The emulator's time goes with the number of launches.
+        let is_emulated = std::env::var_os("NEUROSHARD_TEST_DEVICE").is_some();
+        let few_shards = Some(&"parallel.shards=4").filter(|_| is_emulated);
+        args.extend(SMALL.iter().chain(few_shards).chain(sets).flat_map(|set| ["--set", *set]));
         ok(&args);
         Self::open(temp)
     }
@@ -342,4 +345,26 @@ fn refused(mut command: Command, words: &str) {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{errors}");
     assert!(errors.contains(words), "no `{words}` in: {errors}");
+}
+
+#[test]
+#[ignore = "needs the GPU emulator: scripts/test-emulator.sh"]
+fn a_gpu_member_trains_restarts_grows_and_audits_with_the_bits_of_a_cpu() {
+    let sets = [GROWING, BY_SPEED, "outer.inner_steps=1", "parallel.shards=2", "model.layers=1"];
+    let mut gpu = Member { grows_with: Some(1), ..Member::new(&sets) };
+    let mut cpu = gpu.twin();
+    let trainer = gpu.start_ranks(1, &[]);
+    let first = gpu.update();
+    stop(trainer, Signal::KILL);
+    gpu.close(Some(first));
+    let trainer = gpu.start_ranks(2, &["parallel.zero=3"]);
+    gpu.exchange(3);
+    drop(trainer);
+    assert_eq!(gpu.span_starts(), [0, 1, 2, 2]);
+    gpu.assert_correct(&["--set", "device.kind=cpu"]);
+    let trainer = cpu.start_ranks(1, &["device.kind=cpu"]);
+    cpu.exchange(1);
+    drop(trainer);
+    assert_eq!(cpu.receipts[0].result, gpu.receipts[0].result);
+    cpu.assert_correct(&[]);
 }

@@ -44,15 +44,11 @@ pub fn train(job: &Job, settings: &Settings, peers: usize, span: u64, steps: u64
                 let id = UpdateId { job: job.id, round, fragment: p as u32, author };
                 let locals: Vec<_> = trainers.iter().map(flat).collect();
                 let mean = exchange(job, settings, &pieces[p], id, &outer, &locals, &mut residuals);
-                sent = Some((step + settings.overlap_steps, &pieces[p], mean, locals));
+                sent = Some((step + settings.overlap_steps, &pieces[p], mean));
             }
-            if let Some((_, piece, mean, locals)) =
-                sent.take_if(|(at, ..)| *at == step || step == last)
-            {
+            if let Some((_, piece, mean)) = sent.take_if(|(at, ..)| *at == step || step == last) {
                 outer_step(settings, piece, &mean, &mut outer, &mut momentum);
-                for (trainer, sent) in trainers.iter_mut().zip(locals) {
-                    follow(piece, trainer, &sent, &outer);
-                }
+                trainers.iter_mut().for_each(|trainer| follow(settings, piece, trainer, &outer));
             }
         }
     }
@@ -138,10 +134,11 @@ fn outer_step(
     }
 }
 
-fn follow(piece: &Piece, trainer: &mut Trainer, sent: &[f32], outer: &[f32]) {
+fn follow(settings: &Settings, piece: &Piece, trainer: &mut Trainer, outer: &[f32]) {
     let mut local = flat(trainer);
     for &i in &piece.elements {
-        local[i] = outer[i] + (local[i] - sent[i]);
+        local[i] =
+            if settings.overlap_steps == 0 { outer[i] } else { 0.5 * local[i] + 0.5 * outer[i] };
     }
     trainer.write_weights(&local).unwrap();
 }
