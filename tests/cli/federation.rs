@@ -68,9 +68,15 @@ fn rounds_are_as_long_as_the_slowest_member_needs() {
 fn snapshots_and_stakes_follow_from_links_and_compute() {
     let temp = tempfile::tempdir().unwrap();
     let new = pair_in(temp.path());
-    // A snapshot of 15.7 MB takes 63 s at 2 Mbit/s, and a round computes for 3.3 s.
+    // An exchange takes 2.7 s, or 8 steps. A snapshot of 31 MB takes 126 s, or 13 rounds.
     let slow = new(&["--mbit=2", "--tokens-per-s=100000", "--set=train.batch_sequences=128"]).1;
-    assert!(slow.contains("snapshot_rounds = 29\nslowest_round_s = 5\n"), "{slow}");
+    let planned = "span_steps = 407\nsnapshot_rounds = 20\nslowest_round_s = 13\n";
+    for words in [planned, "inner_steps = 30\n", "overlap_steps = 13\n", "kind = \"sign\""] {
+        assert!(slow.contains(words), "no {words} in {slow}");
+    }
+    // With enough rounds, sparse updates cost less loss than the longer rounds that signs need.
+    assert!(new(&["--mbit=1", "--tokens-per-s=10000"]).1.contains("kind = \"top_k\""));
+    assert!(new(&[]).1.contains("overlap_steps = 5\n"));
     let staked = new(&["--compute=bern=1e6", "--compute=jena=3.2e5"]).1;
     assert!(staked.contains("stake = 3\n") && staked.contains("stake = 1\n"), "{staked}");
     new(&["--compute=bern=1"]).0.refused(1, &["--compute", "once for each member"]);
@@ -176,13 +182,30 @@ fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
 fn plan_bounds_the_storage_of_a_node() {
     let args = ["genesis", "plan", "--set=model.preset=7b", "--members=4", "--mbit=100"];
     let printed = neuroshard(&args).ok().stdout;
-    // Two snapshot intervals, a span and two open exchanges.
-    assert!(printed.contains("38 n updates + 4 snapshots"), "{printed}");
+    // Two snapshot intervals and two open exchanges; two snapshots and the next.
+    assert!(printed.contains("14 n updates + 3 snapshots"), "{printed}");
     let json = neuroshard(&[&args[..], &["--json"]].concat()).ok().stdout;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     let number = |pointer: &str| json.pointer(pointer).unwrap().as_u64().unwrap();
-    let files = 38 * 4 * number("/update_bytes") + 4 * number("/snapshot_bytes");
+    let files = 14 * 4 * number("/update_bytes") + 3 * number("/snapshot_bytes");
     let disk = number("/federations/0/usual/disk_bytes");
     assert_eq!(disk, files + number("/federations/0/usual/ledger_bytes"));
     assert!(number("/federations/0/worst/disk_bytes") > disk);
+}
+
+#[test]
+fn the_overhead_of_a_round_is_measured_by_phase_and_leaves_no_files() {
+    let temp = tempfile::tempdir().unwrap();
+    let args = ["bench", "federation", "--json", "--ranks=2", "--set=codec.kind=sign"];
+    let sets = ["--set=model.vocab=256", "--set=federation.snapshot_rounds=2"];
+    let json = run_in(temp.path(), &[&args[..], &sets].concat()).ok().stdout;
+    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
+    let written = |process: &str| {
+        let phases = json[process]["phases"].as_array().unwrap().iter();
+        let bytes = phases.map(|phase| phase["written_bytes"].as_f64().unwrap()).sum::<f64>();
+        bytes / json["parameters"].as_f64().unwrap()
+    };
+    // Four updates of one bit per weight, and half a snapshot of eight bytes.
+    assert!((written("node") - 4.5).abs() < 0.01 && written("trainer") < 0.13, "{json}");
+    assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
 }
