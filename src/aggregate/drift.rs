@@ -39,7 +39,18 @@ impl DriftSampler {
     /// Validates the rest of an update, and returns its sample.
     pub fn read(&self, reader: UpdateReader<'_, impl Read>) -> Result<UpdateSample, codec::Error> {
         let layout = reader.layout();
-        let values = reader.sample(&self.positions(layout))?;
+        let positions = self.positions(layout);
+        let (mut values, squares) = reader.sample(&positions)?;
+        // The rule rescales each slab on its own, and caps its chunks. Otherwise a huge decoy in
+        // one slab, or at one position, would hide the drift in all others.
+        for slab in layout.slabs() {
+            let energy: f64 = squares[slab.blocks.clone()].iter().sum();
+            let rms = (energy / slab.range.len() as f64).sqrt().max(f64::MIN_POSITIVE);
+            let before = |end| positions.partition_point(|position| *position < end);
+            for x in &mut values[before(slab.range.start)..before(slab.range.end)] {
+                *x = (f64::from(*x) / rms).clamp(-MAX_SAMPLE, MAX_SAMPLE) as f32;
+            }
+        }
         let mut rest = values.as_slice();
         let tensors = layout.tensors().iter().map(|tensor| {
             let own;
@@ -269,7 +280,30 @@ fn dot(a: &[f32], b: &[f32]) -> f64 {
 
 /// Coordinates per tensor. Two samples of every member are kept: 0.8 MB per member at 7B.
 const SAMPLES: usize = 512;
+/// A sampled value counts as at most this many times its slab's root mean square. Those of `top_k`
+/// are about 8.
+const MAX_SAMPLE: f64 = 16.0;
 /// The decay of the moving sums per round.
 const DECAY: f64 = 0.95;
 /// A sum may be this much longer than the typical one, plus four standard errors of the sample.
 const TOLERANCE: f64 = 1.1;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::{CodecKind, SLAB, UpdateId};
+    use crate::crypto::PeerId;
+
+    #[test]
+    fn a_decoy_slab_does_not_hide_the_others() {
+        let (layout, job) = (Layout::new([("a", SLAB + SLAB / 7)]), Hash([1; 32]));
+        let codec = codec::Config { kind: CodecKind::Sign, k: 1 }.codec().unwrap();
+        let id = UpdateId { job, round: 0, fragment: 0, author: PeerId([2; 32]) };
+        let mut values = vec![1e-3; layout.elements()];
+        values[SLAB..].fill(1e9);
+        let bytes = codec::encode(codec.as_ref(), &layout, &id, &mut values).unwrap();
+        let reader = UpdateReader::open(&bytes[..], codec.as_ref(), &layout, &id).unwrap();
+        let sample = DriftSampler::new(job).read(reader).unwrap().tensors.remove(0);
+        assert!(sample.iter().all(|x| *x == sample[0]), "{sample:?}");
+    }
+}

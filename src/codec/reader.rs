@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use super::update::{check_header, check_length, header};
-use super::{Codec, Codes, Error, Layout, SignBlock, UpdateId};
+use super::{Chunk, Codec, Codes, Error, Layout, SignBlock, UpdateId};
 
 /// Reads an update block by block. It never stores more than the bytes of one block.
 #[derive(Debug)]
@@ -42,26 +42,33 @@ impl<'a, R: Read> UpdateReader<'a, R> {
         self.layout
     }
 
-    /// Validates the rest of the update, and returns its elements at these ascending `positions`
-    /// of the flat vector. `sign` blocks are not unpacked.
-    pub fn sample(mut self, mut positions: &[usize]) -> Result<Vec<f32>, Error> {
-        let (mut codes, mut dense, mut values) = (Codes::default(), Vec::new(), Vec::new());
+    /// Validates the update, and returns its elements at these ascending `positions` of the flat
+    /// vector, and the sum of squares of each block. `sign` blocks are not unpacked.
+    pub fn sample(mut self, mut positions: &[usize]) -> Result<(Vec<f32>, Vec<f64>), Error> {
+        let (mut codes, mut dense) = (Codes::default(), Vec::new());
+        let (mut values, mut squares) = (Vec::new(), Vec::new());
         loop {
             let is_sign = self.codec.is_sign();
             let next =
                 if is_sign { self.next(SignBlock::check) } else { self.next_block(&mut codes) };
             let Some(block) = next?.map(|index| &self.layout.blocks()[index]) else {
-                return Ok(values);
+                return Ok((values, squares));
             };
             let own;
             (own, positions) = positions.split_at(positions.partition_point(|it| *it < block.end));
             let own = own.iter().filter_map(|position| position.checked_sub(block.start));
             if is_sign {
                 values.extend(own.map(|index| SignBlock::element(&self.bytes, block.len(), index)));
+                squares.push(SignBlock::sum_of_squares(&self.bytes, block.len()));
             } else {
                 dense.resize(block.len(), 0.0);
                 codes.write_to(&mut dense);
                 values.extend(own.map(|index| dense[index]));
+                let chunk = |chunk: Chunk<'_>| {
+                    let sum: f64 = chunk.values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum();
+                    libm::ldexp(sum, 2 * chunk.exponent)
+                };
+                squares.push(codes.chunks().map(chunk).sum());
             }
         }
     }
@@ -77,9 +84,12 @@ impl<'a, R: Read> UpdateReader<'a, R> {
             };
         };
         let index = self.next;
-        self.read(block.len())
-            .and_then(|()| decode(&self.bytes, block.len()))
-            .map_err(|source| Error::Block { block: index, source: Box::new(source) })?;
+        self.read(block.len()).and_then(|()| decode(&self.bytes, block.len())).map_err(
+            |source| match source {
+                Error::Io { .. } => source,
+                _ => Error::Block { block: index, source: Box::new(source) },
+            },
+        )?;
         self.next += 1;
         Ok(Some(index))
     }

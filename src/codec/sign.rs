@@ -60,6 +60,12 @@ impl SignBlock {
         }
     }
 
+    /// The sum of squares of the valid block `bytes`.
+    pub(super) fn sum_of_squares(bytes: &[u8], elements: usize) -> f64 {
+        let chunks = (0..elements.div_ceil(CHUNK)).map(|index| chunk(bytes, elements, index));
+        chunks.filter_map(|it| Some(libm::ldexp(it.elements as f64, 2 * it.exponent?))).sum()
+    }
+
     /// Element `index` of the valid block `bytes`.
     pub(super) fn element(bytes: &[u8], elements: usize, index: usize) -> f32 {
         let (chunk, i) = (chunk(bytes, elements, index / CHUNK), index % CHUNK);

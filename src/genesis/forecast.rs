@@ -73,14 +73,17 @@ impl TrafficForecast {
         10 * (steps / 10.0).ceil().clamp(1.0, LONGEST_ROUND as f64 / 10.0) as u64
     }
 
-    /// The estimated relative cost in loss of the round length and the codec of `genesis`
-    /// (docs/SCALING.md). Only differences are meaningful.
-    pub fn loss_penalty(genesis: &Genesis) -> f64 {
+    /// The estimated relative cost in loss of the round length, the codec and the waiting
+    /// of `genesis` (docs/SCALING.md). Only differences are meaningful.
+    pub fn loss_penalty(&self, genesis: &Genesis, bits_per_s: f64, step_s: f64) -> f64 {
         let codec = match genesis.codec.kind {
             CodecKind::TopK => 12.0 / genesis.rounds().max(1) as f64,
             _ => 0.01,
         };
-        codec + 0.03 * (genesis.outer.inner_steps as f64).ln()
+        let steps = genesis.outer.inner_steps as f64;
+        // At most half of a round overlaps with its exchange.
+        let waiting = (self.transfer_s(bits_per_s) / step_s / steps - 0.5).max(0.0);
+        codec + 0.03 * steps.ln() + 0.12 * waiting.ln_1p()
     }
 
     /// The rounds, of `compute_s` seconds plus transfers, that a joiner needs to download a

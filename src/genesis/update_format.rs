@@ -7,9 +7,9 @@ use super::Genesis;
 use crate::aggregate::{DriftSampler, UpdateSample};
 use crate::codec;
 use crate::codec::{Codec, Layout, UpdateId, UpdateReader};
-use crate::crypto::{Domain, Hash, PeerId};
+use crate::crypto::{Domain, Hash, Hasher, PeerId};
 use crate::diloco::{Fragment, fragments};
-use crate::model::Dims;
+use crate::model::{Dims, Initialization, fill_initial_weight};
 use crate::validation::ValidationErrors;
 
 /// The format of updates. A model's *size* is the number of times it has grown.
@@ -34,10 +34,17 @@ impl UpdateFormat {
         Ok(Self { job: genesis.hash(), codec: codec.into(), state_bytes, sizes })
     }
 
-    /// The hash by which receipts name the state before the first exchange. It derives from the
-    /// genesis file, not from the weights, so that a node can start without computing them.
+    /// The hash by which receipts name the state before the first exchange. It covers the genesis
+    /// file and only some of the initial weights, so that a node can start without computing them
+    /// all, but a program that initializes differently is refused before it can be slashed.
     pub fn initial_state(&self) -> Hash {
-        Hash::digest(Domain::OuterState, self.job.as_bytes())
+        let (mut hasher, mut values) = (Hasher::new(Domain::OuterState), [0.0; 256]);
+        let init = Initialization { seed: 0, embedding_scale: 1.0 };
+        for name in ["embedding", "blocks.0.qkv", "blocks.0.ffn_out"] {
+            fill_initial_weight(self.dims(0), init, name, 0, &mut values);
+            hasher.update(bytemuck::cast_slice(&values));
+        }
+        hasher.update(self.job.as_bytes()).finish()
     }
 
     /// The number of sizes that the model can have.

@@ -49,7 +49,7 @@ impl<'a> OpenExchange<'a> {
             let blob = update.receipt.result.update;
             let (path, id) = (locate(blob), format.id(exchange, update.member));
             if index % place.ranks == place.rank {
-                verify_update(&path, blob)?;
+                verify_blob(&path, blob)?;
             }
             let file = UpdateFile::open(&path, format.codec.as_ref(), layout, &id);
             Ok((update, file.map_err(|source| Error::from_update(&path, source))?))
@@ -95,17 +95,14 @@ impl<'a> OpenExchange<'a> {
     }
 }
 
-/// Checks that a file is the update that a receipt names, without holding it in memory.
-pub fn verify_update(path: &Path, blob: BlobRef) -> Result<(), Error> {
+/// Checks that a file is this update or snapshot, without holding it in memory.
+pub fn verify_blob(path: &Path, blob: BlobRef) -> Result<(), Error> {
     let file = files::open(path)?.ok_or_else(|| Error::Missing { path: path.to_owned() })?;
     let mut hasher = blake3::Hasher::new();
     let bounded = std::io::Read::take(file, blob.size_bytes.saturating_add(1));
     hasher.update_reader(bounded).map_err(|error| Error::from_io(path, error))?;
     if hasher.finalize() != blob.hash.0 {
-        return Err(Error::Damaged {
-            path: path.to_owned(),
-            what: "it does not match its receipt",
-        });
+        return Err(Error::Damaged { path: path.to_owned(), what: "it does not match its hash" });
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ mod snapshot;
 
 pub use directory::History;
 pub use error::Error;
-pub use exchange::{OuterStep, verify_update};
+pub use exchange::{OuterStep, verify_blob};
 pub use outer_model::{OuterModel, SlabHashes};
 pub use replay::{ReplayInputs, StreamedStates};
 pub use setup::OuterSetup;

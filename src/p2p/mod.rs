@@ -35,7 +35,7 @@ use tokio::sync::mpsc;
 
 use crate::crypto::{Hash, PeerId, SigningKey};
 
-pub use blobs::{BlobStore, FetchError, FetchReport};
+pub use blobs::{BlobStore, FetchError, FetchReport, SMALL_BLOB_BYTES};
 pub use config::{Config, CongestionControl};
 pub use members::PeerAddress;
 pub use peer::PeerInfo;

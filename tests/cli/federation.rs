@@ -76,6 +76,9 @@ fn snapshots_and_stakes_follow_from_links_and_compute() {
     }
     // With enough rounds, sparse updates cost less loss than the longer rounds that signs need.
     assert!(new(&["--mbit=1", "--tokens-per-s=10000"]).1.contains("kind = \"top_k\""));
+    // Both codecs need the longest rounds here, but signs would also make the trainers wait.
+    let starved = new(&["--mbit=0.01", "--tokens-per-s=1e5", "--set=train.steps=500000"]);
+    assert!(starved.1.contains("kind = \"top_k\"") && starved.0.stderr.contains("will wait"));
     assert!(new(&[]).1.contains("overlap_steps = 5\n"));
     let staked = new(&["--compute=bern=1e6", "--compute=jena=3.2e5"]).1;
     assert!(staked.contains("stake = 3\n") && staked.contains("stake = 1\n"), "{staked}");

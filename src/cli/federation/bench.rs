@@ -11,7 +11,7 @@ use crate::cli::{CommandStatus, Failure};
 use crate::config::{ScenarioFile, load_new_genesis};
 use crate::crypto::PeerId;
 use crate::files::ScratchDir;
-use crate::genesis::GenesisMember;
+use crate::genesis::{GenesisMember, TrafficForecast};
 use crate::job::federation::{OverheadBench, PhaseCost, ProcessCosts};
 use crate::plot::format_si;
 
@@ -20,7 +20,8 @@ use crate::plot::format_si;
 #[command(after_help = "\
 Example:
   neuroshard bench federation --set model.preset=tiny --set codec.kind=sign
-It needs disk space for two snapshots and the updates between them.")]
+It needs disk space for two snapshots and the updates between them. If it is killed, remove
+its directory neuroshard-*.")]
 pub struct BenchArgs {
     /// Number of members, each of which sends a synthetic update in every round.
     #[arg(long, value_name = "N", default_value_t = 4)]
@@ -30,7 +31,7 @@ pub struct BenchArgs {
     #[arg(long, value_name = "N", default_value_t = 1)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     ranks: u16,
-    /// Set a value as for `genesis new`, such as model.preset=1b. Can be repeated.
+    /// Set a value of [model], [codec], [aggregate], [outer] or [federation]. Can be repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
     /// Where to put the temporary files. Use the file system of the node's directory.
@@ -55,6 +56,15 @@ pub fn run(args: &BenchArgs, out: &mut Stdout) -> Result<CommandStatus, Failure>
         return Err("outer.fragments: leave it out; fragments do not change a round's cost".into());
     }
     let parameters = genesis.model.dims()?.parameters();
+    let (traffic, disk) = (TrafficForecast::new(&genesis)?, rustix::fs::statvfs(&args.dir)?);
+    let updates = u64::from(args.members) * (genesis.federation.snapshot_rounds + 2);
+    let needed = 2 * traffic.snapshot_bytes + updates.saturating_mul(traffic.update_bytes);
+    if needed > disk.f_bavail.saturating_mul(disk.f_frsize) {
+        let (dir, needed) = (args.dir.display(), format_si(needed as f64, "B"));
+        return Err(
+            format!("--dir {dir}: this needs {needed}; choose a disk with more room").into()
+        );
+    }
     let dir = ScratchDir::create_in(&args.dir)?;
     let bench = OverheadBench::new(&genesis, dir.path())?;
     let (node, trainer) = (bench.node()?, bench.trainer(args.ranks.into())?);

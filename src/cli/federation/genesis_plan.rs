@@ -95,7 +95,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
         let columns = [members.to_string()].into_iter().chain(sizes.map(bytes));
         out.line(row(columns.chain(seconds.into_iter().map(format_duration))))?;
     }
-    print_formulas(&rules, out)
+    print_formulas(&rules, out)?;
+    out.line(
+        "\nThe codec and the rounds are those of --config and --set; --mbit does not choose them.",
+    )
 }
 
 /// The costs of one node in a federation of some size.

@@ -38,11 +38,16 @@ impl SlowestMember {
             let steps =
                 TrafficForecast::new(&genesis)?.best_inner_steps(bits_per_s, step_s(&genesis));
             settings.push(format!("outer.inner_steps={steps}"));
-            Ok::<_, Failure>((load(&settings)?, settings))
+            let genesis = load(&settings)?;
+            let cost = TrafficForecast::new(&genesis)?.loss_penalty(
+                &genesis,
+                bits_per_s,
+                step_s(&genesis),
+            );
+            Ok::<_, Failure>((cost, genesis, settings))
         };
         let (sign, sparse) = (with_codec("sign")?, with_codec("top_k")?);
-        let [dense_cost, sparse_cost] = [&sign.0, &sparse.0].map(TrafficForecast::loss_penalty);
-        let (genesis, mut settings) = if sparse_cost < dense_cost { sparse } else { sign };
+        let (_, genesis, mut settings) = if sparse.0 < sign.0 { sparse } else { sign };
         settings.extend(timing(&genesis, bits_per_s, step_s(&genesis))?);
         Ok(settings)
     }
@@ -55,6 +60,12 @@ fn timing(genesis: &Genesis, bits_per_s: f64, step_s: f64) -> Result<Vec<String>
     let compute_s = (steps as f64 * step_s).max(federation.round_s.unwrap_or(0) as f64);
     let rounds = traffic.snapshot_rounds(bits_per_s, compute_s).max(federation.snapshot_rounds);
     let round_s = (compute_s + transfer_s).ceil().min(MAX_ROUND_S);
+    if transfer_s > compute_s {
+        tracing::warn!(
+            "a round computes for {compute_s:.0} s, but its exchange takes {transfer_s:.0} s, so \
+             trainers will wait much of the time; use a larger train.batch_sequences"
+        );
+    }
     let mut settings = vec![
         format!("federation.snapshot_rounds={rounds}"),
         format!("federation.slowest_round_s={round_s}"),

@@ -17,7 +17,7 @@ use crate::codec::{self, SLAB};
 use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::diloco::{self, Cluster, ClusterSetup, Fragment, InnerTrainer, OuterState, RankPlace};
 use crate::genesis::{Genesis, NodeFootprint};
-use crate::history::{History, OuterSetup, ReplayInputs, SnapshotWriter, verify_update};
+use crate::history::{History, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob};
 use crate::member::JobFailure;
 use crate::model::Dims;
 use crate::p2p::{self, BlobStore, Network};
@@ -94,7 +94,7 @@ impl<'a> OverheadBench<'a> {
         })?;
         costs.measure("validate the updates", 1, || {
             for (update, blob) in updates.iter().zip(&blobs) {
-                verify_update(&own.path_of(blob.hash), *blob)?;
+                verify_blob(&own.path_of(blob.hash), *blob)?;
                 let file = File::open(own.path_of(blob.hash))?;
                 format.check(1, 0, update.member, file, DriftSampler::new(blob.hash))?;
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Done, Node};
 use crate::aggregate::{DriftSampler, UpdateSample};
 use crate::genesis::UpdateFormat;
-use crate::history::verify_update;
+use crate::history::verify_blob;
 use crate::node::Error;
 use crate::p2p::BlobStore;
 use crate::protocol::BlobRef;
@@ -90,7 +90,7 @@ pub(super) fn check_update(
     sampler: DriftSampler,
 ) -> Result<Option<Result<UpdateSample, codec::Error>>, Error> {
     let path = blobs.path(key.blob.hash).unwrap_or_default();
-    match verify_update(&path, key.blob) {
+    match verify_blob(&path, key.blob) {
         Err(error) if error.lost_file().is_some() => return Ok(None),
         verified => verified?,
     }

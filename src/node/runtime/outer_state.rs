@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::{Done, Node};
 use crate::crypto::Hash;
 use crate::genesis::NodeFootprint;
-use crate::history::{self, OuterSetup, ReplayInputs, StreamedStates, verify_update};
+use crate::history::{self, OuterSetup, ReplayInputs, StreamedStates, verify_blob};
 use crate::node::Error;
 use crate::p2p::BlobStore;
 use crate::protocol::participant::OuterOrder;
@@ -40,6 +40,8 @@ struct OuterJob {
     first: u64,
     snapshot: Option<BlobRef>,
     exchanges: Vec<ClosedExchange>,
+    /// The blobs to verify first.
+    stored: Vec<BlobRef>,
 }
 
 impl OuterWorker {
@@ -58,11 +60,15 @@ impl Node {
             OuterOrder::Load(first) => {
                 self.check_divergence()?;
                 self.inventory.states.clear();
-                (first..self.orders.first_incomplete(first), None)
+                (first..first, None)
             }
             OuterOrder::Apply(exchanges) => (exchanges, Some(self.dir.join(SNAPSHOT_DRAFT))),
         };
+        // Audits need the older files too, and nothing else would notice their damage.
+        let updates = self.inventory.updates.keys().map(|key| key.blob);
+        let stored = updates.chain(self.inventory.snapshots.values().copied());
         let job = OuterJob {
+            stored: stored.filter(|_| draft.is_none()).collect(),
             setup: self.outer.setup.clone(),
             first,
             snapshot: self.inventory.snapshots.get(&first).copied(),
@@ -139,7 +145,7 @@ impl OuterJob {
             Ok(progress) => return Ok(progress),
         };
         let is_lost = |blob: &BlobRef| why.lost_file() == Some(&blobs.path_of(blob.hash));
-        match self.updates().chain(self.snapshot).find(is_lost) {
+        match self.updates().chain(self.snapshot).chain(self.stored.iter().copied()).find(is_lost) {
             Some(blob) => Ok(OuterProgress::Lost(blob, why)),
             None => Err(why.into()),
         }
@@ -155,10 +161,10 @@ impl OuterJob {
         let snapshot = &self.snapshot.map(locate).unwrap_or_default();
         let inputs = ReplayInputs { first, snapshot, exchanges: &self.exchanges, locate };
         let Some(draft) = draft else {
-            self.updates().try_for_each(|blob| verify_update(&locate(blob), blob))?;
+            self.stored.iter().try_for_each(|blob| verify_blob(&locate(*blob), *blob))?;
             let state = match first {
                 0 => self.setup.format().initial_state(),
-                _ => self.setup.stream(ReplayInputs { exchanges: &[], ..inputs }, None)?.hashes[0],
+                _ => self.setup.stream(inputs, None)?.hashes[0],
             };
             return Ok(OuterProgress::Loaded(first, state));
         };

@@ -29,6 +29,7 @@ pub(super) fn example() -> NodeStatus {
         counted_tokens: 27_000,
         total_tokens: 90_000,
         outer_state: Some(Hash([2; 32])),
+        max_update_bytes: 1 << 20,
         missing_snapshot_bytes: 0,
         audits: AuditsStatus::default(),
         next_exchange: 3,

@@ -59,6 +59,9 @@ pub struct NodeStatus {
     pub total_tokens: u64,
     /// Hash of the outer state before `next_exchange`, if this node has a snapshot of it.
     pub outer_state: Option<Hash>,
+    /// The largest update in bytes.
+    #[serde(default)]
+    pub max_update_bytes: u64,
     /// Bytes of snapshots that it has yet to download.
     pub missing_snapshot_bytes: u64,
     /// The first exchange whose outcome is not here yet, with all its updates.

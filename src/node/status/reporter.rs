@@ -296,6 +296,7 @@ impl Reporter {
             counted_tokens: ledger.counted_batches().saturating_mul(rules.batch_tokens),
             total_tokens: rules.total_batches.saturating_mul(rules.batch_tokens),
             outer_state: view.inventory.states.get(&next_exchange).copied(),
+            max_update_bytes: rules.max_update_bytes,
             missing_snapshot_bytes: view.orders.fetch_snapshots.values().map(missing_bytes).sum(),
             next_exchange,
             audits: self.audits.clone(),

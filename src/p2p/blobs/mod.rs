@@ -20,6 +20,7 @@ mod upload_limit;
 mod verified;
 
 pub use fetch::{FetchError, FetchReport};
+pub use source::SMALL_BLOB_BYTES;
 pub use store::BlobStore;
 
 pub(super) use fetch::fetch;

@@ -189,7 +189,7 @@ async fn request(
 /// packet stalls a stream for seconds; a second request covers a holder that has really stopped.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A blob up to this size is fetched over the connection for messages.
-const SMALL_BLOB_BYTES: u64 = 64 << 10;
+pub const SMALL_BLOB_BYTES: u64 = 64 << 10;
 /// Consecutive failures after which a holder is dropped.
 const MAX_FAILURES: u32 = 3;
 /// The initial retry backoff.

@@ -91,7 +91,7 @@ fn a_wrong_state_or_a_damaged_history_gives_no_testimony() {
     member.wait_for_words("names another outer state");
     fs::write(history.update_path(member.receipts[1].result.update.hash), "damaged").unwrap();
     assert_eq!(has_testimony(), [false, false]);
-    member.wait_for_words("does not match its receipt");
+    member.wait_for_words("does not match its hash");
 }
 
 #[test]

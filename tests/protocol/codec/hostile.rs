@@ -107,6 +107,7 @@ fn stream(codec: &dyn Codec, layout: &Layout, bytes: &[u8]) -> Option<Vec<f32>> 
     let mut stream = UpdateReader::open(bytes, codec, layout, &UPDATE_ID).ok()?;
     let positions: Vec<_> = (0..layout.elements()).step_by(61).collect();
     let sample = UpdateReader::open(bytes, codec, layout, &UPDATE_ID).ok()?.sample(&positions);
+    let sample = sample.map(|(values, _)| values);
     let (mut codes, mut values) = (Codes::default(), vec![f32::NAN; layout.elements()]);
     loop {
         let next = stream.next_block(&mut codes);

@@ -6,6 +6,7 @@ use crate::node::{
     ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus, PaymentStatus, RoundWait,
     describe_batches,
 };
+use crate::p2p::SMALL_BLOB_BYTES;
 use crate::plot::{format_duration, format_number, format_si};
 
 /// Facts under a heading.
@@ -381,6 +382,9 @@ impl NodeStatus {
                 "no member is connected: all are away, or UDP port {port} of this machine is \
                  closed to inbound packets"
             )),
+            None if self.max_update_bytes <= SMALL_BLOB_BYTES => {
+                Fact::new("reachable", "not known: such small updates need no inbound connection")
+            }
             None if has_update => closed(format!(
                 "no, no peer has fetched its updates: UDP port {port} must be open to inbound \
                  packets"
