@@ -89,11 +89,11 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
                 // Any error that no `--set` caused depends on the members.
                 None => ScenarioFile::from_text("the command line", ""),
             };
-            let load = |derived: &[String]| {
-                let file = with_members(file.clone(), members.clone())?;
+            let load = |defaults: &'static str, derived: &[String]| {
+                let file = with_members(file.clone().with_defaults(defaults), members.clone())?;
                 Ok::<_, Failure>(load_new_genesis(&file, &[derived, &args.overrides].concat())?)
             };
-            let mut genesis = load(&args.slowest.settings(load)?)?;
+            let mut genesis = load("", &args.slowest.settings(load)?)?;
             if let (None, Some(dir)) = (genesis.model.vocab, &genesis.data.dir) {
                 genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
             }

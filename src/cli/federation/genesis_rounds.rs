@@ -17,10 +17,11 @@ pub struct SlowestMember {
 }
 
 impl SlowestMember {
-    /// The resulting settings, as `key=value`. `load` returns the genesis file with such settings.
+    /// The resulting settings, as `key=value`. `load` returns the genesis file with some defaults
+    /// (TOML) below the user's settings, and such settings above them.
     pub fn settings(
         &self,
-        load: impl Fn(&[String]) -> Result<Genesis, Failure>,
+        load: impl Fn(&'static str, &[String]) -> Result<Genesis, Failure>,
     ) -> Result<Vec<String>, Failure> {
         let (Some(mbit), Some(tokens_per_s)) = (self.mbit, self.tokens_per_s) else {
             return Ok(Vec::new());
@@ -32,22 +33,25 @@ impl SlowestMember {
         }
         let step_s = |genesis: &Genesis| genesis.tokens_per_batch() as f64 / tokens_per_s;
         let bits_per_s = mbit * 1e6;
-        let with_codec = |codec: &str| {
-            let mut settings = vec![format!("codec.kind={codec}")];
-            let genesis = load(&settings)?;
-            let steps =
-                TrafficForecast::new(&genesis)?.best_inner_steps(bits_per_s, step_s(&genesis));
-            settings.push(format!("outer.inner_steps={steps}"));
-            let genesis = load(&settings)?;
-            let cost = TrafficForecast::new(&genesis)?.loss_penalty(
-                &genesis,
-                bits_per_s,
-                step_s(&genesis),
-            );
-            Ok::<_, Failure>((cost, genesis, settings))
+        let with_codec = |default| {
+            let mut genesis = load(default, &[])?;
+            let traffic = TrafficForecast::new(&genesis)?;
+            let steps = traffic.best_inner_steps(bits_per_s, step_s(&genesis));
+            let codec = toml::Value::try_from(genesis.codec.kind)?;
+            let settings =
+                vec![format!("codec.kind={codec}"), format!("outer.inner_steps={steps}")];
+            // An error, such as a train.steps that is no multiple, matters only for the winner.
+            genesis.outer.inner_steps = steps;
+            let genesis = load("", &settings).unwrap_or(genesis);
+            Ok::<_, Failure>((
+                traffic.loss_penalty(&genesis, bits_per_s, step_s(&genesis)),
+                settings,
+            ))
         };
-        let (sign, sparse) = (with_codec("sign")?, with_codec("top_k")?);
-        let (_, genesis, mut settings) = if sparse.0 < sign.0 { sparse } else { sign };
+        let (sign, sparse) =
+            (with_codec("codec.kind = 'sign'")?, with_codec("codec.kind = 'top_k'")?);
+        let mut settings = if sparse.0 < sign.0 { sparse.1 } else { sign.1 };
+        let genesis = load("", &settings)?;
         settings.extend(timing(&genesis, bits_per_s, step_s(&genesis))?);
         Ok(settings)
     }

@@ -19,7 +19,7 @@ const ALL: [Site; 4] =
 
 /// A model of a million weights, whose updates have a byte per weight.
 const SETTINGS: &str = "model.width=192 model.layers=2 model.heads=4 model.kv_heads=2 \
-    model.ffn=512 model.vocab=512 train.seq_len=16 train.batch_sequences=1 train.steps=100000 \
+    model.ffn=512 model.vocab=512 train.seq_len=16 train.batch_sequences=1 train.steps=300000 \
     train.eval_sequences=2 optim.kind=adamw optim.schedule=constant codec.kind=int8 \
     numerics.profile=f32 federation.audit_percent=100";
 const START_TRAINER: &[&str] = &["train", "--node", "member", "--set", "device.threads=1"];
@@ -47,11 +47,11 @@ fn option(name: &str) -> u64 {
 /// A trainer skips rounds while it audits, so the first spans last for all counted `rounds`.
 fn start(lab: &Lab, mbit: u64, rounds: u64) {
     switch(&["set", "all", "delay=10", &format!("rate={mbit}")]);
-    let settings = format!("{SETTINGS} federation.span_steps={}", 10 * rounds);
+    let settings = format!("{SETTINGS} federation.span_steps={}", 30 * rounds);
     // Faster trainers would get longer rounds, which need more processor time and test no more.
     let links = [format!("--mbit={mbit}"), format!("--tokens-per-s={}", mbit.min(32))];
     let shown = create_genesis(&ALL, &settings.split(' ').collect::<Vec<_>>(), &links);
-    assert!(shown.contains("each of 10 inner steps"), "{shown}");
+    assert!(shown.contains("each of 30 inner steps"), "{shown}");
     println!("{shown}");
     for site in ALL {
         lab.start(site, Node, &["node", "--dir", "member", "--genesis", GENESIS]);

@@ -10,6 +10,7 @@ use std::{env, fs, thread};
 use neuroshard::crypto::PeerId;
 use neuroshard::history::History;
 use neuroshard::node::NodePhase;
+use neuroshard::node::NodeStatus;
 use neuroshard::protocol::{ATOMS_PER_NEURO, Amount};
 use rustix::process::Signal;
 use serde::Deserialize;
@@ -249,15 +250,18 @@ impl Scenario {
             site.run(&["scancel", &job(site)]);
         }
         self.lab.stop(NEWCOMER, Trainer, Signal::TERM);
+        let last_state = |status: &NodeStatus| {
+            status.exchanges.iter().rev().find_map(|done| Some((done.exchange, done.outer_state?)))
+        };
         self.lab.wait(20, "all end with the same weights", || {
             let statuses = [BERN, JENA, NEWCOMER].map(|site| self.lab.status(site));
-            let [bern, jena, newcomer] = statuses.map(|s| (s.next_exchange, s.outer_state));
+            let [bern, jena, newcomer] = statuses.map(|s| (s.next_exchange, last_state(&s)));
             bern == jena && jena == newcomer
         });
         assert!(!self.lab.states.borrow().is_empty(), "no rounds were compared");
         let status = self.lab.status(BERN);
         let (rounds, blocks) = (status.next_exchange, status.height);
-        println!("{rounds} rounds, {blocks} blocks, weights {}", status.outer_state.unwrap());
+        println!("{rounds} rounds, {blocks} blocks, weights {}", last_state(&status).unwrap().1);
         let convicted: BTreeSet<_> = status.convictions.iter().map(|member| member.id).collect();
         assert_eq!(convicted, BTreeSet::from([MALLORY.key()]));
     }
