@@ -14,13 +14,14 @@ use serde::Serialize;
 
 use crate::aggregate::DriftSampler;
 use crate::codec::{self, SLAB};
-use crate::crypto::{Hash, PeerId, SigningKey};
+use crate::crypto::{Hash, PeerId};
 use crate::diloco::{self, Cluster, ClusterSetup, Fragment, InnerTrainer, OuterState, RankPlace};
 use crate::genesis::{Genesis, NodeFootprint};
 use crate::history::{History, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob};
 use crate::member::JobFailure;
 use crate::model::Dims;
-use crate::p2p::{self, BlobStore, Network};
+use crate::node::transfer_on_loopback;
+use crate::p2p::BlobStore;
 use crate::protocol::{
     AcceptedUpdate, BlobRef, ClosedExchange, DataShare, ExchangePlan, Receipt, SchedulePosition,
     SpanId, UpdateScale, WorkResult,
@@ -89,7 +90,7 @@ impl<'a> OverheadBench<'a> {
         let blobs: Vec<_> = updates.iter().map(|it| it.receipt.result.update).collect();
         costs.measure("store its update; download and upload the others'", 1, || {
             own.add_stream(File::open(self.peers.path_of(blobs[0].hash))?)?;
-            tokio::runtime::Runtime::new()?.block_on(self.transfer(&own, &blobs[1..]))?;
+            transfer_on_loopback(&self.peers, &own, &blobs[1..])?;
             Ok(own.total_bytes())
         })?;
         costs.measure("validate the updates", 1, || {
@@ -150,20 +151,6 @@ impl<'a> OverheadBench<'a> {
         })?;
         costs.memory_bytes = train::resident_bytes().unwrap_or(0).saturating_sub(before);
         Ok(costs)
-    }
-
-    /// Both ends run here, so this costs as much as a node's downloads and its share of uploads.
-    async fn transfer(&self, own: &Arc<BlobStore>, blobs: &[BlobRef]) -> Result<(), JobFailure> {
-        let config = || p2p::Config::new(self.genesis.hash(), ([127, 0, 0, 1], 0).into());
-        let [key, other] = [[1; 32], [2; 32]].map(|secret| SigningKey::from_secret(&secret));
-        let (node, _inbox) = Network::start(config(), &key, own.clone()).await?;
-        let (peer, _inbox) = Network::start(config(), &other, self.peers.clone()).await?;
-        [&node, &peer].iter().for_each(|it| it.set_members(&[node.address(), peer.address()]));
-        for blob in blobs {
-            node.fetch(blob.hash, blob.size_bytes, &[other.public_key()]).await?;
-        }
-        _ = tokio::join!(node.shutdown(), peer.shutdown());
-        Ok(())
     }
 
     fn write_snapshot(&self) -> Result<(), JobFailure> {
