@@ -50,7 +50,9 @@ copy_sources() {
         case $file in
         # The sequencer replaces consensus, which would take most of the time to build.
         src/protocol/mod.rs) grep -vE '^(pub )?(mod|use) (replica|certified_ledger|light_proof)' ;;
-        src/protocol/consensus/mod.rs) echo 'mod evidence; mod vote; pub use {evidence::*, vote::*};' ;;
+        src/protocol/consensus/mod.rs)
+            echo 'mod evidence; mod vote; pub use {evidence::*, vote::*};'
+            sed -n '/^pub fn pace_factor/,/^}/p' ;;
         src/crypto/vrf.rs) cache_vrf ;;
         *) cat ;;
         esac < "$file" | write "$file"
