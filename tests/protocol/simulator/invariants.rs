@@ -18,8 +18,9 @@ use super::node::Node;
 use super::scenario::{Admission, Millis, SECOND};
 use super::world::World;
 
-/// Events without progress after which a run counts as livelocked.
-const MAX_FUTILE_EVENTS: u64 = 30_000;
+/// Events without progress after which a run counts as livelocked. Adversaries that keep sending
+/// useless transactions cause tens of thousands during one slow round.
+const MAX_FUTILE_EVENTS: u64 = 300_000;
 
 pub struct Checker {
     /// The spans that have been neither paid nor dropped.
@@ -305,6 +306,8 @@ impl Checker {
         let is_current = ledger.snapshot_before(ledger.open_exchange()) == ledger.open_exchange();
         if ledger.spans().is_empty() && is_current {
             let bounds = StorageBounds::usual(&world.scenario.rules, world.nodes.len() as u64);
+            // The last snapshot of a run may follow closely on a regular one.
+            let bounds = StorageBounds { snapshots: bounds.snapshots + 1, ..bounds };
             world.honest_validators().for_each(|node| check_storage(node, bounds));
             assert!(ledger_bytes(ledger) <= bounds.ledger_bytes, "I6: the ledger stays large");
         }
