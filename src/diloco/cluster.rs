@@ -6,7 +6,7 @@ use std::sync::Arc;
 use rayon::prelude::*;
 
 use super::fragment::SlabGroup;
-use super::{Error, Fragment, InnerTrainer, OuterState, Settings, StepAssignment};
+use super::{Error, Fragment, InnerTrainer, OuterState, Settings, StepAssignment, scheduled_lr};
 use crate::codec::{self, BLOCK, Codec, UpdateId};
 use crate::crypto::{Domain, Hash, Hasher, PeerId, SigningKey};
 use crate::data::{Batch, Loader};
@@ -28,6 +28,8 @@ pub struct Cluster<I = Trainer> {
     job: Hash,
     parts: Vec<FragmentState>,
     span: SpanId,
+    /// The inner steps before the span.
+    first_step: u64,
     assignment: StepAssignment,
     schedule: SchedulePosition,
     /// The running hash behind the execution key.
@@ -62,8 +64,9 @@ impl<I: InnerTrainer> Cluster<I> {
         Self {
             parts: trainer.fragments(settings.fragments).into_iter().map(part).collect(),
             span: SpanId { first: 0, author: PeerId([0; 32]) },
+            first_step: 0,
             assignment: StepAssignment::default(),
-            schedule: SchedulePosition { batches_before: 0, batches_per_step: 0, total_batches: 1 },
+            schedule: SchedulePosition::default(),
             execution: Hasher::new(Domain::ExecutionKey),
             trainer,
             settings,
@@ -72,11 +75,17 @@ impl<I: InnerTrainer> Cluster<I> {
         }
     }
 
-    /// Begins `span` from the outer weights before its first exchange, with zero optimizer state
-    /// and zero residuals. Nothing that the cluster did before affects it. Collective.
-    pub fn restart(&mut self, span: SpanId, outer: &[OuterState]) -> Result<(), Error> {
-        self.span = span;
-        self.trainer.restart(self.first_step())?;
+    /// Begins `span` after `first_step` inner steps, from the outer weights before its first
+    /// exchange, with zero optimizer state and zero residuals. Nothing that the cluster did before
+    /// affects it. Collective.
+    pub fn restart(
+        &mut self,
+        span: SpanId,
+        first_step: u64,
+        outer: &[OuterState],
+    ) -> Result<(), Error> {
+        (self.span, self.first_step) = (span, first_step);
+        self.trainer.restart(first_step)?;
         for (part, OuterState { weights, .. }) in self.parts.iter_mut().zip(outer) {
             part.fragment.write(&mut self.trainer, weights)?;
             part.residual
@@ -97,7 +106,7 @@ impl<I: InnerTrainer> Cluster<I> {
     /// The factor of AdamW's learning rate in the next step. A span at the very start of the run
     /// has no ramp, because the schedule's own warm-up covers it.
     pub fn ramp(&self) -> f64 {
-        let (first, length) = (self.first_step(), self.settings.restart_ramp_steps);
+        let (first, length) = (self.first_step, self.settings.restart_ramp_steps);
         let step = self.steps_done().saturating_sub(first) + 1;
         if first == 0 || step >= length { 1.0 } else { step as f64 / length as f64 }
     }
@@ -249,10 +258,6 @@ impl<I: InnerTrainer> Cluster<I> {
     pub fn inner_mut(&mut self) -> &mut I {
         &mut self.trainer
     }
-
-    fn first_step(&self) -> u64 {
-        self.settings.first_step(self.span.first)
-    }
 }
 
 impl Cluster {
@@ -302,10 +307,8 @@ impl Cluster {
     }
 
     fn set_rate(&mut self) {
-        let plan = self.trainer.plan();
         let step = self.steps_done().saturating_sub(self.assignment.since);
-        let step = self.schedule.schedule_step(step, plan.train.steps);
-        let lr = plan.optim.learning_rate(step, plan.train.steps);
+        let lr = scheduled_lr(self.trainer.plan(), &self.schedule, step);
         self.trainer.set_rate(SpanRate { lr, adamw_factor: self.ramp() });
     }
 }

@@ -29,4 +29,4 @@ pub use error::Error;
 pub use fragment::{Fragment, fragments, weights_layout};
 pub use inner::{InnerTrainer, RankPlace};
 pub use outer::OuterState;
-pub use settings::Settings;
+pub use settings::{Settings, scheduled_lr};

@@ -87,15 +87,14 @@ impl Settings {
     /// exchange. With several fragments it began in earlier exchanges; their rates are
     /// extrapolated, so that one record suffices.
     pub fn lr_sum(&self, plan: &Plan, exchange: &ExchangePlan) -> f64 {
-        let earlier = self.inner_steps.saturating_sub(exchange.steps).min(exchange.first_step);
+        let earlier = exchange.round_steps.saturating_sub(exchange.steps).min(exchange.first_step);
         let SchedulePosition { batches_before, batches_per_step, .. } = exchange.schedule;
         let batches_before =
             batches_before.saturating_sub(earlier.saturating_mul(batches_per_step));
         let round = SchedulePosition { batches_before, ..exchange.schedule };
-        let (optim, steps) = (&plan.optim, plan.train.steps);
-        let rate = |step| optim.learning_rate(round.schedule_step(step, steps), steps);
-        let sum: f64 = (0..(earlier + exchange.steps).min(self.inner_steps)).map(rate).sum();
-        sum * optim.max_lr_factor()
+        let steps = (earlier + exchange.steps).min(exchange.round_steps).min(MAX_INNER_STEPS);
+        let sum: f64 = (0..steps).map(|step| scheduled_lr(plan, &round, step)).sum();
+        sum * plan.optim.max_lr_factor()
     }
 
     /// Inner steps before an exchange. Fragment p of P is sent in exchange `round·P + p`, so the
@@ -131,6 +130,14 @@ impl Settings {
         errors.require((0.0..=1.0).contains(&decay), "outer.residual_decay", why);
         errors.into_result()
     }
+}
+
+/// The learning rate of inner step `step` (from 0) of an exchange at `position`. An amended peak
+/// rate scales the whole schedule.
+pub fn scheduled_lr(plan: &Plan, position: &SchedulePosition, step: u64) -> f64 {
+    let (optim, steps) = (&plan.optim, plan.train.steps);
+    let lr = optim.learning_rate(position.schedule_step(step, steps), steps);
+    position.lr.map_or(lr, |peak| lr * (peak.get() / optim.lr))
 }
 
 fn published(config: &Config, peers: u64, is_sparse: bool) -> (Optimizer, f64, f64) {

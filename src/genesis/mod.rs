@@ -94,6 +94,9 @@ pub struct FederationConfig {
     /// of a snapshot; `genesis new --mbit` sees to that. Nodes keep the updates of up to three such
     /// intervals.
     pub snapshot_rounds: u64,
+    /// How many older snapshots every node keeps for a rollback, up to 32. With n of them, the
+    /// oldest is 2^(n-1) to 2^n snapshots old.
+    pub restore_points: u8,
     /// How many seconds the slowest member is expected to need for a round, including transfers.
     /// Nodes wait up to four times as long for a straggler. `genesis new --mbit` sets it. Default:
     /// nodes rely on `round_s` and on their own measurements.
@@ -155,6 +158,7 @@ impl Default for FederationConfig {
             max_members: 64,
             span_steps: 200,
             snapshot_rounds: 6,
+            restore_points: 4,
             slowest_round_s: None,
             round_s: None,
             max_growths: None,

@@ -2,7 +2,9 @@
 
 use super::{Admission, Genesis, GenesisMember};
 use crate::crypto::Hash;
-use crate::protocol::{ATOMS_PER_NEURO, ByzantineFraction, MAX_BATCHES, Member, Quorum, Rules};
+use crate::protocol::{
+    ATOMS_PER_NEURO, ByzantineFraction, MAX_BATCHES, MAX_REPLAY_FACTOR, Member, Quorum, Rules,
+};
 
 impl Genesis {
     /// The ledger's rules. `outer_state` is the hash of the initial outer state, and
@@ -21,9 +23,13 @@ impl Genesis {
             fragments,
             batch_tokens: self.tokens_per_batch(),
             total_batches: self.total_batches(),
+            lr: None,
+            data: None,
+            sources: Vec::new(),
             max_exchanges: self.max_exchanges(),
             span_exchanges: self.span_exchanges(),
             snapshot_exchanges: federation.snapshot_rounds.saturating_mul(fragments),
+            restore_points: federation.restore_points,
             byzantine_fraction: self.fixed_byzantine_fraction(),
             max_batches: self.max_batches(),
             replay_factor: self.replay_factor(),
@@ -125,10 +131,6 @@ impl Genesis {
         factor.clamp(1, most.into()) as u16
     }
 }
-
-/// Bounds how much of the token budget one Byzantine member can use up with work that it only
-/// claims.
-const MAX_REPLAY_FACTOR: u16 = 64;
 
 #[cfg(test)]
 mod tests {

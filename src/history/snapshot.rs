@@ -95,7 +95,8 @@ impl SnapshotFile {
             damaged("it is not a snapshot of this version")
         } else if header.federation != setup.format.job {
             Err(Error::OtherFederation { path: path.to_owned() })
-        } else if header.next != next {
+        } else if header.next > next {
+            // After a rollback, an older file is the snapshot.
             damaged("it belongs to another exchange")
         } else if size >= setup.format.sizes() || length != setup.format.snapshot_bytes(size) {
             damaged("its length is wrong")

@@ -22,7 +22,9 @@ use crate::diloco::{Cluster, ClusterSetup, OuterState, RankPlace, Settings, Step
 use crate::genesis::Genesis;
 use crate::history::{History, OuterSetup};
 use crate::protocol::participant::WorkAssignment;
-use crate::protocol::{ArithmeticId, BlobRef, ExchangePlan, SpanId, WorkResult};
+use crate::protocol::{
+    ArithmeticId, BlobRef, DataSource, ExchangePlan, MAX_EXCHANGE_STEPS, SpanId, WorkResult,
+};
 use crate::train::{PrivateTraining, StopReasons, StopSignal, Timeouts};
 use crate::{diloco, history, train};
 
@@ -56,6 +58,7 @@ pub struct SpanEngine<'a> {
 
 struct Worker<'a> {
     spec: JobSpec,
+    sources: Vec<DataSource>,
     cluster: Cluster,
     loader: &'a Loader,
     private: Option<&'a PrivateTraining>,
@@ -111,13 +114,6 @@ impl<'a> SpanEngine<'a> {
         self.private_members.contains(member)
     }
 
-    /// Whether a plan that was read from a file has the steps of its exchange.
-    pub(super) fn is_plausible(&self, plan: &ExchangePlan) -> bool {
-        let end = self.settings.first_step(plan.exchange.saturating_add(1));
-        plan.first_step == self.settings.first_step(plan.exchange)
-            && plan.steps == end - plan.first_step
-    }
-
     /// This rank's stop request.
     pub(super) fn stop_request(&self) -> StopReasons {
         if self.setup.timeouts.is_time_up() {
@@ -153,11 +149,11 @@ impl<'a> SpanEngine<'a> {
         &mut self,
         author: PeerId,
         arithmetic: ArithmeticId,
-        size: u8,
+        plan: &ExchangePlan,
     ) -> Result<(), Error> {
         let private_member = self.is_private(&author).then_some(author);
-        let spec = JobSpec { size, arithmetic, private_member };
-        if self.worker.as_ref().is_some_and(|worker| worker.spec == spec) {
+        let spec = JobSpec { size: plan.size, arithmetic, private_member };
+        if self.worker.as_ref().is_some_and(|it| it.spec == spec && it.sources == plan.sources) {
             return Ok(());
         }
         self.worker = None;
@@ -165,22 +161,23 @@ impl<'a> SpanEngine<'a> {
         self.setup.timeouts.forget_steps();
         self.world().set_timeout(self.setup.timeouts.disk_timeout());
         let MemberJob { trainer, loader, private } =
-            self.setup.jobs.open(spec).map_err(Error::Job)?;
+            self.setup.jobs.open(spec, &plan.sources).map_err(Error::Job)?;
         let (settings, codec) = (self.settings.clone(), self.codec.clone());
         let job = self.setup.genesis.hash();
         let cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
-        self.worker = Some(Worker { spec, cluster, loader, private, seeded: None });
+        let sources = plan.sources.clone();
+        self.worker = Some(Worker { spec, sources, cluster, loader, private, seeded: None });
         Ok(())
     }
 
     /// Begins a span that has been prepared, from the outer state that has been reached.
     /// Collective.
-    pub(super) fn begin_span(&mut self, span: SpanId) -> Result<(), Error> {
+    pub(super) fn begin_span(&mut self, span: SpanId, first_step: u64) -> Result<(), Error> {
         let (outer, state) = (self.outer.parts(), self.outer.hash_before(span.first));
         let (Some(worker), Some(state)) = (&mut self.worker, state) else {
             unreachable!("the span has its trainer and its outer state")
         };
-        worker.cluster.restart(span, outer)?;
+        worker.cluster.restart(span, first_step, outer)?;
         // Different spans never share noise, so subtracting their updates cannot cancel it.
         let mut seed = Hasher::new(Domain::OuterState);
         seed.update(state.as_bytes()).update(&span.first.to_le_bytes());
@@ -191,7 +188,7 @@ impl<'a> SpanEngine<'a> {
     /// Begins the span's next exchange, with `batches` batches in each step.
     pub(super) fn begin_exchange(&mut self, work: WorkAssignment, batches: u16) -> ExchangeRun {
         let Some(Worker { cluster, .. }) = &mut self.worker else { unreachable!("in a span") };
-        let WorkAssignment { plan, data } = work;
+        let WorkAssignment { plan, data } = &work;
         let assignment = StepAssignment {
             peer: data.slot,
             peers: data.slots,
@@ -211,13 +208,14 @@ impl<'a> SpanEngine<'a> {
         run: &mut ExchangeRun,
         behavior: &dyn Behavior,
     ) -> Result<Advance, Error> {
-        let (plan, outer, stop) = (run.work.plan, self.outer.parts(), self.stop_request());
+        let (plan, outer, stop) = (&run.work.plan, self.outer.parts(), self.stop_request());
         let has_state = self.outer.hash_before(plan.exchange).is_some();
         let Self { setup, settings, worker: Some(worker), .. } = self else {
             unreachable!("in a span")
         };
         let done = worker.cluster.steps_done() - plan.first_step;
-        if !run.has_followed && done >= settings.overlap_steps {
+        // An amendment may have made exchanges shorter than the overlap.
+        if !run.has_followed && done >= settings.overlap_steps.min(plan.steps - 1) {
             if !has_state {
                 return Ok(Advance::NeedsOuterStep);
             }
@@ -228,7 +226,7 @@ impl<'a> SpanEngine<'a> {
         if done >= plan.steps {
             return worker.encode(run, outer, setup.world.as_ref());
         }
-        behavior.before_step(&mut worker.cluster, &plan)?;
+        behavior.before_step(&mut worker.cluster, plan)?;
         let begun = Instant::now();
         match worker.step(setup, stop) {
             Ok((loss, stop)) => {
@@ -330,6 +328,11 @@ impl Worker<'_> {
         let execution_key = Some(self.cluster.execution_key().public_key());
         WorkResult { update, losses, execution_key, epsilon_millionths: None }
     }
+}
+
+/// Whether a plan that was read from a file could be the ledger's.
+pub(super) fn is_plausible(plan: &ExchangePlan) -> bool {
+    (1..=MAX_EXCHANGE_STEPS).contains(&plan.steps) && plan.first_step < u64::MAX / 2
 }
 
 /// The hash and size by which a receipt names an update.

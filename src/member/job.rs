@@ -2,7 +2,7 @@
 
 use crate::crypto::PeerId;
 use crate::data::Loader;
-use crate::protocol::ArithmeticId;
+use crate::protocol::{ArithmeticId, DataSource};
 use crate::train::{PrivateTraining, Trainer};
 
 /// Everything about a span that determines its trainer and its dataset.
@@ -32,6 +32,7 @@ pub type JobFailure = Box<dyn std::error::Error + Send + Sync>;
 
 /// Builds jobs on demand. The previous job is dropped first, so memory for one suffices.
 pub trait JobSource {
-    /// The job for `spec`. Collective: it must fail on all ranks or on none.
-    fn open(&self, spec: JobSpec) -> Result<MemberJob<'_>, JobFailure>;
+    /// The job for `spec` on the mixture `sources`, which is empty for the genesis dataset alone.
+    /// Collective: it must fail on all ranks or on none.
+    fn open(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, JobFailure>;
 }

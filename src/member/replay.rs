@@ -1,6 +1,6 @@
 //! Audit replay: recomputes a span from the public history, and compares it with its receipts.
 
-use super::engine::{Advance, ExchangeRun};
+use super::engine::{Advance, ExchangeRun, is_plausible};
 use super::{Error, Honest, SpanEngine, from_rank_zero};
 use crate::crypto::SigningKey;
 use crate::protocol::participant::{AuditOrder, WorkAssignment};
@@ -43,13 +43,16 @@ impl SpanEngine<'_> {
         if order.end <= span.first || order.snapshot > span.first {
             return Err(Error::NoSuchSpan { span, exchange: span.first });
         }
+        let mut previous = None;
         for exchange in span.first..order.end {
             if !from_rank_zero(self.world(), || Ok(proceed(exchange)))? {
                 return Ok(ReplayOutcome::Interrupted(StopReasons::NONE));
             }
             let (work, receipt) = self.claim(span, exchange)?;
-            if exchange == span.first {
-                self.prepare(span.author, receipt.arithmetic, work.plan.size)?;
+            match previous.replace(work.plan.clone()) {
+                None => self.prepare(span.author, receipt.arithmetic, &work.plan)?,
+                Some(previous) if work.plan.continues(&previous) => {}
+                Some(_) => return Err(Error::NoSuchSpan { span, exchange }),
             }
             let Some(state) = self.reach(exchange, order.snapshot)? else {
                 return Ok(ReplayOutcome::Interrupted(self.stop_request().gather(self.world())?));
@@ -58,7 +61,7 @@ impl SpanEngine<'_> {
                 return Ok(ReplayOutcome::WrongState { exchange });
             }
             if exchange == span.first {
-                self.begin_span(span)?;
+                self.begin_span(span, work.plan.first_step)?;
             }
             let run = self.begin_exchange(work, receipt.batches);
             if let Some(outcome) = self.replay_exchange(run, &receipt)? {
@@ -77,11 +80,11 @@ impl SpanEngine<'_> {
         let claim = self.read_history(exchange, |history| {
             let closed = history.require_closed(exchange)?;
             let update = closed.update_from(&span.author);
-            let work = |data| WorkAssignment { plan: closed.plan, data };
+            let work = |data| WorkAssignment { plan: closed.plan.clone(), data };
             Ok(update.map(|update| (work(update.data), update.receipt.clone())))
         })?;
         let belongs = |(work, receipt): &(WorkAssignment, Receipt)| {
-            receipt.span_start == span.first && self.is_plausible(&work.plan)
+            receipt.span_start == span.first && is_plausible(&work.plan)
         };
         claim.filter(belongs).ok_or(Error::NoSuchSpan { span, exchange })
     }

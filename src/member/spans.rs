@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::engine::{Advance, ExchangeRun};
+use super::engine::{Advance, ExchangeRun, is_plausible};
 use super::trainer::{Exit, Outstanding, Report};
 use super::{Error, MemberTrainer, OutgoingUpdate, RoundReport, TrainingEvent, from_rank_zero};
 use crate::crypto::{Domain, Hash, Hasher};
@@ -16,10 +16,10 @@ impl MemberTrainer<'_> {
     pub(super) fn train_span(&mut self, report: Report<'_>) -> Result<bool, Exit> {
         let Some(mut work) = self.begin_span(report)? else { return Ok(false) };
         let end = work.plan.exchange + self.engine.setup.genesis.span_exchanges();
-        while self.train_exchange(work, report)? {
-            let (next, size) = (work.plan.exchange + 1, work.plan.size);
-            match self.assignment(next).filter(|work| next < end && work.plan.size == size) {
-                Some(following) if self.has_budget(&following) => work = following,
+        while self.train_exchange(&work, report)? {
+            let next = work.plan.exchange + 1;
+            match self.assignment(next).filter(|it| next < end && it.plan.continues(&work.plan)) {
+                Some(following) if self.has_budget(following) => work = following.clone(),
                 _ => break,
             }
         }
@@ -27,9 +27,9 @@ impl MemberTrainer<'_> {
     }
 
     /// The member's work in an exchange, according to the newest order.
-    fn assignment(&self, exchange: u64) -> Option<WorkAssignment> {
-        let work = self.order.as_ref()?.assignments.get(&exchange).copied()?;
-        (work.plan.exchange == exchange && self.engine.is_plausible(&work.plan)).then_some(work)
+    fn assignment(&self, exchange: u64) -> Option<&WorkAssignment> {
+        let work = self.order.as_ref()?.assignments.get(&exchange)?;
+        (work.plan.exchange == exchange && is_plausible(&work.plan)).then_some(work)
     }
 
     /// A private member's budget covers the run's first `train.steps` inner steps.
@@ -45,7 +45,9 @@ impl MemberTrainer<'_> {
         };
         // A receipt cannot be replaced, even one that a killed trainer has left.
         let is_free = order.open >= self.not_before && order.published.is_none();
-        let Some(work) = self.assignment(order.open).filter(|_| is_free) else { return Ok(None) };
+        let Some(work) = self.assignment(order.open).filter(|_| is_free).cloned() else {
+            return Ok(None);
+        };
         if !self.has_budget(&work) {
             self.announce(false);
             self.not_before = u64::MAX;
@@ -56,13 +58,14 @@ impl MemberTrainer<'_> {
         if !self.reach_agreed_state(&order, report)? {
             return Ok(None);
         }
-        self.engine.prepare(self.setup.peer, self.setup.arithmetic, size)?;
+        self.engine.prepare(self.setup.peer, self.setup.arithmetic, &work.plan)?;
         if self.size.replace(size).is_some_and(|before| before != size) {
             self.choice.reset();
             let parameters = self.engine.cluster().inner().plan().dims.parameters();
             report(&TrainingEvent::Grown { parameters });
         }
-        self.engine.begin_span(SpanId { first: order.open, author: self.setup.peer })?;
+        let span = SpanId { first: order.open, author: self.setup.peer };
+        self.engine.begin_span(span, work.plan.first_step)?;
         self.observe(report)?;
         self.announce(true);
         self.busy_at = self.now;
@@ -101,11 +104,12 @@ impl MemberTrainer<'_> {
     }
 
     /// Trains an exchange and publishes its update. Returns `false` if that ends the span.
-    fn train_exchange(&mut self, work: WorkAssignment, report: Report<'_>) -> Result<bool, Exit> {
+    fn train_exchange(&mut self, work: &WorkAssignment, report: Report<'_>) -> Result<bool, Exit> {
         let (exchange, batches) = (work.plan.exchange, work.data.batches.min(self.choice.chosen()));
-        let (mut run, mut busy) = (self.engine.begin_exchange(work, batches), Duration::ZERO);
+        let (mut run, mut busy) =
+            (self.engine.begin_exchange(work.clone(), batches), Duration::ZERO);
         let update = loop {
-            if self.is_in_vain(&work) {
+            if self.is_in_vain(work) {
                 break None;
             }
             if let Some(order) = self.order.as_ref().filter(|_| self.outstanding.is_none()) {
@@ -122,14 +126,14 @@ impl MemberTrainer<'_> {
             match advance {
                 // `observe` has acted on the stop requests.
                 Advance::Stepped(_) => {}
-                Advance::NeedsOuterStep if self.await_outer_step(&work, report)? => {}
+                Advance::NeedsOuterStep if self.await_outer_step(work, report)? => {}
                 Advance::NeedsOuterStep => break None,
                 Advance::Done(result, bytes) => break Some((result, bytes)),
                 Advance::Diverged(_, error) => return Err(Error::from(error).into()),
             }
         };
         self.choice.add(busy, run.losses.len() as u64, batches);
-        match update.filter(|_| !self.is_in_vain(&work)) {
+        match update.filter(|_| !self.is_in_vain(work)) {
             Some((result, bytes)) => Ok(self.publish(&run, result, bytes, busy, report)?),
             None => {
                 if !run.losses.is_empty() {
@@ -150,7 +154,7 @@ impl MemberTrainer<'_> {
         let is_taken = order.published.is_some() || states.is_some_and(|(all, own)| all != own);
         // The order has no assignment for an exchange that is closed.
         !is_linked
-            || self.assignment(exchange) != Some(*work)
+            || self.assignment(exchange) != Some(work)
             || (order.open == exchange && is_taken)
     }
 
@@ -191,7 +195,7 @@ impl MemberTrainer<'_> {
         busy: Duration,
         report: Report<'_>,
     ) -> Result<bool, Error> {
-        let (plan, batches) = (run.work.plan, run.batches);
+        let (plan, batches) = (&run.work.plan, run.batches);
         let exchange = plan.exchange;
         let Some(outer_state) = self.engine.outer.hash_before(exchange) else {
             unreachable!("an update follows the previous outer step")

@@ -9,7 +9,8 @@ pub struct StorageBounds {
     pub updates: u64,
     /// Snapshots of the outer state.
     pub snapshots: u64,
-    /// The encoded ledger, apart from its accounts (48 bytes each) and convictions (41 bytes each).
+    /// The encoded ledger, apart from its accounts (48 bytes each), its convictions (41 bytes
+    /// each) and the amendments that members back (below 16 KiB each).
     pub ledger_bytes: u64,
 }
 
@@ -22,13 +23,16 @@ impl StorageBounds {
         let drawable = (rules.span_exchanges + window.max(1)).min(rules.max_history());
         let intervals = drawable.div_ceil(rules.snapshot_exchanges).max(2);
         let bounds = Self::new(rules, members, intervals * rules.snapshot_exchanges, 1);
-        Self { snapshots: intervals + 1, ..bounds }
+        Self { snapshots: intervals + 1 + u64::from(rules.restore_points), ..bounds }
     }
 
     /// Under any attack: the recent history at its limit, and as much again for every draw that
     /// the members can have open.
     pub fn worst(rules: &Rules, members: u64) -> Self {
-        Self::new(rules, members, rules.max_history(), 1 + MAX_OPEN_DRAWS as u64 * members)
+        let ranges = 1 + MAX_OPEN_DRAWS as u64 * members;
+        let bounds = Self::new(rules, members, rules.max_history(), ranges);
+        // The snapshot before a fraud, and those of two proposed rollbacks.
+        Self { snapshots: bounds.snapshots + u64::from(rules.restore_points) + 3, ..bounds }
     }
 
     /// For `ranges` stretches of history, each of `length` closed exchanges.
@@ -39,12 +43,14 @@ impl StorageBounds {
         // Every update may be a span of its own, which every other member has attested.
         let update_bytes = receipt_bytes + RECORD_BYTES + ATTESTATION_BYTES * members;
         let challenge_bytes = (ranges - 1) * members * receipt_bytes;
+        // An exchange has its plan twice.
+        let plan_bytes = RECORD_BYTES * 3 / 2 + 2 * SOURCE_BYTES * rules.sources.len() as u64;
         Self {
             updates: exchanges * members,
             snapshots: ranges * (length / rules.snapshot_exchanges + 2),
-            ledger_bytes: exchanges * (RECORD_BYTES + members * update_bytes)
+            ledger_bytes: exchanges * (plan_bytes + members * update_bytes)
                 + challenge_bytes
-                + (members + 8) * 2 * RECORD_BYTES,
+                + (members + 8 + u64::from(rules.restore_points)) * 2 * RECORD_BYTES,
         }
     }
 }
@@ -52,3 +58,4 @@ impl StorageBounds {
 /// More than the fixed part of an exchange, a receipt or a span, and than half a member's record.
 const RECORD_BYTES: u64 = 256;
 const ATTESTATION_BYTES: u64 = 16;
+const SOURCE_BYTES: u64 = 76;

@@ -58,7 +58,7 @@ impl CertifiedLedger {
         trusted: &[Member],
     ) -> Result<Ledger, CertifiedLedgerError> {
         let ledger = Ledger::from_snapshot(&self.snapshot, self.block.ledger)?;
-        if ledger.rules() != rules {
+        if !ledger.rules().has_same_genesis(rules) {
             return Err(CertifiedLedgerError::Rules);
         }
         let (federation, quorum) = (rules.federation, rules.quorum);

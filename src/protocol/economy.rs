@@ -68,6 +68,9 @@ pub struct Economy {
     /// What a member gives for each GiB of updates, in NEURO, to those who have sent them.
     #[schemars(with = "String")]
     pub data_price: Amount,
+    /// What the contributors of the datasets earn together, as a percentage of the training reward
+    /// for the same tokens. At most 50.
+    pub dataset_percent: u8,
     /// The transfer fee in NEURO, which is burnt.
     #[schemars(with = "String")]
     pub transfer_fee: Amount,
@@ -82,6 +85,7 @@ impl Default for Economy {
             round_pay: Amount(ATOMS_PER_NEURO / 10_000),
             vote_pay: Amount(ATOMS_PER_NEURO / 1_000_000),
             data_price: Amount(ATOMS_PER_NEURO / 100_000),
+            dataset_percent: 10,
             transfer_fee: Amount(ATOMS_PER_NEURO / 100_000),
             reward_percent: 10,
         }
@@ -89,6 +93,18 @@ impl Default for Economy {
 }
 
 impl Economy {
+    /// Its keys and values, as in a genesis file.
+    pub fn values(&self) -> [(&'static str, String); 6] {
+        [
+            ("round_pay", self.round_pay.to_string()),
+            ("vote_pay", self.vote_pay.to_string()),
+            ("data_price", self.data_price.to_string()),
+            ("dataset_percent", self.dataset_percent.to_string()),
+            ("transfer_fee", self.transfer_fee.to_string()),
+            ("reward_percent", self.reward_percent.to_string()),
+        ]
+    }
+
     /// The maximum reward per span for `stake`. Slashing must outweigh the gain from fraud until
     /// an audit detects it, after `100 / audit_percent` spans on average. Without audits there are
     /// no rewards.

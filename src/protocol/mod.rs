@@ -7,6 +7,7 @@
 //! * [`Transaction`]: a signed statement. [`Block`]: transactions in consensus order.
 //! * [`Ledger`]: the replicated state. It only tallies what members state: which updates they hold,
 //!   that a window has passed, what a replay found. Thresholds are fractions of all stake.
+//! * [`Amendment`]: a change of the rules, or a rollback, that the members vote for.
 //! * [`participant`]: what a node states, fetches, keeps and asks of its trainer, given the ledger.
 //! * [`consensus`]: Byzantine fault tolerant agreement on the next block (Tendermint).
 //! * [`CertifiedLedger`]: a ledger snapshot with its proof, for state sync.
@@ -14,6 +15,7 @@
 //! An *exchange* is one round of one fragment of the model. Exchanges are numbered from 0 in the
 //! order in which their updates are due: number = round · fragments + fragment.
 
+mod amendment;
 mod audit;
 mod block;
 mod bounds;
@@ -29,6 +31,7 @@ pub mod replica;
 mod rules;
 mod transaction;
 
+pub use amendment::{Amendment, DataSource, LearningRate, MAX_SOURCES, TrainingChanges};
 pub use audit::{AuditFinding, AuditLot, Offence, SpanId, Testimony};
 pub use block::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS};
 pub use bounds::StorageBounds;
@@ -39,9 +42,9 @@ pub use economy::{
 pub use ledger::{
     Account, AccountProof, Conviction, DrawRecord, ExchangeRecord, Ledger, LedgerEvent, LedgerHead,
     LedgerProof, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord, MemberStanding,
-    MissingPart, ModelGrowths, NewcomerLimit, PayReason, PendingUpdate, RULES_VERSION, Refusal,
-    RefusalReason, RulesUpgrade, SnapshotError, SpanPhase, SpanRecord, Supply, UPGRADE_NOTICE,
-    Window,
+    MissingPart, ModelGrowths, NewcomerLimit, PayReason, PendingUpdate, Proposal, RULES_VERSION,
+    Refusal, RefusalReason, RestorePoint, RulesUpgrade, SnapshotError, SpanPhase, SpanRecord,
+    Supply, UPGRADE_NOTICE, Window,
 };
 pub use light_proof::{LightProof, LightProofError, ProvedRecord};
 pub use quorum::Quorum;
@@ -51,6 +54,6 @@ pub use receipt::{
 };
 pub use rules::{
     ByzantineFraction, GrowthRules, MAX_BATCHES, MAX_EXCHANGE_STEPS, MAX_MEMBERS, MAX_MODEL_SIZES,
-    MAX_SPAN_EXCHANGES, MAX_STAKE, Member, ModelSize, Rules, RulesError,
+    MAX_REPLAY_FACTOR, MAX_SPAN_EXCHANGES, MAX_STAKE, Member, ModelSize, Rules, RulesError,
 };
 pub use transaction::{Payload, Transaction};

@@ -4,6 +4,7 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 use serde::{Deserialize, Serialize};
 
+use super::{DataSource, LearningRate};
 use crate::crypto::{Hash, PeerId};
 
 /// A reference to an update or a snapshot, whose bytes travel outside of blocks.
@@ -76,7 +77,16 @@ impl FromIterator<ArithmeticId> for ArithmeticSet {
 
 /// Where an exchange lies in the learning-rate schedule, which follows counted work.
 #[derive(
-    Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
 )]
 pub struct SchedulePosition {
     /// Batches that all members have trained on before the exchange. The previous exchange is
@@ -86,6 +96,8 @@ pub struct SchedulePosition {
     pub batches_per_step: u64,
     /// The run's budget of batches.
     pub total_batches: u64,
+    /// The peak learning rate, if it is not that of the genesis file.
+    pub lr: Option<LearningRate>,
 }
 
 impl SchedulePosition {
@@ -100,9 +112,7 @@ impl SchedulePosition {
 }
 
 /// The parameters of an exchange that are the same for all members. Fixed two closes earlier.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
-)]
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct ExchangePlan {
     /// The exchange.
     pub exchange: u64,
@@ -110,10 +120,22 @@ pub struct ExchangePlan {
     pub first_step: u64,
     /// Its inner steps: from the previous exchange's update to its own.
     pub steps: u64,
+    /// The inner steps of a whole round (H).
+    pub round_steps: u64,
     /// How often the model has grown before it.
     pub size: u8,
     /// Its learning rates.
     pub schedule: SchedulePosition,
+    /// Its data mixture. Empty: the genesis dataset alone.
+    pub sources: Vec<DataSource>,
+}
+
+impl ExchangePlan {
+    /// Whether a span can run on from `previous` into this exchange: with the same model and data.
+    pub fn continues(&self, previous: &Self) -> bool {
+        (self.size, &self.sources) == (previous.size, &previous.sources)
+            && previous.first_step.checked_add(previous.steps) == Some(self.first_step)
+    }
 }
 
 /// A member's data in an exchange: in inner step `t` (from 0) it reads loader steps from

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use borsh::{BorshDeserialize, BorshSerialize};
 use thiserror::Error;
 
-use super::{ArithmeticId, Economy, MAX_REWARD_PERCENT, Quorum};
+use super::{ArithmeticId, DataSource, Economy, LearningRate, MAX_REWARD_PERCENT, Quorum};
 use crate::crypto::{Hash, PeerId};
 
 /// The maximum number of members that any federation can have.
@@ -20,6 +20,9 @@ pub const MAX_SPAN_EXCHANGES: u64 = 2048;
 pub const MAX_MODEL_SIZES: u64 = 64;
 /// The maximum number of batches that any member may read in an inner step.
 pub const MAX_BATCHES: u16 = 4096;
+/// The largest `replay_factor` if f > 0. It bounds how much of the token budget one Byzantine
+/// member can use up with work that it only claims.
+pub const MAX_REPLAY_FACTOR: u16 = 64;
 
 /// A member with its stake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -73,7 +76,7 @@ impl ByzantineFraction {
     }
 }
 
-/// The rules of the ledger. They come from the genesis file, and are the same on every node.
+/// The rules of the ledger. They come from the genesis file, and amendments change some of them.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Rules {
     /// Hash of the genesis file. Every signature covers it, so none is valid in another federation.
@@ -92,13 +95,21 @@ pub struct Rules {
     pub batch_tokens: u64,
     /// The run ends when this many batches have counted.
     pub total_batches: u64,
-    /// It also ends after this many exchanges, if its quorum needs private members, whose privacy
-    /// budgets then run out.
+    /// The peak learning rate, if it has been amended.
+    pub lr: Option<LearningRate>,
+    /// The genesis dataset; `None` for the synthetic language.
+    pub data: Option<DataSource>,
+    /// The data mixture, if it has been amended.
+    pub sources: Vec<DataSource>,
+    /// The run also ends after this many exchanges, if its quorum needs private members, whose
+    /// privacy budgets then run out.
     pub max_exchanges: Option<u64>,
     /// The maximum length of a span (K), in exchanges.
     pub span_exchanges: u64,
     /// Exchanges between two snapshots of the outer state (C).
     pub snapshot_exchanges: u64,
+    /// How many older snapshots nodes keep for a rollback.
+    pub restore_points: u8,
     /// f. `None`: a third once there have been four validators, and 0 until then.
     pub byzantine_fraction: Option<ByzantineFraction>,
     /// The maximum number of batches that a member may read in an inner step.
@@ -130,7 +141,7 @@ pub struct Rules {
     pub audit_window_s: u64,
     /// The consensus quorum.
     pub quorum: Quorum,
-    /// The initial rewards and fees.
+    /// Rewards and fees.
     pub economy: Economy,
 }
 
@@ -167,12 +178,14 @@ impl Rules {
             ("max_members", u64::from(self.max_members), 1, u64::from(MAX_MEMBERS)),
             ("the number of members", members, 1, u64::from(self.max_members)),
             ("the stake of all members", stake, 1, MAX_STAKE - 1),
-            ("fragments", self.fragments, 1, self.inner_steps),
+            ("fragments", self.fragments, 1, u64::MAX),
+            ("inner_steps", self.inner_steps, self.fragments, u64::MAX),
             ("the inner steps of an exchange", steps, 1, MAX_EXCHANGE_STEPS),
             ("total_batches", self.total_batches, 1, u64::MAX),
             ("max_exchanges", self.max_exchanges.unwrap_or(1), 1, u64::MAX),
             ("span_exchanges", self.span_exchanges, 1, MAX_SPAN_EXCHANGES),
             ("snapshot_exchanges", self.snapshot_exchanges, 1, MAX_SPAN_EXCHANGES),
+            ("restore_points", u64::from(self.restore_points), 0, 32),
             ("byzantine_fraction in 3000ths", fraction, 0, ByzantineFraction::THIRD.0.into()),
             ("max_batches", u64::from(self.max_batches), 1, u64::from(MAX_BATCHES)),
             ("replay_factor", u64::from(self.replay_factor), 1, u64::from(MAX_BATCHES)),
@@ -180,12 +193,8 @@ impl Rules {
             ("audit_window_s", self.audit_window_s, self.draw_window_s, MAX_WINDOW_S),
             ("audit_percent", u64::from(self.audit_percent), open, 100),
             ("round_pay", self.economy.round_pay.0, open, u64::MAX),
-            (
-                "reward_percent",
-                u64::from(self.economy.reward_percent),
-                0,
-                u64::from(MAX_REWARD_PERCENT),
-            ),
+            ("reward_percent", self.economy.reward_percent.into(), 0, MAX_REWARD_PERCENT.into()),
+            ("dataset_percent", self.economy.dataset_percent.into(), 0, MAX_REWARD_PERCENT.into()),
         ] {
             if !(min..=max).contains(&value) {
                 return Err(RulesError::OutOfRange { name, value, min, max });
@@ -199,7 +208,7 @@ impl Rules {
         }
     }
 
-    /// The inner steps before an exchange.
+    /// The inner steps before an exchange, if H had always been what it is now.
     pub fn first_step(&self, exchange: u64) -> u64 {
         let steps = u128::from(exchange) * u128::from(self.inner_steps);
         u64::try_from(steps / u128::from(self.fragments.max(1))).unwrap_or(u64::MAX)

@@ -4,8 +4,8 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::consensus::convict;
 use super::{
-    Amount, ArithmeticSet, BlobRef, Economy, Receipt, RulesUpgrade, SpanId, Testimony, UpdateScale,
-    Window,
+    Amendment, Amount, ArithmeticSet, BlobRef, Receipt, RulesUpgrade, SpanId, Testimony,
+    UpdateScale, Window,
 };
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, VrfProof};
 
@@ -93,10 +93,10 @@ pub enum Payload {
         /// As for `Invite`.
         height: u64,
     },
-    /// Proposes new rewards and fees.
+    /// Proposes an amendment, or votes for another member's. This replaces the member's last vote.
     Propose {
-        /// All of them.
-        economy: Economy,
+        /// The amendment.
+        amendment: Box<Amendment>,
         /// As for `Invite`.
         height: u64,
     },

@@ -25,7 +25,7 @@ fn no_batch_is_read_twice_and_none_is_left_out() {
         let mut f = Federation::new(&Rules { fragments, inner_steps: 7, ..rules(4) });
         let (mut read, mut steps) = (BTreeSet::new(), 0);
         for exchange in 0..30 {
-            let plan = f.ledger.exchanges()[&exchange].plan;
+            let plan = f.ledger.exchanges()[&exchange].plan.clone();
             assert_eq!(plan.first_step, steps);
             steps += plan.steps;
             for member in ALL {

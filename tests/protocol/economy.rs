@@ -2,8 +2,7 @@
 
 use neuroshard::crypto::PeerId;
 use neuroshard::protocol::{
-    ATOMS_PER_NEURO, Amount, Economy, Ledger, LedgerEvent, MAX_SUPPLY, Payload, RefusalReason,
-    Rules, Window,
+    ATOMS_PER_NEURO, Amount, Economy, Ledger, MAX_SUPPLY, Payload, RefusalReason, Rules, Window,
 };
 
 use crate::federation::{ALL, Federation, STAKE, Statement, hash, rules, snapshot};
@@ -152,24 +151,6 @@ fn a_balance_is_proved_with_a_short_path() {
     assert_eq!(f.ledger.prove_account(&f.id(0)).balance(root, &f.id(8)), None);
     let empty = Ledger::new(&rules(4));
     assert_eq!(empty.prove_account(&f.id(0)).balance(empty.root(), &f.id(0)), Some(0));
-}
-
-#[test]
-fn more_than_two_thirds_of_the_stake_change_what_is_paid() {
-    let mut f = Federation::new(&rules(4));
-    let economy = Economy { round_pay: Amount(10), ..*f.ledger.economy() };
-    let other = Economy { round_pay: Amount(11), ..economy };
-    let propose =
-        |f: &Federation, m, economy| (m, Payload::Propose { economy, height: f.height() });
-    let wrong = Economy { reward_percent: 51, ..economy };
-    assert_eq!(f.examine(&propose(&f, 0, wrong)), Err(RefusalReason::Percent(51)));
-    assert_eq!(
-        f.block([propose(&f, 0, economy), propose(&f, 1, economy), propose(&f, 2, other)]),
-        []
-    );
-    assert_eq!(f.block([propose(&f, 2, economy)]), [LedgerEvent::EconomyChanged(economy)]);
-    assert_eq!(f.ledger.economy(), &economy);
-    assert_eq!(f.examine(&propose(&f, 3, economy)), Err(RefusalReason::Repeated));
 }
 
 #[test]

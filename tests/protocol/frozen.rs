@@ -11,10 +11,11 @@ use neuroshard::protocol::replica::{
     ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
 use neuroshard::protocol::{
-    Amount, ArithmeticSet, AuditFinding, Block, CertifiedLedger, LightProof, Payload, RulesUpgrade,
-    Testimony, Window,
+    Amount, ArithmeticSet, AuditFinding, Block, CertifiedLedger, LearningRate, LightProof, Member,
+    Payload, RulesUpgrade, Testimony, Window,
 };
 
+use crate::amendments::{source, training};
 use crate::federation::{Federation, GENESIS, compute, hash, rules};
 use crate::hostile;
 
@@ -41,6 +42,14 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
         SignedVote::new(&f.keys[2], GENESIS, vote)
     };
     let evidence = borsh::to_vec(&(vote(None), vote(Some(hash(1))))).unwrap();
+    let mut amendment = training(|it| {
+        (it.lr, it.total_batches) = (Some(LearningRate::new(1e-3)), Some(900));
+        (it.inner_steps, it.audit_percent) = (Some(3), Some(5));
+        it.sources = Some(vec![source(f, 1, 2)]);
+    });
+    (amendment.economy, amendment.remove) = (Some(*f.ledger.economy()), Some(f.id(3)));
+    amendment.stakes = vec![Member { id: member, stake: 7 }];
+    amendment.rollback = f.ledger.restore_points().keys().next().copied();
     vec![
         ("trainer", Payload::Trainer { sequence: 0, is_running: false, replays: ArithmeticSet(5) }),
         ("receipt", f.receipt(3).1),
@@ -55,7 +64,7 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
         ("leave", Payload::Leave { height }),
         ("join", Payload::Join { height }),
         ("present", Payload::Present { height }),
-        ("propose", Payload::Propose { economy: *f.ledger.economy(), height }),
+        ("propose", Payload::Propose { amendment: Box::new(amendment), height }),
         ("upgrade", Payload::Upgrade { upgrade, height }),
         ("transfer", Payload::Transfer { to: other, amount, height }),
         ("stake", Payload::Stake { member, amount, height }),

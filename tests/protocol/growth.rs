@@ -56,5 +56,5 @@ fn a_larger_model_has_larger_updates_less_data_and_more_pay() {
     assert_eq!([5, 6].map(|n| f.ledger.data_share(n, f.member(0)).unwrap().batches), [2, 1]);
     f.exchange(&ALL);
     assert!(with_size(&f, 2000).is_ok() && with_size(&f, 2001).is_err());
-    assert_eq!([0, 1].map(|size| f.ledger.pay_for(2, size)), [1000, 2000]);
+    assert_eq!([0, 1].map(|size| f.ledger.pay_for(2, size, 2)), [1000, 2000]);
 }

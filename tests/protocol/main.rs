@@ -1,6 +1,7 @@
 //! The state machines of `protocol`: alone, and together in a simulated network.
 
 mod agents;
+mod amendments;
 mod audits;
 mod codec;
 mod consensus;

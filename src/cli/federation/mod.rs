@@ -12,6 +12,7 @@ mod node;
 mod proxy;
 mod serve;
 mod simulate;
+mod steer;
 mod train;
 mod train_report;
 

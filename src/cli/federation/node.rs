@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clap::Subcommand;
 
-use super::{genesis, join};
+use super::{genesis, join, steer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -115,6 +115,11 @@ pub enum Command {
         #[arg(value_name = "KEY")]
         key: Option<PeerId>,
     },
+    /// Propose an amendment: new settings or stakes, a removal, or a rollback. It takes effect once
+    /// members with more than two thirds of the stake back it.
+    Propose(steer::ProposeArgs),
+    /// Back a proposal. Without ID, list the open ones.
+    Vote(steer::VoteArgs),
     /// Print the node's status: liveness, progress, loss, stragglers, audits and recent rounds.
     Status {
         /// The node's directory.
@@ -150,6 +155,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             Ok(CommandStatus::Done)
         }
         (Some(Command::Accept { dir, key }), _) => accept(dir, *key, out),
+        (Some(Command::Propose(args)), _) => steer::propose(args, out),
+        (Some(Command::Vote(args)), _) => steer::vote(args, out),
         (None, Some(dir)) => start(args, dir, out),
         (None, None) => Err("--dir: name the directory of the node".into()),
     }

@@ -75,7 +75,9 @@ impl Archive {
     ) -> Result<Self, Error> {
         let mut snapshots: Snapshots =
             history.snapshots()?.into_iter().map(|n| (n, None)).collect();
-        let compare = |path| compare(history, exchanges, &mut snapshots, genesis, path);
+        let mut cancelled = BTreeSet::new();
+        let compare =
+            |path| compare(history, exchanges, &mut snapshots, &mut cancelled, genesis, path);
         let chain = chain.map(compare).transpose()?;
         if chain.is_some_and(|chain| chain.base == 0) {
             // A forged snapshot could cover for a member that names the same forged state.
@@ -114,6 +116,8 @@ impl Archive {
                 (span.snapshot, span.snapshot_blob) = (Some(snapshot), blob);
             }
         }
+        // No replay crosses a cancelled exchange, but nothing is missing there.
+        let gaps = self::gaps(&(&present | &cancelled), chain.map_or(0, |chain| chain.closed));
         let (exchanges, spans) = (present.len() as u64, spans.into_values().collect());
         Ok(Self { exchanges, gaps, spans, chain })
     }
@@ -137,11 +141,13 @@ impl ArchivedSpan {
     }
 }
 
-/// Verifies the chain in `path`, compares the records with it, and notes its agreed snapshots.
+/// Verifies the chain in `path`, compares the records with it, and notes its agreed snapshots and
+/// the exchanges that rollbacks have cancelled.
 fn compare(
     history: &History,
     exchanges: &[u64],
     snapshots: &mut Snapshots,
+    cancelled: &mut BTreeSet<u64>,
     genesis: &Genesis,
     path: &Path,
 ) -> Result<ChainCoverage, FederationError> {
@@ -160,6 +166,7 @@ fn compare(
             }
         }
         for (exchange, record) in ledger.exchanges() {
+            cancelled.extend(record.is_cancelled.then_some(*exchange));
             if let Some((agreed, slot)) = record.agreed_snapshot().zip(snapshots.get_mut(exchange))
             {
                 *slot = Some(agreed);

@@ -23,7 +23,7 @@ use crate::member::{
 use crate::metrics::RunDir;
 use crate::ops::{Kernels, TensorCore};
 use crate::parallel::{HostState, MemoryBudget, Placement};
-use crate::protocol::{ArithmeticId, ArithmeticSet};
+use crate::protocol::{ArithmeticId, ArithmeticSet, DataSource};
 use crate::train::{Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer};
 use crate::{files, train};
 
@@ -226,7 +226,10 @@ impl<'a> JobCatalog<'a> {
 }
 
 impl JobSource for JobCatalog<'_> {
-    fn open(&self, spec: JobSpec) -> Result<MemberJob<'_>, JobFailure> {
+    fn open(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, JobFailure> {
+        if !sources.is_empty() {
+            return Err("this version cannot train on a data mixture".into());
+        }
         Ok(self.open_job(spec)?)
     }
 }

@@ -45,10 +45,11 @@ pub fn verify_chain<E: From<ChainError>>(
     let rules = ledger.rules();
     let sizes = rules.growth.sizes.iter().skip(1).map(|size| size.max_update_bytes);
     let sizes: Vec<u64> = std::iter::once(rules.max_update_bytes).chain(sizes).collect();
-    if *rules != genesis.rules(rules.outer_state, &sizes) {
+    let founding = genesis.rules(rules.outer_state, &sizes);
+    if !rules.has_same_genesis(&founding) {
         return Err(ChainError::OtherFederation(genesis.hash()).into());
     }
-    if ledger.height() == 0 && ledger != Ledger::new(rules) {
+    if ledger.height() == 0 && ledger != Ledger::new(&founding) {
         return Err(ChainError::OtherStart.into());
     }
     while let Some((block, certificate)) = chain.next_block().map_err(ChainError::from)? {

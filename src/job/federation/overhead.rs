@@ -129,7 +129,7 @@ impl<'a> OverheadBench<'a> {
         let mut cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
         self.history.catch_up(&self.setup, &mut model, place, 1..1, &|| true)?;
         let outer = model.as_ref().map_or(&[][..], |model| model.parts());
-        cluster.restart(SpanId { first: 1, author: PeerId::from_index(0) }, outer)?;
+        cluster.restart(SpanId { first: 1, author: PeerId::from_index(0) }, 1, outer)?;
         costs.measure("read the weights and encode the update", 1, || {
             bytes = cluster.contribute(1, outer)?;
             Ok(0)
@@ -168,8 +168,16 @@ impl<'a> OverheadBench<'a> {
         let members = self.genesis.members.len() as u64;
         let byzantine_weight = self.genesis.byzantine_fraction().times(members);
         let schedule =
-            SchedulePosition { batches_before: 0, batches_per_step: 1, total_batches: 1 };
-        let plan = |exchange| ExchangePlan { exchange, first_step: 0, steps, size: 0, schedule };
+            SchedulePosition { batches_before: 0, batches_per_step: 1, total_batches: 1, lr: None };
+        let plan = |exchange| ExchangePlan {
+            exchange,
+            first_step: 0,
+            steps,
+            size: 0,
+            schedule,
+            round_steps: steps,
+            sources: Vec::new(),
+        };
         let empty = |plan| ClosedExchange { plan, grows: false, byzantine_weight, updates: vec![] };
         self.exchanges = numbers.map(plan).map(empty).collect();
         let (codec, layout) = (format.codec.as_ref(), &format.fragments_of(0)[0].layout);

@@ -27,6 +27,8 @@ struct SpoolContents {
     /// The spans whose testimonies may still matter.
     spans: BTreeSet<SpanId>,
     exchanges: BTreeSet<u64>,
+    /// The exchanges that rollbacks have cancelled, which have no record.
+    cancelled: BTreeSet<u64>,
     snapshots: BTreeMap<u64, BlobRef>,
     /// [`Ledger::history_start`](crate::protocol::Ledger::history_start).
     start: u64,
@@ -83,7 +85,8 @@ impl SpoolWriter {
         }
         for before in added.iter().filter_map(|closed| closed.plan.exchange.checked_sub(1)) {
             let is_coming = wanted.training.as_ref().is_some_and(|it| it.snapshot <= before);
-            if !is_coming && !history.exchange_path(before).exists() {
+            let is_due = !is_coming && !wanted.cancelled.contains(&before);
+            if is_due && !history.exchange_path(before).exists() {
                 tracing::warn!("the archive lacks round {before}, which this node has missed");
             }
         }
@@ -100,6 +103,12 @@ impl Node {
             audits: orders.audits.clone(),
             spans: ledger.spans().keys().copied().collect(),
             exchanges: orders.history.iter().copied().collect(),
+            cancelled: ledger
+                .exchanges()
+                .keys()
+                .copied()
+                .filter(|n| ledger.is_cancelled(*n))
+                .collect(),
             snapshots: self.inventory.snapshots.clone(),
             start: ledger.history_start(),
         };

@@ -160,9 +160,21 @@ mod tests {
     #[test]
     fn a_minority_of_the_stake_cannot_set_the_displayed_loss() {
         let shown = |claims: &[(f32, u64)]| {
-            let schedule =
-                SchedulePosition { batches_before: 0, batches_per_step: 1, total_batches: 1 };
-            let plan = ExchangePlan { exchange: 0, first_step: 0, steps: 1, size: 0, schedule };
+            let schedule = SchedulePosition {
+                batches_before: 0,
+                batches_per_step: 1,
+                total_batches: 1,
+                lr: None,
+            };
+            let plan = ExchangePlan {
+                exchange: 0,
+                first_step: 0,
+                steps: 1,
+                size: 0,
+                schedule,
+                round_steps: 1,
+                sources: Vec::new(),
+            };
             let updates = claims.iter().map(|&(loss, weight)| update(loss, weight)).collect();
             median_loss(&ClosedExchange { plan, grows: false, byzantine_weight: 0, updates })
         };

@@ -144,6 +144,7 @@ impl Ledger {
                 *claim == WorkResult { update: claim.update, ..result.clone() }
             });
             let offence = if is_trained { Offence::FalseUpdate } else { Offence::FalseTraining };
+            self.keep_snapshot_before_fraud(id.first);
             if let Some((author, _)) = self.seated(span.seat) {
                 self.slash(author, *exchange, offence, &finders, events);
             }

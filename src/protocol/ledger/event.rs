@@ -1,8 +1,8 @@
 //! Events that applying a block emits.
 
 use super::{Conviction, MemberStanding, PayReason, RulesUpgrade};
-use crate::crypto::PeerId;
-use crate::protocol::{Economy, SpanId};
+use crate::crypto::{Hash, PeerId};
+use crate::protocol::SpanId;
 
 /// An event for the node or its dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,8 +98,27 @@ pub enum LedgerEvent {
         /// Its new size index.
         size: u8,
     },
-    /// Rewards and fees have changed.
-    EconomyChanged(Economy),
+    /// A member backs an amendment, or withdraws its vote with the default one.
+    Proposed {
+        /// The member.
+        member: PeerId,
+        /// The amendment's ID.
+        id: Hash,
+    },
+    /// An amendment was accepted; `Ledger::last_amendment` has it.
+    Amended {
+        /// Its ID.
+        id: Hash,
+        /// The first exchange whose plan follows it.
+        from: u64,
+    },
+    /// The open exchange was cancelled, and the next one starts from an earlier outer state.
+    RolledBack {
+        /// The cancelled exchange.
+        cancelled: u64,
+        /// The exchange before which the federation had that state.
+        to: u64,
+    },
     /// A member's reward was paid to its owner.
     Paid {
         /// The member.

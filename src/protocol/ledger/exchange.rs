@@ -173,10 +173,14 @@ impl Ledger {
         self.progress.open = number.saturating_add(1);
         self.note_trainers(&closed, &missing);
         let batches_per_step = self.count_batches(&closed);
-        closed.grows = !self.is_finished() && self.growths.exchanges.last() == Some(&number);
+        self.exchanges.entry(self.progress.open).and_modify(|next| {
+            next.counted_before = self.progress.batches;
+        });
         events.push(LedgerEvent::ExchangeClosed { exchange: number });
         self.extend_spans(&closed);
         self.earn(&closed, &traffic, events);
+        self.apply_scheduled();
+        closed.grows = !self.is_finished() && self.growths.exchanges.last() == Some(&number);
         self.end_spans(&closed);
         if self.is_finished() {
             events.push(LedgerEvent::Finished);
@@ -203,7 +207,7 @@ impl Ledger {
             Some(AcceptedUpdate { member: *id, weight, scale, data, receipt })
         });
         Some(ClosedExchange {
-            plan: self.exchanges.get(&open)?.plan,
+            plan: self.exchanges.get(&open)?.plan.clone(),
             grows: false,
             byzantine_weight: fraction.times(self.all_stake()),
             updates: updates.collect(),

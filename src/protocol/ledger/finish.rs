@@ -21,6 +21,7 @@ impl Ledger {
         self.close_exchange(events);
         self.release_funds(events);
         self.prune_history();
+        self.rotate_restore_points();
     }
 
     fn apply_tallies(&mut self, events: &mut Vec<LedgerEvent>) {
@@ -38,7 +39,7 @@ impl Ledger {
         self.admit_invited(events);
         self.promote_newcomers(events);
         self.raise_byzantine_fraction();
-        self.change_economy(events);
+        self.decide_amendments(events);
         self.agree_on_upgrade(events);
     }
 
@@ -50,7 +51,7 @@ impl Ledger {
     }
 
     /// Takes the vote from members that want to leave, and from lapsed invitees and newcomers.
-    fn begin_leaving(&mut self, events: &mut Vec<LedgerEvent>) {
+    pub(super) fn begin_leaving(&mut self, events: &mut Vec<LedgerEvent>) {
         let epoch = self.epoch(Window::Audit);
         let leaves = |member: &MemberRecord| match member.standing {
             MemberStanding::Validator => member.wants_to_leave,
@@ -131,18 +132,6 @@ impl Ledger {
             }
             let stake = self.mint(stake);
             self.admit(Member { id, stake }, MemberStanding::Invited, self.height, events);
-        }
-    }
-
-    fn change_economy(&mut self, events: &mut Vec<LedgerEvent>) {
-        let proposed = self.members.values().find_map(|member| {
-            let economy = member.proposes?;
-            self.is_decided(|_, other| other.proposes == Some(economy)).then_some(economy)
-        });
-        if let Some(economy) = proposed {
-            self.economy = economy;
-            self.members.values_mut().for_each(|member| member.proposes = None);
-            events.push(LedgerEvent::EconomyChanged(economy));
         }
     }
 }

@@ -7,7 +7,7 @@ use std::ops::Range;
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::member::ValueVotes;
-use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, SpanPhase};
+use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, RestorePoint, SpanPhase};
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{
     BlobRef, ClosedExchange, DataShare, ExchangePlan, SchedulePosition, WorkResult,
@@ -20,6 +20,10 @@ pub struct ExchangeRecord {
     pub plan: ExchangePlan,
     /// Its outcome, once it has closed.
     pub closed: Option<ClosedExchange>,
+    /// Whether a rollback has cancelled it. It then never closes.
+    pub is_cancelled: bool,
+    /// The batches that had counted when it opened.
+    pub(super) counted_before: u64,
     /// The loader steps that earlier exchanges have used.
     first_batch: u64,
     /// The assigned batches per step, by seat, until it closes.
@@ -53,6 +57,13 @@ impl ExchangeRecord {
 
     pub(super) fn close(&mut self, closed: ClosedExchange) {
         (self.closed, self.batches) = (Some(closed), BTreeMap::new());
+    }
+
+    /// Makes it start from an earlier outer state.
+    pub(super) fn restore(&mut self, point: RestorePoint) {
+        self.state = ValueVotes::new(Some(point.state));
+        (self.snapshot, self.counted_before) =
+            (ValueVotes::new(Some(point.snapshot)), point.batches);
     }
 
     /// Removes a former member's statements.
@@ -105,9 +116,16 @@ impl Ledger {
         next.is_some_and(|next| next.height < member.key_height)
     }
 
+    /// Whether a rollback has cancelled this exchange, as far as the ledger still knows.
+    pub fn is_cancelled(&self, exchange: u64) -> bool {
+        self.exchanges.get(&exchange).is_some_and(|record| record.is_cancelled)
+    }
+
     /// Whether nodes write a snapshot of the outer state before this exchange.
     pub fn is_snapshot_due(&self, exchange: u64) -> bool {
         let is_last = self.is_finished() && exchange == self.progress.open;
+        // It names the last states before the rollback, which their audits need.
+        let is_last = is_last || self.is_cancelled(exchange);
         exchange > 0 && (is_last || exchange.is_multiple_of(self.rules.snapshot_exchanges))
     }
 
@@ -152,18 +170,23 @@ impl Ledger {
         let first_batch = before.map_or(0, |before| {
             before.first_batch.saturating_add(before.slots.saturating_mul(before.plan.steps))
         });
-        let batches_before = before.map_or(0, |ExchangeRecord { plan, .. }| {
-            let estimate = batches_per_step.saturating_mul(plan.steps);
-            self.progress.batches.saturating_add(estimate).max(plan.schedule.batches_before)
-        });
-        let total_batches = self.rules.total_batches;
-        let first_step = self.rules.first_step(number);
+        let batches_before = match before.filter(|before| !before.is_cancelled) {
+            Some(ExchangeRecord { plan, .. }) => {
+                let estimate = batches_per_step.saturating_mul(plan.steps);
+                self.progress.batches.saturating_add(estimate).max(plan.schedule.batches_before)
+            }
+            None => self.progress.batches,
+        };
+        let (rules, next) = (&self.rules, number.saturating_add(1));
+        let (total_batches, lr) = (rules.total_batches, rules.lr);
         let plan = ExchangePlan {
             exchange: number,
-            first_step,
-            steps: self.rules.first_step(number.saturating_add(1)).saturating_sub(first_step),
+            first_step: before.map_or(0, |it| it.plan.first_step.saturating_add(it.plan.steps)),
+            steps: rules.first_step(next).saturating_sub(rules.first_step(number)),
+            round_steps: rules.inner_steps,
             size: self.growths.size(number),
-            schedule: SchedulePosition { batches_before, batches_per_step, total_batches },
+            schedule: SchedulePosition { batches_before, batches_per_step, total_batches, lr },
+            sources: rules.sources.clone(),
         };
         let members = self.members.iter().filter(|(_, member)| !member.is_leaving());
         let batches: BTreeMap<_, _> =
@@ -171,6 +194,8 @@ impl Ledger {
         let record = ExchangeRecord {
             plan,
             closed: None,
+            is_cancelled: false,
+            counted_before: 0,
             first_batch,
             slots: batches.values().map(|own| u64::from(*own)).sum(),
             batches,

@@ -7,7 +7,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use super::Ledger;
 use crate::crypto::PeerId;
 use crate::protocol::{
-    ArithmeticSet, Economy, MAX_MEMBERS, MAX_TRANSACTIONS, Member, Rules, RulesUpgrade,
+    Amendment, ArithmeticSet, MAX_MEMBERS, MAX_TRANSACTIONS, Member, Rules, RulesUpgrade,
 };
 
 /// A bond is this fraction of a member's collateral.
@@ -49,8 +49,8 @@ pub struct MemberRecord {
     pub trainer: TrainerRecord,
     /// Its updates are refused before this exchange, because it is suspended.
     pub counts_from: u64,
-    /// Its proposal for rewards and fees.
-    pub proposes: Option<Economy>,
+    /// The amendment that it backs.
+    pub proposes: Option<Box<Amendment>>,
     /// Its proposal for a rules upgrade.
     pub upgrade: Option<RulesUpgrade>,
     /// How many of its spans started from a wrong outer state.

@@ -8,6 +8,7 @@
 //! * `exchange`: the open exchange. `history`: plans, agreed states, snapshots and pruning.
 //! * `span`: spans and draws. `clock`: their windows. `audit`: challenges and the jury.
 //! * `account`: balances and supply. `payment`: transfers and deposits. `pay`: rewards, slashing.
+//! * `amendment`: votes and their effects. `rollback`: restore points and rollbacks.
 //! * `probation`: open admission. `upgrade`: rules upgrades. `growth`: model growth.
 //! * `traffic`: bandwidth payments. `root`: the state root and Merkle proofs.
 
@@ -15,6 +16,7 @@
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod account;
+mod amendment;
 mod audit;
 mod clock;
 mod event;
@@ -27,6 +29,7 @@ mod pay;
 mod payment;
 mod probation;
 mod refusal;
+mod rollback;
 mod root;
 mod scale;
 mod snapshot;
@@ -40,6 +43,7 @@ use std::collections::BTreeMap;
 use borsh::{BorshDeserialize, BorshSerialize};
 
 pub use account::{Account, MemberFunds, Supply};
+pub use amendment::Proposal;
 pub use audit::Conviction;
 pub use clock::Window;
 pub use event::LedgerEvent;
@@ -50,6 +54,7 @@ pub use member::{MemberRecord, MemberStanding};
 pub use pay::PayReason;
 pub use probation::NewcomerLimit;
 pub use refusal::{Refusal, RefusalReason};
+pub use rollback::RestorePoint;
 pub use root::{AccountProof, LedgerHead, LedgerProof};
 pub(super) use root::{root_of_convictions, root_of_members};
 pub use snapshot::{MAX_SNAPSHOT_BYTES, SnapshotError};
@@ -66,6 +71,7 @@ use crate::crypto::{Hash, MerkleMap, PeerId};
 use clock::Clock;
 use exchange::OpenExchange;
 use payment::PaymentTotal;
+use rollback::Governance;
 
 /// The state that all members share, after a block.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -84,7 +90,7 @@ pub struct Ledger {
     /// Offenders with their reporters. Empty between blocks.
     double_votes: BTreeMap<PeerId, PeerId>,
     convictions: Vec<Conviction>,
-    economy: Economy,
+    governance: Governance,
     newcomer_limit: NewcomerLimit,
     growths: ModelGrowths,
     /// Version of the rules, and the next one if the members have agreed on it.
@@ -128,7 +134,7 @@ impl Ledger {
             clocks: Default::default(),
             double_votes: BTreeMap::new(),
             convictions: Vec::new(),
-            economy: rules.economy,
+            governance: Governance::default(),
             newcomer_limit: NewcomerLimit::default(),
             growths: ModelGrowths::default(),
             version: 1,
@@ -236,7 +242,7 @@ impl Ledger {
         events
     }
 
-    /// The rules of the federation.
+    /// The rules in force: those of the genesis file, as amended.
     pub fn rules(&self) -> &Rules {
         &self.rules
     }
@@ -279,7 +285,7 @@ impl Ledger {
 
     /// Current rewards and fees.
     pub fn economy(&self) -> &Economy {
-        &self.economy
+        &self.rules.economy
     }
 
     fn check_header(&self, block: &Block) -> Result<(), Refusal> {

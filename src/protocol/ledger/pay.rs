@@ -30,6 +30,11 @@ pub enum PayReason {
         /// Their exchange.
         exchange: u64,
     },
+    /// Contributing a dataset on which a span has trained.
+    Dataset {
+        /// The span.
+        span: SpanId,
+    },
     /// An audit of another member's span.
     Audit {
         /// The span.
@@ -51,6 +56,7 @@ impl PayReason {
             }
             Self::Vote { exchange } => format!("confirming the weights before round {exchange}"),
             Self::Data { exchange } => format!("sending updates of round {exchange}"),
+            Self::Dataset { span } => format!("its data in a span from round {}", span.first),
             Self::Audit { span } => format!("an audit of the span from round {}", span.first),
             Self::Reward { offender } => format!("convicting {offender:.8}"),
         }
@@ -58,17 +64,16 @@ impl PayReason {
 }
 
 impl Ledger {
-    /// The reward for `batches` in all, on the model of this size, in atoms.
-    pub fn pay_for(&self, batches: u64, size: u8) -> u64 {
-        let pay =
-            u128::from(self.economy.round_pay.0) * u128::from(self.scale_work(batches, size, 0));
-        u64::try_from(pay / u128::from(self.rules.inner_steps.max(1))).unwrap_or(u64::MAX)
+    /// The reward for `batches` in all, on the model of this size and with this H, in atoms.
+    pub fn pay_for(&self, batches: u64, size: u8, round_steps: u64) -> u64 {
+        share(self.rules.economy.round_pay.0, self.scale_work(batches, size, 0), round_steps)
     }
 
     /// The collateral at which cheating in a span of one batch per step stops paying. Rewards go
     /// into the deposit until a member owns this much, and a newcomer must earn it.
     pub fn first_stake(&self) -> u64 {
-        let pay = self.pay_for(self.rules.first_step(self.rules.span_exchanges), 0);
+        let rules = &self.rules;
+        let pay = self.pay_for(rules.first_step(rules.span_exchanges), 0, rules.inner_steps);
         Economy::least_stake(pay, self.rules.audit_percent).unwrap_or(0).max(1)
     }
 
@@ -79,7 +84,7 @@ impl Ledger {
             return u64::MAX;
         }
         let work = span.batches.1.max(1);
-        let most = Economy::most_pay(member.collateral(), self.rules.audit_percent);
+        let most = Economy::most_pay(member.collateral(), span.audit_percent);
         share(most, self.peer_batches(author).min(work).into(), work.into())
     }
 
@@ -99,8 +104,9 @@ impl Ledger {
             let batches = u64::from(update.receipt.batches).saturating_mul(closed.plan.steps);
             let room = self.max_span_pay(&id.author, member, span).saturating_sub(span.worth);
             let fetched = traffic.get(&member.seat).filter(|_| !member.is_newcomer());
-            let pay = self.mint(self.pay_for(batches, closed.plan.size).min(room));
-            let cost = fetched.map_or(0, |it| bandwidth_cost(it, &self.economy)).min(pay);
+            let pay = self.pay_for(batches, closed.plan.size, closed.plan.round_steps);
+            let pay = self.mint(pay.min(room));
+            let cost = fetched.map_or(0, |it| bandwidth_cost(it, &self.rules.economy)).min(pay);
             costs = costs.saturating_add(cost);
             self.spans.entry(id).and_modify(|span| {
                 span.worth = span.worth.saturating_add(pay);
@@ -128,6 +134,24 @@ impl Ledger {
             let amount = self.mint(span.worth);
             self.pay(seat, PayReason::Audit { span: *id }, amount, events);
         }
+        if !self.rules.private_members.contains_key(&id.author) {
+            self.pay_contributors(id, span.worth, events);
+        }
+    }
+
+    /// Divides `dataset_percent` of a span's reward by the weights of its datasets.
+    fn pay_contributors(&mut self, span: &SpanId, reward: u64, events: &mut Vec<LedgerEvent>) {
+        let Some(record) = self.exchanges.get(&span.first) else { return };
+        let sources = self.mixture(&record.plan.sources).to_vec();
+        let all = sources.iter().map(|source| u64::from(source.weight)).sum();
+        let total = share(reward, self.rules.economy.dataset_percent.into(), 100);
+        for source in sources {
+            let Some(seat) = self.members.get(&source.contributor).map(|it| it.seat) else {
+                continue;
+            };
+            let amount = self.mint(share(total, source.weight.into(), all));
+            self.pay(seat, PayReason::Dataset { span: *span }, amount, events);
+        }
     }
 
     pub(super) fn pay_for_snapshot(&mut self, seat: u32, at: u64, events: &mut Vec<LedgerEvent>) {
@@ -135,7 +159,7 @@ impl Ledger {
             return;
         };
         let exchanges = at.saturating_sub(1) % self.rules.snapshot_exchanges + 1;
-        let per_round = share(self.economy.vote_pay.0, member.stake, ATOMS_PER_NEURO);
+        let per_round = share(self.rules.economy.vote_pay.0, member.stake, ATOMS_PER_NEURO);
         let amount = self.mint(share(per_round, exchanges, self.rules.fragments));
         self.pay(seat, PayReason::Vote { exchange: at }, amount, events);
     }
@@ -224,7 +248,7 @@ impl Ledger {
         finders: &[PeerId],
         events: &mut Vec<LedgerEvent>,
     ) -> u64 {
-        let reward = share(own, self.economy.reward_percent.min(100).into(), 100);
+        let reward = share(own, self.rules.economy.reward_percent.min(100).into(), 100);
         let finders = finders.iter().filter_map(|id| self.members.get(id));
         let finders: Vec<_> = finders.map(|member| (member.seat, member.stake)).collect();
         let all = finders.iter().fold(0, |sum: u64, (_, stake)| sum.saturating_add(*stake));

@@ -104,7 +104,7 @@ impl Ledger {
         amount: Amount,
         height: u64,
     ) -> Result<(), RefusalReason> {
-        let fee = self.economy.transfer_fee.0;
+        let fee = self.rules.economy.transfer_fee.0;
         let cost = amount.0.saturating_add(fee);
         if to == signer {
             return Err(RefusalReason::OwnAccount);
@@ -154,7 +154,7 @@ impl Ledger {
         let block = self.height.saturating_add(1);
         match payload {
             Payload::Transfer { to, amount, .. } => {
-                let fee = self.economy.transfer_fee.0;
+                let fee = self.rules.economy.transfer_fee.0;
                 self.debit(signer, amount.0.saturating_add(fee), block);
                 self.burn(fee);
                 self.credit(*to, amount.0, block);

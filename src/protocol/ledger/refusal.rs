@@ -6,7 +6,7 @@ use thiserror::Error;
 
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{
-    Amount, MAX_BLOCK_BYTES, MAX_OPEN_DRAWS, MAX_REWARD_PERCENT, MAX_TRANSACTIONS, RULES_VERSION,
+    Amount, MAX_BLOCK_BYTES, MAX_OPEN_DRAWS, MAX_TRANSACTIONS, RULES_VERSION, RulesError,
     Transaction,
 };
 
@@ -284,9 +284,18 @@ pub enum RefusalReason {
     /// The invited node is a member.
     #[error("{0} is a member already")]
     AlreadyMember(PeerId),
-    /// An attacker and a colluding auditor would keep too much.
-    #[error("reward_percent is {0}; at most {MAX_REWARD_PERCENT} are possible")]
-    Percent(u8),
+    /// An amendment would make the rules invalid.
+    #[error("{0}")]
+    Rules(RulesError),
+    /// An amendment is impossible for this reason.
+    #[error("{0}")]
+    Amendment(&'static str),
+    /// Nodes keep no such snapshot.
+    #[error("there is no restore point at round {exchange}; `neuroshard node vote` lists them")]
+    NoRestorePoint {
+        /// The exchange before which it would have been taken.
+        exchange: u64,
+    },
     /// The member has left.
     #[error("the member has left")]
     Leaving,

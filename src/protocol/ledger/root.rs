@@ -12,7 +12,6 @@ use super::{
     RulesUpgrade, Supply,
 };
 use crate::crypto::{Domain, Hash, MapProof, PeerId, merkle};
-use crate::protocol::Economy;
 use crate::protocol::transaction::encode;
 
 /// The short part of the ledger, and the roots of the longer parts.
@@ -34,8 +33,8 @@ pub struct LedgerHead {
     pub exchanges: (u64, Option<Hash>),
     /// Hash of the list of convictions.
     pub convictions: Hash,
-    /// Current rewards and fees.
-    pub economy: Economy,
+    /// Hash of the accepted amendments and the restore points.
+    pub governance: Hash,
     /// When the next newcomer may join.
     pub newcomer_limit: NewcomerLimit,
     /// Past and scheduled growths.
@@ -90,7 +89,7 @@ impl Ledger {
             members: (self.members.len() as u64, merkle::root(&leaves(&self.members))),
             exchanges: (self.exchanges.len() as u64, merkle::root(&leaves(&self.exchanges))),
             convictions: root_of_convictions(&self.convictions),
-            economy: self.economy,
+            governance: Hash::digest(Domain::Ledger, &encode(&self.governance)),
             newcomer_limit: self.newcomer_limit,
             growths: self.growths.clone(),
             version: self.version,

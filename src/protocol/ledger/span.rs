@@ -57,6 +57,8 @@ pub struct SpanRecord {
     pub(super) attested: Vec<u32>,
     /// The fewest and the most batches per step in its exchanges.
     pub(super) batches: (u16, u16),
+    /// The audit rate when it began, which bounds its pay and sets its chance of a draw.
+    pub(super) audit_percent: u8,
     /// What replaying it pays, in atoms.
     pub(super) worth: u64,
     pub(super) is_from_newcomer: bool,
@@ -134,7 +136,7 @@ impl Ledger {
         if !self.may_audit(auditor, span) || member.key_height >= height {
             return None;
         }
-        let percent = if record.is_from_newcomer { 100 } else { self.rules.audit_percent };
+        let percent = if record.is_from_newcomer { 100 } else { record.audit_percent };
         let total = share(AuditLot::CERTAIN, percent.into(), 100);
         let own = share(total, member.stake, self.stake_where(|id, _| self.may_audit(id, span)));
         let work = record.batches.1;
@@ -198,6 +200,7 @@ impl Ledger {
                 findings: BTreeMap::new(),
                 attested: Vec::new(),
                 batches: (batches, batches),
+                audit_percent: self.rules.audit_percent,
                 worth: 0,
                 is_from_newcomer: member.is_newcomer(),
             };
@@ -208,10 +211,12 @@ impl Ledger {
         }
     }
 
-    /// Ends the spans that this close has completed or not extended, and all of them at a growth
-    /// or the end of the run.
+    /// Ends the spans that this close has completed or not extended, and all of them at a growth,
+    /// a change of the data mixture, or the end of the run.
     pub(super) fn end_spans(&mut self, closed: &ClosedExchange) {
-        let (open, ends_all) = (self.progress.open, closed.grows || self.is_finished());
+        let open = self.progress.open;
+        let continues = self.exchanges.get(&open).is_some_and(|it| it.plan.continues(&closed.plan));
+        let ends_all = !continues || self.is_finished();
         let running = self.spans.iter().filter(|(_, span)| span.phase == SpanPhase::Running);
         let mut ending = Vec::new();
         for (id, span) in running {
@@ -227,6 +232,13 @@ impl Ledger {
             }
             self.open_draw_window(&id);
         }
+    }
+
+    /// Ends every running span.
+    pub(super) fn end_all_spans(&mut self) {
+        let running = self.spans.iter().filter(|(_, span)| span.phase == SpanPhase::Running);
+        let running: Vec<_> = running.map(|(id, _)| *id).collect();
+        running.iter().for_each(|id| self.open_draw_window(id));
     }
 
     /// Ends the running span of a member that will not extend it.

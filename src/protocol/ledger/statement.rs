@@ -5,7 +5,7 @@
 use super::scale::examine_votes;
 use super::{DrawRecord, Ledger, LedgerEvent, MemberRecord, MemberStanding, RefusalReason, Window};
 use crate::crypto::{Hash, PeerId};
-use crate::protocol::{MAX_REWARD_PERCENT, MAX_STAKE, Payload};
+use crate::protocol::{Amendment, MAX_STAKE, Payload};
 
 impl Ledger {
     /// Whether the next block may have this statement by `id`. Verifies no signature.
@@ -71,11 +71,8 @@ impl Ledger {
             }
             Payload::Leave { height: at } => once(member.wants_to_leave).and(height(at)),
             Payload::Present { height: at } => once(member.is_validator()).and(height(at)),
-            Payload::Propose { economy, .. } if economy.reward_percent > MAX_REWARD_PERCENT => {
-                Err(RefusalReason::Percent(economy.reward_percent))
-            }
-            Payload::Propose { economy, height: at } => {
-                once(*economy == self.economy || member.proposes == Some(*economy)).and(height(at))
+            Payload::Propose { amendment, height: at } => {
+                height(at).and_then(|()| self.examine_vote(member, amendment))
             }
             Payload::Upgrade { upgrade, height: at } => {
                 once(self.upgrade == Some(*upgrade) || member.upgrade == Some(*upgrade))?;
@@ -148,8 +145,10 @@ impl Ledger {
                 (member.invites, member.used_height) = (Some(invited), block);
             }
             Payload::Leave { .. } => (member.wants_to_leave, member.used_height) = (true, block),
-            Payload::Propose { economy, .. } => {
-                (member.proposes, member.used_height) = (Some(economy), block);
+            Payload::Propose { ref amendment, .. } => {
+                let vote = (**amendment != Amendment::default()).then(|| amendment.clone());
+                (member.proposes, member.used_height) = (vote, block);
+                events.push(LedgerEvent::Proposed { member: id, id: amendment.id() });
             }
             Payload::Upgrade { upgrade, .. } => {
                 (member.upgrade, member.used_height) = (Some(upgrade), block);

@@ -104,7 +104,7 @@ impl Participant {
         let planned = ledger.exchanges().range(open.max(own.counts_from)..).filter(|_| may_train);
         let assignments = planned.filter_map(|(&exchange, record)| {
             let data = ledger.data_share(exchange, own)?;
-            Some((exchange, WorkAssignment { plan: record.plan, data }))
+            Some((exchange, WorkAssignment { plan: record.plan.clone(), data }))
         });
         let announced = (0..32).map(ArithmeticId).filter(|it| own.trainer.replays.contains(*it));
         let refused = announced.filter(|it| ledger.refuses_arithmetic(&self.id, *it));

@@ -137,7 +137,7 @@ pub struct TrainingOrder {
 }
 
 /// A member's work in an exchange.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkAssignment {
     /// Steps, model size and learning rates.
     pub plan: ExchangePlan,

@@ -60,7 +60,12 @@ impl<'a> Storage<'a> {
                 .filter(|n| *n >= self.start)
                 .or_else(|| Some(ledger.snapshot_before(self.first_unagreed()))),
         };
-        self.fetch(base.or(*target).unwrap_or(0)..open, orders);
+        let first = base.or(*target).unwrap_or(0);
+        self.fetch(first..open, orders);
+        // No outer step leads past a cancelled exchange. The snapshot after it is usually on disk.
+        for cancelled in (first..open).filter(|n| ledger.is_cancelled(*n)) {
+            self.fetch(cancelled + 1..cancelled + 1, orders);
+        }
         orders.outer = base.and_then(|base| self.outer_order(base));
         let stored = self.inventory.updates.iter();
         orders.drop_updates =
@@ -127,7 +132,8 @@ impl<'a> Storage<'a> {
     /// Whether a stored snapshot is the agreed one, or at least not known to be wrong.
     fn is_usable(&self, exchange: u64) -> bool {
         let record = self.ledger.exchanges().get(&exchange);
-        match record.and_then(|record| record.agreed_snapshot()) {
+        let point = self.ledger.restore_points().get(&exchange).map(|point| point.snapshot);
+        match record.and_then(|record| record.agreed_snapshot()).or(point) {
             Some(agreed) => self.inventory.snapshots.get(&exchange) == Some(&agreed),
             None => !self.has_diverged,
         }
@@ -137,6 +143,7 @@ impl<'a> Storage<'a> {
     /// author whose node lags may never have had the agreed snapshot before its span.
     fn keeps(&self, exchange: u64) -> bool {
         self.ledger.exchanges().contains_key(&exchange)
+            || self.ledger.restore_points().contains_key(&exchange)
     }
 
     fn is_complete(&self, exchange: u64) -> bool {

@@ -17,6 +17,8 @@ pub struct StragglerTimer {
     /// The usual duration before the measurements of that exchange; zero while it is unknown.
     baseline: Duration,
     recent: BTreeMap<PeerId, Measurement>,
+    /// The H to which `recent` refers.
+    round_steps: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -74,6 +76,12 @@ impl StragglerTimer {
                 // It may have become slower, so it gets the longest wait next time.
                 None => _ = self.recent.remove(&id),
             }
+        }
+        // An amendment may have changed H, and with it everybody's time.
+        let steps = ledger.exchanges().get(&ledger.open_exchange()).map(|it| it.plan.round_steps);
+        let steps = steps.and_then(|steps| u32::try_from(steps).ok());
+        if let Some((old, new)) = std::mem::replace(&mut self.round_steps, steps).zip(steps) {
+            self.recent.values_mut().for_each(|it| it.time = it.time.saturating_mul(new) / old);
         }
         self.recent.retain(|id, _| ledger.members().contains_key(id));
         (self.exchange, self.quorum_at) = (ledger.open_exchange(), None);

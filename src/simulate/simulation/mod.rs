@@ -163,7 +163,7 @@ impl<'a, O: Objective> Simulation<'a, O> {
     fn exchange(&mut self) -> Result<(Record, Option<Ending>), Error> {
         let (scenario, ledger, opened) = (self.scenario, self.chain.ledger(), self.now);
         let exchange = ledger.open_exchange();
-        let plan = ledger.exchanges()[&exchange].plan;
+        let plan = ledger.exchanges()[&exchange].plan.clone();
         let (closed, delivery) = self.collect(&plan)?;
         let moved = match &closed {
             Some(closed) => self.outer_step(closed).map_err(|error| error.to_string()),

@@ -75,7 +75,7 @@ impl<O: Objective> Simulation<'_, O> {
         };
         cluster.assign(share, plan.schedule);
         if first == plan.exchange {
-            cluster.restart(SpanId { first, author: id.author }, &self.outers)?;
+            cluster.restart(SpanId { first, author: id.author }, since, &self.outers)?;
         }
         let mut loss = 0.0;
         for step in 0..plan.steps {

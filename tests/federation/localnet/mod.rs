@@ -7,6 +7,7 @@ mod dashboard;
 mod jobs;
 mod joining;
 mod rewards;
+mod steering;
 mod supervision;
 
 use std::collections::BTreeMap;
@@ -86,7 +87,8 @@ impl Federation {
 
     fn address(&self, index: usize) -> String {
         let [high, low] = (std::process::id() as u16).to_be_bytes();
-        format!("127.{high}.{low}.{}:4918", 10 * self.number + index + 1)
+        let (host, port) = (10 * (self.number % 25) + index + 1, 4918 - self.number / 25);
+        format!("127.{high}.{low}.{host}:{port}")
     }
 
     fn genesis(&self) -> String {

@@ -34,9 +34,10 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     assert_eq!(ledger("balance", &[key]), "0.001\n");
 
     // The only member agrees with itself on rules that this program does not know.
-    let propose = |block| ["--rules-version", "2", "--from-block", block];
-    refused("propose", &propose("5"), "an upgrade needs time");
-    ledger("propose", &propose("1000000"));
+    let propose =
+        |block| ["node", "propose", "--dir", &dir, "--rules-version=2", "--from-block", block];
+    super::refused(&propose("5"), "an upgrade needs time");
+    ok(&propose("1000000"));
     let shown = ledger("show", &[]);
     assert!(shown.contains("version 2 from block 1000000 on; this program does not"), "{shown}");
     assert!(shown.contains("deposit") && shown.contains("span of"), "{shown}");

@@ -198,11 +198,23 @@ impl Member {
         let (steps, first) = (rounds.first_step(exchange + 1) - first_step, 5 * first_step);
         let size = self.grows_with.is_some_and(|last| exchange > last).into();
         let total_batches = 5 * self.genesis.train.steps;
-        let schedule =
-            SchedulePosition { batches_before: first, batches_per_step: 5, total_batches };
+        let schedule = SchedulePosition {
+            batches_before: first,
+            batches_per_step: 5,
+            total_batches,
+            lr: None,
+        };
         let batches = (1 + exchange as u16 % 3).min(self.genesis.max_batches());
         WorkAssignment {
-            plan: ExchangePlan { exchange, first_step, steps, size, schedule },
+            plan: ExchangePlan {
+                exchange,
+                first_step,
+                steps,
+                size,
+                schedule,
+                round_steps: rounds.inner_steps,
+                sources: Vec::new(),
+            },
             data: DataShare { slot: 1, batches, slots: 5, first },
         }
     }

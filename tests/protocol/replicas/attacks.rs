@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use neuroshard::crypto::{Hash, SigningKey};
 use neuroshard::protocol::replica::{ReplicaEffect, ReplicaTimer, decided_message};
-use neuroshard::protocol::{Amount, Economy, Ledger, Payload, Transaction};
+use neuroshard::protocol::{Ledger, Payload, Transaction};
 
 use super::state_sync::{history, replica};
 use super::{HONEST, SECOND, check, federation, run_to};
+use crate::amendments::training;
 use crate::federation::GENESIS;
 use crate::mutations::mutate;
 use crate::network::{Machine, Random};
@@ -134,8 +135,8 @@ fn a_message_has_no_more_signatures_than_an_honest_one() {
     let ledger = &ledgers[1];
     let proposals = |count: u64| {
         let propose = |pay| {
-            let economy = Economy { round_pay: Amount(pay), ..Economy::default() };
-            sign(1, Payload::Propose { economy, height: ledger.height() + 1 })
+            let amendment = Box::new(training(|it| it.total_batches = Some(pay + 1)));
+            sign(1, Payload::Propose { amendment, height: ledger.height() + 1 })
         };
         transactions(&(0..count).map(propose).collect::<Vec<_>>())
     };

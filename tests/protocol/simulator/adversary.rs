@@ -5,8 +5,9 @@ use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard::protocol::participant::{StoredUpdate, UpdateKey, WorkAssignment};
 use neuroshard::protocol::{
-    Amount, ArithmeticId, ArithmeticSet, AuditFinding, BlobRef, Economy, Ledger, MemberRecord,
-    Payload, Receipt, RulesUpgrade, SpanId, SpanRecord, UPGRADE_NOTICE, UpdateScale, Window,
+    Amendment, Amount, ArithmeticId, ArithmeticSet, AuditFinding, BlobRef, Economy, Ledger,
+    MemberRecord, Payload, Receipt, RulesUpgrade, SpanId, SpanRecord, UPGRADE_NOTICE, UpdateScale,
+    Window,
 };
 
 use super::links::Item;
@@ -293,7 +294,10 @@ impl Identity<'_, '_> {
             Move::Present => Payload::Present { height },
             Move::Propose => {
                 let round_pay = Amount(random.bits64() >> random.below(64));
-                Payload::Propose { economy: Economy { round_pay, ..*ledger.economy() }, height }
+                let economy = Some(Economy { round_pay, ..*ledger.economy() });
+                let rollback = ledger.restore_points().keys().next().copied();
+                let amendment = Box::new(Amendment { economy, rollback, ..Amendment::default() });
+                Payload::Propose { amendment, height }
             }
             Move::Upgrade => {
                 let upgrade = RulesUpgrade { version: 2, block: height + UPGRADE_NOTICE };
@@ -330,7 +334,7 @@ impl Identity<'_, '_> {
             return None;
         }
         let data = ledger.data_share(exchange, self.member)?;
-        let work = WorkAssignment { plan: ledger.exchanges()[&exchange].plan, data };
+        let work = WorkAssignment { plan: ledger.exchanges()[&exchange].plan.clone(), data };
         let running = ledger.running_span(self.member.seat).map_or(exchange, |it| it.0.first);
         let (any_start, any_state) = (random.below(exchange + 1), digest(&exchange));
         let state = self.context.truth.states[exchange as usize];
@@ -397,8 +401,10 @@ impl Identity<'_, '_> {
         let state = InnerState(digest(&("challenge", span)));
         let exchange = span.first + u64::from(state.0.0[0]) % (end - span.first);
         let closed = &truth.closed[exchange as usize];
-        let work =
-            WorkAssignment { plan: closed.plan, data: closed.update_from(&span.author)?.data };
+        let work = WorkAssignment {
+            plan: closed.plan.clone(),
+            data: closed.update_from(&span.author)?.data,
+        };
         let finding =
             AuditFinding::Differs { exchange, result: truth.result(span.author, &work, state) };
         Some(Payload::Audited(truth.testimony(id, span, finding, Some(state))))

@@ -16,6 +16,7 @@ use neuroshard::protocol::{
 use super::links::Item;
 use super::node::Node;
 use super::scenario::{Admission, Millis, SECOND};
+use super::steering::LEAST_AUDIT_PERCENT;
 use super::world::World;
 
 /// Events without progress after which a run counts as livelocked. Adversaries that keep sending
@@ -95,7 +96,8 @@ impl Checker {
         self.check_lottery(world);
         check_supply(&world.ledger);
         check_ledger_size(world);
-        if closed.is_some() || (world.ledger.is_finished() && !gone.is_empty()) {
+        let has_advanced = world.ledger.open_exchange() > before.open_exchange();
+        if has_advanced || (world.ledger.is_finished() && !gone.is_empty()) {
             (self.last_progress, self.futile_events) = (world.now, 0);
         }
     }
@@ -157,6 +159,12 @@ impl Checker {
     /// does consumes at most the batches that it accepts, and plans are fixed two closes ahead.
     fn check_waiting(&self, world: &World, before: &Ledger, closed: Option<&ClosedExchange>) {
         let (ledger, open) = (&world.ledger, before.open_exchange());
+        if ledger.is_cancelled(open) {
+            assert!(closed.is_none() && ledger.open_exchange() == open + 1, "I4: a round passed");
+            let to = ledger.last_amendment().and_then(|it| it.rollback).unwrap();
+            let state = world.truth.states[to as usize];
+            return assert_eq!(ledger.agreed_state(open + 1), Some(state), "I3: a false rollback");
+        }
         let batches = closed.map_or(0, |closed| {
             closed.counted().map(|it| u64::from(it.receipt.batches) * closed.plan.steps).sum()
         });
@@ -210,7 +218,7 @@ impl Checker {
     /// assignment is one batch per step, or at most twice what the member
     /// has sustained for a full span.
     fn check_assignments(&mut self, world: &World, closed: &ClosedExchange) {
-        let (plan, rules, mut slots) = (closed.plan, &world.scenario.rules, BTreeSet::new());
+        let (plan, rules, mut slots) = (&closed.plan, &world.scenario.rules, BTreeSet::new());
         for update in &closed.updates {
             let (node, data, receipt) =
                 (world.node_of[&update.member], update.data, &update.receipt);
@@ -305,7 +313,8 @@ impl Checker {
         let ledger = &world.ledger;
         let is_current = ledger.snapshot_before(ledger.open_exchange()) == ledger.open_exchange();
         if ledger.spans().is_empty() && is_current {
-            let bounds = StorageBounds::usual(&world.scenario.rules, world.nodes.len() as u64);
+            let bounds =
+                StorageBounds::usual(&world.scenario.widest_rules(), world.nodes.len() as u64);
             // The last snapshot of a run may follow closely on a regular one.
             let bounds = StorageBounds { snapshots: bounds.snapshots + 1, ..bounds };
             world.honest_validators().for_each(|node| check_storage(node, bounds));
@@ -317,15 +326,16 @@ impl Checker {
 impl OpenSpan {
     /// Adds the bounds on the pay for an update, from the documented formula.
     fn earn(&mut self, world: &World, closed: &ClosedExchange, author: &PeerId) {
-        let (rules, plan) = (&world.scenario.rules, closed.plan);
+        let (rules, plan) = (&world.scenario.rules, &closed.plan);
         let receipt = &closed.update_from(author).unwrap().receipt;
         let work = u64::from(receipt.batches) * plan.steps * world.scenario.scale(plan.size);
-        let pay = work * rules.economy.round_pay.0 / rules.inner_steps;
+        let pay = work * rules.economy.round_pay.0 / plan.round_steps;
         self.most_pay += pay;
         // The cap is lowest if the others can replay only one batch per step of the most allowed.
         let stake = world.ledger.members()[author].stake;
-        let cap =
-            Economy::most_pay(stake, rules.audit_percent) / u64::from(rules.max_batches.min(128));
+        let is_amended = world.scenario.amendments > 0;
+        let percent = if is_amended { LEAST_AUDIT_PERCENT } else { rules.audit_percent };
+        let cap = Economy::most_pay(stake, percent) / u64::from(rules.max_batches.min(128));
         // A member can publish again after replacing its key, and after a wrong outer state.
         let published = world.events.iter().filter(|(_, event)| match event {
             LedgerEvent::ReceiptAdded { exchange, .. } => *exchange == plan.exchange,
@@ -468,7 +478,7 @@ fn check_supply(ledger: &Ledger) {
 /// **I6 (ledger).** The ledger is within [`StorageBounds::worst`]: recent history is at most
 /// `Rules::max_history` exchanges, and each member pins at most two more stretches with its draws.
 fn check_ledger_size(world: &World) {
-    let (ledger, rules) = (&world.ledger, &world.scenario.rules);
+    let (ledger, rules) = (&world.ledger, &world.scenario.widest_rules());
     let recent = ledger.open_exchange() - ledger.history_start();
     assert!(recent <= rules.max_history(), "I6: the recent history has {recent} exchanges");
     let pins =
@@ -489,7 +499,8 @@ fn check_ledger_size(world: &World) {
 
 fn ledger_bytes(ledger: &Ledger) -> u64 {
     let apart = 48 * ledger.accounts().count() + 41 * ledger.convictions().len();
-    (ledger.to_snapshot().len() - apart) as u64
+    let votes = ledger.members().values().map(|it| borsh::object_length(&it.proposes).unwrap());
+    (ledger.to_snapshot().len() - apart - votes.sum::<usize>()) as u64
 }
 
 fn check_storage(node: &Node, bounds: StorageBounds) {
@@ -503,7 +514,7 @@ fn check_storage(node: &Node, bounds: StorageBounds) {
 
 /// A time within which the slowest honest member can catch up, finish its audits and train.
 fn patience(world: &World) -> Millis {
-    let (scenario, rules) = (&world.scenario, &world.scenario.rules);
+    let (scenario, rules) = (&world.scenario, &world.scenario.widest_rules());
     let (nodes, size) = (world.nodes.len() as u64, world.truth.size(world.ledger.open_exchange()));
     let history = world.ledger.exchanges().len() as u64;
     let bytes =

@@ -13,6 +13,7 @@ mod invariants;
 mod links;
 mod node;
 mod scenario;
+mod steering;
 mod trainer;
 mod work;
 mod world;
@@ -36,7 +37,7 @@ const EXPECTED: &str = "acquittals, attestations, expired draws, chain halted, d
     growths, snapshot downloads, wrong outer states, blocks below quorum with nobody to wait for, \
     convicted: FalseTraining, convicted: FalseUpdate, convicted: FalseChallenge, \
     convicted: AbandonedDraw, fault: lost disk, fault: node crash, fault: preemption, \
-    standing: Invited, standing: Newcomer";
+    standing: Invited, standing: Newcomer, amendments, rollbacks";
 /// What a long search must have seen too.
 const EXPECTED_RARELY: &str = "convicted: FalseAttestation, convicted: WrongState, \
     convicted: DoubleVote, fault: replaced key, fault: honest member leaves, stake vested, \

@@ -123,7 +123,15 @@ impl Node {
     }
 
     pub fn serves(&self, item: &Item) -> bool {
-        self.is_up && self.has(item)
+        self.is_up && self.has_bytes(item)
+    }
+
+    /// After a rollback, one file is the snapshot before two exchanges.
+    pub fn has_bytes(&self, item: &Item) -> bool {
+        match item {
+            Item::Update(_) => self.has(item),
+            Item::Snapshot(_, blob) => self.inventory.snapshots.values().any(|it| it == blob),
+        }
     }
 
     /// Whether the true snapshot before `first` and the updates of `first..end` are on its disk.
@@ -135,9 +143,10 @@ impl Node {
 
     fn has_updates(&self, first: u64, end: u64, truth: &Truth) -> bool {
         let closed = truth.closed[first as usize..end as usize].iter();
-        closed
-            .flat_map(|it| it.counted())
-            .all(|it| self.has(&Item::Update(UpdateKey::from_accepted(it))))
+        closed.clone().all(|it| !it.updates.is_empty())
+            && closed
+                .flat_map(|it| it.counted())
+                .all(|it| self.has(&Item::Update(UpdateKey::from_accepted(it))))
     }
 
     /// When it next has something to do. Its timers are ignored unless `has_timers`.
@@ -184,6 +193,11 @@ impl Node {
         let now = Duration::from_millis(context.now);
         self.inventory.testimonies.retain(|span, _| self.ledger.spans().contains_key(span));
         self.orders = self.participant.step(now, &self.ledger, &self.inventory);
+        for (exchange, blob) in self.orders.fetch_snapshots.clone() {
+            if self.has_bytes(&Item::Snapshot(exchange, blob)) {
+                self.change_inventory().snapshots.insert(exchange, blob);
+            }
+        }
         for key in &self.orders.drop_updates {
             self.inventory.updates.remove(key);
         }

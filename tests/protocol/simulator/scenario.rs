@@ -37,6 +37,8 @@ pub struct Scenario {
     pub max_delay: Millis,
     /// How many faults strike honest members.
     pub faults: u32,
+    /// How often the honest members vote for an amendment.
+    pub amendments: u32,
     /// Batch queues with random allocations, instead of trainers that run until a fault.
     pub queue: Option<BatchQueue>,
     pub strategy: Strategy,
@@ -114,7 +116,11 @@ impl Scenario {
             fragments: 1,
             batch_tokens: 1 << 19,
             total_batches: 24 * 4 * stakes.len() as u64,
+            lr: None,
+            data: None,
+            sources: Vec::new(),
             max_exchanges: None,
+            restore_points: 0,
             span_exchanges: 4,
             snapshot_exchanges: 4,
             byzantine_fraction: None,
@@ -143,6 +149,7 @@ impl Scenario {
             overlap: 0.0,
             max_delay: SECOND,
             faults: 0,
+            amendments: 0,
             queue: None,
             strategy: Strategy::default(),
         }
@@ -159,6 +166,10 @@ impl Scenario {
         scenario.faults = pick(random, &[0, 1, 3, 6, 10]);
         scenario.strategy = Strategy::random(random);
         scenario.focus(random);
+        if seed % 4 == 3 {
+            scenario.amendments = pick(random, &[1, 3, 6]);
+            scenario.rules.restore_points = pick(random, &[0, 1, 3]);
+        }
         scenario
     }
 

@@ -228,14 +228,14 @@ impl Job {
         let closed = &context.truth.closed[receipt.exchange as usize];
         let is_void = !node.ledger.spans().contains_key(&span_of(node, receipt.span_start));
         let continues = closed.update_from(&node.id).is_some_and(|it| it.receipt == *receipt)
-            && !closed.grows
+            && node.orders.training.as_ref()?.assignments[&open].plan.continues(&closed.plan)
             && open - receipt.span_start < context.scenario.rules.span_exchanges
             && (node.is_honest || !is_void);
         continues.then_some((receipt.span_start, *state))
     }
 
     fn train(&self, node: &Node, work: &WorkAssignment, context: &mut Context) -> (Task, Millis) {
-        let (scenario, plan) = (context.scenario, work.plan);
+        let (scenario, plan) = (context.scenario, &work.plan);
         let running = self.running_span(node, plan.exchange, context);
         let start = (plan.exchange, InnerState::start(span_of(node, plan.exchange)));
         let (span_start, before) = running.unwrap_or(start);

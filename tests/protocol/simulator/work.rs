@@ -6,8 +6,8 @@ use borsh::BorshSerialize;
 use neuroshard::crypto::{Domain, Hash, PeerId, SigningKey};
 use neuroshard::protocol::participant::{UpdateKey, WorkAssignment};
 use neuroshard::protocol::{
-    AcceptedUpdate, AuditFinding, BlobRef, ClosedExchange, Receipt, Rules, SpanId, Testimony,
-    WorkResult,
+    AcceptedUpdate, AuditFinding, BlobRef, ClosedExchange, ExchangePlan, Receipt, Rules, SpanId,
+    Testimony, WorkResult,
 };
 
 use super::scenario::Scenario;
@@ -28,7 +28,7 @@ impl InnerState {
     /// The state after the steps that `receipt` describes. Its result is ignored.
     pub fn train(self, work: &WorkAssignment, receipt: &Receipt) -> Self {
         let inputs = (receipt.outer_state, receipt.arithmetic, receipt.batches);
-        Self(digest(&(self.0, work.plan, work.data, inputs)))
+        Self(digest(&(self.0, &work.plan, work.data, inputs)))
     }
 
     pub fn execution_key(self) -> SigningKey {
@@ -147,8 +147,16 @@ impl Truth {
         self.closed.push(closed.clone());
     }
 
+    /// Records a cancelled exchange as one without updates, which leads to an earlier state.
+    pub fn roll_back(&mut self, plan: &ExchangePlan, to: u64) {
+        assert_eq!(plan.size, self.size(to), "I4: a rollback has changed the model's size");
+        self.states.push(self.states[to as usize]);
+        let (plan, updates) = (plan.clone(), Vec::new());
+        self.closed.push(ClosedExchange { plan, grows: false, byzantine_weight: 0, updates });
+    }
+
     fn replay(&mut self, closed: &ClosedExchange, update: &AcceptedUpdate, outer_state: Hash) {
-        let (plan, receipt) = (closed.plan, &update.receipt);
+        let (plan, receipt) = (&closed.plan, &update.receipt);
         let span = SpanId { first: receipt.span_start, author: update.member };
         let mut replay = self.replays.remove(&span).unwrap_or(Replay {
             finding: AuditFinding::Correct,
@@ -159,7 +167,7 @@ impl Truth {
         });
         replay.has_wrong_state |= replay.is_correct() && receipt.outer_state != outer_state;
         if replay.is_correct() {
-            let work = WorkAssignment { plan, data: update.data };
+            let work = WorkAssignment { plan: plan.clone(), data: update.data };
             replay.state = replay.state.train(&work, receipt);
             replay.batches += u64::from(receipt.batches) * plan.steps;
             let result = self.result(update.member, &work, replay.state);

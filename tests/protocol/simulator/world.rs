@@ -39,13 +39,14 @@ pub struct World {
     pub events: Vec<(Millis, LedgerEvent)>,
     /// What the trainers had used when the last exchange closed.
     pub usage: Vec<Usage>,
-    random: Random,
+    pub random: Random,
     mempool: Vec<Submission>,
     /// The honest statements so far, which the coalition can replay.
     overheard: Vec<(PeerId, Payload)>,
     coalition_turn: Option<Millis>,
     coalition_blocks: u32,
     faults: u32,
+    amendments: u32,
 }
 
 struct Submission {
@@ -114,6 +115,7 @@ impl World {
             coalition_turn: None,
             coalition_blocks: 0,
             faults: 0,
+            amendments: 0,
             scenario,
         };
         world.start_needed_trainers();
@@ -233,8 +235,14 @@ impl World {
             }
         }
         for event in &events {
-            if let LedgerEvent::ExchangeClosed { exchange } = event {
-                self.truth.close(self.ledger.closed(*exchange).unwrap());
+            match *event {
+                LedgerEvent::ExchangeClosed { exchange } => {
+                    self.truth.close(self.ledger.closed(exchange).unwrap());
+                }
+                LedgerEvent::RolledBack { cancelled, to } => {
+                    self.truth.roll_back(&before.exchanges()[&cancelled].plan, to);
+                }
+                _ => {}
             }
         }
         Some((before, events))
@@ -301,6 +309,10 @@ impl World {
             self.faults += 1;
             self.inject_fault();
         }
+        if self.amendments < self.scenario.amendments && self.random.chance(0.06) {
+            self.amendments += 1;
+            self.amend();
+        }
         self.count("blocks");
     }
 
@@ -323,12 +335,14 @@ impl World {
             LedgerEvent::OuterStateDiffers { .. } => "wrong outer states".to_owned(),
             LedgerEvent::ModelGrown { .. } => "growths".to_owned(),
             LedgerEvent::MemberLeft { .. } => "departures".to_owned(),
+            LedgerEvent::Amended { .. } => "amendments".to_owned(),
+            LedgerEvent::RolledBack { .. } => "rollbacks".to_owned(),
             _ => return,
         };
         self.count(&what);
     }
 
-    fn submit(&mut self, signer: PeerId, payload: Payload) {
+    pub fn submit(&mut self, signer: PeerId, payload: Payload) {
         if self.ledger.examine(&signer, &payload).is_ok() {
             self.mempool.push(Submission {
                 due: self.now + self.scenario.max_delay,

@@ -168,13 +168,18 @@ impl<'a> Federation<'a> {
         let (since, end) = (schedule.first_step(exchange), schedule.first_step(exchange + 1));
         let restarts = exchange.is_multiple_of(self.span);
         if restarts {
-            cluster.restart(SpanId { first: exchange, author: peer }, &self.outer).unwrap();
+            cluster.restart(SpanId { first: exchange, author: peer }, since, &self.outer).unwrap();
         }
         let first = since * peers;
         let total_batches = self.job.plan.train.steps * peers;
         cluster.assign(
             StepAssignment { peer: i as u64 * batches, peers, since, first, batches },
-            SchedulePosition { batches_before: first, batches_per_step: peers, total_batches },
+            SchedulePosition {
+                batches_before: first,
+                batches_per_step: peers,
+                total_batches,
+                lr: None,
+            },
         );
         let mut losses = Vec::new();
         for step in 0..end - since {

@@ -78,10 +78,21 @@ impl Run {
             }
         };
         let received: Vec<_> = (0..2).map(update).collect();
-        let schedule =
-            SchedulePosition { batches_before: 9, batches_per_step: 1, total_batches: 99 };
-        let plan =
-            ExchangePlan { exchange, first_step: 0, steps: 9, size: self.size as u8, schedule };
+        let schedule = SchedulePosition {
+            batches_before: 9,
+            batches_per_step: 1,
+            total_batches: 99,
+            lr: None,
+        };
+        let plan = ExchangePlan {
+            exchange,
+            first_step: 0,
+            steps: 9,
+            size: self.size as u8,
+            schedule,
+            round_steps: 9,
+            sources: Vec::new(),
+        };
         let updates = received.iter().map(|it| self.store(exchange, it)).collect();
         let closed = ClosedExchange { plan, grows, byzantine_weight: 0, updates };
         self.history

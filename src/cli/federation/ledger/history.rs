@@ -155,7 +155,7 @@ fn entries(block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
 
 impl Entry {
     fn text(&self, names: &Names) -> String {
-        let name = |id: Option<PeerId>| id.map_or("-".to_owned(), |id| names.of(&id));
+        let name = |id: Option<PeerId>| id.map_or("-".to_owned(), |id| names.name(&id));
         format!(
             "block {:6}  {:>14}  {} -> {}  {}",
             self.height,

@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
+pub(super) use payment::sign_and_submit;
+
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::crypto::{PeerId, SigningKey};
@@ -38,9 +40,6 @@ pub enum Command {
     ReplaceKey(payment::KeyArgs),
     /// Leave the federation. The member's earnings are paid to its owner.
     Leave(payment::LeaveArgs),
-    /// Propose new rewards and fees, or a rules upgrade. A proposal takes effect once members with
-    /// more than two thirds of the stake back it.
-    Propose(payment::ProposeArgs),
     /// Submit a transaction that was signed offline with --sign.
     Submit(payment::SubmitArgs),
     /// Print an API key that pays a seller for inference from your prepaid balance.
@@ -71,7 +70,6 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Owner(args) => payment::set_owner(args, out),
         Command::ReplaceKey(args) => payment::replace_key(args, out),
         Command::Leave(args) => payment::leave(args, out),
-        Command::Propose(args) => payment::propose(args, out),
         Command::Submit(args) => payment::submit(args, out),
         Command::CustomerKey(args) => payment::customer_key(args, out),
         Command::History(args) => history::run(args, out),
@@ -83,16 +81,17 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     }
 }
 
-struct Names(Vec<(PeerId, String)>);
+/// The names of the members that a node knows.
+pub(super) struct Names(Vec<(PeerId, String)>);
 
 impl Names {
-    fn read(dir: &Path) -> Self {
+    pub fn read(dir: &Path) -> Self {
         let members = MemberList::read(dir).map(|list| list.members).unwrap_or_default();
         Self(members.into_iter().map(|member| (member.key, member.name)).collect())
     }
 
     /// Adds the names of the founding members.
-    fn with_genesis(mut self, genesis: &Genesis) -> Self {
+    pub fn with_genesis(mut self, genesis: &Genesis) -> Self {
         for member in &genesis.members {
             if !self.0.iter().any(|(key, _)| *key == member.key) {
                 self.0.push((member.key, member.name.clone()));
@@ -102,13 +101,13 @@ impl Names {
     }
 
     /// The member's name, or a prefix of its key.
-    fn of(&self, id: &PeerId) -> String {
+    pub fn name(&self, id: &PeerId) -> String {
         let known = self.0.iter().find(|(key, _)| key == id);
         known.map_or_else(|| short_id(id), |(_, name)| name.clone())
     }
 
     /// Parses a public key or a member's name.
-    fn find(&self, text: &str) -> Result<PeerId, Failure> {
+    pub fn find(&self, text: &str) -> Result<PeerId, Failure> {
         let mut named = self.0.iter().filter(|(_, name)| name == text).map(|(key, _)| *key);
         match (named.next(), named.next(), text.parse()) {
             (Some(key), None, _) | (None, _, Ok(key)) => Ok(key),
@@ -124,7 +123,7 @@ impl Names {
 }
 
 /// The key in a file, or that of the node in `dir`.
-fn signing_key(dir: &Path, file: Option<&PathBuf>) -> Result<SigningKey, Failure> {
+pub(super) fn signing_key(dir: &Path, file: Option<&PathBuf>) -> Result<SigningKey, Failure> {
     let own = dir.join(crate::node::KEY_FILE);
     Ok(SigningKey::load(file.unwrap_or(&own))?)
 }

@@ -1,4 +1,4 @@
-//! The commands that sign something: transfers, stakes, keys and proposals.
+//! The commands that sign something: transfers, stakes and keys.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::crypto::{Hash, PeerId, SigningKey};
-use crate::protocol::{Amount, Economy, MemberRecord, Payload, RulesUpgrade, Transaction};
+use crate::protocol::{Amount, Payload, Transaction};
 use crate::serve::federation::CustomerKey;
 use crate::{files, node};
 
@@ -90,28 +90,6 @@ pub struct LeaveArgs {
     /// The directory of a running node.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-}
-
-/// Arguments of `ledger propose`.
-#[derive(Debug, clap::Args)]
-pub struct ProposeArgs {
-    /// The directory of a running node.
-    #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
-    /// A parameter to change, such as round_pay=0.002. Can be repeated. Without it, list the open
-    /// proposals.
-    #[arg(long = "set", value_name = "KEY=VALUE")]
-    changes: Vec<String>,
-    /// Back this member's proposal.
-    #[arg(long, value_name = "MEMBER", conflicts_with = "changes")]
-    same_as: Option<String>,
-    /// Propose an upgrade to this version of the ledger's rules.
-    #[arg(long, value_name = "VERSION", requires = "from_block")]
-    #[arg(conflicts_with_all = ["changes", "same_as"])]
-    rules_version: Option<u32>,
-    /// The activation block. All members must propose the same one, and need time to upgrade.
-    #[arg(long, value_name = "HEIGHT", requires = "rules_version")]
-    from_block: Option<u64>,
 }
 
 /// Arguments of `ledger customer-key`.
@@ -239,46 +217,6 @@ pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
     Ok(CommandStatus::Done)
 }
 
-/// Runs `ledger propose`.
-pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    if let (Some(version), Some(block)) = (args.rules_version, args.from_block) {
-        let (upgrade, key) = (RulesUpgrade { version, block }, signing_key(&args.dir, None)?);
-        return sign_and_submit(
-            &args.dir,
-            &key,
-            |height| Payload::Upgrade { upgrade, height },
-            out,
-        );
-    }
-    let (ledger, names) = (node::read_ledger(&args.dir)?, Names::read(&args.dir));
-    let economy = if let Some(member) = &args.same_as {
-        let proposed = ledger.members().get(&names.find(member)?).and_then(|m| m.proposes);
-        proposed.ok_or_else(|| format!("{member} proposes no other amounts"))?
-    } else if args.changes.is_empty() {
-        let is_silent = |m: &MemberRecord| m.proposes.is_none() && m.upgrade.is_none();
-        if ledger.members().values().all(is_silent) {
-            out.line("nobody proposes anything")?;
-        }
-        for (id, member) in ledger.members() {
-            if let Some(economy) = &member.proposes {
-                let changes = describe_changes(ledger.economy(), economy)?;
-                out.line(format_args!("{} proposes {changes}", names.of(id)))?;
-            }
-            if let Some(RulesUpgrade { version, block }) = member.upgrade {
-                out.line(format_args!(
-                    "{} proposes --rules-version {version} --from-block {block}",
-                    names.of(id)
-                ))?;
-            }
-        }
-        return Ok(CommandStatus::Done);
-    } else {
-        changed(ledger.economy(), &args.changes)?
-    };
-    let key = signing_key(&args.dir, None)?;
-    sign_and_submit(&args.dir, &key, |height| Payload::Propose { economy, height }, out)
-}
-
 /// Runs `ledger customer-key`.
 pub fn customer_key(args: &CustomerKeyArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let seller = Names::read(&args.dir).find(&args.seller)?;
@@ -313,7 +251,7 @@ pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
 }
 
 /// Signs for the next block, and retries while other transactions of the same key get there first.
-pub(super) fn sign_and_submit(
+pub fn sign_and_submit(
     dir: &Path,
     key: &SigningKey,
     payload: impl Fn(u64) -> Payload,
@@ -345,36 +283,6 @@ fn parse_at(text: &str) -> Result<(Hash, u64), Failure> {
     let parts = text.split_once(':');
     let parsed = parts.and_then(|(hash, height)| Some((hash.parse().ok()?, height.parse().ok()?)));
     parsed.ok_or_else(|| format!("--at {text}: copy it from `neuroshard ledger show`").into())
-}
-
-fn changed(economy: &Economy, changes: &[String]) -> Result<Economy, Failure> {
-    let mut values = serde_json::to_value(economy)?;
-    for change in changes {
-        let (key, text) = change.split_once('=').unwrap_or((change, ""));
-        let Some(value) = values.get_mut(key) else {
-            let known = values.as_object().into_iter().flat_map(|values| values.keys());
-            let known = known.cloned().collect::<Vec<_>>().join(", ");
-            return Err(format!("--set {change}: there is no {key}, only {known}").into());
-        };
-        *value = match value.is_number() {
-            true => {
-                serde_json::from_str(text).map_err(|_| format!("--set {change}: not a number"))?
-            }
-            false => text.into(),
-        };
-        serde_json::from_value::<Economy>(values.clone())
-            .map_err(|error| format!("--set {change}: {error}"))?;
-    }
-    Ok(serde_json::from_value(values)?)
-}
-
-fn describe_changes(old: &Economy, new: &Economy) -> Result<String, Failure> {
-    let (old, new) = (serde_json::to_value(old)?, serde_json::to_value(new)?);
-    let new = new.as_object().into_iter().flatten();
-    let changes = new.filter(|(key, value)| old.get(key.as_str()) != Some(value));
-    let changes =
-        changes.map(|(key, value)| format!("{key}={}", value.to_string().trim_matches('"')));
-    Ok(changes.collect::<Vec<_>>().join(" "))
 }
 
 const MAGIC: &[u8] = b"neuroshard transaction 2\n";

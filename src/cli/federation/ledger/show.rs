@@ -78,13 +78,17 @@ fn print_funds(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), F
     ))?;
     for id in ledger.members().keys() {
         let FundsStatus { stake, deposit, escrowed, .. } = FundsStatus::new(ledger, id);
-        out.line(format_args!("{:16} {stake:>16} {deposit:>16} {escrowed:>16}", names.of(id)))?;
+        out.line(format_args!("{:16} {stake:>16} {deposit:>16} {escrowed:>16}", names.name(id)))?;
     }
     if ledger.accounts().next().is_some() {
         out.line(format_args!("\n{:16} {:>16}", "account", "NEURO"))?;
     }
     for (id, account) in ledger.accounts() {
-        out.line(format_args!("{:16} {:>16}", names.of(&id), Amount(account.balance).to_string()))?;
+        out.line(format_args!(
+            "{:16} {:>16}",
+            names.name(&id),
+            Amount(account.balance).to_string()
+        ))?;
     }
     Ok(())
 }
@@ -119,13 +123,13 @@ fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
     let members = ledger.members().iter().map(|(id, member)| {
         let funds = ledger.member_funds(id).unwrap_or_default();
         json!({
-            "key": id, "name": names.of(id), "owner": member.owner, "stake": amount(funds.stake),
+            "key": id, "name": names.name(id), "owner": member.owner, "stake": amount(funds.stake),
             "deposit": amount(member.deposit), "escrowed": amount(funds.escrowed),
             "balance": amount(funds.balance),
         })
     });
     let accounts = ledger.accounts().map(|(id, account)| {
-        json!({ "key": id, "name": names.of(&id), "balance": amount(account.balance) })
+        json!({ "key": id, "name": names.name(&id), "balance": amount(account.balance) })
     });
     json!({
         "height": ledger.height(),

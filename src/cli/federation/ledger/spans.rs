@@ -73,7 +73,7 @@ pub fn print(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Fai
     let audits = OpenAudit::all(ledger);
     for (span, record) in ledger.spans() {
         let rounds = format!("{} to {}", span.first, record.end.saturating_sub(1));
-        let (author, state) = (names.of(&span.author), state(span, record, &audits, names));
+        let (author, state) = (names.name(&span.author), state(span, record, &audits, names));
         out.line(format_args!("{author:16} {rounds:>16} {:>16}  {state}", Amount(record.pay)))?;
     }
     Ok(())
@@ -93,7 +93,7 @@ pub fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
 
 fn state(span: &SpanId, record: &SpanRecord, audits: &[OpenAudit], names: &Names) -> String {
     match (audits.iter().find(|audit| audit.span == *span), record.phase) {
-        (Some(audit), _) => audit.state(|id| names.of(id)),
+        (Some(audit), _) => audit.state(|id| names.name(id)),
         _ if !record.is_audited => "unaudited".into(),
         (None, SpanPhase::Running) => "running".into(),
         (None, _) => "in its draw window".into(),
