@@ -33,7 +33,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let model = args.model.open()?;
     let options =
         EvalOptions { data: args.data.clone(), sequences: args.sequences, seq_len: args.seq_len };
-    let EvalReport { evaluation, heldout_sequences, bits_per_byte, entropy_floor } =
+    let EvalReport { evaluation, sources, heldout_sequences, bits_per_byte, entropy_floor } =
         model.evaluate(&options)?;
     let Evaluation { loss, tokens, sequences } = evaluation;
     if args.json {
@@ -48,6 +48,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             "tokens": tokens,
             "sequences": sequences,
             "entropy_floor": entropy_floor,
+            "sources": sources,
         }))?;
         return Ok(CommandStatus::Done);
     }
@@ -58,6 +59,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     ))?;
     let bits = bits_per_byte.map_or_else(String::new, |bits| format!(", {bits:.4} bits per byte"));
     out.line(format_args!("loss         {loss:.6} nats per token{bits}"))?;
+    super::summary::print_source_losses(&sources, out)?;
     out.line(format_args!("perplexity   {:.4}", evaluation.perplexity()))?;
     if let Some(floor) = entropy_floor {
         out.line(format_args!("floor        {floor:.6} nats: the lowest possible loss here"))?;

@@ -12,7 +12,7 @@ use crate::job::{
     GenerateOptions, Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons, free_name,
     generate_tokens,
 };
-use crate::metrics::RunDir;
+use crate::metrics::{RunDir, SourceEvalRecord};
 use crate::model::PackedModel;
 use crate::ops::{Precision, TensorCore};
 use crate::parallel::Placement;
@@ -65,7 +65,17 @@ fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
         out.line(format_args!("tuning    {}: {}", path.display(), tuning.hash()))?;
     }
     let dataset = loader.dataset();
-    match (&config.data.dir, dataset.entropy_floor()) {
+    let total: f64 = dataset.sources().iter().map(|source| f64::from(source.weight)).sum();
+    for source in dataset.sources() {
+        let count = source.dataset.num_train_sequences(train.seq_len)?;
+        let (name, share) = (&source.name, f64::from(source.weight) / total);
+        let epochs = share * train.stop_after as f64 * train.batch_sequences as f64 / count as f64;
+        out.line(format_args!(
+            "data      {name}: {:.1}% of the mixture, {count} sequences, {epochs:.2} epochs",
+            100.0 * share
+        ))?;
+    }
+    match (config.data.first_dir().filter(|_| total == 0.0), dataset.entropy_floor()) {
         (Some(dir), _) => out.line(format_args!(
             "data      {}: {} training and {} held-out sequences of {} tokens{}",
             dir.display(),
@@ -194,6 +204,14 @@ pub fn print_end(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(
     next_commands(out, &[("continue", command_line(["train", &run, "--resume"]))])
 }
 
+/// Prints the held-out loss of each dataset of a mixture.
+pub fn print_source_losses(sources: &[SourceEvalRecord], out: &mut Stdout) -> Result<(), Failure> {
+    sources.iter().try_for_each(|SourceEvalRecord { source, loss, bits_per_byte, .. }| {
+        let bits = bits_per_byte.map(|bits| format!(", {bits:.4} bits per byte"));
+        out.line(format_args!("  {source:<13} {loss:.4}{}", bits.unwrap_or_default()))
+    })
+}
+
 /// Prints the final loss, a text sample, and where the files are.
 fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<(), Failure> {
     let JobOutcome { dataset, peak_memory, .. } = outcome;
@@ -215,6 +233,7 @@ fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<
             eval.loss, eval.sequences
         ))?;
     }
+    print_source_losses(&outcome.source_evaluations, out)?;
     if outcome.loss.is_none() {
         out.line("nothing was left to do; see below for how to train further")?;
     }

@@ -13,7 +13,7 @@ use crate::{data, privacy, train};
 impl RunConfig {
     /// Sets the model's vocabulary size to that of the prepared dataset.
     pub fn take_vocab_of_data(&mut self) -> Result<(), data::DataError> {
-        if let (None, Some(dir)) = (self.model.vocab, &self.data.dir) {
+        if let (None, Some(dir)) = (self.model.vocab, self.data.first_dir()) {
             self.model.vocab = Some(data::Manifest::load(dir)?.vocab_size);
         }
         Ok(())

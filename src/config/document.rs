@@ -15,6 +15,8 @@ use super::{Diagnostic, Error};
 /// discards the other keys of the layers below.
 const SUPERSEDES: &[(&str, &str, &[&str])] = &[
     ("model", "preset", &["width", "layers", "heads", "kv_heads", "head_dim", "ffn"]),
+    ("data", "dir", &["mixture"]),
+    ("data", "mixture", &["dir"]),
     ("train", "tokens", &["steps"]),
     ("train", "steps", &["tokens"]),
 ];

@@ -30,7 +30,8 @@ impl RunConfig {
 
     /// The files and directories that a run reads.
     fn input_paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        [&mut self.data.dir, &mut self.device.tuning].into_iter().flatten()
+        let mixture = self.data.mixture.iter_mut().map(|source| &mut source.dir);
+        [&mut self.data.dir, &mut self.device.tuning].into_iter().flatten().chain(mixture)
     }
 }
 

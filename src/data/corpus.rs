@@ -90,6 +90,32 @@ impl Corpus {
         first.map_or(Ok(()), Err)
     }
 
+    /// Checks that every token is below `vocab_size`. The hashes cannot show this: they are the
+    /// author's.
+    pub fn check_tokens(&self, vocab_size: usize) -> Result<(), DataError> {
+        let vocab_size = vocab_size.min(self.manifest.vocab_size);
+        self.shards.par_iter().try_for_each(|shard| {
+            let mut tokens = vec![0; CHECKED_TOKENS];
+            (0..shard.tokens()).step_by(CHECKED_TOKENS).try_for_each(|start| {
+                let count = (shard.tokens() - start).min(CHECKED_TOKENS as u64);
+                shard.read(start, &mut tokens[..count as usize], vocab_size)
+            })
+        })
+    }
+
+    /// Checks that its tokens mean the same as those of `other`.
+    pub fn expect_tokenizer_of(&self, other: &Self) -> Result<(), DataError> {
+        let (own, theirs) = (&self.tokenizer, &other.tokenizer);
+        if own.is_equivalent(theirs) && own.end_of_text() == theirs.end_of_text() {
+            return Ok(());
+        }
+        let reason = format!(
+            "prepared with another tokenizer; prepare it again with --tokenizer {}",
+            other.dir.join(Manifest::TOKENIZER_FILE).display()
+        );
+        Err(DataError::Input { path: self.dir.clone(), reason })
+    }
+
     /// Proves that training or held-out sequence `index` of `seq_len` predictions belongs to the
     /// dataset, for [`super::check_proof`]. Verifies the data for the proof first.
     pub fn prove(&self, subset: Subset, index: u64, seq_len: u32) -> Result<Vec<u8>, DataError> {
@@ -147,3 +173,6 @@ impl Corpus {
         Ok(())
     }
 }
+
+/// Tokens that [`Corpus::check_tokens`] reads at once.
+const CHECKED_TOKENS: usize = 1 << 16;

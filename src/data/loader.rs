@@ -1,7 +1,7 @@
 //! The data loader. The sequences of a step are a pure function of its number, so any step can be
 //! loaded on its own.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use schemars::JsonSchema;
@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::DataError;
 use super::corpus::Corpus;
+use super::mixture::{MixtureSource, WeightedDir, interleave, mixture_hash, open_sources};
 use super::permutation::Permutation;
 use super::synthetic::SyntheticLanguage;
 use crate::crypto::Hash;
@@ -22,13 +23,30 @@ pub struct Config {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(extend("format" = "path"))]
     pub dir: Option<PathBuf>,
-    /// Seed of the synthetic stories, if `dir` is not set.
+    /// Several datasets with the same tokenizer, in place of `dir`: `[{ dir = "data/books", weight
+    /// = 3 }, { dir = "data/code", weight = 1 }]`. A weight is a dataset's share of the training
+    /// sequences, whatever its size. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub mixture: Vec<WeightedDir>,
+    /// Seed of the synthetic stories, if there is no dataset.
     pub synthetic_seed: u64,
 }
 
 impl Default for Config {
     fn default() -> Self {
-        Self { dir: None, synthetic_seed: 1 }
+        Self { dir: None, mixture: Vec::new(), synthetic_seed: 1 }
+    }
+}
+
+impl Config {
+    /// The prepared datasets; none for the synthetic language.
+    pub fn dirs(&self) -> impl Iterator<Item = &Path> {
+        self.dir.as_deref().into_iter().chain(self.mixture.iter().map(|source| &*source.dir))
+    }
+
+    /// The dataset that supplies the tokenizer; `None` for the synthetic language.
+    pub fn first_dir(&self) -> Option<&Path> {
+        self.dirs().next()
     }
 }
 
@@ -41,16 +59,31 @@ pub struct Dataset {
 #[derive(Debug)]
 enum Source {
     Prepared(Box<Corpus>),
+    /// At least two. Their sequences are numbered one source after the other.
+    Mixture(Vec<MixtureSource>),
     Synthetic(SyntheticLanguage),
+}
+
+impl From<Corpus> for Dataset {
+    fn from(corpus: Corpus) -> Self {
+        Self { source: Source::Prepared(Box::new(corpus)) }
+    }
 }
 
 impl Dataset {
     /// Opens the directory, or creates the synthetic language for a vocabulary of
     /// `synthetic_vocab_size`. A prepared directory ignores this size.
     pub fn open(config: &Config, synthetic_vocab_size: usize) -> Result<Self, DataError> {
-        let source = match &config.dir {
-            Some(dir) => Source::Prepared(Box::new(Corpus::open(dir)?)),
-            None => Source::Synthetic(SyntheticLanguage::new(
+        let source = match (&config.dir, &config.mixture[..]) {
+            (Some(dir), [_, ..]) => {
+                let reason = "data.dir and data.mixture are both set; set only one".into();
+                return Err(DataError::Input { path: dir.clone(), reason });
+            }
+            (Some(dir), []) | (None, [WeightedDir { dir, weight: 1.. }]) => {
+                return Ok(Corpus::open(dir)?.into());
+            }
+            (None, mixture @ [_, ..]) => Source::Mixture(open_sources(mixture)?),
+            (None, []) => Source::Synthetic(SyntheticLanguage::new(
                 synthetic_vocab_size,
                 config.synthetic_seed,
             )?),
@@ -58,10 +91,16 @@ impl Dataset {
         Ok(Self { source })
     }
 
-    /// The prepared directory, if there is one.
+    /// The datasets of a mixture; empty for any other data.
+    pub fn sources(&self) -> &[MixtureSource] {
+        if let Source::Mixture(sources) = &self.source { sources } else { &[] }
+    }
+
+    /// The prepared directory, if there is one. Of a mixture, the first: all have its tokenizer.
     pub fn corpus(&self) -> Option<&Corpus> {
         match &self.source {
             Source::Prepared(corpus) => Some(corpus),
+            Source::Mixture(sources) => sources[0].dataset.corpus(),
             Source::Synthetic(_) => None,
         }
     }
@@ -69,7 +108,7 @@ impl Dataset {
     /// The synthetic language, if that is the data.
     pub fn synthetic(&self) -> Option<&SyntheticLanguage> {
         match &self.source {
-            Source::Prepared(_) => None,
+            Source::Prepared(_) | Source::Mixture(_) => None,
             Source::Synthetic(language) => Some(language),
         }
     }
@@ -79,6 +118,7 @@ impl Dataset {
     pub fn text_vocab_size(&self) -> usize {
         match &self.source {
             Source::Prepared(corpus) => corpus.tokenizer().text_vocab_size(),
+            Source::Mixture(sources) => sources[0].dataset.text_vocab_size(),
             Source::Synthetic(language) => language.vocab_size(),
         }
     }
@@ -87,6 +127,7 @@ impl Dataset {
     pub fn vocab_size(&self) -> usize {
         match &self.source {
             Source::Prepared(corpus) => corpus.manifest().vocab_size,
+            Source::Mixture(sources) => sources[0].dataset.vocab_size(),
             Source::Synthetic(language) => language.vocab_size(),
         }
     }
@@ -95,16 +136,14 @@ impl Dataset {
     pub fn hash(&self) -> Hash {
         match &self.source {
             Source::Prepared(corpus) => corpus.manifest().dataset_hash(),
+            Source::Mixture(sources) => mixture_hash(sources),
             Source::Synthetic(language) => language.hash(),
         }
     }
 
     /// The loss in nats per token that no model can get below on average, if it is known.
     pub fn entropy_floor(&self) -> Option<f64> {
-        match &self.source {
-            Source::Prepared(_) => None,
-            Source::Synthetic(language) => Some(language.entropy()),
-        }
+        self.synthetic().map(SyntheticLanguage::entropy)
     }
 
     /// The loss in nats per token that the best possible model has on the first `count` held-out
@@ -119,8 +158,9 @@ impl Dataset {
     }
 
     /// Bytes of text that a model predicts in the first `count` held-out sequences, excluding
-    /// end-of-document tokens.
+    /// end-of-document tokens. 0 for a mixture, whose sources are evaluated separately.
     pub fn heldout_bytes(&self, count: u64, seq_len: usize) -> Result<u64, DataError> {
+        let count = if self.sources().is_empty() { count } else { 0 };
         let (mut bytes, end) = (0, self.end_of_text());
         for index in 0..count {
             let tokens = self.heldout_sequence(index, seq_len)?;
@@ -139,6 +179,9 @@ impl Dataset {
         self.check(seq_len)?;
         Ok(match &self.source {
             Source::Prepared(corpus) => corpus.split().num_train(seq_len as u64),
+            Source::Mixture(all) => {
+                return all.iter().map(|it| it.dataset.num_train_sequences(seq_len)).sum();
+            }
             Source::Synthetic(_) => SyntheticLanguage::NUM_TRAIN,
         })
     }
@@ -148,6 +191,7 @@ impl Dataset {
         self.check(seq_len)?;
         Ok(match &self.source {
             Source::Prepared(corpus) => corpus.split().num_heldout(seq_len as u64),
+            Source::Mixture(all) => return all.iter().map(|it| it.dataset.num_heldout(seq_len)).sum(),
             Source::Synthetic(_) => SyntheticLanguage::NUM_HELDOUT,
         })
     }
@@ -163,6 +207,10 @@ impl Dataset {
             Source::Prepared(corpus) => {
                 let start = corpus.split().train_start(index, seq_len as u64);
                 corpus.read(start, &mut tokens)?;
+            }
+            Source::Mixture(sources) => {
+                let (dataset, index) = find(sources, index, |it| it.num_train_sequences(seq_len))?;
+                return dataset.train_sequence(index, seq_len);
             }
             Source::Synthetic(language) => language.sequence(index, &mut tokens),
         }
@@ -181,6 +229,10 @@ impl Dataset {
                 let start = corpus.split().heldout_start(index, seq_len as u64);
                 corpus.read(start, &mut tokens)?;
             }
+            Source::Mixture(sources) => {
+                let (dataset, index) = find(sources, index, |it| it.num_heldout(seq_len))?;
+                return dataset.heldout_sequence(index, seq_len);
+            }
             Source::Synthetic(language) => {
                 language.sequence(SyntheticLanguage::NUM_TRAIN + index, &mut tokens);
             }
@@ -192,6 +244,7 @@ impl Dataset {
     pub fn decode(&self, tokens: &[u32]) -> Result<String, DataError> {
         match &self.source {
             Source::Prepared(corpus) => corpus.tokenizer().decode(tokens),
+            Source::Mixture(sources) => sources[0].dataset.decode(tokens),
             Source::Synthetic(language) => Ok(language.decode(tokens)),
         }
     }
@@ -200,6 +253,7 @@ impl Dataset {
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, DataError> {
         match &self.source {
             Source::Prepared(corpus) => corpus.tokenizer().encode(text),
+            Source::Mixture(sources) => sources[0].dataset.encode(text),
             Source::Synthetic(language) => language.encode(text),
         }
     }
@@ -208,6 +262,7 @@ impl Dataset {
     pub fn end_of_text(&self) -> u32 {
         match &self.source {
             Source::Prepared(corpus) => corpus.tokenizer().end_of_text(),
+            Source::Mixture(sources) => sources[0].dataset.end_of_text(),
             Source::Synthetic(_) => SyntheticLanguage::END,
         }
     }
@@ -228,6 +283,22 @@ impl Dataset {
             _ => Ok(()),
         }
     }
+}
+
+/// The source of a mixture that has sequence `index`, and the sequence's index in it.
+fn find(
+    sources: &[MixtureSource],
+    mut index: u64,
+    count: impl Fn(&Dataset) -> Result<u64, DataError>,
+) -> Result<(&Dataset, u64), DataError> {
+    let mut rest = sources;
+    while let [first, others @ ..] = rest
+        && !others.is_empty()
+        && let Some(beyond) = index.checked_sub(count(&first.dataset)?)
+    {
+        (rest, index) = (others, beyond);
+    }
+    Ok((&rest[0].dataset, index))
 }
 
 /// The tokens of some sequences.
@@ -252,7 +323,8 @@ impl Batch {
 /// The order of the training sequences of a run.
 ///
 /// Global position `p = step * batch_sequences + i` is in epoch `p / n`, where `n` is the number of
-/// training sequences. It reads the sequence at `p % n` in the epoch's [`Permutation`].
+/// training sequences. It reads the sequence at `p % n` in the epoch's [`Permutation`]. In a
+/// mixture each source has its own epochs, and `p` counts only the positions that read it.
 #[derive(Clone, Debug)]
 pub struct Loader {
     dataset: Arc<Dataset>,
@@ -261,6 +333,9 @@ pub struct Loader {
     batch_sequences: usize,
     num_train: u64,
     num_heldout: u64,
+    /// The weight and the number of training sequences of each source, even if there is only one.
+    weights: Vec<u32>,
+    counts: Vec<u64>,
     /// A step, and the position of its first sequence.
     start: (u64, u64),
 }
@@ -270,7 +345,7 @@ impl Loader {
     /// per step.
     pub fn new(
         dataset: Arc<Dataset>,
-        seed: u64,
+        mut seed: u64,
         seq_len: usize,
         batch_sequences: usize,
     ) -> Result<Self, DataError> {
@@ -280,8 +355,27 @@ impl Loader {
             let (key, value) = ("batch_sequences", batch_sequences as u64);
             return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" });
         }
+        let (mut weights, mut counts) = (vec![1], vec![num_train]);
+        if let sources @ [_, ..] = dataset.sources() {
+            weights = sources.iter().map(|source| source.weight).collect();
+            let count = |source: &MixtureSource| source.dataset.num_train_sequences(seq_len);
+            counts = sources.iter().map(count).collect::<Result<_, _>>()?;
+            // If a federation lowers a weight, that source's count falls back. In the same order it
+            // would read again what it has just read.
+            seed ^= u64::from_le_bytes(std::array::from_fn(|i| dataset.hash().0[i]));
+        }
         let start = (0, 0);
-        Ok(Self { dataset, seed, seq_len, batch_sequences, num_train, num_heldout, start })
+        Ok(Self {
+            dataset,
+            seed,
+            seq_len,
+            batch_sequences,
+            num_train,
+            num_heldout,
+            weights,
+            counts,
+            start,
+        })
     }
 
     /// The same order, but step `step` is the first one and begins with the sequence at `position`.
@@ -292,6 +386,11 @@ impl Loader {
     /// The dataset.
     pub fn dataset(&self) -> &Arc<Dataset> {
         &self.dataset
+    }
+
+    /// Predictions per sequence.
+    pub fn seq_len(&self) -> usize {
+        self.seq_len
     }
 
     /// Number of training sequences in an epoch.
@@ -321,6 +420,13 @@ impl Loader {
 
     /// The index of the training sequence at place `i` of a step's batch.
     pub fn sequence_at(&self, step: u64, i: usize) -> Result<u64, DataError> {
+        let (source, index) = self.source_at(step, i)?;
+        Ok(self.counts[..source].iter().sum::<u64>() + index)
+    }
+
+    /// The source of that sequence (0 without a mixture), and its index there, by which
+    /// [`Corpus::prove`] knows it.
+    pub fn source_at(&self, step: u64, i: usize) -> Result<(usize, u64), DataError> {
         let (first_step, first) = self.start;
         let position = step
             .checked_sub(first_step)
@@ -333,8 +439,11 @@ impl Loader {
             count: self.batch_sequences as u64,
         };
         let position = position.ok_or_else(|| missing(i as u64))?;
-        let (epoch, place) = (position / self.num_train, position % self.num_train);
-        Permutation::new(self.num_train, self.seed, epoch).get(place).ok_or_else(|| missing(place))
+        let (source, position) = interleave(&self.weights, position);
+        let count = self.counts[source];
+        let (epoch, place) = (position / count, position % count);
+        let index = Permutation::new(count, self.seed, epoch).get(place);
+        Ok((source, index.ok_or_else(|| missing(place))?))
     }
 
     /// Held-out sequence `index`, `(1, seq_len)`.

@@ -1,7 +1,7 @@
 //! Datasets: tokenization, sharding, loading, and inclusion proofs.
 //!
-//! [`prepare()`] turns text into a directory of token shards. [`Dataset`] opens one, or generates
-//! the synthetic language. [`Loader`] selects the sequences of each training step.
+//! [`prepare()`] turns text into a directory of token shards. [`Dataset`] opens one or a mixture of
+//! several, or generates the synthetic language. [`Loader`] selects the sequences of each step.
 
 mod assignment;
 mod attribution;
@@ -14,6 +14,7 @@ mod input;
 mod left_out;
 mod loader;
 mod manifest;
+mod mixture;
 mod permutation;
 mod prepare;
 mod proof;
@@ -38,6 +39,7 @@ pub use error::DataError;
 pub use left_out::{LeftOut, MaxBadRecords};
 pub use loader::{Batch, Config, Dataset, Loader};
 pub use manifest::{Manifest, ShardEntry};
+pub use mixture::{MixtureSource, WeightedDir};
 pub use permutation::Permutation;
 pub use prepare::{Options, PrepareProgress, PrepareStage, ProgressFn, prepare};
 pub use proof::{InvalidProof, MAX_PROOF_BYTES, ProvenSequence, Subset, check_proof};

@@ -51,6 +51,8 @@ pub struct Options {
     pub shard_tokens: u64,
     /// Tokens per block, see [`SplitRule`]. Default none: depends on the size of the corpus.
     pub block_tokens: Option<u64>,
+    /// Sequences of this length must fit into a block, unless `block_tokens` is set. Default 0.
+    pub seq_len: u64,
     /// One in this many blocks is held out. Default 64.
     pub heldout_one_in: u64,
     /// Key for the choice of held-out blocks. Default 1.
@@ -72,6 +74,7 @@ impl Default for Options {
             sign: None,
             shard_tokens: 1 << 26,
             block_tokens: None,
+            seq_len: 0,
             heldout_one_in: 64,
             seed: 1,
         }
@@ -195,8 +198,8 @@ fn manifest(
     key: Option<&SigningKey>,
 ) -> Result<Manifest, DataError> {
     let tokens = shards.iter().map(|s| s.tokens).sum();
-    let block_tokens =
-        options.block_tokens.unwrap_or_else(|| SplitRule::default_block_tokens(tokens));
+    let default = SplitRule::default_block_tokens(tokens).max(options.seq_len.saturating_add(1));
+    let block_tokens = options.block_tokens.unwrap_or(default);
     let mut manifest = Manifest {
         version: Manifest::VERSION,
         root: None,

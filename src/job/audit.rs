@@ -302,8 +302,9 @@ pub(super) fn open_replay(
     receipts: &Receipts,
 ) -> Result<(Plan, Loader), Error> {
     let dims = config.model.dims()?;
-    if let Some(dir) = config.data.dir.as_ref().filter(|dir| !dir.exists()) {
-        let reason = format!("{} does not exist; pass --set data.dir=DIR", dir.display());
+    if let Some(dir) = config.data.dirs().find(|dir| !dir.exists()) {
+        let set = if config.data.dir.is_some() { "data.dir=DIR" } else { "data.mixture=[...]" };
+        let reason = format!("{} does not exist; pass --set {set}", dir.display());
         return Err(Error::invalid("data.dir", reason));
     }
     let dataset = Arc::new(Dataset::open(&config.data, dims.vocab)?);

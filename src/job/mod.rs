@@ -61,7 +61,7 @@ pub use crate::audit::{
 pub use crate::backend::{Config as DeviceConfig, DeviceKind};
 pub use crate::config::{Error as ConfigError, RunConfig};
 pub use crate::crypto::Hash;
-pub use crate::metrics::{EvalRecord, StepRecord};
+pub use crate::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 pub use crate::model::{DecodingRequest, Dims, Sampling};
 pub use crate::train::{
     Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal, TrainEvent,

@@ -134,7 +134,7 @@ impl Start {
         };
         // This includes a tokenizer that an import only kept.
         let has_tokenizer = manifest.files.iter().any(|file| file.name.ends_with(TOKENIZER_FILE));
-        if self.config.data.dir.is_some() || !has_tokenizer {
+        if self.config.data.first_dir().is_some() || !has_tokenizer {
             return Ok(());
         }
         let name = run.display().to_string();

@@ -16,7 +16,7 @@ use super::{
 use crate::config::RunConfig;
 use crate::crypto::Hash;
 use crate::data::{Dataset, Loader, PASSAGE, RepeatedText};
-use crate::metrics::RunDir;
+use crate::metrics::{RunDir, SourceEvalRecord};
 use crate::model::Dims;
 use crate::ops::Kernels;
 use crate::parallel::Placement;
@@ -92,6 +92,8 @@ pub struct JobOutcome {
     pub loss: Option<f64>,
     /// This job's last evaluation on held-out data.
     pub evaluation: Option<Evaluation>,
+    /// The same for each dataset of a mixture.
+    pub source_evaluations: Vec<SourceEvalRecord>,
     /// The hash of the final weights and optimizer state.
     pub state_hash: Hash,
     /// The directory of the last checkpoint.
@@ -243,6 +245,7 @@ impl Job {
             step: run.trainer.steps_done(),
             loss: run.last_loss,
             evaluation: run.evaluation,
+            source_evaluations: run.source_evaluations,
             state_hash: run.state_hash,
             checkpoint: run.checkpoint,
             trainer: run.trainer,
@@ -271,7 +274,7 @@ fn open_dataset(
     }
     let vocab = config.model.dims()?.vocab;
     let dataset = Dataset::open(&config.data, vocab)?;
-    if let (Some(checkpoint), Some(dir)) = (start.parent_checkpoint(), &config.data.dir) {
+    if let (Some(checkpoint), Some(dir)) = (start.parent_checkpoint(), config.data.first_dir()) {
         check_tokenizer_of(checkpoint, &dataset, dir)?;
     }
     check_vocab(vocab, &dataset)?;
@@ -295,6 +298,10 @@ fn fit_privacy(
     if kernels.is_gpu() {
         let reason = "private training runs on CPUs only; set device.kind = \"cpu\"";
         return Err(Error::invalid("privacy.epsilon", reason));
+    }
+    if !dataset.sources().is_empty() {
+        let reason = "private training samples all sequences alike; prepare one dataset of them";
+        return Err(Error::invalid("data.mixture", reason));
     }
     start.fit_noise(config, dataset)?;
     // Duplicated text is less private than epsilon implies.

@@ -14,6 +14,6 @@ mod tensorboard;
 pub use config::Config;
 pub use dir::{DeviceRecord, RunDir};
 pub use log::{StepLog, last_eval_step, read_json_line};
-pub use record::{EvalRecord, MetricsRecord, StepRecord};
+pub use record::{EvalRecord, MetricsRecord, SourceEvalRecord, StepRecord};
 pub use tail::{FileChange, NewLines, TailReader};
 pub use tensorboard::EventFile;

@@ -6,13 +6,15 @@
 use serde::{Deserialize, Deserializer, Serialize};
 
 /// One line: a JSON object, tagged by `kind`.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum MetricsRecord {
     /// An optimizer step.
     Step(StepRecord),
     /// An evaluation on held-out data.
     Eval(EvalRecord),
+    /// The part of the next evaluation that is about one dataset of a mixture.
+    SourceEval(SourceEvalRecord),
     /// A line of a later version. It is never written.
     #[serde(other)]
     Unknown,
@@ -80,6 +82,22 @@ pub struct EvalRecord {
     pub eval_ms: f64,
 }
 
+/// An evaluation on the held-out data of one dataset of a mixture.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SourceEvalRecord {
+    /// Steps done before it.
+    pub step: u64,
+    /// The dataset's number in the mixture and the name of its directory, such as `0-books`.
+    pub source: String,
+    /// Mean loss in nats.
+    #[serde(deserialize_with = "number")]
+    pub loss: f64,
+    /// The same in bits per byte of the text, if there is text.
+    pub bits_per_byte: Option<f64>,
+    /// Tokens it was computed on.
+    pub eval_tokens: u64,
+}
+
 impl Default for StepRecord {
     /// Nothing is known.
     fn default() -> Self {
@@ -134,14 +152,15 @@ impl MetricsRecord {
         match self {
             Self::Step(step) => step.step,
             Self::Eval(eval) => eval.step,
+            Self::SourceEval(eval) => eval.step,
             Self::Unknown => 0,
         }
     }
 
     /// Its values by TensorBoard tag; the part before a slash is the group.
-    pub fn scalars(&self) -> Vec<(&'static str, f64)> {
+    pub fn scalars(&self) -> Vec<(String, f64)> {
         let known = |name, x: Option<f64>| x.map(|x| (name, x));
-        match self {
+        let scalars: Vec<(&str, f64)> = match self {
             Self::Step(step) => [
                 Some(("train/loss", step.loss)),
                 Some(("train/learning_rate", step.lr)),
@@ -167,8 +186,10 @@ impl MetricsRecord {
             .into_iter()
             .flatten()
             .collect(),
+            Self::SourceEval(eval) => return vec![(format!("eval_loss/{}", eval.source), eval.loss)],
             Self::Unknown => Vec::new(),
-        }
+        };
+        scalars.into_iter().map(|(tag, value)| (tag.to_owned(), value)).collect()
     }
 }
 

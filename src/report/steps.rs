@@ -35,7 +35,7 @@ impl Steps {
                     all.evals.push((eval, tokens as f64, seconds));
                     seconds += eval.seconds();
                 }
-                MetricsRecord::Unknown => {}
+                MetricsRecord::SourceEval(_) | MetricsRecord::Unknown => {}
             }
         }
         if all.steps.is_empty() {

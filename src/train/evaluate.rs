@@ -4,6 +4,7 @@ use super::Error;
 use super::signals::{StopReasons, StopSignal};
 use crate::collective::Communicator;
 use crate::data::{Batch, Loader};
+use crate::metrics::SourceEvalRecord;
 use crate::model;
 use crate::model::{ActivationMode, Activations, NeuroLlm};
 use crate::ops::{Kernels, elementwise};
@@ -52,8 +53,56 @@ pub enum EvalOutcome {
 ///
 /// The data-parallel ranks take sequences round-robin; `losses` returns the per-token losses of
 /// one, on every pipeline stage. All ranks then add all losses in order, so the result equals that
-/// of a single rank.
+/// of a single rank. For a mixture, see [`evaluate_sources`].
 pub fn evaluate(
+    loader: &Loader,
+    sequences: u64,
+    mesh: &Mesh,
+    stop: &StopSignal,
+    losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
+) -> Result<EvalOutcome, Error> {
+    Ok(evaluate_sources(loader, sequences, mesh, stop, losses)?.0)
+}
+
+/// Like [`evaluate`], and also returns a record for each source of a mixture, at step 0. Each
+/// source is evaluated on `sequences` of its own, and the overall loss is their weighted mean.
+pub fn evaluate_sources(
+    loader: &Loader,
+    sequences: u64,
+    mesh: &Mesh,
+    stop: &StopSignal,
+    losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
+) -> Result<(EvalOutcome, Vec<SourceEvalRecord>), Error> {
+    let (sources, mut records) = (loader.dataset().sources(), Vec::new());
+    if sources.is_empty() {
+        return Ok((evaluate_dataset(loader, sequences, mesh, stop, losses)?, records));
+    }
+    let (mut all, mut weights) = (Evaluation { loss: 0.0, tokens: 0, sequences: 0 }, 0.0);
+    for source in sources {
+        let own = Loader::new(source.dataset.clone(), 0, loader.seq_len(), 1)?;
+        let found = match evaluate_dataset(&own, sequences, mesh, stop, losses)? {
+            EvalOutcome::Done(found) => found,
+            EvalOutcome::NoHeldout => continue,
+            stopped @ EvalOutcome::Stopped(_) => return Ok((stopped, Vec::new())),
+        };
+        weights += f64::from(source.weight);
+        all.loss += f64::from(source.weight) * found.loss;
+        all.tokens += found.tokens;
+        all.sequences += found.sequences;
+        let text_bytes = source.dataset.heldout_bytes(found.sequences, loader.seq_len())?;
+        records.push(SourceEvalRecord {
+            step: 0,
+            source: source.name.clone(),
+            loss: found.loss,
+            bits_per_byte: found.bits_per_byte(text_bytes),
+            eval_tokens: found.tokens,
+        });
+    }
+    all.loss /= weights;
+    Ok((if records.is_empty() { EvalOutcome::NoHeldout } else { EvalOutcome::Done(all) }, records))
+}
+
+fn evaluate_dataset(
     loader: &Loader,
     sequences: u64,
     mesh: &Mesh,
@@ -108,7 +157,7 @@ fn gather(
     Ok((StopReasons(reasons), losses))
 }
 
-/// [`evaluate`] of a whole model on one rank.
+/// [`evaluate_sources`] of a whole model on one rank.
 pub fn evaluate_model(
     kernels: &dyn Kernels,
     model: &NeuroLlm,
@@ -116,7 +165,7 @@ pub fn evaluate_model(
     sequences: u64,
     seq_len: usize,
     stop: &StopSignal,
-) -> Result<Option<Evaluation>, Error> {
+) -> Result<Option<(Evaluation, Vec<SourceEvalRecord>)>, Error> {
     // One sequence at a time: larger batches are hardly faster and need more memory.
     let (extent, activation_mode) = ((1, seq_len), ActivationMode::ForwardOnly);
     let mut acts =
@@ -128,8 +177,8 @@ pub fn evaluate_model(
         elementwise::copy(kernels, ViewMut::from_slice(&mut losses, &shape), acts.losses().view())?;
         Ok(losses)
     };
-    match evaluate(loader, sequences, &Mesh::single(1), stop, &mut losses)? {
-        EvalOutcome::Done(found) => Ok(Some(found)),
-        EvalOutcome::NoHeldout | EvalOutcome::Stopped(_) => Ok(None),
+    match evaluate_sources(loader, sequences, &Mesh::single(1), stop, &mut losses)? {
+        (EvalOutcome::Done(found), sources) => Ok(Some((found, sources))),
+        (EvalOutcome::NoHeldout | EvalOutcome::Stopped(_), _) => Ok(None),
     }
 }

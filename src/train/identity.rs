@@ -61,6 +61,7 @@ const PART_ONLY_IN_TC: &[(&str, &str)] = &[
 const COVERED_BY_CONTENT: &[(&str, &str)] = &[
     ("model.preset", "the model's dimensions"),
     ("data.dir", "the hash of the data"),
+    ("data.mixture", "the hash of the data"),
     ("data.synthetic_seed", "the hash of the data"),
 ];
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::evaluate::{EvalOutcome, Evaluation, evaluate};
+use super::evaluate::{EvalOutcome, Evaluation, evaluate_sources};
 use super::loss_spike::SpikeDecision;
 use super::memory::MemoryGauge;
 use super::observer::{Observer, TrainEvent};
@@ -49,6 +49,8 @@ pub struct RunOutcome {
     pub last_loss: Option<f64>,
     /// The last evaluation that was done here.
     pub evaluation: Option<Evaluation>,
+    /// The same for each dataset of a mixture.
+    pub source_evaluations: Vec<metrics::SourceEvalRecord>,
     /// Whether its loss was flat at the end, according to [`RunSetup::loss_trend`].
     pub is_flat: bool,
 }
@@ -88,7 +90,7 @@ struct RunLoop<'a, 'o> {
     /// The stop requests of all ranks so far.
     stop: StopReasons,
     last_loss: Option<f64>,
-    evaluation: Option<Evaluation>,
+    evaluation: Option<(Evaluation, Vec<metrics::SourceEvalRecord>)>,
 }
 
 impl<'a, 'o> RunLoop<'a, 'o> {
@@ -268,8 +270,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         let started = Instant::now();
         let (setup, trainer) = (&self.setup, &mut self.trainer);
         let mut losses = |batch: &Batch| trainer.losses(batch);
-        let found =
-            evaluate(setup.loader, train.eval_sequences, &setup.mesh, &setup.stop, &mut losses)?;
+        let RunSetup { loader, mesh, stop, .. } = setup;
+        let (found, mut sources) =
+            evaluate_sources(loader, train.eval_sequences, mesh, stop, &mut losses)?;
         let found = match found {
             EvalOutcome::Done(found) => found,
             EvalOutcome::NoHeldout => return Ok(()),
@@ -278,7 +281,9 @@ impl<'a, 'o> RunLoop<'a, 'o> {
                 return Ok(());
             }
         };
-        self.evaluation = Some(found);
+        sources.iter_mut().for_each(|source| source.step = step);
+        self.evaluation = Some((found, sources.clone()));
+        sources.into_iter().try_for_each(|it| self.append(&MetricsRecord::SourceEval(it)))?;
         let (dataset, seq_len) = (self.setup.loader.dataset(), self.setup.plan.train.seq_len);
         let text_bytes = dataset.heldout_bytes(found.sequences, seq_len)?;
         let record = EvalRecord {
@@ -345,7 +350,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             trainer: self.trainer,
             checkpoint,
             last_loss: self.last_loss,
-            evaluation: self.evaluation,
+            evaluation: self.evaluation.as_ref().map(|(all, _)| *all),
+            source_evaluations: self.evaluation.map_or_else(Vec::new, |(_, sources)| sources),
             is_flat,
         })
     }

@@ -38,7 +38,7 @@ impl History {
                 self.held_out.push(eval.step as f64, eval.loss);
                 self.evaluated = Some(eval);
             }
-            MetricsRecord::Unknown => {}
+            MetricsRecord::SourceEval(_) | MetricsRecord::Unknown => {}
         }
     }
 

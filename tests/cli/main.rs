@@ -20,6 +20,7 @@ mod killed_ranks;
 mod launch;
 mod library;
 mod mistakes;
+mod mixture;
 mod model_handle;
 mod old_run;
 mod plan;

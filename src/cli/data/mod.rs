@@ -2,7 +2,7 @@
 
 mod bar;
 mod key;
-mod prepare;
+pub mod prepare;
 mod prove;
 mod show;
 mod verify;

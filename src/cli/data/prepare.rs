@@ -100,9 +100,16 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         sign: args.sign.clone(),
         shard_tokens: args.shard_tokens,
         block_tokens: args.block_tokens,
+        seq_len: 0,
         heldout_one_in: args.heldout_one_in,
         seed: args.seed,
     };
+    print_result(&prepare(&args.inputs, &args.out, &options)?, &args.out, out)?;
+    Ok(CommandStatus::Done)
+}
+
+/// Prepares a dataset, and shows the progress.
+pub fn prepare(inputs: &[PathBuf], dir: &Path, options: &Options) -> Result<Manifest, Failure> {
     let printer = Printer { bar: bytes_bar(), begun: Instant::now(), current: Mutex::default() };
     let prepared = thread::scope(|scope| {
         let (running, ended) = mpsc::channel::<()>();
@@ -111,15 +118,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             scope.spawn(|| printer.print_lines(ended));
         }
         let show = |progress| printer.show(progress);
-        let prepared = data::prepare(&args.inputs, &args.out, &options, &show);
+        let prepared = data::prepare(inputs, dir, options, &show);
         drop(running);
         prepared
     });
     if let Some(bar) = &printer.bar {
         bar.finish_and_clear();
     }
-    print_result(&prepared?, &args.out, out)?;
-    Ok(CommandStatus::Done)
+    Ok(prepared?)
 }
 
 /// Shows progress: a bar on a terminal, elsewhere a line now and then.

@@ -224,7 +224,7 @@ mod tests {
     /// The job hash of a config with these settings, if they are valid.
     fn job_hash(sets: &[String]) -> Option<Hash> {
         let config = RunConfig::from_text("test", "", sets).ok()?;
-        let data = match &config.data.dir {
+        let data = match config.data.first_dir() {
             // Stands in for a directory with different data.
             Some(dir) => Hash::digest(Domain::Dataset, dir.to_str()?.as_bytes()),
             None => Dataset::open(&config.data, config.model.dims().ok()?.vocab).ok()?.hash(),
@@ -275,7 +275,7 @@ mod tests {
     const PRIVATE: &[&str] = &["numerics.profile=tc", "privacy.noise=2", "privacy.update_noise=3"];
 
     /// For any key, at least one of these is valid and not the default.
-    const VALUES: [&str; 14] = [
+    const VALUES: [&str; 15] = [
         "512",
         "true",
         "false",
@@ -288,6 +288,7 @@ mod tests {
         "1e6",
         "[0.5, 0.5]",
         "[1.0]",
+        "[{ dir = 'a', weight = 1 }]",
         "tiny",
         "avx2",
     ];

@@ -176,9 +176,10 @@ impl Model {
             let path = self.path().join(TOKENIZER_FILE);
             return Ok(TextCodec::Tokenizer(Box::new(Tokenizer::from_json(&path, json)?)));
         }
-        let synthetic = crate::data::Config { dir: None, ..self.config.data.clone() };
+        let synthetic_seed = self.config.data.synthetic_seed;
+        let synthetic = crate::data::Config { synthetic_seed, ..Default::default() };
         self.check_data(&Dataset::open(&synthetic, self.dims.vocab)?)?;
-        let language = SyntheticLanguage::new(self.dims.vocab, synthetic.synthetic_seed)?;
+        let language = SyntheticLanguage::new(self.dims.vocab, synthetic_seed)?;
         Ok(TextCodec::Synthetic(Box::new(language)))
     }
 
@@ -194,7 +195,7 @@ impl Model {
 
     /// Checks that the run has a dataset, or was trained on this version of the synthetic language.
     fn check_data(&self, dataset: &Dataset) -> Result<(), ModelError> {
-        if self.config.data.dir.is_some() {
+        if self.config.data.first_dir().is_some() {
             Ok(())
         } else if self.checkpoint.attachment(TOKENIZER_FILE)?.is_some() {
             Err(ModelError::NoDataset(self.path().to_owned()))

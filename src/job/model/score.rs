@@ -9,6 +9,7 @@ use crate::config::RunConfig;
 use crate::data;
 use crate::data::{Dataset, Loader, Tokenizer};
 use crate::export::TOKENIZER_FILE;
+use crate::metrics::SourceEvalRecord;
 use crate::model::{ActivationMode, Activations, MicroBatch};
 use crate::ops::elementwise;
 use crate::tensor::ViewMut;
@@ -47,10 +48,12 @@ pub struct EvalOptions {
 }
 
 /// The result of [`Model::evaluate`].
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct EvalReport {
     /// The loss, and how many tokens and sequences it covers.
     pub evaluation: Evaluation,
+    /// The same for each dataset of a mixture, whose loss is their weighted mean.
+    pub sources: Vec<SourceEvalRecord>,
     /// The number of held-out sequences in the dataset.
     pub heldout_sequences: u64,
     /// The loss in bits per byte of text, which does not depend on the tokenizer.
@@ -107,11 +110,11 @@ impl Model {
         if options.data.is_none() {
             self.check_data(&dataset)?;
         }
-        if let Some(dir) = &config.dir {
+        if let Some(dir) = config.first_dir() {
             let trained_on = self.checkpoint.manifest().plan.get("data");
             let has_changed = trained_on.is_some_and(|hash| *hash != dataset.hash().to_string());
             if options.data.is_none() && has_changed {
-                return Err(ModelError::DatasetChanged(dir.clone()));
+                return Err(ModelError::DatasetChanged(dir.to_owned()));
             }
             check_tokenizer_of(self.path(), &dataset, dir)?;
         }
@@ -119,7 +122,8 @@ impl Model {
         let (kernels, model) = (self.kernels.as_ref(), self.load(seq_len)?);
         let (sequences, stop) = (options.sequences.unwrap_or(u64::MAX), StopSignal::new());
         let evaluation = evaluate_model(kernels, &model, &loader, sequences, seq_len, &stop)?;
-        let evaluation = evaluation.ok_or(ModelError::NoHeldout)?;
+        let (evaluation, mut sources) = evaluation.ok_or(ModelError::NoHeldout)?;
+        sources.iter_mut().for_each(|source| source.step = self.step());
         if self.config.privacy.is_on() {
             tracing::warn!(
                 "the model is private, but its loss is not: it reveals information about the \
@@ -129,6 +133,7 @@ impl Model {
         let text_bytes = dataset.heldout_bytes(evaluation.sequences, seq_len)?;
         Ok(EvalReport {
             evaluation,
+            sources,
             heldout_sequences: loader.num_heldout(),
             bits_per_byte: evaluation.bits_per_byte(text_bytes),
             entropy_floor: dataset.heldout_floor(evaluation.sequences, seq_len)?,
@@ -147,7 +152,7 @@ pub fn check_tokenizer_of(
         let manifest = saved.manifest();
         let config = RunConfig::from_text("its run config", &manifest.config, &[])?;
         // A model imported without a tokenizer may know these tokens, until it has been trained.
-        if config.data.dir.is_some() || manifest.progress.step == 0 {
+        if config.data.first_dir().is_some() || manifest.progress.step == 0 {
             return Ok(());
         }
         return Err(ModelError::SyntheticVocabulary(dir.to_owned(), checkpoint.to_owned()));

@@ -37,8 +37,9 @@ impl EventFile {
     }
 
     /// Appends values of `step`, by their names, visible to readers at once.
-    pub fn append(&mut self, step: u64, scalars: &[(&str, f64)]) -> io::Result<()> {
-        self.write(&event::scalars(seconds()?, step, scalars))
+    pub fn append(&mut self, step: u64, scalars: &[(impl AsRef<str>, f64)]) -> io::Result<()> {
+        let scalars = Vec::from_iter(scalars.iter().map(|(tag, value)| (tag.as_ref(), *value)));
+        self.write(&event::scalars(seconds()?, step, &scalars))
     }
 
     fn write(&mut self, event: &[u8]) -> io::Result<()> {
