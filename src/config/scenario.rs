@@ -36,7 +36,7 @@ pub(super) const SCENARIO_SECTIONS: &[Section] = &[
 pub struct ScenarioFile {
     pub(super) name: String,
     pub(super) text: String,
-    defaults: Vec<&'static str>,
+    defaults: Vec<String>,
 }
 
 impl ScenarioFile {
@@ -58,8 +58,8 @@ impl ScenarioFile {
     }
 
     /// Adds a command's built-in defaults, as TOML, below the file and all earlier defaults.
-    pub fn with_defaults(mut self, text: &'static str) -> Self {
-        self.defaults.push(text);
+    pub fn with_defaults(mut self, text: &str) -> Self {
+        self.defaults.push(text.to_owned());
         self
     }
 

@@ -191,7 +191,9 @@ impl Dataset {
         self.check(seq_len)?;
         Ok(match &self.source {
             Source::Prepared(corpus) => corpus.split().num_heldout(seq_len as u64),
-            Source::Mixture(all) => return all.iter().map(|it| it.dataset.num_heldout(seq_len)).sum(),
+            Source::Mixture(all) => {
+                return all.iter().map(|it| it.dataset.num_heldout(seq_len)).sum();
+            }
             Source::Synthetic(_) => SyntheticLanguage::NUM_HELDOUT,
         })
     }

@@ -1,6 +1,7 @@
 //! The genesis file: the founding members, training job and rules of a federation.
 
 mod arithmetic;
+mod datasets;
 mod economics;
 mod forecast;
 mod growth;
@@ -20,7 +21,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::crypto::{Domain, Hash, PeerId};
-use crate::protocol::Economy;
+use crate::protocol::{BlobRef, Economy};
 use crate::train::Plan;
 use crate::validation::ValidationErrors;
 use crate::{aggregate, checkpoint, codec, data, diloco, model, optim, parallel, train};
@@ -71,6 +72,21 @@ pub struct FederationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub dataset: Option<Hash>,
+    /// The bundle of that dataset's files, which nodes fetch from each other. `genesis new` sets
+    /// it. Default: every member needs its own copy, and none can contribute data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
+    pub data_bundle: Option<BlobRef>,
+    /// The bundle of the weights with which training starts. `genesis new --from` sets it. Default:
+    /// random weights.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
+    pub initial_weights: Option<BlobRef>,
+    /// The bundle of that model's other files, such as its license, which exports include. Default:
+    /// none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
+    pub model_files: Option<BlobRef>,
     /// The run ends when this many tokens have counted, from all members together. Default: what
     /// the founders read in `train.steps` steps of one batch each.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -151,6 +167,9 @@ impl Default for FederationConfig {
             name: "federation".into(),
             seed: 1,
             dataset: None,
+            data_bundle: None,
+            initial_weights: None,
+            model_files: None,
             tokens: None,
             byzantine_fraction: None,
             admission: Admission::default(),

@@ -49,6 +49,8 @@ impl Genesis {
         let name = &self.federation.name;
         let reason = format!("{name:?} must have 1 to 64 letters, digits, `-`, `_`, `.`");
         errors.require(is_plain_name(name), "federation.name", reason);
+        let reason = "a federation starts with one dataset; add more with `node propose --data`";
+        errors.require(self.data.mixture.is_empty(), "data.mixture", reason);
         self.validate_members(&mut errors);
         errors.into_result()
     }

@@ -101,7 +101,7 @@ impl History {
         *slot = None;
         let records = exchanges.map(|exchange| self.require_closed(exchange));
         let exchanges = &records.collect::<Result<Vec<_>, _>>()?;
-        let (first, snapshot) = (snapshot, &self.snapshot_path(snapshot));
+        let (first, snapshot) = (snapshot, &self.base_path(setup, snapshot));
         let inputs = ReplayInputs { first, snapshot, exchanges, locate: &locate };
         *slot = OuterModel::load(setup, inputs, place, proceed)?;
         Ok(slot.is_some())
@@ -155,6 +155,14 @@ impl History {
         self.dir.join(SNAPSHOTS).join(format!("{exchange:012}"))
     }
 
+    /// The file from which a replay starts at an exchange: a snapshot, or the initial weights.
+    pub fn base_path(&self, setup: &OuterSetup, exchange: u64) -> PathBuf {
+        match setup.initial_weights.filter(|_| exchange == 0) {
+            Some(bundle) => self.bundle_dir(bundle).join(super::WEIGHTS_FILE),
+            None => self.snapshot_path(exchange),
+        }
+    }
+
     /// Where the update with this hash belongs.
     pub fn update_path(&self, hash: Hash) -> PathBuf {
         self.dir.join(UPDATES).join(hash.to_string())
@@ -174,7 +182,7 @@ impl History {
 }
 
 /// Reads at most `max_bytes` of a file. `None` if it is absent, or was removed meanwhile.
-fn read(path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error> {
+pub(super) fn read(path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| {
         bytes.try_reserve_exact(file.metadata()?.len().min(max_bytes) as usize)?;
@@ -188,7 +196,7 @@ fn read(path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error> {
 }
 
 /// Atomically makes `to` a hard link to `from`, or a copy on file systems without links.
-fn link(from: &Path, to: &Path) -> Result<(), Error> {
+pub(super) fn link(from: &Path, to: &Path) -> Result<(), Error> {
     let draft = files::draft_path(to);
     remove(&draft)?;
     let copy = |_| fs::copy(from, &draft).and_then(|_| File::open(&draft)?.sync_all());
@@ -198,7 +206,7 @@ fn link(from: &Path, to: &Path) -> Result<(), Error> {
     Ok(linked.map_err(files::Error::new("write", to))?)
 }
 
-fn remove(path: &Path) -> Result<(), Error> {
+pub(super) fn remove(path: &Path) -> Result<(), Error> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(files::Error::new("remove", path)(error).into())

@@ -68,6 +68,15 @@ pub enum Error {
         /// The memory that is free.
         free_mib: u64,
     },
+    /// The index of a bundle is malformed or too long.
+    #[error("its list of files is malformed, or has more than about 60,000 entries")]
+    InvalidIndex,
+    /// This file cannot be part of a bundle.
+    #[error(
+        "the file {0:?} cannot be shared: its name is not plain, or it is above 64 MiB (1 TiB for \
+         shards and weights)"
+    )]
+    InvalidBundleFile(String),
     /// A file cannot be read or written.
     #[error(transparent)]
     Files(#[from] files::Error),

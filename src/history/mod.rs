@@ -6,17 +6,21 @@
 //! snapshot ([`OuterSetup::stream`]), and so never holds a model. Each rank of a trainer or an
 //! auditor keeps its own slice in an [`OuterModel`].
 
+mod bundle;
 mod directory;
 mod error;
 mod exchange;
+mod initial_weights;
 mod outer_model;
 mod replay;
 mod setup;
 mod snapshot;
 
+pub use bundle::{Bundle, BundleFile, BundleState};
 pub use directory::History;
 pub use error::Error;
 pub use exchange::{OuterStep, verify_blob};
+pub use initial_weights::{WEIGHTS_FILE, write_initial_weights};
 pub use outer_model::{OuterModel, SlabHashes};
 pub use replay::{ReplayInputs, StreamedStates};
 pub use setup::OuterSetup;

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::exchange::OpenExchange;
+use super::initial_weights::InitialWeights;
 use super::setup::slab_hash;
 use super::snapshot::SnapshotFile;
 use super::{Error, OuterSetup, OuterStep, SnapshotWriter};
@@ -16,9 +17,9 @@ use crate::validation::ValidationErrors;
 /// The files from which an outer state follows.
 #[derive(Clone, Copy)]
 pub struct ReplayInputs<'a> {
-    /// The exchange before which the snapshot was taken. 0: the initial state, which has no file.
+    /// The exchange before which the snapshot was taken. 0: the initial state.
     pub first: u64,
-    /// The snapshot.
+    /// The snapshot, or the initial weights unless they are random.
     pub snapshot: &'a Path,
     /// The exchanges from `first` on.
     pub exchanges: &'a [ClosedExchange],
@@ -48,6 +49,7 @@ pub(super) struct Replay<'a> {
 
 enum Base<'a> {
     Initial,
+    Trained(InitialWeights),
     Snapshot(SnapshotFile),
     Grown(Box<(Growth, SmallerModel<'a>)>),
 }
@@ -91,6 +93,9 @@ impl<'a> Replay<'a> {
             let file = SnapshotFile::open(setup, inputs.snapshot, inputs.first)?;
             let size = file.size;
             replay = Self::from_base(setup, Base::Snapshot(file), size, inputs.first);
+        } else if setup.initial_weights.is_some() {
+            replay.base =
+                Base::Trained(InitialWeights::open(inputs.snapshot, setup.format.dims(0))?);
         }
         for (closed, next) in inputs.exchanges.iter().zip(inputs.first..) {
             let (plan, size) = (&closed.plan, replay.size);
@@ -135,6 +140,10 @@ impl<'a> Replay<'a> {
             Base::Initial => {
                 let init = plan.initialization();
                 fill_initial_weight(format.dims(0), init, name, first, &mut out.weights);
+                out.momentum.fill(0.0);
+            }
+            Base::Trained(file) => {
+                file.read(name, first, &mut out.weights)?;
                 out.momentum.fill(0.0);
             }
             Base::Snapshot(file) => file.read(format, fragment, index, out)?,

@@ -7,7 +7,7 @@ use crate::aggregate::{Aggregator, RoundLimits};
 use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::Settings;
 use crate::genesis::{Genesis, UpdateFormat};
-use crate::protocol::ClosedExchange;
+use crate::protocol::{BlobRef, ClosedExchange};
 use crate::train::Plan;
 
 /// What defines a federation's outer states, without any weights. Clones are cheap.
@@ -17,6 +17,7 @@ pub struct OuterSetup {
     pub(super) aggregator: Aggregator,
     pub(super) format: Arc<UpdateFormat>,
     pub(super) plan: Arc<Plan>,
+    pub(super) initial_weights: Option<BlobRef>,
 }
 
 impl OuterSetup {
@@ -27,6 +28,7 @@ impl OuterSetup {
             aggregator: Aggregator::new(&genesis.aggregate),
             format: Arc::new(UpdateFormat::new(genesis).map_err(Error::Genesis)?),
             plan: Arc::new(plan.clone()),
+            initial_weights: genesis.federation.initial_weights,
         })
     }
 

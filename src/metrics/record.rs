@@ -186,7 +186,9 @@ impl MetricsRecord {
             .into_iter()
             .flatten()
             .collect(),
-            Self::SourceEval(eval) => return vec![(format!("eval_loss/{}", eval.source), eval.loss)],
+            Self::SourceEval(eval) => {
+                return vec![(format!("eval_loss/{}", eval.source), eval.loss)];
+            }
             Self::Unknown => Vec::new(),
         };
         scalars.into_iter().map(|(tag, value)| (tag.to_owned(), value)).collect()

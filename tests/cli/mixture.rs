@@ -78,7 +78,8 @@ fn a_mixture_resumes_on_other_ranks_and_reports_each_source() {
     assert!(whole.stdout.contains(&format!("1-two         {two:.4}")), "{}", whole.stdout);
     let metrics = fs::read_to_string(dir.join("whole/metrics.jsonl")).unwrap();
     assert!(metrics.contains(r#"{"kind":"source_eval","step":6,"source":"0-one""#), "{metrics}");
-    let files = fs::read_dir(dir.join("whole")).unwrap().flat_map(|it| fs::read(it.unwrap().path()));
+    let files =
+        fs::read_dir(dir.join("whole")).unwrap().flat_map(|it| fs::read(it.unwrap().path()));
     assert!(files.into_iter().any(|it| String::from_utf8_lossy(&it).contains("eval_loss/1-two")));
 
     // A mixture of one is that dataset, and a parent's `data.dir` yields to a mixture.

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
+use super::genesis_inputs::{FounderArgs, GivenSettings};
 use super::genesis_plan;
 use super::genesis_rounds::SlowestMember;
 use crate::cli::next::{command_line, next_commands};
@@ -12,9 +13,10 @@ use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis};
 use crate::crypto::PeerId;
-use crate::data::{Dataset, Manifest};
+use crate::data::Dataset;
 use crate::files;
-use crate::genesis::{Genesis, GenesisMember};
+use crate::genesis::{Admission, Genesis, GenesisMember};
+use crate::model::Dims;
 use crate::parallel::{RankMemory, RankPosition, TrainingJob};
 use crate::plot::{format_duration, format_si};
 use crate::protocol::ByzantineFraction;
@@ -30,7 +32,7 @@ pub enum Command {
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Show a federation's members, model and identity hash.
+    /// Show everything that the members of a federation agree to, and its identity hash.
     Show {
         /// The genesis file.
         #[arg(value_name = "FILE")]
@@ -43,7 +45,8 @@ pub enum Command {
 /// Arguments of `genesis new`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Example:
+Examples:
+  neuroshard genesis new federation.toml --dir member --from runs/books --data books/
   neuroshard genesis new federation.toml --set model.preset=tiny \\
       --member bern=KEY@130.92.0.7:4919 --member jena=KEY@141.35.0.9:4919
 Every member prints its KEY with `neuroshard node key --dir DIR`.")]
@@ -51,9 +54,11 @@ pub struct NewArgs {
     /// The file to write.
     #[arg(value_name = "FILE")]
     file: PathBuf,
+    #[command(flatten)]
+    founder: FounderArgs,
     /// A founding member: its name, its node's public key, and its public address and port. Can be
     /// repeated.
-    #[arg(long = "member", value_name = "NAME=KEY@ADDRESS:PORT", required = true)]
+    #[arg(long = "member", value_name = "NAME=KEY@ADDRESS:PORT", required_unless_present = "dir")]
     members: Vec<String>,
     /// A founder's training speed, in any unit. Stakes, and with them the weights of updates, are
     /// then proportional to it. Give it for all members or none; default: equal stakes.
@@ -75,41 +80,7 @@ pub struct NewArgs {
 /// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
-        Command::New(args) => {
-            if args.file.exists() {
-                let file = args.file.display();
-                return Err(
-                    format!("{file} already exists; remove it, or name another file").into()
-                );
-            }
-            let members = args.members.iter().map(|text| parse_member(text));
-            let members = with_stakes(members.collect::<Result<_, _>>()?, &args.compute)?;
-            let file = match &args.config {
-                Some(path) => ScenarioFile::read(path)?,
-                // Any error that no `--set` caused depends on the members.
-                None => ScenarioFile::from_text("the command line", ""),
-            };
-            let load = |defaults: &'static str, derived: &[String]| {
-                let file = with_members(file.clone().with_defaults(defaults), members.clone())?;
-                Ok::<_, Failure>(load_new_genesis(&file, &[derived, &args.overrides].concat())?)
-            };
-            let mut genesis = load("", &args.slowest.settings(load)?)?;
-            if let (None, Some(dir)) = (genesis.model.vocab, &genesis.data.dir) {
-                genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
-            }
-            if genesis.federation.dataset.is_none() {
-                // Lets a member with a different dataset find out before it trains.
-                let dims = genesis.model.dims()?;
-                let dataset = Dataset::open(&genesis.data, dims.vocab)?;
-                genesis.federation.dataset = Some(dataset.hash());
-            }
-            files::write_new(&args.file, &[genesis.to_toml().as_bytes()])?;
-            show(&genesis, out)?;
-            args.slowest.show(&genesis, out)?;
-            let file = args.file.display().to_string();
-            let node = command_line(["node", "--dir", "DIR", "--genesis", &file]);
-            next_commands(out, &[("start each member", node)])?;
-        }
+        Command::New(args) => new(args, out)?,
         Command::Check { file } => {
             let genesis = load(file)?;
             out.line(format_args!("{} is valid; federation {}", file.display(), genesis.hash()))?;
@@ -118,6 +89,45 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Plan(args) => genesis_plan::run(args, out)?,
     }
     Ok(CommandStatus::Done)
+}
+
+fn new(args: &NewArgs, out: &mut Stdout) -> Result<(), Failure> {
+    if args.file.exists() {
+        let file = args.file.display();
+        return Err(format!("{file} already exists; remove it, or name another file").into());
+    }
+    let members = args.founder.members(&args.members)?;
+    let members = members.iter().map(|text| parse_member(text));
+    let members = with_stakes(members.collect::<Result<_, _>>()?, &args.compute)?;
+    let file = match &args.config {
+        Some(path) => ScenarioFile::read(path)?,
+        // Any error that no `--set` caused depends on the members.
+        None => ScenarioFile::from_text("the command line", ""),
+    };
+    let given = GivenSettings { file: args.config.as_deref(), overrides: &args.overrides };
+    let (model, file) = args.founder.open_model(file, given)?;
+    let load = |defaults: &'static str, derived: &[String]| {
+        let file = with_members(file.clone().with_defaults(defaults), members.clone())?;
+        Ok::<_, Failure>(load_new_genesis(&file, &[derived, &args.overrides].concat())?)
+    };
+    let mut genesis = load("", &args.slowest.settings(load)?)?;
+    args.founder.complete(&mut genesis, model.as_ref(), given)?;
+    files::write_new(&args.file, &[genesis.to_toml().as_bytes()])?;
+    let mut next = Vec::new();
+    if let Some(dir) = &args.founder.dir {
+        super::node::set_genesis(dir, &genesis)?;
+        next.push(("start your node", command_line(["node", "--dir", &dir.to_string_lossy()])));
+    }
+    if genesis.members.len() > next.len() {
+        let file = args.file.display().to_string();
+        next.push((
+            "start each member",
+            command_line(["node", "--dir", "DIR", "--genesis", &file]),
+        ));
+    }
+    show(&genesis, out)?;
+    args.slowest.show(&genesis, out)?;
+    next_commands(out, &next)
 }
 
 /// Reads a genesis file.
@@ -141,21 +151,21 @@ struct Members {
 fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
     let wrong = || format!("--member {text}: write NAME=KEY@ADDRESS:PORT");
     let (name, rest) = text.split_once('=').ok_or_else(wrong)?;
-    let (key, address) = rest.split_once('@').ok_or_else(wrong)?;
+    let (key, address) = rest.split_once('@').map_or((rest, None), |it| (it.0, Some(it.1)));
     let key: PeerId = key.parse().map_err(|_| {
         format!(
             "--member {name}: {key:?} is not a node's public key of 64 hexadecimal digits; \
              `neuroshard node key --dir DIR` on the machine of {name} prints it"
         )
     })?;
-    if address.parse::<SocketAddr>().is_err() {
+    if let Some(address) = address.filter(|it| it.parse::<SocketAddr>().is_err()) {
         return Err(format!(
             "--member {name}: {address:?} is not an IP address with a port, such as \
              130.92.0.7:4919; `getent hosts NAME` prints the IP address of a host name"
         )
         .into());
     }
-    let addresses = vec![address.to_owned()];
+    let addresses = address.into_iter().map(str::to_owned).collect();
     Ok(GenesisMember { name: name.to_owned(), key, addresses, ..GenesisMember::default() })
 }
 
@@ -219,7 +229,9 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
              computing"
         ))?;
     }
+    show_training(genesis, out)?;
     show_protocol(genesis, out)?;
+    show_membership(genesis, out)?;
     for member in &genesis.members {
         out.line(format_args!(
             "member      {}  stake {}  {}  {}",
@@ -239,6 +251,58 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     show_update_noise(genesis, genesis.model.dims()?.parameters(), out)
 }
 
+/// Prints the initial weights, the data and the optimizers.
+fn show_training(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
+    let Genesis { federation, optim, .. } = genesis;
+    out.line(match federation.initial_weights {
+        Some(bundle) => format!("weights     of a trained model, bundle {}", bundle.hash),
+        None => format!("weights     random, from seed {}", federation.seed),
+    })?;
+    let is_synthetic = |hash| {
+        let synthetic = |dims: Dims| Dataset::open(&genesis.data, dims.vocab).ok();
+        genesis.model.dims().ok().and_then(synthetic).is_some_and(|it| it.hash() == hash)
+    };
+    match (federation.data_bundle, &genesis.data.dir, federation.dataset) {
+        (None, None, hash) if hash.is_none_or(is_synthetic) => {
+            out.line("data        SYNTHETIC stories, for trials only; --data names real text")?;
+        }
+        (bundle, _, hash) => {
+            let hash = hash.map_or("without a hash".to_owned(), |hash| hash.to_string());
+            out.line(format_args!("data        dataset {hash}"))?;
+            out.line(match bundle {
+                Some(bundle) => format!("            nodes fetch it, as bundle {}", bundle.hash),
+                None => "            every member needs a copy: node --data DIR".to_owned(),
+            })?;
+        }
+    }
+    let (kind, schedule) = (optim.kind.name(), optim.schedule.name());
+    out.line(format_args!(
+        "optimizer   {kind}, peak learning rate {}, {} warm-up steps, schedule {schedule}",
+        optim.lr, optim.warmup_steps
+    ))?;
+    let (outer, codec) = (genesis.outer_settings()?, toml::Value::try_from(genesis.codec.kind)?);
+    out.line(format_args!(
+        "outer step  learning rate {}, momentum {}, codec {}",
+        outer.lr,
+        outer.momentum,
+        codec.as_str().unwrap_or_default()
+    ))
+}
+
+/// Prints who may join, and what members earn.
+fn show_membership(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
+    let Genesis { federation, economy, .. } = genesis;
+    let who = match federation.admission {
+        Admission::Closed => "nobody can join",
+        Admission::Confirmed => "by invitation, accepted by more than a third of the stake",
+        Admission::Automatic => "by the invitation of any one member",
+        Admission::Open => "anyone can join, and earns a stake by working",
+    };
+    out.line(format_args!("admission   {who}; at most {} members", federation.max_members))?;
+    let rates = toml::to_string(economy)?.replace('"', "");
+    out.line(format_args!("economy     {}", Vec::from_iter(rates.lines()).join(", ")))
+}
+
 /// Prints the budget, the quorum and the audits.
 fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
@@ -246,6 +310,10 @@ fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     let percent =
         100.0 * f64::from(genesis.byzantine_fraction().0) / f64::from(ByzantineFraction::ONE);
     out.line(match genesis.byzantine_fraction() {
+        ByzantineFraction::ZERO if genesis.federation.byzantine_fraction.is_none() => {
+            "quorum      any one member; every update is trusted (f = 0) until there are four"
+                .to_owned()
+        }
         ByzantineFraction::ZERO => "quorum      any one member; every update is trusted".to_owned(),
         _ => format!(
             "quorum      more than {:.0}% of the stake; {percent:.0}% may be Byzantine",

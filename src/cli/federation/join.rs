@@ -161,8 +161,12 @@ fn check_machine(
     welcome: &Welcome,
 ) -> Result<[(&'static str, Readiness); 3], Failure> {
     // The trainer finds the dataset through the node's directory.
+    let has_copy = genesis.data.dir.as_deref().is_some_and(Path::is_dir);
     let data = match FederatedJob::open(genesis) {
         Ok(_) => Readiness::Good("matches the federation's dataset".into()),
+        Err(_) if !has_copy && genesis.federation.data_bundle.is_some() => {
+            Readiness::Good("will be fetched from the other members".into())
+        }
         Err(error) => Readiness::Bad(
             error.to_string(),
             "copy the dataset from another member, and pass it with --data",

@@ -2,7 +2,9 @@
 
 pub mod audit;
 pub mod bench;
+mod datasets;
 mod genesis;
+mod genesis_inputs;
 mod genesis_plan;
 mod genesis_rounds;
 mod join;

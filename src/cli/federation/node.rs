@@ -14,7 +14,9 @@ use crate::crypto::PeerId;
 use crate::data::Dataset;
 use crate::genesis::{Admission, Genesis};
 use crate::history::OuterSetup;
-use crate::job::federation::{AgreedModel, FederatedJob, continue_prompt};
+use crate::job::federation::{
+    AgreedModel, FederatedJob, continue_prompt, node_history, with_local_data,
+};
 use crate::node::{
     AdmissionRefusal, Condition, ContinueText, MemberList, NodeSetup, NodeStatus, PageServer,
     StartCommands, unix_time,
@@ -54,8 +56,8 @@ pub struct Args {
     /// The name that others see, if this member is not in the genesis file.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// The federation's dataset on this machine. Later starts and the trainer remember it. Default:
-    /// data.dir of the genesis file.
+    /// A copy of the federation's dataset on this machine, which saves its download. Default:
+    /// data.dir of the genesis file, if that exists.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Address and port of this node. Default: all addresses, and the port that the genesis file
@@ -315,7 +317,7 @@ fn is_archive(args: &Args, dir: &Path) -> Result<bool, Failure> {
 }
 
 fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let genesis = genesis_of(dir)?;
+    let genesis = with_local_data(&genesis_of(dir)?, &node_history(dir))?;
     let mut model = AgreedModel::new(&genesis)?;
     model.read(dir)?;
     model.write_run(run)?;

@@ -41,6 +41,7 @@ impl<'a> MemberPrinter<'a> {
                 return Ok(());
             }
             MemberEvent::WaitingForNode => format!("waiting for the node of {dir} to start"),
+            MemberEvent::WaitingForFiles(what) => format!("waiting for the node to fetch {what}"),
             MemberEvent::MissingText(name) => format!(
                 "audits    of {name} need its dataset; restart with --private-text {name}=DIR"
             ),

@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::path::Path;
 
+use super::initial_model::model_files;
 use super::{FederatedJob, FederationError, federation_settings};
+use crate::checkpoint::Attachment;
 use crate::crypto::Hash;
 use crate::data::Batch;
 use crate::genesis::Genesis;
@@ -37,6 +39,8 @@ pub struct AgreedModel {
     trainer: Trainer,
     exchanges: u64,
     hash: Option<Hash>,
+    /// The files that came with the initial model.
+    kept: Vec<Attachment>,
 }
 
 impl AgreedModel {
@@ -45,7 +49,7 @@ impl AgreedModel {
         let job = FederatedJob::open(genesis)?;
         let trainer = job.trainer(&backend::Config::cpu())?;
         let (genesis, grown) = (genesis.clone(), genesis.clone());
-        Ok(Self { job, genesis, grown, trainer, exchanges: 0, hash: None })
+        Ok(Self { job, genesis, grown, trainer, exchanges: 0, hash: None, kept: Vec::new() })
     }
 
     /// Loads the weights after the last exchange that the node in `dir` has. It may be running.
@@ -53,6 +57,7 @@ impl AgreedModel {
         let (setup, history) =
             (OuterSetup::new(&self.genesis, self.job.plan())?, node_history(dir));
         let outer = history.load(&setup, newest_exchanges(&history)?)?;
+        self.kept = model_files(&self.genesis, &history)?;
         let dims = *outer.dims();
         if dims != self.job.plan().dims {
             self.grown.model = model::Config::of_dims(&dims);
@@ -109,7 +114,10 @@ impl AgreedModel {
         let config = config.with_absolute_paths().to_toml()?;
         let staging = export::stage(out).map_err(FederationError::Export)?;
         let checkpoints = RunDir::new(staging.dir()).checkpoints();
-        self.trainer.write_checkpoint(&checkpoints, &config, &attachments(&self.job.dataset))?;
+        let mut files = attachments(&self.job.dataset);
+        files.retain(|file| self.kept.iter().all(|kept| kept.name != file.name));
+        files.extend_from_slice(&self.kept);
+        self.trainer.write_checkpoint(&checkpoints, &config, &files)?;
         let written = staging.write("config.toml", config.as_bytes());
         let published = written.and_then(|()| staging.publish());
         Ok(published.map_err(|error| FederationError::Export(error.into()))?)

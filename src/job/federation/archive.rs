@@ -10,7 +10,7 @@ use super::{FederationError, verify_chain};
 use crate::crypto::Hash;
 use crate::files;
 use crate::genesis::Genesis;
-use crate::history::History;
+use crate::history::{self, History, WEIGHTS_FILE};
 use crate::job::Error;
 use crate::node::ChainFile;
 use crate::protocol::{ArithmeticId, BlobRef, Ledger, LedgerEvent, SpanId};
@@ -130,9 +130,19 @@ impl Archive {
 
 impl ArchivedSpan {
     /// Checks that the span's snapshot is the agreed one, if the chain names it.
-    pub(super) fn check_snapshot(&self, history: &History) -> Result<(), Error> {
-        let Some((snapshot, blob)) = self.snapshot.zip(self.snapshot_blob) else { return Ok(()) };
-        let (path, mut hasher) = (history.snapshot_path(snapshot), blake3::Hasher::new());
+    pub(super) fn check_snapshot(&self, genesis: &Genesis, history: &History) -> Result<(), Error> {
+        let (path, blob) =
+            match (self.snapshot, self.snapshot_blob, genesis.federation.initial_weights) {
+                (Some(0), _, Some(id)) => {
+                    let bundle = history.open_bundle(id)?;
+                    let file = bundle.files().iter().find(|file| file.name == WEIGHTS_FILE);
+                    let blob = file.ok_or(history::Error::InvalidIndex)?.blob;
+                    (history.bundle_dir(id).join(WEIGHTS_FILE), blob)
+                }
+                (Some(snapshot), Some(blob), _) => (history.snapshot_path(snapshot), blob),
+                _ => return Ok(()),
+            };
+        let mut hasher = blake3::Hasher::new();
         hasher.update_mmap_rayon(&path).map_err(files::Error::new("read", &path))?;
         if hasher.finalize() != blob.hash.0 {
             return Err(FederationError::ForgedArchive(path).into());

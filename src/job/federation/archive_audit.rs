@@ -46,7 +46,7 @@ impl<'a> ArchiveAudit<'a> {
         private_texts: &[PrivateText],
         rank: &'a Rank,
     ) -> Result<Self, Error> {
-        let mut catalog = JobCatalog::new(genesis, config, rank)?;
+        let mut catalog = JobCatalog::new(genesis, history, config, rank)?;
         catalog.add_private_texts(private_texts, None)?;
         Ok(Self { genesis, history, rank, catalog })
     }
@@ -92,7 +92,7 @@ impl<'a> ArchiveAudit<'a> {
         span: &ArchivedSpan,
     ) -> Result<SpanVerdict, Error> {
         let (rank, ArchivedSpan { id, end, arithmetic, .. }) = (self.rank, *span);
-        rank.on_rank_zero(|| span.check_snapshot(self.history))?;
+        rank.on_rank_zero(|| span.check_snapshot(self.genesis, self.history))?;
         let snapshot = span.snapshot.unwrap_or(0);
         let order = AuditOrder { span: id, end, snapshot, arithmetic, is_disputed: false };
         Ok(match engine.replay(&order, &mut |_| true)? {

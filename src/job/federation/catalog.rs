@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::private_text::invalid;
-use super::{FederatedJob, FederationError, PrivateText, check_texts};
+use super::{FederatedJob, FederationError, PrivateText, check_texts, with_local_data};
 use crate::config::RunConfig;
 use crate::crypto::PeerId;
 use crate::genesis::{
@@ -57,7 +57,18 @@ pub(super) struct OwnMember<'a> {
 
 impl<'a> JobCatalog<'a> {
     /// Opens the device and the public dataset, and connects the ranks. Collective.
-    pub fn new(genesis: &'a Genesis, config: &RunConfig, rank: &'a Rank) -> Result<Self, Error> {
+    pub fn new(
+        genesis: &'a Genesis,
+        history: &History,
+        config: &RunConfig,
+        rank: &'a Rank,
+    ) -> Result<Self, Error> {
+        let mut config = config.clone();
+        let is_given = config.given.contains("data.dir");
+        let local =
+            rank.agree((!is_given).then(|| with_local_data(genesis, history)).transpose())?;
+        config.data.dir = local.map_or(config.data.dir, |local| local.data.dir);
+        let config = &config;
         let world = rank.world.as_ref();
         let device = rank.open_device(config)?;
         train::check_equal(world, "another genesis file", genesis.hash().as_bytes())?;
@@ -265,7 +276,8 @@ mod tests {
         );
         let genesis = load_genesis(&ScenarioFile::from_text("test", &text), &[]).unwrap();
         let (config, rank) = (federation_settings(&genesis, Path::new("test")), Rank::default());
-        let mut catalog = JobCatalog::new(&genesis, &config, &rank).unwrap();
+        let history = History::new(Path::new("test"));
+        let mut catalog = JobCatalog::new(&genesis, &history, &config, &rank).unwrap();
         let (default, hopper) = (genesis.arithmetic(), ArithmeticId(2));
         let spec = |size, arithmetic| JobSpec { size, arithmetic, private_member: None };
         let mut least_memory = |spec: JobSpec| {

@@ -23,6 +23,7 @@ pub fn continue_prompt(dir: &Path, genesis: &Genesis, prompt: &str) -> Result<St
     let dims = genesis.model.dims()?;
     let history = node_history(dir);
     check_size(&history, genesis)?;
+    let genesis = &super::with_local_data(genesis, &history)?;
     let dataset = Dataset::open(&genesis.data, dims.vocab).map_err(FederationError::NoDataset)?;
     if let Some(expected) = genesis.federation.dataset.filter(|hash| *hash != dataset.hash()) {
         return Err(FederationError::OtherDataset { found: dataset.hash(), expected }.into());

@@ -13,8 +13,8 @@ use crate::{diloco, export, history, member, spool};
 pub enum FederationError {
     /// The local dataset is not the federation's.
     #[error(
-        "the local dataset has the hash {found}, but the federation trains on {expected}; get its \
-         dataset and start the node with --data DIR"
+        "the local dataset has the hash {found}, but the federation trains on {expected}; leave out \
+         --data or data.dir, and the node fetches that from the other members"
     )]
     OtherDataset {
         /// Hash of the local dataset.
@@ -22,6 +22,12 @@ pub enum FederationError {
         /// The hash in the genesis file.
         expected: Hash,
     },
+    /// A bundle is not in the history.
+    #[error(
+        "{} is not here yet ({}); the node fetches it from the other members while it runs",
+        .0.display(), .1
+    )]
+    NotFetched(PathBuf, history::BundleState),
     /// The member has overridden settings that affect results.
     #[error(
         "the federation decides all settings that change results, except [numerics]: {}; leave \
@@ -31,7 +37,7 @@ pub enum FederationError {
     OtherSettings(Vec<String>),
     /// A private dataset was not prepared with the federation's tokenizer file.
     #[error(
-        "{}: prepared with another tokenizer than the federation's dataset; prepare it again with \
+        "{}: prepared with another tokenizer than the federation's; prepare it again with \
          --tokenizer {}",
         .0.display(), .1.display()
     )]

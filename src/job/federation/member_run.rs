@@ -5,11 +5,13 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::catalog::{JobCatalog, OwnMember};
+use super::datasets::missing_dataset;
 use super::private_text::invalid;
 use super::{FederationError, PrivateText};
 use crate::config::RunConfig;
 use crate::crypto::PeerId;
 use crate::genesis::{Genesis, arithmetic_id};
+use crate::history::{BundleState, History};
 use crate::job::{Error, Rank, RankMesh, deadline};
 use crate::member::{
     Behavior, Byzantine, Honest, JobSpec, MemberAttack, MemberEnding, MemberSetup, MemberTrainer,
@@ -44,6 +46,8 @@ pub enum MemberEvent<'a> {
     /// This other process still holds the spool.
     WaitingForLock(&'a str),
     WaitingForNode,
+    /// The node does not have these files yet; the text says which, and how far it is.
+    WaitingForFiles(&'a str),
     /// The private member with this name cannot be audited without its dataset.
     MissingText(&'a str),
     Connected(&'a RankMesh),
@@ -78,12 +82,18 @@ impl MemberRun {
         let needs_lock = rank.is_rank_zero() && self.role == TrainerRole::Trainer;
         let _lock = rank.agree(needs_lock.then(|| spool.lock(notify)).transpose())?;
         let mut notice = Some(MemberEvent::WaitingForNode);
+        let mut next_notice = Instant::now();
         let ending = loop {
             let is_idle = self.idle.is_some_and(|idle| self.started.elapsed() >= idle);
-            match from_rank_zero(world, || Ok((spool.member(), is_idle)))? {
-                (Some(peer), _) => break self.run_as(peer, &spool, rank, report)?,
-                (None, true) => break MemberEnding::Idle,
-                (None, false) => {}
+            let look = || Ok((spool.member(), self.missing_files(spool.history()), is_idle));
+            match from_rank_zero(world, look)? {
+                (Some(peer), None, _) => break self.run_as(peer, &spool, rank, report)?,
+                (Some(_), Some(missing), _) if next_notice <= Instant::now() => {
+                    (notice, next_notice) = (None, Instant::now() + NOTICE_INTERVAL);
+                    report(MemberEvent::WaitingForFiles(&missing));
+                }
+                (_, _, true) => break MemberEnding::Idle,
+                (_, _, false) => {}
             }
             let stop = self.stop.reasons().gather(world)?;
             if !stop.is_empty() {
@@ -95,6 +105,22 @@ impl MemberRun {
         // No rank may exit while another still works: MPI would take that for the end of the job.
         world.barrier()?;
         Ok(ending)
+    }
+
+    /// What the node must fetch before any span can be computed.
+    fn missing_files(&self, history: &History) -> Option<String> {
+        let has_snapshot = || history.snapshots().is_ok_and(|all| !all.is_empty());
+        let weights = self.genesis.federation.initial_weights;
+        let weights = weights.filter(|id| !history.has_bundle(*id) && !has_snapshot());
+        let is_given = self.config.given.contains("data.dir");
+        match missing_dataset(&self.genesis, history, &self.config.data).filter(|_| !is_given) {
+            Some(id) => Some(format!("the dataset ({})", history.bundle_state(id))),
+            None => weights.map(|id| match history.bundle_state(id) {
+                // A later member's node fetches a snapshot instead.
+                BundleState::Unseen => "the weights".to_owned(),
+                state => format!("the weights ({state})"),
+            }),
+        }
     }
 
     fn run_as(
@@ -110,7 +136,7 @@ impl MemberRun {
         let is_shared = spool.member() == Some(peer);
         let unshared = || Error::from(FederationError::NotShared(self.dir.clone()));
         rank.agree(is_shared.then_some(()).ok_or_else(unshared))?;
-        let mut catalog = JobCatalog::new(genesis, config, rank)?;
+        let mut catalog = JobCatalog::new(genesis, spool.history(), config, rank)?;
         report(MemberEvent::Connected(&catalog.ranks));
         let has_published = rank.agree(spool.receipt())?.is_some();
         let own = is_trainer.then_some(OwnMember { peer, dir: &config.run.dir, has_published });
@@ -192,6 +218,7 @@ impl MemberRun {
 
 /// How often the trainer checks whether its node has started.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
+const NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 /// Slurm, PBS and LSF set one of these in a job.
 const SCHEDULER_VARIABLES: [&str; 3] = ["SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID"];
 /// A shorter wait costs less than queueing and loading again.

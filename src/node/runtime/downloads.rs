@@ -174,7 +174,7 @@ impl Node {
 
 /// Fetches a blob from the connected members, however long that takes. The `author` is asked
 /// first, because at first nobody else has it.
-async fn fetch(
+pub(super) async fn fetch(
     network: &Network,
     blob: BlobRef,
     author: Option<PeerId>,
@@ -223,4 +223,4 @@ const MAX_CHECKS: usize = 2;
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(2);
 /// Longer, because every attempt verifies what is on disk already.
-const MAX_SNAPSHOT_PAUSE: Duration = Duration::from_secs(30);
+pub(super) const MAX_SNAPSHOT_PAUSE: Duration = Duration::from_secs(30);

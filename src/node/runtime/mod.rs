@@ -3,6 +3,7 @@
 //!
 //! * `start`: startup. `effects`: the replica's effects. `reconcile`: the participant's orders.
 //! * `downloads`, `blobs`: fetching, recovering and deleting updates and snapshots.
+//! * `bundles`: datasets and the initial model.
 //! * `outer_state`: outer steps and snapshots. `spool_reader`, `spool_writer`: the trainer.
 //! * `admission`: membership. `state_sync`: the ledger from other members.
 //! * `key_check`, `membership_check`: `poll` the validators about this node's key and membership.
@@ -10,6 +11,7 @@
 
 mod admission;
 mod blobs;
+mod bundles;
 mod downloads;
 mod effects;
 mod key_check;
@@ -49,6 +51,7 @@ use crate::spool::Spool;
 use admission::Membership;
 pub use admission::{accept_newcomer, invite};
 use blobs::BlobCollector;
+use bundles::Bundles;
 use downloads::Downloads;
 use local_requests::LocalRequests;
 use outer_state::OuterWorker;
@@ -143,6 +146,7 @@ struct Node {
     /// Background work. An error in any of it stops the node.
     tasks: JoinSet<Result<Done, Error>>,
     downloads: Downloads,
+    bundles: Bundles,
     collector: BlobCollector,
     outer: OuterWorker,
     /// `None` while it runs in the background.
@@ -212,6 +216,7 @@ impl Node {
     fn poll(&mut self) -> Result<(), Error> {
         self.read_spool();
         self.sync_if_behind();
+        self.update_bundles()?;
         self.collect_garbage();
         self.write_status(None)?;
         self.update_members()?;

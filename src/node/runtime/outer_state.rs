@@ -39,6 +39,8 @@ struct OuterJob {
     setup: OuterSetup,
     first: u64,
     snapshot: Option<BlobRef>,
+    /// The initial weights, for a job without a snapshot.
+    initial: PathBuf,
     exchanges: Vec<ClosedExchange>,
     /// The blobs to verify first.
     stored: Vec<BlobRef>,
@@ -62,6 +64,9 @@ impl Node {
                 self.inventory.states.clear();
                 (first..first, None)
             }
+            OuterOrder::Apply(Range { start: 0, .. }) if !self.bundles.has_initial_state() => {
+                return Ok(());
+            }
             OuterOrder::Apply(exchanges) => (exchanges, Some(self.dir.join(SNAPSHOT_DRAFT))),
         };
         // Audits need the older files too, and nothing else would notice their damage.
@@ -72,6 +77,7 @@ impl Node {
             setup: self.outer.setup.clone(),
             first,
             snapshot: self.inventory.snapshots.get(&first).copied(),
+            initial: self.spool.history().base_path(&self.outer.setup, 0),
             exchanges: (first..end)
                 .map_while(|n| self.replica.ledger().closed(n).cloned())
                 .collect(),
@@ -158,7 +164,7 @@ impl OuterJob {
         draft: Option<&Path>,
     ) -> Result<OuterProgress, history::Error> {
         let (first, locate) = (self.first, &|blob: BlobRef| blobs.path_of(blob.hash));
-        let snapshot = &self.snapshot.map(locate).unwrap_or_default();
+        let snapshot = &self.snapshot.map_or_else(|| self.initial.clone(), locate);
         let inputs = ReplayInputs { first, snapshot, exchanges: &self.exchanges, locate };
         let Some(draft) = draft else {
             self.stored.iter().try_for_each(|blob| verify_blob(&locate(*blob), *blob))?;

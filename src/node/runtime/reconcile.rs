@@ -20,6 +20,8 @@ pub(super) enum Done {
     Update(UpdateKey, Senders, Result<UpdateSample, codec::Error>),
     /// The snapshot before this exchange was downloaded.
     Snapshot(u64, BlobRef),
+    /// The transfer of a bundle has ended, and whether it has succeeded.
+    Bundle(BlobRef, bool),
     /// An update that needed no download is damaged on disk.
     LostUpdate(UpdateKey),
     /// Work on the outer state has ended.
@@ -80,6 +82,7 @@ impl Node {
         match done {
             Done::Update(key, senders, checked) => self.take_update(key, senders, checked),
             Done::Snapshot(exchange, blob) => self.take_snapshot(exchange, blob)?,
+            Done::Bundle(id, is_ready) => self.take_bundle(id, is_ready),
             Done::LostUpdate(key) => self.take_lost_update(key)?,
             Done::Outer(progress) => self.take_outer_progress(*progress)?,
             Done::SpoolWritten(writer, lost) => {

@@ -60,6 +60,7 @@ impl Node {
             begun: Instant::now(),
             tasks: JoinSet::new(),
             downloads: Downloads::new(),
+            bundles: super::Bundles::new(&genesis),
             collector: Default::default(),
             inventory: Default::default(),
             orders: Default::default(),

@@ -89,6 +89,18 @@ impl BlobStore {
         written.and_then(|()| self.move_file(&draft)).inspect_err(|_| _ = fs::remove_file(&draft))
     }
 
+    /// Adds a file that will never change, as a hard link or else as a copy. Returns its hash.
+    pub fn add_link(&self, path: &Path) -> Result<Hash, Error> {
+        let draft = self.draft_path();
+        if fs::canonicalize(path).and_then(|path| fs::hard_link(path, &draft)).is_err() {
+            return self.add_stream(File::open(path).map_err(Error::new("open", path))?);
+        }
+        let hash = self.move_file(&draft);
+        // Renaming onto another link to the same file does nothing.
+        _ = fs::remove_file(&draft);
+        hash
+    }
+
     /// Moves a file of the same file system into the store, without copying it. Returns its hash.
     pub fn move_file(&self, path: &Path) -> Result<Hash, Error> {
         let tree = self.draft_path();
@@ -228,7 +240,7 @@ impl BlobStore {
     }
 
     /// The data and tree files of an incomplete blob.
-    fn part_paths(&self, hash: Hash, size_bytes: u64) -> [PathBuf; 2] {
+    pub fn part_paths(&self, hash: Hash, size_bytes: u64) -> [PathBuf; 2] {
         ["part", "part-tree"].map(|ending| self.dir.join(format!("{hash}.{size_bytes}.{ending}")))
     }
 }

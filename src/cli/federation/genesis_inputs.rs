@@ -1,0 +1,150 @@
+//! The model, the text and the node with which `genesis new` founds a federation.
+
+use std::path::{Path, PathBuf};
+
+use super::datasets::PreparedText;
+use super::node;
+use crate::cli::Failure;
+use crate::config::{RunConfig, ScenarioFile};
+use crate::data::{Dataset, Manifest, Options};
+use crate::genesis::{Genesis, is_plain_name};
+use crate::history::Bundle;
+use crate::job::check_vocab;
+use crate::job::federation::{InitialModel, add_dataset, node_history};
+use crate::node::load_or_create_key;
+
+/// Arguments of `genesis new`.
+#[derive(Debug, clap::Args)]
+pub struct FounderArgs {
+    /// The directory of your own node. It gets a key, the genesis file, the dataset and the initial
+    /// weights, and the other members fetch the last two from it.
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    /// Your name as a member, unless --member lists your key. Default: that of --dir.
+    #[arg(long, value_name = "NAME", requires = "dir")]
+    name: Option<String>,
+    /// Where others reach your node, unless --member lists your key. Default: invitations name the
+    /// addresses that the node finds.
+    #[arg(long, value_name = "ADDRESS:PORT", requires = "dir")]
+    address: Option<String>,
+    /// Continue a trained model: a run, a checkpoint, the output of `node model`, or a Hugging Face
+    /// directory. It determines [model] and the tokenizer.
+    #[arg(long, value_name = "MODEL", requires = "dir")]
+    from: Option<PathBuf>,
+    /// The text to train on: a prepared dataset or, with --dir, anything that `data prepare` reads.
+    /// Default: synthetic stories.
+    #[arg(long, value_name = "TEXT")]
+    data: Option<PathBuf>,
+}
+
+/// The user's settings.
+#[derive(Clone, Copy)]
+pub struct GivenSettings<'a> {
+    pub file: Option<&'a Path>,
+    pub overrides: &'a [String],
+}
+
+impl GivenSettings<'_> {
+    fn optim(&self, key: &str) -> Result<Option<String>, Failure> {
+        Ok(RunConfig::given_text(self.file, self.overrides, "optim", key)?)
+    }
+}
+
+impl FounderArgs {
+    /// The arguments of `--member`, with the owner of `--dir` first unless they list it.
+    pub fn members(&self, listed: &[String]) -> Result<Vec<String>, Failure> {
+        let Some(dir) = &self.dir else { return Ok(listed.to_vec()) };
+        if node::has_genesis(dir) {
+            return Err(node::other_federation(dir));
+        }
+        let folder = dir.file_name().unwrap_or_default().to_string_lossy();
+        let name = self.name.as_deref().unwrap_or(&folder);
+        let key = load_or_create_key(dir)?.public_key().to_string();
+        if listed.iter().any(|member| member.contains(&key)) {
+            return Ok(listed.to_vec());
+        }
+        if !is_plain_name(name) {
+            return Err(format!("--name {name}: use 1 to 64 letters, digits, `-`, `_`, `.`").into());
+        }
+        let address = self.address.as_ref().map(|address| format!("@{address}"));
+        Ok([&[format!("{name}={key}{}", address.unwrap_or_default())], listed].concat())
+    }
+
+    /// Opens `--from`, and adds the settings that it implies below those of `file`.
+    pub fn open_model(
+        &self,
+        file: ScenarioFile,
+        given: GivenSettings<'_>,
+    ) -> Result<(Option<InitialModel>, ScenarioFile), Failure> {
+        let Some(path) = &self.from else { return Ok((None, file)) };
+        let model = InitialModel::open(path)?;
+        let file = file.with_defaults(&model.defaults(given.optim("kind")?.as_deref()));
+        Ok((Some(model), file))
+    }
+
+    /// Adds the dataset and the initial model to `genesis`, and their files to the node.
+    pub fn complete(
+        &self,
+        genesis: &mut Genesis,
+        model: Option<&InitialModel>,
+        given: GivenSettings<'_>,
+    ) -> Result<(), Failure> {
+        if let Some(model) = model {
+            if genesis.model.dims()? != model.dims {
+                return Err("--from determines the model; leave out the keys of [model]".into());
+            }
+            if model.is_foreign() && given.optim("lr")?.is_none() {
+                let optim = &mut genesis.optim;
+                let lower = |lr: f64| format!("{:.1e}", lr / CONTINUED_LR_DIVISOR).parse::<f64>();
+                optim.lr = lower(optim.lr)?;
+                if given.optim("min_lr")?.is_none() {
+                    optim.min_lr = lower(optim.min_lr)?;
+                }
+            }
+        }
+        self.add_data(genesis, model)?;
+        genesis.validate()?;
+        if let Some((model, dir)) = model.zip(self.dir.as_deref()) {
+            model.add_to(genesis, &node_history(dir))?;
+        }
+        Ok(())
+    }
+
+    fn add_data(&self, genesis: &mut Genesis, model: Option<&InitialModel>) -> Result<(), Failure> {
+        let options = Options {
+            tokenizer: model.and_then(InitialModel::tokenizer),
+            vocab_size: genesis.model.vocab.unwrap_or(Options::default().vocab_size),
+            seq_len: genesis.train.seq_len as u64,
+            ..Options::default()
+        };
+        let prepare = |text: &Path| PreparedText::new(text, self.dir.as_deref(), &options);
+        let prepared = self.data.as_deref().map(prepare).transpose()?;
+        if let Some(prepared) = &prepared {
+            genesis.data.dir = Some(prepared.dir.clone());
+        }
+        if let (None, Some(dir)) = (genesis.model.vocab, &genesis.data.dir) {
+            genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
+        }
+        let vocab = genesis.model.dims()?.vocab;
+        let dataset = Dataset::open(&genesis.data, vocab)?;
+        model.map_or(Ok(()), |model| model.check_dataset(&dataset))?;
+        check_vocab(vocab, &dataset)?;
+        genesis.federation.dataset = Some(dataset.hash());
+        genesis.federation.data_bundle = match (dataset.corpus(), &self.dir) {
+            (None, _) => None,
+            (Some(corpus), Some(node)) => {
+                genesis.data.dir = None;
+                Some(add_dataset(genesis, &node_history(node), corpus.dir(), None)?)
+            }
+            (Some(corpus), None) => {
+                dataset.num_train_sequences(genesis.train.seq_len)?;
+                Some(Bundle::from_dataset(corpus.dir(), corpus.manifest())?.id())
+            }
+        };
+        Ok(())
+    }
+}
+
+/// A model from elsewhere continues with this much less than the rate for training from scratch. A
+/// cosine schedule usually ends there, and a full rate would first undo much of what it knows.
+const CONTINUED_LR_DIVISOR: f64 = 10.0;

@@ -1,0 +1,32 @@
+//! Which datasets a federation can train on.
+
+use std::path::Path;
+
+use super::Genesis;
+use crate::data::{Corpus, DataError, Dataset, Manifest};
+
+impl Genesis {
+    /// Checks every byte of a dataset, and that no trainer can fail on it. A contributed dataset
+    /// must have the tokenizer of the genesis dataset in `original`; without that, it must be the
+    /// genesis dataset itself.
+    pub fn check_dataset(&self, dir: &Path, original: Option<&Path>) -> Result<(), DataError> {
+        let corpus = Corpus::open(dir)?;
+        match original {
+            Some(original) => corpus.expect_tokenizer_of(&Corpus::open(original)?)?,
+            None if self.is_dataset(corpus.manifest()) => {}
+            None => {
+                let reason = "not the dataset that federation.dataset names".into();
+                return Err(DataError::Input { path: dir.to_owned(), reason });
+            }
+        }
+        corpus.verify(&|_| {})?;
+        corpus.check_tokens(self.model.dims().map_or(0, |dims| dims.vocab))?;
+        // Any dataset has a block to train on, so it is enough that a sequence fits into one.
+        Dataset::from(corpus).num_train_sequences(self.train.seq_len).map(drop)
+    }
+
+    /// Whether this is the manifest of the genesis dataset, as far as the genesis file tells.
+    pub fn is_dataset(&self, manifest: &Manifest) -> bool {
+        self.federation.dataset.is_none_or(|hash| hash == manifest.dataset_hash())
+    }
+}

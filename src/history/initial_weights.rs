@@ -1,0 +1,129 @@
+//! The weights with which a federation starts, if they are not random.
+//!
+//! Layout (little-endian): a tag; then every tensor in canonical order, in chunks of f32 values
+//! that are each followed by a CRC-32. Unlike a snapshot, the file depends only on the model, so a
+//! genesis file can name it by hash.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use super::Error;
+use crate::files;
+use crate::model::Dims;
+use crate::train::expected_weights;
+
+/// The name of the file in its bundle.
+pub const WEIGHTS_FILE: &str = "weights.f32";
+
+/// Writes the file, one tensor at a time. `fill` supplies the tensor with a name.
+pub fn write_initial_weights<E: From<files::Error>>(
+    path: &Path,
+    dims: &Dims,
+    mut fill: impl FnMut(&str, &mut [f32]) -> Result<(), E>,
+) -> Result<(), E> {
+    let (mut file, mut position) = (files::create_draft(path)?, FORMAT.len() as u64);
+    let mut write = |bytes: &[u8]| file.write_all(bytes).map_err(files::Error::new("write", path));
+    write(&FORMAT)?;
+    for (name, shape) in expected_weights(dims) {
+        let mut values = vec![0.0; shape.len()];
+        fill(&name, &mut values)?;
+        for chunk in values.chunks(CHUNK).map(bytemuck::cast_slice::<f32, u8>) {
+            write(chunk)?;
+            write(&checksum(position, chunk))?;
+            position += chunk.len() as u64 + 4;
+        }
+    }
+    Ok(files::publish_file(&file, &files::draft_path(path), path)?)
+}
+
+/// The open file.
+pub(super) struct InitialWeights {
+    path: PathBuf,
+    file: File,
+    /// The offset of each tensor in bytes, and its number of elements.
+    tensors: BTreeMap<String, (u64, usize)>,
+}
+
+impl InitialWeights {
+    /// Opens the weights of a model with these dimensions.
+    pub fn open(path: &Path, dims: &Dims) -> Result<Self, Error> {
+        let failed = |error| Error::from_io(path, error);
+        let (file, mut tag) = (File::open(path).map_err(failed)?, [0; 4]);
+        file.read_exact_at(&mut tag, 0).map_err(failed)?;
+        let (mut tensors, mut end) = (BTreeMap::new(), FORMAT.len() as u64);
+        for (name, shape) in expected_weights(dims) {
+            tensors.insert(name, (end, shape.len()));
+            end += 4 * (shape.len() + shape.len().div_ceil(CHUNK)) as u64;
+        }
+        if tag != FORMAT || file.metadata().map_err(failed)?.len() != end {
+            let what = "it does not hold the weights of the genesis file's model";
+            return Err(Error::Damaged { path: path.to_owned(), what });
+        }
+        Ok(Self { path: path.to_owned(), file, tensors })
+    }
+
+    /// Overwrites `out` with the model's tensor `name`, from element `first` on.
+    pub fn read(&self, name: &str, mut first: usize, mut out: &mut [f32]) -> Result<(), Error> {
+        let ((offset, len), mut stored) = (self.tensors[name], Vec::<f32>::new());
+        while !out.is_empty() {
+            let (chunk, skipped) = (first / CHUNK, first % CHUNK);
+            let position = offset + 4 * (chunk * (CHUNK + 1)) as u64;
+            let elements = CHUNK.min(len - chunk * CHUNK);
+            stored.resize(elements + 1, 0.0);
+            let bytes: &mut [u8] = bytemuck::cast_slice_mut(&mut stored);
+            self.file.read_exact_at(bytes, position).map_err(|e| Error::from_io(&self.path, e))?;
+            if bytes[4 * elements..] != checksum(position, &bytes[..4 * elements]) {
+                let what = "its contents do not match their checksum";
+                return Err(Error::Damaged { path: self.path.clone(), what });
+            }
+            let (now, later) = out.split_at_mut(out.len().min(elements - skipped));
+            now.copy_from_slice(&stored[skipped..][..now.len()]);
+            (first, out) = (first + now.len(), later);
+        }
+        Ok(())
+    }
+}
+
+/// It covers the position, so that misplaced data does not pass.
+fn checksum(position: u64, bytes: &[u8]) -> [u8; 4] {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(&position.to_le_bytes());
+    crc.update(bytes);
+    crc.finalize().to_le_bytes()
+}
+
+const FORMAT: [u8; 4] = *b"NSW1";
+/// Elements per checksum.
+const CHUNK: usize = 1 << 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model;
+
+    #[test]
+    fn any_range_reads_back_and_damage_is_noticed() {
+        // An embedding of two chunks and a part.
+        let config = model::Config { layers: Some(1), vocab: Some(700), ..Default::default() };
+        let (dims, temp) = (config.dims().unwrap(), tempfile::tempdir().unwrap());
+        let (path, value) = (temp.path().join("w"), |name: &str, i| (name.len() * i) as f32);
+        let fill = |name: &str, values: &mut [f32]| {
+            values.iter_mut().enumerate().for_each(|(i, it)| *it = value(name, i));
+            Ok::<_, Error>(())
+        };
+        write_initial_weights(&path, &dims, fill).unwrap();
+        let weights = InitialWeights::open(&path, &dims).unwrap();
+        assert!(weights.tensors["embedding"].1 > 2 * CHUNK);
+        for (name, (_, len)) in &weights.tensors {
+            let mut out = vec![f32::NAN; len - 3];
+            weights.read(name, 3, &mut out).unwrap();
+            assert!(out.into_iter().eq((3..*len).map(|i| value(name, i))), "{name}");
+        }
+        File::options().write(true).open(&path).unwrap().write_all_at(&[9], 100).unwrap();
+        assert!(matches!(weights.read("embedding", 0, &mut [0.0]), Err(Error::Damaged { .. })));
+        assert!(InitialWeights::open(&path, &Dims { layers: 2, ..dims }).is_err());
+    }
+}

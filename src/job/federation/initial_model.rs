@@ -1,0 +1,164 @@
+//! The trained model from which a new federation starts.
+
+use std::path::{Path, PathBuf};
+
+use super::FederationError;
+use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
+use crate::config::RunConfig;
+use crate::data::Dataset;
+use crate::export::{CONFIG_FILE, HfDir};
+use crate::files::{self, StagedDir};
+use crate::genesis::Genesis;
+use crate::history::{Bundle, History, WEIGHTS_FILE, write_initial_weights};
+use crate::job::model::check_tokenizer_of;
+use crate::job::{Error, TOKENIZER_FILE, find_checkpoint};
+use crate::model::{self, Dims};
+use crate::protocol::BlobRef;
+use crate::train::{self, PrivacyStatement, expected_weights, saved_dims};
+
+/// A run, a checkpoint or a Hugging Face directory.
+pub struct InitialModel {
+    /// The directory with its files.
+    dir: PathBuf,
+    pub dims: Dims,
+    source: Source,
+}
+
+enum Source {
+    Run(Box<SavedCheckpoint>, Box<RunConfig>),
+    HuggingFace(HfDir),
+}
+
+impl InitialModel {
+    /// Opens it, without reading weights.
+    pub fn open(path: &Path) -> Result<Self, Error> {
+        if path.join(CONFIG_FILE).is_file() && !path.join("manifest.json").exists() {
+            let source = HfDir::open(path).map_err(FederationError::Export)?;
+            if source.tokenizer().map_err(FederationError::Export)?.is_none() {
+                let reason = format!("{} has no {TOKENIZER_FILE}; add the model's", path.display());
+                return Err(Error::invalid("--from", reason));
+            }
+            let dims = source.model().dims;
+            return Ok(Self { dir: path.to_owned(), dims, source: Source::HuggingFace(source) });
+        }
+        let saved = find_checkpoint(path)?;
+        let dims = saved_dims(&saved)?;
+        saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
+        let config = RunConfig::from_text("its run config", &saved.manifest().config, &[])?;
+        if config.privacy.is_on() || PrivacyStatement::is_in(saved.manifest()) {
+            return Err(Error::PrivateParent(saved.path().to_owned()));
+        }
+        let dir = saved.path().to_owned();
+        Ok(Self { dir, dims, source: Source::Run(Box::new(saved), Box::new(config)) })
+    }
+
+    /// Its `tokenizer.json`. `None` for a model of the synthetic language.
+    pub fn tokenizer(&self) -> Option<PathBuf> {
+        Some(self.dir.join(TOKENIZER_FILE)).filter(|path| path.is_file())
+    }
+
+    /// The defaults that it implies for a genesis file, as TOML. Like `train --from`, a federation
+    /// inherits a run's optimizer and learning rate, unless it is given another `optimizer`.
+    pub fn defaults(&self, optimizer: Option<&str>) -> String {
+        let model = toml::to_string(&model::Config::of_dims(&self.dims)).unwrap_or_default();
+        let (mut train, mut optim) = (train::Config::default(), String::new());
+        // Other values suit only a model that has had them since its initialization.
+        let (mut embedding_scale, mut query_key, mut synthetic_seed) = (1.0, 1.0, 1);
+        match &self.source {
+            Source::HuggingFace(source) => {
+                train.fit_to_model(&self.dims, |_| false);
+                train.seq_len = train.seq_len.min(source.model().positions.max(2) & !1);
+            }
+            Source::Run(_, config) => {
+                let (own, kind) = (&config.optim, config.optim.kind.name());
+                (train.seq_len, synthetic_seed) =
+                    (config.train.seq_len, config.data.synthetic_seed);
+                embedding_scale = own.embedding_scale();
+                if optimizer.is_none_or(|given| given == kind) {
+                    query_key = own.query_key_lr_factor.unwrap_or(1.0);
+                    let (lr, factor) = (own.lr, own.embedding_lr_factor());
+                    optim =
+                        format!("kind = '{kind}'\nlr = {lr:?}\nembedding_lr_factor = {factor:?}");
+                }
+            }
+        }
+        format!(
+            "data.synthetic_seed = {synthetic_seed}\ntrain.seq_len = {}\n[model]\n{model}[optim]\n\
+             embedding_scale = {embedding_scale:?}\nquery_key_lr_factor = {query_key:?}\n{optim}",
+            train.seq_len
+        )
+    }
+
+    /// Whether it comes without a learning rate.
+    pub fn is_foreign(&self) -> bool {
+        matches!(self.source, Source::HuggingFace(_))
+    }
+
+    /// Checks that the tokens of `dataset` are the model's.
+    pub fn check_dataset(&self, dataset: &Dataset) -> Result<(), Error> {
+        let (corpus, path) = match (dataset.corpus(), self.tokenizer()) {
+            (None, None) => return Ok(()),
+            (Some(corpus), None) => {
+                return Ok(check_tokenizer_of(&self.dir, dataset, corpus.dir())?);
+            }
+            (None, Some(_)) => {
+                let reason = "the model has its own tokenizer, and synthetic text would destroy \
+                              what it knows; name the text to train on";
+                return Err(Error::invalid("--data", reason));
+            }
+            (Some(corpus), Some(path)) => (corpus, path),
+        };
+        if corpus.tokenizer().is_equivalent(&crate::data::Tokenizer::load(&path)?) {
+            return Ok(());
+        }
+        Err(FederationError::OtherTokenizer(corpus.dir().to_owned(), path).into())
+    }
+
+    /// Adds its weights and its other files (license, chat template) to `history`, and names them
+    /// in `genesis`. They are separate bundles, because a later member needs only the second.
+    pub fn add_to(&self, genesis: &mut Genesis, history: &History) -> Result<(), Error> {
+        let staged = StagedDir::create(&history.dir().join("model"))?;
+        let add = |names: Vec<String>| -> Result<BlobRef, Error> {
+            let bundle = Bundle::from_files(staged.dir(), names)?;
+            history.add_bundle(&bundle, |file| staged.dir().join(&file.name), |_| Ok(()))
+        };
+        let fill = |name: &str, values: &mut [f32]| self.read(name, values);
+        write_initial_weights(&staged.dir().join(WEIGHTS_FILE), &self.dims, fill)?;
+        genesis.federation.initial_weights = Some(add(vec![WEIGHTS_FILE.into()])?);
+        let mut kept = match &self.source {
+            Source::Run(saved, _) => saved.attachments()?,
+            Source::HuggingFace(source) => {
+                let kept = source.kept_files().map_err(FederationError::Export)?.files.into_iter();
+                kept.map(|it| Attachment { name: it.checkpoint_name(), bytes: it.bytes }).collect()
+            }
+        };
+        kept.retain(|file| file.name != TOKENIZER_FILE);
+        kept.iter().try_for_each(|file| staged.write(&file.name, &file.bytes))?;
+        let names = Vec::from_iter(kept.into_iter().map(|file| file.name));
+        genesis.federation.model_files = (!names.is_empty()).then(|| add(names)).transpose()?;
+        Ok(())
+    }
+
+    fn read(&self, name: &str, values: &mut [f32]) -> Result<(), Error> {
+        match &self.source {
+            Source::Run(saved, _) => Ok(saved.read_tensor(TensorGroup::Weights, name, values)?),
+            Source::HuggingFace(source) => {
+                let mut weight = source.weights().iter().filter(|weight| weight.name == name);
+                let read = weight.try_for_each(|weight| source.read(weight, values));
+                Ok(read.map_err(FederationError::Export)?)
+            }
+        }
+    }
+}
+
+/// The files that came with the initial model, for a checkpoint of its successor.
+pub(super) fn model_files(genesis: &Genesis, history: &History) -> Result<Vec<Attachment>, Error> {
+    let Some(id) = genesis.federation.model_files else { return Ok(Vec::new()) };
+    super::datasets::require(history, id)?;
+    let read = |name: &String| {
+        let bytes = files::read(&history.bundle_dir(id).join(name))?.unwrap_or_default();
+        Ok(Attachment { name: name.clone(), bytes })
+    };
+    let bundle = history.open_bundle(id)?;
+    bundle.files().iter().filter(|file| !file.is_bulk()).map(|file| read(&file.name)).collect()
+}

@@ -1,0 +1,349 @@
+//! Fetches, verifies and serves bundles: datasets and the initial model.
+//!
+//! Each bundle has a task that puts its files into the blob store, from this machine if they are
+//! here and else from other members, and then into the history. A proposed dataset is fetched only
+//! at the operator's request, so a proposer cannot fill the disk. A failure never stops the node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::time::sleep;
+
+use super::downloads::{MAX_SNAPSHOT_PAUSE, fetch};
+use super::{Done, Node, Report};
+use crate::data::{DataError, Manifest};
+use crate::error_chain::one_line;
+use crate::files;
+use crate::genesis::Genesis;
+use crate::history::{self, Bundle, BundleFile, BundleState, History, verify_blob};
+use crate::node::Error;
+use crate::p2p::Network;
+use crate::plot::format_si;
+use crate::protocol::BlobRef;
+
+/// The bundles that this node has or wants.
+pub(super) struct Bundles {
+    genesis: Arc<Genesis>,
+    known: BTreeMap<BlobRef, (Arc<Transfer>, Phase)>,
+    looked: Option<Duration>,
+}
+
+enum Phase {
+    Running(AbortHandle),
+    Ready,
+    /// At this time.
+    Failed(Duration),
+}
+
+/// The work on one bundle.
+struct Transfer {
+    id: BlobRef,
+    genesis: Arc<Genesis>,
+    history: History,
+    network: Arc<Network>,
+    report: Report,
+    index: OnceLock<Bundle>,
+    /// The size of the files that are in the blob store.
+    stored_bytes: AtomicU64,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum TransferError {
+    #[error("it needs {0}, but the disk has only {1} free; free up space")]
+    DiskFull(String, String),
+    #[error(transparent)]
+    Data(#[from] DataError),
+    #[error(transparent)]
+    History(#[from] history::Error),
+    #[error(transparent)]
+    Files(#[from] files::Error),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+impl Bundles {
+    pub fn new(genesis: &Genesis) -> Self {
+        Self { genesis: Arc::new(genesis.clone()), known: BTreeMap::new(), looked: None }
+    }
+
+    /// The blobs that must not be collected.
+    pub fn blobs(&self) -> impl Iterator<Item = BlobRef> {
+        let kept = self.known.values().filter(|(_, phase)| !matches!(phase, Phase::Failed(_)));
+        kept.flat_map(|(transfer, _)| {
+            let files = transfer.index.get().into_iter().flat_map(Bundle::files);
+            files.map(|file| file.blob).chain([transfer.id])
+        })
+    }
+
+    /// Whether the state before the first exchange can be computed.
+    pub fn has_initial_state(&self) -> bool {
+        let is_ready = |id| matches!(self.known.get(&id), Some((_, Phase::Ready)));
+        self.genesis.federation.initial_weights.is_none_or(is_ready)
+    }
+}
+
+impl Node {
+    /// Starts the transfers of all wanted bundles and cancels the others, twice a second.
+    pub(super) fn update_bundles(&mut self) -> Result<(), Error> {
+        let (now, history, ledger) = (self.now(), self.spool.history(), self.replica.ledger());
+        if self.bundles.looked.is_some_and(|looked| now < looked + LOOK_INTERVAL) {
+            return Ok(());
+        }
+        self.bundles.looked = Some(now);
+        let (federation, requested) =
+            (&self.bundles.genesis.federation, history.requested_bundles()?);
+        let mut wanted = BTreeSet::from_iter(history.bundles()?);
+        wanted
+            .extend(requested.iter().chain(&federation.data_bundle).chain(&federation.model_files));
+        // A later member starts from a snapshot, unless it must replay one of the first spans.
+        let is_replayed = self.orders.audits.iter().any(|audit| audit.snapshot == 0);
+        let is_needed = ledger.history_start() == 0 || is_replayed || self.is_archive;
+        wanted.extend(federation.initial_weights.filter(|_| is_needed));
+        self.bundles.known.retain(|id, (_, phase)| match phase {
+            Phase::Running(task) if !wanted.contains(id) => {
+                task.abort();
+                false
+            }
+            Phase::Running(_) => true,
+            Phase::Ready => history.has_bundle(*id) && !requested.contains(id),
+            Phase::Failed(at) => now < *at + RETRY_INTERVAL && !requested.contains(id),
+        });
+        for id in wanted {
+            self.bundles.known.entry(id).or_insert_with(|| {
+                let transfer = Arc::new(Transfer {
+                    id,
+                    genesis: self.bundles.genesis.clone(),
+                    history: history.clone(),
+                    network: self.network.clone(),
+                    report: self.report.clone(),
+                    index: OnceLock::new(),
+                    stored_bytes: AtomicU64::new(0),
+                });
+                let run = transfer.clone().run();
+                (transfer, Phase::Running(self.tasks.spawn(async move { Ok(run.await) })))
+            });
+        }
+        Ok(())
+    }
+
+    /// Notes the end of a transfer.
+    pub(super) fn take_bundle(&mut self, id: BlobRef, is_ready: bool) {
+        let now = self.now();
+        if let Some((_, phase)) = self.bundles.known.get_mut(&id) {
+            *phase = if is_ready { Phase::Ready } else { Phase::Failed(now) };
+        }
+    }
+}
+
+impl Transfer {
+    async fn run(self: Arc<Self>) -> Done {
+        let (id, history, name) = (self.id, &self.history, self.name());
+        let is_new = !history.has_bundle(id);
+        let show_progress = async {
+            for seconds in 1_u64.. {
+                sleep(Duration::from_secs(1)).await;
+                let state = self.state();
+                if state != history.bundle_state(id) {
+                    _ = history.set_bundle_state(id, &state);
+                }
+                if seconds % 60 == 5 && is_new {
+                    let is_lost = state == BundleState::Unseen && self.is_genesis_dataset();
+                    let remedy = "; a member with a copy must start its node with --data DIR";
+                    let remedy = if is_lost { remedy } else { "" };
+                    (self.report)(&format!("fetching {name}: {state}{remedy}"));
+                }
+            }
+        };
+        let outcome = tokio::select! {
+            outcome = self.transfer() => outcome,
+            () = show_progress => Ok(()),
+        };
+        let failure = outcome.as_ref().err().map(|error| one_line(error));
+        match &failure {
+            Some(why) => tracing::warn!("cannot use {name}: {why}"),
+            None if is_new => (self.report)(&format!("this node has verified {name}")),
+            None => {}
+        }
+        _ = history.end_request(id);
+        _ = history.set_bundle_state(id, &failure.map(BundleState::Failed).unwrap_or_default());
+        Done::Bundle(id, outcome.is_ok())
+    }
+
+    async fn transfer(self: &Arc<Self>) -> Result<(), TransferError> {
+        let (id, network) = (self.id, &self.network);
+        if id.size_bytes > Bundle::MAX_INDEX_BYTES {
+            return Err(history::Error::InvalidIndex.into());
+        }
+        let mut is_intact = self.blocking(Self::store_index).await?;
+        fetch(network, id, None, None, MAX_INDEX_PAUSE).await;
+        let index = network.blobs().read(id.hash)?.unwrap_or_default();
+        let bundle = Bundle::parse(&index)?;
+        let (bundle, mut missing) = (self.index.get_or_init(|| bundle), Vec::new());
+        for file in bundle.files() {
+            let own = file.clone();
+            match self.blocking(move |this| this.store_file(&own, is_intact)).await? {
+                true => _ = self.stored_bytes.fetch_add(file.blob.size_bytes, Relaxed),
+                false => missing.push(file.blob),
+            }
+        }
+        self.check_disk(&missing)?;
+        for blob in missing {
+            fetch(network, blob, None, None, MAX_SNAPSHOT_PAUSE).await;
+            self.stored_bytes.fetch_add(blob.size_bytes, Relaxed);
+            is_intact = false;
+        }
+        if is_intact {
+            return Ok(());
+        }
+        // A contributed dataset is compared with the tokenizer of the first.
+        while self.original().is_some_and(|original| !self.history.has_bundle(original)) {
+            sleep(LOOK_INTERVAL).await;
+        }
+        let bundle = bundle.clone();
+        self.blocking(move |this| {
+            let locate = |file: &BundleFile| this.network.blobs().path_of(file.blob.hash);
+            this.history.add_bundle(&bundle, locate, |dir| this.check(dir)).map(drop)
+        })
+        .await
+    }
+
+    /// Puts the index into the blob store if this machine has it or can compute it. Returns whether
+    /// the history has all files. Trainers verify the tokens that they read, so a restart need not.
+    fn store_index(&self) -> Result<bool, TransferError> {
+        let (id, blobs, dir) = (self.id, self.network.blobs(), self.history.bundle_dir(self.id));
+        self.history.set_bundle_state(id, &BundleState::Unseen)?;
+        let is_stored = self.is_stored(id, false)?;
+        if let Ok(bundle) = self.history.open_bundle(id) {
+            blobs.add_bytes(&bundle.to_bytes())?;
+            return Ok(bundle.files().iter().all(|file| match dir.join(&file.name) {
+                path if self.is_dataset() => has_size(&path, file.blob),
+                path => verify_blob(&path, file.blob).is_ok(),
+            }));
+        }
+        if let Some(dir) = self.local_copy().filter(|_| !is_stored)
+            && let Ok(manifest) = Manifest::load(dir)
+            && let Ok(bundle) = Bundle::from_dataset(dir, &manifest)
+        {
+            blobs.add_bytes(&bundle.to_bytes())?;
+        }
+        Ok(false)
+    }
+
+    /// Puts a file into the blob store if this machine has it. Returns whether it is there now.
+    fn store_file(&self, file: &BundleFile, is_trusted: bool) -> Result<bool, TransferError> {
+        if self.is_stored(file.blob, is_trusted)? {
+            return Ok(true);
+        }
+        let (blobs, own) = (self.network.blobs(), self.history.bundle_dir(self.id));
+        let paths = [&*own].into_iter().chain(self.local_copy()).map(|dir| dir.join(&file.name));
+        for path in paths.filter(|path| has_size(path, file.blob)) {
+            // The operator may edit a small file, such as a manifest.
+            let hash = match file.is_bulk() {
+                true => blobs.add_link(&path)?,
+                false => blobs.add_bytes(&files::read(&path)?.unwrap_or_default())?,
+            };
+            if hash == file.blob.hash {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether the blob store has a blob. Removes it if it is damaged.
+    fn is_stored(&self, blob: BlobRef, is_trusted: bool) -> Result<bool, TransferError> {
+        let blobs = self.network.blobs();
+        if blobs.size_bytes(blob.hash) != Some(blob.size_bytes) {
+            return Ok(false);
+        }
+        let is_intact = is_trusted || verify_blob(&blobs.path_of(blob.hash), blob).is_ok();
+        if !is_intact {
+            blobs.remove(blob.hash)?;
+        }
+        Ok(is_intact)
+    }
+
+    /// A full disk would stop the node.
+    fn check_disk(&self, missing: &[BlobRef]) -> Result<(), TransferError> {
+        let Ok(disk) = rustix::fs::statvfs(self.history.dir()) else { return Ok(()) };
+        let rest = |blob: &BlobRef| {
+            let [partial, _] = self.network.blobs().part_paths(blob.hash, blob.size_bytes);
+            blob.size_bytes.saturating_sub(fs::metadata(partial).map_or(0, |it| 512 * it.blocks()))
+        };
+        let needed: u64 = missing.iter().map(rest).sum();
+        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+        // The hash trees add 0.4%, and the node needs room for its rounds.
+        if needed <= free - free / 10 {
+            return Ok(());
+        }
+        Err(TransferError::DiskFull(format_si(needed as f64, "B"), format_si(free as f64, "B")))
+    }
+
+    fn check(&self, dir: &Path) -> Result<(), TransferError> {
+        let original = self.original().map(|id| self.history.bundle_dir(id));
+        if self.is_dataset() {
+            self.genesis.check_dataset(dir, original.as_deref())?;
+        }
+        Ok(())
+    }
+
+    fn state(&self) -> BundleState {
+        let Some(bundle) = self.index.get() else { return BundleState::Unseen };
+        let blobs = bundle.files().iter().map(|file| file.blob);
+        let received = |blob: BlobRef| {
+            blob.size_bytes.checked_sub(self.network.blobs().missing_bytes(blob.hash)?)
+        };
+        let begun: u64 = blobs.clone().filter_map(received).sum();
+        let total = blobs.map(|blob| blob.size_bytes).sum();
+        BundleState::Fetching(self.stored_bytes.load(Relaxed) + begun, total)
+    }
+
+    fn name(&self) -> String {
+        match Some(self.id) {
+            id if id == self.genesis.federation.initial_weights => "the initial weights".into(),
+            id if id == self.genesis.federation.model_files => "the model's other files".into(),
+            _ => format!("the dataset {:.8}", self.id.hash.to_string()),
+        }
+    }
+
+    fn is_dataset(&self) -> bool {
+        let federation = &self.genesis.federation;
+        ![federation.initial_weights, federation.model_files].contains(&Some(self.id))
+    }
+
+    fn is_genesis_dataset(&self) -> bool {
+        self.genesis.federation.data_bundle == Some(self.id)
+    }
+
+    /// The genesis dataset, if this is a contributed one.
+    fn original(&self) -> Option<BlobRef> {
+        self.genesis.federation.data_bundle.filter(|id| *id != self.id && self.is_dataset())
+    }
+
+    /// Where the operator has a copy of it.
+    fn local_copy(&self) -> Option<&Path> {
+        self.genesis.data.dir.as_deref().filter(|_| self.is_genesis_dataset())
+    }
+
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T, TransferError> + Send + 'static,
+    ) -> Result<T, TransferError> {
+        let this = self.clone();
+        spawn_blocking(move || work(&this)).await?
+    }
+}
+
+fn has_size(path: &Path, blob: BlobRef) -> bool {
+    fs::metadata(path).is_ok_and(|file| file.len() == blob.size_bytes)
+}
+
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_INDEX_PAUSE: Duration = Duration::from_secs(2);
+/// After a failure, such as a full disk.
+const RETRY_INTERVAL: Duration = Duration::from_secs(600);
