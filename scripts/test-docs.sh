@@ -65,7 +65,9 @@ case "$1 ${2:-}" in
     small=(model.width=24 model.layers=1 model.heads=3 model.kv_heads=1 model.ffn=32 train.seq_len=16
       train.batch_sequences=2 train.eval_sequences=2)
     [[ "$*" == *--mbit* ]] || small+=(outer.inner_steps=2)
-    [ "$1" = localnet ] || small+=(model.head_dim=8 optim.schedule=constant) ;;
+    [ "$1" = localnet ] || small+=(model.head_dim=8 optim.schedule=constant)
+    [ "$1" = localnet ] || rm -rf "$dir"
+    [ -n "$new" ] || small=() ;;
   train*)
     case ${2:-} in [a-zA-Z]*) run=$2 ;; esac
     # A command that begins a run finds no older one.

@@ -143,6 +143,12 @@ impl History {
         self.bundle_dir(id).join(INDEX_FILE).exists()
     }
 
+    /// Like [`Self::has_bundle`], with an error that says how far the node is.
+    pub fn require_bundle(&self, id: BlobRef) -> Result<(), Error> {
+        let missing = || Error::NotFetched(self.bundle_dir(id), self.bundle_state(id));
+        self.has_bundle(id).then_some(()).ok_or_else(missing)
+    }
+
     /// The bundles that are here.
     pub fn bundles(&self) -> Result<Vec<BlobRef>, Error> {
         self.list_bundles("")
@@ -150,6 +156,7 @@ impl History {
 
     /// The index of a bundle. Verifies all but its bulk files, which carry their own checksums.
     pub fn open_bundle(&self, id: BlobRef) -> Result<Bundle, Error> {
+        self.require_bundle(id)?;
         let path = self.bundle_dir(id).join(INDEX_FILE);
         verify_blob(&path, id)?;
         let bundle = Bundle::parse(&read(&path, Bundle::MAX_INDEX_BYTES)?.unwrap_or_default())?;

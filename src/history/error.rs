@@ -68,6 +68,12 @@ pub enum Error {
         /// The memory that is free.
         free_mib: u64,
     },
+    /// A bundle is not in the history.
+    #[error(
+        "{} is not here yet ({}); the node fetches it from the other members while it runs",
+        .0.display(), .1
+    )]
+    NotFetched(PathBuf, super::BundleState),
     /// The index of a bundle is malformed or too long.
     #[error("its list of files is malformed, or has more than about 60,000 entries")]
     InvalidIndex,
@@ -85,7 +91,7 @@ pub enum Error {
 impl Error {
     /// Whether a file is absent. In a running node's history, newer orders may not need it.
     pub fn is_missing(&self) -> bool {
-        matches!(self, Self::Missing { .. })
+        matches!(self, Self::Missing { .. } | Self::NotFetched(..))
     }
 
     /// The file that is absent or has the wrong contents, if that is the error.

@@ -22,7 +22,11 @@ fn a_wrong_member_is_told_with_its_remedy() {
         .refused(1, &["--member bern", "not an IP address", "getent hosts"]);
     new("bern=KEY@0.0.0.0:4919").refused(1, &["the command line: members.addresses"]);
     assert!(!dir.join("f.toml").exists());
-    new("bern=KEY@10.0.0.1:4919").ok();
+    let shown = new("bern=KEY@10.0.0.1:4919").ok().stdout;
+    for words in ["SYNTHETIC", "random, from seed 1", "learning rate", "by invitation", "round_pay"]
+    {
+        assert!(shown.contains(words), "no {words} in {shown}");
+    }
     new("bern=KEY@10.0.0.1:4919").refused(1, &["f.toml already exists", "name another file"]);
 }
 

@@ -46,7 +46,7 @@ pub enum Command {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  neuroshard genesis new federation.toml --dir member --from runs/books --data books/
+  neuroshard genesis new founded.toml --dir founder --from runs/books --data books/
   neuroshard genesis new federation.toml --set model.preset=tiny \\
       --member bern=KEY@130.92.0.7:4919 --member jena=KEY@141.35.0.9:4919
 Every member prints its KEY with `neuroshard node key --dir DIR`.")]

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use super::FederationError;
 use crate::data::{self, Manifest};
 use crate::genesis::Genesis;
 use crate::history::{Bundle, History};
@@ -22,20 +21,14 @@ pub(super) fn missing_dataset(
 
 /// `genesis` with the `data.dir` of this machine: the copy in `history`, or else the operator's.
 pub fn with_local_data(genesis: &Genesis, history: &History) -> Result<Genesis, Error> {
-    missing_dataset(genesis, history, &genesis.data).map_or(Ok(()), |id| require(history, id))?;
+    if let Some(id) = missing_dataset(genesis, history, &genesis.data) {
+        history.require_bundle(id)?;
+    }
     let mut genesis = genesis.clone();
     if let Some(id) = genesis.federation.data_bundle.filter(|id| history.has_bundle(*id)) {
         genesis.data.dir = Some(history.bundle_dir(id));
     }
     Ok(genesis)
-}
-
-/// Checks that the node has fetched a bundle.
-pub(super) fn require(history: &History, id: BlobRef) -> Result<(), Error> {
-    if history.has_bundle(id) {
-        return Ok(());
-    }
-    Err(FederationError::NotFetched(history.bundle_dir(id), history.bundle_state(id)).into())
 }
 
 /// Verifies the prepared dataset in `dir` and adds it to `history`, from where the node serves it.

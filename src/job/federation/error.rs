@@ -13,8 +13,8 @@ use crate::{diloco, export, history, member, spool};
 pub enum FederationError {
     /// The local dataset is not the federation's.
     #[error(
-        "the local dataset has the hash {found}, but the federation trains on {expected}; leave out \
-         --data or data.dir, and the node fetches that from the other members"
+        "the local dataset has the hash {found}, but the federation trains on {expected}; leave \
+         out --data or data.dir, and the node fetches that from the other members"
     )]
     OtherDataset {
         /// Hash of the local dataset.
@@ -22,12 +22,6 @@ pub enum FederationError {
         /// The hash in the genesis file.
         expected: Hash,
     },
-    /// A bundle is not in the history.
-    #[error(
-        "{} is not here yet ({}); the node fetches it from the other members while it runs",
-        .0.display(), .1
-    )]
-    NotFetched(PathBuf, history::BundleState),
     /// The member has overridden settings that affect results.
     #[error(
         "the federation decides all settings that change results, except [numerics]: {}; leave \

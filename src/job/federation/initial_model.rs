@@ -154,7 +154,6 @@ impl InitialModel {
 /// The files that came with the initial model, for a checkpoint of its successor.
 pub(super) fn model_files(genesis: &Genesis, history: &History) -> Result<Vec<Attachment>, Error> {
     let Some(id) = genesis.federation.model_files else { return Ok(Vec::new()) };
-    super::datasets::require(history, id)?;
     let read = |name: &String| {
         let bytes = files::read(&history.bundle_dir(id).join(name))?.unwrap_or_default();
         Ok(Attachment { name: name.clone(), bytes })

@@ -11,7 +11,7 @@ const AUTOMATIC: &[&str] = &["federation.admission=automatic"];
 
 impl Federation {
     /// Creates the directory of another member. Returns its index.
-    fn add_dir(&mut self) -> usize {
+    pub(super) fn add_dir(&mut self) -> usize {
         let index = self.keys.len();
         let key = ok(&["node", "key", "--dir", &self.dir(index)]);
         self.keys.push(key.trim().parse().unwrap());
@@ -27,18 +27,18 @@ impl Federation {
         });
     }
 
-    fn history(&self, index: usize) -> History {
+    pub(super) fn history(&self, index: usize) -> History {
         History::new(&self.path(index).join(SPOOL).join("history"))
     }
 
-    fn invite(&self, index: usize) -> String {
+    pub(super) fn invite(&self, index: usize) -> String {
         // Its first member list has its address.
         self.wait("a list of members", |this| MemberList::read(&this.path(index)).is_some());
         ok(&["node", "invite", "--dir", &self.dir(index)]).trim().to_owned()
     }
 
     /// Starts the node, and waits until it is a member.
-    fn start_newcomer(&mut self, index: usize, invitation: &str) {
+    pub(super) fn start_newcomer(&mut self, index: usize, invitation: &str) {
         self.start_joining(index, invitation);
         self.wait("it is a member", |this| this.path(index).join("genesis.toml").exists());
     }

@@ -4,6 +4,7 @@
 //! Nothing depends on speed: each test waits for a condition, up to [`TIMEOUT`].
 
 mod dashboard;
+mod data;
 mod jobs;
 mod joining;
 mod rewards;

@@ -1,0 +1,202 @@
+//! A federation that starts from a trained model, and whose members bring their own text.
+
+use std::fs;
+use std::path::Path;
+
+use neuroshard::data::{Manifest, Options, prepare};
+use neuroshard::history::{Bundle, BundleState};
+use neuroshard::node::NodeStatus;
+use serde_json::Value;
+
+use super::{Federation, Process, SHORT, ok, program, refused};
+
+const MODEL: &str = "model.width=24 model.layers=1 model.heads=3 model.kv_heads=1 model.ffn=32 \
+    train.steps=20 train.seq_len=16 train.batch_sequences=2 train.eval_sequences=2 device.threads=1";
+const RULES: &str = "train.steps=1000000 train.batch_sequences=2 optim.schedule=constant \
+    optim.warmup_steps=0 optim.lr=0.01 outer.inner_steps=2 outer.overlap_steps=0 \
+    codec.kind=sign federation.admission=automatic federation.audit_percent=100";
+
+/// `args`, and `--set` for each of the `settings`.
+fn with_sets<'a>(args: &[&'a str], settings: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    args.iter().copied().chain(settings.flat_map(|set| ["--set", set])).collect()
+}
+
+impl Federation {
+    fn file(&self, name: &str) -> String {
+        self.temp.path().join(name).display().to_string()
+    }
+
+    /// Writes a text that is long enough to have a held-out block.
+    fn write_text(&self, name: &str, words: [&str; 3]) -> String {
+        let text: String = (0..70_000).map(|i: usize| words[(i * i / 7) % 3]).collect();
+        fs::write(self.file(name), text).unwrap();
+        self.file(name)
+    }
+
+    /// Trains the run `base`, and exports it with a license to `hf`.
+    fn train_base(&self) {
+        let [small, data, run, hf] = ["small.txt", "data", "base", "hf"].map(|it| self.file(it));
+        fs::write(&small, "a b c d ".repeat(3000)).unwrap();
+        ok(&["data", "prepare", &small, "--out", &data, "--vocab-size=260"]);
+        let dir = format!("data.dir={data}");
+        ok(&with_sets(&["train", &run], MODEL.split(' ').chain([&*dir])));
+        ok(&["export", &run, "--hf", &hf]);
+        fs::write(self.file("hf/LICENSE"), "terms").unwrap();
+    }
+
+    fn logits(&self, run: &str) -> String {
+        ok(&["checkpoint", "logits", &self.file(run), "--tokens=1,2,3"])
+    }
+}
+
+#[test]
+fn a_newcomer_without_files_trains_a_given_model_and_contributes_its_text() {
+    let ((nodes, trainers, keys), temp) = (Default::default(), tempfile::tempdir().unwrap());
+    let mut federation = Federation { nodes, trainers, keys, temp, number: 17 };
+    federation.train_base();
+    let first = federation.write_text("first.txt", ["a ", "b ", "c "]);
+    federation.add_dir();
+    let (founder, address) = (federation.dir(0), federation.address(0));
+    let (file, hf) = (federation.genesis(), federation.file("hf"));
+    let new = ["genesis", "new", &file, "--dir", &founder, "--address", &address, "--from", &hf];
+    refused(&new, "name the text to train on");
+    let new = [&new[..], &["--data", &first]].concat();
+    refused(&[&new[..], &["--set=model.layers=2"]].concat(), "--from determines the model");
+    let rules = RULES.split(' ');
+    let shown = ok(&with_sets(&new, rules.chain(SHORT.iter().copied())));
+    assert!(shown.contains("of a trained model") && shown.contains("nodes fetch it"), "{shown}");
+    ok(&["node", "model", "--dir", &founder, "--out", &federation.file("start")]);
+    assert_eq!(federation.logits("start"), federation.logits("base"));
+    // From here on, only the founder's node has the weights and the text.
+    fs::remove_dir_all(&hf).and_then(|()| fs::remove_file(&first)).unwrap();
+
+    let node = program(&["node", "--dir", &founder, "--listen", &address, "--archive"]);
+    federation.nodes[0] = Some(Process::start(&federation.path(0).join("node.log"), node));
+    let (invitation, newcomer) = (federation.invite(0), federation.add_dir());
+    federation.start_newcomer(newcomer, &invitation);
+    (0..2).for_each(|index| federation.start_trainer(index));
+    federation.wait_until_counted(newcomer);
+
+    contribute_text(&federation);
+    federation.trainers.fill_with(|| None);
+    federation.check_agreement();
+    let status = NodeStatus::read(&federation.path(0)).unwrap();
+    assert!(status.convictions.is_empty(), "{}", federation.logs());
+    assert!(!federation.logs().contains("cannot audit"), "{}", federation.logs());
+    // An outsider replays the first span, and one on the mixture.
+    let history = federation.history(0);
+    let is_mixed = |n: &u64| history.require_closed(*n).unwrap().plan.sources.len() == 2;
+    for round in [0, history.exchanges().unwrap().into_iter().find(is_mixed).unwrap()] {
+        let round = format!("--round={round}");
+        let audit = ok(&["audit", "federation", &founder, &round, "--set=device.threads=1"]);
+        assert!(audit.contains("equal, 0 different, 0 not checked"), "{audit}");
+    }
+    export_and_continue(&federation);
+}
+
+/// The newcomer proposes its text, the founder votes, and both train and audit on the mixture.
+fn contribute_text(federation: &Federation) {
+    let [founder, newcomer] = [0, 1].map(|index| federation.dir(index));
+    let text = federation.write_text("second.txt", ["x ", "y ", "z "]);
+    let propose = ["node", "propose", "--dir", &newcomer, "--data"];
+    refused(&[&propose[..], &[&text, "--weight=0"]].concat(), "is not in the mixture");
+    let bundles = |index| federation.history(index).bundles().unwrap().len();
+    let before = bundles(0);
+    let proposed = ok(&[&propose[..], &[&text, "--weight=3"]].concat());
+    assert!(proposed.contains("3/4 of the data"), "{proposed}");
+    federation.wait_for_exchanges(0, 4);
+    assert_eq!(bundles(0), before, "it was fetched without a vote");
+    let id = proposed.split_whitespace().last().unwrap();
+    assert!(ok(&["node", "vote", "--dir", &founder, id]).contains("accepted"));
+    assert_eq!(bundles(0), before + 1);
+
+    let history = federation.history(0);
+    let first_mixed = || {
+        let is_mixed = |n: &u64| history.require_closed(*n).unwrap().plan.sources.len() == 2;
+        history.exchanges().unwrap().into_iter().find(is_mixed)
+    };
+    federation.wait("a round on the mixture", |_| first_mixed().is_some());
+    let first = first_mixed().unwrap();
+    for index in 0..2 {
+        federation.wait("an audit of the mixture", |this| {
+            let log = fs::read_to_string(this.path(index).join("trainer.log")).unwrap();
+            assert!(!log.contains("DIFFERS"), "{log}");
+            log.lines().filter_map(correct_audit_start).any(|start| start >= first)
+        });
+    }
+}
+
+/// The first round of the span, if a line of a trainer reports a correct one.
+fn correct_audit_start(line: &str) -> Option<u64> {
+    let (_, rounds) = line.split_once("audit")?.1.split_once("rounds ")?;
+    rounds.split(' ').next()?.parse().ok().filter(|_| line.contains("correct"))
+}
+
+/// The newcomer's model has learnt both texts, keeps its files, and can seed another federation.
+fn export_and_continue(federation: &Federation) {
+    let [run, hf, next, dir] = ["end", "end-hf", "next.toml", "next"].map(|it| federation.file(it));
+    ok(&["node", "model", "--dir", &federation.dir(1), "--out", &run]);
+    let eval = |args: &[&str]| -> Value {
+        serde_json::from_str(&ok(&[&["eval", "--sequences=4", "--json"], args].concat())).unwrap()
+    };
+    let end = eval(&[&run]);
+    let history = federation.history(0);
+    let last = history.require_closed(history.exchanges().unwrap().pop().unwrap()).unwrap();
+    let second = history.bundle_dir(last.plan.sources[1].bundle).display().to_string();
+    let start = eval(&[&federation.file("start"), "--data", &second]);
+    assert!(end["sources"][1]["loss"].as_f64().unwrap() < start["loss"].as_f64().unwrap(), "{end}");
+    ok(&["export", &run, "--hf", &hf]);
+    let read = |name: &str| fs::read(federation.file(name)).unwrap();
+    assert_eq!(read("end-hf/LICENSE"), b"terms");
+    assert_eq!(read("end-hf/tokenizer.json"), read("data/tokenizer.json"));
+    let shown = ok(&["genesis", "new", &next, "--dir", &dir, "--from", &run, "--data", &second]);
+    assert!(shown.contains("peak learning rate 0.01,"), "{shown}");
+    ok(&["node", "model", "--dir", &dir, "--out", &federation.file("next-start")]);
+    assert_eq!(federation.logits("next-start"), federation.logits("end"));
+}
+
+#[test]
+fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = |name| temp.path().join(name).display().to_string();
+    let [text, data, hostile] = ["text.txt", "data", "hostile"].map(path);
+    fs::write(&text, "a b c d ".repeat(3000)).unwrap();
+    let options = Options { vocab_size: 257, shard_tokens: 9000, ..Options::default() };
+    prepare(&[text.clone().into()], data.as_ref(), &options, &|_| {}).unwrap();
+    // Its hashes are right, but no sequence fits into its blocks.
+    let short = Options { block_tokens: Some(9), ..options };
+    prepare(&[text.into()], hostile.as_ref(), &short, &|_| {}).unwrap();
+    let dir = format!("data.dir={data}");
+    let mut federation = Federation::with(18, 2, &[&dir, "model.vocab=257"]);
+    let copy = temp.path().join("copy");
+    fs::rename(&data, &copy).unwrap();
+
+    federation.start_node(1);
+    federation.start_trainer(1);
+    federation.wait("the trainer says why it waits", |this| {
+        this.logs().contains("waiting for the node to fetch the dataset")
+    });
+    federation.start_node_with(0, &["--data", copy.to_str().unwrap()]);
+    federation.wait_until_counted(1);
+
+    let history = federation.history(1);
+    let shard = history.bundle_dir(history.bundles().unwrap()[0]).join("shard-000001.tokens");
+    (federation.trainers[1], federation.nodes[1]) = (None, None);
+    // Through its hard link, this damages the blob too.
+    fs::write(&shard, "damaged").unwrap();
+    federation.start_node(1);
+    let original = fs::read(copy.join("shard-000001.tokens")).unwrap();
+    federation.wait("the repair", |_| fs::read(&shard).is_ok_and(|bytes| bytes == original));
+
+    // A Byzantine member skips the checks of `node propose`.
+    let hostile = Path::new(&hostile);
+    let bundle = Bundle::from_dataset(hostile, &Manifest::load(hostile).unwrap()).unwrap();
+    let accept = |_: &Path| Ok::<_, neuroshard::history::Error>(());
+    let id =
+        federation.history(0).add_bundle(&bundle, |it| hostile.join(&it.name), accept).unwrap();
+    history.request_bundle(id).unwrap();
+    federation.wait("the refusal", |_| {
+        matches!(history.bundle_state(id), BundleState::Failed(why) if why.contains("seq_len = 16"))
+    });
+    assert!(!history.has_bundle(id));
+}
