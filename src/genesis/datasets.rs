@@ -4,8 +4,15 @@ use std::path::Path;
 
 use super::Genesis;
 use crate::data::{Corpus, DataError, Dataset, Manifest};
+use crate::protocol::DataSource;
 
 impl Genesis {
+    /// The genesis dataset as a part of a mixture. It counts as the first founder's.
+    pub fn data_source(&self) -> Option<DataSource> {
+        let (bundle, contributor) = (self.federation.data_bundle?, self.members.first()?.key);
+        Some(DataSource { bundle, weight: 1, contributor })
+    }
+
     /// Checks every byte of a dataset, and that no trainer can fail on it. A contributed dataset
     /// must have the tokenizer of the genesis dataset in `original`; without that, it must be the
     /// genesis dataset itself.

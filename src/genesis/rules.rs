@@ -24,7 +24,7 @@ impl Genesis {
             batch_tokens: self.tokens_per_batch(),
             total_batches: self.total_batches(),
             lr: None,
-            data: None,
+            data: self.data_source(),
             sources: Vec::new(),
             max_exchanges: self.max_exchanges(),
             span_exchanges: self.span_exchanges(),

@@ -60,7 +60,7 @@ struct Worker<'a> {
     spec: JobSpec,
     sources: Vec<DataSource>,
     cluster: Cluster,
-    loader: &'a Loader,
+    loader: Loader,
     private: Option<&'a PrivateTraining>,
     /// `private`, seeded for the current span.
     seeded: Option<PrivateTraining>,
@@ -155,6 +155,12 @@ impl<'a> SpanEngine<'a> {
         let spec = JobSpec { size: plan.size, arithmetic, private_member };
         if self.worker.as_ref().is_some_and(|it| it.spec == spec && it.sources == plan.sources) {
             return Ok(());
+        }
+        if private_member.is_none() {
+            let mut bundles = plan.sources.iter().map(|source| source.bundle);
+            self.read_history(plan.exchange, |it| {
+                bundles.try_for_each(|id| it.require_bundle(id))
+            })?;
         }
         self.worker = None;
         // Steps of another job say nothing about this one's.
@@ -253,8 +259,8 @@ impl Worker<'_> {
         setup.world.set_timeout(timeout);
         self.cluster.inner_mut().set_timeout(timeout);
         let outcome = match &self.seeded {
-            Some(private) => self.cluster.private_step(private, self.loader, stop),
-            None => self.cluster.step(self.loader, stop),
+            Some(private) => self.cluster.private_step(private, &self.loader, stop),
+            None => self.cluster.step(&self.loader, stop),
         };
         // Until the next step, the ranks may have to wait for the work of rank 0.
         setup.world.set_timeout(setup.timeouts.disk_timeout());

@@ -22,7 +22,7 @@ pub struct MemberJob<'a> {
     /// The inner trainer. Its weights are overwritten.
     pub trainer: Trainer,
     /// The data.
-    pub loader: &'a Loader,
+    pub loader: Loader,
     /// DP-SGD, for a private member.
     pub private: Option<&'a PrivateTraining>,
 }

@@ -58,7 +58,13 @@ impl MemberTrainer<'_> {
         if !self.reach_agreed_state(&order, report)? {
             return Ok(None);
         }
-        self.engine.prepare(self.setup.peer, self.setup.arithmetic, &work.plan)?;
+        match self.engine.prepare(self.setup.peer, self.setup.arithmetic, &work.plan) {
+            Err(Error::History { is_missing: true, cause, .. }) => {
+                self.await_dataset(&cause);
+                return Ok(None);
+            }
+            prepared => prepared?,
+        }
         if self.size.replace(size).is_some_and(|before| before != size) {
             self.choice.reset();
             let parameters = self.engine.cluster().inner().plan().dims.parameters();
@@ -72,6 +78,15 @@ impl MemberTrainer<'_> {
         let (step, loading) = (work.plan.first_step, self.now - begun);
         report(&TrainingEvent::SpanStarted { exchange: order.open, step, loading });
         Ok(Some(work))
+    }
+
+    /// Lets the others go on without this member, and says why once a minute.
+    fn await_dataset(&mut self, cause: &str) {
+        self.announce(false);
+        if self.now >= self.next_notice && self.engine.world().rank() == 0 {
+            self.next_notice = self.now + Duration::from_secs(60);
+            tracing::warn!("waiting for a dataset of the mixture: {cause}");
+        }
     }
 
     /// Whether the engine has the outer state before the open exchange, and nothing contradicts it.

@@ -81,6 +81,8 @@ pub struct MemberTrainer<'a> {
     pub(super) size: Option<u8>,
     /// The exchange and the snapshot of the last reload, which is not worth repeating.
     pub(super) reloaded: Option<(u64, u64)>,
+    /// When it may say again that it waits for a dataset.
+    pub(super) next_notice: Duration,
     /// The audits that have failed here, and when to try them again.
     pub(super) postponed: BTreeMap<SpanId, Duration>,
 }
@@ -137,6 +139,7 @@ impl<'a> MemberTrainer<'a> {
             choice: BatchChoice::new(round_s, genesis.outer.inner_steps, max_batches),
             size: None,
             reloaded: None,
+            next_notice: Duration::ZERO,
             postponed: BTreeMap::new(),
             setup,
             engine,

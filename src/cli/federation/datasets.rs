@@ -1,11 +1,20 @@
 //! Text that a member brings to its federation.
 
 use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
+use super::ledger::signing_key;
+use super::node::genesis_of;
 use crate::cli::Failure;
 use crate::cli::data::prepare::prepare;
+use crate::cli::output::Stdout;
 use crate::data::{Manifest, Options};
 use crate::files;
+use crate::history::BundleState;
+use crate::job::federation::{add_dataset, node_history};
+use crate::node::{NodeStatus, unix_time};
+use crate::protocol::{BlobRef, DataSource};
 
 /// A prepared dataset. If it was prepared here, it is removed on drop.
 pub struct PreparedText {
@@ -42,3 +51,85 @@ impl Drop for PreparedText {
         }
     }
 }
+
+/// The mixture `sources` with `text` at this `weight`. A new text is added to the node in `dir`.
+pub fn with_text(
+    dir: &Path,
+    sources: &[DataSource],
+    text: &Path,
+    weight: u32,
+    out: &mut Stdout,
+) -> Result<Vec<DataSource>, Failure> {
+    let (genesis, history, mut sources) = (genesis_of(dir)?, node_history(dir), sources.to_vec());
+    let first = genesis.federation.data_bundle.ok_or(NO_TOKENIZER)?;
+    fetch(dir, first, out)?;
+    fetch_all(dir, &sources, out)?;
+    let original = history.bundle_dir(first);
+    let options = Options {
+        tokenizer: Some(original.join(Manifest::TOKENIZER_FILE)),
+        seq_len: genesis.train.seq_len as u64,
+        ..Options::default()
+    };
+    let prepared = PreparedText::new(text, Some(dir), &options)?;
+    // Unlike a bundle, this hash does not depend on the names of the input files.
+    let hash = |dir: &Path| Manifest::load(dir).map(|manifest| manifest.dataset_hash());
+    let own = hash(&prepared.dir)?;
+    let is_same = |it: &DataSource| hash(&history.bundle_dir(it.bundle)).is_ok_and(|it| it == own);
+    match (sources.iter().position(is_same), weight) {
+        (None, 0) => return Err(format!("{} is not in the mixture", text.display()).into()),
+        (None, _) => sources.push(DataSource {
+            bundle: add_dataset(&genesis, &history, &prepared.dir, Some(&original))?,
+            weight,
+            contributor: signing_key(dir, None)?.public_key(),
+        }),
+        (Some(index), 0) => _ = sources.remove(index),
+        (Some(index), _) => sources[index].weight = weight,
+    }
+    Ok(sources)
+}
+
+/// Has the node in `dir` fetch and verify the datasets of a mixture, and waits for that.
+pub fn fetch_all(dir: &Path, sources: &[DataSource], out: &mut Stdout) -> Result<(), Failure> {
+    let federation = genesis_of(dir)?.federation;
+    for &DataSource { bundle, .. } in sources {
+        federation.data_bundle.ok_or(NO_TOKENIZER)?;
+        // The node has these without having checked them as datasets.
+        if [federation.initial_weights, federation.model_files].contains(&Some(bundle)) {
+            return Err("the proposal names the initial model as a dataset".into());
+        }
+        fetch(dir, bundle, out)?;
+    }
+    Ok(())
+}
+
+fn fetch(dir: &Path, id: BlobRef, out: &mut Stdout) -> Result<(), Failure> {
+    let (history, name) = (node_history(dir), format!("dataset {:.16}", id.hash.to_string()));
+    if history.has_bundle(id) {
+        return Ok(());
+    }
+    history.request_bundle(id)?;
+    out.line(format_args!(
+        "the node fetches {name}. That goes on if you stop this command, until `node vote \
+         --withdraw`"
+    ))?;
+    let mut shown = Instant::now();
+    while !history.has_bundle(id) {
+        let state = history.bundle_state(id);
+        if let BundleState::Failed(why) = state {
+            return Err(format!("this member cannot use {name}: {why}").into());
+        }
+        if shown.elapsed() >= PROGRESS_INTERVAL {
+            if !NodeStatus::read(dir).is_some_and(|status| status.is_alive(unix_time())) {
+                return Err(crate::node::Error::NotRunning.into());
+            }
+            out.line(format_args!("  {state}"))?;
+            shown = Instant::now();
+        }
+        sleep(Duration::from_millis(100));
+    }
+    out.line(format_args!("verified {name}, in {}", history.bundle_dir(id).display()))
+}
+
+const NO_TOKENIZER: &str = "this federation has no dataset that nodes share, and so no tokenizer \
+    for other text; found one with `genesis new --data`";
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use super::datasets;
 use super::ledger::{Names, sign_and_submit, signing_key};
 use super::node::genesis_of;
 use crate::aggregate::Clip;
@@ -31,6 +32,13 @@ pub struct ProposeArgs {
     /// Change a setting of the genesis file, such as optim.lr=0.001. Can be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", group = "change")]
     settings: Vec<String>,
+    /// Contribute this text or prepared dataset to the mixture, or change its weight there. All
+    /// members can then read it.
+    #[arg(long, value_name = "TEXT", group = "change")]
+    data: Option<PathBuf>,
+    /// Its share of the training sequences, relative to the other datasets; 0 removes it.
+    #[arg(long, value_name = "N", requires = "data", default_value_t = 1)]
+    weight: u32,
     /// Continue from the newest restore point at or before this round.
     #[arg(long, value_name = "ROUND", group = "change")]
     rollback: Option<u64>,
@@ -42,7 +50,7 @@ pub struct ProposeArgs {
     remove: Option<String>,
     /// Upgrade to this version of the ledger's rules, instead of any other change.
     #[arg(long, value_name = "VERSION", group = "change", requires = "from_block")]
-    #[arg(conflicts_with_all = ["settings", "rollback", "stakes", "remove"])]
+    #[arg(conflicts_with_all = ["settings", "data", "rollback", "stakes", "remove"])]
     rules_version: Option<u32>,
     /// The upgrade's activation block. All members must propose the same one.
     #[arg(long, value_name = "HEIGHT", requires = "rules_version")]
@@ -96,6 +104,15 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
     amendment.stakes.sort_by_key(|member| member.id);
     amendment.remove = args.remove.as_ref().map(|name| voter.names.find(name)).transpose()?;
     amendment.rollback = args.rollback.map(|round| voter.restore_point(round)).transpose()?;
+    let Some(text) = &args.data else { return voter.back(&amendment, out) };
+    let before = voter.ledger.sources();
+    amendment.training.sources =
+        Some(datasets::with_text(&args.dir, before, text, args.weight, out)?);
+    // A preparation can take hours.
+    let voter = Voter::open(&args.dir)?;
+    if voter.ledger.sources() != before {
+        return Err("the mixture has changed meanwhile; propose it again".into());
+    }
     voter.back(&amendment, out)
 }
 
@@ -103,12 +120,23 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
 pub fn vote(args: &VoteArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let voter = Voter::open(&args.dir)?;
     if args.withdraw {
+        let history = node_history(&args.dir);
+        let requested = history.requested_bundles()?;
+        requested.iter().try_for_each(|id| history.end_request(*id))?;
+        let own = voter.ledger.members().get(&signing_key(&args.dir, None)?.public_key());
+        if !requested.is_empty() && own.is_some_and(|member| member.proposes.is_none()) {
+            out.line("the node no longer fetches the proposed data")?;
+            return Ok(CommandStatus::Done);
+        }
         return voter.submit(&Amendment::default(), out);
     }
     let Some(id) = &args.id else { return voter.list(out) };
-    let proposals = voter.ledger.proposals();
-    if let Some(proposal) = proposals.iter().find(|it| it.amendment.short_id() == *id) {
-        return voter.back(proposal.amendment, out);
+    let sources = voter.find(id).and_then(|amendment| amendment.training.sources.as_deref());
+    datasets::fetch_all(&args.dir, sources.unwrap_or_default(), out)?;
+    // The others may have decided during the download.
+    let voter = if sources.is_some() { Voter::open(&args.dir)? } else { voter };
+    if let Some(amendment) = voter.find(id) {
+        return voter.back(amendment, out);
     }
     if voter.ledger.last_amendment().is_some_and(|last| last.short_id() == *id) {
         out.line("this amendment has been accepted already")?;
@@ -121,6 +149,10 @@ impl<'a> Voter<'a> {
     fn open(dir: &'a Path) -> Result<Self, Failure> {
         let names = Names::read(dir).with_genesis(&genesis_of(dir)?);
         Ok(Self { dir, ledger: node::read_ledger(dir)?, names })
+    }
+
+    fn find(&self, id: &str) -> Option<&Amendment> {
+        self.ledger.proposals().iter().map(|it| it.amendment).find(|it| it.short_id() == id)
     }
 
     /// The newest restore point at or before `round` whose file this node can serve.

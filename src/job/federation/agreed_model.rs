@@ -59,9 +59,17 @@ impl AgreedModel {
         let outer = history.load(&setup, newest_exchanges(&history)?)?;
         self.kept = model_files(&self.genesis, &history)?;
         let dims = *outer.dims();
-        if dims != self.job.plan().dims {
+        let last = history.exchanges()?.pop().map(|last| history.closed(last)).transpose()?;
+        let sources = last.flatten().map_or_else(Vec::new, |closed| closed.plan.sources);
+        // The weights are of use even while the node still fetches a dataset.
+        let is_mixed =
+            !sources.is_empty() && sources.iter().all(|it| history.has_bundle(it.bundle));
+        if dims != self.job.plan().dims || is_mixed {
             self.grown.model = model::Config::of_dims(&dims);
             self.job = FederatedJob::open(&self.grown)?;
+            if is_mixed {
+                self.job = self.job.on_mixture(&history, &sources)?;
+            }
             self.trainer = self.job.trainer(&backend::Config::cpu())?;
         }
         for (fragment, part) in outer.fragments().iter().zip(outer.parts()) {
@@ -110,7 +118,8 @@ impl AgreedModel {
     /// Writes the model as a run without steps, for `generate`, `eval`, `export` and `train
     /// --from`. `out` must be empty or not exist.
     pub fn write_run(&self, out: &Path) -> Result<(), Error> {
-        let config = federation_settings(&self.grown, out);
+        let mut config = federation_settings(&self.grown, out);
+        config.data = self.job.data().clone();
         let config = config.with_absolute_paths().to_toml()?;
         let staging = export::stage(out).map_err(FederationError::Export)?;
         let checkpoints = RunDir::new(staging.dir()).checkpoints();

@@ -75,7 +75,7 @@ impl<'a> ArchiveAudit<'a> {
         mut report: impl FnMut(&ArchivedSpan, SpanVerdict) -> Result<(), E>,
     ) -> Result<(), E> {
         let stop = StopSignal::new();
-        let mut engine = self.catalog.engine(self.history, &stop, Timeouts::new(None))?;
+        let mut engine = self.catalog.engine(&stop, Timeouts::new(None))?;
         for span in spans {
             let verdict = match self.obstacle(span) {
                 Some(why) => SpanVerdict::NotChecked(why),

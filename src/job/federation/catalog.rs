@@ -30,6 +30,7 @@ use crate::{files, train};
 /// The jobs that these ranks can compute.
 pub(super) struct JobCatalog<'a> {
     genesis: &'a Genesis,
+    history: History,
     rank: &'a Rank,
     kernels: Arc<dyn Kernels>,
     pub ranks: RankMesh,
@@ -83,6 +84,7 @@ impl<'a> JobCatalog<'a> {
         let (private, begun_rounds) = (BTreeMap::new(), None);
         Ok(Self {
             genesis,
+            history: history.clone(),
             rank,
             kernels,
             ranks,
@@ -134,14 +136,14 @@ impl<'a> JobCatalog<'a> {
         Ok(())
     }
 
-    /// An engine that computes these jobs from `history`.
+    /// An engine that computes these jobs.
     pub fn engine(
         &'a self,
-        history: &History,
         stop: &'a StopSignal,
         timeouts: Timeouts,
     ) -> Result<SpanEngine<'a>, Error> {
-        let (genesis, history, world) = (self.genesis, history.clone(), self.rank.world.clone());
+        let (genesis, history, world) =
+            (self.genesis, self.history.clone(), self.rank.world.clone());
         let outer = OuterSetup::new(genesis, self.public.plan())?;
         let setup = EngineSetup { genesis, outer, history, jobs: self, world, stop, timeouts };
         Ok(SpanEngine::new(setup)?)
@@ -226,22 +228,23 @@ impl<'a> JobCatalog<'a> {
         })
     }
 
-    fn open_job(&self, spec: JobSpec) -> Result<MemberJob<'_>, Error> {
+    fn open_job(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, Error> {
         let (plan, placement) = self.rank.agree(self.place(spec))?;
         let (mesh, job) = (&self.ranks.mesh, self.job(spec)?);
+        let mut loader = job.loader.clone();
+        if spec.private_member.is_none() && !sources.is_empty() {
+            loader = self.rank.agree(job.on_mixture(&self.history, sources))?.loader;
+        }
         let layers = placement.stages[mesh.stage()].clone();
         let trainer = Trainer::with_zero_weights(self.kernels.clone(), &plan, mesh, layers);
         let trainer = self.rank.agree(trainer)?;
-        Ok(MemberJob { trainer, loader: &job.loader, private: job.private.as_ref() })
+        Ok(MemberJob { trainer, loader, private: job.private.as_ref() })
     }
 }
 
 impl JobSource for JobCatalog<'_> {
     fn open(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, JobFailure> {
-        if !sources.is_empty() {
-            return Err("this version cannot train on a data mixture".into());
-        }
-        Ok(self.open_job(spec)?)
+        Ok(self.open_job(spec, sources)?)
     }
 }
 

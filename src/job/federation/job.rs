@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use super::FederationError;
 use crate::config::RunConfig;
-use crate::data::{Dataset, Loader, Manifest};
+use crate::data::{Dataset, Loader, Manifest, WeightedDir};
 use crate::genesis::Genesis;
+use crate::history::History;
 use crate::job::{Error, check_vocab, open_device, plan_for};
 use crate::parallel::Mesh;
+use crate::protocol::DataSource;
 use crate::train::{Numerics, Plan, PrivateTraining, Profile, Trainer};
 use crate::{backend, model, train};
 
@@ -64,6 +66,27 @@ impl FederatedJob {
         config.fit_noise(loader.num_train(), 0)?;
         let plan = plan_for(&config, &dataset)?;
         Ok(Self { config, plan, dataset, loader, private: None })
+    }
+
+    /// The same job on a mixture of datasets from `history`.
+    pub fn on_mixture(&self, history: &History, sources: &[DataSource]) -> Result<Self, Error> {
+        let mut config = self.config.clone();
+        let open = |&DataSource { bundle, weight, .. }: &DataSource| {
+            // This verifies the manifest, against which the tokens are verified when they are read.
+            history.open_bundle(bundle)?;
+            Ok(WeightedDir { dir: history.bundle_dir(bundle), weight })
+        };
+        config.data.mixture = sources.iter().map(open).collect::<Result<_, Error>>()?;
+        config.data.dir = None;
+        let dataset = Arc::new(Dataset::open(&config.data, self.plan.dims.vocab)?);
+        let plan = plan_for(&config, &dataset)?;
+        let loader = plan.loader(dataset.clone())?;
+        Ok(Self { config, plan, dataset, loader, private: None })
+    }
+
+    /// Where its datasets are.
+    pub fn data(&self) -> &crate::data::Config {
+        &self.config.data
     }
 
     /// The plan of the inner training, for the initial model.

@@ -161,7 +161,7 @@ impl MemberRun {
         let byzantine = |attack| Byzantine::new(attack, genesis, peer, self.dir.join(BLOBS));
         let byzantine = self.attack.map(byzantine);
         let timeouts = Timeouts::new(deadline(config.train.wall_clock_s, self.started));
-        let engine = catalog.engine(spool.history(), stop, timeouts)?;
+        let engine = catalog.engine(stop, timeouts)?;
         let setup = MemberSetup {
             spool,
             peer,

@@ -4,7 +4,7 @@
 //! here and else from other members, and then into the history. A proposed dataset is fetched only
 //! at the operator's request, so a proposer cannot fill the disk. A failure never stops the node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -98,9 +98,9 @@ impl Node {
         self.bundles.looked = Some(now);
         let (federation, requested) =
             (&self.bundles.genesis.federation, history.requested_bundles()?);
-        let mut wanted = BTreeSet::from_iter(history.bundles()?);
-        wanted
-            .extend(requested.iter().chain(&federation.data_bundle).chain(&federation.model_files));
+        let mut wanted = ledger.datasets_in_use();
+        wanted.extend(history.bundles()?);
+        wanted.extend(requested.iter().chain(&federation.model_files));
         // A later member starts from a snapshot, unless it must replay one of the first spans.
         let is_replayed = self.orders.audits.iter().any(|audit| audit.snapshot == 0);
         let is_needed = ledger.history_start() == 0 || is_replayed || self.is_archive;
@@ -307,7 +307,7 @@ impl Transfer {
         match Some(self.id) {
             id if id == self.genesis.federation.initial_weights => "the initial weights".into(),
             id if id == self.genesis.federation.model_files => "the model's other files".into(),
-            _ => format!("the dataset {:.8}", self.id.hash.to_string()),
+            _ => format!("the dataset {:.16}", self.id.hash.to_string()),
         }
     }
 
