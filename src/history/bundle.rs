@@ -175,6 +175,7 @@ impl History {
     ) -> Result<BlobRef, E> {
         let (id, failed) = (bundle.id(), |error: files::Error| Error::from(error));
         let dir = self.bundle_dir(id);
+        files::create_dir(&self.dir().join(BUNDLES), 0o755).map_err(failed)?;
         let staged = files::StagedDir::create(&dir).map_err(failed)?;
         staged.write(INDEX_FILE, &bundle.to_bytes()).map_err(failed)?;
         for file in &bundle.files {

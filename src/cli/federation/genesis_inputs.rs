@@ -11,7 +11,8 @@ use crate::genesis::{Genesis, is_plain_name};
 use crate::history::Bundle;
 use crate::job::check_vocab;
 use crate::job::federation::{InitialModel, add_dataset, node_history};
-use crate::node::load_or_create_key;
+use crate::node::{SPOOL, load_or_create_key};
+use crate::spool::Spool;
 
 /// Arguments of `genesis new`.
 #[derive(Debug, clap::Args)]
@@ -60,6 +61,8 @@ impl FounderArgs {
         let folder = dir.file_name().unwrap_or_default().to_string_lossy();
         let name = self.name.as_deref().unwrap_or(&folder);
         let key = load_or_create_key(dir)?.public_key().to_string();
+        // With the permissions that the node insists on.
+        Spool::open(&dir.join(SPOOL))?;
         if listed.iter().any(|member| member.contains(&key)) {
             return Ok(listed.to_vec());
         }

@@ -11,7 +11,8 @@ use serde_json::Value;
 use super::{Federation, Process, SHORT, ok, program, refused};
 
 const MODEL: &str = "model.width=24 model.layers=1 model.heads=3 model.kv_heads=1 model.ffn=32 \
-    train.steps=20 train.seq_len=16 train.batch_sequences=2 train.eval_sequences=2 device.threads=1";
+    train.steps=20 train.seq_len=16 train.batch_sequences=2 train.eval_sequences=2 \
+    device.threads=1";
 const RULES: &str = "train.steps=1000000 train.batch_sequences=2 optim.schedule=constant \
     optim.warmup_steps=0 optim.lr=0.01 outer.inner_steps=2 outer.overlap_steps=0 \
     codec.kind=sign federation.admission=automatic federation.audit_percent=100";
