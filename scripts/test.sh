@@ -183,6 +183,7 @@ begin_in labs "job scripts under a real Slurm" scripts/test-slurm.sh
 begin_in labs "ranks over real MPIs" scripts/test-mpi.sh
 begin_in labs "two hosts and a network that is cut" scripts/test-net.sh
 begin_in labs "a federation on hosts of their own" scripts/test-federation.sh
+begin_in labs "a federation in campus networks" scripts/test-campus.sh
 begin_in labs "two universities, from genesis to export" scripts/two-universities.sh short
 begin_in labs "a federation on slow links" scripts/test-slow-links.sh
 

@@ -44,6 +44,9 @@
 // Helpers that only the federation calls are unused without it. The default build checks them all.
 #![cfg_attr(not(feature = "federation"), allow(dead_code, unused_imports))]
 
+#[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
+pub mod address;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod crypto;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]

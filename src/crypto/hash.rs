@@ -67,6 +67,8 @@ pub enum Domain {
     Contact,
     /// An invitation to a federation.
     Invitation,
+    /// An invitee's permission to reach its inviter through a relay.
+    RelayPass,
     /// A list of validators.
     Validators,
     /// A node's height, in response to a challenge.
@@ -126,6 +128,7 @@ impl Domain {
             Self::Genesis => "neuroshard 2026 v1 genesis",
             Self::Contact => "neuroshard 2026 v1 contact",
             Self::Invitation => "neuroshard 2026 v1 invitation",
+            Self::RelayPass => "neuroshard 2026 v1 relay pass",
             Self::Validators => "neuroshard 2026 v1 validators",
             Self::Height => "neuroshard 2026 v1 height",
             Self::Progress => "neuroshard 2026 v1 progress",

@@ -19,6 +19,7 @@ pub use update_format::UpdateFormat;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::address::NodeAddress;
 use crate::crypto::{Domain, Hash, PeerId};
 use crate::protocol::Economy;
 use crate::train::Plan;
@@ -183,7 +184,8 @@ pub struct GenesisMember {
     /// Its stake, in NEURO. All decisions count stake, and the updates of members with more stake
     /// weigh more.
     pub stake: u64,
-    /// Where its node can be reached: `address:port`, several if there are several.
+    /// Where its node can be reached: `HOST:PORT` with a host name or an IP address, and
+    /// `tcp://HOST:PORT` if it runs a relay there.
     pub addresses: Vec<String>,
     /// Whether it trains on text of its own, which must not leak. `[privacy]` says how well it is
     /// protected (docs/PRIVACY.md). Default: `false`.
@@ -193,6 +195,13 @@ pub struct GenesisMember {
     /// work. Default: none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub auditors: Vec<String>,
+}
+
+impl GenesisMember {
+    /// Its addresses. In a valid genesis file, all of them parse.
+    pub fn parsed_addresses(&self) -> Vec<NodeAddress> {
+        self.addresses.iter().filter_map(|text| text.parse().ok()).collect()
+    }
 }
 
 impl Default for GenesisMember {

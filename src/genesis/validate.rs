@@ -1,9 +1,9 @@
 //! Validation of a genesis file.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use super::{Genesis, GenesisMember, NO_KEY};
+use crate::address::NodeAddress;
 use crate::aggregate::{Clip, MAX_PEERS};
 use crate::crypto::Hash;
 use crate::genesis::is_plain_name;
@@ -121,10 +121,9 @@ impl Genesis {
             let reason = format!("{name} has none; `neuroshard node key` on its machine prints it");
             errors.require(member.key != NO_KEY, "members.key", reason);
             for address in &member.addresses {
-                let parsed = address.parse::<SocketAddr>();
-                let is_reachable = parsed.is_ok_and(|parsed| !parsed.ip().is_unspecified());
-                let reason = format!("{address:?} of {name} is not a reachable `address:port`");
-                errors.require(is_reachable, "members.addresses", reason);
+                if let Err(error) = address.parse::<NodeAddress>() {
+                    errors.push("members.addresses", format!("{name}: {error}"));
+                }
             }
         }
     }
@@ -186,7 +185,7 @@ mod tests {
         let errors = wrong.validate().unwrap_err().to_string();
         for words in [
             "members.key: m1",
-            "\"example.org\" of m2",
+            "m2: \"example.org\"",
             "federation.name",
             "inner_steps",
             "max_members: 257",

@@ -4,13 +4,13 @@
 //! later members are found too and addresses may change.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Error;
 use super::status::short_id;
+use crate::address::NodeAddress;
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 use crate::files;
 use crate::genesis::{Genesis, GenesisMember, is_plain_name};
@@ -23,7 +23,7 @@ pub struct Contact {
     /// The name in dashboards and logs.
     pub name: String,
     /// Its addresses, the best first.
-    pub sockets: Vec<SocketAddr>,
+    pub addresses: Vec<NodeAddress>,
     /// Increases with every change.
     pub version: u64,
 }
@@ -50,9 +50,9 @@ impl SignedContact {
 
     /// Whether the signature is valid and all fields are well-formed and bounded.
     pub fn is_valid(&self, federation: Hash) -> bool {
-        let Contact { name, sockets, .. } = &self.contact;
+        let Contact { name, addresses, .. } = &self.contact;
         is_plain_name(name)
-            && sockets.len() <= MAX_SOCKETS
+            && NodeAddress::are_bounded(addresses)
             && self.signature.verify(Domain::Contact, &signed(federation, &self.contact))
     }
 }
@@ -143,12 +143,13 @@ impl AddressBook {
 
     /// Where a member can be reached.
     pub fn address(&self, peer: PeerId) -> PeerAddress {
-        let first = self.first.get(&peer).into_iter().flat_map(|member| &member.addresses);
-        let mut sockets: Vec<SocketAddr> = first.filter_map(|text| text.parse().ok()).collect();
-        sockets.extend(self.contact(&peer).into_iter().flat_map(|contact| &contact.sockets));
-        sockets.sort();
-        sockets.dedup();
-        PeerAddress { peer, sockets }
+        let mut addresses = self.contact(&peer).map(|it| it.addresses.clone()).unwrap_or_default();
+        for address in self.first.get(&peer).into_iter().flat_map(GenesisMember::parsed_addresses) {
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
+        PeerAddress { peer, addresses }
     }
 
     /// Whether any member's contact is missing.
@@ -156,9 +157,6 @@ impl AddressBook {
         ledger.members().keys().any(|id| !self.contacts.contains_key(id))
     }
 }
-
-/// The maximum number of addresses per node.
-pub const MAX_SOCKETS: usize = 8;
 
 #[cfg(test)]
 mod tests {
@@ -170,7 +168,7 @@ mod tests {
         let jena = GenesisMember { name: "jena".into(), ..GenesisMember::default() };
         let genesis = Genesis { members: vec![jena.clone()], ..Genesis::default() };
         let mut book = AddressBook::open(dir.path().join("contacts"), &genesis).unwrap();
-        let contact = Contact { name: "jena".into(), sockets: Vec::new(), version: 1 };
+        let contact = Contact { name: "jena".into(), addresses: Vec::new(), version: 1 };
         book.merge(vec![SignedContact::new(&key, genesis.hash(), contact)], |_| true).unwrap();
         assert_eq!(book.name(&jena.key), "jena");
         assert!(book.name(&key.public_key()).starts_with("jena-"));
@@ -181,10 +179,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, genesis) = (dir.path().join("contacts"), Genesis::default());
         let key = SigningKey::from_secret(&[1; 32]);
-        let contact = |version, name: &str, sockets| {
+        let contact = |version, name: &str, ports: u16| {
             let contact = Contact {
                 name: name.into(),
-                sockets: vec!["10.0.0.1:7".parse().unwrap(); sockets],
+                addresses: (1..=ports).map(|it| format!("a.org:{it}").parse().unwrap()).collect(),
                 version,
             };
             SignedContact::new(&key, genesis.hash(), contact)
@@ -192,13 +190,13 @@ mod tests {
         let mut book = AddressBook::open(path.clone(), &genesis).unwrap();
         let mut forged = contact(9, "forged", 1);
         forged.contact.version = 10;
-        let bad = vec![forged, contact(9, "a b", 1), contact(9, "many", MAX_SOCKETS + 1)];
+        let bad = vec![forged, contact(9, "a b", 1), contact(9, "many", 17)];
         assert!(!book.merge(bad, |_| true).unwrap());
         assert!(!book.merge(vec![contact(2, "new", 1)], |_| false).unwrap());
         assert!(book.merge(vec![contact(2, "new", 1)], |_| true).unwrap());
         assert!(!book.merge(vec![contact(1, "old", 1)], |_| true).unwrap());
         let book = AddressBook::open(path, &genesis).unwrap();
         assert_eq!(book.name(&key.public_key()), "new");
-        assert_eq!(book.address(key.public_key()).sockets.len(), 1);
+        assert_eq!(book.address(key.public_key()).addresses.len(), 1);
     }
 }

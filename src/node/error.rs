@@ -52,7 +52,7 @@ pub enum Error {
     /// The key is not that of a member.
     #[error(
         "this node's key {id} is not a member of the federation; ask a member for an invitation, \
-         and start with `--join INVITATION` and a new --dir. Keep this directory: its key may own \
+         and start with `--join FILE` and a new --dir. Keep this directory: its key may own \
          NEURO"
     )]
     NotMember {

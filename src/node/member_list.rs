@@ -1,13 +1,13 @@
 //! The member list in the node's directory, for commands and the dashboard.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use super::Error;
 use super::address_book::AddressBook;
+use crate::address::NodeAddress;
 use crate::crypto::PeerId;
 use crate::files;
 use crate::protocol::{Ledger, Member, MemberStanding};
@@ -35,7 +35,7 @@ pub struct ListedMember {
     /// Whether it votes.
     pub is_validator: bool,
     /// Where it can be reached.
-    pub sockets: Vec<SocketAddr>,
+    pub addresses: Vec<NodeAddress>,
 }
 
 impl MemberList {
@@ -46,7 +46,7 @@ impl MemberList {
             name: book.name(&key),
             stake: record.stake,
             is_validator: record.standing == MemberStanding::Validator,
-            sockets: book.address(key).sockets,
+            addresses: book.address(key).addresses,
         });
         let invited = ledger.members().values().filter_map(|member| member.invites());
         let invited = invited.map(|id| (id, book.contact(&id).map(|_| book.name(&id)))).collect();

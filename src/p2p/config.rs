@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use super::IncomingRequest;
+use super::{IncomingRequest, RelayPass};
+use crate::address::NodeAddress;
 use crate::crypto::Hash;
 
 /// How a node takes part in the network.
@@ -14,10 +15,14 @@ use crate::crypto::Hash;
 pub struct Config {
     /// Hash of the genesis file. Nodes of different federations cannot connect.
     pub federation: Hash,
-    /// Address and UDP port of this node.
+    /// Address and UDP port of this node. `[::]` means all addresses, IPv4 and IPv6.
     pub listen: SocketAddr,
-    /// The external address, if a router forwards this port.
-    pub external: Option<SocketAddr>,
+    /// Where others reach this node, besides the addresses of this machine.
+    pub advertised: Vec<NodeAddress>,
+    /// Address and TCP port of this node's relay, if it runs one.
+    pub relay: Option<SocketAddr>,
+    /// What a newcomer shows to relays.
+    pub relay_pass: Option<RelayPass>,
     /// The congestion controller.
     pub congestion_control: CongestionControl,
     /// A peer that is silent for this time is disconnected. With 16 members or more it gets this
@@ -52,7 +57,9 @@ impl Config {
         Self {
             federation,
             listen,
-            external: None,
+            advertised: Vec::new(),
+            relay: None,
+            relay_pass: None,
             congestion_control: CongestionControl::Bbr3,
             peer_timeout: Duration::from_secs(2),
             max_message_bytes: 2 << 20,

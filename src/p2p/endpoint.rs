@@ -1,21 +1,23 @@
 //! The QUIC endpoint and its access control.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use iroh::address_lookup::memory::MemoryLookup;
 use iroh::endpoint::{
-    AfterHandshakeOutcome, BeforeConnectOutcome, Builder, Connection, EndpointHooks,
+    AfterHandshakeOutcome, BeforeConnectOutcome, BindOpts, Builder, Connection, EndpointHooks,
     QuicTransportConfig, VarInt, presets,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey};
 use noq_proto::congestion::{Bbr3Config, CubicConfig};
+use tokio_rustls::rustls::crypto::CryptoProvider;
+use tokio_rustls::rustls::pki_types::PrivateKeyDer;
+use tokio_rustls::rustls::{self, sign};
 
+use super::relay::{PreferDirect, RelayTransport};
 use super::{Config, CongestionControl, StartError, lock};
 use crate::crypto::{Hash, SigningKey};
-use crate::error_chain::one_line;
 
 /// Names of the protocols in [`protocol_name`].
 pub(super) const MESSAGE_PROTOCOL: &str = "messages";
@@ -23,6 +25,7 @@ pub(super) const BLOB_PROTOCOL: &str = "blobs";
 
 /// Open to non-members.
 pub(super) const REQUEST_PROTOCOL: &str = "requests";
+pub(super) const RELAY_PROTOCOL: &str = "relay";
 
 /// The reason sent to the peer when a connection is closed.
 pub(super) struct CloseReason {
@@ -105,14 +108,14 @@ pub(super) async fn bind(
     config: &Config,
     key: &SigningKey,
     gate: Gate,
-    addresses: MemoryLookup,
+    relays: RelayTransport,
 ) -> Result<Endpoint, StartError> {
     let timeout = config.peer_timeout * TRANSFER_TIMEOUT_FACTOR;
     let transport = transport(timeout, config.congestion_control, STREAMS);
-    let mut builder = builder(key, transport).address_lookup(addresses).hooks(gate);
-    if let Some(address) = config.external {
-        builder = builder.external_addr(address);
-    }
+    let builder = builder(key, transport)
+        .hooks(gate)
+        .add_custom_transport(Arc::new(relays))
+        .path_selector(Arc::new(PreferDirect));
     bind_to(builder, config.listen).await
 }
 
@@ -125,23 +128,43 @@ pub(super) fn message_timeout(peer_timeout: Duration, peers: usize) -> Duration 
 
 /// An endpoint that uses no third-party servers.
 pub(super) fn builder(key: &SigningKey, transport: QuicTransportConfig) -> Builder {
-    // rustls would prefer P-384, whose key exchange takes many times as long.
-    let mut tls = Arc::unwrap_or_clone(iroh::tls::default_provider());
-    tls.kx_groups.retain(|group| u16::from(group.name()) == X25519);
     // The preset without iroh's relay and discovery servers.
     Endpoint::builder(presets::Minimal)
-        .crypto_provider(Arc::new(tls))
+        .crypto_provider(crypto_provider())
         .secret_key(key.with_secret(SecretKey::from_bytes))
         .transport_config(transport)
         .relay_mode(RelayMode::Disabled)
 }
 
-/// Opens this port, and no other.
+pub(super) fn crypto_provider() -> Arc<CryptoProvider> {
+    // rustls would prefer P-384, whose key exchange takes many times as long.
+    let mut tls = Arc::unwrap_or_clone(iroh::tls::default_provider());
+    tls.kx_groups.retain(|group| u16::from(group.name()) == X25519);
+    Arc::new(tls)
+}
+
+/// The node's key as rustls signs with it.
+pub(super) fn tls_signer(key: &SigningKey) -> Result<Arc<dyn sign::SigningKey>, rustls::Error> {
+    // The DER before an Ed25519 secret key (RFC 8410).
+    let prefix = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+    let secret = key.with_secret(|secret| [&prefix[..], secret].concat());
+    crypto_provider().key_provider.load_private_key(PrivateKeyDer::Pkcs8(secret.into()))
+}
+
+/// Opens this port, and no other. `[::]` means IPv4 and IPv6, or only IPv4 on a host without IPv6.
 pub(super) async fn bind_to(builder: Builder, address: SocketAddr) -> Result<Endpoint, StartError> {
     let failed =
-        |reason: &dyn std::error::Error| StartError::Listen { address, reason: one_line(reason) };
-    let builder = builder.clear_ip_transports().bind_addr(address).map_err(|e| failed(&e))?;
-    builder.bind().await.map_err(|e| failed(&e))
+        |reason: &(dyn std::error::Error + 'static)| StartError::listen("UDP", address, reason);
+    let builder = builder.clear_ip_transports();
+    let builder = match address.is_ipv6() && address.ip().is_unspecified() {
+        true => builder
+            .bind_addr(SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port())))
+            .and_then(|builder| {
+                builder.bind_addr_with_opts(address, BindOpts::default().set_is_required(false))
+            }),
+        false => builder.bind_addr(address),
+    };
+    builder.map_err(|e| failed(&e))?.bind().await.map_err(|e| failed(&e))
 }
 
 /// The transport config. A peer may open `streams` streams of each kind per connection.
@@ -175,7 +198,7 @@ pub(super) fn transport(
 }
 
 /// Version of messages and blobs on the wire.
-const VERSION: u32 = 13;
+const VERSION: u32 = 14;
 /// The TLS identifier of the only key exchange.
 const X25519: u16 = 0x001d;
 /// See [`message_timeout`].

@@ -1,26 +1,35 @@
 //! The members, with their addresses and the tasks that talk to them.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
-use iroh::address_lookup::memory::MemoryLookup;
+use borsh::{BorshDeserialize, BorshSerialize};
+use iroh::EndpointId;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::endpoint::{CloseReason, Gate};
 use super::messages::{Messages, keep_connected, send_queued};
-use super::{Peer, endpoint_address, lock};
+use super::routes::Routes;
+use super::{Peer, lock};
+use crate::address::NodeAddress;
 use crate::crypto::PeerId;
 
 /// A member and where it can be reached.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct PeerAddress {
     /// The node's public key.
     pub peer: PeerId,
-    /// Its UDP sockets. A node behind a NAT may have none.
-    pub sockets: Vec<SocketAddr>,
+    /// Its UDP ports and its relay. A node behind a NAT may have none.
+    pub addresses: Vec<NodeAddress>,
+}
+
+impl PeerAddress {
+    /// `None` if its identity is not a public key.
+    pub(super) fn endpoint_id(&self) -> Option<EndpointId> {
+        EndpointId::from_bytes(&self.peer.0).ok()
+    }
 }
 
 /// All members but this node.
@@ -29,7 +38,7 @@ pub(super) struct Members {
     own_id: PeerId,
     queue_bytes: usize,
     gate: Gate,
-    addresses: MemoryLookup,
+    routes: Arc<Routes>,
     messages: Arc<Messages>,
     runtime: Handle,
     members: Mutex<BTreeMap<PeerId, Member>>,
@@ -48,19 +57,19 @@ impl Members {
         own_id: PeerId,
         queue_bytes: usize,
         gate: Gate,
-        addresses: MemoryLookup,
+        routes: Arc<Routes>,
         messages: Arc<Messages>,
         runtime: Handle,
     ) -> Self {
         let members = Mutex::default();
-        Self { own_id, queue_bytes, gate, addresses, messages, runtime, members }
+        Self { own_id, queue_bytes, gate, routes, messages, runtime, members }
     }
 
     /// Replaces the list.
     pub(super) fn replace(&self, addresses: &[PeerAddress]) {
         let mut wanted = BTreeMap::new();
         for address in addresses.iter().filter(|address| address.peer != self.own_id) {
-            match endpoint_address(address) {
+            match address.endpoint_id() {
                 Some(endpoint) => _ = wanted.insert(address.peer, endpoint),
                 None => tracing::warn!("member {} is ignored: not a public key", address.peer),
             }
@@ -68,20 +77,23 @@ impl Members {
         self.messages.peers.store(wanted.len(), Ordering::Relaxed);
         let mut members = lock(&self.members);
         // Update the gate first, so that a removed peer cannot reconnect in between.
-        self.gate.replace(wanted.values().map(|address| address.id).collect());
+        self.gate.replace(wanted.values().copied().collect());
+        self.routes.set_members(addresses);
         members.retain(|id, member| {
             let stays = wanted.contains_key(id);
             if !stays {
                 member.peer.close(&CloseReason::NOT_A_MEMBER);
-                self.addresses.remove_endpoint_info(member.peer.endpoint_id);
             }
             stays
         });
-        for (id, address) in wanted {
-            let endpoint_id = address.id;
-            self.addresses.set_endpoint_info(address);
+        for (id, endpoint_id) in wanted {
             members.entry(id).or_insert_with(|| {
-                self.start(Arc::new(Peer::new(id, endpoint_id, self.queue_bytes)))
+                self.start(Arc::new(Peer::new(
+                    id,
+                    endpoint_id,
+                    self.routes.clone(),
+                    self.queue_bytes,
+                )))
             });
         }
     }

@@ -58,7 +58,8 @@ impl MessageQueue {
         lock(&self.state).dropped
     }
 
-    fn pop(&self) -> Option<Arc<Vec<u8>>> {
+    /// The next message, if one is waiting.
+    pub(super) fn pop(&self) -> Option<Arc<Vec<u8>>> {
         let mut state = lock(&self.state);
         let message = state.messages.pop_front()?;
         state.bytes -= cost(&message);

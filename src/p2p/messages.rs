@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use iroh::Endpoint;
 use iroh::endpoint::{
-    ConnectError, ConnectOptions, Connection, ReadToEndError, RecvStream, WriteError,
+    ConnectError, ConnectOptions, ConnectingError, Connection, ConnectionError, ReadToEndError,
+    RecvStream, WriteError,
 };
 use iroh::protocol::{AcceptError, ProtocolHandler};
 use tokio::sync::{Semaphore, mpsc};
@@ -89,12 +90,13 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
             pause = MIN_PAUSE;
             continue;
         }
+        let address = peer.locate().await;
         let (started, limit) = (Instant::now(), messages.timeout().max(CONNECT_TIMEOUT));
         let dial = async {
             let transport = transport(messages.timeout(), messages.congestion_control, STREAMS);
             let options = ConnectOptions::new().with_transport_config(transport);
             let endpoint = &messages.endpoint;
-            let dial = endpoint.connect_with_opts(peer.endpoint_id, &messages.protocol, options);
+            let dial = endpoint.connect_with_opts(address, &messages.protocol, options);
             Ok::<_, ConnectError>(dial.await?.await?)
         };
         match timeout(limit, dial).await {
@@ -103,8 +105,13 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
                 Ok(Err(reason)) => peer.set_error(describe(&reason)),
                 Err(_) => peer.set_error("no answer".to_owned()),
             },
+            // The handshake has reached the idle timeout.
+            Ok(Err(ConnectError::Connecting {
+                source: ConnectingError::ConnectionError { source: ConnectionError::TimedOut, .. },
+                ..
+            })) => peer.set_error(peer.routes.note_silence(peer.id)),
             Ok(Err(error)) => peer.set_error(one_line(&error)),
-            Err(_) => peer.set_error("no answer".to_owned()),
+            Err(_) => peer.set_error(peer.routes.note_silence(peer.id)),
         }
         // Back off even if the peer accepts and closes immediately.
         pause = match started.elapsed() > MAX_PAUSE + limit {

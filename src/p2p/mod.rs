@@ -2,7 +2,7 @@
 //!
 //! Connections use QUIC (iroh). A node is addressed by its signing key, authenticated in the TLS
 //! handshake. There is no external discovery: the caller supplies members and addresses
-//! ([`Network::set_members`]).
+//! ([`Network::set_members`]). Where UDP does not get through, packets take a member's relay.
 //!
 //! * Messages ([`Network::send`], [`Network::broadcast`]) are small and use persistent connections.
 //! * Blobs ([`Network::fetch`]) use separate ones, so they never delay a message, unless they are
@@ -16,38 +16,49 @@
 mod blobs;
 mod config;
 mod endpoint;
+mod exposure;
 mod members;
 mod message_queue;
 mod messages;
+mod names;
 mod peer;
+mod relay;
 mod requests;
+mod routes;
 mod streams;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use iroh::address_lookup::memory::MemoryLookup;
+use iroh::Endpoint;
 use iroh::protocol::Router;
-use iroh::{Endpoint, TransportAddr};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use crate::crypto::{Hash, PeerId, SigningKey};
+use crate::error_chain::one_line;
 
 pub use blobs::{BlobStore, FetchError, FetchReport, SMALL_BLOB_BYTES};
 pub use config::{Config, CongestionControl};
 pub use members::PeerAddress;
-pub use peer::PeerInfo;
+pub use peer::{PeerInfo, Route};
+pub use relay::RelayPass;
 pub use requests::{IncomingRequest, MAX_REQUEST_BYTES, RequestError};
 pub use streams::{SecureStream, StreamConnector, StreamListener};
 
 use blobs::{BlobHandler, BlobProvider};
-use endpoint::{BLOB_PROTOCOL, Gate, MESSAGE_PROTOCOL, REQUEST_PROTOCOL, protocol_name};
+use endpoint::{
+    BLOB_PROTOCOL, Gate, MESSAGE_PROTOCOL, RELAY_PROTOCOL, REQUEST_PROTOCOL, protocol_name,
+};
+use exposure::Exposure;
 use members::Members;
 use messages::{MessageHandler, Messages};
 use peer::Peer;
+use relay::{LinkTls, RelayDialer, RelayTransport, Switch};
 use requests::RequestHandler;
+use routes::Routes;
 
 /// The node's connections to the other members.
 ///
@@ -60,6 +71,8 @@ pub struct Network {
     messages: Arc<Messages>,
     blobs: Arc<BlobProvider>,
     request_protocol: Vec<u8>,
+    routes: Arc<Routes>,
+    exposure: Exposure,
 }
 
 /// The network could not be started.
@@ -69,13 +82,41 @@ pub enum StartError {
     #[error("the network needs a tokio runtime")]
     Runtime,
     /// The port cannot be opened.
-    #[error("cannot listen on {address}: {reason}; choose another port or stop what uses it")]
+    #[error("cannot listen on {protocol} {address}: {reason}; {}", listen_remedy(.reason))]
     Listen {
+        /// UDP or TCP.
+        protocol: &'static str,
         /// The address.
-        address: std::net::SocketAddr,
+        address: SocketAddr,
         /// The reason.
         reason: String,
     },
+    /// The TLS library rejects the settings.
+    #[error("cannot set up TLS")]
+    Tls(#[from] tokio_rustls::rustls::Error),
+}
+
+impl StartError {
+    fn listen(
+        protocol: &'static str,
+        address: SocketAddr,
+        reason: &(dyn std::error::Error + 'static),
+    ) -> Self {
+        Self::Listen { protocol, address, reason: one_line(reason) }
+    }
+}
+
+/// iroh reports the operating system's error only as text.
+fn listen_remedy(reason: &str) -> &'static str {
+    let is = |errno: rustix::io::Errno| reason.contains(&io::Error::from(errno).to_string());
+    if is(rustix::io::Errno::ACCESS) {
+        "a port below 1024 needs CAP_NET_BIND_SERVICE; or forward it to a higher one"
+    } else if is(rustix::io::Errno::ADDRNOTAVAIL) {
+        "this machine has no such address; a gateway's belongs in --advertise, and --reset-network \
+         forgets that of an earlier start"
+    } else {
+        "choose another port or stop what uses it"
+    }
 }
 
 /// A message was not accepted for sending.
@@ -105,8 +146,14 @@ impl Network {
         let runtime = Handle::try_current().map_err(|_| StartError::Runtime)?;
         let name = |protocol| protocol_name(protocol, config.federation);
         let request_protocol = name(REQUEST_PROTOCOL);
-        let (gate, addresses) = (Gate::new(&request_protocol), MemoryLookup::new());
-        let endpoint = endpoint::bind(&config, key, gate.clone(), addresses.clone()).await?;
+        let gate = Gate::new(&request_protocol);
+        let (switch, packets) = Switch::new(key.public_key());
+        let (switch, tls) = (Arc::new(switch), LinkTls::new(key, name(RELAY_PROTOCOL))?);
+        let transport = RelayTransport::new(switch.clone(), packets);
+        let endpoint = endpoint::bind(&config, key, gate.clone(), transport).await?;
+        let dialer = RelayDialer::new(tls.clone(), config.relay_pass.clone());
+        let routes = Arc::new(Routes::new(switch, dialer, runtime.clone()));
+        let exposure = Exposure::start(&config, &endpoint, &routes, tls).await?;
         let (inbox, received) = mpsc::channel(config.inbox_messages.max(1));
         let blobs = Arc::new(BlobProvider::new(
             endpoint.clone(),
@@ -130,7 +177,7 @@ impl Network {
             key.public_key(),
             config.queue_bytes,
             gate,
-            addresses,
+            routes.clone(),
             messages.clone(),
             runtime,
         ));
@@ -141,7 +188,9 @@ impl Network {
             router = router.accept(&request_protocol, RequestHandler::new(&members, inbox));
         }
         let router = router.spawn();
-        Ok((Self { endpoint, router, members, messages, blobs, request_protocol }, received))
+        let network =
+            Self { endpoint, router, members, messages, blobs, request_protocol, routes, exposure };
+        Ok((network, received))
     }
 
     /// Sends a request to any node and awaits a response of at most `limit` bytes. A member's known
@@ -152,7 +201,8 @@ impl Network {
         request: &[u8],
         limit: usize,
     ) -> Result<Vec<u8>, RequestError> {
-        requests::ask(&self.endpoint, &self.request_protocol, to, request, limit).await
+        requests::ask(&self.endpoint, &self.routes, &self.request_protocol, to, request, limit)
+            .await
     }
 
     /// Whether a node with this node's key is connected to a member. False without a response.
@@ -160,10 +210,22 @@ impl Network {
         self.ask(member, &[], 1).await.is_ok_and(|response| response == [1])
     }
 
-    /// Where others reach this node, for its entry in the list of members.
+    /// Where others reach this node, the advertised addresses first.
     pub fn address(&self) -> PeerAddress {
-        let sockets = self.endpoint.addr().ip_addrs().copied().collect();
-        PeerAddress { peer: self.messages.own_id, sockets }
+        PeerAddress {
+            peer: self.messages.own_id,
+            addresses: self.exposure.addresses(&self.endpoint),
+        }
+    }
+
+    /// The local UDP port.
+    pub fn port(&self) -> u16 {
+        self.endpoint.bound_sockets().first().map_or(0, SocketAddr::port)
+    }
+
+    /// Makes a node's addresses known without admitting it, so that requests can take its relay.
+    pub fn add_addresses(&self, node: &PeerAddress) {
+        self.routes.add(node);
     }
 
     /// Replaces the list of members. Connections to new ones are opened, and those of removed ones
@@ -236,17 +298,11 @@ impl Drop for Network {
     fn drop(&mut self) {
         // Ends the tasks of the members, which own parts of the network.
         self.members.clear();
+        self.routes.set_members(&[]);
     }
 }
 
 /// Ignores poisoning: the protected data is valid after every statement.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The iroh address of a member. `None` if its identity is not a public key.
-fn endpoint_address(address: &PeerAddress) -> Option<iroh::EndpointAddr> {
-    let id = iroh::EndpointId::from_bytes(&address.peer.0).ok()?;
-    let sockets = address.sockets.iter().copied().map(TransportAddr::Ip);
-    Some(iroh::EndpointAddr::from_parts(id, sockets))
 }

@@ -1,24 +1,27 @@
 //! One peer: its queue, connections and statistics.
 
+use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use iroh::endpoint::{Connection, ConnectionError, WeakConnectionHandle};
-use iroh::{EndpointId, TransportAddr};
+use iroh::{EndpointAddr, EndpointId, TransportAddr};
 use tokio::sync::{Semaphore, watch};
 
 use super::endpoint::CloseReason;
 use super::lock;
 use super::message_queue::MessageQueue;
+use super::relay::RelayPath;
+use super::routes::Routes;
 use crate::crypto::PeerId;
 
 /// A member as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
-    /// The address to which packets go. Absent if the peer is not connected.
-    pub route: Option<SocketAddr>,
+    /// The way that packets take. Absent if the peer is not connected.
+    pub route: Option<Route>,
     /// Round-trip time.
     pub round_trip: Option<Duration>,
     /// Since when it is connected.
@@ -35,10 +38,29 @@ pub struct PeerInfo {
     pub last_error: Option<String>,
 }
 
+/// The way that packets take to a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// Over UDP to this address.
+    Direct(SocketAddr),
+    /// Over TCP, through the relay of this member, which may be either end.
+    Relay(PeerId),
+}
+
+impl fmt::Display for Route {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Direct(address) => address.fmt(f),
+            Self::Relay(relay) => write!(f, "relay {:.8}", relay.to_string()),
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) id: PeerId,
-    pub(super) endpoint_id: EndpointId,
+    endpoint_id: EndpointId,
+    pub(super) routes: Arc<Routes>,
     /// Messages to the peer.
     pub(super) queue: MessageQueue,
     /// One permit per concurrent range download.
@@ -66,10 +88,16 @@ struct Connections {
 }
 
 impl Peer {
-    pub(super) fn new(id: PeerId, endpoint_id: EndpointId, queue_bytes: usize) -> Self {
+    pub(super) fn new(
+        id: PeerId,
+        endpoint_id: EndpointId,
+        routes: Arc<Routes>,
+        queue_bytes: usize,
+    ) -> Self {
         Self {
             id,
             endpoint_id,
+            routes,
             queue: MessageQueue::new(queue_bytes),
             downloads: Semaphore::new(RANGES_IN_FLIGHT),
             uploads: Semaphore::new(2 * RANGES_IN_FLIGHT),
@@ -78,6 +106,15 @@ impl Peer {
             sent_bytes: AtomicU64::new(0),
             connections: Mutex::default(),
             current: watch::Sender::default(),
+        }
+    }
+
+    /// Where to open a connection.
+    pub(super) async fn locate(&self) -> EndpointAddr {
+        match self.is_connected() {
+            // iroh takes the path of the open connection.
+            true => self.endpoint_id.into(),
+            false => self.routes.locate(self.endpoint_id).await,
         }
     }
 
@@ -164,7 +201,8 @@ impl Peer {
             paths.iter().find(|path| path.is_selected()).or_else(|| paths.iter().next())
         });
         let route = path.as_ref().and_then(|path| match path.remote_addr() {
-            TransportAddr::Ip(address) => Some(*address),
+            TransportAddr::Ip(address) => Some(Route::Direct(*address)),
+            TransportAddr::Custom(path) => Some(Route::Relay(RelayPath::from_address(path)?.relay)),
             _ => None,
         });
         let connections = lock(&self.connections);
@@ -228,7 +266,7 @@ fn printable(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(MAX_ERROR_CHARS).collect()
 }
 
-const MAX_ERROR_CHARS: usize = 200;
+const MAX_ERROR_CHARS: usize = 300;
 /// Concurrent ranges per peer. One stream is limited by its window: at 100 ms, 8 streams were 2.5
 /// times as fast.
 pub(super) const RANGES_IN_FLIGHT: usize = 8;

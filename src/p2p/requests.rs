@@ -12,11 +12,12 @@ use iroh::protocol::{AcceptError, ProtocolHandler};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
+use super::PeerAddress;
 use super::endpoint::CloseReason;
 use super::members::Members;
 use super::messages::CONNECT_TIMEOUT;
 use super::peer::describe;
-use super::{PeerAddress, endpoint_address};
+use super::routes::Routes;
 use crate::crypto::PeerId;
 use crate::error_chain::one_line;
 
@@ -115,15 +116,18 @@ impl ProtocolHandler for RequestHandler {
 /// Sends a request and awaits a response of at most `limit` bytes.
 pub(super) async fn ask(
     endpoint: &Endpoint,
+    routes: &Arc<Routes>,
     protocol: &[u8],
     to: &PeerAddress,
     request: &[u8],
     limit: usize,
 ) -> Result<Vec<u8>, RequestError> {
     let unreachable = |why: &str| RequestError::Unreachable(why.to_owned());
-    let address = endpoint_address(to).ok_or_else(|| unreachable("its key is not a public key"))?;
+    let id = to.endpoint_id().ok_or_else(|| unreachable("its key is not a public key"))?;
+    routes.add(to);
+    let address = routes.locate(id).await;
     let connection = timeout(CONNECT_TIMEOUT, endpoint.connect(address, protocol)).await;
-    let connection = connection.map_err(|_| unreachable("no answer"))?;
+    let connection = connection.map_err(|_| unreachable(&routes.note_silence(to.peer)))?;
     let connection = connection.map_err(|error| unreachable(&one_line(&error)))?;
     let response = receive_response(&connection, request, limit).await;
     connection.close(VarInt::from_u32(0), b"answered");

@@ -10,14 +10,16 @@ use iroh::endpoint::{
     ConnectError, ConnectingError, Connection, ConnectionError, Incoming, QuicTransportConfig,
     RecvStream, SendStream,
 };
-use iroh::{Endpoint, EndpointAddr};
+use iroh::{Endpoint, EndpointAddr, EndpointId, TransportAddr};
 use tokio::io::{Join, join};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::endpoint::{bind_to, builder, transport};
 use super::messages::CONNECT_TIMEOUT;
-use super::{CongestionControl, PeerAddress, RequestError, StartError, endpoint_address, peer};
+use super::names::Resolver;
+use super::{CongestionControl, PeerAddress, RequestError, StartError, peer};
+use crate::address::NodeAddress;
 use crate::crypto::{PeerId, SigningKey};
 use crate::error_chain::one_line;
 
@@ -37,8 +39,8 @@ impl StreamListener {
 
     /// Where others reach it.
     pub fn address(&self) -> PeerAddress {
-        let sockets = self.0.addr().ip_addrs().copied().collect();
-        PeerAddress { peer: PeerId(*self.0.id().as_bytes()), sockets }
+        let addresses = self.0.addr().ip_addrs().map(|socket| (*socket).into()).collect();
+        PeerAddress { peer: PeerId(*self.0.id().as_bytes()), addresses }
     }
 
     /// Passes every stream to `handle`, which must terminate, until the port is closed. At most
@@ -82,23 +84,32 @@ async fn accept(incoming: Incoming) -> Option<(Connection, SecureStream)> {
 #[derive(Clone, Debug)]
 pub struct StreamConnector {
     endpoint: Endpoint,
-    to: EndpointAddr,
+    id: EndpointId,
+    addresses: Vec<NodeAddress>,
+    resolver: Arc<Resolver>,
 }
 
 impl StreamConnector {
     /// Opens any UDP port. The listener learns the public part of `key`.
     pub async fn bind(to: &PeerAddress, key: &SigningKey) -> Result<Self, RequestError> {
         let failed = |why: String| RequestError::Unreachable(why);
-        let to = endpoint_address(to).ok_or_else(|| failed(NO_KEY.to_owned()))?;
+        let id = to.endpoint_id().ok_or_else(|| failed(NO_KEY.to_owned()))?;
         let endpoint = builder(key, stream_transport()).bind().await;
-        Ok(Self { endpoint: endpoint.map_err(|error| failed(one_line(&error)))?, to })
+        let endpoint = endpoint.map_err(|error| failed(one_line(&error)))?;
+        let (addresses, resolver) = (to.addresses.clone(), Arc::new(Resolver::new()));
+        Ok(Self { endpoint, id, addresses, resolver })
     }
 
     /// Opens a stream. Fails if the listener has a different key.
     pub async fn open(&self) -> Result<SecureStream, RequestError> {
         let failed = |why: String| RequestError::Unreachable(why);
+        let sockets = self.resolver.resolve(&self.addresses).await;
+        if sockets.is_empty() {
+            return Err(failed(format!("cannot resolve {}", NodeAddress::list(&self.addresses))));
+        }
+        let to = EndpointAddr::from_parts(self.id, sockets.into_iter().map(TransportAddr::Ip));
         let opened = timeout(CONNECT_TIMEOUT, async {
-            let connection = self.endpoint.connect(self.to.clone(), PROTOCOL).await;
+            let connection = self.endpoint.connect(to, PROTOCOL).await;
             let connection = connection.map_err(|error| failed(describe(&error)))?;
             let stream = connection.open_bi().await;
             stream.map_err(|error| failed(one_line(&error)))

@@ -18,11 +18,12 @@ fn a_wrong_member_is_told_with_its_remedy() {
     let key = run_in(dir, &["node", "key", "--dir", "bern"]).ok().stdout;
     let new = |member: &str| new_genesis(dir, "f.toml", &member.replace("KEY", key.trim()));
     new("bern=@10.0.0.1:1").refused(1, &["--member bern", "64 hexadecimal", "neuroshard node key"]);
-    new("bern=KEY@node.unibe.ch:4919")
-        .refused(1, &["--member bern", "not an IP address", "getent hosts"]);
+    new("bern=KEY@node.unibe.ch").refused(1, &["members.addresses", "bern", "HOST:PORT"]);
     new("bern=KEY@0.0.0.0:4919").refused(1, &["the command line: members.addresses"]);
     assert!(!dir.join("f.toml").exists());
-    new("bern=KEY@10.0.0.1:4919").ok();
+    // Names are not resolved here, and stay names.
+    new("bern=KEY@node.invalid:4919,tcp://[2001:db8::1]:443").ok();
+    assert!(fs::read_to_string(dir.join("f.toml")).unwrap().contains("\"node.invalid:4919\""));
     new("bern=KEY@10.0.0.1:4919").refused(1, &["f.toml already exists", "name another file"]);
 }
 

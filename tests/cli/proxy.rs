@@ -146,7 +146,7 @@ fn start_mirror(key: &SigningKey) -> (tokio::runtime::Runtime, SocketAddr) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let address = "127.0.0.1:0".parse().unwrap();
     let listener = runtime.block_on(StreamListener::bind(address, key)).unwrap();
-    let address = listener.address().sockets[0];
+    let address = listener.address().addresses[0].socket().unwrap();
     runtime.spawn(async move {
         listener
             .serve(9, |stream| http::serve_stream(stream, Duration::from_secs(9), mirror))

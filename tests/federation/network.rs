@@ -1,6 +1,7 @@
 //! Nodes that talk over QUIC on the loopback interface, some of them broken or hostile.
 
-use std::net::SocketAddr;
+mod relay;
+
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::path::Path;
@@ -99,16 +100,16 @@ async fn raw_endpoint(number: u8, protocols: &[&str]) -> Endpoint {
 }
 
 fn protocol(name: &str) -> Vec<u8> {
-    format!("neuroshard/{name}/13/{FEDERATION}").into_bytes()
+    format!("neuroshard/{name}/14/{FEDERATION}").into_bytes()
 }
 
 fn address_of(endpoint: &Endpoint) -> PeerAddress {
-    let sockets: Vec<SocketAddr> = endpoint.bound_sockets();
-    PeerAddress { peer: PeerId(*endpoint.id().as_bytes()), sockets }
+    let addresses = endpoint.bound_sockets().into_iter().map(Into::into).collect();
+    PeerAddress { peer: PeerId(*endpoint.id().as_bytes()), addresses }
 }
 
 async fn connect(from: &Endpoint, to: &Node, protocol: &[u8]) -> Result<Connection, String> {
-    let sockets = to.network.address().sockets.into_iter().map(TransportAddr::Ip);
+    let sockets = [TransportAddr::Ip(to.network.address().addresses[0].socket().unwrap())];
     let id = EndpointId::from_bytes(&to.id.0).unwrap();
     from.connect(EndpointAddr::from_parts(id, sockets), protocol).await.map_err(|e| e.to_string())
 }
@@ -364,7 +365,7 @@ async fn only_members_are_connected() {
 #[tokio::test]
 async fn a_taken_port_is_named() {
     let node = Node::start(1).await;
-    let port = node.network.address().sockets[0];
+    let port = node.network.address().addresses[0].socket().unwrap();
     let (dir, key) = (TempDir::new().unwrap(), SigningKey::from_secret(&[2; 32]));
     let store = Arc::new(BlobStore::open(dir.path()).unwrap());
     let error = Network::start(Config::new(FEDERATION, port), &key, store).await.unwrap_err();
@@ -401,8 +402,8 @@ async fn a_small_blob_comes_from_the_first_holder_without_a_handshake() {
 async fn a_node_that_cannot_be_reached_takes_part() {
     let nodes = [Node::start(1).await, Node::start(2).await];
     let [hidden, mut other] = if nodes[0].id < nodes[1].id { nodes } else { swap(nodes) };
-    let without_sockets = PeerAddress { sockets: vec![], ..hidden.network.address() };
-    other.network.set_members(&[without_sockets]);
+    let without_addresses = PeerAddress { addresses: vec![], ..hidden.network.address() };
+    other.network.set_members(&[without_addresses]);
     hidden.network.set_members(&[other.network.address()]);
     hidden.network.send(other.id, b"hello".to_vec()).unwrap();
     assert_eq!(other.next_message().await, (hidden.id, b"hello".to_vec()));

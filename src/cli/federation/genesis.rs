@@ -1,6 +1,5 @@
 //! `neuroshard genesis`.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
@@ -51,9 +50,9 @@ pub struct NewArgs {
     /// The file to write.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// A founding member: its name, its node's public key, and its public address and port. Can be
-    /// repeated.
-    #[arg(long = "member", value_name = "NAME=KEY@ADDRESS:PORT", required = true)]
+    /// A founding member: its name, its node's public key, and its host name or public address
+    /// with the port. Append `,tcp://HOST:PORT` if it runs a relay. Can be repeated.
+    #[arg(long = "member", value_name = "NAME=KEY@HOST:PORT", required = true)]
     members: Vec<String>,
     /// A founder's training speed, in any unit. Stakes, and with them the weights of updates, are
     /// then proportional to it. Give it for all members or none; default: equal stakes.
@@ -139,7 +138,7 @@ struct Members {
 }
 
 fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
-    let wrong = || format!("--member {text}: write NAME=KEY@ADDRESS:PORT");
+    let wrong = || format!("--member {text}: write NAME=KEY@HOST:PORT");
     let (name, rest) = text.split_once('=').ok_or_else(wrong)?;
     let (key, address) = rest.split_once('@').ok_or_else(wrong)?;
     let key: PeerId = key.parse().map_err(|_| {
@@ -148,14 +147,7 @@ fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
              `neuroshard node key --dir DIR` on the machine of {name} prints it"
         )
     })?;
-    if address.parse::<SocketAddr>().is_err() {
-        return Err(format!(
-            "--member {name}: {address:?} is not an IP address with a port, such as \
-             130.92.0.7:4919; `getent hosts NAME` prints the IP address of a host name"
-        )
-        .into());
-    }
-    let addresses = vec![address.to_owned()];
+    let addresses = address.split(',').map(str::to_owned).collect();
     Ok(GenesisMember { name: name.to_owned(), key, addresses, ..GenesisMember::default() })
 }
 

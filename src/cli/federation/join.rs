@@ -1,7 +1,8 @@
 //! `neuroshard node --join` (or `--genesis`, if the federation is open): joins a running
 //! federation.
 
-use std::net::SocketAddr;
+use std::fs::File;
+use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::sleep;
@@ -9,25 +10,26 @@ use std::time::Duration;
 
 use super::node;
 use super::node::set_genesis;
+use crate::address::NodeAddress;
 use crate::cli::Failure;
-use crate::cli::output::Stdout;
+use crate::cli::output::{Stdout, print_to_stderr};
 use crate::config::{ScenarioFile, load_genesis};
 use crate::crypto::{Hash, PeerId};
-use crate::genesis::{Genesis, UpdateFormat, is_plain_name};
+use crate::genesis::{Admission, Genesis, UpdateFormat, is_plain_name};
 use crate::job::federation::FederatedJob;
 use crate::node::{
-    AdmissionProgress, Entrance, Invitation, KEY_FILE, Newcomer, Readiness, Welcome,
-    load_or_create_key, short_id,
+    AdmissionProgress, AdmissionRefusal, Entrance, Invitation, KEY_FILE, NetworkOptions, Newcomer,
+    Readiness, Welcome, load_or_create_key, short_id,
 };
 use crate::protocol::Amount;
 use crate::train::StopSignal;
 
 /// A newcomer's options.
 pub struct Choices<'a> {
-    /// The text of an invitation, or the genesis file of an open federation.
+    /// The invitation, or the genesis file of an open federation.
     pub way: Way<'a>,
-    /// Address and port of the node.
-    pub listen: SocketAddr,
+    /// The node's ports and addresses.
+    pub network: &'a NetworkOptions,
     /// The name that others see.
     pub name: Option<&'a str>,
     /// The directory with the federation's dataset.
@@ -37,8 +39,8 @@ pub struct Choices<'a> {
 /// How a newcomer is admitted.
 #[derive(Clone, Copy)]
 pub enum Way<'a> {
-    /// With the text of an invitation.
-    Invited(&'a str),
+    /// With the invitation in this file, or on standard input if it is `-`.
+    Invited(&'a Path),
     /// Without one.
     Open(&'a Genesis),
 }
@@ -51,8 +53,12 @@ pub fn join(
     out: &mut Stdout,
 ) -> Result<Option<Genesis>, Failure> {
     let entrance = match choices.way {
-        Way::Invited(text) => {
-            let (invitation, inviting) = Invitation::from_text(text)?;
+        // A restart, after the used invitation was deleted.
+        Way::Invited(file) if node::has_genesis(dir) && !file.exists() => {
+            return node::genesis_of(dir).map(Some);
+        }
+        Way::Invited(file) => {
+            let (invitation, inviting) = Invitation::from_text(&read_invitation(file)?)?;
             Entrance::invited(invitation, inviting)
         }
         Way::Open(genesis) => Entrance::open(genesis),
@@ -76,13 +82,13 @@ pub fn join(
     }
     let path = dir.join(KEY_FILE);
     out.line(format_args!("key     {}: this member's identity; back it up", path.display()))?;
-    let newcomer = Newcomer::start(dir, key, entrance, choices.listen)?;
+    let newcomer = Newcomer::start(dir, key, entrance, choices.network)?;
     let mut welcome = newcomer.ask_for_welcome()?;
     let genesis = welcomed_genesis(choices, &welcome, federation)?;
     out.line(format_args!("joins   {} ({federation})", genesis.federation.name))?;
     let format = UpdateFormat::new(&genesis)?;
     let checks = check_machine(dir, &genesis, &format, &welcome)?;
-    print_checks(&checks, choices.listen.port(), out)?;
+    print_checks(&checks, newcomer.port(), out)?;
     if !wait_for_admission(&newcomer, &name, id, stop, out)? {
         return Ok(None);
     }
@@ -96,6 +102,54 @@ pub fn join(
     out.line(format_args!("ledger  block {height}, {members} members"))?;
     set_genesis(dir, &genesis)?;
     Ok(Some(genesis))
+}
+
+/// Reads an invitation. It is never an argument, because `ps` shows those to every user.
+fn read_invitation(file: &Path) -> Result<String, Failure> {
+    if Invitation::resembles(&file.to_string_lossy()) {
+        return Err("--join takes a file with the invitation, or `-` for standard input, because \
+            `ps` shows arguments to every user. If others use this machine, ask for a new one"
+            .into());
+    }
+    let (mut text, input) = (String::new(), io::stdin().lock());
+    let read = match file == Path::new("-") {
+        true if input.is_terminal() => {
+            print_to_stderr("paste the invitation, and press Enter: ");
+            input.take(MAX_INVITATION_BYTES).read_line(&mut text)
+        }
+        true => input.take(MAX_INVITATION_BYTES).read_to_string(&mut text),
+        false => {
+            File::open(file).and_then(|it| it.take(MAX_INVITATION_BYTES).read_to_string(&mut text))
+        }
+    };
+    read.map_err(|error| {
+        format!("--join {}: {error}; name the file with the invitation", file.display())
+    })?;
+    Ok(text)
+}
+
+/// Runs `node invite`.
+pub fn invite(
+    dir: &Path,
+    hours: u64,
+    only_for: Option<PeerId>,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
+    let genesis = node::genesis_of(dir)?;
+    if genesis.federation.admission == Admission::Closed {
+        return Err(AdmissionRefusal::Closed.into());
+    }
+    let key = load_or_create_key(dir)?;
+    let invitation = crate::node::invite(dir, &genesis, &key, hours, only_for)?;
+    let relays = invitation.relays.iter().flat_map(|relay| &relay.addresses);
+    if invitation.addresses.iter().chain(relays).all(NodeAddress::is_private) {
+        print_to_stderr(format_args!(
+            "warning: this invitation has only private addresses ({}); for a newcomer in another \
+             network, restart the node with --advertise HOST:PORT and invite again\n",
+            NodeAddress::list(&invitation.addresses)
+        ));
+    }
+    out.line(invitation.to_text(&key))
 }
 
 fn welcomed_genesis(
@@ -173,7 +227,9 @@ fn check_machine(
 }
 
 fn print_checks(checks: &[(&str, Readiness)], port: u16, out: &mut Stdout) -> Result<(), Failure> {
-    out.line(format_args!("port    good  UDP {port} is free; open it in your firewall"))?;
+    out.line(format_args!(
+        "port    good  UDP {port} is free; open it in your firewall if you can"
+    ))?;
     let mut bad = Vec::new();
     for (name, check) in checks {
         let (verdict, what, remedy) = match check {
@@ -196,3 +252,6 @@ fn print_checks(checks: &[(&str, Readiness)], port: u16, out: &mut Stdout) -> Re
     Err(format!("this machine cannot run a node yet: {bad}; see above. An invitation stays valid")
         .into())
 }
+
+/// Room for an invitation that a mail program has wrapped.
+const MAX_INVITATION_BYTES: u64 = 64 << 10;

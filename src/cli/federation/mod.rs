@@ -8,6 +8,7 @@ mod genesis_rounds;
 mod join;
 mod ledger;
 mod localnet;
+mod network;
 mod node;
 mod proxy;
 mod serve;

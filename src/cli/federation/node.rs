@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use clap::Subcommand;
 
+use super::network::{NetworkArgs, print_ports};
 use super::{genesis, join, steer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
@@ -16,7 +17,7 @@ use crate::genesis::{Admission, Genesis};
 use crate::history::OuterSetup;
 use crate::job::federation::{AgreedModel, FederatedJob, continue_prompt};
 use crate::node::{
-    AdmissionRefusal, Condition, ContinueText, MemberList, NodeSetup, NodeStatus, PageServer,
+    Condition, ContinueText, MemberList, NetworkOptions, NodeSetup, NodeStatus, PageServer,
     StartCommands, unix_time,
 };
 use crate::plot::format_duration;
@@ -35,7 +36,7 @@ Examples:
   neuroshard train --node member
 The first command generates the node's key and prints its public half. The last starts the trainer,
 in another terminal or job. To join a running federation, ask a member for an invitation
-(`neuroshard node invite`), and start with `--join INVITATION` instead of `--genesis`. An open
+(`neuroshard node invite`), and start with `--join FILE` instead of `--genesis`. An open
 federation needs no invitation."
 )]
 pub struct Args {
@@ -48,9 +49,10 @@ pub struct Args {
     /// joins if the federation is open.
     #[arg(long, value_name = "FILE")]
     genesis: Option<PathBuf>,
-    /// Join a running federation with an invitation from a member. Only for the first start.
-    #[arg(long, value_name = "INVITATION", conflicts_with = "genesis")]
-    join: Option<String>,
+    /// Join a running federation with the invitation in this file, or `-` for standard input. Only
+    /// for the first start.
+    #[arg(long, value_name = "FILE", conflicts_with = "genesis")]
+    join: Option<PathBuf>,
     /// The name that others see, if this member is not in the genesis file.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -58,10 +60,6 @@ pub struct Args {
     /// data.dir of the genesis file.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Address and port of this node. Default: all addresses, and the port that the genesis file
-    /// has for this member, or 4919.
-    #[arg(long, value_name = "ADDRESS:PORT")]
-    listen: Option<SocketAddr>,
     /// Vote immediately although this member's files were lost. Use it only if the others need this
     /// node's vote and no other node uses its key: conflicting votes are slashed.
     #[arg(long)]
@@ -70,13 +68,8 @@ pub struct Args {
     /// offline. The directory then grows with every round. Later starts remember it.
     #[arg(long)]
     archive: bool,
-    /// Address and port of the dashboard. Default: port 4920 on localhost, or a free port if that
-    /// is taken.
-    #[arg(long, value_name = "ADDRESS:PORT")]
-    page: Option<SocketAddr>,
-    /// Disable the dashboard.
-    #[arg(long, conflicts_with = "page")]
-    no_page: bool,
+    #[command(flatten)]
+    network: NetworkArgs,
 }
 
 /// Subcommands of `node`.
@@ -105,6 +98,10 @@ pub enum Command {
         /// Validity period.
         #[arg(long, value_name = "HOURS", default_value_t = 48)]
         hours: u64,
+        /// The newcomer's public key, from `neuroshard node key`. The invitation is then useless to
+        /// anyone else.
+        #[arg(value_name = "KEY")]
+        key: Option<PeerId>,
     },
     /// Approve a newcomer that another member invited. Without KEY, list those who are waiting.
     Accept {
@@ -134,9 +131,6 @@ pub enum Command {
 pub(super) const GENESIS_FILE: &str = "genesis.toml";
 const ARCHIVE_MARKER: &str = "archive";
 
-/// The port of a node that is not in the genesis file.
-const DEFAULT_PORT: u16 = 4919;
-
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match (&args.command, &args.dir) {
@@ -146,12 +140,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         }
         (Some(Command::Model { dir, out: run }), _) => model(dir, run, out),
         (Some(Command::Status { dir, json }), _) => status(dir, *json, out),
-        (Some(Command::Invite { dir, hours }), _) => {
-            let genesis = genesis_of(dir)?;
-            if genesis.federation.admission == Admission::Closed {
-                return Err(AdmissionRefusal::Closed.into());
-            }
-            out.line(node::invite(dir, &genesis, &node::load_or_create_key(dir)?, *hours)?)?;
+        (Some(Command::Invite { dir, hours, key }), _) => {
+            join::invite(dir, *hours, *key, out)?;
             Ok(CommandStatus::Done)
         }
         (Some(Command::Accept { dir, key }), _) => accept(dir, *key, out),
@@ -174,7 +164,7 @@ pub fn genesis_of(dir: &Path) -> Result<Genesis, Failure> {
         let dir = dir.display();
         return Err(format!(
             "{dir} has no node; start one with `neuroshard node --dir {dir} --genesis FILE`, or \
-             with `--join INVITATION` in place of `--genesis`"
+             with `--join FILE` (an invitation) in place of `--genesis`"
         )
         .into());
     }
@@ -219,13 +209,13 @@ fn with_data(mut genesis: Genesis, args: &Args, dir: &Path) -> Result<Genesis, F
 fn find_genesis(
     args: &Args,
     dir: &Path,
+    network: &NetworkOptions,
     stop: &StopSignal,
     out: &mut Stdout,
 ) -> Result<Option<Genesis>, Failure> {
     let mut join = |way| {
-        let listen = args.listen.unwrap_or(all_addresses(DEFAULT_PORT));
         let (name, data) = (args.name.as_deref(), args.data.as_deref());
-        join::join(dir, &join::Choices { way, listen, name, data }, stop, out)
+        join::join(dir, &join::Choices { way, network, name, data }, stop, out)
     };
     match (&args.genesis, &args.join) {
         (Some(file), _) => {
@@ -252,13 +242,10 @@ fn find_genesis(
     }
 }
 
-fn all_addresses(port: u16) -> SocketAddr {
-    SocketAddr::from(([0, 0, 0, 0], port))
-}
-
 fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let stop = StopSignal::with_signal_handlers()?;
-    let Some(genesis) = find_genesis(args, dir, &stop, out)? else {
+    let network = args.network.options(dir)?;
+    let Some(genesis) = find_genesis(args, dir, &network, &stop, out)? else {
         return Ok(CommandStatus::Stopped);
     };
     let genesis = with_data(genesis, args, dir)?;
@@ -276,10 +263,6 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
     if args.genesis.is_some() || args.data.is_some() {
         set_genesis(dir, &genesis)?;
     }
-    let addresses = member.into_iter().flat_map(|member| &member.addresses);
-    let port = addresses.filter_map(|text| text.parse::<SocketAddr>().ok()).next();
-    let port = port.map_or(DEFAULT_PORT, |address| address.port());
-    let listen = args.listen.unwrap_or(all_addresses(port));
     let outer = outer_setup(&genesis)?;
     let name = member.map(|member| member.name.clone()).or_else(|| args.name.clone());
     out.line(format_args!(
@@ -287,17 +270,27 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
         name.iter().map(|n| format!("{n} ")).collect::<String>()
     ))?;
     out.line(format_args!("federation  {} ({})", genesis.federation.name, genesis.hash()))?;
-    out.line(format_args!("listens on  {listen}"))?;
-    let page = open_page(args, dir, &genesis);
-    if let Some(page) = &page {
-        out.line(format_args!("dashboard   http://{}", page.address()))?;
-    }
+    let page = open_page(&network, dir, &genesis);
     let (pace, archive) = (Pace::default(), is_archive(args, dir)?);
     // A closed terminal must not stop the node.
     let report: node::Report = Arc::new(|text: &str| _ = Stdout::new().line(text));
     let node_dir = dir.to_owned();
-    let setup =
-        NodeSetup { dir: node_dir, genesis, outer, key, listen, pace, name, report, page, archive };
+    let setup = NodeSetup {
+        dir: node_dir,
+        genesis,
+        outer,
+        key,
+        network,
+        pace,
+        name,
+        report,
+        page,
+        archive,
+    };
+    print_ports(&setup.network_config(), out)?;
+    if let Some(page) = &setup.page {
+        out.line(format_args!("dashboard   http://{}", page.address()))?;
+    }
     node::run(setup, || stop.is_requested())?;
     if NodeStatus::read(dir).is_none_or(|status| status.members.iter().any(|m| m.id == id)) {
         out.line("the node has stopped; restart it with the same command")?;
@@ -326,7 +319,7 @@ fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Fail
 }
 
 /// Binds the dashboard's port. The node also runs without it.
-fn open_page(args: &Args, dir: &Path, genesis: &Genesis) -> Option<PageServer> {
+fn open_page(args: &NetworkOptions, dir: &Path, genesis: &Genesis) -> Option<PageServer> {
     let (node_dir, genesis) = (dir.to_owned(), genesis.clone());
     let continue_text: ContinueText =
         Arc::new(move |prompt| Ok(continue_prompt(&node_dir, &genesis, prompt)?));

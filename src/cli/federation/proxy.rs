@@ -1,6 +1,6 @@
 //! `neuroshard proxy`: a local endpoint for a remote server, over an encrypted connection.
 
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use crate::cli::output::{Stdout, print_to_stderr};
@@ -65,13 +65,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     Ok(CommandStatus::Done)
 }
 
-/// Parses and resolves `KEY@HOST:PORT`.
+/// Parses `KEY@HOST:PORT`.
 fn parse_server(text: &str) -> Result<PeerAddress, Failure> {
     let parts = text.split_once('@');
     let parts = parts.and_then(|(key, place)| Some((key.parse().ok()?, place)));
     let (peer, place) = parts.ok_or_else(|| {
         format!("{text:?}: expected KEY@HOST:PORT, as printed by `serve --encrypted`")
     })?;
-    let sockets = place.to_socket_addrs().map_err(|error| format!("{place}: {error}"))?;
-    Ok(PeerAddress { peer, sockets: sockets.collect() })
+    Ok(PeerAddress { peer, addresses: vec![place.parse()?] })
 }

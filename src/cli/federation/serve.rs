@@ -55,9 +55,9 @@ impl ServeArgs {
             out.line(format_args!("price    {price} NEURO for 1000 tokens, paid to {seller}"))?;
         }
         let server = EncryptedServer::bind(server, self.encrypted)?;
-        if let Some(PeerAddress { peer, sockets }) = server.address() {
-            for socket in sockets {
-                out.line(format_args!("others   neuroshard proxy {peer}@{socket}"))?;
+        if let Some(PeerAddress { peer, addresses }) = server.address() {
+            for address in addresses {
+                out.line(format_args!("others   neuroshard proxy {peer}@{address}"))?;
             }
         }
         Ok(server)

@@ -179,7 +179,7 @@ fn wait_for_first_start(
         let dir = dir.display();
         out.line(format_args!(
             "waiting for the node of {dir} to start: neuroshard node --dir {dir} --genesis FILE \
-             (or --join INVITATION)"
+             (or --join FILE)"
         ))?;
     }
     let begun = Instant::now();

@@ -26,7 +26,7 @@ pub struct Welcome {
 pub enum AdmissionProgress {
     /// The newcomer is a member now.
     Member,
-    /// Uninvited: the transaction is pending, or must be signed again for this block.
+    /// The admission awaits a block. An uninvited node must sign again for this one.
     Joining {
         /// Height of the next block.
         next_block: u64,
@@ -81,4 +81,10 @@ pub enum AdmissionRefusal {
         /// The number of members.
         members: u64,
     },
+    /// The invitation names another key.
+    #[error(
+        "this invitation is for another key; use the directory in which `neuroshard node key` \
+         printed that key, or ask for a new one"
+    )]
+    OtherKey,
 }

@@ -1,19 +1,19 @@
 //! Invitations: single-use tokens for joining, and the inviting member's records of them.
 //!
 //! An invitation carries addresses and a trust anchor: the federation's hash and its validators. It
-//! expires after some hours. It is a bearer token, so treat it like a password.
+//! expires after some hours. Unless it names a key, it is a bearer token like a password.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use data_encoding::BASE32_NOPAD;
 
+use crate::address::NodeAddress;
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, random_bytes};
 use crate::files;
 use crate::node::Error;
-use crate::node::address_book::MAX_SOCKETS;
+use crate::p2p::{PeerAddress, RelayPass};
 use crate::protocol::Member;
 
 /// The contents of an invitation.
@@ -28,7 +28,11 @@ pub struct Invitation {
     /// Hash of the validators that the invitation names.
     pub validators: Hash,
     /// Where the inviting member can be reached.
-    pub sockets: Vec<SocketAddr>,
+    pub addresses: Vec<NodeAddress>,
+    /// Relays of other members, through which it can be reached too.
+    pub relays: Vec<PeerAddress>,
+    /// What those relays ask for.
+    pub pass: RelayPass,
 }
 
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -58,6 +62,12 @@ impl Invitation {
         format!("{PREFIX}{}", BASE32_NOPAD.encode(&signed).to_lowercase())
     }
 
+    /// Whether a text is an invitation, or the start of one.
+    pub fn resembles(text: &str) -> bool {
+        let digits = text.trim().strip_prefix(PREFIX).unwrap_or_default();
+        digits.bytes().take_while(u8::is_ascii_alphanumeric).count() > 32
+    }
+
     /// Parses an invitation, ignoring whitespace. Also returns the inviting member.
     pub fn from_text(text: &str) -> Result<(Self, PeerId), InvitationError> {
         let text: String = text.chars().filter(|c| !c.is_whitespace()).take(MAX_CHARS).collect();
@@ -67,7 +77,8 @@ impl Invitation {
             SignedInvitation::try_from_slice(&bytes.map_err(|_| InvitationError::Damaged)?);
         let SignedInvitation { invitation, signature } =
             signed.map_err(|_| InvitationError::Damaged)?;
-        let is_valid = invitation.sockets.len() <= MAX_SOCKETS
+        let is_valid = NodeAddress::are_bounded(&invitation.addresses)
+            && invitation.relays.len() <= MAX_RELAYS
             && signature.verify(Domain::Invitation, &encode(&invitation));
         if is_valid { Ok((invitation, signature.signer)) } else { Err(InvitationError::Damaged) }
     }
@@ -84,6 +95,8 @@ pub(crate) struct InvitationRecord {
     pub validators: Vec<Member>,
     /// The node that has used it.
     pub used_by: Option<PeerId>,
+    /// The only node that may use it.
+    pub only_for: Option<PeerId>,
 }
 
 /// A member's invitations, one file each in its node's directory.
@@ -100,9 +113,14 @@ impl Invitations {
     }
 
     /// Creates an invitation that is valid until `expires`. Returns its ID.
-    pub fn create(&self, expires: u64, validators: Vec<Member>) -> Result<Hash, Error> {
+    pub fn create(
+        &self,
+        expires: u64,
+        validators: Vec<Member>,
+        only_for: Option<PeerId>,
+    ) -> Result<Hash, Error> {
         let id = Hash(random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?);
-        self.write(id, &InvitationRecord { expires, validators, used_by: None })?;
+        self.write(id, &InvitationRecord { expires, validators, used_by: None, only_for })?;
         Ok(id)
     }
 
@@ -150,8 +168,10 @@ fn encode(value: &impl BorshSerialize) -> Vec<u8> {
 }
 
 /// The prefix of every invitation, with the format version.
-const PREFIX: &str = "neuroshard1";
-const MAX_CHARS: usize = 2048;
+const PREFIX: &str = "neuroshard2";
+const MAX_CHARS: usize = 8192;
+/// The most relays of other members in an invitation.
+pub(crate) const MAX_RELAYS: usize = 3;
 /// How long an expired invitation is kept, to report that it has expired.
 const KEPT_SECONDS: u64 = 30 * 24 * 3600;
 
@@ -167,7 +187,9 @@ mod tests {
             id: Hash([2; 32]),
             expires: 1 << 40,
             validators: hash_validators(&[]),
-            sockets: vec!["10.0.0.1:4919".parse().unwrap(), "[::1]:1".parse().unwrap()],
+            addresses: vec!["a.org:4919".parse().unwrap(), "tcp://[::1]:1".parse().unwrap()],
+            relays: Vec::new(),
+            pass: RelayPass::new(&key, Hash([1; 32]), 1 << 40),
         };
         let text = invitation.to_text(&key);
         let wrapped = format!(" {}\n{} ", &text[..80], &text[80..]);
@@ -186,7 +208,7 @@ mod tests {
     fn expired_invitations_are_forgotten_later() {
         let dir = tempfile::tempdir().unwrap();
         let invitations = Invitations::open(dir.path()).unwrap();
-        let id = invitations.create(100, Vec::new()).unwrap();
+        let id = invitations.create(100, Vec::new(), None).unwrap();
         assert_eq!(invitations.users(50, |_| false).unwrap(), []);
         let user = PeerId::from_index(1);
         let record = invitations.find(id).unwrap().unwrap();

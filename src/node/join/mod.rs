@@ -9,7 +9,6 @@ pub(super) mod invitation;
 pub(super) mod preflight;
 
 use std::cell::Cell;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
@@ -18,15 +17,15 @@ use std::time::Duration;
 use borsh::BorshDeserialize;
 use tokio::runtime::Runtime;
 
-use super::Error;
-use super::address_book::{AddressBook, Contact, MAX_SOCKETS, SignedContact};
+use super::address_book::{AddressBook, Contact, SignedContact};
 use super::request::NodeRequest;
 use super::runtime::{BLOBS, CONTACTS, SyncedLedger, database, fetch_ledger, new_runtime};
 use super::status::unix_time;
 use super::store::Store;
+use super::{Error, NetworkOptions};
+use crate::address::NodeAddress;
 use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::genesis::{Genesis, GenesisMember};
-use crate::p2p;
 use crate::p2p::{BlobStore, Network, PeerAddress, RequestError, StartError};
 use crate::protocol::{Ledger, Payload, Rules, Transaction};
 use admission::{AdmissionProgress, AdmissionRefusal, Welcome};
@@ -45,18 +44,17 @@ pub struct Entrance {
 impl Entrance {
     /// From an invitation by this member.
     pub fn invited(invitation: Invitation, inviting: PeerId) -> Self {
-        let members = vec![PeerAddress { peer: inviting, sockets: invitation.sockets.clone() }];
+        let members = vec![PeerAddress { peer: inviting, addresses: invitation.addresses.clone() }];
         Self { federation: invitation.federation, invitation: Some(invitation), members }
     }
 
     /// From the genesis file, which lists the founding members' addresses.
     pub fn open(genesis: &Genesis) -> Self {
-        let parse = |text: &String| text.parse().ok();
         let address = |member: &GenesisMember| PeerAddress {
             peer: member.key,
-            sockets: member.addresses.iter().filter_map(parse).collect(),
+            addresses: member.parsed_addresses(),
         };
-        let members = genesis.members.iter().map(address).filter(|m| !m.sockets.is_empty());
+        let members = genesis.members.iter().map(address).filter(|m| !m.addresses.is_empty());
         Self { federation: genesis.hash(), invitation: None, members: members.collect() }
     }
 }
@@ -81,19 +79,19 @@ pub enum JoinError {
     Network(#[from] StartError),
     /// No known member responds.
     #[error(
-        "no member responds at {}: {source}; check that its node is running and its UDP port is \
-         open",
-        list(.sockets)
+        "no member responds at {}; check that its node is running and its port is open. If its \
+         addresses are private, it needs --advertise; if UDP is blocked, a member needs --relay",
+        NodeAddress::list(.addresses)
     )]
     Unreachable {
         /// Its addresses.
-        sockets: Vec<SocketAddr>,
+        addresses: Vec<NodeAddress>,
         /// The cause.
         source: RequestError,
     },
     /// No member has a known address.
     #[error(
-        "the genesis file has no address of a member; ask one for its `address:port`, and add it \
+        "the genesis file has no address of a member; ask one for its `HOST:PORT`, and add it \
          there"
     )]
     NoAddress,
@@ -114,24 +112,28 @@ pub enum JoinError {
     Node(#[from] Error),
 }
 
-fn list(sockets: &[SocketAddr]) -> String {
-    sockets.iter().map(ToString::to_string).collect::<Vec<_>>().join(" or ")
-}
-
 impl Newcomer {
     /// Opens the port.
     pub fn start(
         dir: &Path,
         key: Arc<SigningKey>,
         entrance: Entrance,
-        listen: SocketAddr,
+        options: &NetworkOptions,
     ) -> Result<Self, JoinError> {
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS)).map_err(Error::from)?);
-        let config = p2p::Config::new(entrance.federation, listen);
+        let mut config = options.config(entrance.federation, &[]);
+        config.relay_pass = entrance.invitation.as_ref().map(|known| known.pass.clone());
         let runtime = new_runtime()?;
         let (network, _) = runtime.block_on(Network::start(config, &key, blobs))?;
+        let relays = entrance.invitation.iter().flat_map(|known| &known.relays);
+        relays.chain(&entrance.members).for_each(|member| network.add_addresses(member));
         let (dir, asked) = (dir.to_owned(), Cell::new(0));
         Ok(Self { dir, key, entrance, asked, network, runtime })
+    }
+
+    /// The local UDP port.
+    pub fn port(&self) -> u16 {
+        self.network.port()
     }
 
     /// Requests a description of the federation. The caller must check the genesis file's hash
@@ -154,9 +156,8 @@ impl Newcomer {
         name: &str,
         next_block: u64,
     ) -> Result<AdmissionProgress, JoinError> {
-        let (name, mut sockets) = (name.to_owned(), self.network.address().sockets);
-        sockets.truncate(MAX_SOCKETS);
-        let contact = Contact { name, sockets, version: unix_time() };
+        let (name, addresses) = (name.to_owned(), self.network.address().addresses);
+        let contact = Contact { name, addresses, version: unix_time() };
         let federation = self.entrance.federation;
         let contact = SignedContact::new(&self.key, federation, contact);
         self.ask(&match &self.entrance.invitation {
@@ -213,8 +214,8 @@ impl Newcomer {
             match self.runtime.block_on(response) {
                 Ok(response) => break response,
                 Err(source) if tries >= MAX_TRIES.max(members.len()) => {
-                    let sockets = members.iter().flat_map(|m| m.sockets.clone()).collect();
-                    return Err(JoinError::Unreachable { sockets, source });
+                    let addresses = members.iter().flat_map(|m| m.addresses.clone()).collect();
+                    return Err(JoinError::Unreachable { addresses, source });
                 }
                 Err(_) => tries += 1,
             }

@@ -6,14 +6,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::{Done, Node};
+use crate::address::NodeAddress;
 use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::files;
 use crate::genesis::{Admission, Genesis};
-use crate::node::address_book::{AddressBook, Contact, MAX_SOCKETS, SignedContact};
+use crate::node::address_book::{AddressBook, Contact, SignedContact};
 use crate::node::join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
-use crate::node::join::invitation::{InvitationRecord, Invitations, hash_validators};
+use crate::node::join::invitation::{InvitationRecord, Invitations, MAX_RELAYS, hash_validators};
 use crate::node::request::NodeRequest;
 use crate::node::{Error, Invitation, MemberList, unix_time};
+use crate::p2p::{PeerAddress, RelayPass};
 use crate::protocol::{MAX_MEMBERS, MemberStanding, Payload, Refusal, RefusalReason, Transaction};
 
 /// Membership state: members, their contacts and pending newcomers.
@@ -109,15 +111,14 @@ impl Node {
     fn sign_contact(&mut self) -> Result<(), Error> {
         let Membership { book, name, .. } = &mut self.membership;
         let known = book.contact(&self.key.public_key()).cloned();
-        // Addresses from earlier starts stay, because the newest ones may not be the best.
-        let mut sockets = self.network.address().sockets;
-        let earlier = known.iter().flat_map(|contact| &contact.sockets).copied();
-        let earlier: Vec<_> = earlier.filter(|socket| !sockets.contains(socket)).collect();
-        sockets.extend(earlier);
-        sockets.truncate(MAX_SOCKETS);
-        sockets.sort();
+        // IP addresses from earlier starts stay, because the newest ones may not be the best. Names
+        // and relays are the operator's choice.
+        let earlier = known.iter().flat_map(|contact| &contact.addresses);
+        let earlier = earlier.filter(|it| it.socket().is_some() && !it.is_relay()).cloned();
+        let addresses =
+            NodeAddress::bounded(self.network.address().addresses.into_iter().chain(earlier));
         let version = known.as_ref().map_or(0, |contact| contact.version);
-        let contact = Contact { name: name.clone(), sockets, version };
+        let contact = Contact { name: name.clone(), addresses, version };
         if known.as_ref() == Some(&contact) {
             return Ok(());
         }
@@ -269,10 +270,15 @@ impl Node {
         if ledger.members().contains_key(&from) {
             return Ok(Ok(AdmissionProgress::Member));
         }
-        let validators = || ledger.members().values().filter(|member| member.is_validator());
-        let inviting = validators().filter(|member| member.invites() == Some(from));
-        let inviting = inviting.map(|member| member.stake).sum();
-        let all = validators().map(|member| member.stake).sum();
+        let validators = || ledger.members().iter().filter(|(_, member)| member.is_validator());
+        // This member's own vote needs no operator, and may be enough.
+        let own = self.replica.id();
+        let inviting = validators().filter(|(id, it)| **id == own || it.invites() == Some(from));
+        let inviting = inviting.map(|(_, member)| member.stake).sum();
+        let all = validators().map(|(_, member)| member.stake).sum();
+        if ledger.rules().quorum.includes_honest(inviting, all) {
+            return Ok(Ok(AdmissionProgress::Joining { next_block: ledger.height() + 1 }));
+        }
         Ok(Ok(AdmissionProgress::Waiting { inviting, all }))
     }
 
@@ -323,6 +329,9 @@ impl Node {
         let Some(record) = self.membership.invitations.find(id)? else {
             return Ok(Err(AdmissionRefusal::Unknown));
         };
+        if record.only_for.is_some_and(|key| key != from) {
+            return Ok(Err(AdmissionRefusal::OtherKey));
+        }
         if record.used_by.is_some_and(|user| user != from) {
             return Ok(Err(AdmissionRefusal::Used));
         }
@@ -356,26 +365,33 @@ pub fn accept_newcomer(dir: &Path, newcomer: &PeerId) -> Result<(), Error> {
     Ok(files::replace(&path, b"")?)
 }
 
-/// Creates an invitation that is valid for `hours`. The node in `dir` must have run before.
+/// Creates an invitation that is valid for `hours`, and `only_for` one key or for its bearer. The
+/// node in `dir` must have run before.
 pub fn invite(
     dir: &Path,
     genesis: &Genesis,
     key: &SigningKey,
     hours: u64,
-) -> Result<String, Error> {
-    let id = key.public_key();
+    only_for: Option<PeerId>,
+) -> Result<Invitation, Error> {
+    let (id, federation) = (key.public_key(), genesis.hash());
     let list = MemberList::read(dir).ok_or(Error::NotStarted)?;
     let own = list.members.iter().find(|member| member.key == id).ok_or(Error::NotMember { id })?;
-    let (validators, sockets) = (list.validators(), own.sockets.clone());
-    let expires = unix_time().saturating_add(hours.saturating_mul(3600));
-    let invitation = Invitation {
-        federation: genesis.hash(),
+    let relays = list.members.iter().filter(|member| member.key != id).map(|member| {
+        let relays = member.addresses.iter().filter(|address| address.is_relay());
+        PeerAddress { peer: member.key, addresses: NodeAddress::bounded(relays.cloned()) }
+    });
+    let (validators, expires) =
+        (list.validators(), unix_time().saturating_add(hours.saturating_mul(3600)));
+    Ok(Invitation {
+        federation,
         expires,
         validators: hash_validators(&validators),
-        sockets: sockets.into_iter().take(MAX_SOCKETS).collect(),
-        id: Invitations::open(dir)?.create(expires, validators)?,
-    };
-    Ok(invitation.to_text(key))
+        addresses: NodeAddress::bounded(own.addresses.clone()),
+        relays: relays.filter(|it| !it.addresses.is_empty()).take(MAX_RELAYS).collect(),
+        pass: RelayPass::new(key, federation, expires),
+        id: Invitations::open(dir)?.create(expires, validators, only_for)?,
+    })
 }
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -388,6 +404,6 @@ const CONTACTS_INTERVAL: Duration = Duration::from_secs(60);
 /// An invitation that is not committed within this time is resubmitted.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
 /// An upper bound on the contacts of all members.
-const MAX_CONTACTS_BYTES: usize = MAX_MEMBERS as usize * 512;
+const MAX_CONTACTS_BYTES: usize = MAX_MEMBERS as usize * 1024;
 /// A former member stays connected this long, to receive the block that removes it.
 const FORMER_MEMBER_TIME: Duration = Duration::from_secs(10);

@@ -23,7 +23,6 @@ mod spool_writer;
 mod start;
 mod state_sync;
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,13 +34,13 @@ use tokio::time::sleep;
 use super::status::reporter::{NodeEnd, NodeView, Reporter};
 use super::store::Store;
 use super::timers::Timers;
-use super::{Error, PageServer};
+use super::{Error, NetworkOptions, PageServer};
 use crate::aggregate::{DriftMonitor, DriftSampler};
 use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::error_chain::one_line;
-use crate::genesis::{Genesis, UpdateFormat};
+use crate::genesis::{Genesis, GenesisMember, UpdateFormat};
 use crate::history::OuterSetup;
-use crate::p2p::{IncomingRequest, Network};
+use crate::p2p::{self, IncomingRequest, Network};
 use crate::protocol::consensus::Tendermint;
 use crate::protocol::participant::{Inventory, Orders, Participant};
 use crate::protocol::replica::{Pace, Replica};
@@ -68,8 +67,8 @@ pub struct NodeSetup {
     pub outer: OuterSetup,
     /// The key of the member.
     pub key: Arc<SigningKey>,
-    /// Address and port.
-    pub listen: SocketAddr,
+    /// Its ports and addresses. Later starts remember them.
+    pub network: NetworkOptions,
     /// Timing parameters.
     pub pace: Pace,
     /// The dashboard, if enabled.
@@ -80,6 +79,15 @@ pub struct NodeSetup {
     pub archive: bool,
     /// Receives log lines for the operator.
     pub report: Report,
+}
+
+impl NodeSetup {
+    /// The settings of the node's network.
+    pub fn network_config(&self) -> p2p::Config {
+        let member = self.genesis.members.iter().find(|it| it.key == self.key.public_key());
+        let listed = member.map(GenesisMember::parsed_addresses).unwrap_or_default();
+        self.network.config(self.genesis.hash(), &listed)
+    }
 }
 
 /// See [`NodeSetup::report`].

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::aggregate::{DriftMonitor, DriftSampler};
 use crate::crypto::{Domain, Hash, PeerId, SigningKey, random_bytes};
+use crate::files;
 use crate::node::Error;
 use crate::node::address_book::AddressBook;
 use crate::node::join::invitation::Invitations;
@@ -24,12 +25,12 @@ use crate::protocol::participant::Participant;
 use crate::protocol::replica::{Pace, Replica};
 use crate::protocol::{Conviction, Ledger, MemberRecord, Rules};
 use crate::spool::Spool;
-use crate::{files, p2p};
 
 impl Node {
     /// Opens everything and starts the replica.
     pub(super) async fn start(setup: NodeSetup) -> Result<Self, Error> {
-        let NodeSetup { dir, genesis, outer, key, listen, pace, name, report, .. } = setup;
+        let mut config = setup.network_config();
+        let NodeSetup { dir, genesis, outer, key, pace, name, report, .. } = setup;
         let (id, format) = (key.public_key(), outer.format().clone());
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(&dir), &Ledger::new(&rules))?;
@@ -41,10 +42,10 @@ impl Node {
         spool.check_permissions()?;
         let book = AddressBook::open(dir.join(CONTACTS), &genesis)?;
         let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
-        let mut config = p2p::Config::new(rules.federation, listen);
         config.requests = Some(asked);
         let (network, inbox) = Network::start(config, &key, blobs.clone()).await?;
         let network = claim_key(network, &restored.ledger, &book, id).await?;
+        setup.network.write(&dir)?;
         let name = name.unwrap_or_else(|| book.name(&id));
         let (replica, log) = restore_replica(&key, &rules, restored, pace, &report)?;
         let node = Self {
@@ -117,6 +118,7 @@ async fn claim_key(
     id: PeerId,
 ) -> Result<Arc<Network>, Error> {
     let network = Arc::new(network);
+    ledger.members().keys().for_each(|member| network.add_addresses(&book.address(*member)));
     if let Err(error) = check_key_is_free(&network, ledger, book, id).await {
         // Peers also detect an unannounced disconnect.
         _ = network.shutdown().await;

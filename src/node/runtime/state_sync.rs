@@ -141,7 +141,7 @@ pub(in crate::node) async fn fetch_ledger(
 }
 
 pub(super) fn address(peer: PeerId) -> PeerAddress {
-    PeerAddress { peer, sockets: Vec::new() }
+    PeerAddress { peer, addresses: Vec::new() }
 }
 
 /// A node that is further behind fetches the ledger instead of all blocks.

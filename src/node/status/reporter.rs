@@ -284,7 +284,7 @@ impl Reporter {
             federation: self.federation,
             member: self.member,
             page: self.page.filter(|_| phase != NodePhase::Stopped),
-            port: view.network.address().sockets.first().map_or(0, SocketAddr::port),
+            port: view.network.port(),
             phase,
             has_trainer: view.has_trainer,
             failure,

@@ -71,7 +71,7 @@ async fn connect(fetch: &Fetch, peer: &Peer) -> Result<Connection, End> {
         return Ok(connection);
     }
     let provider = &fetch.provider;
-    let dial = provider.endpoint.connect(peer.endpoint_id, &provider.protocol);
+    let dial = provider.endpoint.connect(peer.locate().await, &provider.protocol);
     let connection = timeout(CONNECT_TIMEOUT, dial).await;
     let connection = connection.map_err(|_| End::Failed("no response".into()))?;
     let connection = connection.map_err(|e| End::Failed(one_line(&e)))?;

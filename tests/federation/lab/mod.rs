@@ -3,6 +3,7 @@
 //! The scenarios need root, so plain `cargo test` ignores them. Their scripts create the lab and
 //! run them inside it, in an empty directory and with `neuroshard` in the `PATH`.
 
+mod campus;
 mod four_members;
 mod slow_links;
 mod two_universities;
@@ -18,6 +19,7 @@ use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::node::NodeStatus;
 use rustix::process::Signal;
 
+use crate::localnet::save_invitation;
 use crate::program::Process;
 
 /// A site that takes part: its name, which is also its working directory, and its host.
@@ -77,8 +79,9 @@ impl Site {
         self.neuroshard(&["node", "key", "--dir", "member"]).parse().unwrap()
     }
 
+    /// Returns the absolute path of a file with a new invitation.
     fn invite(self) -> String {
-        self.neuroshard(&["node", "invite", "--dir", "member"])
+        save_invitation(".".as_ref(), &self.neuroshard(&["node", "invite", "--dir", "member"]))
     }
 
     /// Whether its node has counted an update of `member` in round `since` or later.

@@ -5,7 +5,7 @@ use std::fs;
 use neuroshard::history::History;
 use neuroshard::node::{MemberList, SPOOL};
 
-use super::{Federation, Process, ok, program, refused};
+use super::{Federation, Process, ok, program, refused, save_invitation};
 
 const AUTOMATIC: &[&str] = &["federation.admission=automatic"];
 
@@ -31,10 +31,16 @@ impl Federation {
         History::new(&self.path(index).join(SPOOL).join("history"))
     }
 
+    /// Returns the path of a file with an invitation.
     fn invite(&self, index: usize) -> String {
+        self.invite_with(index, &[])
+    }
+
+    fn invite_with(&self, index: usize, args: &[&str]) -> String {
         // Its first member list has its address.
         self.wait("a list of members", |this| MemberList::read(&this.path(index)).is_some());
-        ok(&["node", "invite", "--dir", &self.dir(index)]).trim().to_owned()
+        let text = ok(&[&["node", "invite", "--dir", &self.dir(index)], args].concat());
+        save_invitation(self.temp.path(), &text)
     }
 
     /// Starts the node, and waits until it is a member.
@@ -96,16 +102,20 @@ fn later_members_join_with_an_invitation_and_count() {
     // What a stranger cannot do.
     let (stranger, listen) = (federation.add_dir(), "127.0.0.1:0");
     let dir = federation.dir(stranger);
-    let join = |text: &str, words| {
-        refused(&["node", "--dir", &dir, "--join", text, "--listen", listen], words);
+    let join = |file: &str, words| {
+        refused(&["node", "--dir", &dir, "--join", file, "--listen", listen], words);
     };
     join(&first, "another node has used this invitation");
-    let old = ok(&["node", "invite", "--dir", &federation.dir(2), "--hours", "0"]);
-    join(&old, "invitation expired");
-    let mut changed = second.clone();
-    changed.replace_range(60..61, if &second[60..61] == "a" { "b" } else { "a" });
-    join(&changed, "corrupt or was modified");
-    join("hello", "not an invitation");
+    join(&federation.invite_with(2, &["--hours", "0"]), "invitation expired");
+    let other_key = neuroshard::crypto::PeerId::from_index(1).to_string();
+    join(&federation.invite_with(2, &[&other_key]), "for another key");
+    let save = |text: &str| save_invitation(federation.temp.path(), text);
+    let mut text = fs::read_to_string(&second).unwrap();
+    join(&text, "`ps` shows arguments");
+    text.replace_range(60..61, if &text[60..61] == "a" { "b" } else { "a" });
+    join(&save(&text), "corrupt or was modified");
+    join(&save("hello"), "not an invitation");
+    join("missing", "name the file with the invitation");
     let forgotten = federation.invite(2);
     for file in fs::read_dir(federation.path(2).join("invitations")).unwrap() {
         fs::remove_file(file.unwrap().path()).unwrap();

@@ -12,7 +12,7 @@ mod supervision;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -42,6 +42,13 @@ pub const SMALL: &[&str] = &[
 /// Spans, snapshots and windows that end within seconds.
 const SHORT: &[&str] =
     &["federation.span_steps=8", "federation.snapshot_rounds=4", "federation.draw_window_s=1"];
+
+/// Writes an invitation to a new file in `dir`. Returns its absolute path.
+pub fn save_invitation(dir: &Path, text: &str) -> String {
+    let path = tempfile::NamedTempFile::new_in(dir).unwrap().keep().unwrap().1;
+    fs::write(&path, text).unwrap();
+    path.canonicalize().unwrap().display().to_string()
+}
 
 /// The processes are dropped before the directory.
 struct Federation {

@@ -380,7 +380,7 @@ impl NodeStatus {
             }
             None if !is_connected => closed(format!(
                 "no member is connected: all are away, or UDP port {port} of this machine is \
-                 closed to inbound packets"
+                 closed to inbound packets; if UDP is blocked, one member needs --relay"
             )),
             None if self.max_update_bytes <= SMALL_BLOB_BYTES => {
                 Fact::new("reachable", "not known: such small updates need no inbound connection")

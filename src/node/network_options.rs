@@ -1,0 +1,125 @@
+//! A node's network options, which its directory remembers.
+
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use super::Error;
+use crate::address::NodeAddress;
+use crate::crypto::Hash;
+use crate::{files, p2p};
+
+/// What the operator has chosen. The rest follows from the genesis file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct NetworkOptions {
+    /// The UDP port.
+    pub listen: Option<BindAddress>,
+    /// Where others reach this node.
+    pub advertise: Vec<NodeAddress>,
+    /// The TCP port of the relay, if this node runs one.
+    pub relay: Option<BindAddress>,
+    /// The dashboard's address.
+    pub page: Option<SocketAddr>,
+    /// Whether the dashboard is disabled.
+    pub no_page: bool,
+}
+
+/// A local `[ADDRESS:]PORT`. Absent parts have defaults.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BindAddress {
+    ip: Option<IpAddr>,
+    port: Option<u16>,
+}
+
+/// A text is not a [`BindAddress`].
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error(
+    "expected a port, or an IP address of this machine with a port, such as 192.0.2.7:4919 or \
+     [2001:db8::7]:4919; host names and public addresses belong in --advertise"
+)]
+pub struct BindAddressError;
+
+impl FromStr for BindAddress {
+    type Err = BindAddressError;
+
+    fn from_str(text: &str) -> Result<Self, BindAddressError> {
+        match text.parse::<SocketAddr>() {
+            Ok(socket) => Ok(Self { ip: Some(socket.ip()), port: Some(socket.port()) }),
+            Err(_) => Ok(Self { ip: None, port: Some(text.parse().or(Err(BindAddressError))?) }),
+        }
+    }
+}
+
+impl BindAddress {
+    fn or(self, ip: IpAddr, port: u16) -> SocketAddr {
+        SocketAddr::new(self.ip.unwrap_or(ip), self.port.unwrap_or(port))
+    }
+}
+
+impl NetworkOptions {
+    /// Those of the last successful start in `dir`.
+    pub fn read(dir: &Path) -> Result<Self, Error> {
+        let path = dir.join(FILE);
+        let options = toml::from_slice(&files::read(&path)?.unwrap_or_default());
+        let invalid = |error: toml::de::Error| {
+            io::Error::other(format!("{}; correct it, or use --reset-network", error.message()))
+        };
+        Ok(options.map_err(invalid).map_err(files::Error::new("read", &path))?)
+    }
+
+    pub(super) fn write(&self, dir: &Path) -> Result<(), Error> {
+        Ok(files::replace(&dir.join(FILE), toml::to_string(self).unwrap_or_default().as_bytes())?)
+    }
+
+    /// The network's settings, for a member with these addresses in the genesis file.
+    pub fn config(&self, federation: Hash, listed: &[NodeAddress]) -> p2p::Config {
+        let advertised = [&self.advertise, listed].concat();
+        let port = |is_relay| advertised.iter().find(|it| it.is_relay() == is_relay);
+        let [udp, tcp] = [false, true].map(|is_relay| port(is_relay).map(NodeAddress::port));
+        let listen = self.listen.unwrap_or_default();
+        let listen = listen.or(Ipv6Addr::UNSPECIFIED.into(), udp.unwrap_or(DEFAULT_PORT));
+        // Who advertises a relay runs one.
+        let relay = self.relay.or(tcp.map(|_| BindAddress::default()));
+        let relay = relay.map(|relay| relay.or(listen.ip(), tcp.unwrap_or(listen.port())));
+        p2p::Config { advertised, relay, ..p2p::Config::new(federation, listen) }
+    }
+}
+
+/// The port of a node that advertises none.
+const DEFAULT_PORT: u16 = 4919;
+const FILE: &str = "network.toml";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_follow_the_options_then_the_advertised_addresses() {
+        let ports = |options: &NetworkOptions, listed: &[&str]| {
+            let listed: Vec<_> = listed.iter().map(|it| it.parse().unwrap()).collect();
+            let config = options.config(Hash([0; 32]), &listed);
+            format!("{} {:?}", config.listen, config.relay)
+        };
+        let mut options = NetworkOptions::default();
+        assert_eq!(ports(&options, &[]), "[::]:4919 None");
+        assert_eq!(ports(&options, &["tcp://a:443", "a:7"]), "[::]:7 Some([::]:443)");
+        options.relay = Some(BindAddress::default());
+        options.advertise = vec!["b:8".parse().unwrap()];
+        assert_eq!(ports(&options, &["a:7"]), "[::]:8 Some([::]:8)");
+        (options.listen, options.relay) = ("10.0.0.1:9".parse().ok(), "8443".parse().ok());
+        assert_eq!(ports(&options, &["tcp://a:443"]), "10.0.0.1:9 Some(10.0.0.1:8443)");
+    }
+
+    #[test]
+    fn a_relay_with_default_ports_is_remembered() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = NetworkOptions { relay: Some(BindAddress::default()), ..Default::default() };
+        options.write(dir.path()).unwrap();
+        assert_eq!(NetworkOptions::read(dir.path()).unwrap(), options);
+    }
+}

@@ -1,0 +1,256 @@
+//! Routes packets between this node's endpoint, its links to relays and its own relay's clients.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::io;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, SystemTime};
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{QUEUE_BYTES, RelayPass, RelayPath, frame, run_link};
+use crate::crypto::PeerId;
+use crate::p2p::lock;
+use crate::p2p::message_queue::MessageQueue;
+
+/// A packet for this node's endpoint, with the path back to its sender.
+pub(super) type Packet = (RelayPath, Vec<u8>);
+
+/// All links of a node.
+#[derive(Debug)]
+pub(in crate::p2p) struct Switch {
+    pub(in crate::p2p) own_id: PeerId,
+    endpoint: mpsc::Sender<Packet>,
+    links: Mutex<Links>,
+}
+
+#[derive(Debug, Default)]
+struct Links {
+    members: BTreeSet<PeerId>,
+    /// Nodes that this one dials without admitting them.
+    others: BTreeSet<PeerId>,
+    /// The last sender behind each relay and [alias](Self::alias).
+    aliases: BTreeMap<(PeerId, PeerId), PeerId>,
+    /// To the relays of others. They end with the task that holds the queue.
+    uplinks: BTreeMap<PeerId, Weak<MessageQueue>>,
+    /// Of this node's relay, the oldest first.
+    clients: Vec<Client>,
+}
+
+#[derive(Debug)]
+struct Client {
+    id: PeerId,
+    pass: Option<RelayPass>,
+    queue: Arc<MessageQueue>,
+    /// Dropping it ends the link, and it is closed when the link has ended.
+    link: oneshot::Sender<()>,
+}
+
+impl Switch {
+    /// No links. Also returns the packets for this node.
+    pub(in crate::p2p) fn new(own_id: PeerId) -> (Self, mpsc::Receiver<Packet>) {
+        let (endpoint, packets) = mpsc::channel(WAITING_PACKETS);
+        (Self { own_id, endpoint, links: Mutex::default() }, packets)
+    }
+
+    /// From now on, forwards packets between these nodes.
+    pub(in crate::p2p) fn set_members(&self, members: BTreeSet<PeerId>) {
+        let mut links = lock(&self.links);
+        links.aliases.retain(|(relay, _), _| *relay == self.own_id || members.contains(relay));
+        links.members = members;
+        links.others.clear();
+    }
+
+    /// Expects replies from this node, until the next [`Self::set_members`].
+    pub(in crate::p2p) fn add_other(&self, node: PeerId) {
+        lock(&self.links).others.insert(node);
+    }
+
+    /// Whether there is a link to the relay of this node.
+    pub(in crate::p2p) fn is_linked(&self, relay: PeerId) -> bool {
+        lock(&self.links).uplinks.get(&relay).is_some_and(|queue| queue.strong_count() > 0)
+    }
+
+    /// Sends a packet of this node. Without a link it is lost.
+    pub(super) fn send(&self, RelayPath { relay, node }: RelayPath, packet: &[u8]) {
+        let links = lock(&self.links);
+        let node = links.aliases.get(&(relay, node)).copied().unwrap_or(node);
+        if relay == self.own_id {
+            links.deliver(relay, node, packet);
+        } else if let Some(queue) = links.uplinks.get(&relay).and_then(|queue| queue.upgrade()) {
+            queue.push(frame(node, packet));
+        }
+    }
+
+    /// Runs a link to the relay of another node.
+    pub(in crate::p2p) async fn run_uplink(
+        &self,
+        relay: PeerId,
+        stream: impl AsyncRead + AsyncWrite,
+    ) -> io::Result<Infallible> {
+        let queue = Arc::new(MessageQueue::new(QUEUE_BYTES));
+        {
+            let uplinks = &mut lock(&self.links).uplinks;
+            uplinks.retain(|_, queue| queue.strong_count() > 0);
+            uplinks.insert(relay, Arc::downgrade(&queue));
+        }
+        let receive = |node, packet| self.receive(RelayPath { relay, node }, packet);
+        run_link(stream, &queue, receive).await
+    }
+
+    /// Runs a link from a client of this node's relay. The signature of `pass` must be valid.
+    pub(super) async fn run_client(
+        &self,
+        id: PeerId,
+        pass: Option<RelayPass>,
+        stream: impl AsyncRead + AsyncWrite,
+    ) {
+        let (queue, (link, evicted)) =
+            (Arc::new(MessageQueue::new(QUEUE_BYTES)), oneshot::channel());
+        lock(&self.links).admit(Client { id, pass, queue: queue.clone(), link });
+        let receive = |to, packet: Vec<u8>| async move {
+            if to == self.own_id {
+                // Open to anyone, like the UDP port: the QUIC handshake decides.
+                return self.receive(RelayPath { relay: to, node: id }, packet).await;
+            }
+            let links = lock(&self.links);
+            if links.may_forward(id, to) {
+                links.deliver(id, to, &packet);
+            }
+        };
+        tokio::select! {
+            _ = run_link(stream, &queue, receive) => {}
+            _ = evicted => {}
+        }
+    }
+
+    /// Blocks the link while the endpoint is busy.
+    async fn receive(&self, path: RelayPath, packet: Vec<u8>) {
+        let path = lock(&self.links).alias(path);
+        // Fails only if the endpoint is closed.
+        _ = self.endpoint.send((path, packet)).await;
+    }
+}
+
+impl Links {
+    /// Adds a client and evicts the oldest above the limits, so idle links lock nobody out.
+    fn admit(&mut self, client: Client) {
+        let Self { members, clients, .. } = self;
+        clients.retain(|old| !old.link.is_closed());
+        let id = client.id;
+        clients.push(client);
+        let mut limit = |most, is_counted: &dyn Fn(&Client) -> bool| {
+            let counted = clients.iter().filter(|client| is_counted(client)).count();
+            let excess = counted.saturating_sub(most);
+            clients.extract_if(.., |client| is_counted(client)).take(excess).for_each(drop);
+        };
+        limit(LINKS_PER_KEY, &|client| client.id == id);
+        // Separately, so that strangers cannot evict invitees.
+        for is_invited in [false, true] {
+            let has_pass =
+                |client: &Client| client.inviter().is_some_and(|it| members.contains(&it));
+            limit(MAX_GUESTS, &|it| !members.contains(&it.id) && has_pass(it) == is_invited);
+        }
+    }
+
+    /// The path under which the endpoint sees a sender. iroh remembers every path forever, and
+    /// anyone can invent senders, so the unknown ones behind a relay share 256 aliases.
+    fn alias(&mut self, path: RelayPath) -> RelayPath {
+        if self.members.contains(&path.node) || self.others.contains(&path.node) {
+            return path;
+        }
+        let node = PeerId([path.node.0[0]; 32]);
+        self.aliases.insert((path.relay, node), path.node);
+        RelayPath { node, ..path }
+    }
+
+    /// Only between members, and between an invitee and its inviter.
+    fn may_forward(&self, from: PeerId, to: PeerId) -> bool {
+        let is_invited = |guest, member| {
+            self.clients.iter().any(|it| it.id == guest && it.inviter() == Some(member))
+        };
+        match (self.members.contains(&from), self.members.contains(&to)) {
+            (true, true) => true,
+            (false, true) => is_invited(from, to),
+            (true, false) => is_invited(to, from),
+            (false, false) => false,
+        }
+    }
+
+    /// Over all links of the receiver: a restarted node is back before its old link times out.
+    fn deliver(&self, from: PeerId, to: PeerId, packet: &[u8]) {
+        for client in self.clients.iter().filter(|client| client.id == to) {
+            client.queue.push(frame(from, packet));
+        }
+    }
+}
+
+impl Client {
+    /// Who signed its pass, until that expires.
+    fn inviter(&self) -> Option<PeerId> {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let pass = self.pass.as_ref().filter(|pass| now < Duration::from_secs(pass.expires));
+        pass.map(|pass| pass.signature.signer)
+    }
+}
+
+const LINKS_PER_KEY: usize = 2;
+/// Links of invitees, and separately of other non-members.
+const MAX_GUESTS: usize = 16;
+/// Packets that wait for this node's endpoint.
+const WAITING_PACKETS: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::crypto::{Hash, SigningKey};
+
+    fn key(number: u8) -> SigningKey {
+        SigningKey::from_secret(&[number; 32])
+    }
+
+    /// Returns what is closed when the client is evicted.
+    fn admit(links: &mut Links, id: PeerId, pass: Option<(u8, u64)>) -> oneshot::Receiver<()> {
+        let pass =
+            pass.map(|(signer, expires)| RelayPass::new(&key(signer), Hash([0; 32]), expires));
+        let (link, evicted) = oneshot::channel();
+        links.admit(Client { id, pass, queue: Arc::new(MessageQueue::new(0)), link });
+        evicted
+    }
+
+    #[test]
+    fn a_flood_of_strangers_is_bounded_and_evicts_no_member_or_invitee() {
+        let (member, invitee) = (key(1).public_key(), key(2).public_key());
+        let mut links = Links { members: [member].into(), ..Links::default() };
+        let mut open: Vec<_> = (0..5).map(|_| admit(&mut links, member, None)).collect();
+        open.push(admit(&mut links, invitee, Some((1, u64::MAX))));
+        // Their passes are signed by a non-member.
+        let strangers = (0..100).map(PeerId::from_index);
+        open.extend(strangers.map(|id| admit(&mut links, id, Some((9, u64::MAX)))));
+        let ids: Vec<_> = links.clients.iter().map(|client| client.id).collect();
+        let newest = (100 - MAX_GUESTS as u64..100).map(PeerId::from_index);
+        assert_eq!(ids, [member, member, invitee].into_iter().chain(newest).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn invented_senders_take_a_bounded_number_of_paths() {
+        let (relay, mut links) = (key(1).public_key(), Links::default());
+        let senders = (0..2000_u32).map(|it| PeerId(*blake3::hash(&it.to_le_bytes()).as_bytes()));
+        let seen: BTreeSet<_> =
+            senders.map(|node| links.alias(RelayPath { relay, node }).node).collect();
+        assert!(seen.len() <= 256 && links.aliases.len() <= 256);
+    }
+
+    #[test]
+    fn packets_are_forwarded_only_between_members_and_to_an_inviter() {
+        let [a, b, invitee, late, stranger] = [1, 2, 3, 4, 5].map(|it| key(it).public_key());
+        let mut links = Links { members: [a, b].into(), ..Links::default() };
+        let passes = [(invitee, (1, u64::MAX)), (late, (1, 1)), (stranger, (3, u64::MAX))];
+        let _open = passes.map(|(id, pass)| admit(&mut links, id, Some(pass)));
+        let all = [a, b, invitee, late, stranger];
+        let pairs = all.into_iter().flat_map(|from| all.map(|to| (from, to)));
+        let allowed = pairs.filter(|(from, to)| from != to && links.may_forward(*from, *to));
+        assert_eq!(allowed.collect::<Vec<_>>(), [(a, b), (a, invitee), (b, a), (invitee, a)]);
+    }
+}
