@@ -18,15 +18,16 @@ fn a_wrong_member_is_told_with_its_remedy() {
     let key = run_in(dir, &["node", "key", "--dir", "bern"]).ok().stdout;
     let new = |member: &str| new_genesis(dir, "f.toml", &member.replace("KEY", key.trim()));
     new("bern=@10.0.0.1:1").refused(1, &["--member bern", "64 hexadecimal", "neuroshard node key"]);
-    new("bern=KEY@node.unibe.ch:4919")
-        .refused(1, &["--member bern", "not an IP address", "getent hosts"]);
+    new("bern=KEY@node.unibe.ch").refused(1, &["members.addresses", "bern", "HOST:PORT"]);
     new("bern=KEY@0.0.0.0:4919").refused(1, &["the command line: members.addresses"]);
     assert!(!dir.join("f.toml").exists());
-    let shown = new("bern=KEY@10.0.0.1:4919").ok().stdout;
+    let shown = new("bern=KEY@node.invalid:4919,tcp://[2001:db8::1]:443").ok().stdout;
     for words in ["SYNTHETIC", "random, from seed 1", "learning rate", "by invitation", "round_pay"]
     {
         assert!(shown.contains(words), "no {words} in {shown}");
     }
+    // Names are not resolved here, and stay names.
+    assert!(fs::read_to_string(dir.join("f.toml")).unwrap().contains("\"node.invalid:4919\""));
     new("bern=KEY@10.0.0.1:4919").refused(1, &["f.toml already exists", "name another file"]);
 }
 

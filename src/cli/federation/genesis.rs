@@ -1,6 +1,5 @@
 //! `neuroshard genesis`.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
@@ -56,9 +55,9 @@ pub struct NewArgs {
     file: PathBuf,
     #[command(flatten)]
     founder: FounderArgs,
-    /// A founding member: its name, its node's public key, and its public address and port. Can be
-    /// repeated.
-    #[arg(long = "member", value_name = "NAME=KEY@ADDRESS:PORT", required_unless_present = "dir")]
+    /// A founding member: its name, its node's public key, and its host name or public address
+    /// with the port. Append `,tcp://HOST:PORT` if it runs a relay. Can be repeated.
+    #[arg(long = "member", value_name = "NAME=KEY@HOST:PORT", required_unless_present = "dir")]
     members: Vec<String>,
     /// A founder's training speed, in any unit. Stakes, and with them the weights of updates, are
     /// then proportional to it. Give it for all members or none; default: equal stakes.
@@ -149,7 +148,7 @@ struct Members {
 }
 
 fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
-    let wrong = || format!("--member {text}: write NAME=KEY@ADDRESS:PORT");
+    let wrong = || format!("--member {text}: write NAME=KEY@HOST:PORT");
     let (name, rest) = text.split_once('=').ok_or_else(wrong)?;
     let (key, address) = rest.split_once('@').map_or((rest, None), |it| (it.0, Some(it.1)));
     let key: PeerId = key.parse().map_err(|_| {
@@ -158,14 +157,7 @@ fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
              `neuroshard node key --dir DIR` on the machine of {name} prints it"
         )
     })?;
-    if let Some(address) = address.filter(|it| it.parse::<SocketAddr>().is_err()) {
-        return Err(format!(
-            "--member {name}: {address:?} is not an IP address with a port, such as \
-             130.92.0.7:4919; `getent hosts NAME` prints the IP address of a host name"
-        )
-        .into());
-    }
-    let addresses = address.into_iter().map(str::to_owned).collect();
+    let addresses = address.into_iter().flat_map(|it| it.split(',')).map(str::to_owned).collect();
     Ok(GenesisMember { name: name.to_owned(), key, addresses, ..GenesisMember::default() })
 }
 
