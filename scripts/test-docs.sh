@@ -119,6 +119,8 @@ if [ "${NEUROSHARD_RANK:-}" = 0 ]; then
   "$PROGRAM" "${args[@]}" >"$HOME/rank-0.log" 2>&1 &
   exit
 fi
+# No node is running by now.
+[ "$1 ${2:-}" != "node status" ] || { "$PROGRAM" "${args[@]}" || [ $? = 3 ] || exit 1; exit 0; }
 [ -n "$limit" ] || exec "$PROGRAM" "${args[@]}"
 code=0
 $limit "$PROGRAM" "${args[@]}" || code=$?

@@ -198,6 +198,7 @@ begin 1 "documentation and doctests, warnings denied" documentation
 begin 1 "the library without default features" without_features
 begin 1 "pages in a real browser" scripts/test-pages.sh
 begin 1 "the dashboard of a node in a real browser" scripts/test-node-page.sh
+begin 1 "alert rules, with promtool" scripts/test-alerts.sh
 begin 1 "the guide, block by block" scripts/test-guide.sh
 begin 1 "directories for Hugging Face's transformers" scripts/test-hf.sh "$NEUROSHARD_BIN"
 begin 1 "machine code of the kernels" machine_code

@@ -56,7 +56,6 @@ const CFG: &[&str] = &[
     "src/cli/mod.rs",
     "src/cli/serve.rs",
     "src/cli/train.rs",
-    "src/cli/watch.rs",
     "src/config/mod.rs",
     "src/config/reference/mod.rs",
     "src/crypto/mod.rs",

@@ -171,6 +171,9 @@ enum CommandStatus {
     Failed,
     /// No verdict, because the inputs are unusable. The reason has been reported.
     Unusable,
+    /// A health check has failed, with this exit code.
+    #[cfg(feature = "federation")]
+    Unhealthy(u8),
 }
 
 /// Why a command failed; its sources are the causes.
@@ -195,6 +198,8 @@ pub fn run() -> ExitCode {
     };
     warnings::print_to_stderr(match cli.command {
         Command::Train(_) | Command::Data(_) => LastLine::ProgressBar,
+        #[cfg(feature = "federation")]
+        Command::Federation(federation::Command::Node(_)) => LastLine::Log,
         _ => LastLine::Text,
     });
     if cli.with_parent {
@@ -205,6 +210,8 @@ pub fn run() -> ExitCode {
         Ok(CommandStatus::Stopped) => STOPPED,
         Ok(CommandStatus::Failed) => FAILED,
         Ok(CommandStatus::Unusable) => USAGE,
+        #[cfg(feature = "federation")]
+        Ok(CommandStatus::Unhealthy(code)) => code,
         // The reader closed the pipe, as `head` does.
         Err(error) if output::is_broken_pipe(error.as_ref()) => return ExitCode::SUCCESS,
         Err(error) => {
@@ -294,6 +301,7 @@ Exit codes:
   0   done
   1   failed; stderr lists the causes
   2   usage error; for `audit`, also a claim that cannot be checked
+  3   `node status`: the node is not running; 4: it is unhealthy
   85  stopped by SIGTERM, SIGUSR1, SIGINT or SIGHUP after a checkpoint; continue with --resume.
       Also a federation's trainer that had nothing to do; start it again later";
 

@@ -235,7 +235,7 @@ fn kill_timeout_advice(timeout: Duration, step_s: f64, checkpoint_bytes: u64) ->
 }
 
 /// The time as `2026-01-31T12:00:00Z`.
-fn utc_time() -> String {
+pub(super) fn utc_time() -> String {
     let mut text = String::new();
     // Writing to a string does not fail.
     let _ = SystemTime.format_time(&mut Writer::new(&mut text));

@@ -12,7 +12,7 @@ use crate::{files, report};
 /// Arguments of `report`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Run directories of `train`, result directories of `simulate`, or directories that contain
+    /// Directories of runs, of federation members or of `simulate`, or directories that contain
     /// them.
     #[arg(required = true, value_name = "DIR")]
     dirs: Vec<PathBuf>,

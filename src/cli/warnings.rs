@@ -2,9 +2,10 @@
 //!
 //! The library reports non-fatal problems through `tracing`. RUST_LOG sets the filter.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::io::IsTerminal;
 use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 use std::{env, fmt, io};
 
 use tracing::{Event, Level, Subscriber};
@@ -14,6 +15,7 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 use super::output::Stderr;
+use super::progress::utc_time;
 use crate::collective;
 
 /// The state of the terminal's last line when a warning arrives.
@@ -23,13 +25,16 @@ pub enum LastLine {
     ProgressBar,
     /// Text that must stay.
     Text,
+    /// A daemon's log, whose lines have timestamps and may repeat after a while.
+    #[allow(dead_code, reason = "only a federation has daemons")]
+    Log,
 }
 
 /// Prints the warnings of this process from now on.
 pub fn print_to_stderr(last_line: LastLine) {
     let clear = last_line == LastLine::ProgressBar && io::stderr().is_terminal();
-    let format =
-        MessageFormat { start: if clear { CLEAR_LINE } else { "" }, printed: Mutex::default() };
+    let (start, is_log) = (if clear { CLEAR_LINE } else { "" }, last_line == LastLine::Log);
+    let format = MessageFormat { start, is_log, printed: Mutex::default() };
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter())
         .with_ansi(false)
@@ -57,7 +62,9 @@ fn filter() -> EnvFilter {
 struct MessageFormat {
     /// The prefix of each line.
     start: &'static str,
-    printed: Mutex<HashSet<String>>,
+    is_log: bool,
+    /// When each line was last printed.
+    printed: Mutex<HashMap<String, Instant>>,
 }
 
 impl<S, N> FormatEvent<S, N> for MessageFormat
@@ -73,24 +80,31 @@ where
     ) -> fmt::Result {
         let mut message = String::new();
         context.format_fields(Writer::new(&mut message), event)?;
+        let start = if self.is_log { format!("{} ", utc_time()) } else { self.start.to_owned() };
         let line = match *event.metadata().level() {
             Level::ERROR => format!("error: {message}"),
             Level::WARN => format!("warning: {message}"),
             // These were requested through RUST_LOG, which filters by module.
             level => {
                 let (level, module) = (level.as_str().to_lowercase(), event.metadata().target());
-                return writeln!(writer, "{}{level}: {module}: {message}", self.start);
+                return writeln!(writer, "{start}{level}: {module}: {message}");
             }
         };
         let mut printed = self.printed.lock().unwrap_or_else(PoisonError::into_inner);
         if printed.len() >= MAX_REMEMBERED {
             printed.clear();
         }
-        if printed.insert(line.clone()) { writeln!(writer, "{}{line}", self.start) } else { Ok(()) }
+        if printed.get(&line).is_some_and(|at| !self.is_log || at.elapsed() < REPEAT_INTERVAL) {
+            return Ok(());
+        }
+        printed.insert(line.clone(), Instant::now());
+        writeln!(writer, "{start}{line}")
     }
 }
 
 /// Moves to the start of the line and clears it.
 const CLEAR_LINE: &str = "\r\x1b[K";
+/// A log repeats a warning at most this often.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
 /// The number of warnings remembered for deduplication.
 const MAX_REMEMBERED: usize = 1000;

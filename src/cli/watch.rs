@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::next::command_line;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::job::check_directory;
@@ -14,7 +13,7 @@ use crate::watch::RunMonitor;
 /// Arguments of `watch`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The run directory (run.dir of `train`).
+    /// The run directory (run.dir of `train`), or the directory of a federation member.
     #[arg(value_name = "RUN")]
     dir: PathBuf,
     /// Print one plain-text snapshot and exit, for pipes and logs.
@@ -31,14 +30,6 @@ pub struct Args {
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     check_directory(&args.dir)?;
-    #[cfg(feature = "federation")]
-    if args.dir.join(crate::node::SPOOL).is_dir() {
-        let dir = args.dir.display().to_string();
-        let command = command_line(["node", "status", "--dir", &dir]);
-        return Err(
-            format!("{dir} contains a node, not a run; inspect it with:\n  {command}").into()
-        );
-    }
     let mut monitor = RunMonitor::open(&args.dir)?;
     if !args.once {
         watch::run_live(&mut monitor)?;

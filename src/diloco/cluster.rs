@@ -98,6 +98,12 @@ impl<I: InnerTrainer> Cluster<I> {
         Ok(())
     }
 
+    /// Overwrites the local weights with the outer ones, outside of a span. Collective.
+    pub fn load_weights(&mut self, outer: &[OuterState]) -> Result<(), Error> {
+        let mut parts = self.parts.iter().zip(outer);
+        Ok(parts.try_for_each(|(part, it)| part.fragment.write(&mut self.trainer, &it.weights))?)
+    }
+
     /// Sets the data and the learning rates of the exchange that begins at `assignment.since`.
     pub fn assign(&mut self, assignment: StepAssignment, schedule: SchedulePosition) {
         (self.assignment, self.schedule) = (assignment, schedule);

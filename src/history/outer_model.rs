@@ -87,6 +87,11 @@ impl OuterModel {
         self.next
     }
 
+    /// How often it has grown.
+    pub fn size(&self) -> usize {
+        self.size
+    }
+
     /// Its dimensions.
     pub fn dims(&self) -> &Dims {
         self.setup.format.dims(self.size)

@@ -128,6 +128,23 @@ impl<'a> SpanEngine<'a> {
         &worker.cluster
     }
 
+    /// The data of the current span, unless that is private.
+    pub(super) fn public_data(&self) -> &'a Loader {
+        let public = self.worker.as_ref().filter(|worker| worker.private.is_none());
+        public.map_or_else(|| self.setup.jobs.public_data(), |worker| worker.loader)
+    }
+
+    pub(super) fn cluster_mut(&mut self) -> &mut Cluster {
+        let Some(worker) = &mut self.worker else { unreachable!("a span has begun") };
+        &mut worker.cluster
+    }
+
+    /// Ends the span, and gives the prepared trainer the weights that were reached. Collective.
+    pub(super) fn load_outer_weights(&mut self) -> Result<(), Error> {
+        let Some(worker) = &mut self.worker else { unreachable!("a trainer is prepared") };
+        Ok(worker.cluster.load_weights(self.outer.parts())?)
+    }
+
     /// Reads from the history on rank 0, on the way to `exchange`. Collective.
     pub(super) fn read_history<T: Serialize + DeserializeOwned>(
         &self,

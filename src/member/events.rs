@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::metrics::EvalRecord;
 use crate::protocol::{AuditFinding, SpanId};
 use crate::train::StopReasons;
 
@@ -46,6 +47,10 @@ pub enum TrainingEvent {
         /// Its new number of parameters.
         parameters: u64,
     },
+    /// The held-out loss of the outer weights. The record's step is the exchange that follows them.
+    Evaluated(EvalRecord),
+    /// The trainer has had nothing to do for this long. Repeated with backoff.
+    Waiting(Duration),
     /// An audit is over.
     Audited {
         /// The span.

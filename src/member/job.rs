@@ -35,4 +35,7 @@ pub trait JobSource {
     /// The job for `spec` on the mixture `sources`, which is empty for the genesis dataset alone.
     /// Collective: it must fail on all ranks or on none.
     fn open(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, JobFailure>;
+
+    /// The genesis dataset, on which a private member measures the held-out loss.
+    fn public_data(&self) -> &Loader;
 }

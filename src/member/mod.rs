@@ -18,6 +18,7 @@ mod byzantine;
 mod engine;
 mod error;
 mod events;
+mod heldout;
 mod job;
 mod outer_state;
 mod rank_zero;

@@ -53,6 +53,11 @@ impl ShardedOuterState {
         self.model.as_ref().map_or(&[], OuterModel::parts)
     }
 
+    /// How often the model has grown; `None` during an outer step.
+    pub fn size(&self) -> Option<u8> {
+        self.model.as_ref()?.size().try_into().ok()
+    }
+
     /// Drops the state, so that it is loaded anew.
     pub fn forget(&mut self) {
         _ = self.join();

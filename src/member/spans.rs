@@ -59,7 +59,7 @@ impl MemberTrainer<'_> {
             return Ok(None);
         }
         self.engine.prepare(self.setup.peer, self.setup.arithmetic, &work.plan)?;
-        if self.size.replace(size).is_some_and(|before| before != size) {
+        if self.last_plan.replace(work.plan.clone()).is_some_and(|before| before.size != size) {
             self.choice.reset();
             let parameters = self.engine.cluster().inner().plan().dims.parameters();
             report(&TrainingEvent::Grown { parameters });
@@ -71,6 +71,7 @@ impl MemberTrainer<'_> {
         self.busy_at = self.now;
         let (step, loading) = (work.plan.first_step, self.now - begun);
         report(&TrainingEvent::SpanStarted { exchange: order.open, step, loading });
+        self.evaluate_if_due(order.open, report)?;
         Ok(Some(work))
     }
 
@@ -96,7 +97,11 @@ impl MemberTrainer<'_> {
     }
 
     /// The hash of the state before `exchange`, or `None` while the node lacks a file for it.
-    fn try_reach(&mut self, exchange: u64, snapshot: u64) -> Result<Option<Hash>, Error> {
+    pub(super) fn try_reach(
+        &mut self,
+        exchange: u64,
+        snapshot: u64,
+    ) -> Result<Option<Hash>, Error> {
         match self.engine.reach(exchange, snapshot) {
             Err(Error::History { is_missing: true, .. }) => Ok(None),
             reached => reached,
@@ -180,7 +185,7 @@ impl MemberTrainer<'_> {
             if self.now - self.busy_at >= limit && self.has_audits()? {
                 return Ok(false);
             }
-            self.pause()?;
+            self.pause(report)?;
             self.observe(report)?;
         }
         Ok(false)

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::crypto::PeerId;
 use crate::protocol::participant::{TrainerOffer, TrainingOrder};
-use crate::protocol::{ArithmeticId, ArithmeticSet, Receipt, SpanId};
+use crate::protocol::{ArithmeticId, ArithmeticSet, ExchangePlan, Receipt, SpanId};
 use crate::spool::{Heartbeat, Spool};
 
 /// The inputs of a [`MemberTrainer`].
@@ -76,9 +76,13 @@ pub struct MemberTrainer<'a> {
     pub(super) waited: Duration,
     /// The time spent on its own spans so far.
     pub(super) training: Duration,
+    /// The time spent on held-out losses so far.
+    pub(super) evaluating: Duration,
+    /// When it last reported that it waits.
+    reported_at: Duration,
     pub(super) choice: BatchChoice,
-    /// The model size of the last span.
-    pub(super) size: Option<u8>,
+    /// The plan with which the last span began.
+    pub(super) last_plan: Option<ExchangePlan>,
     /// The exchange and the snapshot of the last reload, which is not worth repeating.
     pub(super) reloaded: Option<(u64, u64)>,
     /// The audits that have failed here, and when to try them again.
@@ -134,8 +138,10 @@ impl<'a> MemberTrainer<'a> {
             not_before: 0,
             waited: Duration::ZERO,
             training: Duration::ZERO,
+            evaluating: Duration::ZERO,
+            reported_at: Duration::ZERO,
             choice: BatchChoice::new(round_s, genesis.outer.inner_steps, max_batches),
-            size: None,
+            last_plan: None,
             reloaded: None,
             postponed: BTreeMap::new(),
             setup,
@@ -172,19 +178,23 @@ impl<'a> MemberTrainer<'a> {
             Ok(())
         })?;
         let draw_window = Duration::from_secs(self.engine.setup.genesis.federation.draw_window_s);
-        let mut finished_at = None;
+        let (mut finished_at, mut is_evaluated) = (None, false);
         loop {
             self.run_audits(report)?;
             self.observe(report)?;
             if self.order.as_ref().is_some_and(|order| order.is_finished) {
                 // The node draws the last spans only after the run has finished.
                 let since = self.busy_at.max(*finished_at.get_or_insert(self.now));
-                if self.now >= since + LAST_DRAWS.min(draw_window) && !self.has_audits()? {
+                is_evaluated = is_evaluated
+                    || self.evaluate_final_weights(report)?
+                    || self.now >= since + self.patience();
+                let may_end = is_evaluated && self.now >= since + LAST_DRAWS.min(draw_window);
+                if may_end && !self.has_audits()? {
                     return Ok(());
                 }
                 thread::sleep(POLL_PERIOD);
             } else if !self.train_span(report)? {
-                self.pause()?;
+                self.pause(report)?;
             }
         }
     }
@@ -260,10 +270,15 @@ impl<'a> MemberTrainer<'a> {
     }
 
     /// Sleeps briefly, or unwinds if the trainer has been idle for too long.
-    pub(super) fn pause(&mut self) -> Result<(), Exit> {
+    pub(super) fn pause(&mut self, report: Report<'_>) -> Result<(), Exit> {
         let idle = self.now.saturating_sub(self.busy_at);
         if self.setup.idle.is_some_and(|limit| idle >= limit) {
             return Err(Exit::Ended(MemberEnding::Idle));
+        }
+        let reported = self.reported_at.saturating_sub(self.busy_at);
+        if idle >= (reported * 3).max(self.patience() / 2) {
+            self.reported_at = self.now;
+            report(&TrainingEvent::Waiting(idle));
         }
         // Backs off, which adds at most 5% to a wait.
         let begun = Instant::now();

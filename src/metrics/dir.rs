@@ -30,6 +30,16 @@ impl RunDir {
         self.path.join("config.toml")
     }
 
+    /// A federation member has its settings here instead.
+    pub fn genesis(&self) -> PathBuf {
+        self.path.join("genesis.toml")
+    }
+
+    /// Whether it is the directory of a federation member. Its node logs each round as one step.
+    pub fn is_member(&self) -> bool {
+        !self.config().exists() && self.genesis().exists()
+    }
+
     /// The device of rank 0 and its kernel choices: a `DeviceRecord`.
     pub fn device(&self) -> PathBuf {
         self.path.join("device.json")

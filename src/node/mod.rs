@@ -36,9 +36,11 @@ pub use loopback::transfer_on_loopback;
 pub use member_list::{ListedMember, MemberList};
 pub use runtime::{BLOBS, NodeSetup, Report, SPOOL, accept_newcomer, invite, run, vote_at_once};
 pub use status::audits::{AuditLogEntry, AuditsStatus, ConvictionStatus, OpenAudit};
-pub use status::overview::{Condition, Fact, StartCommands, Topic};
+pub use status::curves::HeldoutLoss;
+pub use status::health::{NodeHealth, NodeProcess};
+pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
 pub use status::page::{ContinueText, PageServer};
 pub use status::{
     ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus, OwnContribution, OwnWork,
-    PaymentStatus, RoundWait, describe_batches, short_id, unix_time,
+    ProposalStatus, RoundWait, describe_batches, short_id, unix_time,
 };

@@ -64,6 +64,8 @@ pub struct Chart {
     pub series: Vec<Series>,
     /// Horizontal lines with a name.
     pub horizontal_lines: Vec<(String, f64)>,
+    /// Vertical lines with a name, which is shown in the legend.
+    pub vertical_lines: Vec<(String, f64)>,
     /// The maximum points per line. Longer lines show means with a min-max band. 0 means 400.
     pub max_points: usize,
 }
@@ -149,7 +151,8 @@ impl Chart {
 
     fn ranges(&self, lines: &[Vec<Bucket>]) -> [AxisRange; 2] {
         let all = self.series.iter().flat_map(|s| s.points.iter().map(|p| p[0]));
-        let x = AxisRange::from_values(self.x.scale, all);
+        let marks = self.vertical_lines.iter().map(|l| l.1);
+        let x = AxisRange::from_values(self.x.scale, all.chain(marks));
         let drawn = lines.iter().flatten().filter_map(|b| b.y).flatten();
         let bands = self.series.iter().flat_map(|s| s.band.iter().flat_map(|b| [b[1], b[2]]));
         let levels = self.horizontal_lines.iter().map(|l| l.1);
@@ -183,6 +186,13 @@ impl Chart {
             line(out, (LEFT, at), (right, at), "class=\"ref\"");
             text(out, (right - 3.0, at - 4.0), "end", "", name);
         }
+        for ((_, value), number) in self.vertical_lines.iter().zip(1..) {
+            let Some(at) = ranges[0].position(*value).map(|p| LEFT + p * PLOT_WIDTH) else {
+                continue;
+            };
+            line(out, (at, TOP), (at, bottom), "class=\"ref\"");
+            text(out, (at + 3.0, TOP + 11.0), "start", "", &number.to_string());
+        }
     }
 
     fn legend(&self, out: &mut String) {
@@ -202,6 +212,9 @@ impl Chart {
                 class(i),
                 escape_html(&series.name)
             );
+        }
+        for ((name, _), number) in self.vertical_lines.iter().zip(1..) {
+            let _ = write!(out, "<li class=\"mark\"><b>{number}</b> {}</li>", escape_html(name));
         }
         out.push_str("</ul>\n");
     }

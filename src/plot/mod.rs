@@ -7,12 +7,14 @@
 mod axis;
 mod bucket;
 mod chart;
+mod downsample;
 mod number;
 mod style;
 mod svg;
 
 pub use axis::Scale;
 pub use chart::{Axis, Chart, Series};
+pub use downsample::DownsampledSeries;
 pub use number::{format_duration, format_number, format_si};
 pub use style::STYLE;
 pub use svg::escape_html;

@@ -45,7 +45,7 @@ pub(super) fn show(runs: &[TrainingRun], varying: &[String], page: &mut Page) {
         number("time", &|run| Some(format_duration(seconds(run)?))),
         number("tokens/s", &|run| {
             let seconds = seconds(run).filter(|seconds| *seconds > 0.0)?;
-            Some(format_si(tokens(run)? / seconds, ""))
+            Some(format_si(timed_tokens(run)? / seconds, ""))
         }),
         number("MFU", &|run| {
             let known: Vec<f64> = run.steps.steps.iter().filter_map(|step| step.0.mfu).collect();
@@ -114,6 +114,16 @@ fn last_step(run: &TrainingRun) -> Option<&StepRecord> {
 
 fn tokens(run: &TrainingRun) -> Option<f64> {
     last_step(run).map(|step| step.tokens as f64).filter(|tokens| *tokens > 0.0)
+}
+
+/// The tokens of the steps with a duration. A node has none for rounds that it did not see live.
+fn timed_tokens(run: &TrainingRun) -> Option<f64> {
+    let (mut before, mut timed) = (0, 0);
+    for (step, _) in &run.steps.steps {
+        timed += if step.step_ms.is_nan() { 0 } else { step.tokens.saturating_sub(before) };
+        before = step.tokens;
+    }
+    (timed > 0).then_some(timed as f64)
 }
 
 fn seconds(run: &TrainingRun) -> Option<f64> {

@@ -23,16 +23,17 @@ impl Steps {
         let lines = JsonLines::<MetricsRecord>::read(path)?;
         let mut all = Self::default();
         all.warnings.extend(lines.warning("metrics.jsonl"));
-        let (mut tokens, mut seconds) = (0, 0.0);
+        let mut seconds = 0.0;
         for line in lines.rows {
             match line {
                 MetricsRecord::Step(step) => {
-                    tokens = step.tokens.max(tokens);
                     seconds += step.seconds();
                     all.steps.push((step, seconds));
                 }
                 MetricsRecord::Eval(eval) => {
-                    all.evals.push((eval, tokens as f64, seconds));
+                    // A federation's node may log it after later steps.
+                    let before = all.steps.iter().rev().find(|(it, _)| it.step <= eval.step);
+                    all.evals.push((eval, before.map_or(0, |(it, _)| it.tokens) as f64, seconds));
                     seconds += eval.seconds();
                 }
                 MetricsRecord::Unknown => {}

@@ -251,6 +251,7 @@ fn curve(
             .into_iter()
             .collect(),
         max_points,
+        ..Chart::default()
     }
     .figure()
 }

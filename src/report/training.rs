@@ -22,7 +22,11 @@ pub(super) struct TrainingRun {
     pub steps: Steps,
     /// The device it ran on.
     pub device: String,
-    /// Text of `config.toml`.
+    /// Whether it is a federation member's directory, whose steps are rounds.
+    is_member: bool,
+    /// The name of its settings file.
+    file: String,
+    /// The text of that file.
     text: Option<String>,
     /// The settings in it.
     pub settings: FlatSettings,
@@ -36,22 +40,29 @@ impl TrainingRun {
         let steps = Steps::read(&dir.metrics())?;
         let mut warnings: Vec<String> =
             steps.warnings.iter().map(|why| format!("{name}: {why}")).collect();
-        let text = fs::read_to_string(dir.config());
+        let is_member = dir.is_member();
+        let path = if is_member { dir.genesis() } else { dir.config() };
+        let file = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let text = fs::read_to_string(path);
         let table = text.as_ref().map_err(ToString::to_string);
         let table = table.and_then(|t| t.parse::<Table>().map_err(|e| e.message().to_owned()));
         let settings = match table {
             Ok(table) => difference::flatten(&table),
             Err(why) => {
-                warnings.push(format!("{name}: config.toml: {why}"));
+                warnings.push(format!("{name}: {file}: {why}"));
                 FlatSettings::new()
             }
         };
         let device = device(&dir);
-        Ok(Self { name, steps, device, text: text.ok(), settings, warnings })
+        Ok(Self { name, steps, device, file, is_member, text: text.ok(), settings, warnings })
     }
 
     /// Suspected problems, each with the name of the run.
     pub fn diagnosis(&self) -> Vec<String> {
+        // The remedies are settings of a run, which a member cannot change.
+        if self.is_member {
+            return Vec::new();
+        }
         let all = diagnosis::diagnose(&self.steps, &self.settings);
         all.iter().map(|what| format!("{}: {what}", self.name)).collect()
     }
@@ -82,7 +93,7 @@ pub(super) fn show(runs: &[TrainingRun], page: &mut Page) {
     for run in runs.iter().take(MAX_TEXTS) {
         if let Some(text) = &run.text {
             page.file(
-                &format!("{}: config.toml, BLAKE3 {}", run.name, blake3::hash(text.as_bytes())),
+                &format!("{}: {}, BLAKE3 {}", run.name, run.file, blake3::hash(text.as_bytes())),
                 text,
             );
         }
@@ -97,8 +108,8 @@ fn charts(runs: &[TrainingRun]) -> Vec<Chart> {
         x: Axis::new("tokens", Scale::Linear),
         y: y.clone(),
         series,
-        horizontal_lines: Vec::new(),
         max_points,
+        ..Chart::default()
     };
     let of = |column: Column| series(runs, |run| run.steps.over_tokens(column));
     let linear = |label: &str| Axis::new(label, Scale::Linear);

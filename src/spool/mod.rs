@@ -1,7 +1,7 @@
 //! The spool: the directory through which a node and its trainer communicate.
 //!
 //! The node writes what to train and to audit, and keeps the [`History`] here. The trainer writes
-//! its update, its testimonies and a heartbeat, and never sees a key or a socket. Files are
+//! its update, testimonies, held-out loss and heartbeat, and never sees a key or socket. Files are
 //! replaced atomically, so either side can crash or restart at any time, and no timestamps are
 //! compared, so the two can run on different hosts of a network file system.
 
@@ -30,6 +30,7 @@ use crate::crypto::PeerId;
 use crate::files;
 use crate::files::DirLock;
 use crate::history::History;
+use crate::metrics::MetricsRecord;
 use crate::protocol::participant::TrainingOrder;
 
 /// A handle to a spool directory.
@@ -112,6 +113,16 @@ impl Spool {
         Ok(self.read_orders(TRAINING_ORDER)?.flatten())
     }
 
+    /// Hands the node the newest held-out losses. Their step is the exchange after the weights.
+    pub fn write_evaluation(&self, records: &[MetricsRecord]) -> Result<(), Error> {
+        write_json(&self.dir.join(EVALUATION), &records)
+    }
+
+    /// The newest held-out losses, if any.
+    pub fn evaluation(&self) -> Result<Vec<MetricsRecord>, Error> {
+        Ok(read_json(&self.dir.join(EVALUATION))?.unwrap_or_default())
+    }
+
     fn read_orders<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         self.refresh(&self.dir);
         let orders = read_json(&self.dir.join(name))?;
@@ -167,6 +178,7 @@ fn open(path: &Path) -> Result<Option<File>, Error> {
 
 /// Holds a directory for each audit, with its lock and testimony.
 const AUDITS: &str = "audits";
+const EVALUATION: &str = "evaluation.json";
 const MEMBER: &str = "member";
 /// Exists once the membership has ended.
 const NO_MEMBER: &str = "no-member";

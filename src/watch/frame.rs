@@ -39,7 +39,8 @@ pub(super) fn draw(status: &RunStatus, area: Rect, buffer: &mut Buffer) {
 fn gauge(status: &RunStatus, area: Rect, buffer: &mut Buffer) {
     let done = status.history.steps_done();
     let Some([steps, eval_every]) = status.steps.filter(|steps| steps[0] > 0.0) else {
-        return Line::from(format!("step {}", format_number(done, 9))).render(area, buffer);
+        let unit = if status.is_member { "round" } else { "step" };
+        return Line::from(format!("{unit} {}", format_number(done, 9))).render(area, buffer);
     };
     let part = (done / steps).clamp(0.0, 1.0);
     let left = status.history.seconds_left(steps, eval_every);
@@ -81,6 +82,7 @@ fn words(status: &RunStatus) -> Vec<String> {
         Some((name, age, count)) => {
             format!("checkpoint  {name}, {} ago ({count} kept)", format_duration(age.as_secs_f64()))
         }
+        None if status.is_member => "member      a step is a round of the federation".to_owned(),
         None => "checkpoint  none yet".to_owned(),
     });
     out.extend(host(status));

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use super::downsample::DownsampledSeries;
 use crate::metrics::{EvalRecord, MetricsRecord, StepRecord};
+use crate::plot::DownsampledSeries;
 
 /// The steps read so far.
 #[derive(Clone, Debug, Default)]

@@ -6,7 +6,6 @@
 //! [`render_text`] renders one snapshot for pipes, and [`run_live`] redraws it in a terminal, which
 //! it always restores.
 
-mod downsample;
 mod error;
 mod frame;
 mod gpu;

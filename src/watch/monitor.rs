@@ -30,6 +30,8 @@ pub(super) struct RunStatus {
     pub device: String,
     /// Steps that the run will do, and between evaluations.
     pub steps: Option<[f64; 2]>,
+    /// Whether it is a federation member, which has rounds for steps and no checkpoints.
+    pub is_member: bool,
     /// The accumulated metrics.
     pub history: History,
     /// Lines that could not be read.
@@ -55,7 +57,8 @@ impl RunMonitor {
             };
             return Err(Error::NoRun { path: dir.to_owned(), remedy });
         }
-        let status = RunStatus { name: dir.display().to_string(), ..RunStatus::default() };
+        let (name, is_member) = (dir.display().to_string(), run.is_member());
+        let status = RunStatus { name, is_member, ..RunStatus::default() };
         let tail = TailReader::new(&run.metrics());
         Ok(Self { dir: run, tail, machine: MachineMonitor::new(), status })
     }

@@ -9,6 +9,7 @@ mod join;
 mod ledger;
 mod localnet;
 mod node;
+mod node_status;
 mod proxy;
 mod serve;
 mod simulate;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clap::Subcommand;
 
-use super::{genesis, join, steer};
+use super::{genesis, join, node_status, steer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -16,10 +16,8 @@ use crate::genesis::{Admission, Genesis};
 use crate::history::OuterSetup;
 use crate::job::federation::{AgreedModel, FederatedJob, continue_prompt};
 use crate::node::{
-    AdmissionRefusal, Condition, ContinueText, MemberList, NodeSetup, NodeStatus, PageServer,
-    StartCommands, unix_time,
+    AdmissionRefusal, ContinueText, MemberList, NodeSetup, PageServer, StartCommands,
 };
-use crate::plot::format_duration;
 use crate::protocol::replica::Pace;
 use crate::train::StopSignal;
 use crate::{files, node};
@@ -120,7 +118,8 @@ pub enum Command {
     Propose(steer::ProposeArgs),
     /// Back a proposal. Without ID, list the open ones.
     Vote(steer::VoteArgs),
-    /// Print the node's status: liveness, progress, loss, stragglers, audits and recent rounds.
+    /// Print the node's status, and exit with its health.
+    #[command(after_help = node_status::EXIT_CODES)]
     Status {
         /// The node's directory.
         #[arg(long, value_name = "DIR")]
@@ -145,7 +144,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             Ok(CommandStatus::Done)
         }
         (Some(Command::Model { dir, out: run }), _) => model(dir, run, out),
-        (Some(Command::Status { dir, json }), _) => status(dir, *json, out),
+        (Some(Command::Status { dir, json }), _) => node_status::run(dir, *json, out),
         (Some(Command::Invite { dir, hours }), _) => {
             let genesis = genesis_of(dir)?;
             if genesis.federation.admission == Admission::Closed {
@@ -293,15 +292,22 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
         out.line(format_args!("dashboard   http://{}", page.address()))?;
     }
     let (pace, archive) = (Pace::default(), is_archive(args, dir)?);
-    // A closed terminal must not stop the node.
-    let report: node::Report = Arc::new(|text: &str| _ = Stdout::new().line(text));
-    let node_dir = dir.to_owned();
-    let setup =
-        NodeSetup { dir: node_dir, genesis, outer, key, listen, pace, name, report, page, archive };
+    let report: node::Report = Arc::new(node_status::log_line);
+    let (node_dir, commands) = (dir.to_owned(), start_commands(dir));
+    let setup = NodeSetup {
+        dir: node_dir,
+        genesis,
+        outer,
+        key,
+        listen,
+        pace,
+        name,
+        report,
+        commands,
+        page,
+        archive,
+    };
     node::run(setup, || stop.is_requested())?;
-    if NodeStatus::read(dir).is_none_or(|status| status.members.iter().any(|m| m.id == id)) {
-        out.line("the node has stopped; restart it with the same command")?;
-    }
     Ok(CommandStatus::Done)
 }
 
@@ -342,12 +348,13 @@ fn open_page(args: &Args, dir: &Path, genesis: &Genesis) -> Option<PageServer> {
     opened.map_err(warn).ok()
 }
 
-/// The commands that restart the node and its trainer from any working directory.
-fn start_commands(dir: &Path) -> StartCommands {
+/// The commands that the status suggests, for any working directory.
+pub(super) fn start_commands(dir: &Path) -> StartCommands {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned()).display().to_string();
     StartCommands {
         node: command_line(["node", "--dir", &dir]),
         trainer: command_line(["train", "--node", &dir]),
+        vote: command_line(["node", "vote", "--dir", &dir]),
     }
 }
 
@@ -375,44 +382,6 @@ fn accept(dir: &Path, key: Option<PeerId>, out: &mut Stdout) -> Result<CommandSt
                 &[("accept one", command_line(["node", "accept", "--dir", &dir, "KEY"]))],
             )?;
         }
-    }
-    Ok(CommandStatus::Done)
-}
-
-fn status(dir: &Path, json: bool, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let Some(status) = NodeStatus::read(dir) else {
-        genesis_of(dir)?;
-        let dir = dir.display();
-        return Err(format!(
-            "the node in {dir} has not run yet; start it with `neuroshard node --dir {dir}`"
-        )
-        .into());
-    };
-    if json {
-        out.json(&serde_json::to_value(&status)?)?;
-        return Ok(CommandStatus::Done);
-    }
-    let now = unix_time();
-    out.line(format_args!("{} ({})", status.name(&status.member), status.member))?;
-    if let Some(page) = status.page.filter(|_| status.is_alive(now)) {
-        out.line(format_args!("dashboard: http://{page}"))?;
-    }
-    for topic in status.topics(&start_commands(dir), now) {
-        out.line(format_args!("\n{}", topic.title))?;
-        let width = topic.facts.iter().map(|fact| fact.name.chars().count()).max().unwrap_or(0);
-        for fact in topic.facts {
-            let mark = if fact.condition == Condition::Attention { '!' } else { ' ' };
-            let age = fact.time.map(|time| format_duration(now.saturating_sub(time) as f64));
-            let age = age.map_or(String::new(), |age| format!(" ({age} ago)"));
-            out.line(format_args!("{mark} {:width$}  {}{age}", fact.name, fact.value))?;
-            if let Some(command) = fact.command {
-                out.line(format_args!("  {:width$}  {command}", ""))?;
-            }
-        }
-    }
-    out.line("\nRecent rounds")?;
-    for exchange in status.exchanges.iter().rev().take(10).rev() {
-        out.line(exchange.line(|id| status.name(id)))?;
     }
     Ok(CommandStatus::Done)
 }

@@ -178,8 +178,8 @@ fn wait_for_first_start(
     if collective::is_rank_zero() {
         let dir = dir.display();
         out.line(format_args!(
-            "waiting for the node of {dir} to start: neuroshard node --dir {dir} --genesis FILE \
-             (or --join INVITATION)"
+            "waiting for the node of {dir} to join its federation; if it is not running: \
+             neuroshard node --dir {dir} --genesis FILE (or --join INVITATION)"
         ))?;
     }
     let begun = Instant::now();

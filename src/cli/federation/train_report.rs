@@ -8,7 +8,8 @@ use crate::cli::{Failure, summary};
 use crate::genesis::{Genesis, arithmetic_name};
 use crate::job::federation::MemberEvent;
 use crate::member::{RoundReport, TrainingEvent};
-use crate::node::describe_batches;
+use crate::node::{NodeStatus, StartCommands, describe_batches};
+use crate::plot::format_duration;
 use crate::protocol::{ArithmeticId, AuditFinding};
 
 /// Prints events, and adds up how the allocation was used.
@@ -18,6 +19,8 @@ pub struct MemberPrinter<'a> {
     loading: Duration,
     training: Duration,
     auditing: Duration,
+    /// The time in the node's status when the trainer last reported a wait.
+    status_time: Option<u64>,
     /// The audits that have ended with a finding.
     pub audits: usize,
     /// Those that failed for a local reason.
@@ -26,8 +29,8 @@ pub struct MemberPrinter<'a> {
 
 impl<'a> MemberPrinter<'a> {
     pub fn new(dir: &'a Path, genesis: &'a Genesis) -> Self {
-        let (loading, training, auditing) = Default::default();
-        Self { dir, genesis, loading, training, auditing, audits: 0, failed_audits: 0 }
+        let (loading, training, auditing, status_time) = Default::default();
+        Self { dir, genesis, loading, training, auditing, status_time, audits: 0, failed_audits: 0 }
     }
 
     pub fn print(&mut self, event: MemberEvent<'_>, out: &mut Stdout) -> Result<(), Failure> {
@@ -40,7 +43,9 @@ impl<'a> MemberPrinter<'a> {
                 ));
                 return Ok(());
             }
-            MemberEvent::WaitingForNode => format!("waiting for the node of {dir} to start"),
+            MemberEvent::WaitingForNode => {
+                format!("waiting for the node of {dir}, which is starting or not running")
+            }
             MemberEvent::MissingText(name) => format!(
                 "audits    of {name} need its dataset; restart with --private-text {name}=DIR"
             ),
@@ -84,6 +89,13 @@ impl<'a> MemberPrinter<'a> {
             TrainingEvent::Grown { parameters } => {
                 format!("the model has grown to {parameters} parameters")
             }
+            TrainingEvent::Evaluated(record) => {
+                let (loss, rounds, seconds) = (record.loss, record.step, record.seconds());
+                format!("held-out  {loss:.4} after {rounds} rounds; {seconds:.1} s")
+            }
+            TrainingEvent::Waiting(time) => {
+                format!("waiting   for {}: {}", format_duration(time.as_secs_f64()), self.cause())
+            }
             TrainingEvent::Audited { span, end, finding, time } => {
                 self.auditing += *time;
                 *(if finding.is_some() { &mut self.audits } else { &mut self.failed_audits }) += 1;
@@ -99,6 +111,15 @@ impl<'a> MemberPrinter<'a> {
                 format!("audit of {name}, {rounds}: {found}; {seconds:.1} s")
             }
         })
+    }
+
+    /// Why the trainer has nothing to do, according to its node.
+    fn cause(&mut self) -> String {
+        let Some(status) = NodeStatus::read(self.dir) else { return "the node is starting".into() };
+        // The node's host may have another clock, so only an unchanged status shows that it hangs.
+        let is_silent = self.status_time.replace(status.time) == Some(status.time);
+        let now = if is_silent { u64::MAX } else { status.time };
+        format!("the node's phase is {}", status.state(&StartCommands::default(), now).text())
     }
 
     /// How the `total` time of this process was used.

@@ -9,6 +9,7 @@ use super::private_text::invalid;
 use super::{FederatedJob, FederationError, PrivateText, check_texts};
 use crate::config::RunConfig;
 use crate::crypto::PeerId;
+use crate::data::Loader;
 use crate::genesis::{
     Genesis, arithmetic_id, arithmetic_name, arithmetic_numerics, replayable_arithmetics,
 };
@@ -231,6 +232,10 @@ impl JobSource for JobCatalog<'_> {
             return Err("this version cannot train on a data mixture".into());
         }
         Ok(self.open_job(spec)?)
+    }
+
+    fn public_data(&self) -> &Loader {
+        &self.public.loader
     }
 }
 

@@ -31,6 +31,12 @@ pub enum Error {
         command = command_line(["import", "--hf", &(.0.to_string_lossy()), "--out", "runs/NAME"])
     )]
     IsHuggingFace(PathBuf),
+    /// The directory belongs to a federation member.
+    #[error(
+        "{0} is a federation member's directory; to write its model as a run:\n  {command}",
+        command = command_line(["node", "model", "--dir", &(.0.to_string_lossy()), "--out", "RUN"])
+    )]
+    IsMember(PathBuf),
     /// The directory holds runs. The second field is one of them.
     #[error("{0} is not a run; choose one inside it, such as {1}")]
     ContainsRuns(PathBuf, PathBuf),

@@ -56,6 +56,8 @@ pub fn explain(dir: &Path, error: checkpoint::Error) -> ModelError {
         ModelError::IsDataset(dir.to_owned())
     } else if !matches!(error, checkpoint::Error::NotACheckpoint { .. }) {
         error.into()
+    } else if RunDir::new(dir).is_member() {
+        ModelError::IsMember(dir.to_owned())
     } else if RunDir::new(dir).has_run() {
         ModelError::NoCheckpointYet(dir.to_owned())
     } else if dir.join("config.json").is_file() {

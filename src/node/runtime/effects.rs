@@ -69,7 +69,7 @@ impl Node {
 
     /// Tells the operator about an event.
     fn notice(&mut self, event: &LedgerEvent) {
-        self.reporter.note_event(self.replica.ledger(), event);
+        self.reporter.note_event(&self.replica, event);
         match event {
             LedgerEvent::OuterStateDiffers { exchange, member } => {
                 let name = self.membership.book.name(member);

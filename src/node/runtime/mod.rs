@@ -35,7 +35,7 @@ use tokio::time::sleep;
 use super::status::reporter::{NodeEnd, NodeView, Reporter};
 use super::store::Store;
 use super::timers::Timers;
-use super::{Error, PageServer};
+use super::{Error, PageServer, StartCommands};
 use crate::aggregate::{DriftMonitor, DriftSampler};
 use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::error_chain::one_line;
@@ -80,6 +80,8 @@ pub struct NodeSetup {
     pub archive: bool,
     /// Receives log lines for the operator.
     pub report: Report,
+    /// The commands that those lines suggest.
+    pub commands: StartCommands,
 }
 
 /// See [`NodeSetup::report`].
@@ -104,7 +106,7 @@ async fn run_node(mut setup: NodeSetup, stop: impl Fn() -> bool) -> Result<(), E
     if let Some(page) = page {
         node.reporter.set_page(page.address());
         // A dashboard failure does not stop the node.
-        tokio::spawn(page.serve(node.reporter.latest()));
+        tokio::spawn(page.serve(node.reporter.latest(), node.reporter.curves()));
     }
     let outcome = node.work(&stop).await;
     let end = match &outcome {

@@ -1,4 +1,4 @@
-//! Reads what the trainer writes: its heartbeat, its update and its testimonies.
+//! Reads what the trainer writes: its heartbeat, update, testimonies and held-out loss.
 //!
 //! The spool is polled, because writes from another host raise no file events. That happens in the
 //! background, so a slow file system never delays a vote.
@@ -13,6 +13,7 @@ use crate::aggregate::{DriftSampler, UpdateSample};
 use crate::codec;
 use crate::crypto::PeerId;
 use crate::genesis::UpdateFormat;
+use crate::metrics::MetricsRecord;
 use crate::node::Error;
 use crate::p2p::BlobStore;
 use crate::protocol::participant::{TrainerOffer, UpdateKey};
@@ -38,6 +39,7 @@ pub(super) struct SpoolNews {
     trainer: Option<TrainerOffer>,
     update: Option<OwnUpdate>,
     testimonies: Option<BTreeMap<SpanId, Testimony>>,
+    evaluation: Vec<MetricsRecord>,
 }
 
 /// A new update, which is in the blob store now.
@@ -69,14 +71,15 @@ impl SpoolReader {
     }
 
     fn poll(&mut self, wanted: &WantedUpdate) -> Result<SpoolNews, Error> {
-        let (now, mut testimonies) = (Instant::now(), None);
+        let (now, mut testimonies, mut evaluation) = (Instant::now(), None, Vec::new());
         if now >= self.testimonies_at {
             self.testimonies_at = now + TESTIMONY_INTERVAL;
             let all = self.spool.testimonies()?.into_iter();
             testimonies = Some(all.map(|testimony| (testimony.span, testimony)).collect());
+            evaluation = self.spool.evaluation()?;
         }
         let trainer = self.monitor.poll(&self.spool, now)?;
-        Ok(SpoolNews { trainer, testimonies, update: self.read_update(wanted)? })
+        Ok(SpoolNews { trainer, testimonies, evaluation, update: self.read_update(wanted)? })
     }
 
     fn read_update(&mut self, wanted: &WantedUpdate) -> Result<Option<OwnUpdate>, Error> {
@@ -128,8 +131,9 @@ impl Node {
             self.has_changed |= self.inventory.testimonies != testimonies;
             self.inventory.testimonies = testimonies;
         }
+        self.reporter.add_evaluation(self.replica.ledger(), &news.evaluation);
         if let Some(OwnUpdate { receipt, work, checked }) = news.update {
-            self.reporter.add_work(&receipt, &work);
+            self.reporter.add_work(self.replica.ledger(), &receipt, &work);
             let key = UpdateKey::new(self.replica.id(), &receipt);
             self.take_update(key, BTreeMap::new(), checked);
             (self.inventory.receipt, self.has_changed) = (Some(receipt), true);

@@ -49,7 +49,7 @@ impl Node {
         let (replica, log) = restore_replica(&key, &rules, restored, pace, &report)?;
         let node = Self {
             membership: Membership::new(book, Invitations::open(&dir)?, &genesis, name),
-            reporter: Reporter::new(dir.clone(), &genesis, id),
+            reporter: Reporter::new(dir.clone(), &genesis, id, setup.commands, report.clone()),
             participant: Participant::new(key.clone()),
             sampler: DriftSampler::new(key.derive(Domain::DriftSample, &rules.federation.0)),
             drift: DriftMonitor::new(&genesis.aggregate),

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::overview::round_amount;
 use crate::crypto::PeerId;
 use crate::protocol::participant::Orders;
 use crate::protocol::{Amount, AuditFinding, Ledger, LedgerEvent, Offence, SpanId, SpanPhase};
@@ -70,7 +71,7 @@ impl ConvictionStatus {
         let Self { exchange, offence, lost, .. } = self;
         let lost = match lost.0 {
             0 => String::new(),
-            _ => format!("; slashed {lost} NEURO"),
+            _ => format!("; slashed {} NEURO", round_amount(*lost)),
         };
         let what = match offence {
             _ if offence.is_slashable() => "ejected",
@@ -130,13 +131,13 @@ impl AuditsStatus {
         self.open = OpenAudit::all(ledger);
     }
 
-    /// Logs an event if it is about an audit. `time` is Unix time.
+    /// Logs an event if it is about an audit, and returns its entry. `time` is Unix time.
     pub(super) fn note(
         &mut self,
         event: &LedgerEvent,
         time: u64,
         name: impl Fn(&PeerId) -> String,
-    ) {
+    ) -> Option<&AuditLogEntry> {
         let of = |span: &SpanId| format!("{}'s span from round {}", name(&span.author), span.first);
         let (kind, text) = match event {
             LedgerEvent::SpanDrawn { span, auditor } => {
@@ -156,10 +157,11 @@ impl AuditsStatus {
             LedgerEvent::DrawExpired { span, auditor } => {
                 ("expired", format!("{} did not replay {} in time", name(auditor), of(span)))
             }
-            _ => return,
+            _ => return None,
         };
         self.log.push(AuditLogEntry { time, kind: kind.into(), text });
         self.log.drain(..self.log.len().saturating_sub(LOGGED_EVENTS));
+        self.log.last()
     }
 }
 

@@ -1,10 +1,12 @@
 //! The parts of a status that follow from the ledger alone.
 
-use super::{ExchangeStatus, FundsStatus, MemberStatus, RoundWait};
+use super::overview::round_amount;
+use super::{ExchangeStatus, FundsStatus, MemberStatus, ProposalStatus, RoundWait};
 use crate::crypto::PeerId;
 use crate::genesis::arithmetic_name;
 use crate::protocol::{
-    Amount, ByzantineFraction, ClosedExchange, Ledger, MemberRecord, MemberStanding, Receipt,
+    Amount, ByzantineFraction, ClosedExchange, Ledger, MemberRecord, MemberStanding, MissingPart,
+    Receipt,
 };
 
 impl RoundWait {
@@ -19,8 +21,29 @@ impl RoundWait {
         } else {
             let ready = ledger.stake_where(|id, _| ledger.is_ready(id));
             let f = f64::from(ledger.byzantine_fraction().0) / f64::from(ByzantineFraction::ONE);
-            Self::Quorum { ready: ready as f64 / ledger.all_stake().max(1) as f64, needed: 2.0 * f }
+            let expected =
+                ledger.stake_where(|id, it| it.trainer.is_running || ledger.is_ready(id));
+            let all = ledger.all_stake();
+            let lacks_trainers = !ledger.byzantine_fraction().is_quorum(expected, all);
+            Self::Quorum {
+                ready: ready as f64 / all.max(1) as f64,
+                needed: 2.0 * f,
+                lacks_trainers,
+            }
         }
+    }
+}
+
+impl ProposalStatus {
+    /// The open proposals. `name` gives the names of members.
+    pub(super) fn all(ledger: &Ledger, name: &dyn Fn(&PeerId) -> String) -> Vec<Self> {
+        let proposals = ledger.proposals().into_iter().map(|proposal| Self {
+            id: proposal.amendment.short_id(),
+            changes: proposal.amendment.describe(ledger.rules(), name).join(", "),
+            stake_share: proposal.stake as f64 / ledger.all_stake().max(1) as f64,
+            backers: proposal.backers,
+        });
+        proposals.collect()
     }
 }
 
@@ -46,6 +69,8 @@ impl ExchangeStatus {
             exchange: closed.plan.exchange,
             time,
             seconds: 0.0,
+            is_timed: false,
+            lr: 0.0,
             loss: median_loss(closed),
             tokens: batches.saturating_mul(per_batch),
             own: None,
@@ -81,11 +106,15 @@ impl MemberStatus {
         let epsilon = receipt.and_then(|receipt| receipt.result.epsilon_millionths);
         let mut spans = ledger.spans().iter().rev().filter(|(span, _)| span.author == id);
         let is_unaudited = spans.next().map(|(_, span)| !span.is_audited);
+        let funds = ledger.member_funds(&id).unwrap_or_default();
+        let stake = member.filter(|it| it.is_validator()).map_or(0, |it| it.stake);
         Self {
             id,
             name,
             standing: member.map_or_else(String::new, |member| standing(ledger, member)),
-            earned: Amount(ledger.member_funds(&id).unwrap_or_default().earned()),
+            stake_share: stake as f64 / ledger.all_stake().max(1) as f64,
+            earned: Amount(funds.earned().saturating_sub(funds.escrowed)),
+            escrowed: Amount(funds.escrowed),
             is_training: member.is_some_and(|member| member.trainer.is_running),
             arithmetic: receipt
                 .map(|receipt| arithmetic_name(receipt.arithmetic).to_owned())
@@ -103,6 +132,25 @@ impl MemberStatus {
     }
 }
 
+/// The members that the open exchange waits for, and what it lacks from each.
+pub(super) fn missing(ledger: &Ledger) -> Vec<(PeerId, String)> {
+    let missing = ledger.missing().into_iter().filter(|_| !ledger.is_finished());
+    let words = |part| match part {
+        MissingPart::Receipt => "computing",
+        MissingPart::Bytes => "uploading",
+    };
+    missing.map(|(id, part)| (id, words(part).to_owned())).collect()
+}
+
+/// The arithmetic of a member's newest `receipt`, if the ledger lets it begin no span in that.
+pub(super) fn refused_arithmetic(ledger: &Ledger, id: PeerId, receipt: &Receipt) -> Option<String> {
+    let is_refused = ledger.refuses_arithmetic(&id, receipt.arithmetic)
+        && ledger.running_span(ledger.members().get(&id)?.seat).is_none()
+        && !ledger.pending().contains_key(&id)
+        && !ledger.is_finished();
+    is_refused.then(|| arithmetic_name(receipt.arithmetic).to_owned())
+}
+
 /// A member's newest receipt that the ledger still has.
 fn last_receipt<'a>(ledger: &'a Ledger, id: &PeerId) -> Option<&'a Receipt> {
     let mut closed = ledger.exchanges().values().rev().filter_map(|it| it.closed.as_ref());
@@ -114,7 +162,8 @@ fn standing(ledger: &Ledger, member: &MemberRecord) -> String {
     match member.standing {
         MemberStanding::Invited => "invited, but has not joined yet".into(),
         MemberStanding::Newcomer => {
-            let (earned, stake) = (Amount(member.deposit), Amount(ledger.first_stake()));
+            let [earned, stake] =
+                [member.deposit, ledger.first_stake()].map(Amount).map(round_amount);
             format!("on probation, earning its first stake: {earned} of {stake} NEURO")
         }
         MemberStanding::Leaving => "has left, but audits that involve it are still open".into(),

@@ -1,12 +1,18 @@
 //! A node's status, for `node status`, the dashboard and `localnet`.
 
 pub(super) mod audits;
+pub(super) mod curves;
 #[cfg(test)]
 mod example;
 mod from_ledger;
+pub(super) mod health;
+mod log;
 pub(super) mod overview;
 pub(super) mod page;
 pub(super) mod reporter;
+#[cfg(test)]
+mod tests;
+mod watchdog;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -17,10 +23,13 @@ use serde::{Deserialize, Serialize};
 use super::Error;
 use crate::crypto::{Hash, PeerId};
 use crate::files;
+use crate::metrics::StepRecord;
 use crate::protocol::Amount;
 use audits::{AuditsStatus, ConvictionStatus};
+use curves::HeldoutLoss;
 #[cfg(test)]
 use example::example;
+use health::NodeProcess;
 
 /// A node's status, stored in `status.json`. Times are Unix seconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -31,6 +40,12 @@ pub struct NodeStatus {
     pub started: u64,
     /// The identity of the federation.
     pub federation: Hash,
+    /// Its name.
+    pub federation_name: String,
+    /// The model's current size and shape, in words.
+    pub model: String,
+    /// The node's process.
+    pub process: NodeProcess,
     /// The member.
     pub member: PeerId,
     /// The dashboard's address.
@@ -41,6 +56,8 @@ pub struct NodeStatus {
     pub phase: NodePhase,
     /// Whether this member's trainer is alive.
     pub has_trainer: bool,
+    /// The arithmetic of its last update, if too few members can replay that for it to count.
+    pub refused_arithmetic: Option<String>,
     /// Why it has ended, if it failed.
     pub failure: Option<String>,
     /// Height of the last block.
@@ -49,6 +66,8 @@ pub struct NodeStatus {
     pub exchange: u64,
     /// Why it has not closed yet.
     pub wait: RoundWait,
+    /// For how long it should have been closing, once that is far longer than usual.
+    pub stalled_seconds: Option<u64>,
     /// The members with a running trainer that it waits for, and what is missing from each.
     pub missing: Vec<(PeerId, String)>,
     /// All members, including this one.
@@ -66,6 +85,8 @@ pub struct NodeStatus {
     pub missing_snapshot_bytes: u64,
     /// The first exchange whose outcome is not here yet, with all its updates.
     pub next_exchange: u64,
+    /// The amendments that are open for votes.
+    pub proposals: Vec<ProposalStatus>,
     /// Spans, draws and disputes.
     pub audits: AuditsStatus,
     /// Convictions, newest last.
@@ -74,8 +95,8 @@ pub struct NodeStatus {
     pub contribution: OwnContribution,
     /// This member's funds.
     pub funds: FundsStatus,
-    /// What it was paid since the node started, the newest last.
-    pub payments: Vec<PaymentStatus>,
+    /// The last held-out loss.
+    pub heldout: Option<HeldoutLoss>,
     /// The last exchanges, the newest last.
     pub exchanges: Vec<ExchangeStatus>,
 }
@@ -90,6 +111,8 @@ pub enum RoundWait {
         ready: f64,
         /// The share that must be exceeded: 2f.
         needed: f64,
+        /// Whether the running trainers have too little stake for that.
+        lacks_trainers: bool,
     },
     /// It has a quorum, and waits a bounded time for the remaining trainers.
     Stragglers,
@@ -97,6 +120,19 @@ pub enum RoundWait {
     History,
     /// The run is over.
     Nothing,
+}
+
+/// An amendment that is open for votes.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ProposalStatus {
+    /// What `node vote` takes.
+    pub id: String,
+    /// What it would change, in words.
+    pub changes: String,
+    /// The members that back it.
+    pub backers: Vec<PeerId>,
+    /// Their share of the stake, from 0 to 1.
+    pub stake_share: f64,
 }
 
 /// The funds of a member.
@@ -112,22 +148,11 @@ pub struct FundsStatus {
     pub balance: Amount,
 }
 
-/// A reward.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PaymentStatus {
-    /// Its block height.
-    pub height: u64,
-    /// Its amount.
-    pub amount: Amount,
-    /// Its reason, in words.
-    pub reason: String,
-}
-
 /// What a node is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodePhase {
-    /// Too few members are connected for a quorum.
+    /// Too few members are online and voting for consensus.
     TooFewMembers,
     /// It is catching up on past exchanges.
     CatchingUp,
@@ -154,8 +179,12 @@ pub struct MemberStatus {
     pub name: String,
     /// Whether it votes, in words.
     pub standing: String,
-    /// Its remaining earnings: free, staked or pending.
+    /// Its share of the voting stake, from 0 to 1.
+    pub stake_share: f64,
+    /// The rewards that it has been paid and still has, free or staked.
     pub earned: Amount,
+    /// Funds that it loses if an audit convicts it: rewards for recent spans, and unbonding stake.
+    pub escrowed: Amount,
     /// Whether it has announced a trainer for which rounds wait.
     pub is_training: bool,
     /// The arithmetic of its last update.
@@ -203,6 +232,10 @@ pub struct ExchangeStatus {
     pub time: u64,
     /// Seconds since the previous exchange.
     pub seconds: f64,
+    /// Whether that is its duration: the node was running and current all the time.
+    pub is_timed: bool,
+    /// The learning rate of its first inner step.
+    pub lr: f64,
     /// Weighted median of the counted updates' losses, in nats per token.
     pub loss: Option<f64>,
     /// Training tokens in the counted updates.
@@ -270,6 +303,20 @@ impl NodeStatus {
 }
 
 impl ExchangeStatus {
+    /// Its line in `metrics.jsonl`. `tokens` have counted so far.
+    fn record(&self, tokens: u64) -> StepRecord {
+        let seconds = if self.is_timed { self.seconds } else { f64::NAN };
+        StepRecord {
+            step: self.exchange + 1,
+            loss: self.loss.unwrap_or(f64::NAN),
+            lr: self.lr,
+            tokens,
+            step_ms: 1e3 * seconds,
+            tokens_per_s: self.tokens as f64 / seconds,
+            ..StepRecord::default()
+        }
+    }
+
     /// The exchange in one line. `name` gives the names of members.
     pub fn line(&self, name: impl Fn(&PeerId) -> String) -> String {
         let loss = self.loss.map_or("     -".to_owned(), |loss| format!("{loss:.4}"));

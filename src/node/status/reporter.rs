@@ -8,32 +8,51 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::watch;
 
+use super::curves::{CurveLog, Curves};
+use super::from_ledger::{missing, refused_arithmetic};
+use super::health::NodeProcess;
+use super::log::StatusLog;
+use super::overview::MeanRound;
+use super::watchdog::Watchdog;
 use super::{short_id, unix_time};
 use crate::crypto::{Hash, PeerId};
+use crate::diloco::scheduled_lr;
 use crate::genesis::Genesis;
 use crate::history::OuterStep;
+use crate::metrics::{MetricsRecord, StepRecord};
+use crate::model::Dims;
 use crate::node::{
     AuditsStatus, ConvictionStatus, Error, ExchangeStatus, FundsStatus, MemberStatus, NodePhase,
-    NodeStatus, OwnContribution, OwnWork, PaymentStatus, RoundWait,
+    NodeStatus, OwnContribution, OwnWork, ProposalStatus, Report, RoundWait, StartCommands,
 };
 use crate::p2p::Network;
+use crate::plot::format_si;
 use crate::protocol::consensus::Tendermint;
 use crate::protocol::participant::{Inventory, Orders};
 use crate::protocol::replica::Replica;
 use crate::protocol::{
-    Amount, BlobRef, Conviction, Ledger, LedgerEvent, MissingPart, Offence, PayReason, Receipt,
+    Amount, BlobRef, Conviction, Ledger, LedgerEvent, Offence, PayReason, Receipt,
 };
 use crate::spool::UpdateWork;
+use crate::train::Plan;
 
 pub(crate) struct Reporter {
     dir: PathBuf,
     federation: Hash,
     member: PeerId,
     names: BTreeMap<PeerId, String>,
-    /// Tokens of an exchange with one batch per step.
-    exchange_tokens: u64,
-    /// The parameters of each model size.
-    parameters: Vec<u64>,
+    genesis: Genesis,
+    /// The model's sizes.
+    sizes: Vec<Dims>,
+    /// For its learning rates.
+    plan: Option<Plan>,
+    process: NodeProcess,
+    commands: StartCommands,
+    report: Report,
+    log: StatusLog,
+    curves: CurveLog,
+    watchdog: Watchdog,
+    begun: Instant,
     started: u64,
     page: Option<SocketAddr>,
     contribution: OwnContribution,
@@ -43,10 +62,6 @@ pub(crate) struct Reporter {
     refused: BTreeMap<u64, Vec<(PeerId, String)>>,
     /// The trainer's work for pending exchanges, and when it was handed in.
     trained: BTreeMap<u64, (OwnWork, Instant)>,
-    /// The part of an exchange's steps that a trainer takes before the previous one has closed.
-    overlap: f64,
-    /// The last payments of this member, the newest last.
-    payments: VecDeque<PaymentStatus>,
     audits: AuditsStatus,
     /// What convictions have cost, by member and exchange.
     fines: BTreeMap<(PeerId, u64), u64>,
@@ -55,6 +70,8 @@ pub(crate) struct Reporter {
     /// The members in the last status.
     members: Vec<MemberStatus>,
     done_at: Instant,
+    /// Whether the node was current when the last exchange closed.
+    was_current: bool,
     written_at: Instant,
     /// The last status, for the page.
     latest: watch::Sender<Option<Arc<NodeStatus>>>,
@@ -81,7 +98,13 @@ pub(crate) enum NodeEnd {
 
 impl Reporter {
     /// Resumes from the saved status.
-    pub fn new(dir: PathBuf, genesis: &Genesis, member: PeerId) -> Self {
+    pub fn new(
+        dir: PathBuf,
+        genesis: &Genesis,
+        member: PeerId,
+        commands: StartCommands,
+        report: Report,
+    ) -> Self {
         let federation = genesis.hash();
         let earlier = NodeStatus::read(&dir).filter(|status| status.federation == federation);
         let convictions = earlier.iter().flat_map(|status| &status.convictions);
@@ -91,29 +114,34 @@ impl Reporter {
         let (exchanges, contribution, audits, members) = earlier
             .map(|it| (it.exchanges.into(), it.contribution, it.audits, it.members))
             .unwrap_or_default();
-        let steps = genesis.outer.inner_steps / genesis.outer.fragments.max(1) as u64;
-        let sizes = genesis.model_sizes().unwrap_or_default();
         let names = genesis.members.iter().map(|member| (member.key, member.name.clone()));
         Self {
+            curves: CurveLog::open(&dir),
             dir,
             federation,
             member,
             names: convicted.into_iter().chain(names).collect(),
-            exchange_tokens: genesis.tokens_per_batch().saturating_mul(steps),
-            parameters: sizes.iter().map(|dims| dims.parameters()).collect(),
+            genesis: genesis.clone(),
+            sizes: genesis.model_sizes().unwrap_or_default(),
+            plan: genesis.plan(Hash([0; 32])).ok(),
+            process: NodeProcess::current(),
+            commands,
+            report,
+            log: StatusLog::default(),
+            watchdog: Watchdog::default(),
+            begun: Instant::now(),
             started: unix_time(),
             page: None,
             contribution,
             exchanges,
             refused: BTreeMap::new(),
             trained: BTreeMap::new(),
-            overlap: genesis.outer.overlap_steps as f64 / steps.max(1) as f64,
-            payments: VecDeque::new(),
             audits,
             fines,
             sentenced: None,
             members,
             done_at: Instant::now(),
+            was_current: false,
             written_at: Instant::now(),
             latest: watch::Sender::default(),
         }
@@ -128,6 +156,33 @@ impl Reporter {
         self.latest.subscribe()
     }
 
+    /// Subscribes to the curves.
+    pub fn curves(&self) -> watch::Receiver<Curves> {
+        self.curves.curves.subscribe()
+    }
+
+    /// Logs the records of the trainer's last evaluation, unless they are logged already.
+    pub fn add_evaluation(&mut self, ledger: &Ledger, records: &[MetricsRecord]) {
+        let Some(step) = records.last().map(MetricsRecord::step) else { return };
+        let curves = self.curves.curves.borrow();
+        let is_old = curves.heldout.as_ref().is_some_and(|last| last.exchanges >= step);
+        let is_after_gap = step > curves.last_step;
+        drop(curves);
+        if is_old || step > ledger.open_exchange() {
+            return;
+        }
+        if is_after_gap {
+            // After a state sync, readers need the tokens that precede it.
+            let tokens = counted_tokens(ledger);
+            self.curves.add(&MetricsRecord::Step(StepRecord {
+                step,
+                tokens,
+                ..Default::default()
+            }));
+        }
+        records.iter().for_each(|record| self.curves.add(record));
+    }
+
     /// An update that this node does not hold, and why.
     pub fn refuse(&mut self, exchange: u64, member: PeerId, why: String) {
         let refused = self.refused.entry(exchange).or_default();
@@ -137,10 +192,11 @@ impl Reporter {
     }
 
     /// The trainer of this member has worked for an exchange.
-    pub fn add_work(&mut self, receipt: &Receipt, work: &UpdateWork) {
+    pub fn add_work(&mut self, ledger: &Ledger, receipt: &Receipt, work: &UpdateWork) {
         let (exchange, batches) = (receipt.exchange, u64::from(receipt.batches));
+        let steps = ledger.exchanges().get(&exchange).map_or(0, |record| record.plan.steps);
         let own = OwnWork {
-            tokens: batches.saturating_mul(self.exchange_tokens),
+            tokens: (batches * steps).saturating_mul(ledger.rules().batch_tokens),
             batches_per_step: batches,
             loss: receipt.result.mean_loss().filter(|loss| loss.is_finite()),
             epsilon: receipt.result.epsilon_millionths.map(|epsilon| epsilon as f64 / 1e6),
@@ -165,32 +221,39 @@ impl Reporter {
         }
     }
 
-    /// Records an event. `ledger` is the state after its block.
-    pub fn note_event(&mut self, ledger: &Ledger, event: &LedgerEvent) {
-        let names = &self.names;
-        self.audits.note(event, unix_time(), |id| name_in(names, id));
+    /// Records an event. The replica has applied its block.
+    pub fn note_event(&mut self, replica: &Replica<Tendermint>, event: &LedgerEvent) {
+        let (ledger, names) = (replica.ledger(), &self.names);
+        // A node that catches up sees exchanges close faster than they did.
+        let is_current = replica.is_current() && replica.blocks_behind() <= 1;
+        if let Some(entry) = self.audits.note(event, unix_time(), |id| name_in(names, id)) {
+            (self.report)(&format!("audit: {}", entry.text));
+        }
         match *event {
-            LedgerEvent::ExchangeClosed { exchange } => self.add_exchange(ledger, exchange),
+            LedgerEvent::ExchangeClosed { exchange } => {
+                self.add_exchange(ledger, exchange, is_current)
+            }
             LedgerEvent::OuterStateDiffers { exchange, member } => {
                 self.refuse(exchange, member, "it started from a wrong outer state".into());
             }
             LedgerEvent::Convicted(conviction) => {
                 self.sentenced = Some(conviction).filter(|it| it.offence != Offence::WrongState);
             }
-            LedgerEvent::Paid { member, reason, amount, .. } => {
-                if let PayReason::Reward { offender } = reason {
-                    self.add_fine(offender, amount);
-                }
-                if member == self.member {
-                    let (height, amount) = (ledger.height(), Amount(amount));
-                    self.payments.push_back(PaymentStatus {
-                        height,
-                        amount,
-                        reason: reason.words(),
-                    });
-                    self.payments.drain(..self.payments.len().saturating_sub(SHOWN_PAYMENTS));
-                }
+            LedgerEvent::Paid { reason: PayReason::Reward { offender }, amount, .. } => {
+                self.add_fine(offender, amount);
             }
+            LedgerEvent::Amended { id, from } => {
+                // A later block may have replaced it already.
+                let amendment = ledger.last_amendment().filter(|it| it.id() == id);
+                let changes = amendment.map(|it| it.describe(ledger.rules(), &|id| self.name(id)));
+                let changes = changes.map_or_else(|| id.to_string(), |lines| lines.join(", "));
+                (self.report)(&format!("amendment accepted: {changes} (in force by round {from})"));
+                self.curves.mark(from, changes);
+            }
+            LedgerEvent::RolledBack { cancelled, to } => (self.report)(&format!(
+                "rollback: round {cancelled} is cancelled; training resumes from the weights \
+                 before round {to}"
+            )),
             LedgerEvent::Burnt { member, amount } => {
                 self.add_fine(member, amount);
                 self.sentenced = None;
@@ -205,21 +268,31 @@ impl Reporter {
         }
     }
 
-    fn add_exchange(&mut self, ledger: &Ledger, exchange: u64) {
+    fn add_exchange(&mut self, ledger: &Ledger, exchange: u64, is_current: bool) {
         let is_new = self.exchanges.back().is_none_or(|last| last.exchange < exchange);
         let Some(closed) = ledger.closed(exchange).filter(|_| is_new) else { return };
         let mut done = ExchangeStatus::new(ledger, closed, unix_time());
         done.seconds = std::mem::replace(&mut self.done_at, Instant::now()).elapsed().as_secs_f64();
+        let is_next = self.exchanges.back().is_some_and(|last| last.exchange + 1 == exchange);
+        done.is_timed =
+            std::mem::replace(&mut self.was_current, is_current) && is_current && is_next;
+        let lr = |plan| scheduled_lr(plan, &closed.plan.schedule, 0);
+        done.lr = self.plan.as_ref().map_or(0.0, lr);
+        if exchange >= self.curves.curves.borrow().last_step {
+            self.curves.add(&MetricsRecord::Step(done.record(counted_tokens(ledger))));
+        }
+        // The part of its steps that a trainer takes before the previous exchange has closed.
+        let overlap = self.genesis.outer.overlap_steps as f64 / closed.plan.steps.max(1) as f64;
         done.refused = self.refused.remove(&exchange).unwrap_or_default();
         // Its author may have replaced it, or only this node's copy was damaged.
         done.refused.retain(|(id, _)| !done.counted.contains(id));
         // An estimate, until the trainer's next update brings its own measurement.
         done.own = self.trained.remove(&exchange).map(|(own, since)| {
-            let idle = since.elapsed().as_secs_f64() - self.overlap * own.computed_seconds;
+            let idle = since.elapsed().as_secs_f64() - overlap * own.computed_seconds;
             OwnWork { waited_seconds: idle.max(0.0), ..own }
         });
         let next_size = usize::from(closed.plan.size) + 1;
-        done.grown_to = self.parameters.get(next_size).copied().filter(|_| closed.grows);
+        done.grown_to = self.sizes.get(next_size).map(Dims::parameters).filter(|_| closed.grows);
         self.refused.retain(|&number, _| number > exchange);
         self.trained.retain(|&number, _| number > exchange);
         if let Some(own) = &done.own {
@@ -262,8 +335,17 @@ impl Reporter {
         }
     }
 
+    /// Writes the status, and logs what has changed.
     pub fn write(&mut self, view: &NodeView, end: NodeEnd) -> Result<(), Error> {
         self.written_at = Instant::now();
+        let status = self.status(view, end);
+        self.log.lines(&status, &self.commands).iter().for_each(|line| (self.report)(line));
+        let written = status.write(&self.dir);
+        self.latest.send_replace(Some(Arc::new(status)));
+        written
+    }
+
+    fn status(&mut self, view: &NodeView, end: NodeEnd) -> NodeStatus {
         let ledger = view.replica.ledger();
         self.members = self.members(view);
         self.audits.follow(ledger, view.orders);
@@ -278,37 +360,41 @@ impl Reporter {
         let missing_bytes = |blob: &BlobRef| {
             view.network.blobs().missing_bytes(blob.hash).unwrap_or(blob.size_bytes)
         };
-        let status = NodeStatus {
+        NodeStatus {
             time: unix_time(),
             started: self.started,
             federation: self.federation,
+            federation_name: self.genesis.federation.name.clone(),
+            model: self.describe_model(ledger),
+            process: self.process.clone(),
             member: self.member,
             page: self.page.filter(|_| phase != NodePhase::Stopped),
             port: view.network.address().sockets.first().map_or(0, SocketAddr::port),
             phase,
             has_trainer: view.has_trainer,
+            refused_arithmetic: (view.inventory.receipt.as_ref())
+                .and_then(|receipt| refused_arithmetic(ledger, self.member, receipt)),
             failure,
             height: ledger.height(),
             exchange: ledger.open_exchange(),
             wait: RoundWait::new(ledger),
+            stalled_seconds: self.stalled_seconds(ledger, phase),
             missing: missing(ledger),
             members: self.members.clone(),
-            counted_tokens: ledger.counted_batches().saturating_mul(rules.batch_tokens),
+            counted_tokens: counted_tokens(ledger),
             total_tokens: rules.total_batches.saturating_mul(rules.batch_tokens),
             outer_state: view.inventory.states.get(&next_exchange).copied(),
             max_update_bytes: rules.max_update_bytes,
             missing_snapshot_bytes: view.orders.fetch_snapshots.values().map(missing_bytes).sum(),
             next_exchange,
+            proposals: ProposalStatus::all(ledger, &|id| self.name(id)),
             audits: self.audits.clone(),
             convictions: ledger.convictions().iter().map(|it| self.conviction(it)).collect(),
             contribution: self.contribution,
             funds: FundsStatus::new(ledger, &self.member),
-            payments: self.payments.iter().cloned().collect(),
+            heldout: self.curves.curves.borrow().heldout.clone(),
             exchanges: self.exchanges.iter().cloned().collect(),
-        };
-        let written = status.write(&self.dir);
-        self.latest.send_replace(Some(Arc::new(status)));
-        written
+        }
     }
 
     fn conviction(&self, conviction: &Conviction) -> ConvictionStatus {
@@ -338,21 +424,25 @@ impl Reporter {
         members
     }
 
-    fn phase(&self, view: &NodeView) -> NodePhase {
-        let ledger = view.replica.ledger();
-        let is_here = |id: &PeerId| {
-            *id == self.member || self.members.iter().any(|it| it.id == *id && it.route.is_some())
-        };
+    fn phase(&mut self, view: &NodeView) -> NodePhase {
+        let (replica, ledger) = (view.replica, view.replica.ledger());
+        let connected = view.network.connected();
+        let has_quorum = ledger.is_decided(|id, _| *id == self.member || connected.contains(id));
+        let is_relayed =
+            self.watchdog.has_survived(connected, ledger.height()) && replica.is_current();
+        let deciding = replica.is_deciding().then(|| ledger.height());
+        let is_halted =
+            self.watchdog.is_halted(deciding, ledger.pace_factor(), self.begun.elapsed());
         let has_last_state = view.inventory.states.contains_key(&ledger.open_exchange());
         if !ledger.members().contains_key(&self.member) {
             NodePhase::Ejected
         } else if ledger.is_finished() && ledger.spans().is_empty() && has_last_state {
             NodePhase::Finished
-        } else if !ledger.is_decided(|id, _| is_here(id)) {
+        } else if !(has_quorum || is_relayed) || (is_halted && replica.is_voting()) {
             NodePhase::TooFewMembers
         } else if view.orders.training.is_none() {
             NodePhase::CatchingUp
-        } else if !view.replica.is_voting() {
+        } else if !replica.is_voting() {
             NodePhase::Abstaining
         } else if ledger.is_finished() {
             NodePhase::Auditing
@@ -360,16 +450,33 @@ impl Reporter {
             NodePhase::Training
         }
     }
+
+    /// See [`NodeStatus::stalled_seconds`]. The protocol bounds the wait for stragglers.
+    fn stalled_seconds(&mut self, ledger: &Ledger, phase: NodePhase) -> Option<u64> {
+        let is_due = match RoundWait::new(ledger) {
+            RoundWait::Quorum { lacks_trainers, .. } => !lacks_trainers,
+            wait => wait == RoundWait::History,
+        };
+        let exchange = (is_due && phase == NodePhase::Training).then(|| ledger.open_exchange());
+        let measured = MeanRound::new(self.exchanges.make_contiguous());
+        let measured = measured.and_then(|mean| Duration::try_from_secs_f64(mean.seconds).ok());
+        let planned = Some(ledger.rules().exchange_ms).filter(|ms| *ms > 0);
+        let usual = measured.max(planned.map(Duration::from_millis));
+        Some(self.watchdog.stall(exchange, usual, self.begun.elapsed())?.as_secs())
+    }
+
+    fn describe_model(&self, ledger: &Ledger) -> String {
+        let size = usize::from(ledger.growths().size(ledger.open_exchange()));
+        self.sizes.get(size).map_or_else(String::new, |dims| {
+            let (parameters, context) = (dims.parameters() as f64, self.genesis.train.seq_len);
+            let (parameters, Dims { layers, width, .. }) = (format_si(parameters, ""), dims);
+            format!("{parameters} parameters, depth {layers}, width {width}, context {context}")
+        })
+    }
 }
 
-/// The members that the open exchange waits for, and what it lacks from each.
-fn missing(ledger: &Ledger) -> Vec<(PeerId, String)> {
-    let missing = ledger.missing().into_iter().filter(|_| !ledger.is_finished());
-    let words = |part| match part {
-        MissingPart::Receipt => "its update",
-        MissingPart::Bytes => "the bytes of its update",
-    };
-    missing.map(|(id, part)| (id, words(part).to_owned())).collect()
+fn counted_tokens(ledger: &Ledger) -> u64 {
+    ledger.counted_batches().saturating_mul(ledger.rules().batch_tokens)
 }
 
 fn name_in(names: &BTreeMap<PeerId, String>, id: &PeerId) -> String {
@@ -389,5 +496,4 @@ fn seconds_since_1970(time: SystemTime) -> u64 {
 
 const OUTVOTED: &str = "an outlier among the members' updates";
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
-const SHOWN_PAYMENTS: usize = 32;
 const SHOWN_EXCHANGES: usize = 256;

@@ -284,6 +284,11 @@ impl<O: Consensus> Replica<O> {
         self.abstention.votes(self.chain.ledger.height().saturating_add(1))
     }
 
+    /// Whether a block is being decided. An idle chain has none.
+    pub fn is_deciding(&self) -> bool {
+        self.is_deciding
+    }
+
     /// This member's identity.
     pub fn id(&self) -> PeerId {
         self.key.public_key()

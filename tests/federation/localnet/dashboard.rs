@@ -26,7 +26,7 @@ fn shows_a_running_node_and_notices_when_it_dies() {
     // A member alone is a federation too.
     let mut federation = Federation::with(11, 1, &["train.seq_len=32", "outer.inner_steps=20"]);
     federation.start_all();
-    federation.wait("three rounds", |this| this.next(0) >= 3);
+    federation.wait("four rounds", |this| this.next(0) >= 4);
     let address = NodeStatus::read(&federation.path(0)).unwrap().page.unwrap();
     let (work, origin) = (federation.temp.path().to_owned(), format!("http://{address}"));
 
@@ -37,9 +37,12 @@ fn shows_a_running_node_and_notices_when_it_dies() {
         let dom = visit(&work, address, view);
         let faults = browser(&work, &["judge", view.name, view.width, view.scheme, "2", &origin]);
         assert_eq!(faults.trim(), "", "{}", view.name);
-        // Without its script, the page has times of day and no prompt box.
+        // Without its script, the page has a generic title and no prompt box.
         let ask = r#"<section id="ask">"#;
-        assert_has(&dom, &["<h1>m0</h1>", " s ago</time>", ask, r#"role="alert" hidden="""#]);
+        assert_has(
+            &dom,
+            &["node of <b>m0</b>", "<title>federation: m0", ask, r#"role="alert" hidden="""#],
+        );
     }
     assert_ne!(completion(address), "");
 

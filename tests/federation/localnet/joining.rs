@@ -220,7 +220,7 @@ fn a_stranger_with_the_genesis_file_joins_and_earns_its_stake() {
     let stranger = federation.add_dir();
     federation.start_node(stranger);
     federation.start_trainer(stranger);
-    let shown = |this: &Federation| ok(&["node", "status", "--json", "--dir", &this.dir(0)]);
+    let shown = |this: &Federation| fs::read_to_string(this.path(0).join("status.json")).unwrap();
     federation.wait("it works", |this| shown(this).contains("earning its first stake"));
     federation.wait_until_counted(stranger);
     // It comes back as any other member.

@@ -6,6 +6,7 @@
 mod dashboard;
 mod jobs;
 mod joining;
+mod monitoring;
 mod rewards;
 mod steering;
 mod supervision;
@@ -347,12 +348,6 @@ fn a_node_refuses_what_is_not_its_own() {
     federation.wait("the node runs", |this| this.path(0).join("status.json").exists());
     federation.start_trainer(0);
     federation.wait_for_exchanges(0, 2);
-    refused(&["watch", &dir], "contains a node, not a run");
-    let status = ok(&["node", "status", "--dir", &dir]);
-    assert!(
-        status.contains("alive") && status.contains("dashboard: http://127.0.0.1:"),
-        "{status}"
-    );
     let listen = ["--listen", "127.0.0.1:0"];
     refused(
         &["node", "--dir", &dir, listen[0], listen[1]],

@@ -16,6 +16,12 @@ impl Federation {
         let id = proposed.split_whitespace().nth(1).unwrap();
         let vote = ["node", "vote", "--dir", &self.dir(1), id];
         self.wait("the proposal arrives", |_| ok(&vote[..4]).contains(id));
+        let command = format!("node vote --dir {} {id}", self.dir(1));
+        self.wait("the status and the log name the command", |this| {
+            let status = program(&["node", "status", "--dir", &this.dir(1)]).output().unwrap();
+            String::from_utf8_lossy(&status.stdout).contains(&command)
+                && fs::read_to_string(this.path(1).join("node.log")).unwrap().contains(&command)
+        });
         assert!(ok(&vote).ends_with("accepted\n"));
     }
 
@@ -82,6 +88,15 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     let distance =
         |a, b| weights(a).iter().zip(weights(b)).map(|(a, b)| (a - b).abs()).sum::<f32>();
     assert!(distance("restored", "after") < 1e-3 * distance("restored", "before"));
+
+    for words in ["amendment accepted: optim.lr = 0.0005", "rollback: round"] {
+        federation.wait_for_log("node.log", 0, words);
+    }
+    let page = federation.get("/");
+    for words in ["<b>1</b> optim.lr = 0.0005", "<b>3</b> roll back to round"] {
+        assert!(page.contains(words), "{words}");
+    }
+    assert!(federation.shows(0, |it| it.exchanges.last().unwrap().lr <= 1.1e-12));
 
     // Every span on either side of the rollbacks replays from the archive and the chain.
     let audit =

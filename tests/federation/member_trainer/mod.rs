@@ -5,6 +5,7 @@
 //! of the stand-in driver.
 
 mod audits;
+mod heldout;
 mod private;
 mod real_node;
 mod spans;
@@ -44,6 +45,7 @@ const SMALL: &[&str] = &[
     "train.steps=600000",
     "train.seq_len=16",
     "train.batch_sequences=8",
+    "train.eval_sequences=2",
     "optim.schedule=constant",
     "outer.inner_steps=3",
     "federation.span_steps=12",

@@ -11,7 +11,7 @@ use crate::cli::{CommandStatus, Failure, summary};
 use crate::crypto::Hash;
 use crate::files;
 use crate::job::federation::AgreedModel;
-use crate::node::{ConvictionStatus, NodeStatus, RoundWait};
+use crate::node::{ConvictionStatus, NodeStatus, RoundWait, round_amount};
 use crate::protocol::Amount;
 use crate::train::{Evaluation, StopSignal};
 
@@ -29,8 +29,10 @@ pub struct Outcome {
     convictions: Vec<ConvictionStatus>,
     /// How often the updates of a member were rejected.
     refused: BTreeMap<String, u64>,
-    /// What each member has earned.
+    /// What each member has been paid.
     earned: Vec<(String, Amount)>,
+    /// What audits can still void.
+    escrowed: Vec<(String, Amount)>,
     model: AgreedModel,
     evaluation: Option<Evaluation>,
 }
@@ -45,7 +47,9 @@ impl Outcome {
         let convictions = first.map_or_else(Vec::new, |first| first.convictions.clone());
         let attestations = first.map_or(0, |first| first.audits.attestations);
         let members = first.iter().flat_map(|first| &first.members);
-        let earned = members.map(|member| (member.name.clone(), member.earned)).collect();
+        let (earned, escrowed) = members
+            .map(|it| ((it.name.clone(), it.earned), (it.name.clone(), it.escrowed)))
+            .unzip();
         // A node may have stopped during a round that the others completed.
         let done = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_exchange));
         let rounds = done.min().unwrap_or(0);
@@ -71,6 +75,7 @@ impl Outcome {
             convictions,
             refused,
             earned,
+            escrowed,
             model,
             evaluation,
         })
@@ -137,9 +142,14 @@ impl Outcome {
         if self.attestations > 0 {
             out.line(format_args!("audits         {} reproduced their span", self.attestations))?;
         }
-        if self.earned.iter().any(|(_, amount)| amount.0 > 0) {
-            let earned = self.earned.iter().map(|(name, amount)| format!("{name} {amount}"));
-            out.line(format_args!("NEURO earned   {}", earned.collect::<Vec<_>>().join(", ")))?;
+        for (what, amounts, remark) in [
+            ("NEURO paid", &self.earned, "; also for rejected updates, until an audit convicts"),
+            ("in escrow", &self.escrowed, "; lost if an audit convicts the member"),
+        ] {
+            if amounts.iter().any(|(_, amount)| amount.0 > 0) {
+                let all = amounts.iter().map(|(name, it)| format!("{name} {}", round_amount(*it)));
+                out.line(format_args!("{what:15}{}{remark}", all.collect::<Vec<_>>().join(", ")))?;
+            }
         }
         for conviction in &self.convictions {
             out.line(format_args!("convicted      {}, {}", conviction.name, conviction.line()))?;
@@ -162,6 +172,7 @@ impl Outcome {
             })).collect::<Vec<_>>(),
             "attestations": self.attestations,
             "earned": self.earned.iter().cloned().collect::<BTreeMap<_, _>>(),
+            "escrowed": self.escrowed.iter().cloned().collect::<BTreeMap<_, _>>(),
             "refused": self.refused.values().sum::<u64>(),
             "refused_members": self.refused,
         })

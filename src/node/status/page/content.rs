@@ -2,10 +2,12 @@
 
 use std::fmt::Write;
 
-use super::timeline;
-use crate::node::{Condition, ExchangeStatus, Fact, NodeStatus, StartCommands};
+use crate::node::status::curves::{
+    Curves, HELDOUT_LOSS, LEARNING_RATE, SOURCE_LOSS, THROUGHPUT, TRAINING_LOSS,
+};
+use crate::node::{Fact, MemberStatus, NodeStatus, Severity, StartCommands, Topic};
 use crate::plot;
-use crate::plot::{Axis, Chart, Scale, Series, escape_html, format_number};
+use crate::plot::{Axis, Chart, Scale, Series, escape_html};
 
 /// Refreshes the page.
 pub(super) const SCRIPT: &str = include_str!("page.js");
@@ -18,42 +20,83 @@ pub(super) fn style() -> String {
     format!("{}\n{}", plot::STYLE, include_str!("page.css"))
 }
 
-/// The whole page. `now` is Unix time.
-pub(super) fn page(status: &NodeStatus, commands: &StartCommands, now: u64) -> String {
-    PAGE.replacen(SECTIONS, &sections(status, commands, now), 1)
+/// The whole page around its [`sections`].
+pub(super) fn page(sections: &str) -> String {
+    PAGE.replacen(SECTIONS, sections, 1)
 }
 
-/// The dynamic sections, each with its element ID.
-pub(super) fn sections(status: &NodeStatus, commands: &StartCommands, now: u64) -> String {
-    let (name, restart) = (status.name(&status.member), escape_html(&commands.node));
+/// The dynamic sections, each with its element ID. `now` is Unix time.
+pub(super) fn sections(
+    status: &NodeStatus,
+    charts: &[Chart],
+    commands: &StartCommands,
+    now: u64,
+) -> String {
+    let state = status.state(commands, now);
+    let [federation, model, name, restart] =
+        [&status.federation_name, &status.model, &status.name(&status.member), &commands.node]
+            .map(|text| escape_html(text));
     let mut out = format!(
-        "<section id=\"name\" data-restart=\"{restart}\"><h1>{}</h1></section>\n",
-        escape_html(&name)
+        "<section id=\"name\" data-member=\"{name}\" data-restart=\"{restart}\"><div>\
+         <h1>{federation}</h1>{}</div><p>{model} · node of <b>{name}</b></p></section>\n",
+        badge(&state)
     );
-    for (index, topic) in status.topics(commands, now).iter().enumerate() {
-        let title = escape_html(topic.title);
-        let _ = writeln!(out, "<section id=\"topic-{index}\"><h2>{title}</h2>\n<dl>");
-        topic.facts.iter().for_each(|fact| add_fact(&mut out, fact));
+    out.push_str("<section id=\"notices\"><dl>");
+    let problems = [state, status.trainer(commands)].into_iter();
+    problems.filter(|it| it.severity > Severity::Good).for_each(|it| add_fact(&mut out, &it));
+    status.proposals.iter().for_each(|it| add_fact(&mut out, &status.proposal(it, commands)));
+    let _ = write!(
+        out,
+        "</dl></section>\n<section id=\"summary\"><progress aria-label=\"progress\" \
+         value=\"{:.4}\"></progress><dl>",
+        status.progress()
+    );
+    status.summary().iter().for_each(|fact| add_fact(&mut out, fact));
+    out.push_str("</dl></section>\n<section id=\"charts\">");
+    out.extend(charts.iter().map(Chart::figure));
+    // The table is focusable, so that arrow keys scroll it.
+    out.push_str(
+        "</section>\n<section id=\"members\"><h2>Members</h2><div class=\"scroll\" role=\"region\" \
+         aria-label=\"Members\" tabindex=\"0\"><table><thead><tr><th>member</th><th>state</th>\
+         <th>recent updates</th><th>stake</th><th>arithmetic</th><th>latency</th></tr></thead>\n",
+    );
+    status.members.iter().for_each(|member| add_member(&mut out, status, member));
+    out.push_str(
+        "</table></div><p class=\"key\"><i class=\"good\"></i> counted <i class=\"critical\"></i> \
+         rejected <i></i> no update</p></section>\n",
+    );
+    let topics = [status.audit_topic(), status.own_topic(), status.reward_topic()];
+    for (Topic { title, facts }, id) in topics.into_iter().zip(["audits", "own", "rewards"]) {
+        let _ = writeln!(out, "<section id=\"{id}\"><h2>{title}</h2><dl>");
+        facts.iter().for_each(|fact| add_fact(&mut out, fact));
         out.push_str("</dl></section>\n");
     }
-    out.push_str("<section id=\"rounds\"><h2>Recent rounds</h2>\n<div class=\"charts\">\n");
-    out.push_str(&loss_chart(status).figure());
-    out.push_str(&timeline::figure(status));
-    out.push_str("</div>\n");
-    add_rounds(&mut out, status);
-    out.push_str("</section>\n");
     out
 }
 
+fn class(severity: Severity) -> &'static str {
+    match severity {
+        Severity::Good => "good",
+        Severity::Waiting => "waiting",
+        Severity::Warning => "warning",
+        Severity::Critical => "critical",
+    }
+}
+
+/// A state in its colour.
+fn badge(state: &Fact) -> String {
+    format!("<span class=\"badge {}\">{}</span>", class(state.severity), escape_html(&state.value))
+}
+
 fn add_fact(out: &mut String, fact: &Fact) {
-    let class = match fact.condition {
-        Condition::Good => "",
-        Condition::Attention => " class=\"attention\"",
-    };
-    let (name, value) = (escape_html(&fact.name), escape_html(&fact.value));
-    let _ = write!(out, "<div{class}><dt>{name}</dt><dd>{value}");
+    let [name, value, detail] = [&fact.name, &fact.value, &fact.detail].map(|it| escape_html(it));
+    let class = class(fact.severity);
+    let _ =
+        write!(out, "<div class=\"{class}\"><dt>{name}</dt><dd>{value} <small>{detail}</small>");
     if let Some(time) = fact.time {
-        let _ = write!(out, " {}", time_element(time));
+        // The script turns it into an age.
+        let [hours, minutes] = [time / 3600 % 24, time / 60 % 60];
+        let _ = write!(out, " <time data-at=\"{time}\">{hours:02}:{minutes:02} UTC</time>");
     }
     if let Some(command) = &fact.command {
         let _ = write!(out, "<code>{}</code>", escape_html(command));
@@ -61,81 +104,85 @@ fn add_fact(out: &mut String, fact: &Fact) {
     out.push_str("</dd></div>\n");
 }
 
-/// A time of day, which the script turns into an age.
-fn time_element(time: u64) -> String {
-    let [hours, minutes, seconds] = [time / 3600 % 24, time / 60 % 60, time % 60];
-    format!("<time data-at=\"{time}\">{hours:02}:{minutes:02}:{seconds:02} UTC</time>")
-}
-
-fn loss_chart(status: &NodeStatus) -> Chart {
-    let series = |name: &str, of: fn(&ExchangeStatus) -> Option<f64>| {
-        let points = status.exchanges.iter().map(|done| {
-            let loss = of(done).unwrap_or(f64::NAN);
-            [done.exchange as f64, loss]
-        });
-        Series { name: name.into(), points: points.collect(), band: Vec::new() }
-    };
-    Chart {
-        title: "Training loss".into(),
-        x: Axis::new("round", Scale::Linear),
-        y: Axis::new("nats per token", Scale::Auto),
-        series: vec![
-            series("all members", |done| done.loss),
-            series("this member", |done| done.own?.loss),
-        ],
-        ..Chart::default()
+fn add_member(out: &mut String, status: &NodeStatus, member: &MemberStatus) {
+    let state = status.member_state(member);
+    let (name, detail) = (escape_html(&member.name), escape_html(&state.detail));
+    let _ = write!(out, "<tr><th>{name}</th><td>{}<small>{detail}</small></td><td>", badge(&state));
+    for done in &status.exchanges[status.exchanges.len().saturating_sub(SHOWN_ROUNDS)..] {
+        let (class, what) = match done.refused.iter().find(|(id, _)| *id == member.id) {
+            _ if done.counted.contains(&member.id) => ("good", "counted".to_owned()),
+            Some((_, why)) => ("critical", escape_html(why)),
+            None => ("", "no update".to_owned()),
+        };
+        let _ = write!(out, "<i class=\"{class}\" title=\"round {}: {what}\"></i>", done.exchange);
     }
-}
-
-fn add_rounds(out: &mut String, status: &NodeStatus) {
-    // Focusable, so that arrow keys scroll it.
-    out.push_str(
-        "<div class=\"scroll\" role=\"region\" aria-label=\"Table of rounds\" \
-         tabindex=\"0\"><table><thead><tr><th>round</th><th>done</th><th>loss</th><th>took</th>\
-         <th>computed</th><th>waited</th><th>counted</th><th>not \
-         counted</th></tr></thead>\n<tbody>",
+    let latency = member.round_trip.map(|seconds| format!("{:.0} ms", 1e3 * seconds));
+    let _ = writeln!(
+        out,
+        "</td><td>{:.0}%</td><td>{}</td><td>{}</td></tr>",
+        100.0 * member.stake_share,
+        escape_html(member.arithmetic.as_deref().unwrap_or("–")),
+        latency.as_deref().unwrap_or("–")
     );
-    let seconds = |seconds: f64| format!("{} s", format_number(seconds, 3));
-    for done in status.exchanges.iter().rev().take(LISTED_ROUNDS) {
-        let counted: Vec<_> = done.counted.iter().map(|id| status.name(id)).collect();
-        let refused = done.refused.iter().map(|(id, why)| format!("{}: {why}", status.name(id)));
-        let refused: Vec<_> = refused.chain(done.skipped.clone()).collect();
-        let number = |text: Option<String>| text.unwrap_or_else(|| "–".into());
-        let _ = write!(out, "<tr><td>{}</td><td>{}</td>", done.exchange, time_element(done.time));
-        for cell in [
-            number(done.loss.map(|loss| format!("{loss:.4}"))),
-            seconds(done.seconds),
-            number(done.own.map(|own| seconds(own.computed_seconds))),
-            number(done.own.map(|own| seconds(own.waited_seconds))),
-            counted.join(", "),
-            refused.join("; "),
-        ] {
-            let _ = write!(out, "<td>{}</td>", escape_html(&cell));
-        }
-        out.push_str("</tr>\n");
-    }
-    out.push_str("</tbody></table></div>\n");
 }
 
-/// Rounds in the table.
-const LISTED_ROUNDS: usize = 20;
+/// The charts of the whole run.
+pub(super) fn charts(curves: &Curves) -> Vec<Chart> {
+    let series = |name: &str, tag: &str| {
+        let points = curves.series.get(tag).map(|it| it.points()).unwrap_or_default();
+        let points = points.into_iter().map(Into::into).collect();
+        Series { name: name.to_owned(), points, band: Vec::new() }
+    };
+    let chart = |title: &str, y: Axis, series| Chart {
+        title: title.to_owned(),
+        x: Axis::new("rounds", Scale::Linear),
+        y,
+        series,
+        max_points: CHART_POINTS,
+        ..Chart::default()
+    };
+    let mut losses = vec![series("training", TRAINING_LOSS), series("held-out", HELDOUT_LOSS)];
+    losses.extend(curves.series.keys().filter_map(|tag| {
+        Some(series(&format!("held-out, {}", tag.strip_prefix(SOURCE_LOSS)?), tag))
+    }));
+    let vertical_lines = curves.marks.iter().map(|it| (it.label.clone(), it.step as f64)).collect();
+    let single =
+        |title, unit, tag| chart(title, Axis::new(unit, Scale::Linear), vec![series("", tag)]);
+    vec![
+        Chart { vertical_lines, ..chart("Loss", Axis::new("cross-entropy", Scale::Auto), losses) },
+        single("Learning rate", "", LEARNING_RATE),
+        single("Throughput", "tokens/s", THROUGHPUT),
+    ]
+}
+
+/// Rounds in the table of members.
+const SHOWN_ROUNDS: usize = 24;
+const CHART_POINTS: usize = 200;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::status::curves::Mark;
     use crate::node::status::example;
+    use crate::plot::DownsampledSeries;
 
     #[test]
     fn names_and_reasons_are_text() {
-        let commands = StartCommands { node: "\"><script>".into(), trainer: "x".into() };
-        let html = page(&example(), &commands, 1_000_004);
+        let commands = StartCommands { node: "\"><script>".into(), ..Default::default() };
+        let (mut curves, mut loss) = (Curves::default(), DownsampledSeries::default());
+        loss.push(1.0, 2.0);
+        curves.series.insert(format!("{SOURCE_LOSS}<script>"), loss);
+        curves.marks.push(Mark { step: 3, label: "<script> lr".into() });
+        let html = page(&sections(&example(), &charts(&curves), &commands, 1_000_004));
         // The script of the page itself is the only one.
         assert_eq!((html.matches("<script").count(), html.matches("<b>far").count()), (1, 0));
-        assert!(html.contains("&lt;script&gt;alert(1)") && html.contains("it is &lt;b&gt;far"));
+        for text in ["&lt;script&gt;alert", "&lt;b&gt;far", "held-out, &lt;", "&gt; lr</li>"] {
+            assert!(html.contains(text), "{text}");
+        }
         // A name that contains the placeholder does not duplicate the sections.
         assert_eq!(html.matches("<h1>").count(), 1);
         assert!(html.ends_with("</html>\n") && !html.contains("NaN"));
-        for part in ["section", "dl", "figure", "svg", "table", "main"] {
+        for part in ["section", "dl", "div", "figure", "svg", "table", "main"] {
             let (open, close) = (format!("<{part}"), format!("</{part}>"));
             assert_eq!(html.matches(&open).count(), html.matches(&close).count(), "{part}");
         }
@@ -143,9 +190,8 @@ mod tests {
 
     #[test]
     fn a_node_without_rounds_has_a_page() {
-        let commands = StartCommands { node: "x".into(), trainer: "x".into() };
         let status = NodeStatus { exchanges: Vec::new(), members: Vec::new(), ..example() };
-        let html = page(&status, &commands, 0);
-        assert!(html.contains("No round is done yet") && !html.contains("NaN"));
+        let html = sections(&status, &charts(&Curves::default()), &StartCommands::default(), 0);
+        assert!(html.contains("nothing to show") && !html.contains("NaN"));
     }
 }

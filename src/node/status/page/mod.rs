@@ -9,7 +9,6 @@
 mod content;
 mod metrics;
 mod routes;
-mod timeline;
 mod writer;
 
 use std::io;
@@ -19,6 +18,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::curves::Curves;
 use crate::http;
 use crate::http::Limits;
 use crate::node::{NodeStatus, StartCommands};
@@ -51,9 +51,13 @@ impl PageServer {
     }
 
     /// Serves requests until the runtime ends.
-    pub(crate) async fn serve(self, status: watch::Receiver<Option<Arc<NodeStatus>>>) {
+    pub(crate) async fn serve(
+        self,
+        status: watch::Receiver<Option<Arc<NodeStatus>>>,
+        curves: watch::Receiver<Curves>,
+    ) {
         let writer = Writer::new(self.continue_text);
-        let site = Arc::new(Site { status, commands: self.commands, writer });
+        let site = Arc::new(Site { status, curves, commands: self.commands, writer });
         let respond = move |request| {
             let site = site.clone();
             async move { site.respond(request).await }
@@ -91,12 +95,12 @@ mod tests {
 
     #[test]
     fn hostile_requests_get_nothing_and_end_nothing() {
-        let commands = StartCommands { node: "x".into(), trainer: "x".into() };
+        let commands = StartCommands::default();
         let echo: ContinueText = Arc::new(|prompt| Ok(format!("{prompt}!")));
         let page = PageServer::bind(([127, 0, 0, 1], 0).into(), commands, echo).unwrap();
         let (address, (tell, status)) = (page.address(), watch::channel(None));
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        runtime.spawn(page.serve(status));
+        runtime.spawn(page.serve(status, watch::channel(Curves::default()).1));
         let request = |line: &str, head: &str, body: &str| {
             format!("{line} HTTP/1.1\r\nHost: {address}\r\n{head}\r\n{body}")
         };

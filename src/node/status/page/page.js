@@ -25,8 +25,8 @@ function showAges() {
   const silence = Date.now() - heard;
   find('gone').hidden = silence < SILENCE_MS;
   find('gone-age').textContent = age(silence / 1000);
-  const name = document.querySelector('h1')?.textContent;
-  document.title = silence < SILENCE_MS ? `${name}: NeuroShard node` : `${name} is not responding`;
+  const name = find('name').dataset.member;
+  document.title = silence < SILENCE_MS ? `${document.querySelector('h1').textContent}: ${name}` : `${name} is not responding`;
 }
 
 // Only what has changed is replaced, so that a selected text stays selected.

@@ -13,11 +13,13 @@ use tokio::time::timeout;
 use super::writer::{Writer, WriterError};
 use super::{content, metrics};
 use crate::http::{is_address, is_same_origin};
+use crate::node::status::curves::Curves;
 use crate::node::status::unix_time;
 use crate::node::{NodeStatus, StartCommands};
 
 pub(super) struct Site {
     pub status: watch::Receiver<Option<Arc<NodeStatus>>>,
+    pub curves: watch::Receiver<Curves>,
     pub commands: StartCommands,
     pub writer: Writer,
 }
@@ -73,13 +75,17 @@ impl Site {
                 "The node is starting. Try again in a moment.\n",
             );
         };
+        let sections = || {
+            let charts = content::charts(&self.curves.borrow());
+            content::sections(&status, &charts, &self.commands, unix_time())
+        };
         let (kind, text) = match path {
             "/status.json" => {
                 ("application/json", serde_json::to_string(&*status).unwrap_or_default())
             }
             "/metrics" => ("text/plain; version=0.0.4; charset=utf-8", metrics::render(&status)),
-            "/now" => (HTML, content::sections(&status, &self.commands, unix_time())),
-            _ => (HTML, content::page(&status, &self.commands, unix_time())),
+            "/now" => (HTML, sections()),
+            _ => (HTML, content::page(&sections())),
         };
         respond(StatusCode::OK, kind, text)
     }

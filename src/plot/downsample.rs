@@ -2,7 +2,7 @@
 
 /// A series with a bounded number of points, each the mean of consecutive values.
 #[derive(Clone, Debug)]
-pub(super) struct DownsampledSeries {
+pub struct DownsampledSeries {
     points: Vec<(f64, f64)>,
     /// The number of values averaged per point.
     each: usize,

@@ -1,0 +1,78 @@
+# Alerts for NeuroShard nodes (docs/MONITORING.md). They expect a scrape job named `neuroshard`.
+# None fires in a healthy federation, even while its trainers are queued for a day.
+groups:
+  - name: neuroshard
+    rules:
+      - alert: NeuroShardNodeDown
+        expr: up{job="neuroshard"} == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The node does not answer. Its log says why it stopped.
+      # The dashboard keeps answering while the event loop hangs.
+      - alert: NeuroShardNodeHung
+        expr: changes(neuroshard_status_time_seconds[5m]) == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The node no longer updates its status. Check its file system, and restart it.
+      - alert: NeuroShardNoConsensus
+        expr: neuroshard_too_few_members == 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: Too little stake is online for consensus. `neuroshard node status` names who is missing.
+      - alert: NeuroShardRoundStalled
+        expr: neuroshard_stalled == 1
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: Enough trainers run, but the round does not close. `neuroshard node status` says what it waits for.
+      - alert: NeuroShardEjected
+        expr: neuroshard_ejected == 1
+        labels: {severity: critical}
+        annotations:
+          summary: This member was slashed and ejected.
+      - alert: NeuroShardAbstaining
+        expr: neuroshard_abstaining == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The node lost its files and still does not vote. `neuroshard node status` has the remedy.
+      - alert: NeuroShardMemberOffline
+        expr: neuroshard_missing_members > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Another member's node is offline. The dashboard shows which.
+      # The trainers that can replay it may just be queued.
+      - alert: NeuroShardArithmeticRefused
+        expr: neuroshard_arithmetic_refused == 1 unless neuroshard_waiting_for_trainers == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: Too few members can replay this member's arithmetic, so its updates do not count.
+      - alert: NeuroShardTrainerAbsent
+        expr: neuroshard_trainer_up == 0 unless neuroshard_finished == 1
+        for: 2d
+        labels: {severity: warning}
+        annotations:
+          summary: This member has had no trainer for two days. Check its batch job.
+      - alert: NeuroShardTooFewTrainers
+        expr: neuroshard_waiting_for_trainers == 1
+        for: 2d
+        labels: {severity: warning}
+        annotations:
+          summary: The federation has had too few trainers for two days.
+      - alert: NeuroShardDispute
+        expr: neuroshard_open_disputes > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: An audit has challenged a span. The jury needs this member's trainer or an auditor job.
+      - alert: NeuroShardHeldoutLossRising
+        expr: neuroshard_heldout_loss > 1.2 * min_over_time(neuroshard_heldout_loss[7d])
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: The held-out loss is 20% above its best of the week. Consider a lower learning rate or a rollback.

@@ -1,0 +1,87 @@
+//! The held-out loss of the federation's outer weights.
+//!
+//! A trainer measures it where it has exactly these weights: at the start of a span, and at the end
+//! of the run. Forward passes change no training state, so replays omit them.
+
+use std::time::{Duration, Instant};
+
+use super::trainer::{Exit, Report};
+use super::{Error, MemberTrainer, SpanEngine, TrainingEvent, from_rank_zero};
+use crate::metrics::{EvalRecord, MetricsRecord};
+use crate::train::{EvalOutcome, evaluate};
+
+impl MemberTrainer<'_> {
+    /// Evaluates at the start of a span, unless that has taken too much time so far. Collective.
+    pub(super) fn evaluate_if_due(
+        &mut self,
+        exchange: u64,
+        report: Report<'_>,
+    ) -> Result<(), Exit> {
+        match is_within_budget(self.evaluating, self.now) {
+            true => self.evaluate(exchange, report),
+            false => Ok(()),
+        }
+    }
+
+    /// Evaluates the final weights, if this process has trained. Returns `false` while the node
+    /// lacks a file for them. Collective.
+    pub(super) fn evaluate_final_weights(&mut self, report: Report<'_>) -> Result<bool, Exit> {
+        let Some((order, plan)) = self.order.clone().zip(self.last_plan.clone()) else {
+            return Ok(true);
+        };
+        if self.engine.setup.genesis.train.eval_sequences == 0 {
+            return Ok(true);
+        }
+        if self.try_reach(order.open, order.snapshot)?.is_none() {
+            return Ok(false);
+        }
+        // The model may have grown since this trainer's last span, beyond its memory.
+        if self.engine.outer.size() == Some(plan.size) {
+            self.engine.prepare(self.setup.peer, self.setup.arithmetic, &plan)?;
+            self.engine.load_outer_weights()?;
+            self.evaluate(order.open, report)?;
+        }
+        Ok(true)
+    }
+
+    /// Evaluates the trainer's weights, which must be the outer ones before `exchange`.
+    fn evaluate(&mut self, exchange: u64, report: Report<'_>) -> Result<(), Exit> {
+        if let Some(record) = self.engine.evaluate(exchange)? {
+            self.evaluating += from_rank_zero(self.engine.world(), || {
+                self.setup.spool.write_evaluation(&[MetricsRecord::Eval(record)])?;
+                Ok(Duration::from_secs_f64(record.seconds()))
+            })?;
+            report(&TrainingEvent::Evaluated(record));
+        }
+        self.observe(report)
+    }
+}
+
+impl SpanEngine<'_> {
+    /// The loss on the federation's held-out data, which is public even for a private member.
+    /// `None` if there is none, or after a stop request. Collective.
+    fn evaluate(&mut self, exchange: u64) -> Result<Option<EvalRecord>, Error> {
+        let (begun, stop, timeout) =
+            (Instant::now(), self.setup.stop, self.setup.timeouts.disk_timeout());
+        let (loader, train) = (self.public_data(), &self.setup.genesis.train);
+        let trainer = self.cluster_mut().inner_mut();
+        trainer.set_timeout(timeout);
+        let mesh = trainer.mesh().clone();
+        let outcome =
+            evaluate(loader, train.eval_sequences, &mesh, stop, &mut |batch| trainer.losses(batch));
+        let EvalOutcome::Done(found) = outcome? else { return Ok(None) };
+        Ok(Some(EvalRecord {
+            step: exchange,
+            loss: found.loss,
+            perplexity: found.perplexity(),
+            eval_tokens: found.tokens,
+            eval_ms: begun.elapsed().as_secs_f64() * 1e3,
+            ..EvalRecord::default()
+        }))
+    }
+}
+
+/// Whether evaluations have taken at most 2% of a trainer's time.
+fn is_within_budget(evaluating: Duration, total: Duration) -> bool {
+    evaluating <= total / 50
+}

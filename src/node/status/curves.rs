@@ -1,0 +1,177 @@
+//! The curves of the whole run. The node logs them in its directory like a run's metrics, with one
+//! step per exchange, so that `report`, `watch` and TensorBoard can read them.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::metrics::{EventFile, MetricsRecord, RunDir, StepLog};
+use crate::plot::DownsampledSeries;
+
+/// The TensorBoard tags of the curves.
+pub(super) const TRAINING_LOSS: &str = "train/loss";
+pub(super) const HELDOUT_LOSS: &str = "eval/loss";
+pub(super) const LEARNING_RATE: &str = "train/learning_rate";
+pub(super) const THROUGHPUT: &str = "speed/tokens_per_s";
+/// Followed by the name of a dataset of a mixture.
+pub(super) const SOURCE_LOSS: &str = "eval_loss/";
+
+/// The log in bounded memory, for the dashboard.
+#[derive(Debug, Default)]
+pub(crate) struct Curves {
+    /// By tag.
+    pub series: BTreeMap<String, DownsampledSeries>,
+    /// The newest marks, in order.
+    pub marks: Vec<Mark>,
+    /// The last evaluation.
+    pub heldout: Option<HeldoutLoss>,
+    /// The losses of the sources, which precede their evaluation.
+    sources: BTreeMap<String, f64>,
+    /// The step of the last exchange: its number plus one.
+    pub last_step: u64,
+}
+
+/// The loss of the outer weights on held-out data, as measured by this member's trainer.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct HeldoutLoss {
+    /// The number of exchanges behind these weights.
+    pub exchanges: u64,
+    /// In nats per token; `None` if it is not finite.
+    pub loss: Option<f64>,
+    /// The same for each dataset of a mixture.
+    pub sources: BTreeMap<String, f64>,
+}
+
+/// An amendment or a rollback: a line that other readers of the log skip.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename = "mark")]
+pub(crate) struct Mark {
+    pub step: u64,
+    pub label: String,
+}
+
+/// Appends to the log. Failures only lose curves, so they do not stop the node.
+pub(super) struct CurveLog {
+    dir: PathBuf,
+    log: Option<StepLog>,
+    /// Created with the first record, so that a restart loop leaves no empty files.
+    events: Option<EventFile>,
+    pub curves: watch::Sender<Curves>,
+}
+
+impl CurveLog {
+    /// Reads the log in a node's directory, and continues it.
+    pub fn open(dir: &Path) -> Self {
+        let (path, mut curves) = (RunDir::new(dir).metrics(), Curves::default());
+        let log = StepLog::resume(&path, u64::MAX).and_then(|log| {
+            for line in BufReader::new(File::open(&path)?).split(b'\n') {
+                let line = line?;
+                match serde_json::from_slice(&line) {
+                    Ok(MetricsRecord::Unknown) | Err(_) => {
+                        serde_json::from_slice(&line).into_iter().for_each(|it| curves.mark(it));
+                    }
+                    Ok(record) => curves.add(&record),
+                }
+            }
+            Ok(log)
+        });
+        let log = log.inspect_err(|error| warn(dir, error)).ok();
+        Self { dir: dir.to_owned(), log, events: None, curves: watch::Sender::new(curves) }
+    }
+
+    pub fn add(&mut self, record: &MetricsRecord) {
+        let first_new = self.curves.borrow().last_step + 1;
+        self.curves.send_modify(|curves| curves.add(record));
+        _ = self.write(record, first_new).inspect_err(|error| warn(&self.dir, error));
+    }
+
+    fn write(&mut self, record: &MetricsRecord, first_new: u64) -> io::Result<()> {
+        self.log.as_mut().map_or(Ok(()), |log| log.append(record))?;
+        let events = match &mut self.events {
+            Some(events) => events,
+            None => self.events.insert(EventFile::create(&self.dir, first_new)?),
+        };
+        let mut scalars = record.scalars();
+        scalars.retain(|(_, value)| value.is_finite());
+        events.append(record.step(), &scalars)
+    }
+
+    pub fn mark(&mut self, step: u64, label: String) {
+        let mark = Mark { step, label };
+        if !self.curves.borrow().marks.contains(&mark) {
+            let written = self.log.as_mut().map_or(Ok(()), |log| log.append(&mark));
+            _ = written.inspect_err(|error| warn(&self.dir, error));
+            self.curves.send_modify(|curves| curves.mark(mark));
+        }
+    }
+}
+
+fn warn(dir: &Path, error: &io::Error) {
+    tracing::warn!("cannot log metrics in {}: {error}", dir.display());
+}
+
+impl Curves {
+    fn add(&mut self, record: &MetricsRecord) {
+        let step = record.step();
+        for (tag, value) in record.scalars().iter().filter(|(_, value)| value.is_finite()) {
+            let (tag, source): (&str, _) = (tag, tag.strip_prefix(SOURCE_LOSS));
+            let has_room = self.series.len() < MAX_SERIES || self.series.contains_key(tag);
+            let is_shown = [TRAINING_LOSS, HELDOUT_LOSS, LEARNING_RATE, THROUGHPUT].contains(&tag);
+            if is_shown || (source.is_some() && has_room) {
+                self.series.entry(tag.to_owned()).or_default().push(step as f64, *value);
+                self.sources.extend(source.map(|name| (name.to_owned(), *value)));
+            }
+        }
+        match record {
+            MetricsRecord::Step(_) => self.last_step = step,
+            MetricsRecord::Eval(eval) => {
+                let loss = Some(eval.loss).filter(|loss| loss.is_finite());
+                let sources = std::mem::take(&mut self.sources);
+                self.heldout = Some(HeldoutLoss { exchanges: step, loss, sources });
+            }
+            _ => {}
+        }
+    }
+
+    fn mark(&mut self, mark: Mark) {
+        self.marks.push(mark);
+        self.marks.drain(..self.marks.len().saturating_sub(MAX_MARKS));
+    }
+}
+
+const MAX_SERIES: usize = 32;
+const MAX_MARKS: usize = 16;
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+    use crate::metrics::{EvalRecord, StepRecord};
+
+    #[test]
+    fn a_long_run_fits_in_memory_and_survives_a_kill() {
+        let dir = tempfile::tempdir().unwrap();
+        let step = |step| MetricsRecord::Step(StepRecord { step, loss: 2.0, ..Default::default() });
+        let mut log = CurveLog::open(dir.path());
+        (1..=5000).for_each(|number| log.add(&step(number)));
+        log.add(&MetricsRecord::Eval(EvalRecord { step: 4990, loss: 3.0, ..Default::default() }));
+        (0..2).for_each(|_| log.mark(4000, "rollback".into()));
+        drop(log);
+        let file = File::options().append(true).open(dir.path().join("metrics.jsonl"));
+        file.unwrap().write_all(b"{\"kind\":\"step\",\"st").unwrap();
+        CurveLog::open(dir.path()).add(&step(5001));
+
+        let log = CurveLog::open(dir.path());
+        let curves = log.curves.borrow();
+        let points = curves.series[TRAINING_LOSS].points();
+        assert_eq!((points.len(), points[0], points[2500]), (2501, (1.5, 2.0), (5001.0, 2.0)));
+        assert_eq!(curves.series[HELDOUT_LOSS].points(), [(4990.0, 3.0)]);
+        assert_eq!(curves.marks, [Mark { step: 4000, label: "rollback".into() }]);
+        assert_eq!((curves.last_step, curves.heldout.as_ref().unwrap().loss), (5001, Some(3.0)));
+    }
+}

@@ -1,0 +1,233 @@
+//! Whether a node is healthy, and what needs its operator's attention.
+
+use std::fs;
+use std::path::Path;
+
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+use serde::{Deserialize, Serialize};
+
+use super::overview::list;
+use crate::node::{Fact, MemberStatus, NodePhase, NodeStatus, RoundWait, Severity, StartCommands};
+use crate::plot::{format_duration, format_si};
+
+/// The verdict of a health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeHealth {
+    /// The node does its part. Training may still be waiting for trainers.
+    Healthy,
+    /// It runs, but cannot take part, or the federation is stuck.
+    Unhealthy,
+    /// It has stopped or crashed, or it hangs.
+    Down,
+}
+
+/// A node's process, so that a crash is noticed at once.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeProcess {
+    pid: i32,
+    /// The boot and the PID namespace in which `pid` is valid; `None` if unknown.
+    namespace: Option<String>,
+}
+
+impl NodeProcess {
+    pub(super) fn current() -> Self {
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
+        let namespace = boot.zip(fs::read_link("/proc/self/ns/pid").ok());
+        let namespace = namespace.map(|(boot, link)| format!("{} {}", boot.trim(), link.display()));
+        Self { pid: std::process::id().cast_signed(), namespace }
+    }
+
+    /// Whether it has certainly exited. Other hosts and containers cannot tell.
+    fn has_exited(&self) -> bool {
+        let is_visible = self.namespace.is_some() && self.namespace == Self::current().namespace;
+        let pid = Pid::from_raw(self.pid.max(0)).filter(|_| is_visible);
+        pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
+    }
+}
+
+impl NodeStatus {
+    /// Whether the node runs and has written its status recently. `now` is Unix time.
+    pub fn is_alive(&self, now: u64) -> bool {
+        self.phase != NodePhase::Stopped
+            && now.saturating_sub(self.time) <= SILENCE_SECONDS
+            && !self.process.has_exited()
+    }
+
+    /// The verdict of a health check at Unix time `now`.
+    pub fn health(&self, now: u64) -> NodeHealth {
+        match self.state(&StartCommands::default(), now).severity {
+            _ if !self.is_alive(now) => NodeHealth::Down,
+            Severity::Critical => NodeHealth::Unhealthy,
+            _ => NodeHealth::Healthy,
+        }
+    }
+
+    /// What the node is doing, or why it is not.
+    pub fn state(&self, commands: &StartCommands, now: u64) -> Fact {
+        let state = |value, severity| Fact::new("phase", value).with_severity(severity);
+        let critical = |value| state(value, Severity::Critical);
+        let is_member = self.members.iter().any(|member| member.id == self.member);
+        let open = self.exchange;
+        match self.phase {
+            NodePhase::Stopped if !is_member => critical("stopped").detail("no longer a member"),
+            NodePhase::Stopped => match &self.failure {
+                Some(why) => critical("failed").detail(why).fix_with(&commands.node),
+                None => critical("stopped").fix_with(&commands.node),
+            },
+            _ if !self.is_alive(now) => {
+                critical("crashed or hung").at(self.time).fix_with(&commands.node)
+            }
+            NodePhase::TooFewMembers => self.explain_halt(critical("no consensus quorum")),
+            NodePhase::Ejected => {
+                let own = self.convictions.iter().rev().find(|it| it.id == self.member);
+                critical("ejected").detail(own.map(|own| own.line()).unwrap_or_default())
+            }
+            NodePhase::Abstaining => critical("abstaining")
+                .detail(ABSTAINING)
+                .fix_with(&format!("{} --vote-at-once", commands.node)),
+            NodePhase::CatchingUp => state("catching up", Severity::Waiting).detail(format!(
+                "with round {open}; {} of a snapshot left to download",
+                format_si(self.missing_snapshot_bytes as f64, "B")
+            )),
+            NodePhase::Auditing => state("auditing", Severity::Good)
+                .detail("training is complete; keep the node running until all spans are paid"),
+            NodePhase::Finished => state("finished", Severity::Good)
+                .detail("`neuroshard node model` writes the model as a run"),
+            NodePhase::Training => match (self.stalled_seconds, self.explain_wait()) {
+                (Some(seconds), why) => critical("stalled")
+                    .detail(format!("no round for {}; {why}", format_duration(seconds as f64))),
+                (None, why) if self.lacks_trainers() => {
+                    state("waiting for trainers", Severity::Waiting).detail(why)
+                }
+                (None, why) => state("training", Severity::Good).detail(why),
+            },
+        }
+    }
+
+    /// Whether the running trainers are too few to close a round.
+    pub fn lacks_trainers(&self) -> bool {
+        matches!(self.wait, RoundWait::Quorum { lacks_trainers: true, .. })
+    }
+
+    fn explain_halt(&self, state: Fact) -> Fact {
+        let absent = self.others().filter(|member| member.route.is_none());
+        let detail = format!(
+            "more than two thirds of the stake must be online and voting; not connected: {}",
+            list(absent.map(|member| member.name.clone()))
+        );
+        if self.others().any(|member| member.route.is_some()) {
+            return state.detail(detail);
+        }
+        let hint = format!("if their nodes run, check that UDP port {} is open", self.port);
+        Fact { command: firewall_command(self.port), ..state.detail(format!("{detail}; {hint}")) }
+    }
+
+    fn explain_wait(&self) -> String {
+        let missing = self.missing.iter().map(|(id, what)| format!("{} ({what})", self.name(id)));
+        let what = match self.wait {
+            RoundWait::History => "a snapshot or the end of a draw window, because the history is \
+                full; nodes with more than a third of the stake must keep up with the outer steps"
+                .to_owned(),
+            RoundWait::Quorum { needed, lacks_trainers: true, .. } => {
+                let idle = self.members.iter().filter(|member| !member.is_training);
+                let idle = list(idle.map(|member| member.name.clone()));
+                format!("more than {:.0}% of the stake; not training: {idle}", 100.0 * needed)
+            }
+            _ => list(missing),
+        };
+        format!("round {} waits for {what}", self.exchange)
+    }
+
+    /// This member's trainer.
+    pub(super) fn trainer(&self, commands: &StartCommands) -> Fact {
+        let trainer = |value| Fact::new("trainer", value);
+        let is_needed = self.wait != RoundWait::Nothing || self.audits.own_pending > 0;
+        if let Some(arithmetic) = &self.refused_arithmetic {
+            return trainer("its updates are refused")
+                .with_severity(Severity::Warning)
+                .detail(format!(
+                    "too few members can replay its arithmetic, {arithmetic}. More than two thirds \
+                     of the stake need a trainer or auditor job on such GPUs or on CPUs; or train \
+                     in bf16, which is far slower on GPUs"
+                ))
+                .fix_with(&format!("{} --set numerics.profile=bf16", commands.trainer));
+        }
+        match (self.has_trainer, is_needed) {
+            (true, _) => trainer("running"),
+            (false, false) => trainer("done"),
+            (false, true) => trainer("not running")
+                .with_severity(Severity::Waiting)
+                .detail("start it, unless its job is queued")
+                .fix_with(&commands.trainer),
+        }
+    }
+
+    /// Whether a validator is offline. Two nodes without open ports never connect, and messages
+    /// between them are relayed, so a missing connection alone does not show that.
+    pub(super) fn is_offline(&self, member: &MemberStatus) -> bool {
+        let is_halted = self.phase == NodePhase::TooFewMembers;
+        let could_connect =
+            member.received_bytes > 0 || self.others().any(|other| other.reached_us.is_some());
+        member.id != self.member
+            && member.stake_share > 0.0
+            && member.route.is_none()
+            && (is_halted || (could_connect && !member.is_training))
+    }
+
+    /// A member's name and state.
+    pub fn member_state(&self, member: &MemberStatus) -> Fact {
+        // Outliers are found only with the outer step, which waits for the next snapshot.
+        let stepped = self.exchanges.iter().rev().find(|done| done.outer_state.is_some());
+        let mut all = self.exchanges.last().into_iter().chain(stepped).flat_map(|it| &it.refused);
+        let refused = all.find(|(id, _)| *id == member.id).map(|(_, why)| why.clone());
+        let (link, error) = match &member.route {
+            _ if member.id == self.member => ("this member", None),
+            Some(_) => ("connected", None),
+            None => ("no direct connection", member.last_error.clone()),
+        };
+        let is_over = self.wait == RoundWait::Nothing;
+        let state = |work: &str| Fact::new(&member.name, format!("{link}, {work}"));
+        let state = if self.is_offline(member) {
+            let severity = if is_over { Severity::Waiting } else { Severity::Critical };
+            Fact::new(&member.name, "offline").with_severity(severity)
+        } else if is_over {
+            state("done")
+        } else if refused.is_some() {
+            state("update rejected").with_severity(Severity::Warning)
+        } else if !member.is_training {
+            state("not training").with_severity(Severity::Waiting)
+        } else if member.is_unaudited {
+            state("training unaudited").with_severity(Severity::Warning)
+        } else {
+            state("training")
+        };
+        let standing = Some(member.standing.clone()).filter(|standing| standing != "votes");
+        let epsilon = member.epsilon.map(|spent| format!("has spent epsilon {spent:.4}"));
+        let notes: Vec<_> = [error, refused, standing, epsilon].into_iter().flatten().collect();
+        state.detail(notes.join("; "))
+    }
+
+    pub(super) fn others(&self) -> impl Iterator<Item = &MemberStatus> {
+        self.members.iter().filter(|member| member.id != self.member)
+    }
+}
+
+/// The command that opens a port in the firewall of this machine, if it has a known one.
+fn firewall_command(port: u16) -> Option<String> {
+    let has = |program: &str| {
+        ["/usr/sbin", "/sbin", "/usr/bin"].iter().any(|dir| Path::new(dir).join(program).exists())
+    };
+    if has("ufw") {
+        return Some(format!("sudo ufw allow {port}/udp"));
+    }
+    has("firewall-cmd").then(|| {
+        format!("sudo firewall-cmd --permanent --add-port={port}/udp && sudo firewall-cmd --reload")
+    })
+}
+
+const ABSTAINING: &str = "its files were lost, so it waits until it cannot vote twice; if the \
+    chain stays halted, --vote-at-once takes that risk";
+/// A node that has written nothing for this long hangs.
+const SILENCE_SECONDS: u64 = 15;

@@ -1,0 +1,281 @@
+//! The status in words, shared by the dashboard and `node status`.
+
+use std::fmt::Display;
+
+use crate::node::{ExchangeStatus, FundsStatus, NodePhase, NodeStatus, ProposalStatus, RoundWait};
+use crate::p2p::SMALL_BLOB_BYTES;
+use crate::plot::{format_duration, format_number, format_si};
+use crate::protocol::{ATOMS_PER_NEURO, Amount};
+
+/// Facts under a heading.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Topic {
+    /// The heading.
+    pub title: &'static str,
+    /// The facts, the most important one first.
+    pub facts: Vec<Fact>,
+}
+
+/// One line of the status.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Fact {
+    /// Its label.
+    pub name: String,
+    /// Its value, in few words.
+    pub value: String,
+    /// An explanation; may be empty.
+    pub detail: String,
+    /// Since when, as Unix time.
+    pub time: Option<u64>,
+    /// Whether it needs attention.
+    pub severity: Severity,
+    /// The command that deals with it.
+    pub command: Option<String>,
+}
+
+/// Whether a fact needs the operator's attention.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// No.
+    #[default]
+    Good,
+    /// Something is waiting, which is normal.
+    Waiting,
+    /// Somebody should have a look.
+    Warning,
+    /// Something is broken.
+    Critical,
+}
+
+/// The commands that a status suggests.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StartCommands {
+    /// Starts the node.
+    pub node: String,
+    /// Starts the trainer.
+    pub trainer: String,
+    /// Backs the proposal whose ID follows.
+    pub vote: String,
+}
+
+impl Fact {
+    pub(super) fn new(name: impl Display, value: impl Display) -> Self {
+        Self { name: name.to_string(), value: value.to_string(), ..Self::default() }
+    }
+
+    pub(super) fn detail(self, detail: impl Display) -> Self {
+        Self { detail: detail.to_string(), ..self }
+    }
+
+    pub(super) fn at(self, time: u64) -> Self {
+        Self { time: Some(time), ..self }
+    }
+
+    pub(super) fn with_severity(self, severity: Severity) -> Self {
+        Self { severity, ..self }
+    }
+
+    pub(super) fn fix_with(self, command: &str) -> Self {
+        Self { command: Some(command.to_owned()), ..self }
+    }
+
+    /// The value with its detail.
+    pub fn text(&self) -> String {
+        let Self { value, detail, .. } = self;
+        if detail.is_empty() { value.clone() } else { format!("{value} ({detail})") }
+    }
+}
+
+impl NodeStatus {
+    /// The whole status in words, most important first. `now` is Unix time.
+    pub fn topics(&self, commands: &StartCommands, now: u64) -> Vec<Topic> {
+        let (is_alive, mut node) = (self.is_alive(now), vec![self.state(commands, now)]);
+        node.extend(is_alive.then(|| self.trainer(commands)));
+        node.extend(self.proposals.iter().map(|it| self.proposal(it, commands)));
+        let members = self.members.iter().map(|member| self.member_state(member)).collect();
+        let title = if is_alive { "Members" } else { "Members, as last seen" };
+        let first = [("Node", node), ("Training", self.summary()), (title, members)];
+        let first = first.into_iter().map(|(title, facts)| Topic { title, facts });
+        first.chain([self.audit_topic(), self.own_topic(), self.reward_topic()]).collect()
+    }
+
+    pub(super) fn proposal(&self, proposal: &ProposalStatus, commands: &StartCommands) -> Fact {
+        let ProposalStatus { id, changes, backers, stake_share } = proposal;
+        let (names, percent) = (list(backers.iter().map(|id| self.name(id))), 100.0 * stake_share);
+        let detail =
+            format!("backed by {names}: {percent:.0}% of the stake; needs over two thirds");
+        let fact = Fact::new("proposal", changes).detail(detail).with_severity(Severity::Waiting);
+        let command = format!("{} {id}", commands.vote);
+        if backers.contains(&self.member) { fact } else { fact.fix_with(&command) }
+    }
+
+    /// Progress, losses, learning rate and throughput.
+    pub(super) fn summary(&self) -> Vec<Fact> {
+        let fact = |name, value: Option<String>| Fact::new(name, value.as_deref().unwrap_or("–"));
+        let [counted, total] =
+            [self.counted_tokens, self.total_tokens].map(|tokens| format_si(tokens as f64, ""));
+        let progress = Fact::new("progress", format!("{:.1}%", 100.0 * self.progress()));
+        let (pace, rounds) = (self.pace(), self.exchange);
+        let rounds = match self.rounds_left() {
+            Some(0) | None => format!("{rounds} rounds done"),
+            Some(left) => format!("round {rounds} of about {}", rounds.saturating_add(left)),
+        };
+        let trained = self.exchanges.iter().rev().find_map(|it| Some((it.exchange, it.loss?)));
+        let median = trained.map(|(round, _)| format!("median of round {round}"));
+        let heldout = self.heldout.as_ref().map(|it| {
+            let sources = it.sources.iter().map(|(name, loss)| format!("; {name} {loss:.4}"));
+            format!("after {} rounds{}", it.exchanges, sources.collect::<String>())
+        });
+        let loss = |loss: Option<f64>| loss.map(|loss| format!("{loss:.4}"));
+        let round_time = pace.map(|it| format!("{} per round", format_duration(it.seconds)));
+        vec![
+            progress.detail(format!("{counted} of {total} tokens")),
+            fact("time left", self.seconds_left().map(format_duration)).detail(rounds),
+            fact("training loss", loss(trained.map(|it| it.1))).detail(median.unwrap_or_default()),
+            fact("held-out loss", loss(self.heldout.as_ref().and_then(|it| it.loss)))
+                .detail(heldout.as_deref().unwrap_or("measured by this member's trainer")),
+            fact("learning rate", self.exchanges.last().map(|done| format!("{:.2e}", done.lr))),
+            fact("throughput", self.throughput().map(|it| format_si(it, "") + " tokens/s"))
+                .detail(round_time.unwrap_or_default()),
+        ]
+    }
+
+    /// The share of the run that is done, from 0 to 1.
+    pub(super) fn progress(&self) -> f64 {
+        1.0 - self.tokens_left() / self.total_tokens.max(1) as f64
+    }
+
+    fn tokens_left(&self) -> f64 {
+        let left = self.total_tokens.saturating_sub(self.counted_tokens);
+        if self.wait == RoundWait::Nothing { 0.0 } else { left as f64 }
+    }
+
+    fn rounds_left(&self) -> Option<u64> {
+        Some((self.tokens_left() / self.pace()?.tokens.max(1.0)).ceil() as u64)
+    }
+
+    fn pace(&self) -> Option<MeanRound> {
+        MeanRound::new(&self.exchanges)
+    }
+
+    /// Recent tokens per second of all members, while they train.
+    pub(super) fn throughput(&self) -> Option<f64> {
+        let is_training = self.phase == NodePhase::Training && self.stalled_seconds.is_none();
+        let pace = self.pace().filter(|_| is_training && !self.lacks_trainers())?;
+        Some(pace.tokens / pace.seconds)
+    }
+
+    /// The remaining time at that throughput.
+    pub(super) fn seconds_left(&self) -> Option<f64> {
+        Some(self.tokens_left() / self.throughput().filter(|speed| *speed > 0.0)?)
+    }
+
+    pub(super) fn audit_topic(&self) -> Topic {
+        let audits = &self.audits;
+        let passed = Fact::new("audits passed", audits.attestations);
+        let passed = passed.detail(format!("{} pending for this member", audits.own_pending));
+        let open = audits.open.iter().map(|audit| {
+            let (author, first) = (self.name(&audit.span.author), audit.span.first);
+            let name = format!("{author}, rounds {first} to {}", audit.end.saturating_sub(1));
+            let fact = Fact::new(name, audit.state(|id| self.name(id)));
+            if audit.challenging.is_empty() { fact } else { fact.with_severity(Severity::Warning) }
+        });
+        let convicted = self.convictions.iter().rev().take(SHOWN_EVENTS);
+        let convicted =
+            convicted.map(|it| Fact::new("convicted", format!("{}, {}", it.name, it.line())));
+        let log = audits.log.iter().rev().take(SHOWN_EVENTS);
+        let log = log.map(|entry| Fact::new(&entry.kind, &entry.text).at(entry.time));
+        let facts = [passed].into_iter().chain(convicted).chain(open).chain(log).collect();
+        Topic { title: "Audits and disputes", facts }
+    }
+
+    pub(super) fn own_topic(&self) -> Topic {
+        let given = &self.contribution;
+        let tokens = format!("{} tokens", format_si(given.tokens as f64, ""));
+        let mut facts = vec![Fact::new("updates counted", given.updates).detail(tokens)];
+        if let Some(own) = self.exchanges.iter().rev().find_map(|done| done.own) {
+            let (computed, waited) = (own.computed_seconds, own.waited_seconds);
+            let share = format!("{:.0}%", 100.0 * computed / (computed + waited).max(1e-3));
+            let [computed, waited] = [computed, waited].map(format_duration);
+            let detail = format!("computed {computed} and waited {waited} in its last round");
+            facts.push(Fact::new("utilization", share).detail(detail));
+        }
+        // Outliers are found only with the next snapshot.
+        let rejected = self.exchanges.iter().rev().take(RECENT_ROUNDS).find_map(|done| {
+            let (_, why) = done.refused.iter().find(|(id, _)| *id == self.member)?;
+            Some(Fact::new("rejected", format!("in round {}", done.exchange)).detail(why))
+        });
+        facts.extend(rejected.map(|fact| fact.with_severity(Severity::Warning)));
+        facts.extend([self.reachability(), Fact::new("block", self.height)]);
+        Topic { title: "This member", facts }
+    }
+
+    fn reachability(&self) -> Fact {
+        let last = self.others().filter_map(|other| Some((other.reached_us?, &other.name))).max();
+        let fact = |value| Fact::new("reachable", value);
+        match last {
+            Some((time, name)) => fact("yes").detail(format!("{name} has connected")).at(time),
+            None if self.contribution.updates == 0 || self.max_update_bytes <= SMALL_BLOB_BYTES => {
+                fact("unknown").detail("no member has had to connect to this node")
+            }
+            None => fact("no").detail(format!(
+                "no member has connected to UDP port {}, so others must relay",
+                self.port
+            )),
+        }
+    }
+
+    pub(super) fn reward_topic(&self) -> Topic {
+        let FundsStatus { stake, deposit, escrowed, balance } = self.funds;
+        let fact = |name, amount| Fact::new(name, format!("{} NEURO", round_amount(amount)));
+        let facts = vec![
+            fact("balance", balance),
+            fact("in escrow", escrowed).detail("paid unless an audit fails"),
+            fact("stake", stake).detail(format!("and a deposit of {}", round_amount(deposit))),
+        ];
+        Topic { title: "Rewards", facts }
+    }
+}
+
+/// The mean of the recent rounds that this node has timed.
+#[derive(Clone, Copy)]
+pub(super) struct MeanRound {
+    pub seconds: f64,
+    tokens: f64,
+}
+
+impl MeanRound {
+    /// Leaves out pauses, such as a day in a batch queue, which say nothing about the next rounds.
+    pub fn new(exchanges: &[ExchangeStatus]) -> Option<Self> {
+        let timed = exchanges.iter().rev().filter(|done| done.is_timed).take(RECENT_ROUNDS);
+        let mut timed: Vec<_> = timed.collect();
+        timed.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
+        let median = timed.get(timed.len().checked_sub(1)? / 2)?.seconds;
+        timed.retain(|done| done.seconds <= PAUSE_FACTOR * median);
+        let mean = |value: fn(&ExchangeStatus) -> f64| {
+            timed.iter().map(|done| value(done)).sum::<f64>() / timed.len() as f64
+        };
+        Some(Self { seconds: mean(|it| it.seconds).max(1e-3), tokens: mean(|it| it.tokens as f64) })
+    }
+}
+
+/// An amount of NEURO with three significant digits.
+pub fn round_amount(amount: Amount) -> String {
+    format_number(amount.0 as f64 / ATOMS_PER_NEURO as f64, 3)
+}
+
+/// Joins the first few names.
+pub(super) fn list(names: impl Iterator<Item = String>) -> String {
+    let names: Vec<_> = names.collect();
+    match names.len() {
+        0 => "nobody".to_owned(),
+        count if count <= SHOWN_NAMES => names.join(", "),
+        count => format!("{} and {} more", names[..SHOWN_NAMES].join(", "), count - SHOWN_NAMES),
+    }
+}
+
+const SHOWN_EVENTS: usize = 4;
+const SHOWN_NAMES: usize = 6;
+const RECENT_ROUNDS: usize = 32;
+/// A round that takes this many times the median includes a pause.
+const PAUSE_FACTOR: f64 = 30.0;

@@ -1,0 +1,104 @@
+//! Tests of the status in words, its health and its log.
+
+use super::log::StatusLog;
+use super::*;
+use crate::node::{Fact, NodeHealth, OpenAudit, Severity, StartCommands};
+use crate::protocol::SpanId;
+
+const NOW: u64 = 1_000_004;
+const NO_TRAINERS: RoundWait =
+    RoundWait::Quorum { ready: 0.5, needed: 0.667, lacks_trainers: true };
+
+fn commands() -> StartCommands {
+    StartCommands {
+        node: "start node".into(),
+        trainer: "start trainer".into(),
+        vote: "vote".into(),
+    }
+}
+
+fn fact(status: &NodeStatus, name: &str) -> Fact {
+    let mut facts = status.topics(&commands(), NOW).into_iter().flat_map(|topic| topic.facts);
+    facts.find(|fact| fact.name == name).unwrap()
+}
+
+#[test]
+fn only_faults_are_unhealthy() {
+    let in_phase = |phase| NodeStatus { phase, ..example() };
+    let queued = NodeStatus { wait: NO_TRAINERS, has_trainer: false, ..example() };
+    for (status, health, words) in [
+        (example(), NodeHealth::Healthy, "training (round 3 waits for david (computing))"),
+        (queued, NodeHealth::Healthy, "more than 67% of the stake; not training: david"),
+        (in_phase(NodePhase::CatchingUp), NodeHealth::Healthy, "catching up"),
+        (in_phase(NodePhase::Finished), NodeHealth::Healthy, "node model"),
+        (in_phase(NodePhase::TooFewMembers), NodeHealth::Unhealthy, "not connected: david"),
+        (in_phase(NodePhase::Abstaining), NodeHealth::Unhealthy, "--vote-at-once"),
+        (in_phase(NodePhase::Ejected), NodeHealth::Unhealthy, "ejected"),
+        (NodeStatus { stalled_seconds: Some(90), ..example() }, NodeHealth::Unhealthy, "1 min 30"),
+        (in_phase(NodePhase::Stopped), NodeHealth::Down, "stopped"),
+        (NodeStatus { time: NOW - 60, ..example() }, NodeHealth::Down, "crashed or hung"),
+    ] {
+        let text = fact(&status, "phase").text();
+        assert!(status.health(NOW) == health && text.contains(words), "{words}: {text}");
+    }
+}
+
+#[test]
+fn the_forecast_ignores_pauses_and_rounds_that_were_not_timed() {
+    let mut status = example();
+    let last = status.exchanges[2].clone();
+    let pause = ExchangeStatus { seconds: 86_400.0, ..last.clone() };
+    status.exchanges.extend([pause, ExchangeStatus { seconds: 0.0, is_timed: false, ..last }]);
+    assert_eq!(fact(&status, "progress").text(), "30.0% (27 k of 90 k tokens)");
+    assert_eq!(fact(&status, "throughput").text(), "4.5 k tokens/s (2 s per round)");
+    assert_eq!(fact(&status, "time left").text(), "14 s (round 3 of about 10)");
+    assert_eq!(fact(&status, "held-out loss").text(), "1.5000 (after 2 rounds; books 1.2500)");
+    status.wait = NO_TRAINERS;
+    assert_eq!(fact(&status, "time left").value, "–");
+}
+
+#[test]
+fn members_and_disputes_are_shown() {
+    let (mut status, id) = (example(), PeerId::from_index);
+    assert_eq!(fact(&status, "david").text(), "offline (the peer is silent)");
+    assert_eq!(fact(&status, "<!-- sections -->").value, "connected, update rejected");
+    // Two nodes without open ports.
+    status.members.iter_mut().for_each(|it| (it.reached_us, it.received_bytes) = (None, 0));
+    assert_eq!(fact(&status, "david").severity, Severity::Waiting);
+
+    let (span, challenging) = (SpanId { first: 0, author: id(4) }, vec![id(3)]);
+    let audit = OpenAudit { span, end: 2, replaying: vec![], attesting: vec![], challenging };
+    status.audits.open.push(audit);
+    let dispute = fact(&status, "david, rounds 0 to 1");
+    assert_eq!(dispute.value, "challenged by <!-- sections -->; awaiting the jury");
+    assert_eq!(dispute.severity, Severity::Warning);
+}
+
+#[test]
+fn a_stall_is_logged_once_then_with_backoff_and_when_it_ends() {
+    let mut log = StatusLog::default();
+    let mut lines = |time, stalled_seconds| {
+        let mut status = NodeStatus { time, stalled_seconds, ..example() };
+        status.members.truncate(2);
+        log.lines(&status, &commands())
+    };
+    assert_eq!((lines(0, None).len(), lines(1, None).len()), (3, 0));
+    let day = (60..=86_400).step_by(60);
+    let times: Vec<_> = day.filter(|time| !lines(*time, Some(*time)).is_empty()).collect();
+    assert_eq!((&times[..5], times.len()), (&[60, 120, 180, 300, 540][..], 13), "{times:?}");
+    let end = lines(86_460, None).concat();
+    assert!(end.starts_with("phase: training, after 1 d 00 h of \"stalled\""), "{end}");
+}
+
+#[test]
+fn a_flapping_peer_cannot_flood_the_log_and_its_departure_is_logged() {
+    let (mut log, mut status, mut count) = (StatusLog::default(), example(), 0);
+    for time in 0..3600 {
+        (status.time, status.members[3].route) = (time, (time % 2 == 0).then(String::new));
+        count +=
+            log.lines(&status, &commands()).iter().filter(|it| it.contains("member d")).count();
+    }
+    assert!((100..200).contains(&count), "{count}");
+    status.members.pop();
+    assert_eq!(log.lines(&status, &commands()), ["member david: no longer in the federation"]);
+}

@@ -1,0 +1,86 @@
+//! Notices when blocks or rounds stop.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::crypto::PeerId;
+
+/// Times what should not take long. `now` is always the time since the node started.
+#[derive(Debug, Default)]
+pub(super) struct Watchdog {
+    /// The height after which a block is being decided, and since when.
+    block: Option<(u64, Duration)>,
+    /// The exchange that should close, and since when.
+    round: Option<(u64, Duration)>,
+    connected: BTreeSet<PeerId>,
+    /// The height when a connection was last lost.
+    lost_at: Option<u64>,
+}
+
+impl Watchdog {
+    /// Whether the block after `height` has been undecided for too long. `None`: the chain is idle.
+    pub fn is_halted(&mut self, height: Option<u64>, pace_factor: u32, now: Duration) -> bool {
+        age(&mut self.block, height, now) > BLOCK_TIMEOUT * pace_factor
+    }
+
+    /// Whether the chain has grown since a connection was last lost, beyond the block that was in
+    /// flight. Then the `connected` members suffice, because they relay for others.
+    pub fn has_survived(&mut self, connected: BTreeSet<PeerId>, height: u64) -> bool {
+        if !connected.is_superset(&self.connected) {
+            self.lost_at = Some(height);
+        }
+        self.connected = connected;
+        !self.connected.is_empty() && self.lost_at.is_none_or(|lost_at| height > lost_at + 1)
+    }
+
+    /// For how long `exchange` has been expected to close, if that is far longer than `usual`.
+    pub fn stall(
+        &mut self,
+        exchange: Option<u64>,
+        usual: Option<Duration>,
+        now: Duration,
+    ) -> Option<Duration> {
+        let limit = usual.map_or(UNKNOWN_ROUND_TIMEOUT, |usual| usual.saturating_mul(STALL_ROUNDS));
+        Some(age(&mut self.round, exchange, now)).filter(|age| *age > limit.max(MIN_ROUND_TIMEOUT))
+    }
+}
+
+/// For how long `value` has been the same; zero for `None`.
+fn age(seen: &mut Option<(u64, Duration)>, value: Option<u64>, now: Duration) -> Duration {
+    *seen = value.map(|value| seen.filter(|(last, _)| *last == value).unwrap_or((value, now)));
+    seen.map_or(Duration::ZERO, |(_, since)| now.saturating_sub(since))
+}
+
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const STALL_ROUNDS: u32 = 5;
+const MIN_ROUND_TIMEOUT: Duration = Duration::from_secs(60);
+/// Until a round has been timed, unless the genesis file plans its duration.
+const UNKNOWN_ROUND_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_time_in_which_progress_is_due_counts() {
+        let (mut watchdog, seconds) = (Watchdog::default(), Duration::from_secs);
+        let mut stall = |exchange, now| watchdog.stall(exchange, Some(seconds(100)), seconds(now));
+        // The trainers are queued for a day in the middle of round 3.
+        let found = [(Some(3), 0), (None, 10), (Some(3), 86_400), (Some(3), 86_900)];
+        assert!(found.into_iter().all(|(exchange, now)| stall(exchange, now).is_none()));
+        assert_eq!((stall(Some(3), 86_901), stall(Some(4), 86_902)), (Some(seconds(501)), None));
+
+        let mut is_halted = |height, now| watchdog.is_halted(height, 1, seconds(now));
+        assert!(!is_halted(None, 0) && !is_halted(Some(7), 1000) && is_halted(Some(7), 1061));
+    }
+
+    #[test]
+    fn blocks_prove_that_messages_are_relayed() {
+        let mut watchdog = Watchdog::default();
+        let mut has_survived = |peers, height| {
+            watchdog.has_survived((0..peers).map(PeerId::from_index).collect(), height)
+        };
+        assert!(!has_survived(0, 5) && has_survived(2, 5));
+        assert!(!has_survived(1, 9) && !has_survived(1, 10) && has_survived(1, 11));
+    }
+}
