@@ -65,7 +65,7 @@ impl MemberTrainer<'_> {
             }
             prepared => prepared?,
         }
-        if self.size.replace(size).is_some_and(|before| before != size) {
+        if self.last_plan.replace(work.plan.clone()).is_some_and(|before| before.size != size) {
             self.choice.reset();
             let parameters = self.engine.cluster().inner().plan().dims.parameters();
             report(&TrainingEvent::Grown { parameters });
@@ -77,6 +77,7 @@ impl MemberTrainer<'_> {
         self.busy_at = self.now;
         let (step, loading) = (work.plan.first_step, self.now - begun);
         report(&TrainingEvent::SpanStarted { exchange: order.open, step, loading });
+        self.evaluate_if_due(order.open, report)?;
         Ok(Some(work))
     }
 
@@ -111,7 +112,11 @@ impl MemberTrainer<'_> {
     }
 
     /// The hash of the state before `exchange`, or `None` while the node lacks a file for it.
-    fn try_reach(&mut self, exchange: u64, snapshot: u64) -> Result<Option<Hash>, Error> {
+    pub(super) fn try_reach(
+        &mut self,
+        exchange: u64,
+        snapshot: u64,
+    ) -> Result<Option<Hash>, Error> {
         match self.engine.reach(exchange, snapshot) {
             Err(Error::History { is_missing: true, .. }) => Ok(None),
             reached => reached,
@@ -195,7 +200,7 @@ impl MemberTrainer<'_> {
             if self.now - self.busy_at >= limit && self.has_audits()? {
                 return Ok(false);
             }
-            self.pause()?;
+            self.pause(report)?;
             self.observe(report)?;
         }
         Ok(false)

@@ -12,6 +12,7 @@ mod ledger;
 mod localnet;
 mod network;
 mod node;
+mod node_status;
 mod proxy;
 mod serve;
 mod simulate;

@@ -9,6 +9,7 @@ use super::private_text::invalid;
 use super::{FederatedJob, FederationError, PrivateText, check_texts, with_local_data};
 use crate::config::RunConfig;
 use crate::crypto::PeerId;
+use crate::data::Loader;
 use crate::genesis::{
     Genesis, arithmetic_id, arithmetic_name, arithmetic_numerics, replayable_arithmetics,
 };
@@ -245,6 +246,10 @@ impl<'a> JobCatalog<'a> {
 impl JobSource for JobCatalog<'_> {
     fn open(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, JobFailure> {
         Ok(self.open_job(spec, sources)?)
+    }
+
+    fn public_data(&self) -> &Loader {
+        &self.public.loader
     }
 }
 
