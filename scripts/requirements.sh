@@ -21,6 +21,42 @@ require_rust() {
   fi
 }
 
+# require_conda_tool PROGRAM PACKAGE...: puts a program on the PATH, from conda-forge if it is missing.
+require_conda_tool() {
+  local prefix
+  prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/$1")
+  PATH=$PATH:$prefix/bin
+  command -v "$1" >/dev/null ||
+    { command -v micromamba >/dev/null && micromamba create -q -y -p "$prefix" -c conda-forge "${@:2}"; }
+}
+
+has_rust_targets() {
+  local triple
+  for triple in "$@"; do [ -d "$(rustc --print target-libdir --target "$triple")" ] || return 1; done
+}
+
+# require_rust_targets TRIPLE...: gets their standard libraries from rustup. Without rustup, conda-forge supplies the
+# compiler too, because a standard library works only with the compiler of its own version.
+require_rust_targets() {
+  has_rust_targets "$@" || timeout 300 rustup target add "$@" 2>/dev/null && return
+  local version=1.94.0 prefix triple packages=()
+  prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/rust")
+  for triple in "$(uname -m)-unknown-linux-gnu" "$@"; do packages+=("rust-std-$triple=$version"); done
+  PATH=$prefix/bin:$PATH
+  [ -x "$prefix/bin/rustc" ] && has_rust_targets "$@" ||
+    micromamba create -q -y -p "$prefix" -c conda-forge --no-deps rust=$version "${packages[@]}"
+}
+
+# share_fatbins DIR TRIPLE...: lets builds for these targets reuse the GPU kernels of the target directory DIR. build.rs
+# keeps them beside the profile's directory, and they do not depend on the host.
+share_fatbins() {
+  local triple
+  for triple in "${@:2}"; do
+    mkdir -p "$1/fatbins" "$CARGO_TARGET_DIR/$triple"
+    ln -sfn "$1/fatbins" "$CARGO_TARGET_DIR/$triple/fatbins"
+  done
+}
+
 # Sets `python` to the one that PEERS_PYTHON names, or to one in target/peers with PyTorch, transformers and the
 # packages that are named.
 require_peers_python() {

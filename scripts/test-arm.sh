@@ -27,30 +27,14 @@ if ! { command -v aarch64-linux-gnu-g++ && command -v qemu-aarch64; } >/dev/null
   install_packages --no-install-recommends "${packages[@]}" >/dev/null || skip "apt install ${packages[*]}"
 fi
 
-has_targets() {
-  local triple
-  for triple in $LINUX $MACOS; do [ -d "$(rustc --print target-libdir --target $triple)" ] || return 1; done
-}
-
-# A standard library works only with the compiler of its own version, so conda-forge supplies both.
-conda_rust() {
-  local version=1.94.0 prefix=$CARGO_TARGET_DIR/rust
-  [ -x "$prefix/bin/rustc" ] || micromamba create -q -y -p "$prefix" -c conda-forge --no-deps \
-    {rust,rust-std-{x86_64-unknown-linux-gnu,$LINUX,$MACOS}}=$version || return
-  PATH=$prefix/bin:$PATH
-}
-
-has_targets || timeout 300 rustup target add $LINUX $MACOS 2>/dev/null || conda_rust ||
-  skip "rustup target add $LINUX $MACOS"
+require_rust_targets $LINUX $MACOS || skip "rustup target add $LINUX $MACOS"
 
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc QEMU_LD_PREFIX=/usr/aarch64-linux-gnu
 export RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/compile-for-checks.sh CARGO_PROFILE_DEV_DEBUG=0
 # The library is compiled as in a release, because that machine code is under test. The dependencies are not.
 AS_RELEASE=(--config=profile.dev.package.neuroshard.{opt-level=3,debug-assertions=false,overflow-checks=false}
   --config=profile.dev.package.neuroshard.{incremental=false,codegen-units=16})
-# build.rs keeps GPU kernels beside the profile's directory, and they do not depend on the host.
-mkdir -p "$native/fatbins" "$CARGO_TARGET_DIR"/{$LINUX,$MACOS}
-for triple in $LINUX $MACOS; do ln -sfn "$native/fatbins" "$CARGO_TARGET_DIR/$triple/fatbins"; done
+share_fatbins "$native" $LINUX $MACOS
 
 work=$(mktemp -d)
 trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$work"' EXIT

@@ -43,11 +43,7 @@ format() {
 
 # Licences and sources of the crates that we use (deny.toml), and with --full their known faults.
 crates() {
-  PATH=$PATH:$target/cargo-deny/bin
-  if ! command -v cargo-deny >/dev/null && command -v micromamba >/dev/null; then
-    micromamba create -q -y -p "$target/cargo-deny" -c conda-forge cargo-deny=0.19 || true
-  fi
-  cargo deny --version >/dev/null 2>&1 ||
+  require_conda_tool cargo-deny cargo-deny=0.19 ||
     { echo "SKIPPED LOUDLY: cargo-deny is not installed (cargo install cargo-deny, or conda-forge)"; return 0; }
   cargo deny --log-level error check licenses bans sources $([ $kind != full ] || echo advisories)
 }
@@ -202,6 +198,7 @@ begin 1 "the guide, block by block" scripts/test-guide.sh
 begin 1 "directories for Hugging Face's transformers" scripts/test-hf.sh "$NEUROSHARD_BIN"
 begin 1 "machine code of the kernels" machine_code
 begin 1 "examples" examples
+begin 1 "workflows and deployment files" scripts/test-deploy.sh
 begin_tests train
 begin_tests ops
 begin_other_tests
