@@ -58,7 +58,10 @@ const Model& model() {
 }
 
 int driver_version() { return stoi(setting("STANDIN_DRIVER", "13000")); }
-uint64_t total_bytes() { return is_dry() ? 1ull << 44 : uint64_t(model().memory_gib) << 30; }
+uint64_t total_bytes() {
+  static const char* limit = getenv("STANDIN_MEMORY");
+  return limit ? atoll(limit) : is_dry() ? 1ull << 44 : uint64_t(model().memory_gib) << 30;
+}
 
 // One for each visible GPU. Never destroyed: other threads may still run at exit.
 std::vector<Context>& contexts() {

@@ -10,6 +10,7 @@
 //   STANDIN_GPUS=1         GPUs in the host; CUDA_VISIBLE_DEVICES selects among them
 //   STANDIN_DRIVER=13000   the driver's CUDA version: 1000 * major + 10 * minor
 //   STANDIN_DRY=1          no kernel runs; memory is unlimited and not allocated, and reads as zeros
+//   STANDIN_MEMORY=BYTES   the memory of each GPU, instead of its model's
 //   STANDIN_CORRUPT=a,b    these kernels flip a bit of their first output
 //   STANDIN_DROP_WAITS=1   cuStreamWaitEvent does nothing
 //   STANDIN_LOG=FILE       appends `loaded KERNEL` and `launched KERNEL`, once for each

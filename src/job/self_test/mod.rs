@@ -1,7 +1,8 @@
 //! Compares a GPU's kernels with the CPU's, bit for bit, before the first use of a GPU model.
 //!
-//! An operation that differs is tried again with its simplest kernels. A pass is cached per GPU
-//! model, driver, build and launch parameters; a failure is not.
+//! An operation that differs or cannot be launched is tried again with its simplest kernels. A pass
+//! is cached per GPU model, driver, build and launch parameters, unless it met an error, which may
+//! be transient. A failure is not.
 
 mod cases;
 
@@ -12,10 +13,10 @@ use crate::backend::cuda::{Cuda, driver, embedded};
 use crate::backend::tuning::{GemmProvider, Launches};
 use crate::backend::{self, Unavailable};
 use crate::bench::equal::{BitComparison, check};
-use crate::bench::{Case, OPERATIONS, tensor_core};
+use crate::bench::{OPERATIONS, tensor_core};
 use crate::crypto::{Domain, Hasher};
 use crate::files;
-use crate::ops::{Kernels, Precision};
+use crate::ops::{Kernels, OpError, Precision};
 
 /// The kernels of `gpu` that match the CPU's. Runs the self-test on `threads` threads unless its
 /// result is cached.
@@ -30,7 +31,7 @@ pub fn verified_kernels(gpu: &Cuda, threads: usize) -> Result<Cuda, Unavailable>
     let mut launches = gpu.launches();
     for op in fallbacks {
         tracing::warn!(
-            "the fastest {op} kernels give wrong results on this GPU, so simpler ones are used; \
+            "the fastest {op} kernels fail the self-test on this GPU, so simpler ones are used; \
              please send us the output of `neuroshard doctor --gpu`"
         );
         launches = launches.with_simplest_kernels(&op);
@@ -50,9 +51,11 @@ pub struct SelfTest {
 #[derive(Debug)]
 struct OperationResult {
     op: &'static str,
-    /// How the default kernels differed from the CPU's, or failed.
+    /// How the default kernels differed from the CPU's.
     mismatches: Vec<String>,
-    /// Whether there were mismatches, but none with the simplest kernels.
+    /// Why the default kernels could not run.
+    error: Option<OpError>,
+    /// Whether only the simplest kernels match.
     has_fallback: bool,
 }
 
@@ -64,12 +67,22 @@ impl SelfTest {
         let launches = Launches { product: GemmProvider::Ours, ..gpu.launches() };
         let test = |op| {
             let compare = |launches| compare(op, &gpu.with_launches(launches), cpu.as_ref());
-            let (mismatches, simplest) = (compare(launches), launches.with_simplest_kernels(op));
-            let has_fallback =
-                !mismatches.is_empty() && simplest != launches && compare(simplest).is_empty();
-            OperationResult { op, mismatches, has_fallback }
+            let (mismatches, error) = match compare(launches) {
+                Ok(mismatches) => (mismatches, None),
+                Err(error @ OpError::Memory { .. }) => return Err(error),
+                Err(error) => (Vec::new(), Some(error)),
+            };
+            let simplest = launches.with_simplest_kernels(op);
+            let is_faulty = error.is_some() || !mismatches.is_empty();
+            let has_fallback = is_faulty && simplest != launches && compare(simplest)?.is_empty();
+            match error {
+                Some(error) if !has_fallback => Err(error),
+                error => Ok(OperationResult { op, mismatches, error, has_fallback }),
+            }
         };
-        let operations = OPERATIONS.iter().map(|(op, ..)| test(op)).collect();
+        let operations =
+            OPERATIONS.iter().map(|(op, ..)| test(op).map_err(|error| interrupted(op, &error)));
+        let operations = operations.collect::<Result<_, _>>()?;
         let result = Self { system: describe_system(gpu), operations, cache: cache_path(gpu) };
         result.save();
         Ok(result)
@@ -108,7 +121,8 @@ impl SelfTest {
     /// Writes the fallbacks of a pass, or the report of a failure. Without a cache, the test only
     /// runs more often.
     fn save(&self) {
-        let Some(path) = &self.cache else { return };
+        let has_error = self.operations.iter().any(|it| it.error.is_some());
+        let Some(path) = self.cache.as_ref().filter(|_| !has_error) else { return };
         let lines = self.fallbacks().map(|op| format!("{op}\n"));
         let text =
             if self.has_passed() { lines.collect::<String>() + PASSED } else { self.to_string() };
@@ -120,42 +134,47 @@ impl SelfTest {
 impl fmt::Display for SelfTest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}\n", self.system)?;
-        for OperationResult { op, mismatches, has_fallback } in &self.operations {
+        for OperationResult { op, mismatches, error, has_fallback } in &self.operations {
             let verdict = match (mismatches.is_empty(), has_fallback) {
-                (true, _) => "matches the CPU",
-                (false, true) => "FALLBACK: only the simplest kernels match the CPU",
+                (true, false) => "matches the CPU",
+                (_, true) => "FALLBACK: only the simplest kernels match the CPU",
                 (false, false) => "FAILED",
             };
             writeln!(f, "{op:<14} {verdict}")?;
             mismatches.iter().try_for_each(|mismatch| writeln!(f, "  {mismatch}"))?;
+            error.iter().try_for_each(|error| writeln!(f, "  could not run: {error}"))?;
         }
         let can = if self.has_passed() { "can" } else { "cannot" };
         writeln!(f, "\nthis GPU {can} train")
     }
 }
 
-/// Describes each case of `op` in which `gpu` differs from `cpu`, or fails.
-fn compare(op: &str, gpu: &Cuda, cpu: &dyn Kernels) -> Vec<String> {
-    let core = gpu.tensor_core();
-    let mismatch = |case: Case| match check(gpu, Some(cpu), &case, 1) {
-        Ok(BitComparison::Equal(_)) => None,
-        Ok(_) => Some(format!("{case:?}: differs")),
-        Err(error) => Some(format!("{case:?}: {error}")),
-    };
-    let mut found: Vec<_> =
-        cases::cases(op, Precision::Tc(core)).into_iter().filter_map(mismatch).collect();
-    if op == "matmul" {
-        match tensor_core::compare((gpu, core), (cpu, core), TENSOR_CORE_OUTPUTS, &mut |_| true) {
-            Ok(classes) => found.extend(classes.into_iter().filter_map(|it| {
-                Some(format!(
-                    "{} sums of {:?} inputs differ: {}",
-                    it.different, it.class, it.first?
-                ))
-            })),
-            Err(error) => found.push(error.to_string()),
+/// Describes each case of `op` in which `gpu` differs from `cpu`.
+fn compare(op: &str, gpu: &Cuda, cpu: &dyn Kernels) -> Result<Vec<String>, OpError> {
+    let (core, mut found) = (gpu.tensor_core(), Vec::new());
+    for case in cases::cases(op, Precision::Tc(core)) {
+        if !matches!(check(gpu, Some(cpu), &case, 1)?, BitComparison::Equal(_)) {
+            found.push(format!("{case:?}: differs"));
         }
     }
-    found
+    if op == "matmul" {
+        let classes =
+            tensor_core::compare((gpu, core), (cpu, core), TENSOR_CORE_OUTPUTS, &mut |_| true)?;
+        found.extend(classes.into_iter().filter_map(|it| {
+            Some(format!("{} sums of {:?} inputs differ: {}", it.different, it.class, it.first?))
+        }));
+    }
+    Ok(found)
+}
+
+/// The error for a test without a verdict.
+fn interrupted(op: &str, error: &OpError) -> Unavailable {
+    let remedy = match error {
+        OpError::Memory { .. } => "free some memory (`nvidia-smi` lists its users) and try again",
+        _ => "try again, or on another GPU; if the error stays, please send it to us",
+    };
+    let reason = format!("the GPU self-test could not run {op}: {error}; {remedy}");
+    Unavailable { key: "device.kind", reason }
 }
 
 /// The GPU model, its driver and this build.

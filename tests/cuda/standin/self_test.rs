@@ -49,5 +49,14 @@ fn a_faulty_kernel_without_a_fallback_stops_the_run_with_a_report() {
     }
 }
 
+#[test]
+fn a_full_gpu_is_not_taken_for_a_faulty_one() {
+    let Some(host) = Host::new("a100", 1) else { return };
+    let phrases = ["self-test could not run", "cannot allocate", "nvidia-smi"];
+    let ran = host.run(&format!("STANDIN_MEMORY=1000 {TRAIN} run {TESTED}"));
+    ran.expect(1, &phrases).without("does not reproduce");
+    assert!(!host.dir.path().join("neuroshard").exists(), "the result is cached");
+}
+
 /// The kernels of benchmarks and of generation.
 const NOT_IN_TRAINING: &[&str] = &["ceiling_", "attention_decode", "attention_append"];
