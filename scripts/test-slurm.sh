@@ -174,7 +174,9 @@ federated() {
     within 20 grep -q " stopped$" "trainer-$job.out" && within 20 is "$job" PENDING && goes_on "$job" &&
     grep -q "training for member from step [1-9]" "trainer-$job.ranks.log" &&
     grep -q "last step is done" "trainer-$job.ranks.log" &&
-    job=$(member_job auditor other) && within 60 ended "$job" && is "$job" COMPLETED &&
+    job=$("$NEUROSHARD" launch slurm --node other --audits-only --name auditor --nodes 2 --tasks-per-node 2 --time 10 \
+      --set parallel.oversubscribe=true | sed -n 's/^submitted job //p') &&
+    within 60 ended "$job" && is "$job" COMPLETED &&
     grep -q "^audit of me, .*: correct" "auditor-$job.ranks.log"
   outcome=$?
   kill "${nodes[@]}"
@@ -201,6 +203,6 @@ check "launch slurm: submitted, the same state" launched
 check "array-sweep.sbatch: a run for each line" swept
 check "resume.sbatch: a chain of jobs ends at the same state" chained
 check "bench.sbatch: 1, 2, 4 ranks, the same state" benched
-check "trainer.sbatch: requeued with a delay when idle, and at once after SIGUSR1; auditor.sbatch replays it" federated
+check "trainer.sbatch: requeued with a delay when idle, and at once after SIGUSR1; a launched auditor replays it" federated
 check "a wrong setting: the job fails with the reason in its output" refused
 summary

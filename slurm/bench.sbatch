@@ -22,7 +22,7 @@
 
 # ---- Settings, from the environment of `sbatch`.
 
-NEUROSHARD=${NEUROSHARD:-target/release/neuroshard}
+NEUROSHARD=${NEUROSHARD:-$(PATH=target/release:$PATH command -v neuroshard || echo neuroshard)}
 # Optimizer steps per run; the speed is the median over the second half.
 STEPS=${STEPS:-20}
 # `pmix`, `pmi2`, or `none` to rendezvous without MPI. Empty: pmix if Slurm supports it and an MPI

@@ -4,8 +4,7 @@
 #     sbatch slurm/train.sbatch --config run.toml
 #     sbatch --nodes=8 --partition=gpu slurm/train.sbatch --set model.preset=125m --set train.steps=20000
 #
-# All arguments are passed to `neuroshard train`. The script works as is from the directory where
-# NeuroShard was built; lines marked ADAPT are site-specific.
+# All arguments are passed to `neuroshard train`. Lines marked ADAPT are site-specific.
 # `neuroshard launch slurm` generates a script like this for a config. See docs/CLUSTERS.md.
 
 # ---- Resources. Options on the `sbatch` command line override these lines.
@@ -36,8 +35,8 @@
 
 # ---- Settings, from the environment of `sbatch`; the defaults usually work.
 
-# The binary. ADAPT: its path on the shared file system, if not built here.
-NEUROSHARD=${NEUROSHARD:-target/release/neuroshard}
+# The binary, on the shared file system: the one built here, else the one on the PATH.
+NEUROSHARD=${NEUROSHARD:-$(PATH=target/release:$PATH command -v neuroshard || echo neuroshard)}
 # The config file, as with `--config FILE`. Empty: a small model on a synthetic language.
 CONFIG=${CONFIG:-}
 # Space-separated config overrides: SETS="train.steps=1000 model.preset=tiny".
@@ -106,7 +105,14 @@ if [[ $given != *" --resume"* && $given != *" --node "* ]]; then
     command+=(--resume-or-start)
   fi
 fi
-[ -z "$CONTAINER" ] || command=(apptainer exec --bind "$PWD" "$CONTAINER" "${command[@]}")
+if [ -n "$CONTAINER" ]; then
+  # The container sees the job's GPUs, this directory, and the absolute paths in the command.
+  container=(apptainer exec ${SLURM_JOB_GPUS:+--nv} --bind "$PWD")
+  for word in "${command[@]}"; do
+    [[ ${word#*=} != /* || ! -e ${word#*=} ]] || container+=(--bind "${word#*=}")
+  done
+  command=("${container[@]}" "$CONTAINER" "${command[@]}")
+fi
 
 # The launcher.
 if [ -z "$LAUNCH" ]; then

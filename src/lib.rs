@@ -51,6 +51,7 @@ pub mod error_chain;
 mod files;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod http;
+mod limits;
 mod nearest;
 mod plot;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]

@@ -15,7 +15,18 @@ use neuroshard::ops::rmsnorm::{GROUP_PARTIALS, GROUP_ROWS};
 
 /// Modules from the bottom up. A module may import those on earlier lines.
 const LAYERS: &[&[&str]] = &[
-    &["crypto", "error_chain", "files", "http", "nearest", "plot", "rng", "tensor", "validation"],
+    &[
+        "crypto",
+        "error_chain",
+        "files",
+        "http",
+        "limits",
+        "nearest",
+        "plot",
+        "rng",
+        "tensor",
+        "validation",
+    ],
     &["codec", "metrics", "ops", "protocol"],
     &["aggregate", "backend", "data", "model", "privacy"],
     &["collective", "optim"],

@@ -16,7 +16,10 @@ pub enum Error {
     #[error("{0} is not a run directory")]
     NotARun(PathBuf),
     /// The receipt log does not exist.
-    #[error("{0} does not exist; train with --receipts to get one")]
+    #[error(
+        "{0} does not exist; train with --receipts to get one. A federation's model has no such \
+         log: `neuroshard audit federation DIR` replays its spans from a node's directory"
+    )]
     NoReceipts(PathBuf),
     /// The receipt log ends with this hash, not the published one.
     #[error("{0}: not the published receipts: their last hash is {1}")]

@@ -5,6 +5,7 @@
 pub mod cpu;
 pub mod cuda;
 pub(crate) mod dynamic_library;
+pub(crate) mod malloc;
 pub mod tuning;
 
 use std::fmt::Display;

@@ -10,7 +10,9 @@ use crate::backend::DeviceKind;
 use crate::backend::cuda::embedded;
 use crate::config::RunConfig;
 use crate::launch::{JobArray, SlurmJob};
-use crate::{launch, parallel};
+use crate::metrics::RunDir;
+use crate::ops::TensorCore;
+use crate::{job, launch, parallel};
 
 /// Supported schedulers.
 #[derive(Debug, clap::Subcommand)]
@@ -30,8 +32,20 @@ pub struct Args {
     /// docs/CONFIG.md lists all keys.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    /// Number of nodes.
-    #[arg(long, value_name = "N", value_parser = count())]
+    /// Submit the trainer of the federation member whose node runs in this directory.
+    #[arg(long, value_name = "DIR", conflicts_with = "array")]
+    node: Option<PathBuf>,
+    /// With --node: submit a job that replays the member's pending audits, and exits.
+    #[arg(long, requires = "node")]
+    audits_only: bool,
+    /// With --node: passed to `train`, which gives up its allocation after waiting this long.
+    #[arg(long, value_name = "SECONDS", requires = "node", conflicts_with = "audits_only")]
+    idle: Option<u64>,
+    /// With --node: passed to `train`, as the dataset of a private member. Can be repeated.
+    #[arg(long, value_name = "NAME=DIR", requires = "node")]
+    private_text: Vec<String>,
+    /// Number of compute nodes.
+    #[arg(long, value_name = "N", default_value = "1", value_parser = count())]
     nodes: usize,
     /// Ranks per node. Use one per GPU, or one per NUMA node without GPUs.
     #[arg(long, value_name = "K", default_value = "1", value_parser = count())]
@@ -72,8 +86,11 @@ pub struct Args {
 /// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let Command::Slurm(args) = command;
-    let config = RunConfig::load(args.config.as_deref(), &args.overrides)?;
-    check_ranks(args, &config, "")?;
+    let config = match &args.node {
+        Some(dir) => super::member_config(dir, args.config.as_deref(), &args.overrides)?,
+        None => RunConfig::load(args.config.as_deref(), &args.overrides)?,
+    };
+    check_run(args, &config, "")?;
     let job_array = args.array.as_deref().map(|file| job_array(args, file)).transpose()?;
     let overrides = [gpu_setting(args, &config)?, args.overrides.clone()].concat();
     let run_dir = config.run.dir;
@@ -89,7 +106,8 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         container: args.container.clone(),
         modules: args.modules.clone(),
         program: std::env::current_exe()?,
-        run_dir: run_dir.clone(),
+        run_dir: args.node.is_none().then(|| run_dir.clone()),
+        flags: member_flags(args)?,
         config: args.config.clone(),
         overrides,
         job_array,
@@ -100,12 +118,25 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         let job = launch::submit(&script)?;
         out.line(format_args!("submitted job {job}"))?;
         let mut commands = vec![("check its status", format!("squeue --jobs {job}"))];
-        if args.array.is_none() {
+        if let Some(dir) = &args.node {
+            let status = command_line(["node", "status", "--dir", &dir.to_string_lossy()]);
+            commands.push(("check the member", status));
+        } else if args.array.is_none() {
             commands.push(("watch it", command_line(["watch", &run_dir.to_string_lossy()])));
         }
         next_commands(out, &commands)?;
     }
     Ok(CommandStatus::Done)
+}
+
+/// The flags of `train` for a federation member's job.
+fn member_flags(args: &Args) -> Result<Vec<String>, Failure> {
+    let Some(dir) = &args.node else { return Ok(Vec::new()) };
+    let mut flags = vec!["--node".to_owned(), std::path::absolute(dir)?.display().to_string()];
+    flags.extend(args.audits_only.then(|| "--audits-only".to_owned()));
+    flags.extend(args.idle.map(|seconds| format!("--idle={seconds}")));
+    flags.extend(args.private_text.iter().flat_map(|text| ["--private-text".into(), text.clone()]));
+    Ok(flags)
 }
 
 /// The device setting for a job that reserves GPUs, so that it fails instead of silently training
@@ -127,9 +158,7 @@ fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> 
     } else if tasks < gpus {
         tracing::warn!("each rank uses one GPU; for all of them, pass --tasks-per-node {gpus}");
     }
-    // A container has its own program.
-    let has_kernels = args.container.is_some() || !embedded::FATBINS.is_empty();
-    if !has_kernels && !args.dry_run {
+    if embedded::FATBINS.is_empty() && !args.dry_run {
         return refuse(
             "this program was built without kernels for GPUs; run scripts/setup-cuda.sh and `cargo \
              build --release`",
@@ -138,18 +167,27 @@ fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> 
     Ok(vec!["device.kind=cuda".into()])
 }
 
-/// Checks that this number of ranks can train the model, before the job waits in a queue. An error
+/// Checks that these ranks and GPUs can train the model, before the job waits in a queue. An error
 /// message starts with `place`.
-fn check_ranks(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure> {
+fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure> {
     let ranks = args.nodes * args.tasks_per_node;
-    // As the ranks will when the run starts.
     let mut config = config.clone();
-    config.fit_to_ranks(ranks);
+    // As the ranks will when the run starts. A federation has fixed its batch shards.
+    if args.node.is_none() {
+        config.fit_to_ranks(ranks);
+    }
     let shards = config.parallel.shards(config.train.batch_sequences);
     parallel::data_parallel_size(ranks, config.parallel.stages, shards).map_err(|why| {
         let (nodes, tasks) = (args.nodes, args.tasks_per_node);
         format!("{place}--nodes {nodes} --tasks-per-node {tasks}: {why}")
     })?;
+    if args.gpus_per_node > 0 {
+        // An existing model keeps its profile if `tc` lacks its heads. All GPUs have the same ones.
+        let is_from_scratch = args.node.is_none() && !RunDir::new(&config.run.dir).has_run();
+        job::choose_arithmetic(&mut config, TensorCore::Hopper, is_from_scratch);
+        job::check_head_dim(config.numerics.precision(), config.model.dims()?.head_dim)
+            .map_err(|why| format!("{place}{why}"))?;
+    }
     Ok(())
 }
 
@@ -172,7 +210,7 @@ fn job_array(args: &Args, file: &Path) -> Result<JobArray, Failure> {
         let overrides: Vec<_> = words.chain(args.overrides.iter().cloned()).collect();
         let config = RunConfig::load(args.config.as_deref(), &overrides)
             .map_err(|error| format!("{place}{error}"))?;
-        check_ranks(args, &config, &place)?;
+        check_run(args, &config, &place)?;
     }
     if lines == 0 {
         return Err(format!("--array: {} is empty; each line is one run", file.display()).into());
@@ -186,9 +224,10 @@ fn count() -> clap::builder::RangedU64ValueParser<usize> {
 }
 
 const EXAMPLE: &str = "\
-Example:
+Examples:
   neuroshard launch slurm --config run.toml --nodes 4 --gpus-per-node 8 --tasks-per-node 8 \\
       --time 12:00:00 --dry-run
+  neuroshard launch slurm --node member --cpus-per-task 8 --time 24:00:00 --dry-run
 docs/CLUSTERS.md is the guide.";
 
 /// No cluster has more hosts, or more ranks on a host.

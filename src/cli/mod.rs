@@ -22,6 +22,7 @@ mod help;
 mod import;
 mod judge;
 mod launch;
+mod limits;
 mod logits;
 mod machine;
 mod model;
@@ -51,6 +52,8 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::{collective, error_chain};
+#[cfg(feature = "federation")]
+use federation::member_config;
 use output::Stdout;
 use warnings::LastLine;
 
@@ -197,6 +200,7 @@ pub fn run() -> ExitCode {
         Command::Train(_) | Command::Data(_) => LastLine::ProgressBar,
         _ => LastLine::Text,
     });
+    limits::adapt();
     if cli.with_parent {
         parent::stop_with_parent();
     }
@@ -244,6 +248,15 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     }
 }
 
+#[cfg(not(feature = "federation"))]
+fn member_config(
+    _dir: &std::path::Path,
+    _file: Option<&std::path::Path>,
+    _overrides: &[String],
+) -> Result<crate::config::RunConfig, Failure> {
+    Err("--node: this program was built without the feature `federation`".into())
+}
+
 /// For commands where [`FAILED`] is a verdict: an error must not look like one.
 fn exit_with_verdict(outcome: Result<CommandStatus, Failure>) -> Result<CommandStatus, Failure> {
     match outcome {
@@ -255,18 +268,18 @@ fn exit_with_verdict(outcome: Result<CommandStatus, Failure>) -> Result<CommandS
     }
 }
 
-/// An error and its causes as text to embed in another message.
-fn error_text(error: &(dyn Error + 'static)) -> String {
-    let text = error_lines(error);
-    text.strip_prefix("error: ").unwrap_or(&text).trim_end().to_owned()
-}
-
 /// An error and its causes, one per line and without repetition, then its troubleshooting page, if
 /// any. Control characters are replaced, since a message may quote a file or another node.
+fn error_text(error: &(dyn Error + 'static)) -> String {
+    let page = troubleshooting::section(error).map_or(String::new(), |at| format!("\n  see {at}"));
+    output::printable(&error_chain::messages(error).join("\n  caused by: ")) + &page
+}
+
+/// An error as it is printed: with the remedy, if the operating system has refused something.
 fn error_lines(error: &(dyn Error + 'static)) -> String {
-    let page = troubleshooting::section(error).map_or(String::new(), |at| format!("  see {at}\n"));
-    let messages = output::printable(&error_chain::messages(error).join("\n  caused by: "));
-    format!("error: {messages}\n{page}")
+    let text = error_text(error);
+    let remedy = limits::remedy(&text).map_or(String::new(), |remedy| format!("  {remedy}\n"));
+    format!("error: {text}\n{remedy}")
 }
 
 /// An error; details are on stderr.

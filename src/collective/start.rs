@@ -13,6 +13,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 use std::{env, fmt, thread};
 
@@ -46,11 +47,29 @@ pub struct ConnectedRanks {
 /// Connects the ranks. Collective. Usually all ranks get the same error. Rank 0 gets it first,
 /// because launchers end a job when its first process fails: so the error is printed once.
 pub fn start(start: &StartOptions) -> Result<ConnectedRanks, Error> {
+    let _warning = warn_of_interactive_step();
     connect_ranks(start).inspect_err(|_| {
         if !is_rank_zero() {
             thread::sleep(DELAY_AFTER_RANK_ZERO);
         }
     })
+}
+
+/// In the shell of `srun --pty`, a command looks like rank 0 of a step whose other ranks nobody
+/// starts. A slow start looks the same, so this only warns, unless the result is dropped in time.
+fn warn_of_interactive_step() -> Option<Sender<()>> {
+    let ranks = launcher::slurm_process(&variable).filter(|it| it.size > 1 && is_rank_zero())?.size;
+    let (connecting, connected) = channel();
+    let warn = move || {
+        if connected.recv_timeout(WARNING_DELAY) == Err(RecvTimeoutError::Timeout) {
+            tracing::warn!(
+                "waiting for the other tasks of this Slurm step of {ranks}. In a shell started by \
+                 `srun --pty`, they never come: pass --ranks 1 (or more) to run in this process, \
+                 or start all tasks with `srun --overlap neuroshard ...`"
+            );
+        }
+    };
+    thread::Builder::new().name("start".into()).spawn(warn).ok().map(|_| connecting)
 }
 
 fn connect_ranks(start: &StartOptions) -> Result<ConnectedRanks, Error> {
@@ -167,6 +186,8 @@ impl fmt::Debug for ConnectedRanks {
     }
 }
 
+/// The tasks of a step usually start within this time.
+const WARNING_DELAY: Duration = Duration::from_secs(4);
 /// Longer than a launcher needs to end a job after one process failed.
 const DELAY_AFTER_RANK_ZERO: Duration = Duration::from_millis(1500);
 

@@ -4,7 +4,7 @@
 //! preparation and one per completed shard. It is removed on an error; after a kill, the next
 //! preparation of the same output picks it up.
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -15,13 +15,13 @@ use super::DataError;
 use super::manifest::{Manifest, ShardEntry, shard_name};
 use super::shard::{Shard, read_bounded};
 use crate::crypto::Hash;
-use crate::files;
+use crate::files::{self, DirLock};
 
 /// The directory, locked by this process.
 pub(super) struct Staging {
     dir: PathBuf,
     /// Held open: its lock keeps others out.
-    _lock: File,
+    lock: DirLock,
 }
 
 /// The journal's first line.
@@ -64,14 +64,8 @@ impl Staging {
         name.push(".partial");
         let dir = out.with_file_name(name);
         fs::create_dir_all(&dir).map_err(DataError::write(&dir))?;
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(dir.join(LOCK));
-        let lock = lock.map_err(DataError::write(&dir))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(DataError::Busy { path: dir }),
-            Err(TryLockError::Error(e)) => return Err(DataError::write(&dir)(e)),
-        }
-        let staging = Self { dir, _lock: lock };
+        let lock = DirLock::take(&dir)?.map_err(|_| DataError::Busy { path: dir.clone() })?;
+        let staging = Self { dir, lock };
         let previous = staging.read_journal(preparation)?;
         if !matches!(previous, PreviousWork::Resumable(..)) {
             staging.clear()?;
@@ -96,8 +90,7 @@ impl Staging {
 
     /// Renames the completed directory to `out`.
     pub fn publish(self, out: &Path) -> Result<(), DataError> {
-        for name in [JOURNAL, LOCK] {
-            let path = self.dir.join(name);
+        for path in [self.dir.join(JOURNAL), self.lock.path().to_owned()] {
             fs::remove_file(&path).map_err(DataError::write(&path))?;
         }
         Ok(files::publish_dir(&self.dir, out)?)
@@ -163,7 +156,7 @@ impl Staging {
         let entries = fs::read_dir(&self.dir).map_err(DataError::write(&self.dir))?;
         for entry in entries {
             let path = entry.map_err(DataError::write(&self.dir))?.path();
-            if path.file_name() != Some(LOCK.as_ref()) {
+            if path.file_name() != self.lock.path().file_name() {
                 fs::remove_file(&path).map_err(DataError::write(&path))?;
             }
         }
@@ -179,5 +172,4 @@ impl Drop for Staging {
 }
 
 const JOURNAL: &str = "journal";
-const LOCK: &str = "lock";
 const MAX_JOURNAL_BYTES: u64 = 512 << 20;

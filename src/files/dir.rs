@@ -1,9 +1,9 @@
 //! Atomic creation, replacement and removal of directories.
 
 use std::ffi::OsString;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use super::{Error, write_new};
@@ -92,6 +92,28 @@ impl Drop for ScratchDir {
 pub fn create_dir(path: &Path, mode: u32) -> Result<(), Error> {
     let mut builder = DirBuilder::new();
     builder.recursive(true).mode(mode).create(path).map_err(Error::new("create", path))
+}
+
+/// Whether `dir` has inherited the setgid bit from a directory in which its whole group can write.
+/// That group could already replace `dir`, so it is trusted with it.
+pub fn is_group_shared(dir: &Path) -> bool {
+    let (Ok(own), Ok(parent)) = (fs::metadata(dir), fs::metadata(dir.join(".."))) else {
+        return false;
+    };
+    let (setgid, sticky) = (0o2000, 0o1000);
+    own.mode() & setgid != 0
+        && own.gid() == parent.gid()
+        && parent.mode() & (setgid | sticky | 0o020) == setgid | 0o020
+}
+
+/// Adds the permission `bits` to a file or directory, unless it has them.
+pub fn grant(path: &Path, bits: u32) -> Result<(), Error> {
+    let mode = fs::symlink_metadata(path).map_err(Error::new("inspect", path))?.mode();
+    if mode & bits == bits {
+        return Ok(());
+    }
+    fs::set_permissions(path, Permissions::from_mode(mode | bits))
+        .map_err(Error::new("share", path))
 }
 
 /// Resolves `path` if it is a valid symlink owned by this user, because a directory cannot be

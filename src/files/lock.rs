@@ -1,79 +1,229 @@
 //! An advisory lock that gives one process at a time the right to modify a directory.
+//!
+//! `flock` alone is not enough: on many cluster file systems it holds only within a host (Lustre
+//! with `localflock`, NFS with `nolock`), or fails. So the lock is also a lease. Its holder
+//! rewrites a counter every second, and a contender takes over only after watching the counter
+//! stand still for [`LEASE`]. No clocks are compared. If both share a working `flock`, it decides
+//! at once.
+//!
+//! The lock is the file `.lock-N` with the highest N. Taking it means creating the next one, which
+//! is atomic on every file system, and needs no write access to another user's file.
 
-use std::fs::{File, OpenOptions, TryLockError};
-use std::io::{Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::thread;
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use super::{Error, NO_LINK};
+use rustix::fs::OFlags;
 
-/// An exclusive lock on a directory, released on drop or when the process exits.
+use super::{Error, NO_LINK, list_names};
+
+/// An exclusive lock on a directory, released on drop or when the process exits. A process that
+/// loses it, because it was suspended while another took over, exits with an error.
 #[derive(Debug)]
 pub struct DirLock {
-    _file: File,
+    file: File,
+    path: PathBuf,
+    /// Dropping the sender ends the thread.
+    renewal: Option<(Sender<()>, JoinHandle<()>)>,
 }
 
 /// Another process holds the lock.
 #[derive(Debug)]
 pub struct Locked {
-    /// The name that it gave.
+    /// Which process, and on which host.
     pub owner: String,
 }
 
 impl DirLock {
-    /// Locks `dir` for `owner`, or returns the current holder. Always succeeds on file systems
-    /// without locking.
-    pub fn take(dir: &Path, owner: &str) -> Result<Result<Self, Locked>, Error> {
-        let path = dir.join(FILE);
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false).custom_flags(NO_LINK);
-        let mut file = options.open(&path).map_err(Error::new("write", &path))?;
-        if let Err(TryLockError::WouldBlock) = file.try_lock() {
-            let mut owner = String::new();
-            // The holder's name is only informative.
-            let _ = file.take(MAX_BYTES).read_to_string(&mut owner);
-            return Ok(Err(Locked { owner: owner.trim().to_owned() }));
-        }
-        // The lock works without the name, for example on a full disk.
-        let _ = file.set_len(0).and_then(|()| file.write_all(owner.as_bytes()));
-        Ok(Ok(Self { _file: file }))
+    /// Locks `dir`, or returns its holder. If that was on another host, this takes a second while
+    /// it lives, and [`LEASE`] after its crash.
+    pub fn take(dir: &Path) -> Result<Result<Self, Locked>, Error> {
+        Self::take_with_lease(dir, LEASE)
     }
 
-    /// Locks `dir` for this process. Another holder may be about to exit, so this calls `notify`
-    /// with its name and waits up to `timeout` before returning it.
+    /// Like [`Self::take`], but the holder may be about to exit, so this calls `notify` with its
+    /// name and waits up to `timeout` before returning it.
     pub fn take_within(
         dir: &Path,
         timeout: Duration,
         notify: impl FnOnce(&str),
     ) -> Result<Result<Self, Locked>, Error> {
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let me = format!("process {} on {host}", std::process::id());
         let (started, mut notify) = (Instant::now(), Some(notify));
         loop {
-            let owner = match Self::take(dir, &me)? {
-                Ok(lock) => return Ok(Ok(lock)),
-                Err(Locked { owner }) if owner.is_empty() => "another process".to_owned(),
-                Err(Locked { owner }) => owner,
-            };
-            if started.elapsed() >= timeout {
-                return Ok(Err(Locked { owner }));
-            }
-            if let Some(notify) = notify.take() {
-                notify(&owner);
+            match Self::take(dir)? {
+                Err(Locked { owner }) if started.elapsed() < timeout => {
+                    notify.take().into_iter().for_each(|notify| notify(&owner));
+                }
+                taken => return Ok(taken),
             }
             thread::sleep(POLL_PERIOD);
         }
     }
+
+    /// The lock file, which outlives the lock.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    fn take_with_lease(dir: &Path, lease: Duration) -> Result<Result<Self, Locked>, Error> {
+        let dir = &std::path::absolute(dir).map_err(Error::new("lock", dir))?;
+        for _ in 0..MAX_ATTEMPTS {
+            let last = generations(dir)?.max();
+            let holder = last.map_or(Ok(None), |last| holder(&lock_path(dir, last), lease));
+            let next = last.map_or(1, |last| last.saturating_add(1));
+            let lock = match holder {
+                Ok(Some(locked)) => return Ok(Err(locked)),
+                Ok(None) => Self::create(dir, next),
+                Err(error) if is_gone(&error) => continue,
+                Err(error) => Err(error),
+            };
+            let lock = match lock {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
+                created => created.map_err(Error::new("write to", dir))?,
+            };
+            // Others may have taken and removed this generation while this process was slow.
+            if generations(dir)?.all(|other| other <= next) {
+                let older = generations(dir)?.filter(|other| *other < next);
+                older.for_each(|other| _ = fs::remove_file(lock_path(dir, other)));
+                return Ok(Ok(lock));
+            }
+        }
+        Ok(Err(Locked { owner: UNKNOWN.into() }))
+    }
+
+    fn create(dir: &Path, generation: u64) -> io::Result<Self> {
+        let path = lock_path(dir, generation);
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path)?;
+        // This waits only for contenders that are looking at the file.
+        let scope = file.lock().ok().and_then(|()| flock_scope(&path)).unwrap_or_default();
+        let record = format!("{:020}\nprocess {} on {}\n{scope}\n", 0, std::process::id(), host());
+        let (stop, stopped) = mpsc::channel();
+        let dir = dir.to_owned();
+        let renew = move || {
+            let mut count = 0;
+            while stopped.recv_timeout(RENEWAL_PERIOD) == Err(RecvTimeoutError::Timeout) {
+                count += 1;
+                renew(&dir, generation, count);
+            }
+        };
+        let written = file.write_all_at(record.as_bytes(), 0);
+        let thread = written.and_then(|()| thread::Builder::new().name("lock".into()).spawn(renew));
+        let thread = thread.inspect_err(|_| _ = fs::remove_file(&path))?;
+        Ok(Self { file, path, renewal: Some((stop, thread)) })
+    }
 }
 
-/// The lock file, which outlives the lock.
-const FILE: &str = ".lock";
+impl Drop for DirLock {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.renewal.take() {
+            drop(stop);
+            _ = thread.join();
+        }
+        // In place, so that it works on a full disk. If it fails, the lease expires.
+        _ = self.file.write_all_at(RELEASED.as_bytes(), 0);
+    }
+}
 
+/// Writes the next count, or ends the process if another has taken over. All writers are
+/// crash-safe, but two at once are not.
+fn renew(dir: &Path, generation: u64, count: u64) {
+    // NFS sends the write when the file is closed.
+    let file = OpenOptions::new().write(true).custom_flags(FLAGS).open(lock_path(dir, generation));
+    let written = file.and_then(|file| file.write_all_at(format!("{count:020}").as_bytes(), 0));
+    if written.is_err() && generations(dir).is_ok_and(|mut all| all.any(|it| it > generation)) {
+        let dir = dir.display();
+        tracing::error!("another process has taken over {dir} while this one was unresponsive");
+        std::process::exit(1);
+    }
+}
+
+/// The live holder of the lock file at `path`, if there is one.
+fn holder(path: &Path, lease: Duration) -> io::Result<Option<Locked>> {
+    let first = read_record(path)?;
+    if first.starts_with(RELEASED) {
+        return Ok(None);
+    }
+    let owner = |record: &str| record.lines().nth(1).unwrap_or(UNKNOWN).to_owned();
+    let file = open(path)?;
+    match file.try_lock_shared() {
+        Err(TryLockError::WouldBlock) => return Ok(Some(Locked { owner: owner(&first) })),
+        Ok(()) if flock_scope(path).is_some_and(|it| first.lines().nth(2) == Some(&it)) => {
+            return Ok(None);
+        }
+        _ => drop(file),
+    }
+    let (started, mut has_warned) = (Instant::now(), false);
+    loop {
+        let is_expired = started.elapsed() >= lease;
+        let record = read_record(path)?;
+        if record != first {
+            return Ok((!record.starts_with(RELEASED)).then(|| Locked { owner: owner(&record) }));
+        } else if is_expired {
+            return Ok(None);
+        } else if !has_warned && started.elapsed() > 3 * RENEWAL_PERIOD {
+            let (path, owner, seconds) = (path.display(), owner(&first), lease.as_secs());
+            tracing::warn!("{path}: {owner} seems to have crashed; its lock ends in {seconds} s");
+            has_warned = true;
+        }
+        thread::sleep(POLL_PERIOD);
+    }
+}
+
+/// Names the kernel and the mount within which the caller's `flock` of `path` holds. `None` if it
+/// has no effect.
+fn flock_scope(path: &Path) -> Option<String> {
+    let file = open(path).ok()?;
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_else(|_| host());
+    let scope = format!("{} {}", boot.trim(), file.metadata().ok()?.dev());
+    matches!(file.try_lock(), Err(TryLockError::WouldBlock)).then_some(scope)
+}
+
+/// The counter, the holder and its [`flock_scope`], a line each. NFS refreshes a file on opening.
+fn read_record(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    open(path)?.take(MAX_BYTES).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Opens a lock file, if possible for writing, which an exclusive `flock` needs on NFS.
+fn open(path: &Path) -> io::Result<File> {
+    let open = |write| OpenOptions::new().read(true).write(write).custom_flags(FLAGS).open(path);
+    open(true).or_else(|_| open(false))
+}
+
+fn generations(dir: &Path) -> Result<impl Iterator<Item = u64>, Error> {
+    Ok(list_names(dir)?.into_iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()))
+}
+
+fn lock_path(dir: &Path, generation: u64) -> PathBuf {
+    dir.join(format!("{PREFIX}{generation}"))
+}
+
+fn is_gone(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle)
+}
+
+fn host() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+const PREFIX: &str = ".lock-";
+/// Overwrites the start of the counter.
+const RELEASED: &str = "released";
+const UNKNOWN: &str = "another process";
+/// Neither follows a link nor waits for a FIFO.
+const FLAGS: i32 = NO_LINK | OFlags::NONBLOCK.bits().cast_signed();
+const RENEWAL_PERIOD: Duration = Duration::from_secs(1);
+/// Longer than a busy network file system stalls, and short enough for a restart.
+const LEASE: Duration = Duration::from_secs(15);
 const POLL_PERIOD: Duration = Duration::from_millis(100);
-
-/// The longest holder name that is read.
+/// An attempt fails only if another contender's has succeeded.
+const MAX_ATTEMPTS: usize = 100;
+/// The longest record that is read.
 const MAX_BYTES: u64 = 1000;
 
 #[cfg(test)]
@@ -83,18 +233,29 @@ mod tests {
     #[test]
     fn a_dir_stays_locked_until_the_guard_drops() {
         let temp = tempfile::tempdir().unwrap();
-        let take = |owner: &str| DirLock::take(temp.path(), owner).unwrap();
-        let first = take("the first of them").unwrap();
-        assert_eq!(take("second").unwrap_err().owner, "the first of them");
+        let take = || DirLock::take(temp.path()).unwrap();
+        let me = format!("process {} on {}", std::process::id(), host());
+        let first = take().unwrap();
+        assert_eq!(take().unwrap_err().owner, me);
+        // As a process on another host sees it.
+        first.file.unlock().unwrap();
+        first.file.write_all_at(b"?", 22 + me.len() as u64).unwrap();
+        assert_eq!(take().unwrap_err().owner, me);
         drop(first);
-        let second = take("second").unwrap();
-        assert_eq!(take("third").unwrap_err().owner, "second");
-        assert!(DirLock::take(&temp.path().join("missing"), "x").is_err());
-        let mut notified = String::new();
-        let notify = |owner: &str| notified = owner.to_owned();
-        let refused = DirLock::take_within(temp.path(), Duration::ZERO, notify).unwrap();
-        assert_eq!((refused.unwrap_err().owner, notified), ("second".to_owned(), String::new()));
-        drop(second);
-        assert!(DirLock::take_within(temp.path(), Duration::ZERO, |_| ()).unwrap().is_ok());
+        let _second = take().unwrap();
+        assert_eq!(list_names(temp.path()).unwrap(), [".lock-2"]);
+        assert!(DirLock::take(&temp.path().join("missing")).is_err());
+    }
+
+    #[test]
+    fn after_a_crash_on_another_host_exactly_one_contender_takes_over() {
+        let (temp, lease) = (tempfile::tempdir().unwrap(), Duration::from_millis(300));
+        fs::write(lock_path(temp.path(), 7), "41\nprocess 1 on other\nanother-boot 1\n").unwrap();
+        let (started, take) = (Instant::now(), || DirLock::take_with_lease(temp.path(), lease));
+        let taken = thread::scope(|scope| {
+            [0; 8].map(|_| scope.spawn(take)).map(|thread| thread.join().unwrap().unwrap())
+        });
+        assert_eq!(taken.iter().flatten().count(), 1);
+        assert!(started.elapsed() >= lease);
     }
 }

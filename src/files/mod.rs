@@ -7,8 +7,9 @@ mod dir;
 mod lock;
 
 pub use dir::{
-    ScratchDir, StagedDir, create_dir, follow_link, is_occupied, list_names, publish_dir,
-    remove_dir, remove_unfinished, replace_dir, retire_dir, sync_dir, unfinished_path,
+    ScratchDir, StagedDir, create_dir, follow_link, grant, is_group_shared, is_occupied,
+    list_names, publish_dir, remove_dir, remove_unfinished, replace_dir, retire_dir, sync_dir,
+    unfinished_path,
 };
 pub use lock::DirLock;
 
@@ -99,7 +100,12 @@ fn open_draft(options: &OpenOptions, draft: &Path, path: &Path) -> Result<File, 
             io::Error::new(io::ErrorKind::InvalidInput, "it exists and is not a regular file");
         return Err(Error::new("write", path)(why));
     }
-    options.open(draft).map_err(Error::new("write", path))
+    let opened = options.open(draft).or_else(|error| match error.kind() {
+        // In a shared directory, another user's crash may have left it.
+        io::ErrorKind::PermissionDenied if fs::remove_file(draft).is_ok() => options.open(draft),
+        _ => Err(error),
+    });
+    opened.map_err(Error::new("write", path))
 }
 
 fn write_draft(
@@ -144,10 +150,10 @@ mod tests {
         let (path, other) = (dir.path().join("a"), dir.path().join("other"));
         fs::write(&other, "precious").unwrap();
         symlink(&other, draft_path(&path)).unwrap();
-        symlink(&other, dir.path().join(".lock")).unwrap();
+        symlink(&other, dir.path().join(".lock-1")).unwrap();
         assert!(replace(&path, b"new").is_err());
         assert!(create_draft(&path).is_err());
-        assert!(DirLock::take(dir.path(), "me").is_err());
+        assert!(DirLock::take(dir.path()).is_err());
         // Their file, which they can read.
         let mut draft = draft_path(&path).into_os_string();
         draft.push(format!("-{}", std::process::id()));

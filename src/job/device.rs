@@ -3,16 +3,17 @@
 use std::sync::Arc;
 
 use super::self_test;
-use crate::backend;
 use crate::backend::cuda::Cuda;
 use crate::ops::Kernels;
+use crate::{backend, limits};
 
 /// Opens the device that `config` names. A GPU must pass its self-test. Hashing uses the same
 /// number of threads.
 pub fn open_device(config: &backend::Config) -> Result<Arc<dyn Kernels>, backend::Unavailable> {
     let kernels = backend::select(config)?;
+    let threads = if config.threads == 0 { limits::default_threads() } else { config.threads };
     // Only the first call in a process sizes the thread pool; later calls fail harmlessly.
-    let _ = rayon::ThreadPoolBuilder::new().num_threads(config.threads).build_global();
+    let _ = rayon::ThreadPoolBuilder::new().num_threads(threads).build_global();
     match Cuda::from_kernels(kernels.as_ref()).filter(|_| config.self_test != Some(false)) {
         Some(gpu) => Ok(Arc::new(self_test::verified_kernels(gpu, config.threads)?)),
         None => Ok(kernels),

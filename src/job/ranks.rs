@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::{Error, open_device};
 use crate::backend::cuda::device::CudaError;
-use crate::backend::cuda::driver::GpuInfo;
+use crate::backend::cuda::driver::{GpuInfo, detect_gpus};
 use crate::backend::{DeviceKind, Unavailable};
 use crate::collective::{
     BindPreference, Binding, Communicator, ConnectedRanks, CpuAssignment, Oversubscription,
@@ -19,7 +19,7 @@ use crate::data::Dataset;
 use crate::ops::Kernels;
 use crate::parallel::{Mesh, Placement};
 use crate::train::Plan;
-use crate::{backend, collective, train};
+use crate::{backend, collective, limits, train};
 
 /// One rank of a job. The default is a job with a single rank.
 ///
@@ -133,7 +133,11 @@ impl Rank {
                 (cpus, all.hosts.local_ranks())
             }
         };
-        let threads = if threads == 0 { cpus.threads } else { threads };
+        let threads = if threads == 0 {
+            limits::fit_threads(cpus.threads, local_ranks.len())
+        } else {
+            threads
+        };
         let device = backend::Config { threads, ..config.device.clone() };
         let gpu = match self.find_gpu(&device, &local_ranks) {
             Err(why) if device.kind != DeviceKind::Cuda => {
@@ -160,6 +164,15 @@ impl Rank {
         let gpu = self.agree(found)?;
         // Indices cannot be compared, because each rank may see other GPUs.
         let assigned = gpu.as_ref().filter(|_| device.index.is_none());
+        if assigned.is_some()
+            && self.world.size() == 1
+            && let Ok(visible @ 2..) = detect_gpus().map(|(_, gpus)| gpus.len())
+        {
+            tracing::warn!(
+                "using 1 of {visible} visible GPUs; for all of them, pass --ranks {visible} or \
+                 start one process per GPU; device.index silences this"
+            );
+        }
         let mut mine = assigned.map_or_else(Vec::new, |gpu| gpu.bus_id.clone().into_bytes());
         mine.resize(BUS_ID_BYTES, 0);
         let mut all = vec![[0; BUS_ID_BYTES]; self.world.size()];
@@ -175,7 +188,7 @@ impl Rank {
         let (me, ranks) = (self.world.rank(), self.world.size());
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let threads = match config.device.threads {
-            0 => (cores / ranks).max(1),
+            0 => limits::fit_threads(cores / ranks, ranks),
             threads => threads,
         };
         if threads * ranks > cores && ranks > 1 && !config.parallel.oversubscribe {

@@ -35,8 +35,10 @@ pub struct SlurmJob {
     pub modules: Vec<String>,
     /// The program.
     pub program: PathBuf,
-    /// Directory of the run.
-    pub run_dir: PathBuf,
+    /// Directory of the run. A federation member's job has none.
+    pub run_dir: Option<PathBuf>,
+    /// More arguments of `neuroshard train`.
+    pub flags: Vec<String>,
     /// The config file.
     pub config: Option<PathBuf>,
     /// Settings that override the config file, each `section.key=value`.
@@ -140,7 +142,7 @@ fn settings(job: &SlurmJob) -> Result<Vec<(&'static str, String)>, Error> {
         // The arguments below contain the config file and its settings.
         ("CONFIG", String::new()),
         ("SETS", String::new()),
-        ("RUN_DIR", utf8("run.dir", &job.run_dir)?),
+        ("RUN_DIR", path("run.dir", &job.run_dir)?),
         ("SWEEP", path("--array", &job_array)?),
         ("MODULES", modules?.join(" ")),
         ("CONTAINER", path("--container", &job.container)?),
@@ -149,13 +151,13 @@ fn settings(job: &SlurmJob) -> Result<Vec<(&'static str, String)>, Error> {
 
 /// The arguments of `neuroshard train`, quoted.
 fn arguments(job: &SlurmJob) -> Result<Vec<String>, Error> {
-    let mut words = Vec::new();
+    let mut words: Vec<_> = job.flags.iter().map(|flag| quote(flag)).collect();
     if let Some(config) = &job.config {
         words.extend(["--config".to_owned(), quote(&utf8("--config", config)?)]);
     }
     for set in &job.overrides {
         // The directory is a setting of the script, because the script looks for checkpoints there.
-        if !set.starts_with("run.dir=") {
+        if job.run_dir.is_none() || !set.starts_with("run.dir=") {
             words.extend(["--set".to_owned(), quote(set)]);
         }
     }
@@ -212,7 +214,8 @@ mod tests {
             container: None,
             modules: vec![],
             program: "neuroshard".into(),
-            run_dir: "runs/a".into(),
+            run_dir: Some("runs/a".into()),
+            flags: vec![],
             config: None,
             overrides: vec![],
             job_array: None,

@@ -15,7 +15,7 @@ use super::chain_file::write_chain;
 use super::runtime::database;
 use super::store::Store;
 use crate::crypto::{Hash, random_bytes};
-use crate::files;
+use crate::files::{self, DirLock};
 use crate::protocol::{Block, CertifiedLedger, Ledger, Refusal, RefusalReason, Transaction};
 
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -52,8 +52,8 @@ impl SubmitResponse {
 
 /// The ledger of the node in `dir`.
 pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
-    match open_store(dir)? {
-        Some(store) => Ok(store.restore()?.ledger),
+    match &open_store(dir)? {
+        Some((store, _lock)) => Ok(store.restore()?.ledger),
         None => {
             let response = ask(dir, &LocalRequest::Ledger)?;
             let bytes = files::read(response.path())?.unwrap_or_default();
@@ -79,8 +79,8 @@ pub fn read_decided_ledger(dir: &Path) -> Result<(Ledger, Block, Vec<u8>), Error
 
 /// Exports the blocks of the node in `dir` to `out`. `genesis` is the text of its genesis file.
 pub fn export_chain(dir: &Path, genesis: &str, out: &Path) -> Result<(), Error> {
-    match open_store(dir)? {
-        Some(store) => write_chain(&store.chain()?, genesis, out),
+    match &open_store(dir)? {
+        Some((store, _lock)) => write_chain(&store.chain()?, genesis, out),
         None => {
             let response = ask(dir, &LocalRequest::Chain)?;
             // `out` may be on another file system.
@@ -110,15 +110,16 @@ pub fn submit_transaction(dir: &Path, transaction: &Transaction) -> Result<Optio
     }
 }
 
-/// The database, or `None` if the node is running.
-fn open_store(dir: &Path) -> Result<Option<Store>, Error> {
+/// The database with the lock of its directory, or `None` if the node is running.
+fn open_store(dir: &Path) -> Result<Option<(Store, DirLock)>, Error> {
     let path = database(dir);
     if !path.exists() {
         return Err(Error::NotStarted);
     }
+    let Ok(lock) = DirLock::take(dir)? else { return Ok(None) };
     match Store::open(&path) {
         Err(Error::InUse { .. }) => Ok(None),
-        opened => opened.map(Some),
+        opened => Ok(Some((opened?, lock))),
     }
 }
 

@@ -11,6 +11,7 @@
 
 mod address_book;
 mod chain_file;
+mod database_file;
 mod directory;
 mod error;
 mod join;

@@ -11,6 +11,7 @@ use borsh::BorshDeserialize;
 use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::Error;
+use super::database_file::open_database;
 use super::request::encode;
 use crate::crypto::Hash;
 use crate::protocol::{Block, CertifiedLedger, Ledger};
@@ -48,7 +49,7 @@ pub struct Restored {
 impl Store {
     /// Opens or creates the database.
     pub fn open(path: &Path) -> Result<Self, Error> {
-        let created = Database::builder().set_cache_size(CACHE_BYTES).create(path);
+        let created = open_database(Database::builder().set_cache_size(CACHE_BYTES), path);
         let database = created.map_err(|source| match source {
             redb::DatabaseError::DatabaseAlreadyOpen => Error::InUse { path: path.to_owned() },
             redb::DatabaseError::Storage(redb::StorageError::Corrupted(what)) => {

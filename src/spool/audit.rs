@@ -2,9 +2,8 @@
 //! job claims one at a time and writes its testimony.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use super::{AUDITS, Error, OWNER_ONLY, Spool, read_json, write_json};
+use super::{AUDITS, Error, Spool, read_json, write_json};
 use crate::files::{self, DirLock};
 use crate::protocol::participant::AuditOrder;
 use crate::protocol::{SpanId, Testimony};
@@ -37,8 +36,9 @@ impl Spool {
     ) -> Result<Option<ClaimedAudit>, Error> {
         for order in self.pending_audits()?.into_iter().filter(accepts) {
             let dir = self.audit_dir(&order.span);
-            files::create_dir(&dir, OWNER_ONLY)?;
-            let lock = match DirLock::take_within(&dir, Duration::ZERO, |_| ()) {
+            // The node, which removes it, may be another user of a shared spool.
+            files::create_dir(&dir, 0o770)?;
+            let lock = match DirLock::take(&dir) {
                 // The node has just withdrawn the audit.
                 Err(_) if !dir.exists() => continue,
                 taken => taken?,

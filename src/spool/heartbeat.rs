@@ -4,6 +4,7 @@
 //! between hosts does not matter. A wrong guess only affects how long the others wait.
 
 use std::fs;
+use std::io::Write;
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
@@ -114,7 +115,8 @@ impl Beat {
     fn write(&mut self, path: &Path) -> Result<(), files::Error> {
         self.count = self.count.wrapping_add(1);
         let (draft, text) = (files::draft_path(path), serde_json::to_vec(self).unwrap_or_default());
-        let written = fs::write(&draft, text).and_then(|()| fs::rename(&draft, path));
+        let written = files::create_draft(path)?.write_all(&text);
+        let written = written.and_then(|()| fs::rename(&draft, path));
         written.map_err(files::Error::new("write", path))
     }
 }

@@ -45,19 +45,27 @@ impl Spool {
     /// The name of the history directory in a spool.
     pub const HISTORY: &str = "history";
 
-    /// Opens or creates the spool in `dir`. Only its owner can access it.
+    /// Opens or creates the spool in `dir`. Only its owner can access a new one.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         files::create_dir(&dir.join(AUDITS), OWNER_ONLY)?;
         let history = History::create(&dir.join(Self::HISTORY))?;
         Ok(Self { dir: dir.to_owned(), history, refreshed: Arc::default() })
     }
 
-    /// Checks that no other user can modify the spool, because the node signs what it finds there.
-    /// Write access to the parent directory would allow replacing the spool.
+    /// Lets the spool's group run trainers. Readers need to write too, to refresh their caches.
+    pub fn share_with_group(&self) -> Result<(), Error> {
+        let own = [self.dir.clone(), self.dir.join(AUDITS), self.history.dir().to_owned()];
+        Ok(own.iter().chain(&self.history.parts()).try_for_each(|dir| files::grant(dir, 0o070))?)
+    }
+
+    /// Checks that no other user can modify the spool, except in a group-shared directory, because
+    /// the node signs what it finds there. Write access to the parent would allow replacing it.
     pub fn check_permissions(&self) -> Result<(), Error> {
         let parent = self.dir.parent().filter(|parent| !parent.as_os_str().is_empty());
         let parent = parent.unwrap_or(Path::new("."));
-        for (path, forbidden, change) in [(parent, 0o022, "go-w"), (&self.dir, 0o077, "go-rwx")] {
+        let (mask, change) =
+            if files::is_group_shared(parent) { (0o007, "o-rwx") } else { (0o077, "go-rwx") };
+        for (path, forbidden, change) in [(parent, 0o022, "go-w"), (&self.dir, mask, change)] {
             let found = fs::metadata(path).map_err(files::Error::new("inspect", path))?;
             if found.mode() & forbidden != 0 {
                 return Err(Error::OpenToOthers { path: path.to_owned(), change });
@@ -136,7 +144,7 @@ fn touch(dir: &Path) {
     let [one, other] = [".reader-0", ".reader-1"].map(|name| dir.join(name));
     // The file has one of the two names. On a local disk nothing depends on it.
     if fs::rename(&one, &other).is_err() && fs::rename(&other, &one).is_err() {
-        _ = File::create(&one);
+        _ = File::create_new(&one);
     }
 }
 
@@ -253,6 +261,6 @@ mod tests {
             fs::set_permissions(&path, before).unwrap();
         }
         let _first = spool.lock(|_| ()).unwrap();
-        assert!(DirLock::take(&spool.dir, "another").unwrap().is_err());
+        assert!(DirLock::take(&spool.dir).unwrap().is_err());
     }
 }

@@ -110,6 +110,28 @@ fn the_script_runs_what_was_asked_for_word_by_word() {
 }
 
 #[test]
+fn a_members_jobs_need_nothing_but_its_directory() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("member").display().to_string();
+    let key = neuroshard(&["node", "key", "--dir", &dir]).ok().stdout;
+    let member = format!("--member=a={}@127.0.0.1:4919", key.trim());
+    neuroshard(&["genesis", "new", &format!("{dir}/genesis.toml"), &member]).ok();
+    let launch = |args: &[&str]| {
+        neuroshard(&[&["launch", "slurm", "--dry-run", "--node", &dir], args].concat())
+    };
+    for flag in ["--idle=0", "--audits-only"] {
+        let script = launch(&[flag, "--container", "image.sif"]).ok().stdout;
+        let variables = [("SLURM_RESTART_COUNT", "1"), ("SLURM_JOB_GPUS", "0")];
+        let (code, words) = run_script(&script, temp.path(), &variables, 0);
+        assert_eq!(code, 0, "{words}");
+        assert!(words.contains(" --nv ") && words.contains(&format!("--bind {dir} image.sif")));
+        let want = ["train", "--set", "device.threads=3", "--node", &dir, flag];
+        assert_eq!(ranks_arguments(temp.path()), want);
+    }
+    launch(&["--nodes", "3"]).refused(1, &["--nodes 3", "shards"]);
+}
+
+#[test]
 fn the_script_does_what_the_shipped_one_does() {
     let ran = neuroshard(&["launch", "slurm", "--nodes", "1", "--dry-run"]).ok();
     let body = |script: &str| script[script.find("# ---- What runs.").unwrap()..].to_owned();
@@ -184,7 +206,11 @@ fn what_cannot_run_is_refused_before_it_is_queued() {
     launch(&["--nodes", "2", "--gpus-per-node", "2", "--tasks-per-node", "4"])
         .refused(1, &["--gpus-per-node 2", "--tasks-per-node 2"]);
     launch(&["--nodes", "0"]).refused(2, &["--nodes"]);
-    launch(&[]).refused(2, &["--nodes"]);
+    let odd_heads = ["--gpus-per-node", "1", "--set", "model.head_dim=96"];
+    launch(&odd_heads).refused(1, &["model.head_dim: 96", "32, 64 and 128"]);
+    launch(&[&odd_heads[..], &["--set", "numerics.profile=bf16"]].concat()).ok();
+    launch(&odd_heads[2..]).ok();
+    launch(&["--node", "/nowhere"]).refused(1, &["/nowhere has no node"]);
     launch(&["--nodes", "2", "--time", "1h"]).refused(1, &["--time", "1h", "2-00"]);
     launch(&["--nodes", "2", "--partition", "a b"]).refused(1, &["--partition", "a b"]);
     launch(&["--nodes", "2", "--account", "x\n#SBATCH --uid=0"]).refused(1, &["--account"]);

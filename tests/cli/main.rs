@@ -19,6 +19,8 @@ mod interrupted;
 mod killed_ranks;
 mod launch;
 mod library;
+#[cfg(target_os = "linux")]
+mod login_nodes;
 mod mistakes;
 mod model_handle;
 mod old_run;
@@ -26,6 +28,9 @@ mod plan;
 mod prepare;
 mod privacy;
 mod process;
+#[allow(dead_code, reason = "the federation's tests use the rest")]
+#[path = "../support/program.rs"]
+mod program;
 mod proxy;
 mod report;
 mod serve;

@@ -35,6 +35,7 @@ pub use level::SimdLevel;
 
 use std::sync::Arc;
 
+use crate::limits;
 use crate::ops::{Kernels, OpError, Precision, host_slice, host_slice_mut};
 use crate::tensor::{DType, Tensor, View, ViewMut};
 
@@ -77,6 +78,7 @@ impl Cpu {
         if threads > MAX_THREADS {
             return Err(CpuError::TooManyThreads(threads));
         }
+        let threads = if threads == 0 { limits::default_threads() } else { threads };
         let pool = rayon::ThreadPoolBuilder::new()
             .num_threads(threads)
             .thread_name(|i| format!("kernel-{i}"))

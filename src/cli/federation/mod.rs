@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub mod bench;
+mod directory;
 mod genesis;
 mod genesis_plan;
 mod genesis_rounds;
@@ -17,7 +18,7 @@ mod train;
 mod train_report;
 
 pub use serve::ServeArgs;
-pub use train::MemberArgs;
+pub use train::{MemberArgs, member_config};
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use clap::Subcommand;
 
-use super::{genesis, join, steer};
+use super::{directory, genesis, join, steer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -139,8 +139,10 @@ const DEFAULT_PORT: u16 = 4919;
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    directory::deny_writes_by_others();
     match (&args.command, &args.dir) {
         (Some(Command::Key { dir }), _) => {
+            directory::create(dir)?;
             out.line(node::load_or_create_key(dir)?.public_key())?;
             Ok(CommandStatus::Done)
         }
@@ -170,7 +172,7 @@ pub fn has_genesis(dir: &Path) -> bool {
 /// The genesis file of the node in `dir`.
 pub fn genesis_of(dir: &Path) -> Result<Genesis, Failure> {
     let path = dir.join(GENESIS_FILE);
-    if !has_genesis(dir) {
+    if !path.try_exists().map_err(files::Error::new("read", &path))? {
         let dir = dir.display();
         return Err(format!(
             "{dir} has no node; start one with `neuroshard node --dir {dir} --genesis FILE`, or \
@@ -258,6 +260,11 @@ fn all_addresses(port: u16) -> SocketAddr {
 
 fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let stop = StopSignal::with_signal_handlers()?;
+    if args.genesis.is_none() && args.join.is_none() {
+        // A mistyped path must not become a directory.
+        genesis_of(dir)?;
+    }
+    let _lock = directory::claim(dir, out)?;
     let Some(genesis) = find_genesis(args, dir, &stop, out)? else {
         return Ok(CommandStatus::Stopped);
     };

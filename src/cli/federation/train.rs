@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use super::directory::{self, AUDITOR, STATE};
 use super::node::{genesis_of, has_genesis};
 use super::train_report::MemberPrinter;
 use crate::cli::output::Stdout;
@@ -79,6 +80,7 @@ impl MemberArgs {
         started: Instant,
         out: &mut Stdout,
     ) -> Result<CommandStatus, Failure> {
+        directory::share_trainer_files(dir);
         let is_idle = !self.audits_only && wait_for_first_start(dir, stop, self.idle(None), out)?;
         // A rank with an error must still meet the others.
         let member = self.open(dir, args, stop, started).map_err(Arc::new);
@@ -142,10 +144,9 @@ impl MemberArgs {
         started: Instant,
     ) -> Result<MemberRun, job::Error> {
         let unusable = |error: Failure| job::Error::invalid("--node", error_text(error.as_ref()));
+        directory::check_trainer_access(dir).map_err(unusable)?;
         let genesis = genesis_of(dir).map_err(unusable)?;
-        let federation = federation_settings(&genesis, &dir.join(STATE));
-        let (name, file) = ("the federation", args.config.as_deref());
-        let mut config = RunConfig::load_over(name, &federation, |_| true, file, &args.overrides)?;
+        let mut config = load_config(&genesis, dir, args.config.as_deref(), &args.overrides)?;
         if self.threads > 0 {
             config.device.threads = self.threads;
         }
@@ -161,6 +162,26 @@ impl MemberArgs {
             started,
         })
     }
+}
+
+/// The settings with which a trainer would start for the node in `dir`.
+pub fn member_config(
+    dir: &Path,
+    file: Option<&Path>,
+    overrides: &[String],
+) -> Result<RunConfig, Failure> {
+    directory::check_trainer_access(dir)?;
+    Ok(load_config(&genesis_of(dir)?, dir, file, overrides)?)
+}
+
+fn load_config(
+    genesis: &Genesis,
+    dir: &Path,
+    file: Option<&Path>,
+    overrides: &[String],
+) -> Result<RunConfig, job::Error> {
+    let federation = federation_settings(genesis, &dir.join(STATE));
+    Ok(RunConfig::load_over("the federation", &federation, |_| true, file, overrides)?)
 }
 
 /// If `dir` has a node's key, waits for that node's first start, so that both can be launched at
@@ -192,10 +213,6 @@ fn wait_for_first_start(
     Ok(false)
 }
 
-/// The trainer's subdirectory of the node's directory.
-const STATE: &str = "trainer";
-/// Where the ranks of an auditor job meet, apart from those of the trainer.
-const AUDITOR: &str = "auditor";
 /// slurm/train.sbatch looks for the first word.
 const IDLE: &str = "idle: nothing to train or audit for too long (--idle); start again later";
 const POLL_PERIOD: Duration = Duration::from_millis(50);

@@ -88,7 +88,7 @@ impl Sales {
         find_payments: FindPayments,
     ) -> Result<Self, SalesError> {
         files::create_dir(dir, 0o700)?;
-        let lock = DirLock::take(dir, "neuroshard serve")?;
+        let lock = DirLock::take(dir)?;
         let lock = lock.map_err(|_| SalesError::InUse(dir.to_owned()))?;
         let path = dir.join("customers.json");
         let book = if let Some(bytes) = files::read(&path)? {

@@ -68,6 +68,13 @@ fn auto_says_why_it_leaves_a_gpu_unused() {
     host.run(TRAIN).expect(0, &["device    cpu"]).without("GPU");
 }
 
+#[test]
+fn a_single_rank_mentions_idle_gpus() {
+    let Some(host) = Host::new("a100", 4) else { return };
+    train_dry(&host, "one").expect(0, &["using 1 of 4 visible GPUs", "--ranks 4"]);
+    train_dry(&host, "chosen --set device.index=2").expect(0, &[]).without("visible GPUs");
+}
+
 /// The stand-in exports only the functions of CUDA 12.0. Timing needs one that 12.8 replaced.
 #[test]
 fn the_oldest_driver_of_the_compilers_major_version_is_enough() {

@@ -358,6 +358,7 @@ fn a_node_refuses_what_is_not_its_own() {
         &["node", "--dir", &dir, listen[0], listen[1]],
         "another node is running in this directory",
     );
+    federation.nodes[0] = None;
     let text = fs::read_to_string(&genesis).unwrap();
     let other = federation.temp.path().join("other.toml").display().to_string();
     fs::write(&other, text.replace("seed = 1", "seed = 2")).unwrap();
