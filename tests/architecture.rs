@@ -21,6 +21,7 @@ const LAYERS: &[&[&str]] = &[
         "error_chain",
         "files",
         "http",
+        "limits",
         "nearest",
         "plot",
         "rng",

@@ -3,6 +3,7 @@
 pub mod audit;
 pub mod bench;
 mod datasets;
+mod directory;
 mod genesis;
 mod genesis_inputs;
 mod genesis_plan;
@@ -21,7 +22,7 @@ mod train;
 mod train_report;
 
 pub use serve::ServeArgs;
-pub use train::MemberArgs;
+pub use train::{MemberArgs, member_config};
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};

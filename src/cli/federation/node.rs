@@ -7,7 +7,7 @@ use std::sync::Arc;
 use clap::Subcommand;
 
 use super::network::{NetworkArgs, print_ports};
-use super::{genesis, join, node_status, steer};
+use super::{directory, genesis, join, node_status, steer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -18,9 +18,7 @@ use crate::history::OuterSetup;
 use crate::job::federation::{
     AgreedModel, FederatedJob, continue_prompt, node_history, with_local_data,
 };
-use crate::node::{
-    ContinueText, MemberList, NetworkOptions, NodeSetup, PageServer, StartCommands,
-};
+use crate::node::{ContinueText, MemberList, NetworkOptions, NodeSetup, PageServer, StartCommands};
 use crate::protocol::replica::Pace;
 use crate::train::StopSignal;
 use crate::{files, node};
@@ -134,8 +132,10 @@ const ARCHIVE_MARKER: &str = "archive";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    directory::deny_writes_by_others();
     match (&args.command, &args.dir) {
         (Some(Command::Key { dir }), _) => {
+            directory::create(dir)?;
             out.line(node::load_or_create_key(dir)?.public_key())?;
             Ok(CommandStatus::Done)
         }
@@ -161,7 +161,7 @@ pub fn has_genesis(dir: &Path) -> bool {
 /// The genesis file of the node in `dir`.
 pub fn genesis_of(dir: &Path) -> Result<Genesis, Failure> {
     let path = dir.join(GENESIS_FILE);
-    if !has_genesis(dir) {
+    if !path.try_exists().map_err(files::Error::new("read", &path))? {
         let dir = dir.display();
         return Err(format!(
             "{dir} has no node; start one with `neuroshard node --dir {dir} --genesis FILE`, or \
@@ -245,6 +245,11 @@ fn find_genesis(
 
 fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let stop = StopSignal::with_signal_handlers()?;
+    if args.genesis.is_none() && args.join.is_none() {
+        // A mistyped path must not become a directory.
+        genesis_of(dir)?;
+    }
+    let _lock = directory::claim(dir, out)?;
     let network = args.network.options(dir)?;
     let Some(genesis) = find_genesis(args, dir, &network, &stop, out)? else {
         return Ok(CommandStatus::Stopped);

@@ -76,8 +76,10 @@ impl Checker {
     pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
         let closed = events.iter().any(|it| matches!(it, LedgerEvent::ExchangeClosed { .. }));
         let closed = world.truth.closed.last().filter(|_| closed);
-        let admitted =
-            world.ledger.members().keys().filter(|id| !before.members().contains_key(id));
+        // A key that has been replaced can join again in the same block, on another seat.
+        let seat = |ledger: &Ledger, id| ledger.members().get(id).map(|member| member.seat);
+        let members = world.ledger.members().keys();
+        let admitted = members.filter(|id| seat(before, id) != seat(&world.ledger, id));
         self.admitted_in.extend(admitted.map(|id| (*id, before.open_exchange())));
         if let Some(closed) = closed {
             check_weights(world, closed);
@@ -97,7 +99,11 @@ impl Checker {
         check_supply(&world.ledger);
         check_ledger_size(world);
         let has_advanced = world.ledger.open_exchange() > before.open_exchange();
-        if has_advanced || (world.ledger.is_finished() && !gone.is_empty()) {
+        // Nodes with slow disks may need many snapshots to reach the final state.
+        let is_snapshot =
+            |it: &_| matches!(it, LedgerEvent::Paid { reason: PayReason::Vote { .. }, .. });
+        let is_settling = !gone.is_empty() || events.iter().any(is_snapshot);
+        if has_advanced || (world.ledger.is_finished() && is_settling) {
             (self.last_progress, self.futile_events) = (world.now, 0);
         }
     }
