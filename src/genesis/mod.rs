@@ -206,8 +206,8 @@ pub struct GenesisMember {
     /// Where its node can be reached: `HOST:PORT` with a host name or an IP address, and
     /// `tcp://HOST:PORT` if it runs a relay there.
     pub addresses: Vec<String>,
-    /// Whether it trains on text of its own, which must not leak. `[privacy]` says how well it is
-    /// protected (docs/PRIVACY.md). Default: `false`.
+    /// Whether it trains on text of its own, which it does not share. With `[privacy]`, its updates
+    /// are differentially private (docs/PRIVACY.md). Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
     /// The names of those members that may have the text of a private member. Only they check its

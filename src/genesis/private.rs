@@ -1,8 +1,8 @@
-//! Members that train on their own data with differential privacy.
+//! Members that train on their own data with or without differential privacy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Genesis, GenesisMember};
+use super::{Admission, Genesis, GenesisMember};
 use crate::crypto::PeerId;
 use crate::validation::ValidationErrors;
 
@@ -42,21 +42,15 @@ impl Genesis {
             let reason = "federation.audit_percent = 0 turns all audits off; leave out one of them";
             errors.push("members.auditors", reason);
         }
-        let Some(GenesisMember { name, .. }) = private.first() else {
-            let reason = "no member is private, so this protects no data; set private = true for \
-                members with their own dataset (members.0.private=true: the first one), or leave \
-                out [privacy]";
-            errors.require(!self.privacy.is_on(), "privacy.epsilon", reason);
-            return errors.into_result();
-        };
-        let reason = format!("set a privacy budget for {name}, such as privacy.epsilon = 8");
-        errors.require(self.privacy.is_on(), "members.private", reason);
+        let reason = "no member is private and none can join, so this protects no data; set \
+            private = true for members with their own dataset (members.0.private=true: the first \
+            one), or leave out [privacy]";
+        let is_useless = private.is_empty() && self.federation.admission == Admission::Closed;
+        errors.require(!(self.privacy.is_on() && is_useless), "privacy.epsilon", reason);
         // The accountant for update noise counts one update per round.
         let is_whole = self.outer.fragments == 1 || self.privacy.update_noise.is_none();
-        let reason = format!(
-            "{name} can add privacy.update_noise only to updates of the whole model; leave out \
-             outer.fragments"
-        );
+        let reason = "privacy.update_noise applies only to updates of the whole model; leave out \
+            outer.fragments";
         errors.require(is_whole, "members.private", reason);
         errors.into_result()
     }
@@ -93,14 +87,15 @@ mod tests {
     #[test]
     fn what_private_members_lack_is_named() {
         type Change = fn(&mut Genesis);
-        let changes: [(&str, Change); 11] = [
+        let changes: [(&str, Change); 10] = [
             ("privacy.update_noise: must be", |g| g.privacy.update_noise = Some(1e300)),
             ("set privacy.update_noise too", |g| g.privacy.update_clip = Some(1.0)),
-            ("members.private: set a privacy budget for m2", |g| g.privacy = Default::default()),
             ("privacy.noise: must be", |g| g.privacy.noise = Some(0.0)),
             ("privacy.clip: must be", |g| g.privacy.clip = Some(0.0)),
             ("turns all audits off", |g| g.federation.audit_percent = 0),
-            ("no member is private", |g| g.members[1].private = false),
+            ("no member is private", |g| {
+                (g.members[1].private, g.federation.admission) = (false, super::Admission::Closed);
+            }),
             ("\"m4\", an auditor of m2, is not a member", |g| {
                 g.members[1].auditors.push("m4".into())
             }),

@@ -58,8 +58,8 @@ impl Genesis {
         }
     }
 
-    /// Private members stop after `train.steps` inner steps. If the others are no quorum, so must
-    /// the run, or a single missed round would leave it waiting forever.
+    /// With differential privacy, private members stop after `train.steps` inner steps. If the
+    /// others are no quorum, so must the run, or a missed round would leave it waiting forever.
     fn max_exchanges(&self) -> Option<u64> {
         let stake = |members: &mut dyn Iterator<Item = &GenesisMember>| {
             members.map(|member| member.stake).fold(0, u64::saturating_add)
@@ -68,7 +68,8 @@ impl Genesis {
         let public = stake(&mut self.members.iter().filter(|member| !member.private));
         let steps = self.train.steps.saturating_mul(self.outer.fragments as u64);
         let exchanges = steps.div_ceil(self.outer.inner_steps.max(1));
-        (!self.byzantine_fraction().is_quorum(public, all)).then_some(exchanges)
+        (self.privacy.is_on() && !self.byzantine_fraction().is_quorum(public, all))
+            .then_some(exchanges)
     }
 
     /// The rounds of the run if every founder reads one batch in every step. Absent members make it
@@ -148,6 +149,8 @@ mod tests {
         assert_eq!((first.max_batches, first.exchange_ms, first.max_exchanges), (1, 0, None));
         let mut private = genesis.clone();
         private.members.iter_mut().for_each(|member| member.private = true);
+        assert_eq!(rules(&private).max_exchanges, None);
+        private.privacy.epsilon = Some(8.0);
         assert_eq!(rules(&private).max_exchanges, Some(20));
 
         genesis.federation.tokens = Some(genesis.tokens_per_batch() as f64 * 90.5);

@@ -4,7 +4,6 @@
 //! [`SpanEngine`] therefore owns the order of everything that is computed. Its callers only supply
 //! inputs, and decide whether to go on.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -51,7 +50,6 @@ pub struct SpanEngine<'a> {
     pub(super) setup: EngineSetup<'a>,
     settings: Settings,
     codec: Arc<dyn Codec>,
-    private_members: BTreeSet<PeerId>,
     pub(super) outer: ShardedOuterState,
     worker: Option<Worker<'a>>,
 }
@@ -94,12 +92,10 @@ pub(super) enum Advance {
 impl<'a> SpanEngine<'a> {
     /// An engine that has loaded nothing yet.
     pub fn new(setup: EngineSetup<'a>) -> Result<Self, Error> {
-        let private = setup.genesis.members.iter().filter(|member| member.private);
         let (history, world) = (setup.history.clone(), setup.world.clone());
         Ok(Self {
             settings: setup.genesis.outer_settings()?,
             codec: setup.genesis.codec.codec()?.into(),
-            private_members: private.map(|member| member.key).collect(),
             outer: ShardedOuterState::new(setup.outer.clone(), history, world),
             worker: None,
             setup,
@@ -108,10 +104,6 @@ impl<'a> SpanEngine<'a> {
 
     pub(super) fn world(&self) -> &dyn Communicator {
         self.setup.world.as_ref()
-    }
-
-    pub(super) fn is_private(&self, member: &PeerId) -> bool {
-        self.private_members.contains(member)
     }
 
     /// This rank's stop request.
@@ -129,9 +121,9 @@ impl<'a> SpanEngine<'a> {
     }
 
     /// The data of the current span, unless that is private.
-    pub(super) fn public_data(&self) -> &'a Loader {
-        let public = self.worker.as_ref().filter(|worker| worker.private.is_none());
-        public.map_or_else(|| self.setup.jobs.public_data(), |worker| worker.loader)
+    pub(super) fn public_data(&self) -> Loader {
+        let public = self.worker.as_ref().filter(|worker| worker.spec.private_member.is_none());
+        public.map_or_else(|| self.setup.jobs.public_data(), |worker| &worker.loader).clone()
     }
 
     pub(super) fn cluster_mut(&mut self) -> &mut Cluster {
@@ -164,11 +156,10 @@ impl<'a> SpanEngine<'a> {
     /// Sets up the trainer for a span, unless the previous one's will do. Collective.
     pub(super) fn prepare(
         &mut self,
-        author: PeerId,
+        private_member: Option<PeerId>,
         arithmetic: ArithmeticId,
         plan: &ExchangePlan,
     ) -> Result<(), Error> {
-        let private_member = self.is_private(&author).then_some(author);
         let spec = JobSpec { size: plan.size, arithmetic, private_member };
         if self.worker.as_ref().is_some_and(|it| it.spec == spec && it.sources == plan.sources) {
             return Ok(());
@@ -334,10 +325,11 @@ impl Worker<'_> {
     /// What the receipt says. Steps that were not taken repeat the last loss.
     fn result(&self, run: &ExchangeRun, update: BlobRef) -> WorkResult {
         let plan = &run.work.plan;
-        if let Some(private) = self.private {
+        if self.spec.private_member.is_some() {
             // An upper bound, as if the member had taken every step of the run so far.
             let steps = plan.first_step + plan.steps;
-            let epsilon_millionths = Some((private.epsilon_after(steps) * 1e6).ceil() as u64);
+            let epsilon_millionths =
+                self.private.map(|private| (private.epsilon_after(steps) * 1e6).ceil() as u64);
             // A private step's loss and gradient norms would reveal more than the budget covers.
             return WorkResult {
                 update,

@@ -11,6 +11,12 @@ use crate::{collective, diloco, files, spool, train};
 /// Why a member's trainer stops.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// An amendment has made the member private.
+    #[error("this member trains on private text now; restart with --private-text {name}=DIR")]
+    BecamePrivate {
+        /// Its name.
+        name: String,
+    },
     /// A private member or its auditor was given a different dataset or secret than before.
     #[error(
         "{}: it belongs to another text or another secret; a private member must keep both, \

@@ -37,7 +37,7 @@ impl MemberTrainer<'_> {
         }
         // The model may have grown since this trainer's last span, beyond its memory.
         if self.engine.outer.size() == Some(plan.size) {
-            self.engine.prepare(self.setup.peer, self.setup.arithmetic, &plan)?;
+            self.engine.prepare(self.setup.private_member(), self.setup.arithmetic, &plan)?;
             self.engine.load_outer_weights()?;
             self.evaluate(order.open, report)?;
         }
@@ -67,8 +67,9 @@ impl SpanEngine<'_> {
         let trainer = self.cluster_mut().inner_mut();
         trainer.set_timeout(timeout);
         let mesh = trainer.mesh().clone();
-        let outcome =
-            evaluate(loader, train.eval_sequences, &mesh, stop, &mut |batch| trainer.losses(batch));
+        let outcome = evaluate(&loader, train.eval_sequences, &mesh, stop, &mut |batch| {
+            trainer.losses(batch)
+        });
         let EvalOutcome::Done(found) = outcome? else { return Ok(None) };
         Ok(Some(EvalRecord {
             step: exchange,

@@ -43,14 +43,18 @@ impl SpanEngine<'_> {
         if order.end <= span.first || order.snapshot > span.first {
             return Err(Error::NoSuchSpan { span, exchange: span.first });
         }
-        let mut previous = None;
+        let (mut previous, mut is_private) = (None, false);
         for exchange in span.first..order.end {
             if !from_rank_zero(self.world(), || Ok(proceed(exchange)))? {
                 return Ok(ReplayOutcome::Interrupted(StopReasons::NONE));
             }
             let (work, receipt) = self.claim(span, exchange)?;
+            // The ledger has checked this against what the member was at the time.
+            is_private = receipt.result.execution_key.is_none();
             match previous.replace(work.plan.clone()) {
-                None => self.prepare(span.author, receipt.arithmetic, &work.plan)?,
+                None => {
+                    self.prepare(is_private.then_some(span.author), receipt.arithmetic, &work.plan)?
+                }
                 Some(previous) if work.plan.continues(&previous) => {}
                 Some(_) => return Err(Error::NoSuchSpan { span, exchange }),
             }
@@ -68,7 +72,7 @@ impl SpanEngine<'_> {
                 return Ok(outcome);
             }
         }
-        Ok(self.finish(AuditFinding::Correct))
+        Ok(self.finish(AuditFinding::Correct, is_private))
     }
 
     /// What a span's author was assigned in an exchange, and what it has claimed. Collective.
@@ -104,12 +108,12 @@ impl SpanEngine<'_> {
                 Advance::Done(result, _) | Advance::Diverged(result, _) => break result,
             }
         };
-        Ok(Some(self.finish(AuditFinding::Differs { exchange: receipt.exchange, result })))
+        let finding = AuditFinding::Differs { exchange: receipt.exchange, result };
+        Ok(Some(self.finish(finding, receipt.result.execution_key.is_none())))
     }
 
-    fn finish(&self, finding: AuditFinding) -> ReplayOutcome {
-        let cluster = self.cluster();
-        let key = (!self.is_private(&cluster.span().author)).then(|| cluster.execution_key());
+    fn finish(&self, finding: AuditFinding, is_private: bool) -> ReplayOutcome {
+        let key = (!is_private).then(|| self.cluster().execution_key());
         ReplayOutcome::Finished { finding, key }
     }
 }

@@ -32,10 +32,18 @@ impl MemberTrainer<'_> {
         (work.plan.exchange == exchange && is_plausible(&work.plan)).then_some(work)
     }
 
-    /// A private member's budget covers the run's first `train.steps` inner steps.
-    fn has_budget(&self, work: &WorkAssignment) -> bool {
-        !self.engine.is_private(&self.setup.peer)
-            || work.plan.first_step + work.plan.steps <= self.engine.setup.genesis.train.steps
+    fn has_differential_privacy(&self) -> bool {
+        self.setup.is_private && self.engine.setup.genesis.privacy.is_on()
+    }
+
+    /// A privacy budget covers the run's first `train.steps` inner steps, and with update noise as
+    /// many rounds as these were at genesis. No amendment changes that.
+    fn has_budget(&self, WorkAssignment { plan, .. }: &WorkAssignment) -> bool {
+        let genesis = self.engine.setup.genesis;
+        let rounds = genesis.train.steps / genesis.outer.inner_steps;
+        !self.has_differential_privacy()
+            || (plan.first_step + plan.steps <= genesis.train.steps
+                && (genesis.privacy.update_noise.is_none() || plan.exchange < rounds))
     }
 
     /// Restarts from the outer state before the open exchange, if there is work in that.
@@ -43,6 +51,10 @@ impl MemberTrainer<'_> {
         let Some(order) = self.order.clone().filter(|_| self.is_order_current) else {
             return Ok(None);
         };
+        if order.private_members.contains_key(&self.setup.peer) && !self.setup.is_private {
+            let name = self.engine.setup.genesis.member_name(&self.setup.peer);
+            return Err(Error::BecamePrivate { name }.into());
+        }
         // A receipt cannot be replaced, even one that a killed trainer has left.
         let is_free = order.open >= self.not_before && order.published.is_none();
         let Some(work) = self.assignment(order.open).filter(|_| is_free).cloned() else {
@@ -58,7 +70,7 @@ impl MemberTrainer<'_> {
         if !self.reach_agreed_state(&order, report)? {
             return Ok(None);
         }
-        match self.engine.prepare(self.setup.peer, self.setup.arithmetic, &work.plan) {
+        match self.engine.prepare(self.setup.private_member(), self.setup.arithmetic, &work.plan) {
             Err(Error::History { is_missing: true, cause, .. }) => {
                 self.await_dataset(&cause);
                 return Ok(None);
@@ -281,7 +293,7 @@ impl MemberTrainer<'_> {
         let mut update = OutgoingUpdate { cluster, weights, receipt, bytes: Some(bytes) };
         self.setup.behavior.before_publish(&mut update)?;
         let OutgoingUpdate { receipt, bytes: Some(sent), .. } = update else { return Ok(None) };
-        if self.engine.is_private(&self.setup.peer) {
+        if self.has_differential_privacy() {
             // The span determines the optimizer state that later updates will reveal.
             let mut name = Hasher::new(Domain::OuterState);
             name.update(&receipt.span_start.to_le_bytes());

@@ -22,6 +22,8 @@ pub struct MemberSetup<'a> {
     pub spool: &'a Spool,
     /// The member.
     pub peer: PeerId,
+    /// Whether it trains on private text.
+    pub is_private: bool,
     /// What this process does for it.
     pub role: TrainerRole,
     /// The arithmetic of the member's own spans.
@@ -38,6 +40,12 @@ pub struct MemberSetup<'a> {
     pub begun_rounds: Option<&'a BegunRounds>,
     /// [`Honest`](super::Honest), unless the member is testing a federation.
     pub behavior: &'a dyn Behavior,
+}
+
+impl MemberSetup<'_> {
+    pub(super) fn private_member(&self) -> Option<PeerId> {
+        self.is_private.then_some(self.peer)
+    }
 }
 
 /// What a process does for its member.
@@ -126,8 +134,6 @@ impl<'a> MemberTrainer<'a> {
     pub fn new(engine: SpanEngine<'a>, setup: MemberSetup<'a>) -> Self {
         let genesis = engine.setup.genesis;
         let round_s = genesis.federation.round_s.unwrap_or(0);
-        // The number of sequences in a private step is secret, and one batch on average.
-        let max_batches = if engine.is_private(&setup.peer) { 1 } else { setup.max_batches };
         Self {
             heartbeat: None,
             started: Instant::now(),
@@ -142,7 +148,7 @@ impl<'a> MemberTrainer<'a> {
             training: Duration::ZERO,
             evaluating: Duration::ZERO,
             reported_at: Duration::ZERO,
-            choice: BatchChoice::new(round_s, genesis.outer.inner_steps, max_batches),
+            choice: BatchChoice::new(round_s, genesis.outer.inner_steps, setup.max_batches),
             last_plan: None,
             reloaded: None,
             next_notice: Duration::ZERO,

@@ -1,5 +1,6 @@
 //! Amendments: the changes to a running federation that its members can vote for.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -56,7 +57,7 @@ impl LearningRate {
 /// default changes nothing, and withdraws a member's vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Amendment {
-    /// Rewards and fees. Applies at once, like the next three.
+    /// Rewards and fees. Applies at once, like the next four.
     pub economy: Option<Economy>,
     /// f.
     pub byzantine_fraction: Option<ByzantineFraction>,
@@ -64,6 +65,8 @@ pub struct Amendment {
     pub stakes: Vec<Member>,
     /// A member that must leave. It is not slashed.
     pub remove: Option<PeerId>,
+    /// A validator that trains on private text from now on, and its auditors.
+    pub private_member: Option<(PeerId, BTreeSet<PeerId>)>,
     /// What changes for the exchanges that have no plan yet.
     pub training: TrainingChanges,
     /// Cancels the open exchange, and continues from the snapshot before this earlier one.
@@ -108,6 +111,11 @@ impl Amendment {
         let stake = |it: &Member| format!("stake of {} = {}", name(&it.id), Amount(it.stake));
         lines.extend(self.stakes.iter().map(stake));
         lines.extend(self.remove.map(|member| format!("remove {}", name(&member))));
+        lines.extend(self.private_member.iter().map(|(member, auditors)| {
+            let auditors = Vec::from_iter(auditors.iter().map(name)).join(", ");
+            let auditors = if auditors.is_empty() { "nobody" } else { &auditors };
+            format!("{} trains on private text, audited by {auditors}", name(member))
+        }));
         let values = self.economy.iter().flat_map(Economy::values);
         let changed = values.zip(rules.economy.values()).filter(|(new, old)| new != old);
         lines.extend(changed.map(|((key, value), _)| format!("economy.{key} = {value}")));
@@ -179,6 +187,7 @@ impl Rules {
     /// Whether these rules and `other` differ only in what amendments can change.
     pub fn has_same_genesis(&self, other: &Self) -> bool {
         let fixed = |rules: &Self| Self {
+            private_members: BTreeMap::new(),
             inner_steps: 0,
             total_batches: 0,
             lr: None,

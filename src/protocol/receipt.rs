@@ -175,7 +175,7 @@ pub struct WorkResult {
     /// The public half of the execution key, which the trainer derives from unpublished values of
     /// every step since the span began. `None` for a private member.
     pub execution_key: Option<PeerId>,
-    /// For a private member: the privacy budget spent so far, in millionths.
+    /// With differential privacy: the budget spent so far, in millionths.
     pub epsilon_millionths: Option<u64>,
 }
 

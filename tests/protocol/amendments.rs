@@ -294,3 +294,18 @@ fn a_rollback_needs_no_trainer_and_repeats_neither_round_nor_data() {
     f.amend(&rollback(7));
     assert_eq!((f.ledger.agreed_state(10), f.ledger.counted_batches()), (Some(state(7)), 7 * 8));
 }
+
+#[test]
+fn a_member_becomes_private_only_once_its_public_spans_are_settled() {
+    let mut f = Federation::new(&rules(4));
+    let private_member = Some((f.id(3), [f.id(2)].into()));
+    let amendment = Amendment { private_member, ..Amendment::default() };
+    f.train_to(2, &ALL);
+    assert!(f.objection(&amendment).contains("unpaid spans"));
+    f.pass(Window::Draw);
+    let public = f.receipt(3);
+    f.amend(&amendment);
+    assert_eq!(f.examine(&public), Err(RefusalReason::ResultForm));
+    f.train_to(4, &ALL);
+    assert_eq!([1, 2].map(|m| f.ledger.may_audit(&f.id(m), &f.span(3, 2))), [false, true]);
+}

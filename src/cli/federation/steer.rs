@@ -48,9 +48,16 @@ pub struct ProposeArgs {
     /// Remove a member. It keeps its earnings.
     #[arg(long, value_name = "MEMBER", group = "change")]
     remove: Option<String>,
+    /// Let a member train on text that it does not share (docs/PRIVACY.md). It must have no unpaid
+    /// spans.
+    #[arg(long, value_name = "MEMBER", group = "change")]
+    private: Option<String>,
+    /// A member that gets the private member's text, and audits it. Can be repeated.
+    #[arg(long = "auditor", value_name = "MEMBER", requires = "private")]
+    auditors: Vec<String>,
     /// Upgrade to this version of the ledger's rules, instead of any other change.
     #[arg(long, value_name = "VERSION", group = "change", requires = "from_block")]
-    #[arg(conflicts_with_all = ["settings", "data", "rollback", "stakes", "remove"])]
+    #[arg(conflicts_with_all = ["settings", "data", "rollback", "stakes", "remove", "private"])]
     rules_version: Option<u32>,
     /// The upgrade's activation block. All members must propose the same one.
     #[arg(long, value_name = "HEIGHT", requires = "rules_version")]
@@ -103,6 +110,11 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
     }
     amendment.stakes.sort_by_key(|member| member.id);
     amendment.remove = args.remove.as_ref().map(|name| voter.names.find(name)).transpose()?;
+    if let Some(member) = &args.private {
+        let auditors = args.auditors.iter().map(|name| voter.names.find(name));
+        amendment.private_member =
+            Some((voter.names.find(member)?, auditors.collect::<Result<_, _>>()?));
+    }
     amendment.rollback = args.rollback.map(|round| voter.restore_point(round)).transpose()?;
     let Some(text) = &args.data else { return voter.back(&amendment, out) };
     let before = voter.ledger.sources();

@@ -35,6 +35,8 @@ pub struct ArchivedSpan {
     /// The exchange after its last.
     pub end: u64,
     pub arithmetic: ArithmeticId,
+    /// Whether its author trained on private text.
+    pub is_private: bool,
     /// The batches that a replay trains on.
     pub batches: u64,
     /// The snapshot from which its start can be reached; 0: the initial state. `None` if the
@@ -98,6 +100,7 @@ impl Archive {
                     id,
                     end: 0,
                     arithmetic: update.receipt.arithmetic,
+                    is_private: update.receipt.result.execution_key.is_none(),
                     batches: 0,
                     snapshot: None,
                     snapshot_blob: None,

@@ -47,7 +47,7 @@ impl<'a> ArchiveAudit<'a> {
         rank: &'a Rank,
     ) -> Result<Self, Error> {
         let mut catalog = JobCatalog::new(genesis, history, config, rank)?;
-        catalog.add_private_texts(private_texts, None)?;
+        catalog.add_private_texts(&genesis.private_members(), private_texts, None)?;
         Ok(Self { genesis, history, rank, catalog })
     }
 
@@ -61,9 +61,7 @@ impl<'a> ArchiveAudit<'a> {
         if span.snapshot.is_none() {
             return Some("the archive lacks a part of the history before it".into());
         }
-        let author = span.id.author;
-        let is_private = self.genesis.members.iter().any(|it| it.key == author && it.private);
-        let private_member = is_private.then_some(author);
+        let private_member = span.is_private.then_some(span.id.author);
         let spec = JobSpec { size: 0, arithmetic: span.arithmetic, private_member };
         self.catalog.place(spec).err().map(|error| error.to_string())
     }

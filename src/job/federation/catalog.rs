@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::private_text::invalid;
+use super::private_text::{PrivateMembers, invalid};
 use super::{FederatedJob, FederationError, PrivateText, check_texts, with_local_data};
 use crate::config::RunConfig;
 use crate::crypto::PeerId;
@@ -102,18 +102,29 @@ impl<'a> JobCatalog<'a> {
     /// Collective.
     pub fn add_private_texts(
         &mut self,
+        members: &PrivateMembers,
         texts: &[PrivateText],
         own: Option<OwnMember<'_>>,
     ) -> Result<(), Error> {
         let (genesis, rank) = (self.genesis, self.rank);
-        rank.agree(check_texts(genesis, own.map_or(PeerId([0; 32]), |own| own.peer), texts))?;
-        let on_gpu = !texts.is_empty() && self.kernels.is_gpu();
-        let reason = "steps on private text run on CPUs only; set device.kind = \"cpu\"";
+        rank.agree(check_texts(
+            genesis,
+            members,
+            own.map_or(PeerId([0; 32]), |own| own.peer),
+            texts,
+        ))?;
+        let on_gpu = genesis.privacy.is_on() && !texts.is_empty() && self.kernels.is_gpu();
+        let reason = "differentially private steps run on CPUs only; set device.kind = \"cpu\"";
         rank.agree(if on_gpu { Err(invalid(reason)) } else { Ok(()) })?;
-        for member in genesis.members.iter().filter(|member| member.private) {
-            let Some(text) = texts.iter().find(|text| text.name == member.name) else { continue };
+        for &member in members.keys() {
+            let name = genesis.member_name(&member);
+            let Some(text) = texts.iter().find(|text| text.name == name) else { continue };
             let mut job = rank.agree(self.public.on_private_text(genesis, &text.dir))?;
-            let own = own.filter(|own| own.peer == member.key);
+            if !genesis.privacy.is_on() {
+                self.private.insert(member, job);
+                continue;
+            }
+            let own = own.filter(|own| own.peer == member);
             let dir = own.map_or(text.dir.as_path(), |own| own.dir);
             let file = RunDir::new(dir).privacy_secret();
             let missing =
@@ -132,7 +143,7 @@ impl<'a> JobCatalog<'a> {
                 return Err(missing(begun.path()).into());
             }
             job.private = Some(training);
-            self.private.insert(member.key, job);
+            self.private.insert(member, job);
         }
         Ok(())
     }
@@ -222,11 +233,8 @@ impl<'a> JobCatalog<'a> {
 
     fn job(&self, spec: JobSpec) -> Result<&FederatedJob, Error> {
         let Some(member) = spec.private_member else { return Ok(&self.public) };
-        self.private.get(&member).ok_or_else(|| {
-            let name = self.genesis.members.iter().find(|other| other.key == member);
-            let name = name.map_or_else(|| member.to_string(), |member| member.name.clone());
-            FederationError::NoPrivateText(name).into()
-        })
+        let missing = || FederationError::NoPrivateText(self.genesis.member_name(&member)).into();
+        self.private.get(&member).ok_or_else(missing)
     }
 
     fn open_job(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, Error> {

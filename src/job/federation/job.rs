@@ -53,8 +53,9 @@ impl FederatedJob {
     pub fn on_private_text(&self, genesis: &Genesis, dir: &Path) -> Result<Self, Error> {
         let mut config = self.config_in(genesis, &genesis.numerics);
         config.data.dir = Some(dir.to_owned());
-        config.train = config.train.without_losses();
-        config.privacy = genesis.privacy;
+        if genesis.privacy.is_on() {
+            (config.train, config.privacy) = (config.train.without_losses(), genesis.privacy);
+        }
         let dataset = Arc::new(Dataset::open(&config.data, self.plan.dims.vocab)?);
         let tokenizer = |data: &Dataset| data.corpus().map(|corpus| corpus.manifest().tokenizer);
         if tokenizer(&dataset) != tokenizer(&self.dataset) {
@@ -63,7 +64,9 @@ impl FederatedJob {
             return Err(FederationError::OtherTokenizer(dir.to_owned(), file).into());
         }
         let loader = self.plan.loader(dataset.clone())?;
-        config.fit_noise(loader.num_train(), 0)?;
+        if genesis.privacy.is_on() {
+            config.fit_noise(loader.num_train(), 0)?;
+        }
         let plan = plan_for(&config, &dataset)?;
         Ok(Self { config, plan, dataset, loader, private: None })
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::catalog::{JobCatalog, OwnMember};
 use super::datasets::missing_dataset;
-use super::private_text::invalid;
+use super::private_text::{PrivateMembers, invalid};
 use super::{FederationError, PrivateText};
 use crate::config::RunConfig;
 use crate::crypto::PeerId;
@@ -140,15 +140,18 @@ impl MemberRun {
         report(MemberEvent::Connected(&catalog.ranks));
         let has_published = rank.agree(spool.receipt())?.is_some();
         let own = is_trainer.then_some(OwnMember { peer, dir: &config.run.dir, has_published });
-        catalog.add_private_texts(&self.private_texts, own)?;
-        self.missing_texts(peer).for_each(|name| report(MemberEvent::MissingText(name)));
+        let order = from_rank_zero(rank.world.as_ref(), || Ok(spool.training_order()?))?;
+        let private = order.map_or_else(|| genesis.private_members(), |it| it.private_members);
+        let is_private = private.contains_key(&peer);
+        catalog.add_private_texts(&private, &self.private_texts, own)?;
+        self.missing_texts(&private, peer).for_each(|name| report(MemberEvent::MissingText(&name)));
         let arithmetic = if is_trainer {
             rank.agree(catalog.choose_arithmetic(config))?
         } else {
             arithmetic_id(&config.numerics)
         };
         let (max_batches, largest_size) = if is_trainer {
-            rank.agree(self.capacity(&catalog, peer, arithmetic, report))?
+            rank.agree(self.capacity(&catalog, is_private.then_some(peer), arithmetic, report))?
         } else {
             (1, catalog.largest_size(JobSpec { size: 0, arithmetic, private_member: None }))
         };
@@ -165,6 +168,7 @@ impl MemberRun {
         let setup = MemberSetup {
             spool,
             peer,
+            is_private,
             role: *role,
             arithmetic,
             replays,
@@ -183,20 +187,20 @@ impl MemberRun {
     fn capacity(
         &self,
         catalog: &JobCatalog<'_>,
-        peer: PeerId,
+        private_member: Option<PeerId>,
         arithmetic: ArithmeticId,
         report: Report<'_>,
     ) -> Result<(u16, u8), Error> {
         let genesis = &self.genesis;
-        let is_private = genesis.members.iter().any(|it| it.key == peer && it.private);
+        let has_noise = private_member.is_some() && genesis.privacy.is_on();
         // Its noise does not depend on the arithmetic, and must never mask two different gradients.
-        if is_private && arithmetic != genesis.arithmetic() {
+        if has_noise && arithmetic != genesis.arithmetic() {
             return Err(invalid("a private member must keep the federation's [numerics]"));
         }
-        let spec = JobSpec { size: 0, arithmetic, private_member: is_private.then_some(peer) };
+        let spec = JobSpec { size: 0, arithmetic, private_member };
         let (_, placement) = catalog.place(spec)?;
         // The number of sequences in a private step is secret, and one batch on average.
-        let mut max_batches = if is_private { 1 } else { genesis.max_batches() };
+        let mut max_batches = if has_noise { 1 } else { genesis.max_batches() };
         if max_batches > 1 && !placement.fits_accumulation() {
             report(MemberEvent::SingleBatch);
             max_batches = 1;
@@ -205,13 +209,13 @@ impl MemberRun {
     }
 
     /// The private members that `peer` should audit, but whose datasets it was not given.
-    fn missing_texts(&self, peer: PeerId) -> impl Iterator<Item = &str> {
-        let members = &self.genesis.members;
-        let own = members.iter().find(|member| member.key == peer);
-        let audited = members.iter().filter(move |member| {
-            member.private && own.is_some_and(|own| member.auditors.contains(&own.name))
-        });
-        let names = audited.map(|member| member.name.as_str());
+    fn missing_texts(
+        &self,
+        private: &PrivateMembers,
+        peer: PeerId,
+    ) -> impl Iterator<Item = String> {
+        let audited = private.iter().filter(move |(_, auditors)| auditors.contains(&peer));
+        let names = audited.map(|(member, _)| self.genesis.member_name(member));
         names.filter(|name| self.private_texts.iter().all(|text| text.name != *name))
     }
 }

@@ -1,5 +1,6 @@
 //! The datasets of private members that a trainer or an auditor is given.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -8,6 +9,9 @@ use crate::crypto::PeerId;
 use crate::genesis::{Genesis, GenesisMember};
 use crate::job::Error;
 use crate::metrics::RunDir;
+
+/// The private members, and the auditors of each.
+pub(super) type PrivateMembers = BTreeMap<PeerId, BTreeSet<PeerId>>;
 
 /// The location of a private member's dataset.
 #[derive(Clone, Debug)]
@@ -45,7 +49,9 @@ impl PrivateText {
     pub fn is_for(&self, member: &GenesisMember, genesis: &Genesis) -> bool {
         let owner = genesis.members.iter().find(|owner| owner.name == self.name);
         let is_auditor = owner.is_some_and(|owner| owner.auditors.contains(&member.name));
-        member.name == self.name || (is_auditor && RunDir::new(&self.dir).privacy_secret().exists())
+        let has_secret =
+            !genesis.privacy.is_on() || RunDir::new(&self.dir).privacy_secret().exists();
+        member.name == self.name || (is_auditor && has_secret)
     }
 }
 
@@ -53,25 +59,29 @@ pub(super) fn invalid(reason: &str) -> Error {
     Error::invalid("--private-text", reason)
 }
 
-/// Checks that all `texts` belong to private members, and that `peer` has its own.
-pub fn check_texts(genesis: &Genesis, peer: PeerId, texts: &[PrivateText]) -> Result<(), Error> {
-    let mut private = genesis.members.iter().filter(|member| member.private);
+/// Checks that all `texts` belong to `private` members, and that `peer` has its own. A member that
+/// is not in the genesis file goes by the first digits of its key.
+pub fn check_texts(
+    genesis: &Genesis,
+    private: &PrivateMembers,
+    peer: PeerId,
+    texts: &[PrivateText],
+) -> Result<(), Error> {
+    let names = Vec::from_iter(private.keys().map(|key| genesis.member_name(key)));
     for (i, PrivateText { name, .. }) in texts.iter().enumerate() {
         if texts[..i].iter().any(|text| text.name == *name) {
             return Err(invalid(&format!("{name} has two texts; leave out one")));
         }
-        if !private.clone().any(|member| member.name == *name) {
-            let known: Vec<_> = private.map(|member| member.name.as_str()).collect();
-            return Err(match known.join(", ").as_str() {
-                "" => invalid("the genesis file has no private member"),
+        if !names.contains(name) {
+            return Err(match names.join(", ").as_str() {
+                "" => invalid("the federation has no private member; see `node propose --private`"),
                 known => invalid(&format!("{name} is not a private member; those are: {known}")),
             });
         }
     }
-    match private.find(|member| member.key == peer) {
-        Some(own) if !texts.iter().any(|text| text.name == own.name) => {
-            Err(FederationError::NoPrivateText(own.name.clone()).into())
-        }
-        _ => Ok(()),
+    let own = genesis.member_name(&peer);
+    match private.contains_key(&peer) && texts.iter().all(|text| text.name != own) {
+        true => Err(FederationError::NoPrivateText(own).into()),
+        false => Ok(()),
     }
 }

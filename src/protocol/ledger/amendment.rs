@@ -77,7 +77,7 @@ impl Ledger {
 
     /// Whether an amendment could take effect now.
     pub fn examine_amendment(&self, amendment: &Amendment) -> Result<(), RefusalReason> {
-        let Amendment { economy, byzantine_fraction, stakes, remove, training, rollback } =
+        let Amendment { economy, byzantine_fraction, stakes, remove, training, rollback, .. } =
             amendment;
         if self.is_finished() && (rollback.is_some() || *training != TrainingChanges::default()) {
             return Err(RefusalReason::Finished);
@@ -100,16 +100,39 @@ impl Ledger {
                 return Err(RefusalReason::LastValidator);
             }
         }
+        if let Some((member, auditors)) = &amendment.private_member {
+            self.examine_private_member(member, auditors)?;
+        }
         self.examine_stakes(stakes)
+    }
+
+    fn examine_private_member(
+        &self,
+        id: &PeerId,
+        auditors: &BTreeSet<PeerId>,
+    ) -> Result<(), RefusalReason> {
+        let validator = |id: &PeerId| {
+            let member = self.members.get(id).filter(|member| member.is_validator());
+            member.ok_or(RefusalReason::UnknownMember(*id))
+        };
+        let seat = validator(id)?.seat;
+        auditors.iter().try_for_each(|auditor| validator(auditor).map(|_| ()))?;
+        // Its spans are judged by the rules under which they began.
+        let has_work =
+            self.pending.updates.contains_key(id) || self.spans.values().any(|it| it.seat == seat);
+        let why = if has_work {
+            "the member has unpaid spans; stop its trainer, and wait until they are paid"
+        } else if auditors.contains(id) {
+            "a member cannot audit itself"
+        } else {
+            return Ok(());
+        };
+        Err(RefusalReason::Amendment(why))
     }
 
     fn examine_training(&self, changes: &TrainingChanges) -> Result<(), RefusalReason> {
         let require = |holds, why| if holds { Ok(()) } else { Err(RefusalReason::Amendment(why)) };
         require(changes.lr.is_none_or(|lr| lr.is_valid()), "optim.lr must be from 1e-12 to 10")?;
-        // A vote must not make anybody release more updates than its privacy budget covers.
-        let is_public = self.next_rules().private_members.is_empty();
-        let is_harmless = changes.inner_steps.is_none() || is_public;
-        require(is_harmless, "private members have budgeted for the present outer.inner_steps")?;
         if let Some(sources) = &changes.sources {
             let bundles = BTreeSet::from_iter(sources.iter().map(|source| source.bundle.hash));
             let is_valid = (1..=MAX_SOURCES).contains(&sources.len())
@@ -168,6 +191,7 @@ impl Ledger {
             member.wants_to_leave = true;
             self.begin_leaving(events);
         }
+        self.rules.private_members.extend(amendment.private_member.clone());
         let earlier = std::mem::take(&mut self.governance.scheduled);
         self.governance.scheduled = amendment.training.clone().or(earlier);
         if let Some(exchange) = amendment.rollback {

@@ -239,7 +239,7 @@ impl Ledger {
         let is_private = self.rules.private_members.contains_key(author);
         let is_well_formed = result.losses.len() as u64 == if is_private { 0 } else { plan.steps }
             && result.execution_key.is_none() == is_private
-            && result.epsilon_millionths.is_some() == is_private;
+            && (is_private || result.epsilon_millionths.is_none());
         if is_well_formed { Ok(()) } else { Err(RefusalReason::ResultForm) }
     }
 

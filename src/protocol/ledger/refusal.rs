@@ -162,8 +162,8 @@ pub enum RefusalReason {
     },
     /// Losses, execution key and epsilon do not fit the exchange and its author.
     #[error(
-        "a result has one loss per step and an execution key; that of a private member has only \
-         its epsilon"
+        "a result has one loss per step and an execution key; that of a private member has at \
+         most its epsilon"
     )]
     ResultForm,
     /// The receipt names another outer state than the agreed one.

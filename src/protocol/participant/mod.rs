@@ -115,6 +115,7 @@ impl Participant {
             agreed_state: ledger.agreed_state(open),
             published: ledger.pending().get(&self.id).map(|update| update.receipt.clone()),
             refused_arithmetics: refused.collect(),
+            private_members: ledger.rules().private_members.clone(),
             assignments: assignments.collect(),
         }
     }

@@ -1,6 +1,6 @@
 //! The input and the output of a [`Participant`](super::Participant).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -132,6 +132,8 @@ pub struct TrainingOrder {
     pub published: Option<Receipt>,
     /// The arithmetics that its trainer has announced, but in which it cannot begin a span now.
     pub refused_arithmetics: ArithmeticSet,
+    /// The private members, and the auditors of each.
+    pub private_members: BTreeMap<PeerId, BTreeSet<PeerId>>,
     /// The member's work in `open` and in the next exchange, unless it has none there.
     pub assignments: BTreeMap<u64, WorkAssignment>,
 }

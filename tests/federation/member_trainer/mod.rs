@@ -231,6 +231,7 @@ impl Member {
             agreed_state: Some(self.model.hash()),
             published: None,
             refused_arithmetics: Default::default(),
+            private_members: self.genesis.private_members(),
             assignments: [open, open + 1].map(|exchange| (exchange, self.work(exchange))).into(),
         };
         change(&mut order);

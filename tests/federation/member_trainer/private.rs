@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use neuroshard::protocol::AuditFinding;
+use neuroshard::protocol::participant::TrainingOrder;
 use rustix::process::Signal;
 
 use crate::member_trainer::{Member, ok, refused, stop};
@@ -147,4 +148,28 @@ fn private_members_need_their_text_and_the_same_tokenizer() {
     let mut command = member.command(&[]);
     command.arg("--private-text=berta=x");
     refused(command, "berta is not a private member");
+}
+
+#[test]
+fn an_amendment_makes_a_member_private_without_differential_privacy() {
+    let texts = Texts::new();
+    let data = format!("data.dir={}", texts.dir("public").display());
+    let mut member = Member::new(&["model.vocab=270", &data]);
+    let trainer = vec![member.start(member.command(&[]))];
+    member.exchange(1);
+    stop(trainer, Signal::KILL);
+    _ = fs::remove_file(member.dir().join("spool/update"));
+    let key = member.key;
+    let amend = |it: &mut TrainingOrder| it.private_members = [(key, [].into())].into();
+    member.order(amend);
+    refused(member.command(&[]), "--private-text anna=DIR");
+    let trainer = texts.start(&member, &[]);
+    let update = member.update();
+    stop(trainer, Signal::KILL);
+    let result = &update.receipt.result;
+    assert!(result.losses.is_empty() && result.epsilon_millionths.is_none());
+    member.close_quietly(Some(update));
+    member.order(amend);
+    // The earlier span is still replayed on the public text.
+    member.assert_correct(&[&texts.argument("private")]);
 }

@@ -43,7 +43,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         .into());
     }
     for member in &genesis.members {
-        check_texts(&genesis, member.key, &args.private_text)?;
+        check_texts(&genesis, &genesis.private_members(), member.key, &args.private_text)?;
     }
     let dirs: Vec<PathBuf> = genesis.members.iter().map(|member| dir.join(&member.name)).collect();
     let present = remaining_members(&genesis, &dirs[0]);
