@@ -17,6 +17,15 @@ impl Genesis {
     /// must have the tokenizer of the genesis dataset in `original`; without that, it must be the
     /// genesis dataset itself.
     pub fn check_dataset(&self, dir: &Path, original: Option<&Path>) -> Result<(), DataError> {
+        // Before the tokenizer is loaded: a hostile one could exhaust the node's memory.
+        let tokenizer = |dir: &Path| std::fs::read(dir.join(Manifest::TOKENIZER_FILE)).ok();
+        if let Some(original) = original.filter(|original| tokenizer(original) != tokenizer(dir)) {
+            let reason = format!(
+                "prepared with another tokenizer; prepare it again with --tokenizer {}",
+                original.join(Manifest::TOKENIZER_FILE).display()
+            );
+            return Err(DataError::Input { path: dir.to_owned(), reason });
+        }
         let corpus = Corpus::open(dir)?;
         match original {
             Some(original) => corpus.expect_tokenizer_of(&Corpus::open(original)?)?,

@@ -107,7 +107,11 @@ impl Bundle {
         let body = body.filter(|_| index.len() as u64 <= Self::MAX_INDEX_BYTES);
         let files: Option<Vec<BundleFile>> = body.and_then(|body| borsh::from_slice(body).ok());
         let files = files.filter(|files| files.is_sorted_by(|a, b| a.name < b.name));
-        let files = files.ok_or(Error::InvalidIndex)?;
+        // Small files are copied, even if all of them are one blob.
+        let is_bounded = |files: &Vec<BundleFile>| {
+            files.iter().filter(|file| !file.is_bulk()).count() <= MAX_SMALL_FILES
+        };
+        let files = files.filter(is_bounded).ok_or(Error::InvalidIndex)?;
         match files.iter().find(|file| !file.is_valid()) {
             Some(file) => Err(Error::InvalidBundleFile(format!("{:.80}", file.name))),
             None => Ok(Self { files }),
@@ -245,6 +249,7 @@ const WANTED: &str = ".wanted";
 const STATE: &str = ".state";
 const FORMAT: [u8; 4] = *b"NSB1";
 const MAX_NAME_BYTES: usize = 200;
+const MAX_SMALL_FILES: usize = 32;
 
 #[cfg(test)]
 mod tests {
@@ -266,6 +271,9 @@ mod tests {
         for name in ["", "..", "../key", "/etc/passwd", "a/b", ".index", "a\n", &long] {
             assert!(Bundle::parse(&index(&[(name, 1)])).is_err(), "{name}");
         }
+        let names = Vec::from_iter((10..50).map(|number| format!("{number}.json")));
+        let many = Vec::from_iter(names.iter().map(|name| (name.as_str(), 1)));
+        assert!(Bundle::parse(&index(&many)).is_err());
         let endless = [&FORMAT[..], &[0xff; 8]].concat();
         let sizes = [("a.json", 1 << 27), ("a.tokens", u64::MAX)].map(|file| index(&[file]));
         for bad in [index(&[("a", 1), ("a", 2)]), endless, good[..20].into()].iter().chain(&sizes) {

@@ -145,7 +145,7 @@ impl TrainingChanges {
         let all: u64 = sources.iter().map(|source| u64::from(source.weight)).sum();
         lines.extend(sources.iter().map(|DataSource { bundle, weight, contributor }| {
             let (hash, contributor) = (bundle.hash.to_string(), name(contributor));
-            format!("{weight}/{all} of the data: {hash:.16} from {contributor}")
+            format!("{weight}/{all} of the data: {hash:.32} from {contributor}")
         }));
     }
 }

@@ -85,6 +85,7 @@ pub fn with_text(
         (Some(index), 0) => _ = sources.remove(index),
         (Some(index), _) => sources[index].weight = weight,
     }
+    check_shards(dir, &sources)?;
     Ok(sources)
 }
 
@@ -98,6 +99,19 @@ pub fn fetch_all(dir: &Path, sources: &[DataSource], out: &mut Stdout) -> Result
             return Err("the proposal names the initial model as a dataset".into());
         }
         fetch(dir, bundle, out)?;
+    }
+    check_shards(dir, sources)
+}
+
+/// A trainer maps every shard of a mixture, and Linux allows a process 65,530 mappings.
+fn check_shards(dir: &Path, sources: &[DataSource]) -> Result<(), Failure> {
+    let (history, mut shards) = (node_history(dir), 0);
+    for source in sources {
+        shards += Manifest::load(&history.bundle_dir(source.bundle))?.shards.len();
+    }
+    if shards > MAX_MIXTURE_SHARDS {
+        let most = format!("at most {MAX_MIXTURE_SHARDS} are possible; prepare larger ones");
+        return Err(format!("the mixture has {shards} shards, but {most}").into());
     }
     Ok(())
 }
@@ -132,4 +146,5 @@ fn fetch(dir: &Path, id: BlobRef, out: &mut Stdout) -> Result<(), Failure> {
 
 const NO_TOKENIZER: &str = "this federation has no dataset that nodes share, and so no tokenizer \
     for other text; found one with `genesis new --data`";
+const MAX_MIXTURE_SHARDS: usize = 50_000;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);

@@ -14,7 +14,7 @@ use crate::job::federation::node_history;
 use crate::node;
 use crate::protocol::{
     Amendment, Amount, ByzantineFraction, LearningRate, Ledger, Member, Payload, Proposal,
-    RulesUpgrade,
+    RulesUpgrade, TrainingChanges,
 };
 
 /// Arguments of `node propose`.
@@ -256,7 +256,9 @@ impl<'a> Voter<'a> {
 
     fn describe(&self, amendment: &Amendment, out: &mut Stdout) -> Result<(), Failure> {
         out.line(format_args!("proposal {}", amendment.short_id()))?;
-        for line in amendment.describe(self.ledger.rules(), &|id| self.names.name(id)) {
+        // Members choose their names, so a name alone could be another's.
+        let name = |id: &_| format!("{} (key {:.16})", self.names.name(id), id.to_string());
+        for line in amendment.describe(self.ledger.rules(), &name) {
             out.line(format_args!("  {line}"))?;
         }
         Ok(())
@@ -272,13 +274,15 @@ impl<'a> Voter<'a> {
     fn list(&self, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let (ledger, genesis) = (&self.ledger, genesis_of(self.dir)?);
         let rules = ledger.next_rules();
-        let mut current = Amendment::default();
-        current.byzantine_fraction = Some(ledger.byzantine_fraction());
-        current.training.lr = rules.lr.or(Some(LearningRate::new(genesis.optim.lr)));
-        current.training.total_batches = Some(rules.total_batches);
-        current.training.inner_steps = Some(rules.inner_steps);
-        current.training.audit_percent = Some(rules.audit_percent);
-        current.training.sources = Some(ledger.sources().to_vec());
+        let training = TrainingChanges {
+            lr: rules.lr.or(Some(LearningRate::new(genesis.optim.lr))),
+            total_batches: Some(rules.total_batches),
+            inner_steps: Some(rules.inner_steps),
+            audit_percent: Some(rules.audit_percent),
+            sources: Some(ledger.sources().to_vec()),
+        };
+        let byzantine_fraction = Some(ledger.byzantine_fraction());
+        let current = Amendment { byzantine_fraction, training, ..Amendment::default() };
         out.line(format_args!("settings in round {}", ledger.open_exchange()))?;
         for line in current.describe(&rules, &|id| self.names.name(id)) {
             out.line(format_args!("  {line}"))?;

@@ -243,6 +243,10 @@ impl Transfer {
         let (blobs, own) = (self.network.blobs(), self.history.bundle_dir(self.id));
         let paths = [&*own].into_iter().chain(self.local_copy()).map(|dir| dir.join(&file.name));
         for path in paths.filter(|path| has_size(path, file.blob)) {
+            // Whoever shares the spool could link to the node's key here.
+            if verify_blob(&path, file.blob).is_err() {
+                continue;
+            }
             // The operator may edit a small file, such as a manifest.
             let hash = match file.is_bulk() {
                 true => blobs.add_link(&path)?,

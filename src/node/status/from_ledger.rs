@@ -22,7 +22,7 @@ impl RoundWait {
             let ready = ledger.stake_where(|id, _| ledger.is_ready(id));
             let f = f64::from(ledger.byzantine_fraction().0) / f64::from(ByzantineFraction::ONE);
             let expected =
-                ledger.stake_where(|id, it| it.trainer.is_running || ledger.is_ready(id));
+                ledger.stake_where(|id, it| is_training(ledger, id, it) || ledger.is_ready(id));
             let all = ledger.all_stake();
             let lacks_trainers = !ledger.byzantine_fraction().is_quorum(expected, all);
             Self::Quorum {
@@ -115,7 +115,7 @@ impl MemberStatus {
             stake_share: stake as f64 / ledger.all_stake().max(1) as f64,
             earned: Amount(funds.earned().saturating_sub(funds.escrowed)),
             escrowed: Amount(funds.escrowed),
-            is_training: member.is_some_and(|member| member.trainer.is_running),
+            is_training: member.is_some_and(|member| is_training(ledger, &id, member)),
             arithmetic: receipt
                 .map(|receipt| arithmetic_name(receipt.arithmetic).to_owned())
                 .or_else(|| before?.arithmetic.clone()),
@@ -132,14 +132,24 @@ impl MemberStatus {
     }
 }
 
+/// Whether a member's trainer runs. The first exchange also waits for founders whose trainers have
+/// never announced themselves, and may be queued for a day.
+fn is_training(ledger: &Ledger, id: &PeerId, member: &MemberRecord) -> bool {
+    let has_appeared = member.trainer.sequence > 0 || ledger.pending().contains_key(id);
+    member.trainer.is_running && (has_appeared || ledger.open_exchange() > 0)
+}
+
 /// The members that the open exchange waits for, and what it lacks from each.
 pub(super) fn missing(ledger: &Ledger) -> Vec<(PeerId, String)> {
     let missing = ledger.missing().into_iter().filter(|_| !ledger.is_finished());
-    let words = |part| match part {
+    let is_absent =
+        |id: &PeerId| ledger.members().get(id).is_some_and(|it| !is_training(ledger, id, it));
+    let words = |id: &PeerId, part| match part {
+        MissingPart::Receipt if is_absent(id) => "no trainer yet",
         MissingPart::Receipt => "computing",
         MissingPart::Bytes => "uploading",
     };
-    missing.map(|(id, part)| (id, words(part).to_owned())).collect()
+    missing.map(|(id, part)| (id, words(&id, part).to_owned())).collect()
 }
 
 /// The arithmetic of a member's newest `receipt`, if the ledger lets it begin no span in that.

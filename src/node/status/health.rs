@@ -120,7 +120,11 @@ impl NodeStatus {
         if self.others().any(|member| member.route.is_some()) {
             return state.detail(detail);
         }
-        let hint = format!("if their nodes run, check that UDP port {} is open", self.port);
+        let hint = format!(
+            "if their nodes run, check that UDP port {} is open; where UDP is blocked, one member \
+             needs --relay",
+            self.port
+        );
         Fact { command: firewall_command(self.port), ..state.detail(format!("{detail}; {hint}")) }
     }
 

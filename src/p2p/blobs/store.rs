@@ -45,7 +45,8 @@ type FetchKey = (Hash, u64);
 impl BlobStore {
     /// Opens or creates the store.
     pub fn open(dir: &Path) -> Result<Self, Error> {
-        fs::create_dir_all(dir).map_err(Error::new("create", dir))?;
+        // Others who may read the node's directory have no business here.
+        crate::files::create_dir(dir, 0o700)?;
         let (mut sizes, mut partial) = (BTreeMap::new(), BTreeSet::new());
         for name in files::list_names(dir)? {
             let path = dir.join(&name);

@@ -48,7 +48,7 @@ impl Federation {
 
 #[test]
 fn the_log_and_the_health_check_tell_what_stops_the_training() {
-    let mut federation = Federation::new(16, 2);
+    let mut federation = Federation::new(90, 2);
     (0..2).for_each(|index| federation.start_node(index));
     federation.wait_for_status(0, "waiting for trainers");
     federation.wait_for_status(0, "dashboard: http://127.0.0.1:");
@@ -90,7 +90,7 @@ fn the_log_and_the_health_check_tell_what_stops_the_training() {
 
 #[test]
 fn a_member_has_the_curves_of_the_whole_run_despite_restarts() {
-    let mut federation = Federation::with(17, 1, &["train.steps=24"]);
+    let mut federation = Federation::with(91, 1, &["train.steps=24"]);
     let is_eval = |record: &MetricsRecord| matches!(record, MetricsRecord::Eval(_));
     federation.start_all();
     federation.wait("a loss", |this| this.records().iter().any(is_eval) && this.next(0) > 0);
@@ -144,7 +144,7 @@ const FAULTS: &[(&str, &str, &str)] = &[
 #[test]
 #[ignore = "needs promtool: scripts/test-alerts.sh"]
 fn alerts_are_silent_when_healthy_and_each_fires_in_its_fault() {
-    let mut federation = Federation::new(19, 2);
+    let mut federation = Federation::new(92, 2);
     (0..2).for_each(|index| federation.start_node(index));
     federation.wait_for_status(0, "waiting for trainers");
     let queued = federation.get("/metrics");

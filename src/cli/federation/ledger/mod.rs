@@ -110,7 +110,8 @@ impl Names {
     pub fn find(&self, text: &str) -> Result<PeerId, Failure> {
         let mut named = self.0.iter().filter(|(_, name)| name == text).map(|(key, _)| *key);
         match (named.next(), named.next(), text.parse()) {
-            (Some(key), None, _) | (None, _, Ok(key)) => Ok(key),
+            // A member can call itself after the key of another.
+            (_, _, Ok(key)) | (Some(key), None, _) => Ok(key),
             (Some(_), Some(_), _) => {
                 Err(format!("two members have the name {text}; write a key").into())
             }
@@ -126,4 +127,16 @@ impl Names {
 pub(super) fn signing_key(dir: &Path, file: Option<&PathBuf>) -> Result<SigningKey, Failure> {
     let own = dir.join(crate::node::KEY_FILE);
     Ok(SigningKey::load(file.unwrap_or(&own))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_cannot_take_the_place_of_a_key() {
+        let [victim, attacker] = [1, 2].map(|it| SigningKey::from_secret(&[it; 32]).public_key());
+        let names = Names(vec![(attacker, victim.to_string())]);
+        assert_eq!(names.find(&victim.to_string()).ok(), Some(victim));
+    }
 }
