@@ -75,7 +75,8 @@ fn snapshots_and_stakes_follow_from_links_and_compute() {
     let new = pair_in(temp.path());
     // An exchange takes 2.7 s, or 8 steps. A snapshot of 31 MB takes 126 s, or 13 rounds.
     let slow = new(&["--mbit=2", "--tokens-per-s=100000", "--set=train.batch_sequences=128"]).1;
-    let planned = "span_steps = 600\nsnapshot_rounds = 20\nslowest_round_s = 13\n";
+    let planned =
+        "span_steps = 600\nsnapshot_rounds = 20\nrestore_points = 4\nslowest_round_s = 13\n";
     for words in [planned, "inner_steps = 30\n", "overlap_steps = 13\n", "kind = \"sign\""] {
         assert!(slow.contains(words), "no {words} in {slow}");
     }
@@ -194,12 +195,12 @@ fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
 fn plan_bounds_the_storage_of_a_node() {
     let args = ["genesis", "plan", "--set=model.preset=7b", "--members=4", "--mbit=100"];
     let printed = neuroshard(&args).ok().stdout;
-    // Two snapshot intervals and two open exchanges; two snapshots and the next.
-    assert!(printed.contains("14 n updates + 3 snapshots"), "{printed}");
+    // Two snapshot intervals and two open exchanges; two snapshots, the next and four older ones.
+    assert!(printed.contains("14 n updates + 7 snapshots"), "{printed}");
     let json = neuroshard(&[&args[..], &["--json"]].concat()).ok().stdout;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     let number = |pointer: &str| json.pointer(pointer).unwrap().as_u64().unwrap();
-    let files = 14 * 4 * number("/update_bytes") + 3 * number("/snapshot_bytes");
+    let files = 14 * 4 * number("/update_bytes") + 7 * number("/snapshot_bytes");
     let disk = number("/federations/0/usual/disk_bytes");
     assert_eq!(disk, files + number("/federations/0/usual/ledger_bytes"));
     assert!(number("/federations/0/worst/disk_bytes") > disk);

@@ -6,7 +6,7 @@ use neuroshard::node::read_ledger;
 use serde_json::Value;
 
 use super::{Federation, refused};
-use crate::program::{ok, program};
+use crate::program::ok;
 
 impl Federation {
     /// The first member proposes, and the second backs it.
@@ -99,11 +99,12 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     assert!(federation.shows(0, |it| it.exchanges.last().unwrap().lr <= 1.1e-12));
 
     // Every span on either side of the rollbacks replays from the archive and the chain.
-    let audit =
-        program(&["audit", "federation", &federation.dir(1), "--all", "--json"]).output().unwrap();
-    assert!(audit.status.success(), "{audit:?}");
-    let report: Value = serde_json::from_slice(&audit.stdout).unwrap();
-    assert!(report["missing"].as_array().unwrap().is_empty(), "{report}");
+    let audit = ["audit", "federation", &federation.dir(1), "--json"];
+    federation.wait("the archive has the last round", |_| {
+        let listed: Value = serde_json::from_str(&ok(&[&audit[..], &["--list"]].concat())).unwrap();
+        listed["missing"].as_array().unwrap().is_empty()
+    });
+    ok(&[&audit[..], &["--all"]].concat());
     federation.check_agreement();
     assert!(federation.shows(0, |it| it.convictions.is_empty() && it.audits.attestations > 0));
     assert!(!federation.logs().contains("the archive lacks"), "{}", federation.logs());

@@ -90,7 +90,7 @@ impl Member {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("member");
         let key = ok(&["node", "key", "--dir", dir.to_str().unwrap()]).trim().to_owned();
-        let (file, member) = (dir.join("genesis.toml"), format!("anna={key}@127.0.0.1:0"));
+        let (file, member) = (dir.join("genesis.toml"), format!("anna={key}"));
         let mut args = vec!["genesis", "new", file.to_str().unwrap(), "--member", &member];
         // The emulator's time goes with the number of launches.
         let few_shards = Some(&"parallel.shards=2").filter(|_| slowdown() > 1);
