@@ -6,7 +6,7 @@ use neuroshard::node::read_ledger;
 use serde_json::Value;
 
 use super::{Federation, refused};
-use crate::program::ok;
+use crate::program::{ok, program};
 
 impl Federation {
     /// The first member proposes, and the second backs it.
