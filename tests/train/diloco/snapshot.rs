@@ -252,7 +252,8 @@ fn damage_names_its_file_and_leaves_no_snapshot() {
         // In a snapshot: format, federation, exchange, size, first value, and last checksum.
         for at in [0, 4, 36, 44, 48, bytes.len() / 2, bytes.len() - 1] {
             let mut changed = bytes.clone();
-            changed[at] ^= 1;
+            // Makes the exchange a later one: after a rollback, an earlier one is valid.
+            changed[at] ^= 2;
             assert!(is_refused(&changed) && is_refused(&bytes[..at]), "byte {at} of {path:?}");
         }
         assert!(is_refused(&[&bytes[..], &[0]].concat()));
