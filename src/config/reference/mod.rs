@@ -198,7 +198,9 @@ mod tests {
                 for (word, meaning) in &key.words {
                     assert!(meaning.ends_with('.'), "{place}: {word}: {meaning}");
                 }
-                let inside = CLUSTER_SECTIONS.iter().any(|s| s.name() == *name);
+                // Inline tables are shown by an example in the key's own description.
+                let inside = CLUSTER_SECTIONS.iter().any(|s| s.name() == *name)
+                    || key.meaning.contains("`[{ ");
                 assert_eq!(key.kind.contains("table"), inside, "{place} has no table of its own");
             }
         }

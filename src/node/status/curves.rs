@@ -25,8 +25,8 @@ pub(super) const SOURCE_LOSS: &str = "eval_loss/";
 pub(crate) struct Curves {
     /// By tag.
     pub series: BTreeMap<String, DownsampledSeries>,
-    /// The newest marks, in order.
-    pub marks: Vec<Mark>,
+    /// The newest annotations, in order.
+    pub annotations: Vec<Annotation>,
     /// The last evaluation.
     pub heldout: Option<HeldoutLoss>,
     /// The losses of the sources, which precede their evaluation.
@@ -48,8 +48,8 @@ pub struct HeldoutLoss {
 
 /// An amendment or a rollback: a line that other readers of the log skip.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(tag = "kind", rename = "mark")]
-pub(crate) struct Mark {
+#[serde(tag = "kind", rename = "annotation")]
+pub(crate) struct Annotation {
     pub step: u64,
     pub label: String,
 }
@@ -72,7 +72,9 @@ impl CurveLog {
                 let line = line?;
                 match serde_json::from_slice(&line) {
                     Ok(MetricsRecord::Unknown) | Err(_) => {
-                        serde_json::from_slice(&line).into_iter().for_each(|it| curves.mark(it));
+                        serde_json::from_slice(&line)
+                            .into_iter()
+                            .for_each(|it| curves.annotate(it));
                     }
                     Ok(record) => curves.add(&record),
                 }
@@ -100,12 +102,12 @@ impl CurveLog {
         events.append(record.step(), &scalars)
     }
 
-    pub fn mark(&mut self, step: u64, label: String) {
-        let mark = Mark { step, label };
-        if !self.curves.borrow().marks.contains(&mark) {
-            let written = self.log.as_mut().map_or(Ok(()), |log| log.append(&mark));
+    pub fn annotate(&mut self, step: u64, label: String) {
+        let annotation = Annotation { step, label };
+        if !self.curves.borrow().annotations.contains(&annotation) {
+            let written = self.log.as_mut().map_or(Ok(()), |log| log.append(&annotation));
             _ = written.inspect_err(|error| warn(&self.dir, error));
-            self.curves.send_modify(|curves| curves.mark(mark));
+            self.curves.send_modify(|curves| curves.annotate(annotation));
         }
     }
 }
@@ -137,14 +139,14 @@ impl Curves {
         }
     }
 
-    fn mark(&mut self, mark: Mark) {
-        self.marks.push(mark);
-        self.marks.drain(..self.marks.len().saturating_sub(MAX_MARKS));
+    fn annotate(&mut self, annotation: Annotation) {
+        self.annotations.push(annotation);
+        self.annotations.drain(..self.annotations.len().saturating_sub(MAX_ANNOTATIONS));
     }
 }
 
 const MAX_SERIES: usize = 32;
-const MAX_MARKS: usize = 16;
+const MAX_ANNOTATIONS: usize = 16;
 
 #[cfg(test)]
 mod tests {
@@ -160,7 +162,7 @@ mod tests {
         let mut log = CurveLog::open(dir.path());
         (1..=5000).for_each(|number| log.add(&step(number)));
         log.add(&MetricsRecord::Eval(EvalRecord { step: 4990, loss: 3.0, ..Default::default() }));
-        (0..2).for_each(|_| log.mark(4000, "rollback".into()));
+        (0..2).for_each(|_| log.annotate(4000, "rollback".into()));
         drop(log);
         let file = File::options().append(true).open(dir.path().join("metrics.jsonl"));
         file.unwrap().write_all(b"{\"kind\":\"step\",\"st").unwrap();
@@ -171,7 +173,7 @@ mod tests {
         let points = curves.series[TRAINING_LOSS].points();
         assert_eq!((points.len(), points[0], points[2500]), (2501, (1.5, 2.0), (5001.0, 2.0)));
         assert_eq!(curves.series[HELDOUT_LOSS].points(), [(4990.0, 3.0)]);
-        assert_eq!(curves.marks, [Mark { step: 4000, label: "rollback".into() }]);
+        assert_eq!(curves.annotations, [Annotation { step: 4000, label: "rollback".into() }]);
         assert_eq!((curves.last_step, curves.heldout.as_ref().unwrap().loss), (5001, Some(3.0)));
     }
 }

@@ -248,7 +248,7 @@ impl Reporter {
                 let changes = amendment.map(|it| it.describe(ledger.rules(), &|id| self.name(id)));
                 let changes = changes.map_or_else(|| id.to_string(), |lines| lines.join(", "));
                 (self.report)(&format!("amendment accepted: {changes} (in force by round {from})"));
-                self.curves.mark(from, changes);
+                self.curves.annotate(from, changes);
             }
             LedgerEvent::RolledBack { cancelled, to } => (self.report)(&format!(
                 "rollback: round {cancelled} is cancelled; training resumes from the weights \

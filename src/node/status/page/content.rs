@@ -145,7 +145,8 @@ pub(super) fn charts(curves: &Curves) -> Vec<Chart> {
     losses.extend(curves.series.keys().filter_map(|tag| {
         Some(series(&format!("held-out, {}", tag.strip_prefix(SOURCE_LOSS)?), tag))
     }));
-    let vertical_lines = curves.marks.iter().map(|it| (it.label.clone(), it.step as f64)).collect();
+    let vertical_lines =
+        curves.annotations.iter().map(|it| (it.label.clone(), it.step as f64)).collect();
     let single =
         |title, unit, tag| chart(title, Axis::new(unit, Scale::Linear), vec![series("", tag)]);
     vec![
@@ -162,7 +163,7 @@ const CHART_POINTS: usize = 200;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::status::curves::Mark;
+    use crate::node::status::curves::Annotation;
     use crate::node::status::example;
     use crate::plot::DownsampledSeries;
 
@@ -172,7 +173,7 @@ mod tests {
         let (mut curves, mut loss) = (Curves::default(), DownsampledSeries::default());
         loss.push(1.0, 2.0);
         curves.series.insert(format!("{SOURCE_LOSS}<script>"), loss);
-        curves.marks.push(Mark { step: 3, label: "<script> lr".into() });
+        curves.annotations.push(Annotation { step: 3, label: "<script> lr".into() });
         let html = page(&sections(&example(), &charts(&curves), &commands, 1_000_004));
         // The script of the page itself is the only one.
         assert_eq!((html.matches("<script").count(), html.matches("<b>far").count()), (1, 0));
