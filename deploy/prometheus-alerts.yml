@@ -70,8 +70,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An audit has challenged a span. The jury needs this member's trainer or an auditor job.
+      # The mean over a mixture also rises when a harder dataset is added, so there each dataset counts by itself.
       - alert: NeuroShardHeldoutLossRising
-        expr: neuroshard_heldout_loss > 1.2 * min_over_time(neuroshard_heldout_loss[7d])
+        expr: >-
+          neuroshard_source_heldout_loss > 1.2 * min_over_time(neuroshard_source_heldout_loss[7d])
+          or (neuroshard_heldout_loss > 1.2 * min_over_time(neuroshard_heldout_loss[7d])
+          unless on (job, instance) neuroshard_source_heldout_loss)
         for: 30m
         labels: {severity: warning}
         annotations:

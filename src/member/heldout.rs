@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use super::trainer::{Exit, Report};
 use super::{Error, MemberTrainer, SpanEngine, TrainingEvent, from_rank_zero};
-use crate::metrics::{EvalRecord, MetricsRecord};
-use crate::train::{EvalOutcome, evaluate};
+use crate::metrics::{EvalRecord, MetricsRecord, SourceEvalRecord};
+use crate::train::{EvalOutcome, evaluate_sources};
 
 impl MemberTrainer<'_> {
     /// Evaluates at the start of a span, unless that has taken too much time so far. Collective.
@@ -46,9 +46,12 @@ impl MemberTrainer<'_> {
 
     /// Evaluates the trainer's weights, which must be the outer ones before `exchange`.
     fn evaluate(&mut self, exchange: u64, report: Report<'_>) -> Result<(), Exit> {
-        if let Some(record) = self.engine.evaluate(exchange)? {
+        if let Some((record, sources)) = self.engine.evaluate(exchange)? {
+            let sources = sources.into_iter().map(|it| SourceEvalRecord { step: exchange, ..it });
+            let sources = sources.map(MetricsRecord::SourceEval);
+            let records: Vec<_> = sources.chain([MetricsRecord::Eval(record)]).collect();
             self.evaluating += from_rank_zero(self.engine.world(), || {
-                self.setup.spool.write_evaluation(&[MetricsRecord::Eval(record)])?;
+                self.setup.spool.write_evaluation(&records)?;
                 Ok(Duration::from_secs_f64(record.seconds()))
             })?;
             report(&TrainingEvent::Evaluated(record));
@@ -58,27 +61,31 @@ impl MemberTrainer<'_> {
 }
 
 impl SpanEngine<'_> {
-    /// The loss on the federation's held-out data, which is public even for a private member.
-    /// `None` if there is none, or after a stop request. Collective.
-    fn evaluate(&mut self, exchange: u64) -> Result<Option<EvalRecord>, Error> {
+    /// The loss on the federation's held-out data, which is public even for a private member, and
+    /// on each dataset of a mixture. `None` if there is none, or after a stop request. Collective.
+    fn evaluate(
+        &mut self,
+        exchange: u64,
+    ) -> Result<Option<(EvalRecord, Vec<SourceEvalRecord>)>, Error> {
         let (begun, stop, timeout) =
             (Instant::now(), self.setup.stop, self.setup.timeouts.disk_timeout());
         let (loader, train) = (self.public_data(), &self.setup.genesis.train);
         let trainer = self.cluster_mut().inner_mut();
         trainer.set_timeout(timeout);
         let mesh = trainer.mesh().clone();
-        let outcome = evaluate(&loader, train.eval_sequences, &mesh, stop, &mut |batch| {
+        let outcome = evaluate_sources(&loader, train.eval_sequences, &mesh, stop, &mut |batch| {
             trainer.losses(batch)
         });
-        let EvalOutcome::Done(found) = outcome? else { return Ok(None) };
-        Ok(Some(EvalRecord {
+        let (EvalOutcome::Done(found), sources) = outcome? else { return Ok(None) };
+        let record = EvalRecord {
             step: exchange,
             loss: found.loss,
             perplexity: found.perplexity(),
             eval_tokens: found.tokens,
             eval_ms: begun.elapsed().as_secs_f64() * 1e3,
             ..EvalRecord::default()
-        }))
+        };
+        Ok(Some((record, sources)))
     }
 }
 

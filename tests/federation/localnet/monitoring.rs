@@ -169,7 +169,8 @@ fn alerts_are_silent_when_healthy_and_each_fires_in_its_fault() {
     let rules = format!("{deploy}/prometheus-alerts.yml");
     assert_eq!(fs::read_to_string(&rules).unwrap().matches("- alert:").count(), FAULTS.len());
     let mut tests = vec![scenario(&healthy, None, "3d"), scenario(&queued, None, "1d")];
-    tests.extend(FAULTS.iter().map(|fault| scenario(&healthy, Some(fault), "49h")));
+    let end = |alert: &str| if alert.contains("Trainer") { "49h" } else { "3h" };
+    tests.extend(FAULTS.iter().map(|fault| scenario(&healthy, Some(fault), end(fault.0))));
     // Every query of the dashboard finds something. This federation has no mixture.
     let dashboard = fs::read_to_string(format!("{deploy}/grafana-dashboard.json")).unwrap();
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
