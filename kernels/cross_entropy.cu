@@ -10,6 +10,9 @@
 
 namespace {
 
+// ops::cross_entropy::IGNORE_INDEX.
+constexpr uint32_t IGNORE_INDEX = 0xffffffffu;
+
 template <class T> constexpr int THREADS = sizeof(T) == 4 ? 32 : 256;
 
 // Combines `x` of all threads in a butterfly over distances THREADS / 2, … 1: a sum or a maximum.
@@ -39,6 +42,16 @@ __device__ __forceinline__ void row(float* losses, T* logits, const uint32_t* ta
   __shared__ float slots[THREADS<T>];
   T* x_row = logits + (int64_t)blockIdx.x * vocab;
   uint32_t target = targets[blockIdx.x];
+  // The whole block leaves, so no thread waits at a barrier.
+  if (target == IGNORE_INDEX) {
+    if (threadIdx.x == 0) losses[blockIdx.x] = 0.0f;
+    if (!GRADIENT) return;
+    for (int first = threadIdx.x * RUN<T>; first < vocab; first += STRIDE) {
+      float zeros[RUN<T>] = {};
+      store_run<T, ALIGNED>(x_row, zeros, first, vocab);
+    }
+    return;
+  }
   // Only thread 0 needs it. It must read it before anything is overwritten. A target outside the
   // vocabulary gives NaN, which stops the step.
   float target_logit = 0.0f;

@@ -83,9 +83,12 @@ impl RunConfig {
         Self::load_with(path, overrides, OptimizerDefaults::Fitted)
     }
 
-    /// Like [`Self::load`], for a run that starts from a trained model.
+    /// Like [`Self::load`], for a run that fine-tunes a trained model from step 0.
     pub fn load_for_trained(path: Option<&Path>, overrides: &[String]) -> Result<Self, Error> {
-        Self::load_with(path, overrides, OptimizerDefaults::FittedToTrained)
+        let mut config = Self::load_with(path, overrides, OptimizerDefaults::FittedToTrained)?;
+        config.optim.finetune_from.get_or_insert(0);
+        config.fit_optimizer();
+        Ok(config)
     }
 
     fn load_with(

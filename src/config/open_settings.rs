@@ -70,6 +70,36 @@ impl RunConfig {
         }
     }
 
+    /// Whether neither `train.steps` nor `train.tokens` is set.
+    pub fn is_length_open(&self) -> bool {
+        !self.given.contains("train.steps") && self.open.tokens.is_none()
+    }
+
+    /// Takes the sequence length for which chats were packed and, if `may_set_steps`, enough steps
+    /// for [`CHAT_EPOCHS`], unless they are set. Then derives steps and optimizer again.
+    pub fn fit_to_chats(&mut self, may_set_steps: bool) {
+        let smallest = self.data.chat_manifests().min_by_key(|chats| chats.split.block_tokens);
+        if let Some(chats) = smallest {
+            let packed = chats.split.block_tokens as usize - 1;
+            if !self.given.contains("train.seq_len") {
+                self.train.seq_len = packed;
+            } else if self.train.seq_len < packed {
+                tracing::warn!(
+                    "the chats are packed for train.seq_len = {packed}, so some answers will be cut \
+                     off from their questions; use that length, or prepare them with --seq-len {}",
+                    self.train.seq_len
+                );
+            }
+            if may_set_steps && self.is_length_open() && self.data.mixture.is_empty() {
+                let batch_tokens = self.train.batch_sequences * (self.train.seq_len + 1);
+                let steps = (CHAT_EPOCHS * chats.tokens).div_ceil(batch_tokens as u64);
+                self.train.steps = self.optim.first_step().saturating_add(steps);
+            }
+        }
+        self.fit_steps();
+        self.fit_optimizer();
+    }
+
     /// Adapts the settings inherited from a smaller model to the grown model `dims`.
     pub fn fit_to_grown(&mut self, dims: &Dims) {
         // New layers need a high learning rate for long.
@@ -108,6 +138,8 @@ pub(super) fn batch_sequences_near(tokens: f64, train: &train::Config) -> usize 
     ((sequences * 2.0 / 3.0) as usize).next_power_of_two().max(train.batch_sequences)
 }
 
+/// The default length of a run on chats, as for SmolLM2 (arXiv:2502.02737) and Tülu 3.
+const CHAT_EPOCHS: u64 = 2;
 /// No corpus is larger.
 pub(super) const MAX_TOKENS: f64 = 1e15;
 
@@ -179,7 +211,7 @@ mod tests {
         grown.fit_to_grown(&large.model.dims().unwrap());
         assert_eq!(scales(grown.optim), (Some(7.0), 1.0, None));
         let imported = RunConfig::load_for_trained(None, &[]).unwrap();
-        assert_eq!(scales(imported.optim), (None, 2.0, None));
+        assert_eq!(scales(imported.optim), (None, 1.0, None));
         // Also with another optimizer, whose settings are all derived afresh.
         let old = RunConfig::from_text("old", "", &[]).unwrap();
         let takes = |key: &str| !key.starts_with("optim.");

@@ -6,7 +6,7 @@ use rayon::prelude::*;
 
 use super::manifest::{Manifest, shard_path};
 use super::proof::Subset;
-use super::shard::Shard;
+use super::shard::{MASKED, Shard};
 use super::split::Split;
 use super::tokenizer::Tokenizer;
 use super::{DataError, proof};
@@ -101,6 +101,17 @@ impl Corpus {
                 shard.read(start, &mut tokens[..count as usize], vocab_size)
             })
         })
+    }
+
+    /// The number of tokens that count in the loss. Reads all shards.
+    pub fn unmasked_tokens(&self) -> Result<u64, DataError> {
+        let (mut tokens, mut unmasked) = (vec![0; CHECKED_TOKENS], 0);
+        for start in (0..self.manifest.tokens).step_by(CHECKED_TOKENS) {
+            tokens.truncate((self.manifest.tokens - start).min(CHECKED_TOKENS as u64) as usize);
+            self.read(start, &mut tokens)?;
+            unmasked += tokens.iter().filter(|&token| token & MASKED == 0).count() as u64;
+        }
+        Ok(unmasked)
     }
 
     /// Checks that its tokens mean the same as those of `other`.

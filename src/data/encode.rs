@@ -6,13 +6,13 @@ use std::thread;
 
 use rayon::prelude::*;
 
-use super::DataError;
 use super::input::{Input, Item, ReadOptions};
 use super::manifest::{ShardEntry, shard_name, token_bytes};
 use super::scan::{ContentsHasher, ScannedInput};
 use super::shard_writer::ShardWriter;
 use super::staging::{FinishedShard, Staging};
 use super::tokenizer::Tokenizer;
+use super::{DataError, MASKED};
 
 /// The input and the options of the encoding.
 #[derive(Clone, Copy)]
@@ -23,6 +23,8 @@ pub(super) struct EncodeJob<'a> {
     pub tokenizer: &'a Tokenizer,
     /// The most tokens in a shard.
     pub shard_tokens: u64,
+    /// For chats: the tokens of a block. A chat that does not fit starts the next one.
+    pub packed_block: Option<u64>,
     /// Receives the number of text bytes processed.
     pub progress: &'a (dyn Fn(u64) + Sync),
 }
@@ -35,7 +37,8 @@ pub(super) fn encode(
 ) -> Result<Vec<ShardEntry>, DataError> {
     let (items, tokens) = finished.last().map_or((0, 0), |last| (last.items, last.tokens));
     let shards: Vec<_> = finished.into_iter().map(|f| f.shard).collect();
-    let mut encoder = Encoder { job, staging, items, skip: tokens, writer: None, shards };
+    let position = shards.iter().map(|shard| shard.tokens).sum::<u64>().saturating_sub(tokens);
+    let mut encoder = Encoder { job, staging, items, position, skip: tokens, writer: None, shards };
     thread::scope(|scope| {
         let (send, receive) = sync_channel(WAITING_BATCHES);
         scope.spawn(move || {
@@ -52,6 +55,8 @@ pub(super) fn encode(
             done += batch.bytes;
             (job.progress)(done);
         }
+        // Completes the last block of chats.
+        encoder.item(&encoder.padding(u64::MAX))?;
         encoder.close_shard()?;
         Ok(encoder.shards)
     })
@@ -125,6 +130,8 @@ struct Encoder<'a> {
     staging: &'a Staging,
     /// Number of items that are completely written.
     items: u64,
+    /// Number of their tokens.
+    position: u64,
     /// Number of tokens of the next item that are already in a finished shard.
     skip: u64,
     writer: Option<ShardWriter>,
@@ -137,10 +144,22 @@ impl Encoder<'_> {
         let encoded = items.par_iter().map(|item| match item {
             Item::Text(text) => tokenizer.encode_piece(text),
             Item::Tokens(tokens) => Ok(tokens.clone()),
+            // The template ends a chat.
+            Item::End if self.job.packed_block.is_some() => Ok(Vec::new()),
             Item::End => Ok(vec![tokenizer.end_of_text()]),
         });
         let encoded: Result<Vec<_>, _> = encoded.collect();
-        encoded?.iter().try_for_each(|tokens| self.item(tokens))
+        encoded?.into_iter().try_for_each(|mut tokens| {
+            tokens.splice(..0, self.padding(tokens.len() as u64));
+            self.item(&tokens)
+        })
+    }
+
+    /// What fills the current block of chats if it has no room for `tokens` more.
+    fn padding(&self, tokens: u64) -> Vec<u32> {
+        let room = self.job.packed_block.map_or(0, |block| (block - self.position % block) % block);
+        let count = if tokens > room { room as usize } else { 0 };
+        vec![self.job.tokenizer.end_of_text() | MASKED; count]
     }
 
     fn item(&mut self, tokens: &[u32]) -> Result<(), DataError> {
@@ -150,7 +169,10 @@ impl Encoder<'_> {
                 Some(writer) => writer,
                 none => {
                     let path = self.staging.dir().join(shard_name(self.shards.len()));
-                    let width = token_bytes(self.job.tokenizer.vocab_size());
+                    let width = token_bytes(
+                        self.job.tokenizer.vocab_size(),
+                        self.job.packed_block.is_some(),
+                    );
                     none.insert(ShardWriter::create(&path, width)?)
                 }
             };
@@ -171,6 +193,7 @@ impl Encoder<'_> {
             }
         }
         self.items += 1;
+        self.position += tokens.len() as u64;
         Ok(())
     }
 

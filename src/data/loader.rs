@@ -7,11 +7,11 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::DataError;
 use super::corpus::Corpus;
 use super::mixture::{MixtureSource, WeightedDir, interleave, mixture_hash, open_sources};
 use super::permutation::Permutation;
 use super::synthetic::SyntheticLanguage;
+use super::{Batch, DataError, MASKED, Manifest};
 use crate::crypto::Hash;
 
 /// `[data]`: the training dataset.
@@ -47,6 +47,11 @@ impl Config {
     /// The dataset that supplies the tokenizer; `None` for the synthetic language.
     pub fn first_dir(&self) -> Option<&Path> {
         self.dirs().next()
+    }
+
+    /// The manifests of the datasets that consist of chats, as far as they can be read.
+    pub fn chat_manifests(&self) -> impl Iterator<Item = Manifest> {
+        self.dirs().flat_map(Manifest::load).filter(Manifest::is_masked)
     }
 }
 
@@ -117,8 +122,12 @@ impl Dataset {
     /// [`Self::vocab_size`], because no text has the special tokens of its tokenizer.
     pub fn text_vocab_size(&self) -> usize {
         match &self.source {
+            // A chat template does have them.
+            Source::Prepared(corpus) if corpus.manifest().is_masked() => self.vocab_size(),
             Source::Prepared(corpus) => corpus.tokenizer().text_vocab_size(),
-            Source::Mixture(sources) => sources[0].dataset.text_vocab_size(),
+            Source::Mixture(sources) => {
+                sources.iter().fold(0, |most, it| most.max(it.dataset.text_vocab_size()))
+            }
             Source::Synthetic(language) => language.vocab_size(),
         }
     }
@@ -158,13 +167,13 @@ impl Dataset {
     }
 
     /// Bytes of text that a model predicts in the first `count` held-out sequences, excluding
-    /// end-of-document tokens. 0 for a mixture, whose sources are evaluated separately.
+    /// end-of-document and masked tokens. 0 for a mixture, whose sources are evaluated separately.
     pub fn heldout_bytes(&self, count: u64, seq_len: usize) -> Result<u64, DataError> {
         let count = if self.sources().is_empty() { count } else { 0 };
         let (mut bytes, end) = (0, self.end_of_text());
         for index in 0..count {
             let tokens = self.heldout_sequence(index, seq_len)?;
-            for part in tokens[1..].split(|&token| token == end) {
+            for part in tokens[1..].split(|&token| token == end || token & MASKED != 0) {
                 let text = self.decode(part)?;
                 // A truncated character counts as at least one byte.
                 let cut = text.matches(char::REPLACEMENT_CHARACTER).count();
@@ -198,7 +207,7 @@ impl Dataset {
         })
     }
 
-    /// Training sequence `index`, of `seq_len + 1` tokens.
+    /// Training sequence `index`: `seq_len + 1` tokens with their [`MASKED`] flags.
     pub fn train_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
         let count = self.num_train_sequences(seq_len)?;
         if index >= count {
@@ -219,7 +228,7 @@ impl Dataset {
         Ok(tokens)
     }
 
-    /// Held-out sequence `index`, of `seq_len + 1` tokens.
+    /// Held-out sequence `index`: `seq_len + 1` tokens with their [`MASKED`] flags.
     pub fn heldout_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
         let count = self.num_heldout(seq_len)?;
         if index >= count {
@@ -301,25 +310,6 @@ fn find(
         (rest, index) = (others, beyond);
     }
     Ok((&rest[0].dataset, index))
-}
-
-/// The tokens of some sequences.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Batch {
-    /// `(B, T)`.
-    pub inputs: Vec<u32>,
-    /// `(B, T)`: for each input, the next token.
-    pub targets: Vec<u32>,
-}
-
-impl Batch {
-    /// Adds a sequence of `T + 1` tokens.
-    pub fn push(&mut self, sequence: &[u32]) {
-        if let [_, targets @ ..] = sequence {
-            self.inputs.extend_from_slice(&sequence[..targets.len()]);
-            self.targets.extend_from_slice(targets);
-        }
-    }
 }
 
 /// The order of the training sequences of a run.

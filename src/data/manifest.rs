@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::DataError;
 use super::facts::{Facts, shard_leaf};
-use super::provenance::{FilterEntry, InputEntry, provenance_hash};
+use super::provenance::{CHAT_SUFFIX, FilterEntry, InputEntry, provenance_hash};
 use super::shard::read_bounded;
 use super::split::{Split, SplitRule};
 use super::tokenizer::MAX_VOCAB;
 use crate::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, SigningKey, merkle};
+use crate::files;
 
 /// The contents of `manifest.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +35,7 @@ pub struct Manifest {
     pub token_bytes: u32,
     /// Number of tokens in all shards.
     pub tokens: u64,
-    /// Number of documents. An end-of-text token follows each.
+    /// Number of documents. An end-of-text token follows each, unless they are chats.
     pub documents: u64,
     /// Which tokens are held out.
     pub split: SplitRule,
@@ -84,6 +85,11 @@ impl Manifest {
         let manifest: Self = serde_json::from_slice(&bytes).map_err(|e| fail(e.to_string()))?;
         manifest.check().map_err(|e| fail(e.to_string()))?;
         Ok(manifest)
+    }
+
+    /// Whether the dataset consists of chats, which are packed into blocks and have a loss mask.
+    pub fn is_masked(&self) -> bool {
+        self.inputs.iter().flat_map(|input| &input.origin).any(|it| it.kind.ends_with(CHAT_SUFFIX))
     }
 
     /// The split of this dataset.
@@ -149,11 +155,12 @@ impl Manifest {
         self.shards.iter().map(leaf).collect()
     }
 
-    /// The text of the manifest file.
-    pub(super) fn to_json(&self) -> serde_json::Result<Vec<u8>> {
-        let mut json = serde_json::to_vec_pretty(self)?;
-        json.push(b'\n');
-        Ok(json)
+    /// Writes the manifest file into `dir`.
+    pub(super) fn save(&self, dir: &Path) -> Result<(), DataError> {
+        let path = dir.join(Self::FILE);
+        let json =
+            serde_json::to_string_pretty(self).map_err(|e| DataError::write(&path)(e.into()));
+        Ok(files::replace(&path, (json? + "\n").as_bytes())?)
     }
 
     /// Identity of the data: tokenizer, shards and split, but not the names of files.
@@ -176,7 +183,7 @@ impl Manifest {
         let Self { vocab_size, tokens, .. } = *self;
         let count = self.shards.len();
         within("vocab_size", vocab_size as u64, MAX_VOCAB as u64)?;
-        expect("token_bytes", self.token_bytes, token_bytes(vocab_size))?;
+        expect("token_bytes", self.token_bytes, token_bytes(vocab_size, self.is_masked()))?;
         within("number of shards", count as u64, MAX_SHARDS as u64)?;
         for (i, shard) in self.shards.iter().enumerate() {
             expect(&format!("shards[{i}].file"), &shard.file, &shard_name(i))?;
@@ -261,9 +268,9 @@ fn within(field: &str, value: u64, most: u64) -> Result<(), InvalidField> {
     Err(InvalidField::Value { field: field.into(), value, expected })
 }
 
-/// Bytes per token for a vocabulary of `vocab_size`.
-pub(super) fn token_bytes(vocab_size: usize) -> u32 {
-    if vocab_size <= 1 << 16 { 2 } else { 4 }
+/// Bytes per token for a vocabulary of `vocab_size`, with or without a loss mask.
+pub(super) fn token_bytes(vocab_size: usize, is_masked: bool) -> u32 {
+    if vocab_size <= 1 << 16 && !is_masked { 2 } else { 4 }
 }
 
 /// The name of shard `index` in its directory.

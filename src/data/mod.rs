@@ -5,6 +5,7 @@
 
 mod assignment;
 mod attribution;
+mod batch;
 mod corpus;
 mod encode;
 mod end_token;
@@ -33,11 +34,12 @@ mod text_codec;
 mod tokenizer;
 
 pub use assignment::{Assignment, BatchShard, Sample};
+pub use batch::Batch;
 pub use corpus::Corpus;
 pub use end_token::TOKENIZER_CONFIG;
 pub use error::DataError;
 pub use left_out::{LeftOut, MaxBadRecords};
-pub use loader::{Batch, Config, Dataset, Loader};
+pub use loader::{Config, Dataset, Loader};
 pub use manifest::{Manifest, ShardEntry};
 pub use mixture::{MixtureSource, WeightedDir};
 pub use permutation::Permutation;
@@ -45,7 +47,7 @@ pub use prepare::{Options, PrepareProgress, PrepareStage, ProgressFn, prepare};
 pub use proof::{InvalidProof, MAX_PROOF_BYTES, ProvenSequence, Subset, check_proof};
 pub use provenance::{FilterEntry, InputEntry, Origin};
 pub use repeated_text::{PASSAGE, RepeatedText};
-pub use shard::Shard;
+pub use shard::{MASKED, Shard};
 pub use split::SplitRule;
 pub use synthetic::SyntheticLanguage;
 pub use text_codec::{TextCodec, TextStream};

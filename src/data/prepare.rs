@@ -13,7 +13,9 @@ use super::DataError;
 use super::attribution::{Attribution, Attributions};
 use super::encode::{EncodeJob, encode, read_kept_documents};
 use super::end_token::TOKENIZER_CONFIG;
-use super::input::{DEFAULT_FIELD, FoundInputs, Input, Item, ReadOptions, find_inputs};
+use super::input::{
+    ChatEncoder, DEFAULT_FIELD, FoundInputs, Input, Item, ReadOptions, find_inputs,
+};
 use super::left_out::{LeftOut, MaxBadRecords};
 use super::manifest::{Manifest, ShardEntry, token_bytes};
 use super::provenance::{FilterEntry, InputEntry, Origin, provenance_hash};
@@ -37,6 +39,8 @@ pub struct Options {
     pub field: String,
     /// The column of Parquet and CSV that holds the text. Default `text`.
     pub column: String,
+    /// Reads records as chats even if they have a text. Default false.
+    pub chat: bool,
     /// The maximum number of unreadable records to skip.
     pub max_bad_records: MaxBadRecords,
     /// The licence of all inputs, for the manifest. Default empty.
@@ -51,7 +55,8 @@ pub struct Options {
     pub shard_tokens: u64,
     /// Tokens per block, see [`SplitRule`]. Default none: depends on the size of the corpus.
     pub block_tokens: Option<u64>,
-    /// Sequences of this length must fit into a block, unless `block_tokens` is set. Default 0.
+    /// Sequences of this length must fit into a block, unless `block_tokens` is set. Chats are
+    /// packed into sequences of this length. Default 0: it follows from the longest chat.
     pub seq_len: u64,
     /// One in this many blocks is held out. Default 64.
     pub heldout_one_in: u64,
@@ -67,6 +72,7 @@ impl Default for Options {
             end_token: None,
             field: DEFAULT_FIELD.into(),
             column: DEFAULT_FIELD.into(),
+            chat: false,
             max_bad_records: MaxBadRecords::Few,
             licence: String::new(),
             source: String::new(),
@@ -130,17 +136,23 @@ pub fn prepare(
     let key = options.sign.as_deref().map(SigningKey::load).transpose()?;
     let given = given_tokenizer(options)?;
     let tokens = given.as_ref().map(|t| (t.end_of_text(), t.vocab_size()));
-    let read_options = ReadOptions { field: &options.field, column: &options.column, tokens };
+    let (field, column) = (&options.field[..], &options.column[..]);
+    let mut read_options = ReadOptions { field, column, tokens, chats: None };
     let found = find_inputs(inputs, &read_options)?;
+    let chats = ChatEncoder::for_inputs(&found.inputs, options, given.as_ref())?;
+    read_options.chats = chats.as_ref();
     let Described { inputs, found, filters, entries, left_out } =
         describe(found, read_options, options, progress)?;
+    let packed_block = chats.as_ref().map(ChatEncoder::block_tokens);
+    let options =
+        &Options { block_tokens: packed_block.or(options.block_tokens), ..options.clone() };
     let total_bytes = found.iter().map(|f| f.text_bytes).sum();
     let report = |stage, done_bytes| progress(PrepareProgress { stage, done_bytes, total_bytes });
     if left_out != LeftOut::default() {
         report(PrepareStage::LeftOut(left_out), 0);
     }
 
-    let preparation = preparation(options, given.as_ref(), &filters, &entries);
+    let preparation = preparation(options, given.as_ref(), &filters, &entries, &found);
     let (staging, previous) = Staging::open(out, preparation)?;
     if matches!(previous, PreviousWork::Outdated) {
         report(PrepareStage::Restarted, 0);
@@ -149,7 +161,10 @@ pub fn prepare(
     let (tokenizer, finished) = if let PreviousWork::Resumable(head, finished) = previous {
         let tokenizer = Tokenizer::load(&path)?.expect_hash(&path, head.tokenizer)?;
         let kept: u64 = finished.iter().map(|f| f.shard.tokens).sum();
-        report(PrepareStage::Resumed, kept * u64::from(token_bytes(tokenizer.vocab_size())));
+        report(
+            PrepareStage::Resumed,
+            kept * u64::from(token_bytes(tokenizer.vocab_size(), chats.is_some())),
+        );
         (tokenizer, finished)
     } else {
         let train = || train_tokenizer(out, &inputs, &found, read_options, options, &report);
@@ -164,13 +179,12 @@ pub fn prepare(
         read_options,
         tokenizer: &tokenizer,
         shard_tokens: options.shard_tokens,
+        packed_block,
         progress: &|done_bytes| report(PrepareStage::Encode, done_bytes),
     };
     let shards = encode(job, &staging, finished)?;
     let manifest = manifest(options, &tokenizer, shards, filters, entries, key.as_ref())?;
-    let path = staging.dir().join(Manifest::FILE);
-    let json = manifest.to_json().map_err(|e| DataError::write(&path)(e.into()))?;
-    files::replace(&path, &json)?;
+    manifest.save(staging.dir())?;
     staging.publish(out)?;
     Ok(manifest)
 }
@@ -206,7 +220,7 @@ fn manifest(
         signed: None,
         tokenizer: tokenizer.hash(),
         vocab_size: tokenizer.vocab_size(),
-        token_bytes: token_bytes(tokenizer.vocab_size()),
+        token_bytes: 0,
         tokens,
         documents: inputs.iter().filter_map(|i| i.origin.as_ref()).map(|o| o.documents).sum(),
         split: SplitRule {
@@ -218,6 +232,7 @@ fn manifest(
         shards,
         inputs,
     };
+    manifest.token_bytes = token_bytes(manifest.vocab_size, manifest.is_masked());
     manifest.split()?;
     manifest.root = manifest.compute_root();
     if let Some(key) = key {
@@ -259,6 +274,7 @@ fn describe(
     let filter = |name: &str, dropped| FilterEntry { name: name.into(), version: 1, dropped };
     let mut filters = vec![filter("empty", scan.empty), filter("exact-duplicate", scan.duplicates)];
     filters.extend(left_out.filters());
+    filters.extend(read_options.chats.map(ChatEncoder::truncation));
     let mut described =
         Described { inputs: vec![], found: vec![], filters, entries: vec![], left_out };
     for ((input, found), stated) in inputs.into_iter().zip(scan.inputs).zip(attributions) {
@@ -269,7 +285,7 @@ fn describe(
             bytes: found.file_bytes,
             hash: found.file_hash,
             origin: Some(Origin {
-                kind: input.kind_name(),
+                kind: input.kind_name(&read_options),
                 field: input.field_name(&read_options),
                 documents: found.documents,
                 licence: stated.licence,
@@ -288,9 +304,12 @@ fn preparation(
     tokenizer: Option<&Tokenizer>,
     filters: &[FilterEntry],
     inputs: &[InputEntry],
+    found: &[ScannedInput],
 ) -> Hash {
     let mut hasher = Hasher::new(Domain::Preparation);
     hasher.update(provenance_hash(filters, inputs).as_bytes());
+    // The tokens of chats depend on the template too.
+    found.iter().for_each(|input| _ = hasher.update(input.contents.as_bytes()));
     // A trained tokenizer depends only on the inputs and the size of its vocabulary.
     match tokenizer {
         Some(tokenizer) => {
@@ -328,7 +347,7 @@ fn check_options(options: &Options) -> Result<(), DataError> {
         });
     }
     let rule = SplitRule {
-        block_tokens: options.block_tokens.unwrap_or(1025),
+        block_tokens: options.block_tokens.unwrap_or(options.seq_len.saturating_add(1).max(1025)),
         heldout_one_in: options.heldout_one_in,
         seed: options.seed,
     };

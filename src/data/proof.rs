@@ -8,6 +8,7 @@ use std::ops::Range;
 use super::corpus::Corpus;
 use super::facts::{Facts, shard_leaf};
 use super::manifest::{MAX_SHARDS, MAX_TOKENS, token_bytes};
+use super::shard::MASKED;
 use super::split::Split;
 use super::tokenizer::MAX_VOCAB;
 use crate::crypto::{ByteTree, Domain, Hash, merkle};
@@ -32,7 +33,7 @@ pub struct ProvenSequence {
     pub index: u64,
     /// The number of such sequences in the dataset.
     pub count: u64,
-    /// The sequence's `seq_len + 1` tokens.
+    /// The sequence's `seq_len + 1` tokens, with their [`MASKED`] flags.
     pub tokens: Vec<u32>,
 }
 
@@ -116,7 +117,7 @@ pub fn check_proof(bytes: &[u8]) -> Result<ProvenSequence, InvalidProof> {
         return Err(InvalidProof(format!("{} extra bytes at the end", rest.0.len())));
     }
     let Some(shards) = shards else { return Err(InvalidProof("an empty sequence".into())) };
-    if let Some(&token) = tokens.iter().find(|&&t| u64::from(t) >= facts.vocab_size) {
+    if let Some(&token) = tokens.iter().find(|&&t| u64::from(t & !MASKED) >= facts.vocab_size) {
         return Err(InvalidProof(format!(
             "token {token} is outside the vocabulary of {}",
             facts.vocab_size
@@ -182,7 +183,7 @@ impl Shard {
 fn check_facts(facts: &Facts) -> Result<(), InvalidProof> {
     let vocab = facts.vocab_size;
     let possible = (1..=MAX_VOCAB as u64).contains(&vocab)
-        && facts.token_bytes == token_bytes(vocab as usize)
+        && [false, true].map(|mask| token_bytes(vocab as usize, mask)).contains(&facts.token_bytes)
         && (1..=MAX_SHARDS as u64).contains(&facts.shards)
         && facts.tokens <= MAX_SHARDS as u64 * MAX_TOKENS;
     if possible {

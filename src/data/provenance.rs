@@ -24,7 +24,8 @@ pub struct InputEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
-    /// `txt`, `jsonl`, `parquet` or `bin`, with `+gz` or `+zst` if it was compressed.
+    /// `txt`, `jsonl`, `parquet` or `bin`, with `+gz` or `+zst` if it was compressed, and
+    /// then `+chat` if its records are chats.
     pub kind: String,
     /// The JSON field or Parquet column that was read; otherwise empty.
     pub field: String,
@@ -35,6 +36,9 @@ pub struct Origin {
     /// The source of the text, as stated by the maker; may be empty.
     pub source: String,
 }
+
+/// The end of [`Origin::kind`] for an input of chats.
+pub(super) const CHAT_SUFFIX: &str = "+chat";
 
 /// A rule that removed documents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

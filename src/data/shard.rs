@@ -11,6 +11,8 @@
 //! then          per group of 16 KiB of the tokens' bytes the 32 bytes of its subtree's value
 //! ```
 //!
+//! The top bit of a four-byte token is the loss mask ([`MASKED`]).
+//!
 //! The hash is the root of BLAKE3's tree, and the values are inner nodes of this tree. They let
 //! each group be verified independently on first access.
 
@@ -27,6 +29,10 @@ use memmap2::Mmap;
 use super::DataError;
 use super::shard_header::ShardHeader;
 use crate::crypto::{ByteTree, Domain, GROUP_BYTES, Hash};
+
+/// The flag of a stored token that the model reads but does not learn to predict. Because it is
+/// part of the token, every hash and proof of the data covers it.
+pub const MASKED: u32 = 1 << 31;
 
 /// A shard on disk, memory-mapped. Its tokens are verified when they are first read.
 #[derive(Debug)]
@@ -123,7 +129,7 @@ impl Shard {
 
     /// Copies the tokens from `start` on to `out`, after verifying their groups. A shard of up to 1
     /// MiB, or of version 1, is verified completely. Changed bytes, a token of `vocab_size` or
-    /// more, and a range past the end are errors.
+    /// more, and a range past the end are errors. Tokens keep their [`MASKED`] flag.
     pub fn read(&self, start: u64, out: &mut [u32], vocab_size: usize) -> Result<(), DataError> {
         let end = start.checked_add(out.len() as u64).filter(|&end| end <= self.header.tokens);
         let Some(end) = end else {
@@ -142,7 +148,7 @@ impl Shard {
                 *o = u32::from_le_bytes([b[0], b[1], b[2], b[3]]);
             }
         }
-        match out.iter().position(|&t| t as usize >= vocab_size) {
+        match out.iter().position(|&t| (t & !MASKED) as usize >= vocab_size) {
             None => Ok(()),
             Some(i) => {
                 let (at, token) = (start + i as u64, out[i]);

@@ -15,6 +15,7 @@ mod error;
 pub(crate) mod federation;
 mod grown_run;
 mod growth;
+mod inherit;
 mod judge;
 mod model;
 mod ranks;

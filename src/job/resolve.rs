@@ -5,15 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::growth::{check_growth, check_growth_is_ahead, has_grown};
+use super::inherit::{Inherited, derived_comment};
 use super::model::{explain, run_of, similar_run};
 use super::start::{FirstState, Start, newest_checkpoint};
 use super::{BEGAN_FROM, Error};
-use crate::checkpoint::Manifest;
 use crate::config::RunConfig;
 use crate::metrics::RunDir;
 use crate::model::{Dims, Growth};
-use crate::optim::Schedule;
-use crate::train::PrivacyStatement;
 use crate::{checkpoint, files, model, train};
 
 /// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
@@ -126,8 +124,10 @@ impl JobConfig {
         let start = match &self.from {
             Some(from) => self.run_from(from)?,
             None => {
-                let config = RunConfig::load(self.file.as_deref(), &self.overrides)?;
-                self.start(config, FirstState::Random, String::new())
+                let mut config = RunConfig::load(self.file.as_deref(), &self.overrides)?;
+                config.fit_to_chats(true);
+                let comments = derived_comment(&config, &[]);
+                self.start(config, FirstState::Random, comments)
             }
         };
         train::check_unused(dir)?;
@@ -171,7 +171,7 @@ impl JobConfig {
     fn run_from(&self, from: &Path) -> Result<Start, Error> {
         let missing = || explain(from, checkpoint::Error::NotACheckpoint { path: from.to_owned() });
         let (path, manifest) = newest_checkpoint(from)?.ok_or_else(missing)?;
-        let (mut config, then) = self.inherit(&path, &manifest)?;
+        let Inherited { mut config, dims: then, chosen } = self.inherit(&path, &manifest)?;
         let mut now = config.model.dims()?;
         let (done, steps) = (manifest.progress.step, config.train.steps);
         check_growth_is_ahead(&config, done)?;
@@ -194,53 +194,13 @@ impl JobConfig {
             return Err(Error::invalid("train.steps", reason));
         }
         let comments = format!(
-            "{BEGAN_FROM}{}, step {done}.\n# Its state: {}\n# Its plan:  {}\n",
+            "{BEGAN_FROM}{}, step {done}.\n# Its state: {}\n# Its plan:  {}\n{}",
             std::path::absolute(&path).unwrap_or_else(|_| path.clone()).display(),
             manifest.state_hash,
-            manifest.plan_hash
+            manifest.plan_hash,
+            derived_comment(&config, &chosen)
         );
         Ok(self.start(config, FirstState::Parent(path, Box::new(manifest)), comments))
-    }
-
-    /// These settings over those of the checkpoint in `path`, and the checkpoint's dimensions.
-    fn inherit(&self, path: &Path, manifest: &Manifest) -> Result<(RunConfig, Dims), Error> {
-        let name = format!("{} (its run config)", path.display());
-        let mut parent = RunConfig::from_text(&name, &manifest.config, &[])?;
-        if let Some(run) = run_of(path) {
-            parent.find_inputs(run);
-        }
-        if parent.privacy.is_on() || PrivacyStatement::is_in(manifest) {
-            return Err(Error::PrivateParent(path.to_owned()));
-        }
-        let dims: Dims = serde_json::from_value(manifest.model.clone())
-            .map_err(|error| Error::invalid("model", format!("in {}: {error}", path.display())))?;
-        parent.model.vocab = Some(dims.vocab);
-        let file = self.file.as_deref();
-        let given = |section, key| RunConfig::given_text(file, &self.overrides, section, key);
-        let has_preset = given("model", "preset")?.is_some();
-        let kind = given("optim", "kind")?;
-        let has_other_kind = kind.is_some_and(|kind| kind != parent.optim.kind.name());
-        let mut leaves_linear = false;
-        for (section, key) in NEED_CONSTANT_RATE {
-            leaves_linear |= given(section, key)?.is_some();
-        }
-        leaves_linear &= parent.optim.schedule == Schedule::Linear;
-        let inherits = |key: &str| {
-            // A planned growth refers to the parent's model and steps.
-            let is_own = NOT_FROM_PARENT.contains(&key)
-                || OF_MACHINE.contains(&key)
-                || key.starts_with("growth.")
-                || leaves_linear && key == "optim.schedule"
-                || has_other_kind && OF_OPTIMIZER.contains(&key)
-                || has_preset && OF_PRESET.contains(&key);
-            !is_own
-        };
-        let mut config = RunConfig::load_over(&name, &parent, inherits, file, &self.overrides)?;
-        // A model keeps its head size when it grows; it must not follow from a new width.
-        if !has_preset && !config.given.contains("model.head_dim") {
-            config.model.head_dim = Some(dims.head_dim);
-        }
-        Ok((config, dims))
     }
 
     fn start(&self, config: RunConfig, state: FirstState, comments: String) -> Start {
@@ -270,21 +230,3 @@ fn nothing_to_resume(dir: PathBuf) -> Error {
 
 /// Steps per segment if receipts are requested without `train.receipt_every`.
 const RECEIPT_EVERY: u64 = 10;
-/// Settings that a new run does not inherit from its parent.
-pub(super) const NOT_FROM_PARENT: [&str; 2] = ["run.dir", "train.stop_after"];
-/// Settings for the parent's GPUs, or their absence. The new run may be on another machine.
-const OF_MACHINE: [&str; 3] = ["device.kind", "device.index", "device.self_test"];
-/// Settings that a new run takes from its preset, if it has one, and not from its parent.
-const OF_PRESET: [&str; 6] =
-    ["model.width", "model.layers", "model.heads", "model.kv_heads", "model.head_dim", "model.ffn"];
-/// Settings with which a new run chooses its own schedule, if its parent's is linear.
-const NEED_CONSTANT_RATE: [(&str, &str); 3] =
-    [("growth", "at_step"), ("growth", "when_flat"), ("optim", "decay_steps")];
-/// Settings whose values suit only one optimizer.
-const OF_OPTIMIZER: [&str; 5] = [
-    "optim.betas",
-    "optim.lr",
-    "optim.min_lr",
-    "optim.embedding_lr_factor",
-    "optim.query_key_lr_factor",
-];

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use super::inherit::NOT_FROM_PARENT;
 use super::model::{checkpoints_of, explain, run_of};
-use super::resolve::NOT_FROM_PARENT;
 use super::{Error, JobConfig, TOKENIZER_FILE, command_line, plan_for};
 use crate::checkpoint::Manifest;
 use crate::config::RunConfig;

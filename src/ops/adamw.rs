@@ -19,7 +19,7 @@ use crate::tensor::{DType, View, ViewMut};
 /// The scalars of one step. They are the same for all tensors.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Scalars {
-    /// All gradients are multiplied by this, for clipping.
+    /// All gradients are multiplied by this, for clipping and the loss mask.
     pub grad_scale: f32,
     /// Decay of the first moment.
     pub beta1: f32,

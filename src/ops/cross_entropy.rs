@@ -8,10 +8,14 @@
 //!
 //! `rowsum` is the row sum of docs/ARITHMETIC.md (with plain additions): 128 partials for f32
 //! logits, 2,048 for bf16. `exp` and `log` are its polynomials. Gradients are rounded to the type
-//! of the logits.
+//! of the logits. A row whose target is [`IGNORE_INDEX`] has the loss +0 and gradients of +0,
+//! whatever its logits.
 
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape};
 use crate::tensor::{DType, View, ViewMut};
+
+/// The target of a row that does not count, like PyTorch's `ignore_index`.
+pub const IGNORE_INDEX: u32 = u32::MAX;
 
 /// Arguments of [`forward`].
 #[derive(Debug)]
@@ -20,7 +24,7 @@ pub struct Forward<'a> {
     pub losses: ViewMut<'a>,
     /// `(N, V)`, f32 or bf16.
     pub logits: View<'a>,
-    /// `(N)` of `u32`, each below `V`.
+    /// `(N)` of `u32`, each below `V` or [`IGNORE_INDEX`].
     pub targets: View<'a>,
 }
 
@@ -31,7 +35,7 @@ pub struct ForwardBackward<'a> {
     pub losses: ViewMut<'a>,
     /// `(N, V)`, f32 or bf16: logits, replaced by their gradients.
     pub logits: ViewMut<'a>,
-    /// `(N)` of `u32`, each below `V`.
+    /// `(N)` of `u32`, each below `V` or [`IGNORE_INDEX`].
     pub targets: View<'a>,
     /// All gradients are multiplied by this: 1 / (tokens of the whole step).
     pub scale: f32,
@@ -59,8 +63,8 @@ pub fn forward_backward(kernels: &dyn Kernels, args: ForwardBackward<'_>) -> Res
     kernels.cross_entropy_forward_backward(args)
 }
 
-/// Implemented by each backend. Shapes and types are already checked. A target outside the
-/// vocabulary is an error.
+/// Implemented by each backend. Shapes and types are already checked. Any other target outside the
+/// vocabulary than [`IGNORE_INDEX`] is an error.
 pub trait Kernel {
     /// See [`forward`].
     fn cross_entropy_forward(&self, args: Forward<'_>) -> Result<(), OpError>;

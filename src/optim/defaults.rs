@@ -22,12 +22,14 @@ pub struct TrainingExtent {
 impl Config {
     /// This config, with every key for which `is_open` holds set to its default for a new run of
     /// this extent.
-    pub fn fitted(&self, extent: TrainingExtent, is_open: impl Fn(&str) -> bool) -> Self {
+    pub fn fitted(&self, mut extent: TrainingExtent, is_open: impl Fn(&str) -> bool) -> Self {
+        let is_pretraining = self.finetune_from.is_none();
+        extent.steps = extent.steps.saturating_sub(self.first_step());
         // Every run stores `betas`, but older runs lack the keys added since. This keeps their
         // meaning.
         let is_new_and_open = |key| is_open(key) && is_open("betas");
         let kind = match is_new_and_open("kind") {
-            true if extent.suits_muon() => InnerOptimizer::Muon,
+            true if is_pretraining && extent.suits_muon() => InnerOptimizer::Muon,
             true => InnerOptimizer::AdamW,
             false => self.kind,
         };
@@ -50,11 +52,13 @@ impl Config {
         if is_open("lr") {
             let lr = best_lr(extent.block_parameters as f64, extent.batch_tokens as f64, schedule);
             fitted.lr = two_digits(match kind {
+                _ if !is_pretraining => lr / FINETUNE_LR_DIVISOR,
                 InnerOptimizer::Muon => lr,
                 InnerOptimizer::AdamW => lr / 4.0,
             });
             if is_open("embedding_lr_factor") {
-                fitted.embedding_lr_factor = (kind == InnerOptimizer::AdamW).then_some(4.0);
+                let is_faster = is_pretraining && kind == InnerOptimizer::AdamW;
+                fitted.embedding_lr_factor = is_faster.then_some(4.0);
             }
         }
         if is_open("betas") {
@@ -138,5 +142,7 @@ fn two_digits(x: f64) -> f64 {
 
 /// Matches the usual beta2 of 0.95 (a horizon of 20 steps) at half a million tokens per step.
 const REMEMBERED_TOKENS: u64 = 20 << 19;
+/// Fine-tuning takes this much less than [`best_lr`] (`scripts/finetune-smollm.sh`).
+const FINETUNE_LR_DIVISOR: f64 = 8.0;
 /// Longer warm-ups do not help.
 const MAX_WARMUP: u64 = 1000;

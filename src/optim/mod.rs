@@ -23,7 +23,7 @@ use crate::validation::ValidationErrors;
 pub struct Config {
     /// The optimizer for the matrices of the transformer blocks; all other weights use AdamW.
     /// Default: `"muon"` if a step has at least ten times `model.width` tokens; `"adamw"` for
-    /// smaller steps, private runs, scenario files, and if `betas` is set.
+    /// smaller steps, fine-tuning, private runs, scenario files, and if `betas` is set.
     #[serde(skip_serializing_if = "InnerOptimizer::is_adamw")]
     pub kind: InnerOptimizer,
     /// Peak learning rate. Default: derived from the model and batch size (docs/MUON.md); 6e-4 for
@@ -31,7 +31,7 @@ pub struct Config {
     #[schemars(extend("default" = null))]
     pub lr: f64,
     /// Learning-rate multiplier for the embedding, LM head and norms. Default: with Muon 1, or 2 if
-    /// the embedding is not scaled; with AdamW 4 if `lr` is not set either, else 1.
+    /// the embedding is not scaled; with AdamW 4 in pretraining if `lr` is not set either, else 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub embedding_lr_factor: Option<f64>,
     /// Multiplier for the embedding's initialization and step size. Default: `sqrt(model.width) /
@@ -69,6 +69,11 @@ pub struct Config {
     pub min_lr: f64,
     /// Length of the decay phase of `wsd`, in steps; 0: a fifth of all steps.
     pub decay_steps: u64,
+    /// The step at which fine-tuning of a trained model begins. Warm-up and schedule start there,
+    /// and unset keys get the defaults for fine-tuning (docs/HUGGINGFACE.md). Default: none; `import`
+    /// and `--from` set it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub finetune_from: Option<u64>,
 }
 
 /// The optimizer for the matrices of the transformer blocks.
@@ -114,6 +119,7 @@ impl Default for Config {
             warmup_steps: 50,
             min_lr: 6e-5,
             decay_steps: 0,
+            finetune_from: None,
         }
     }
 }

@@ -36,16 +36,17 @@ impl Schedule {
 impl Config {
     /// The learning rate of step `step` (0 is the first) of `steps`.
     ///
-    /// Warm-up is `lr * (step + 1) / warmup_steps`.
+    /// Warm-up is `lr * (step + 1) / warmup_steps`, with steps counted from [`Self::first_step`].
     pub fn learning_rate(&self, step: u64, steps: u64) -> f64 {
-        if step < self.warmup_steps {
-            return self.lr * (step + 1) as f64 / self.warmup_steps as f64;
+        let step = step.max(self.first_step());
+        if step < self.warmup_end() {
+            return self.lr * (step - self.first_step() + 1) as f64 / self.warmup_steps as f64;
         }
         match self.schedule {
             Schedule::Constant => self.lr,
             Schedule::Cosine => {
-                let span = steps.saturating_sub(self.warmup_steps).max(1);
-                let done = (step - self.warmup_steps).min(span) as f64 / span as f64;
+                let span = steps.saturating_sub(self.warmup_end()).max(1);
+                let done = (step - self.warmup_end()).min(span) as f64 / span as f64;
                 let half = 0.5 * (1.0 + libm::cos(std::f64::consts::PI * done));
                 self.min_lr + (self.lr - self.min_lr) * half
             }
@@ -67,21 +68,30 @@ impl Config {
             Schedule::Cosine | Schedule::Linear => 0,
             Schedule::Wsd => steps.saturating_sub(self.steps_of_decay(steps)),
         };
-        self.warmup_steps..end.max(self.warmup_steps)
+        self.warmup_end()..end.max(self.warmup_end())
+    }
+
+    /// The step at which the schedule begins.
+    pub fn first_step(&self) -> u64 {
+        self.finetune_from.unwrap_or(0)
+    }
+
+    fn warmup_end(&self) -> u64 {
+        self.first_step().saturating_add(self.warmup_steps)
     }
 
     /// Length of the decay of `wsd` or `linear`.
     fn steps_of_decay(&self, steps: u64) -> u64 {
         match (self.schedule, self.decay_steps) {
-            (Schedule::Linear, _) => steps.saturating_sub(self.warmup_steps),
-            (_, 0) => steps / 5,
+            (Schedule::Linear, _) => steps.saturating_sub(self.warmup_end()),
+            (_, 0) => steps.saturating_sub(self.first_step()) / 5,
             (_, given) => given,
         }
     }
 
     /// Whether the decay has begun after `step` of `steps`.
     pub fn is_decaying(&self, step: u64, steps: u64) -> bool {
-        step >= self.warmup_steps && self.learning_rate(step, steps) < self.lr
+        step >= self.warmup_end() && self.learning_rate(step, steps) < self.lr
             || matches!(self.schedule, Schedule::Cosine | Schedule::Linear)
     }
 }

@@ -16,7 +16,7 @@ use crate::tensor::ViewMut;
 pub struct Evaluation {
     /// Mean loss in nats per token, accumulated in f64 in token order.
     pub loss: f64,
-    /// The number of tokens.
+    /// The number of unmasked tokens.
     pub tokens: u64,
     /// The number of sequences.
     pub sequences: u64,
@@ -43,7 +43,7 @@ impl Evaluation {
 pub enum EvalOutcome {
     /// It completed.
     Done(Evaluation),
-    /// There are no held-out sequences.
+    /// There are no held-out sequences, or all their targets are masked.
     NoHeldout,
     /// Interrupted by a stop request.
     Stopped(StopReasons),
@@ -126,10 +126,13 @@ fn evaluate_dataset(
             return Ok(EvalOutcome::Stopped(reasons));
         }
         let count = (sequences - first).min(dp_size) as usize;
-        for losses in all.chunks_exact(mine.len()).take(count) {
+        for (index, losses) in (first..).zip(all.chunks_exact(mine.len()).take(count)) {
             sum = losses.iter().fold(sum, |sum, &l| sum + f64::from(l));
-            tokens += losses.len() as u64;
+            tokens += loader.heldout(index)?.unmasked_targets();
         }
+    }
+    if tokens == 0 {
+        return Ok(EvalOutcome::NoHeldout);
     }
     Ok(EvalOutcome::Done(Evaluation { loss: sum / tokens as f64, tokens, sequences }))
 }

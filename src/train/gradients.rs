@@ -51,9 +51,7 @@ pub(super) struct MicroBatches {
     pub per_shard: usize,
     /// Micro-batches of this rank, over all its shards.
     pub count: usize,
-    /// Tokens of the whole step, on all ranks.
-    pub tokens_per_step: u64,
-    /// Gradients are those of the mean loss over this many tokens.
+    /// Gradients are those of the summed loss, divided by this many tokens.
     pub tokens_per_gradient: u64,
 }
 
@@ -65,7 +63,6 @@ impl MicroBatches {
         Self {
             per_shard,
             count: per_shard * mesh.local_shards().len(),
-            tokens_per_step: batches * plan.tokens_per_step,
             tokens_per_gradient: batches * plan.tokens_per_step,
         }
     }

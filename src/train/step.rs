@@ -9,6 +9,7 @@ use super::update::WeightSteps;
 use super::{Error, SpanRate, StopReasons, Trainer};
 use crate::crypto::Hash;
 use crate::data::{Batch, DataError};
+use crate::optim::GradNorm;
 use crate::{ops, optim};
 
 impl Trainer {
@@ -31,9 +32,10 @@ impl Trainer {
         let (kernels, started, batches) = (self.kernels.clone(), Instant::now(), batches.max(1));
         self.comm.take_waited();
         self.fit_to_batches(batches)?;
-        let (mut batch, mut losses) = (Batch::default(), Vec::new());
+        let (mut batch, mut targets, mut losses) = (Batch::default(), 0, Vec::new());
         for index in 0..batches {
             batch = read(index)?;
+            targets += batch.unmasked_targets();
             let more =
                 ops::run_in_pool(kernels.as_ref(), || self.add_batch(&batch, index, batches))?;
             losses.resize(more.len(), 0.0);
@@ -41,7 +43,7 @@ impl Trainer {
         }
         ops::run_in_pool(kernels.as_ref(), || {
             self.stage.gradients.add_tied_head(&self.state, &mut self.comm.peers)?;
-            self.finish_step(&batch, &losses, stop, started)
+            self.finish_step(&batch, targets, &losses, stop, started)
         })
     }
 
@@ -73,18 +75,26 @@ impl Trainer {
         stage.shard_losses()
     }
 
-    /// From the step's gradient and the `losses` of this rank's shards to the new weights. `batch`
-    /// is searched for the cause if they are not finite.
+    /// From the step's gradient and this rank's number of unmasked `targets` and shard `losses` to
+    /// the new weights. `batch` is searched for the cause if they are not finite.
     pub(super) fn finish_step(
         &mut self,
         batch: &Batch,
+        targets: u64,
         losses: &[f64],
         stop: StopReasons,
         started: Instant,
     ) -> Result<StepOutcome, Error> {
         let (kernels, step) = (self.kernels.clone(), self.done + 1);
         // 3. Loss and gradient norm of the whole batch, the same on all ranks.
-        let StepTotals { stop, loss, norm, digest } = self.reduce_totals(losses, stop)?;
+        let StepTotals { stop, targets, loss, norm, digest } =
+            self.reduce_totals(targets, losses, stop)?;
+        // Backward divided by the number of all targets, since no rank knew yet how many count.
+        // A private gradient must not depend on the mask of another sequence, so it stays as it is.
+        let (is_private, divisor) = (self.plan.privacy.is_on(), targets.max(1) as f64);
+        let all_targets = self.stage.micro_batches.tokens_per_gradient as f64;
+        let rescale = if is_private { 1.0 } else { all_targets / divisor };
+        let (loss, norm) = (loss / divisor, GradNorm(norm.0 * rescale));
         if !(loss.is_finite() && norm.0.is_finite()) {
             let place = find_non_finite(self, batch)?;
             return Err(Error::NonFinite { step, place });
@@ -93,15 +103,19 @@ impl Trainer {
 
         // 4. Skip the update on a loss spike. The detector's state is in hashes that others see,
         //    so it must not see the loss of a private step, which has no noise.
-        let shown = if self.plan.privacy.is_on() { 0.0 } else { loss };
-        let decision = self.guard.judge(shown, norm.0);
+        let decision = match (is_private, targets) {
+            (true, _) => self.guard.judge(0.0, norm.0),
+            // Its loss and gradient are zero, which would distort the statistics.
+            (false, 0) => SpikeDecision::Apply,
+            (false, _) => self.guard.judge(loss, norm.0),
+        };
 
         // 5. The optimizer, with the gradient clipped.
         let scheduled = || self.plan.optim.learning_rate(self.done, self.plan.train.steps);
         let lr = self.rate.map_or_else(scheduled, |rate| rate.lr);
         if decision == SpikeDecision::Apply {
             let updates = self.done - self.guard.skipped();
-            let clip = optim::clip_scale(norm, self.plan.optim.clip);
+            let clip = optim::clip_scale(norm, self.plan.optim.clip) * rescale as f32;
             let steps = match self.rate {
                 Some(rate) => WeightSteps::in_span(&self.plan.optim, updates, rate, clip),
                 None => WeightSteps::new(&self.plan, updates, lr, clip),
@@ -114,14 +128,18 @@ impl Trainer {
         Ok(StepOutcome { step, loss, lr, grad_norm: norm.0, decision, stop, duration, exchange })
     }
 
-    /// Adds the losses and squared gradients of all ranks; the loss is the mean over all tokens.
-    fn reduce_totals(&mut self, losses: &[f64], stop: StopReasons) -> Result<StepTotals, Error> {
+    /// Adds the targets, losses and squared gradients of all ranks.
+    fn reduce_totals(
+        &mut self,
+        targets: u64,
+        losses: &[f64],
+        stop: StopReasons,
+    ) -> Result<StepTotals, Error> {
         let block_sums = self.stage.gradients.block_sums(&self.state)?;
         let (world, started) = (self.mesh.world().as_ref(), Instant::now());
-        let totals = self.step_reduction.reduce(world, stop, losses, &block_sums)?;
+        let totals = self.step_reduction.reduce(world, stop, targets, losses, &block_sums)?;
         self.comm.buckets.waited += started.elapsed();
-        let tokens = self.stage.micro_batches.tokens_per_step;
-        Ok(StepTotals { loss: totals.loss / tokens as f64, ..totals })
+        Ok(totals)
     }
 }
 
@@ -130,7 +148,7 @@ impl Trainer {
 pub struct StepOutcome {
     /// Its number, from 1.
     pub step: u64,
-    /// Mean loss of its tokens in nats, before the update.
+    /// Mean loss of its unmasked targets in nats, before the update.
     pub loss: f64,
     /// Learning rate.
     pub lr: f64,

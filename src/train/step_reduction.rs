@@ -1,8 +1,8 @@
 //! The one small all-gather of a step before any weight is updated.
 //!
-//! Every rank sends its stop request, the losses of its batch shards, and the sums of squares of
-//! the gradient blocks that it owns. Every rank then adds them in canonical order
-//! (docs/ARITHMETIC.md, sections 11 and 15), so all make the same decisions.
+//! Every rank sends its stop request, its number of unmasked targets, the losses of its batch
+//! shards, and the sums of squares of the gradient blocks that it owns. Every rank then adds them
+//! in canonical order (docs/ARITHMETIC.md, sections 11 and 15), so all make the same decisions.
 
 use std::ops::Range;
 
@@ -31,6 +31,8 @@ pub(super) struct StepReduction {
 pub(super) struct StepTotals {
     /// The stop requests of all ranks.
     pub stop: StopReasons,
+    /// The number of unmasked targets.
+    pub targets: u64,
     /// Sum of the losses of all tokens.
     pub loss: f64,
     /// Global norm of the gradient.
@@ -66,20 +68,23 @@ impl StepReduction {
         &self,
         world: &dyn Communicator,
         stop: StopReasons,
+        targets: u64,
         losses: &[f64],
         sums: &[f32],
     ) -> Result<StepTotals, Error> {
         let most = self.blocks.iter().max().copied().unwrap_or(0);
-        let (losses_at, sums_at) = (8, 8 + 8 * self.shards);
+        let (losses_at, sums_at) = (16, 16 + 8 * self.shards);
         let mut mine = vec![0u8; sums_at + 4 * most];
-        mine[..losses_at].copy_from_slice(&stop.0.to_le_bytes());
+        put(&mut mine, [stop.0, targets].into_iter().map(u64::to_le_bytes));
         put(&mut mine[losses_at..], losses.iter().map(|x| x.to_le_bytes()));
         put(&mut mine[sums_at..], sums.iter().map(|x| x.to_le_bytes()));
         let mut all = vec![0u8; mine.len() * self.blocks.len()];
         world.all_gather(&mine, &mut all)?;
         let messages: Vec<&[u8]> = all.chunks_exact(mine.len()).collect();
         let stop = StopReasons(messages.iter().fold(0, |all, m| all | u64::from_le_bytes(word(m))));
-        let losses: Vec<f64> = messages[self.last_stage.clone()]
+        let last_stage = &messages[self.last_stage.clone()];
+        let targets = last_stage.iter().map(|m| u64::from_le_bytes(word(&m[8..]))).sum();
+        let losses: Vec<f64> = last_stage
             .iter()
             .flat_map(|m| m[losses_at..sums_at].chunks_exact(8))
             .map(|bytes| f64::from_le_bytes(word(bytes)))
@@ -98,7 +103,7 @@ impl StepReduction {
         let norm = GradNorm::from_block_sums(in_order.inspect(|sums| {
             hasher.update(bytemuck::cast_slice(sums));
         }));
-        Ok(StepTotals { stop, norm, digest: hasher.finish(), loss: tree_sum(&losses) })
+        Ok(StepTotals { stop, targets, norm, digest: hasher.finish(), loss: tree_sum(&losses) })
     }
 }
 

@@ -5,11 +5,15 @@ mod audit;
 mod bad_config;
 mod bad_files;
 mod bench;
+#[path = "../support/chats.rs"]
+mod chat_data;
+mod chats;
 mod commands;
 mod config;
 mod dataset;
 mod difference;
 mod federation;
+mod fine_tuning;
 mod full_disk;
 mod generate;
 mod grow;

@@ -1,5 +1,8 @@
 //! Federations with real sockets and real processes: nodes, trainers, and both together.
 
+#[allow(dead_code, reason = "the tests of the program use the rest")]
+#[path = "../support/chats.rs"]
+mod chat_data;
 mod lab;
 mod localnet;
 mod member_trainer;

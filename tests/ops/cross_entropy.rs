@@ -135,6 +135,43 @@ fn bf16_keeps_its_contract() {
     }
 }
 
+/// Ignored rows get +0 even if their logits are not numbers, and the others keep their bits.
+fn check_ignored<E: Element>(logits: &[E], targets: &[u32], nan: E, widen: fn(&[E]) -> Vec<f32>) {
+    let (n, v) = (targets.len(), logits.len() / targets.len());
+    each_cpu(|cpu, name| {
+        let (mut want, mut gradient) = (nans(n), logits.to_vec());
+        run_backward(cpu, &mut want, &mut gradient, targets).unwrap();
+        let mut want_gradient = widen(&gradient);
+        let (mut logits, mut targets) = (logits.to_vec(), targets.to_vec());
+        for row in (0..n).step_by(2) {
+            (targets[row], want[row], logits[row * v]) = (IGNORE_INDEX, 0.0, nan);
+            want_gradient[row * v..][..v].fill(0.0);
+        }
+        let mut losses = nans(n);
+        let args = Forward {
+            losses: ViewMut::from_slice(&mut losses, &[n]),
+            logits: View::from_slice(&logits, &[n, v]),
+            targets: View::from_slice(&targets, &[n]),
+        };
+        forward(cpu, args).unwrap();
+        assert_bits(&format!("forward, {n} x {v}, {name}"), &losses, &want);
+        let mut losses = nans(n);
+        run_backward(cpu, &mut losses, &mut logits, &targets).unwrap();
+        assert_bits(&format!("losses, {n} x {v}, {name}"), &losses, &want);
+        assert_bits(&format!("gradient, {n} x {v}, {name}"), &widen(&logits), &want_gradient);
+    });
+}
+
+#[test]
+fn ignored_targets_have_no_loss_and_no_gradient() {
+    // One ignored row alone; rows with a remainder; enough rows for several tasks.
+    for (n, v) in [(1, 1), (3, 129), (65, 2049)] {
+        let (logits, targets) = inputs(n, v);
+        check_ignored(&logits, &targets, f32::NAN, <[f32]>::to_vec);
+        check_ignored(&narrow(&logits), &targets, bf16::NAN, widened);
+    }
+}
+
 #[test]
 fn types_are_checked() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();

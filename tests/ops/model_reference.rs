@@ -2,6 +2,7 @@
 
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::model::{ActivationMode, Activations, Dims, MicroBatch, NeuroLlm, Params};
+use neuroshard::ops::cross_entropy::IGNORE_INDEX;
 use neuroshard::ops::{Precision, TensorCore};
 use neuroshard::rng;
 use neuroshard::tensor::Tensor;
@@ -62,6 +63,15 @@ fn in_f64(params: &Params<Tensor>) -> Params<Matrix> {
     params.as_ref().map(|_, tensor: &Tensor| Matrix::of(tensor.host(), &tensor.shape()))
 }
 
+/// The targets, of which every third is ignored if they are `masked`, and how many count.
+fn targets(case: &Case, masked: bool) -> (Vec<u32>, usize) {
+    let mut targets = case.tokens(2);
+    let ignored = targets.iter_mut().skip(1).step_by(3).filter(|_| masked);
+    let ignored = ignored.map(|target| *target = IGNORE_INDEX).count();
+    (targets, case.rows() - ignored)
+}
+
+/// Tied models also have a loss mask.
 fn check(
     case: &Case,
     tied: bool,
@@ -71,7 +81,7 @@ fn check(
 ) {
     let cpu = Cpu::new(level, 2).unwrap();
     let dims = case.dims(tied);
-    let (tokens, targets) = (case.tokens(1), case.tokens(2));
+    let (tokens, (targets, counted)) = (case.tokens(1), targets(case, tied));
     let params = weights(&cpu, &dims);
     let exact = in_f64(&params);
     let trace = neurollm::forward(&dims, &exact, &tokens, case.seq_len);
@@ -83,7 +93,7 @@ fn check(
             .unwrap();
     let mut grads = model.gradients(&cpu).unwrap();
     let batch = MicroBatch { tokens: &tokens, targets: &targets };
-    let scale = 1.0 / case.rows() as f32;
+    let scale = 1.0 / counted as f32;
     model.forward_backward(&cpu, batch, scale, &mut acts, &mut grads).unwrap();
     grads.add_tied_head(&cpu).unwrap();
 
@@ -143,7 +153,7 @@ fn the_reference_matches_differences_of_its_loss() {
     for (i, case) in CASES.iter().enumerate() {
         let tied = i % 2 == 1;
         let dims = case.dims(tied);
-        let (tokens, targets) = (case.tokens(1), case.tokens(2));
+        let (tokens, (targets, counted)) = (case.tokens(1), targets(case, tied));
         let mut exact = in_f64(&weights(&cpu, &dims));
         let trace = neurollm::forward(&dims, &exact, &tokens, case.seq_len);
         let grads = neurollm::backward(&dims, &exact, (&tokens, &targets), case.seq_len, &trace);
@@ -163,7 +173,7 @@ fn the_reference_matches_differences_of_its_loss() {
                 let (up, down) = (shift(H), shift(-2.0 * H));
                 shift(H);
                 let (got, want) = (grad.data[index], (up - down) / (2.0 * H));
-                let want = want / case.rows() as f64;
+                let want = want / counted as f64;
                 assert!(
                     (got - want).abs() <= 1e-6 * size + 1e-10,
                     "{}, tied {tied}, {name}[{index}]: {got:e} is not {want:e}",

@@ -339,19 +339,24 @@ fn swiglu_backward(dout: &Matrix, x: &Matrix) -> Matrix {
     dx
 }
 
-/// The loss of every row, in nats.
+/// The loss of every row, in nats; 0 if its target is ignored.
 pub fn losses(logits: &Matrix, targets: &[u32]) -> Vec<f64> {
     let rows = logits.data.chunks(logits.cols).zip(targets);
-    rows.map(|(row, &target)| -softmax(row)[target as usize].ln()).collect()
+    rows.map(|(row, &target)| softmax(row).get(target as usize).map_or(0.0, |p| -p.ln())).collect()
 }
 
-/// The gradient of the mean loss.
+/// The gradient of the mean loss of the targets that are not ignored.
 fn cross_entropy_backward(logits: &Matrix, targets: &[u32]) -> Matrix {
     let mut dlogits = logits.clone();
+    let counted = targets.iter().filter(|&&target| target != u32::MAX).count();
     for (row, &target) in dlogits.data.chunks_mut(logits.cols).zip(targets) {
+        if target == u32::MAX {
+            row.fill(0.0);
+            continue;
+        }
         row.copy_from_slice(&softmax(row));
         row[target as usize] -= 1.0;
-        row.iter_mut().for_each(|x| *x /= targets.len() as f64);
+        row.iter_mut().for_each(|x| *x /= counted as f64);
     }
     dlogits
 }

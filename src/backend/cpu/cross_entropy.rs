@@ -10,8 +10,8 @@ use super::activation::Activation;
 use super::lanes::Lanes;
 use super::level::at_level;
 use super::math::{RowSum, exp, log};
-use crate::ops::cross_entropy::{Forward, ForwardBackward, Kernel};
-use crate::ops::{OpError, expect_tokens, host_slice, host_slice_mut};
+use crate::ops::cross_entropy::{Forward, ForwardBackward, IGNORE_INDEX, Kernel};
+use crate::ops::{OpError, host_slice, host_slice_mut};
 use crate::tensor::DType;
 
 impl Kernel for Cpu {
@@ -36,7 +36,7 @@ impl Cpu {
         let losses: &mut [f32] = host_slice_mut("cross_entropy::forward losses", args.losses)?;
         let logits: &[E] = host_slice("cross_entropy::forward logits", args.logits)?;
         let targets: &[u32] = host_slice("cross_entropy::forward targets", args.targets)?;
-        expect_tokens("cross_entropy::forward targets", targets, v)?;
+        expect_targets("cross_entropy::forward targets", targets, v)?;
         let (level, task) = (self.level(), self.rows_per_task(n, v));
         let items = losses.chunks_mut(task).zip(targets.chunks(task));
         let items = items.zip(logits.chunks((task * v).max(1)));
@@ -58,7 +58,7 @@ impl Cpu {
         let logits: &mut [E] =
             host_slice_mut("cross_entropy::forward_backward logits", args.logits)?;
         let targets: &[u32] = host_slice("cross_entropy::forward_backward targets", args.targets)?;
-        expect_tokens("cross_entropy::forward_backward targets", targets, v)?;
+        expect_targets("cross_entropy::forward_backward targets", targets, v)?;
         let (level, scale, task) = (self.level(), args.scale, self.rows_per_task(n, 2 * v));
         let items = losses.chunks_mut(task).zip(targets.chunks(task));
         let items = items.zip(logits.chunks_mut((task * v).max(1)));
@@ -71,12 +71,23 @@ impl Cpu {
     }
 }
 
+fn expect_targets(what: &'static str, targets: &[u32], vocab: usize) -> Result<(), OpError> {
+    match targets.iter().position(|&t| t as usize >= vocab && t != IGNORE_INDEX) {
+        None => Ok(()),
+        Some(index) => Err(OpError::Token { what, index, token: targets[index], vocab }),
+    }
+}
+
 /// # Safety
-/// `V`'s instruction set is available; targets are below `v`.
+/// `V`'s instruction set is available; targets are below `v` or ignored.
 #[inline(always)]
 unsafe fn forward<V: Lanes, E: Logit>(losses: &mut [f32], logits: &[E], targets: &[u32], v: usize) {
     let rows = logits.chunks_exact(v).zip(targets);
     for (loss, (x, &target)) in losses.iter_mut().zip(rows) {
+        if target == IGNORE_INDEX {
+            *loss = 0.0;
+            continue;
+        }
         // SAFETY: rows of `v` elements; the rest is this function's contract.
         unsafe {
             let max = row_max::<V, E>(x.as_ptr(), v);
@@ -87,7 +98,7 @@ unsafe fn forward<V: Lanes, E: Logit>(losses: &mut [f32], logits: &[E], targets:
 }
 
 /// # Safety
-/// `V`'s instruction set is available; targets are below `v`.
+/// `V`'s instruction set is available; targets are below `v` or ignored.
 #[inline(always)]
 unsafe fn forward_backward<V: Lanes, E: Logit>(
     losses: &mut [f32],
@@ -98,6 +109,11 @@ unsafe fn forward_backward<V: Lanes, E: Logit>(
 ) {
     let rows = logits.chunks_exact_mut(v).zip(targets);
     for (loss, (x, &target)) in losses.iter_mut().zip(rows) {
+        if target == IGNORE_INDEX {
+            *loss = 0.0;
+            x.fill(E::nearest(0.0));
+            continue;
+        }
         let logit = x[target as usize].value();
         // SAFETY: rows of `v` elements; the rest is this function's contract.
         unsafe {

@@ -45,6 +45,15 @@ pub struct Args {
     /// The Parquet, CSV or TSV column that contains the text.
     #[arg(long, value_name = "NAME", default_value_t = Options::default().column)]
     column: String,
+    /// Read records as chats even if they have a text field. Without one, `messages`,
+    /// `conversations` and instruction records are chats anyway. Chats need a --tokenizer with a chat
+    /// template, and only their answers count in the loss.
+    #[arg(long)]
+    chat: bool,
+    /// The train.seq_len to prepare for. Chats are packed into sequences of this length, and longer
+    /// ones are truncated. Default: fits the longest chat, from 256 to 2048.
+    #[arg(long, value_name = "TOKENS", conflicts_with = "block_tokens")]
+    seq_len: Option<u64>,
     /// Skip at most this many unreadable records (lines, rows, text files): a count, or a
     /// percentage such as 0.1%. The unreadable tail of a corrupt file counts as one record, and
     /// only a count allows it. Default: 1% or 10, whichever is larger, but never a whole file or
@@ -93,6 +102,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         end_token: args.end_token.clone(),
         field: args.field.clone(),
         column: args.column.clone(),
+        chat: args.chat,
         max_bad_records: args.max_bad_records.unwrap_or_default(),
         licence: args.licence.clone(),
         source: args.source.clone(),
@@ -100,7 +110,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         sign: args.sign.clone(),
         shard_tokens: args.shard_tokens,
         block_tokens: args.block_tokens,
-        seq_len: 0,
+        seq_len: args.seq_len.unwrap_or(0),
         heldout_one_in: args.heldout_one_in,
         seed: args.seed,
     };
@@ -209,6 +219,7 @@ fn print_result(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(),
     out.line(format_args!("inputs       {} ({:.1} MB)", by_kind.join(", "), megabytes(bytes)))?;
     out.line(format_args!("tokens       {tokens} in {} shards", manifest.shards.len()))?;
     out.line(format_args!("documents    {}", manifest.documents))?;
+    super::show::show_mask(manifest, dir, out)?;
     for filter in manifest.filters.iter().flatten().filter(|f| f.dropped > 0) {
         out.line(format_args!("left out     {} ({})", filter.dropped, filter.name))?;
     }
@@ -239,7 +250,8 @@ fn train_command(manifest: &Manifest, dir: &Path) -> String {
         settings.push(format!("train.seq_len={longest}"));
     }
     let settings = settings.iter().flat_map(|set| ["--set", set]);
-    command_line(["train", &run].into_iter().chain(settings))
+    let from = if manifest.is_masked() { &["--from", "PRETRAINED_RUN"][..] } else { &[] };
+    command_line(["train", &run].iter().chain(from).copied().chain(settings))
 }
 
 /// The interval between progress lines without a terminal.

@@ -9,7 +9,7 @@ use clap::ArgAction;
 use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
 use crate::crypto::Hash;
-use crate::data::{Corpus, DataError, MAX_PROOF_BYTES, Subset, check_proof};
+use crate::data::{Corpus, DataError, MASKED, MAX_PROOF_BYTES, Subset, check_proof};
 use crate::files;
 
 /// Arguments of `data prove`.
@@ -57,7 +57,7 @@ pub struct CheckArgs {
     /// The dataset's root hash as printed by `data show` (64 hex digits).
     #[arg(long, value_name = "HASH")]
     root: Hash,
-    /// Also print the sequence's tokens.
+    /// Also print the sequence's tokens, masked ones in parentheses.
     #[arg(long, action = ArgAction::SetTrue)]
     tokens: bool,
 }
@@ -89,7 +89,11 @@ pub fn check(args: &CheckArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
         proven.tokens.len()
     ))?;
     if args.tokens {
-        let tokens: Vec<_> = proven.tokens.iter().map(u32::to_string).collect();
+        let show = |token: &u32| match token & MASKED {
+            0 => token.to_string(),
+            _ => format!("({})", token & !MASKED),
+        };
+        let tokens: Vec<_> = proven.tokens.iter().map(show).collect();
         out.line(tokens.join(" "))?;
     }
     Ok(CommandStatus::Done)

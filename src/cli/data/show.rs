@@ -1,10 +1,10 @@
 //! `neuroshard data show`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
-use crate::data::{InputEntry, Manifest};
+use crate::data::{Corpus, InputEntry, Manifest};
 
 /// Arguments of `data show`.
 #[derive(Debug, clap::Args)]
@@ -35,6 +35,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         manifest.documents,
         manifest.shards.len()
     ))?;
+    show_mask(&manifest, &args.dir, out)?;
     let split = manifest.split;
     out.line(format_args!(
         "held out     one of {} blocks of {} tokens, seed {}",
@@ -51,6 +52,20 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         .iter()
         .try_for_each(|input| show_input(input, out))
         .map(|()| CommandStatus::Done)
+}
+
+/// Prints how many tokens of a dataset of chats count in the loss.
+pub(super) fn show_mask(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
+    if manifest.is_masked() {
+        let unmasked = Corpus::open(dir)?.unmasked_tokens()?;
+        let percent = 100.0 * unmasked as f64 / manifest.tokens as f64;
+        out.line(format_args!(
+            "loss mask    {unmasked} tokens ({percent:.1}%) count; chats are packed for \
+             train.seq_len = {}",
+            manifest.split.block_tokens - 1
+        ))?;
+    }
+    Ok(())
 }
 
 fn show_input(input: &InputEntry, out: &mut Stdout) -> Result<(), Failure> {

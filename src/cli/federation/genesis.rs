@@ -110,7 +110,7 @@ fn new(args: &NewArgs, out: &mut Stdout) -> Result<(), Failure> {
         Ok::<_, Failure>(load_new_genesis(&file, &[derived, &args.overrides].concat())?)
     };
     let mut genesis = load("", &args.slowest.settings(load)?)?;
-    args.founder.complete(&mut genesis, model.as_ref(), given)?;
+    args.founder.complete(&mut genesis, model.as_ref())?;
     files::write_new(&args.file, &[genesis.to_toml().as_bytes()])?;
     let mut next = Vec::new();
     if let Some(dir) = &args.founder.dir {

@@ -81,7 +81,9 @@ impl FounderArgs {
     ) -> Result<(Option<InitialModel>, ScenarioFile), Failure> {
         let Some(path) = &self.from else { return Ok((None, file)) };
         let model = InitialModel::open(path)?;
-        let file = file.with_defaults(&model.defaults(given.optim("kind")?.as_deref()));
+        let chats = self.data.iter().flat_map(|dir| Manifest::load(dir)).find(Manifest::is_masked);
+        let file =
+            file.with_defaults(&model.defaults(given.optim("kind")?.as_deref(), chats.as_ref()));
         Ok((Some(model), file))
     }
 
@@ -90,20 +92,11 @@ impl FounderArgs {
         &self,
         genesis: &mut Genesis,
         model: Option<&InitialModel>,
-        given: GivenSettings<'_>,
     ) -> Result<(), Failure> {
-        if let Some(model) = model {
-            if genesis.model.dims()? != model.dims {
-                return Err("--from determines the model; leave out the keys of [model]".into());
-            }
-            if model.is_foreign() && given.optim("lr")?.is_none() {
-                let optim = &mut genesis.optim;
-                let lower = |lr: f64| format!("{:.1e}", lr / CONTINUED_LR_DIVISOR).parse::<f64>();
-                optim.lr = lower(optim.lr)?;
-                if given.optim("min_lr")?.is_none() {
-                    optim.min_lr = lower(optim.min_lr)?;
-                }
-            }
+        if let Some(model) = model
+            && genesis.model.dims()? != model.dims
+        {
+            return Err("--from determines the model; leave out the keys of [model]".into());
         }
         self.add_data(genesis, model)?;
         genesis.validate()?;
@@ -147,7 +140,3 @@ impl FounderArgs {
         Ok(())
     }
 }
-
-/// A model from elsewhere continues with this much less than the rate for training from scratch. A
-/// cosine schedule usually ends there, and a full rate would first undo much of what it knows.
-const CONTINUED_LR_DIVISOR: f64 = 10.0;

@@ -3,6 +3,7 @@
 use std::io::Read;
 use std::path::Path;
 
+use super::chats::starts_with_chats;
 use super::csv_file::find_column;
 use super::{Compression, FileKind, ReadOptions, bin, decompress, encoding, json};
 use crate::data::DataError;
@@ -93,6 +94,9 @@ fn detect_contents(
     let kind = match &ending.name[..] {
         "jsonl" | "ndjson" => FileKind::Json,
         "json" => match records {
+            Records::Absent(_) if starts_with_chats(&text[..], read_options.field) => {
+                FileKind::Json
+            }
             Records::Absent(reason) => return Detected::WithoutText(format!("JSON: {reason}")),
             Records::Present | Records::Unknown => FileKind::Json,
         },

@@ -13,9 +13,29 @@ use crate::data::DataError;
 /// Reads the texts of `field`.
 pub fn read(
     path: &Path,
-    mut source: impl Read,
+    source: impl Read,
     field: &str,
     visit: Visit<'_>,
+) -> Result<(), DataError> {
+    read_records(path, source, &mut |record| {
+        let text = record.and_then(|(number, record)| {
+            extract_field(record, field).map_err(|e| BadRecord::new("line", number, e.to_string()))
+        });
+        match text {
+            Ok(text) => visit_document(path, text, visit),
+            Err(bad) => visit(Err(bad)),
+        }
+    })
+}
+
+/// Receives the line number and the JSON text of each record. An error ends the reading.
+type VisitRecord<'a> = &'a mut dyn FnMut(Result<(u64, &str), BadRecord>) -> Result<(), DataError>;
+
+/// Splits the input into records, without parsing them.
+pub fn read_records(
+    path: &Path,
+    mut source: impl Read,
+    visit: VisitRecord<'_>,
 ) -> Result<(), DataError> {
     let start = read_start(path, &mut source, START_BYTES)?;
     let text = start.trim_ascii_start();
@@ -27,11 +47,7 @@ pub fn read(
         _ => b'\n',
     };
     let source = BufReader::with_capacity(256 << 10, Cursor::new(start).chain(source));
-    if is_spread {
-        read_values(path, source, field, visit)
-    } else {
-        read_lines(path, source, end, field, visit)
-    }
+    if is_spread { read_values(path, source, visit) } else { read_lines(path, source, end, visit) }
 }
 
 /// Reads an object from every line. Skips empty lines. Lines end with `end`.
@@ -39,8 +55,7 @@ fn read_lines(
     path: &Path,
     mut source: impl BufRead,
     end: u8,
-    field: &str,
-    visit: Visit<'_>,
+    visit: VisitRecord<'_>,
 ) -> Result<(), DataError> {
     let mut line = Vec::new();
     for number in 1.. {
@@ -74,37 +89,24 @@ fn read_lines(
         };
         // A JSON string cannot contain a carriage return, so it ends a line too.
         for text in text.split('\r') {
-            visit_record(path, text, field, &bad, visit)?;
+            visit_record(number, text, visit)?;
         }
     }
     Ok(())
 }
 
-/// Visits the document of a record, or reports why it is invalid.
-fn visit_record(
-    path: &Path,
-    record: &str,
-    field: &str,
-    bad: &dyn Fn(String) -> BadRecord,
-    visit: Visit<'_>,
-) -> Result<(), DataError> {
+/// Visits a record, unless it is blank.
+fn visit_record(number: u64, record: &str, visit: VisitRecord<'_>) -> Result<(), DataError> {
     // Concatenated files may have a byte order mark in the middle.
     let record = record.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
-    if record.is_empty() {
-        return Ok(());
-    }
-    match extract_field(record, field) {
-        Ok(text) => visit_document(path, text, visit),
-        Err(error) => visit(Err(bad(error.to_string()))),
-    }
+    if record.is_empty() { Ok(()) } else { visit(Ok((number, record))) }
 }
 
 /// Reads objects wherever they are: over several lines, and in arrays.
 fn read_values(
     path: &Path,
     mut source: impl BufRead,
-    field: &str,
-    visit: Visit<'_>,
+    visit: VisitRecord<'_>,
 ) -> Result<(), DataError> {
     let (mut finder, mut longest) = (ValueFinder::default(), 0);
     loop {
@@ -124,7 +126,7 @@ fn read_values(
             longest = longest.max(value.len());
             let bad = |reason| BadRecord::new("line", number, reason);
             match std::str::from_utf8(&value) {
-                Ok(text) => visit_record(path, text, field, &bad, visit)?,
+                Ok(text) => visit_record(number, text, visit)?,
                 Err(e) => {
                     let at = e.valid_up_to();
                     visit(Err(bad(format!("not UTF-8: invalid byte {at} bytes later"))))?;

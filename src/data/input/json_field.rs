@@ -39,17 +39,25 @@ pub(super) fn extract_field(record: &str, field: &str) -> Result<String, FieldEr
             name: field.into(),
             known: names(record),
         })),
-        // A record is mostly a single line, so "at line 1" would mislead.
-        Err(e) => {
-            let text = e.to_string();
-            let text = text.split(" at line ").next().unwrap_or_default();
-            let text = format!("{text} at column {}", e.column());
-            Err(match e.classify() {
-                Category::Data => FieldError::Type(field.into(), text),
-                Category::Eof => FieldError::Truncated(text),
-                _ => FieldError::Syntax(text),
-            })
-        }
+        Err(e) => Err(describe(&e, field)),
+    }
+}
+
+/// A whole record.
+pub(super) fn parse_record(record: &str) -> Result<Value, FieldError> {
+    let parsed = serde_json::from_str(record).or_else(|_| serde_json::from_str(&repair(record)));
+    parsed.map_err(|e| describe(&e, ""))
+}
+
+fn describe(error: &serde_json::Error, field: &str) -> FieldError {
+    // A record is mostly a single line, so "at line 1" would mislead.
+    let text = error.to_string();
+    let text = text.split(" at line ").next().unwrap_or_default();
+    let text = format!("{text} at column {}", error.column());
+    match error.classify() {
+        Category::Data => FieldError::Type(field.into(), text),
+        Category::Eof => FieldError::Truncated(text),
+        _ => FieldError::Syntax(text),
     }
 }
 
@@ -122,7 +130,7 @@ fn names(record: &str) -> Vec<String> {
         }
     }
     let mut all = Vec::new();
-    if let Ok(Value::Object(object)) = serde_json::from_str(&repair(record)) {
+    if let Ok(Value::Object(object)) = parse_record(record) {
         add(&object, "", &mut all);
     }
     all

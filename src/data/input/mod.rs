@@ -1,6 +1,8 @@
 //! Input files of any format: discovered in a deterministic order, and read document by document.
 
 mod bin;
+mod chat_record;
+mod chats;
 mod csv_file;
 mod decompress;
 mod detect;
@@ -16,9 +18,11 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use super::DataError;
+use super::provenance::CHAT_SUFFIX;
 use super::text::Pieces;
 use crate::nearest::nearest;
 
+pub(super) use chats::ChatEncoder;
 pub(super) use decompress::is_damage;
 pub(super) use find::{FoundInputs, Importance, PassedOver, find_inputs};
 
@@ -117,17 +121,19 @@ pub(super) struct ReadOptions<'a> {
     /// For token files: the separator of documents, and the size of the vocabulary. `None` without
     /// a tokenizer.
     pub tokens: Option<(u32, usize)>,
+    /// Set if the records of all inputs are chats.
+    pub chats: Option<&'a ChatEncoder>,
 }
 
 impl Default for ReadOptions<'_> {
     fn default() -> Self {
-        Self { field: DEFAULT_FIELD, column: DEFAULT_FIELD, tokens: None }
+        Self { field: DEFAULT_FIELD, column: DEFAULT_FIELD, tokens: None, chats: None }
     }
 }
 
 impl Input {
     /// The name of the format in the manifest.
-    pub fn kind_name(&self) -> String {
+    pub fn kind_name(&self, read_options: &ReadOptions<'_>) -> String {
         let kind = match self.kind {
             FileKind::Txt => "txt",
             FileKind::Json => "jsonl",
@@ -140,12 +146,14 @@ impl Input {
             Compression::Gz => "+gz",
             Compression::Zst => "+zst",
         };
-        format!("{kind}{compression}")
+        let chat = if read_options.chats.is_some() { CHAT_SUFFIX } else { "" };
+        format!("{kind}{compression}{chat}")
     }
 
     /// The field or column that is read, if the format has any.
     pub fn field_name(&self, read_options: &ReadOptions<'_>) -> String {
         match self.kind {
+            _ if read_options.chats.is_some() => String::new(),
             FileKind::Json => read_options.field.to_owned(),
             FileKind::Parquet | FileKind::Csv => read_options.column.to_owned(),
             FileKind::Txt | FileKind::Bin => String::new(),
@@ -155,10 +163,10 @@ impl Input {
     /// Calls `visit` with the input's items in order, until it returns an error. A document without
     /// text is only an `End`.
     pub fn read(&self, read_options: ReadOptions<'_>, visit: Visit<'_>) -> Result<(), DataError> {
-        let open_text = || {
-            let source = decompress::open(&self.path, self.compression)?;
-            encoding::decode(source).map_err(DataError::read(&self.path))
-        };
+        if let Some(chats) = read_options.chats {
+            return chats.read(self, visit);
+        }
+        let open_text = || self.open_text();
         match self.kind {
             FileKind::Txt => {
                 let mut pieces = Pieces::new(&self.path, open_text()?);
@@ -173,15 +181,21 @@ impl Input {
             FileKind::Bin => bin::read(&self.path, read_options.tokens, visit),
         }
     }
+
+    /// The contents, decompressed and in UTF-8.
+    fn open_text(&self) -> Result<impl Read, DataError> {
+        let source = decompress::open(&self.path, self.compression)?;
+        encoding::decode(source).map_err(DataError::read(&self.path))
+    }
 }
 
 /// Visits the data before the corruption in a compressed file, then one bad record for the rest.
 /// Other errors are returned.
-fn end_at_damage(
+fn end_at_damage<T>(
     path: &Path,
     line: u64,
     error: io::Error,
-    visit: Visit<'_>,
+    visit: impl FnOnce(Result<T, BadRecord>) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
     if !is_damage(&error) {
         return Err(DataError::read(path)(error));

@@ -1,4 +1,4 @@
-//! Parquet input: reads a string column page by page.
+//! Parquet input: reads a string column page by page, or some columns as JSON rows.
 
 use std::fs::File;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -6,13 +6,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use parquet::basic::{Compression, Type};
+use parquet::bloom_filter::Sbbf;
 use parquet::column::page::PageReader;
 use parquet::column::reader::{ColumnReaderImpl, get_column_reader, get_typed_column_reader};
 use parquet::data_type::{ByteArray, ByteArrayType};
 use parquet::errors::ParquetError;
-use parquet::file::metadata::ColumnChunkMetaData;
-use parquet::file::reader::FileReader;
+use parquet::file::metadata::{ColumnChunkMetaData, RowGroupMetaData};
+use parquet::file::reader::{FileReader, RowGroupReader};
 use parquet::file::serialized_reader::{SerializedFileReader, SerializedPageReader};
+use parquet::record::Field;
+use parquet::record::reader::RowIter;
+use parquet::schema::types::Type as SchemaType;
+use serde_json::Value;
 
 use super::packed_pages::PackedPages;
 use super::{BadRecord, Missing, Visit, visit_document};
@@ -21,10 +26,8 @@ use crate::data::DataError;
 /// Reads the texts of `column`. A null is an empty text.
 pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError> {
     let fail = |reason: String| DataError::Input { path: path.to_path_buf(), reason };
-    let damaged = |e: ParquetError| fail(format!("corrupt or truncated: {e}"));
-    let file = File::open(path).map_err(DataError::read(path))?;
-    let pages = Arc::new(file.try_clone().map_err(DataError::read(path))?);
-    let reader = catch_panic(|| SerializedFileReader::new(file)).map_err(damaged)?;
+    let damaged = |e| damaged(path, e);
+    let (pages, reader) = open(path)?;
     let metadata = reader.metadata();
     let columns = metadata.file_metadata().schema_descr().columns();
     let Some(index) = columns.iter().position(|c| c.path().string() == column) else {
@@ -41,10 +44,6 @@ pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError
             .map_err(|_| fail(format!("a group of {} rows", group.num_rows())))?;
         let chunk = group.column(index);
         let pages = catch_panic(|| page_reader(&pages, chunk, rows)).map_err(damaged)?;
-        let pages = pages.ok_or_else(|| {
-            let codec = chunk.compression();
-            fail(format!("compressed with {codec}; write it again with snappy, gzip, zstd or none"))
-        })?;
         let values = catch_panic(|| Ok(get_column_reader(description.clone(), pages)));
         let mut values = get_typed_column_reader::<ByteArrayType>(values.map_err(damaged)?);
         let end = row + rows as u64;
@@ -71,12 +70,92 @@ pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError
     Ok(())
 }
 
-/// Opens a column of one row group. Returns `None` if its compression is not supported.
+/// The dotted paths of the leaf columns.
+pub fn column_paths(path: &Path) -> Result<Vec<String>, DataError> {
+    let (_, reader) = open(path)?;
+    let columns = reader.metadata().file_metadata().schema_descr().columns();
+    Ok(columns.iter().map(|column| column.path().string()).collect())
+}
+
+/// Calls `visit` with the number of each row, and an object of its columns that are `wanted`.
+pub fn read_rows(
+    path: &Path,
+    wanted: fn(&str) -> bool,
+    visit: &mut dyn FnMut(u64, Value) -> Result<(), DataError>,
+) -> Result<(), DataError> {
+    let (damaged, (file, reader)) = (|e| damaged(path, e), open(path)?);
+    let schema = reader.metadata().file_metadata().schema();
+    let fields = schema.get_fields().iter().filter(|field| wanted(field.name())).cloned();
+    let projection = SchemaType::group_type_builder(schema.name()).with_fields(fields.collect());
+    let (projection, mut number) = (projection.build().map_err(damaged)?, 0);
+    for metadata in reader.metadata().row_groups() {
+        let group = RowGroup { file: &file, metadata };
+        let mut rows =
+            catch_panic(|| group.get_row_iter(Some(projection.clone()))).map_err(damaged)?;
+        while let Some(row) = catch_panic(|| rows.next().transpose()).map_err(damaged)? {
+            visit(number, to_json(&Field::Group(row)))?;
+            number += 1;
+        }
+    }
+    Ok(())
+}
+
+/// Any value but a string, a list or a struct becomes a number.
+fn to_json(field: &Field) -> Value {
+    match field {
+        Field::Null => Value::Null,
+        Field::Str(text) => text[..].into(),
+        Field::ListInternal(list) => list.elements().iter().map(to_json).collect(),
+        Field::Group(row) => row.get_column_iter().map(|(k, v)| (k.clone(), to_json(v))).collect(),
+        other => other.to_string().parse::<f64>().unwrap_or(1.0).into(),
+    }
+}
+
+/// A row group that reads its pages with [`page_reader`].
+struct RowGroup<'a> {
+    file: &'a Arc<File>,
+    metadata: &'a RowGroupMetaData,
+}
+
+impl RowGroupReader for RowGroup<'_> {
+    fn metadata(&self) -> &RowGroupMetaData {
+        self.metadata
+    }
+    fn num_columns(&self) -> usize {
+        self.metadata.num_columns()
+    }
+    fn get_column_page_reader(&self, i: usize) -> Result<Box<dyn PageReader>, ParquetError> {
+        page_reader(self.file, self.metadata.column(i), self.metadata.num_rows().try_into()?)
+    }
+    fn get_column_bloom_filter(&self, _: usize) -> Option<&Sbbf> {
+        None
+    }
+    fn get_row_iter(&self, projection: Option<SchemaType>) -> Result<RowIter<'_>, ParquetError> {
+        RowIter::from_row_group(projection, self)
+    }
+}
+
+/// The file for reading pages, and its metadata.
+fn open(path: &Path) -> Result<(Arc<File>, SerializedFileReader<File>), DataError> {
+    let file = File::open(path).map_err(DataError::read(path))?;
+    let pages = Arc::new(file.try_clone().map_err(DataError::read(path))?);
+    Ok((pages, catch_panic(|| SerializedFileReader::new(file)).map_err(|e| damaged(path, e))?))
+}
+
+fn damaged(path: &Path, error: ParquetError) -> DataError {
+    let reason = match error {
+        ParquetError::NYI(reason) => reason,
+        error => format!("corrupt or truncated: {error}"),
+    };
+    DataError::Input { path: path.to_path_buf(), reason }
+}
+
+/// Opens a column of one row group.
 fn page_reader(
     file: &Arc<File>,
     column: &ColumnChunkMetaData,
     rows: usize,
-) -> Result<Option<Box<dyn PageReader>>, ParquetError> {
+) -> Result<Box<dyn PageReader>, ParquetError> {
     let pages: Box<dyn PageReader> = match column.compression() {
         Compression::UNCOMPRESSED | Compression::SNAPPY => {
             Box::new(SerializedPageReader::new(file.clone(), column, rows, None)?)
@@ -84,9 +163,13 @@ fn page_reader(
         Compression::ZSTD(_) | Compression::GZIP(_) => {
             Box::new(PackedPages::new(file.clone(), column, rows)?)
         }
-        _ => return Ok(None),
+        codec => {
+            return Err(ParquetError::NYI(format!(
+                "compressed with {codec}; write it again with snappy, gzip, zstd or none"
+            )));
+        }
     };
-    Ok(Some(pages))
+    Ok(pages)
 }
 
 /// Converts a panic of the parquet crate to an error. Some damaged files cause one (an assertion on

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use super::FederationError;
 use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
 use crate::config::RunConfig;
-use crate::data::Dataset;
+use crate::data::{Dataset, Manifest};
 use crate::export::{CONFIG_FILE, HfDir};
 use crate::files::{self, StagedDir};
 use crate::genesis::Genesis;
 use crate::history::{Bundle, History, WEIGHTS_FILE, write_initial_weights};
+use crate::job::inherit::derived_keys;
 use crate::job::model::check_tokenizer_of;
 use crate::job::{Error, TOKENIZER_FILE, find_checkpoint};
 use crate::model::{self, Dims};
@@ -58,10 +59,11 @@ impl InitialModel {
     }
 
     /// The defaults that it implies for a genesis file, as TOML. Like `train --from`, a federation
-    /// inherits a run's optimizer and learning rate, unless it is given another `optimizer`.
-    pub fn defaults(&self, optimizer: Option<&str>) -> String {
+    /// inherits a run's optimizer and learning rate, unless it is given another `optimizer` or
+    /// fine-tunes: an imported model, or on the dataset of `chats`.
+    pub fn defaults(&self, optimizer: Option<&str>, chats: Option<&Manifest>) -> String {
         let model = toml::to_string(&model::Config::of_dims(&self.dims)).unwrap_or_default();
-        let (mut train, mut optim) = (train::Config::default(), String::new());
+        let (mut train, mut optim) = (train::Config::default(), "finetune_from = 0".to_owned());
         // Other values suit only a model that has had them since its initialization.
         let (mut embedding_scale, mut query_key, mut synthetic_seed) = (1.0, 1.0, 1);
         match &self.source {
@@ -69,12 +71,18 @@ impl InitialModel {
                 train.fit_to_model(&self.dims, |_| false);
                 train.seq_len = train.seq_len.min(source.model().positions.max(2) & !1);
             }
-            Source::Run(_, config) => {
+            Source::Run(saved, config) => {
                 let (own, kind) = (&config.optim, config.optim.kind.name());
                 (train.seq_len, synthetic_seed) =
                     (config.train.seq_len, config.data.synthetic_seed);
                 embedding_scale = own.embedding_scale();
-                if optimizer.is_none_or(|given| given == kind) {
+                let is_imported = saved.manifest().progress.step == 0
+                    && derived_keys(saved.manifest()).contains(&"optim.lr");
+                let continues = !is_imported && chats.is_none();
+                if continues && own.finetune_from.is_none() {
+                    optim.clear();
+                }
+                if continues && optimizer.is_none_or(|given| given == kind) {
                     query_key = own.query_key_lr_factor.unwrap_or(1.0);
                     let (lr, factor) = (own.lr, own.embedding_lr_factor());
                     optim =
@@ -82,16 +90,14 @@ impl InitialModel {
                 }
             }
         }
+        if let Some(chats) = chats {
+            train.seq_len = chats.split.block_tokens as usize - 1;
+        }
         format!(
             "data.synthetic_seed = {synthetic_seed}\ntrain.seq_len = {}\n[model]\n{model}[optim]\n\
              embedding_scale = {embedding_scale:?}\nquery_key_lr_factor = {query_key:?}\n{optim}",
             train.seq_len
         )
-    }
-
-    /// Whether it comes without a learning rate.
-    pub fn is_foreign(&self) -> bool {
-        matches!(self.source, Source::HuggingFace(_))
     }
 
     /// Checks that the tokens of `dataset` are the model's.

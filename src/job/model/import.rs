@@ -7,6 +7,7 @@ use crate::config::RunConfig;
 use crate::crypto::Hash;
 use crate::data::{DataError, Dataset, Tokenizer};
 use crate::export::{HfDir, KeptFile, KeptFiles};
+use crate::job::inherit::derived_comment;
 use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
 use crate::metrics::RunDir;
 use crate::model::Dims;
@@ -84,7 +85,8 @@ impl Import<'_> {
         let kept = files.into_iter();
         let kept = kept.map(|f| Attachment { name: f.checkpoint_name(), bytes: f.bytes });
         let attachments: Vec<_> = json.into_iter().chain(kept).collect();
-        let (kept_files, toml) = (attachments.len(), config.to_toml().map_err(Error::from)?);
+        let kept_files = attachments.len();
+        let toml = derived_comment(&config, &[]) + &config.to_toml().map_err(Error::from)?;
         let state_hash = write(&source, staging.dir(), &toml, &plan, attachments)?;
         let text = format!("{BEGAN_FROM}the import of {:?}.\n{toml}", self.source);
         let written = staging.write("config.toml", text.as_bytes());
@@ -115,8 +117,7 @@ impl Import<'_> {
         }
         let recompute = config.model.recompute;
         config.model = model::Config { recompute, ..model::Config::of_dims(dims) };
-        config.fit_steps();
-        config.fit_optimizer();
+        config.fit_to_chats(true);
         Ok(config.with_absolute_paths())
     }
 

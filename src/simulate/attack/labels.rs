@@ -7,7 +7,7 @@ use super::{Attack, AttackerOutput, AttackerView};
 /// vocabulary do not change.
 pub fn flip_targets(vocab_size: u32, targets: &mut [u32]) {
     for y in targets {
-        *y = vocab_size.checked_sub(1 + *y).unwrap_or(*y);
+        *y = vocab_size.checked_sub(y.saturating_add(1)).unwrap_or(*y);
     }
 }
 
@@ -27,12 +27,12 @@ mod tests {
 
     #[test]
     fn flipping_twice_changes_nothing() {
-        let mut targets = vec![0, 1, 5, 9, 12];
+        let mut targets = vec![0, 1, 5, 9, u32::MAX];
         flip_targets(10, &mut targets);
-        assert_eq!(targets, [9, 8, 4, 0, 12]);
+        assert_eq!(targets, [9, 8, 4, 0, u32::MAX]);
         flip_targets(10, &mut targets);
-        assert_eq!(targets, [0, 1, 5, 9, 12]);
+        assert_eq!(targets, [0, 1, 5, 9, u32::MAX]);
         flip_targets(0, &mut targets);
-        assert_eq!(targets, [0, 1, 5, 9, 12]);
+        assert_eq!(targets, [0, 1, 5, 9, u32::MAX]);
     }
 }

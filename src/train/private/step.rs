@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::{Clipping, ClippingPass, PoissonSampler, PrivacySecret};
-use crate::data::{Batch, DataError, Loader};
+use crate::data::{Batch, DataError, Loader, MASKED};
 use crate::ops;
 use crate::parallel::Mesh;
 use crate::train::gradients::MicroBatches;
@@ -53,7 +53,7 @@ impl PrivateBatch {
                 if index < count {
                     tokens.push(&sequence(index)?)
                 } else {
-                    tokens.push(&vec![0; seq_len + 1])
+                    tokens.push(&vec![MASKED; seq_len + 1])
                 }
                 empty.push(index >= count);
             }
@@ -81,8 +81,7 @@ impl Trainer {
             let micro_batches = MicroBatches {
                 per_shard: batch.per_shard,
                 count: batch.empty.len(),
-                tokens_per_step: batch.sequences.max(1) as u64 * seq_len,
-                // The gradient of a sequence is that of its own mean loss.
+                // The gradient of a sequence is that of its own loss, divided by its length.
                 tokens_per_gradient: seq_len,
             };
             let Self { state, stage, comm, plan, .. } = self;
@@ -117,7 +116,7 @@ impl Trainer {
             stage.gradients.add_noise(secret, self.done, std, state.layout.is_tied);
             stage.gradients.add_tied_head(state, &mut comm.peers)?;
             let losses = self.stage.shard_losses()?;
-            self.finish_step(&batch.tokens, &losses, stop, started)
+            self.finish_step(&batch.tokens, batch.tokens.unmasked_targets(), &losses, stop, started)
         })
     }
 }

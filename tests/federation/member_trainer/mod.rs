@@ -6,6 +6,7 @@
 
 mod audits;
 mod heldout;
+mod masks;
 mod private;
 mod real_node;
 mod spans;

@@ -2,6 +2,7 @@
 //!
 //! Ranks are threads of this process, each with its own kernels.
 
+mod masks;
 mod segments;
 
 use std::ops::Range;

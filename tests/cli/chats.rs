@@ -1,0 +1,177 @@
+//! Chats and instructions as training data: `data prepare`, and the loss mask from there on.
+
+use std::fs;
+use std::path::Path;
+
+use neuroshard::data::{Corpus, Dataset, MASKED, Manifest};
+use serde_json::{Value, json};
+
+use crate::chat_data::{messages, prepare_chats, turns, write_records};
+use crate::process::{Ran, losses, state_hash};
+use crate::starts::{run_in, train_args};
+
+/// Prepares `input` with the template, in place of an earlier `out`.
+fn prepare(dir: &Path, input: &str, args: &[&str]) -> Ran {
+    _ = fs::remove_dir_all(dir.join("out"));
+    let fixed = ["data", "prepare", input, "--out=out", "--tokenizer=model/tokenizer.json"];
+    run_in(dir, &[&fixed, args].concat())
+}
+
+/// The text of each block of a dataset, with the unmasked parts in brackets.
+fn blocks(dir: &Path) -> Vec<String> {
+    let corpus = Corpus::open(dir).unwrap();
+    let mut all = Vec::new();
+    for shard in corpus.shards() {
+        let mut tokens = vec![0; shard.tokens() as usize];
+        shard.read(0, &mut tokens, 292).unwrap();
+        all.extend(tokens);
+    }
+    let part = |tokens: &[u32]| {
+        let text = tokens.iter().map(|token| match token & !MASKED {
+            290 => "<".to_owned(),
+            291 => ">".to_owned(),
+            end if end == corpus.tokenizer().end_of_text() => "_".to_owned(),
+            token => corpus.tokenizer().decode(&[token]).unwrap(),
+        });
+        let text: String = text.collect();
+        if tokens[0] & MASKED == 0 { format!("[{text}]") } else { text }
+    };
+    let block = |it: &[u32]| it.chunk_by(|a, b| a & MASKED == b & MASKED).map(part).collect();
+    let size = corpus.manifest().split.block_tokens as usize;
+    assert_eq!(all.len() % size, 0);
+    all.chunks(size).map(block).collect()
+}
+
+fn rendered(i: usize) -> String {
+    let [question, answer] = turns(i);
+    format!("<user\n{question}>\n<assistant\n[{answer}>]\n")
+}
+
+#[test]
+fn every_layout_gives_whole_chats_in_which_only_the_answers_count() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_chats(dir);
+    let want = blocks(&dir.join("chats"));
+    assert!(
+        want.iter().all(|it| it.starts_with("<user") && it.trim_end_matches('_').ends_with("]\n"))
+    );
+    let unpadded: String = want.iter().map(|block| block.trim_end_matches('_')).collect();
+    assert_eq!(unpadded, (0..60).map(rendered).collect::<String>());
+
+    let layouts: [fn(&str, &str) -> Value; 6] = [
+        |q, a| json!({"conversations": [{"from": "human", "value": q}, {"from": "gpt", "value": a}]}),
+        |q, a| json!({"instruction": q, "input": "", "output": a}),
+        |q, a| json!({"prompt": q, "completion": a}),
+        |q, a| json!({"prompt": q, "response": a, "system": null}),
+        |q, a| json!({"prompt": [{"role": "user", "content": q}], "completion": a}),
+        |q, a| {
+            let parts =
+                json!([{"type": "text", "text": &q[..2]}, {"type": "text", "text": &q[2..]}]);
+            json!({"messages": [{"role": "user", "content": parts}, messages(q, a)["messages"][1]]})
+        },
+    ];
+    let mixed: Vec<_> = (0..60).map(|i| layouts[i % 6](&turns(i)[0], &turns(i)[1])).collect();
+    fs::write(dir.join("array.json"), format!("{:#}", Value::from(mixed))).unwrap();
+    let parquet = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/chats.parquet");
+    for input in ["array.json", parquet] {
+        prepare(dir, input, &["--seq-len=64", "--shard-tokens=1024"]).ok();
+        assert_eq!(blocks(&dir.join("out")), want, "{input}");
+    }
+
+    // A text field keeps its meaning, unless chats are asked for.
+    let alpaca = |q: &str, a: &str| json!({"system": "s", "instruction": q, "input": "x", "output": a, "text": q});
+    write_records(&dir.join("alpaca.jsonl"), 60, alpaca);
+    prepare(dir, "alpaca.jsonl", &["--block-tokens=9"]).ok();
+    assert!(!Manifest::load(&dir.join("out")).unwrap().is_masked());
+    let said = prepare(dir, "alpaca.jsonl", &["--chat"]).ok().stdout;
+    assert!(said.contains("packed for train.seq_len = 256"), "{said}");
+    let first = "<system\ns>\n<user\nsay 0\n\nx>\n<assistant\n[it is 0>]\n<system";
+    assert!(blocks(&dir.join("out"))[0].starts_with(first));
+}
+
+#[test]
+fn bad_and_long_chats_are_named() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_chats(dir);
+    let after_answer = |message: Value| {
+        let mut record = messages("a", "b");
+        record["messages"].as_array_mut().unwrap().push(message);
+        record
+    };
+    let bad = [
+        (
+            after_answer(json!({"role": "robot", "content": "a"})),
+            "\"messages[2].role\": unknown role",
+        ),
+        (after_answer(json!({"role": "user"})), "\"messages[2].content\": missing"),
+        (after_answer(json!({"role": "user", "content": [{"image": 1}]})), "must be a string"),
+        (
+            after_answer(json!({"role": "assistant", "tool_calls": [1]})),
+            "tool_calls\": not supported",
+        ),
+        (after_answer(json!({"role": "system", "content": "a"})), "the system speaks first"),
+        (json!({"messages": "hello"}), "must be a list"),
+        (json!({"messages": []}), "no answer"),
+        (json!({"instruction": "a"}), "\"completion\": missing"),
+        (json!([1]), "\"messages\": missing"),
+        (messages(&"x".repeat(70), "a"), "raise --seq-len"),
+    ];
+    let mut text: String = bad.iter().map(|(record, _)| format!("{record}\n")).collect();
+    text += &format!("{}\n", messages("long", &"x".repeat(70)));
+    text += &fs::read_to_string(dir.join("chats.jsonl")).unwrap();
+    fs::write(dir.join("bad.jsonl"), text).unwrap();
+    let said = prepare(dir, "bad.jsonl", &["--seq-len=64", "--max-bad-records=9"]);
+    let said = said.refused(1, &["--max-bad-records 10"]).stderr;
+    for (line, (_, words)) in (1..).zip(bad) {
+        let place = format!("bad.jsonl, line {line}: ");
+        assert!(said.lines().any(|it| it.contains(&place) && it.contains(words)), "{line}: {said}");
+    }
+    let said = prepare(dir, "bad.jsonl", &["--seq-len=64"]).ok().stdout;
+    assert!(said.contains("1 (ends of chats longer than --seq-len 64)"), "{said}");
+    let found = blocks(&dir.join("out"));
+    assert!(found[0].ends_with("xxx]_") && found[1..] == blocks(&dir.join("chats")), "{found:?}");
+
+    prepare(dir, "chats.jsonl", &["text.txt"]).refused(1, &["text.txt", "data.mixture"]);
+    let bare = ["data", "prepare", "chats.jsonl", "--out=bare", "--tokenizer=plain/tokenizer.json"];
+    run_in(dir, &bare).refused(1, &["no chat template", "chat_template.jinja"]);
+    run_in(dir, &bare[..4]).refused(1, &["has chats", "--tokenizer"]);
+}
+
+#[test]
+fn the_mask_is_proven_trained_evaluated_and_audited() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_chats(dir);
+    let ok = |args: &[&str]| run_in(dir, args).ok().stdout;
+    let corpus = Corpus::open(&dir.join("chats")).unwrap();
+    let answer = |i| corpus.tokenizer().encode(&turns(i)[1]).unwrap().len() + 1;
+    let counted = format!("loss mask    {} tokens", (0..60).map(answer).sum::<usize>());
+    assert!(ok(&["data", "show", "chats"]).contains(&counted), "{counted}");
+    let root = format!("--root={}", corpus.manifest().root.unwrap());
+    ok(&["data", "prove", "chats", "--sequence=0", "--seq-len=64", "--out=proof"]);
+    assert!(ok(&["data", "check", "proof", &root, "--tokens"]).contains("\n(290) ("));
+
+    let sets = ["data.dir=chats", "train.seq_len=64", "train.steps=2", "train.receipt_every=2"];
+    ok(&train_args(&["one"], &sets));
+    ok(&train_args(&["two", "--ranks=2"], &[&sets[..], &["parallel.oversubscribe=true"]].concat()));
+    assert_eq!(state_hash(&dir.join("one")), state_hash(&dir.join("two")));
+    // A random model has about ln 292 = 5.68 on each target that counts.
+    assert!((losses(&dir.join("one"))[0].1 - 5.68).abs() < 0.3);
+    assert!(ok(&["audit", "one", "--all"]).contains("equal "));
+    let found: Value = serde_json::from_str(&ok(&["eval", "one", "--json"])).unwrap();
+    let heldout = Dataset::from(corpus).heldout_sequence(0, 64).unwrap();
+    assert_eq!(found["tokens"], heldout.iter().filter(|&token| token & MASKED == 0).count());
+    let private = ["data.dir=chats", "train.seq_len=64", "train.steps=1", "privacy.noise=1"];
+    ok(&train_args(&["private"], &private));
+    let cut = run_in(dir, &train_args(&["cut"], &["data.dir=chats", "train.steps=1"])).ok();
+    assert!(cut.stderr.contains("cut off from their questions"), "{}", cut.stderr);
+
+    // Clearing the flag of the first token is a change like any other.
+    let shard = dir.join("chats/shard-000000.tokens");
+    let mut bytes = fs::read(&shard).unwrap();
+    bytes[64 + 3] ^= 0x80;
+    fs::write(&shard, bytes).unwrap();
+    run_in(dir, &["data", "verify", "chats"]).refused(1, &["corrupt"]);
+}

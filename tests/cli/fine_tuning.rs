@@ -1,0 +1,97 @@
+//! The settings of a run that starts from a trained model.
+
+use std::fs;
+use std::path::Path;
+
+use neuroshard::config::RunConfig;
+use neuroshard::optim::InnerOptimizer;
+
+use crate::chat_data::prepare_chats;
+use crate::process::metrics;
+use crate::starts::{run_in, train_args};
+
+/// Runs the command `words` with `sets`, and returns the settings of the run `name`.
+fn settings(dir: &Path, name: &str, words: &str, sets: &[&str]) -> RunConfig {
+    let sets = sets.iter().flat_map(|&set| ["--set", set]);
+    run_in(dir, &words.split(' ').chain(sets).collect::<Vec<_>>()).ok();
+    let text = fs::read_to_string(dir.join(name).join("config.toml")).unwrap();
+    RunConfig::from_text(name, &text, &[]).unwrap()
+}
+
+/// A directory with chats, the dataset `text` and the run `r`, trained on it for two steps.
+fn pretrained(sets: &[&str]) -> tempfile::TempDir {
+    let temp = tempfile::tempdir().unwrap();
+    prepare_chats(temp.path());
+    let prepare = ["data", "prepare", "text.txt", "--out=text", "--tokenizer=model/tokenizer.json"];
+    run_in(temp.path(), &prepare).ok();
+    let sets = [&["data.dir=text", "train.steps=2", "train.batch_sequences=16"], sets].concat();
+    run_in(temp.path(), &train_args(&["r"], &sets)).ok();
+    temp
+}
+
+#[test]
+fn an_import_passes_on_only_the_settings_that_were_chosen() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    run_in(dir, &["export", "r", "--hf", "hf"]).ok();
+    let job = ["data.dir=text", "train.steps=40", "train.batch_sequences=1", "train.stop_after=1"];
+    let direct = settings(dir, "direct", "import --hf hf --out direct", &job).optim;
+    let base = settings(dir, "base", "import --hf hf --out base", &[]).optim;
+    assert_eq!(settings(dir, "later", "train later --from base", &job).optim, direct);
+    assert!(
+        direct.lr < base.lr && (direct.kind, direct.warmup_steps) == (InnerOptimizer::AdamW, 4)
+    );
+    settings(dir, "set", "import --hf hf --out set", &["optim.lr=0.0123"]);
+    let kept = settings(dir, "kept", "train kept --from set", &job).optim;
+    assert_eq!((kept.lr, kept.warmup_steps), (0.0123, 4));
+
+    // Growing it derives nothing for good either.
+    let deeper = [&job[..], &["model.layers=2"]].concat();
+    let direct = settings(dir, "deep", "train deep --from base", &deeper).optim;
+    settings(dir, "grown", "grow base --out grown", &["model.layers=2", "data.dir=text"]);
+    assert_eq!(settings(dir, "again", "train again --from grown", &job).optim, direct);
+    assert_eq!(direct.finetune_from, None);
+}
+
+#[test]
+fn a_trained_model_is_fine_tuned_with_a_schedule_of_its_own() {
+    let temp = pretrained(&["optim.lr=0.05"]);
+    let dir = temp.path();
+    let sets = ["data.dir=chats", "train.batch_sequences=2", "train.stop_after=4"];
+    let RunConfig { train, optim, .. } = settings(dir, "chat", "train chat --from r", &sets);
+    let blocks = fs::metadata(dir.join("chats/shard-000000.tokens")).unwrap().len() / (4 * 65);
+    assert_eq!((train.seq_len, train.steps, optim.warmup_steps), (64, 2 + blocks, blocks / 10));
+    assert!(optim.lr < 0.005 && optim.kind == InnerOptimizer::AdamW, "{optim:?}");
+    let first = metrics(&dir.join("chat")).into_iter().find(|line| line["kind"] == "step").unwrap();
+    let warm = first["lr"].as_f64().unwrap() * optim.warmup_steps as f64;
+    assert!((warm / optim.lr - 1.0).abs() < 1e-9, "{first}");
+
+    // Going on with the same data keeps the schedule, and a rate that nobody chose follows the batch.
+    let larger = ["train.batch_sequences=4", "train.steps=5"];
+    let more = settings(dir, "more", "train more --from chat", &larger).optim;
+    assert!(
+        more.finetune_from == Some(2) && (1.1..1.4).contains(&(more.lr / optim.lr)),
+        "{more:?}"
+    );
+    let more = settings(dir, "longer", "train longer --from r", &larger).optim;
+    assert_eq!((more.finetune_from, more.lr), (None, 0.05));
+}
+
+#[test]
+fn a_federation_fine_tunes_with_the_same_defaults() {
+    let temp = pretrained(&["optim.lr=0.05"]);
+    let dir = temp.path();
+    run_in(dir, &["export", "r", "--hf", "hf"]).ok();
+    run_in(dir, &["import", "--hf", "hf", "--out", "base"]).ok();
+    let sets = ["data.dir=chats", "train.batch_sequences=2", "train.stop_after=1"];
+    let want = settings(dir, "alone", "train alone --from base", &sets).optim.lr;
+    for from in ["hf", "base", "r"] {
+        let (file, node) = (format!("{from}.toml"), format!("--dir=node-{from}"));
+        let args =
+            ["genesis", "new", &file, &node, "--from", from, "--data=chats", "--set", sets[1]];
+        run_in(dir, &args).ok();
+        let genesis = fs::read_to_string(dir.join(file)).unwrap();
+        assert!(genesis.contains(&format!("\nlr = {want}\n")), "{want}: {genesis}");
+        assert!(genesis.contains("seq_len = 64\n") && !genesis.contains("muon"), "{genesis}");
+    }
+}
