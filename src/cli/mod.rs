@@ -184,6 +184,9 @@ type Failure = Box<dyn Error + Send + Sync>;
 
 /// Runs the command line of this process.
 pub fn run() -> ExitCode {
+    if crate::data::run_template_worker() {
+        return ExitCode::SUCCESS;
+    }
     let matches = help::grouped(Cli::command()).try_get_matches();
     let matches = matches.and_then(|matches| settings::check(&matches).map(|()| matches));
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {

@@ -138,6 +138,12 @@ pub enum DataError {
         /// What is wrong, and what to do.
         reason: String,
     },
+    /// A chat template cannot be read or applied.
+    #[error(
+        "chat template in {}{}: {reason}",
+        path.display(), line.map(|line| format!(", line {line}")).unwrap_or_default()
+    )]
+    Template { path: PathBuf, line: Option<usize>, reason: String },
     /// The manifest is not valid.
     #[error("{}: {reason}; prepare the data again, or restore the file", path.display())]
     Manifest { path: PathBuf, reason: String },

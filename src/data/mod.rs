@@ -5,6 +5,7 @@
 
 mod assignment;
 mod attribution;
+mod chat;
 mod corpus;
 mod encode;
 mod end_token;
@@ -25,6 +26,7 @@ mod scan;
 mod shard;
 mod shard_header;
 mod shard_writer;
+mod special_tokens;
 mod split;
 mod staging;
 mod synthetic;
@@ -33,6 +35,7 @@ mod text_codec;
 mod tokenizer;
 
 pub use assignment::{Assignment, BatchShard, Sample};
+pub use chat::{CHAT_TEMPLATE, ChatMessage, ChatTemplate, run_template_worker};
 pub use corpus::Corpus;
 pub use end_token::TOKENIZER_CONFIG;
 pub use error::DataError;

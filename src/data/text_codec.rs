@@ -13,11 +13,38 @@ pub enum TextCodec {
 }
 
 impl TextCodec {
-    /// The tokens of `text`.
+    /// The tokens of a plain text: without BOS, and with special tokens spelled out.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, DataError> {
         match self {
             Self::Tokenizer(tokenizer) => tokenizer.encode(text),
             Self::Synthetic(language) => language.encode(text),
+        }
+    }
+
+    /// The tokens of a prompt, like `tokenizer(text)` in transformers: BOS comes first if the
+    /// tokenizer adds it, and special tokens in the text become those tokens.
+    pub fn encode_prompt(&self, text: &str) -> Result<Vec<u32>, DataError> {
+        match self.tokenizer() {
+            Some(tokenizer) => Ok([tokenizer.bos(), &tokenizer.encode_special(text)?].concat()),
+            None => self.encode(text),
+        }
+    }
+
+    /// Like [`Self::encode_prompt`] for untrusted text, whose special tokens are spelled out.
+    pub fn encode_plain_prompt(&self, text: &str) -> Result<Vec<u32>, DataError> {
+        Ok([self.bos(), &self.encode(text)?].concat())
+    }
+
+    /// The tokens that begin every prompt: the BOS token, or none.
+    pub fn bos(&self) -> &[u32] {
+        self.tokenizer().map_or(&[], Tokenizer::bos)
+    }
+
+    /// The tokenizer, unless this is the synthetic language.
+    pub fn tokenizer(&self) -> Option<&Tokenizer> {
+        match self {
+            Self::Tokenizer(tokenizer) => Some(tokenizer),
+            Self::Synthetic(_) => None,
         }
     }
 
@@ -34,14 +61,6 @@ impl TextCodec {
         match self {
             Self::Tokenizer(tokenizer) => tokenizer.end_of_text(),
             Self::Synthetic(_) => SyntheticLanguage::END,
-        }
-    }
-
-    /// The special token with this text.
-    pub fn special_token(&self, text: &str) -> Option<u32> {
-        match self {
-            Self::Tokenizer(tokenizer) => tokenizer.special_token(text),
-            Self::Synthetic(_) => None,
         }
     }
 

@@ -1,8 +1,8 @@
 //! Byte-level BPE tokenization, using the `tokenizers` crate and its file format.
 //!
 //! Any text can be encoded, and decoding restores the same bytes (after Unicode normalization, for
-//! some tokenizers); this is checked on load. Special tokens that appear literally in a document
-//! are treated as plain text.
+//! some tokenizers); this is checked on load. [`Tokenizer::encode`] treats special tokens in the
+//! text as plain text; [`Tokenizer::encode_special`] parses them.
 
 use std::path::Path;
 
@@ -17,6 +17,7 @@ use tokenizers::{
 };
 
 use super::shard::read_bounded;
+use super::special_tokens::{SpecialTokens, TokenSpan, leading_tokens};
 use super::text::Pieces;
 use super::{DataError, end_token};
 use crate::crypto::{Domain, Hash};
@@ -32,6 +33,8 @@ pub struct Tokenizer {
     hash: Hash,
     vocab_size: usize,
     end_of_text: u32,
+    bos: Vec<u32>,
+    special: SpecialTokens,
 }
 
 impl Tokenizer {
@@ -60,7 +63,10 @@ impl Tokenizer {
         find_end: impl FnOnce(&tokenizers::Tokenizer) -> Result<u32, Unusable>,
     ) -> Result<Self, DataError> {
         let fail = |e: Unusable| DataError::Tokenizer { path: path.into(), reason: e.to_string() };
-        check_json(&json).map_err(fail)?;
+        let whole = serde_json::from_slice(&json).map_err(|e| fail(Unusable::Parse(e.into())))?;
+        check_json(&whole).map_err(fail)?;
+        let bos = leading_tokens(&whole["post_processor"]);
+        drop(whole);
         let mut inner =
             tokenizers::Tokenizer::from_bytes(&json).map_err(|e| fail(Unusable::Parse(e)))?;
         check_model(inner.get_model()).map_err(fail)?;
@@ -73,8 +79,12 @@ impl Tokenizer {
         if largest >= MAX_VOCAB as u32 {
             return Err(fail(Unusable::TooLarge(largest)));
         }
-        let hash = Hash::digest(Domain::Tokenizer, &json);
-        let tokenizer = Self { inner, json, hash, vocab_size: largest as usize + 1, end_of_text };
+        if bos.len() > MAX_BOS_TOKENS || bos.iter().any(|&token| token > largest) {
+            return Err(fail(Unusable::PostProcessor));
+        }
+        let (hash, vocab_size) = (Hash::digest(Domain::Tokenizer, &json), largest as usize + 1);
+        let special = SpecialTokens::new(&inner).map_err(|e| fail(Unusable::Parse(e.into())))?;
+        let tokenizer = Self { inner, json, hash, vocab_size, end_of_text, bos, special };
         let expected = tokenizer.normalized(PROBE).map_err(|e| fail(Unusable::Parse(e)))?;
         match tokenizer.encode(PROBE).and_then(|tokens| tokenizer.decode(&tokens)) {
             Ok(back) if back == expected => Ok(tokenizer),
@@ -156,6 +166,15 @@ impl Tokenizer {
         self.end_of_text
     }
 
+    /// The tokens that transformers puts before every text: the BOS token, or none.
+    pub fn bos(&self) -> &[u32] {
+        &self.bos
+    }
+
+    pub(super) fn special_tokens(&self) -> &SpecialTokens {
+        &self.special
+    }
+
     /// The `tokenizer_config.json` that [`Self::load`] needs next to the tokenizer to find the same
     /// end-of-document token. `None` if its name suffices.
     pub fn settings_json(&self) -> Option<Vec<u8>> {
@@ -182,7 +201,7 @@ impl Tokenizer {
         self.inner.id_to_token(token)
     }
 
-    /// The tokens of a text. Its pieces are encoded on all threads.
+    /// The tokens of a plain text, without BOS. Its pieces are encoded on all threads.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, DataError> {
         let mut pieces = Pieces::from_text(Path::new("the text"), text);
         let mut all = Vec::new();
@@ -197,10 +216,44 @@ impl Tokenizer {
     /// The tokens of a piece, on this thread.
     pub(super) fn encode_piece(&self, piece: &str) -> Result<Vec<u32>, DataError> {
         let encoded = self.inner.encode_fast(piece, false);
-        encoded.map(|encoded| encoded.get_ids().to_vec()).map_err(|e| DataError::Tokenizer {
-            path: "tokenizer.json".into(),
-            reason: e.to_string(),
-        })
+        Ok(encoded.map_err(failed)?.get_ids().to_vec())
+    }
+
+    /// Like [`Self::encode`], but special tokens in the text become those tokens.
+    pub fn encode_special(&self, text: &str) -> Result<Vec<u32>, DataError> {
+        self.encode_around(text, &self.special.find(text, &[]))
+    }
+
+    /// The tokens of a text that is plain except for the `special` tokens.
+    pub(super) fn encode_around(
+        &self,
+        text: &str,
+        special: &[TokenSpan],
+    ) -> Result<Vec<u32>, DataError> {
+        let (mut tokens, mut from) = (Vec::new(), 0);
+        for (token, span) in special {
+            tokens.extend(self.encode(&text[from..span.start])?.into_iter().chain([*token]));
+            from = span.end;
+        }
+        tokens.extend(self.encode(&text[from..])?);
+        Ok(tokens)
+    }
+
+    /// Like [`Self::encode_around`], with the bytes of each token, on this thread.
+    pub(super) fn encode_with_spans(
+        &self,
+        text: &str,
+        special: &[TokenSpan],
+    ) -> Result<Vec<TokenSpan>, DataError> {
+        let (mut tokens, mut from) = (Vec::new(), 0);
+        for next in special.iter().map(Some).chain([None]) {
+            let plain = &text[from..next.map_or(text.len(), |(_, span)| span.start)];
+            let plain = self.inner.encode(plain, false).map_err(failed)?;
+            let spans = plain.get_offsets().iter().map(|(start, end)| from + start..from + end);
+            tokens.extend(plain.get_ids().iter().copied().zip(spans).chain(next.cloned()));
+            from = next.map_or(from, |(_, span)| span.end);
+        }
+        Ok(tokens)
     }
 
     /// Returns the tokenizer if its hash is `hash`. `path` is for errors.
@@ -215,11 +268,12 @@ impl Tokenizer {
     /// The text of `tokens`. Invalid UTF-8 (a character that was cut) and tokens outside the
     /// vocabulary give U+FFFD or nothing.
     pub fn decode(&self, tokens: &[u32]) -> Result<String, DataError> {
-        self.inner.decode(tokens, false).map_err(|e| DataError::Tokenizer {
-            path: "tokenizer.json".into(),
-            reason: e.to_string(),
-        })
+        self.inner.decode(tokens, false).map_err(failed)
     }
+}
+
+fn failed(error: tokenizers::Error) -> DataError {
+    DataError::Tokenizer { path: "tokenizer.json".into(), reason: error.to_string() }
 }
 
 /// The words of a piece, for the training of a tokenizer. Longer ones are cut, and of their parts
@@ -279,6 +333,7 @@ const PROBE: &str =
 pub(super) const MIN_VOCAB: usize = 257;
 /// The most tokens a vocabulary may have.
 pub(super) const MAX_VOCAB: usize = 1 << 24;
+const MAX_BOS_TOKENS: usize = 8;
 const MAX_FILE_BYTES: u64 = 256 << 20;
 /// The longest word passed to the BPE trainer. Ordinary words are much shorter, even in scripts
 /// without whitespace, where a word is a run of letters between punctuation marks.
@@ -295,6 +350,8 @@ pub(super) enum Unusable {
     Dropout,
     #[error("has a Precompiled normalizer; a byte-level BPE is needed")]
     Precompiled,
+    #[error("its post_processor adds unknown tokens, or too many; set it to null")]
+    PostProcessor,
     #[error("token {0}: at most {MAX_VOCAB} are supported")]
     TooLarge(u32),
     #[error(
@@ -342,10 +399,9 @@ fn is_unicode_form(normalizer: &NormalizerWrapper) -> bool {
     }
 }
 
-/// Rejects files that would make the crate panic: invalid JSON, and tables of a `Precompiled`
+/// Rejects files that would make the crate panic: those with the tables of a `Precompiled`
 /// normalizer, which no byte-level tokenizer has.
-fn check_json(json: &[u8]) -> Result<(), Unusable> {
-    let whole: Value = serde_json::from_slice(json).map_err(|e| Unusable::Parse(e.into()))?;
+fn check_json(whole: &Value) -> Result<(), Unusable> {
     let mut parts = vec![&whole["normalizer"]];
     while let Some(part) = parts.pop() {
         if part["type"] == "Precompiled" || part.get("precompiled_charsmap").is_some() {

@@ -23,6 +23,6 @@ pub use error::Error;
 pub use kept::{KeptFile, KeptFiles};
 pub use tensors::{HfTensor, Weight, weights};
 pub use tokenizer::{
-    CHAT_TEMPLATE, GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, synthetic_tokenizer,
+    GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, synthetic_tokenizer,
 };
 pub use write::{Contents, DEFAULT_FILE_BYTES, ExportDtype, ExportSummary, stage, write};

@@ -122,8 +122,6 @@ pub fn end_tokens(generation_config: &[u8]) -> Vec<u32> {
     tokens.iter().filter_map(|token| token.as_u64()?.try_into().ok()).collect()
 }
 
-/// Name of the file with the template of a chat, if `tokenizer_config.json` does not have it.
-pub const CHAT_TEMPLATE: &str = "chat_template.jinja";
 /// Name of the file with the settings for generating text.
 pub const GENERATION_CONFIG: &str = "generation_config.json";
 /// Name of the tokenizer's file.

@@ -8,9 +8,9 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::chat::ChatMessage;
 use super::request::ApiEndpoint;
 use super::{ApiError, ServedModel};
+use crate::data::ChatMessage;
 use crate::model::Sampling;
 
 /// The fields that have not been read yet.
@@ -67,7 +67,7 @@ impl Fields {
     pub fn prompts(&mut self, model: &ServedModel) -> Result<Vec<Vec<u32>>, ApiError> {
         let encode = |text: &String| {
             check_length("prompt", text.len(), model)?;
-            model.codec.encode(text).map_err(|error| ApiError::wrong_field("prompt", error))
+            model.codec.encode_prompt(text).map_err(|error| ApiError::wrong_field("prompt", error))
         };
         Ok(match self.take("prompt", "expected a string, or a list of strings or tokens")? {
             None => vec![Vec::new()],
@@ -89,7 +89,7 @@ impl Fields {
         let messages = messages.into_iter().enumerate();
         let messages = messages.map(|(i, message)| read_message(i, message));
         let messages = messages.collect::<Result<Vec<_>, _>>()?;
-        let bytes = messages.iter().map(|message| message.text.len()).sum();
+        let bytes = messages.iter().map(|message| message.content.len()).sum();
         check_length("messages", bytes, model).map(|()| messages)
     }
 
@@ -230,7 +230,7 @@ fn read_message(i: usize, mut message: Map<String, Value>) -> Result<ChatMessage
     let used = |value: &Value| !(value.is_null() || value.as_array().is_some_and(Vec::is_empty));
     match message.iter().find(|(name, value)| *name != "name" && used(value)) {
         Some((name, _)) => Err(wrong(name, "unsupported; omit it")),
-        None => Ok(ChatMessage { role, text }),
+        None => Ok(ChatMessage { role, content: text }),
     }
 }
 

@@ -4,14 +4,13 @@
 //! that anyone with the model can replay. docs/SERVE.md is the user guide.
 //!
 //! * `server` accepts connections.
-//! * `api` routes requests; `request` and `fields` parse them; `chat` applies the chat template.
+//! * `api` routes requests; `request` and `fields` parse them.
 //! * `engine` decodes with continuous batching; `completion_text` applies stop strings.
 //! * `response` builds the JSON or the event stream; `receipt` is its completion receipt.
 //! * `saved_completion` parses a saved response; `verify` replays it.
 //! * `federation` adds encrypted connections, the proxy, and payments in NEURO.
 
 mod api;
-mod chat;
 mod completion_text;
 mod engine;
 mod error;
@@ -27,7 +26,6 @@ mod server;
 mod verify;
 
 pub use api::{Billing, Charge};
-pub use chat::ChatTemplate;
 pub use error::{ApiError, Error};
 pub use model::{ModelIdentity, ServedModel};
 pub use receipt::{ChoiceReceipt, CompletionReceipt};

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use super::ChatTemplate;
 use crate::crypto::{Domain, Hash, Hasher};
-use crate::data::TextCodec;
+use crate::data::{ChatMessage, ChatTemplate, DataError, TextCodec};
 use crate::model::{Dims, PackedModel};
 use crate::ops::{Kernels, Precision};
 
@@ -22,18 +21,32 @@ pub struct ServedModel {
     pub codec: TextCodec,
     /// The tokens that end a completion.
     pub stop_tokens: Vec<u32>,
-    /// How messages become a prompt.
-    pub chat: ChatTemplate,
+    /// How messages become a prompt. A base model has none.
+    pub chat: Option<ChatTemplate>,
     /// The maximum length of prompt plus completion, in tokens.
     pub context: usize,
 }
 
 impl ServedModel {
+    /// The prompt for the reply to `messages`. A base model gets one line per message, and
+    /// continues the last one.
+    pub(super) fn chat_prompt(
+        &self,
+        messages: &[ChatMessage],
+        tools: Option<&serde_json::Value>,
+    ) -> Result<Vec<u32>, DataError> {
+        if let Some(template) = &self.chat {
+            return template.prompt(&self.codec, messages, tools);
+        }
+        let lines: Vec<_> = messages.iter().map(|message| &message.content[..]).collect();
+        self.codec.encode_plain_prompt(&lines.join("\n"))
+    }
+
     /// The text of a prompt. The token that starts a new document has no text.
-    pub(super) fn prompt_text(&self, prompt: &[u32]) -> Result<String, crate::data::DataError> {
+    pub(super) fn prompt_text(&self, prompt: &[u32]) -> Result<String, DataError> {
         match prompt {
             [token] if *token == self.codec.eos_token() => Ok(String::new()),
-            _ => self.codec.decode(prompt),
+            _ => self.codec.decode(prompt.strip_prefix(self.codec.bos()).unwrap_or(prompt)),
         }
     }
 }

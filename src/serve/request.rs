@@ -55,7 +55,8 @@ impl CompletionRequest {
         }
         let is_chat = endpoint == ApiEndpoint::ChatCompletions;
         let mut prompts = if is_chat {
-            vec![model.chat.encode(&model.codec, fields.messages(model)?)?]
+            let prompt = model.chat_prompt(&fields.messages(model)?, None);
+            vec![prompt.map_err(|error| ApiError::wrong_field("messages", error))?]
         } else {
             fields.prompts(model)?
         };

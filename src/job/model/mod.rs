@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 use super::open_device;
 use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSliceMut};
 use crate::config::RunConfig;
-use crate::data::{Dataset, SyntheticLanguage, TextCodec, Tokenizer};
+use crate::data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};
 use crate::export::{
     CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens, trained_context,
 };
@@ -169,6 +169,12 @@ impl Model {
         self.check_has_tokenizer()?;
         let codec = self.read_codec()?;
         Ok(self.codec.get_or_init(|| codec))
+    }
+
+    /// The chat template, unless this is a base model.
+    pub(crate) fn chat_template(&self) -> Result<Option<ChatTemplate>, ModelError> {
+        // Clients of a server see its errors, so they name no directory.
+        ChatTemplate::from_files(Path::new(""), |name| Ok(self.checkpoint.attachment(name)?))
     }
 
     fn read_codec(&self) -> Result<TextCodec, ModelError> {

@@ -3,9 +3,7 @@
 use std::path::Path;
 
 use super::{Model, ModelError, run_of};
-use crate::data::TOKENIZER_CONFIG;
-use crate::export;
-use crate::serve::{ChatTemplate, ModelIdentity, ServedModel};
+use crate::serve::{ModelIdentity, ServedModel};
 
 impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
@@ -18,14 +16,12 @@ impl Model {
             text: codec.hash(),
             stop_tokens: &stop_tokens,
         };
-        let config = self.checkpoint.attachment(TOKENIZER_CONFIG)?;
-        let jinja = self.checkpoint.attachment(export::CHAT_TEMPLATE)?;
         Ok(ServedModel {
             name: default_name(self.path()),
             hash: identity.hash(),
             packed: self.load_packed(context)?,
             kernels: self.kernels.clone(),
-            chat: ChatTemplate::from_files(&codec, config.as_deref(), jinja.as_deref()),
+            chat: self.chat_template()?,
             codec,
             stop_tokens,
             context,

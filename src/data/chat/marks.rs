@@ -1,0 +1,95 @@
+//! Carries annotations through a template, as marks between two Unicode noncharacters.
+//!
+//! The first character of each special token in a message is replaced by a mark. The template
+//! cannot tell the difference, short of looking for that token, and afterwards the character is
+//! restored and known to be plain text. Messages without special tokens are not changed.
+
+use std::ops::Range;
+
+use serde_json::Value;
+
+use crate::data::Tokenizer;
+use crate::data::special_tokens::TokenSpan;
+
+/// The output of a template, with its marks resolved. All offsets are in bytes.
+#[derive(Debug, Default)]
+pub(super) struct Rendered {
+    pub text: String,
+    /// The offsets of escaped characters, ascending.
+    plain: Vec<usize>,
+    /// The contents of `{% generation %}` blocks.
+    pub generated: Vec<Range<usize>>,
+    /// The index and the offset of each message marked with [`message_end`].
+    pub message_ends: Vec<(usize, usize)>,
+}
+
+impl Rendered {
+    pub fn parse(marked: &str) -> Self {
+        let mut parts = marked.split(OPEN);
+        let mut parsed = Self { text: parts.next().unwrap_or_default().into(), ..Self::default() };
+        let mut start = 0;
+        for part in parts {
+            let (mark, text) = part.split_once(CLOSE).unwrap_or(("", part));
+            let at = parsed.text.len();
+            if let Some(escaped) = mark.parse().ok().and_then(char::from_u32) {
+                parsed.plain.push(at);
+                parsed.text.push(escaped);
+            } else if let Some(Ok(index)) = mark.strip_prefix('#').map(str::parse) {
+                parsed.message_ends.push((index, at));
+            } else if mark == "(" {
+                start = at;
+            } else if mark == ")" && start < at {
+                parsed.generated.push(start..at);
+            }
+            parsed.text.push_str(text);
+        }
+        parsed
+    }
+
+    /// The special tokens that the template itself wrote.
+    pub fn special_tokens(&self, tokenizer: &Tokenizer) -> Vec<TokenSpan> {
+        tokenizer.special_tokens().find(&self.text, &self.plain)
+    }
+}
+
+/// Escapes the special tokens in untrusted text, and anything that would pass for a mark.
+pub(super) fn escape(tokenizer: &Tokenizer, text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    let mut next = tokenizer.special_tokens().next_start(text, 0);
+    for (at, c) in text.char_indices() {
+        if c == OPEN || next == Some((at, true)) {
+            escaped += &format!("{OPEN}{}{CLOSE}", u32::from(c));
+        } else {
+            escaped.push(c);
+        }
+        if next.is_some_and(|(start, _)| start == at) {
+            next = tokenizer.special_tokens().next_start(text, at + c.len_utf8());
+        }
+    }
+    escaped
+}
+
+/// Applies [`escape`] to every key and string.
+pub(super) fn escape_json(tokenizer: &Tokenizer, value: &Value) -> Value {
+    let (text, inner) = (|text| escape(tokenizer, text), |value| escape_json(tokenizer, value));
+    match value {
+        Value::String(string) => text(string).into(),
+        Value::Array(items) => items.iter().map(inner).collect(),
+        Value::Object(fields) => fields.iter().map(|(key, v)| (text(key), inner(v))).collect(),
+        other => other.clone(),
+    }
+}
+
+/// Marks the text of a `{% generation %}` block.
+pub(super) fn generated(text: &str) -> String {
+    format!("{OPEN}({CLOSE}{text}{OPEN}){CLOSE}")
+}
+
+/// Marks the end of message `index`, before any white space, which templates often trim.
+pub(super) fn message_end(index: usize, content: &str) -> String {
+    let (text, space) = content.split_at(content.trim_end().len());
+    format!("{text}{OPEN}#{index}{CLOSE}{space}")
+}
+
+const OPEN: char = '\u{fdd0}';
+const CLOSE: char = '\u{fdd1}';

@@ -1,0 +1,176 @@
+//! Chat templates: Jinja programs that turn messages into text, as in transformers'
+//! `apply_chat_template`.
+//!
+//! * `jinja` sets up the template engine; `sandbox` runs it in a process with resource limits.
+//! * `marks` tells the template's special tokens from those written in messages.
+//! * `mask` finds the assistant's part of a conversation.
+
+mod jinja;
+mod marks;
+mod mask;
+mod sandbox;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use super::shard::read_bounded;
+use super::{DataError, TOKENIZER_CONFIG, TextCodec, Tokenizer};
+use marks::Rendered;
+use sandbox::Sandbox;
+pub use sandbox::run_template_worker;
+
+/// A message of a chat.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct ChatMessage {
+    /// Usually `system`, `user` or `assistant`.
+    pub role: String,
+    /// Its text.
+    pub content: String,
+}
+
+/// A model's chat template. It is untrusted: errors in it surface when it is applied.
+#[derive(Clone, Debug)]
+pub struct ChatTemplate {
+    /// The file that it came from, for errors.
+    path: PathBuf,
+    default: Arc<Sandbox>,
+    /// The template named `tool_use`, for requests that offer tools.
+    tool_use: Option<Arc<Sandbox>>,
+    /// `bos_token`, `eos_token` and the like.
+    variables: BTreeMap<String, String>,
+}
+
+impl ChatTemplate {
+    /// The template in the directory of a `tokenizer.json`, if it has one.
+    pub fn next_to(tokenizer_json: &Path) -> Result<Option<Self>, DataError> {
+        Self::from_files(tokenizer_json.parent().unwrap_or(Path::new("")), |name| {
+            let path = tokenizer_json.with_file_name(name);
+            path.is_file().then(|| read_bounded(&path, MAX_FILE_BYTES)).transpose()
+        })
+    }
+
+    /// The template in the Hugging Face files that `read` returns by name. `dir` is for errors.
+    pub fn from_files<E: From<DataError>>(
+        dir: &Path,
+        read: impl Fn(&str) -> Result<Option<Vec<u8>>, E>,
+    ) -> Result<Option<Self>, E> {
+        let invalid = |name: &str, why: String| DataError::Template {
+            path: dir.join(name),
+            line: None,
+            reason: format!("{why}; restore the file"),
+        };
+        let read_json = |name: &str| -> Result<Value, E> {
+            let parsed = read(name)?.map(|bytes| serde_json::from_slice(&bytes)).transpose();
+            Ok(parsed.map_err(|e| invalid(name, format!("not JSON: {e}")))?.unwrap_or_default())
+        };
+        let config = read_json(TOKENIZER_CONFIG)?;
+        let named = |name: &str| {
+            let all = config["chat_template"].as_array()?;
+            all.iter().find(|entry| entry["name"] == name)?["template"].as_str()
+        };
+        let own_file = read(CHAT_TEMPLATE)?.map(String::from_utf8).transpose();
+        let own_file = own_file.map_err(|e| invalid(CHAT_TEMPLATE, e.to_string()))?;
+        let in_config = config["chat_template"].as_str().or_else(|| named("default"));
+        let (file, source, tool_use) = match (&own_file, in_config) {
+            (Some(source), _) => (CHAT_TEMPLATE, &source[..], None),
+            (None, Some(source)) => (TOKENIZER_CONFIG, source, named("tool_use")),
+            (None, None) if config["chat_template"].is_null() => return Ok(None),
+            (None, None) => {
+                let why = "chat_template is neither text nor a list with one named \"default\"";
+                return Err(invalid(TOKENIZER_CONFIG, why.into()).into());
+            }
+        };
+        let mut variables = token_variables(&read_json("special_tokens_map.json")?);
+        variables.extend(token_variables(&config));
+        let (default, tool_use) = (Sandbox::new(source), tool_use.map(Sandbox::new));
+        Ok(Some(Self { path: dir.join(file), default, tool_use, variables }))
+    }
+
+    /// The Jinja source.
+    pub fn source(&self) -> &str {
+        self.default.source()
+    }
+
+    /// The prompt for the assistant's next message. Special tokens in `messages` and `tools` stay
+    /// plain text.
+    pub fn prompt(
+        &self,
+        codec: &TextCodec,
+        messages: &[ChatMessage],
+        tools: Option<&Value>,
+    ) -> Result<Vec<u32>, DataError> {
+        let tokenizer = codec.tokenizer().ok_or_else(|| {
+            self.error(None, "the model has no tokenizer.json; import it with one".into())
+        })?;
+        let tools = tools.map(|tools| marks::escape_json(tokenizer, tools));
+        let rendered = self.render(&escape(tokenizer, messages), tools, true)?;
+        tokenizer.encode_around(&rendered.text, &rendered.special_tokens(tokenizer))
+    }
+
+    /// The tokens of a whole chat, and for each whether it is the assistant's, including the token
+    /// that ends its turn. Special tokens in `messages` stay plain text.
+    pub fn conversation(
+        &self,
+        tokenizer: &Tokenizer,
+        messages: &[ChatMessage],
+    ) -> Result<(Vec<u32>, Vec<bool>), DataError> {
+        let messages = escape(tokenizer, messages);
+        let rendered = self.render(&messages, None, false)?;
+        let special = rendered.special_tokens(tokenizer);
+        let turns = mask::assistant_spans(self, &messages, &rendered, &special)?;
+        let tokens = tokenizer.encode_with_spans(&rendered.text, &special)?;
+        let is_assistant = |span: &std::ops::Range<usize>| {
+            let next = turns.get(turns.partition_point(|turn| turn.end <= span.start));
+            next.is_some_and(|turn| turn.start < span.end)
+        };
+        Ok(tokens.iter().map(|(token, span)| (*token, is_assistant(span))).unzip())
+    }
+
+    /// Runs the template on escaped messages.
+    fn render(
+        &self,
+        messages: &[ChatMessage],
+        tools: Option<Value>,
+        add_generation_prompt: bool,
+    ) -> Result<Rendered, DataError> {
+        let sandbox = self.tool_use.as_ref().filter(|_| tools.is_some()).unwrap_or(&self.default);
+        let mut context = json!(self.variables);
+        context["messages"] =
+            messages.iter().map(|m| json!({ "role": m.role, "content": m.content })).collect();
+        context["tools"] = tools.unwrap_or_default();
+        context["documents"] = Value::Null;
+        context["add_generation_prompt"] = add_generation_prompt.into();
+        match sandbox.render(&context.to_string()) {
+            Ok(text) => Ok(Rendered::parse(&text)),
+            Err(failure) => Err(self.error(failure.line, failure.reason)),
+        }
+    }
+
+    fn error(&self, line: Option<usize>, reason: String) -> DataError {
+        DataError::Template { path: self.path.clone(), line, reason }
+    }
+}
+
+fn escape(tokenizer: &Tokenizer, messages: &[ChatMessage]) -> Vec<ChatMessage> {
+    let escape = |text: &str| marks::escape(tokenizer, text);
+    let escaped =
+        |m: &ChatMessage| ChatMessage { role: escape(&m.role), content: escape(&m.content) };
+    messages.iter().map(escaped).collect()
+}
+
+/// The special tokens that a config file names, such as `bos_token`.
+fn token_variables(config: &Value) -> BTreeMap<String, String> {
+    let fields = config.as_object().into_iter().flatten();
+    let tokens = fields.filter(|(name, _)| name.ends_with("_token")).filter_map(|(name, value)| {
+        Some((name.clone(), value.as_str().or(value["content"].as_str())?.to_owned()))
+    });
+    tokens.collect()
+}
+
+/// The file with the chat template. It takes precedence over `tokenizer_config.json`.
+pub const CHAT_TEMPLATE: &str = "chat_template.jinja";
+/// The largest known `tokenizer_config.json` has 1.2 MB.
+const MAX_FILE_BYTES: u64 = 64 << 20;

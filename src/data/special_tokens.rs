@@ -1,0 +1,73 @@
+//! Finds the special tokens that are written in a text, and those that begin every text.
+
+use std::ops::Range;
+
+use aho_corasick::{AhoCorasick, BuildError, MatchKind};
+use serde_json::Value;
+use tokenizers::AddedToken;
+
+/// A token, and the bytes of the text that it stands for.
+pub(super) type TokenSpan = (u32, Range<usize>);
+
+/// Matches a tokenizer's special tokens by the rules of the `tokenizers` crate, which itself can
+/// only parse all of them or none.
+#[derive(Clone, Debug)]
+pub(super) struct SpecialTokens {
+    /// Matches all added tokens, because an ordinary one may contain a special one.
+    matcher: AhoCorasick,
+    added: Vec<(u32, AddedToken)>,
+}
+
+impl SpecialTokens {
+    pub fn new(tokenizer: &tokenizers::Tokenizer) -> Result<Self, BuildError> {
+        let added: Vec<_> = tokenizer.get_added_tokens_decoder().into_iter().collect();
+        let texts = added.iter().map(|(_, token)| &token.content);
+        let matcher = AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(texts)?;
+        Ok(Self { matcher, added })
+    }
+
+    /// The offset of the first added token at or after `from`, and whether it is special.
+    pub fn next_start(&self, text: &str, from: usize) -> Option<(usize, bool)> {
+        let found = self.matcher.find(&text[from..])?;
+        Some((from + found.start(), self.added[found.pattern()].1.special))
+    }
+
+    /// The special tokens in `text`, with the white space that they absorb. A token that contains
+    /// one of the ascending offsets `plain` is left as text.
+    pub fn find(&self, text: &str, plain: &[usize]) -> Vec<TokenSpan> {
+        let is_word = |c: char| c.is_alphanumeric() || c == '_';
+        let mut spans: Vec<TokenSpan> = Vec::new();
+        for found in self.matcher.find_iter(text) {
+            let (id, token) = &self.added[found.pattern()];
+            let (before, after) = (&text[..found.start()], &text[found.end()..]);
+            let next_plain = plain.get(plain.partition_point(|&at| at < found.start()));
+            let is_plain = next_plain.is_some_and(|&at| at < found.end())
+                || token.single_word && (before.ends_with(is_word) || after.starts_with(is_word));
+            let previous_end = spans.last().map_or(0, |(_, span)| span.end);
+            if !token.special || is_plain || found.start() < previous_end {
+                continue;
+            }
+            let start = if token.lstrip { before.trim_end() } else { before }.len();
+            let end = text.len() - if token.rstrip { after.trim_start() } else { after }.len();
+            spans.push((*id, start.max(previous_end)..end));
+        }
+        spans
+    }
+}
+
+/// The tokens that the `post_processor` of a `tokenizer.json` puts before a text: BOS, or none.
+pub(super) fn leading_tokens(processor: &Value) -> Vec<u32> {
+    let list = |value: &Value| value.as_array().cloned().unwrap_or_default().into_iter();
+    let id = |value: Value| u32::try_from(value.as_u64()?).ok();
+    match processor["type"].as_str() {
+        Some("Sequence") => {
+            list(&processor["processors"]).rev().flat_map(|inner| leading_tokens(&inner)).collect()
+        }
+        Some("TemplateProcessing") => list(&processor["single"])
+            .map_while(|piece| Some(piece["SpecialToken"]["id"].as_str()?.to_owned()))
+            .flat_map(|name| list(&processor["special_tokens"][name]["ids"]))
+            .filter_map(id)
+            .collect(),
+        _ => list(&processor["cls"]).filter_map(id).collect(),
+    }
+}
