@@ -6,6 +6,7 @@
 mod assignment;
 mod attribution;
 mod batch;
+mod chat;
 mod corpus;
 mod encode;
 mod end_token;
@@ -26,6 +27,7 @@ mod scan;
 mod shard;
 mod shard_header;
 mod shard_writer;
+mod special_tokens;
 mod split;
 mod staging;
 mod synthetic;
@@ -35,6 +37,7 @@ mod tokenizer;
 
 pub use assignment::{Assignment, BatchShard, Sample};
 pub use batch::Batch;
+pub use chat::{CHAT_TEMPLATE, ChatMessage, ChatTemplate, run_template_worker};
 pub use corpus::Corpus;
 pub use end_token::TOKENIZER_CONFIG;
 pub use error::DataError;
