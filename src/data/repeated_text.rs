@@ -5,8 +5,8 @@ use std::collections::HashSet;
 
 use rayon::prelude::*;
 
-use super::DataError;
 use super::loader::Dataset;
+use super::{DataError, MASKED};
 
 /// Passages that occur in several training sequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,10 @@ impl Dataset {
         let sequences = self.num_train_sequences(seq_len)?.min(MAX_TOKENS / seq_len as u64);
         let one_of = (sequences * seq_len as u64).div_ceil(MAX_COMPARED).next_power_of_two();
         let chosen = |sequence| {
-            let tokens = self.train_sequence(sequence, seq_len)?;
+            let mut tokens = self.train_sequence(sequence, seq_len)?;
+            // The padding after chats is not text.
+            let padding = tokens.iter().rev().take_while(|&&it| it == self.end_of_text() | MASKED);
+            tokens.truncate((tokens.len() - padding.count()).max(passage));
             let hashes = window_hashes(&tokens, passage).filter(|hash| hash.is_multiple_of(one_of));
             Ok(hashes.map(|hash| (hash, sequence)).collect::<Vec<_>>())
         };

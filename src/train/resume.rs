@@ -118,13 +118,18 @@ impl Trainer {
         Err(checkpoint::Error::Mismatch { path: saved.path().to_owned(), what }.into())
     }
 
-    /// Loads a checkpoint of the plan's parent. A different optimizer starts without moments.
+    /// Loads a checkpoint of the plan's parent. A different optimizer starts without moments, and
+    /// so does fine-tuning.
     pub(super) fn load_parent(&mut self, saved: &SavedCheckpoint) -> Result<(), Error> {
-        let keeps_moments = self.plan.has_optimizer_of(&saved.manifest().plan);
+        let fine_tunes = self.plan.optim.finetune_from == Some(saved.manifest().progress.step);
+        let keeps_moments = !fine_tunes && self.plan.has_optimizer_of(&saved.manifest().plan);
         let groups = if keeps_moments { &TensorGroup::ALL[..] } else { &[TensorGroup::Weights] };
         self.load_tensors(saved, groups)?;
-        // With other loss-spike settings, the statistics start over.
-        let _ = self.guard.restore(&saved.manifest().progress.guard);
+        // By the statistics of the parent's data, every step of fine-tuning could be a spike.
+        if !fine_tunes {
+            // With other loss-spike settings, the statistics start over.
+            let _ = self.guard.restore(&saved.manifest().progress.guard);
+        }
         if !keeps_moments {
             self.guard.add_skipped(self.done - self.guard.skipped());
         }

@@ -7,7 +7,7 @@ use neuroshard::config::RunConfig;
 use neuroshard::optim::InnerOptimizer;
 
 use crate::chat_data::prepare_chats;
-use crate::process::metrics;
+use crate::process::{losses, metrics};
 use crate::starts::{run_in, train_args};
 
 /// Runs the command `words` with `sets`, and returns the settings of the run `name`.
@@ -75,6 +75,24 @@ fn a_trained_model_is_fine_tuned_with_a_schedule_of_its_own() {
     );
     let more = settings(dir, "longer", "train longer --from r", &larger).optim;
     assert_eq!((more.finetune_from, more.lr), (None, 0.05));
+}
+
+#[test]
+fn fine_tuning_inherits_neither_moments_nor_loss_spike_statistics() {
+    let guard = ["train.guard_deviations=0.001", "train.guard_after=2", "optim.kind=adamw"];
+    let temp = pretrained(&guard);
+    let dir = temp.path();
+    run_in(dir, &["export", "r", "--hf", "hf"]).ok();
+    // The same weights, without the state of an optimizer.
+    run_in(dir, &["import", "--hf", "hf", "--out", "base", "--set=optim.embedding_scale=3"]).ok();
+    let job = ["data.dir=chats", "train.batch_sequences=1", "optim.lr=0.01"];
+    let losses_of = |name: &str, from: &str, steps: &str| {
+        let sets = [&job[..], &[steps, "train.receipt_every=1"]].concat();
+        settings(dir, name, &format!("train {name} --from {from}"), &sets);
+        losses(&dir.join(name)).into_iter().map(|(_, loss)| loss).collect::<Vec<_>>()
+    };
+    assert_eq!(losses_of("own", "r", "train.steps=5"), losses_of("new", "base", "train.steps=3"));
+    assert!(run_in(dir, &["audit", "own", "--all"]).ok().stdout.contains("equal "));
 }
 
 #[test]
