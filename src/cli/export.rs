@@ -1,12 +1,13 @@
 //! `neuroshard export`: writes a checkpoint in the Hugging Face format.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::export;
 use crate::export::{ExportDtype, ExportSummary};
+use crate::files::ScratchDir;
 use crate::job::{ExportedTokenizer, Model};
 use crate::launch::quote;
 
@@ -14,7 +15,7 @@ use crate::launch::quote;
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Args {
-    /// A checkpoint, or a run directory for its latest complete checkpoint.
+    /// A checkpoint, a run for its latest complete checkpoint, or a federation member's directory.
     #[arg(value_name = "RUN_OR_CHECKPOINT")]
     checkpoint: PathBuf,
     /// The output directory. It must be empty or not exist.
@@ -40,14 +41,14 @@ enum Dtype {
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let model = Model::open(&args.checkpoint)?;
+    let (model, source, _scratch) = open_model(&args.checkpoint)?;
     let dtype = match args.dtype {
         Dtype::F32 => ExportDtype::F32,
         Dtype::Bf16 => ExportDtype::Bf16,
     };
     let (ExportSummary { files, tensors, tensor_bytes }, tokenizer) =
         model.export(&args.hf, dtype, args.max_file_bytes)?;
-    out.line(format_args!("checkpoint  {} (step {})", model.path().display(), model.step()))?;
+    out.line(source)?;
     out.line(format_args!(
         "weights     {} parameters in {tensors} tensors, {:.2} MB in {files} file{}",
         model.dims().parameters(),
@@ -65,6 +66,22 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         next_commands(out, &[("try it", transformers_command(&args.hf.to_string_lossy()))])?;
     }
     Ok(CommandStatus::Done)
+}
+
+/// Opens the model, and describes its source. A member's model is first written as a run, which
+/// lasts as long as the returned directory. That is not in /tmp, which is often too small.
+fn open_model(path: &Path) -> Result<(Model, String, Option<ScratchDir>), Failure> {
+    #[cfg(feature = "federation")]
+    if crate::metrics::RunDir::new(path).is_member() {
+        let scratch = ScratchDir::create_in(path)?;
+        let run = scratch.path().join("run");
+        let rounds = super::federation::write_model(path, &run)?;
+        let source = format!("member      {} (after {rounds} rounds)", path.display());
+        return Ok((Model::open(&run)?, source, Some(scratch)));
+    }
+    let model = Model::open(path)?;
+    let source = format!("checkpoint  {} (step {})", model.path().display(), model.step());
+    Ok((model, source, None))
 }
 
 /// A shell command that generates text with the exported model.

@@ -10,11 +10,14 @@ use std::time::Duration;
 
 use super::node;
 use super::node::set_genesis;
+use super::node_status::log_line;
 use crate::address::NodeAddress;
 use crate::cli::Failure;
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::config::{ScenarioFile, load_genesis};
 use crate::crypto::{Hash, PeerId};
+use crate::error_chain::one_line;
+use crate::files;
 use crate::genesis::{Admission, Genesis, UpdateFormat, is_plain_name};
 use crate::job::federation::FederatedJob;
 use crate::node::{
@@ -128,13 +131,22 @@ fn read_invitation(file: &Path) -> Result<String, Failure> {
     Ok(text)
 }
 
-/// Runs `node invite`.
-pub fn invite(
-    dir: &Path,
-    hours: u64,
-    only_for: Option<PeerId>,
-    out: &mut Stdout,
-) -> Result<(), Failure> {
+/// Handles `node --invite`. A failure does not stop the node.
+pub fn write_invitation(dir: &Path, file: &Path) {
+    let write = |text: String| Ok(files::replace_private(file, (text + "\n").as_bytes())?);
+    let outcome = match file.exists() {
+        true => Err("the file exists".into()),
+        false => invite(dir, INVITATION_HOURS, None).and_then(write),
+    };
+    let file = file.display();
+    match outcome {
+        Ok(()) => log_line(&format!("invitation: in {file}; treat it like a password")),
+        Err(error) => tracing::warn!("--invite {file}: {}; no new invitation", one_line(&*error)),
+    }
+}
+
+/// The text of a new invitation from the node in `dir`.
+pub fn invite(dir: &Path, hours: u64, only_for: Option<PeerId>) -> Result<String, Failure> {
     let genesis = node::genesis_of(dir)?;
     if genesis.federation.admission == Admission::Closed {
         return Err(AdmissionRefusal::Closed.into());
@@ -149,7 +161,7 @@ pub fn invite(
             NodeAddress::list(&invitation.addresses)
         ));
     }
-    out.line(invitation.to_text(&key))
+    Ok(invitation.to_text(&key))
 }
 
 fn welcomed_genesis(
@@ -257,5 +269,7 @@ fn print_checks(checks: &[(&str, Readiness)], port: u16, out: &mut Stdout) -> Re
         .into())
 }
 
+/// The default validity period.
+pub const INVITATION_HOURS: u64 = 48;
 /// Room for an invitation that a mail program has wrapped.
 const MAX_INVITATION_BYTES: u64 = 64 << 10;

@@ -21,6 +21,7 @@ mod steer;
 mod train;
 mod train_report;
 
+pub use node::write_model;
 pub use serve::ServeArgs;
 pub use train::{MemberArgs, member_config};
 

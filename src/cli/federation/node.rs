@@ -51,6 +51,10 @@ pub struct Args {
     /// for the first start.
     #[arg(long, value_name = "FILE", conflicts_with = "genesis")]
     join: Option<PathBuf>,
+    /// Write an invitation for one newcomer to this file, unless the file exists. For more, use
+    /// `node invite`.
+    #[arg(long, value_name = "FILE")]
+    invite: Option<PathBuf>,
     /// The name that others see, if this member is not in the genesis file.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
@@ -94,7 +98,7 @@ pub enum Command {
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
         /// Validity period.
-        #[arg(long, value_name = "HOURS", default_value_t = 48)]
+        #[arg(long, value_name = "HOURS", default_value_t = join::INVITATION_HOURS)]
         hours: u64,
         /// The newcomer's public key, from `neuroshard node key`. The invitation is then useless to
         /// anyone else.
@@ -142,7 +146,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         (Some(Command::Model { dir, out: run }), _) => model(dir, run, out),
         (Some(Command::Status { dir, json }), _) => node_status::run(dir, *json, out),
         (Some(Command::Invite { dir, hours, key }), _) => {
-            join::invite(dir, *hours, *key, out)?;
+            out.line(join::invite(dir, *hours, *key)?)?;
             Ok(CommandStatus::Done)
         }
         (Some(Command::Accept { dir, key }), _) => accept(dir, *key, out),
@@ -297,7 +301,8 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
     if let Some(page) = &setup.page {
         out.line(format_args!("dashboard   http://{}", page.address()))?;
     }
-    node::run(setup, || stop.is_requested())?;
+    let invite = || args.invite.iter().for_each(|file| join::write_invitation(dir, file));
+    node::run(setup, invite, || stop.is_requested())?;
     Ok(CommandStatus::Done)
 }
 
@@ -310,12 +315,18 @@ fn is_archive(args: &Args, dir: &Path) -> Result<bool, Failure> {
     Ok(marker.exists())
 }
 
-fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+/// Writes the current model of the node in `dir` as a run. Returns the number of its rounds.
+pub fn write_model(dir: &Path, run: &Path) -> Result<u64, Failure> {
     let genesis = with_local_data(&genesis_of(dir)?, &node_history(dir))?;
     let mut model = AgreedModel::new(&genesis)?;
     model.read(dir)?;
     model.write_run(run)?;
-    out.line(format_args!("{} has the model after {} rounds", run.display(), model.exchanges()))?;
+    Ok(model.exchanges())
+}
+
+fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let rounds = write_model(dir, run)?;
+    out.line(format_args!("{} has the model after {rounds} rounds", run.display()))?;
     let run = run.display().to_string();
     next_commands(out, &[("generate text", command_line(["generate", &run]))])?;
     Ok(CommandStatus::Done)

@@ -98,10 +98,11 @@ impl NodeSetup {
 /// See [`NodeSetup::report`].
 pub type Report = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Runs the node on its own async runtime until `stop` returns true.
-pub fn run(setup: NodeSetup, stop: impl Fn() -> bool) -> Result<(), Error> {
+/// Runs the node on its own async runtime until `stop` returns true. Calls `started` once the node
+/// listens and has published its addresses.
+pub fn run(setup: NodeSetup, started: impl FnOnce(), stop: impl Fn() -> bool) -> Result<(), Error> {
     let runtime = new_runtime()?;
-    let outcome = runtime.block_on(run_node(setup, stop));
+    let outcome = runtime.block_on(run_node(setup, started, stop));
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     outcome
 }
@@ -111,9 +112,14 @@ pub(super) fn new_runtime() -> Result<tokio::runtime::Runtime, Error> {
     runtime.worker_threads(2).enable_all().build().map_err(Error::Runtime)
 }
 
-async fn run_node(mut setup: NodeSetup, stop: impl Fn() -> bool) -> Result<(), Error> {
+async fn run_node(
+    mut setup: NodeSetup,
+    started: impl FnOnce(),
+    stop: impl Fn() -> bool,
+) -> Result<(), Error> {
     let page = setup.page.take();
     let mut node = Node::start(setup).await?;
+    started();
     if let Some(page) = page {
         node.reporter.set_page(page.address());
         // A dashboard failure does not stop the node.

@@ -137,7 +137,15 @@ impl NodeStatus {
             RoundWait::Quorum { needed, lacks_trainers: true, .. } => {
                 let idle = self.members.iter().filter(|member| !member.is_training);
                 let idle = list(idle.map(|member| member.name.clone()));
-                format!("more than {:.0}% of the stake; not training: {idle}", 100.0 * needed)
+                match needed > 0.0 {
+                    true => {
+                        format!(
+                            "more than {:.0}% of the stake; not training: {idle}",
+                            100.0 * needed
+                        )
+                    }
+                    false => format!("any member's trainer; not training: {idle}"),
+                }
             }
             _ => list(missing),
         };

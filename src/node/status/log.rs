@@ -56,7 +56,7 @@ impl StatusLog {
             if let Some(proposal) = backed {
                 facts.insert(subject, Fact { name, ..status.proposal(proposal, commands) });
             } else if self.subjects.contains_key(&subject) {
-                facts.insert(subject, Fact::new(name, "no longer pending"));
+                facts.insert(subject, Fact::new(name, "decided or withdrawn"));
             }
         }
         let gone = self.subjects.extract_if(.., |subject, _| !facts.contains_key(subject));

@@ -1,6 +1,7 @@
 //! A federation that starts from a trained model, and whose members bring their own text.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use neuroshard::data::{Manifest, Options, prepare};
@@ -71,9 +72,13 @@ fn a_newcomer_without_files_trains_a_given_model_and_contributes_its_text() {
     // From here on, only the founder's node has the weights and the text.
     fs::remove_dir_all(&hf).and_then(|()| fs::remove_file(&first)).unwrap();
 
-    let node = program(&["node", "--dir", &founder, "--listen", &address, "--archive"]);
+    let invitation = federation.file("invitation.txt");
+    let mut node = program(&["node", "--dir", &founder, "--listen", &address, "--archive"]);
+    node.args(["--invite", &invitation]);
     federation.nodes[0] = Some(Process::start(&federation.path(0).join("node.log"), node));
-    let (invitation, newcomer) = (federation.invite(0), federation.add_dir());
+    federation.wait_for_log("node.log", 0, "invitation: in");
+    assert_eq!(fs::metadata(&invitation).unwrap().mode() & 0o777, 0o600);
+    let newcomer = federation.add_dir();
     federation.start_newcomer(newcomer, &invitation);
     (0..2).for_each(|index| federation.start_trainer(index));
     federation.wait_until_counted(newcomer);
@@ -150,7 +155,7 @@ fn export_and_continue(federation: &Federation) {
     let second = history.bundle_dir(last.plan.sources[1].bundle).display().to_string();
     let start = eval(&[&federation.file("start"), "--data", &second]);
     assert!(end["sources"][1]["loss"].as_f64().unwrap() < start["loss"].as_f64().unwrap(), "{end}");
-    ok(&["export", &run, "--hf", &hf]);
+    assert!(ok(&["export", &federation.dir(1), "--hf", &hf]).starts_with("member "));
     let read = |name: &str| fs::read(federation.file(name)).unwrap();
     assert_eq!(read("end-hf/LICENSE"), b"terms");
     assert_eq!(read("end-hf/tokenizer.json"), read("data/tokenizer.json"));

@@ -1,0 +1,119 @@
+#!/usr/bin/env bash
+# Does a federation pay off? Two institutions continue an imported model on their own texts, first together and then each
+# alone for the same wall-clock time, with one core each. Prints every command, and the held-out losses.
+#
+#     scripts/consortium.sh ARCHIVE BASE_TEXT BERNS_TEXT JENAS_TEXT [TOKENS]
+#
+# ARCHIVE is from scripts/release.sh. The imported model is first trained on BASE_TEXT. The last twentieth of each
+# institution's text is never given to it. Each institution has a network namespace, and Jena's firewall allows only
+# outgoing TCP 443. Needs root, two cores, iproute2 and nftables, and about ten minutes for the default of 8M tokens.
+set -euo pipefail
+[[ $# == [45] ]] || { sed -n '2,/^set /s/^# \?//p' "$0"; exit 2; }
+if [ $$ != 1 ]; then
+  # Every process and namespace ends with this script.
+  work=$(mktemp -d)
+  trap 'rm -rf "$work"' EXIT
+  WORK=${KEEP:-$work} unshare --pid --fork --kill-child --mount-proc --net bash "$0" "$@"
+  exit
+fi
+tokens=${5:-8000000}
+mkdir -p "$WORK"/{bern,jena} /run/netns
+tar -xf "$1" -C "$WORK" --strip-components=1
+cp "$2" "$WORK/base.txt"
+for site in bern jena; do
+  held_out=$(($(wc -l <"$3") / 20))
+  head -n "-$held_out" "$3" >"$WORK/$site/text.txt"
+  tail -n "$held_out" "$3" >"$WORK/$site-test.txt"
+  shift
+done
+cd "$WORK"
+PATH=$PWD/bin:$PATH
+
+mount -t tmpfs tmpfs /run/netns
+ip netns add bern
+ip netns add jena
+ip link add eth0 netns bern type veth peer name eth0 netns jena
+declare -A core=([bern]=0 [jena]=1)
+for site in bern jena; do
+  ip -n $site address add "192.0.2.$((core[$site] + 1))/24" dev eth0
+  ip -n $site link set eth0 up
+  ip -n $site link set lo up
+done
+ip netns exec jena nft 'table inet campus { chain out { type filter hook output priority 0; policy drop;
+  oifname lo accept; tcp dport 443 accept; }; }'
+
+exec 3>&1
+# at SITE ARGUMENTS...: an operator's command.
+at() {
+  echo "$1\$ neuroshard ${*:2}" >&3
+  (cd "$1" && exec ip netns exec "$1" taskset -c "${core[$1]}" neuroshard "${@:2}")
+}
+# wait_for PATTERN FILE: prints the last match, once there is one.
+wait_for() {
+  local end=$((SECONDS + 600))
+  until grep -sEo "$1" "$2" | tail -n 1 | grep .; do
+    ((SECONDS < end)) || { echo "no \"$1\" in $2:" && tail "$2" && exit 1; } >&2
+    sleep 0.2
+  done
+}
+# vote SITE: with the command that its node's log shows.
+vote() { at "$1" node vote --dir "$1" "$(wait_for 'node vote --dir \S+ [0-9a-f]+' "$1/node.log" | cut -d' ' -f5)" | tail -n 1; }
+
+echo "== the model that they import"
+neuroshard data prepare base.txt --out base.data --vocab-size 2048 >base.log 2>&1
+neuroshard train base --set data.dir=base.data --set model.preset=nano --set model.vocab=2048 --set train.seq_len=128 \
+  --set train.tokens=1500000 >>base.log 2>&1
+neuroshard export base --hf base-hf | grep weights
+
+echo "== together"
+SECONDS=0
+job=(--set train.seq_len=128 --set train.batch_sequences=32 --set optim.lr=0.004)
+at bern genesis new federation.toml --dir bern --from ../base-hf --data text.txt "${job[@]}" \
+  --set "train.tokens=$tokens" --set outer.inner_steps=10 >bern/genesis.log 2>&1
+at bern node --dir bern --genesis federation.toml --relay 443 --invite invitation.txt >bern/node.log 2>&1 &
+wait_for . bern/invitation.txt >/dev/null
+mv bern/invitation.txt jena/
+at jena node --dir jena --join invitation.txt --name jena >>jena/node.log 2>&1 &
+wait_for dashboard jena/node.log >/dev/null
+wait_for . jena/jena/status.json >/dev/null
+at jena node propose --dir jena --data text.txt >jena/propose.log 2>&1
+vote bern
+for site in bern jena; do
+  at $site train --node $site >$site/trainer.log 2>&1 &
+  trainers+=($!)
+done
+# A round of both has 81,920 tokens. Halfway, they undo the last rounds and lower the rate.
+round=$((tokens / 81920 / 2))
+wait_for "^round +$round " bern/trainer.log >/dev/null
+: >jena/node.log
+at bern node propose --dir bern --rollback $round --set optim.lr=0.003 | sed -n 2,3p
+vote jena
+for trainer in "${trainers[@]}"; do wait "$trainer"; done
+at jena export jena --hf ../together-hf | head -n 1
+seconds=$SECONDS
+pkill neuroshard
+neuroshard import --hf together-hf --out together >/dev/null
+neuroshard import --hf base-hf --out imported >/dev/null
+
+echo "== alone, for $seconds s"
+# alone SITE RUN TOKENS: prints the seconds that it took.
+alone() {
+  local begun=$EPOCHREALTIME
+  at "$1" train "../$2" --from ../imported --set data.dir=data "${job[@]}" --set "train.tokens=$3" >"$2.log" 2>&1
+  awk "BEGIN { print $EPOCHREALTIME - $begun }"
+}
+for site in bern jena; do
+  (
+    at $site data prepare text.txt --out data --tokenizer ../base-hf/tokenizer.json >/dev/null 2>&1
+    # The schedule must know the length, so a short run measures the speed.
+    budget=$(awk "BEGIN { printf \"%d\", 400000 * $seconds / $(alone $site $site-probe 400000) }")
+    echo "$site: $budget tokens in $(alone $site $site-alone "$budget") s"
+  ) &
+done
+wait
+
+printf '\n%-12s %12s %12s\n' "loss (nats)" "Bern's text" "Jena's text"
+loss() { neuroshard eval "$1" "$2-test.txt" --json | grep -o '"loss": *[0-9.]*' | head -n 1 | grep -o '[0-9.]*$'; }
+for run in imported bern-alone jena-alone together; do
+  printf '%-12s %12.4f %12.4f\n' $run "$(loss $run bern)" "$(loss $run jena)"
+done
