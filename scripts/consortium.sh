@@ -6,7 +6,7 @@
 #
 # ARCHIVE is from scripts/release.sh. The imported model is first trained on BASE_TEXT. The last twentieth of each
 # institution's text is never given to it. Each institution has a network namespace, and Jena's firewall allows only
-# outgoing TCP 443. Needs root, two cores, iproute2 and nftables, and about ten minutes for the default of 8M tokens.
+# outgoing TCP 443. Needs root, two cores, iproute2 and nftables, and about ten minutes for the default of 4M tokens.
 set -euo pipefail
 [[ $# == [45] ]] || { sed -n '2,/^set /s/^# \?//p' "$0"; exit 2; }
 if [ $$ != 1 ]; then
@@ -16,7 +16,8 @@ if [ $$ != 1 ]; then
   WORK=${KEEP:-$work} unshare --pid --fork --kill-child --mount-proc --net bash "$0" "$@"
   exit
 fi
-tokens=${5:-8000000}
+trap 'exit 130' INT TERM # The first process of a namespace ignores signals without a handler.
+tokens=${5:-4000000}
 mkdir -p "$WORK"/{bern,jena} /run/netns
 tar -xf "$1" -C "$WORK" --strip-components=1
 cp "$2" "$WORK/base.txt"
@@ -61,8 +62,8 @@ vote() { at "$1" node vote --dir "$1" "$(wait_for 'node vote --dir \S+ [0-9a-f]+
 
 echo "== the model that they import"
 neuroshard data prepare base.txt --out base.data --vocab-size 2048 >base.log 2>&1
-neuroshard train base --set data.dir=base.data --set model.preset=nano --set model.vocab=2048 --set train.seq_len=128 \
-  --set train.tokens=1500000 >>base.log 2>&1
+neuroshard train base --set data.dir=base.data --set model.width=128 --set model.layers=4 --set model.vocab=2048 \
+  --set train.seq_len=128 --set train.tokens=1500000 >>base.log 2>&1
 neuroshard export base --hf base-hf | grep weights
 
 echo "== together"
