@@ -62,7 +62,7 @@ vote() { at "$1" node vote --dir "$1" "$(wait_for 'node vote --dir \S+ [0-9a-f]+
 
 echo "== the model that they import"
 neuroshard data prepare base.txt --out base.data --vocab-size 2048 >base.log 2>&1
-neuroshard train base --set data.dir=base.data --set model.width=128 --set model.layers=4 --set model.vocab=2048 \
+neuroshard train base --set data.dir=base.data --set=model.{width=128,layers=4,heads=4,ffn=384,vocab=2048} \
   --set train.seq_len=128 --set train.tokens=1500000 >>base.log 2>&1
 neuroshard export base --hf base-hf | grep weights
 
