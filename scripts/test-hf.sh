@@ -69,6 +69,7 @@ train text train.steps=60 data.dir="$temp/data" model.vocab=640 model.tied=true
 [ "$(ls "$temp"/text-hf/model-*.safetensors | wc -l)" -gt 4 ]
 prompts=("The weights are" "A sum of" "é 日本 😀 it's 12,345." "  two  spaces")
 "$python" scripts/hf_check.py "$program" "$temp/text" "$temp/text-hf" "${prompts[@]}"
+"$python" scripts/hf_eval.py "$program" "$temp/text" "$temp/text-hf" docs/GLOSSARY.md
 convert "$temp/text-hf"
 
 echo "the same in bf16: transformers' logits, and those of the folder imported"

@@ -1,40 +1,75 @@
-//! `neuroshard eval`: loss and perplexity on held-out data.
+//! `neuroshard eval`: loss and perplexity on any text or dataset.
 
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use super::model_args::ModelArgs;
-use super::output::Stdout;
+use super::output::{Stdout, print_to_stderr, printable};
 use super::{CommandStatus, Failure};
-use crate::job::{EvalOptions, EvalReport, Evaluation};
+use crate::job::{EvalOptions, EvalReport, EvalSplit, Evaluation, MaxBadRecords, NamedSplit};
+use crate::plot::format_duration;
 
 /// Arguments of `eval`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
     model: ModelArgs,
-    /// A dataset created by `data prepare`. Default: the held-out split of the run's dataset.
-    #[arg(long, value_name = "DIR")]
+    /// A file or directory in any format that `data prepare` reads, or a prepared dataset.
+    /// Default: the run's dataset.
+    #[arg(value_name = "DATA", group = "input")]
+    path: Option<PathBuf>,
+    /// Same as DATA.
+    #[arg(long, value_name = "DATA", group = "input")]
     data: Option<PathBuf>,
-    /// Evaluate only the first N held-out sequences. Default: all.
-    #[arg(long, value_name = "N")]
+    /// The part to score. Without validation files, a dataset's held-out blocks are its validation
+    /// split. Default: all of DATA, or the validation split of the run's dataset.
+    #[arg(long, value_name = "NAME", value_enum)]
+    split: Option<Split>,
+    /// Score only the first N sequences. Default: all.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     sequences: Option<u64>,
     /// Tokens per sequence. Default: as in training.
     #[arg(long, value_name = "TOKENS")]
     seq_len: Option<usize>,
+    /// The JSON field or table column that contains the text. Default: text.
+    #[arg(long, visible_alias = "column", value_name = "NAME", requires = "input")]
+    field: Option<String>,
+    /// Skip at most this many unreadable records, as in `data prepare`.
+    #[arg(long, value_name = "N|P%", requires = "input")]
+    max_bad_records: Option<MaxBadRecords>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Split {
+    All,
+    Train,
+    Validation,
+    Test,
+}
+
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let model = args.model.open()?;
-    let options =
-        EvalOptions { data: args.data.clone(), sequences: args.sequences, seq_len: args.seq_len };
-    let EvalReport { evaluation, sources, heldout_sequences, bits_per_byte, entropy_floor } =
-        model.evaluate(&options)?;
+    let options = EvalOptions {
+        data: args.path.clone().or_else(|| args.data.clone()),
+        split: args.split.map(|split| match split {
+            Split::All => EvalSplit::All,
+            Split::Train => EvalSplit::Only(NamedSplit::Train),
+            Split::Validation => EvalSplit::Only(NamedSplit::Validation),
+            Split::Test => EvalSplit::Only(NamedSplit::Test),
+        }),
+        sequences: args.sequences,
+        seq_len: args.seq_len,
+        field: args.field.clone(),
+        max_bad_records: args.max_bad_records.unwrap_or_default(),
+    };
+    let report = model.evaluate_with(&options, &mut progress_printer())?;
+    let EvalReport { evaluation, sources, seq_len, bits_per_byte, entropy_floor, .. } = report;
     let Evaluation { loss, tokens, sequences } = evaluation;
     if args.json {
         out.json(&json!({
@@ -47,6 +82,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             "perplexity": evaluation.perplexity(),
             "tokens": tokens,
             "sequences": sequences,
+            "seq_len": seq_len,
+            "text_bytes": report.text_bytes,
+            "scored": report.scored,
+            "left_out": report.left_out,
             "entropy_floor": entropy_floor,
             "sources": sources,
         }))?;
@@ -54,9 +93,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     out.line(format_args!("checkpoint   {} (step {})", model.path().display(), model.step()))?;
     out.line(format_args!("profile      {} on {}", model.profile(), model.device()))?;
-    out.line(format_args!(
-        "tokens       {tokens} in {sequences} held-out sequences of {heldout_sequences}"
-    ))?;
+    for scored in &report.scored {
+        out.line(format_args!("scored       {}", printable(scored)))?;
+    }
+    let nothing = report.left_out.is_empty().then(|| "nothing".to_owned());
+    for what in report.left_out.iter().chain(&nothing) {
+        out.line(format_args!("left out     {}", printable(what)))?;
+    }
+    out.line(format_args!("tokens       {tokens} in {sequences} sequences of at most {seq_len}"))?;
     let bits = bits_per_byte.map_or_else(String::new, |bits| format!(", {bits:.4} bits per byte"));
     out.line(format_args!("loss         {loss:.6} nats per token{bits}"))?;
     super::summary::print_source_losses(&sources, out)?;
@@ -66,3 +110,23 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     Ok(CommandStatus::Done)
 }
+
+/// Prints a line to stderr now and then.
+fn progress_printer() -> impl FnMut(&Evaluation, u64) {
+    let (mut begun, mut last_line) = (Instant::now(), Instant::now());
+    move |&Evaluation { loss, sequences, .. }, total| {
+        // Also at the next dataset of a mixture.
+        if sequences == 1 {
+            begun = Instant::now();
+        } else if last_line.elapsed() >= TIME_PER_LINE {
+            last_line = Instant::now();
+            let each = begun.elapsed().as_secs_f64() / (sequences - 1) as f64;
+            let left = format_duration((each * total.saturating_sub(sequences) as f64).round());
+            print_to_stderr(format_args!(
+                "{sequences} of {total} sequences, loss {loss:.4} so far, {left} left\n"
+            ));
+        }
+    }
+}
+
+const TIME_PER_LINE: Duration = Duration::from_secs(10);

@@ -92,7 +92,7 @@ enum Command {
     Checkpoint(checkpoint::Command),
     /// Verify a run, federation or completion by bitwise deterministic replay.
     Audit(AuditArgs),
-    /// Measure a checkpoint's loss and perplexity on held-out data.
+    /// Measure a checkpoint's loss and perplexity on any text or dataset.
     Eval(eval::Args),
     /// Generate text from a checkpoint.
     Generate(generate::Args),

@@ -177,6 +177,12 @@ impl Observer for ProgressPrinter {
                     epsilon.unwrap_or_default()
                 ));
             }
+            TrainEvent::SourceEvaluated(eval) => {
+                self.line(&format!(
+                    "step {:>6}  loss {:.4} on {}",
+                    eval.step, eval.loss, eval.source
+                ));
+            }
             TrainEvent::SampleDue(trainer) => self.sample(trainer),
             TrainEvent::Saved { step, path, hash } => {
                 let short = &hash.to_string()[..16];

@@ -204,7 +204,7 @@ pub fn print_end(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(
     next_commands(out, &[("continue", command_line(["train", &run, "--resume"]))])
 }
 
-/// Prints the held-out loss of each dataset of a mixture.
+/// Prints the loss on each dataset of a mixture, and on each validation set.
 pub fn print_source_losses(sources: &[SourceEvalRecord], out: &mut Stdout) -> Result<(), Failure> {
     sources.iter().try_for_each(|SourceEvalRecord { source, loss, bits_per_byte, .. }| {
         let bits = bits_per_byte.map(|bits| format!(", {bits:.4} bits per byte"));

@@ -31,7 +31,8 @@ impl RunConfig {
     /// The files and directories that a run reads.
     fn input_paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let mixture = self.data.mixture.iter_mut().map(|source| &mut source.dir);
-        [&mut self.data.dir, &mut self.device.tuning].into_iter().flatten().chain(mixture)
+        let datasets = mixture.chain(&mut self.data.validation);
+        [&mut self.data.dir, &mut self.device.tuning].into_iter().flatten().chain(datasets)
     }
 }
 

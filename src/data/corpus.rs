@@ -147,6 +147,11 @@ impl Corpus {
         }
     }
 
+    /// The same tokens with [`Split::for_validation`].
+    pub(super) fn into_validation_set(self) -> Self {
+        Self { split: self.split.for_validation(), ..self }
+    }
+
     pub(super) fn split(&self) -> &Split {
         &self.split
     }

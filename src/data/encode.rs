@@ -7,7 +7,7 @@ use std::thread;
 use rayon::prelude::*;
 
 use super::DataError;
-use super::input::{Input, Item, ReadOptions};
+use super::input::{Input, Item, NamedSplit, ReadOptions};
 use super::manifest::{ShardEntry, shard_name, token_bytes};
 use super::scan::{ContentsHasher, ScannedInput};
 use super::shard_writer::ShardWriter;
@@ -27,33 +27,47 @@ pub(super) struct EncodeJob<'a> {
     pub progress: &'a (dyn Fn(u64) + Sync),
 }
 
-/// Writes the shards after those in `finished`. Returns the entries of all shards.
+/// The result of the encoding.
+pub(super) struct Encoded {
+    pub shards: Vec<ShardEntry>,
+    pub validation_tokens: u64,
+    pub test_tokens: u64,
+}
+
+/// Writes the shards after those in `finished`. The inputs are sorted by split.
 pub(super) fn encode(
     job: EncodeJob<'_>,
     staging: &Staging,
     finished: Vec<FinishedShard>,
-) -> Result<Vec<ShardEntry>, DataError> {
+) -> Result<Encoded, DataError> {
     let (items, tokens) = finished.last().map_or((0, 0), |last| (last.items, last.tokens));
     let shards: Vec<_> = finished.into_iter().map(|f| f.shard).collect();
-    let mut encoder = Encoder { job, staging, items, skip: tokens, writer: None, shards };
+    let split = NamedSplit::Train;
+    let mut encoder = Encoder { job, staging, items, skip: tokens, writer: None, shards, split };
     thread::scope(|scope| {
         let (send, receive) = sync_channel(WAITING_BATCHES);
         scope.spawn(move || {
             let mut batches = BatchSender { send, batch: ItemBatch::default(), skip: items };
-            let ended = read_kept_documents(job.inputs, job.found, job.read_options, &mut |item| {
-                batches.push(item)
-            });
+            let ended =
+                job.inputs.chunks(1).zip(job.found.chunks(1)).try_for_each(|(it, found)| {
+                    batches.begin_split(it[0].split)?;
+                    read_kept_documents(it, found, job.read_options, &mut |item| batches.push(item))
+                });
             batches.end(ended);
         });
-        let mut done = 0;
+        let (mut done, mut counts) = (0, [0; 3]);
         for batch in receive {
             let batch: ItemBatch = batch?;
+            let before = encoder.tokens();
+            encoder.split = batch.split;
             encoder.batch(&batch.items)?;
+            counts[batch.split as usize] += encoder.tokens() - before;
             done += batch.bytes;
             (job.progress)(done);
         }
         encoder.close_shard()?;
-        Ok(encoder.shards)
+        let [_, validation_tokens, test_tokens] = counts;
+        Ok(Encoded { shards: encoder.shards, validation_tokens, test_tokens })
     })
 }
 
@@ -88,6 +102,7 @@ struct ItemBatch {
     items: Vec<Item>,
     /// Bytes of text, including skipped items before it.
     bytes: u64,
+    split: NamedSplit,
 }
 
 /// Sends items in batches.
@@ -107,10 +122,19 @@ impl BatchSender {
             self.batch.items.push(item);
         }
         if self.batch.bytes >= BATCH_BYTES || self.batch.items.len() >= BATCH_ITEMS {
-            let batch = std::mem::take(&mut self.batch);
-            return self.send.send(Ok(batch)).map_err(|_| DataError::Stopped);
+            return self.flush(self.batch.split);
         }
         Ok(())
+    }
+
+    fn begin_split(&mut self, split: NamedSplit) -> Result<(), DataError> {
+        if split == self.batch.split { Ok(()) } else { self.flush(split) }
+    }
+
+    /// Sends the batch, and begins one of `split`.
+    fn flush(&mut self, split: NamedSplit) -> Result<(), DataError> {
+        let next = ItemBatch { split, ..ItemBatch::default() };
+        self.send.send(Ok(std::mem::replace(&mut self.batch, next))).map_err(|_| DataError::Stopped)
     }
 
     fn end(self, ended: Result<(), DataError>) {
@@ -129,16 +153,20 @@ struct Encoder<'a> {
     skip: u64,
     writer: Option<ShardWriter>,
     shards: Vec<ShardEntry>,
+    /// The split of the current items.
+    split: NamedSplit,
 }
 
 impl Encoder<'_> {
+    /// Number of tokens written so far.
+    fn tokens(&self) -> u64 {
+        let open = self.writer.as_ref().map_or(0, ShardWriter::tokens);
+        open + self.shards.iter().map(|shard| shard.tokens).sum::<u64>()
+    }
+
     fn batch(&mut self, items: &[Item]) -> Result<(), DataError> {
         let tokenizer = self.job.tokenizer;
-        let encoded = items.par_iter().map(|item| match item {
-            Item::Text(text) => tokenizer.encode_piece(text),
-            Item::Tokens(tokens) => Ok(tokens.clone()),
-            Item::End => Ok(vec![tokenizer.end_of_text()]),
-        });
+        let encoded = items.par_iter().map(|item| item.encode(tokenizer));
         let encoded: Result<Vec<_>, _> = encoded.collect();
         encoded?.iter().try_for_each(|tokens| self.item(tokens))
     }
@@ -160,7 +188,8 @@ impl Encoder<'_> {
             at += take;
             if writer.tokens() == self.job.shard_tokens {
                 self.close_shard()?;
-                if let Some(shard) = self.shards.last() {
+                // A resumed preparation encodes the other splits again, to count their tokens.
+                if let Some(shard) = self.shards.last().filter(|_| self.split.is_train()) {
                     let (shard, tokens) = (shard.clone(), at as u64);
                     self.staging.record_shard(&FinishedShard {
                         shard,

@@ -112,8 +112,8 @@ pub enum DataError {
     OutOfRange { key: &'static str, value: u64, bounds: &'static str },
     /// There are too few tokens for training and held-out data.
     #[error(
-        "the text has {tokens} tokens, but at least two blocks of {block_tokens} are needed (one \
-         to train on, one held out); add text or lower --block-tokens"
+        "the training text has {tokens} tokens, but at least two blocks of {block_tokens} are \
+         needed; add text or lower --block-tokens"
     )]
     TooLittleText { tokens: u64, block_tokens: u64 },
     /// The sequences are longer than the blocks of the corpus.

@@ -23,10 +23,10 @@ impl Facts {
     /// Bytes of the encoding.
     pub const BYTES: usize = 124;
 
-    /// The only valid encoding.
+    /// The only valid encoding, without [`SplitRule::file_split_bytes`].
     pub fn bytes(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
-        let SplitRule { block_tokens, heldout_one_in, seed } = self.split;
+        let SplitRule { block_tokens, heldout_one_in, seed, .. } = self.split;
         out[..32].copy_from_slice(self.tokenizer.as_bytes());
         out[32..36].copy_from_slice(&self.token_bytes.to_le_bytes());
         let numbers = [
@@ -63,11 +63,7 @@ impl Facts {
             vocab_size: number(0),
             tokens: number(1),
             documents: number(2),
-            split: SplitRule {
-                block_tokens: number(3),
-                heldout_one_in: number(4),
-                seed: number(5),
-            },
+            split: SplitRule::new(number(3), number(4), number(5)),
             shards: number(6),
             provenance: hash(92),
         }
@@ -76,7 +72,8 @@ impl Facts {
     /// The root of the dataset with these facts. `shards` is the root over its shards.
     pub fn root(&self, shards: &Hash) -> Hash {
         let mut hasher = Hasher::new(Domain::DatasetRoot);
-        hasher.update(&VERSION.to_le_bytes()).update(&self.bytes()).update(shards.as_bytes());
+        hasher.update(&VERSION.to_le_bytes()).update(&self.bytes());
+        hasher.update(&self.split.file_split_bytes()).update(shards.as_bytes());
         hasher.finish()
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::DataError;
-use super::input::{Importance, PassedOver};
+use super::input::{BadRecord, Importance, PassedOver};
 use super::provenance::FilterEntry;
 
 /// What was left out of the inputs.
@@ -38,6 +38,12 @@ impl LeftOut {
         if self.first_bad.len() < MAX_NAMES {
             self.first_bad.push(BadPlace { place, reason });
         }
+    }
+
+    /// Counts a record of the input `name`.
+    pub(super) fn add_record(&mut self, name: &str, record: BadRecord) {
+        *if record.loses_rest { &mut self.lost_parts } else { &mut self.bad_records } += 1;
+        self.add_place(format!("{name}, {} {}", record.row, record.number), record.reason);
     }
 
     /// The number of all that cannot be read.
@@ -83,7 +89,7 @@ impl LeftOut {
         let files: Vec<_> = files.map(|file| &file.name[..]).collect();
         let places: Vec<_> = self.first_bad.iter().map(|bad| &bad.place[..]).collect();
         let entry = |rule: &str, names: &[&str], dropped: u64| {
-            let name = format!("{rule}: {}", list(names, dropped));
+            let name = format!("{rule}: {}", list_names(names, dropped));
             (dropped > 0).then_some(FilterEntry { name, version: 1, dropped })
         };
         let entries = [
@@ -106,7 +112,7 @@ impl fmt::Display for LeftOut {
         for ((_, reason), names) in by_reason.into_iter().take(MAX_REASONS) {
             let count = names.len();
             let files = if count == 1 { "file" } else { "files" };
-            let names = list(&names, count as u64);
+            let names = list_names(&names, count as u64);
             lines.push(format!("skipped {count} {files} ({reason}): {names}"));
         }
         if more > 0 {
@@ -125,7 +131,7 @@ impl fmt::Display for LeftOut {
 }
 
 /// The first of `count` names.
-fn list(names: &[&str], count: u64) -> String {
+pub fn list_names(names: &[&str], count: u64) -> String {
     let first = &names[..names.len().min(MAX_NAMES)];
     let more = count - first.len() as u64;
     first.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() }

@@ -28,13 +28,19 @@ pub struct Config {
     /// sequences, whatever its size. Default: none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub mixture: Vec<WeightedDir>,
+    /// Prepared datasets with the same tokenizer, evaluated along with the held-out data and each
+    /// reported on its own: `["data/wiki", "data/code"]`. Each contributes its first
+    /// `train.eval_sequences`; of one with validation files, only those count. They do not affect
+    /// training. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub validation: Vec<PathBuf>,
     /// Seed of the synthetic stories, if there is no dataset.
     pub synthetic_seed: u64,
 }
 
 impl Default for Config {
     fn default() -> Self {
-        Self { dir: None, mixture: Vec::new(), synthetic_seed: 1 }
+        Self { dir: None, mixture: Vec::new(), validation: Vec::new(), synthetic_seed: 1 }
     }
 }
 

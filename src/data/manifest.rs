@@ -160,7 +160,7 @@ impl Manifest {
     pub fn dataset_hash(&self) -> Hash {
         let mut hasher = Hasher::new(Domain::Dataset);
         hasher.update(b"prepared").update(self.tokenizer.as_bytes());
-        let SplitRule { block_tokens, heldout_one_in, seed } = self.split;
+        let SplitRule { block_tokens, heldout_one_in, seed, .. } = self.split;
         let numbers = [self.vocab_size as u64, self.tokens, block_tokens, heldout_one_in, seed];
         for number in numbers {
             hasher.update(&number.to_le_bytes());
@@ -168,7 +168,7 @@ impl Manifest {
         for shard in &self.shards {
             hasher.update(&shard.tokens.to_le_bytes()).update(shard.hash.as_bytes());
         }
-        hasher.finish()
+        hasher.update(&self.split.file_split_bytes()).finish()
     }
 
     /// Returns the first inconsistency between the manifest's fields.

@@ -11,11 +11,14 @@ use std::{fs, thread};
 
 use super::DataError;
 use super::attribution::{Attribution, Attributions};
-use super::encode::{EncodeJob, encode, read_kept_documents};
+use super::encode::{EncodeJob, Encoded, encode, read_kept_documents};
 use super::end_token::TOKENIZER_CONFIG;
-use super::input::{DEFAULT_FIELD, FoundInputs, Input, Item, ReadOptions, find_inputs};
+use super::input::{
+    DEFAULT_FIELD, FoundInputs, Input, Item, NamedSplit, ReadOptions, assign_splits, find_inputs,
+    warn_of_foreign_tokens,
+};
 use super::left_out::{LeftOut, MaxBadRecords};
-use super::manifest::{Manifest, ShardEntry, token_bytes};
+use super::manifest::{Manifest, token_bytes};
 use super::provenance::{FilterEntry, InputEntry, Origin, provenance_hash};
 use super::scan::{ScannedInput, scan_inputs};
 use super::split::{Split, SplitRule};
@@ -57,6 +60,8 @@ pub struct Options {
     pub heldout_one_in: u64,
     /// Key for the choice of held-out blocks. Default 1.
     pub seed: u64,
+    /// Whether files named as validation or test data are inputs like any other. Default false.
+    pub ignore_splits: bool,
 }
 
 impl Default for Options {
@@ -77,6 +82,7 @@ impl Default for Options {
             seq_len: 0,
             heldout_one_in: 64,
             seed: 1,
+            ignore_splits: false,
         }
     }
 }
@@ -131,16 +137,17 @@ pub fn prepare(
     let given = given_tokenizer(options)?;
     let tokens = given.as_ref().map(|t| (t.end_of_text(), t.vocab_size()));
     let read_options = ReadOptions { field: &options.field, column: &options.column, tokens };
-    let found = find_inputs(inputs, &read_options)?;
+    let found = find_splits(inputs, read_options, options)?;
     let Described { inputs, found, filters, entries, left_out } =
         describe(found, read_options, options, progress)?;
+    given.iter().for_each(|given| warn_of_foreign_tokens(&inputs, read_options, given));
     let total_bytes = found.iter().map(|f| f.text_bytes).sum();
     let report = |stage, done_bytes| progress(PrepareProgress { stage, done_bytes, total_bytes });
     if left_out != LeftOut::default() {
         report(PrepareStage::LeftOut(left_out), 0);
     }
 
-    let preparation = preparation(options, given.as_ref(), &filters, &entries);
+    let preparation = preparation(options, given.as_ref(), &filters, &entries, &found);
     let (staging, previous) = Staging::open(out, preparation)?;
     if matches!(previous, PreviousWork::Outdated) {
         report(PrepareStage::Restarted, 0);
@@ -166,13 +173,33 @@ pub fn prepare(
         shard_tokens: options.shard_tokens,
         progress: &|done_bytes| report(PrepareStage::Encode, done_bytes),
     };
-    let shards = encode(job, &staging, finished)?;
-    let manifest = manifest(options, &tokenizer, shards, filters, entries, key.as_ref())?;
+    let encoded = encode(job, &staging, finished)?;
+    let manifest = manifest(options, &tokenizer, encoded, filters, entries, key.as_ref())?;
     let path = staging.dir().join(Manifest::FILE);
     let json = manifest.to_json().map_err(|e| DataError::write(&path)(e.into()))?;
     files::replace(&path, &json)?;
     staging.publish(out)?;
     Ok(manifest)
+}
+
+/// The inputs, sorted by the splits that their names assign them to.
+fn find_splits(
+    paths: &[PathBuf],
+    read_options: ReadOptions<'_>,
+    options: &Options,
+) -> Result<FoundInputs, DataError> {
+    let mut found = find_inputs(paths, &read_options)?;
+    let mut sorted = found.inputs.clone();
+    assign_splits(&mut sorted);
+    match sorted.first() {
+        _ if options.ignore_splits => {}
+        Some(Input { name, split, .. }) if !split.is_train() => tracing::warn!(
+            "{name} is named as {split} data, but there are no training files, so all inputs form \
+             one dataset; evaluate on it, and do not train on it"
+        ),
+        _ => found.inputs = sorted,
+    }
+    Ok(found)
 }
 
 fn given_tokenizer(options: &Options) -> Result<Option<Tokenizer>, DataError> {
@@ -192,13 +219,14 @@ fn save_tokenizer(tokenizer: &Tokenizer, path: &Path) -> Result<(), files::Error
 fn manifest(
     options: &Options,
     tokenizer: &Tokenizer,
-    shards: Vec<ShardEntry>,
+    Encoded { shards, validation_tokens, test_tokens }: Encoded,
     filters: Vec<FilterEntry>,
     inputs: Vec<InputEntry>,
     key: Option<&SigningKey>,
 ) -> Result<Manifest, DataError> {
     let tokens = shards.iter().map(|s| s.tokens).sum();
-    let default = SplitRule::default_block_tokens(tokens).max(options.seq_len.saturating_add(1));
+    let default = SplitRule::default_block_tokens(tokens - validation_tokens - test_tokens);
+    let default = default.max(options.seq_len.saturating_add(1));
     let block_tokens = options.block_tokens.unwrap_or(default);
     let mut manifest = Manifest {
         version: Manifest::VERSION,
@@ -210,9 +238,9 @@ fn manifest(
         tokens,
         documents: inputs.iter().filter_map(|i| i.origin.as_ref()).map(|o| o.documents).sum(),
         split: SplitRule {
-            block_tokens,
-            heldout_one_in: options.heldout_one_in,
-            seed: options.seed,
+            validation_tokens,
+            test_tokens,
+            ..SplitRule::new(block_tokens, options.heldout_one_in, options.seed)
         },
         filters: Some(filters),
         shards,
@@ -274,6 +302,7 @@ fn describe(
                 documents: found.documents,
                 licence: stated.licence,
                 source: stated.source,
+                split: input.split,
             }),
         });
         described.inputs.push(input);
@@ -288,9 +317,12 @@ fn preparation(
     tokenizer: Option<&Tokenizer>,
     filters: &[FilterEntry],
     inputs: &[InputEntry],
+    found: &[ScannedInput],
 ) -> Hash {
     let mut hasher = Hasher::new(Domain::Preparation);
     hasher.update(provenance_hash(filters, inputs).as_bytes());
+    // The documents of a token file also depend on its index.
+    found.iter().for_each(|found| _ = hasher.update(found.contents.as_bytes()));
     // A trained tokenizer depends only on the inputs and the size of its vocabulary.
     match tokenizer {
         Some(tokenizer) => {
@@ -327,11 +359,7 @@ fn check_options(options: &Options) -> Result<(), DataError> {
             bounds: "1024 to 2^36",
         });
     }
-    let rule = SplitRule {
-        block_tokens: options.block_tokens.unwrap_or(1025),
-        heldout_one_in: options.heldout_one_in,
-        seed: options.seed,
-    };
+    let rule = SplitRule::new(options.block_tokens.unwrap_or(1025), options.heldout_one_in, 0);
     // With this many tokens, every possible rule has two blocks, so this only checks the rule.
     Split::new(rule, 1 << 40).map(drop)
 }
@@ -344,7 +372,7 @@ fn check_output(out: &Path) -> Result<(), DataError> {
     Ok(())
 }
 
-/// Trains on all text, or on every n-th piece so that about [`TRAIN_BYTES`] are read.
+/// Trains on the train split, or on every n-th piece so that about [`TRAIN_BYTES`] are read.
 fn train_tokenizer(
     out: &Path,
     inputs: &[Input],
@@ -353,6 +381,8 @@ fn train_tokenizer(
     options: &Options,
     report: &(dyn Fn(PrepareStage, u64) + Sync),
 ) -> Result<Tokenizer, DataError> {
+    let count = inputs.partition_point(|input| input.split == NamedSplit::Train);
+    let (inputs, found) = (&inputs[..count], &found[..count]);
     let total_bytes: u64 = found.iter().map(|f| f.text_bytes).sum();
     let stride = total_bytes.div_ceil(TRAIN_BYTES).max(1);
     thread::scope(|scope| {

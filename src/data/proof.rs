@@ -53,7 +53,9 @@ pub(super) fn prove(corpus: &Corpus, subset: Subset, index: u64, seq_len: u32) -
     let leaves = manifest.shard_leaves();
     let mut out = MAGIC.to_vec();
     out.extend(facts.bytes());
-    out.push(subset as u8);
+    let file_splits = facts.split.file_split_bytes();
+    out.push(subset as u8 | if file_splits.is_empty() { 0 } else { FILE_SPLITS });
+    out.extend(file_splits);
     out.extend(seq_len.to_le_bytes());
     out.extend(index.to_le_bytes());
     let mut start = 0;
@@ -81,12 +83,17 @@ pub fn check_proof(bytes: &[u8]) -> Result<ProvenSequence, InvalidProof> {
     if rest.take(MAGIC.len())? != MAGIC {
         return Err(InvalidProof("it does not start with NSPROOF and a known version".into()));
     }
-    let facts = Facts::parse(rest.array()?);
+    let (mut facts, &[mut part]) = (Facts::parse(rest.array()?), rest.array()?);
     check_facts(&facts)?;
-    let subset = match rest.array()? {
-        [0] => Subset::Training,
-        [1] => Subset::HeldOut,
-        [other] => return Err(InvalidProof(format!("part {other}"))),
+    if part & FILE_SPLITS != 0 {
+        (facts.split.validation_tokens, facts.split.test_tokens) = (rest.number()?, rest.number()?);
+        // With two zeros the flag stays, and is rejected: that is not the canonical encoding.
+        part ^= if facts.split.file_split_bytes().is_empty() { 0 } else { FILE_SPLITS };
+    }
+    let subset = match part {
+        0 => Subset::Training,
+        1 => Subset::HeldOut,
+        other => return Err(InvalidProof(format!("part {other}"))),
     };
     let seq_len = u32::from_le_bytes(*rest.array()?);
     let index = rest.number()?;
@@ -251,5 +258,7 @@ impl<'a> ProofReader<'a> {
     }
 }
 
+/// Set in the byte of the subset if the numbers of validation and test tokens follow it.
+const FILE_SPLITS: u8 = 0x80;
 /// `NSPROOF`, and the version.
 const MAGIC: &[u8; 8] = b"NSPROOF\x01";

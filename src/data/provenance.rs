@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::NamedSplit;
 use crate::crypto::{Domain, Hash, Hasher};
 
 /// An input in the manifest.
@@ -24,7 +25,7 @@ pub struct InputEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
-    /// `txt`, `jsonl`, `parquet` or `bin`, with `+gz` or `+zst` if it was compressed.
+    /// `txt`, `jsonl`, `csv`, `parquet` or a token format, with `+gz` or `+zst` if compressed.
     pub kind: String,
     /// The JSON field or Parquet column that was read; otherwise empty.
     pub field: String,
@@ -34,6 +35,9 @@ pub struct Origin {
     pub licence: String,
     /// The source of the text, as stated by the maker; may be empty.
     pub source: String,
+    /// The split that its name assigns it to.
+    #[serde(default, skip_serializing_if = "NamedSplit::is_train")]
+    pub split: NamedSplit,
 }
 
 /// A rule that removed documents.
@@ -63,10 +67,14 @@ pub(super) fn provenance_hash(filters: &[FilterEntry], inputs: &[InputEntry]) ->
     for InputEntry { name, bytes, hash, origin } in inputs {
         text(&mut hasher, name);
         hasher.update(&bytes.to_le_bytes()).update(hash.as_bytes());
-        if let Some(Origin { kind, field, documents, licence, source }) = origin {
+        if let Some(Origin { kind, field, documents, licence, source, .. }) = origin {
             hasher.update(&documents.to_le_bytes());
             [kind, field, licence, source].into_iter().for_each(|t| text(&mut hasher, t));
         }
+    }
+    let splits = inputs.iter().filter_map(|input| Some(input.origin.as_ref()?.split));
+    if splits.clone().any(|split| !split.is_train()) {
+        hasher.update(&splits.map(|split| split as u8).collect::<Vec<_>>());
     }
     hasher.finish()
 }

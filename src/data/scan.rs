@@ -78,8 +78,11 @@ pub(super) fn scan_inputs(
     let done = AtomicU64::new(0);
     let add = |bytes| progress(done.fetch_add(bytes, Ordering::Relaxed) + bytes);
     let read: Vec<_> = inputs.par_iter().map(|input| read(input, read_options, &add)).collect();
-    let (mut scan, mut seen, mut first_error) = (Scan::default(), HashSet::new(), None);
-    for (Input { name, kind, .. }, read) in inputs.iter().zip(read) {
+    let (mut scan, mut seen, mut first_error) = (Scan::default(), HashSet::<[u8; 16]>::new(), None);
+    // Validation and test files stay complete: of their duplicates, those in training are dropped.
+    let held_out = inputs.iter().zip(&read).filter(|(input, _)| !input.split.is_train());
+    seen.extend(held_out.flat_map(|(_, read)| read).flat_map(|read| read.keys.iter().flatten()));
+    for (Input { name, kind, split, .. }, read) in inputs.iter().zip(read) {
         let ReadInput { mut scanned, keys, bad_records, first_bad, loses_rest } = match read {
             Ok(read) => read,
             Err(error) => {
@@ -102,7 +105,7 @@ pub(super) fn scan_inputs(
             left_out.add_place(format!("{name}, {row} {number}"), reason);
         }
         for key in keys {
-            let kept = key.is_some_and(|key| seen.insert(key));
+            let kept = key.is_some_and(|key| seen.insert(key) || !split.is_train());
             match key {
                 None => scan.empty += 1,
                 Some(_) => scan.duplicates += u64::from(!kept),

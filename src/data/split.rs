@@ -9,10 +9,17 @@
 //! A block contains `(block_tokens - 1) / seq_len` sequences. Sequence `j` reads the tokens
 //! `j * seq_len ..= (j + 1) * seq_len` of its block: the inputs, and the next token of each. No
 //! sequence leaves its block, so training never sees a held-out token.
+//!
+//! The tokens of validation files, and then those of test files, end the stream, and the
+//! above applies to the tokens before them. With validation files, none of those blocks is held
+//! out: the validation tokens form blocks of their own, of which the last may be shorter.
+
+use std::iter;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::DataError;
+use super::{DataError, NamedSplit};
 use crate::rng::{Address, Purpose};
 
 /// The rule in the manifest.
@@ -25,9 +32,33 @@ pub struct SplitRule {
     pub heldout_one_in: u64,
     /// Key for the choice of held-out blocks.
     pub seed: u64,
+    /// Number of tokens from validation files, which replace the held-out blocks.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub validation_tokens: u64,
+    /// Number of tokens from test files.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub test_tokens: u64,
+}
+
+fn is_zero(tokens: &u64) -> bool {
+    *tokens == 0
 }
 
 impl SplitRule {
+    /// The rule for a corpus without validation or test files.
+    pub fn new(block_tokens: u64, heldout_one_in: u64, seed: u64) -> Self {
+        Self { block_tokens, heldout_one_in, seed, validation_tokens: 0, test_tokens: 0 }
+    }
+
+    /// What validation and test files add to the hashes: nothing if there are none, so that older
+    /// datasets keep theirs.
+    pub(super) fn file_split_bytes(&self) -> Vec<u8> {
+        match [self.validation_tokens, self.test_tokens] {
+            [0, 0] => Vec::new(),
+            counts => counts.map(u64::to_le_bytes).concat(),
+        }
+    }
+
     /// The block size for a corpus of `tokens`: 8192 predictions, and down to 1024 if there would
     /// be fewer than 64 blocks.
     pub fn default_block_tokens(tokens: u64) -> u64 {
@@ -43,6 +74,7 @@ impl SplitRule {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Split {
     rule: SplitRule,
+    /// Number of tokens before those of validation and test files.
     tokens: u64,
     /// Number of groups that certainly have a held-out block.
     groups: u64,
@@ -63,15 +95,28 @@ impl Split {
                 return Err(DataError::OutOfRange { key, value, bounds });
             }
         }
+        let tokens = tokens.saturating_sub(rule.validation_tokens).saturating_sub(rule.test_tokens);
         let blocks = tokens / rule.block_tokens;
         if blocks < 2 {
             return Err(DataError::TooLittleText { tokens, block_tokens: rule.block_tokens });
         }
         let (groups, rest) = (blocks / rule.heldout_one_in, blocks % rule.heldout_one_in);
         let mut split = Self { rule, tokens, groups, heldout_blocks: 0, train_blocks: 0 };
-        split.heldout_blocks = groups + u64::from(split.pick(groups) < rest);
+        if rule.validation_tokens == 0 {
+            split.heldout_blocks = groups + u64::from(split.pick(groups) < rest);
+        }
         split.train_blocks = blocks - split.heldout_blocks;
         Ok(split)
+    }
+
+    /// The split of a dataset that a run only evaluates on: all but its test files are held out,
+    /// unless it has validation files.
+    pub fn for_validation(self) -> Self {
+        if self.rule.validation_tokens > 0 {
+            return self;
+        }
+        let rule = SplitRule { validation_tokens: self.tokens, ..self.rule };
+        Self { rule, tokens: 0, groups: 0, heldout_blocks: 0, train_blocks: 0 }
     }
 
     /// The length of the longest sequences that fit a block.
@@ -86,7 +131,10 @@ impl Split {
 
     /// Number of held-out sequences.
     pub fn num_heldout(&self, seq_len: u64) -> u64 {
-        self.heldout_blocks * self.per_block(seq_len)
+        let SplitRule { validation_tokens, block_tokens, .. } = self.rule;
+        let blocks = self.heldout_blocks + validation_tokens / block_tokens;
+        let in_tail = (validation_tokens % block_tokens).saturating_sub(1) / seq_len;
+        blocks * self.per_block(seq_len) + in_tail
     }
 
     /// The first token of training sequence `index`, which is below [`Self::num_train`].
@@ -95,6 +143,9 @@ impl Split {
         if k >= self.train_blocks {
             let in_tail = index - self.train_blocks * self.per_block(seq_len);
             return self.tokens - self.tail_len() + in_tail * seq_len;
+        }
+        if self.heldout_blocks == 0 {
+            return k * self.rule.block_tokens + j * seq_len;
         }
         let per_group = self.rule.heldout_one_in - 1;
         let group = (k / per_group).min(self.groups);
@@ -107,8 +158,32 @@ impl Split {
     /// The first token of held-out sequence `index`, which is below [`Self::num_heldout`].
     pub fn heldout_start(&self, index: u64, seq_len: u64) -> u64 {
         let (group, j) = (index / self.per_block(seq_len), index % self.per_block(seq_len));
-        let block = group * self.rule.heldout_one_in + self.pick(group);
-        block * self.rule.block_tokens + j * seq_len
+        if self.heldout_blocks == 0 {
+            return self.tokens + group * self.rule.block_tokens + j * seq_len;
+        }
+        self.heldout_block(group).start + j * seq_len
+    }
+
+    /// The tokens of a split, in order. The held-out blocks count as validation.
+    pub fn ranges(&self, split: NamedSplit) -> Vec<Range<u64>> {
+        let blocks = (0..self.heldout_blocks).map(|group| self.heldout_block(group));
+        let test = self.tokens + self.rule.validation_tokens;
+        let mut ranges: Vec<_> = match split {
+            NamedSplit::Train => {
+                let starts = [0].into_iter().chain(blocks.clone().map(|block| block.end));
+                let ends = blocks.map(|block| block.start).chain([self.tokens]);
+                starts.zip(ends).map(|(start, end)| start..end).collect()
+            }
+            NamedSplit::Validation => blocks.chain(iter::once(self.tokens..test)).collect(),
+            NamedSplit::Test => iter::once(test..test + self.rule.test_tokens).collect(),
+        };
+        ranges.retain(|range| !range.is_empty());
+        ranges
+    }
+
+    fn heldout_block(&self, group: u64) -> Range<u64> {
+        let start = (group * self.rule.heldout_one_in + self.pick(group)) * self.rule.block_tokens;
+        start..start + self.rule.block_tokens
     }
 
     /// The index of the held-out block within a group.
@@ -177,7 +252,7 @@ mod tests {
                 for tokens in [2, 3, 5, 63, 64, 65, 127, 128, 191, 200].map(|b| b * block_tokens) {
                     for extra in [0, 1, block_tokens - 1] {
                         for seq_len in [1, 2, 5, block_tokens - 1] {
-                            let rule = SplitRule { block_tokens, heldout_one_in, seed: tokens };
+                            let rule = SplitRule::new(block_tokens, heldout_one_in, tokens);
                             if seq_len < block_tokens {
                                 check(rule, tokens + extra, seq_len);
                             }
@@ -190,11 +265,11 @@ mod tests {
 
     #[test]
     fn impossible_rules_and_small_texts_are_rejected() {
-        let rule = SplitRule { block_tokens: 17, heldout_one_in: 64, seed: 0 };
+        let rule = SplitRule::new(17, 64, 0);
         assert!(matches!(Split::new(rule, 33), Err(DataError::TooLittleText { .. })));
         assert!(Split::new(rule, 34).is_ok());
         for (block_tokens, heldout_one_in) in [(1, 64), (0, 64), (u64::MAX, 64), (17, 1), (17, 0)] {
-            let rule = SplitRule { block_tokens, heldout_one_in, seed: 0 };
+            let rule = SplitRule::new(block_tokens, heldout_one_in, 0);
             assert!(matches!(Split::new(rule, 1 << 40), Err(DataError::OutOfRange { .. })));
         }
     }

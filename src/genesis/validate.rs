@@ -51,6 +51,8 @@ impl Genesis {
         errors.require(is_plain_name(name), "federation.name", reason);
         let reason = "a federation starts with one dataset; add more with `node propose --data`";
         errors.require(self.data.mixture.is_empty(), "data.mixture", reason);
+        let reason = "members do not share these directories; use `neuroshard eval --data`";
+        errors.require(self.data.validation.is_empty(), "data.validation", reason);
         self.validate_members(&mut errors);
         errors.into_result()
     }

@@ -41,8 +41,8 @@ pub(crate) use model::{
     check_directory, checkpoints_of, find_checkpoint, free_bytes, generate_tokens,
 };
 pub use model::{
-    Completion, EvalOptions, EvalReport, GenerateOptions, Generation, GenerationEvent, Model,
-    ModelError, ModelOptions, Score,
+    Completion, EvalObserver, EvalOptions, EvalReport, EvalSplit, GenerateOptions, Generation,
+    GenerationEvent, Model, ModelError, ModelOptions, Score,
 };
 pub use ranks::Rank;
 pub(crate) use ranks::{PeakMemory, RankMesh};
@@ -61,6 +61,7 @@ pub use crate::audit::{
 pub use crate::backend::{Config as DeviceConfig, DeviceKind};
 pub use crate::config::{Error as ConfigError, RunConfig};
 pub use crate::crypto::Hash;
+pub use crate::data::{MaxBadRecords, NamedSplit};
 pub use crate::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 pub use crate::model::{DecodingRequest, Dims, Sampling};
 pub use crate::train::{

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::config::RunConfig;
 use crate::crypto::Hash;
-use crate::data::{Dataset, Loader, PASSAGE, RepeatedText};
+use crate::data::{Dataset, Loader, PASSAGE, RepeatedText, ValidationSet, open_validation_sets};
 use crate::metrics::{RunDir, SourceEvalRecord};
 use crate::model::Dims;
 use crate::ops::Kernels;
@@ -38,6 +38,7 @@ pub struct Job {
     /// The step after which the run ends.
     last_step: u64,
     pub(crate) loader: Loader,
+    validation: Vec<ValidationSet>,
     pub(crate) device: RankDevice,
     pub(crate) ranks: RankMesh,
     pub(crate) placement: Placement,
@@ -92,7 +93,7 @@ pub struct JobOutcome {
     pub loss: Option<f64>,
     /// This job's last evaluation on held-out data.
     pub evaluation: Option<Evaluation>,
-    /// The same for each dataset of a mixture.
+    /// The same for each dataset of a mixture, and each validation set.
     pub source_evaluations: Vec<SourceEvalRecord>,
     /// The hash of the final weights and optimizer state.
     pub state_hash: Hash,
@@ -140,6 +141,7 @@ impl Job {
             plan.train.stop_after = config.growth.at_step;
         }
         rank.check_same_job(&config, &dataset, &plan)?;
+        let validation = open_validation(rank, &config, &dataset)?;
 
         let ranks = rank.connect_mesh(&plan, &device)?;
         let placement = rank.agree(place_layers(&plan, &ranks.mesh, kernels))?;
@@ -153,6 +155,7 @@ impl Job {
             plan,
             last_step,
             loader,
+            validation,
             device,
             ranks,
             placement,
@@ -217,6 +220,7 @@ impl Job {
             mesh: mesh.clone(),
             layers: self.placement.stages[mesh.stage()].clone(),
             loader,
+            validation: &self.validation,
             dir: RunDir::new(&config.run.dir),
             config: start.config_text(config)?,
             metrics: config.metrics.clone(),
@@ -279,6 +283,32 @@ fn open_dataset(
     }
     check_vocab(vocab, &dataset)?;
     Ok(Arc::new(dataset))
+}
+
+/// Opens the validation sets, which must be the same on all ranks. Collective.
+fn open_validation(
+    rank: &Rank,
+    config: &RunConfig,
+    dataset: &Dataset,
+) -> Result<Vec<ValidationSet>, Error> {
+    let seq_len = config.train.seq_len;
+    let sets = rank.agree(open_validation_sets(&config.data, dataset, seq_len))?;
+    let trained = dataset.sources().iter().map(|source| &*source.dataset).chain([dataset]);
+    let mut unevaluated = trained.filter(|it| it.num_heldout(seq_len).is_ok_and(|n| n == 0));
+    if let Some(corpus) = unevaluated.find_map(Dataset::corpus)
+        && collective::is_rank_zero()
+    {
+        tracing::warn!(
+            "{} gets no held-out loss: its validation files are shorter than one sequence of \
+             {seq_len} tokens; add text to them, or prepare it with --ignore-splits",
+            corpus.dir().display()
+        );
+    }
+    for set in &sets {
+        let (world, hash) = (rank.world.as_ref(), set.dataset.hash());
+        rank.agree(train::check_equal(world, "other data in data.validation", hash.as_bytes()))?;
+    }
+    Ok(sets)
 }
 
 /// Checks the `[privacy]` settings, and calibrates the noise.

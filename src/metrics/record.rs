@@ -13,7 +13,7 @@ pub enum MetricsRecord {
     Step(StepRecord),
     /// An evaluation on held-out data.
     Eval(EvalRecord),
-    /// The part of the next evaluation that is about one dataset of a mixture.
+    /// The part of the next evaluation that is about one dataset of a mixture, or a validation set.
     SourceEval(SourceEvalRecord),
     /// A line of a later version. It is never written.
     #[serde(other)]
@@ -82,12 +82,13 @@ pub struct EvalRecord {
     pub eval_ms: f64,
 }
 
-/// An evaluation on the held-out data of one dataset of a mixture.
+/// An evaluation on the held-out data of one dataset of a mixture, or on a validation set.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SourceEvalRecord {
     /// Steps done before it.
     pub step: u64,
-    /// The dataset's number in the mixture and the name of its directory, such as `0-books`.
+    /// The dataset's number in the mixture and the name of its directory, such as `0-books` or
+    /// `validation-0-wiki`.
     pub source: String,
     /// Mean loss in nats.
     #[serde(deserialize_with = "number")]

@@ -1,5 +1,6 @@
 //! `metrics.jsonl` of a training run.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::Error;
@@ -13,6 +14,8 @@ pub(super) struct Steps {
     pub steps: Vec<(StepRecord, f64)>,
     /// Evaluations, with tokens trained on and seconds before each.
     pub evals: Vec<(EvalRecord, f64, f64)>,
+    /// Tokens trained on and loss, for each dataset of a mixture and each validation set.
+    pub sources: BTreeMap<String, Vec<[f64; 2]>>,
     /// Problems found while reading.
     pub warnings: Vec<String>,
 }
@@ -31,18 +34,26 @@ impl Steps {
                     all.steps.push((step, seconds));
                 }
                 MetricsRecord::Eval(eval) => {
-                    // A federation's node may log it after later steps.
-                    let before = all.steps.iter().rev().find(|(it, _)| it.step <= eval.step);
-                    all.evals.push((eval, before.map_or(0, |(it, _)| it.tokens) as f64, seconds));
+                    all.evals.push((eval, all.tokens_at(eval.step), seconds));
                     seconds += eval.seconds();
                 }
-                MetricsRecord::SourceEval(_) | MetricsRecord::Unknown => {}
+                MetricsRecord::SourceEval(eval) => {
+                    let point = [all.tokens_at(eval.step), eval.loss];
+                    all.sources.entry(eval.source).or_default().push(point);
+                }
+                MetricsRecord::Unknown => {}
             }
         }
         if all.steps.is_empty() {
             all.warnings.push("metrics.jsonl: has no step".to_owned());
         }
         Ok(all)
+    }
+
+    /// Tokens trained on at `step`. A federation's node may log an evaluation after later steps.
+    fn tokens_at(&self, step: u64) -> f64 {
+        let before = self.steps.iter().rev().find(|(it, _)| it.step <= step);
+        before.map_or(0, |(it, _)| it.tokens) as f64
     }
 
     /// A column over tokens; empty if no step has it.

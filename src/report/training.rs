@@ -124,6 +124,7 @@ fn charts(runs: &[TrainingRun]) -> Vec<Chart> {
             ..chart("Training loss over time", &loss, over_time)
         },
         chart("Held-out loss over tokens", &loss, evaluations(runs)),
+        chart("Loss per dataset", &loss, runs.iter().flat_map(source_losses).collect()),
         chart("Learning rate", &linear("learning rate"), of(|l| l.lr)),
         chart("Gradient norm", &norm, of(|l| l.grad_norm)),
         chart("Speed", &linear("tokens per second"), of(|l| l.tokens_per_s)),
@@ -166,6 +167,14 @@ fn evaluations(runs: &[TrainingRun]) -> Vec<Series> {
     series(runs, |run| {
         let point = |(line, tokens, _): &(EvalRecord, f64, f64)| [*tokens, line.loss];
         run.steps.evals.iter().map(point).collect()
+    })
+}
+
+fn source_losses(run: &TrainingRun) -> impl Iterator<Item = Series> {
+    run.steps.sources.iter().map(|(source, points)| Series {
+        name: format!("{}, {source}", run.name),
+        points: points.clone(),
+        band: Vec::new(),
     })
 }
 

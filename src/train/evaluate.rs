@@ -1,18 +1,15 @@
 //! Loss on held-out sequences.
 
 use super::Error;
+use super::setup::RunSetup;
 use super::signals::{StopReasons, StopSignal};
 use crate::collective::Communicator;
 use crate::data::{Batch, Loader};
 use crate::metrics::SourceEvalRecord;
-use crate::model;
-use crate::model::{ActivationMode, Activations, NeuroLlm};
-use crate::ops::{Kernels, elementwise};
 use crate::parallel::Mesh;
-use crate::tensor::ViewMut;
 
 /// Result of an evaluation.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Evaluation {
     /// Mean loss in nats per token, accumulated in f64 in token order.
     pub loss: f64,
@@ -77,7 +74,7 @@ pub fn evaluate_sources(
     if sources.is_empty() {
         return Ok((evaluate_dataset(loader, sequences, mesh, stop, losses)?, records));
     }
-    let (mut all, mut weights) = (Evaluation { loss: 0.0, tokens: 0, sequences: 0 }, 0.0);
+    let (mut all, mut weights) = (Evaluation::default(), 0.0);
     for source in sources {
         let own = Loader::new(source.dataset.clone(), 0, loader.seq_len(), 1)?;
         let found = match evaluate_dataset(&own, sequences, mesh, stop, losses)? {
@@ -89,17 +86,41 @@ pub fn evaluate_sources(
         all.loss += f64::from(source.weight) * found.loss;
         all.tokens += found.tokens;
         all.sequences += found.sequences;
-        let text_bytes = source.dataset.heldout_bytes(found.sequences, loader.seq_len())?;
-        records.push(SourceEvalRecord {
-            step: 0,
-            source: source.name.clone(),
-            loss: found.loss,
-            bits_per_byte: found.bits_per_byte(text_bytes),
-            eval_tokens: found.tokens,
-        });
+        records.push(source_record(&source.name, &own, found)?);
     }
     all.loss /= weights;
     Ok((if records.is_empty() { EvalOutcome::NoHeldout } else { EvalOutcome::Done(all) }, records))
+}
+
+/// [`evaluate_sources`] of a run at `step`, with a further record for each validation set.
+pub(super) fn evaluate_run(
+    setup: &RunSetup<'_>,
+    step: u64,
+    losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
+) -> Result<(EvalOutcome, Vec<SourceEvalRecord>), Error> {
+    let (RunSetup { loader, mesh, stop, .. }, sequences) = (setup, setup.plan.train.eval_sequences);
+    let (outcome, mut records) = evaluate_sources(loader, sequences, mesh, stop, losses)?;
+    for set in setup.validation {
+        let own = Loader::new(set.dataset.clone(), 0, loader.seq_len(), 1)?;
+        match evaluate_dataset(&own, sequences, mesh, stop, losses)? {
+            EvalOutcome::Done(found) => records.push(source_record(&set.name, &own, found)?),
+            EvalOutcome::NoHeldout => {}
+            stopped @ EvalOutcome::Stopped(_) => return Ok((stopped, Vec::new())),
+        }
+    }
+    records.iter_mut().for_each(|record| record.step = step);
+    Ok((outcome, records))
+}
+
+fn source_record(name: &str, own: &Loader, found: Evaluation) -> Result<SourceEvalRecord, Error> {
+    let text_bytes = own.dataset().heldout_bytes(found.sequences, own.seq_len())?;
+    Ok(SourceEvalRecord {
+        step: 0,
+        source: name.to_owned(),
+        loss: found.loss,
+        bits_per_byte: found.bits_per_byte(text_bytes),
+        eval_tokens: found.tokens,
+    })
 }
 
 fn evaluate_dataset(
@@ -155,30 +176,4 @@ fn gather(
         losses.extend(rest.chunks_exact(4).map(bytemuck::pod_read_unaligned::<f32>));
     }
     Ok((StopReasons(reasons), losses))
-}
-
-/// [`evaluate_sources`] of a whole model on one rank.
-pub fn evaluate_model(
-    kernels: &dyn Kernels,
-    model: &NeuroLlm,
-    loader: &Loader,
-    sequences: u64,
-    seq_len: usize,
-    stop: &StopSignal,
-) -> Result<Option<(Evaluation, Vec<SourceEvalRecord>)>, Error> {
-    // One sequence at a time: larger batches are hardly faster and need more memory.
-    let (extent, activation_mode) = ((1, seq_len), ActivationMode::ForwardOnly);
-    let mut acts =
-        Activations::new(kernels, model.dims(), model.precision(), extent, activation_mode)?;
-    let mut losses = |batch: &Batch| {
-        let whole = model::MicroBatch { tokens: &batch.inputs, targets: &batch.targets };
-        model.losses(kernels, whole, &mut acts)?;
-        let (mut losses, shape) = (vec![0.0f32; whole.targets.len()], [whole.targets.len()]);
-        elementwise::copy(kernels, ViewMut::from_slice(&mut losses, &shape), acts.losses().view())?;
-        Ok(losses)
-    };
-    match evaluate_sources(loader, sequences, &Mesh::single(1), stop, &mut losses)? {
-        (EvalOutcome::Done(found), sources) => Ok(Some((found, sources))),
-        (EvalOutcome::NoHeldout | EvalOutcome::Stopped(_), _) => Ok(None),
-    }
 }

@@ -33,6 +33,7 @@ pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
     ("train.stop_after", "the schedule depends on train.steps"),
     ("train.eval_every", "an evaluation changes no weight"),
     ("train.eval_sequences", "an evaluation changes no weight"),
+    ("data.validation", "an evaluation changes no weight"),
     ("train.sample_every", "a sample changes no weight"),
     ("train.checkpoint_every", "a checkpoint changes no weight"),
     ("train.keep_checkpoints", "a checkpoint changes no weight"),

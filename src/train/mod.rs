@@ -65,7 +65,7 @@ pub use agree::{all_reduce_or, check_equal};
 pub use attachments::inherit as inherit_attachments;
 pub use config::{Config, Numerics, Profile, Run};
 pub use error::Error;
-pub use evaluate::{EvalOutcome, Evaluation, evaluate, evaluate_model, evaluate_sources};
+pub use evaluate::{EvalOutcome, Evaluation, evaluate, evaluate_sources};
 pub use flat::Snapshot;
 pub use growth::grow;
 pub use growth_config::GrowthConfig;

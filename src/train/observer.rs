@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::Trainer;
 use crate::crypto::Hash;
-use crate::metrics::{EvalRecord, StepRecord};
+use crate::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 
 /// An event of the training loop.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +29,8 @@ pub enum TrainEvent<'a> {
     },
     /// Held-out loss was measured.
     Evaluated(&'a EvalRecord),
+    /// The loss on a dataset of a mixture, or on a validation set, was measured.
+    SourceEvaluated(&'a SourceEvalRecord),
     /// A checkpoint was written.
     Saved {
         /// Steps done.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::evaluate::{EvalOutcome, Evaluation, evaluate_sources};
+use super::evaluate::{EvalOutcome, Evaluation, evaluate_run};
 use super::loss_spike::SpikeDecision;
 use super::memory::MemoryGauge;
 use super::observer::{Observer, TrainEvent};
@@ -49,7 +49,7 @@ pub struct RunOutcome {
     pub last_loss: Option<f64>,
     /// The last evaluation that was done here.
     pub evaluation: Option<Evaluation>,
-    /// The same for each dataset of a mixture.
+    /// The same for each dataset of a mixture, and each validation set.
     pub source_evaluations: Vec<metrics::SourceEvalRecord>,
     /// Whether its loss was flat at the end, according to [`RunSetup::loss_trend`].
     pub is_flat: bool,
@@ -268,11 +268,12 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
         self.world.set_timeout(self.timeouts.step_timeout());
         let started = Instant::now();
-        let (setup, trainer) = (&self.setup, &mut self.trainer);
-        let mut losses = |batch: &Batch| trainer.losses(batch);
-        let RunSetup { loader, mesh, stop, .. } = setup;
-        let (found, mut sources) =
-            evaluate_sources(loader, train.eval_sequences, mesh, stop, &mut losses)?;
+        let mut losses = |batch: &Batch| self.trainer.losses(batch);
+        let (found, sources) = evaluate_run(&self.setup, step, &mut losses)?;
+        for source in &sources {
+            self.observer.observe(&TrainEvent::SourceEvaluated(source));
+            self.append(&MetricsRecord::SourceEval(source.clone()))?;
+        }
         let found = match found {
             EvalOutcome::Done(found) => found,
             EvalOutcome::NoHeldout => return Ok(()),
@@ -281,9 +282,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
                 return Ok(());
             }
         };
-        sources.iter_mut().for_each(|source| source.step = step);
-        self.evaluation = Some((found, sources.clone()));
-        sources.into_iter().try_for_each(|it| self.append(&MetricsRecord::SourceEval(it)))?;
+        self.evaluation = Some((found, sources));
         let (dataset, seq_len) = (self.setup.loader.dataset(), self.setup.plan.train.seq_len);
         let text_bytes = dataset.heldout_bytes(found.sequences, seq_len)?;
         let record = EvalRecord {

@@ -8,7 +8,7 @@ use std::time::Instant;
 use super::signals::StopSignal;
 use super::{LossTrend, Plan};
 use crate::checkpoint::Attachment;
-use crate::data::Loader;
+use crate::data::{Loader, ValidationSet};
 use crate::metrics;
 use crate::metrics::RunDir;
 use crate::ops::Kernels;
@@ -27,6 +27,8 @@ pub struct RunSetup<'a> {
     pub layers: Range<usize>,
     /// The order of the data.
     pub loader: &'a Loader,
+    /// Further data to evaluate on.
+    pub validation: &'a [ValidationSet],
     /// The run directory, which all ranks must see.
     pub dir: RunDir,
     /// The settings in force, as TOML.

@@ -9,6 +9,7 @@ mod commands;
 mod config;
 mod dataset;
 mod difference;
+mod eval;
 mod federation;
 mod full_disk;
 mod generate;
@@ -43,5 +44,6 @@ mod surroundings;
 #[path = "../support/sweep.rs"]
 mod sweep;
 mod tensorboard;
+mod token_files;
 mod warnings;
 mod watch;

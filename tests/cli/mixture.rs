@@ -71,7 +71,8 @@ fn a_mixture_resumes_on_other_ranks_and_reports_each_source() {
         let ran = run_in(dir, &[&["eval", "whole", "--sequences=2", "--json"], args].concat()).ok();
         serde_json::from_str::<serde_json::Value>(&ran.stdout).unwrap()
     };
-    let [one, two] = ["one", "two"].map(|it| loss(&["--data", it])["loss"].as_f64().unwrap());
+    let [one, two] = ["one", "two"]
+        .map(|it| loss(&["--data", it, "--split=validation"])["loss"].as_f64().unwrap());
     let both = loss(&[]);
     assert!((both["loss"].as_f64().unwrap() - (3.0 * one + two) / 4.0).abs() < 1e-12, "{both}");
     assert_eq!(both["sources"][1]["loss"], two);

@@ -183,7 +183,7 @@ fn the_vocabulary_is_that_of_the_data() {
     assert!(kept.contains(&format!("vocab = {vocab}\n")), "{kept}");
     let ran = run_in(dir, &["eval", "r"]).ok();
     assert!(ran.stdout.contains("bits per byte"), "{}", ran.stdout);
-    assert!(ran.stdout.contains("held-out sequences of"), "{}", ran.stdout);
+    assert!(ran.stdout.contains("the validation split of"), "{}", ran.stdout);
 }
 
 #[test]

@@ -498,7 +498,8 @@ fn tables_with_a_wrong_bit_are_read_or_refused() {
                 // Rows can be lost too, until there are too few.
                 Err(error) => {
                     let error = error.to_string();
-                    let is_told = ["t.parquet", "the text has"].iter().any(|w| error.contains(w));
+                    let is_told =
+                        ["t.parquet", "training text has"].iter().any(|w| error.contains(w));
                     assert!(is_told, "{bit}: {error}");
                 }
             }

@@ -345,6 +345,7 @@ fn golden_manifest() -> Manifest {
         documents: 12,
         licence: "CC0-1.0".into(),
         source: "caf\u{e9}".into(),
+        split: Default::default(),
     };
     let hash = Hash(std::array::from_fn(|i| i as u8));
     Manifest {
@@ -356,7 +357,7 @@ fn golden_manifest() -> Manifest {
         token_bytes: 2,
         tokens: start,
         documents: 12,
-        split: SplitRule { block_tokens: 2049, heldout_one_in: 4, seed: 7 },
+        split: SplitRule::new(2049, 4, 7),
         filters: Some(vec![FilterEntry { name: "exact-duplicate".into(), version: 1, dropped: 3 }]),
         shards: shards.to_vec(),
         inputs: vec![InputEntry {

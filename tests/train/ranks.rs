@@ -63,6 +63,7 @@ fn run_rank(
     let layers =
         crate::stages::even_stages(plan.dims.layers, mesh.stages()).swap_remove(mesh.stage());
     let setup = RunSetup {
+        validation: &[],
         plan: &plan,
         kernels: backend::select(&config.device).unwrap(),
         mesh,

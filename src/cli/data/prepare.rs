@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 
 use super::super::next::{command_line, next_commands};
-use super::super::output::{Stdout, print_to_stderr};
+use super::super::output::{Stdout, print_to_stderr, printable};
 use super::super::{CommandStatus, Failure};
 use super::bar::bytes_bar;
-use crate::data::{Manifest, MaxBadRecords, Options, PrepareProgress, PrepareStage};
+use crate::data::{Manifest, MaxBadRecords, NamedSplit, Options, PrepareProgress, PrepareStage};
 use crate::{data, train};
 
 /// Arguments of `data prepare`.
@@ -22,8 +22,8 @@ use crate::{data, train};
 pub struct Args {
     /// Input files and directories: plain text (one document per file), JSON Lines or JSON arrays
     /// (one per object) and CSV or TSV (one per row), optionally compressed with gzip or zstd;
-    /// Parquet (one per row); llm.c token files. Formats are detected from the contents. Skipped
-    /// files are listed.
+    /// Parquet (one per row); token files of Megatron (.bin and .idx), datatrove, llm.c and
+    /// nanoGPT. Formats are detected from the contents. Skipped files are listed.
     #[arg(required = true)]
     inputs: Vec<PathBuf>,
     /// The output directory, which must be empty or not exist.
@@ -77,6 +77,11 @@ pub struct Args {
     /// Seed for choosing the held-out blocks.
     #[arg(long, value_name = "N", default_value_t = Options::default().seed)]
     seed: u64,
+    /// Treat all inputs alike. By default, files and directories named as validation data (such as
+    /// wiki.valid.tokens or dev/) replace the held-out blocks, and those named as test data are
+    /// kept for `eval --split test`.
+    #[arg(long)]
+    ignore_splits: bool,
 }
 
 const EXAMPLE: &str = "\
@@ -103,6 +108,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         seq_len: 0,
         heldout_one_in: args.heldout_one_in,
         seed: args.seed,
+        ignore_splits: args.ignore_splits,
     };
     print_result(&prepare(&args.inputs, &args.out, &options)?, &args.out, out)?;
     Ok(CommandStatus::Done)
@@ -209,6 +215,10 @@ fn print_result(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(),
     out.line(format_args!("inputs       {} ({:.1} MB)", by_kind.join(", "), megabytes(bytes)))?;
     out.line(format_args!("tokens       {tokens} in {} shards", manifest.shards.len()))?;
     out.line(format_args!("documents    {}", manifest.documents))?;
+    print_splits(manifest, out)?;
+    if manifest.split.validation_tokens + manifest.split.test_tokens > 0 {
+        out.line("             (recognized by their names; --ignore-splits trains on them)")?;
+    }
     for filter in manifest.filters.iter().flatten().filter(|f| f.dropped > 0) {
         out.line(format_args!("left out     {} ({})", filter.dropped, filter.name))?;
     }
@@ -222,6 +232,22 @@ fn print_result(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(),
     }
     out.line(format_args!("written      {}", dir.display()))?;
     next_commands(out, &[("train on it", train_command(manifest, dir))])
+}
+
+/// Names the validation and test files, and what becomes of them.
+pub fn print_splits(manifest: &Manifest, out: &mut Stdout) -> Result<(), Failure> {
+    let splits = [
+        (NamedSplit::Validation, manifest.split.validation_tokens, "the held-out set"),
+        (NamedSplit::Test, manifest.split.test_tokens, "only for `eval --split test`"),
+    ];
+    for (split, tokens, purpose) in splits.into_iter().filter(|(_, tokens, _)| *tokens > 0) {
+        let inputs = manifest.inputs.iter();
+        let own = inputs.filter(|it| it.origin.as_ref().is_some_and(|it| it.split == split));
+        let names: Vec<_> = own.map(|input| &input.name[..]).collect();
+        let names = printable(&data::list_names(&names, names.len() as u64));
+        out.line(format_args!("{split:<12} {tokens} tokens, {purpose}: {names}"))?;
+    }
+    Ok(())
 }
 
 /// The command that trains a small model on the data.

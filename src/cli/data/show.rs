@@ -36,10 +36,13 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         manifest.shards.len()
     ))?;
     let split = manifest.split;
-    out.line(format_args!(
-        "held out     one of {} blocks of {} tokens, seed {}",
-        split.heldout_one_in, split.block_tokens, split.seed
-    ))?;
+    if split.validation_tokens == 0 {
+        out.line(format_args!(
+            "held out     one of {} blocks of {} tokens, seed {}",
+            split.heldout_one_in, split.block_tokens, split.seed
+        ))?;
+    }
+    super::prepare::print_splits(&manifest, out)?;
     for filter in manifest.filters.iter().flatten() {
         out.line(format_args!(
             "left out     {} ({}, version {})",

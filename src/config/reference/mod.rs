@@ -277,7 +277,7 @@ mod tests {
     const PRIVATE: &[&str] = &["numerics.profile=tc", "privacy.noise=2", "privacy.update_noise=3"];
 
     /// For any key, at least one of these is valid and not the default.
-    const VALUES: [&str; 15] = [
+    const VALUES: [&str; 16] = [
         "512",
         "true",
         "false",
@@ -290,6 +290,7 @@ mod tests {
         "1e6",
         "[0.5, 0.5]",
         "[1.0]",
+        "['a']",
         "[{ dir = 'a', weight = 1 }]",
         "tiny",
         "avx2",

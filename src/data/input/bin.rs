@@ -1,78 +1,193 @@
-//! Token files of llm.c and modded-nanogpt: 256 little-endian i32 (magic, version 1, number of
-//! tokens, zeros), then the tokens, two bytes each.
+//! Files of tokens: llm.c, Megatron, datatrove and nanoGPT (docs/DATA.md, "Token files").
+//!
+//! All hold little-endian integers, one document after the other. They differ in what describes
+//! those: a header, an index file, or nothing.
 
 use std::fs::File;
-use std::io::{BufReader, Read};
-use std::path::Path;
+use std::io::{BufReader, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
 
+use super::token_index::{self, DocumentIndex};
 use super::{Item, Visit};
 use crate::data::DataError;
 
-/// The first four bytes: 20240520.
-pub const MAGIC: [u8; 4] = 20_240_520_i32.to_le_bytes();
+/// The layout of a token file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum TokenFormat {
+    /// A header of 256 i32: magic, version, number of tokens, zeros.
+    LlmC,
+    /// `NAME.bin`, described by `NAME.idx`.
+    Megatron,
+    /// `NAME.ds`, with the ends of its documents in `NAME.ds.index`.
+    Datatrove,
+    /// Nothing but uint16 tokens, as nanoGPT writes them.
+    Headerless,
+}
 
-/// Reads a token file. Its documents are separated by the separator of `tokens`, once or more
-/// often. The end of the file ends the last document.
-pub fn read(path: &Path, tokens: Option<(u32, usize)>, visit: Visit<'_>) -> Result<(), DataError> {
+impl TokenFormat {
+    /// The format that a header or an index file identifies. `start` is the file's first bytes.
+    pub fn detect(path: &Path, start: &[u8]) -> Option<Self> {
+        let has_index = |format: &Self| format.index_path(path).is_some_and(|it| it.is_file());
+        let has_header = LLM_C.iter().any(|(magic, ..)| start.starts_with(&magic.to_le_bytes()));
+        let indexed = [Self::Megatron, Self::Datatrove].into_iter().find(has_index);
+        has_header.then_some(Self::LlmC).or(indexed)
+    }
+
+    /// Its name in the manifest.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::LlmC => "bin",
+            Self::Megatron => "megatron",
+            Self::Datatrove => "datatrove",
+            Self::Headerless => "uint16",
+        }
+    }
+
+    fn index_path(self, path: &Path) -> Option<PathBuf> {
+        match (self, path.extension()?.to_str()?) {
+            (Self::Megatron, "bin") => Some(path.with_extension("idx")),
+            (Self::Datatrove, "ds") => Some(path.with_extension("ds.index")),
+            _ => None,
+        }
+    }
+}
+
+/// The token file that `path` is the index of, if both exist.
+pub fn indexed_file(path: &Path) -> Option<PathBuf> {
+    let is_indexed = |format: TokenFormat, data: &Path| {
+        format.index_path(data).is_some_and(|index| index == path) && data.is_file()
+    };
+    let candidates = [(TokenFormat::Megatron, "bin"), (TokenFormat::Datatrove, "")];
+    candidates.into_iter().find_map(|(format, extension)| {
+        Some(path.with_extension(extension)).filter(|data| is_indexed(format, data))
+    })
+}
+
+/// Why a file that begins with `start` cannot be uint16 tokens, if that is evident.
+pub fn headerless_fault(start: &[u8], vocab_size: usize) -> Option<String> {
+    let tokens: Vec<_> = start.as_chunks().0.iter().map(|&b| u16::from_le_bytes(b)).collect();
+    let is_text_byte = |b: &u8| *b >= 0x20 || b.is_ascii_whitespace();
+    let is_utf8 = std::str::from_utf8(start).err().is_none_or(|e| e.error_len().is_none());
+    let mut runs = tokens[..tokens.len().min(512)].chunk_by(|a, b| a == b);
+    Some(if vocab_size > 1 << 16 {
+        format!("uint16 cannot hold the {vocab_size} tokens of this tokenizer")
+    } else if start.len() % 2 == 1 {
+        "it has an odd number of bytes".into()
+    } else if is_utf8 && start.iter().all(is_text_byte) {
+        "it is text, which needs the extension .txt".into()
+    } else if runs.any(|run| run.len() > 256) {
+        "it begins with padding or an unknown header".into()
+    } else if tokens.iter().skip(1).step_by(2).all(|&token| token == 0) {
+        "every second token is 0, so its integers are wider".into()
+    } else {
+        let at = tokens.iter().position(|&token| usize::from(token) >= vocab_size)?;
+        format!("token {} at {at} is not in the vocabulary of {vocab_size}", tokens[at])
+    })
+}
+
+/// The integer type of the tokens in a file.
+#[derive(Clone, Copy, Debug)]
+pub struct TokenType {
+    /// 1 to 8.
+    pub bytes: u64,
+    pub is_signed: bool,
+}
+
+impl TokenType {
+    /// The unsigned type of this size.
+    pub fn unsigned(bytes: u64) -> Self {
+        Self { bytes, is_signed: false }
+    }
+
+    fn decode(self, bytes: &[u8]) -> i64 {
+        let value = bytes.iter().rev().fold(0, |value, &byte| value << 8 | i64::from(byte));
+        let unused = if self.is_signed { 64 - 8 * self.bytes } else { 0 };
+        value << unused >> unused
+    }
+}
+
+/// Reads a token file. A document ends where the index says so, at the separator of `tokens`, and
+/// at the end of the file.
+pub fn read(
+    path: &Path,
+    format: TokenFormat,
+    tokens: Option<(u32, usize)>,
+    visit: Visit<'_>,
+) -> Result<(), DataError> {
     let fail = |reason: String| DataError::Input { path: path.to_path_buf(), reason };
     let Some((separator, vocab_size)) = tokens else {
         let reason = "contains tokens of an unknown vocabulary; pass the tokenizer.json that \
                       produced them with --tokenizer (that of gpt2 for GPT-2 tokens)";
         return Err(fail(reason.into()));
     };
-    let file = File::open(path).map_err(DataError::read(path))?;
+    let mut file = File::open(path).map_err(DataError::read(path))?;
     let length = file.metadata().map_err(DataError::read(path))?.len();
-    let mut file = BufReader::with_capacity(1 << 20, file);
-    let mut header = [0; HEADER_BYTES];
-    if length < HEADER_BYTES as u64 {
-        return Err(fail(format!("truncated: {length} bytes, less than a header of 1024")));
-    }
-    file.read_exact(&mut header).map_err(DataError::read(path))?;
-    let word = |i: usize| {
-        i32::from_le_bytes([header[4 * i], header[4 * i + 1], header[4 * i + 2], header[4 * i + 3]])
+    let DocumentIndex { token_type, ends } = match (format, format.index_path(path)) {
+        (TokenFormat::Megatron, Some(index)) => token_index::megatron(&index, length)?,
+        (TokenFormat::Datatrove, Some(index)) => token_index::datatrove(&index, length)?,
+        (TokenFormat::LlmC, _) => read_header(path, &mut file, length)?,
+        _ if length % 2 == 1 => {
+            return Err(fail(format!("{length} bytes are not whole uint16 tokens; {COPY_AGAIN}")));
+        }
+        _ => DocumentIndex::single(TokenType::unsigned(2), length / 2),
     };
-    if header[..4] != MAGIC || word(1) != 1 {
-        let reason = format!(
-            "magic {} and version {}: only 20240520 and 1 (GPT-2 tokens of two bytes) are known",
-            word(0),
-            word(1)
-        );
-        return Err(fail(reason));
-    }
-    let count = u64::try_from(word(2)).unwrap_or(u64::MAX);
-    if length - HEADER_BYTES as u64 != count.saturating_mul(2) {
-        return Err(fail(format!(
-            "its header says {} tokens, but the file has {length} bytes",
-            word(2)
-        )));
-    }
-    let (mut at, mut open) = (0, false);
-    while at < count {
-        let take = (count - at).min(CHUNK_TOKENS) as usize;
-        let mut bytes = vec![0; 2 * take];
-        file.read_exact(&mut bytes).map_err(DataError::read(path))?;
-        let tokens: Vec<u32> =
-            bytes.chunks_exact(2).map(|b| u32::from(u16::from_le_bytes([b[0], b[1]]))).collect();
-        if let Some(i) = tokens.iter().position(|&t| t as usize >= vocab_size) {
-            return Err(fail(format!(
-                "token {} at {} is not in the vocabulary of {vocab_size}: use its own tokenizer",
-                tokens[i],
-                at + i as u64
-            )));
-        }
-        for (i, part) in tokens.split(|&t| t == separator).enumerate() {
-            if i > 0 && std::mem::take(&mut open) {
-                visit(Ok(Item::End))?;
+    let (mut file, mut at) = (BufReader::with_capacity(1 << 20, file), 0);
+    for end in ends {
+        let (end, mut open) = (end?, false);
+        while at < end {
+            let mut bytes = vec![0; ((end - at).min(CHUNK_TOKENS) * token_type.bytes) as usize];
+            file.read_exact(&mut bytes).map_err(DataError::read(path))?;
+            let mut tokens = Vec::with_capacity(bytes.len() / token_type.bytes as usize);
+            for token in bytes.chunks(token_type.bytes as usize).map(|it| token_type.decode(it)) {
+                if !(0..vocab_size as i64).contains(&token) {
+                    return Err(fail(format!(
+                        "token {token} at {at} is not in the vocabulary of {vocab_size}: use its \
+                         own tokenizer"
+                    )));
+                }
+                tokens.push(token as u32);
+                at += 1;
             }
-            if !part.is_empty() {
-                open = true;
-                visit(Ok(Item::Tokens(part.to_vec())))?;
+            for (i, part) in tokens.split(|&t| t == separator).enumerate() {
+                if i > 0 && std::mem::take(&mut open) {
+                    visit(Ok(Item::End))?;
+                }
+                if !part.is_empty() {
+                    open = true;
+                    visit(Ok(Item::Tokens(part.to_vec())))?;
+                }
             }
         }
-        at += take as u64;
+        if open {
+            visit(Ok(Item::End))?;
+        }
     }
-    if open { visit(Ok(Item::End)) } else { Ok(()) }
+    Ok(())
 }
 
-const HEADER_BYTES: usize = 1024;
+/// Checks the header of llm.c against the file's `length`, and moves past it.
+fn read_header(path: &Path, file: &mut File, length: u64) -> Result<DocumentIndex, DataError> {
+    let fail = |reason: String| Err(DataError::Input { path: path.to_path_buf(), reason });
+    let Some(payload) = length.checked_sub(HEADER_BYTES) else {
+        return fail(format!("truncated: {length} bytes, less than a header; {COPY_AGAIN}"));
+    };
+    let mut words = [[0; 4]; 3];
+    file.read_exact(words.as_flattened_mut()).map_err(DataError::read(path))?;
+    file.seek(SeekFrom::Start(HEADER_BYTES)).map_err(DataError::read(path))?;
+    let [magic, version, count] = words.map(u32::from_le_bytes);
+    let Some(&(.., bytes)) = LLM_C.iter().find(|it| (it.0, it.1) == (magic, version)) else {
+        return fail(format!("magic {magic} with version {version} is no known format of llm.c"));
+    };
+    if payload != u64::from(count) * bytes {
+        return fail(format!(
+            "its header says {count} tokens, but the file has {length} bytes; {COPY_AGAIN}"
+        ));
+    }
+    Ok(DocumentIndex::single(TokenType::unsigned(bytes), count.into()))
+}
+
+/// Magic, version and bytes per token: for GPT-2, and for Llama 3.
+const LLM_C: [(u32, u32, u64); 2] = [(20_240_520, 1, 2), (20_240_801, 7, 4)];
+const HEADER_BYTES: u64 = 1024;
 const CHUNK_TOKENS: u64 = 1 << 20;
+const COPY_AGAIN: &str = "copy or write the file again";

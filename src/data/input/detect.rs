@@ -3,8 +3,10 @@
 use std::io::Read;
 use std::path::Path;
 
+use super::bin::{TokenFormat, headerless_fault};
 use super::csv_file::find_column;
-use super::{Compression, FileKind, ReadOptions, bin, decompress, encoding, json};
+use super::token_index::MEGATRON_MAGIC;
+use super::{Compression, FileKind, NamedSplit, ReadOptions, decompress, encoding, json};
 use crate::data::DataError;
 
 /// The detected file type.
@@ -27,6 +29,10 @@ pub fn detect(path: &Path, read_options: &ReadOptions<'_>) -> Result<Detected, D
     if start.starts_with(b"version https://git-lfs.github.com/spec/") {
         let reason = "a Git LFS pointer, not the file itself; get it with git lfs pull";
         return Ok(Detected::Damaged(reason.into()));
+    }
+    // Before the magic numbers: tokens may begin with any bytes.
+    if let Some(detected) = detect_tokens(path, &start, &ending, read_options) {
+        return Ok(detected);
     }
     let compression = match start[..] {
         [0x1f, 0x8b, ..] => Compression::Gz,
@@ -54,10 +60,42 @@ pub fn detect(path: &Path, read_options: &ReadOptions<'_>) -> Result<Detected, D
     {
         return Ok(Detected::Data(FileKind::Parquet, Compression::Plain));
     }
-    if start.starts_with(&bin::MAGIC) {
-        return Ok(Detected::Data(FileKind::Bin, Compression::Plain));
-    }
     Ok(detect_contents(&start, &ending, Compression::Plain, read_options))
+}
+
+/// Detects token files, and explains why a `.bin` is none.
+fn detect_tokens(
+    path: &Path,
+    start: &[u8],
+    ending: &FileEnding,
+    read_options: &ReadOptions<'_>,
+) -> Option<Detected> {
+    let tokens = |format| Some(Detected::Data(FileKind::Bin(format), Compression::Plain));
+    if let Some(format) = TokenFormat::detect(path, start) {
+        return tokens(format);
+    }
+    if start.starts_with(MEGATRON_MAGIC) {
+        let reason =
+            "a Megatron index without its tokens; put the .bin of the same name next to it";
+        return Some(Detected::Damaged(reason.into()));
+    }
+    if ending.name != "bin" || ending.compression != Compression::Plain {
+        return None;
+    }
+    let fault = match read_options.tokens {
+        Some((_, vocab_size)) => headerless_fault(start, vocab_size),
+        None => Some("uint16 tokens without a header need --tokenizer".into()),
+    };
+    let Some(fault) = fault else { return tokens(TokenFormat::Headerless) };
+    let reason = format!(
+        "not a token file: it has neither a header of llm.c nor a Megatron .idx next to it, and \
+         {fault}; check the file and the tokenizer"
+    );
+    // Skipping `train.bin` or `val.bin` would lose a whole split.
+    match NamedSplit::from_name(&path.file_name()?.to_string_lossy()) {
+        Some(_) => Some(Detected::Damaged(reason)),
+        None => Some(Detected::Other(reason)),
+    }
 }
 
 /// The first bytes of the contents.
@@ -85,7 +123,7 @@ fn detect_contents(
         return Detected::Other("a tar archive; unpack it first".into());
     }
     let packed = compression != Compression::Plain;
-    if packed && (start.starts_with(b"PAR1") || start.starts_with(&bin::MAGIC)) {
+    if packed && (start.starts_with(b"PAR1") || ending.name == "bin") {
         return Detected::Other("compressed as a whole; unpack it first".into());
     }
     let text = decode_start(start);
@@ -96,7 +134,6 @@ fn detect_contents(
             Records::Absent(reason) => return Detected::WithoutText(format!("JSON: {reason}")),
             Records::Present | Records::Unknown => FileKind::Json,
         },
-        "bin" => return Detected::Other("not a token file of llm.c".into()),
         "csv" | "tsv" | "tab" | "psv" => match find_column(&text, read_options.column) {
             Ok(_) => FileKind::Csv,
             Err(reason) => return Detected::WithoutText(format!("a table: {reason}")),
@@ -264,7 +301,7 @@ mod tests {
         check("blob", b"PAR1..", FileKind::Parquet);
         check("a.csv", b"id,text\n1,a\n", FileKind::Csv);
         check("a.TSV", b"\xef\xbb\xbftext\turl\na\tb\n", FileKind::Csv);
-        check("x.bin", &bin::MAGIC, FileKind::Bin);
+        check("x.bin", &20_240_520_u32.to_le_bytes(), FileKind::Bin(TokenFormat::LlmC));
         // A first record longer than the detection window.
         let long = format!("{{\"text\": \"{}\"}}", "a".repeat(100_000));
         check("part-1", long.as_bytes(), FileKind::Json);

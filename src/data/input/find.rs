@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use super::bin::indexed_file;
 use super::detect::{Detected, FileEnding, detect};
 use super::{DEFAULT_FIELD, FileKind, Input, ReadOptions};
 use crate::data::DataError;
@@ -62,6 +63,7 @@ pub fn find_inputs(
         if is_stream {
             return Err(DataError::Input { path: path.clone(), reason: NO_FILE.into() });
         }
+        let path = &indexed_file(path).unwrap_or_else(|| path.clone());
         // The name of `.` and `..` is that of the directory.
         let full = fs::canonicalize(path).map_err(DataError::read(path))?;
         let name = path.file_name().or(full.file_name()).unwrap_or_default();
@@ -75,7 +77,8 @@ pub fn find_inputs(
     let FoundInputs { inputs, passed_over } = &finder.found;
     // A field or column was named, probably with a typo.
     let is_named = [read_options.field, read_options.column].iter().any(|n| *n != DEFAULT_FIELD);
-    let is_found = inputs.iter().any(|input| !matches!(input.kind, FileKind::Txt | FileKind::Bin));
+    let is_found =
+        inputs.iter().any(|input| !matches!(input.kind, FileKind::Txt | FileKind::Bin(_)));
     if let Some((path, reason)) = finder.without_text
         && is_named
         && !is_found
@@ -122,7 +125,7 @@ impl Finder<'_> {
                 return Err(fail(reason));
             }
         };
-        self.found.inputs.push(Input { path: path.to_path_buf(), name, kind, compression });
+        self.found.inputs.push(Input::new(path, name, kind, compression));
         Ok(())
     }
 
@@ -189,11 +192,10 @@ impl Finder<'_> {
             self.pass_over(name, "not a file", Importance::Incidental);
         } else if metadata.len() == 0 {
             self.pass_over(name, EMPTY, Importance::Incidental);
-        } else if !self.is_known(path, &name)? {
+        } else if indexed_file(path).is_none() && !self.is_known(path, &name)? {
             match detect(path, self.read_options)? {
                 Detected::Data(kind, compression) => {
-                    let path = path.to_path_buf();
-                    self.found.inputs.push(Input { path, name, kind, compression });
+                    self.found.inputs.push(Input::new(path, name, kind, compression));
                 }
                 Detected::Other(reason) => self.pass_over(name, reason, Importance::Content),
                 Detected::WithoutText(reason) => {
@@ -315,7 +317,7 @@ fn describes_others(path: &Path) -> bool {
 }
 
 /// Whether [`prepare`](crate::data::prepare()) created the directory.
-fn is_prepared(dir: &Path) -> bool {
+pub fn is_prepared(dir: &Path) -> bool {
     [Manifest::FILE, Manifest::TOKENIZER_FILE].iter().all(|name| dir.join(name).is_file())
 }
 

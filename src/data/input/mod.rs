@@ -10,17 +10,25 @@ mod json;
 mod json_field;
 mod packed_pages;
 mod parquet_file;
+mod split_names;
+mod token_check;
+mod token_index;
 
 use std::io;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use super::DataError;
 use super::text::Pieces;
+use super::{DataError, Tokenizer};
 use crate::nearest::nearest;
+use bin::TokenFormat;
 
 pub(super) use decompress::is_damage;
+pub use find::is_prepared;
 pub(super) use find::{FoundInputs, Importance, PassedOver, find_inputs};
+pub use split_names::NamedSplit;
+pub(super) use split_names::assign_splits;
+pub(super) use token_check::warn_of_foreign_tokens;
 
 /// The format of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -33,8 +41,8 @@ pub(super) enum FileKind {
     Parquet,
     /// A table as text, with commas, tabs or the like between the values.
     Csv,
-    /// Tokens, in the format of llm.c and modded-nanogpt.
-    Bin,
+    /// Tokens.
+    Bin(TokenFormat),
 }
 
 /// How a file is compressed.
@@ -54,6 +62,7 @@ pub(super) struct Input {
     pub name: String,
     pub kind: FileKind,
     pub compression: Compression,
+    pub split: NamedSplit,
 }
 
 /// An element of the contents of an input.
@@ -68,6 +77,15 @@ pub(super) enum Item {
 }
 
 impl Item {
+    /// Its tokens.
+    pub fn encode(&self, tokenizer: &Tokenizer) -> Result<Vec<u32>, DataError> {
+        match self {
+            Self::Text(text) => tokenizer.encode_piece(text),
+            Self::Tokens(tokens) => Ok(tokens.clone()),
+            Self::End => Ok(vec![tokenizer.end_of_text()]),
+        }
+    }
+
     /// Bytes of the text, or of the tokens in the file.
     pub fn bytes(&self) -> u64 {
         match self {
@@ -126,6 +144,11 @@ impl Default for ReadOptions<'_> {
 }
 
 impl Input {
+    /// An input of the train split.
+    fn new(path: &Path, name: String, kind: FileKind, compression: Compression) -> Self {
+        Self { path: path.to_path_buf(), name, kind, compression, split: NamedSplit::Train }
+    }
+
     /// The name of the format in the manifest.
     pub fn kind_name(&self) -> String {
         let kind = match self.kind {
@@ -133,7 +156,7 @@ impl Input {
             FileKind::Json => "jsonl",
             FileKind::Parquet => "parquet",
             FileKind::Csv => "csv",
-            FileKind::Bin => "bin",
+            FileKind::Bin(format) => format.name(),
         };
         let compression = match self.compression {
             Compression::Plain => "",
@@ -148,7 +171,7 @@ impl Input {
         match self.kind {
             FileKind::Json => read_options.field.to_owned(),
             FileKind::Parquet | FileKind::Csv => read_options.column.to_owned(),
-            FileKind::Txt | FileKind::Bin => String::new(),
+            FileKind::Txt | FileKind::Bin(_) => String::new(),
         }
     }
 
@@ -170,7 +193,7 @@ impl Input {
             FileKind::Json => json::read(&self.path, open_text()?, read_options.field, visit),
             FileKind::Csv => csv_file::read(&self.path, open_text()?, read_options.column, visit),
             FileKind::Parquet => parquet_file::read(&self.path, read_options.column, visit),
-            FileKind::Bin => bin::read(&self.path, read_options.tokens, visit),
+            FileKind::Bin(format) => bin::read(&self.path, format, read_options.tokens, visit),
         }
     }
 }
@@ -229,7 +252,7 @@ impl std::fmt::Display for Missing {
 /// The most names in an error message.
 const MAX_NAMES: usize = 20;
 /// The default field and column.
-pub(super) const DEFAULT_FIELD: &str = "text";
+pub const DEFAULT_FIELD: &str = "text";
 
 /// Calls `visit` with the items of a document that is in memory.
 fn visit_document(path: &Path, text: String, visit: Visit<'_>) -> Result<(), DataError> {

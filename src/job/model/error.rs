@@ -63,8 +63,8 @@ pub enum Error {
     NoTokenizer(PathBuf),
     /// The checkpoint's run has no dataset to evaluate on.
     #[error(
-        "{0}: this model has its own tokenizer but no dataset; pass --data with one created by \
-         `data prepare --tokenizer` from the checkpoint's tokenizer.json"
+        "{0}: this model has its own tokenizer but no dataset; pass --data with a text file, a \
+         directory or a prepared dataset"
     )]
     NoDataset(PathBuf),
     /// The checkpoint was trained on another version of the synthetic language.
@@ -92,9 +92,18 @@ pub enum Error {
          generated stories; train a new model on this dataset, without --from"
     )]
     SyntheticVocabulary(PathBuf, PathBuf),
-    /// The dataset has no held-out split.
-    #[error("there are no held-out sequences")]
-    NoHeldout,
+    /// The model knows only the synthetic language, but other data was asked for.
+    #[error(
+        "{0} was trained on the generated stories and has no tokenizer for other text; omit --data \
+         and --split"
+    )]
+    OnlyStories(PathBuf),
+    /// The selected data (first field) is empty. The second field lists what was left out.
+    #[error(
+        "nothing to score in {0}; choose other data or another --split{rest}",
+        rest = .1.iter().map(|what| format!("\n  left out: {what}")).collect::<String>()
+    )]
+    NothingToScore(String, Vec<String>),
     /// The input is empty.
     #[error("at least one token is required")]
     NoTokens,

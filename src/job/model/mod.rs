@@ -1,11 +1,12 @@
 //! [`Model`]: a checkpoint opened for inference.
 //!
 //! * `locate`: finds the checkpoint that a path names.
-//! * `generate`, `score`, `serve`: text generation; log-probabilities and evaluation; serving.
+//! * `generate`, `score`, `evaluate`, `serve`: generation, log-probabilities, loss, serving.
 //! * `import`, `export`: the Hugging Face format. `diff`: compares two checkpoints.
 
 mod diff;
 mod error;
+mod evaluate;
 mod export;
 mod generate;
 mod import;
@@ -30,6 +31,7 @@ use crate::{backend, checkpoint, collective};
 
 pub(crate) use diff::{CheckpointDiff, TensorDiff};
 pub use error::Error as ModelError;
+pub use evaluate::{EvalObserver, EvalOptions, EvalReport, EvalSplit};
 pub(crate) use export::ExportedTokenizer;
 pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};
@@ -37,8 +39,8 @@ pub(crate) use import::{Import, ImportSummary};
 pub(crate) use locate::{
     check_directory, checkpoints_of, did_you_mean, explain, find_checkpoint, run_of, similar_run,
 };
+pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
-pub use score::{EvalOptions, EvalReport, Score};
 
 /// A trained model on a device, for inference.
 ///

@@ -1,19 +1,15 @@
-//! Log-probabilities of a text, and the loss on held-out data.
+//! Log-probabilities of a text.
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 
 use super::{Model, ModelError};
 use crate::checkpoint::SavedCheckpoint;
 use crate::config::RunConfig;
-use crate::data;
-use crate::data::{Dataset, Loader, Tokenizer};
+use crate::data::{Dataset, Tokenizer};
 use crate::export::TOKENIZER_FILE;
-use crate::metrics::SourceEvalRecord;
 use crate::model::{ActivationMode, Activations, MicroBatch};
 use crate::ops::elementwise;
 use crate::tensor::ViewMut;
-use crate::train::{Evaluation, StopSignal, evaluate_model};
 
 /// How likely a text is under a model.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,32 +30,6 @@ impl Score {
     pub fn perplexity(&self) -> f64 {
         libm::exp(self.loss())
     }
-}
-
-/// What [`Model::evaluate`] evaluates on.
-#[derive(Clone, Debug, Default)]
-pub struct EvalOptions {
-    /// A dataset created by `neuroshard data prepare`. Default: the run's dataset.
-    pub data: Option<PathBuf>,
-    /// The number of held-out sequences, from the first. Default: all.
-    pub sequences: Option<u64>,
-    /// Tokens per sequence. Default: as in training.
-    pub seq_len: Option<usize>,
-}
-
-/// The result of [`Model::evaluate`].
-#[derive(Clone, Debug, PartialEq)]
-pub struct EvalReport {
-    /// The loss, and how many tokens and sequences it covers.
-    pub evaluation: Evaluation,
-    /// The same for each dataset of a mixture, whose loss is their weighted mean.
-    pub sources: Vec<SourceEvalRecord>,
-    /// The number of held-out sequences in the dataset.
-    pub heldout_sequences: u64,
-    /// The loss in bits per byte of text, which does not depend on the tokenizer.
-    pub bits_per_byte: Option<f64>,
-    /// The lowest achievable loss, in nats per token. Known only for the synthetic language.
-    pub entropy_floor: Option<f64>,
 }
 
 impl Model {
@@ -93,51 +63,6 @@ impl Model {
             log_probs.extend(losses[scored..].iter().map(|loss| -loss));
         }
         Ok(Score { tokens, log_probs })
-    }
-
-    /// Measures the loss on held-out sequences, as `neuroshard eval` does.
-    ///
-    /// # Errors
-    /// If the dataset is missing, has changed since training, has another tokenizer or has no
-    /// held-out sequences, or if the weights cannot be loaded.
-    pub fn evaluate(&self, options: &EvalOptions) -> Result<EvalReport, ModelError> {
-        let seq_len = options.seq_len.unwrap_or(self.config.train.seq_len);
-        let config = match &options.data {
-            Some(dir) => data::Config { dir: Some(dir.clone()), ..data::Config::default() },
-            None => self.config.data.clone(),
-        };
-        let dataset = Arc::new(Dataset::open(&config, self.dims.vocab)?);
-        if options.data.is_none() {
-            self.check_data(&dataset)?;
-        }
-        if let Some(dir) = config.first_dir() {
-            let trained_on = self.checkpoint.manifest().plan.get("data");
-            let has_changed = trained_on.is_some_and(|hash| *hash != dataset.hash().to_string());
-            if options.data.is_none() && has_changed {
-                return Err(ModelError::DatasetChanged(dir.to_owned()));
-            }
-            check_tokenizer_of(self.path(), &dataset, dir)?;
-        }
-        let loader = Loader::new(dataset.clone(), self.config.run.seed, seq_len, 1)?;
-        let (kernels, model) = (self.kernels.as_ref(), self.load(seq_len)?);
-        let (sequences, stop) = (options.sequences.unwrap_or(u64::MAX), StopSignal::new());
-        let evaluation = evaluate_model(kernels, &model, &loader, sequences, seq_len, &stop)?;
-        let (evaluation, mut sources) = evaluation.ok_or(ModelError::NoHeldout)?;
-        sources.iter_mut().for_each(|source| source.step = self.step());
-        if self.config.privacy.is_on() {
-            tracing::warn!(
-                "the model is private, but its loss is not: it reveals information about the \
-                 evaluated text"
-            );
-        }
-        let text_bytes = dataset.heldout_bytes(evaluation.sequences, seq_len)?;
-        Ok(EvalReport {
-            evaluation,
-            sources,
-            heldout_sequences: loader.num_heldout(),
-            bits_per_byte: evaluation.bits_per_byte(text_bytes),
-            entropy_floor: dataset.heldout_floor(evaluation.sequences, seq_len)?,
-        })
     }
 }
 

@@ -18,6 +18,8 @@ pub(super) fn all(scenario: &Scenario) -> Result<(), ValidationErrors> {
         "parallel",
         "a scenario may only set `shards`; a simulated cluster is always one rank",
     );
+    let reason = "a simulation evaluates only on the held-out data; leave it out";
+    errors.require(scenario.data.validation.is_empty(), "data.validation", reason);
     errors.merge(scenario.toy.validate());
     errors.merge(scenario.network.validate());
     errors.merge(scenario.protocol.validate());

@@ -75,6 +75,7 @@ fn run_with(
     }
     let loader = plan.loader(dataset).unwrap();
     let setup = RunSetup {
+        validation: &[],
         plan: &plan,
         kernels: backend::select(&config.device).unwrap(),
         mesh: Mesh::single(plan.parallel.shards),

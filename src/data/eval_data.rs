@@ -1,0 +1,225 @@
+//! The tokens that `neuroshard eval` scores, as a stream of sequences.
+//!
+//! Consecutive sequences share one token, so each token is a target exactly once, and the last
+//! sequence may be shorter. The first token of a text is predicted from an end-of-text token.
+
+use std::ops::Range;
+use std::path::Path;
+
+use super::input::{
+    FoundInputs, Input, Item, ReadOptions, assign_splits, find_inputs, warn_of_foreign_tokens,
+};
+use super::left_out::{LeftOut, MaxBadRecords, list_names};
+use super::{Corpus, DataError, Dataset, NamedSplit, Tokenizer};
+
+/// Receives the inputs of a sequence and one more token. Returns whether to go on.
+pub type VisitSequence<'a> = &'a mut dyn FnMut(&[u32]) -> bool;
+
+/// Text to score.
+#[derive(Debug)]
+pub struct EvalData<'a> {
+    /// What it is.
+    pub description: String,
+    /// What it lacks of the files or the dataset, besides unreadable records.
+    pub left_out: Vec<String>,
+    source: Source<'a>,
+}
+
+#[derive(Debug)]
+enum Source<'a> {
+    /// Each range is a first input and its targets. Position `i` is token `i - 1`, so that
+    /// position 0 is the end-of-text token before the stream.
+    Prepared(&'a Corpus, Vec<Range<u64>>),
+    Synthetic(&'a Dataset),
+    Files(Vec<Input>, ReadOptions<'a>, &'a Tokenizer, MaxBadRecords),
+}
+
+impl<'a> EvalData<'a> {
+    /// One split of a dataset that is no mixture, or all of it.
+    pub fn from_dataset(dataset: &'a Dataset, split: Option<NamedSplit>) -> Self {
+        let Some(corpus) = dataset.corpus() else {
+            let description = "the held-out stories of the synthetic language".into();
+            return Self { description, left_out: Vec::new(), source: Source::Synthetic(dataset) };
+        };
+        let (manifest, mut left_out) = (corpus.manifest(), Vec::new());
+        let whole = 0..manifest.tokens;
+        let ranges = split.map_or_else(|| vec![whole], |split| corpus.split().ranges(split));
+        for other in NamedSplit::ALL.into_iter().filter(|it| split.is_some_and(|own| own != *it)) {
+            let tokens: u64 = corpus.split().ranges(other).iter().map(|it| it.end - it.start).sum();
+            left_out.extend((tokens > 0).then(|| format!("the {other} split: {tokens} tokens")));
+        }
+        for filter in manifest.filters.iter().flatten().filter(|it| it.dropped > 0) {
+            let text = format!("by `data prepare`: {} ({})", filter.dropped, filter.name);
+            left_out.extend((split.is_none() && filter.name != "empty").then_some(text));
+        }
+        // As in training, held-out blocks do not depend on the training text around them.
+        let is_blocks =
+            split == Some(NamedSplit::Validation) && manifest.split.validation_tokens == 0;
+        if is_blocks {
+            let blocks = ranges.len();
+            left_out.push(format!("the first token of each of {blocks} blocks: it has no context"));
+        }
+        let ranges = ranges.into_iter().map(|it| it.start + u64::from(is_blocks)..it.end + 1);
+        let description =
+            describe(corpus.dir(), split) + if is_blocks { " (held-out blocks)" } else { "" };
+        Self { description, left_out, source: Source::Prepared(corpus, ranges.collect()) }
+    }
+
+    /// The files of one split in `path`, or all, as `data prepare` reads them, but with their
+    /// duplicates. `field` is the field or column of the text.
+    pub fn from_files(
+        path: &Path,
+        split: Option<NamedSplit>,
+        tokenizer: &'a Tokenizer,
+        field: &'a str,
+        max_bad_records: MaxBadRecords,
+    ) -> Result<Self, DataError> {
+        let tokens = Some((tokenizer.end_of_text(), tokenizer.vocab_size()));
+        let options = ReadOptions { field, column: field, tokens };
+        let FoundInputs { mut inputs, passed_over } = find_inputs(&[path.to_owned()], &options)?;
+        assign_splits(&mut inputs);
+        let (inputs, others): (Vec<_>, Vec<_>) =
+            inputs.into_iter().partition(|input| split.is_none_or(|split| input.split == split));
+        warn_of_foreign_tokens(&inputs, options, tokenizer);
+        let names = |inputs: &[Input]| {
+            let names: Vec<_> = inputs.iter().map(|input| &input.name[..]).collect();
+            list_names(&names, names.len() as u64)
+        };
+        let skipped = LeftOut { files: passed_over, ..LeftOut::default() }.to_string();
+        let mut left_out: Vec<_> = skipped.lines().map(str::to_owned).collect();
+        left_out.extend((!others.is_empty()).then(|| format!("other splits: {}", names(&others))));
+        let mut description = describe(path, split);
+        if path.is_dir() && !inputs.is_empty() {
+            description += &format!(" ({})", names(&inputs));
+        }
+        let source = Source::Files(inputs, options, tokenizer, max_bad_records);
+        Ok(Self { description, left_out, source })
+    }
+
+    /// The number of sequences, if it is known without reading them.
+    pub fn num_sequences(&self, seq_len: usize) -> Option<u64> {
+        let count = |range: &Range<u64>| (range.end - range.start - 1).div_ceil(seq_len as u64);
+        match &self.source {
+            Source::Prepared(_, ranges) => Some(ranges.iter().map(count).sum()),
+            Source::Synthetic(dataset) => dataset.num_heldout(seq_len).ok(),
+            Source::Files(..) => None,
+        }
+    }
+
+    /// Visits the sequences, of at most `seq_len` targets each, until `visit` declines. Returns
+    /// the records that were skipped.
+    pub fn read(&self, seq_len: usize, visit: VisitSequence<'_>) -> Result<LeftOut, DataError> {
+        let (mut cutter, mut bad) =
+            (Cutter { seq_len, pending: vec![], visit }, LeftOut::default());
+        let ended = match &self.source {
+            Source::Prepared(corpus, ranges) => {
+                ranges.iter().try_for_each(|range| cutter.read_range(corpus, range))
+            }
+            Source::Synthetic(dataset) => (0..dataset.num_heldout(seq_len)?).try_for_each(|i| {
+                cutter.push(&dataset.heldout_sequence(i, seq_len)?).and_then(|()| cutter.finish())
+            }),
+            Source::Files(inputs, options, tokenizer, max_bad) => cutter
+                .read_files(inputs, *options, tokenizer, &mut bad)
+                .and_then(|records| bad.check(*max_bad, records)),
+        };
+        match ended {
+            Ok(()) | Err(DataError::Stopped) => Ok(bad),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Bytes of text that `tokens` stand for. Special tokens have none.
+    pub fn text_bytes(&self, tokens: &[u32]) -> Result<u64, DataError> {
+        let tokenizer = match &self.source {
+            Source::Prepared(corpus, _) => corpus.tokenizer(),
+            Source::Files(_, _, tokenizer, _) => tokenizer,
+            Source::Synthetic(dataset) => {
+                let parts = tokens.split(|&token| token == dataset.end_of_text());
+                return parts.map(|part| Ok(dataset.decode(part)?.len() as u64)).sum();
+            }
+        };
+        // Byte-level BPE spells each byte as one character up to U+0143. Unlike decoding, this is
+        // exact when a sequence ends within a character. Added tokens are spelled as they are.
+        let bytes = |text: String| match text.chars().all(|c| c <= '\u{143}') {
+            _ if text.starts_with(['<', '[']) && tokenizer.special_token(&text).is_some() => 0,
+            true => text.chars().count() as u64,
+            false => text.len() as u64,
+        };
+        let of_text = tokens.iter().filter(|&&token| token != tokenizer.end_of_text());
+        Ok(of_text.filter_map(|&token| tokenizer.token_text(token)).map(bytes).sum())
+    }
+}
+
+fn describe(path: &Path, split: Option<NamedSplit>) -> String {
+    let part = split.map_or_else(|| "all".into(), |split| format!("the {split} split"));
+    format!("{part} of {}", path.display())
+}
+
+/// Cuts a stream of tokens into sequences. Fails with [`DataError::Stopped`] if `visit` declines.
+struct Cutter<'a> {
+    seq_len: usize,
+    pending: Vec<u32>,
+    visit: VisitSequence<'a>,
+}
+
+impl Cutter<'_> {
+    fn push(&mut self, tokens: &[u32]) -> Result<(), DataError> {
+        for &token in tokens {
+            self.pending.push(token);
+            if self.pending.len() > self.seq_len {
+                self.finish()?;
+                self.pending.push(token);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the sequence. The next token is a first input.
+    fn finish(&mut self) -> Result<(), DataError> {
+        let goes_on = self.pending.len() < 2 || (self.visit)(&self.pending);
+        self.pending.clear();
+        if goes_on { Ok(()) } else { Err(DataError::Stopped) }
+    }
+
+    fn read_range(&mut self, corpus: &Corpus, range: &Range<u64>) -> Result<(), DataError> {
+        if range.start == 0 {
+            self.push(&[corpus.tokenizer().end_of_text()])?;
+        }
+        for start in (range.start.max(1)..range.end).step_by(CHUNK_TOKENS) {
+            let mut tokens = vec![0; (range.end - start).min(CHUNK_TOKENS as u64) as usize];
+            corpus.read(start - 1, &mut tokens)?;
+            self.push(&tokens)?;
+        }
+        self.finish()
+    }
+
+    /// Returns the number of records, including those added to `bad`.
+    fn read_files(
+        &mut self,
+        inputs: &[Input],
+        options: ReadOptions<'_>,
+        tokenizer: &Tokenizer,
+        bad: &mut LeftOut,
+    ) -> Result<u64, DataError> {
+        let (mut records, mut is_open) = (0, false);
+        self.push(&[tokenizer.end_of_text()])?;
+        for input in inputs {
+            input.read(options, &mut |item| {
+                records += u64::from(matches!(item, Ok(Item::End) | Err(_)));
+                match item {
+                    // An empty document.
+                    Ok(Item::End) if !is_open => {}
+                    Ok(item) => {
+                        is_open = item != Item::End;
+                        self.push(&item.encode(tokenizer)?)?;
+                    }
+                    Err(record) => bad.add_record(&input.name, record),
+                }
+                Ok(())
+            })?;
+        }
+        self.finish().map(|()| records)
+    }
+}
+
+const CHUNK_TOKENS: usize = 1 << 16;

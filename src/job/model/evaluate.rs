@@ -1,0 +1,267 @@
+//! The loss of a model on text files, a dataset, or the run's held-out data.
+
+use std::path::{Path, PathBuf};
+
+use super::{Model, ModelError, check_tokenizer_of};
+use crate::data;
+use crate::data::{Batch, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit, TextCodec};
+use crate::metrics::SourceEvalRecord;
+use crate::model::{ActivationMode, Activations, MicroBatch, NeuroLlm};
+use crate::ops::elementwise;
+use crate::tensor::ViewMut;
+use crate::train::Evaluation;
+
+/// What [`Model::evaluate`] scores.
+#[derive(Clone, Debug, Default)]
+pub struct EvalOptions {
+    /// A prepared dataset, or a file or directory that `neuroshard data prepare` could read.
+    /// Default: the run's dataset.
+    pub data: Option<PathBuf>,
+    /// The part to score. Default: all of `data`, or the validation split of the run's dataset.
+    pub split: Option<EvalSplit>,
+    /// The most sequences, from the first; in a mixture, of each dataset. Default: all.
+    pub sequences: Option<u64>,
+    /// Tokens per sequence. Default: as in training.
+    pub seq_len: Option<usize>,
+    /// The JSON field or table column of the text. Default: `text`.
+    pub field: Option<String>,
+    /// The most unreadable records to skip.
+    pub max_bad_records: MaxBadRecords,
+}
+
+/// A part of the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EvalSplit {
+    /// Every token.
+    All,
+    /// One split. A dataset without validation files has its held-out blocks as that split.
+    Only(NamedSplit),
+}
+
+/// The result of [`Model::evaluate`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct EvalReport {
+    /// The loss, and how many tokens and sequences it covers.
+    pub evaluation: Evaluation,
+    /// The same for each dataset of a mixture, whose loss is their weighted mean.
+    pub sources: Vec<SourceEvalRecord>,
+    /// What was scored, for each dataset.
+    pub scored: Vec<String>,
+    /// What was not.
+    pub left_out: Vec<String>,
+    /// The most tokens per sequence.
+    pub seq_len: usize,
+    /// Bytes of the text that was scored.
+    pub text_bytes: u64,
+    /// The loss in bits per byte of text, which does not depend on the tokenizer. `None` for a
+    /// mixture.
+    pub bits_per_byte: Option<f64>,
+    /// The lowest achievable loss, in nats per token. Known only for the synthetic language.
+    pub entropy_floor: Option<f64>,
+}
+
+/// Receives the evaluation of a dataset so far, and the number of sequences that it will have.
+pub type EvalObserver<'a> = &'a mut dyn FnMut(&Evaluation, u64);
+
+impl Model {
+    /// Measures the loss as `neuroshard eval` does: each token is predicted once, in sequences
+    /// that do not overlap. Memory use does not grow with the data.
+    ///
+    /// # Errors
+    /// If the data is missing, unreadable or empty, has changed since training or has another
+    /// tokenizer, or if the weights cannot be loaded.
+    pub fn evaluate(&self, options: &EvalOptions) -> Result<EvalReport, ModelError> {
+        self.evaluate_with(options, &mut |_, _| {})
+    }
+
+    /// Like [`Model::evaluate`], and calls `observer` after every sequence.
+    ///
+    /// # Errors
+    /// As [`Model::evaluate`].
+    pub fn evaluate_with(
+        &self,
+        options: &EvalOptions,
+        observer: EvalObserver<'_>,
+    ) -> Result<EvalReport, ModelError> {
+        let seq_len = options.seq_len.unwrap_or(self.config.train.seq_len);
+        if !(1..=1 << 24).contains(&seq_len) {
+            let (key, value) = ("seq_len", seq_len as u64);
+            return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" }.into());
+        }
+        let split = match options.split {
+            Some(EvalSplit::All) => None,
+            Some(EvalSplit::Only(split)) => Some(split),
+            None => options.data.is_none().then_some(NamedSplit::Validation),
+        };
+        if self.config.privacy.is_on() {
+            tracing::warn!(
+                "the model is private, but its loss is not: it reveals information about the \
+                 evaluated text"
+            );
+        }
+        let limit = options.sequences.unwrap_or(u64::MAX);
+        let mut scorer =
+            Scorer { model: self, weights: None, acts: None, seq_len, limit, observer };
+        if let Some(path) = options.data.as_deref().filter(|path| !data::is_prepared(path)) {
+            let TextCodec::Tokenizer(tokenizer) = self.codec()? else {
+                return Err(ModelError::OnlyStories(self.path().to_owned()));
+            };
+            let field = options.field.as_deref().unwrap_or(data::DEFAULT_FIELD);
+            let files =
+                EvalData::from_files(path, split, tokenizer, field, options.max_bad_records);
+            return scorer.score(&files?);
+        }
+        let dataset = self.open_eval_dataset(options, split)?;
+        if !dataset.sources().is_empty() {
+            return scorer.score_mixture(&dataset, split);
+        }
+        let report = scorer.score(&EvalData::from_dataset(&dataset, split))?;
+        let entropy_floor = dataset.heldout_floor(report.evaluation.sequences, seq_len)?;
+        Ok(EvalReport { entropy_floor, ..report })
+    }
+
+    fn open_eval_dataset(
+        &self,
+        options: &EvalOptions,
+        split: Option<NamedSplit>,
+    ) -> Result<Dataset, ModelError> {
+        let config = match &options.data {
+            Some(dir) => data::Config { dir: Some(dir.clone()), ..data::Config::default() },
+            None => self.config.data.clone(),
+        };
+        let dataset = Dataset::open(&config, self.dims.vocab)?;
+        if options.data.is_none() {
+            self.check_data(&dataset)?;
+        }
+        let Some(dir) = config.first_dir() else {
+            let is_held_out = split == Some(NamedSplit::Validation);
+            return is_held_out
+                .then_some(dataset)
+                .ok_or(ModelError::OnlyStories(self.path().into()));
+        };
+        let trained_on = self.checkpoint.manifest().plan.get("data");
+        let is_trained_on = trained_on.map(|hash| *hash == dataset.hash().to_string());
+        if options.data.is_none() && is_trained_on == Some(false) {
+            return Err(ModelError::DatasetChanged(dir.to_owned()));
+        }
+        check_tokenizer_of(self.path(), &dataset, dir)?;
+        let is_own = |own: &Path| own.canonicalize().ok() == dir.canonicalize().ok();
+        if split.is_none() && (is_trained_on == Some(true) || self.config.data.dirs().any(is_own)) {
+            tracing::warn!(
+                "this includes the training text; --split validation scores only held-out text"
+            );
+        }
+        Ok(dataset)
+    }
+}
+
+/// Scores sequences one at a time: larger batches are hardly faster and need more memory.
+struct Scorer<'a, 'o> {
+    model: &'a Model,
+    /// Loaded for the first sequence, after the data has been checked.
+    weights: Option<NeuroLlm>,
+    /// For the length of the last sequence.
+    acts: Option<(usize, Activations)>,
+    seq_len: usize,
+    limit: u64,
+    observer: EvalObserver<'o>,
+}
+
+impl Scorer<'_, '_> {
+    fn score(&mut self, data: &EvalData<'_>) -> Result<EvalReport, ModelError> {
+        let (seq_len, limit, known) = (self.seq_len, self.limit, data.num_sequences(self.seq_len));
+        // Counting the sequences of files also finds their faults before hours are spent on them.
+        let mut count = known.unwrap_or(0);
+        if known.is_none() {
+            data.read(seq_len, &mut |_| {
+                count += 1;
+                count <= limit
+            })?;
+        }
+        let mut evaluation = Evaluation::default();
+        let (mut sum, mut text_bytes, mut outcome) = (0.0, 0, Ok(()));
+        let mut add = |sequence: &[u32]| -> Result<bool, ModelError> {
+            if evaluation.sequences == limit {
+                return Ok(false);
+            }
+            let mut batch = Batch::default();
+            batch.push(sequence);
+            sum = self.losses(&batch)?.into_iter().fold(sum, |sum, loss| sum + f64::from(loss));
+            text_bytes += data.text_bytes(&sequence[1..])?;
+            evaluation.tokens += batch.targets.len() as u64;
+            evaluation.sequences += 1;
+            evaluation.loss = sum / evaluation.tokens as f64;
+            (self.observer)(&evaluation, count.min(limit));
+            Ok(true)
+        };
+        let bad =
+            data.read(seq_len, &mut |it| add(it).map_err(|e| outcome = Err(e)) == Ok(true))?;
+        outcome?;
+        let (mut scored, mut left_out) = (data.description.clone(), data.left_out.clone());
+        left_out.extend(bad.to_string().lines().map(str::to_owned));
+        if count > limit {
+            let rest = known.map_or_else(|| "all".into(), |known| (known - limit).to_string());
+            scored =
+                format!("the first {limit} sequences of {}", scored.trim_start_matches("all of "));
+            left_out.insert(0, format!("{rest} later sequences; omit --sequences to score them"));
+        }
+        if evaluation.tokens == 0 {
+            return Err(ModelError::NothingToScore(scored, left_out));
+        }
+        Ok(EvalReport {
+            evaluation,
+            sources: Vec::new(),
+            scored: vec![scored],
+            left_out,
+            seq_len,
+            text_bytes,
+            bits_per_byte: evaluation.bits_per_byte(text_bytes),
+            entropy_floor: None,
+        })
+    }
+
+    fn score_mixture(
+        &mut self,
+        mixture: &Dataset,
+        split: Option<NamedSplit>,
+    ) -> Result<EvalReport, ModelError> {
+        let mut all = EvalReport { seq_len: self.seq_len, ..EvalReport::default() };
+        for data::MixtureSource { name, weight, dataset } in mixture.sources() {
+            let own = self.score(&EvalData::from_dataset(dataset, split))?;
+            all.evaluation.loss += f64::from(*weight) * own.evaluation.loss;
+            all.evaluation.tokens += own.evaluation.tokens;
+            all.evaluation.sequences += own.evaluation.sequences;
+            all.text_bytes += own.text_bytes;
+            all.scored.extend(own.scored);
+            all.left_out.extend(own.left_out.iter().map(|what| format!("{name}: {what}")));
+            all.sources.push(SourceEvalRecord {
+                step: self.model.step(),
+                source: name.clone(),
+                loss: own.evaluation.loss,
+                bits_per_byte: own.bits_per_byte,
+                eval_tokens: own.evaluation.tokens,
+            });
+        }
+        all.evaluation.loss /= mixture.sources().iter().map(|it| f64::from(it.weight)).sum::<f64>();
+        Ok(all)
+    }
+
+    /// The loss of each target of one sequence.
+    fn losses(&mut self, batch: &Batch) -> Result<Vec<f32>, ModelError> {
+        let (kernels, len) = (self.model.kernels.as_ref(), batch.targets.len());
+        let model = self.weights.take().map_or_else(|| self.model.load(self.seq_len), Ok)?;
+        let model = self.weights.insert(model);
+        let mode = ActivationMode::ForwardOnly;
+        let new = || Activations::new(kernels, model.dims(), model.precision(), (1, len), mode);
+        let acts = self.acts.take().filter(|it| it.0 == len).map_or_else(new, |it| Ok(it.1))?;
+        let (_, acts) = self.acts.insert((len, acts));
+        model.losses(
+            kernels,
+            MicroBatch { tokens: &batch.inputs, targets: &batch.targets },
+            acts,
+        )?;
+        let mut losses = vec![0.0f32; len];
+        elementwise::copy(kernels, ViewMut::from_slice(&mut losses, &[len]), acts.losses().view())?;
+        Ok(losses)
+    }
+}

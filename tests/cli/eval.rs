@@ -1,0 +1,247 @@
+//! `eval`, the splits that a corpus comes with, and the validation sets of a run.
+
+use std::fs;
+use std::path::Path;
+
+use neuroshard::data::{
+    Corpus, Dataset, Manifest, NamedSplit, Options, Subset, check_proof, prepare,
+};
+use neuroshard::job::Model;
+use serde_json::{Value, json};
+
+use crate::process::{metrics, state_hash};
+use crate::starts::{run_in, train_args};
+
+fn write(path: &Path, text: &str) {
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, text).unwrap();
+}
+
+fn records(texts: &[String]) -> String {
+    texts.iter().map(|text| format!("{}\n", json!({ "text": text }))).collect()
+}
+
+fn texts(word: &str, count: usize) -> Vec<String> {
+    (0..count).map(|i| format!("{word} {i}, {word} \u{65e5}\u{e9} {}.", i * i)).collect()
+}
+
+/// Prepares `set/` as `data`, with small blocks, and returns the output.
+fn prepare_set(dir: &Path) -> String {
+    // The first document of each held-out file is also in the training file.
+    let train = [texts("apple", 40), texts("violet", 1), texts("turnip", 1)].concat();
+    write(&dir.join("set/train.jsonl"), &records(&train));
+    write(&dir.join("set/dev.jsonl"), &records(&texts("violet", 5)));
+    write(
+        &dir.join("set/test/0.jsonl"),
+        &records(&[texts("turnip", 4), texts("turnip", 1)].concat()),
+    );
+    let prepare = ["data", "prepare", "set", "--out=data", "--vocab-size=280", "--block-tokens=33"];
+    run_in(dir, &prepare).ok().stdout
+}
+
+fn train(dir: &Path, run: &[&str], sets: &[&str]) -> crate::process::Ran {
+    let sets = [&["data.dir=data", "train.steps=2", "numerics.profile=f32"], sets].concat();
+    run_in(dir, &train_args(run, &sets))
+}
+
+fn eval(dir: &Path, args: &[&str]) -> Value {
+    let ran = run_in(dir, &[&["eval", "r", "--json", "--threads=1"], args].concat()).ok();
+    serde_json::from_str(&ran.stdout).unwrap()
+}
+
+/// The mean loss of all but the first token of each sequence, from the logits in f64.
+fn reference_loss<'a>(model: &mut Model, sequences: impl Iterator<Item = &'a [u32]>) -> f64 {
+    let mut losses = Vec::new();
+    for sequence in sequences {
+        let logits = model.logits(&sequence[..sequence.len() - 1]).unwrap();
+        for (row, &target) in logits.chunks(model.dims().vocab).zip(&sequence[1..]) {
+            let sum: f64 = row.iter().map(|&logit| f64::from(logit).exp()).sum();
+            losses.push(sum.ln() - f64::from(row[target as usize]));
+        }
+    }
+    losses.iter().sum::<f64>() / losses.len() as f64
+}
+
+#[test]
+fn every_token_is_scored_once_in_files_and_in_datasets() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_set(dir);
+    train(dir, &["r"], &[]).ok();
+    let mut model = Model::open(dir.join("r")).unwrap();
+    let (documents, mut tokens) = ([texts("turnip", 4), texts("turnip", 1)].concat(), vec![0]);
+    documents.iter().for_each(|it| tokens.extend(model.encode(it).unwrap().iter().chain(&[0])));
+    let (count, bytes) = (tokens.len() - 1, documents.concat().len());
+    // A partial last sequence, none, one of a single token, and a text shorter than a sequence.
+    for seq_len in [16, count, count - 1, count + 5] {
+        let starts = (0..count).step_by(seq_len);
+        let sequences = starts.map(|start| &tokens[start..=count.min(start + seq_len)]);
+        let want = reference_loss(&mut model, sequences);
+        let found = eval(dir, &["set/test/0.jsonl", &format!("--seq-len={seq_len}")]);
+        assert_eq!((&found["tokens"], &found["text_bytes"]), (&json!(count), &json!(bytes)));
+        assert!((found["loss"].as_f64().unwrap() - want).abs() < 1e-5, "{found} {want}");
+        let bits = want * count as f64 / 2f64.ln() / bytes as f64;
+        assert!((found["bits_per_byte"].as_f64().unwrap() - bits).abs() < 1e-4, "{found}");
+        assert_eq!(found["left_out"], json!([]));
+    }
+    let test = eval(dir, &["--data=set", "--split=test"]);
+    assert_eq!(test["left_out"], json!(["other splits: set/train.jsonl, set/dev.jsonl"]));
+    assert_eq!(eval(dir, &["--split=test"])["loss"], test["loss"]);
+    assert_eq!(eval(dir, &[])["loss"], eval(dir, &["--data=set/dev.jsonl"])["loss"]);
+
+    // Without validation files: the splits add up to all, but for what is named as left out.
+    let blocks = ["--out=plain", "--tokenizer=data/tokenizer.json", "--block-tokens=20"];
+    let prepare = ["data", "prepare", "set/dev.jsonl", "--heldout-one-in=2"];
+    assert!(
+        run_in(dir, &[&prepare[..], &blocks].concat()).ok().stderr.contains("no training files")
+    );
+    let all = Manifest::load(&dir.join("plain")).unwrap().tokens;
+    let [whole, trained, held] =
+        ["all", "train", "validation"].map(|split| eval(dir, &["--data=plain", "--split", split]));
+    let [tokens, trained, held_tokens] =
+        [&whole, &trained, &held].map(|it| it["tokens"].as_u64().unwrap());
+    assert_eq!((tokens, trained + held_tokens / 19 * 20), (all, all));
+    assert!(held["left_out"].to_string().contains(&format!("of {} blocks", held_tokens / 19)));
+    assert_eq!(eval(dir, &["--data=plain"]), whole);
+
+    for (data, rest) in [("plain", format!("{}", all.div_ceil(16) - 2)), ("set", "all".into())] {
+        let said = run_in(dir, &["eval", "r", "--data", data, "--sequences=2"]).ok().stdout;
+        assert!(said.contains("the first 2 sequences") && said.contains("32 in 2"), "{said}");
+        assert!(said.contains(&format!("left out     {rest} later sequences")), "{said}");
+    }
+    write(&dir.join("bad.jsonl"), "{\"body\": \"a b\"}\n{\"body\": \"\"}\n{\"body\": \"cut\n");
+    let found = eval(dir, &["bad.jsonl", "--field=body"]);
+    assert!(found["left_out"].to_string().contains("bad.jsonl, line 3"), "{found}");
+    let refused =
+        |args: &[&str], words| run_in(dir, &[&["eval", "r"], args].concat()).refused(1, &[words]);
+    refused(&["--data=bad.jsonl"], "no field \"text\"");
+    refused(&["--data=bad.jsonl", "--field=body", "--max-bad-records=0"], "line 3");
+    refused(&["--data=plain", "--split=test"], "nothing to score in the test split of plain");
+    run_in(dir, &["eval", "r", "plain", "--data=set"]).refused(2, &["--data"]);
+    crate::starts::prepare(dir, "other", &["un", "deux"]);
+    refused(&["--data=other"], "another tokenizer");
+}
+
+#[test]
+fn held_out_files_train_neither_model_nor_tokenizer() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let said = prepare_set(dir);
+    for words in ["held-out set: set/dev.jsonl", "test`: set/test/0.jsonl", "--ignore-splits"] {
+        assert!(said.contains(words), "{said}");
+    }
+    let dataset = Dataset::from(Corpus::open(&dir.join("data")).unwrap());
+    let corpus = dataset.corpus().unwrap();
+    for (subset, count, own) in [
+        (Subset::Training, dataset.num_train_sequences(8).unwrap(), "apple"),
+        (Subset::HeldOut, dataset.num_heldout(8).unwrap(), "violet"),
+    ] {
+        let mut text = String::new();
+        for index in 0..count {
+            let proven = check_proof(&corpus.prove(subset, index, 8).unwrap()).unwrap();
+            assert_eq!(Some(proven.root), corpus.manifest().root);
+            text += &dataset.decode(&proven.tokens[..8]).unwrap();
+        }
+        for word in ["apple", "violet", "turnip"] {
+            assert_eq!(text.contains(word), word == own, "{word} in {text}");
+        }
+    }
+    write(&dir.join("alone.jsonl"), &records(&texts("apple", 40)));
+    let prepare = |args: &[&str]| {
+        let common = ["data", "prepare", "--vocab-size=280", "--block-tokens=33", "--out"];
+        run_in(dir, &[&common[..], args].concat()).ok();
+        Manifest::load(&dir.join(args[0])).unwrap()
+    };
+    assert_eq!(prepare(&["alone", "alone.jsonl"]).tokenizer, corpus.manifest().tokenizer);
+    let mixed = prepare(&["mixed", "set", "--ignore-splits"]);
+    assert_eq!((mixed.split.validation_tokens, mixed.split.test_tokens), (0, 0));
+    assert_ne!(mixed.tokenizer, corpus.manifest().tokenizer);
+
+    // The root covers the boundaries and each file's split, and the dataset hash the former.
+    let mut moved = corpus.manifest().clone();
+    moved.split.test_tokens -= 1;
+    assert_ne!(moved.compute_root(), moved.root);
+    assert_ne!(moved.dataset_hash(), dataset.hash());
+    let mut renamed = corpus.manifest().clone();
+    renamed.inputs[2].origin.as_mut().unwrap().split = NamedSplit::Train;
+    assert_ne!(renamed.compute_root(), renamed.root);
+}
+
+#[test]
+fn splits_are_recognized_by_whole_words_within_the_given_directory() {
+    let train =
+        ["train-00000-of-00002.parquet.txt", "latest.txt", "testament.txt", "contest/a.txt"];
+    let more = ["evaluate.txt", "interval.txt", "devices/a.txt", "test_run_train.txt"];
+    let validation = ["wiki.valid.tokens", "dev.txt", "fineweb_val_000000.txt", "eval/Val1.txt"];
+    let test = ["data/test/a.txt", "test-00000-of-00001.txt", "test/train.txt", "de.devtest"];
+    let splits = [[train, more].concat(), validation.to_vec(), test.to_vec()];
+    let temp = tempfile::tempdir().unwrap();
+    let root = temp.path().join("dev/my-test");
+    splits.iter().flatten().for_each(|name| write(&root.join(name), name));
+    let options = Options { vocab_size: 257, block_tokens: Some(2), ..Options::default() };
+    let found = |inputs: &[_], out| -> Vec<_> {
+        let manifest = prepare(inputs, &temp.path().join(out), &options, &|_| {}).unwrap();
+        manifest.inputs.into_iter().map(|it| (it.name, it.origin.unwrap().split)).collect()
+    };
+    let all = found(std::slice::from_ref(&root), "all");
+    for (names, split) in splits.iter().zip(NamedSplit::ALL) {
+        for name in names {
+            assert!(all.contains(&(format!("my-test/{name}"), split)), "{name}: {all:?}");
+        }
+    }
+    // The directory of a file that is named itself counts only next to a `train`.
+    write(&root.join("data/train/b.txt"), "more");
+    let split_of_a = |other, out| found(&[root.join("data/test/a.txt"), root.join(other)], out);
+    assert_eq!(split_of_a("latest.txt", "one")[0], ("a.txt".into(), NamedSplit::Train));
+    assert_eq!(split_of_a("data/train/b.txt", "two")[1], ("a.txt".into(), NamedSplit::Test));
+}
+
+#[test]
+fn validation_sets_are_reported_alike_on_any_ranks_and_change_no_bit() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_set(dir);
+    write(&dir.join("own.txt"), &"violet and apple, ".repeat(12));
+    let own = ["own.txt", "--out=own", "--tokenizer=data/tokenizer.json", "--block-tokens=49"];
+    run_in(dir, &[&["data", "prepare"], &own[..]].concat()).ok();
+    let sets =
+        ["data.validation=['own', 'data']", "train.eval_sequences=3", "metrics.tensorboard=true"];
+    let ran = train(dir, &["r"], &sets).ok();
+    assert!(ran.stderr.contains("on validation-0-own"), "{}", ran.stderr);
+    assert!(ran.stdout.contains("validation-1-data"), "{}", ran.stdout);
+    // They may be added when a run resumes.
+    train(dir, &["plain"], &["train.stop_after=1"]).ok();
+    let rest = [&sets[..], &["train.stop_after=2", "parallel.oversubscribe=true"]].concat();
+    train(dir, &["plain", "--resume", "--ranks=2"], &rest).ok();
+    assert_eq!(state_hash(&dir.join("plain")), state_hash(&dir.join("r")));
+    let last = |run: &str| metrics(&dir.join(run)).into_iter().rev().take(3).collect::<Vec<_>>();
+    let (records, others) = (last("r"), last("plain"));
+    assert_eq!(records[1..], others[1..]);
+    assert_eq!(
+        (&records[1]["kind"], &records[1]["loss"]),
+        (&json!("source_eval"), &records[0]["loss"])
+    );
+
+    // The set without validation files counts from its first token, not only its held-out blocks.
+    let mut model = Model::open(dir.join("r")).unwrap();
+    let tokens = model.encode(&fs::read_to_string(dir.join("own.txt")).unwrap()).unwrap();
+    let want = reference_loss(&mut model, tokens.windows(17).step_by(16).take(3));
+    assert!((records[2]["loss"].as_f64().unwrap() - want).abs() < 1e-5, "{want} {records:?}");
+
+    run_in(dir, &["report", "r", "--out=r/report.html"]).ok();
+    let files = fs::read_dir(dir.join("r")).unwrap().flat_map(|it| fs::read(it.unwrap().path()));
+    let all = String::from_utf8_lossy(&files.flatten().collect::<Vec<_>>()).into_owned();
+    assert!(all.contains("eval_loss/validation-0-own") && all.contains("r, validation-0-own"));
+
+    crate::starts::prepare(dir, "other", &["un", "deux"]);
+    train(dir, &["bad"], &["data.validation=['other']"])
+        .refused(1, &["other: prepared with another"]);
+    train(dir, &["bad"], &["data.validation=['own.txt']"]).refused(1, &["own.txt", "data prepare"]);
+
+    write(&dir.join("dev.txt"), "violet");
+    let short = ["data", "prepare", "dev.txt", "--out=short"];
+    run_in(dir, &[&short[..], &[own[0], own[2], own[3]]].concat()).ok();
+    train(dir, &["bad"], &["data.validation=['short']"]).refused(1, &["shorter than one sequence"]);
+    let said = train(dir, &["unevaluated"], &["data.dir=short"]).ok().stderr;
+    assert!(said.contains("short gets no held-out loss"), "{said}");
+}

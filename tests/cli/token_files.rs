@@ -1,0 +1,159 @@
+//! Token files of Megatron, datatrove, llm.c and nanoGPT as inputs of `data prepare`.
+
+use std::fs;
+
+use neuroshard::data::{Manifest, NamedSplit, Options, ShardEntry, Tokenizer, prepare};
+use tempfile::TempDir;
+
+use crate::starts::run_in;
+
+/// A dataset `text` whose tokens fit every integer type.
+struct Base {
+    dir: TempDir,
+    shards: Vec<ShardEntry>,
+    /// Without end-of-text tokens.
+    documents: Vec<Vec<i64>>,
+}
+
+impl Base {
+    fn new() -> Self {
+        let dir = TempDir::new().unwrap();
+        let texts = ["first,document", "second!", "and-the-third-one"];
+        let lines = texts.map(|text| format!("{{\"text\": \"{text}\"}}\n")).concat();
+        fs::write(dir.path().join("a.jsonl"), lines).unwrap();
+        let options = Options { vocab_size: 257, block_tokens: Some(4), ..Options::default() };
+        let out = dir.path().join("text");
+        let shards =
+            prepare(&[dir.path().join("a.jsonl")], &out, &options, &|_| {}).unwrap().shards;
+        let tokenizer = Tokenizer::load(&out.join("tokenizer.json")).unwrap();
+        let encode = |text| tokenizer.encode(text).unwrap().into_iter().map(i64::from).collect();
+        Self { dir, shards, documents: texts.map(encode).to_vec() }
+    }
+
+    fn stream(&self) -> Vec<i64> {
+        self.documents.iter().flat_map(|it| it.iter().copied().chain([0])).collect()
+    }
+
+    /// Writes `files` into a directory, and prepares the one `named`, or all for "".
+    fn prepare(&self, files: &[(&str, &[u8])], named: &str) -> Result<Manifest, String> {
+        let (dir, out) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        files.iter().for_each(|(name, bytes)| fs::write(dir.path().join(name), bytes).unwrap());
+        let tokenizer = Some(self.dir.path().join("text/tokenizer.json"));
+        let options = Options { tokenizer, block_tokens: Some(4), ..Options::default() };
+        let prepared =
+            prepare(&[dir.path().join(named)], &out.path().join("out"), &options, &|_| {});
+        prepared.map_err(|error| error.to_string())
+    }
+
+    fn assert_refused(&self, files: &[(&str, &[u8])], words: &str) {
+        let error = self.prepare(files, "").unwrap_err();
+        assert!(error.contains(words) && error.contains(files[0].0), "{words}: {error}");
+    }
+}
+
+fn bytes(numbers: &[i64], width: usize) -> Vec<u8> {
+    numbers.iter().flat_map(|number| number.to_le_bytes().into_iter().take(width)).collect()
+}
+
+fn megatron_index(code: u8, width: usize, lengths: &[i64], boundaries: &[i64]) -> Vec<u8> {
+    let offset = |i| lengths[..i].iter().sum::<i64>() * width as i64;
+    let offsets: Vec<_> = (0..lengths.len()).map(offset).collect();
+    let counts = bytes(&[lengths.len() as i64, boundaries.len() as i64], 8);
+    let arrays = [bytes(lengths, 4), bytes(&offsets, 8), bytes(boundaries, 8)].concat();
+    [b"MMIDIDX\0\0", &bytes(&[1], 8)[..], &[code], &counts, &arrays].concat()
+}
+
+#[test]
+fn every_format_gives_the_shards_of_its_text() {
+    let base = Base::new();
+    let check = |files: &[(&str, &[u8])], named: &str| {
+        let manifest = base.prepare(files, named).unwrap();
+        assert_eq!((&manifest.shards, manifest.documents), (&base.shards, 3), "{named}");
+        assert_eq!((manifest.inputs.len(), manifest.filters.unwrap().len()), (1, 2));
+    };
+    let (plain, stream) = (base.documents.concat(), base.stream());
+    for (code, width) in [(1, 1), (2, 1), (3, 2), (4, 4), (5, 8), (8, 2)] {
+        // Sentences without end-of-text tokens, and an empty document.
+        let index = megatron_index(code, width, &[6, 8, 7, 17], &[0, 2, 2, 3, 4]);
+        for named in ["", "a.b.bin", "a.b.idx"] {
+            check(&[("a.b.bin", &bytes(&plain, width)), ("a.b.idx", &index)], named);
+        }
+    }
+    let index = megatron_index(8, 2, &[15, 8, 18], &[0, 1, 2, 3]);
+    check(&[("a.bin", &bytes(&stream, 2)), ("a.idx", &index)], "");
+    check(
+        &[("a.bin", &bytes(&plain, 2)), ("a.idx", &megatron_index(8, 2, &[14, 7, 17], &[0]))],
+        "",
+    );
+    for (width, named) in [(2, ""), (4, "a.ds.index")] {
+        check(&[("a.ds", &bytes(&plain, width)), ("a.ds.index", &bytes(&[14, 21, 38], 8))], named);
+    }
+    let header = [bytes(&[20_240_801, 7, 41], 4), vec![0; 1012]].concat();
+    check(&[("a.bin", &[header, bytes(&stream, 4)].concat())], "");
+    check(&[("train.bin", &bytes(&stream, 2))], "");
+
+    let nano = [("train.bin", &bytes(&stream, 2)[..]), ("val.bin", &bytes(&plain[..9], 2))];
+    let manifest = base.prepare(&nano, "").unwrap();
+    assert_eq!(manifest.inputs[1].origin.as_ref().unwrap().split, NamedSplit::Validation);
+    assert_eq!((manifest.tokens, manifest.split.validation_tokens), (51, 10));
+}
+
+#[test]
+fn faults_of_an_index_are_named() {
+    let base = Base::new();
+    let (data, index) =
+        (bytes(&base.stream(), 2), megatron_index(8, 2, &[15, 8, 18], &[0, 1, 2, 3]));
+    let check = |data: &[u8], index: &[u8], words| {
+        base.assert_refused(&[("a.bin", data), ("a.idx", index)], words);
+    };
+    let patched = |at: usize, new: &[u8]| [&index[..at], new, &index[at + new.len()..]].concat();
+    let check_index = |index: &[u8], words| {
+        let error = base.prepare(&[("a.bin", &data), ("a.idx", index)], "").unwrap_err();
+        assert!(error.contains("a.idx") && error.contains(words), "{words}: {error}");
+    };
+    check_index(&patched(0, b"TNT"), "no MMIDIDX header");
+    check_index(&patched(9, &[2]), "version 2");
+    check_index(&patched(17, &[7]), "dtype code 7");
+    check_index(&patched(18, &[0xff; 8]), "bytes follow the header");
+    check_index(&index[..index.len() - 1], "bytes follow the header");
+    check_index(&patched(38, &[0xff; 4]), "sequence 1 has -1 tokens");
+    check_index(&patched(54, &[31]), "at byte 31");
+    check_index(&patched(86, &[0]), "boundary 2 is at sequence 0");
+    check_index(&patched(94, &[2]), "boundary 3 is at sequence 2");
+    check_index(&megatron_index(8, 2, &[15, 8, 19], &[0, 3]), "the .bin has 82 bytes");
+    check_index(&megatron_index(8, 2, &[15, 8], &[0, 2]), "the sequences have 46 bytes");
+    check(&bytes(&[5, 257], 2), &megatron_index(8, 2, &[2], &[0, 1]), "token 257 at 1");
+    check(&bytes(&[5, -1], 1), &megatron_index(2, 1, &[2], &[0, 1]), "token -1 at 1");
+    check(&bytes(&[1 << 32], 8), &megatron_index(5, 8, &[1], &[0, 1]), "token 4294967296 at 0");
+    base.assert_refused(&[("a.idx", &index)], "without its tokens");
+    for (ends, words) in [([15, 23, 40], "ends at token 40"), ([23, 15, 41], "document 1 ends")] {
+        base.assert_refused(&[("a.ds", &data), ("a.ds.index", &bytes(&ends, 8))], words);
+    }
+}
+
+#[test]
+fn a_headerless_file_that_is_not_tokens_is_refused_or_warned_of() {
+    let base = Base::new();
+    let long = bytes(&base.stream().repeat(1000), 2);
+    for (file, words) in [
+        (&b"Plain text.\n"[..], "it is text"),
+        (&long[..81], "odd number"),
+        (&long[..long.len() - 1], "not whole uint16"),
+        (&[0; 2000], "padding"),
+        (&bytes(&base.stream(), 4), "wider"),
+        (&0.1234f32.to_le_bytes(), "not in the vocabulary"),
+        (&[&long[..], &[1, 1]].concat(), "token 257 at 41000"),
+    ] {
+        base.assert_refused(&[("train.bin", file)], words);
+    }
+    // Within the vocabulary, but not what this tokenizer makes of any text.
+    let noise: Vec<_> = (0..2000).map(|i| i * i / 3 % 256 + 1).collect();
+    for (name, file, is_foreign) in [("noise", bytes(&noise, 2), true), ("good", long, false)] {
+        let (dir, input) = (base.dir.path(), format!("{name}.bin"));
+        fs::write(dir.join(&input), file).unwrap();
+        let prepare = ["data", "prepare", &input, "--out", name, "--block-tokens=4"];
+        run_in(dir, &prepare).refused(1, &["--tokenizer"]);
+        let ran = run_in(dir, &[&prepare[..], &["--tokenizer=text/tokenizer.json"]].concat()).ok();
+        assert_eq!(ran.stderr.contains("or not tokens at all"), is_foreign, "{}", ran.stderr);
+    }
+}
