@@ -92,7 +92,8 @@ impl RunConfig {
             }
             if may_set_steps && self.is_length_open() && self.data.mixture.is_empty() {
                 let batch_tokens = self.train.batch_sequences * (self.train.seq_len + 1);
-                let steps = (CHAT_EPOCHS * chats.tokens).div_ceil(batch_tokens as u64);
+                let held_out = chats.split.validation_tokens + chats.split.test_tokens;
+                let steps = (CHAT_EPOCHS * chats.tokens.saturating_sub(held_out)).div_ceil(batch_tokens as u64);
                 self.train.steps = self.optim.first_step().saturating_add(steps);
             }
         }

@@ -6,7 +6,7 @@ use std::thread;
 
 use rayon::prelude::*;
 
-use super::input::{Input, Item, ReadOptions};
+use super::input::{Input, Item, NamedSplit, ReadOptions};
 use super::manifest::{ShardEntry, shard_name, token_bytes};
 use super::scan::{ContentsHasher, ScannedInput};
 use super::shard_writer::ShardWriter;
@@ -29,36 +29,50 @@ pub(super) struct EncodeJob<'a> {
     pub progress: &'a (dyn Fn(u64) + Sync),
 }
 
-/// Writes the shards after those in `finished`. Returns the entries of all shards.
+/// The result of the encoding.
+pub(super) struct Encoded {
+    pub shards: Vec<ShardEntry>,
+    pub validation_tokens: u64,
+    pub test_tokens: u64,
+}
+
+/// Writes the shards after those in `finished`. The inputs are sorted by split.
 pub(super) fn encode(
     job: EncodeJob<'_>,
     staging: &Staging,
     finished: Vec<FinishedShard>,
-) -> Result<Vec<ShardEntry>, DataError> {
-    let (items, tokens) = finished.last().map_or((0, 0), |last| (last.items, last.tokens));
+) -> Result<Encoded, DataError> {
+    let (items, skip) = finished.last().map_or((0, 0), |last| (last.items, last.tokens));
     let shards: Vec<_> = finished.into_iter().map(|f| f.shard).collect();
-    let position = shards.iter().map(|shard| shard.tokens).sum::<u64>().saturating_sub(tokens);
-    let mut encoder = Encoder { job, staging, items, position, skip: tokens, writer: None, shards };
+    let tokens = [shards.iter().map(|shard| shard.tokens).sum::<u64>().saturating_sub(skip), 0, 0];
+    let split = NamedSplit::Train;
+    let mut encoder = Encoder { job, staging, items, tokens, skip, writer: None, shards, split };
     thread::scope(|scope| {
         let (send, receive) = sync_channel(WAITING_BATCHES);
         scope.spawn(move || {
             let mut batches = BatchSender { send, batch: ItemBatch::default(), skip: items };
-            let ended = read_kept_documents(job.inputs, job.found, job.read_options, &mut |item| {
-                batches.push(item)
-            });
+            let ended =
+                job.inputs.chunks(1).zip(job.found.chunks(1)).try_for_each(|(it, found)| {
+                    batches.begin_split(it[0].split)?;
+                    read_kept_documents(it, found, job.read_options, &mut |item| batches.push(item))
+                });
             batches.end(ended);
         });
         let mut done = 0;
         for batch in receive {
             let batch: ItemBatch = batch?;
+            if encoder.split != batch.split {
+                encoder.end_split()?;
+                encoder.split = batch.split;
+            }
             encoder.batch(&batch.items)?;
             done += batch.bytes;
             (job.progress)(done);
         }
-        // Completes the last block of chats.
-        encoder.item(&encoder.padding(u64::MAX))?;
+        encoder.end_split()?;
         encoder.close_shard()?;
-        Ok(encoder.shards)
+        let [_, validation_tokens, test_tokens] = encoder.tokens;
+        Ok(Encoded { shards: encoder.shards, validation_tokens, test_tokens })
     })
 }
 
@@ -93,6 +107,7 @@ struct ItemBatch {
     items: Vec<Item>,
     /// Bytes of text, including skipped items before it.
     bytes: u64,
+    split: NamedSplit,
 }
 
 /// Sends items in batches.
@@ -112,10 +127,19 @@ impl BatchSender {
             self.batch.items.push(item);
         }
         if self.batch.bytes >= BATCH_BYTES || self.batch.items.len() >= BATCH_ITEMS {
-            let batch = std::mem::take(&mut self.batch);
-            return self.send.send(Ok(batch)).map_err(|_| DataError::Stopped);
+            return self.flush(self.batch.split);
         }
         Ok(())
+    }
+
+    fn begin_split(&mut self, split: NamedSplit) -> Result<(), DataError> {
+        if split == self.batch.split { Ok(()) } else { self.flush(split) }
+    }
+
+    /// Sends the batch, and begins one of `split`.
+    fn flush(&mut self, split: NamedSplit) -> Result<(), DataError> {
+        let next = ItemBatch { split, ..ItemBatch::default() };
+        self.send.send(Ok(std::mem::replace(&mut self.batch, next))).map_err(|_| DataError::Stopped)
     }
 
     fn end(self, ended: Result<(), DataError>) {
@@ -130,23 +154,28 @@ struct Encoder<'a> {
     staging: &'a Staging,
     /// Number of items that are completely written.
     items: u64,
-    /// Number of their tokens.
-    position: u64,
+    /// Number of their tokens, by split.
+    tokens: [u64; 3],
     /// Number of tokens of the next item that are already in a finished shard.
     skip: u64,
     writer: Option<ShardWriter>,
     shards: Vec<ShardEntry>,
+    /// The split of the current items.
+    split: NamedSplit,
 }
 
 impl Encoder<'_> {
+    /// Completes the last block of chats, so that no block has tokens of two splits.
+    fn end_split(&mut self) -> Result<(), DataError> {
+        self.item(&self.padding(u64::MAX))
+    }
+
     fn batch(&mut self, items: &[Item]) -> Result<(), DataError> {
         let tokenizer = self.job.tokenizer;
         let encoded = items.par_iter().map(|item| match item {
-            Item::Text(text) => tokenizer.encode_piece(text),
-            Item::Tokens(tokens) => Ok(tokens.clone()),
             // The template ends a chat.
             Item::End if self.job.packed_block.is_some() => Ok(Vec::new()),
-            Item::End => Ok(vec![tokenizer.end_of_text()]),
+            item => item.encode(tokenizer),
         });
         let encoded: Result<Vec<_>, _> = encoded.collect();
         encoded?.into_iter().try_for_each(|mut tokens| {
@@ -157,7 +186,8 @@ impl Encoder<'_> {
 
     /// What fills the current block of chats if it has no room for `tokens` more.
     fn padding(&self, tokens: u64) -> Vec<u32> {
-        let room = self.job.packed_block.map_or(0, |block| (block - self.position % block) % block);
+        let written = self.tokens[self.split as usize];
+        let room = self.job.packed_block.map_or(0, |block| (block - written % block) % block);
         let count = if tokens > room { room as usize } else { 0 };
         vec![self.job.tokenizer.end_of_text() | MASKED; count]
     }
@@ -182,7 +212,8 @@ impl Encoder<'_> {
             at += take;
             if writer.tokens() == self.job.shard_tokens {
                 self.close_shard()?;
-                if let Some(shard) = self.shards.last() {
+                // A resumed preparation encodes the other splits again, to count their tokens.
+                if let Some(shard) = self.shards.last().filter(|_| self.split.is_train()) {
                     let (shard, tokens) = (shard.clone(), at as u64);
                     self.staging.record_shard(&FinishedShard {
                         shard,
@@ -193,7 +224,7 @@ impl Encoder<'_> {
             }
         }
         self.items += 1;
-        self.position += tokens.len() as u64;
+        self.tokens[self.split as usize] += tokens.len() as u64;
         Ok(())
     }
 

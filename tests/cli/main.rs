@@ -12,6 +12,7 @@ mod commands;
 mod config;
 mod dataset;
 mod difference;
+mod eval;
 mod federation;
 mod fine_tuning;
 mod full_disk;
@@ -47,5 +48,6 @@ mod surroundings;
 #[path = "../support/sweep.rs"]
 mod sweep;
 mod tensorboard;
+mod token_files;
 mod warnings;
 mod watch;

@@ -1,4 +1,4 @@
-//! The messages of a chat or instruction record, in the layouts of docs/DATA.md, section 9.
+//! The messages of a chat or instruction record, in the layouts of docs/DATA.md, section 10.
 
 use serde_json::Value;
 
