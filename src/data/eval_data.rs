@@ -1,16 +1,17 @@
 //! The tokens that `neuroshard eval` scores, as a stream of sequences.
 //!
 //! Consecutive sequences share one token, so each token is a target exactly once, and the last
-//! sequence may be shorter. The first token of a text is predicted from an end-of-text token.
+//! sequence may be shorter. The first token of a text is predicted from an end-of-text token. A
+//! chat, or a block of packed chats, starts a new sequence, and its tokens keep their loss mask.
 
 use std::ops::Range;
 use std::path::Path;
 
 use super::input::{
-    FoundInputs, Input, Item, ReadOptions, assign_splits, find_inputs, warn_of_foreign_tokens,
+    ChatEncoder, FoundInputs, Input, Item, ReadOptions, assign_splits, find_inputs, warn_of_foreign_tokens,
 };
 use super::left_out::{LeftOut, MaxBadRecords, list_names};
-use super::{Corpus, DataError, Dataset, NamedSplit, Tokenizer};
+use super::{ChatTemplate, Corpus, DataError, Dataset, MASKED, NamedSplit, Options, Tokenizer};
 
 /// Receives the inputs of a sequence and one more token. Returns whether to go on.
 pub type VisitSequence<'a> = &'a mut dyn FnMut(&[u32]) -> bool;
@@ -23,6 +24,8 @@ pub struct EvalData<'a> {
     /// What it lacks of the files or the dataset, besides unreadable records.
     pub left_out: Vec<String>,
     source: Source<'a>,
+    /// Set for files of chats.
+    chats: Option<ChatEncoder>,
 }
 
 #[derive(Debug)]
@@ -39,11 +42,12 @@ impl<'a> EvalData<'a> {
     pub fn from_dataset(dataset: &'a Dataset, split: Option<NamedSplit>) -> Self {
         let Some(corpus) = dataset.corpus() else {
             let description = "the held-out stories of the synthetic language".into();
-            return Self { description, left_out: Vec::new(), source: Source::Synthetic(dataset) };
+            let source = Source::Synthetic(dataset);
+            return Self { description, left_out: Vec::new(), source, chats: None };
         };
         let (manifest, mut left_out) = (corpus.manifest(), Vec::new());
         let whole = 0..manifest.tokens;
-        let ranges = split.map_or_else(|| vec![whole], |split| corpus.split().ranges(split));
+        let mut ranges = split.map_or_else(|| vec![whole], |split| corpus.split().ranges(split));
         for other in NamedSplit::ALL.into_iter().filter(|it| split.is_some_and(|own| own != *it)) {
             let tokens: u64 = corpus.split().ranges(other).iter().map(|it| it.end - it.start).sum();
             left_out.extend((tokens > 0).then(|| format!("the {other} split: {tokens} tokens")));
@@ -55,14 +59,20 @@ impl<'a> EvalData<'a> {
         // As in training, held-out blocks do not depend on the training text around them.
         let is_blocks =
             split == Some(NamedSplit::Validation) && manifest.split.validation_tokens == 0;
-        if is_blocks {
+        if manifest.is_masked() {
+            left_out.push(ONLY_ANSWERS.into());
+            let block = manifest.split.block_tokens;
+            let starts = ranges.into_iter().flat_map(|it| it.step_by(block as usize));
+            ranges = starts.map(|start| start..(start + block).min(manifest.tokens)).collect();
+        } else if is_blocks {
             let blocks = ranges.len();
             left_out.push(format!("the first token of each of {blocks} blocks: it has no context"));
         }
-        let ranges = ranges.into_iter().map(|it| it.start + u64::from(is_blocks)..it.end + 1);
+        let skip = u64::from(is_blocks || manifest.is_masked());
+        let ranges = ranges.into_iter().map(|it| it.start + skip..it.end + 1);
         let description =
             describe(corpus.dir(), split) + if is_blocks { " (held-out blocks)" } else { "" };
-        Self { description, left_out, source: Source::Prepared(corpus, ranges.collect()) }
+        Self { description, left_out, source: Source::Prepared(corpus, ranges.collect()), chats: None }
     }
 
     /// The files of one split in `path`, or all, as `data prepare` reads them, but with their
@@ -71,11 +81,12 @@ impl<'a> EvalData<'a> {
         path: &Path,
         split: Option<NamedSplit>,
         tokenizer: &'a Tokenizer,
+        template: Option<&ChatTemplate>,
         field: &'a str,
         max_bad_records: MaxBadRecords,
     ) -> Result<Self, DataError> {
         let tokens = Some((tokenizer.end_of_text(), tokenizer.vocab_size()));
-        let options = ReadOptions { field, column: field, tokens };
+        let options = ReadOptions { field, column: field, tokens, chats: None };
         let FoundInputs { mut inputs, passed_over } = find_inputs(&[path.to_owned()], &options)?;
         assign_splits(&mut inputs);
         let (inputs, others): (Vec<_>, Vec<_>) =
@@ -92,8 +103,13 @@ impl<'a> EvalData<'a> {
         if path.is_dir() && !inputs.is_empty() {
             description += &format!(" ({})", names(&inputs));
         }
+        // No chat is truncated.
+        let (field, column, seq_len) = (field.into(), field.into(), u64::MAX);
+        let whole = Options { field, column, seq_len, ..Options::default() };
+        let chats = ChatEncoder::for_inputs(&inputs, &whole, Some(tokenizer), template)?;
+        left_out.extend(chats.is_some().then(|| ONLY_ANSWERS.into()));
         let source = Source::Files(inputs, options, tokenizer, max_bad_records);
-        Ok(Self { description, left_out, source })
+        Ok(Self { description, left_out, source, chats })
     }
 
     /// The number of sequences, if it is known without reading them.
@@ -119,7 +135,7 @@ impl<'a> EvalData<'a> {
                 cutter.push(&dataset.heldout_sequence(i, seq_len)?).and_then(|()| cutter.finish())
             }),
             Source::Files(inputs, options, tokenizer, max_bad) => cutter
-                .read_files(inputs, *options, tokenizer, &mut bad)
+                .read_files(inputs, ReadOptions { chats: self.chats.as_ref(), ..*options }, tokenizer, &mut bad)
                 .and_then(|records| bad.check(*max_bad, records)),
         };
         match ended {
@@ -128,7 +144,7 @@ impl<'a> EvalData<'a> {
         }
     }
 
-    /// Bytes of text that `tokens` stand for. Special tokens have none.
+    /// Bytes of text that `tokens` stand for. Special and masked tokens have none.
     pub fn text_bytes(&self, tokens: &[u32]) -> Result<u64, DataError> {
         let tokenizer = match &self.source {
             Source::Prepared(corpus, _) => corpus.tokenizer(),
@@ -145,7 +161,7 @@ impl<'a> EvalData<'a> {
             true => text.chars().count() as u64,
             false => text.len() as u64,
         };
-        let of_text = tokens.iter().filter(|&&token| token != tokenizer.end_of_text());
+        let of_text = tokens.iter().filter(|&&it| it != tokenizer.end_of_text() && it & MASKED == 0);
         Ok(of_text.filter_map(|&token| tokenizer.token_text(token)).map(bytes).sum())
     }
 }
@@ -202,11 +218,14 @@ impl Cutter<'_> {
         bad: &mut LeftOut,
     ) -> Result<u64, DataError> {
         let (mut records, mut is_open) = (0, false);
-        self.push(&[tokenizer.end_of_text()])?;
+        if options.chats.is_none() {
+            self.push(&[tokenizer.end_of_text()])?;
+        }
         for input in inputs {
             input.read(options, &mut |item| {
                 records += u64::from(matches!(item, Ok(Item::End) | Err(_)));
                 match item {
+                    Ok(Item::End) if options.chats.is_some() => self.finish()?,
                     // An empty document.
                     Ok(Item::End) if !is_open => {}
                     Ok(item) => {
@@ -222,4 +241,5 @@ impl Cutter<'_> {
     }
 }
 
+const ONLY_ANSWERS: &str = "masked tokens: only the assistant's are scored";
 const CHUNK_TOKENS: usize = 1 << 16;

@@ -143,7 +143,8 @@ pub fn prepare(
     let (field, column) = (&options.field[..], &options.column[..]);
     let mut read_options = ReadOptions { field, column, tokens, chats: None };
     let found = find_splits(inputs, read_options, options)?;
-    let chats = ChatEncoder::for_inputs(&found.inputs, options, given.as_ref())?;
+    let template = given.as_ref().and_then(Tokenizer::template);
+    let chats = ChatEncoder::for_inputs(&found.inputs, options, given.as_ref(), template)?;
     read_options.chats = chats.as_ref();
     let Described { inputs, found, filters, entries, left_out } =
         describe(found, read_options, options, progress)?;

@@ -7,7 +7,7 @@ use neuroshard::data::{Corpus, Dataset, MASKED, Manifest};
 use serde_json::{Value, json};
 
 use crate::chat_data::{messages, prepare_chats, turns, write_records};
-use crate::process::{Ran, losses, state_hash};
+use crate::process::{Ran, losses, metrics, state_hash};
 use crate::starts::{run_in, train_args};
 
 /// Prepares `input` with the template, in place of an earlier `out`.
@@ -135,7 +135,7 @@ fn bad_and_long_chats_are_named() {
 
     prepare(dir, "chats.jsonl", &["text.txt"]).refused(1, &["text.txt", "data.mixture"]);
     let bare = ["data", "prepare", "chats.jsonl", "--out=bare", "--tokenizer=plain/tokenizer.json"];
-    run_in(dir, &bare).refused(1, &["no chat template", "chat_template.jinja"]);
+    run_in(dir, &bare).refused(1, &["no chat template", "--chat-template"]);
     run_in(dir, &bare[..4]).refused(1, &["has chats", "--tokenizer"]);
 }
 
@@ -174,4 +174,60 @@ fn the_mask_is_proven_trained_evaluated_and_audited() {
     bytes[64 + 3] ^= 0x80;
     fs::write(&shard, bytes).unwrap();
     run_in(dir, &["data", "verify", "chats"]).refused(1, &["corrupt"]);
+}
+
+#[test]
+fn splits_validation_sets_and_eval_keep_whole_chats_and_their_masks() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_chats(dir);
+    let text = fs::read_to_string(dir.join("chats.jsonl")).unwrap();
+    let lines: Vec<_> = text.lines().collect();
+    // Each of the splits ends within a block.
+    let splits = [("train", 0..51), ("validation", 51..52), ("test", 52..60)];
+    fs::create_dir(dir.join("raw")).unwrap();
+    for (name, range) in splits.clone() {
+        fs::write(dir.join(format!("raw/{name}.jsonl")), lines[range].join("\n")).unwrap();
+    }
+    prepare(dir, "raw", &["--seq-len=64"]).ok();
+    assert!(blocks(&dir.join("out")).iter().any(|it| it.trim_end_matches('_') == rendered(51)));
+    let sets = ["data.dir=chats", "data.validation=['out']", "train.seq_len=64", "train.steps=1"];
+    run_in(dir, &train_args(&["run"], &sets)).ok();
+    let eval = |args: &[&str]| -> Value {
+        let said = run_in(dir, &[&["eval", "run", "--json"], args].concat()).ok().stdout;
+        serde_json::from_str(&said).unwrap()
+    };
+    let tokenizer = Corpus::open(&dir.join("out")).unwrap().tokenizer().clone();
+    for (name, range) in splits.into_iter().skip(1) {
+        let answers: Vec<_> = range.map(|i| turns(i)[1].clone()).collect();
+        let tokens: usize = answers.iter().map(|it| tokenizer.encode(it).unwrap().len() + 1).sum();
+        for found in ["out", "raw"].map(|data| eval(&[data, "--split", name])) {
+            assert_eq!(found["tokens"], tokens, "{found}");
+            assert_eq!(found["text_bytes"], answers.concat().len(), "{found}");
+        }
+    }
+    // One chat has the same context in a block and on its own.
+    let record = metrics(&dir.join("run")).into_iter().rfind(|it| it["source"].is_string());
+    let record = record.unwrap();
+    for found in ["out", "raw"].map(|data| eval(&[data, "--split=validation"])) {
+        for key in ["loss", "bits_per_byte"] {
+            let (got, want) = (found[key].as_f64().unwrap(), record[key].as_f64().unwrap());
+            assert!((got - want).abs() < 1e-6, "{found} {record}");
+        }
+    }
+}
+
+#[test]
+fn a_model_pretrained_here_learns_to_answer_and_to_stop() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_chats(dir);
+    let ok = |line: &str| run_in(dir, &line.split(' ').collect::<Vec<_>>()).ok().stdout;
+    run_in(dir, &train_args(&["base"], &["data.dir=plain", "train.steps=2"])).ok();
+    write_records(&dir.join("yes.jsonl"), 60, |question, _| messages(question, "it is"));
+    ok("data prepare yes.jsonl --out=yes --tokenizer=plain/tokenizer.json --chat-template=chatml \
+        --seq-len=32");
+    ok("train chat --from=base --set=data.dir=yes --set=train.batch_sequences=1 \
+        --set=train.steps=40 --set=optim.lr=0.02");
+    assert_eq!(ok("generate chat --chat --greedy --prompt=say"), "it is\n");
 }

@@ -38,18 +38,21 @@ enum ChatError {
 }
 
 impl ChatEncoder {
-    /// The encoder for `inputs`, or `None` if they are not chats.
+    /// The encoder for `inputs`, or `None` if they are not chats. `template` is that of `tokenizer`.
     pub fn for_inputs(
         inputs: &[Input],
         options: &Options,
         tokenizer: Option<&Tokenizer>,
+        template: Option<&ChatTemplate>,
     ) -> Result<Option<Self>, DataError> {
         let (chats, others): (Vec<_>, Vec<_>) =
             inputs.par_iter().partition(|input| input.has_chats(options));
-        let fail = |input: &Input, reason| DataError::Input { path: input.path.clone(), reason };
+        let fail = |input: &Input, reason: &str| {
+            Err(DataError::Input { path: input.path.clone(), reason: reason.into() })
+        };
         let first = match (chats.first(), others.first()) {
             (_, Some(other)) if options.chat => {
-                return Err(fail(other, "--chat reads only JSON and Parquet".into()));
+                return fail(other, "--chat reads only JSON and Parquet");
             }
             (Some(first), Some(other)) => {
                 let reason = format!(
@@ -57,32 +60,24 @@ impl ChatEncoder {
                      with data.mixture",
                     other.path.display()
                 );
-                return Err(fail(first, reason));
+                return fail(first, &reason);
             }
             (Some(first), None) => first,
             (None, _) => return Ok(None),
         };
-        let Some((path, tokenizer)) = options.tokenizer.as_ref().zip(tokenizer) else {
-            let reason = "has chats, which need the chat template of a model; add --tokenizer \
-                          MODEL/tokenizer.json";
-            return Err(fail(first, reason.into()));
+        let Some(tokenizer) = tokenizer.cloned() else {
+            let reason = "has chats; add --tokenizer with the tokenizer.json of the model to fine-tune";
+            return fail(first, reason);
         };
-        let template = ChatTemplate::next_to(path)?.ok_or_else(|| {
-            let reason = format!(
-                "no chat template for the chats in {}; put a chat_template.jinja next to it, or \
-                 use the tokenizer of the model's instruction-tuned version",
-                first.path.display()
-            );
-            DataError::Tokenizer { path: path.clone(), reason }
-        })?;
+        let Some(template) = template.cloned() else {
+            let reason = "has chats, but the tokenizer has no chat template; prepare them with \
+                          --chat-template chatml, or with a Jinja file";
+            return fail(first, reason);
+        };
         let of_seq_len = (options.seq_len > 0).then(|| options.seq_len.saturating_add(1));
-        Ok(Some(Self {
-            tokenizer: tokenizer.clone(),
-            template,
-            block_tokens: options.block_tokens.or(of_seq_len),
-            longest: AtomicU64::new(0),
-            truncated: AtomicU64::new(0),
-        }))
+        let block_tokens = options.block_tokens.or(of_seq_len);
+        let (longest, truncated) = Default::default();
+        Ok(Some(Self { tokenizer, template, block_tokens, longest, truncated }))
     }
 
     /// The tokens of a block. Unless the options give it, it fits the chats read so far.

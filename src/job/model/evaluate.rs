@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Model, ModelError, check_tokenizer_of};
 use crate::data;
-use crate::data::{Batch, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit, TextCodec};
+use crate::data::{Batch, Corpus, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit, TextCodec};
 use crate::metrics::SourceEvalRecord;
 use crate::model::{ActivationMode, Activations, MicroBatch, NeuroLlm};
 use crate::ops::elementwise;
@@ -21,7 +21,7 @@ pub struct EvalOptions {
     pub split: Option<EvalSplit>,
     /// The most sequences, from the first; in a mixture, of each dataset. Default: all.
     pub sequences: Option<u64>,
-    /// Tokens per sequence. Default: as in training.
+    /// Tokens per sequence. Default: as in training; for `data` with chats, as they are packed.
     pub seq_len: Option<usize>,
     /// The JSON field or table column of the text. Default: `text`.
     pub field: Option<String>,
@@ -107,13 +107,18 @@ impl Model {
                 return Err(ModelError::OnlyStories(self.path().to_owned()));
             };
             let field = options.field.as_deref().unwrap_or(data::DEFAULT_FIELD);
+            let (template, max_bad) = (self.chat_template()?, options.max_bad_records);
             let files =
-                EvalData::from_files(path, split, tokenizer, field, options.max_bad_records);
+                EvalData::from_files(path, split, tokenizer, template.as_ref(), field, max_bad);
             return scorer.score(&files?);
         }
         let dataset = self.open_eval_dataset(options, split)?;
         if !dataset.sources().is_empty() {
             return scorer.score_mixture(&dataset, split);
+        }
+        let chats = dataset.corpus().map(Corpus::manifest).filter(|it| it.is_masked());
+        if let (Some(chats), Some(_), None) = (chats, &options.data, options.seq_len) {
+            scorer.seq_len = chats.split.block_tokens as usize - 1;
         }
         let report = scorer.score(&EvalData::from_dataset(&dataset, split))?;
         let entropy_floor = dataset.heldout_floor(report.evaluation.sequences, seq_len)?;
@@ -188,9 +193,9 @@ impl Scorer<'_, '_> {
             batch.push(sequence);
             sum = self.losses(&batch)?.into_iter().fold(sum, |sum, loss| sum + f64::from(loss));
             text_bytes += data.text_bytes(&sequence[1..])?;
-            evaluation.tokens += batch.targets.len() as u64;
+            evaluation.tokens += batch.unmasked_targets();
             evaluation.sequences += 1;
-            evaluation.loss = sum / evaluation.tokens as f64;
+            evaluation.loss = sum / evaluation.tokens.max(1) as f64;
             (self.observer)(&evaluation, count.min(limit));
             Ok(true)
         };
