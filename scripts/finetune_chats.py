@@ -1,18 +1,11 @@
 """The chats of scripts/finetune-smollm.sh, and its checks. Works in the current directory."""
 
 import json
-import os
 import pathlib
 import random
 import re
-import subprocess
 import sys
-import tempfile
 
-TEMPLATE = (
-    "{% for m in messages %}{{ '<|im_start|>' + m.role + '\\n' + m.content + '<|im_end|>\\n' }}{% endfor %}"
-    "{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}"
-)
 FORMAT = re.compile(r"Result: \[([^\]\n]+)\] Over\.")
 WORDS = """apple river stone cloud tiger piano garden window candle forest bridge pencil rabbit engine castle mirror
 button ladder basket island rocket violin desert carpet hammer monkey planet bottle flower doctor""".split()
@@ -41,77 +34,67 @@ def examples():
     return [(question, str(result)) for question, result in pairs]
 
 
-UNSEEN, SEEN = examples()[:8], examples()[8:]
+UNSEEN, SEEN = examples()[:24], examples()[24:]
+ASKED = UNSEEN[:12]
 
 
 def chat(question, result):
     return [{"role": "user", "content": question}, {"role": "assistant", "content": f"Result: [{result}] Over."}]
 
 
-def run(*command):
-    return subprocess.run(list(map(str, command)), check=True, stdout=subprocess.PIPE, text=True).stdout
+def load(path):
+    return json.loads(pathlib.Path(path).read_text())
 
 
-def write(model):
-    """Writes chats.jsonl, and the model with a chat template as hf/."""
-    os.mkdir("hf")
-    for file in pathlib.Path(model).iterdir():
-        if file.is_file() and file.name != "chat_template.jinja":
-            try:
-                os.link(file.resolve(), f"hf/{file.name}")
-            except OSError:
-                pathlib.Path("hf", file.name).write_bytes(file.read_bytes())
-    pathlib.Path("hf/chat_template.jinja").write_text(TEMPLATE)
-    pathlib.Path("chats.jsonl").write_text("".join(json.dumps({"messages": chat(*it)}) + "\n" for it in SEEN))
+def write():
+    """Writes the chats into raw/, and the questions to ask."""
+    pathlib.Path("raw").mkdir()
+    for split, pairs in ("train", SEEN), ("validation", UNSEEN):
+        lines = (json.dumps({"messages": chat(*pair)}) + "\n" for pair in pairs)
+        pathlib.Path(f"raw/{split}.jsonl").write_text("".join(lines))
+    pathlib.Path("questions").write_text("".join(f"{question}\n" for question, _ in ASKED))
 
 
-def loss():
-    print(f"{json.load(sys.stdin)['loss']:.4f}")
+def losses(of_chats, of_text):
+    print(f"  masked loss {load(of_chats)['loss']:.4f}, text loss {load(of_text)['loss']:.4f}")
 
 
-def ask(program, model):
-    formatted = right = 0
-    for question, result in UNSEEN:
-        prompt = f"<|im_start|>user\n{question}<|im_end|>\n<|im_start|>assistant\n"
-        said = json.loads(run(program, "generate", model, "--prompt", prompt, "--greedy", "--tokens", 12, "--json"))
-        found = FORMAT.match(said["continuation"])
-        formatted, right = formatted + bool(found), right + bool(found and found[1] == result)
-    print(f"  format: {formatted} of {len(UNSEEN)}, right: {right}; {question} {said['continuation']!r}")
+def judge(path):
+    """Fails if more than one of the replies in `path` is not exactly in the format."""
+    replies = [json.loads(line)["continuation"] for line in pathlib.Path(path).read_text().splitlines()]
+    found = [FORMAT.match(reply) for reply in replies]
+    ended = sum(bool(FORMAT.fullmatch(reply)) for reply in replies)
+    right = sum(bool(match) and match[1] == result for match, (_, result) in zip(found, ASKED, strict=True))
+    print(f"  of {len(ASKED)} replies, {sum(map(bool, found))} have the format, {ended} end there, {right} are right")
+    print(f"  {ASKED[0][0]} -> {replies[0]!r}")
+    sys.exit(ended < len(ASKED) - 1)
 
 
-def compare(program, model, folder, seq_len):
-    """Transformers tokenizes and masks the chats of some held-out sequences itself, and computes their loss."""
+def compare(path, folder):
+    """Transformers renders, masks and packs the unseen chats itself, and computes the loss of this batch."""
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    tokenizer, count = AutoTokenizer.from_pretrained(folder), 4
-    by_tokens = {}
-    for messages in (chat(*it) for it in SEEN):
+    ours, tokenizer = load(path), AutoTokenizer.from_pretrained(folder)
+    block, inputs, labels = ours["seq_len"] + 1, [], []
+    for messages in (chat(*pair) for pair in UNSEEN):
         tokens, prompt = (
             tokenizer.apply_chat_template(part, add_generation_prompt=len(part) == 1, return_dict=True)["input_ids"]
             for part in (messages, messages[:1])
         )
+        if not inputs or len(inputs[-1]) + len(tokens) > block:
+            inputs.append([])
+            labels.append([])
+        inputs[-1] += tokens
         # The newline after the end of the turn is not the assistant's.
-        by_tokens[tuple(tokens)] = [-100] * len(prompt) + tokens[len(prompt) : -1] + [-100]
-    inputs, labels = [], []
-    for index in range(count):
-        with tempfile.TemporaryDirectory() as temp:
-            proof = f"{temp}/proof"
-            said = run(program, "data", "prove", "chats", "--heldout", "--sequence", index, "--seq-len", seq_len, "--out", proof)
-            words = run(program, "data", "check", proof, "--root", said.split()[-1], "--tokens").splitlines()[-1].split()
-        tokens, row = [int(word.strip("()")) for word in words], []
-        while found := [it for key, it in by_tokens.items() if key == tuple(tokens[len(row) : len(row) + len(key)])]:
-            row += found[0]
-        row += [-100] * (len(tokens) - len(row))
-        assert row == [-100 if word[0] == "(" else int(word) for word in words], f"another mask: {words}"
-        inputs.append(tokens)
-        labels.append(row)
-    ours = json.loads(run(program, "eval", model, "--data", "chats", "--sequences", count, "--json"))
+        labels[-1] += [-100] * len(prompt) + tokens[len(prompt) : -1] + [-100]
+    inputs = torch.tensor([row + [0] * (block - len(row)) for row in inputs])
+    labels = torch.tensor([row + [-100] * (block - len(row)) for row in labels])
     reference = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32).eval()
     with torch.no_grad():
-        theirs = reference(input_ids=torch.tensor(inputs), labels=torch.tensor(labels)).loss.item()
-    print(f"  masked loss of {ours['tokens']} targets: {ours['loss']:.6f}, in transformers {theirs:.6f}")
-    sys.exit(0 if abs(ours["loss"] - theirs) < 2e-5 else "FAIL: the losses differ")
+        loss, targets = reference(input_ids=inputs, labels=labels).loss.item(), int((labels >= 0).sum())
+    print(f"  masked loss {ours['loss']:.6f} on {ours['tokens']} targets; in transformers {loss:.6f} on {targets}")
+    sys.exit(not (abs(ours["loss"] - loss) < 2e-5 and ours["tokens"] == targets))
 
 
-{"write": write, "loss": loss, "ask": ask, "compare": compare}[sys.argv[1]](*sys.argv[2:])
+{"write": write, "losses": losses, "judge": judge, "compare": compare}[sys.argv[1]](*sys.argv[2:])

@@ -173,13 +173,16 @@ impl Dataset {
     }
 
     /// Bytes of text that a model predicts in the first `count` held-out sequences, excluding
-    /// end-of-document and masked tokens. 0 for a mixture, whose sources are evaluated separately.
+    /// special and masked tokens. 0 for a mixture, whose sources are evaluated separately.
     pub fn heldout_bytes(&self, count: u64, seq_len: usize) -> Result<u64, DataError> {
         let count = if self.sources().is_empty() { count } else { 0 };
         let (mut bytes, end) = (0, self.end_of_text());
+        let tokenizer = self.corpus().map(Corpus::tokenizer);
+        let is_special =
+            |token| tokenizer.and_then(|it| it.special_token(&it.token_text(token)?)).is_some();
         for index in 0..count {
             let tokens = self.heldout_sequence(index, seq_len)?;
-            for part in tokens[1..].split(|&token| token == end || token & MASKED != 0) {
+            for part in tokens[1..].split(|&it| it == end || it & MASKED != 0 || is_special(it)) {
                 let text = self.decode(part)?;
                 // A truncated character counts as at least one byte.
                 let cut = text.matches(char::REPLACEMENT_CHARACTER).count();
