@@ -8,7 +8,8 @@ use serde_json::json;
 use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
-use crate::job::{Completion, GenerateOptions, MAX_TOKENS, Sampling};
+use crate::data::{ChatMessage, ChatTemplate};
+use crate::job::{Completion, GenerateOptions, MAX_TOKENS, Model, ModelError, Sampling};
 
 /// Arguments of `generate`.
 #[derive(Debug, clap::Args)]
@@ -29,6 +30,16 @@ pub struct Args {
     /// Continue every line of this file, as one batch. Each output is labeled, as in `[line 2]`.
     #[arg(long, value_name = "FILE", conflicts_with = "prompt")]
     prompts: Option<PathBuf>,
+    /// Send each prompt as a user's message, in the model's chat template, and print the reply.
+    #[arg(long)]
+    chat: bool,
+    /// The system message of the chat.
+    #[arg(long, value_name = "TEXT", requires = "chat")]
+    system: Option<String>,
+    /// Spell out special tokens in prompts, such as <|endoftext|>, instead of parsing them. Use it
+    /// for untrusted text. Chat messages are always read this way.
+    #[arg(long)]
+    split_special_tokens: bool,
     /// Generate N completions per prompt, as one batch, with consecutive seeds from --seed. Each
     /// output is labeled, as in `[seed 2]`.
     #[arg(long, value_name = "N", default_value_t = 1)]
@@ -70,6 +81,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut model = args.model.open()?;
     // A missing tokenizer is not the fault of a prompt.
     model.codec()?;
+    let template = args.chat.then(|| model.chat_template()).transpose()?;
+    let template = template.map(|found| found.ok_or(NO_TEMPLATE)).transpose()?;
     let (mut requests, mut outputs) = (Vec::new(), Vec::new());
     for (line, prompt) in (1..).zip(&prompts) {
         // An empty prompt is valid: generation then starts a new document.
@@ -77,10 +90,13 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             Err(error) if !tokens.is_empty() => Err(error),
             _ => Ok(tokens),
         };
-        let tokens = model.encode(prompt).and_then(check).map_err(|error| match &args.prompts {
-            Some(file) => format!("{}, line {line}: {error}", file.display()),
-            None => format!("--prompt: {error}"),
-        })?;
+        let tokens =
+            args.encode(&model, template.as_ref(), prompt).and_then(check).map_err(|error| {
+                match &args.prompts {
+                    Some(file) => format!("{}, line {line}: {error}", file.display()),
+                    None => format!("--prompt: {error}"),
+                }
+            })?;
         for seed in (0..args.samples as u64).map(|sample| args.seed.wrapping_add(sample)) {
             requests.push(args.options(seed).request(tokens.clone()));
             let completion = Completion::default();
@@ -92,7 +108,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     // Only the text goes to stdout.
     print_to_stderr(profile);
     let streams = args.prompts.is_none() && args.samples == 1 && !args.json;
-    if streams {
+    if streams && !args.chat {
         out.print(&args.prompt)?;
     }
     let mut printed = 0;
@@ -142,6 +158,26 @@ impl Args {
         Ok(())
     }
 
+    fn encode(
+        &self,
+        model: &Model,
+        template: Option<&ChatTemplate>,
+        prompt: &str,
+    ) -> Result<Vec<u32>, ModelError> {
+        let Some(template) = template else {
+            return if self.split_special_tokens {
+                model.encode_plain(prompt)
+            } else {
+                model.encode(prompt)
+            };
+        };
+        let message =
+            |role: &str, text: &str| ChatMessage { role: role.into(), content: text.into() };
+        let system = self.system.iter().map(|text| message("system", text));
+        let messages: Vec<_> = system.chain([message("user", prompt)]).collect();
+        Ok(template.prompt(model.codec()?, &messages, None)?)
+    }
+
     fn options(&self, seed: u64) -> GenerateOptions {
         let temperature = if self.greedy { 0.0 } else { self.temperature };
         let sampling = Sampling { temperature, top_k: self.top_k, top_p: self.top_p };
@@ -168,6 +204,7 @@ impl Args {
             return json!({ "prompt": prompt, "seed": seed, "continuation": text, "tokens": tokens })
                 .to_string();
         }
+        let prompt = if self.chat { "" } else { prompt };
         match (&self.prompts, self.samples) {
             (None, _) => format!("[seed {seed}] {prompt}{text}"),
             (_, 1) => format!("[line {line}] {prompt}{text}"),
@@ -187,5 +224,7 @@ fn parse_prompt(text: &str) -> Result<String, &'static str> {
     Ok(text.to_owned())
 }
 
+const NO_TEMPLATE: &str = "--chat: the model has no chat template; fine-tune it on chats from `data \
+                           prepare --chat-template chatml`, or omit --chat";
 /// Any more must be a typo.
 const MAX_SAMPLES: usize = 1 << 16;

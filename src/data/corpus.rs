@@ -9,7 +9,7 @@ use super::proof::Subset;
 use super::shard::Shard;
 use super::split::Split;
 use super::tokenizer::Tokenizer;
-use super::{DataError, proof};
+use super::{DataError, TOKENIZER_CONFIG, end_token, proof};
 
 /// A prepared directory. Opening it checks headers and lengths. The tokens of a shard are checked
 /// when they are first read.
@@ -18,6 +18,8 @@ pub struct Corpus {
     dir: PathBuf,
     manifest: Manifest,
     tokenizer: Tokenizer,
+    /// Its `tokenizer_config.json`, if that has a chat template.
+    chat_settings: Option<serde_json::Value>,
     split: Split,
     shards: Vec<Shard>,
     /// The first token of each shard, and the end of the last shard.
@@ -56,7 +58,20 @@ impl Corpus {
             shards.push(shard);
         }
         let split = manifest.split()?;
-        Ok(Self { dir: dir.to_path_buf(), manifest, tokenizer, split, shards, starts })
+        let settings = end_token::read_settings(&path)?.into_iter();
+        let chat_settings = settings
+            .filter(|(name, _)| *name == TOKENIZER_CONFIG)
+            .filter_map(|(_, json)| serde_json::from_slice::<serde_json::Value>(&json).ok())
+            .find(|settings| settings.get("chat_template").is_some());
+        Ok(Self {
+            dir: dir.to_path_buf(),
+            manifest,
+            tokenizer,
+            chat_settings,
+            split,
+            shards,
+            starts,
+        })
     }
 
     /// The directory.
@@ -72,6 +87,11 @@ impl Corpus {
     /// The directory's tokenizer.
     pub fn tokenizer(&self) -> &Tokenizer {
         &self.tokenizer
+    }
+
+    /// The directory's `tokenizer_config.json`, if it has a chat template.
+    pub fn chat_settings(&self) -> Option<&serde_json::Value> {
+        self.chat_settings.as_ref()
     }
 
     /// The directory's shards, in the order of the tokens.

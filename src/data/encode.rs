@@ -39,7 +39,7 @@ pub(super) fn encode(
     thread::scope(|scope| {
         let (send, receive) = sync_channel(WAITING_BATCHES);
         scope.spawn(move || {
-            let mut batches = BatchSender { send, batch: ItemBatch::default(), skip: items };
+            let mut batches = BatchSender::new(send, items, job.tokenizer.bos());
             let ended = read_kept_documents(job.inputs, job.found, job.read_options, &mut |item| {
                 batches.push(item)
             });
@@ -96,15 +96,27 @@ struct BatchSender {
     batch: ItemBatch,
     /// Number of items at the beginning that are in finished shards.
     skip: u64,
+    /// The tokens that begin a document of text.
+    bos: Vec<u32>,
+    is_in_document: bool,
 }
 
 impl BatchSender {
+    fn new(send: SyncSender<Result<ItemBatch, DataError>>, skip: u64, bos: &[u32]) -> Self {
+        Self { send, batch: ItemBatch::default(), skip, bos: bos.into(), is_in_document: false }
+    }
+
     fn push(&mut self, item: Item) -> Result<(), DataError> {
         self.batch.bytes += item.bytes();
-        if self.skip > 0 {
-            self.skip -= 1;
-        } else {
-            self.batch.items.push(item);
+        let begins_text = matches!(item, Item::Text(_)) && !self.is_in_document;
+        let bos = (begins_text && !self.bos.is_empty()).then(|| Item::Tokens(self.bos.clone()));
+        self.is_in_document = item != Item::End;
+        for item in bos.into_iter().chain([item]) {
+            if self.skip > 0 {
+                self.skip -= 1;
+            } else {
+                self.batch.items.push(item);
+            }
         }
         if self.batch.bytes >= BATCH_BYTES || self.batch.items.len() >= BATCH_ITEMS {
             let batch = std::mem::take(&mut self.batch);

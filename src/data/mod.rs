@@ -33,6 +33,7 @@ mod synthetic;
 mod text;
 mod text_codec;
 mod tokenizer;
+mod tokenizer_training;
 
 pub use assignment::{Assignment, BatchShard, Sample};
 pub use chat::{CHAT_TEMPLATE, ChatMessage, ChatTemplate, run_template_worker};

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::{fs, thread};
 
-use super::DataError;
 use super::attribution::{Attribution, Attributions};
 use super::encode::{EncodeJob, encode, read_kept_documents};
 use super::end_token::TOKENIZER_CONFIG;
@@ -21,6 +20,7 @@ use super::scan::{ScannedInput, scan_inputs};
 use super::split::{Split, SplitRule};
 use super::staging::{JournalHeader, PreviousWork, Staging};
 use super::tokenizer::{MAX_VOCAB, MIN_VOCAB, Tokenizer};
+use super::{ChatTemplate, DataError};
 use crate::crypto::{Domain, Hash, Hasher, SigningKey};
 use crate::files;
 
@@ -33,6 +33,10 @@ pub struct Options {
     pub tokenizer: Option<PathBuf>,
     /// The text of its end-of-document token. Default: from the files next to it, or found by name.
     pub end_token: Option<String>,
+    /// A chat template for that tokenizer: `chatml`, or a Jinja file. Default none.
+    pub chat_template: Option<PathBuf>,
+    /// Whether special tokens in the text are spelled out instead of parsed. Default false.
+    pub split_special_tokens: bool,
     /// The field of JSON that holds the text, such as `text`, which is the default, or `meta.body`.
     pub field: String,
     /// The column of Parquet and CSV that holds the text. Default `text`.
@@ -65,6 +69,8 @@ impl Default for Options {
             vocab_size: 8192,
             tokenizer: None,
             end_token: None,
+            chat_template: None,
+            split_special_tokens: false,
             field: DEFAULT_FIELD.into(),
             column: DEFAULT_FIELD.into(),
             max_bad_records: MaxBadRecords::Few,
@@ -158,6 +164,7 @@ pub fn prepare(
         staging.begin_journal(&JournalHeader { preparation, tokenizer: tokenizer.hash() })?;
         (tokenizer, Vec::new())
     };
+    let tokenizer = tokenizer.split_special_tokens(options.split_special_tokens);
     let job = EncodeJob {
         inputs: &inputs,
         found: &found,
@@ -180,7 +187,11 @@ fn given_tokenizer(options: &Options) -> Result<Option<Tokenizer>, DataError> {
         Some(end) => Tokenizer::load_with_end(path, end),
         None => Tokenizer::load(path),
     };
-    options.tokenizer.as_deref().map(load).transpose()
+    let attach = |path| match &options.chat_template {
+        Some(choice) => ChatTemplate::attach(choice, path, load(path)?),
+        None => load(path),
+    };
+    options.tokenizer.as_deref().map(attach).transpose()
 }
 
 fn save_tokenizer(tokenizer: &Tokenizer, path: &Path) -> Result<(), files::Error> {
@@ -305,6 +316,7 @@ fn preparation(
         options.block_tokens.unwrap_or(0),
         options.heldout_one_in,
         options.seed,
+        u64::from(options.split_special_tokens),
     ];
     for number in numbers {
         hasher.update(&number.to_le_bytes());

@@ -1,4 +1,4 @@
-//! Finds the special tokens that are written in a text, and those that begin every text.
+//! Special tokens: finds them in a text, finds those that begin every text, and adds new ones.
 
 use std::ops::Range;
 
@@ -70,4 +70,26 @@ pub(super) fn leading_tokens(processor: &Value) -> Vec<u32> {
             .collect(),
         _ => list(&processor["cls"]).filter_map(id).collect(),
     }
+}
+
+/// Edits a `tokenizer.json` so that the special tokens `new` take the place of its rarest tokens,
+/// those of the last merges. The vocabulary keeps its size, so every model has rows for them, and
+/// all other tokens keep their IDs. `None` if there are too few merges.
+pub(super) fn replace_rarest(json: &mut Value, new: &[&String]) -> Option<()> {
+    let pair = |merge: &Value| match merge.as_str() {
+        Some(text) => text.split_once(' ').map(|(a, b)| [a.to_owned(), b.to_owned()]),
+        None => serde_json::from_value::<[String; 2]>(merge.clone()).ok(),
+    };
+    for &text in new {
+        let model = &mut json["model"];
+        let merges = model["merges"].as_array_mut()?;
+        let old = pair(merges.last()?)?.concat();
+        merges.retain(|merge| pair(merge).is_some_and(|p| !p.contains(&old) && p.concat() != old));
+        let id = model["vocab"].as_object_mut()?.remove(&old)?;
+        model["vocab"][text] = id.clone();
+        let mut token = serde_json::to_value(AddedToken::from(text, true)).ok()?;
+        token["id"] = id;
+        json["added_tokens"].as_array_mut()?.push(token);
+    }
+    Some(())
 }

@@ -8,18 +8,15 @@ use std::path::Path;
 
 use rayon::prelude::*;
 use serde_json::Value;
-use tokenizers::models::bpe::{BPE, BpeTrainer};
-use tokenizers::pre_tokenizers::byte_level::ByteLevel;
 use tokenizers::{
-    AddedToken, DecoderWrapper, ModelWrapper, NormalizedString, Normalizer, NormalizerWrapper,
-    OffsetReferential, OffsetType, PaddingParams, PostProcessorWrapper, PreTokenizedString,
-    PreTokenizer, PreTokenizerWrapper, TokenizerImpl, Trainer,
+    ModelWrapper, NormalizedString, Normalizer, NormalizerWrapper, PaddingParams,
+    PostProcessorWrapper,
 };
 
 use super::shard::read_bounded;
-use super::special_tokens::{SpecialTokens, TokenSpan, leading_tokens};
+use super::special_tokens::{SpecialTokens, TokenSpan, leading_tokens, replace_rarest};
 use super::text::Pieces;
-use super::{DataError, end_token};
+use super::{ChatTemplate, DataError, end_token};
 use crate::crypto::{Domain, Hash};
 
 /// The token between documents.
@@ -35,6 +32,9 @@ pub struct Tokenizer {
     end_of_text: u32,
     bos: Vec<u32>,
     special: SpecialTokens,
+    split_special_tokens: bool,
+    /// The template to save with it, and the `tokenizer_config.json` that does so.
+    chat: Option<(ChatTemplate, Value)>,
 }
 
 impl Tokenizer {
@@ -57,7 +57,7 @@ impl Tokenizer {
         Self::build(path, json, |inner| end_token::find(inner, &settings))
     }
 
-    fn build(
+    pub(super) fn build(
         path: &Path,
         json: Vec<u8>,
         find_end: impl FnOnce(&tokenizers::Tokenizer) -> Result<u32, Unusable>,
@@ -84,7 +84,17 @@ impl Tokenizer {
         }
         let (hash, vocab_size) = (Hash::digest(Domain::Tokenizer, &json), largest as usize + 1);
         let special = SpecialTokens::new(&inner).map_err(|e| fail(Unusable::Parse(e.into())))?;
-        let tokenizer = Self { inner, json, hash, vocab_size, end_of_text, bos, special };
+        let tokenizer = Self {
+            inner,
+            json,
+            hash,
+            vocab_size,
+            end_of_text,
+            bos,
+            special,
+            split_special_tokens: false,
+            chat: None,
+        };
         let expected = tokenizer.normalized(PROBE).map_err(|e| fail(Unusable::Parse(e)))?;
         match tokenizer.encode(PROBE).and_then(|tokens| tokenizer.decode(&tokens)) {
             Ok(back) if back == expected => Ok(tokenizer),
@@ -103,42 +113,6 @@ impl Tokenizer {
         Ok(text.get().to_owned())
     }
 
-    /// Trains a byte-level BPE with at most `vocab_size` tokens on `pieces` of text. There are
-    /// fewer tokens if too few pairs of tokens occur twice. Token 0 is [`END_OF_TEXT`], 1 to 256
-    /// are the bytes. The same pieces give the same file, for any number of threads. `path` is for
-    /// errors. Of the parts of very long words, one of `long_parts_one_in` is used. Calls
-    /// `on_merging` when all pieces are read, and the merging of pairs begins.
-    pub(super) fn train(
-        path: &Path,
-        vocab_size: usize,
-        pieces: impl Iterator<Item = String> + Send,
-        long_parts_one_in: u64,
-        on_merging: impl FnOnce(),
-    ) -> Result<Self, DataError> {
-        let fail = |e: tokenizers::Error| DataError::Tokenizer {
-            path: path.to_path_buf(),
-            reason: e.to_string(),
-        };
-        let byte_level = ByteLevel::new(false, false, true);
-        let mut trainer = BpeTrainer::builder()
-            .show_progress(false)
-            .vocab_size(vocab_size)
-            .min_frequency(2)
-            .initial_alphabet(ByteLevel::alphabet().into_iter().collect())
-            .special_tokens(vec![AddedToken::from(END_OF_TEXT, true)])
-            .build();
-        let split = |piece: &str| split_words(byte_level, piece, long_parts_one_in);
-        trainer.feed(pieces, split).map_err(fail)?;
-        on_merging();
-        let mut model = BPE::default();
-        let special_tokens = trainer.train(&mut model).map_err(fail)?;
-        let mut inner = ByteLevelBpe::new(model);
-        inner.with_pre_tokenizer(Some(byte_level)).with_decoder(Some(byte_level));
-        inner.add_special_tokens(&special_tokens);
-        let json = inner.to_string(true).map_err(fail)?;
-        Self::build(path, json.into_bytes(), |inner| end_token::find(inner, &[]))
-    }
-
     /// The bytes of the tokenizer's file.
     pub fn json(&self) -> &[u8] {
         &self.json
@@ -154,6 +128,52 @@ impl Tokenizer {
     pub fn is_equivalent(&self, other: &Self) -> bool {
         let used = |tokenizer: &Self| tokenizer.inner.to_string(false).ok();
         self.hash == other.hash || used(self).is_some_and(|own| Some(own) == used(other))
+    }
+
+    /// Whether a model with the tokenizer `base` can be trained with this one: it is equivalent,
+    /// or the result of [`Self::with_special_tokens`].
+    pub fn extends(&self, base: &Self) -> bool {
+        let added = self.inner.get_added_tokens_decoder().into_values();
+        let mut texts: Vec<_> = added.filter(|t| t.special).map(|t| t.content).collect();
+        texts.sort();
+        let extended = || base.clone().with_special_tokens(Path::new(""), &texts);
+        self.is_equivalent(base) || extended().is_ok_and(|other| self.is_equivalent(&other))
+    }
+
+    /// Adds those of the sorted `texts` that it lacks as special tokens, in place of its rarest
+    /// tokens. `path` is for errors.
+    pub fn with_special_tokens(self, path: &Path, texts: &[String]) -> Result<Self, DataError> {
+        let new: Vec<_> = texts.iter().filter(|text| self.token_id(text).is_none()).collect();
+        if new.is_empty() {
+            return Ok(self);
+        }
+        let mut json = serde_json::from_slice(&self.json).unwrap_or_default();
+        if new.len() > MAX_NEW_TOKENS || replace_rarest(&mut json, &new).is_none() {
+            let reason = format!(
+                "no room for {} special tokens, such as {}: each replaces a merged token, and at \
+                 most {MAX_NEW_TOKENS} can; use a template with fewer, or a larger vocabulary",
+                new.len(),
+                new[0]
+            );
+            return Err(DataError::Tokenizer { path: path.into(), reason });
+        }
+        Self::build(path, format!("{json:#}").into_bytes(), |_| Ok(self.end_of_text))
+    }
+
+    /// Makes `template` part of [`Self::settings_json`], so that it is saved with a dataset.
+    pub(super) fn with_template(self, template: ChatTemplate) -> Result<Self, DataError> {
+        let settings = template.settings(&self)?;
+        Ok(Self { chat: Some((template, settings)), ..self })
+    }
+
+    /// The template that a preparation has given it.
+    pub fn template(&self) -> Option<&ChatTemplate> {
+        self.chat.as_ref().map(|(template, _)| template)
+    }
+
+    /// Sets whether the special tokens in documents are spelled out, as untrusted text requires.
+    pub(super) fn split_special_tokens(self, split_special_tokens: bool) -> Self {
+        Self { split_special_tokens, ..self }
     }
 
     /// One more than the largest token.
@@ -176,17 +196,19 @@ impl Tokenizer {
     }
 
     /// The `tokenizer_config.json` that [`Self::load`] needs next to the tokenizer to find the same
-    /// end-of-document token. `None` if its name suffices.
+    /// end-of-document token, with the chat template. `None` if there is nothing to say.
     pub fn settings_json(&self) -> Option<Vec<u8>> {
-        end_token::settings_json(&self.inner, self.end_of_text)
+        let chat = self.chat.as_ref().map(|(_, settings)| format!("{settings:#}\n").into_bytes());
+        chat.or_else(|| end_token::settings_json(&self.inner, self.end_of_text))
     }
 
-    /// One more than the largest token in prepared text. [`Self::vocab_size`] may be larger:
-    /// special tokens such as `[PAD]` never encode text.
+    /// One more than the largest token in ordinary text. [`Self::vocab_size`] may be larger, with
+    /// special tokens such as `[PAD]`.
     pub fn text_vocab_size(&self) -> usize {
         let added = self.inner.get_added_tokens_decoder().into_iter();
         let of_text = added.filter(|(_, token)| !token.special).map(|(id, _)| id);
-        let largest = self.inner.get_vocab(false).into_values().chain(of_text).max();
+        let largest =
+            self.inner.get_vocab(false).into_values().chain(of_text).chain(self.bos.clone()).max();
         largest.map_or(0, |largest| largest.max(self.end_of_text)) as usize + 1
     }
 
@@ -194,6 +216,11 @@ impl Tokenizer {
     pub fn special_token(&self, text: &str) -> Option<u32> {
         let added = self.inner.get_added_tokens_decoder();
         self.inner.token_to_id(text).filter(|id| added.get(id).is_some_and(|token| token.special))
+    }
+
+    /// The token with this text, as the file has it.
+    pub fn token_id(&self, text: &str) -> Option<u32> {
+        self.inner.token_to_id(text)
     }
 
     /// The text of a token as the file has it.
@@ -209,12 +236,18 @@ impl Tokenizer {
             all.push(piece);
         }
         let encoded: Result<Vec<_>, _> =
-            all.par_iter().map(|piece| self.encode_piece(piece)).collect();
+            all.par_iter().map(|piece| self.encode_plain(piece)).collect();
         Ok(encoded?.concat())
     }
 
-    /// The tokens of a piece, on this thread.
+    /// The tokens of a piece of a document, on this thread.
     pub(super) fn encode_piece(&self, piece: &str) -> Result<Vec<u32>, DataError> {
+        let special =
+            if self.split_special_tokens { vec![] } else { self.special.find(piece, &[]) };
+        encode_between(piece, &special, |plain| self.encode_plain(plain))
+    }
+
+    fn encode_plain(&self, piece: &str) -> Result<Vec<u32>, DataError> {
         let encoded = self.inner.encode_fast(piece, false);
         Ok(encoded.map_err(failed)?.get_ids().to_vec())
     }
@@ -230,13 +263,7 @@ impl Tokenizer {
         text: &str,
         special: &[TokenSpan],
     ) -> Result<Vec<u32>, DataError> {
-        let (mut tokens, mut from) = (Vec::new(), 0);
-        for (token, span) in special {
-            tokens.extend(self.encode(&text[from..span.start])?.into_iter().chain([*token]));
-            from = span.end;
-        }
-        tokens.extend(self.encode(&text[from..])?);
-        Ok(tokens)
+        encode_between(text, special, |plain| self.encode(plain))
     }
 
     /// Like [`Self::encode_around`], with the bytes of each token, on this thread.
@@ -272,59 +299,24 @@ impl Tokenizer {
     }
 }
 
+/// The `special` tokens of a text, and between them the tokens that `encode` returns.
+fn encode_between(
+    text: &str,
+    special: &[TokenSpan],
+    encode: impl Fn(&str) -> Result<Vec<u32>, DataError>,
+) -> Result<Vec<u32>, DataError> {
+    let (mut tokens, mut from) = (Vec::new(), 0);
+    for (token, span) in special {
+        tokens.extend(encode(&text[from..span.start])?.into_iter().chain([*token]));
+        from = span.end;
+    }
+    tokens.extend(encode(&text[from..])?);
+    Ok(tokens)
+}
+
 fn failed(error: tokenizers::Error) -> DataError {
     DataError::Tokenizer { path: "tokenizer.json".into(), reason: error.to_string() }
 }
-
-/// The words of a piece, for the training of a tokenizer. Longer ones are cut, and of their parts
-/// one of `long_parts_one_in` is used.
-///
-/// The trainer's time is quadratic in word length, so text without whitespace would take hours. It
-/// also needs over 100 bytes of memory per byte of distinct words, which those parts are. Encoding
-/// does not split words: it takes linear time, and yields the same tokens as `tokenizer.json` does
-/// in other programs.
-fn split_words(
-    byte_level: ByteLevel,
-    piece: &str,
-    long_parts_one_in: u64,
-) -> tokenizers::Result<Vec<String>> {
-    let mut words = PreTokenizedString::from(piece);
-    byte_level.pre_tokenize(&mut words)?;
-    // The contents decide, so the choice is the same for any number of threads.
-    let is_used = |part: &str| {
-        let hash = Hash::digest(Domain::Document, part.as_bytes());
-        let number = hash.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
-        long_parts_one_in < 2 || number.is_multiple_of(long_parts_one_in)
-    };
-    let mut cut = Vec::new();
-    for (word, ..) in words.get_splits(OffsetReferential::Original, OffsetType::Byte) {
-        if word.len() <= MAX_TRAINED_WORD_BYTES {
-            cut.push(word.to_owned());
-            continue;
-        }
-        let mut rest = word;
-        while !rest.is_empty() {
-            // Here a character represents one byte of the text, and itself takes one or two bytes.
-            let mut end = rest.len().min(MAX_TRAINED_WORD_BYTES);
-            end -= usize::from(!rest.is_char_boundary(end));
-            let (part, later) = rest.split_at(end);
-            if is_used(part) {
-                cut.push(part.to_owned());
-            }
-            rest = later;
-        }
-    }
-    Ok(cut)
-}
-
-/// The result of [`Tokenizer::train`]. Its pre-tokenizer splits words like GPT-2.
-type ByteLevelBpe = TokenizerImpl<
-    BPE,
-    NormalizerWrapper,
-    PreTokenizerWrapper,
-    PostProcessorWrapper,
-    DecoderWrapper,
->;
 
 /// White space of all kinds, several scripts, combining and four-byte characters.
 const PROBE: &str =
@@ -333,11 +325,9 @@ const PROBE: &str =
 pub(super) const MIN_VOCAB: usize = 257;
 /// The most tokens a vocabulary may have.
 pub(super) const MAX_VOCAB: usize = 1 << 24;
+const MAX_NEW_TOKENS: usize = 64;
 const MAX_BOS_TOKENS: usize = 8;
 const MAX_FILE_BYTES: u64 = 256 << 20;
-/// The longest word passed to the BPE trainer. Ordinary words are much shorter, even in scripts
-/// without whitespace, where a word is a run of letters between punctuation marks.
-const MAX_TRAINED_WORD_BYTES: usize = 2048;
 
 /// Why a `tokenizer.json` cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -437,21 +427,6 @@ mod tests {
             }
             assert!(from_json(&json[..at]).is_err(), "{at}");
         }
-    }
-
-    #[test]
-    fn parts_of_long_words_can_be_sampled() {
-        let byte_level = ByteLevel::new(false, false, true);
-        let long: String =
-            (0..400_000u64).map(|i| char::from(b'a' + (i * i * i / 1009 % 26) as u8)).collect();
-        let text = format!("{long} some words");
-        let split = |one_in| split_words(byte_level, &text, one_in).unwrap();
-        let all = split(1);
-        assert_eq!(all.concat().len(), text.len() + 2, "a space is \u{120} here");
-        assert!(all.iter().all(|word| word.len() <= MAX_TRAINED_WORD_BYTES));
-        let some = split(4);
-        assert!((all.len() / 8..all.len() / 2).contains(&some.len()), "{}", some.len());
-        assert!(some.ends_with(&["\u{120}some".into(), "\u{120}words".into()]));
     }
 
     #[test]

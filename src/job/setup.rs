@@ -5,7 +5,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use super::{Error, TOKENIZER_FILE};
 use crate::checkpoint::Attachment;
 use crate::config::RunConfig;
-use crate::data::{Dataset, TOKENIZER_CONFIG};
+use crate::data::{Corpus, Dataset, TOKENIZER_CONFIG};
+use crate::export::GENERATION_CONFIG;
 use crate::ops::Kernels;
 use crate::parallel;
 use crate::parallel::{HostState, MemoryBudget, Mesh, Placement, PlacementInput, TrainingJob};
@@ -18,20 +19,39 @@ pub fn plan_for(config: &RunConfig, dataset: &Dataset) -> Result<Plan, Error> {
 
 /// Checks that the model has an embedding row for every token of the dataset.
 pub fn check_vocab(vocab: usize, dataset: &Dataset) -> Result<(), Error> {
-    if vocab >= dataset.text_vocab_size() {
+    // Special tokens without a row do no harm unless the text has them.
+    let mut corpora = dataset.sources().iter().filter_map(|it| it.dataset.corpus());
+    let has_rows = |corpus: &Corpus| corpus.check_tokens(vocab).is_ok();
+    if vocab >= dataset.vocab_size()
+        || vocab >= dataset.text_vocab_size()
+            && dataset.corpus().is_none_or(has_rows)
+            && corpora.all(has_rows)
+    {
         return Ok(());
     }
     let data = dataset.corpus().map(|corpus| corpus.dir().to_owned());
     Err(Error::VocabTooSmall { vocab, needed: dataset.vocab_size(), data })
 }
 
-/// The tokenizer files that make a checkpoint self-contained for inference.
+/// The files that make a checkpoint self-contained for inference: the tokenizer and, after training
+/// on chats, their template and stop tokens.
 pub fn attachments(dataset: &Dataset) -> Vec<Attachment> {
     let Some(corpus) = dataset.corpus() else { return Vec::new() };
     let tokenizer = corpus.tokenizer();
-    let settings = tokenizer.settings_json().map(|bytes| (TOKENIZER_CONFIG, bytes));
-    let files = [(TOKENIZER_FILE, tokenizer.json().to_vec())].into_iter().chain(settings);
-    files.map(|(name, bytes)| Attachment { name: name.into(), bytes }).collect()
+    let mut files = vec![(TOKENIZER_FILE, tokenizer.json().to_vec())];
+    let mut corpora = dataset.sources().iter().filter_map(|it| it.dataset.corpus()).chain([corpus]);
+    if let Some(chat) = corpora.find_map(|corpus| corpus.chat_settings()) {
+        let end_of_turn = chat["eot_token"].as_str().and_then(|text| tokenizer.token_id(text));
+        let mut stop_tokens =
+            Vec::from_iter(end_of_turn.into_iter().chain([tokenizer.end_of_text()]));
+        stop_tokens.dedup();
+        let generation = serde_json::json!({ "eos_token_id": stop_tokens });
+        files.push((TOKENIZER_CONFIG, format!("{chat:#}\n").into_bytes()));
+        files.push((GENERATION_CONFIG, format!("{generation:#}\n").into_bytes()));
+    } else {
+        files.extend(tokenizer.settings_json().map(|bytes| (TOKENIZER_CONFIG, bytes)));
+    }
+    files.into_iter().map(|(name, bytes)| Attachment { name: name.into(), bytes }).collect()
 }
 
 /// Assigns layers to pipeline stages according to the memory of all ranks. Collective.

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use super::request::ApiEndpoint;
 use super::{ApiError, ServedModel};
-use crate::data::ChatMessage;
+use crate::data::{ChatMessage, TextCodec};
 use crate::model::Sampling;
 
 /// The fields that have not been read yet.
@@ -65,9 +65,12 @@ impl Fields {
 
     /// A string, a list of strings, a list of tokens, or a list of token lists.
     pub fn prompts(&mut self, model: &ServedModel) -> Result<Vec<Vec<u32>>, ApiError> {
+        let is_plain = self.take("split_special_tokens", "expected a boolean")? == Some(true);
+        let encode =
+            if is_plain { TextCodec::encode_plain_prompt } else { TextCodec::encode_prompt };
         let encode = |text: &String| {
             check_length("prompt", text.len(), model)?;
-            model.codec.encode_prompt(text).map_err(|error| ApiError::wrong_field("prompt", error))
+            encode(&model.codec, text).map_err(|error| ApiError::wrong_field("prompt", error))
         };
         Ok(match self.take("prompt", "expected a string, or a list of strings or tokens")? {
             None => vec![Vec::new()],

@@ -62,7 +62,7 @@ mod weight_gatherer;
 mod weight_ranges;
 
 pub use agree::{all_reduce_or, check_equal};
-pub use attachments::inherit as inherit_attachments;
+pub use attachments::{inherit as inherit_attachments, merge as merge_attachments};
 pub use config::{Config, Numerics, Profile, Run};
 pub use error::Error;
 pub use evaluate::{EvalOutcome, Evaluation, evaluate, evaluate_model, evaluate_sources};

@@ -39,6 +39,14 @@ pub struct Args {
     /// files next to it, or else a token with a conventional name.
     #[arg(long, value_name = "TEXT", requires = "tokenizer")]
     end_token: Option<String>,
+    /// Give --tokenizer a chat template: `chatml`, or a Jinja file. Each <|name|> in it becomes a
+    /// special token, in place of a rare token. Models trained on the dataset keep both.
+    #[arg(long, value_name = "chatml|FILE", requires = "tokenizer")]
+    chat_template: Option<PathBuf>,
+    /// Spell out special tokens in the text, such as <|endoftext|>, instead of parsing them. Use it
+    /// for untrusted text. Chat messages are always read this way.
+    #[arg(long)]
+    split_special_tokens: bool,
     /// The JSON field that contains the text. Use dots for a nested field: meta.body.
     #[arg(long, value_name = "NAME", default_value_t = Options::default().field)]
     field: String,
@@ -91,6 +99,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         vocab_size: args.vocab_size,
         tokenizer: args.tokenizer.clone(),
         end_token: args.end_token.clone(),
+        chat_template: args.chat_template.clone(),
+        split_special_tokens: args.split_special_tokens,
         field: args.field.clone(),
         column: args.column.clone(),
         max_bad_records: args.max_bad_records.unwrap_or_default(),

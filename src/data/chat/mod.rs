@@ -4,7 +4,9 @@
 //! * `jinja` sets up the template engine; `sandbox` runs it in a process with resource limits.
 //! * `marks` tells the template's special tokens from those written in messages.
 //! * `mask` finds the assistant's part of a conversation.
+//! * `attach` gives a template to a model that has none.
 
+mod attach;
 mod jinja;
 mod marks;
 mod mask;
@@ -46,33 +48,29 @@ pub struct ChatTemplate {
 impl ChatTemplate {
     /// The template in the directory of a `tokenizer.json`, if it has one.
     pub fn next_to(tokenizer_json: &Path) -> Result<Option<Self>, DataError> {
-        Self::from_files(tokenizer_json.parent().unwrap_or(Path::new("")), |name| {
-            let path = tokenizer_json.with_file_name(name);
-            path.is_file().then(|| read_bounded(&path, MAX_FILE_BYTES)).transpose()
-        })
+        Self::from_files(tokenizer_json, Self::reader(tokenizer_json))
     }
 
-    /// The template in the Hugging Face files that `read` returns by name. `dir` is for errors.
+    fn reader(tokenizer_json: &Path) -> impl Fn(&str) -> Result<Option<Vec<u8>>, DataError> {
+        |name| {
+            let path = tokenizer_json.with_file_name(name);
+            path.is_file().then(|| read_bounded(&path, MAX_FILE_BYTES)).transpose()
+        }
+    }
+
+    /// The template in the Hugging Face files that `read` returns by name. Errors locate them next
+    /// to `sibling`.
     pub fn from_files<E: From<DataError>>(
-        dir: &Path,
+        sibling: &Path,
         read: impl Fn(&str) -> Result<Option<Vec<u8>>, E>,
     ) -> Result<Option<Self>, E> {
-        let invalid = |name: &str, why: String| DataError::Template {
-            path: dir.join(name),
-            line: None,
-            reason: format!("{why}; restore the file"),
-        };
-        let read_json = |name: &str| -> Result<Value, E> {
-            let parsed = read(name)?.map(|bytes| serde_json::from_slice(&bytes)).transpose();
-            Ok(parsed.map_err(|e| invalid(name, format!("not JSON: {e}")))?.unwrap_or_default())
-        };
-        let config = read_json(TOKENIZER_CONFIG)?;
+        let config = read_json(sibling, TOKENIZER_CONFIG, &read)?;
         let named = |name: &str| {
             let all = config["chat_template"].as_array()?;
             all.iter().find(|entry| entry["name"] == name)?["template"].as_str()
         };
         let own_file = read(CHAT_TEMPLATE)?.map(String::from_utf8).transpose();
-        let own_file = own_file.map_err(|e| invalid(CHAT_TEMPLATE, e.to_string()))?;
+        let own_file = own_file.map_err(|e| invalid(sibling, CHAT_TEMPLATE, e))?;
         let in_config = config["chat_template"].as_str().or_else(|| named("default"));
         let (file, source, tool_use) = match (&own_file, in_config) {
             (Some(source), _) => (CHAT_TEMPLATE, &source[..], None),
@@ -80,13 +78,17 @@ impl ChatTemplate {
             (None, None) if config["chat_template"].is_null() => return Ok(None),
             (None, None) => {
                 let why = "chat_template is neither text nor a list with one named \"default\"";
-                return Err(invalid(TOKENIZER_CONFIG, why.into()).into());
+                return Err(invalid(sibling, TOKENIZER_CONFIG, why).into());
             }
         };
-        let mut variables = token_variables(&read_json("special_tokens_map.json")?);
-        variables.extend(token_variables(&config));
+        let (path, variables) = (sibling.with_file_name(file), read_variables(sibling, &read)?);
         let (default, tool_use) = (Sandbox::new(source), tool_use.map(Sandbox::new));
-        Ok(Some(Self { path: dir.join(file), default, tool_use, variables }))
+        Ok(Some(Self { path, default, tool_use, variables }))
+    }
+
+    /// The text of the special token with a name such as `bos_token`.
+    pub fn token(&self, name: &str) -> Option<&str> {
+        self.variables.get(name).map(String::as_str)
     }
 
     /// The Jinja source.
@@ -161,13 +163,35 @@ fn escape(tokenizer: &Tokenizer, messages: &[ChatMessage]) -> Vec<ChatMessage> {
     messages.iter().map(escaped).collect()
 }
 
-/// The special tokens that a config file names, such as `bos_token`.
-fn token_variables(config: &Value) -> BTreeMap<String, String> {
-    let fields = config.as_object().into_iter().flatten();
-    let tokens = fields.filter(|(name, _)| name.ends_with("_token")).filter_map(|(name, value)| {
-        Some((name.clone(), value.as_str().or(value["content"].as_str())?.to_owned()))
-    });
-    tokens.collect()
+/// The special tokens that the config files name, such as `bos_token`.
+fn read_variables<E: From<DataError>>(
+    sibling: &Path,
+    read: &impl Fn(&str) -> Result<Option<Vec<u8>>, E>,
+) -> Result<BTreeMap<String, String>, E> {
+    let mut variables = BTreeMap::new();
+    for file in ["special_tokens_map.json", TOKENIZER_CONFIG] {
+        for (name, value) in read_json(sibling, file, read)?.as_object().into_iter().flatten() {
+            let text = value.as_str().or(value["content"].as_str());
+            let text = text.filter(|_| name.ends_with("_token"));
+            variables.extend(text.map(|text| (name.clone(), text.to_owned())));
+        }
+    }
+    Ok(variables)
+}
+
+/// Null if there is no such file.
+fn read_json<E: From<DataError>>(
+    sibling: &Path,
+    name: &str,
+    read: &impl Fn(&str) -> Result<Option<Vec<u8>>, E>,
+) -> Result<Value, E> {
+    let parsed = read(name)?.map(|bytes| serde_json::from_slice(&bytes)).transpose();
+    Ok(parsed.map_err(|error| invalid(sibling, name, error))?.unwrap_or_default())
+}
+
+fn invalid(sibling: &Path, name: &str, why: impl std::fmt::Display) -> DataError {
+    let reason = format!("{why}; restore the file");
+    DataError::Template { path: sibling.with_file_name(name), line: None, reason }
 }
 
 /// The file with the chat template. It takes precedence over `tokenizer_config.json`.

@@ -124,8 +124,7 @@ impl AgreedModel {
         let staging = export::stage(out).map_err(FederationError::Export)?;
         let checkpoints = RunDir::new(staging.dir()).checkpoints();
         let mut files = attachments(&self.job.dataset);
-        files.retain(|file| self.kept.iter().all(|kept| kept.name != file.name));
-        files.extend_from_slice(&self.kept);
+        crate::train::merge_attachments(&mut files, self.kept.clone());
         self.trainer.write_checkpoint(&checkpoints, &config, &files)?;
         let written = staging.write("config.toml", config.as_bytes());
         let published = written.and_then(|()| staging.publish());

@@ -108,7 +108,7 @@ impl InitialModel {
             }
             (Some(corpus), Some(path)) => (corpus, path),
         };
-        if corpus.tokenizer().is_equivalent(&crate::data::Tokenizer::load(&path)?) {
+        if corpus.tokenizer().extends(&crate::data::Tokenizer::load(&path)?) {
             return Ok(());
         }
         Err(FederationError::OtherTokenizer(corpus.dir().to_owned(), path).into())

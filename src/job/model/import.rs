@@ -146,7 +146,7 @@ impl Import<'_> {
             Tokenizer::from_json(&path, bytes).map_err(ImportError::InvalidTokenizer)?;
         let description = check_rows(&path, &tokenizer, vocab)?;
         match corpus {
-            Some(corpus) if !corpus.tokenizer().is_equivalent(&tokenizer) => {
+            Some(corpus) if !corpus.tokenizer().extends(&tokenizer) => {
                 Err(ImportError::OtherTokenizer(corpus.dir().to_owned(), path))
             }
             _ => Ok((Some(tokenizer.json().to_vec()), description)),

@@ -143,12 +143,21 @@ impl Model {
         Ok(imported.unwrap_or(0).max(self.config.train.seq_len))
     }
 
-    /// Tokenizes `text`.
+    /// Tokenizes `text` as transformers does: with a BOS token if the tokenizer adds one, and with
+    /// the special tokens that are written in it.
     ///
     /// # Errors
     /// If the model was imported without its tokenizer, or the tokenizer rejects the text.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, ModelError> {
-        Ok(self.codec()?.encode(text)?)
+        Ok(self.codec()?.encode_prompt(text)?)
+    }
+
+    /// Like [`Model::encode`], for untrusted text: special tokens in it are spelled out.
+    ///
+    /// # Errors
+    /// As [`Model::encode`].
+    pub fn encode_plain(&self, text: &str) -> Result<Vec<u32>, ModelError> {
+        Ok(self.codec()?.encode_plain_prompt(text)?)
     }
 
     /// The logits `(T, V)` that follow each of the `T` tokens, row-major.

@@ -159,7 +159,7 @@ pub fn check_tokenizer_of(
     };
     let ours = Tokenizer::from_json(&checkpoint.join(TOKENIZER_FILE), json)?;
     match dataset.corpus() {
-        Some(corpus) if corpus.tokenizer().is_equivalent(&ours) => Ok(()),
+        Some(corpus) if corpus.tokenizer().extends(&ours) => Ok(()),
         _ => Err(ModelError::OtherTokenizer(dir.to_owned())),
     }
 }
