@@ -35,6 +35,7 @@ mod synthetic;
 mod text;
 mod text_codec;
 mod tokenizer;
+mod tokenizer_training;
 mod validation;
 
 pub use assignment::{Assignment, BatchShard, Sample};
