@@ -85,15 +85,17 @@ impl RunConfig {
                 self.train.seq_len = packed;
             } else if self.train.seq_len < packed {
                 tracing::warn!(
-                    "the chats are packed for train.seq_len = {packed}, so some answers will be cut \
-                     off from their questions; use that length, or prepare them with --seq-len {}",
+                    "the chats are packed for train.seq_len = {packed}, so some answers will be \
+                     cut off from their questions; use that length, or prepare them with \
+                     --seq-len {}",
                     self.train.seq_len
                 );
             }
             if may_set_steps && self.is_length_open() && self.data.mixture.is_empty() {
                 let batch_tokens = self.train.batch_sequences * (self.train.seq_len + 1);
                 let held_out = chats.split.validation_tokens + chats.split.test_tokens;
-                let steps = (CHAT_EPOCHS * chats.tokens.saturating_sub(held_out)).div_ceil(batch_tokens as u64);
+                let steps = (CHAT_EPOCHS * chats.tokens.saturating_sub(held_out))
+                    .div_ceil(batch_tokens as u64);
                 self.train.steps = self.optim.first_step().saturating_add(steps);
             }
         }

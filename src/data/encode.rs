@@ -6,7 +6,7 @@ use std::thread;
 
 use rayon::prelude::*;
 
-use super::input::{Input, Item, NamedSplit, ReadOptions};
+use super::input::{ChatEncoder, Input, Item, NamedSplit, ReadOptions};
 use super::manifest::{ShardEntry, shard_name, token_bytes};
 use super::scan::{ContentsHasher, ScannedInput};
 use super::shard_writer::ShardWriter;
@@ -23,8 +23,6 @@ pub(super) struct EncodeJob<'a> {
     pub tokenizer: &'a Tokenizer,
     /// The most tokens in a shard.
     pub shard_tokens: u64,
-    /// For chats: the tokens of a block. A chat that does not fit starts the next one.
-    pub packed_block: Option<u64>,
     /// Receives the number of text bytes processed.
     pub progress: &'a (dyn Fn(u64) + Sync),
 }
@@ -186,7 +184,7 @@ impl Encoder<'_> {
         let tokenizer = self.job.tokenizer;
         let encoded = items.par_iter().map(|item| match item {
             // The template ends a chat.
-            Item::End if self.job.packed_block.is_some() => Ok(Vec::new()),
+            Item::End if self.job.read_options.chats.is_some() => Ok(Vec::new()),
             item => item.encode(tokenizer),
         });
         let encoded: Result<Vec<_>, _> = encoded.collect();
@@ -199,7 +197,8 @@ impl Encoder<'_> {
     /// What fills the current block of chats if it has no room for `tokens` more.
     fn padding(&self, tokens: u64) -> Vec<u32> {
         let written = self.tokens[self.split as usize];
-        let room = self.job.packed_block.map_or(0, |block| (block - written % block) % block);
+        let block = self.job.read_options.chats.map(ChatEncoder::block_tokens);
+        let room = block.map_or(0, |block| (block - written % block) % block);
         let count = if tokens > room { room as usize } else { 0 };
         vec![self.job.tokenizer.end_of_text() | MASKED; count]
     }
@@ -213,7 +212,7 @@ impl Encoder<'_> {
                     let path = self.staging.dir().join(shard_name(self.shards.len()));
                     let width = token_bytes(
                         self.job.tokenizer.vocab_size(),
-                        self.job.packed_block.is_some(),
+                        self.job.read_options.chats.is_some(),
                     );
                     none.insert(ShardWriter::create(&path, width)?)
                 }

@@ -8,7 +8,8 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::input::{
-    ChatEncoder, FoundInputs, Input, Item, ReadOptions, assign_splits, find_inputs, warn_of_foreign_tokens,
+    ChatEncoder, FoundInputs, Input, Item, ReadOptions, assign_splits, find_inputs,
+    warn_of_foreign_tokens,
 };
 use super::left_out::{LeftOut, MaxBadRecords, list_names};
 use super::{ChatTemplate, Corpus, DataError, Dataset, MASKED, NamedSplit, Options, Tokenizer};
@@ -72,7 +73,12 @@ impl<'a> EvalData<'a> {
         let ranges = ranges.into_iter().map(|it| it.start + skip..it.end + 1);
         let description =
             describe(corpus.dir(), split) + if is_blocks { " (held-out blocks)" } else { "" };
-        Self { description, left_out, source: Source::Prepared(corpus, ranges.collect()), chats: None }
+        Self {
+            description,
+            left_out,
+            source: Source::Prepared(corpus, ranges.collect()),
+            chats: None,
+        }
     }
 
     /// The files of one split in `path`, or all, as `data prepare` reads them, but with their
@@ -135,7 +141,12 @@ impl<'a> EvalData<'a> {
                 cutter.push(&dataset.heldout_sequence(i, seq_len)?).and_then(|()| cutter.finish())
             }),
             Source::Files(inputs, options, tokenizer, max_bad) => cutter
-                .read_files(inputs, ReadOptions { chats: self.chats.as_ref(), ..*options }, tokenizer, &mut bad)
+                .read_files(
+                    inputs,
+                    ReadOptions { chats: self.chats.as_ref(), ..*options },
+                    tokenizer,
+                    &mut bad,
+                )
                 .and_then(|records| bad.check(*max_bad, records)),
         };
         match ended {
@@ -157,11 +168,12 @@ impl<'a> EvalData<'a> {
         // Byte-level BPE spells each byte as one character up to U+0143. Unlike decoding, this is
         // exact when a sequence ends within a character. Added tokens are spelled as they are.
         let bytes = |text: String| match text.chars().all(|c| c <= '\u{143}') {
-            _ if text.starts_with(['<', '[']) && tokenizer.special_token(&text).is_some() => 0,
             true => text.chars().count() as u64,
             false => text.len() as u64,
         };
-        let of_text = tokens.iter().filter(|&&it| it != tokenizer.end_of_text() && it & MASKED == 0);
+        let is_special =
+            |it| it == tokenizer.end_of_text() || tokenizer.special_tokens().contains(it);
+        let of_text = tokens.iter().filter(|&&it| it & MASKED == 0 && !is_special(it));
         Ok(of_text.filter_map(|&token| tokenizer.token_text(token)).map(bytes).sum())
     }
 }

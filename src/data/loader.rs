@@ -178,8 +178,7 @@ impl Dataset {
         let count = if self.sources().is_empty() { count } else { 0 };
         let (mut bytes, end) = (0, self.end_of_text());
         let tokenizer = self.corpus().map(Corpus::tokenizer);
-        let is_special =
-            |token| tokenizer.and_then(|it| it.special_token(&it.token_text(token)?)).is_some();
+        let is_special = |token| tokenizer.is_some_and(|it| it.special_tokens().contains(token));
         for index in 0..count {
             let tokens = self.heldout_sequence(index, seq_len)?;
             for part in tokens[1..].split(|&it| it == end || it & MASKED != 0 || is_special(it)) {

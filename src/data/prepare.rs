@@ -13,8 +13,8 @@ use super::attribution::{Attribution, Attributions};
 use super::encode::{EncodeJob, Encoded, encode, read_kept_documents};
 use super::end_token::TOKENIZER_CONFIG;
 use super::input::{
-    ChatEncoder, DEFAULT_FIELD, FoundInputs, Input, Item, NamedSplit, ReadOptions, assign_splits, find_inputs,
-    warn_of_foreign_tokens,
+    ChatEncoder, DEFAULT_FIELD, FoundInputs, Input, Item, NamedSplit, ReadOptions, assign_splits,
+    find_inputs, warn_of_foreign_tokens,
 };
 use super::left_out::{LeftOut, MaxBadRecords};
 use super::manifest::{Manifest, token_bytes};
@@ -69,6 +69,13 @@ pub struct Options {
     pub seed: u64,
     /// Whether files named as validation or test data are inputs like any other. Default false.
     pub ignore_splits: bool,
+}
+
+impl Options {
+    fn read_options(&self, tokenizer: Option<&Tokenizer>) -> ReadOptions<'_> {
+        let tokens = tokenizer.map(|it| (it.end_of_text(), it.vocab_size()));
+        ReadOptions { field: &self.field, column: &self.column, tokens, chats: None }
+    }
 }
 
 impl Default for Options {
@@ -140,23 +147,19 @@ pub fn prepare(
     options: &Options,
     progress: ProgressFn<'_>,
 ) -> Result<Manifest, DataError> {
-    check_options(options)?;
-    check_output(out)?;
+    check_options(options).and_then(|()| check_output(out))?;
     let out = &files::follow_link(out);
     let key = options.sign.as_deref().map(SigningKey::load).transpose()?;
     let given = given_tokenizer(options)?;
-    let tokens = given.as_ref().map(|t| (t.end_of_text(), t.vocab_size()));
-    let (field, column) = (&options.field[..], &options.column[..]);
-    let mut read_options = ReadOptions { field, column, tokens, chats: None };
+    let mut read_options = options.read_options(given.as_ref());
     let found = find_splits(inputs, read_options, options)?;
     let template = given.as_ref().and_then(Tokenizer::template);
     let chats = ChatEncoder::for_inputs(&found.inputs, options, given.as_ref(), template)?;
     read_options.chats = chats.as_ref();
     let Described { inputs, found, filters, entries, left_out } =
         describe(found, read_options, options, progress)?;
-    let packed_block = chats.as_ref().map(ChatEncoder::block_tokens);
-    let options =
-        &Options { block_tokens: packed_block.or(options.block_tokens), ..options.clone() };
+    let block_tokens = chats.as_ref().map(ChatEncoder::block_tokens).or(options.block_tokens);
+    let options = &Options { block_tokens, ..options.clone() };
     given.iter().for_each(|given| warn_of_foreign_tokens(&inputs, read_options, given));
     let total_bytes = found.iter().map(|f| f.text_bytes).sum();
     let report = |stage, done_bytes| progress(PrepareProgress { stage, done_bytes, total_bytes });
@@ -173,10 +176,8 @@ pub fn prepare(
     let (tokenizer, finished) = if let PreviousWork::Resumable(head, finished) = previous {
         let tokenizer = Tokenizer::load(&path)?.expect_hash(&path, head.tokenizer)?;
         let kept: u64 = finished.iter().map(|f| f.shard.tokens).sum();
-        report(
-            PrepareStage::Resumed,
-            kept * u64::from(token_bytes(tokenizer.vocab_size(), chats.is_some())),
-        );
+        let width = token_bytes(tokenizer.vocab_size(), chats.is_some());
+        report(PrepareStage::Resumed, kept * u64::from(width));
         (tokenizer, finished)
     } else {
         let train = || train_tokenizer(out, &inputs, &found, read_options, options, &report);
@@ -192,7 +193,6 @@ pub fn prepare(
         read_options,
         tokenizer: &tokenizer,
         shard_tokens: options.shard_tokens,
-        packed_block,
         progress: &|done_bytes| report(PrepareStage::Encode, done_bytes),
     };
     let encoded = encode(job, &staging, finished)?;

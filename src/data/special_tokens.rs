@@ -26,6 +26,11 @@ impl SpecialTokens {
         Ok(Self { matcher, added })
     }
 
+    /// Whether `token` is one of them.
+    pub fn contains(&self, token: u32) -> bool {
+        self.added.iter().any(|(id, added)| *id == token && added.special)
+    }
+
     /// The offset of the first added token at or after `from`, and whether it is special.
     pub fn next_start(&self, text: &str, from: usize) -> Option<(usize, bool)> {
         let found = self.matcher.find(&text[from..])?;

@@ -70,8 +70,8 @@ pub struct Config {
     /// Length of the decay phase of `wsd`, in steps; 0: a fifth of all steps.
     pub decay_steps: u64,
     /// The step at which fine-tuning of a trained model begins. Warm-up and schedule start there,
-    /// and unset keys get the defaults for fine-tuning (docs/HUGGINGFACE.md). Default: none; `import`
-    /// and `--from` set it.
+    /// and unset keys get the defaults for fine-tuning (docs/HUGGINGFACE.md). Default: none;
+    /// `import` and `--from` set it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finetune_from: Option<u64>,
 }

@@ -60,7 +60,10 @@ fn every_layout_gives_whole_chats_in_which_only_the_answers_count() {
     assert_eq!(unpadded, (0..60).map(rendered).collect::<String>());
 
     let layouts: [fn(&str, &str) -> Value; 6] = [
-        |q, a| json!({"conversations": [{"from": "human", "value": q}, {"from": "gpt", "value": a}]}),
+        |q, a| {
+            let turn = |from, value| json!({"from": from, "value": value});
+            json!({"conversations": [turn("human", q), turn("gpt", a)]})
+        },
         |q, a| json!({"instruction": q, "input": "", "output": a}),
         |q, a| json!({"prompt": q, "completion": a}),
         |q, a| json!({"prompt": q, "response": a, "system": null}),
@@ -80,7 +83,8 @@ fn every_layout_gives_whole_chats_in_which_only_the_answers_count() {
     }
 
     // A text field keeps its meaning, unless chats are asked for.
-    let alpaca = |q: &str, a: &str| json!({"system": "s", "instruction": q, "input": "x", "output": a, "text": q});
+    let alpaca: fn(&str, &str) -> Value =
+        |q, a| json!({"system": "s", "instruction": q, "input": "x", "output": a, "text": q});
     write_records(&dir.join("alpaca.jsonl"), 60, alpaca);
     prepare(dir, "alpaca.jsonl", &["--block-tokens=9"]).ok();
     assert!(!Manifest::load(&dir.join("out")).unwrap().is_masked());

@@ -66,7 +66,7 @@ fn a_trained_model_is_fine_tuned_with_a_schedule_of_its_own() {
     let warm = first["lr"].as_f64().unwrap() * optim.warmup_steps as f64;
     assert!((warm / optim.lr - 1.0).abs() < 1e-9, "{first}");
 
-    // Going on with the same data keeps the schedule, and a rate that nobody chose follows the batch.
+    // On the same data the schedule continues, and a derived rate follows the batch size.
     let larger = ["train.batch_sequences=4", "train.steps=5"];
     let more = settings(dir, "more", "train more --from chat", &larger).optim;
     assert!(

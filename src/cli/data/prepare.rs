@@ -54,8 +54,8 @@ pub struct Args {
     #[arg(long, value_name = "NAME", default_value_t = Options::default().column)]
     column: String,
     /// Read records as chats even if they have a text field. Without one, `messages`,
-    /// `conversations` and instruction records are chats anyway. Chats need a --tokenizer with a chat
-    /// template, and only their answers count in the loss.
+    /// `conversations` and instruction records are chats anyway. Chats need a --tokenizer with a
+    /// chat template, and only their answers count in the loss.
     #[arg(long)]
     chat: bool,
     /// The train.seq_len to prepare for. Chats are packed into sequences of this length, and longer

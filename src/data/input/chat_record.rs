@@ -27,9 +27,9 @@ pub fn is_chat_field(name: &str) -> bool {
 pub fn parse(record: &Value) -> Result<Vec<ChatMessage>, InvalidChat> {
     check_supported(record, "")?;
     let mut messages = Vec::new();
-    let (last_field, _) = if let Some(list) = find(record, &LISTS) {
-        messages = list_of_messages(list)?;
-        list
+    let last_field = if let Some((field, list)) = find(record, &LISTS) {
+        messages = list_of_messages(field, list)?;
+        field
     } else {
         let missing = "missing; a chat needs \"messages\" or \"conversations\", or a \"prompt\" or \
                        \"instruction\" with its answer";
@@ -38,7 +38,7 @@ pub fn parse(record: &Value) -> Result<Vec<ChatMessage>, InvalidChat> {
         let answer = find(record, &ANSWERS).ok_or_else(|| invalid(ANSWERS[0], missing))?;
         for (role, (field, value)) in [("user", question), ("assistant", answer)] {
             if value.is_array() {
-                messages.extend(list_of_messages((field, value))?);
+                messages.extend(list_of_messages(field, value)?);
                 continue;
             }
             let mut content = text(field, value)?;
@@ -49,7 +49,7 @@ pub fn parse(record: &Value) -> Result<Vec<ChatMessage>, InvalidChat> {
             }
             messages.push(ChatMessage { role: role.into(), content });
         }
-        answer
+        answer.0
     };
     if !messages.iter().any(|it| it.role == "assistant" && !it.content.is_empty()) {
         return Err(invalid(last_field, "no answer of the assistant to learn from; add one"));
@@ -61,7 +61,7 @@ pub fn parse(record: &Value) -> Result<Vec<ChatMessage>, InvalidChat> {
     Ok(messages)
 }
 
-fn list_of_messages((field, list): (&str, &Value)) -> Result<Vec<ChatMessage>, InvalidChat> {
+fn list_of_messages(field: &str, list: &Value) -> Result<Vec<ChatMessage>, InvalidChat> {
     let list = list.as_array().ok_or_else(|| invalid(field, "must be a list of messages"))?;
     let parse_message = |(index, message): (usize, &Value)| {
         let place = format!("{field}[{index}].");

@@ -38,7 +38,7 @@ enum ChatError {
 }
 
 impl ChatEncoder {
-    /// The encoder for `inputs`, or `None` if they are not chats. `template` is that of `tokenizer`.
+    /// The encoder for `inputs`, or `None` if they are not chats. `template` is the tokenizer's.
     pub fn for_inputs(
         inputs: &[Input],
         options: &Options,
@@ -66,7 +66,8 @@ impl ChatEncoder {
             (None, _) => return Ok(None),
         };
         let Some(tokenizer) = tokenizer.cloned() else {
-            let reason = "has chats; add --tokenizer with the tokenizer.json of the model to fine-tune";
+            let reason =
+                "has chats; add --tokenizer with the tokenizer.json of the model to fine-tune";
             return fail(first, reason);
         };
         let Some(template) = template.cloned() else {

@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use super::{Model, ModelError, check_tokenizer_of};
 use crate::data;
-use crate::data::{Batch, Corpus, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit, TextCodec};
+use crate::data::{
+    Batch, Corpus, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit, TextCodec,
+};
 use crate::metrics::SourceEvalRecord;
 use crate::model::{ActivationMode, Activations, MicroBatch, NeuroLlm};
 use crate::ops::elementwise;
