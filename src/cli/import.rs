@@ -13,7 +13,7 @@ use crate::metrics::RunDir;
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Args {
-    /// A directory with a LlamaForCausalLM or MistralForCausalLM and safetensors weights.
+    /// A directory with a Llama, Mistral, Qwen 2 or Qwen 3 model and safetensors weights.
     #[arg(long, value_name = "DIR")]
     hf: PathBuf,
     /// The run directory to create. It must be empty or not exist.

@@ -4,8 +4,9 @@ use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
+use super::model_type::{LLAMA, ModelType};
 use super::write::ExportDtype;
-use super::{Error, unsupported};
+use super::{Error, rope, unsupported};
 use crate::model;
 use crate::model::Dims;
 
@@ -24,10 +25,10 @@ impl HfConfig {
     /// The text of `config.json` for weights of type `dtype`. `original` is that of the imported
     /// model, which is preserved except for the fields that the weights determine.
     pub(super) fn to_json(self, dtype: ExportDtype, original: Option<&[u8]>) -> String {
-        let dims = &self.dims;
+        let (dims, model_type) = (&self.dims, ModelType::from_dims(&self.dims));
         let own = json!({
-            "architectures": [ARCHITECTURE],
-            "model_type": MODEL_TYPE,
+            "architectures": [model_type.architecture],
+            "model_type": model_type.name,
             "hidden_size": dims.width,
             "num_hidden_layers": dims.layers,
             "num_attention_heads": dims.heads,
@@ -37,10 +38,6 @@ impl HfConfig {
             "vocab_size": dims.vocab,
             "tie_word_embeddings": dims.tied,
             "rms_norm_eps": model::shortest_decimal(dims.norm_eps),
-            // Versions of transformers expect the base in different places, and ignore the other
-            // place.
-            "rope_theta": dims.rope_base,
-            "rope_parameters": { "rope_type": "default", "rope_theta": dims.rope_base },
             "max_position_embeddings": self.positions,
             "hidden_act": "silu",
             "attention_bias": false,
@@ -49,7 +46,7 @@ impl HfConfig {
             "pretraining_tp": 1,
             "initializer_range": 0.02,
             "use_cache": true,
-            // The same for the name of the type.
+            // Versions of transformers read one or the other.
             "dtype": dtype.name(),
             "torch_dtype": dtype.name(),
             // The token that ends a document also comes before the next one.
@@ -60,17 +57,23 @@ impl HfConfig {
         let mut config: Map<String, Value> = original.unwrap_or_default();
         let trained = config.get("max_position_embeddings").and_then(Value::as_u64);
         for (key, value) in own.as_object().into_iter().flatten() {
-            if OF_THE_WEIGHTS.contains(&&key[..]) || !config.contains_key(key) {
+            let is_known = !(model_type.is_qwen() && ONLY_IN_LLAMA.contains(&&key[..]));
+            if OF_THE_WEIGHTS.contains(&&key[..]) || is_known && !config.contains_key(key) {
                 config.insert(key.clone(), value.clone());
             }
         }
         if trained.is_some_and(|positions| positions < self.positions as u64) {
             config.insert("max_position_embeddings".into(), self.positions.into());
         }
-        if config.get("model_type").is_some_and(|name| name != MODEL_TYPE) {
+        if config.get("model_type").is_some_and(|name| name != LLAMA.name) {
             // The window had no effect in the original. With longer sequences it would.
             config.insert("sliding_window".into(), Value::Null);
         }
+        if let Some(types) = config.get_mut("layer_types") {
+            // The model may have grown.
+            *types = json!(vec!["full_attention"; dims.layers]);
+        }
+        rope::write(dims, &mut config);
         format!("{:#}\n", Value::Object(config))
     }
 
@@ -81,10 +84,10 @@ impl HfConfig {
             let what = format!("not a JSON object: {e}");
             Error::rejected(path, what, "restore the file")
         })?;
-        unsupported::check(path, &value)?;
+        let model_type = unsupported::check(path, &value)?;
         let fields = Fields { path, value: &value };
         let (width, heads) = (fields.extent("hidden_size")?, fields.extent("num_attention_heads")?);
-        let head_dim = match fields.optional_extent("head_dim")? {
+        let head_dim = match fields.optional_extent("head_dim")?.or(model_type.head_dim) {
             Some(head_dim) => head_dim,
             None if heads > 0 && width.is_multiple_of(heads) => width / heads,
             None => {
@@ -93,7 +96,9 @@ impl HfConfig {
                 return Err(Error::rejected(path, what, "add the head_dim that the model has"));
             }
         };
-        let kv_heads = unsupported::default_kv_heads(&value).unwrap_or(heads);
+        // An explicit null means as many as query heads.
+        let is_absent = !value.contains_key("num_key_value_heads");
+        let kv_heads = model_type.kv_heads.filter(|_| is_absent).unwrap_or(heads);
         let dims = Dims {
             width,
             layers: fields.extent("num_hidden_layers")?,
@@ -104,7 +109,10 @@ impl HfConfig {
             vocab: fields.extent("vocab_size")?,
             tied: fields.boolean("tie_word_embeddings")?.unwrap_or(false),
             norm_eps: fields.number("rms_norm_eps")?.unwrap_or(DEFAULT_EPS) as f32,
-            rope_base: unsupported::rope_base(&value).unwrap_or(DEFAULT_BASE),
+            rope_base: rope::base(path, &value)?,
+            rope_scaling: rope::scaling(path, &value)?,
+            qkv_bias: model_type.qkv_bias,
+            qk_norm: model_type.qk_norm,
         };
         if let Some(error) = dims.validate().err().unwrap_or_default().iter().next() {
             return Err(Error::rejected(path, with_hf_names(&error.to_string()), NO_SUCH_MODEL));
@@ -115,7 +123,7 @@ impl HfConfig {
         let eos_token = eos_token.and_then(|v| v.as_u64().or_else(|| v[0].as_u64()));
         Ok(Self {
             dims,
-            positions: positions.unwrap_or_else(|| unsupported::default_positions(&value)),
+            positions: positions.unwrap_or(model_type.positions),
             eos_token: eos_token.and_then(|token| u32::try_from(token).ok()),
         })
     }
@@ -177,6 +185,8 @@ fn with_hf_names(message: &str) -> String {
         ("model.vocab", "vocab_size"),
         ("model.norm_eps", "rms_norm_eps"),
         ("model.rope_base", "rope_theta"),
+        ("model.rope_original_positions", "rope_scaling.original_max_position_embeddings"),
+        ("model.rope_", "rope_scaling."),
     ];
     names.iter().fold(message.to_owned(), |text, (ours, theirs)| text.replace(ours, theirs))
 }
@@ -189,13 +199,10 @@ pub fn trained_context(config: &[u8]) -> Option<usize> {
 
 /// Name of the file.
 pub const CONFIG_FILE: &str = "config.json";
-/// The class in transformers with the same structure as NeuroLLM.
-const ARCHITECTURE: &str = "LlamaForCausalLM";
-/// The name of its configuration.
-pub(super) const MODEL_TYPE: &str = "llama";
 /// The default of transformers.
 const DEFAULT_EPS: f64 = 1e-6;
-const DEFAULT_BASE: f64 = 10_000.0;
+/// The fields of a Llama that a Qwen is not given.
+const ONLY_IN_LLAMA: &[&str] = &["attention_bias", "mlp_bias", "pretraining_tp"];
 /// The fields that follow from the weights. All others may come from the original directory.
 const OF_THE_WEIGHTS: &[&str] = &[
     "hidden_size",
@@ -207,8 +214,6 @@ const OF_THE_WEIGHTS: &[&str] = &[
     "vocab_size",
     "tie_word_embeddings",
     "rms_norm_eps",
-    "rope_theta",
-    "rope_parameters",
     "dtype",
     "torch_dtype",
 ];

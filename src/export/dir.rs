@@ -14,11 +14,11 @@ use super::config::{CONFIG_FILE, HfConfig};
 use super::header::{self, TensorEntry};
 use super::kept::KeptFiles;
 use super::shards::{INDEX_FILE, SINGLE_FILE};
-use super::tensors::{HfTensor, LM_HEAD, Weight, weights};
+use super::tensors::{EMBEDDING, LM_HEAD, Weight, weights};
 use super::tokenizer::TOKENIZER_FILE;
 
 /// A directory with a supported model. All tensors exist and have the right shapes; their values
-/// have not been read yet.
+/// have not been checked yet.
 #[derive(Debug)]
 pub struct HfDir {
     dir: PathBuf,
@@ -46,7 +46,12 @@ impl HfDir {
             other => other,
         })?;
         let model = HfConfig::from_json(&path, &text)?;
-        let tensors = find_tensors(dir)?;
+        let mut tensors = find_tensors(dir)?;
+        // Some programs save a tied table under its other name.
+        if model.dims.tied && !tensors.contains_key(EMBEDDING) {
+            let head = tensors.remove(LM_HEAD);
+            tensors.extend(head.map(|table| (EMBEDDING.to_owned(), table)));
+        }
         if model.dims.layers > tensors.len() {
             let (layers, count) = (model.dims.layers, tensors.len());
             let what = format!("num_hidden_layers: {layers}, but the files have {count} tensors");
@@ -102,26 +107,26 @@ impl HfDir {
         let mut rest = values;
         for part in &weight.parts {
             let (mine, others) = rest.split_at_mut(part.shape.iter().product());
-            self.read_tensor(part, mine)?;
+            self.read_tensor(&part.name, 0, mine)?;
             rest = others;
         }
         Ok(())
     }
 
-    fn read_tensor(&self, part: &HfTensor, values: &mut [f32]) -> Result<(), Error> {
-        let missing =
-            || Error::rejected(&self.dir, format!("no tensor {}", part.name), OTHER_MODEL);
-        let TensorLocation { file, entry } = self.tensors.get(&part.name).ok_or_else(missing)?;
+    /// Reads the elements of the tensor `name` from `first` on.
+    fn read_tensor(&self, name: &str, mut first: usize, values: &mut [f32]) -> Result<(), Error> {
+        let missing = || Error::rejected(&self.dir, format!("no tensor {name}"), OTHER_MODEL);
+        let TensorLocation { file, entry } = self.tensors.get(name).ok_or_else(missing)?;
         let path = self.dir.join(file);
         let opened = File::open(&path).map_err(Error::io("open", &path))?;
-        let (width, mut at) = (entry.dtype.bitsize() / 8, entry.offset);
-        let (mut room, mut first) = (Vec::new(), 0);
+        let width = entry.dtype.bitsize() / 8;
+        let (mut room, mut at) = (Vec::new(), entry.offset + (first * width) as u64);
         for piece in values.chunks_mut(PIECE_ELEMENTS) {
             room.resize(piece.len() * width, 0);
             opened.read_exact_at(&mut room, at).map_err(Error::io("read", &path))?;
             widen(entry.dtype, &room, piece);
             if let Some(i) = piece.iter().position(|x| !x.is_finite()) {
-                let (name, value, i) = (&part.name, piece[i], first + i);
+                let (value, i) = (piece[i], first + i);
                 let what = format!("tensor {name}: element {i} is {value}, which is not a number");
                 return Err(Error::rejected(&path, what, "save a model that has not diverged"));
             }
@@ -157,16 +162,39 @@ impl HfDir {
                 return Err(Error::rejected(&path, what, remedy));
             }
         }
+        if left.contains(LM_HEAD) && self.head_is_copy()? {
+            left.remove(LM_HEAD);
+        }
         let Some(name) = left.into_iter().find(|name| !name.ends_with(DERIVED)) else {
             return Ok(());
         };
         let path = self.tensors.get(name).map_or(self.dir.clone(), |t| self.dir.join(&t.file));
         let remedy = if name == LM_HEAD {
-            "tie_word_embeddings is true: set it to false if the model has its own LM head"
+            "tie_word_embeddings is true, but it differs from the embedding: set that to false"
         } else {
             OTHER_MODEL
         };
         Err(Error::rejected(&path, format!("tensor {name} does not belong to the model"), remedy))
+    }
+
+    /// Whether the stored LM head equals the embedding, as in Qwen 3's tied models.
+    fn head_is_copy(&self) -> Result<bool, Error> {
+        let shape = [self.model.dims.vocab, self.model.dims.width];
+        let head = self.tensors.get(LM_HEAD).map(|head| &head.entry);
+        if !head.is_some_and(|head| head.shape == shape && float_name(head.dtype).is_some()) {
+            return Ok(false);
+        }
+        let len = shape[0] * shape[1];
+        for first in (0..len).step_by(PIECE_ELEMENTS) {
+            let [table, head] = [EMBEDDING, LM_HEAD].map(|name| {
+                let mut piece = vec![0.0; PIECE_ELEMENTS.min(len - first)];
+                self.read_tensor(name, first, &mut piece).map(|()| piece)
+            });
+            if table? != head? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Exports and imports models in the Hugging Face format.
 //!
-//! [`write()`] creates a directory that `transformers` loads as a `LlamaForCausalLM` with its
+//! [`write()`] creates a directory that `transformers` loads as a Llama or a Qwen, with its
 //! tokenizer; [`HfDir`] reads one. NeuroLLM's weights have Llama's layout, including the RoPE
 //! pairs, so they are only split into Hugging Face's tensors and never permuted. Input is untrusted
 //! and never executed: sizes, offsets, names and shapes are checked before memory is allocated.
@@ -11,6 +11,8 @@ mod dir;
 mod error;
 mod header;
 mod kept;
+mod model_type;
+mod rope;
 mod shards;
 mod tensors;
 mod tokenizer;

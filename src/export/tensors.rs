@@ -50,14 +50,14 @@ pub fn weights(dims: &Dims) -> Vec<Weight> {
 
 /// Number of rows of each of the `parts` tensors of weight `name`.
 fn rows_of(dims: &Dims, name: &str, shape: &[usize], parts: usize) -> Vec<usize> {
-    if name.ends_with(".qkv") {
+    if name.ends_with(".qkv") || name.ends_with(".qkv_bias") {
         let kv = dims.kv_heads * dims.head_dim;
         return vec![dims.heads_width(), kv, kv];
     }
     vec![shape[0] / parts; parts]
 }
 
-/// The names of the tensors of every weight.
+/// The names of the tensors of every weight, including the optional ones that `dims` lacks.
 fn names(dims: &Dims) -> Params<Vec<String>> {
     let block = |layer: usize| {
         let full = |_: &str, parts: &[&str]| {
@@ -70,13 +70,15 @@ fn names(dims: &Dims) -> Params<Vec<String>> {
         }
     };
     Params {
-        embedding: vec!["model.embed_tokens.weight".into()],
+        embedding: vec![EMBEDDING.into()],
         blocks: (0..dims.layers).map(block).collect(),
         final_norm: vec!["model.norm.weight".into()],
         lm_head: (!dims.tied).then(|| vec![LM_HEAD.into()]),
     }
 }
 
+/// Name of the embedding table.
+pub(super) const EMBEDDING: &str = "model.embed_tokens.weight";
 /// Name of an LM head that is not the embedding table.
 pub(super) const LM_HEAD: &str = "lm_head.weight";
 
@@ -96,6 +98,9 @@ pub(super) mod tests {
         tied: false,
         norm_eps: 1e-5,
         rope_base: 10_000.0,
+        rope_scaling: None,
+        qkv_bias: false,
+        qk_norm: false,
     };
 
     #[test]

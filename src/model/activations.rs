@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use super::config::Dims;
+use super::qkv::{QkNormActivations, QkvScratch};
 use crate::ops::{Kernels, OpError, Precision};
 use crate::tensor::{DType, Tensor};
 
@@ -16,6 +17,8 @@ pub struct BlockActivations {
     pub attn_norm: Tensor,
     /// `(N)`.
     pub attn_rstd: Tensor,
+    /// `None` without QK-norm.
+    pub qk_norm: Option<QkNormActivations>,
     /// `(N, (H + 2K)·D)`, after rotation.
     pub qkv: Tensor,
     /// `(N, H·D)`.
@@ -64,6 +67,8 @@ pub struct MicroBatchActivations {
 pub struct Scratch {
     /// `(N, C)`: the output of a sublayer, before it is added to the residual stream.
     pub sublayer_out: Tensor,
+    /// For the bias and QK-norm.
+    pub qkv: QkvScratch,
     /// `(N, C)`: shared by all blocks, if micro-batches do not store their own.
     pub residual_mid: Vec<Tensor>,
     /// Shared by all blocks, if micro-batches do not store their own.
@@ -186,6 +191,7 @@ impl Scratch {
         });
         Ok(Self {
             sublayer_out: zeros(&[n, dims.width])?,
+            qkv: QkvScratch::new(kernels, dims, precision, n)?,
             residual_mid: (0..shared).map(|_| zeros(&[n, dims.width])).collect::<Result<_, _>>()?,
             blocks: (0..shared)
                 .map(|_| BlockActivations::new(kernels, dims, spec))
@@ -245,6 +251,7 @@ impl BlockActivations {
         Ok(Self {
             attn_norm: zeros(&[n, dims.width])?,
             attn_rstd: f32s(&[n])?,
+            qk_norm: QkNormActivations::new(kernels, dims, precision, n)?,
             qkv: zeros(&[n, dims.qkv_width()])?,
             heads: zeros(&[n, dims.heads_width()])?,
             lse: f32s(&[sequences, dims.heads, seq_len])?,

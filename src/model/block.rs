@@ -4,6 +4,7 @@
 use super::activations::{BackwardScratch, BlockActivations};
 use super::params::BlockParams;
 use super::pass::Pass;
+use super::qkv::QkvScratch;
 use super::{ModelError, WithContext};
 use crate::ops::matmul::AccumulatorInit;
 use crate::ops::{OpError, attention, matmul, rmsnorm, rope, swiglu};
@@ -13,7 +14,7 @@ use crate::tensor::Tensor;
 /// needs.
 ///
 /// `input` is `(N, C)`, and `acts.attn_norm` is its norm. Overwrites `residual_mid` and the rest of
-/// `acts`. `sublayer_out` is scratch memory.
+/// `acts`. `sublayer_out` and `qkv_scratch` are scratch memory.
 pub fn forward(
     pass: &Pass<'_>,
     layer: usize,
@@ -22,11 +23,15 @@ pub fn forward(
     acts: &mut BlockActivations,
     residual_mid: &mut Tensor,
     sublayer_out: &mut Tensor,
+    qkv_scratch: &mut QkvScratch,
 ) -> Result<(), ModelError> {
     let k = pass.kernels;
     let in_block = |part: &'static str| move || format!("block {layer}, {part}");
-    // 1: queries, keys and values, with rotary position embedding.
+    // 1: queries, keys and values, with their bias or norms if any, and rotary position embedding.
     linear(pass, &mut acts.qkv, &acts.attn_norm, &weights.qkv).with_context(in_block("qkv"))?;
+    qkv_scratch
+        .forward(k, weights.into(), &mut acts.qkv, acts.qk_norm.as_mut())
+        .with_context(in_block("qkv_bias or qk_norm"))?;
     pass.rotate(&mut acts.qkv, rope::Direction::Forward).with_context(in_block("rope"))?;
     // 2: attention.
     let args = attention::Forward {
@@ -93,6 +98,7 @@ pub fn backward(
     start: AccumulatorInit,
     dresidual: &mut Tensor,
     scratch: &mut BackwardScratch,
+    qkv_scratch: &mut QkvScratch,
 ) -> Result<(), ModelError> {
     let k = pass.kernels;
     let in_block = |part: &'static str| move || format!("block {layer}, {part} backward");
@@ -125,6 +131,9 @@ pub fn backward(
     attention::backward(k, args).with_context(in_block("attention"))?;
     // 1
     pass.rotate(dqkv, rope::Direction::Inverse).with_context(in_block("rope"))?;
+    qkv_scratch
+        .backward(k, weights.into(), acts.qk_norm.as_ref(), dqkv, grads, start)
+        .with_context(in_block("qkv_bias or qk_norm"))?;
     linear("qkv", dnorm, dqkv, &weights.qkv, &acts.attn_norm, &mut grads.qkv)?;
     // The norm at the start of the block.
     let (weight, dweight) = (&weights.attn_norm, &mut grads.attn_norm);

@@ -172,8 +172,8 @@ impl Bucket<Tensor> {
         shapes.try_map(|_, shape| kernels.zeros(DType::F32, &shape))
     }
 
-    /// Resets gradients for a new sum. Matrices are skipped, because the first matmul overwrites
-    /// them (`matmul::AccumulatorInit::Zero`).
+    /// Resets gradients for a new sum. Matrices and biases are skipped, because the first matmul
+    /// overwrites them (`matmul::AccumulatorInit::Zero`).
     pub fn start_accumulation(&mut self, kernels: &dyn Kernels) -> Result<(), OpError> {
         self.as_mut().try_map(|name, x| {
             if is_norm(name) || is_embedding(name) {

@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::rope_scaling::RopeScaling;
 use crate::validation::ValidationErrors;
 
 /// `[model]`: the architecture, as a preset, explicit sizes, or a preset with overrides.
@@ -49,6 +50,27 @@ pub struct Config {
     /// RoPE base (theta), above 1. Default: `10000`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rope_base: Option<f64>,
+    /// RoPE scaling for longer sequences: divides the frequencies by this, at least 1. Default: no
+    /// scaling.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rope_factor: Option<f64>,
+    /// The context length before the scaling. With it, `rope_factor` applies only to low
+    /// frequencies, as in Llama 3.1. Default: none, which scales all frequencies (linear).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rope_original_positions: Option<usize>,
+    /// Frequencies with fewer turns in `rope_original_positions` are scaled fully. Default: `1`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rope_low_freq_factor: Option<f64>,
+    /// Frequencies with more turns in `rope_original_positions` are not scaled. Default: `4`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rope_high_freq_factor: Option<f64>,
+    /// Add a bias to queries, keys and values. The model is exported as Qwen 2. Default: `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub qkv_bias: Option<bool>,
+    /// QK-norm: apply RMSNorm to each query and key head before RoPE, against exploding attention
+    /// logits. The model is exported as Qwen 3. Not with `qkv_bias`. Default: `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub qk_norm: Option<bool>,
 }
 
 /// The sizes of a valid model.
@@ -75,6 +97,16 @@ pub struct Dims {
     pub norm_eps: f32,
     /// Base of the rotary angles.
     pub rope_base: f64,
+    // The fields below are serialized only if set, so that a Llama's job hash does not have them.
+    /// How the rotary frequencies are scaled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rope_scaling: Option<RopeScaling>,
+    /// Whether queries, keys and values have a bias (Qwen 2).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub qkv_bias: bool,
+    /// Whether query and key heads are normalized (Qwen 3).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub qk_norm: bool,
 }
 
 /// A named set of sizes.
@@ -102,6 +134,15 @@ pub const PRESETS: &[Preset] = &[
 impl Config {
     /// The configuration that has every size of `dims`.
     pub fn of_dims(dims: &Dims) -> Self {
+        let llama3 = match dims.rope_scaling {
+            Some(RopeScaling::Llama3 {
+                low_freq_factor,
+                high_freq_factor,
+                original_positions,
+                ..
+            }) => Some((low_freq_factor, high_freq_factor, original_positions)),
+            _ => None,
+        };
         Self {
             preset: None,
             width: Some(dims.width),
@@ -115,6 +156,12 @@ impl Config {
             recompute: None,
             norm_eps: Some(shortest_decimal(dims.norm_eps)),
             rope_base: Some(dims.rope_base),
+            rope_factor: dims.rope_scaling.map(RopeScaling::factor),
+            rope_original_positions: llama3.map(|(_, _, positions)| positions),
+            rope_low_freq_factor: llama3.map(|(low, ..)| low),
+            rope_high_freq_factor: llama3.map(|(_, high, _)| high),
+            qkv_bias: dims.qkv_bias.then_some(true),
+            qk_norm: dims.qk_norm.then_some(true),
         }
     }
 
@@ -147,6 +194,9 @@ impl Config {
             tied: self.tied.unwrap_or(false),
             norm_eps: self.norm_eps.unwrap_or(1e-5) as f32,
             rope_base: self.rope_base.unwrap_or(10_000.0),
+            rope_scaling: self.rope_scaling()?,
+            qkv_bias: self.qkv_bias.unwrap_or(false),
+            qk_norm: self.qk_norm.unwrap_or(false),
         };
         let mut errors = dims.validate().err().unwrap_or_default();
         if self.head_dim.is_none() && reshaped && heads > 0 && !width.is_multiple_of(heads) {
@@ -159,6 +209,24 @@ impl Config {
             );
         }
         errors.into_result().map(|()| dims)
+    }
+
+    fn rope_scaling(&self) -> Result<Option<RopeScaling>, ValidationErrors> {
+        let (low, high) = (self.rope_low_freq_factor, self.rope_high_freq_factor);
+        let missing = |key| {
+            Err(ValidationErrors::single(key, "is missing; the other RoPE scaling keys need it"))
+        };
+        match (self.rope_factor, self.rope_original_positions) {
+            (Some(factor), Some(original_positions)) => Ok(Some(RopeScaling::Llama3 {
+                factor,
+                low_freq_factor: low.unwrap_or(1.0),
+                high_freq_factor: high.unwrap_or(4.0),
+                original_positions,
+            })),
+            (None, Some(_)) => missing("model.rope_factor"),
+            (_, None) if low.or(high).is_some() => missing("model.rope_original_positions"),
+            (factor, None) => Ok(factor.map(|factor| RopeScaling::Linear { factor })),
+        }
     }
 
     /// Whether activation checkpointing is on.
@@ -176,7 +244,8 @@ pub fn shortest_decimal(value: f32) -> f64 {
 impl Dims {
     /// Whether all weights have the same shapes as in `other`.
     pub fn has_shape_of(&self, other: &Self) -> bool {
-        Self { norm_eps: other.norm_eps, rope_base: other.rope_base, ..*self } == *other
+        let Self { norm_eps, rope_base, rope_scaling, .. } = *other;
+        Self { norm_eps, rope_base, rope_scaling, ..*self } == *other
     }
 
     /// Checks that these sizes describe a valid model.
@@ -212,7 +281,34 @@ impl Dims {
         if !(self.rope_base.is_finite() && self.rope_base > 1.0) {
             errors.push("model.rope_base", format!("{} is not a number above 1", self.rope_base));
         }
+        if let Some(scaling) = self.rope_scaling {
+            scaling.validate(&mut errors);
+        }
+        if self.qkv_bias && self.qk_norm {
+            let reason = "no architecture that can be exported also has model.qkv_bias; choose one";
+            errors.push("model.qk_norm", reason);
+        }
         errors.into_result()
+    }
+
+    /// What sets the model apart from a Llama without RoPE scaling, for hashes: a tag for each
+    /// option that is on, followed by its values.
+    pub fn option_words(&self) -> Vec<u64> {
+        let mut words = match self.rope_scaling {
+            None => Vec::new(),
+            Some(RopeScaling::Linear { factor }) => vec![1, factor.to_bits()],
+            Some(RopeScaling::Llama3 {
+                factor,
+                low_freq_factor,
+                high_freq_factor,
+                original_positions,
+            }) => {
+                let factors = [factor, low_freq_factor, high_freq_factor].map(f64::to_bits);
+                [&[2, original_positions as u64][..], &factors].concat()
+            }
+        };
+        words.extend(self.qkv_bias.then_some(3).into_iter().chain(self.qk_norm.then_some(4)));
+        words
     }
 
     /// Width of a packed row of queries, keys and values: `(H + 2K)·D`.
@@ -232,7 +328,7 @@ impl Dims {
         layers * (qkv * c + c * heads + 3 * f * c)
     }
 
-    /// Number of weights in matmuls: all except the embedding and the norms.
+    /// Number of weights in matmuls: all except the embedding, the norms and the biases.
     pub fn matmul_parameters(&self) -> u64 {
         self.block_parameters() + (self.vocab * self.width) as u64
     }
@@ -241,7 +337,9 @@ impl Dims {
     pub fn parameters(&self) -> u64 {
         let [c, v, layers] = [self.width, self.vocab, self.layers].map(|x| x as u64);
         let embedding = if self.tied { 0 } else { v * c };
-        self.matmul_parameters() + embedding + (2 * layers + 1) * c
+        let bias = if self.qkv_bias { self.qkv_width() as u64 } else { 0 };
+        let qk_norms = if self.qk_norm { 2 * self.head_dim as u64 } else { 0 };
+        self.matmul_parameters() + embedding + layers * (2 * c + bias + qk_norms) + c
     }
 
     /// FLOPs for training on one token of a sequence of `seq_len` tokens, with the real cost of

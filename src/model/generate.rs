@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use super::head::to_host;
 use super::packed::PackedModel;
+use super::qkv::{QkNormActivations, QkvScratch};
 use super::{ModelError, WithContext};
 use crate::ops::matmul::PackedWeight;
 use crate::ops::{
@@ -169,9 +170,11 @@ impl PackedModel {
             table: self.embedding.view(),
         };
         embedding::forward(k, args).with_context(|| "embedding".into())?;
+        let scratch = QkvScratch::new(k, &dims, self.context.precision(), n);
+        let mut scratch = scratch.with_context(|| "decoding".into())?;
         for layer in 0..dims.layers {
             stream = self
-                .block(k, layer, stream, pieces)
+                .block(k, layer, stream, pieces, &mut scratch)
                 .with_context(|| format!("block {layer}, decoding"))?;
         }
         for piece in pieces.iter_mut() {
@@ -187,6 +190,7 @@ impl PackedModel {
         layer: usize,
         stream: Tensor,
         pieces: &mut [Piece<'_>],
+        scratch: &mut QkvScratch,
     ) -> Result<Tensor, OpError> {
         let (dims, weights) = (*self.context.dims(), &self.blocks[layer]);
         let n = stream.shape()[0];
@@ -207,7 +211,9 @@ impl PackedModel {
             eps: dims.norm_eps,
         };
         rmsnorm::forward(k, args)?;
-        let qkv = matmul(&normed, &weights.qkv)?;
+        let mut qkv = matmul(&normed, &weights.qkv)?;
+        let mut qk_norm = QkNormActivations::new(k, &dims, self.context.precision(), n)?;
+        scratch.forward(k, weights.qkv_weights(), &mut qkv, qk_norm.as_mut())?;
         let mut heads = zeros(dims.heads_width())?;
         self.attention(k, layer, qkv, &mut heads, pieces)?;
         let sublayer_out = matmul(&heads, &weights.attn_out)?;

@@ -12,6 +12,9 @@
 //! | key/value heads for the same queries | copies |
 //! | width | zero embedding columns, zero `attn_out` and `ffn_out` rows, random other columns |
 //! | vocabulary | in the head, a new token has the mean of all rows |
+//!
+//! New heads have zero biases. With QK-norm, the queries and keys of a wider model are scaled down
+//! to match its `norm_eps`.
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -19,7 +22,7 @@ use std::ops::Range;
 use rayon::prelude::*;
 
 use super::config::Dims;
-use super::params::{INIT_STD, Params, is_norm};
+use super::params::{INIT_STD, Params, is_norm, is_vector};
 use crate::rng;
 use crate::validation::ValidationErrors;
 
@@ -72,6 +75,15 @@ impl Growth {
                     format!("it has to be {then} after the growth, not {now}"),
                 );
             }
+        }
+        let options = [
+            ("rope_factor", from.rope_scaling == to.rope_scaling),
+            ("qkv_bias", from.qkv_bias == to.qkv_bias),
+            ("qk_norm", from.qk_norm == to.qk_norm),
+        ];
+        for (key, _) in options.iter().filter(|(_, is_kept)| !is_kept) {
+            let reason = "differs from the trained model's, whose outputs a growth has to preserve";
+            errors.push(format!("model.{key}"), format!("{reason}; leave it out"));
         }
         if to.tied && !from.tied {
             errors.push("model.tied", "two tables cannot become one");
@@ -179,11 +191,10 @@ impl Growth {
         let (width, old_width) = (columns.0.len(), columns.old_len());
         let wanted = first / width..(first + new.len()).div_ceil(width);
         let (sources, mut lines) = (&rows.0[wanted.clone()], vec![0.0; wanted.len() * width]);
-        let mut scale = 1.0;
+        let scale_of = |row| if is_weight { self.scale(weight, row) } else { 1.0 };
         if is_weight && is_norm(name) {
-            scale = (self.from.width as f64 / self.to.width as f64).sqrt();
-            lines.fill(scale as f32);
-        } else if is_weight && !writes(weight) {
+            lines.fill(scale_of(0) as f32);
+        } else if is_weight && !writes(weight) && !is_vector(name) {
             // Otherwise new tokens would take most of the probability mass from the old ones.
             let is_head = weight == "lm_head" || weight == "embedding" && self.to.tied;
             let mean = (is_head && sources.contains(&None))
@@ -191,8 +202,9 @@ impl Growth {
             self.fill_new(name, wanted.start, sources, mean.transpose()?, &mut lines);
         }
         let mut old = vec![0.0; old_width];
-        for (line, source) in lines.chunks_mut(width).zip(sources) {
+        for ((line, source), new_row) in lines.chunks_mut(width).zip(sources).zip(wanted) {
             let Some(row) = *source else { continue };
+            let scale = scale_of(new_row);
             read_old(row * old_width..(row + 1) * old_width, &mut old)?;
             for (new, column) in line.iter_mut().zip(&columns.0) {
                 if let Some(column) = *column {
@@ -204,12 +216,26 @@ impl Growth {
         Ok(())
     }
 
+    /// The factor of the old values in `row` of `weight`. It offsets the lower mean square of a
+    /// wider residual stream, and the lower `norm_eps` that QK-norm gets with it.
+    fn scale(&self, weight: &str, row: usize) -> f64 {
+        let Self { from, to, .. } = self;
+        let is_scaled = match weight {
+            "qkv" => to.qk_norm && row < (to.heads + to.kv_heads) * to.head_dim,
+            "q_norm" | "k_norm" => false,
+            _ => is_norm(weight),
+        };
+        if is_scaled { (from.width as f64 / to.width as f64).sqrt() } else { 1.0 }
+    }
+
     /// Where the rows and the columns of the weight `name` come from.
     fn axes(&self, name: &str) -> (Axis, Axis) {
         let Self { from, to, .. } = self;
         let (width, heads) = (Axis::longer(from.width, to.width), Heads::new(from, to));
         match block_weight(name).map_or(name, |(_, weight)| weight) {
             "qkv" => (heads.qkv_rows(from, to), width),
+            "qkv_bias" => (Axis::longer(1, 1), heads.qkv_rows(from, to)),
+            "q_norm" | "k_norm" => (Axis::longer(1, 1), Axis::longer(to.head_dim, to.head_dim)),
             "attn_out" => (width, heads.queries(from, to).times(to.head_dim)),
             "ffn_in" => (Axis::longer(from.ffn, to.ffn).twice(from.ffn), width),
             "ffn_out" => (width, Axis::longer(from.ffn, to.ffn)),

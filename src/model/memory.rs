@@ -13,7 +13,9 @@ pub struct WeightSizes {
     /// The embedding table `(V, C)`.
     pub embedding: u128,
     /// The weights of one block.
-    pub block: [u128; 6],
+    pub block: Vec<u128>,
+    /// The elements of a block's norms.
+    pub norms_of_block: u128,
     /// The final norm `(C)`.
     pub final_norm: u128,
     /// The LM head `(V, C)`, also if it uses the embedding table.
@@ -21,22 +23,16 @@ pub struct WeightSizes {
 }
 
 impl WeightSizes {
-    /// Elements of a block's norms.
-    pub fn norms_of_block(&self) -> u128 {
-        2 * self.final_norm
-    }
-
     /// The sizes for a model.
     pub fn new(dims: &Dims) -> Self {
-        let [c, f, v, w, hd] =
-            [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width()]
+        let [c, f, v, w, hd, d] =
+            [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width(), dims.head_dim]
                 .map(|x| x as u128);
-        Self {
-            embedding: v * c,
-            block: [c, w * c, c * hd, c, 2 * f * c, c * f],
-            final_norm: c,
-            head: v * c,
-        }
+        let qk_norms = if dims.qk_norm { &[d, d][..] } else { &[] };
+        let mut block = vec![c, w * c, c * hd, c, 2 * f * c, c * f];
+        block.extend(dims.qkv_bias.then_some(w).iter().chain(qk_norms));
+        let norms_of_block = 2 * c + qk_norms.iter().sum::<u128>();
+        Self { embedding: v * c, block, norms_of_block, final_norm: c, head: v * c }
     }
 }
 
@@ -47,6 +43,8 @@ pub struct ActivationSizes {
     /// their scales; queries, keys and values; heads and attention's sums; the inner activations of
     /// the feed-forward.
     pub block: u128,
+    /// The scratch memory of the bias and of QK-norm.
+    pub qkv_scratch: u128,
     /// One copy of the residual stream `(N, C)`.
     pub residual: u128,
     /// One value per token `(N)`.
@@ -72,8 +70,13 @@ impl ActivationSizes {
         // The left operands of all matmuls, as rows by k. Each is packed, some rows at a time.
         let matmuls = [(at_once, v), (v, at_once), (n, 2 * f), (2 * f, n), (n, w), (w, n)];
         let packed = matmuls.iter().map(|&(rows, k)| packed_bytes(precision, rows, k)).max();
+        let [kv_heads, d] = [dims.kv_heads, dims.head_dim].map(|x| x as u128);
+        let [bias, norm] = [dims.qkv_bias, dims.qk_norm].map(|has| u128::from(has) * n);
         Self {
-            block: n * (each * (2 * c + w + hd + 3 * f) + F32_BYTES * (2 + heads)),
+            block: n * (each * (2 * c + w + hd + 3 * f) + F32_BYTES * (2 + heads))
+                + norm * (heads + kv_heads) * (each * d + F32_BYTES),
+            qkv_scratch: bias * (each * (w + 1) + F32_BYTES)
+                + norm * (each * w + 2 * F32_BYTES * (heads + 2 * kv_heads)),
             residual: each * n * c,
             tokens: F32_BYTES * n,
             gradients: each * n * (c + w + hd + 3 * f),

@@ -16,6 +16,8 @@ mod neurollm;
 mod packed;
 mod params;
 mod pass;
+mod qkv;
+mod rope_scaling;
 mod sampling;
 mod size_line;
 
@@ -33,9 +35,12 @@ pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
 pub use packed::PackedModel;
 pub use params::{
     BlockMatrix, BlockParams, Initialization, MatrixWeight, Params, compute_dtype,
-    fill_initial_weight, initial_weight, is_block_matrix, is_embedding, is_norm, to_compute_dtype,
+    fill_initial_weight, initial_weight, is_block_matrix, is_embedding, is_norm, is_vector,
+    to_compute_dtype,
 };
 pub use pass::{ModelContext, Pass};
+pub use qkv::{QkNormActivations, QkvScratch};
+pub use rope_scaling::RopeScaling;
 pub use sampling::{Sampling, sample_token};
 
 use crate::ops::OpError;

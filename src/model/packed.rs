@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::neurollm::NeuroLlm;
 use super::params::BlockParams;
 use super::pass::ModelContext;
+use super::qkv::QkvWeights;
 use super::{ModelError, WithContext};
 use crate::ops::matmul::PackedWeight;
 use crate::ops::{Kernels, matmul};
@@ -32,6 +33,15 @@ pub(super) struct PackedBlock {
     pub ffn_norm: Tensor,
     pub ffn_in: PackedWeight,
     pub ffn_out: PackedWeight,
+    qkv_bias: Option<Tensor>,
+    qk_norms: Option<[Tensor; 2]>,
+}
+
+impl PackedBlock {
+    pub fn qkv_weights(&self) -> QkvWeights<'_> {
+        let norms = self.qk_norms.as_ref().map(<[_; 2]>::each_ref);
+        QkvWeights { bias: self.qkv_bias.as_ref(), norms }
+    }
 }
 
 impl PackedModel {
@@ -41,9 +51,11 @@ impl PackedModel {
         let (context, params) = model.into_parts();
         let embedding = Arc::new(params.embedding);
         // Pack in order of use, so that the device reads them sequentially.
-        let (mut norms, mut weights) = (Vec::new(), Vec::new());
-        for BlockParams { attn_norm, qkv, attn_out, ffn_norm, ffn_in, ffn_out } in params.blocks {
-            norms.push([attn_norm, ffn_norm]);
+        let (mut vectors, mut weights) = (Vec::new(), Vec::new());
+        for block in params.blocks {
+            let BlockParams { attn_norm, qkv, attn_out, ffn_norm, ffn_in, ffn_out, .. } = block;
+            let qk_norms = block.q_norm.zip(block.k_norm).map(Into::into);
+            vectors.push((attn_norm, ffn_norm, block.qkv_bias, qk_norms));
             weights.extend([qkv, attn_out, ffn_in, ffn_out].map(Arc::new));
         }
         weights.push(params.lm_head.map_or_else(|| embedding.clone(), Arc::new));
@@ -53,14 +65,17 @@ impl PackedModel {
             let Some(weight) = packed.next() else { unreachable!("as many as there were") };
             weight
         };
-        let blocks = norms.into_iter().map(|[attn_norm, ffn_norm]| PackedBlock {
-            attn_norm,
-            qkv: next(),
-            attn_out: next(),
-            ffn_norm,
-            ffn_in: next(),
-            ffn_out: next(),
-        });
+        let blocks =
+            vectors.into_iter().map(|(attn_norm, ffn_norm, qkv_bias, qk_norms)| PackedBlock {
+                attn_norm,
+                qkv: next(),
+                attn_out: next(),
+                ffn_norm,
+                ffn_in: next(),
+                ffn_out: next(),
+                qkv_bias,
+                qk_norms,
+            });
         let blocks = blocks.collect();
         Ok(Self { context, embedding, blocks, final_norm: params.final_norm, lm_head: next() })
     }

@@ -15,10 +15,15 @@ use crate::tensor::{DType, Tensor};
 macro_rules! weights {
     ($(#[$doc:meta])* $name:ident($m:ident) {
         $($(#[$field_doc:meta])* $field:ident: [$($extent:expr),*] $hf:expr,)*
+    } optional {
+        $($(#[$opt_doc:meta])* $opt:ident if $flag:ident: [$len:expr] $opt_hf:expr,)*
     }) => {
         $(#[$doc])*
         #[derive(Clone, Debug, Default, PartialEq)]
-        pub struct $name<T> { $($(#[$field_doc])* pub $field: T,)* }
+        pub struct $name<T> {
+            $($(#[$field_doc])* pub $field: T,)*
+            $($(#[$opt_doc])* pub $opt: Option<T>,)*
+        }
 
         impl<T> $name<T> {
             /// Applies `f` to all names and values in canonical order. Stops at the first error.
@@ -26,33 +31,39 @@ macro_rules! weights {
                 self,
                 mut f: impl FnMut(&'static str, T) -> Result<U, E>,
             ) -> Result<$name<U>, E> {
-                Ok($name { $($field: f(stringify!($field), self.$field)?,)* })
+                Ok($name {
+                    $($field: f(stringify!($field), self.$field)?,)*
+                    $($opt: self.$opt.map(|value| f(stringify!($opt), value)).transpose()?,)*
+                })
             }
             /// Borrows every value.
             pub fn as_ref(&self) -> $name<&T> {
-                $name { $($field: &self.$field,)* }
+                $name { $($field: &self.$field,)* $($opt: self.$opt.as_ref(),)* }
             }
             /// Borrows every value mutably.
             pub fn as_mut(&mut self) -> $name<&mut T> {
-                $name { $($field: &mut self.$field,)* }
+                $name { $($field: &mut self.$field,)* $($opt: self.$opt.as_mut(),)* }
             }
-            /// Pairs every value with its counterpart.
+            /// Pairs every value with its counterpart. A weight that only one has is left out.
             pub fn zip<U>(self, other: $name<U>) -> $name<(T, U)> {
-                $name { $($field: (self.$field, other.$field),)* }
+                $name {
+                    $($field: (self.$field, other.$field),)*
+                    $($opt: self.$opt.zip(other.$opt),)*
+                }
             }
         }
 
         impl $name<Vec<usize>> {
             /// The shape of every weight.
             pub fn shapes($m: &Dims) -> Self {
-                Self { $($field: vec![$($extent),*],)* }
+                Self { $($field: vec![$($extent),*],)* $($opt: $m.$flag.then(|| vec![$len]),)* }
             }
         }
 
         impl $name<&'static [&'static str]> {
             /// The names in a Hugging Face checkpoint, after `model.layers.N.`. Several names if
             /// the checkpoint stores one weight in several parts.
-            pub const HF_NAMES: Self = Self { $($field: &$hf,)* };
+            pub const HF_NAMES: Self = Self { $($field: &$hf,)* $($opt: Some(&$opt_hf),)* };
         }
     };
 }
@@ -74,6 +85,15 @@ weights! {
         ffn_in: [2 * m.ffn, m.width]          ["mlp.gate_proj.weight", "mlp.up_proj.weight"],
         /// `(C, F)`: back to the width of the model.
         ffn_out: [m.width, m.ffn]             ["mlp.down_proj.weight"],
+    } optional {
+        /// `((H + 2K)·D)`: added to queries, keys and values.
+        qkv_bias if qkv_bias: [m.qkv_width()] ["self_attn.q_proj.bias",
+                                               "self_attn.k_proj.bias",
+                                               "self_attn.v_proj.bias"],
+        /// `(D)`: scale of the norm of each query head.
+        q_norm if qk_norm: [m.head_dim]       ["self_attn.q_norm.weight"],
+        /// `(D)`: scale of the norm of each key head.
+        k_norm if qk_norm: [m.head_dim]       ["self_attn.k_norm.weight"],
     }
 }
 
@@ -254,9 +274,10 @@ pub struct Initialization {
 
 /// Fills `values` with the initial weight `name` from its element `first` on, in parallel.
 ///
-/// Norms are 1. All other weights are normally distributed with standard deviation 0.02. For the
-/// two projections back to the residual stream this is divided by sqrt(2L). Tensor `i` in canonical
-/// order uses the random numbers of step `i` of the stream `Init`, so any rank can create any part.
+/// Norms are 1, and biases 0. All other weights are normally distributed with standard deviation
+/// 0.02. For the two projections back to the residual stream this is divided by sqrt(2L). Tensor
+/// `i` in a Llama's canonical order uses the random numbers of step `i` of the stream `Init`, so
+/// any rank can create any part, and the optional weights change no other.
 pub fn fill_initial_weight(
     dims: &Dims,
     init: Initialization,
@@ -264,11 +285,11 @@ pub fn fill_initial_weight(
     first: usize,
     values: &mut [f32],
 ) {
-    if is_norm(name) {
-        return values.fill(1.0);
+    if is_vector(name) {
+        return values.fill(if is_norm(name) { 1.0 } else { 0.0 });
     }
     // A tied head with its own tensor has no name of its own in the canonical order.
-    let names = Params::shapes(dims).into_named();
+    let names = Params::shapes(&Dims { qkv_bias: false, qk_norm: false, ..*dims }).into_named();
     let step = names.iter().position(|(known, _)| known == name).unwrap_or(0) as u64;
     let (purpose, index) = (rng::Purpose::Init, first as u64);
     let back = name.ends_with("attn_out") || name.ends_with("ffn_out");
@@ -316,9 +337,14 @@ pub fn to_compute_dtype(
     Ok(rounded)
 }
 
-/// Whether the weight `name` is the scale of a norm. These have no weight decay.
+/// Whether the weight `name` is the scale of a norm.
 pub fn is_norm(name: &str) -> bool {
     name.ends_with("_norm")
+}
+
+/// Whether the weight `name` is a norm or a bias. These have no weight decay, and never use Muon.
+pub fn is_vector(name: &str) -> bool {
+    is_norm(name) || name.ends_with("_bias")
 }
 
 /// Whether the weight `name` is the embedding table.
@@ -328,7 +354,7 @@ pub fn is_embedding(name: &str) -> bool {
 
 /// Whether the weight `name` is a matrix of a transformer block, or several of them.
 pub fn is_block_matrix(name: &str) -> bool {
-    name.starts_with("blocks.") && !is_norm(name)
+    name.starts_with("blocks.") && !is_vector(name)
 }
 
 /// Standard deviation of initial weights, as in GPT-2.

@@ -143,7 +143,7 @@ impl Pass<'_> {
     ) -> Result<(), ModelError> {
         let (k, eps) = (self.kernels, self.dims.norm_eps);
         let (first, count) = (acts.first_layer, acts.residuals.len());
-        let Scratch { sublayer_out, residual_mid, blocks, head, .. } = scratch;
+        let Scratch { sublayer_out, qkv, residual_mid, blocks, head, .. } = scratch;
         let (residual_mid, blocks) =
             own_or_scratch(acts.residual_mid.as_mut(), acts.blocks.as_mut(), residual_mid, blocks);
         let residuals = &mut acts.residuals;
@@ -155,7 +155,7 @@ impl Pass<'_> {
             if nth == 0 {
                 self.attn_norm(layer, weights_here, input, block_acts)?;
             }
-            block::forward(self, layer, weights_here, input, block_acts, mid, sublayer_out)?;
+            block::forward(self, layer, weights_here, input, block_acts, mid, sublayer_out, qkv)?;
             block::forward_ffn_out(self, layer, weights_here, block_acts, sublayer_out)?;
             let sum = &mut residuals[(at + 1) % count];
             let next = (weights.get(nth + 1), final_norm, head.as_mut());
@@ -205,7 +205,7 @@ impl Pass<'_> {
         start: AccumulatorInit,
     ) -> Result<(), ModelError> {
         let at = layer - acts.first_layer;
-        let Scratch { sublayer_out, residual_mid, blocks, backward, .. } = scratch;
+        let Scratch { sublayer_out, qkv, residual_mid, blocks, backward, .. } = scratch;
         let recompute = acts.blocks.is_empty();
         let (residual_mid, blocks) =
             own_or_scratch(acts.residual_mid.as_mut(), acts.blocks.as_mut(), residual_mid, blocks);
@@ -219,10 +219,10 @@ impl Pass<'_> {
         };
         if recompute {
             self.attn_norm(layer, weights, input, block_acts)?;
-            block::forward(self, layer, weights, input, block_acts, mid, sublayer_out)?;
+            block::forward(self, layer, weights, input, block_acts, mid, sublayer_out, qkv)?;
         }
         let saved = block::Saved { input, residual_mid: mid, acts: block_acts };
-        block::backward(self, layer, weights, saved, grads, start, dresidual, backward)
+        block::backward(self, layer, weights, saved, grads, start, dresidual, backward, qkv)
     }
 
     /// Adds the gradient of the embedding table to `dtable (V, C)`. The last stream is the input.
@@ -306,8 +306,7 @@ fn rotary_tables(dims: &Dims, positions: usize) -> (Tensor, Tensor) {
     let mut cos = vec![0.0f32; positions * half];
     let mut sin = vec![0.0f32; positions * half];
     for i in 0..half {
-        let exponent = -((2 * i) as f64) / dims.head_dim as f64;
-        let frequency = libm::pow(dims.rope_base, exponent);
+        let frequency = dims.rope_frequency(i);
         for p in 0..positions {
             let angle = p as f64 * frequency;
             cos[p * half + i] = libm::cos(angle) as f32;

@@ -1,7 +1,7 @@
 //! One step of the inner optimizer.
 
 use super::Config;
-use crate::model::is_norm;
+use crate::model::is_vector;
 use crate::ops::{Kernels, OpError, adamw};
 use crate::tensor::{View, ViewMut};
 
@@ -50,7 +50,7 @@ impl AdamWStep {
         grad: View<'a>,
         copy: Option<ViewMut<'a>>,
     ) -> adamw::Tensors<'a> {
-        let decay = if is_norm(name) { 1.0 } else { self.decay };
+        let decay = if is_vector(name) { 1.0 } else { self.decay };
         adamw::Tensors { param, m, v, grad, copy, decay }
     }
 

@@ -196,7 +196,7 @@ impl Buckets {
         let end = [sizes.final_norm].into_iter().chain(has_head.then_some(sizes.head)).collect();
         Self([
             (vec![sizes.embedding], u128::from(position.is_first())),
-            (sizes.block.to_vec(), position.layers as u128),
+            (sizes.block, position.layers as u128),
             (end, u128::from(position.is_last())),
         ])
     }
@@ -262,7 +262,7 @@ impl Buckets {
     /// Bytes of one bucket of a kind. The weights of norms stay f32.
     fn compute_weight_bytes_of_kind(&self, dims: &Dims, precision: Precision, kind: usize) -> u128 {
         let sizes = WeightSizes::new(dims);
-        let norms = [0, sizes.norms_of_block(), sizes.final_norm][kind];
+        let norms = [0, sizes.norms_of_block, sizes.final_norm][kind];
         let whole: u128 = self.0[kind].0.iter().sum();
         precision.activation_dtype().size_bytes() as u128 * (whole - norms) + 4 * norms
     }
@@ -315,7 +315,10 @@ impl RankMemory {
             weights: bytes(weights.elements()),
             // The KV cache. For the prompt, also the activations of one block at a time.
             activations: bounded(
-                layers * positions as u128 * kv * each + acts.block + 2 * acts.residual,
+                layers * positions as u128 * kv * each
+                    + acts.block
+                    + acts.qkv_scratch
+                    + 2 * acts.residual,
             ),
             logits: bounded(dims.vocab as u128 * each),
             packing: bounded(acts.packing),
@@ -446,7 +449,7 @@ fn activations(job: &TrainingJob, position: &RankPosition, acts: &ActivationSize
     let shared = if is_stored { 0 } else { acts.block + acts.residual };
     let head = if position.is_last() { acts.residual + acts.tokens } else { 0 };
     // The output of a sublayer is shared.
-    in_flight * job.micro_batch_bytes(position) + shared + acts.residual + head
+    in_flight * job.micro_batch_bytes(position) + shared + acts.qkv_scratch + acts.residual + head
 }
 
 /// Bytes of `elements` elements of f32.

@@ -177,8 +177,8 @@ impl StageCosts {
     pub fn from_job(job: &TrainingJob) -> Self {
         let dims = &job.dims;
         let sizes = WeightSizes::new(dims);
-        // Norms are not matmuls; everything else in a block is.
-        let matmuls: u128 = sizes.block.iter().sum::<u128>() - 2 * dims.width as u128;
+        // Norms are not matmuls. A bias costs as much as one more column of its matrix.
+        let matmuls: u128 = sizes.block.iter().sum::<u128>() - sizes.norms_of_block;
         let attention = dims.heads_width() as u128 * job.seq_len as u128;
         let forward = 2 * (matmuls + attention);
         let passes = match job.activation_mode {

@@ -55,7 +55,8 @@ pub struct ModelIdentity<'a> {
 
 impl ModelIdentity<'_> {
     /// Hashes all fields in order: integers as little-endian u64, floats as their bits, lists
-    /// prefixed with their length. The order of the stop tokens does not matter.
+    /// prefixed with their length. The order of the stop tokens does not matter. The options of the
+    /// architecture come last, if there are any.
     pub fn hash(&self) -> Hash {
         let Self { precision, dims, weights, text, stop_tokens } = self;
         let mut hasher = Hasher::new(Domain::Model);
@@ -77,6 +78,9 @@ impl ModelIdentity<'_> {
         hasher.update(&(stop_tokens.len() as u64).to_le_bytes());
         for token in stop_tokens {
             hasher.update(&u64::from(token).to_le_bytes());
+        }
+        for word in dims.option_words() {
+            hasher.update(&word.to_le_bytes());
         }
         hasher.finish()
     }

@@ -34,6 +34,16 @@ fn a_run_comes_back_to_the_bit() {
     for (name, sets) in [
         ("tied", &["model.tied=true", "model.heads=6", "model.kv_heads=3"][..]),
         ("untied", &["model.head_dim=6", "numerics.profile=f32"]),
+        ("qwen2", &["model.qkv_bias=true", "numerics.profile=bf16", "model.rope_factor=2.5"]),
+        (
+            "qwen3",
+            &[
+                "model.qk_norm=true",
+                "numerics.profile=f32",
+                "model.rope_factor=8",
+                "model.rope_original_positions=8",
+            ],
+        ),
     ] {
         let (run, hf, back) = (at(name), at(&format!("{name}-hf")), at(&format!("{name}-back")));
         train(&run, &[sets, &["train.steps=5", "model.norm_eps=1e-6"]].concat()).ok();

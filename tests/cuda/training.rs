@@ -113,6 +113,23 @@ fn a_muon_step_is_that_of_the_cpu() {
     });
 }
 
+#[test]
+fn steps_of_qwens_are_those_of_the_cpu() {
+    each_device(|cuda, device_name| {
+        let core = format!("numerics.tensor_core={}", cuda.tensor_core().name());
+        let is_full = env::var_os("NEUROSHARD_TEST_FULL").is_some();
+        let profiles = if is_full { &["tc", "bf16", "f32"][..] } else { &["tc"] };
+        for profile in profiles.iter().map(|name| format!("numerics.profile={name}")) {
+            for option in ["model.qkv_bias=true", "model.qk_norm=true"] {
+                let sets = [&profile, &core, option, "model.layers=1"].map(String::from);
+                // The second step has a bias that is not zero.
+                let got = train(Some(Arc::new(cuda.clone())), &sets, 2);
+                assert_eq!(got, train(None, &sets, 2), "{device_name}: {profile}, {option}");
+            }
+        }
+    });
+}
+
 /// An upload ends a batch of launches, and takes one of a few staging buffers.
 #[test]
 fn a_step_uploads_one_table_for_each_layer() {

@@ -20,6 +20,9 @@ const UNTIED: Dims = Dims {
     tied: false,
     norm_eps: 1e-5,
     rope_base: 10_000.0,
+    rope_scaling: None,
+    qkv_bias: false,
+    qk_norm: false,
 };
 
 /// One key/value head per query head, heads wider than the model, a tied head.
@@ -205,7 +208,7 @@ fn other_models_are_refused() {
         move |dir: &Path| replace(dir, "config.json", from, to)
     };
     let wrong = "config.json";
-    refused(ONE, config("\"llama\"", "\"qwen2\""), &[wrong, "model_type: \"qwen2\""]);
+    refused(ONE, config("\"llama\"", "\"mamba\""), &[wrong, "model_type: \"mamba\""]);
     refused(ONE, config("\"LlamaForCausalLM\"", "\"GPT2LMHeadModel\""), &[wrong, "architectures"]);
     refused(ONE, config("\"mlp_bias\": false", "\"mlp_bias\": true"), &[wrong, "mlp_bias: true"]);
     let layers = |n: &str| format!("\"num_hidden_layers\": {n}");

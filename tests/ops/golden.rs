@@ -53,6 +53,9 @@ fn llama(name: &'static str) -> Llama {
         tied: config["tied"].as_bool().unwrap(),
         norm_eps: config["eps"].as_f64().unwrap() as f32,
         rope_base: config["rope_base"].as_f64().unwrap(),
+        rope_scaling: None,
+        qkv_bias: false,
+        qk_norm: false,
     };
     let names = hugging_face_names(&dims);
     let mapped: usize = names.as_ref().into_named().iter().map(|(_, parts)| parts.len()).sum();
@@ -84,7 +87,7 @@ fn hugging_face_names(dims: &Dims) -> Params<Vec<String>> {
         let full = |_: &str, parts: &[&str]| {
             Ok::<_, std::convert::Infallible>(parts.iter().map(in_layer).collect())
         };
-        names.try_map(full).unwrap()
+        BlockParams { qkv_bias: None, q_norm: None, k_norm: None, ..names.try_map(full).unwrap() }
     };
     Params {
         embedding: vec!["model.embed_tokens.weight".into()],
@@ -193,6 +196,22 @@ fn a_transformers_model_gives_its_logits() {
     assert_eq!(opened.dtypes(), [("f16", 20)]);
     assert_eq!((dims.heads, dims.kv_heads, dims.tied, dims.rope_base), (6, 2, true, 20_000.0));
     assert_eq!((opened.model().positions, opened.model().eos_token), (40, Some(3)));
+    check_logits(&dir);
+}
+
+/// Directories written by transformers, with random biases and norms, and more tokens than the
+/// original context of the RoPE scaling.
+#[test]
+fn other_architectures_give_the_logits_of_transformers() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/hf-architectures");
+    for name in ["llama3", "linear", "qwen2", "qwen3"] {
+        check_logits(&dir.join(name));
+    }
+}
+
+fn check_logits(dir: &Path) {
+    let opened = HfDir::open(dir).unwrap();
+    let dims = opened.model().dims;
     let said = std::fs::read_to_string(dir.join("logits.json")).unwrap();
     let said: serde_json::Value = serde_json::from_str(&said).unwrap();
     let tokens: Vec<u32> = serde_json::from_value(said["tokens"].clone()).unwrap();
@@ -207,7 +226,7 @@ fn a_transformers_model_gives_its_logits() {
     let model = NeuroLlm::new(&cpu, dims, Precision::F32, params, tokens.len()).unwrap();
     let got = model.logits(&cpu, &tokens).unwrap();
     let tolerance = 2.0 * tolerance(Precision::F32, &dims, tokens.len());
-    assert_close("logits of the folder", &got, &logits.concat(), tolerance);
+    assert_close(&format!("logits of {}", dir.display()), &got, &logits.concat(), tolerance);
 }
 
 /// The sums of GPUs are those of an independent model, and those of AMX are exact fractions.

@@ -1,7 +1,9 @@
 //! The model against its f64 reference: logits, losses, and every weight's gradient.
 
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
-use neuroshard::model::{ActivationMode, Activations, Dims, MicroBatch, NeuroLlm, Params};
+use neuroshard::model::{
+    ActivationMode, Activations, Dims, MicroBatch, NeuroLlm, Params, RopeScaling,
+};
 use neuroshard::ops::{Precision, TensorCore};
 use neuroshard::rng;
 use neuroshard::tensor::Tensor;
@@ -29,11 +31,41 @@ const CASES: &[Case] = &[
     Case { name: "two key tiles", extents: [30, 1, 3, 1, 32, 22, 23], sequences: 1, seq_len: 149 },
 ];
 
+const QWENS: &[Case] = &[
+    Case { name: QWEN2, extents: [30, 2, 4, 2, 6, 22, 19], sequences: 2, seq_len: 13 },
+    // More than 64 heads of each kind: tc sums their norms' gradients in several groups.
+    Case { name: QWEN3, extents: [30, 2, 6, 2, 32, 22, 19], sequences: 2, seq_len: 19 },
+];
+
+const QWEN2: &str = "a bias";
+const QWEN3: &str = "QK-norm and RoPE scaling";
+
 impl Case {
     fn dims(&self, tied: bool) -> Dims {
         let [width, layers, heads, kv_heads, head_dim, ffn, vocab] = self.extents;
         let (norm_eps, rope_base) = (1e-5, 10_000.0);
-        Dims { width, layers, heads, kv_heads, head_dim, ffn, vocab, tied, norm_eps, rope_base }
+        let (qkv_bias, qk_norm) = (self.name == QWEN2, self.name == QWEN3);
+        let rope_scaling = qk_norm.then_some(RopeScaling::Llama3 {
+            factor: 8.0,
+            low_freq_factor: 1.0,
+            high_freq_factor: 4.0,
+            original_positions: 32,
+        });
+        Dims {
+            width,
+            layers,
+            heads,
+            kv_heads,
+            head_dim,
+            ffn,
+            vocab,
+            tied,
+            norm_eps,
+            rope_base,
+            rope_scaling,
+            qkv_bias,
+            qk_norm,
+        }
     }
 
     fn rows(&self) -> usize {
@@ -52,7 +84,13 @@ fn weights(kernels: &Cpu, dims: &Dims) -> Params<Tensor> {
     let mut params = Params::random(kernels, dims, 11).unwrap();
     params.as_mut().map(|name, tensor| {
         for (i, x) in tensor.host_mut::<f32>().iter_mut().enumerate() {
-            *x = if name.ends_with("_norm") { 0.7 + (i % 7) as f32 * 0.1 } else { *x * 8.0 };
+            *x = if name.ends_with("_norm") {
+                0.7 + ((i + usize::from(name.ends_with("k_norm"))) % 7) as f32 * 0.1
+            } else if name.ends_with("_bias") {
+                (i % 5) as f32 * 0.2 - 0.3
+            } else {
+                *x * 8.0
+            };
         }
     });
     params
@@ -124,6 +162,21 @@ fn bf16_matches_the_reference() {
 }
 
 #[test]
+fn qwens_match_the_reference() {
+    for case in QWENS {
+        for (tied, precision, activation_mode) in [
+            (false, Precision::F32, ActivationMode::Stored),
+            (true, Precision::F32, ActivationMode::Recomputed),
+            (true, Precision::Bf16, ActivationMode::Stored),
+            (false, Precision::Tc(TensorCore::Hopper), ActivationMode::Recomputed),
+            (true, Precision::Tc(TensorCore::Amx), ActivationMode::Stored),
+        ] {
+            check(case, tied, precision, SimdLevel::best(), activation_mode);
+        }
+    }
+}
+
+#[test]
 fn tc_matches_the_reference() {
     for case in CASES {
         for (tied, core) in
@@ -140,7 +193,7 @@ fn tc_matches_the_reference() {
 #[test]
 fn the_reference_matches_differences_of_its_loss() {
     let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
-    for (i, case) in CASES.iter().enumerate() {
+    for (i, case) in CASES.iter().chain(QWENS).enumerate() {
         let tied = i % 2 == 1;
         let dims = case.dims(tied);
         let (tokens, targets) = (case.tokens(1), case.tokens(2));

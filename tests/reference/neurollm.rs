@@ -5,8 +5,8 @@
 //! `(out, in)` is used as `y = x · wᵀ`. Gradients are called `d` + name. The accuracy is that of
 //! f64, about 1e-15.
 
-use neuroshard::model::{BlockParams, Dims, Params};
-use std::ops::{Index, IndexMut};
+use neuroshard::model::{BlockParams, Dims, Params, RopeScaling};
+use std::ops::{Index, IndexMut, Range};
 
 /// Rows of numbers; a vector is one row.
 #[derive(Clone, Debug)]
@@ -26,6 +26,20 @@ impl Matrix {
         let cols = shape[shape.len() - 1];
         let data = values.iter().map(|&x| f64::from(x)).collect();
         Self { rows: values.len() / cols, cols, data }
+    }
+
+    /// The heads in `columns`, one in each row.
+    fn heads(&self, columns: &Range<usize>, dims: &Dims) -> Self {
+        let rows = self.data.chunks(self.cols);
+        let data: Vec<_> = rows.flat_map(|row| &row[columns.clone()]).copied().collect();
+        Self { rows: data.len() / dims.head_dim, cols: dims.head_dim, data }
+    }
+
+    /// The inverse of [`Self::heads`].
+    fn set_heads(&mut self, columns: &Range<usize>, heads: &Matrix) {
+        for (row, new) in self.data.chunks_mut(self.cols).zip(heads.data.chunks(columns.len())) {
+            row[columns.clone()].copy_from_slice(new);
+        }
     }
 
     fn add(&mut self, other: &Matrix) {
@@ -61,6 +75,7 @@ pub struct Trace {
 struct Block {
     input: Matrix,
     attn_norm: Matrix,
+    projected: Matrix,
     qkv: Matrix,
     heads: Matrix,
     mid: Matrix,
@@ -76,7 +91,14 @@ pub fn forward(dims: &Dims, w: &Params<Matrix>, tokens: &[u32], seq_len: usize) 
     for w in &w.blocks {
         let input = stream;
         let attn_norm = rmsnorm(&input, &w.attn_norm, dims);
-        let mut qkv = linear(&attn_norm, &w.qkv);
+        let mut projected = linear(&attn_norm, &w.qkv);
+        if let Some(bias) = &w.qkv_bias {
+            projected.data.iter_mut().zip(bias.data.iter().cycle()).for_each(|(x, b)| *x += b);
+        }
+        let mut qkv = projected.clone();
+        for (heads, weight) in qk_norms(w, dims) {
+            qkv.set_heads(&heads, &rmsnorm(&projected.heads(&heads, dims), weight, dims));
+        }
         rotate(&mut qkv, dims, seq_len, 1.0);
         let heads = attention(&qkv, dims, seq_len);
         let mut mid = linear(&heads, &w.attn_out);
@@ -86,7 +108,17 @@ pub fn forward(dims: &Dims, w: &Params<Matrix>, tokens: &[u32], seq_len: usize) 
         let swiglu = swiglu(&ffn_in);
         stream = linear(&swiglu, &w.ffn_out);
         stream.add(&mid);
-        blocks.push(Block { input, attn_norm, qkv, heads, mid, ffn_norm, ffn_in, swiglu });
+        blocks.push(Block {
+            input,
+            attn_norm,
+            projected,
+            qkv,
+            heads,
+            mid,
+            ffn_norm,
+            ffn_in,
+            swiglu,
+        });
     }
     let final_norm = rmsnorm(&stream, &w.final_norm, dims);
     let logits = linear(&final_norm, w.lm_head.as_ref().unwrap_or(&w.embedding));
@@ -137,10 +169,31 @@ fn block_backward(
     let (dheads, attn_out) = linear_backward(dstream, &block.heads, &w.attn_out);
     let mut dqkv = attention_backward(&dheads, &block.qkv, dims, seq_len);
     rotate(&mut dqkv, dims, seq_len, -1.0);
+    let mut dqk_norms = qk_norms(w, dims).map(|(heads, weight)| {
+        let (dout, inp) = (dqkv.heads(&heads, dims), block.projected.heads(&heads, dims));
+        let (dinp, dweight) = rmsnorm_backward(&dout, &inp, weight, dims);
+        dqkv.set_heads(&heads, &dinp);
+        dweight
+    });
+    let (q_norm, k_norm) = (dqk_norms.next(), dqk_norms.next());
+    drop(dqk_norms);
+    let qkv_bias = w.qkv_bias.as_ref().map(|_| {
+        let sum = |c| (0..dqkv.rows).map(|n| dqkv[(n, c)]).sum();
+        Matrix { rows: 1, cols: dqkv.cols, data: (0..dqkv.cols).map(sum).collect() }
+    });
     let (dnorm, qkv) = linear_backward(&dqkv, &block.attn_norm, &w.qkv);
     let (dinput, attn_norm) = rmsnorm_backward(&dnorm, &block.input, &w.attn_norm, dims);
     dstream.add(&dinput);
-    BlockParams { attn_norm, qkv, attn_out, ffn_norm, ffn_in, ffn_out }
+    BlockParams { attn_norm, qkv, attn_out, ffn_norm, ffn_in, ffn_out, qkv_bias, q_norm, k_norm }
+}
+
+/// With QK-norm, the columns of the queries and of the keys, each with the weight of their norm.
+fn qk_norms<'a>(
+    w: &'a BlockParams<Matrix>,
+    dims: &Dims,
+) -> impl Iterator<Item = (Range<usize>, &'a Matrix)> {
+    let [_, keys, values] = columns(dims, 0);
+    [0..keys, keys..values].into_iter().zip(w.q_norm.iter().chain(&w.k_norm))
 }
 
 /// The row of the table for each token.
@@ -228,12 +281,37 @@ fn rotate(qkv: &mut Matrix, dims: &Dims, seq_len: usize, sign: f64) {
     for n in 0..qkv.rows {
         for head in 0..dims.heads + dims.kv_heads {
             for i in 0..half {
-                let frequency = dims.rope_base.powf(-(i as f64) / half as f64);
+                let frequency = scaled(dims.rope_base.powf(-(i as f64) / half as f64), dims);
                 let (sin, cos) = (sign * (n % seq_len) as f64 * frequency).sin_cos();
                 let (a, b) = (head * dims.head_dim + i, head * dims.head_dim + i + half);
                 let (x, y) = (qkv[(n, a)], qkv[(n, b)]);
                 qkv[(n, a)] = x * cos - y * sin;
                 qkv[(n, b)] = y * cos + x * sin;
+            }
+        }
+    }
+}
+
+/// A rotary frequency after RoPE scaling. Llama 3 slows only the waves that are long compared with
+/// its original context.
+fn scaled(frequency: f64, dims: &Dims) -> f64 {
+    match dims.rope_scaling {
+        None => frequency,
+        Some(RopeScaling::Linear { factor }) => frequency / factor,
+        Some(RopeScaling::Llama3 {
+            factor,
+            low_freq_factor,
+            high_freq_factor,
+            original_positions,
+        }) => {
+            let waves = original_positions as f64 / (std::f64::consts::TAU / frequency);
+            if waves > high_freq_factor {
+                frequency
+            } else if waves < low_freq_factor {
+                frequency / factor
+            } else {
+                let smooth = (waves - low_freq_factor) / (high_freq_factor - low_freq_factor);
+                (1.0 - smooth) * frequency / factor + smooth * frequency
             }
         }
     }

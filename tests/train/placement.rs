@@ -347,6 +347,7 @@ fn activations_are_those_that_a_stage_allocates() {
             .map(bytes)
             .iter()
             .sum::<u64>()
+            + acts.qk_norm.as_ref().map_or(0, |norm| bytes(&norm.inp) + bytes(&norm.rstd))
     };
     let all = |tensors: &[Tensor]| tensors.iter().map(bytes).sum::<u64>();
     for (nth, activation_mode) in
@@ -363,7 +364,11 @@ fn activations_are_those_that_a_stage_allocates() {
                 micro_batch_sequences: 2,
                 batch_sequences: 2,
                 shards: 1,
-                ..job(dims(3, 40_000, false))
+                ..job(Dims {
+                    qkv_bias: stages == 2 && stage == 0,
+                    qk_norm: stage == 1,
+                    ..dims(3, 40_000, false)
+                })
             };
             let (sequences, seq_len) = (job.micro_batch_sequences, job.seq_len);
             let spec = ActivationSpec {
@@ -378,7 +383,7 @@ fn activations_are_those_that_a_stage_allocates() {
             let mut kept = [&acts.tokens, &acts.targets, &acts.losses].map(bytes).iter().sum();
             kept += all(&acts.residuals) + all(&acts.residual_mid) + all(&shared.residual_mid);
             kept += acts.blocks.iter().chain(&shared.blocks).map(of_block).sum::<u64>();
-            kept += bytes(&shared.sublayer_out);
+            kept += bytes(&shared.sublayer_out) + shared.qkv.size_bytes() as u64;
             let mut logits = 0;
             if let Some(head) = &shared.head {
                 kept += bytes(&head.final_norm) + bytes(&head.final_rstd);

@@ -264,13 +264,15 @@ mod tests {
         }
     }
 
-    /// All keys that decide results in some profile do so in `tc`. The keys of a growth are valid
-    /// only together.
+    /// All keys that decide results in some profile do so in `tc`. The keys of a growth, and those
+    /// of RoPE scaling, are valid only together.
     const BASE: &[&str] = &[
         "numerics.profile=tc",
         "optim.schedule=constant",
         "growth.at_step=1",
         "growth.to_layers=12",
+        "model.rope_factor=8",
+        "model.rope_original_positions=64",
     ];
 
     /// A private training does not grow.

@@ -97,7 +97,9 @@ impl Camouflage {
     /// The outer product of two vectors of random signs.
     fn rank_one(&self, view: &AttackerView<'_>, tensor: &TensorRange) -> Vec<f64> {
         // A layout has no shapes, but its shortest tensor is a norm, which has the model's width.
-        let lengths = view.layout.tensors().iter().map(|it| it.range.len());
+        let is_of_head = |name: &str| name.ends_with(".q_norm") || name.ends_with(".k_norm");
+        let tensors = view.layout.tensors().iter().filter(|it| !is_of_head(&it.name));
+        let lengths = tensors.map(|it| it.range.len());
         let (width, Range { start, end }) = (lengths.min().unwrap_or(1).max(1), &tensor.range);
         let columns = if tensor.name.ends_with("ffn_out") { (end - start) / width } else { width };
         let sign = |stream, i: usize| {

@@ -11,7 +11,7 @@ pub(super) struct Spike {
     pub is_blind: bool,
     /// The norm of the spike, as a multiple of that of the rest.
     pub strength: f64,
-    /// `None`: the last of the smallest tensors, which in a language model is the final norm.
+    /// `None`: the last of the smallest tensors, which in a Llama is the final norm.
     pub tensor: Option<String>,
 }
 

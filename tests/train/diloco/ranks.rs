@@ -28,8 +28,10 @@ fn on_ranks(job: &Job, ranks: usize) -> Vec<Vec<Vec<Work>>> {
 
 #[test]
 fn ranks_stages_and_zero_levels_change_no_bit() {
-    for model in [["model.tied=true", "optim.kind=muon"], ["model.tied=false", "optim.kind=adamw"]]
-    {
+    for model in [
+        ["model.tied=true", "optim.kind=muon", "model.qk_norm=true"],
+        ["model.tied=false", "optim.kind=adamw", "model.qkv_bias=true"],
+    ] {
         let job = |sets: &[&str]| Job::new(&[&model, &["parallel.shards=2"][..], sets].concat());
         let expected = on_ranks(&job(&[]), 1).remove(0);
         for (ranks, sets) in [

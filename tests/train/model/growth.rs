@@ -5,7 +5,7 @@ use neuroshard::model::{ActivationMode, Dims, GrownState, Growth, NeuroLlm, Para
 use neuroshard::ops::{Kernels, Precision};
 use neuroshard::tensor::{DType, Tensor};
 
-use super::{SEQUENCES, TC, mean, model, step};
+use super::{SEQUENCES, TC, mean, model, qwens, step};
 
 /// The f32 weights of [`model`].
 fn weights(kernels: &dyn Kernels, dims: &Dims) -> Params<Tensor> {
@@ -73,6 +73,17 @@ fn growth_does_not_change_a_bit_of_the_losses() {
     }
     let from = small(false);
     keeps_losses(SimdLevel::PORTABLE, Precision::Bf16, &from, &targets(&from)[9..]);
+}
+
+#[test]
+fn qwens_grow_without_changing_a_bit() {
+    // With this epsilon, a wider model's would change the outputs of QK-norm a lot.
+    for from in qwens(Dims { layers: 1, norm_eps: 0.1, ..small(true) }) {
+        let norm_eps = Growth::norm_eps(&from, 128);
+        let larger = Dims { width: 128, norm_eps, layers: 2, heads: 9, kv_heads: 3, ..from };
+        let targets = [("larger", larger), ("more keys", Dims { kv_heads: 6, ..from })];
+        keeps_losses(SimdLevel::best(), Precision::F32, &from, &targets);
+    }
 }
 
 fn keeps_losses(
@@ -182,6 +193,9 @@ fn impossible_growths_are_refused_with_their_keys() {
         (Dims { width: 64, ..from }, "model.norm_eps: it has to be"),
         (Dims { head_dim: 32, ..from }, "model.head_dim"),
         (Dims { tied: true, ..from }, "model.tied"),
+        (qwens(from)[0], "model.qkv_bias: differs"),
+        (qwens(from)[1], "model.qk_norm: differs"),
+        (qwens(from)[1], "model.rope_factor: differs"),
         (Dims { heads: 8, kv_heads: 4, ..from }, "model.kv_heads: 4 groups of 2 query heads"),
         (Dims { heads: 7, ..from }, "model.kv_heads: 2 does not divide the 7"),
     ];

@@ -4,8 +4,9 @@ mod growth;
 
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::model::{
-    ActivationMode, Activations, DecodingBatch, DecodingRequest, Dims, Gradients, KvCache,
-    MicroBatch, ModelError, NeuroLlm, NewTokens, PackedModel, Params, Sampling,
+    ActivationMode, Activations, BlockParams, DecodingBatch, DecodingRequest, Dims, Gradients,
+    KvCache, MicroBatch, ModelError, NeuroLlm, NewTokens, PackedModel, Params, RopeScaling,
+    Sampling, WeightSizes, is_block_matrix, is_vector,
 };
 use neuroshard::ops::{Kernels, Precision, TensorCore};
 use neuroshard::rng;
@@ -24,7 +25,16 @@ fn dims(tied: bool) -> Dims {
         tied,
         norm_eps: 1e-5,
         rope_base: 10_000.0,
+        rope_scaling: None,
+        qkv_bias: false,
+        qk_norm: false,
     }
+}
+
+/// A Qwen 2 and a Qwen 3 with RoPE scaling, otherwise like `dims`.
+fn qwens(dims: Dims) -> [Dims; 2] {
+    let rope_scaling = Some(RopeScaling::Linear { factor: 3.0 });
+    [Dims { qkv_bias: true, ..dims }, Dims { qk_norm: true, rope_scaling, ..dims }]
 }
 
 fn model(kernels: &dyn Kernels, dims: &Dims, precision: Precision) -> NeuroLlm {
@@ -32,7 +42,13 @@ fn model(kernels: &dyn Kernels, dims: &Dims, precision: Precision) -> NeuroLlm {
     // Larger weights than a fresh model's, so that every path carries a gradient; norms that vary.
     params.as_mut().map(|name, tensor| {
         for (i, x) in tensor.host_mut::<f32>().iter_mut().enumerate() {
-            *x = if name.ends_with("_norm") { 1.0 + (i % 7) as f32 * 0.1 } else { *x * 8.0 };
+            *x = if name.ends_with("_norm") {
+                1.0 + (i % 7) as f32 * 0.1
+            } else if name.ends_with("_bias") {
+                (i % 5) as f32 * 0.2 - 0.3
+            } else {
+                *x * 8.0
+            };
         }
     });
     NeuroLlm::new(kernels, *dims, precision, params, 64).unwrap()
@@ -139,6 +155,40 @@ fn micro_batches_recompute_levels_and_threads_leave_no_trace() {
                     assert_same(&what, &step(&cpu, &model, micro, activation_mode), &want);
                 }
             }
+        }
+    }
+}
+
+#[test]
+fn qwens_are_bitwise_identical_in_micro_batches_recomputed_and_decoded() {
+    let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
+    for dims in qwens(Dims { layers: 2, ..dims(true) }) {
+        for precision in [Precision::F32, Precision::Bf16, TC] {
+            let model = model(&cpu, &dims, precision);
+            let at_once = if precision == TC { 1 } else { SEQUENCES };
+            let want = step(&cpu, &model, at_once, ActivationMode::Stored);
+            let got = step(&cpu, &model, 1, ActivationMode::Recomputed);
+            assert_same(&format!("{precision:?}, {dims:?}"), &got, &want);
+            decodes_as_the_whole(&cpu, model);
+        }
+    }
+}
+
+#[test]
+fn optional_weights_start_neutral_and_change_no_other() {
+    let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
+    let initial = |dims: &Dims| {
+        let params = Params::random(&cpu, dims, 7).unwrap();
+        params.map(|_, tensor| tensor.host::<f32>().to_vec()).into_named()
+    };
+    let llama = initial(&dims(false));
+    for (qwen, neutral) in qwens(dims(false)).iter().zip([0.0, 1.0]) {
+        let (shared, own): (Vec<_>, Vec<_>) =
+            initial(qwen).into_iter().partition(|weight| llama.contains(weight));
+        assert!(shared == llama && !own.is_empty());
+        for (name, values) in own {
+            assert!(values.iter().all(|&x| x == neutral), "{name}");
+            assert!(is_vector(&name) && !is_block_matrix(&name), "{name}");
         }
     }
 }
@@ -345,9 +395,18 @@ fn long_prompts_are_divided() {
 
 #[test]
 fn parameters_are_counted_exactly() {
-    for tied in [false, true] {
-        let shapes = Params::shapes(&dims(tied)).into_named();
+    for dims in [dims(false), dims(true)].into_iter().chain(qwens(dims(false))) {
+        let shapes = Params::shapes(&dims).into_named();
         let count: usize = shapes.iter().map(|(_, shape)| shape.iter().product::<usize>()).sum();
-        assert_eq!(count as u64, dims(tied).parameters());
+        assert_eq!(count as u64, dims.parameters());
+        let block = BlockParams::shapes(&dims);
+        let mut sizes = WeightSizes::new(&dims).block.into_iter();
+        let same = |name, shape: Vec<usize>| {
+            (sizes.next() == Some(shape.iter().product::<usize>() as u128))
+                .then_some(())
+                .ok_or(name)
+        };
+        block.try_map(same).unwrap();
+        assert_eq!(sizes.next(), None);
     }
 }

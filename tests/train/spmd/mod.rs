@@ -191,6 +191,22 @@ fn divided_gradients_and_weights_do_not_show() {
 }
 
 #[test]
+fn ranks_do_not_show_in_a_qwen() {
+    for (architecture, profile, optimizer) in [
+        ("model.qkv_bias=true", TC, "optim.kind=adamw"),
+        ("model.qkv_bias=true", "numerics.profile=f32", "optim.kind=muon"),
+        ("model.qk_norm=true", TC, "optim.kind=adamw"),
+        ("model.qk_norm=true", "numerics.profile=bf16", "optim.kind=muon"),
+    ] {
+        let sets = [architecture, profile, optimizer, "model.width=24", "model.ffn=16"];
+        let want = one_rank(&sets);
+        for (zero, stages) in [("parallel.zero=1", 1), ("parallel.zero=3", 2)] {
+            assert_same(&want, &case(2, stages, &[&sets[..], &[zero]].concat()));
+        }
+    }
+}
+
+#[test]
 fn stages_do_not_show() {
     for (nth, [profile, head]) in models().enumerate() {
         let want = one_rank(&[profile, head]);

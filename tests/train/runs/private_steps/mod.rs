@@ -67,9 +67,11 @@ fn norm(values: &[f64]) -> f64 {
 #[test]
 fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
     let plain = ["optim.clip=0", "train.guard_deviations=0"];
-    for (tied, shards) in [("model.tied=true", "1"), ("model.tied=false", "2")] {
+    for (model, shards) in
+        [("model.tied=true", "1"), ("model.qkv_bias=true", "2"), ("model.qk_norm=true", "1")]
+    {
         let shards = format!("parallel.shards={shards}");
-        let sets = [&plain[..], &[tied, "train.batch_sequences=4"]].concat();
+        let sets = [&plain[..], &[model, "train.batch_sequences=4"]].concat();
         // One step with five sequences: other numbers than the average happen too.
         let (_, loader) = trainer(&sets);
         let sampler = PoissonSampler::new(SECRET, loader.num_train(), 4);
@@ -100,7 +102,7 @@ fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
         let outcome = trainer.private_step(&batch, SECRET, StopReasons::NONE).unwrap();
         let found = gradient(&trainer);
         let error: Vec<_> = found.iter().zip(&expected).map(|(a, b)| a - b).collect();
-        assert!(norm(&error) < 1e-4 * norm(&expected), "{tied} {}", norm(&error));
+        assert!(norm(&error) < 1e-4 * norm(&expected), "{model} {}", norm(&error));
         assert!((outcome.grad_norm - norm(&expected)).abs() < 1e-4 * outcome.grad_norm);
     }
 }

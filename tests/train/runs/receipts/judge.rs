@@ -105,8 +105,8 @@ fn a_judge_is_right_about_every_kind_of_operation() {
     for sets in [
         &["numerics.profile=f32"][..],
         &["numerics.profile=bf16", "model.recompute=true", "parallel.shards=3"],
-        &["numerics.profile=tc", "model.tied=true"],
-        &["numerics.profile=f32", "optim.kind=muon"],
+        &["numerics.profile=tc", "model.tied=true", "model.qk_norm=true"],
+        &["numerics.profile=f32", "optim.kind=muon", "model.qkv_bias=true"],
     ] {
         let dispute = Dispute::new(sets);
         let lines = dispute.trace(&honest);
