@@ -15,7 +15,7 @@ import sys
 from importlib.metadata import version
 
 import torch
-from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, LlamaForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 program, run, folder, *texts = sys.argv[1:]
 
@@ -35,11 +35,13 @@ def tolerance(config, tokens, largest):
 
 
 config = AutoConfig.from_pretrained(folder)
-model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, attn_implementation="eager").eval()
-assert type(model) is LlamaForCausalLM, type(model)
+model, loading = AutoModelForCausalLM.from_pretrained(
+    folder, dtype=torch.float32, attn_implementation="eager", output_loading_info=True)
+assert not any(loading.values()), loading
+assert [type(model).__name__] == config.architectures, type(model)
 tied = model.lm_head.weight.data_ptr() == model.model.embed_tokens.weight.data_ptr()
 assert tied == config.tie_word_embeddings, "tie_word_embeddings was not taken"
-tokenizer = AutoTokenizer.from_pretrained(folder)
+tokenizer = AutoTokenizer.from_pretrained(folder) if texts else None
 
 try:
     import gguf
@@ -47,9 +49,9 @@ try:
 except ImportError:
     print("  names not compared with llama.cpp's: no gguf here")
 else:
-    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config.num_hidden_layers)
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH[config.model_type.upper()], config.num_hidden_layers)
     tensors = [key for file in sorted(pathlib.Path(folder).glob("*.safetensors")) for key in safe_open(file, "pt").keys()]
-    unknown = [key for key in tensors if names.get_name(key, try_suffixes=(".weight",)) is None]
+    unknown = [key for key in tensors if names.get_name(key, try_suffixes=(".weight", ".bias")) is None]
     assert not unknown, unknown
     print(f"  llama.cpp's table has a place for each of the {len(tensors)} tensors (gguf {version('gguf')})")
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Exports small trained models and compares what Hugging Face's transformers makes of the folders with
 # what neuroshard says: logits, greedy text, tokens. Tied and untied, f32 and bf16, one file and many,
-# the synthetic language and a trained tokenizer. About a minute after the build.
+# the synthetic language and a trained tokenizer, and every architecture. About two minutes after the build.
 #   scripts/test-hf.sh [PROGRAM]
 # Needs a Python with torch and transformers: $PYTHON, or python3. Without them it skips, and says so.
 # To have them: python3 -m venv target/hf && target/hf/bin/pip install torch transformers
@@ -95,5 +95,26 @@ assert (config.eos_token_id, config.max_position_embeddings) == (7, 8192), confi
 assert generation.eos_token_id == [7, 8], generation
 assert AutoTokenizer.from_pretrained(sys.argv[1]).eos_token == "<|endoftext|>"
 PYTHON
+
+echo "QK-norm and RoPE scaling in a model trained here, as Qwen 3"
+train normed train.steps=20 data.dir="$temp/data" model.vocab=640 model.qk_norm=true model.rope_factor=4 \
+  model.rope_original_positions=16
+"$program" export "$temp/normed" --hf "$temp/normed-hf" >/dev/null
+"$python" scripts/hf_check.py "$program" "$temp/normed" "$temp/normed-hf" "${prompts[@]}"
+
+"$python" scripts/golden/make_hf_architectures.py "$temp/theirs" 2>"$temp/log" || { cat "$temp/log" >&2; exit 1; }
+# With the tokenizer of the synthetic language, they train without a dataset.
+train few train.steps=1 model.vocab=31
+"$program" export "$temp/few" --hf "$temp/few-hf" >/dev/null
+for folder in "$temp"/theirs/*; do
+  cp "$temp/few-hf/tokenizer.json" "$folder"
+  echo "${folder##*/}, written by transformers: imported; then trained and exported"
+  "$program" import --hf "$folder" --out "$folder-run" --set numerics.profile=f32 --set train.steps=3 \
+    --set train.batch_sequences=2 --set train.eval_sequences=2 >/dev/null
+  "$python" scripts/hf_check.py "$program" "$folder-run" "$folder"
+  "$program" train "$folder-run" --resume >"$temp/log" 2>&1 || { cat "$temp/log" >&2; exit 1; }
+  "$program" export "$folder-run" --hf "$folder-hf" >/dev/null
+  "$python" scripts/hf_check.py "$program" "$folder-run" "$folder-hf"
+done
 
 echo "all agree"
