@@ -64,6 +64,7 @@ const CFG: &[&str] = &[
     "src/lib.rs",
     // The boundaries of the feature `federation`.
     "src/cli/bench/mod.rs",
+    "src/cli/export.rs",
     "src/cli/help.rs",
     "src/cli/mod.rs",
     "src/cli/serve.rs",
