@@ -5,6 +5,7 @@ mod audit;
 mod bad_config;
 mod bad_files;
 mod bench;
+mod chat_templates;
 mod commands;
 mod config;
 mod dataset;
