@@ -63,43 +63,6 @@ def llama_side(runs, dtype, sequences, tokens, threads):
     return float(json.loads(line)["speed_tg"])
 
 
-def write_gguf(folder, path, dtype):
-    """The model for llama.cpp, without its tokenizer, which the benchmark does not need."""
-    import gguf
-    import torch
-    from safetensors.torch import load_file
-
-    config = json.loads((folder / "config.json").read_text())
-    heads, kv_heads = config["num_attention_heads"], config["num_key_value_heads"]
-    writer = gguf.GGUFWriter(path, "llama")
-    writer.add_context_length(config["max_position_embeddings"])
-    writer.add_embedding_length(config["hidden_size"])
-    writer.add_block_count(config["num_hidden_layers"])
-    writer.add_feed_forward_length(config["intermediate_size"])
-    writer.add_head_count(heads)
-    writer.add_head_count_kv(kv_heads)
-    writer.add_layer_norm_rms_eps(config["rms_norm_eps"])
-    writer.add_rope_dimension_count(config["hidden_size"] // heads)
-    writer.add_rope_freq_base(config.get("rope_theta", 1e4))
-    writer.add_vocab_size(config["vocab_size"])
-    writer.add_tokenizer_model("none")
-    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config["num_hidden_layers"])
-    for name, weight in load_file(folder / "model.safetensors").items():
-        if re.search(r"[qk]_proj", name):  # llama.cpp rotates neighbours, not halves.
-            count = heads if "q_proj" in name else kv_heads
-            weight = weight.reshape(count, 2, -1, weight.shape[1]).transpose(1, 2).reshape(weight.shape)
-        name = names.get_name(name, try_suffixes=(".weight",))
-        if dtype == "bf16" and weight.dim() > 1:
-            data = weight.to(torch.bfloat16).view(torch.int16).numpy()
-            writer.add_tensor(name, data.view("uint8"), raw_dtype=gguf.GGMLQuantizationType.BF16)
-        else:
-            writer.add_tensor(name, weight.float().numpy())
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
-
-
 def busy_seconds():
     """CPU time that our cores have spent on anything at all, or that the host has taken away."""
     ours = {f"cpu{core}" for core in os.sched_getaffinity(0)}
@@ -153,7 +116,8 @@ def main():
             subprocess.run([BINARY, "import", "--hf", folder, "--out", runs / dtype, "--set",
                             f"numerics.profile={dtype}"], check=True, stdout=subprocess.DEVNULL)
             if "llama.cpp" in sides:
-                write_gguf(folder, runs / f"{dtype}.gguf", dtype)
+                subprocess.run([BINARY, "export", runs / dtype, "--gguf", runs / f"{dtype}.gguf", "--dtype", dtype],
+                               check=True, stdout=subprocess.DEVNULL)
         for _ in range(args.rounds):
             for case in cases:
                 side, dtype, count = case

@@ -4,15 +4,13 @@
     python3 scripts/hf_check.py PROGRAM RUN HF_FOLDER TEXT...
 
 RUN is a run in profile f32 with the weights of HF_FOLDER. Checks logits (f32, eager attention) to a
-tolerance, and greedy text and the tokens of every TEXT exactly; with gguf installed, the tensors' names too.
+tolerance, and greedy text and the tokens of every TEXT exactly.
 """
 
 import json
 import math
-import pathlib
 import subprocess
 import sys
-from importlib.metadata import version
 
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
@@ -42,18 +40,6 @@ assert [type(model).__name__] == config.architectures, type(model)
 tied = model.lm_head.weight.data_ptr() == model.model.embed_tokens.weight.data_ptr()
 assert tied == config.tie_word_embeddings, "tie_word_embeddings was not taken"
 tokenizer = AutoTokenizer.from_pretrained(folder) if texts else None
-
-try:
-    import gguf
-    from safetensors import safe_open
-except ImportError:
-    print("  names not compared with llama.cpp's: no gguf here")
-else:
-    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH[config.model_type.upper()], config.num_hidden_layers)
-    tensors = [key for file in sorted(pathlib.Path(folder).glob("*.safetensors")) for key in safe_open(file, "pt").keys()]
-    unknown = [key for key in tensors if names.get_name(key, try_suffixes=(".weight", ".bias")) is None]
-    assert not unknown, unknown
-    print(f"  llama.cpp's table has a place for each of the {len(tensors)} tensors (gguf {version('gguf')})")
 
 for seed, count in enumerate([1, 2, config.max_position_embeddings]):
     torch.manual_seed(seed)

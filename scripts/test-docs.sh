@@ -50,7 +50,7 @@ for word in "$@"; do
     --outputs/*) word=1000 ;;
     --encrypted/*) word=127.0.0.1:0 ;;
     */--resume* | */--from) new= ;;
-    --out/* | --hf/*) out=$word ;;
+    --out/* | --hf/* | --gguf/*) out=$word ;;
     --dir/*) dir=$word ;;
     */run.dir=*) run=${word#*=} ;;
   esac

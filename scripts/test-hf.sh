@@ -6,7 +6,6 @@
 # Needs a Python with torch and transformers: $PYTHON, or python3. Without them it skips, and says so.
 # To have them: python3 -m venv target/hf && target/hf/bin/pip install torch transformers
 #   PYTHON=target/hf/bin/python scripts/test-hf.sh
-# With $CONVERTER naming llama.cpp's convert_hf_to_gguf.py (and gguf installed), that is run too.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 python=${PYTHON:-python3}
@@ -36,24 +35,6 @@ train() {
   "$program" train "${sets[@]}" >"$temp/log" 2>&1 || { cat "$temp/log" >&2; exit 1; }
 }
 
-# convert FOLDER: by llama.cpp's converter, where there is one. It knows pre-tokenizers by a hash of the
-# tokens of a text, which a new vocabulary cannot have: it is told that ours splits words as GPT-2's.
-convert() {
-  if [ -z "${CONVERTER:-}" ]; then
-    echo "  SKIPPED: not converted to GGUF, since CONVERTER names no convert_hf_to_gguf.py"
-    return
-  fi
-  "$python" - "$CONVERTER" "$1" --outtype f32 --outfile "$temp/model.gguf" >"$temp/log" 2>&1 <<'PYTHON' || { cat "$temp/log" >&2; exit 1; }
-import os, runpy, sys
-sys.argv = sys.argv[1:]
-sys.path.insert(0, os.path.dirname(sys.argv[0]))
-import conversion.base
-conversion.base.TextModel.get_vocab_base_pre = lambda self, tokenizer: "gpt-2"
-runpy.run_path(sys.argv[0], run_name="__main__")
-PYTHON
-  echo "  converted to GGUF: $(stat -c %s "$temp/model.gguf") bytes"
-}
-
 echo "synthetic language, untied, f32, one file"
 train words train.steps=30 model.vocab=512
 "$program" export "$temp/words" --hf "$temp/words-hf" >/dev/null
@@ -70,7 +51,6 @@ train text train.steps=60 data.dir="$temp/data" model.vocab=640 model.tied=true
 prompts=("The weights are" "A sum of" "é 日本 😀 it's 12,345." "  two  spaces")
 "$python" scripts/hf_check.py "$program" "$temp/text" "$temp/text-hf" "${prompts[@]}"
 "$python" scripts/hf_eval.py "$program" "$temp/text" "$temp/text-hf" docs/GLOSSARY.md
-convert "$temp/text-hf"
 
 echo "the same in bf16: transformers' logits, and those of the folder imported"
 "$program" export "$temp/text" --hf "$temp/bf16-hf" --dtype bf16 >/dev/null

@@ -1,4 +1,4 @@
-//! `neuroshard export`: writes a checkpoint in the Hugging Face format.
+//! `neuroshard export`: writes a checkpoint in the Hugging Face format, or as GGUF.
 
 use std::path::{Path, PathBuf};
 
@@ -6,24 +6,27 @@ use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::export;
-use crate::export::{ExportDtype, ExportSummary};
+use crate::export::{ExportDtype, ExportSummary, GgufDtype};
 use crate::files::ScratchDir;
 use crate::job::{ExportedTokenizer, Model};
 use crate::launch::quote;
 
 /// Arguments of `export`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = AFTER_HELP)]
+#[command(after_help = AFTER_HELP, group = clap::ArgGroup::new("format").required(true))]
 pub struct Args {
     /// A checkpoint, a run for its latest complete checkpoint, or a federation member's directory.
     #[arg(value_name = "RUN_OR_CHECKPOINT")]
     checkpoint: PathBuf,
-    /// The output directory. It must be empty or not exist.
-    #[arg(long, value_name = "DIR")]
-    hf: PathBuf,
-    /// Data type of the weights. f32 is lossless; bf16 rounds to nearest even and halves the size.
-    #[arg(long, value_enum, default_value_t = Dtype::F32)]
-    dtype: Dtype,
+    /// Write a Hugging Face directory. It must be empty or not exist.
+    #[arg(long, value_name = "DIR", group = "format")]
+    hf: Option<PathBuf>,
+    /// Write a GGUF file for llama.cpp. It must not exist.
+    #[arg(long, value_name = "FILE", group = "format", conflicts_with = "max_file_bytes")]
+    gguf: Option<PathBuf>,
+    /// Data type of the weights. Default: f32 for --hf, f16 for --gguf.
+    #[arg(long, value_enum)]
+    dtype: Option<Dtype>,
     /// Maximum bytes of weights per file. Larger models get several files and an index.
     #[arg(long, value_name = "BYTES", default_value_t = export::DEFAULT_FILE_BYTES,
           value_parser = clap::value_parser!(u64).range(1..))]
@@ -33,21 +36,47 @@ pub struct Args {
 /// Number formats for weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Dtype {
-    /// IEEE binary32.
+    /// Lossless.
     F32,
-    /// bfloat16.
+    /// Half the size.
     Bf16,
+    /// Half the size, more precise. GGUF only.
+    F16,
+    /// 8.5 bits per weight. GGUF only.
+    #[value(name = "q8_0", alias = "Q8_0")]
+    Q8_0,
 }
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (model, source, _scratch) = open_model(&args.checkpoint)?;
-    let dtype = match args.dtype {
-        Dtype::F32 => ExportDtype::F32,
-        Dtype::Bf16 => ExportDtype::Bf16,
-    };
-    let (ExportSummary { files, tensors, tensor_bytes }, tokenizer) =
-        model.export(&args.hf, dtype, args.max_file_bytes)?;
+    if let Some(dir) = &args.hf {
+        export_hf(args, &model, &source, dir, out)?;
+    }
+    if let Some(file) = &args.gguf {
+        let dtype = match args.dtype.unwrap_or(Dtype::F16) {
+            Dtype::F32 => GgufDtype::F32,
+            Dtype::Bf16 => GgufDtype::Bf16,
+            Dtype::F16 => GgufDtype::F16,
+            Dtype::Q8_0 => GgufDtype::Q8_0,
+        };
+        print_summary(&model, &source, model.export_gguf(file, dtype)?, out)?;
+        out.line(format_args!("file        {}", file.display()))?;
+        next_commands(
+            out,
+            &[("try it", format!("llama-server -m {}", quote(&file.to_string_lossy())))],
+        )?;
+    }
+    Ok(CommandStatus::Done)
+}
+
+fn print_summary(
+    model: &Model,
+    source: &str,
+    summary: ExportSummary,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
+    let ExportSummary { files, tensors, tensor_bytes } = summary;
     out.line(source)?;
     out.line(format_args!(
         "weights     {} parameters in {tensors} tensors, {:.2} MB in {files} file{}",
@@ -55,17 +84,34 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         tensor_bytes as f64 / 1e6,
         if files == 1 { "" } else { "s" },
     ))?;
+    Ok(())
+}
+
+fn export_hf(
+    args: &Args,
+    model: &Model,
+    source: &str,
+    dir: &Path,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
+    let dtype = match args.dtype.unwrap_or(Dtype::F32) {
+        Dtype::F32 => ExportDtype::F32,
+        Dtype::Bf16 => ExportDtype::Bf16,
+        Dtype::F16 | Dtype::Q8_0 => return Err("--dtype: --hf supports only f32 and bf16".into()),
+    };
+    let (summary, tokenizer) = model.export(dir, dtype, args.max_file_bytes)?;
+    print_summary(model, source, summary, out)?;
     out.line(match tokenizer {
         ExportedTokenizer::None => "tokenizer   none, as in the imported model",
         ExportedTokenizer::Imported => "tokenizer   the imported model's, unchanged",
         ExportedTokenizer::Checkpoint => "tokenizer   the checkpoint's, unchanged",
         ExportedTokenizer::Synthetic => "tokenizer   the synthetic language's, one token per word",
     })?;
-    out.line(format_args!("directory   {}", args.hf.display()))?;
+    out.line(format_args!("directory   {}", dir.display()))?;
     if tokenizer != ExportedTokenizer::None {
-        next_commands(out, &[("try it", transformers_command(&args.hf.to_string_lossy()))])?;
+        next_commands(out, &[("try it", transformers_command(&dir.to_string_lossy()))])?;
     }
-    Ok(CommandStatus::Done)
+    Ok(())
 }
 
 /// Opens the model, and describes its source. A member's model is first written as a run, which
@@ -95,11 +141,13 @@ fn transformers_command(dir: &str) -> String {
 }
 
 const AFTER_HELP: &str = "\
-Writes config.json, model.safetensors (or model-00001-of-... with an index), tokenizer.json,
-tokenizer_config.json and generation_config.json:
+--hf writes config.json, model.safetensors (or model-00001-of-... with an index),
+tokenizer.json, tokenizer_config.json and generation_config.json:
 
   transformers.AutoModelForCausalLM.from_pretrained(DIR)
   transformers.AutoTokenizer.from_pretrained(DIR)
+
+--gguf writes one file with the weights, the tokenizer and the chat template.
 
 An imported model gets its auxiliary files back: chat template, stop tokens, context length,
 license. The optimizer state is not exported. `neuroshard import` does the reverse. To export during

@@ -224,7 +224,7 @@ fn parse_prompt(text: &str) -> Result<String, &'static str> {
     Ok(text.to_owned())
 }
 
-const NO_TEMPLATE: &str = "--chat: the model has no chat template; fine-tune it on chats from `data \
-                           prepare --chat-template chatml`, or omit --chat";
+const NO_TEMPLATE: &str = "--chat: the model has no chat template; fine-tune it on chats from \
+                           `data prepare --chat-template chatml`, or omit --chat";
 /// Any more must be a typo.
 const MAX_SAMPLES: usize = 1 << 16;

@@ -210,6 +210,9 @@ impl Cutter<'_> {
                     // An empty document.
                     Ok(Item::End) if !is_open => {}
                     Ok(item) => {
+                        if !is_open && matches!(item, Item::Text(_)) {
+                            self.push(tokenizer.bos())?;
+                        }
                         is_open = item != Item::End;
                         self.push(&item.encode(tokenizer)?)?;
                     }

@@ -1,4 +1,4 @@
-//! Exports and imports models in the Hugging Face format.
+//! Exports and imports models in the Hugging Face format, and exports them as GGUF.
 //!
 //! [`write()`] creates a directory that `transformers` loads as a Llama or a Qwen, with its
 //! tokenizer; [`HfDir`] reads one. NeuroLLM's weights have Llama's layout, including the RoPE
@@ -9,6 +9,7 @@
 mod config;
 mod dir;
 mod error;
+mod gguf;
 mod header;
 mod kept;
 mod model_type;
@@ -22,6 +23,7 @@ mod write;
 pub use config::{CONFIG_FILE, HfConfig, trained_context};
 pub use dir::HfDir;
 pub use error::Error;
+pub use gguf::{GgufContents, GgufDtype, write_gguf};
 pub use kept::{KeptFile, KeptFiles};
 pub use tensors::{HfTensor, Weight, weights};
 pub use tokenizer::{

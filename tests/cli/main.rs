@@ -14,6 +14,7 @@ mod eval;
 mod federation;
 mod full_disk;
 mod generate;
+mod gguf;
 mod grow;
 mod hugging_face;
 mod hugging_face_files;

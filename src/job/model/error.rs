@@ -61,6 +61,9 @@ pub enum Error {
          `neuroshard checkpoint logits --tokens` takes token IDs"
     )]
     NoTokenizer(PathBuf),
+    /// GGUF has no tokenizer like that of the synthetic language.
+    #[error("{0}: GGUF cannot describe the tokenizer of the synthetic language; export with --hf")]
+    SyntheticGguf(PathBuf),
     /// The checkpoint's run has no dataset to evaluate on.
     #[error(
         "{0}: this model has its own tokenizer but no dataset; pass --data with a text file, a \

@@ -1,10 +1,14 @@
-//! Exports a model in the Hugging Face format.
+//! Exports a model in the Hugging Face format, or as GGUF.
 
 use std::path::Path;
 
 use super::{Model, ModelError};
+use crate::checkpoint::TensorGroup;
 use crate::data::TextCodec;
-use crate::export::{ExportDtype, ExportSummary, TOKENIZER_FILE, TextFiles};
+use crate::export::{
+    ExportDtype, ExportSummary, GgufContents, GgufDtype, TOKENIZER_FILE, TextFiles, Weight,
+    write_gguf,
+};
 use crate::train::{ExportOptions, StopSignal, export_checkpoint};
 
 /// Which tokenizer an export contains.
@@ -18,6 +22,29 @@ pub enum ExportedTokenizer {
 }
 
 impl Model {
+    /// Writes the model to the GGUF file `path`, which must not exist.
+    pub(crate) fn export_gguf(
+        &self,
+        path: &Path,
+        dtype: GgufDtype,
+    ) -> Result<ExportSummary, ModelError> {
+        let tokenizer = self.codec()?.tokenizer();
+        let template = self.chat_template()?;
+        let contents = GgufContents {
+            name: &path.file_stem().unwrap_or_default().to_string_lossy(),
+            dims: &self.dims,
+            positions: self.context_length()?,
+            tokenizer: tokenizer.ok_or_else(|| ModelError::SyntheticGguf(self.path().into()))?,
+            template: template.as_ref(),
+            stop_tokens: &self.stop_tokens()?,
+            dtype,
+        };
+        let mut fill = |weight: &Weight, values: &mut [f32]| {
+            Ok(self.checkpoint.read_tensor(TensorGroup::Weights, &weight.name, values)?)
+        };
+        Ok(write_gguf(path, &contents, &mut fill).map_err(crate::train::Error::from)?)
+    }
+
     /// Writes the model to `dir`, which must be empty or not exist, in safetensors files of at most
     /// `max_file_bytes` each.
     pub(crate) fn export(

@@ -1,0 +1,202 @@
+//! Writes a model as one GGUF file (version 3) for llama.cpp, with its tokenizer and chat template.
+//!
+//! The format: <https://github.com/ggml-org/ggml/blob/master/docs/gguf.md>. The header is computed
+//! from the dimensions, so the weights can be streamed one at a time.
+
+mod format;
+mod vocabulary;
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+
+use super::tensors::{HfTensor, Weight, weights};
+use super::write::WeightSource;
+use super::{Error, ExportSummary};
+use crate::data::{ChatTemplate, Tokenizer};
+use crate::files;
+use crate::model::{Dims, RopeScaling};
+pub use format::GgufDtype;
+use format::{ALIGNMENT, Metadata, TensorInfo};
+
+/// The contents of a GGUF file, except for the weights.
+#[derive(Debug)]
+pub struct GgufContents<'a> {
+    /// The model's name.
+    pub name: &'a str,
+    /// Its dimensions.
+    pub dims: &'a Dims,
+    /// The context length that it was trained with.
+    pub positions: usize,
+    /// Its tokenizer.
+    pub tokenizer: &'a Tokenizer,
+    /// Its chat template, unless it is a base model.
+    pub template: Option<&'a ChatTemplate>,
+    /// The tokens that end a completion.
+    pub stop_tokens: &'a [u32],
+    /// The number format of the matrices.
+    pub dtype: GgufDtype,
+}
+
+/// Creates the file `out`, which must not exist. Calls `fill` once per weight, so only one weight
+/// is in memory at a time. An error leaves nothing behind.
+pub fn write_gguf(
+    out: &Path,
+    contents: &GgufContents<'_>,
+    fill: WeightSource<'_>,
+) -> Result<ExportSummary, Error> {
+    if out.symlink_metadata().is_ok() {
+        return Err(Error::rejected(out, "exists", "choose another path, or remove it"));
+    }
+    let mut metadata = model_metadata(out, contents)?;
+    vocabulary::add(&mut metadata, out, contents)?;
+    if let Some(dir) = out.parent() {
+        fs::create_dir_all(dir).map_err(Error::io("create", dir))?;
+    }
+    let (file, draft) = (files::create_draft(out)?, files::draft_path(out));
+    let written = write_draft(out, &file, &metadata, contents, fill)
+        .and_then(|summary| Ok(files::publish_file(&file, &draft, out).map(|()| summary)?));
+    written.inspect_err(|_| _ = fs::remove_file(&draft))
+}
+
+fn write_draft(
+    out: &Path,
+    file: &File,
+    metadata: &Metadata,
+    contents: &GgufContents<'_>,
+    fill: WeightSource<'_>,
+) -> Result<ExportSummary, Error> {
+    let (dims, mut writer) = (contents.dims, BufWriter::with_capacity(1 << 20, file));
+    let (all, divisors) = (weights(dims), rope_divisors(dims));
+    let info = |name, shape: &[usize]| TensorInfo::new(name, shape, contents.dtype);
+    let mut infos = Vec::new();
+    for HfTensor { name, shape } in all.iter().flat_map(|weight| &weight.parts) {
+        let unknown = || Error::rejected(out, format!("GGUF has no tensor {name}"), USE_HF);
+        infos.push(info(tensor_name(name).ok_or_else(unknown)?, shape));
+    }
+    infos.extend(divisors.iter().map(|all| info("rope_freqs.weight".into(), &[all.len()])));
+    let failed = |error: io::Error| Error::io("write", out)(error);
+    writer.write_all(&metadata.header(&infos)).map_err(failed)?;
+    let mut write = |info: &TensorInfo, values: &[f32]| {
+        // llama.cpp's Llama rotates adjacent dimensions of a head, not `i` with `i + D/2`.
+        let is_rotated = [".attn_q.", ".attn_k."].iter().any(|part| info.name.contains(part));
+        let interleaves = is_rotated && architecture(dims) == "llama";
+        let (rows, d, mut bytes) = (info.shape[0], dims.head_dim, Vec::new());
+        let columns = values.len() / rows;
+        for row in 0..rows {
+            let row = if interleaves { row / d * d + row % 2 * d / 2 + row % d / 2 } else { row };
+            bytes.clear();
+            info.dtype.encode(&values[row * columns..][..columns], &mut bytes).map_err(
+                |value| {
+                    let what = format!("tensor {}: {value} does not fit the data type", info.name);
+                    Error::rejected(out, what, "export with --dtype f32")
+                },
+            )?;
+            writer.write_all(&bytes).map_err(failed)?;
+        }
+        let padding = info.size_bytes().next_multiple_of(ALIGNMENT) - info.size_bytes();
+        writer.write_all(&[0; ALIGNMENT][..padding]).map_err(failed)
+    };
+    let (mut values, mut remaining) = (Vec::new(), infos.iter());
+    for weight @ Weight { shape, parts, .. } in &all {
+        values.resize(shape.iter().product(), 0.0);
+        fill(weight, &mut values).map_err(Error::Weights)?;
+        let mut rest = &values[..];
+        for info in remaining.by_ref().take(parts.len()) {
+            let (part, later) = rest.split_at(info.shape.iter().product());
+            write(info, part)?;
+            rest = later;
+        }
+    }
+    remaining.zip(&divisors).try_for_each(|(info, divisors)| write(info, divisors))?;
+    writer.flush().map_err(failed)?;
+    let tensor_bytes = infos.iter().map(|info| info.size_bytes() as u64).sum();
+    Ok(ExportSummary { files: 1, tensors: infos.len(), tensor_bytes })
+}
+
+/// llama.cpp's name of the architecture.
+fn architecture(dims: &Dims) -> &'static str {
+    match (dims.qk_norm, dims.qkv_bias) {
+        (true, _) => "qwen3",
+        (false, true) => "qwen2",
+        (false, false) => "llama",
+    }
+}
+
+fn model_metadata(out: &Path, contents: &GgufContents<'_>) -> Result<Metadata, Error> {
+    let (dims, mut metadata) = (contents.dims, Metadata::default());
+    let architecture = architecture(dims);
+    if architecture != "llama" && rope_divisors(dims).is_some() {
+        let what = format!("llama.cpp's {architecture} has no RoPE scaling like Llama 3's");
+        return Err(Error::rejected(out, what, USE_HF));
+    }
+    if architecture == "qwen2" && dims.heads_width() != dims.width {
+        let what = "with model.qkv_bias, llama.cpp needs heads * head_dim = width";
+        return Err(Error::rejected(out, what, USE_HF));
+    }
+    metadata.add("general.architecture", architecture);
+    metadata.add("general.name", contents.name);
+    metadata.add("general.file_type", contents.dtype.file_type());
+    metadata.add("general.quantization_version", 2u32);
+    let key = |name: &str| format!("{architecture}.{name}");
+    for (name, extent) in [
+        ("context_length", contents.positions),
+        ("vocab_size", dims.vocab),
+        ("embedding_length", dims.width),
+        ("block_count", dims.layers),
+        ("feed_forward_length", dims.ffn),
+        ("attention.head_count", dims.heads),
+        ("attention.head_count_kv", dims.kv_heads),
+        ("attention.key_length", dims.head_dim),
+        ("attention.value_length", dims.head_dim),
+        ("rope.dimension_count", dims.head_dim),
+    ] {
+        metadata.add(&key(name), u32::try_from(extent).unwrap_or(u32::MAX));
+    }
+    metadata.add(&key("attention.layer_norm_rms_epsilon"), dims.norm_eps);
+    metadata.add(&key("rope.freq_base"), dims.rope_base as f32);
+    if let Some(RopeScaling::Linear { factor }) = dims.rope_scaling {
+        metadata.add(&key("rope.scaling.type"), "linear");
+        metadata.add(&key("rope.scaling.factor"), factor as f32);
+    }
+    Ok(metadata)
+}
+
+/// `(D/2)`: what Llama 3's RoPE scaling divides each frequency by.
+fn rope_divisors(dims: &Dims) -> Option<Vec<f32>> {
+    let unscaled = Dims { rope_scaling: None, ..*dims };
+    let divisor = |i| (unscaled.rope_frequency(i) / dims.rope_frequency(i)) as f32;
+    match dims.rope_scaling? {
+        RopeScaling::Linear { .. } => None,
+        RopeScaling::Llama3 { .. } => Some((0..dims.head_dim / 2).map(divisor).collect()),
+    }
+}
+
+/// GGUF's name for a tensor of transformers.
+fn tensor_name(name: &str) -> Option<String> {
+    let (module, kind) = name.rsplit_once('.')?;
+    let (prefix, module) = match module.strip_prefix("model.layers.") {
+        Some(rest) => rest.split_once('.').map(|(layer, rest)| (format!("blk.{layer}."), rest))?,
+        None => (String::new(), module),
+    };
+    let module = match module {
+        "model.embed_tokens" => "token_embd",
+        "model.norm" => "output_norm",
+        "lm_head" => "output",
+        "input_layernorm" => "attn_norm",
+        "self_attn.q_proj" => "attn_q",
+        "self_attn.k_proj" => "attn_k",
+        "self_attn.v_proj" => "attn_v",
+        "self_attn.o_proj" => "attn_output",
+        "self_attn.q_norm" => "attn_q_norm",
+        "self_attn.k_norm" => "attn_k_norm",
+        "post_attention_layernorm" => "ffn_norm",
+        "mlp.gate_proj" => "ffn_gate",
+        "mlp.up_proj" => "ffn_up",
+        "mlp.down_proj" => "ffn_down",
+        _ => return None,
+    };
+    Some(format!("{prefix}{module}.{kind}"))
+}
+
+const USE_HF: &str = "export with --hf instead";
