@@ -14,13 +14,14 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.error
 import urllib.request
 
 PROGRAM = sys.argv[1]
 PROMPTS = ["The weights are", "A sum of"]
 TEXTS = ["é 日本 😀 it's 12,345.67, I'LL", "  two  spaces\t\r\n\n\n x ", "a<|endoftext|><|im_start|> b<|im_", "x = f(1024)**2 # ¿qué?"]
 CHAT = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "What is a cat?"}]
-SMALL = ("numerics.profile=f32 model.layers=2 model.width=64 model.heads=4 model.kv_heads=2 model.ffn=72 "
+SMALL = ("numerics.profile=f32 model.layers=2 model.width=64 model.heads=4 model.kv_heads=2 model.ffn=64 "
          "train.seq_len=64 train.batch_sequences=2 train.eval_sequences=2")
 ARCHITECTURES = {
     "llama": "model.tied=true model.head_dim=32 model.vocab=608",
@@ -58,7 +59,10 @@ def server(*args):
 
             def post(path, **body):
                 request = urllib.request.Request(found[1] + path, json.dumps(body).encode(), {"Content-Type": "application/json"})
-                return json.load(opener.open(request, timeout=600))
+                try:
+                    return json.load(opener.open(request, timeout=600))
+                except urllib.error.HTTPError as error:
+                    sys.exit(f"{args[0]} {path} {body}: {error.read()}")
 
             yield post
         finally:
@@ -125,13 +129,15 @@ def tensor_hashes(file):
 
 with tempfile.TemporaryDirectory() as directory:
     temp = pathlib.Path(directory)
-    run(PROGRAM, "data", "prepare", "docs/ARITHMETIC.md", "--out", temp / "text", "--vocab-size=600")
-    train("base", f"{SMALL} train.steps=20 data.dir={temp}/text")
+    # In ASCII, since llama.cpp's server fails on a text that ends within a character.
+    (temp / "text.txt").write_bytes(pathlib.Path("docs/ARITHMETIC.md").read_text().encode("ascii", "ignore"))
+    run(PROGRAM, "data", "prepare", temp / "text.txt", "--out", temp / "text", "--vocab-size=600")
+    train("base", f"{SMALL} train.steps=10 data.dir={temp}/text")
     chat = "".join(f"<|im_start|>{it['role']}\n{it['content']}<|im_end|>\n" for it in CHAT + [{"role": "assistant", "content": "A pet."}])
     (temp / "chats.txt").write_text(chat * 200)
     run(PROGRAM, "data", "prepare", temp / "chats.txt", "--out", temp / "chats", "--tokenizer", temp / "text/tokenizer.json",
         "--chat-template=chatml")
-    train("chat", f"train.steps=40 optim.lr=0.01 data.dir={temp}/chats", "--from", temp / "base")
+    train("chat", f"train.steps=100 optim.lr=0.01 data.dir={temp}/chats", "--from", temp / "base")
     compare("chat", TOLERANCE, has_template=True)
     for dtype in ("f16", "bf16", "q8_0"):
         run("llama-quantize", "--pure", temp / "chat-f32.gguf", temp / "theirs.gguf", dtype, 1)

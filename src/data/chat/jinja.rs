@@ -41,6 +41,9 @@ pub(super) fn compile(source: &str) -> Result<Environment<'static>, RenderError>
     env.set_unknown_method_callback(pycompat::unknown_method_callback);
     env.add_filter("tojson", to_json);
     env.add_filter("generation", marks::generated);
+    // minijinja differs from Python in these.
+    env.add_test("iterable", |value: &Value| !value.is_none() && value.try_iter().is_ok());
+    env.add_test("sequence", |value: &Value| value.len().is_some() || value.is_undefined());
     env.add_function("strftime_now", strftime_now);
     env.add_function("raise_exception", |message: Value| -> Result<(), Error> {
         Err(Error::new(ErrorKind::InvalidOperation, format!("{REJECTED}{message}")))

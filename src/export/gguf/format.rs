@@ -66,7 +66,7 @@ pub(super) struct TensorInfo {
 }
 
 impl TensorInfo {
-    /// As in llama.cpp, vectors stay f32, and rows that are not whole blocks fall back to f16.
+    /// Vectors stay f32, as llama.cpp requires. Rows that are not whole blocks fall back to f16.
     pub fn new(name: String, shape: &[usize], wanted: GgufDtype) -> Self {
         let dtype = match (shape, wanted) {
             ([_], _) => GgufDtype::F32,
