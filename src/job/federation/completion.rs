@@ -30,6 +30,7 @@ pub fn continue_prompt(dir: &Path, genesis: &Genesis, prompt: &str) -> Result<St
     }
     // A new document follows the end of another one. A long prompt is truncated from the left.
     let mut tokens = vec![dataset.end_of_text()];
+    tokens.extend(dataset.corpus().into_iter().flat_map(|corpus| corpus.tokenizer().bos()));
     tokens.extend(dataset.encode(prompt).map_err(FederationError::Prompt)?);
     let positions = genesis.train.seq_len;
     let max_tokens = MAX_TOKENS.min(positions / 2);
