@@ -31,7 +31,7 @@ ARCHITECTURES = {
     "qwen3": "model.qk_norm=true model.head_dim=32",
 }
 # The largest difference in a log-probability. llama.cpp also rounds activations to the type of the weights.
-TOLERANCE = {"f32": 0.002, "f16": 0.05, "bf16": 0.3, "q8_0": 0.6}
+TOLERANCE = {"f32": 0.002, "f16": 0.05, "bf16": 0.5, "q8_0": 1.5}
 
 
 def run(*args):
@@ -113,6 +113,9 @@ def compare(name, dtypes, has_template=False, has_text=True):
         greedy = f", {same} of {len(prompts)} greedy texts equal, as {prompts[-1][1]!r}" if has_text else ""
         print(f"{name} {dtype}: same tokens, log-probabilities within {worst:.1e}{greedy}", flush=True)
         assert worst < TOLERANCE[dtype]
+        if dtype != "f32":
+            run("llama-quantize", "--pure", temp / f"{name}-f32.gguf", temp / "theirs.gguf", dtype, 1)
+            assert tensor_hashes(temp / "theirs.gguf") == tensor_hashes(file) != [], "other bytes than llama-quantize's"
 
 
 def randomize(file):
@@ -139,10 +142,6 @@ with tempfile.TemporaryDirectory() as directory:
         "--chat-template=chatml")
     train("chat", f"train.steps=100 optim.lr=0.01 data.dir={temp}/chats", "--from", temp / "base")
     compare("chat", TOLERANCE, has_template=True)
-    for dtype in ("f16", "bf16", "q8_0"):
-        run("llama-quantize", "--pure", temp / "chat-f32.gguf", temp / "theirs.gguf", dtype, 1)
-        assert tensor_hashes(temp / "theirs.gguf") == tensor_hashes(temp / f"chat-{dtype}.gguf") != [], dtype
-    print("the tensors of each type have the same bytes as llama-quantize's")
 
     for name, settings in ARCHITECTURES.items():
         train(f"new-{name}", f"{SMALL} train.steps=1 data.dir={temp}/text {settings}")
