@@ -8,6 +8,7 @@ mod bench;
 #[path = "../support/chats.rs"]
 mod chat_data;
 mod chats;
+mod chat_templates;
 mod commands;
 mod config;
 mod dataset;
@@ -17,6 +18,7 @@ mod federation;
 mod fine_tuning;
 mod full_disk;
 mod generate;
+mod gguf;
 mod grow;
 mod hugging_face;
 mod hugging_face_files;
