@@ -87,7 +87,7 @@ impl<'a> EvalData<'a> {
         path: &Path,
         split: Option<NamedSplit>,
         tokenizer: &'a Tokenizer,
-        template: Option<&ChatTemplate>,
+        template: Option<ChatTemplate>,
         field: &'a str,
         max_bad_records: MaxBadRecords,
     ) -> Result<Self, DataError> {

@@ -153,8 +153,8 @@ pub fn prepare(
     let given = given_tokenizer(options)?;
     let mut read_options = options.read_options(given.as_ref());
     let found = find_splits(inputs, read_options, options)?;
-    let template = given.as_ref().and_then(Tokenizer::template);
-    let chats = ChatEncoder::for_inputs(&found.inputs, options, given.as_ref(), template)?;
+    let chats = ChatEncoder::for_inputs(&found.inputs, options, given.as_ref(), None)?;
+    let given = chats.as_ref().map(|chats| chats.tokenizer().clone()).or(given);
     read_options.chats = chats.as_ref();
     let Described { inputs, found, filters, entries, left_out } =
         describe(found, read_options, options, progress)?;

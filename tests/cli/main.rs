@@ -7,8 +7,8 @@ mod bad_files;
 mod bench;
 #[path = "../support/chats.rs"]
 mod chat_data;
-mod chats;
 mod chat_templates;
+mod chats;
 mod commands;
 mod config;
 mod dataset;

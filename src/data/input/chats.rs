@@ -38,12 +38,13 @@ enum ChatError {
 }
 
 impl ChatEncoder {
-    /// The encoder for `inputs`, or `None` if they are not chats. `template` is the tokenizer's.
+    /// The encoder for `inputs`, or `None` if they are not chats. A tokenizer without a template
+    /// gets `template`, or else the one next to its file.
     pub fn for_inputs(
         inputs: &[Input],
         options: &Options,
         tokenizer: Option<&Tokenizer>,
-        template: Option<&ChatTemplate>,
+        template: Option<ChatTemplate>,
     ) -> Result<Option<Self>, DataError> {
         let (chats, others): (Vec<_>, Vec<_>) =
             inputs.par_iter().partition(|input| input.has_chats(options));
@@ -65,12 +66,18 @@ impl ChatEncoder {
             (Some(first), None) => first,
             (None, _) => return Ok(None),
         };
-        let Some(tokenizer) = tokenizer.cloned() else {
+        let Some(mut tokenizer) = tokenizer.cloned() else {
             let reason =
                 "has chats; add --tokenizer with the tokenizer.json of the model to fine-tune";
             return fail(first, reason);
         };
-        let Some(template) = template.cloned() else {
+        if tokenizer.template().is_none() {
+            let beside = options.tokenizer.as_deref().map(ChatTemplate::next_to).transpose()?;
+            if let Some(template) = template.or(beside.flatten()) {
+                tokenizer = tokenizer.with_template(template)?;
+            }
+        }
+        let Some(template) = tokenizer.template().cloned() else {
             let reason = "has chats, but the tokenizer has no chat template; prepare them with \
                           --chat-template chatml, or with a Jinja file";
             return fail(first, reason);
@@ -79,6 +86,11 @@ impl ChatEncoder {
         let block_tokens = options.block_tokens.or(of_seq_len);
         let (longest, truncated) = Default::default();
         Ok(Some(Self { tokenizer, template, block_tokens, longest, truncated }))
+    }
+
+    /// The tokenizer with the template, which a dataset passes on to the models trained on it.
+    pub fn tokenizer(&self) -> &Tokenizer {
+        &self.tokenizer
     }
 
     /// The tokens of a block. Unless the options give it, it fits the chats read so far.

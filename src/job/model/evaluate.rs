@@ -110,8 +110,7 @@ impl Model {
             };
             let field = options.field.as_deref().unwrap_or(data::DEFAULT_FIELD);
             let (template, max_bad) = (self.chat_template()?, options.max_bad_records);
-            let files =
-                EvalData::from_files(path, split, tokenizer, template.as_ref(), field, max_bad);
+            let files = EvalData::from_files(path, split, tokenizer, template, field, max_bad);
             return scorer.score(&files?);
         }
         let dataset = self.open_eval_dataset(options, split)?;
