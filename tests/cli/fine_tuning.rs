@@ -48,7 +48,12 @@ fn an_import_passes_on_only_the_settings_that_were_chosen() {
     // Growing it derives nothing for good either.
     let deeper = [&job[..], &["model.layers=2"]].concat();
     let direct = settings(dir, "deep", "train deep --from base", &deeper).optim;
-    settings(dir, "grown", "grow base --out grown", &["model.layers=2", "data.dir=text"]);
+    settings(
+        dir,
+        "grown",
+        "grow --checkpoint base --out grown",
+        &["model.layers=2", "data.dir=text"],
+    );
     assert_eq!(settings(dir, "again", "train again --from grown", &job).optim, direct);
     assert_eq!(direct.finetune_from, None);
 }
@@ -84,7 +89,7 @@ fn fine_tuning_inherits_neither_moments_nor_loss_spike_statistics() {
     let dir = temp.path();
     run_in(dir, &["export", "r", "--hf", "hf"]).ok();
     // The same weights, without the state of an optimizer.
-    run_in(dir, &["import", "--hf", "hf", "--out", "base", "--set=optim.embedding_scale=3"]).ok();
+    run_in(dir, &["import", "--hf", "hf", "--out", "base", "--set=optim.embedding_scale=2"]).ok();
     let job = ["data.dir=chats", "train.batch_sequences=1", "optim.lr=0.01"];
     let losses_of = |name: &str, from: &str, steps: &str| {
         let sets = [&job[..], &[steps, "train.receipt_every=1"]].concat();
