@@ -31,7 +31,8 @@ pub fn grow(
     if plan.parent.is_none_or(|parent| parent.state != saved.manifest().state_hash) {
         return Err(mismatch("it is not the parent of the run").into());
     }
-    if !plan.has_optimizer_of(&saved.manifest().plan) {
+    // Before the first step, all moments are zero, whatever the optimizer.
+    if saved.manifest().progress.step > 0 && !plan.has_optimizer_of(&saved.manifest().plan) {
         let why = "it has another optim.kind; grow it with its own optimizer, then start a run \
                    with the other one from the result";
         return Err(mismatch(why).into());

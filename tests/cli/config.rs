@@ -26,6 +26,8 @@ fn the_settings_in_force_are_those_that_a_run_keeps() {
     let dir = temp.path().join("run");
     train(&dir, &["train.steps=2", "optim.lr=3e-4"]).ok();
     let kept = fs::read_to_string(dir.join("config.toml")).unwrap();
+    let (comment, kept) = kept.split_once('\n').unwrap();
+    assert!(comment.contains(" optim.kind ") && !comment.contains("optim.lr"), "{comment}");
     let config = dir.join("config.toml");
     let show = |sets: &[&str]| {
         let sets = sets.iter().flat_map(|&set| ["--set", set]);
