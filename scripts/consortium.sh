@@ -68,7 +68,7 @@ neuroshard export base --hf base-hf | grep weights
 
 echo "== together"
 SECONDS=0
-job=(--set train.seq_len=128 --set train.batch_sequences=32 --set optim.lr=0.004)
+job=(--set train.seq_len=128 --set train.batch_sequences=32 --set optim.kind=muon --set optim.lr=0.004)
 at bern genesis new federation.toml --dir bern --from ../base-hf --data text.txt "${job[@]}" \
   --set "train.tokens=$tokens" --set outer.inner_steps=10 >bern/genesis.log 2>&1
 at bern node --dir bern --genesis federation.toml --relay 443 --invite invitation.txt >bern/node.log 2>&1 &

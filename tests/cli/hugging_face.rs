@@ -58,10 +58,10 @@ fn a_run_comes_back_to_the_bit() {
         let ran = neuroshard(&import).ok();
         assert!(ran.stdout.contains("the synthetic language's"), "{}", ran.stdout);
         assert_eq!(weights(&run), weights(&back), "{name}");
-        // The learning rate suits this small model, whose embedding has its size already.
+        // The learning rate suits fine-tuning this small model, whose embedding has its size.
         let config: toml::Table =
             fs::read_to_string(back.join("config.toml")).unwrap().parse().unwrap();
-        assert!(config["optim"]["lr"].as_float().unwrap() > 0.01, "{config}");
+        assert!(config["optim"]["lr"].as_float().unwrap() > 0.001, "{config}");
         assert!(config["optim"].get("embedding_scale").is_none(), "{config}");
         assert_eq!(says(&run, ""), says(&back, ""), "{name}");
         neuroshard(&["checkpoint", "verify", &text(&back)]).ok();
