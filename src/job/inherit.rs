@@ -144,7 +144,8 @@ pub(super) fn derived_keys(manifest: &Manifest) -> Vec<&'static str> {
     DERIVABLE.into_iter().filter(is_derived).collect()
 }
 
-const DERIVED: &str = "# Not set explicitly: ";
+/// The start of [`derived_comment`].
+pub(super) const DERIVED: &str = "# Not set explicitly: ";
 /// Settings that are fitted to one training job.
 const DERIVABLE: [&str; 11] = [
     "optim.betas",

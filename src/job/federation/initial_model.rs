@@ -10,7 +10,7 @@ use crate::export::{CONFIG_FILE, HfDir};
 use crate::files::{self, StagedDir};
 use crate::genesis::Genesis;
 use crate::history::{Bundle, History, WEIGHTS_FILE, write_initial_weights};
-use crate::job::inherit::derived_keys;
+use crate::job::inherit::{DERIVED, derived_keys};
 use crate::job::model::check_tokenizer_of;
 use crate::job::{Error, TOKENIZER_FILE, find_checkpoint};
 use crate::model::{self, Dims};
@@ -76,7 +76,9 @@ impl InitialModel {
                 (train.seq_len, synthetic_seed) =
                     (config.train.seq_len, config.data.synthetic_seed);
                 embedding_scale = own.embedding_scale();
+                // A federation's model has no steps either, but its settings were chosen.
                 let is_imported = saved.manifest().progress.step == 0
+                    && saved.manifest().config.contains(DERIVED)
                     && derived_keys(saved.manifest()).contains(&"optim.lr");
                 let continues = !is_imported && chats.is_none();
                 if continues && own.finetune_from.is_none() {
