@@ -30,6 +30,24 @@ require_conda_tool() {
     { command -v micromamba >/dev/null && micromamba create -q -y -p "$prefix" -c conda-forge "${@:2}"; }
 }
 
+# Puts llama.cpp on the PATH. Says loudly if it is missing, and fails.
+require_llama_cpp() {
+  require_conda_tool llama-server 'llama.cpp=*=cpu*' && return
+  echo "SKIPPED LOUDLY: $(basename "$0"): llama.cpp is not on the PATH, and micromamba could not install it"
+  return 1
+}
+
+# Puts lm-evaluation-harness on the PATH, for API models only. Says loudly if it is missing, and fails.
+require_lm_eval() {
+  local prefix
+  prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/lm-eval")
+  PATH=$PATH:$prefix/bin
+  command -v lm_eval >/dev/null ||
+    { python3 -m venv "$prefix" && "$prefix/bin/pip" install --quiet --no-compile 'lm_eval[api]==0.4.*'; } && return
+  echo "SKIPPED LOUDLY: $(basename "$0"): lm_eval is not on the PATH, and pip could not install it"
+  return 1
+}
+
 has_rust_targets() {
   local triple
   for triple in "$@"; do [ -d "$(rustc --print target-libdir --target "$triple")" ] || return 1; done

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Does what docs/GUIDE.md says, block by block, as a new user would; on a small text of this project's own
 # sentences, with fewer steps. Under a minute. NEUROSHARD_BIN names the program.
+# It installs lm_eval and llama.cpp into target/ if they are missing.
 # Its Python block runs where $PYTHON (or python3) has torch and transformers; else that is skipped, loudly.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -9,13 +10,16 @@ cd "$(dirname "$0")/.."
 debug_program
 python=$(command -v "${PYTHON:-python3}" || true)
 page=$PWD/docs/GUIDE.md
+missing=()
+require_lm_eval || missing+=(lm_eval)
+require_llama_cpp || missing+=(llama-completion)
 enter_work_dir
 guide=$work/guide.md
 cp "$page" "$guide"
 
 # smaller WHAT INSTEAD: every one must be there, so the guide and this script cannot drift apart.
 smaller() {
-  grep -qF -- "$1" "$guide" || { echo "docs/GUIDE.md no longer says: $1" >&2; exit 1; }
+  grep -q -- "$1" "$guide" || { echo "docs/GUIDE.md no longer says: $1" >&2; exit 1; }
   sed -i "s/$1/$2/g" "$guide"
 }
 smaller '--vocab-size 4096' '--vocab-size 600'
@@ -27,15 +31,21 @@ smaller 'seq_len = 256' 'seq_len = 64'
 smaller 'train.steps=600' 'train.steps=6'
 smaller 'train.eval_every=30' 'train.eval_every=3'
 smaller 'train.steps=500' 'train.steps=26'
+smaller 'range(10, 70)' 'range(10, 20)'
+smaller 'pairs\[:200]' 'pairs[:4]'
+smaller 'pairs\[200:]' 'pairs[4:]'
+smaller '127.0.0.1:8000' "127.0.0.1:$((10000 + RANDOM % 10000))"
 
 extract_blocks "$guide" ""
 grep -q 'cargo build' 00.sh || { echo "docs/GUIDE.md does not begin with the build" >&2; exit 1; }
 rm 00.sh
+for client in "${missing[@]}"; do rm "$(grep -l "^$client " ./*.sh)"; done
+export HF_HOME=$work/cache HF_DATASETS_OFFLINE=1 no_proxy=127.0.0.1
 
 for block in [0-9][0-9].*; do
   echo "-- $(grep -vm1 '^$' "$block")"
   case $block in
-    *.sh) bash -euo pipefail "$block" >"$block.out" 2>"$block.err" ;;
+    *.sh) bash -euo pipefail -c 'trap "pkill -P $$ || true" EXIT; . "$0"' "./$block" </dev/null >"$block.out" 2>"$block.err" ;;
     *.py*)
       if [ -n "$python" ] && "$python" -c 'import torch, transformers' 2>/dev/null; then
         HF_HUB_OFFLINE=1 "$python" "$block" >"$block.out" 2>"$block.err"
@@ -68,4 +78,8 @@ ls runs/books/events.out.tfevents.* >/dev/null || wrong "no TensorBoard files"
 [ -s report.html ] || wrong "no report"
 ! grep -qE '(src|href)="https?:' report.html || wrong "the report asks the network"
 [ -s loss.svg ] || wrong "no picture of the first run"
+answer=$(neuroshard generate runs/chat --chat --prompt "Which is larger, 23 or 58?" --greedy --tokens 16 2>/dev/null)
+[[ $answer = "The larger one is "* ]] || wrong "the chat model answers: $answer"
+[[ ${missing[*]} = *lm_eval* ]] || grep -q 'larger.*exact_match' ./*.sh.out || wrong "lm_eval printed no score"
+[[ ${missing[*]} = *llama* ]] || grep -qF "$answer" "$(grep -l '^llama-' ./*.sh).out" || wrong "llama.cpp does not say: $answer"
 echo "guide: every block does what it says"
