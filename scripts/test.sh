@@ -198,6 +198,7 @@ begin 1 "the dashboard of a node in a real browser" scripts/test-node-page.sh
 begin 1 "alert rules, with promtool" scripts/test-alerts.sh
 begin 1 "the guide, block by block" scripts/test-guide.sh
 begin 1 "directories for Hugging Face's transformers" scripts/test-hf.sh "$NEUROSHARD_BIN"
+begin 1 "lm_eval and OpenAI's client against the server" scripts/test-lm-eval.sh "$NEUROSHARD_BIN"
 begin 1 "machine code of the kernels" machine_code
 begin 1 "examples" examples
 begin 1 "workflows and deployment files" scripts/test-deploy.sh

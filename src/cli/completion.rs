@@ -67,6 +67,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.line(format_args!("equal      {usage}, replayed in {seconds:.2} s"))?;
         let prompt = model.codec.decode(&saved.receipt.choices[0].prompt_tokens)?;
         out.line(format_args!("prompt     {}", shortened(&prompt)))?;
+        out.line(format_args!("sampling   {}", json!(saved.receipt.sampling)))?;
+        if !saved.receipt.logit_bias.is_empty() {
+            out.line(format_args!("logit_bias {}", json!(saved.receipt.logit_bias)))?;
+        }
     }
     match (signer, mismatch) {
         (Some(signer), Some(CompletionMismatch::Shown { .. })) => out.line(format_args!(

@@ -37,14 +37,20 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = 100)]
     tokens: usize,
     /// Sampling temperature: higher values give more varied text. 0: greedy decoding.
-    #[arg(long, value_name = "T", default_value_t = 0.8)]
-    temperature: f64,
+    #[arg(long, value_name = "T")]
+    temperature: Option<f64>,
     /// Sample from the K most likely tokens. 0: from all.
-    #[arg(long, value_name = "K", default_value_t = 0)]
-    top_k: usize,
+    #[arg(long, value_name = "K")]
+    top_k: Option<usize>,
     /// Nucleus sampling: use the most likely tokens up to cumulative probability P. 1: all.
-    #[arg(long, value_name = "P", default_value_t = 0.95)]
-    top_p: f64,
+    #[arg(long, value_name = "P")]
+    top_p: Option<f64>,
+    /// Use only tokens with at least P times the probability of the most likely one. 0: all.
+    #[arg(long, value_name = "P")]
+    min_p: Option<f64>,
+    /// Above 1, tokens that are already in the text become less likely.
+    #[arg(long, value_name = "R")]
+    repetition_penalty: Option<f64>,
     /// Sampling seed. The same seed gives the same text.
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
@@ -61,6 +67,9 @@ Examples:
   neuroshard generate runs/books --prompt \"It was\" --temperature 0.7
   neuroshard generate runs/books --prompt \"It was\" --samples 8
 
+Sampling defaults to the settings in an imported model's generation_config.json. Without any, it
+is --temperature 0.8 --top-p 0.95.
+
 Completions are printed in order, each as soon as it and all earlier ones have finished.";
 
 /// Runs the command.
@@ -70,6 +79,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut model = args.model.open()?;
     // A missing tokenizer is not the fault of a prompt.
     model.codec()?;
+    let sampling = args.sampling(model.generate_options()?.sampling)?;
     let (mut requests, mut outputs) = (Vec::new(), Vec::new());
     for (line, prompt) in (1..).zip(&prompts) {
         // An empty prompt is valid: generation then starts a new document.
@@ -82,7 +92,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             None => format!("--prompt: {error}"),
         })?;
         for seed in (0..args.samples as u64).map(|sample| args.seed.wrapping_add(sample)) {
-            requests.push(args.options(seed).request(tokens.clone()));
+            let options = GenerateOptions { max_tokens: args.tokens, sampling, seed };
+            requests.push(options.request(tokens.clone()));
             let completion = Completion::default();
             outputs.push(Output { prompt, line, seed, completion, is_finished: false });
         }
@@ -127,12 +138,6 @@ struct Output<'a> {
 
 impl Args {
     fn check(&self) -> Result<(), Failure> {
-        if !(self.temperature >= 0.0 && self.temperature.is_finite()) {
-            return Err(format!("--temperature {}: must be 0 or more", self.temperature).into());
-        }
-        if !(self.top_p > 0.0 && self.top_p <= 1.0) {
-            return Err(format!("--top-p {}: must be in (0, 1]", self.top_p).into());
-        }
         if self.tokens > MAX_TOKENS {
             return Err(format!("--tokens {}: at most {MAX_TOKENS}", self.tokens).into());
         }
@@ -142,10 +147,20 @@ impl Args {
         Ok(())
     }
 
-    fn options(&self, seed: u64) -> GenerateOptions {
-        let temperature = if self.greedy { 0.0 } else { self.temperature };
-        let sampling = Sampling { temperature, top_k: self.top_k, top_p: self.top_p };
-        GenerateOptions { max_tokens: self.tokens, sampling, seed }
+    /// Applies the flags to the model's defaults.
+    fn sampling(&self, model: Sampling) -> Result<Sampling, Failure> {
+        let temperature = self.temperature.unwrap_or(model.temperature);
+        let sampling = Sampling {
+            temperature: if self.greedy { 0.0 } else { temperature },
+            top_k: self.top_k.unwrap_or(model.top_k),
+            top_p: self.top_p.unwrap_or(model.top_p),
+            min_p: self.min_p.unwrap_or(model.min_p),
+            repetition_penalty: self.repetition_penalty.unwrap_or(model.repetition_penalty),
+            ..model
+        };
+        let Some((name, range)) = sampling.find_invalid() else { return Ok(sampling) };
+        let (flag, (min, max)) = (name.replace('_', "-"), range.into_inner());
+        Err(format!("--{flag}: from {min} to {max}").into())
     }
 
     fn read_prompts(&self) -> Result<Vec<String>, Failure> {

@@ -7,7 +7,7 @@ use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
 use crate::http;
 use crate::job::{MAX_TOKENS, free_bytes};
-use crate::serve::{Server, ServerOptions};
+use crate::serve::{AccessPolicy, Server, ServerOptions, parse_origin};
 use crate::train::StopSignal;
 
 /// Arguments of `serve`.
@@ -33,6 +33,10 @@ pub struct Args {
     /// A host name that clients may use, besides IP addresses. Can be repeated.
     #[arg(long = "host-name", value_name = "NAME")]
     host_names: Vec<String>,
+    /// Let web pages from this origin, such as http://localhost:5173, use the server (CORS). Can be
+    /// repeated.
+    #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = parse_origin)]
+    origins: Vec<String>,
     #[cfg(feature = "federation")]
     #[command(flatten)]
     federation: super::federation::ServeArgs,
@@ -67,7 +71,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         max_completions: args.max_answers as usize,
         // Leave memory for other programs.
         cache_bytes: free_bytes(model.kernels.as_ref()) / 2,
-        host_names: args.host_names.clone(),
+        access: AccessPolicy { host_names: args.host_names.clone(), origins: args.origins.clone() },
         billing: None,
         charge_all: false,
         key: None,

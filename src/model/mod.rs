@@ -11,6 +11,7 @@ mod decoding_batch;
 mod generate;
 mod growth;
 mod head;
+mod logprobs;
 mod memory;
 mod neurollm;
 mod packed;
@@ -28,6 +29,7 @@ pub use decoding_batch::{DecodingBatch, DecodingRequest};
 pub use generate::{KvCache, NewTokens};
 pub use growth::{GrownState, Growth};
 pub use head::HeadParams;
+pub use logprobs::TokenLogprobs;
 pub use memory::{ActivationSizes, WeightSizes};
 pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
 pub use packed::PackedModel;
@@ -36,7 +38,7 @@ pub use params::{
     fill_initial_weight, initial_weight, is_block_matrix, is_embedding, is_norm, to_compute_dtype,
 };
 pub use pass::{ModelContext, Pass};
-pub use sampling::{Sampling, sample_token};
+pub use sampling::{LogitBias, Sampling, sample_token};
 
 use crate::ops::OpError;
 

@@ -1,8 +1,13 @@
-//! Chooses the next token from the logits: greedy, temperature, top-k, top-p.
+//! Chooses the next token from the logits: bias, penalties, temperature, top-k, top-p and min-p, in
+//! this order (docs/ARITHMETIC.md, section 19).
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-/// How to choose the next token.
+/// How to choose the next token. The default samples from the model's own distribution.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Sampling {
@@ -12,6 +17,95 @@ pub struct Sampling {
     pub top_k: usize,
     /// Only the most likely tokens with at least this probability together can be chosen. 1: all.
     pub top_p: f64,
+    // Neutral values are omitted, so that signed receipts from before these settings stay valid.
+    /// Only tokens with at least this fraction of the best one's probability can be chosen. 0: all.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub min_p: f64,
+    /// Divides the positive logits of the tokens in the prompt or the completion, and multiplies
+    /// the negative ones (Keskar et al. 2019). 1: none.
+    #[serde(default = "one", skip_serializing_if = "is_one")]
+    pub repetition_penalty: f64,
+    /// Is subtracted from a token's logit for each time that it is in the completion.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub frequency_penalty: f64,
+    /// Is subtracted from a token's logit if it is in the completion.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub presence_penalty: f64,
+}
+
+/// What is added to the logits of some tokens.
+pub type LogitBias = BTreeMap<u32, f64>;
+
+impl Default for Sampling {
+    fn default() -> Self {
+        Self {
+            temperature: 1.0,
+            top_k: 0,
+            top_p: 1.0,
+            min_p: 0.0,
+            repetition_penalty: 1.0,
+            frequency_penalty: 0.0,
+            presence_penalty: 0.0,
+        }
+    }
+}
+
+impl Sampling {
+    /// The name and the range of the first setting that is out of range.
+    pub fn find_invalid(&self) -> Option<(&'static str, RangeInclusive<f64>)> {
+        let settings = [
+            ("temperature", self.temperature, 0.0..=100.0),
+            ("top_p", self.top_p, 0.0..=1.0),
+            ("min_p", self.min_p, 0.0..=1.0),
+            ("repetition_penalty", self.repetition_penalty, 0.01..=100.0),
+            ("frequency_penalty", self.frequency_penalty, -2.0..=2.0),
+            ("presence_penalty", self.presence_penalty, -2.0..=2.0),
+        ];
+        let invalid = settings.into_iter().find(|(_, value, range)| !range.contains(value));
+        invalid.map(|(name, _, range)| (name, range))
+    }
+
+    /// Whether earlier tokens change the logits.
+    pub(crate) fn has_penalty(&self) -> bool {
+        (self.repetition_penalty, self.frequency_penalty, self.presence_penalty) != (1.0, 0.0, 0.0)
+    }
+
+    /// The logits with the bias, and with the penalties for `prompt` and the `output` so far.
+    pub(super) fn adjust<'a>(
+        &self,
+        logits: &'a [f32],
+        bias: &LogitBias,
+        prompt: &[u32],
+        output: &[u32],
+    ) -> Cow<'a, [f32]> {
+        let mut logits = Cow::Borrowed(logits);
+        for (&token, &bias) in bias {
+            if let Some(logit) = logits.to_mut().get_mut(token as usize) {
+                *logit += bias as f32;
+            }
+        }
+        if !self.has_penalty() {
+            return logits;
+        }
+        // For each token seen, how often it is in the output.
+        let mut counts = vec![None; logits.len()];
+        for &token in prompt {
+            counts[token as usize] = Some(0_u32);
+        }
+        for &token in output {
+            *counts[token as usize].get_or_insert(0) += 1;
+        }
+        let repetition = self.repetition_penalty as f32;
+        for (logit, count) in logits.to_mut().iter_mut().zip(counts) {
+            let Some(count) = count else { continue };
+            *logit = if *logit < 0.0 { *logit * repetition } else { *logit / repetition };
+            if count > 0 {
+                *logit -= self.frequency_penalty as f32 * count as f32;
+                *logit -= self.presence_penalty as f32;
+            }
+        }
+        logits
+    }
 }
 
 /// The token for the random number `uniform` in `[0, 1)`.
@@ -22,14 +116,20 @@ pub fn sample_token(logits: &[f32], sampling: Sampling, uniform: f64) -> u32 {
         return ranks(logits).min().map_or(0, token_of);
     }
     sample_likely(logits, sampling, uniform).unwrap_or_else(|| {
-        let mut ranked: Vec<u64> = ranks(logits).collect();
-        if (1..ranked.len()).contains(&sampling.top_k) {
-            ranked.select_nth_unstable(sampling.top_k);
-            ranked.truncate(sampling.top_k);
-        }
-        ranked.sort_unstable();
-        sample_ranked(logits, &ranked, sampling, uniform)
+        let count = if sampling.top_k == 0 { logits.len() } else { sampling.top_k };
+        sample_ranked(logits, &top_ranks(logits, count), sampling, uniform)
     })
+}
+
+/// The [`rank`]s of the `count` likeliest tokens, in order.
+pub(super) fn top_ranks(logits: &[f32], count: usize) -> Vec<u64> {
+    let mut ranked: Vec<u64> = ranks(logits).collect();
+    if count < ranked.len() {
+        ranked.select_nth_unstable(count);
+        ranked.truncate(count);
+    }
+    ranked.sort_unstable();
+    ranked
 }
 
 /// Exact sampling over all eligible tokens, in rank order.
@@ -40,6 +140,9 @@ fn sample_ranked(logits: &[f32], ranked: &[u64], sampling: Sampling, uniform: f6
     let mut kept = 0.0;
     let mut count = 0;
     for weight in &weights {
+        if count > 0 && *weight < sampling.min_p {
+            break;
+        }
         kept += weight;
         count += 1;
         if kept >= sampling.top_p * total {
@@ -81,13 +184,21 @@ fn sample_likely(logits: &[f32], sampling: Sampling, uniform: f64) -> Option<u32
         exponent -= 1;
         likely += sums[exponent];
     }
-    let exponent = exponent as f64 - 126.0;
+    // With min-p, they are all that it may keep, with a margin for rounding.
+    let has_min_p = sampling.min_p > 0.0;
+    let exponent = if has_min_p {
+        libm::log2(sampling.min_p.min(1.0)) - 1.0
+    } else {
+        exponent as f64 - 126.0
+    };
     let least = f64::from(best) + sampling.temperature * exponent * std::f64::consts::LN_2;
     let mut ranked: Vec<u64> =
         ranks(logits).filter(|&rank| f64::from(logits[token_of(rank) as usize]) >= least).collect();
     ranked.sort_unstable();
-    let weights = weights(logits, &ranked, f64::from(best), sampling);
-    let (mut kept, mut count) = (0.0, None);
+    let mut weights = weights(logits, &ranked, f64::from(best), sampling);
+    let cut = weights.iter().position(|&weight| weight < sampling.min_p);
+    weights.truncate(cut.map_or(ranked.len(), |cut| cut.max(1)));
+    let (mut kept, mut count) = (0.0, has_min_p.then_some(weights.len()));
     for (weight, i) in weights.iter().zip(1..) {
         kept += weight;
         if kept >= sampling.top_p * high {
@@ -112,7 +223,7 @@ fn sample_likely(logits: &[f32], sampling: Sampling, uniform: f64) -> Option<u32
             return None;
         }
     }
-    count.map(|count| token_of(ranked[count - 1]))
+    count.and_then(|count| ranked[..count].last()).copied().map(token_of)
 }
 
 /// The weight of each token of `ranked`. That of the best one is 1.
@@ -122,7 +233,7 @@ fn weights(logits: &[f32], ranked: &[u64], best: f64, sampling: Sampling) -> Vec
 }
 
 /// The largest logit, eight at a time so that it vectorizes.
-fn largest(logits: &[f32]) -> f32 {
+pub(super) fn largest(logits: &[f32]) -> f32 {
     let mut best = [f32::NEG_INFINITY; 8];
     for eight in logits.chunks(8) {
         for (best, &x) in best.iter_mut().zip(eight) {
@@ -167,8 +278,20 @@ fn rank(logit: f32, token: u32) -> u64 {
 }
 
 /// The token of a [`rank`].
-fn token_of(rank: u64) -> u32 {
+pub(super) fn token_of(rank: u64) -> u32 {
     rank as u32
+}
+
+fn one() -> f64 {
+    1.0
+}
+
+fn is_one(x: &f64) -> bool {
+    *x == 1.0
+}
+
+fn is_zero(x: &f64) -> bool {
+    *x == 0.0
 }
 
 /// A bound for the relative error of the sum of [`approximate_weights`]. That of the exact sum is
@@ -182,7 +305,7 @@ mod tests {
     const LOGITS: [f32; 4] = [0.0, 2.0, 1.0, 2.0];
 
     fn with(temperature: f64, top_k: usize, top_p: f64, uniform: f64) -> u32 {
-        sample_token(&LOGITS, Sampling { temperature, top_k, top_p }, uniform)
+        sample_token(&LOGITS, Sampling { temperature, top_k, top_p, ..Sampling::default() }, uniform)
     }
 
     #[test]
@@ -223,8 +346,9 @@ mod tests {
             let logits = many_logits(i);
             let top_p = [1.0, 0.95, 0.5, 0.9999, 0.01][i as usize % 5];
             let temperature = [1.0, 0.2, 3.0][i as usize % 3];
-            let (sampling, uniform) =
-                (Sampling { temperature, top_k: 0, top_p }, f64::from(i * 7 % 3000) / 3000.0);
+            let min_p = [0.0, 0.0, 0.0, 0.05, 0.3, 1e-6, 1.0][i as usize % 7];
+            let sampling = Sampling { temperature, top_p, min_p, ..Sampling::default() };
+            let uniform = f64::from(i * 7 % 3000) / 3000.0;
             let mut ranked: Vec<u64> = ranks(&logits).collect();
             ranked.sort_unstable();
             let want = sample_ranked(&logits, &ranked, sampling, uniform);
@@ -254,7 +378,7 @@ mod tests {
 
     #[test]
     fn what_is_no_number_is_left_to_the_exact_choice() {
-        let sampling = Sampling { temperature: 1.0, top_k: 0, top_p: 0.9 };
+        let sampling = Sampling { top_p: 0.9, ..Sampling::default() };
         for special in [f32::NAN, -f32::NAN, f32::INFINITY] {
             assert_eq!(sample_likely(&[1.0, special, 2.0], sampling, 0.5), None);
         }

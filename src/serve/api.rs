@@ -6,9 +6,9 @@ use std::time::Duration;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::header::{
-    ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, FORWARDED, HOST, HeaderValue, RETRY_AFTER,
+    ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, FORWARDED, HeaderValue, RETRY_AFTER,
 };
-use hyper::{HeaderMap, Method, Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -16,9 +16,9 @@ use tokio::time::timeout;
 use super::engine::Engine;
 use super::request::{ApiEndpoint, CompletionRequest, check_name};
 use super::response::{CompletionResponse, ResponseBody};
-use super::{ApiError, ServedModel, ServerOptions};
+use super::{AccessPolicy, ApiError, ServedModel, ServerOptions};
 use crate::crypto::SigningKey;
-use crate::http::{ClientAddress, is_address, is_same_origin};
+use crate::http::ClientAddress;
 
 /// Bills completions to the client that an API key identifies.
 pub trait Billing: Send + Sync {
@@ -37,7 +37,8 @@ pub type Charge = Box<dyn FnMut(u64) + Send + Sync>;
 pub struct Api {
     model: Arc<ServedModel>,
     engine: Engine,
-    host_names: Vec<String>,
+    max_completions: usize,
+    access: AccessPolicy,
     billing: Option<Arc<dyn Billing>>,
     charge_all: bool,
     pub(super) key: Option<Arc<SigningKey>>,
@@ -46,26 +47,39 @@ pub struct Api {
 impl Api {
     /// Creates the handler.
     pub fn new(model: Arc<ServedModel>, engine: Engine, options: ServerOptions) -> Self {
-        let ServerOptions { host_names, billing, charge_all, key, .. } = options;
-        Self { model, engine, host_names, billing, charge_all, key: key.map(Arc::new) }
+        let ServerOptions { max_completions, access, billing, charge_all, key, .. } = options;
+        Self { model, engine, max_completions, access, billing, charge_all, key: key.map(Arc::new) }
     }
 
     /// Handles a request. Errors become error responses.
     pub async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Response<ResponseBody> {
-        match self.route(request).await {
-            Ok(body) => {
-                let kind = match body {
-                    ResponseBody::Whole(_) => "application/json",
-                    ResponseBody::Stream(_) => "text/event-stream; charset=utf-8",
-                };
-                response(StatusCode::OK, kind, body)
+        let cors = self.access.cors_headers(request.headers());
+        let mut response = if let Some(health) = self.report_health(&request) {
+            health.map(ResponseBody::Whole)
+        } else if let Some(early) = self.access.intercept(&request) {
+            early.map(ResponseBody::Whole)
+        } else {
+            match self.route(request).await {
+                Ok(body @ ResponseBody::Whole(_)) => response(StatusCode::OK, JSON, body),
+                Ok(stream) => response(StatusCode::OK, EVENT_STREAM, stream),
+                Err(error) => error_response(&error).map(ResponseBody::Whole),
             }
-            Err(error) => error_response(&error).map(ResponseBody::Whole),
-        }
+        };
+        response.headers_mut().extend(cors);
+        response
+    }
+
+    /// Answers a probe under any host name: it reveals nothing and triggers no work.
+    fn report_health(&self, request: &Request<Incoming>) -> Option<Response<Bytes>> {
+        let is_probe = ["/health", "/v1/health"].contains(&request.uri().path())
+            && [Method::GET, Method::HEAD].contains(request.method());
+        is_probe.then(|| match self.engine.check() {
+            Ok(()) => response(StatusCode::OK, JSON, Bytes::from_static(br#"{"status":"ok"}"#)),
+            Err(error) => error_response(&error),
+        })
     }
 
     async fn route(&self, request: Request<Incoming>) -> Result<ResponseBody, ApiError> {
-        check_origin(request.headers(), &self.host_names)?;
         let path = request.uri().path().to_owned();
         let endpoint = match path.strip_suffix('/').filter(|path| !path.is_empty()).unwrap_or(&path)
         {
@@ -83,10 +97,10 @@ impl Api {
             checked.map_err(|error| ApiError::internal(&error))??;
         }
         let body = read_body(request.into_body()).await?;
-        let model = self.model.clone();
+        let (model, limit) = (self.model.clone(), self.max_completions);
         // Tokenizing a long prompt must not block other requests.
         let parsed =
-            spawn_blocking(move || CompletionRequest::parse(endpoint, &body, &model)).await;
+            spawn_blocking(move || CompletionRequest::parse(endpoint, &body, &model, limit)).await;
         let request = parsed.map_err(|error| ApiError::internal(&error))??;
         let permits = self.engine.admit(&request)?;
         let charge = match payer {
@@ -105,7 +119,7 @@ impl Api {
         if stream {
             Ok(response.into_stream(events))
         } else {
-            response.finish(events).await.map(whole)
+            response.finish(events).await
         }
     }
 
@@ -151,24 +165,6 @@ impl Api {
     }
 }
 
-/// Rejects cross-origin requests and DNS rebinding. `host_names` are the allowed values of `Host`,
-/// besides IP addresses.
-pub fn check_origin(headers: &HeaderMap, host_names: &[String]) -> Result<(), ApiError> {
-    let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or("");
-    let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
-    let is_known = host_names.iter().any(|known| known.eq_ignore_ascii_case(name));
-    if !is_known && !is_address(host) {
-        let message = "call this server by its IP address, such as http://127.0.0.1:8000, or by a \
-                       name allowed with `neuroshard serve --host-name`";
-        return Err(ApiError::new(StatusCode::MISDIRECTED_REQUEST, message));
-    }
-    if is_same_origin(headers, host) {
-        Ok(())
-    } else {
-        Err(ApiError::new(StatusCode::FORBIDDEN, "cross-origin requests are forbidden"))
-    }
-}
-
 /// The whole body of a request, if it is not too long.
 pub async fn read_body(body: Incoming) -> Result<Bytes, ApiError> {
     let too_long = || {
@@ -197,7 +193,7 @@ fn whole(value: Value) -> ResponseBody {
 /// The HTTP response for an error.
 pub fn error_response(error: &ApiError) -> Response<Bytes> {
     let body = error.to_json().to_string().into();
-    let mut response = response(error.status, "application/json", body);
+    let mut response = response(error.status, JSON, body);
     let headers = response.headers_mut();
     if error.status == StatusCode::TOO_MANY_REQUESTS {
         headers.insert(RETRY_AFTER, HeaderValue::from_static(RETRY_SECONDS));
@@ -218,6 +214,10 @@ pub fn response<B>(status: StatusCode, kind: &'static str, body: B) -> Response<
     response
 }
 
+/// The content type of a whole response.
+pub const JSON: &str = "application/json";
+/// The content type of a stream.
+pub const EVENT_STREAM: &str = "text/event-stream; charset=utf-8";
 /// The time allowed for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// More text than fits in any context.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
-use std::{io, thread};
+use std::{io, mem, thread};
 
 use hyper::StatusCode;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -11,13 +11,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::completion_text::{CompletionText, FinishReason};
 use super::request::CompletionRequest;
 use super::{ApiError, ServedModel};
-use crate::model::{DecodingBatch, DecodingRequest, ModelError};
+use crate::model::{DecodingBatch, DecodingRequest, ModelError, TokenLogprobs};
 
 /// A handle to the decoding thread, which exits when this is dropped.
 pub struct Engine {
     inbox: mpsc::Sender<NewSequence>,
     permits: Arc<Semaphore>,
-    max_completions: usize,
+    thread: thread::JoinHandle<()>,
 }
 
 /// Admission for the completions of one request.
@@ -32,6 +32,8 @@ pub struct CompletionEvent {
     pub token: Option<u32>,
     /// New text.
     pub text: String,
+    /// The scores since the last event: of the prompt, the token, or the stop token.
+    pub logprobs: Vec<TokenLogprobs>,
     /// Set when it has ended.
     pub finish: Option<FinishReason>,
 }
@@ -51,6 +53,8 @@ struct Sequence {
     text: CompletionText,
     count: usize,
     max_tokens: usize,
+    /// Scores that wait for the next event.
+    logprobs: Vec<TokenLogprobs>,
     /// Closed when the client disconnects. Holds at most the completion's tokens.
     events: UnboundedSender<Result<CompletionEvent, ApiError>>,
     _permit: OwnedSemaphorePermit,
@@ -65,18 +69,18 @@ impl Engine {
     ) -> io::Result<Self> {
         let (inbox, new) = mpsc::channel();
         let work = move || run_engine(&model, cache_bytes, &new);
-        thread::Builder::new().name("engine".into()).spawn(work)?;
-        Ok(Self { inbox, permits: Arc::new(Semaphore::new(max_completions)), max_completions })
+        let thread = thread::Builder::new().name("engine".into()).spawn(work)?;
+        Ok(Self { inbox, permits: Arc::new(Semaphore::new(max_completions)), thread })
+    }
+
+    /// Checks that the thread is running.
+    pub fn check(&self) -> Result<(), ApiError> {
+        if self.thread.is_finished() { Err(engine_failed()) } else { Ok(()) }
     }
 
     /// Admission control: reserves capacity for a valid request before any work is done.
     pub fn admit(&self, request: &CompletionRequest) -> Result<Permits, ApiError> {
-        let (count, limit) = (request.choices().count(), self.max_completions);
-        if count > limit {
-            let message =
-                format!("{count} completions are too many; this server's limit is {limit}");
-            return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
-        }
+        let count = request.receipt.choices.len();
         match self.permits.clone().try_acquire_many_owned(count as u32) {
             Ok(permits) => Ok(Permits(permits)),
             Err(_) => {
@@ -94,19 +98,23 @@ impl Engine {
         model: &ServedModel,
     ) -> Result<CompletionEvents, ApiError> {
         let (events, received) = unbounded_channel();
-        for (choice, (prompt, seed)) in request.choices().enumerate() {
-            let text = CompletionText::new(&model.codec, prompt, &request.stop);
+        for (choice, decoding) in request.receipt.requests().enumerate() {
+            let text = CompletionText::new(&model.codec, &decoding.prompt, request.stop.clone());
             let text = text.map_err(|error| ApiError::internal(&error))?;
-            let Some(permit) = permits.split(1) else { unreachable!("one for each completion") };
-            let (max_tokens, events) = (request.max_tokens, events.clone());
-            let text = Sequence { choice, text, count: 0, max_tokens, events, _permit: permit };
-            let (prompt, sampling) = (prompt.clone(), request.sampling);
-            let request = DecodingRequest { prompt, seed, sampling, max_tokens };
+            let Some(_permit) = permits.split(1) else { unreachable!("one for each completion") };
+            let (max_tokens, logprobs, events) = (decoding.max_tokens, Vec::new(), events.clone());
+            let text = Sequence { choice, text, count: 0, max_tokens, logprobs, events, _permit };
             // If the thread has exited, the receiver reports it.
-            _ = self.inbox.send(NewSequence { request, text });
+            _ = self.inbox.send(NewSequence { request: decoding, text });
         }
         Ok(received)
     }
+}
+
+/// The error of every request after the thread has ended.
+pub fn engine_failed() -> ApiError {
+    let message = "the decoding thread has failed; restart the server";
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, message)
 }
 
 /// The decoding thread's loop.
@@ -135,7 +143,7 @@ fn run_engine(model: &ServedModel, cache_bytes: u64, new: &mpsc::Receiver<NewSeq
         }
         if let Err(error) = decode_step(model, &mut batch, &mut texts) {
             let error = ApiError::internal(&error);
-            for text in std::mem::take(&mut texts).into_values() {
+            for text in mem::take(&mut texts).into_values() {
                 _ = text.events.send(Err(error.clone()));
             }
             batch = new_batch();
@@ -149,7 +157,13 @@ fn decode_step(
     batch: &mut DecodingBatch<'_>,
     texts: &mut BTreeMap<usize, Sequence>,
 ) -> Result<(), ModelError> {
-    for (number, token) in batch.step()? {
+    let tokens = batch.step()?;
+    for (number, logprobs) in batch.take_logprobs() {
+        if let Some(text) = texts.get_mut(&number) {
+            text.logprobs.push(logprobs);
+        }
+    }
+    for (number, token) in tokens {
         // A stop string may just have ended it.
         let Some(text) = texts.get_mut(&number) else { continue };
         let event = text.advance(model, token);
@@ -170,16 +184,16 @@ impl Sequence {
         model: &ServedModel,
         token: Option<u32>,
     ) -> Result<CompletionEvent, ApiError> {
-        let choice = self.choice;
+        let (choice, logprobs) = (self.choice, mem::take(&mut self.logprobs));
         let Some(new) = token else {
             let is_full = self.count == self.max_tokens;
             let finish = Some(if is_full { FinishReason::Length } else { FinishReason::Stop });
-            return Ok(CompletionEvent { choice, token, text: self.text.finish(), finish });
+            return Ok(CompletionEvent { choice, token, text: self.text.finish(), logprobs, finish });
         };
         self.count += 1;
         let pushed = self.text.push(&model.codec, new);
         let (text, stopped) = pushed.map_err(|error| ApiError::internal(&error))?;
         let finish = stopped.then_some(FinishReason::Stop);
-        Ok(CompletionEvent { choice, token, text, finish })
+        Ok(CompletionEvent { choice, token, text, logprobs, finish })
     }
 }

@@ -64,18 +64,34 @@ pub struct ApiError {
     pub message: String,
     /// The field that is wrong.
     pub field: Option<String>,
+    /// OpenAI's error code, if the status does not imply it.
+    pub code: Option<&'static str>,
 }
 
 impl ApiError {
     /// An error without a field.
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, message: message.into(), field: None }
+        Self { status, message: message.into(), field: None, code: None }
     }
 
     /// An invalid field.
     pub fn wrong_field(field: &str, why: impl std::fmt::Display) -> Self {
         let message = format!("`{field}`: {why}");
         Self { field: Some(field.to_owned()), ..Self::new(StatusCode::BAD_REQUEST, message) }
+    }
+
+    /// Sets the error code.
+    pub(super) fn with_code(self, code: &'static str) -> Self {
+        Self { code: Some(code), ..self }
+    }
+
+    /// A prompt of this `length` leaves no room. Clients such as LiteLLM match OpenAI's wording.
+    pub(super) fn too_long(field: &str, length: &str, context: usize) -> Self {
+        let why = format!(
+            "This model's maximum context length is {context} tokens, and {length} leave no space \
+             for a completion; shorten the prompt, or raise `neuroshard serve --context`"
+        );
+        Self::wrong_field(field, why).with_code("context_length_exceeded")
     }
 
     /// An internal server error.
@@ -91,9 +107,11 @@ impl ApiError {
             StatusCode::TOO_MANY_REQUESTS => ("rate_limit_error", Some("rate_limit_exceeded")),
             status if status.is_server_error() => ("server_error", None),
             StatusCode::NOT_FOUND => ("invalid_request_error", Some("not_found")),
-            _ => ("invalid_request_error", None),
+            StatusCode::UNAUTHORIZED => ("invalid_request_error", Some("invalid_api_key")),
+            StatusCode::PAYMENT_REQUIRED => ("insufficient_quota", Some("insufficient_quota")),
+            _ => ("invalid_request_error", self.field.is_some().then_some("invalid_value")),
         };
-        let (message, field) = (&self.message, &self.field);
+        let (message, field, code) = (&self.message, &self.field, self.code.or(code));
         json!({ "error": { "message": message, "type": kind, "param": field, "code": code } })
     }
 }

@@ -1,6 +1,6 @@
-//! Parses and validates the fields of a request.
+//! Parses and validates the fields of a request, or of a `generation_config.json`.
 
-use std::fmt;
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use hyper::StatusCode;
@@ -8,69 +8,166 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::chat::ChatMessage;
-use super::request::ApiEndpoint;
+use super::messages::read_message;
+use super::unsupported::{PENALTY_RANGE, is_unsupported};
 use super::{ApiError, ServedModel};
-use crate::model::Sampling;
+use crate::data::ChatMessage;
+use crate::model::{LogitBias, Sampling};
 
-/// The fields that have not been read yet.
-pub struct Fields(Map<String, Value>);
+/// The sampling settings of a `generation_config.json`, or `None` if it has none.
+pub fn read_generation_config(json: &[u8]) -> Result<Option<Sampling>, ApiError> {
+    let mut fields = Fields::parse(json)?;
+    let count = fields.unread.len();
+    let sampling = fields.sampling(Sampling::default())?;
+    for (name, _) in fields.unread.iter().filter(|(name, value)| is_unsupported(name, value)) {
+        tracing::warn!("generation_config.json: `{name}` is not supported, and has no effect");
+    }
+    Ok((fields.unread.len() < count).then_some(sampling))
+}
+
+/// The fields of a JSON object, which are removed as they are read. A null is no field.
+pub struct Fields {
+    unread: Map<String, Value>,
+    /// The names that were asked for.
+    supported: Vec<&'static str>,
+    /// Fields that were accepted, but have no effect.
+    ignored: BTreeSet<String>,
+}
 
 impl Fields {
     /// Parses the JSON object in `body`.
     pub fn parse(body: &[u8]) -> Result<Self, ApiError> {
         let bad = |why: String| ApiError::new(StatusCode::BAD_REQUEST, why);
         match serde_json::from_slice(body) {
-            Ok(Value::Object(fields)) => Ok(Self(fields)),
-            Ok(_) => Err(bad("the body must be a JSON object".into())),
-            Err(error) => Err(bad(format!("the body is not JSON: {error}"))),
+            Ok(Value::Object(mut unread)) => {
+                unread.retain(|_, value| !value.is_null());
+                Ok(Self { unread, supported: Vec::new(), ignored: BTreeSet::new() })
+            }
+            Ok(_) => Err(bad("expected a JSON object".into())),
+            Err(error) => Err(bad(format!("not JSON: {error}"))),
         }
     }
 
-    /// Removes and parses a field. `None` if it is missing or null.
+    /// Removes and parses a field.
     pub fn take<T: DeserializeOwned>(
         &mut self,
-        name: &str,
+        name: &'static str,
         wanted: &str,
     ) -> Result<Option<T>, ApiError> {
-        match self.0.remove(name) {
-            None | Some(Value::Null) => Ok(None),
-            Some(value) => match serde_json::from_value(value) {
-                Ok(value) => Ok(Some(value)),
-                Err(_) => Err(ApiError::wrong_field(name, wanted)),
-            },
+        self.supported.push(name);
+        let value = self.unread.remove(name).map(serde_json::from_value).transpose();
+        value.map_err(|_| ApiError::wrong_field(name, wanted))
+    }
+
+    /// Removes a boolean.
+    pub fn flag(&mut self, name: &'static str) -> Result<Option<bool>, ApiError> {
+        self.take(name, "expected true or false")
+    }
+
+    /// Removes an integer in `range`, which may be written as `40.0`.
+    pub fn integer(
+        &mut self,
+        name: &'static str,
+        range: RangeInclusive<i64>,
+    ) -> Result<Option<i64>, ApiError> {
+        let wanted = match range.clone().into_inner() {
+            (min, i64::MAX) => format!("expected an integer of at least {min}"),
+            (min, max) => format!("expected an integer from {min} to {max}"),
+        };
+        match self.take::<f64>(name, &wanted)? {
+            Some(x) if x.fract() != 0.0 || !range.contains(&(x as i64)) => {
+                Err(ApiError::wrong_field(name, wanted))
+            }
+            x => Ok(x.map(|x| x as i64)),
         }
     }
 
-    /// Removes a number, which must be in `range`.
-    pub fn number<T: DeserializeOwned + PartialOrd + fmt::Display>(
-        &mut self,
-        name: &str,
-        default: T,
-        range: RangeInclusive<T>,
-    ) -> Result<T, ApiError> {
-        let wanted = format!("expected a number from {} to {}", range.start(), range.end());
-        let value = self.take(name, &wanted)?.unwrap_or(default);
-        if range.contains(&value) { Ok(value) } else { Err(ApiError::wrong_field(name, wanted)) }
+    /// Of the names that servers have for one setting, the first that is given.
+    fn choose_alias(&self, names: &[&'static str]) -> &'static str {
+        names.iter().find(|&&name| self.unread.contains_key(name)).unwrap_or(&names[0])
     }
 
-    /// The sampling parameters, with OpenAI's defaults.
-    pub fn sampling(&mut self) -> Result<Sampling, ApiError> {
-        let temperature = self.number("temperature", 1.0, 0.0..=2.0)?;
-        let top_k = self.number("top_k", 0, 0..=usize::MAX)?;
-        let top_p = self.number("top_p", 1.0, 0.0..=1.0)?;
-        // By top_p 0, clients mean greedy decoding. The most likely token is always kept.
-        Ok(Sampling { temperature, top_k, top_p })
+    /// The sampling settings. Those that are missing are taken from `defaults`.
+    pub fn sampling(&mut self, defaults: Sampling) -> Result<Sampling, ApiError> {
+        let mut sampling = defaults;
+        let do_sample = self.flag("do_sample")?;
+        if do_sample == Some(true) && defaults.temperature == 0.0 {
+            sampling.temperature = 1.0;
+        }
+        let repetition = self.choose_alias(&["repetition_penalty", "repeat_penalty", "rep_pen"]);
+        for (name, setting) in [
+            ("temperature", &mut sampling.temperature),
+            ("top_p", &mut sampling.top_p),
+            ("min_p", &mut sampling.min_p),
+            (repetition, &mut sampling.repetition_penalty),
+            ("frequency_penalty", &mut sampling.frequency_penalty),
+            ("presence_penalty", &mut sampling.presence_penalty),
+        ] {
+            *setting = self.take(name, "expected a number")?.unwrap_or(*setting);
+        }
+        if let Some(top_k) = self.integer("top_k", -1..=i64::MAX)? {
+            sampling.top_k = top_k.max(0) as usize;
+        }
+        if do_sample == Some(false) {
+            sampling.temperature = 0.0;
+        }
+        // Some clients mean "no penalty" by 0, which as a divisor has no other meaning.
+        if sampling.repetition_penalty == 0.0 {
+            sampling.repetition_penalty = 1.0;
+        }
+        if !sampling.has_penalty() {
+            self.unread.retain(|name, _| PENALTY_RANGE.split(' ').all(|range| range != name));
+        }
+        let Some((name, range)) = sampling.find_invalid() else { return Ok(sampling) };
+        let why = format!("expected a number from {} to {}", range.start(), range.end());
+        Err(ApiError::wrong_field(name, why))
+    }
+
+    /// OpenAI's map from tokens to biases, or llama.cpp's list of pairs.
+    pub fn logit_bias(&mut self, vocab: usize) -> Result<LogitBias, ApiError> {
+        let wanted = format!("expected token ids below {vocab}, each with a bias from -100 to 100");
+        let bias = match self.take("logit_bias", &wanted)? {
+            Some(pairs @ Value::Array(_)) => {
+                serde_json::from_value::<Vec<_>>(pairs).map(LogitBias::from_iter)
+            }
+            Some(map) => serde_json::from_value(map),
+            None => Ok(LogitBias::new()),
+        };
+        let is_valid =
+            |(&token, bias): (&u32, &f64)| (token as usize) < vocab && bias.abs() <= 100.0;
+        let bias = bias.ok().filter(|bias| bias.iter().all(is_valid));
+        bias.ok_or_else(|| ApiError::wrong_field("logit_bias", wanted))
+    }
+
+    /// The number of alternatives per token, if log-probabilities are requested. Completions have
+    /// it in `logprobs`; chats have a boolean there, and the number in `top_logprobs`.
+    pub fn logprobs(&mut self) -> Result<Option<usize>, ApiError> {
+        let top = self.integer("top_logprobs", 0..=MAX_TOP_LOGPROBS)?;
+        let top = if self.unread.get("logprobs").is_some_and(Value::is_boolean) {
+            self.flag("logprobs")?.and_then(|is_on| is_on.then_some(top.unwrap_or(0)))
+        } else {
+            self.integer("logprobs", 0..=MAX_TOP_LOGPROBS)?.max(top.filter(|&top| top > 0))
+        };
+        Ok(top.map(|top| top as usize))
+    }
+
+    /// The seed, unless the server is to draw one: -1 means any.
+    pub fn seed(&mut self) -> Result<Option<u64>, ApiError> {
+        if self.unread.get("seed").is_some_and(Value::is_u64) {
+            return self.take("seed", "expected an integer");
+        }
+        let seed = self.take::<i64>("seed", "expected a 64-bit integer")?;
+        Ok(seed.filter(|&seed| seed != -1).map(i64::cast_unsigned))
     }
 
     /// A string, a list of strings, a list of tokens, or a list of token lists.
     pub fn prompts(&mut self, model: &ServedModel) -> Result<Vec<Vec<u32>>, ApiError> {
         let encode = |text: &String| {
             check_length("prompt", text.len(), model)?;
-            model.codec.encode(text).map_err(|error| ApiError::wrong_field("prompt", error))
+            model.codec.encode_prompt(text).map_err(|error| ApiError::wrong_field("prompt", error))
         };
         Ok(match self.take("prompt", "expected a string, or a list of strings or tokens")? {
-            None => vec![Vec::new()],
+            None => vec![encode(&String::new())?],
             Some(Prompts::Text(text)) => vec![encode(&text)?],
             Some(Prompts::Tokens(tokens)) => vec![tokens],
             Some(Prompts::Texts(texts)) => texts.iter().map(encode).collect::<Result<_, _>>()?,
@@ -87,65 +184,41 @@ impl Fields {
             return Err(ApiError::wrong_field("messages", wanted));
         }
         let messages = messages.into_iter().enumerate();
-        let messages = messages.map(|(i, message)| read_message(i, message));
+        let messages = messages.map(|(i, message)| read_message(i, message, &mut self.ignored));
         let messages = messages.collect::<Result<Vec<_>, _>>()?;
-        let bytes = messages.iter().map(|message| message.text.len()).sum();
+        let bytes = messages.iter().map(|message| message.content.len()).sum();
         check_length("messages", bytes, model).map(|()| messages)
     }
 
-    /// The maximum length of a completion after a prompt of `prompt` tokens.
-    pub fn max_tokens(
-        &mut self,
-        endpoint: ApiEndpoint,
-        prompt: usize,
-        context: usize,
-    ) -> Result<usize, ApiError> {
-        let wanted = "expected a positive integer";
-        let (mut name, mut given) = ("max_tokens", self.take::<usize>("max_tokens", wanted)?);
-        if endpoint == ApiEndpoint::ChatCompletions
-            && let Some(count) = self.take("max_completion_tokens", wanted)?
-        {
-            (name, given) = ("max_completion_tokens", Some(count));
-        }
-        let room = context.saturating_sub(prompt);
-        match given {
-            _ if room == 0 => {
-                let field =
-                    if endpoint == ApiEndpoint::Completions { "prompt" } else { "messages" };
-                let why = format!(
-                    "{prompt} tokens leave no space for a completion; the context length is \
-                     {context} (`neuroshard serve --context`)"
-                );
-                Err(ApiError::wrong_field(field, why))
-            }
-            Some(0) => Err(ApiError::wrong_field(name, wanted)),
-            Some(count) if count > room => {
-                let why = format!(
-                    "{count} tokens after a prompt of {prompt} exceed the context length of \
-                     {context} (`neuroshard serve --context`)"
-                );
-                Err(ApiError::wrong_field(name, why))
-            }
-            Some(count) => Ok(count),
-            None if endpoint == ApiEndpoint::Completions => Ok(room.min(DEFAULT_TOKENS)),
-            None => Ok(room),
-        }
+    /// The client's cap on the length of a completion. -1 means as many tokens as fit.
+    pub fn max_tokens(&mut self) -> Result<Option<usize>, ApiError> {
+        let names =
+            ["max_completion_tokens", "max_tokens", "max_new_tokens", "n_predict", "num_predict"];
+        self.supported.extend(names);
+        let count = self.integer(self.choose_alias(&names), -1..=i64::MAX)?;
+        Ok(count.map(|count| usize::try_from(count).unwrap_or(usize::MAX)))
     }
 
-    /// The stop strings.
+    /// The stop strings. Empty ones are dropped.
     pub fn stop(&mut self) -> Result<Vec<String>, ApiError> {
-        let wanted = "expected a string or at most 4 strings, none of them empty or very long";
-        let stop = match self.take("stop", wanted)? {
+        let name = self.choose_alias(&["stop", "stop_sequences", "stopping_strings"]);
+        let wanted = format!("expected one or more strings of at most {MAX_STOP_BYTES} bytes");
+        let mut stop = match self.take(name, &wanted)? {
             None => Vec::new(),
-            Some(StopStrings::One(text)) => vec![text],
-            Some(StopStrings::Many(texts)) => texts,
+            Some(Strings::One(text)) => vec![text],
+            Some(Strings::Many(texts)) => texts,
         };
-        let is_fine = |text: &String| (1..=MAX_STOP_BYTES).contains(&text.len());
-        if stop.len() <= MAX_STOPS && stop.iter().all(is_fine) {
-            Ok(stop)
-        } else {
-            Err(ApiError::wrong_field("stop", wanted))
-        }
+        stop.retain(|text| !text.is_empty());
+        let is_valid = stop.iter().all(|text| text.len() <= MAX_STOP_BYTES);
+        if is_valid { Ok(stop) } else { Err(ApiError::wrong_field(name, wanted)) }
+    }
+
+    /// The number of completions per prompt.
+    pub fn choices_per_prompt(&mut self) -> Result<u64, ApiError> {
+        let count = self.integer("n", 1..=MAX_CHOICES_PER_PROMPT)?.unwrap_or(1);
+        // The best n of n are all of them.
+        self.unread.retain(|name, value| name != "best_of" || *value != count);
+        Ok(count.cast_unsigned())
     }
 
     /// Whether the client wants token counts at the end of a stream.
@@ -155,25 +228,34 @@ impl Fields {
         Ok(options.is_some_and(|options| options.get("include_usage") == Some(&Value::Bool(true))))
     }
 
-    /// Checks that no remaining field would affect the completion.
-    pub fn check_rest(&self) -> Result<(), ApiError> {
-        for (name, value) in &self.0 {
-            let says_nothing = match value {
-                Value::Null | Value::Bool(false) => true,
-                // `logprobs: 0` asks for the sampled token's probability.
-                Value::Number(number) => number.as_f64() == Some(0.0) && name != "logprobs",
-                Value::String(text) => text.is_empty(),
-                Value::Array(list) => list.is_empty(),
-                Value::Object(object) => object.is_empty(),
-                Value::Bool(true) => false,
-            };
-            let is_default = NO_CHANGE.contains(&(name, &value.to_string()));
-            if !says_nothing && !IGNORED.contains(&&name[..]) && !is_default {
-                let why = "unsupported, and ignoring it would change the result; omit it";
-                return Err(ApiError::wrong_field(name, why));
+    /// Refuses the remaining fields that are known to change a completion, and misspellings of
+    /// supported ones. Returns the names of the others, which the response reports as ignored.
+    pub fn finish(mut self) -> Result<BTreeSet<String>, ApiError> {
+        let letters = |name: &str| name.replace(['_', '-'], "").to_ascii_lowercase();
+        let supported = self.supported.iter().map(|name| (letters(name), name)).collect::<Vec<_>>();
+        for (name, value) in self.unread {
+            if is_unsupported(&name, &value) {
+                let why = match &name[..] {
+                    "tool_choice" | "function_call" => "tools cannot be called; use \"auto\"",
+                    _ => "unsupported, and ignoring it would change the result; omit it",
+                };
+                return Err(ApiError::wrong_field(&name, why).with_code("unsupported_parameter"));
             }
+            let given = letters(&name);
+            // Short names are one edit away from unrelated words.
+            let is_near = |known: &String| {
+                let edits = usize::from(known.len() > 6);
+                known.len().abs_diff(given.len()) <= edits
+                    && strsim::osa_distance(known, &given) <= edits
+            };
+            let near = supported.iter().find(|(known, _)| is_near(known));
+            if let Some((_, known)) = near.filter(|(_, known)| **known != name) {
+                let why = format!("unknown; did you mean `{known}`?");
+                return Err(ApiError::wrong_field(&name, why).with_code("unknown_parameter"));
+            }
+            self.ignored.insert(name);
         }
-        Ok(())
+        Ok(self.ignored)
     }
 }
 
@@ -190,73 +272,23 @@ enum Prompts {
 /// The forms of `stop`.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum StopStrings {
+enum Strings {
     One(String),
     Many(Vec<String>),
 }
 
 /// Rejects text that certainly has too many tokens; tokenizing the longest bodies takes seconds.
 fn check_length(field: &str, bytes: usize, model: &ServedModel) -> Result<(), ApiError> {
-    let context = model.context;
-    if bytes <= context.saturating_mul(MAX_TOKEN_BYTES) {
+    if bytes <= model.context.saturating_mul(MAX_TOKEN_BYTES) {
         return Ok(());
     }
-    let why = format!(
-        "{bytes} bytes leave no space for a completion; the context length is {context} tokens \
-         (`neuroshard serve --context`)"
-    );
-    Err(ApiError::wrong_field(field, why))
+    Err(ApiError::too_long(field, &format!("{bytes} bytes"), model.context))
 }
 
-/// Reads the message with this index.
-fn read_message(i: usize, mut message: Map<String, Value>) -> Result<ChatMessage, ApiError> {
-    let wrong =
-        |name: &str, why: &str| ApiError::wrong_field(&format!("messages[{i}].{name}"), why);
-    let role = match message.remove("role") {
-        Some(Value::String(role)) if role == "developer" => "system".to_owned(),
-        Some(Value::String(role)) if ["system", "user", "assistant"].contains(&&role[..]) => role,
-        _ => return Err(wrong("role", "expected `system`, `user` or `assistant`")),
-    };
-    let text_only = "expected text; this model accepts neither images nor audio";
-    let text = match message.remove("content") {
-        Some(Value::String(text)) => text,
-        Some(Value::Array(parts)) => {
-            let text = |part: &Value| Some(part["text"].as_str()?.to_owned());
-            let parts = parts.iter().map(text).collect::<Option<Vec<_>>>();
-            parts.ok_or_else(|| wrong("content", text_only))?.concat()
-        }
-        _ => return Err(wrong("content", text_only)),
-    };
-    let used = |value: &Value| !(value.is_null() || value.as_array().is_some_and(Vec::is_empty));
-    match message.iter().find(|(name, value)| *name != "name" && used(value)) {
-        Some((name, _)) => Err(wrong(name, "unsupported; omit it")),
-        None => Ok(ChatMessage { role, text }),
-    }
-}
-
-/// Fields that do not affect the completion.
-const IGNORED: &[&str] = &[
-    "metadata",
-    "parallel_tool_calls",
-    "prediction",
-    "prompt_cache_key",
-    "prompt_cache_retention",
-    "safety_identifier",
-    "service_tier",
-    "store",
-    "user",
-];
-/// Values of unsupported fields that request the default behavior.
-const NO_CHANGE: &[(&str, &str)] = &[
-    ("best_of", "1"),
-    ("modalities", r#"["text"]"#),
-    ("response_format", r#"{"type":"text"}"#),
-    ("tool_choice", r#""auto""#),
-    ("tool_choice", r#""none""#),
-];
-/// OpenAI's default `max_tokens` for completions.
-const DEFAULT_TOKENS: usize = 16;
 /// An upper bound on the bytes per token of any tokenizer.
 const MAX_TOKEN_BYTES: usize = 256;
-const MAX_STOPS: usize = 4;
+/// Bounds the partial matches that each byte of a completion extends.
 const MAX_STOP_BYTES: usize = 1000;
+/// OpenAI's bounds.
+const MAX_TOP_LOGPROBS: i64 = 20;
+const MAX_CHOICES_PER_PROMPT: i64 = 128;

@@ -3,13 +3,16 @@
 //! Inference and sampling are bitwise deterministic, so every response carries a completion receipt
 //! that anyone with the model can replay. docs/SERVE.md is the user guide.
 //!
-//! * `server` accepts connections.
+//! * `server` accepts connections; `access` decides which hosts and web pages may use it.
 //! * `api` routes requests; `request` and `fields` parse them; `chat` applies the chat template.
+//! * `messages` reads a chat; `unsupported` lists the features that are refused.
 //! * `engine` decodes with continuous batching; `completion_text` applies stop strings.
 //! * `response` builds the JSON or the event stream; `receipt` is its completion receipt.
+//! * `logprobs` formats the scores of tokens.
 //! * `saved_completion` parses a saved response; `verify` replays it.
 //! * `federation` adds encrypted connections, the proxy, and payments in NEURO.
 
+mod access;
 mod api;
 mod chat;
 mod completion_text;
@@ -18,17 +21,22 @@ mod error;
 #[cfg(feature = "federation")]
 pub mod federation;
 mod fields;
+mod logprobs;
+mod messages;
 mod model;
 mod receipt;
 mod request;
 mod response;
 mod saved_completion;
 mod server;
+mod unsupported;
 mod verify;
 
+pub use access::{AccessPolicy, parse_origin};
 pub use api::{Billing, Charge};
 pub use chat::ChatTemplate;
 pub use error::{ApiError, Error};
+pub use fields::read_generation_config;
 pub use model::{ModelIdentity, ServedModel};
 pub use receipt::{ChoiceReceipt, CompletionReceipt};
 pub use saved_completion::{SavedCompletion, ShownChoice, Usage};

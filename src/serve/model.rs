@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::ChatTemplate;
 use crate::crypto::{Domain, Hash, Hasher};
 use crate::data::TextCodec;
-use crate::model::{Dims, PackedModel};
+use crate::model::{Dims, PackedModel, Sampling};
 use crate::ops::{Kernels, Precision};
 
 /// A model that is ready to serve.
@@ -24,17 +24,24 @@ pub struct ServedModel {
     pub stop_tokens: Vec<u32>,
     /// How messages become a prompt.
     pub chat: ChatTemplate,
+    /// The sampling settings that a request does not give.
+    pub sampling: Sampling,
     /// The maximum length of prompt plus completion, in tokens.
     pub context: usize,
 }
 
 impl ServedModel {
-    /// The text of a prompt. The token that starts a new document has no text.
+    /// The text of a prompt.
     pub(super) fn prompt_text(&self, prompt: &[u32]) -> Result<String, crate::data::DataError> {
-        match prompt {
-            [token] if *token == self.codec.eos_token() => Ok(String::new()),
-            _ => self.codec.decode(prompt),
-        }
+        self.codec.decode(&prompt[self.hidden_tokens(prompt)..])
+    }
+
+    /// How many tokens at the start of a prompt have no text, because the client did not write
+    /// them: the tokenizer's BOS, or the token that stands for an empty prompt.
+    pub(super) fn hidden_tokens(&self, prompt: &[u32]) -> usize {
+        let bos = self.codec.encode_prompt("").unwrap_or_default();
+        let is_bos = bos.first().is_some_and(|bos| prompt.first() == Some(bos));
+        usize::from(is_bos || prompt == [self.codec.eos_token()])
     }
 }
 

@@ -1,11 +1,14 @@
 //! The completion receipt: what a response carries so that anyone can replay it.
 
+use std::sync::Arc;
+
 use serde::{Deserialize, Serialize};
 
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
-use crate::model::Sampling;
+use crate::model::{DecodingRequest, LogitBias, Sampling};
 
-/// The `neuroshard` field of a response: everything that determines its text.
+/// The `neuroshard` field of a response: everything that determines its text. A setting that is not
+/// used is omitted, so adding one does not invalidate older signatures.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CompletionReceipt {
@@ -15,6 +18,12 @@ pub struct CompletionReceipt {
     pub model: Hash,
     /// The sampling parameters.
     pub sampling: Sampling,
+    /// What is added to the logits of some tokens.
+    #[serde(default, skip_serializing_if = "LogitBias::is_empty")]
+    pub logit_bias: LogitBias,
+    /// If the response has log-probabilities, the number of alternatives per token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub logprobs: Option<usize>,
     /// The maximum number of tokens per completion.
     pub max_tokens: usize,
     /// The stop strings.
@@ -38,11 +47,29 @@ pub struct ChoiceReceipt {
     pub prompt_tokens: Vec<u32>,
     /// The completion, without its stop token.
     pub output_tokens: Vec<u32>,
+    /// Replaces the receipt's `max_tokens`, if the context has less room after this prompt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_tokens: Option<usize>,
 }
 
 impl CompletionReceipt {
     /// The version that this program writes and reads.
     pub const VERSION: u32 = 1;
+
+    /// What is decoded for each choice. The server and the verifier both start from this, so no
+    /// setting can affect a completion without being in its receipt.
+    pub(super) fn requests(&self) -> impl Iterator<Item = DecodingRequest> {
+        let logit_bias = Arc::new(self.logit_bias.clone());
+        self.choices.iter().map(move |choice| DecodingRequest {
+            prompt: choice.prompt_tokens.clone(),
+            seed: choice.seed,
+            sampling: self.sampling,
+            logit_bias: logit_bias.clone(),
+            max_tokens: choice.max_tokens.unwrap_or(self.max_tokens),
+            logprobs: self.logprobs,
+            prompt_logprobs: self.logprobs.filter(|_| self.echo),
+        })
+    }
 
     /// Signs all other fields.
     pub fn sign(&mut self, key: &SigningKey) {

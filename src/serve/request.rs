@@ -1,12 +1,15 @@
-//! A parsed request. An unsupported field that would affect the completion is an error, so that a
+//! A parsed request. A field that has no effect is an error or is named in the response, so that a
 //! client never silently gets something other than what it asked for.
 
+use std::collections::BTreeSet;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 
+use hyper::StatusCode;
+
+use super::completion_text::StopStrings;
 use super::fields::Fields;
-use super::{ApiError, ServedModel};
-use crate::model::Sampling;
+use super::{ApiError, ChoiceReceipt, CompletionReceipt, ServedModel};
 
 /// The two completion endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,20 +25,14 @@ pub enum ApiEndpoint {
 pub struct CompletionRequest {
     /// The endpoint that received it.
     pub endpoint: ApiEndpoint,
-    /// Each has at least one token.
-    pub prompts: Vec<Vec<u32>>,
-    /// Completions per prompt, with consecutive seeds starting at `seed`.
-    pub choices_per_prompt: usize,
-    /// The sampling seed.
-    pub seed: u64,
-    /// The sampling parameters.
-    pub sampling: Sampling,
-    /// The maximum number of tokens per completion.
-    pub max_tokens: usize,
-    /// The stop strings.
-    pub stop: Vec<String>,
-    /// Whether the text begins with the prompt.
-    pub echo: bool,
+    /// What to generate: the unsigned receipt, whose output tokens are added as they are sampled.
+    pub receipt: CompletionReceipt,
+    /// The stop strings of the receipt, ready for matching.
+    pub stop: StopStrings,
+    /// Completions per prompt.
+    choices_per_prompt: usize,
+    /// The fields that have no effect.
+    pub ignored: BTreeSet<String>,
     /// Whether to respond with server-sent events.
     pub stream: bool,
     /// Whether the last event has the token counts.
@@ -43,69 +40,122 @@ pub struct CompletionRequest {
 }
 
 impl CompletionRequest {
-    /// Reads the body of a request.
+    /// Reads the body of a request for at most `max_completions` completions.
     pub fn parse(
         endpoint: ApiEndpoint,
         body: &[u8],
         model: &ServedModel,
+        max_completions: usize,
     ) -> Result<Self, ApiError> {
         let mut fields = Fields::parse(body)?;
-        if let Some(name) = fields.take::<String>("model", "expected a string")? {
-            check_name(&name, model)?;
-        }
+        let name = fields.take::<String>("model", "expected a string")?;
+        name.filter(|name| !name.is_empty()).map_or(Ok(()), |name| check_name(&name, model))?;
         let is_chat = endpoint == ApiEndpoint::ChatCompletions;
-        let mut prompts = if is_chat {
-            vec![model.chat.encode(&model.codec, fields.messages(model)?)?]
-        } else {
-            fields.prompts(model)?
-        };
-        for prompt in &mut prompts {
-            if prompt.is_empty() {
-                // A new document begins.
-                prompt.push(model.codec.eos_token());
-            }
-            if let Some(token) =
-                prompt.iter().find(|&&token| token as usize >= model.packed.vocab())
-            {
-                let vocab = model.packed.vocab();
-                let why = format!("token {token} is outside the vocabulary of {vocab}");
-                return Err(ApiError::wrong_field("prompt", why));
-            }
+        let default_tokens = if is_chat { usize::MAX } else { DEFAULT_TOKENS };
+        let max_tokens = fields.max_tokens()?.unwrap_or(default_tokens);
+        let prompts = read_prompts(&mut fields, endpoint, max_tokens, model)?;
+        let room = |prompt: &Vec<u32>| (model.context - prompt.len()).min(max_tokens);
+        let max_tokens = prompts.iter().map(room).max().unwrap_or(0);
+        let (count, seed) = (fields.choices_per_prompt()?, fields.seed()?.unwrap_or_else(random_seed));
+        // Check the size before each choice gets a copy of its prompt.
+        let total = prompts.len().saturating_mul(count as usize);
+        if total > max_completions {
+            let message = format!(
+                "{total} completions are too many; this server's limit is {max_completions}"
+            );
+            return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
         }
-        let longest = prompts.iter().map(Vec::len).max().unwrap_or(0);
-        let request = Self {
-            endpoint,
-            choices_per_prompt: fields.number("n", 1, 1..=MAX_CHOICES_PER_PROMPT)?,
-            seed: fields
-                .take("seed", "expected an integer from 0 to 18446744073709551615")?
-                .unwrap_or_else(random_seed),
-            sampling: fields.sampling()?,
-            max_tokens: fields.max_tokens(endpoint, longest, model.context)?,
+        let choices = prompts.iter().flat_map(|prompt| {
+            (0..count).map(move |i| ChoiceReceipt {
+                seed: seed.wrapping_add(i),
+                prompt_tokens: prompt.clone(),
+                output_tokens: Vec::new(),
+                max_tokens: Some(room(prompt)).filter(|&room| room < max_tokens),
+            })
+        });
+        let receipt = CompletionReceipt {
+            version: CompletionReceipt::VERSION,
+            model: model.hash,
+            sampling: fields.sampling(model.sampling)?,
+            logit_bias: fields.logit_bias(model.packed.vocab())?,
+            logprobs: fields.logprobs()?,
+            max_tokens,
             stop: fields.stop()?,
-            echo: !is_chat && fields.take("echo", BOOLEAN)?.unwrap_or(false),
-            stream: fields.take("stream", BOOLEAN)?.unwrap_or(false),
-            include_usage: fields.stream_options()?,
-            prompts,
+            echo: !is_chat && fields.flag("echo")?.unwrap_or(false),
+            choices: choices.collect(),
+            signature: None,
         };
-        fields.check_rest()?;
-        Ok(request)
-    }
-
-    /// The prompt and the seed of each completion, in order.
-    pub fn choices(&self) -> impl Iterator<Item = (&Vec<u32>, u64)> {
-        let seeds = (0..self.choices_per_prompt as u64).map(|i| self.seed.wrapping_add(i));
-        self.prompts.iter().flat_map(move |prompt| seeds.clone().map(move |seed| (prompt, seed)))
+        check_logprobs(&receipt)?;
+        Ok(Self {
+            endpoint,
+            stop: StopStrings::new(&receipt.stop),
+            receipt,
+            choices_per_prompt: count as usize,
+            stream: fields.flag("stream")?.unwrap_or(false),
+            include_usage: fields.stream_options()?,
+            ignored: fields.finish()?,
+        })
     }
 
     /// The tokens of all prompts. A prompt with several completions counts once.
     pub fn prompt_tokens(&self) -> u64 {
-        self.prompts.iter().map(|prompt| prompt.len() as u64).sum()
+        let choices = self.receipt.choices.iter().step_by(self.choices_per_prompt);
+        choices.map(|choice| choice.prompt_tokens.len() as u64).sum()
     }
 
     /// An upper bound on the prompt and completion tokens of the whole request.
     pub fn max_total_tokens(&self) -> u64 {
-        self.prompt_tokens() + (self.choices().count() * self.max_tokens) as u64
+        self.prompt_tokens() + (self.receipt.choices.len() * self.receipt.max_tokens) as u64
     }
+}
+
+/// The prompts. Each has a token, and leaves room for another unless `max_tokens` is 0.
+fn read_prompts(
+    fields: &mut Fields,
+    endpoint: ApiEndpoint,
+    max_tokens: usize,
+    model: &ServedModel,
+) -> Result<Vec<Vec<u32>>, ApiError> {
+    let (field, mut prompts) = match endpoint {
+        ApiEndpoint::Completions => ("prompt", fields.prompts(model)?),
+        // The template does not get the tools: the model would write calls, which nothing parses.
+        ApiEndpoint::ChatCompletions => {
+            let prompt = model.chat.prompt(&model.codec, &fields.messages(model)?, None);
+            ("messages", vec![prompt.map_err(|error| ApiError::wrong_field("messages", error))?])
+        }
+    };
+    let vocab = model.packed.vocab();
+    for prompt in &mut prompts {
+        if prompt.is_empty() {
+            // A new document begins.
+            prompt.push(model.codec.eos_token());
+        }
+        if let Some(token) = prompt.iter().find(|&&token| token as usize >= vocab) {
+            let why = format!("token {token} is outside the vocabulary of {vocab}");
+            return Err(ApiError::wrong_field(field, why));
+        }
+        if prompt.len() + max_tokens.min(1) > model.context {
+            let length = format!("{} tokens", prompt.len());
+            return Err(ApiError::too_long(field, &length, model.context));
+        }
+    }
+    Ok(prompts)
+}
+
+/// Bounds the size of a response with log-probabilities.
+fn check_logprobs(receipt: &CompletionReceipt) -> Result<(), ApiError> {
+    let Some(top) = receipt.logprobs else { return Ok(()) };
+    let echoed = |choice: &ChoiceReceipt| usize::from(receipt.echo) * choice.prompt_tokens.len();
+    let tokens = receipt.choices.iter().map(|choice| echoed(choice) + receipt.max_tokens);
+    let count = tokens.sum::<usize>() * top.max(1);
+    if count <= MAX_LOGPROBS {
+        return Ok(());
+    }
+    let why = format!(
+        "the response could have {count} of them, and the limit is {MAX_LOGPROBS}; ask for fewer \
+         alternatives, prompts or `max_tokens`"
+    );
+    Err(ApiError::wrong_field("logprobs", why))
 }
 
 /// Checks that a client asks for this model.
@@ -114,8 +164,8 @@ pub fn check_name(name: &str, model: &ServedModel) -> Result<(), ApiError> {
         return Ok(());
     }
     let message = format!("there is no model {name:?}; this server has {:?}", model.name);
-    let status = hyper::StatusCode::NOT_FOUND;
-    Err(ApiError { field: Some("model".into()), ..ApiError::new(status, message) })
+    let error = ApiError::new(StatusCode::NOT_FOUND, message).with_code("model_not_found");
+    Err(ApiError { field: Some("model".into()), ..error })
 }
 
 /// Small enough for clients that parse every number as a double.
@@ -123,6 +173,7 @@ fn random_seed() -> u64 {
     RandomState::new().hash_one(std::process::id()) >> 11
 }
 
-const BOOLEAN: &str = "expected true or false";
-/// The upper bound of `n`.
-const MAX_CHOICES_PER_PROMPT: usize = 128;
+/// OpenAI's default `max_tokens` for completions.
+const DEFAULT_TOKENS: usize = 16;
+/// Enough to score 64 prompts of 4,096 tokens.
+const MAX_LOGPROBS: usize = 1 << 18;

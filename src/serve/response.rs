@@ -11,14 +11,17 @@ use std::time::SystemTime;
 
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use serde_json::{Value, json};
+use tokio::task::spawn_blocking;
 
 use super::api::Charge;
 use super::completion_text::FinishReason;
-use super::engine::{CompletionEvent, CompletionEvents};
+use super::engine::{CompletionEvent, CompletionEvents, engine_failed};
+use super::logprobs::LogprobsWriter;
 use super::request::{ApiEndpoint, CompletionRequest};
-use super::{ApiError, ChoiceReceipt, CompletionReceipt, ServedModel, Usage};
+use super::{ApiError, ChoiceReceipt, ServedModel, Usage};
 use crate::crypto::SigningKey;
 use crate::data::DataError;
+use crate::model::TokenLogprobs;
 
 /// A response in progress.
 pub struct CompletionResponse {
@@ -36,7 +39,9 @@ pub struct CompletionResponse {
 /// One completion of the response.
 struct Choice {
     text: String,
-    tokens: Vec<u32>,
+    /// Scores that have not been sent. As JSON they would take many times the memory.
+    logprobs: Vec<TokenLogprobs>,
+    writer: LogprobsWriter,
     finish: Option<FinishReason>,
 }
 
@@ -51,12 +56,13 @@ impl CompletionResponse {
         if let Some(charge) = &mut charge {
             charge(request.prompt_tokens());
         }
-        let text = |(prompt, _): (&Vec<u32>, u64)| {
-            if request.echo { model.prompt_text(prompt) } else { Ok(String::new()) }
+        let (receipt, endpoint) = (&request.receipt, request.endpoint);
+        let choice = |ChoiceReceipt { prompt_tokens: prompt, .. }: &ChoiceReceipt| {
+            let text = if receipt.echo { model.prompt_text(prompt)? } else { String::new() };
+            let writer = LogprobsWriter::new(&model, endpoint, prompt, receipt.echo);
+            Ok(Choice { text, logprobs: Vec::new(), writer, finish: None })
         };
-        let choice = |text| Choice { text, tokens: Vec::new(), finish: None };
-        let choices = request.choices().map(|request| text(request).map(choice));
-        let choices = choices.collect::<Result<_, _>>()?;
+        let choices = receipt.choices.iter().map(choice).collect::<Result<_, DataError>>()?;
         let kind = if request.endpoint == ApiEndpoint::Completions { "cmpl" } else { "chatcmpl" };
         let since = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let id = format!("{kind}-{:016x}", RandomState::new().hash_one(since));
@@ -64,12 +70,21 @@ impl CompletionResponse {
     }
 
     /// Consumes all events and returns the whole response.
-    pub async fn finish(mut self, mut events: CompletionEvents) -> Result<Value, ApiError> {
+    pub async fn finish(mut self, mut events: CompletionEvents) -> Result<ResponseBody, ApiError> {
         while !self.has_ended() {
-            self.add(&events.recv().await.unwrap_or_else(|| Err(engine_failed()))?);
+            self.add(events.recv().await.unwrap_or_else(|| Err(engine_failed()))?);
         }
-        let choices = (0..).zip(&self.choices).map(|(index, choice)| {
-            let mut value = self.choice(index, choice.finish);
+        // Formatting many log-probabilities must not block other requests.
+        let body = spawn_blocking(move || self.whole().map(|whole| whole.to_string())).await;
+        Ok(ResponseBody::Whole(body.map_err(|error| ApiError::internal(&error))??.into()))
+    }
+
+    fn whole(&mut self) -> Result<Value, ApiError> {
+        let mut choices = Vec::new();
+        for index in 0..self.choices.len() {
+            let mut value = self.choice(index, self.choices[index].finish);
+            value["logprobs"] = self.take_logprobs(index)?;
+            let choice = &self.choices[index];
             match self.request.endpoint {
                 ApiEndpoint::Completions => value["text"] = json!(choice.text),
                 ApiEndpoint::ChatCompletions => {
@@ -77,11 +92,11 @@ impl CompletionResponse {
                         json!({ "role": "assistant", "content": choice.text, "refusal": null });
                 }
             }
-            value
-        });
-        let mut whole = self.head(choices.collect(), "text_completion", "chat.completion");
+            choices.push(value);
+        }
+        let mut whole = self.head(choices, "text_completion", "chat.completion");
         whole["usage"] = json!(self.usage());
-        whole["neuroshard"] = json!(self.signed_receipt());
+        self.add_receipt(&mut whole);
         Ok(whole)
     }
 
@@ -108,20 +123,23 @@ impl CompletionResponse {
     }
 
     /// Applies an event and returns it as server-sent events.
-    fn advance(&mut self, new: CompletionEvent) -> String {
-        self.add(&new);
-        let CompletionEvent { choice, text, finish, .. } = new;
+    fn advance(&mut self, new: CompletionEvent) -> Result<String, ApiError> {
+        let (choice, text, finish) = (new.choice, new.text.clone(), new.finish);
+        let is_empty = text.is_empty() && new.logprobs.is_empty();
+        self.add(new);
         let mut parts = Vec::new();
         let is_chat = self.request.endpoint == ApiEndpoint::ChatCompletions;
-        if !text.is_empty() {
+        if !is_empty {
             let text = if is_chat { json!({ "content": text }) } else { json!(text) };
-            parts.push(self.part(choice, text, None));
+            let mut part = self.part(choice, text, None);
+            part["choices"][0]["logprobs"] = self.take_logprobs(choice)?;
+            parts.push(part);
         }
         if finish.is_some() {
             parts.push(self.part(choice, if is_chat { json!({}) } else { json!("") }, finish));
         }
         if !self.has_ended() {
-            return parts.iter().map(event).collect();
+            return Ok(parts.iter().map(event).collect());
         }
         if self.request.include_usage {
             let mut usage = self.head(Vec::new(), "text_completion", "chat.completion.chunk");
@@ -129,19 +147,30 @@ impl CompletionResponse {
             parts.push(usage);
         }
         if let Some(last) = parts.last_mut() {
-            last["neuroshard"] = json!(self.signed_receipt());
+            self.add_receipt(last);
         }
-        parts.iter().map(event).collect::<String>() + "data: [DONE]\n\n"
+        Ok(parts.iter().map(event).collect::<String>() + "data: [DONE]\n\n")
     }
 
-    fn add(&mut self, event: &CompletionEvent) {
+    fn add(&mut self, event: CompletionEvent) {
         let choice = &mut self.choices[event.choice];
-        choice.tokens.extend(event.token);
+        choice.logprobs.extend(event.logprobs);
+        self.request.receipt.choices[event.choice].output_tokens.extend(event.token);
         if let Some(charge) = &mut self.charge {
             charge(u64::from(event.token.is_some()));
         }
         choice.text.push_str(&event.text);
         choice.finish = event.finish;
+    }
+
+    /// The `logprobs` field of a choice, with the scores that have not been sent.
+    fn take_logprobs(&mut self, index: usize) -> Result<Value, ApiError> {
+        if self.request.receipt.logprobs.is_none() {
+            return Ok(Value::Null);
+        }
+        let Choice { logprobs, writer, .. } = &mut self.choices[index];
+        let written = writer.write(&self.model.codec, &mem::take(logprobs));
+        written.map_err(|error| ApiError::internal(&error))
     }
 
     fn has_ended(&self) -> bool {
@@ -177,32 +206,18 @@ impl CompletionResponse {
     }
 
     fn usage(&self) -> Usage {
-        Usage::from_choices(&self.receipt().choices)
+        Usage::from_choices(&self.request.receipt.choices)
     }
 
-    fn signed_receipt(&self) -> CompletionReceipt {
-        let mut receipt = self.receipt();
+    /// Adds the receipt and the list of ignored fields to a response, or to its last event.
+    fn add_receipt(&self, last: &mut Value) {
+        let mut receipt = self.request.receipt.clone();
         if let Some(key) = &self.key {
             receipt.sign(key);
         }
-        receipt
-    }
-
-    fn receipt(&self) -> CompletionReceipt {
-        let request = &self.request;
-        let choices = request.choices().zip(&self.choices).map(|((prompt, seed), choice)| {
-            let (prompt_tokens, output_tokens) = (prompt.clone(), choice.tokens.clone());
-            ChoiceReceipt { seed, prompt_tokens, output_tokens }
-        });
-        CompletionReceipt {
-            version: CompletionReceipt::VERSION,
-            model: self.model.hash,
-            sampling: request.sampling,
-            max_tokens: request.max_tokens,
-            stop: request.stop.clone(),
-            echo: request.echo,
-            choices: choices.collect(),
-            signature: None,
+        last["neuroshard"] = json!(receipt);
+        if !self.request.ignored.is_empty() {
+            last["ignored_fields"] = json!(self.request.ignored);
         }
     }
 }
@@ -259,9 +274,10 @@ impl EventStream {
         let mut text = mem::take(&mut self.first);
         while text.is_empty() && !self.has_ended {
             let new = ready!(self.events.poll_recv(context));
-            match new.unwrap_or_else(|| Err(engine_failed())) {
+            let new = new.unwrap_or_else(|| Err(engine_failed()));
+            match new.and_then(|new| self.response.advance(new)) {
                 Ok(new) => {
-                    text = self.response.advance(new);
+                    text = new;
                     self.has_ended = self.response.has_ended();
                 }
                 Err(error) => {
@@ -276,9 +292,4 @@ impl EventStream {
 
 fn event(value: &Value) -> String {
     format!("data: {value}\n\n")
-}
-
-fn engine_failed() -> ApiError {
-    let message = "the decoding thread has failed; restart the server";
-    ApiError::new(hyper::StatusCode::INTERNAL_SERVER_ERROR, message)
 }

@@ -1,5 +1,6 @@
 //! Parses a response that a client has saved.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,19 @@ pub struct ShownChoice {
     pub text: String,
     /// `stop` or `length`.
     pub finish_reason: String,
+    /// The lists in `logprobs` that are not empty, by name.
+    pub logprobs: BTreeMap<String, Vec<Value>>,
+}
+
+impl ShownChoice {
+    /// Appends the `logprobs` of a response or of a chunk.
+    pub(super) fn add_logprobs(&mut self, logprobs: &Value) {
+        for (name, list) in logprobs.as_object().into_iter().flatten() {
+            if let Some(list) = list.as_array().filter(|list| !list.is_empty()) {
+                self.logprobs.entry(name.clone()).or_default().extend_from_slice(list);
+            }
+        }
+    }
 }
 
 /// Token counts.
@@ -80,6 +94,7 @@ impl SavedCompletion {
                     [&choice["text"], &choice["message"]["content"], &choice["delta"]["content"]];
                 let texts = texts.into_iter().filter_map(Value::as_str);
                 shown[index].text.extend(texts);
+                shown[index].add_logprobs(&choice["logprobs"]);
                 shown[index].finish_reason.push_str(choice["finish_reason"].as_str().unwrap_or(""));
             }
             if !part["usage"].is_null() {
@@ -141,7 +156,11 @@ mod tests {
         let (whole, stream) =
             (SavedCompletion::parse(&whole).unwrap(), SavedCompletion::parse(&stream).unwrap());
         assert_eq!((&whole.shown, &whole.receipt), (&stream.shown, &stream.receipt));
-        assert_eq!(whole.shown, [ShownChoice { text: "ab".into(), finish_reason: "stop".into() }]);
+        let (text, finish_reason) = ("ab".into(), "stop".into());
+        assert_eq!(whole.shown, [ShownChoice { text, finish_reason, ..ShownChoice::default() }]);
+        // The signature covers this text, so it must not gain the settings that were added later.
+        let written = format!("\"neuroshard\":{}", serde_json::to_string(&whole.receipt).unwrap());
+        assert_eq!(written, receipt.replace(' ', ""));
         assert_eq!(whole.positions(), 3);
     }
 

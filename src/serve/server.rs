@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::api::Api;
 use super::engine::Engine;
-use super::{Billing, ServedModel};
+use super::{AccessPolicy, Billing, ServedModel};
 use crate::crypto::SigningKey;
 use crate::http;
 use crate::http::Limits;
@@ -21,8 +21,8 @@ pub struct ServerOptions {
     pub max_completions: usize,
     /// The memory budget of the KV cache.
     pub cache_bytes: u64,
-    /// Allowed values of the `Host` header, besides IP addresses.
-    pub host_names: Vec<String>,
+    /// Which host names and web pages are allowed.
+    pub access: AccessPolicy,
     /// Billing for remote clients. `None`: free.
     pub billing: Option<Arc<dyn Billing>>,
     /// Whether clients on this machine pay too.

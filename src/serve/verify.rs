@@ -5,12 +5,13 @@
 
 use rayon::prelude::*;
 use serde::Serialize;
+use serde_json::Value;
 
-use super::completion_text::{CompletionText, FinishReason};
-use super::{
-    ChoiceReceipt, CompletionReceipt, Error, SavedCompletion, ServedModel, ShownChoice, Usage,
-};
-use crate::model::{DecodingRequest, KvCache, NewTokens};
+use super::completion_text::{CompletionText, FinishReason, StopStrings};
+use super::logprobs::LogprobsWriter;
+use super::request::ApiEndpoint;
+use super::{Error, SavedCompletion, ServedModel, ShownChoice, Usage};
+use crate::model::{DecodingRequest, KvCache, NewTokens, TokenLogprobs};
 use crate::ops::run_in_pool;
 
 /// Where a completion differs from its replay.
@@ -52,19 +53,14 @@ pub fn verify(
     if saved.receipt.model != model.hash {
         return Err(Error::OtherModel { claimed: saved.receipt.model, own: model.hash });
     }
-    for (choice, shown) in saved.shown.iter().enumerate() {
-        let computed = match compute(saved, choice, model)? {
+    let stop = StopStrings::new(&saved.receipt.stop);
+    for (choice, (shown, request)) in saved.shown.iter().zip(saved.receipt.requests()).enumerate() {
+        let computed = match compute(saved, choice, &request, stop.clone(), model)? {
             Ok(computed) => computed,
             Err(mismatch) => return Ok(Some(mismatch)),
         };
-        for (field, claimed, computed) in [
-            ("text", &shown.text, computed.text),
-            ("finish_reason", &shown.finish_reason, computed.finish_reason),
-        ] {
-            if *claimed != computed {
-                let (field, claimed) = (format!("choices[{choice}].{field}"), claimed.clone());
-                return Ok(Some(CompletionMismatch::Shown { field, claimed, computed }));
-            }
+        if let Some(mismatch) = compare(choice, shown, &computed) {
+            return Ok(Some(mismatch));
         }
     }
     let usage = Usage::from_choices(&saved.receipt.choices);
@@ -75,23 +71,50 @@ pub fn verify(
     }))
 }
 
+/// The first field of a choice that differs.
+fn compare(choice: usize, shown: &ShownChoice, own: &ShownChoice) -> Option<CompletionMismatch> {
+    let mismatch = |field: &str, claimed: &str, computed: &str| {
+        (claimed != computed).then(|| CompletionMismatch::Shown {
+            field: format!("choices[{choice}].{field}"),
+            claimed: claimed.into(),
+            computed: computed.into(),
+        })
+    };
+    let logprobs = |name: &String| {
+        let lists = [shown, own].map(|it| it.logprobs.get(name).map_or(&[][..], Vec::as_slice));
+        let [claimed, computed] = lists;
+        let i = (0..claimed.len().max(computed.len())).find(|&i| claimed.get(i) != computed.get(i))?;
+        let text = |list: &[Value]| list.get(i).map_or("nothing".into(), Value::to_string);
+        mismatch(&format!("logprobs.{}[{i}]", name.escape_debug()), &text(claimed), &text(computed))
+    };
+    mismatch("text", &shown.text, &own.text)
+        .or_else(|| mismatch("finish_reason", &shown.finish_reason, &own.finish_reason))
+        .or_else(|| own.logprobs.keys().chain(shown.logprobs.keys()).find_map(logprobs))
+}
+
 /// What the client should have been shown, or the first token that differs.
 fn compute(
     saved: &SavedCompletion,
     choice: usize,
+    request: &DecodingRequest,
+    stop: StopStrings,
     model: &ServedModel,
 ) -> Result<Result<ShownChoice, CompletionMismatch>, Error> {
     let (receipt, codec) = (&saved.receipt, &model.codec);
-    let ChoiceReceipt { prompt_tokens: prompt, output_tokens: output, .. } =
-        &receipt.choices[choice];
+    let (prompt, output) = (&request.prompt, &receipt.choices[choice].output_tokens);
     let vocab = model.packed.vocab();
     if prompt.is_empty() || prompt.iter().any(|&token| token as usize >= vocab) {
         return Err(Error::Prompt { choice });
     }
-    let mut text = CompletionText::new(codec, prompt, &receipt.stop)?;
+    let mut text = CompletionText::new(codec, prompt, stop)?;
     let mut shown = if receipt.echo { model.prompt_text(prompt)? } else { String::new() };
-    let mut end = None;
-    for (position, token) in resample(receipt, choice, model)?.into_iter().enumerate() {
+    let mut end = (request.max_tokens == 0).then_some(FinishReason::Length);
+    let Replay { tokens, mut logprobs } = replay(request, output, model)?;
+    for (position, token) in tokens.into_iter().enumerate() {
+        if end.is_some() {
+            // The server never sampled this token.
+            logprobs.pop();
+        }
         // A finished completion has no more tokens.
         let computed = (end.is_none() && !model.stop_tokens.contains(&token)).then_some(token);
         let claimed = output.get(position).copied();
@@ -116,43 +139,57 @@ fn compute(
         end = if stopped {
             Some(FinishReason::Stop)
         } else {
-            (position + 1 == receipt.max_tokens).then_some(FinishReason::Length)
+            (position + 1 == request.max_tokens).then_some(FinishReason::Length)
         };
     }
     shown.push_str(&text.finish());
     let finish_reason = end.map_or("", FinishReason::name).to_owned();
-    Ok(Ok(ShownChoice { text: shown, finish_reason }))
+    let mut computed = ShownChoice { text: shown, finish_reason, ..ShownChoice::default() };
+    if request.logprobs.is_some() {
+        let is_chat = saved.shown[choice].logprobs.contains_key("content");
+        let endpoint = if is_chat { ApiEndpoint::ChatCompletions } else { ApiEndpoint::Completions };
+        let mut writer = LogprobsWriter::new(model, endpoint, prompt, receipt.echo);
+        computed.add_logprobs(&writer.write(codec, &logprobs)?);
+    }
+    Ok(Ok(computed))
 }
 
-/// The token that the model samples at each position of a completion, and after it.
-fn resample(
-    receipt: &CompletionReceipt,
-    choice: usize,
-    model: &ServedModel,
-) -> Result<Vec<u32>, Error> {
-    let (kernels, vocab) = (model.kernels.as_ref(), model.packed.vocab());
-    let ChoiceReceipt { seed, prompt_tokens, output_tokens } = &receipt.choices[choice];
+/// What the model computes for a given completion.
+struct Replay {
+    /// The token that it samples at each position of the completion, and after it.
+    tokens: Vec<u32>,
+    /// The requested scores: of the prompt, then of `tokens`.
+    logprobs: Vec<TokenLogprobs>,
+}
+
+fn replay(request: &DecodingRequest, output: &[u32], model: &ServedModel) -> Result<Replay, Error> {
+    let (kernels, vocab, prompt) = (model.kernels.as_ref(), model.packed.vocab(), &request.prompt);
     // The model cannot process tokens outside its vocabulary; the first is a mismatch anyway.
-    let known = output_tokens.iter().take_while(|&&token| (token as usize) < vocab);
-    let tokens = prompt_tokens.iter().chain(known).copied().collect::<Vec<_>>();
-    let (before, read) = tokens.split_at(prompt_tokens.len() - 1);
+    let known = output.iter().take_while(|&&token| (token as usize) < vocab);
+    let tokens = prompt.iter().chain(known).copied().collect::<Vec<_>>();
+    let first = if request.prompt_logprobs.is_some() { 0 } else { prompt.len() - 1 };
     let sequence = &mut KvCache::new(kernels, &model.packed, tokens.len())?;
-    if !before.is_empty() {
-        model.packed.append(kernels, &mut [NewTokens { sequence, tokens: before }])?;
+    if first > 0 {
+        model.packed.append(kernels, &mut [NewTokens { sequence, tokens: &tokens[..first] }])?;
     }
-    let (sampling, max_tokens) = (receipt.sampling, receipt.max_tokens);
-    let request = DecodingRequest { prompt: Vec::new(), seed: *seed, sampling, max_tokens };
-    let mut chosen = Vec::with_capacity(read.len());
-    for tokens in read.chunks(ROWS) {
-        let new = NewTokens { sequence, tokens };
-        let logits = model.packed.append_with_all_logits(kernels, new)?;
-        let choose = |(i, logits)| request.choose(logits, chosen.len() + i);
-        let new = run_in_pool(kernels, || {
-            logits.par_chunks(vocab).enumerate().map(choose).collect::<Vec<_>>()
-        });
-        chosen.extend(new);
+    let mut replay = Replay { tokens: Vec::new(), logprobs: Vec::new() };
+    for tokens in tokens[first..].chunks(ROWS) {
+        let next = sequence.position() + 1;
+        let logits = model.packed.append_with_all_logits(kernels, NewTokens { sequence, tokens })?;
+        let compute = |(row, logits): (usize, &[f32])| {
+            if let Some((&token, top)) = prompt.get(next + row).zip(request.prompt_logprobs) {
+                return (None, Some(TokenLogprobs::from_logits(logits, token, top)));
+            }
+            let (token, logprobs) = request.choose(logits, &output[..next + row - prompt.len()]);
+            (Some(token), logprobs)
+        };
+        let rows = || logits.par_chunks(vocab).enumerate().map(compute).collect::<Vec<_>>();
+        for (token, logprobs) in run_in_pool(kernels, rows) {
+            replay.tokens.extend(token);
+            replay.logprobs.extend(logprobs);
+        }
     }
-    Ok(chosen)
+    Ok(replay)
 }
 
 /// Rows of logits per forward pass. More would take memory without being faster.

@@ -35,6 +35,7 @@ mod program;
 mod proxy;
 mod report;
 mod serve;
+mod serve_clients;
 mod settings;
 mod shell;
 mod simulate;

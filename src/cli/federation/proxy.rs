@@ -10,6 +10,7 @@ use crate::http;
 use crate::node::KEY_FILE;
 use crate::p2p::PeerAddress;
 use crate::serve::federation::Proxy;
+use crate::serve::{AccessPolicy, parse_origin};
 use crate::train::StopSignal;
 
 /// Arguments of `proxy`.
@@ -26,6 +27,10 @@ pub struct Args {
     /// transferred to the server.
     #[arg(long, value_name = "DIR")]
     node: Option<PathBuf>,
+    /// Let web pages from this origin, such as http://localhost:5173, use the proxy (CORS). Can be
+    /// repeated.
+    #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = parse_origin)]
+    origins: Vec<String>,
 }
 
 const EXAMPLE: &str = "\
@@ -61,7 +66,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.line(format_args!("price    {price} NEURO for 1000 tokens{who}"))?;
     }
     out.line(format_args!("serves   http://{address}/v1"))?;
-    proxy.run(listener, || stop.is_requested())?;
+    let access = AccessPolicy { host_names: Vec::new(), origins: args.origins.clone() };
+    proxy.run(listener, access, || stop.is_requested())?;
     Ok(CommandStatus::Done)
 }
 

@@ -105,8 +105,11 @@ pub enum Error {
     #[error("the text is too short to score: it has {0} tokens, and at least 2 are required")]
     TextTooShort(usize),
     /// A generation option is out of range.
-    #[error("generation requires temperature >= 0, 0 < top_p <= 1 and max_tokens <= {MAX_TOKENS}")]
+    #[error("generation requires valid sampling settings and max_tokens <= {MAX_TOKENS}")]
     InvalidOptions,
+    /// The `generation_config.json` of this checkpoint is invalid, for this reason.
+    #[error("{0}: generation_config.json: {1}; correct the file and import the model again")]
+    GenerationConfig(PathBuf, String),
     // The rest are not `transparent`, which would hide the inner error from `source()`.
     /// The checkpoint is unreadable or damaged.
     #[error("{0}")]

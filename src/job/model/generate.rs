@@ -10,7 +10,8 @@ use crate::model::{DecodingBatch, DecodingRequest, PackedModel, Sampling};
 use crate::ops::Kernels;
 use crate::parallel::available_bytes;
 
-/// How to generate a completion. The defaults are those of `neuroshard generate`.
+/// How to generate a completion. For the defaults that a model recommends, as in
+/// `neuroshard generate`, see [`Model::generate_options`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct GenerateOptions {
     /// The maximum number of new tokens. Default: 100.
@@ -23,7 +24,7 @@ pub struct GenerateOptions {
 
 impl Default for GenerateOptions {
     fn default() -> Self {
-        let sampling = Sampling { temperature: 0.8, top_k: 0, top_p: 0.95 };
+        let sampling = Sampling { temperature: 0.8, top_p: 0.95, ..Sampling::default() };
         Self { max_tokens: 100, sampling, seed: 1 }
     }
 }
@@ -32,7 +33,7 @@ impl GenerateOptions {
     /// A request to continue the tokens of `prompt`, for [`Model::stream_batch`].
     pub fn request(self, prompt: Vec<u32>) -> DecodingRequest {
         let Self { max_tokens, sampling, seed } = self;
-        DecodingRequest { prompt, seed, sampling, max_tokens }
+        DecodingRequest { prompt, seed, sampling, max_tokens, ..DecodingRequest::default() }
     }
 }
 
@@ -72,6 +73,17 @@ pub(super) struct Decoder {
 }
 
 impl Model {
+    /// The default options, with the sampling settings of the model's `generation_config.json` if
+    /// it has any.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or a setting is out of range.
+    pub fn generate_options(&self) -> Result<GenerateOptions, ModelError> {
+        let options = GenerateOptions::default();
+        let sampling = self.recommended_sampling()?.unwrap_or(options.sampling);
+        Ok(GenerateOptions { sampling, ..options })
+    }
+
     /// Continues `prompt` up to a stop token or `options.max_tokens`. An empty prompt starts a new
     /// document.
     ///
@@ -113,9 +125,7 @@ impl Model {
     ) -> Result<Generation<'_>, ModelError> {
         let mut positions = 1;
         for DecodingRequest { prompt, sampling, max_tokens, .. } in &mut requests {
-            let is_valid = (0.0..f64::INFINITY).contains(&sampling.temperature)
-                && (sampling.top_p > 0.0 && sampling.top_p <= 1.0);
-            if !is_valid || *max_tokens > MAX_TOKENS {
+            if sampling.find_invalid().is_some() || *max_tokens > MAX_TOKENS {
                 return Err(ModelError::InvalidOptions);
             }
             if prompt.is_empty() {

@@ -5,7 +5,8 @@ use std::path::Path;
 use super::{Model, ModelError, run_of};
 use crate::data::TOKENIZER_CONFIG;
 use crate::export;
-use crate::serve::{ChatTemplate, ModelIdentity, ServedModel};
+use crate::model::Sampling;
+use crate::serve::{read_generation_config, ChatTemplate, ModelIdentity, ServedModel};
 
 impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
@@ -26,10 +27,18 @@ impl Model {
             packed: self.load_packed(context)?,
             kernels: self.kernels.clone(),
             chat: ChatTemplate::from_files(&codec, config.as_deref(), jinja.as_deref()),
+            sampling: self.recommended_sampling()?.unwrap_or_default(),
             codec,
             stop_tokens,
             context,
         })
+    }
+
+    /// The sampling settings of the model's `generation_config.json`, if it has any.
+    pub(super) fn recommended_sampling(&self) -> Result<Option<Sampling>, ModelError> {
+        let json = self.checkpoint.attachment(crate::export::GENERATION_CONFIG)?;
+        let sampling = json.map_or(Ok(None), |json| read_generation_config(&json));
+        sampling.map_err(|why| ModelError::GenerationConfig(self.path().to_owned(), why.message))
     }
 }
 

@@ -23,8 +23,8 @@ use crate::error_chain::one_line;
 use crate::http;
 use crate::p2p::{PeerAddress, StreamConnector};
 use crate::protocol::Amount;
-use crate::serve::ApiError;
-use crate::serve::api::{check_origin, error_response, read_body, response};
+use crate::serve::{AccessPolicy, ApiError};
+use crate::serve::api::{EVENT_STREAM, JSON, error_response, read_body, response};
 use crate::serve::server::{LIMITS, new_runtime, wait_until};
 
 /// A server's description of its model.
@@ -73,16 +73,28 @@ impl Proxy {
         })
     }
 
-    /// Serves clients until `stop` is true.
-    pub fn run(self, listener: TcpListener, stop: impl Fn() -> bool) -> io::Result<()> {
-        let server = self.server.clone();
-        let forward = move |request| {
+    /// Serves the clients that `access` allows until `stop` is true.
+    pub fn run(
+        self,
+        listener: TcpListener,
+        access: AccessPolicy,
+        stop: impl Fn() -> bool,
+    ) -> io::Result<()> {
+        let (server, access) = (self.server.clone(), Arc::new(access));
+        let forward = move |request: Request<Incoming>| {
             let server = server.clone();
+            let (cors, early) = (access.cors_headers(request.headers()), access.intercept(&request));
             async move {
-                match server.forward(request).await {
-                    Ok(response) => response.map(Either::Right),
-                    Err(error) => error_response(&error).map(|body| Either::Left(Full::new(body))),
-                }
+                let own = |response: Response<Bytes>| response.map(Full::new).map(Either::Left);
+                let mut response = match early {
+                    Some(early) => own(early),
+                    None => match server.forward(request).await {
+                        Ok(response) => response.map(Either::Right),
+                        Err(error) => own(error_response(&error)),
+                    },
+                };
+                response.headers_mut().extend(cors);
+                response
             }
         };
         self.runtime.block_on(async {
@@ -103,7 +115,6 @@ impl Drop for Proxy {
 
 impl RemoteServer {
     async fn forward(&self, request: Request<Incoming>) -> Result<Response<Incoming>, ApiError> {
-        check_origin(request.headers(), &[])?;
         let (head, body) = request.into_parts();
         let mut passed = Request::new(Full::new(read_body(body).await?));
         *passed.method_mut() = head.method;
@@ -117,7 +128,7 @@ impl RemoteServer {
             .headers
             .get(CONTENT_TYPE)
             .is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
-        let kind = if is_stream { "text/event-stream; charset=utf-8" } else { "application/json" };
+        let kind = if is_stream { EVENT_STREAM } else { JSON };
         let mut response = response(head.status, kind, body);
         if let Some(seconds) = head.headers.get(RETRY_AFTER) {
             response.headers_mut().insert(RETRY_AFTER, seconds.clone());

@@ -214,8 +214,10 @@ fn texts_of_a_batch_become_what_they_are_alone() {
         // Texts 0 and 1 have the same prompt, and text 4 a longer one than a step computes.
         prompt: tokens(text as u64 / 2).into_iter().cycle().take([3, 600][text / 4 % 2]).collect(),
         seed: text as u64,
-        sampling: Sampling { temperature: 1.0, top_k: 0, top_p: 0.9 },
+        sampling: Sampling { top_p: 0.9, frequency_penalty: 0.5, ..Sampling::default() },
         max_tokens: 20 + text / 2,
+        prompt_logprobs: (text % 3 == 1).then_some(1),
+        ..DecodingRequest::default()
     };
     let run = |steps: &[&[usize]], leaves: Option<usize>, cache_bytes: u64| {
         let mut batch = DecodingBatch::new(&cpu, &model, &[5], cache_bytes);

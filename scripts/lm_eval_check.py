@@ -1,0 +1,120 @@
+"""Compares lm_eval's results through `neuroshard serve` with those of its `hf` backend, then tries
+OpenAI's client. Called by scripts/test-lm-eval.sh:
+    lm_eval_check.py URL HF_DIRECTORY WORK_DIRECTORY
+The tasks are made of WORK_DIRECTORY/text.txt. The client's responses are saved there for an audit.
+"""
+
+import json
+import math
+import sys
+from pathlib import Path
+
+import lm_eval
+import openai
+import yaml
+from lm_eval.tasks import TaskManager
+
+URL, HF, WORK = sys.argv[1], sys.argv[2], Path(sys.argv[3])
+# Tokens per window. local-completions keeps two of its `max_length` in reserve.
+WINDOW = 128
+
+
+def write_tasks():
+    """Writes a YAML file and JSON lines for each task, and returns their names."""
+    words = (WORK / "text.txt").read_text().split()
+    span = lambda start, count: " ".join(words[start : start + count])
+    questions = [
+        {"text": span(i, 4 + i % 7), "choices": [span(i + 4 + i % 7 + j, 1 + i % 2) for j in (0, 9, 30)]}
+        for i in range(0, 400, 25)
+    ]
+    # The first two take several windows.
+    pages = [{"text": span(0, 150)}, {"text": span(300, 120)}, {"text": "é 日本 😀 12,345."}]
+    ask = {"doc_to_text": "{{text}}", "doc_to_target": " {{choices[0]}}"}
+    generate = {"until": ["\n\n", "?", ";", "Q:", "tests"], "max_gen_toks": 16, "do_sample": False}
+    tasks = {
+        "choice": (questions, "multiple_choice", {**ask, "doc_to_choice": "choices", "doc_to_target": 0}),
+        "cloze": (questions, "loglikelihood", ask),
+        "rolling": (pages, "loglikelihood_rolling", {"doc_to_text": "", "doc_to_target": "{{text}}"}),
+        "generate": (questions[:8], "generate_until", {**ask, "generation_kwargs": generate}),
+        "penalty": (
+            questions[:8],
+            "generate_until",
+            {**ask, "generation_kwargs": {**generate, "repetition_penalty": 1.3}},
+        ),
+    }
+    for name, (records, kind, settings) in tasks.items():
+        data = WORK / f"{name}.jsonl"
+        data.write_text("".join(json.dumps(record) + "\n" for record in records))
+        source = {"dataset_path": "json", "dataset_kwargs": {"data_files": {"test": str(data)}}}
+        task = {"task": name, "test_split": "test", "output_type": kind, **source, **settings}
+        (WORK / f"{name}.yaml").write_text(yaml.safe_dump(task))
+    return list(tasks)
+
+
+def leaves(value):
+    return [leaf for item in value for leaf in leaves(item)] if isinstance(value, (list, tuple)) else [value]
+
+
+def agree(ours, theirs):
+    return math.isclose(ours, theirs, rel_tol=1e-4, abs_tol=1e-4) if isinstance(ours, float) else ours == theirs
+
+
+def compare_backends():
+    tasks, manager = write_tasks(), TaskManager(include_path=str(WORK), include_defaults=False)
+    run = lambda model, args, **more: lm_eval.simple_evaluate(
+        model, args, tasks=tasks, task_manager=manager, batch_size=4, bootstrap_iters=0, **more
+    )
+    served = {"model": "model", "base_url": f"{URL}/completions", "tokenizer": HF, "max_length": WINDOW + 2}
+    ours = run("local-completions", served)
+    theirs = run("hf", {"pretrained": HF, "dtype": "float32", "max_length": WINDOW}, device="cpu")
+    for task in tasks:
+        answers = (leaves([sample["resps"] for sample in it["samples"][task]]) for it in (ours, theirs))
+        pairs = list(zip(*answers, strict=True))
+        wrong = [pair for pair in pairs if not agree(*pair)]
+        assert pairs and not wrong, f"{task}: (serve, hf) differ: {wrong}"
+        error = max((abs(a - b) for a, b in pairs if isinstance(a, float)), default=0)
+        print(f"{task}: {len(pairs)} values agree, largest difference {error:.1e}")
+        for metric, score in ours["results"][task].items():
+            if metric.endswith(",none") and "stderr" not in metric:
+                want = theirs["results"][task][metric]
+                print(f"  {metric.removesuffix(',none')}: serve {score:.6g}, hf {want:.6g}")
+                assert agree(float(score), float(want)), f"{task}: {metric}"
+
+
+def try_client():
+    client = openai.OpenAI(base_url=URL, api_key="none", max_retries=0, _strict_response_validation=True)
+    chat = {
+        "model": "model",
+        "messages": [{"role": "developer", "content": "Be brief."}, {"role": "user", "content": "Run the"}],
+        "tools": [{"type": "function", "function": {"name": "clock"}}],
+        "max_completion_tokens": 8,
+        "seed": 1,
+        "frequency_penalty": 0.5,
+        "logit_bias": {"9": -100},
+        "logprobs": True,
+        "top_logprobs": 2,
+        "extra_body": {"min_p": 0.05, "top_k": -1},
+    }
+    whole = client.chat.completions.create(**chat)
+    chunks = [chunk.choices[0] for chunk in client.chat.completions.create(**chat, stream=True)]
+    assert "".join(chunk.delta.content or "" for chunk in chunks) == whole.choices[0].message.content
+    scores = [score for chunk in chunks if chunk.logprobs for score in chunk.logprobs.content]
+    assert scores and scores == whole.choices[0].logprobs.content
+    text = client.completions.create(model="model", prompt=["Run", "A test"], logprobs=2, presence_penalty=1)
+    for name, response in (("chat", whole), ("text", text)):
+        (WORK / f"response-{name}.json").write_text(response.model_dump_json())
+    for change, code in (
+        ({"model": "gpt-4"}, "model_not_found"),
+        ({"messages": [{"role": "user", "content": "a b " * 500}]}, "context_length_exceeded"),
+        ({"tool_choice": "required"}, "unsupported_parameter"),
+    ):
+        try:
+            client.chat.completions.create(**{**chat, **change})
+            raise AssertionError(f"no {code}")
+        except openai.APIStatusError as error:
+            assert error.code == code, error
+    print(f"openai {openai.__version__}: completions, chats, streams and error codes")
+
+
+compare_backends()
+try_client()

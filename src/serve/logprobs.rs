@@ -1,0 +1,124 @@
+//! Formats the `logprobs` of a choice as OpenAI does.
+
+use serde_json::{Map, Value, json};
+
+use super::ServedModel;
+use super::request::ApiEndpoint;
+use crate::data::{DataError, TextCodec};
+use crate::model::TokenLogprobs;
+
+/// Formats the scores of one choice, all at once or in consecutive chunks.
+pub struct LogprobsWriter {
+    endpoint: ApiEndpoint,
+    /// The first token of an echoed prompt, until it is written. It has no score.
+    first: Option<u32>,
+    /// How many of the next tokens are not part of the text.
+    hidden: usize,
+    /// Whether the next token begins a text, where some tokenizers drop a space.
+    is_start: bool,
+    /// The characters of the text so far. An incomplete one counts.
+    offset: usize,
+    /// The bytes of that incomplete character.
+    incomplete: Vec<u8>,
+}
+
+impl LogprobsWriter {
+    /// Starts at the beginning of `prompt` if it is echoed, or else after it.
+    pub fn new(model: &ServedModel, endpoint: ApiEndpoint, prompt: &[u32], echo: bool) -> Self {
+        let hidden = model.hidden_tokens(prompt);
+        Self {
+            endpoint,
+            first: prompt.first().copied().filter(|_| echo),
+            hidden: if echo { hidden } else { 0 },
+            is_start: echo || hidden == prompt.len(),
+            offset: 0,
+            incomplete: Vec::new(),
+        }
+    }
+
+    /// The `logprobs` object for the next tokens.
+    pub fn write(&mut self, codec: &TextCodec, scores: &[TokenLogprobs]) -> Result<Value, DataError> {
+        let (mut tokens, mut logprobs, mut tops, mut offsets) = (vec![], vec![], vec![], vec![]);
+        let first = self.first.take().map(|token| (token, None));
+        let scored = scores.iter().map(|score| (score.token, Some(score)));
+        for (token, score) in first.into_iter().chain(scored) {
+            let bytes = token_bytes(codec, token, self.is_start)?;
+            let mut top = Vec::new();
+            for &(token, logprob) in score.iter().flat_map(|score| &score.top) {
+                top.push((token_bytes(codec, token, self.is_start)?, logprob));
+            }
+            let logprob = score.map(|score| score.logprob);
+            offsets.push(self.offset);
+            self.advance(&bytes);
+            if self.endpoint == ApiEndpoint::ChatCompletions {
+                let top = top.iter().map(|(bytes, logprob)| chat_entry(bytes, Some(*logprob)));
+                let mut entry = chat_entry(&bytes, logprob);
+                entry["top_logprobs"] = top.collect();
+                tokens.push(entry);
+                continue;
+            }
+            tokens.push(token_name(&bytes).into());
+            logprobs.push(logprob);
+            tops.push(logprob.map(|logprob| {
+                // The token itself is always listed. Of tokens with the same text, the best wins.
+                let all = top.into_iter().chain([(bytes, logprob)]).rev();
+                all.map(|(bytes, logprob)| (token_name(&bytes), logprob.into())).collect::<Map<_, _>>()
+            }));
+        }
+        Ok(match self.endpoint {
+            ApiEndpoint::ChatCompletions => json!({ "content": tokens, "refusal": null }),
+            ApiEndpoint::Completions => json!({
+                "tokens": tokens, "token_logprobs": logprobs, "top_logprobs": tops,
+                "text_offset": offsets,
+            }),
+        })
+    }
+
+    /// Moves the offset past a token.
+    fn advance(&mut self, bytes: &[u8]) {
+        if self.hidden > 0 {
+            self.hidden -= 1;
+            return;
+        }
+        self.is_start = false;
+        let text = [&self.incomplete, bytes].concat();
+        self.offset += String::from_utf8_lossy(&text).chars().count();
+        self.offset -= usize::from(!self.incomplete.is_empty());
+        self.incomplete = text.utf8_chunks().last().map_or(Vec::new(), |end| end.invalid().into());
+    }
+}
+
+fn chat_entry(bytes: &[u8], logprob: Option<f64>) -> Value {
+    json!({ "token": token_name(bytes), "logprob": logprob, "bytes": bytes })
+}
+
+/// The text of a token, or as in `bytes:\xe2\x80` if it has part of a character.
+fn token_name(bytes: &[u8]) -> String {
+    let escaped = || bytes.iter().fold("bytes:".into(), |name, byte| format!("{name}\\x{byte:02x}"));
+    str::from_utf8(bytes).map_or_else(|_| escaped(), str::to_owned)
+}
+
+/// The bytes that a token adds to a text.
+fn token_bytes(codec: &TextCodec, token: u32, is_start: bool) -> Result<Vec<u8>, DataError> {
+    let alone = codec.decode(&[token])?;
+    if let TextCodec::Tokenizer(tokenizer) = codec
+        && alone.contains(char::REPLACEMENT_CHARACTER)
+        && let Some(bytes) = tokenizer.token_text(token).as_deref().and_then(spelled_bytes)
+    {
+        return Ok(bytes);
+    }
+    // The second of two copies keeps its leading space.
+    let twice = codec.decode(&[token, token])?;
+    Ok(twice.strip_prefix(&alone).filter(|_| !is_start).unwrap_or(&alone).into())
+}
+
+/// The bytes of a vocabulary entry: SentencePiece's `<0xE2>`, or GPT-2's characters, in which the
+/// unprintable bytes are numbered from U+0100.
+fn spelled_bytes(entry: &str) -> Option<Vec<u8>> {
+    if let Some(digits) = entry.strip_prefix("<0x").and_then(|rest| rest.strip_suffix('>')) {
+        return Some(vec![u8::from_str_radix(digits, 16).ok()?]);
+    }
+    let unprintable = || (0..=b' ').chain(0x7f..=0xa0).chain([0xad]);
+    let byte = |c: char| u8::try_from(c).ok().or_else(|| unprintable().nth(c as usize - 0x100));
+    entry.chars().map(byte).collect()
+}
