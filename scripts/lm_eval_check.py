@@ -64,8 +64,8 @@ def compare_backends():
     run = lambda model, args, **more: lm_eval.simple_evaluate(
         model, args, tasks=tasks, task_manager=manager, batch_size=4, bootstrap_iters=0, **more
     )
-    served = {"model": "model", "base_url": f"{URL}/completions", "tokenizer": HF, "max_length": WINDOW + 2}
-    ours = run("local-completions", served)
+    served = {"model": "model", "base_url": f"{URL}/completions", "tokenizer": HF, "add_bos_token": True}
+    ours = run("local-completions", {**served, "max_length": WINDOW + 2})
     theirs = run("hf", {"pretrained": HF, "dtype": "float32", "max_length": WINDOW}, device="cpu")
     for task in tasks:
         answers = (leaves([sample["resps"] for sample in it["samples"][task]]) for it in (ours, theirs))

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use rayon::prelude::*;
 
-use super::{KvCache, LogitBias, ModelError, NewTokens, PackedModel, Sampling, TokenLogprobs, sample_token};
+use super::{
+    KvCache, LogitBias, ModelError, NewTokens, PackedModel, Sampling, TokenLogprobs, sample_token,
+};
 use crate::ops::{Kernels, run_in_pool};
 use crate::rng::{Address, Purpose};
 
@@ -144,7 +146,8 @@ impl<'a> DecodingBatch<'a> {
             while text.requests.len() > 1 {
                 let (requests, new) = (text.requests.pop().into_iter().collect(), Vec::new());
                 let sequence = text.sequence.duplicate(self.kernels)?;
-                texts.push((ActiveSequence { requests, sequence, new, output: Vec::new() }, logits));
+                texts
+                    .push((ActiveSequence { requests, sequence, new, output: Vec::new() }, logits));
             }
             texts.push((text, logits));
         }

@@ -1,7 +1,7 @@
 //! The log-probabilities of a token and of its likeliest alternatives (docs/ARITHMETIC.md,
 //! section 19).
 
-use super::sampling::{largest, top_ranks, token_of};
+use super::sampling::{largest, token_of, top_ranks};
 
 /// A token's log-probability under the model: no temperature, penalty or bias is applied.
 #[derive(Clone, Debug, PartialEq)]

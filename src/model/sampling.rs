@@ -31,6 +31,9 @@ pub struct Sampling {
     /// Is subtracted from a token's logit if it is in the completion.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub presence_penalty: f64,
+    /// If set, the penalties see only this many of the latest tokens.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub penalty_window: Option<usize>,
 }
 
 /// What is added to the logits of some tokens.
@@ -46,6 +49,7 @@ impl Default for Sampling {
             repetition_penalty: 1.0,
             frequency_penalty: 0.0,
             presence_penalty: 0.0,
+            penalty_window: None,
         }
     }
 }
@@ -89,11 +93,9 @@ impl Sampling {
         }
         // For each token seen, how often it is in the output.
         let mut counts = vec![None; logits.len()];
-        for &token in prompt {
-            counts[token as usize] = Some(0_u32);
-        }
-        for &token in output {
-            *counts[token as usize].get_or_insert(0) += 1;
+        let latest = output.iter().rev().chain(prompt.iter().rev());
+        for (age, &token) in latest.take(self.penalty_window.unwrap_or(usize::MAX)).enumerate() {
+            *counts[token as usize].get_or_insert(0) += u32::from(age < output.len());
         }
         let repetition = self.repetition_penalty as f32;
         for (logit, count) in logits.to_mut().iter_mut().zip(counts) {
@@ -186,11 +188,8 @@ fn sample_likely(logits: &[f32], sampling: Sampling, uniform: f64) -> Option<u32
     }
     // With min-p, they are all that it may keep, with a margin for rounding.
     let has_min_p = sampling.min_p > 0.0;
-    let exponent = if has_min_p {
-        libm::log2(sampling.min_p.min(1.0)) - 1.0
-    } else {
-        exponent as f64 - 126.0
-    };
+    let exponent =
+        if has_min_p { libm::log2(sampling.min_p.min(1.0)) - 1.0 } else { exponent as f64 - 126.0 };
     let least = f64::from(best) + sampling.temperature * exponent * std::f64::consts::LN_2;
     let mut ranked: Vec<u64> =
         ranks(logits).filter(|&rank| f64::from(logits[token_of(rank) as usize]) >= least).collect();
@@ -305,7 +304,11 @@ mod tests {
     const LOGITS: [f32; 4] = [0.0, 2.0, 1.0, 2.0];
 
     fn with(temperature: f64, top_k: usize, top_p: f64, uniform: f64) -> u32 {
-        sample_token(&LOGITS, Sampling { temperature, top_k, top_p, ..Sampling::default() }, uniform)
+        sample_token(
+            &LOGITS,
+            Sampling { temperature, top_k, top_p, ..Sampling::default() },
+            uniform,
+        )
     }
 
     #[test]

@@ -116,11 +116,7 @@ impl Api {
         let response =
             CompletionResponse::new(self.model.clone(), request, charge, self.key.clone());
         let response = response.map_err(|error| ApiError::internal(&error))?;
-        if stream {
-            Ok(response.into_stream(events))
-        } else {
-            response.finish(events).await
-        }
+        if stream { Ok(response.into_stream(events)) } else { response.finish(events).await }
     }
 
     /// The client's API key, if it must pay. Remote and encrypted clients always do.

@@ -188,7 +188,13 @@ impl Sequence {
         let Some(new) = token else {
             let is_full = self.count == self.max_tokens;
             let finish = Some(if is_full { FinishReason::Length } else { FinishReason::Stop });
-            return Ok(CompletionEvent { choice, token, text: self.text.finish(), logprobs, finish });
+            return Ok(CompletionEvent {
+                choice,
+                token,
+                text: self.text.finish(),
+                logprobs,
+                finish,
+            });
         };
         self.count += 1;
         let pushed = self.text.push(&model.codec, new);

@@ -29,6 +29,9 @@ pub enum Error {
     /// A choice has this implausible index.
     #[error("choices: the index {0} is too large")]
     ChoiceIndex(usize),
+    /// The receipt asks for this implausible number of log-probabilities per token.
+    #[error("neuroshard.logprobs: no server lists {0} alternatives per token")]
+    Logprobs(u64),
     /// The choices do not match those of the receipt.
     #[error("`choices` is empty, or differs in length from `neuroshard.choices`")]
     ChoiceCount,

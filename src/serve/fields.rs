@@ -9,9 +9,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::messages::read_message;
-use super::unsupported::{PENALTY_RANGE, is_unsupported};
+use super::unsupported::is_unsupported;
 use super::{ApiError, ServedModel};
-use crate::data::ChatMessage;
+use crate::data::{ChatMessage, ChatTemplate};
 use crate::model::{LogitBias, Sampling};
 
 /// The sampling settings of a `generation_config.json`, or `None` if it has none.
@@ -115,16 +115,21 @@ impl Fields {
         if sampling.repetition_penalty == 0.0 {
             sampling.repetition_penalty = 1.0;
         }
-        if !sampling.has_penalty() {
-            self.unread.retain(|name, _| PENALTY_RANGE.split(' ').all(|range| range != name));
-        }
+        let name =
+            self.choose_alias(&["repeat_last_n", "repetition_penalty_range", "rep_pen_range"]);
+        // To llama.cpp, 0 means no tokens; to the others, all.
+        let all = if name == "repeat_last_n" { -1 } else { 0 };
+        let window = self.integer(name, -1..=i64::MAX)?.filter(|&window| window > all);
+        sampling.penalty_window = window.filter(|_| sampling.has_penalty()).map(|n| n as usize);
         let Some((name, range)) = sampling.find_invalid() else { return Ok(sampling) };
         let why = format!("expected a number from {} to {}", range.start(), range.end());
         Err(ApiError::wrong_field(name, why))
     }
 
-    /// OpenAI's map from tokens to biases, or llama.cpp's list of pairs.
-    pub fn logit_bias(&mut self, vocab: usize) -> Result<LogitBias, ApiError> {
+    /// OpenAI's map from tokens to biases, or llama.cpp's list of pairs. As in llama.cpp,
+    /// `ignore_eos` is a bias against the stop tokens.
+    pub fn logit_bias(&mut self, model: &ServedModel) -> Result<LogitBias, ApiError> {
+        let vocab = model.packed.vocab();
         let wanted = format!("expected token ids below {vocab}, each with a bias from -100 to 100");
         let bias = match self.take("logit_bias", &wanted)? {
             Some(pairs @ Value::Array(_)) => {
@@ -136,7 +141,11 @@ impl Fields {
         let is_valid =
             |(&token, bias): (&u32, &f64)| (token as usize) < vocab && bias.abs() <= 100.0;
         let bias = bias.ok().filter(|bias| bias.iter().all(is_valid));
-        bias.ok_or_else(|| ApiError::wrong_field("logit_bias", wanted))
+        let mut bias = bias.ok_or_else(|| ApiError::wrong_field("logit_bias", wanted))?;
+        if self.flag(self.choose_alias(&["ignore_eos", "ban_eos_token"]))? == Some(true) {
+            bias.extend(model.stop_tokens.iter().map(|&token| (token, BANNED)));
+        }
+        Ok(bias)
     }
 
     /// The number of alternatives per token, if log-probabilities are requested. Completions have
@@ -190,6 +199,22 @@ impl Fields {
         check_length("messages", bytes, model).map(|()| messages)
     }
 
+    /// The tools that the model may call. They stay unread if its template has no place for them.
+    pub fn tools(&mut self, model: &ServedModel) -> Result<Option<Value>, ApiError> {
+        if !model.chat.as_ref().is_some_and(ChatTemplate::uses_tools) {
+            return Ok(None);
+        }
+        let tools = self.take::<Vec<Map<String, Value>>>("tools", "expected a list of objects")?;
+        // Any other choice but "auto" is refused later.
+        let may_call = self.unread.get("tool_choice").is_none_or(|choice| choice != "none");
+        self.unread.retain(|name, value| name != "tool_choice" || is_unsupported(name, value));
+        let Some(tools) = tools.filter(|tools| may_call && !tools.is_empty()).map(Value::from)
+        else {
+            return Ok(None);
+        };
+        check_length("tools", tools.to_string().len(), model).map(|()| Some(tools))
+    }
+
     /// The client's cap on the length of a completion. -1 means as many tokens as fit.
     pub fn max_tokens(&mut self) -> Result<Option<usize>, ApiError> {
         let names =
@@ -236,7 +261,7 @@ impl Fields {
         for (name, value) in self.unread {
             if is_unsupported(&name, &value) {
                 let why = match &name[..] {
-                    "tool_choice" | "function_call" => "tools cannot be called; use \"auto\"",
+                    "tool_choice" | "function_call" => "a call cannot be forced; use \"auto\"",
                     _ => "unsupported, and ignoring it would change the result; omit it",
                 };
                 return Err(ApiError::wrong_field(&name, why).with_code("unsupported_parameter"));
@@ -289,6 +314,8 @@ fn check_length(field: &str, bytes: usize, model: &ServedModel) -> Result<(), Ap
 const MAX_TOKEN_BYTES: usize = 256;
 /// Bounds the partial matches that each byte of a completion extends.
 const MAX_STOP_BYTES: usize = 1000;
+/// A bias that no logit or temperature outweighs. JSON has no infinity.
+const BANNED: f64 = -1e9;
 /// OpenAI's bounds.
-const MAX_TOP_LOGPROBS: i64 = 20;
+pub const MAX_TOP_LOGPROBS: i64 = 20;
 const MAX_CHOICES_PER_PROMPT: i64 = 128;

@@ -37,7 +37,11 @@ impl LogprobsWriter {
     }
 
     /// The `logprobs` object for the next tokens.
-    pub fn write(&mut self, codec: &TextCodec, scores: &[TokenLogprobs]) -> Result<Value, DataError> {
+    pub fn write(
+        &mut self,
+        codec: &TextCodec,
+        scores: &[TokenLogprobs],
+    ) -> Result<Value, DataError> {
         let (mut tokens, mut logprobs, mut tops, mut offsets) = (vec![], vec![], vec![], vec![]);
         let first = self.first.take().map(|token| (token, None));
         let scored = scores.iter().map(|score| (score.token, Some(score)));
@@ -62,7 +66,8 @@ impl LogprobsWriter {
             tops.push(logprob.map(|logprob| {
                 // The token itself is always listed. Of tokens with the same text, the best wins.
                 let all = top.into_iter().chain([(bytes, logprob)]).rev();
-                all.map(|(bytes, logprob)| (token_name(&bytes), logprob.into())).collect::<Map<_, _>>()
+                all.map(|(bytes, logprob)| (token_name(&bytes), logprob.into()))
+                    .collect::<Map<_, _>>()
             }));
         }
         Ok(match self.endpoint {
@@ -94,7 +99,8 @@ fn chat_entry(bytes: &[u8], logprob: Option<f64>) -> Value {
 
 /// The text of a token, or as in `bytes:\xe2\x80` if it has part of a character.
 fn token_name(bytes: &[u8]) -> String {
-    let escaped = || bytes.iter().fold("bytes:".into(), |name, byte| format!("{name}\\x{byte:02x}"));
+    let escaped =
+        || bytes.iter().fold("bytes:".into(), |name, byte| format!("{name}\\x{byte:02x}"));
     str::from_utf8(bytes).map_or_else(|_| escaped(), str::to_owned)
 }
 

@@ -4,7 +4,7 @@
 //! that anyone with the model can replay. docs/SERVE.md is the user guide.
 //!
 //! * `server` accepts connections; `access` decides which hosts and web pages may use it.
-//! * `api` routes requests; `request` and `fields` parse them; `chat` applies the chat template.
+//! * `api` routes requests; `request` and `fields` parse them.
 //! * `messages` reads a chat; `unsupported` lists the features that are refused.
 //! * `engine` decodes with continuous batching; `completion_text` applies stop strings.
 //! * `response` builds the JSON or the event stream; `receipt` is its completion receipt.
@@ -14,7 +14,6 @@
 
 mod access;
 mod api;
-mod chat;
 mod completion_text;
 mod engine;
 mod error;
@@ -34,7 +33,6 @@ mod verify;
 
 pub use access::{AccessPolicy, parse_origin};
 pub use api::{Billing, Charge};
-pub use chat::ChatTemplate;
 pub use error::{ApiError, Error};
 pub use fields::read_generation_config;
 pub use model::{ModelIdentity, ServedModel};

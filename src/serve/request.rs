@@ -56,7 +56,8 @@ impl CompletionRequest {
         let prompts = read_prompts(&mut fields, endpoint, max_tokens, model)?;
         let room = |prompt: &Vec<u32>| (model.context - prompt.len()).min(max_tokens);
         let max_tokens = prompts.iter().map(room).max().unwrap_or(0);
-        let (count, seed) = (fields.choices_per_prompt()?, fields.seed()?.unwrap_or_else(random_seed));
+        let (count, seed) =
+            (fields.choices_per_prompt()?, fields.seed()?.unwrap_or_else(random_seed));
         // Check the size before each choice gets a copy of its prompt.
         let total = prompts.len().saturating_mul(count as usize);
         if total > max_completions {
@@ -77,7 +78,7 @@ impl CompletionRequest {
             version: CompletionReceipt::VERSION,
             model: model.hash,
             sampling: fields.sampling(model.sampling)?,
-            logit_bias: fields.logit_bias(model.packed.vocab())?,
+            logit_bias: fields.logit_bias(model)?,
             logprobs: fields.logprobs()?,
             max_tokens,
             stop: fields.stop()?,
@@ -118,9 +119,8 @@ fn read_prompts(
 ) -> Result<Vec<Vec<u32>>, ApiError> {
     let (field, mut prompts) = match endpoint {
         ApiEndpoint::Completions => ("prompt", fields.prompts(model)?),
-        // The template does not get the tools: the model would write calls, which nothing parses.
         ApiEndpoint::ChatCompletions => {
-            let prompt = model.chat.prompt(&model.codec, &fields.messages(model)?, None);
+            let prompt = model.chat_prompt(&fields.messages(model)?, fields.tools(model)?.as_ref());
             ("messages", vec![prompt.map_err(|error| ApiError::wrong_field("messages", error))?])
         }
     };

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::fields::MAX_TOP_LOGPROBS;
 use super::{ChoiceReceipt, CompletionReceipt, Error};
 
 /// A response, as the client received it.
@@ -124,6 +125,10 @@ fn read_receipt(value: Value) -> Result<CompletionReceipt, Error> {
     if version != CompletionReceipt::VERSION {
         return Err(Error::Version(version));
     }
+    // A replay keeps this many scores per token in memory.
+    if let Some(top) = value["logprobs"].as_u64().filter(|&top| top > MAX_TOP_LOGPROBS as u64) {
+        return Err(Error::Logprobs(top));
+    }
     serde_json::from_value(value).map_err(|error| Error::Json("`neuroshard`", error))
 }
 
@@ -173,6 +178,7 @@ mod tests {
             (r#"{"choices":[{"index":99999}]}"#, "index 99999"),
             (r#"{"neuroshard":{"version":9}}"#, "version 9"),
             (r#"{"neuroshard":{"version":1}}"#, "missing field"),
+            (r#"{"neuroshard":{"version":1,"logprobs":21}}"#, "21 alternatives"),
             (r#"{"usage":1}"#, "`usage`"),
         ] {
             let error = SavedCompletion::parse(text).unwrap_err().to_string();

@@ -28,9 +28,6 @@ pub fn is_empty(value: &Value) -> bool {
     }
 }
 
-/// Fields that limit the penalties to the last tokens.
-pub const PENALTY_RANGE: &str = "repeat_last_n rep_pen_range repetition_penalty_range";
-
 /// Names, and the values that switch them off.
 const NEUTRAL: &[(&str, &[&str])] = &[
     ("tool_choice function_call", &[r#""auto""#, r#""none""#]),
@@ -38,16 +35,15 @@ const NEUTRAL: &[(&str, &[&str])] = &[
     ("modalities", &[r#"["text"]"#]),
     ("add_bos_token add_generation_prompt add_special_tokens", &["true"]),
     ("best_of num_beams num_return_sequences guidance_scale", &["1"]),
-    ("typical typical_p tfs tfs_z encoder_repetition_penalty", &["1", "0"]),
+    ("typical typical_p typ_p tfs tfs_z encoder_repetition_penalty", &["1", "0"]),
     ("top_n_sigma nsigma truncate_prompt_tokens", &["0", "-1"]),
-    (PENALTY_RANGE, &["0", "-1"]),
 ];
 
 /// Names that are switched off by an empty value. The first three belong to the other endpoint.
 const OFF_IF_EMPTY: &str = "prompt messages echo suffix audio web_search_options documents \
     chat_template chat_template_kwargs continue_final_message prompt_logprobs n_probs lora \
     grammar grammar_string json_schema format structured_outputs guided_json guided_regex \
-    guided_choice guided_grammar min_tokens min_length min_new_tokens ignore_eos ban_eos_token \
+    guided_choice guided_grammar min_tokens min_length min_new_tokens \
     stop_token_ids include_stop_str_in_output allowed_token_ids bad_words bad_words_ids \
     banned_strings custom_token_bans suppress_tokens sequence_bias no_repeat_ngram_size \
     use_beam_search penalty_alpha negative_prompt mirostat mirostat_mode top_a epsilon_cutoff \

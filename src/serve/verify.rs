@@ -83,7 +83,8 @@ fn compare(choice: usize, shown: &ShownChoice, own: &ShownChoice) -> Option<Comp
     let logprobs = |name: &String| {
         let lists = [shown, own].map(|it| it.logprobs.get(name).map_or(&[][..], Vec::as_slice));
         let [claimed, computed] = lists;
-        let i = (0..claimed.len().max(computed.len())).find(|&i| claimed.get(i) != computed.get(i))?;
+        let i =
+            (0..claimed.len().max(computed.len())).find(|&i| claimed.get(i) != computed.get(i))?;
         let text = |list: &[Value]| list.get(i).map_or("nothing".into(), Value::to_string);
         mismatch(&format!("logprobs.{}[{i}]", name.escape_debug()), &text(claimed), &text(computed))
     };
@@ -147,7 +148,8 @@ fn compute(
     let mut computed = ShownChoice { text: shown, finish_reason, ..ShownChoice::default() };
     if request.logprobs.is_some() {
         let is_chat = saved.shown[choice].logprobs.contains_key("content");
-        let endpoint = if is_chat { ApiEndpoint::ChatCompletions } else { ApiEndpoint::Completions };
+        let endpoint =
+            if is_chat { ApiEndpoint::ChatCompletions } else { ApiEndpoint::Completions };
         let mut writer = LogprobsWriter::new(model, endpoint, prompt, receipt.echo);
         computed.add_logprobs(&writer.write(codec, &logprobs)?);
     }
@@ -175,7 +177,8 @@ fn replay(request: &DecodingRequest, output: &[u32], model: &ServedModel) -> Res
     let mut replay = Replay { tokens: Vec::new(), logprobs: Vec::new() };
     for tokens in tokens[first..].chunks(ROWS) {
         let next = sequence.position() + 1;
-        let logits = model.packed.append_with_all_logits(kernels, NewTokens { sequence, tokens })?;
+        let logits =
+            model.packed.append_with_all_logits(kernels, NewTokens { sequence, tokens })?;
         let compute = |(row, logits): (usize, &[f32])| {
             if let Some((&token, top)) = prompt.get(next + row).zip(request.prompt_logprobs) {
                 return (None, Some(TokenLogprobs::from_logits(logits, token, top)));

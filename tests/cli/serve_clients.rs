@@ -1,10 +1,10 @@
 //! What real clients ask of `serve`: log-probabilities, penalties, stop strings, foreign fields,
 //! CORS. The expected values are computed here from the logits of the training forward pass.
 
+use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::fs;
 
 use neuroshard::job::Model;
 use serde_json::{Value, json};
@@ -26,12 +26,27 @@ impl Fixture {
         let lines = (0..300).map(|i| format!("page {i}: {} and {}\n", i + 7, 2 * i + 7));
         fs::write(&text, lines.collect::<String>()).unwrap();
         neuroshard(&["data", "prepare", &text, "--out", &data, "--vocab-size", "272"]).ok();
-        train(&fixture.run, &[&format!("data.dir={data}"), "model.vocab=272", "train.steps=2"]).ok();
+        train(&fixture.run, &[&format!("data.dir={data}"), "model.vocab=272", "train.steps=2"])
+            .ok();
         fixture
     }
 
     fn at(&self, name: &str) -> String {
         self.temp.path().join(name).to_str().unwrap().to_owned()
+    }
+
+    /// Imports the model's export as the run `name`, with some files replaced or removed.
+    fn import(&self, name: &str, files: &[(&str, Option<String>)]) -> String {
+        let hf = self.at(&format!("{name}-hf"));
+        neuroshard(&["export", &self.at("run"), "--hf", &hf]).ok();
+        for (file, text) in files {
+            let path = format!("{hf}/{file}");
+            text.as_ref()
+                .map_or_else(|| fs::remove_file(&path), |it| fs::write(&path, it))
+                .unwrap();
+        }
+        neuroshard(&["import", "--hf", &hf, "--out", &self.at(name)]).ok();
+        self.at(name)
     }
 
     fn audit(&self, response: &impl ToString) -> Ran {
@@ -142,7 +157,8 @@ fn logprobs_are_those_of_the_forward_pass_and_are_audited() {
     let entries = choice["logprobs"]["content"].as_array().unwrap();
     assert!(entries.len() == 5 && entries.iter().all(|it| it["top_logprobs"][1].is_object()));
     let bytes = |it: &Value| serde_json::from_value::<Vec<u8>>(it["bytes"].clone()).unwrap();
-    let text = String::from_utf8_lossy(&entries.iter().flat_map(bytes).collect::<Vec<_>>()).into_owned();
+    let text =
+        String::from_utf8_lossy(&entries.iter().flat_map(bytes).collect::<Vec<_>>()).into_owned();
     assert_eq!(choice["message"]["content"], text.trim_end_matches('\u{fffd}'));
 }
 
@@ -153,7 +169,8 @@ fn sampling_settings_follow_their_definitions_and_are_audited() {
     let mut model = Model::open(&fixture.run).unwrap();
     // A few tokens are favored, so the penalties decide among them. Two are in the prompt.
     let bias = [(5, 3.0), (6, 2.6), (7, 2.3), (8, 1.9)];
-    let base = json!({ "prompt": [5, 7, 5], "max_tokens": 12, "temperature": 0, "logit_bias": bias });
+    let base =
+        json!({ "prompt": [5, 7, 5], "max_tokens": 12, "temperature": 0, "logit_bias": bias });
     let mut seen = Vec::new();
     for (name, value) in [
         ("presence_penalty", 0.0),
@@ -185,6 +202,22 @@ fn sampling_settings_follow_their_definitions_and_are_audited() {
     let alias = server.ask(TEXT, &with(&base, json!({ "repeat_penalty": 1.5 })));
     assert_eq!(tokens(&alias, 0, "output_tokens"), seen[3]);
 
+    // A strong penalty keeps a token away for exactly as long as it is in the window.
+    let bias = [(5, 90), (6, 70), (7, 50), (8, 30)];
+    let strong = json!({ "logit_bias": bias, "repeat_penalty": 100, "max_tokens": 4 });
+    for (name, window, want) in [
+        ("repeat_last_n", 0, [5, 5, 5, 5]),
+        ("repeat_last_n", 1, [6, 5, 6, 5]),
+        ("rep_pen_range", 2, [6, 7, 5, 6]),
+        ("repeat_last_n", 3, [6, 8, 7, 5]),
+    ] {
+        let reply = server.ask(TEXT, &with(&with(&base, strong.clone()), json!({ name: window })));
+        assert_eq!(tokens(&reply, 0, "output_tokens"), want, "{window}");
+        fixture.audit(&reply).ok();
+    }
+    let endless = json!({ "logit_bias": { "0": 100 }, "ignore_eos": true });
+    assert_eq!(server.ask(TEXT, &with(&base, endless))["usage"]["completion_tokens"], 12);
+
     // Min-p keeps exactly the tokens that are likely enough.
     let logits = model.logits(&[5]).unwrap();
     let bias = [(5, 9.0), (6, 8.9), (7, 8.35), (8, 8.25)];
@@ -195,7 +228,8 @@ fn sampling_settings_follow_their_definitions_and_are_audited() {
             "top_k": top_k,
         });
         let reply = server.ask(TEXT, &body);
-        let mut drawn = (0..64).flat_map(|i| tokens(&reply, i, "output_tokens")).collect::<Vec<_>>();
+        let mut drawn =
+            (0..64).flat_map(|i| tokens(&reply, i, "output_tokens")).collect::<Vec<_>>();
         drawn.sort_unstable();
         drawn.dedup();
         assert_eq!(drawn, [5, 6, 7]);
@@ -208,7 +242,9 @@ fn sampling_settings_follow_their_definitions_and_are_audited() {
     });
     let reply = server.ask(TEXT, &with(&base, all));
     assert!(fixture.audit(&reply).ok().stdout.contains(r#""min_p":0.1"#));
-    for name in ["min_p", "presence_penalty", "frequency_penalty", "repetition_penalty", "logit_bias"] {
+    for name in
+        ["min_p", "presence_penalty", "frequency_penalty", "repetition_penalty", "logit_bias"]
+    {
         let mut forged = reply.clone();
         let place = if name == "logit_bias" { "/neuroshard" } else { "/neuroshard/sampling" };
         forged.pointer_mut(place).unwrap().as_object_mut().unwrap().remove(name).unwrap();
@@ -252,10 +288,15 @@ fn fields_of_other_servers_are_accepted_unless_they_change_the_result() {
         json!({ "tools": tools, "tool_choice": "none", "parallel_tool_calls": true }),
         json!({ "messages": [with(&user, json!({ "name": "me", "tool_calls": null }))] }),
     ] {
-        assert_eq!(server.ask(CHAT, &with(&base, more.clone()))["choices"], want["choices"], "{more}");
+        assert_eq!(
+            server.ask(CHAT, &with(&base, more.clone()))["choices"],
+            want["choices"],
+            "{more}"
+        );
     }
     let messages = [with(&user, json!({ "id": "7" }))];
-    let reply = server.ask(CHAT, &with(&base, json!({ "messages": messages, "tools": tools, "x": 0 })));
+    let reply =
+        server.ask(CHAT, &with(&base, json!({ "messages": messages, "tools": tools, "x": 0 })));
     assert_eq!(reply["ignored_fields"], json!(["messages[].id", "tools", "x"]));
 
     let call = json!({ "id": "1", "function": { "name": "clock", "arguments": "{}" } });
@@ -264,7 +305,8 @@ fn fields_of_other_servers_are_accepted_unless_they_change_the_result() {
         { "role": "assistant", "content": null, "tool_calls": [call] },
         { "role": "tool", "tool_call_id": "1", "content": "noon" },
     ]);
-    let shown = fixture.audit(&server.ask(CHAT, &with(&base, json!({ "messages": messages })))).ok();
+    let shown =
+        fixture.audit(&server.ask(CHAT, &with(&base, json!({ "messages": messages })))).ok();
     assert!(["brief", "clock", "noon"].iter().all(|word| shown.stdout.contains(word)));
 
     let long = [json!({ "role": "user", "content": "z".repeat(200) })];
@@ -288,29 +330,49 @@ fn fields_of_other_servers_are_accepted_unless_they_change_the_result() {
         let error = serde_json::from_str::<Value>(&reply).unwrap()["error"].take();
         assert_eq!((&error["param"], &error["code"]), (&json!(name), &json!(code)), "{reply}");
     }
-    for (more, name) in [
-        (json!({ "repeat_penalty": 1.1, "repeat_last_n": 64 }), "`repeat_last_n`"),
-        (json!({ "top_logprobs": 20, "n": 128, "max_tokens": -1 }), "`logprobs`"),
+    let huge = json!({ "top_logprobs": 20, "n": 128, "max_tokens": -1 });
+    let (code, reply) = server.post(CHAT, &with(&base, huge));
+    assert!(code == "400" && reply.contains("`logprobs`"), "{reply}");
+}
+
+#[test]
+fn offered_tools_reach_the_template() {
+    let fixture = Fixture::new();
+    let template = "{% for tool in tools or [] %}[{{ tool.function.name }}]{% endfor %}\
+                    {{ messages[0].content }}";
+    let run = fixture.import("tools", &[("chat_template.jinja", Some(template.into()))]);
+    let server = Server::start(Path::new(&run), &["--context", "40"]);
+    let model = Model::open(&run).unwrap();
+    let base = json!({
+        "messages": [{ "role": "user", "content": "page" }], "max_tokens": 1,
+        "tools": [{ "type": "function", "function": { "name": "clock" } }],
+    });
+    for (more, prompt) in [
+        (json!({}), "[clock]page"),
+        (json!({ "tool_choice": "auto" }), "[clock]page"),
+        (json!({ "tool_choice": "none" }), "page"),
     ] {
-        let (code, reply) = server.post(CHAT, &with(&base, more));
-        assert!(code == "400" && reply.contains(name), "{reply}");
+        let reply = server.ask(CHAT, &with(&base, more));
+        assert_eq!(tokens(&reply, 0, "prompt_tokens"), model.encode(prompt).unwrap());
+        assert!(reply.get("ignored_fields").is_none());
+    }
+    for (name, value) in [("tool_choice", json!("required")), ("tools", json!([7]))] {
+        let (code, reply) = server.post(CHAT, &with(&base, json!({ name: value })));
+        assert!(code == "400" && reply.contains(&format!("`{name}`")), "{reply}");
     }
 }
 
 #[test]
 fn generation_config_sets_the_defaults() {
     let fixture = Fixture::new();
-    let hf = fixture.at("hf");
-    neuroshard(&["export", &fixture.at("run"), "--hf", &hf]).ok();
     let import = |name: &str, config: Value| {
-        fs::write(format!("{hf}/generation_config.json"), config.to_string()).unwrap();
-        neuroshard(&["import", "--hf", &hf, "--out", &fixture.at(name)]).ok();
-        fixture.at(name)
+        fixture.import(name, &[("generation_config.json", Some(config.to_string()))])
     };
     let generate = |run: &str, flags: &[&str]| {
         neuroshard(&[&["generate", run, "--prompt=page", "--tokens=16", "--json"], flags].concat())
     };
-    let text = |ran: Ran| serde_json::from_str::<Value>(&ran.ok().stdout).unwrap()["continuation"].take();
+    let text =
+        |ran: Ran| serde_json::from_str::<Value>(&ran.ok().stdout).unwrap()["continuation"].take();
     let body = json!({ "prompt": "page", "seed": 1 });
 
     let settings = json!({
@@ -326,11 +388,18 @@ fn generation_config_sets_the_defaults() {
     assert_eq!(hot["choices"][0]["text"], text(generate(&run, &["--temperature=1.5"])));
     assert_ne!(hot["choices"], reply["choices"]);
 
-    let run = import("greedy", json!({ "do_sample": false, "temperature": 0.7, "eos_token_id": [0, 9] }));
+    let run =
+        import("greedy", json!({ "do_sample": false, "temperature": 0.7, "eos_token_id": [0, 9] }));
     assert_eq!(text(generate(&run, &[])), text(generate(&run, &["--greedy"])));
-    let server = Server::start(Path::new(&run), &["--context", "40"]);
-    let reply = server.ask(TEXT, &with(&body, json!({ "logit_bias": { "9": 100 } })));
-    assert_eq!((&reply["choices"][0]["text"], &reply["usage"]["completion_tokens"]), (&json!(""), &json!(0)));
+    // Without the file, config.json names the end tokens.
+    let config = fs::read_to_string(fixture.at("greedy-hf/config.json")).unwrap();
+    let config = with(&serde_json::from_str(&config).unwrap(), json!({ "eos_token_id": [0, 9] }));
+    let files = [("generation_config.json", None), ("config.json", Some(config.to_string()))];
+    for run in [run, fixture.import("bare", &files)] {
+        let server = Server::start(Path::new(&run), &["--context", "40"]);
+        let reply = server.ask(TEXT, &with(&body, json!({ "logit_bias": { "9": 100 } })));
+        assert_eq!(reply["usage"]["completion_tokens"], 0, "{run}");
+    }
 
     let run = import("invalid", json!({ "top_p": 7 }));
     generate(&run, &[]).refused(1, &["generation_config.json", "`top_p`"]);
@@ -344,7 +413,8 @@ fn named_origins_and_signed_settings_pass_through_the_proxy() {
     let args = ["--encrypted", "127.0.0.1:0", "--node", &node, "--allow-origin", page];
     let server = Server::start(&fixture.run, &args);
     let place = server.encrypted.as_ref().unwrap();
-    let proxy = Server::start_command(&["proxy", place, "--allow-origin", "HTTP://localhost:5173/"]);
+    let proxy =
+        Server::start_command(&["proxy", place, "--allow-origin", "HTTP://localhost:5173/"]);
     for server in [&server, &proxy] {
         let send = |line: &str, origin: &str| {
             let head = format!("Origin: {origin}\r\nAccess-Control-Request-Headers: x-sdk\r\n");

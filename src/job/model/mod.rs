@@ -19,7 +19,7 @@ use std::sync::{Arc, OnceLock};
 use super::open_device;
 use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSliceMut};
 use crate::config::RunConfig;
-use crate::data::{Dataset, SyntheticLanguage, TextCodec, Tokenizer};
+use crate::data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};
 use crate::export::{
     CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens, trained_context,
 };
@@ -171,6 +171,12 @@ impl Model {
         Ok(self.codec.get_or_init(|| codec))
     }
 
+    /// The chat template, unless this is a base model.
+    pub(crate) fn chat_template(&self) -> Result<Option<ChatTemplate>, ModelError> {
+        // Clients of a server see its errors, so they name no directory.
+        ChatTemplate::from_files(Path::new(""), |name| Ok(self.checkpoint.attachment(name)?))
+    }
+
     fn read_codec(&self) -> Result<TextCodec, ModelError> {
         if let Some(json) = self.checkpoint.attachment(TOKENIZER_FILE)? {
             let path = self.path().join(TOKENIZER_FILE);
@@ -216,7 +222,9 @@ impl Model {
 
     /// The end-of-document token, and the stop tokens of an imported chat model.
     fn stop_tokens(&self) -> Result<Vec<u32>, ModelError> {
+        // Like transformers, fall back on the model's config.
         let settings = self.checkpoint.attachment(GENERATION_CONFIG)?;
+        let settings = settings.or(self.checkpoint.attachment(CONFIG_FILE)?);
         let mut tokens = settings.map_or_else(Vec::new, |json| end_tokens(&json));
         tokens.push(self.codec()?.eos_token());
         Ok(tokens)

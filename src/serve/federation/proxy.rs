@@ -23,9 +23,9 @@ use crate::error_chain::one_line;
 use crate::http;
 use crate::p2p::{PeerAddress, StreamConnector};
 use crate::protocol::Amount;
-use crate::serve::{AccessPolicy, ApiError};
 use crate::serve::api::{EVENT_STREAM, JSON, error_response, read_body, response};
 use crate::serve::server::{LIMITS, new_runtime, wait_until};
+use crate::serve::{AccessPolicy, ApiError};
 
 /// A server's description of its model.
 #[derive(Clone, Debug, Deserialize)]
@@ -83,7 +83,8 @@ impl Proxy {
         let (server, access) = (self.server.clone(), Arc::new(access));
         let forward = move |request: Request<Incoming>| {
             let server = server.clone();
-            let (cors, early) = (access.cors_headers(request.headers()), access.intercept(&request));
+            let (cors, early) =
+                (access.cors_headers(request.headers()), access.intercept(&request));
             async move {
                 let own = |response: Response<Bytes>| response.map(Full::new).map(Either::Left);
                 let mut response = match early {
