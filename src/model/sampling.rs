@@ -168,12 +168,7 @@ fn sample_likely(logits: &[f32], sampling: Sampling, uniform: f64) -> Option<u32
         return None;
     }
     let best = largest(logits);
-    // Weights summed by exponent. The last bin is for NaN.
-    let mut sums = [0.0; 128];
-    for weight in approximate_weights(logits, best, sampling.temperature) {
-        let exponent = (weight.to_bits() >> 52) as usize;
-        sums[exponent.saturating_sub(1023 - 126).min(127)] += weight;
-    }
+    let sums = sum_by_exponent(approximate_weights(logits, best, sampling.temperature));
     let total: f64 = sums.iter().sum();
     if !total.is_finite() {
         return None;
@@ -223,6 +218,16 @@ fn sample_likely(logits: &[f32], sampling: Sampling, uniform: f64) -> Option<u32
         }
     }
     count.and_then(|count| ranked[..count].last()).copied().map(token_of)
+}
+
+/// Sums weights of at most 1 by their exponent. The last bin is for NaN.
+fn sum_by_exponent(weights: Vec<f64>) -> [f64; 128] {
+    let mut sums = [0.0; 128];
+    for weight in weights {
+        let exponent = (weight.to_bits() >> 52) as usize;
+        sums[exponent.saturating_sub(1023 - 126).min(127)] += weight;
+    }
+    sums
 }
 
 /// The weight of each token of `ranked`. That of the best one is 1.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::fields::MAX_TOP_LOGPROBS;
+use super::request::ApiEndpoint;
 use super::{ChoiceReceipt, CompletionReceipt, Error};
 
 /// A response, as the client received it.
@@ -32,6 +33,12 @@ pub struct ShownChoice {
 }
 
 impl ShownChoice {
+    /// The endpoint whose format the `logprobs` have.
+    pub(super) fn endpoint(&self) -> ApiEndpoint {
+        let is_chat = self.logprobs.contains_key("content");
+        if is_chat { ApiEndpoint::ChatCompletions } else { ApiEndpoint::Completions }
+    }
+
     /// Appends the `logprobs` of a response or of a chunk.
     pub(super) fn add_logprobs(&mut self, logprobs: &Value) {
         for (name, list) in logprobs.as_object().into_iter().flatten() {

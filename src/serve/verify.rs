@@ -9,7 +9,6 @@ use serde_json::Value;
 
 use super::completion_text::{CompletionText, FinishReason, StopStrings};
 use super::logprobs::LogprobsWriter;
-use super::request::ApiEndpoint;
 use super::{Error, SavedCompletion, ServedModel, ShownChoice, Usage};
 use crate::model::{DecodingRequest, KvCache, NewTokens, TokenLogprobs};
 use crate::ops::run_in_pool;
@@ -147,9 +146,7 @@ fn compute(
     let finish_reason = end.map_or("", FinishReason::name).to_owned();
     let mut computed = ShownChoice { text: shown, finish_reason, ..ShownChoice::default() };
     if request.logprobs.is_some() {
-        let is_chat = saved.shown[choice].logprobs.contains_key("content");
-        let endpoint =
-            if is_chat { ApiEndpoint::ChatCompletions } else { ApiEndpoint::Completions };
+        let endpoint = saved.shown[choice].endpoint();
         let mut writer = LogprobsWriter::new(model, endpoint, prompt, receipt.echo);
         computed.add_logprobs(&writer.write(codec, &logprobs)?);
     }
