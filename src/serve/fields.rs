@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use super::messages::read_message;
 use super::unsupported::is_unsupported;
 use super::{ApiError, ServedModel};
-use crate::data::{ChatMessage, ChatTemplate};
+use crate::data::{ChatMessage, ChatTemplate, TextCodec};
 use crate::model::{LogitBias, Sampling};
 
 /// The sampling settings of a `generation_config.json`, or `None` if it has none.
@@ -171,9 +171,12 @@ impl Fields {
 
     /// A string, a list of strings, a list of tokens, or a list of token lists.
     pub fn prompts(&mut self, model: &ServedModel) -> Result<Vec<Vec<u32>>, ApiError> {
+        let is_plain = self.flag("split_special_tokens")? == Some(true);
+        let encode =
+            if is_plain { TextCodec::encode_plain_prompt } else { TextCodec::encode_prompt };
         let encode = |text: &String| {
             check_length("prompt", text.len(), model)?;
-            model.codec.encode_prompt(text).map_err(|error| ApiError::wrong_field("prompt", error))
+            encode(&model.codec, text).map_err(|error| ApiError::wrong_field("prompt", error))
         };
         Ok(match self.take("prompt", "expected a string, or a list of strings or tokens")? {
             None => vec![encode(&String::new())?],

@@ -264,20 +264,22 @@ mod tests {
         }
     }
 
-    /// All keys that decide results in some profile do so in `tc`. The keys of a growth are valid
-    /// only together.
+    /// All keys that decide results in some profile do so in `tc`. The keys of a growth, and those
+    /// of RoPE scaling, are valid only together.
     const BASE: &[&str] = &[
         "numerics.profile=tc",
         "optim.schedule=constant",
         "growth.at_step=1",
         "growth.to_layers=12",
+        "model.rope_factor=8",
+        "model.rope_original_positions=64",
     ];
 
     /// A private training does not grow.
     const PRIVATE: &[&str] = &["numerics.profile=tc", "privacy.noise=2", "privacy.update_noise=3"];
 
     /// For any key, at least one of these is valid and not the default.
-    const VALUES: [&str; 15] = [
+    const VALUES: [&str; 16] = [
         "512",
         "true",
         "false",
@@ -290,6 +292,7 @@ mod tests {
         "1e6",
         "[0.5, 0.5]",
         "[1.0]",
+        "['a']",
         "[{ dir = 'a', weight = 1 }]",
         "tiny",
         "avx2",
