@@ -71,7 +71,8 @@ def compare_backends():
         answers = (leaves([sample["resps"] for sample in it["samples"][task]]) for it in (ours, theirs))
         pairs = list(zip(*answers, strict=True))
         wrong = [pair for pair in pairs if not agree(*pair)]
-        assert pairs and not wrong, f"{task}: (serve, hf) differ: {wrong}"
+        assert not wrong, f"{task}: (serve, hf) differ: {wrong}"
+        assert any(value for value, _ in pairs), f"{task}: all results are empty"
         error = max((abs(a - b) for a, b in pairs if isinstance(a, float)), default=0)
         print(f"{task}: {len(pairs)} values agree, largest difference {error:.1e}")
         for metric, score in ours["results"][task].items():
@@ -79,6 +80,8 @@ def compare_backends():
                 want = theirs["results"][task][metric]
                 print(f"  {metric.removesuffix(',none')}: serve {score:.6g}, hf {want:.6g}")
                 assert agree(float(score), float(want)), f"{task}: {metric}"
+    texts = [[sample["resps"] for sample in ours["samples"][task]] for task in ("generate", "penalty")]
+    assert texts[0] != texts[1], "the penalty had no effect, so it was not compared"
 
 
 def try_client():
