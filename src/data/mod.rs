@@ -5,6 +5,7 @@
 
 mod assignment;
 mod attribution;
+mod chat;
 mod corpus;
 mod encode;
 mod end_token;
@@ -26,15 +27,18 @@ mod scan;
 mod shard;
 mod shard_header;
 mod shard_writer;
+mod special_tokens;
 mod split;
 mod staging;
 mod synthetic;
 mod text;
 mod text_codec;
 mod tokenizer;
+mod tokenizer_training;
 mod validation;
 
 pub use assignment::{Assignment, BatchShard, Sample};
+pub use chat::{CHAT_TEMPLATE, ChatMessage, ChatTemplate, run_template_worker};
 pub use corpus::Corpus;
 pub use end_token::TOKENIZER_CONFIG;
 pub use error::DataError;

@@ -11,6 +11,7 @@ mod decoding_batch;
 mod generate;
 mod growth;
 mod head;
+mod logprobs;
 mod memory;
 mod neurollm;
 mod packed;
@@ -30,6 +31,7 @@ pub use decoding_batch::{DecodingBatch, DecodingRequest};
 pub use generate::{KvCache, NewTokens};
 pub use growth::{GrownState, Growth};
 pub use head::HeadParams;
+pub use logprobs::TokenLogprobs;
 pub use memory::{ActivationSizes, WeightSizes};
 pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
 pub use packed::PackedModel;
@@ -41,7 +43,7 @@ pub use params::{
 pub use pass::{ModelContext, Pass};
 pub use qkv::{QkNormActivations, QkvScratch};
 pub use rope_scaling::RopeScaling;
-pub use sampling::{Sampling, sample_token};
+pub use sampling::{LogitBias, Sampling, sample_token};
 
 use crate::ops::OpError;
 

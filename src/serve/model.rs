@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use super::ChatTemplate;
 use crate::crypto::{Domain, Hash, Hasher};
-use crate::data::TextCodec;
-use crate::model::{Dims, PackedModel};
+use crate::data::{ChatMessage, ChatTemplate, DataError, TextCodec};
+use crate::model::{Dims, PackedModel, Sampling};
 use crate::ops::{Kernels, Precision};
 
 /// A model that is ready to serve.
@@ -22,18 +21,41 @@ pub struct ServedModel {
     pub codec: TextCodec,
     /// The tokens that end a completion.
     pub stop_tokens: Vec<u32>,
-    /// How messages become a prompt.
-    pub chat: ChatTemplate,
+    /// How messages become a prompt. A base model has none.
+    pub chat: Option<ChatTemplate>,
+    /// The sampling settings that a request does not give.
+    pub sampling: Sampling,
     /// The maximum length of prompt plus completion, in tokens.
     pub context: usize,
 }
 
 impl ServedModel {
-    /// The text of a prompt. The token that starts a new document has no text.
-    pub(super) fn prompt_text(&self, prompt: &[u32]) -> Result<String, crate::data::DataError> {
-        match prompt {
-            [token] if *token == self.codec.eos_token() => Ok(String::new()),
-            _ => self.codec.decode(prompt),
+    /// The prompt for the reply to `messages`. A base model gets one line per message, and
+    /// continues the last one.
+    pub(super) fn chat_prompt(
+        &self,
+        messages: &[ChatMessage],
+        tools: Option<&serde_json::Value>,
+    ) -> Result<Vec<u32>, DataError> {
+        if let Some(template) = &self.chat {
+            return template.prompt(&self.codec, messages, tools);
+        }
+        let lines: Vec<_> = messages.iter().map(|message| &message.content[..]).collect();
+        self.codec.encode_plain_prompt(&lines.join("\n"))
+    }
+
+    /// The text of a prompt.
+    pub(super) fn prompt_text(&self, prompt: &[u32]) -> Result<String, DataError> {
+        self.codec.decode(&prompt[self.hidden_tokens(prompt)..])
+    }
+
+    /// How many tokens at the start of a prompt have no text, because the client did not write
+    /// them: the tokenizer's BOS, or the token that stands for an empty prompt.
+    pub(super) fn hidden_tokens(&self, prompt: &[u32]) -> usize {
+        match self.codec.bos() {
+            _ if prompt == [self.codec.eos_token()] => 1,
+            bos if prompt.starts_with(bos) => bos.len(),
+            _ => 0,
         }
     }
 }

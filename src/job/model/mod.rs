@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 use super::open_device;
 use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSliceMut};
 use crate::config::RunConfig;
-use crate::data::{Dataset, SyntheticLanguage, TextCodec, Tokenizer};
+use crate::data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};
 use crate::export::{
     CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens, trained_context,
 };
@@ -145,12 +145,21 @@ impl Model {
         Ok(imported.unwrap_or(0).max(self.config.train.seq_len))
     }
 
-    /// Tokenizes `text`.
+    /// Tokenizes `text` as transformers does: with a BOS token if the tokenizer adds one, and with
+    /// the special tokens that are written in it.
     ///
     /// # Errors
     /// If the model was imported without its tokenizer, or the tokenizer rejects the text.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, ModelError> {
-        Ok(self.codec()?.encode(text)?)
+        Ok(self.codec()?.encode_prompt(text)?)
+    }
+
+    /// Like [`Model::encode`], for untrusted text: special tokens in it are spelled out.
+    ///
+    /// # Errors
+    /// As [`Model::encode`].
+    pub fn encode_plain(&self, text: &str) -> Result<Vec<u32>, ModelError> {
+        Ok(self.codec()?.encode_plain_prompt(text)?)
     }
 
     /// The logits `(T, V)` that follow each of the `T` tokens, row-major.
@@ -171,6 +180,12 @@ impl Model {
         self.check_has_tokenizer()?;
         let codec = self.read_codec()?;
         Ok(self.codec.get_or_init(|| codec))
+    }
+
+    /// The chat template, unless this is a base model.
+    pub(crate) fn chat_template(&self) -> Result<Option<ChatTemplate>, ModelError> {
+        // Clients of a server see its errors, so they name no directory.
+        ChatTemplate::from_files(Path::new(""), |name| Ok(self.checkpoint.attachment(name)?))
     }
 
     fn read_codec(&self) -> Result<TextCodec, ModelError> {
@@ -218,7 +233,9 @@ impl Model {
 
     /// The end-of-document token, and the stop tokens of an imported chat model.
     fn stop_tokens(&self) -> Result<Vec<u32>, ModelError> {
+        // Like transformers, fall back on the model's config.
         let settings = self.checkpoint.attachment(GENERATION_CONFIG)?;
+        let settings = settings.or(self.checkpoint.attachment(CONFIG_FILE)?);
         let mut tokens = settings.map_or_else(Vec::new, |json| end_tokens(&json));
         tokens.push(self.codec()?.eos_token());
         Ok(tokens)
